@@ -1,5 +1,5 @@
 # Two commands do everything on a Debian machine with Rust and make: `make demo` and `make test`.
-# Both install what they need (scripts/deps.sh), say so, and build RocksDB once into a cache outside the checkout.
+# Both install what they need (scripts/deps.sh), say so, and fetch or build RocksDB once into a cache outside the checkout.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -17,6 +17,9 @@ endif
 # Points the build at the cached RocksDB. An assignment, so that a failure stops the recipe.
 rocksdb = rocksdb="$$(scripts/rocksdb.sh)"; eval "$$rocksdb"
 
+# The two excluded scripts predate the shellcheck run.
+linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh))
+
 help:
 	echo "make demo    build in release and run the demo cluster under load and faults"
 	echo "make test    all tests (unit, integration, documentation)"
@@ -33,13 +36,15 @@ deps-test:
 	scripts/deps.sh build test nextest
 
 deps-lint:
-	scripts/deps.sh build deny
+	scripts/deps.sh build lint deny
 
 build: deps-build
 	$(rocksdb)
 	cargo build --release --workspace --locked
 
-demo: build
+demo: deps-build
+	$(rocksdb)
+	cargo build --release --workspace --locked --bin tidewater
 	exec "$(CARGO_TARGET_DIR)/release/tidewater" demo $(ARGS)
 
 # Doctests first: the run ends with the test runner's summary. One test more at a time than there are cores: clusters
@@ -56,6 +61,7 @@ test: deps-test
 
 lint: deps-lint
 	$(rocksdb)
+	shellcheck $(linted_scripts)
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	if cargo deny --version >/dev/null 2>&1; then

@@ -1,8 +1,14 @@
-//! Generates the gRPC types from `proto/tidewater.proto`, without protoc.
+//! Generates the gRPC types from every file in `proto/`, without protoc.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files = protox::compile(["proto/tidewater.proto"], ["proto"])?;
+    let mut sources = Vec::new();
+    for entry in std::fs::read_dir("proto")? {
+        sources.push(entry?.path());
+    }
+    sources.retain(|path| path.extension().is_some_and(|extension| extension == "proto"));
+    sources.sort();
+    let files = protox::compile(sources, ["proto"])?;
     tonic_prost_build::configure().bytes(".").compile_fds(files)?;
-    println!("cargo:rerun-if-changed=proto/tidewater.proto");
+    println!("cargo:rerun-if-changed=proto");
     Ok(())
 }

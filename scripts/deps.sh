@@ -8,13 +8,18 @@
 #
 # Debian packages are installed as root or with a sudo that asks nothing; otherwise the line to run is
 # printed. A missing test tool is an error only with TIDEWATER_REQUIRE_TOOLS=1: elsewhere its tests are
-# skipped. cargo-nextest and cargo-deny are compiled, which takes minutes; where they cannot be had, as without a
+# skipped. cargo-nextest and cargo-deny come from conda-forge or are compiled; where they cannot be had, as without a
 # network, `make test` uses cargo test, and `make lint` leaves those checks out.
 set -euo pipefail
 
 # cargo_tool NAME: whether `cargo NAME` is there, or could be installed.
 cargo_tool() {
   ! cargo "$1" --version >/dev/null 2>&1 || return 0
+  if prefix=$("$(dirname "$0")/conda-package.sh" "cargo-$1" "cargo-$1"); then
+    mkdir -p "${CARGO_HOME:-$HOME/.cargo}/bin"
+    ln -sf "$prefix/bin/cargo-$1" "${CARGO_HOME:-$HOME/.cargo}/bin/"
+    return 0
+  fi
   echo "installing: cargo-$1 (cargo install --locked cargo-$1)" >&2
   # Apart from the workspace: it must not use its target folder and RocksDB's variables.
   if env -u CARGO_TARGET_DIR cargo install --quiet --locked "cargo-$1" >&2; then return 0; fi
@@ -42,6 +47,9 @@ nftables nft
 faketime /usr/lib/*/faketime/libfaketimeMT.so.1
 python3 python3
 git git
+'
+lint_needs='
+shellcheck shellcheck
 '
 
 is_there() {

@@ -10,10 +10,27 @@
 set -euo pipefail
 [ -z "${ROCKSDB_LIB_DIR:-}" ] || exit 0
 
+# Prefer conda-forge's build of the version that the crate binds. It needs conda-forge's libstdc++, so it is
+# linked dynamically. TIDEWATER_ROCKSDB=source forces the static build, which a distributable binary needs.
+if [ "${TIDEWATER_ROCKSDB:-}" != source ] &&
+  prefix=$("$(dirname "$0")/conda-package.sh" rocksdb-conda-11.8.1 'rocksdb=11.8.1=*default'); then
+  rpath="-Clink-arg=-Wl,-rpath,$prefix/lib"
+  printf 'export ROCKSDB_LIB_DIR=%q\n' "$prefix/lib"
+  printf 'export RUSTFLAGS=%q\n' "${RUSTFLAGS:+$RUSTFLAGS }$rpath"
+  printf 'export RUSTDOCFLAGS=%q\n' "${RUSTDOCFLAGS:+$RUSTDOCFLAGS }$rpath"
+  echo "unset ROCKSDB_STATIC"
+  exit 0
+fi
+
 version=0.25.0
 features='"lz4", "zstd", "bindgen-runtime"'
 flags=""
-[ "$(uname -m)" = x86_64 ] && flags="-march=x86-64-v3 -mpclmul"
+cpu_has() { for flag; do grep -qw "$flag" /proc/cpuinfo || return 1; done; }
+if [ "$(uname -m)" = x86_64 ] && cpu_has cx16 lahf_lm popcnt ssse3 sse4_1 sse4_2; then
+  flags="-march=x86-64-v2"
+  if cpu_has abm avx avx2 bmi1 bmi2 f16c fma movbe xsave; then flags="-march=x86-64-v3"; fi
+  if cpu_has pclmulqdq; then flags="$flags -mpclmul"; fi
+fi
 
 # Raised where libraries that were built before are not to be used any more.
 recipe=2
