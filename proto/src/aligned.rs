@@ -1,4 +1,4 @@
-//! Buffers aligned for direct I/O that turn into [`Bytes`] without a copy, and are used again.
+//! Pooled buffers that are aligned for direct I/O and convert to [`Bytes`] without copying.
 
 use std::{
     alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error},
@@ -12,10 +12,10 @@ use bytes::Bytes;
 
 /// Alignment of memory, offsets and lengths in direct I/O that every device accepts, bytes.
 pub const ALIGN_BYTES: usize = 4096;
-/// Sizes of buffers that are kept for the next: 1, 2, 4 ... pages.
+/// Number of pooled size classes: 1, 2, 4, ... pages.
 const CLASSES: usize = 9;
-/// Bytes kept of single pages, and of each other size. New memory costs a page fault a page, more than all else
-/// that is done with it; and pages are what a round of destaging gives back, tens of MiB at once.
+/// Pool capacity in bytes for each size class. Pooling avoids page faults, which dominate the cost of a new
+/// buffer. The single-page pool is larger because a destage round frees tens of MiB of pages at once.
 const KEPT_BYTES: [usize; CLASSES] = {
     let mut kept = [8 << 20; CLASSES];
     kept[0] = 64 << 20;
@@ -28,7 +28,7 @@ pub struct AlignedBuf {
     len: usize,
 }
 
-/// Initialised memory of a layout that its size tells.
+/// An aligned, fully initialised allocation of `capacity` bytes.
 struct Memory {
     start: NonNull<u8>,
     capacity: usize,
@@ -39,11 +39,11 @@ unsafe impl Send for Memory {}
 // SAFETY: as above; shared access only reads.
 unsafe impl Sync for Memory {}
 
-/// Free memory, by size. Held for a push or a pop.
+/// Free lists by size class. Each lock is held only for a push or a pop.
 static FREE: [Mutex<Vec<Memory>>; CLASSES] = [const { Mutex::new(Vec::new()) }; CLASSES];
 
 impl AlignedBuf {
-    /// `len` zero bytes.
+    /// Returns a buffer of `len` zero bytes.
     #[must_use]
     pub fn zeroed(len: usize) -> Self {
         let (memory, used) = Memory::take(len);
@@ -54,13 +54,13 @@ impl AlignedBuf {
         buf
     }
 
-    /// `len` bytes of an earlier buffer, or zeroes: for a caller that overwrites all that it uses of them.
+    /// Returns a buffer of `len` bytes that may contain old data. Overwrite each byte before using it.
     #[must_use]
     pub fn stale(len: usize) -> Self {
         Self { memory: Memory::take(len).0, len }
     }
 
-    /// Hands the buffer over without copying it.
+    /// Converts the buffer to [`Bytes`] without copying.
     #[must_use]
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
@@ -68,7 +68,7 @@ impl AlignedBuf {
 }
 
 impl Memory {
-    /// At least `len` bytes, and whether they have been used before.
+    /// Returns an allocation of at least `len` bytes, and whether it was reused from the pool.
     fn take(len: usize) -> (Self, bool) {
         let pages = len.div_ceil(ALIGN_BYTES).max(1);
         let class = class(pages);
@@ -90,7 +90,7 @@ impl Memory {
     }
 }
 
-/// Smallest class of that many pages.
+/// Returns the smallest size class that holds `pages` pages.
 fn class(pages: usize) -> usize {
     pages.next_power_of_two().trailing_zeros() as usize
 }

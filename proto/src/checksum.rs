@@ -9,7 +9,7 @@ pub fn sum(bytes: &[u8]) -> u64 {
     xxh3_64(bytes)
 }
 
-/// Checksum of a block of zeroes, what a hole reads as.
+/// Returns the checksum of an all-zero block, which is how holes read.
 pub fn zero_block_sum() -> u64 {
     static SUM: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
     *SUM.get_or_init(|| sum(&[0; BLOCK_BYTES as usize]))
@@ -22,7 +22,7 @@ pub fn sums(extent: Extent, data: &[u8]) -> Vec<u64> {
     extent.pieces().map(|piece| sum(&data[piece.data])).collect()
 }
 
-/// A block whose bytes are not those that were summed.
+/// A block does not match its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("checksum mismatch in block {block} of the segment")]
 pub struct BadSum {

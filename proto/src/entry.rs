@@ -11,26 +11,26 @@ use crate::{
 /// What an entry does to the segment. `P` is [`Payload`] in production and a small value in models.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Change<P> {
-    /// Nothing: the first entry of an epoch, which carries everything before it to every member.
+    /// A no-op that starts an epoch. Committing it replicates all earlier entries to every member.
     Activate,
-    /// Bytes for `extent`.
+    /// Writes data to an extent.
     Write {
-        /// Where.
+        /// Range to write.
         extent: Extent,
-        /// What.
+        /// Data to write.
         data: P,
     },
-    /// Zeroes for `extent`, of which whole chunks give their space back.
+    /// Zeroes an extent and frees the chunks that it fully covers.
     Zero {
-        /// Where.
+        /// Range to zero.
         extent: Extent,
-        /// Whether they were asked for as a discard.
+        /// Whether the client requested a discard.
         discard: bool,
     },
 }
 
 impl<P> Change<P> {
-    /// The range it changes.
+    /// Returns the modified range, if any.
     pub fn extent(&self) -> Option<Extent> {
         match self {
             Self::Activate => None,
@@ -42,22 +42,23 @@ impl<P> Change<P> {
 /// One entry of a segment's log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Entry<P> {
-    /// Epoch it was first given, and its place.
+    /// The entry's original epoch and its sequence number.
     pub position: Position,
-    /// Token it was accepted under.
+    /// Fencing token under which the entry was accepted.
     pub token: Token,
-    /// Client operation it came from; none for an activation.
+    /// The originating client operation, or `None` for an activation.
     pub op: Option<OpId>,
-    /// The session's lowest number still open when the operation was sent; lower ones are forgotten.
+    /// The session's lowest outstanding operation number at send time. Deduplication state below it is
+    /// dropped.
     pub lowest_open: u64,
-    /// What it does.
+    /// The entry's effect on the segment.
     pub change: Change<P>,
 }
 
 /// Bytes of a write and one checksum for each block they touch.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Payload {
-    /// The bytes.
+    /// The data covered by `sums`.
     pub data: Bytes,
     /// Checksums as in [`checksum::sums`], little-endian, eight bytes each.
     pub sums: Bytes,
@@ -70,7 +71,7 @@ impl std::fmt::Debug for Payload {
 }
 
 impl Payload {
-    /// Sums `data`.
+    /// Creates a payload by computing the per-block checksums of `data`.
     pub fn new(extent: Extent, data: Bytes) -> Self {
         let sums: Vec<u8> =
             extent.pieces().flat_map(|p| checksum::sum(&data[p.data]).to_le_bytes()).collect();
@@ -92,11 +93,11 @@ impl Payload {
         self.verify_unless(extent, |_| false)
     }
 
-    /// The same for an image of whole blocks, some of which may be [lost](Self::is_lost).
+    /// Like [`verify`](Self::verify) for a block-aligned image, but accepts [lost](Self::is_lost) blocks.
     ///
     /// # Errors
     ///
-    /// The first block that is neither right nor lost.
+    /// Returns the first block that fails its checksum and is not marked lost.
     pub fn verify_image(&self, extent: Extent) -> Result<(), BadSum> {
         self.verify_unless(extent, |i| self.is_lost(i))
     }
@@ -116,8 +117,8 @@ impl Payload {
         Ok(())
     }
 
-    /// Whether no copy had the right bytes of the `i`-th block of an image: zeroes stand for them, with the checksum of
-    /// what is lost.
+    /// Returns whether block `i` of an image is marked lost because no replica had intact data. A lost block
+    /// is encoded as zeroes with the checksum of the original data.
     pub fn is_lost(&self, i: usize) -> bool {
         const BLOCK: usize = BLOCK_BYTES as usize;
         let block = self.data.get(i * BLOCK..(i + 1) * BLOCK);

@@ -1,16 +1,16 @@
-//! Sizes every process agrees on, and how a volume's byte range falls into segments and blocks.
+//! Cluster-wide sizes, and the mapping of byte ranges to segments, chunks and blocks.
 
 use std::ops::Range;
 
-/// Unit of checksum.
+/// Size of a block, the unit covered by one checksum.
 pub const BLOCK_BYTES: u64 = 4096;
 /// Smallest write; every offset and length is a multiple of it.
 pub const SECTOR_BYTES: u64 = 512;
 /// Unit of tiering and of copying between replicas.
 pub const CHUNK_BYTES: u64 = 1 << 20;
-/// Blocks of a chunk.
+/// Number of blocks per chunk.
 pub const CHUNK_BLOCKS: usize = (CHUNK_BYTES / BLOCK_BYTES) as usize;
-/// Default size of a segment; a cluster may be made with a smaller one.
+/// Default and maximum segment size. A cluster may be initialised with a smaller one.
 pub const SEGMENT_BYTES: u64 = 1 << 30;
 /// Largest volume.
 pub const VOLUME_BYTES_MAX: u64 = 64 << 40;
@@ -24,15 +24,15 @@ pub struct Extent {
     len: u32,
 }
 
-/// Why a byte range is no [`Extent`].
+/// A byte range is not a valid [`Extent`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("range {offset}+{len} bytes is empty, unaligned or reaches past {limit}")]
 pub struct BadExtent {
-    /// First byte.
+    /// Start of the range in bytes.
     pub offset: u64,
-    /// Bytes.
+    /// Length of the range in bytes.
     pub len: u64,
-    /// Where the range must end.
+    /// Maximum allowed end offset.
     pub limit: u64,
 }
 
@@ -63,22 +63,22 @@ impl Extent {
         self.offset() + self.len()
     }
 
-    /// Blocks it touches, in part or whole, numbered within the segment.
+    /// Returns the segment-relative indices of the blocks that the extent overlaps.
     pub fn blocks(self) -> Range<u32> {
         (self.offset() / BLOCK_BYTES) as u32..self.end().div_ceil(BLOCK_BYTES) as u32
     }
 
-    /// Chunks it touches, numbered within the segment.
+    /// Returns the segment-relative indices of the chunks that the extent overlaps.
     pub fn chunks(self) -> Range<u32> {
         (self.offset() / CHUNK_BYTES) as u32..self.end().div_ceil(CHUNK_BYTES) as u32
     }
 
-    /// Whether the two share a block. Ordering is by block: sectors of one block are one register.
+    /// Returns whether both extents touch a common block. Operations are ordered per block, not per sector.
     pub fn shares_block(self, other: Self) -> bool {
         self.blocks().start < other.blocks().end && other.blocks().start < self.blocks().end
     }
 
-    /// The pieces of each touched block: (block, first byte within the block, bytes within `self`).
+    /// Splits the extent at block boundaries.
     pub fn pieces(self) -> impl Iterator<Item = Piece> {
         self.blocks().map(move |block| {
             let base = u64::from(block) * BLOCK_BYTES;
@@ -98,9 +98,9 @@ impl Extent {
 pub struct Piece {
     /// Block, numbered within the segment.
     pub block: u32,
-    /// Where in the block the piece starts, bytes.
+    /// Byte offset of the piece within its block.
     pub within: usize,
-    /// Which bytes of the extent's data it is.
+    /// Byte range of the piece within the extent's data.
     pub data: Range<usize>,
 }
 

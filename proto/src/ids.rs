@@ -22,23 +22,24 @@ macro_rules! id {
 }
 
 id!(
-    /// One meta node: a voter or learner of the Raft group.
+    /// Identifies a meta node: a voter or learner of the Raft group.
     MetaId, "m"
 );
 id!(
-    /// One chunkserver; never reused after removal.
+    /// Identifies a chunkserver. Never reused.
     ServerId, "s"
 );
 id!(
-    /// One run of a chunkserver process, drawn at random at its start. An epoch is served by one run.
+    /// Identifies one run of a chunkserver process; chosen randomly at startup. Only one run may serve an
+    /// epoch.
     RunId, "r"
 );
 id!(
-    /// One volume; never reused after deletion.
+    /// Identifies a volume. Never reused.
     VolumeId, "v"
 );
 id!(
-    /// One copy of a segment on one chunkserver; made with the copy, never reused.
+    /// Identifies a replica of a segment on one chunkserver. Never reused.
     ReplicaId, "c"
 );
 id!(
@@ -50,15 +51,15 @@ id!(
     Sequence, "#"
 );
 id!(
-    /// Raised with each exclusive attachment of a volume; carried by every write.
+    /// Fencing token. Increases with each exclusive attachment of a volume and accompanies every write.
     Token, "t"
 );
 id!(
-    /// One open of a volume by one client; allotted by Raft, so unique in the cluster.
+    /// Identifies a client's attachment to a volume. Assigned through Raft, so unique in the cluster.
     SessionId, "o"
 );
 id!(
-    /// One filling of a learner by a primary, unique among those of its segment; 0 stands for none.
+    /// Identifies a transfer from a primary to a learner. Unique within a segment; 0 means none.
     CopyId, "y"
 );
 id!(
@@ -75,10 +76,11 @@ impl Sequence {
 }
 
 impl CopyId {
-    /// Of what belongs to no copy.
+    /// Marks a message that is not part of a transfer.
     pub const NONE: Self = Self(0);
 
-    /// The one a primary that has led since `since` begins after `last`.
+    /// Returns the transfer id after `last` for a primary that has led since epoch `since`. The epoch sets
+    /// the high bits, so that successive primaries use different ids.
     #[must_use]
     pub fn after(last: Self, since: Epoch) -> Self {
         Self((last.0 + 1).max(since.0 << 24))
@@ -98,7 +100,7 @@ impl Epoch {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct SegmentId {
-    /// Volume it is part of.
+    /// The volume that contains the segment.
     pub volume: VolumeId,
     /// Offset in the volume, in segments.
     pub index: u32,
@@ -144,9 +146,9 @@ impl fmt::Display for OpId {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Position {
-    /// Epoch the entry was first given.
+    /// Epoch in which the entry was first appended.
     pub epoch: Epoch,
-    /// Its place in the log.
+    /// Index of the entry in the log.
     pub sequence: Sequence,
 }
 

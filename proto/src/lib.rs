@@ -1,35 +1,30 @@
-//! What Tidewater's processes must agree on: ids, geometry, checksums, the segment record, the
-//! messages of replication, and their wire formats. And what all of them need: buffers, sockets, sound logs of databases.
+//! Types and protocols shared by all Tidewater processes.
 //!
-//! | module | noun |
+//! | module | contents |
 //! | --- | --- |
-//! | [`ids`] | volumes, segments, replicas, epochs, sequences, tokens |
-//! | [`geometry`] | blocks, chunks, segments; extents and how they split |
-//! | [`checksum`] | xxh3-64 of each block a range touches |
-//! | [`record`] | the segment's Raft record and the changes it can take |
-//! | [`entry`] | one entry of a segment's log |
-//! | [`peer`] | messages between replicas, requests of clients |
-//! | [`frame`], [`header`] | their encoding on the data plane |
-//! | [`link`] | one data-plane connection |
-//! | [`meta_client`] | calls to the metadata cluster, following its leader |
-//! | [`aligned`] | buffers for direct I/O |
-//! | [`rocks_log`] | logs of a database, before RocksDB reads them |
-//! | [`rpc`] | the control plane, generated from `tidewater.proto`; [`convert`] validates it |
+//! | [`ids`] | identifiers and counters |
+//! | [`geometry`] | block, chunk and segment sizes; extents |
+//! | [`checksum`] | per-block xxh3-64 checksums |
+//! | [`record`] | a segment's replica-set configuration, as stored in Raft |
+//! | [`entry`] | segment log entries |
+//! | [`wire`] | data-plane messages and framing; gRPC conversions |
+//! | [`net`] | sockets, framed connections and the meta client |
+//! | [`rpc`] | control-plane types generated from `tidewater.proto` |
+//! | [`aligned`] | pooled buffers for direct I/O |
+//! | [`rocks_log`] | corruption check to run before opening RocksDB |
 
 pub mod aligned;
 pub mod checksum;
-pub mod convert;
 pub mod entry;
-pub mod frame;
 pub mod geometry;
-pub mod header;
 pub mod ids;
-pub mod link;
-pub mod meta_client;
-pub mod peer;
+pub mod net;
 pub mod record;
 pub mod rocks_log;
-pub mod socket;
+pub mod wire;
+
+pub use net::{link, meta_client, socket};
+pub use wire::{convert, frame, header, peer};
 
 /// gRPC messages, clients and servers of the control plane.
 #[allow(missing_docs, clippy::pedantic, clippy::all, unreachable_pub)]

@@ -1,5 +1,5 @@
-//! The segment's Raft record: who holds copies, in which epoch, under which token. Shared by the
-//! metadata state, the chunkservers that obey it and the clients that route by it.
+//! A segment's Raft record: its replicas, epoch and fencing token. Meta nodes store the record, chunkservers
+//! act on it, and clients route by it.
 
 use std::net::SocketAddr;
 
@@ -11,51 +11,50 @@ use crate::ids::{Epoch, Position, ReplicaId, Revision, RunId, SegmentId, ServerI
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Durability {
-    /// When it is in the journal of every member.
+    /// Acknowledge a write once it is in every member's journal.
     #[default]
     Sync,
-    /// When it is in the memory of every member; a flush makes it durable.
+    /// Acknowledge a write once it is in every member's memory. A flush makes it durable.
     Flush,
 }
 
-/// One copy of a segment.
+/// A replica of a segment and its location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// The copy.
+    /// Replica id.
     pub replica: ReplicaId,
-    /// Server that holds it.
+    /// Server that stores the replica.
     pub server: ServerId,
-    /// The copy may be created empty: no primary has been active with it yet. Once false, a server
-    /// without the copy has lost it.
+    /// The replica may be created empty, because no primary has activated with it yet. Once this is false, a
+    /// missing replica counts as lost.
     pub fresh: bool,
 }
 
 /// Replica-set configuration of one segment, as committed by Raft.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentRecord {
-    /// Which segment.
+    /// The segment that this record describes.
     pub segment: SegmentId,
-    /// Raft index of the last change; a receiver ignores what is older than what it has.
+    /// Raft index of the last change. Receivers use it to ignore stale records.
     pub revision: Revision,
     /// Number of this configuration.
     pub epoch: Epoch,
     /// Writes with a lower token are refused.
     pub token: Token,
-    /// Copy that leads; one of `members`.
+    /// The primary replica, which is always in `members`.
     pub primary: ReplicaId,
     /// Process run that may serve this epoch as primary.
     pub primary_run: RunId,
-    /// Every committed entry is on each of these.
+    /// Replicas that hold every committed entry.
     pub members: Vec<Member>,
-    /// Copies that follow without a vote, to be made members by the primary.
+    /// Non-voting replicas, which the primary promotes once they have caught up.
     pub learners: Vec<Member>,
-    /// Learners that are as near as they can be and no more, for their servers are slow: nobody waits for them, and they
-    /// are made no members.
+    /// Learners on slow servers. They follow as best they can, but are neither waited for nor promoted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aside: Vec<ReplicaId>,
-    /// Copies that were members and may come back as learners; nobody writes to them.
+    /// Former members. They receive no writes but may return as learners.
     pub former: Vec<Member>,
-    /// Copies whose ids are retired: their servers delete them.
+    /// Permanently removed replicas, which their servers must delete.
     pub retired: Vec<Member>,
     /// The set never shrinks below this many members.
     pub floor: u8,
@@ -82,32 +81,33 @@ impl SegmentRecord {
         self.members.iter().find(|m| m.replica == replica)
     }
 
-    /// Every copy the record names, with those retired.
+    /// Returns all replicas in the record, including retired ones.
     pub fn copies(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().chain(&self.learners).chain(&self.former).chain(&self.retired)
     }
 
-    /// The copy on `server` that is not retired.
+    /// Returns the replica on `server`, ignoring retired ones.
     pub fn copy_on(&self, server: ServerId) -> Option<&Member> {
         self.members.iter().chain(&self.learners).chain(&self.former).find(|m| m.server == server)
     }
 
-    /// Learners that are to be members.
+    /// Returns the learners that are eligible for promotion.
     pub fn joining(&self) -> impl Iterator<Item = &Member> {
         self.learners.iter().filter(|learner| !self.aside.contains(&learner.replica))
     }
 
-    /// Whether an operator goes on from its only member by force, and the set has yet to be active.
+    /// Returns whether an operator forced recovery from one replica and the new set is not yet active.
     pub fn is_forced(&self) -> bool {
         self.is_salvaged() || self.active == Some(FORCED)
     }
 
-    /// Whether that is from what is left of a damaged copy.
+    /// Returns whether a forced recovery from a damaged replica is pending.
     pub fn is_salvaged(&self) -> bool {
         self.active == Some(SALVAGED)
     }
 
-    /// Whether the primary has reported the current epoch active, if with an older token: it can take up others.
+    /// Returns whether the primary has reported the current epoch active, with any token, and so can accept
+    /// learners.
     pub fn is_served(&self) -> bool {
         self.active.is_some_and(|(epoch, _)| epoch == self.epoch)
     }
@@ -118,42 +118,42 @@ impl SegmentRecord {
     }
 }
 
-/// In place of an epoch and token that were active, in a set that goes on from one copy by force and has yet to be active: its
-/// former members may not follow, for they may have committed what it lacks.
+/// Sentinel for [`SegmentRecord::active`] during a forced recovery from one replica. Former members must not
+/// rejoin, because they may have committed entries that the survivor lacks.
 pub const FORCED: (Epoch, Token) = (Epoch(0), Token(u64::MAX));
-/// The same where a part of that copy is known to be lost.
+/// Like [`FORCED`], when the surviving replica is known to be missing data.
 pub const SALVAGED: (Epoch, Token) = (Epoch(0), Token(u64::MAX - 1));
 
-/// A copy as its server knows it, told to a metadata cluster that is being restored from a backup.
+/// Local state of a replica, reported to a metadata cluster that is being restored from a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyReport {
-    /// Of which segment.
+    /// The replica's segment.
     pub segment: SegmentId,
-    /// Which copy.
+    /// Replica id.
     pub replica: ReplicaId,
-    /// Highest epoch it has promised.
+    /// Highest epoch that the replica has promised.
     pub epoch: Epoch,
-    /// Highest token it knows.
+    /// Highest fencing token that the replica has seen.
     pub token: Token,
-    /// Last entry of its log, durable or not.
+    /// The replica's last log entry, which may not be durable yet.
     pub last: Position,
-    /// A copy into it is under way: it is not whole.
+    /// The replica is incomplete because a transfer to it is in progress.
     pub copying: bool,
-    /// It is good for nothing, and `last` its last committed entry.
+    /// The replica is unusable. `last` is then its last committed entry.
     #[serde(default)]
     pub lost: bool,
-    /// Newest record that this run of its server has been told of the segment.
+    /// Latest segment record that the server has received since it started.
     pub record: Option<SegmentRecord>,
 }
 
-/// What a wrong-epoch refusal and a map lookup tell a client: enough to find the primary.
+/// The information that a client needs to reach a segment's primary.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Route {
-    /// Which segment.
+    /// The segment that this route leads to.
     pub segment: SegmentId,
-    /// Epoch to carry.
+    /// Epoch to send with requests.
     pub epoch: Epoch,
-    /// Server that leads.
+    /// Server that hosts the primary.
     pub primary: ServerId,
     /// Servers of the set, the primary among them.
     pub servers: Vec<ServerId>,
@@ -166,7 +166,7 @@ pub struct ServerAddress {
     pub server: ServerId,
     /// gRPC control port.
     pub control: SocketAddr,
-    /// Data plane, one listener a shard; a segment's is `segment.shard(shards.len())`.
+    /// Data-plane address of each shard, indexed by `segment.shard(shards.len())`.
     pub shards: Vec<SocketAddr>,
 }
 
@@ -187,18 +187,18 @@ impl From<&SegmentRecord> for Route {
 pub enum SetChange {
     /// Take a member out of the set (it becomes former) or drop a learner. Raises the epoch.
     Remove {
-        /// Copy that leaves.
+        /// Replica to remove.
         replica: ReplicaId,
     },
-    /// A member whose copy is lost: out of the set, and its id retired. Raises the epoch.
+    /// Remove a lost member and retire its id. Raises the epoch.
     Lost {
-        /// Copy that is gone.
+        /// The lost replica.
         replica: ReplicaId,
     },
-    /// A member of whose copy a part is lost: out of the set as `Lost`, but it becomes former, for it can catch up from
-    /// what is left. Raises the epoch.
+    /// Remove a member that lost some data. It becomes a former member, since it can catch up from the
+    /// remainder. Raises the epoch.
     Damaged {
-        /// Copy that lacks something.
+        /// The damaged replica.
         replica: ReplicaId,
     },
     /// Make a learner a member; only the serving primary proposes it. Raises the epoch.
@@ -206,7 +206,7 @@ pub enum SetChange {
         /// Learner that has caught up.
         replica: ReplicaId,
     },
-    /// Same set, next epoch: ends a promotion whose outcome the primary no longer wants.
+    /// Raise the epoch without changing the set, which cancels a pending promotion.
     Withdraw,
     /// Another member leads; the old primary stays a member. Raises the epoch.
     Handover {
@@ -218,12 +218,12 @@ pub enum SetChange {
         /// Member that leads from now on.
         to: ReplicaId,
     },
-    /// An operator goes on from one copy alone and accepts the loss of what only others had: their ids are retired.
-    /// Raises the epoch.
+    /// Recover from a single replica at an operator's request. The other replicas are retired, and writes
+    /// held only by them are lost. Raises the epoch.
     Force {
-        /// Member or former member that is left.
+        /// The surviving member or former member.
         keep: ReplicaId,
-        /// It is the only member, a part of it is lost, and it goes on from the rest.
+        /// `keep` is the only member and is missing data; recover from the remainder.
         #[serde(default)]
         damaged: bool,
     },

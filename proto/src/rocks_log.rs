@@ -1,10 +1,11 @@
-//! The logs of a RocksDB database, looked through before RocksDB reads them.
+//! Checks RocksDB log files for corruption that would hang recovery.
 //!
-//! A bit that rots in a record's type can turn it into a type that only recycled logs have. Ours are never recycled, and
-//! RocksDB 11.8 then reads the record for ever ([issue 13333](https://github.com/facebook/rocksdb/issues/13333)). With a
-//! type that does not exist the record's checksum is wrong, and the log ends there as with any other rot.
+//! A bit flip can change a record's type to one that is only valid in recycled logs, which Tidewater never
+//! uses. RocksDB 11.8 then loops forever on that record ([issue
+//! 13333](https://github.com/facebook/rocksdb/issues/13333)). Replacing the type with an undefined one makes
+//! the checksum fail, so RocksDB treats the record as ordinary corruption.
 //!
-//! The format is RocksDB's (`db/log_format.h`): blocks of 32 KiB, of records that do not cross them, each with
+//! A log consists of 32 KiB blocks (`db/log_format.h`). Records never cross blocks, and have this header:
 //!
 //! | offset | size | field |
 //! |---:|---:|---|
@@ -24,34 +25,34 @@ const HEADER_BYTES: usize = 7;
 const TYPE_AT: usize = 6;
 /// Types of records in recycled logs.
 const RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
-/// A type that does not exist.
+/// A record type that RocksDB does not define.
 const UNKNOWN: u8 = 0x7f;
 
-/// Makes every log of the database in `dir` one whose end RocksDB finds. None are changed but those that have rotted.
+/// Overwrites the corrupt record types in `dir` that would hang RocksDB. Intact logs are not modified.
 ///
 /// # Errors
 ///
-/// As the system's, where a log cannot be read or written.
+/// Fails if a log cannot be read or written.
 pub fn mend(dir: &Path) -> io::Result<()> {
     for path in logs(dir)? {
         let log = File::options().read(true).write(true).open(&path)?;
-        for at in rotten(&log)? {
-            tracing::error!(log = %path.display(), at, "a record of the database's log has rotted");
+        for at in corrupt_type_offsets(&log)? {
+            tracing::error!(log = %path.display(), at, "corrupt record type in RocksDB log");
             log.write_all_at(&[UNKNOWN], at)?;
         }
     }
     Ok(())
 }
 
-/// Refuses a database that RocksDB would read for ever, and changes nothing.
+/// Checks, without writing, that the logs in `dir` will not hang RocksDB.
 ///
 /// # Errors
 ///
-/// [`io::ErrorKind::InvalidData`] for such a one; as the system's, where a log cannot be read.
+/// Returns [`io::ErrorKind::InvalidData`] for a corrupt record type, or the error from reading a log.
 pub fn check(dir: &Path) -> io::Result<()> {
     for path in logs(dir)? {
-        if let Some(at) = rotten(&File::open(&path)?)?.first() {
-            let what = format!("{}: the record whose type is at {at} has rotted", path.display());
+        if let Some(at) = corrupt_type_offsets(&File::open(&path)?)?.first() {
+            let what = format!("{}: corrupt record type at offset {at}", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, what));
         }
     }
@@ -71,8 +72,8 @@ fn logs(dir: &Path) -> io::Result<Vec<PathBuf>> {
     files.filter(|path| path.as_ref().map_or(true, is_log)).collect()
 }
 
-/// Where types are that a log of ours never has.
-fn rotten(log: &File) -> io::Result<Vec<u64>> {
+/// Returns the file offsets of type bytes that are only valid in recycled logs.
+fn corrupt_type_offsets(log: &File) -> io::Result<Vec<u64>> {
     let (size, mut found) = (log.metadata()?.len(), Vec::new());
     let mut block = Vec::new();
     for start in (0..size).step_by(BLOCK_BYTES as usize) {
@@ -84,8 +85,8 @@ fn rotten(log: &File) -> io::Result<Vec<u64>> {
     Ok(found)
 }
 
-/// Where in a block the types of its records are. Behind a length that has rotted they are those of no record, but
-/// RocksDB reads no further in that block either.
+/// Returns the offset of each record's type byte in `block`. Offsets after a corrupt length are meaningless
+/// but harmless, since RocksDB skips the rest of that block.
 fn types(block: &[u8]) -> impl Iterator<Item = usize> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -108,7 +109,7 @@ mod tests {
         record
     }
 
-    /// Two blocks: the first is filled up to three bytes, which RocksDB leaves.
+    /// Builds a two-block log. The first block ends in three bytes of padding, too few for a header.
     fn log() -> Vec<u8> {
         let mut log = [record(1, 5), record(131, 0), record(2, 32_739)].concat();
         log.extend([0; 3]);
@@ -123,16 +124,16 @@ mod tests {
         for name in ["000012.log", "MANIFEST-000005", "000013.sst"] {
             fs::write(dir.path().join(name), log()).expect("written");
         }
-        let refused = check(dir.path()).expect_err("rotten");
+        let refused = check(dir.path()).expect_err("the log is corrupt");
         assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
-        mend(dir.path()).expect("mended");
+        mend(dir.path()).expect("repaired");
         check(dir.path()).expect("nothing is left");
-        let mut mended = log();
+        let mut repaired = log();
         for at in [12 + TYPE_AT, BLOCK_BYTES as usize + 12 + TYPE_AT] {
-            mended[at] = UNKNOWN;
+            repaired[at] = UNKNOWN;
         }
         for (name, expected) in
-            [("000012.log", &mended), ("MANIFEST-000005", &mended), ("000013.sst", &log())]
+            [("000012.log", &repaired), ("MANIFEST-000005", &repaired), ("000013.sst", &log())]
         {
             let found = fs::read(dir.path().join(name)).expect("read");
             assert!(found == *expected, "{name}");

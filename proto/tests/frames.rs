@@ -1,4 +1,4 @@
-//! Frames of the data plane: what is encoded decodes to the same, damage is found, and the bytes are pinned.
+//! Data-plane frame tests: round trips, corruption detection and wire-format stability.
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
@@ -69,7 +69,7 @@ fn reply(reply: Reply) -> Frame {
     Frame::Reply { id: 11, reply }
 }
 
-/// One frame of each kind that carries something of its own.
+/// Returns sample frames of every kind except the handshake.
 fn one_of_each(x: Extent) -> Vec<Frame> {
     let block = Extent::new(4096, 4096, 1 << 30).expect("a block");
     let chunk = Extent::new(0, 1 << 20, 1 << 30).expect("a chunk");
@@ -198,7 +198,7 @@ fn one_of_each(x: Extent) -> Vec<Frame> {
     frames
 }
 
-/// Every kind that belongs to a copy of a learner.
+/// Returns a frame of each kind used in a transfer to a learner.
 fn of_a_copy() -> Vec<Frame> {
     let (copy, at, have) = (CopyId(9), position(3), Sequence(2));
     let entry = entry(Change::Activate);
@@ -268,17 +268,13 @@ fn the_bytes_of_every_frame_are_pinned() {
         let all: Vec<u8> = frames.iter().flat_map(encode).collect();
         (frames.len(), all.len(), tidewater_proto::checksum::sum(&all))
     };
-    assert_eq!(
-        pinned(&frames[..BEFORE_ROOM.0]),
-        BEFORE_ROOM,
-        "an acknowledgement with room for any"
-    );
-    assert_eq!(pinned(&frames[..BEFORE_MEND.0]), BEFORE_MEND, "frames that are older than mending");
-    assert_eq!(pinned(&frames[..BEFORE_COPIES.0]), BEFORE_COPIES, "frames of no copy");
-    assert_eq!(pinned(&frames[..BEFORE_GAPS.0]), BEFORE_GAPS, "copies that lack no entries");
-    assert_eq!(pinned(&frames[..BEFORE_EPOCHS.0]), BEFORE_EPOCHS, "copies that tell no epochs");
-    assert_eq!(pinned(&frames[..BEFORE_HOLES.0]), BEFORE_HOLES, "mending without holes");
-    assert_eq!(pinned(&frames[..BEFORE_PARTS.0]), BEFORE_PARTS, "copies that are lost as a whole");
+    assert_eq!(pinned(&frames[..BEFORE_ROOM.0]), BEFORE_ROOM, "frames without space credits");
+    assert_eq!(pinned(&frames[..BEFORE_MEND.0]), BEFORE_MEND, "frames without block repair");
+    assert_eq!(pinned(&frames[..BEFORE_COPIES.0]), BEFORE_COPIES, "frames without transfer ids");
+    assert_eq!(pinned(&frames[..BEFORE_GAPS.0]), BEFORE_GAPS, "transfers without log gaps");
+    assert_eq!(pinned(&frames[..BEFORE_EPOCHS.0]), BEFORE_EPOCHS, "transfers without epochs");
+    assert_eq!(pinned(&frames[..BEFORE_HOLES.0]), BEFORE_HOLES, "repair without holes");
+    assert_eq!(pinned(&frames[..BEFORE_PARTS.0]), BEFORE_PARTS, "frames without partial loss");
     assert_eq!(pinned(&frames), GOLDEN);
 }
 

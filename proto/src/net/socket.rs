@@ -1,9 +1,9 @@
-//! Stream sockets of the data plane. Processes of one host speak through a Unix socket, which costs about
-//! half the CPU of TCP over the loopback (docs/results.md); all others through TCP.
+//! Data-plane stream sockets: Unix sockets within a host, TCP between hosts. A Unix socket uses about half
+//! the CPU of loopback TCP.
 //!
-//! Who listens at a TCP address listens beside it at an abstract Unix address that is named after it,
-//! `tidewater/IP:PORT`. Abstract addresses belong to a network namespace (unix(7)), as the TCP ones do: who can
-//! connect there would have reached the same listener through the loopback.
+//! Each TCP listener also binds the abstract Unix address `tidewater/IP:PORT`. Abstract addresses are scoped
+//! to the network namespace (unix(7)), so any process that can connect to one could also reach the TCP
+//! listener over loopback.
 
 use std::{
     fmt, io,
@@ -20,46 +20,45 @@ use tokio::{
     net::{TcpListener, TcpStream, UnixListener, UnixStream, tcp, unix as local},
 };
 
-/// Congestion control: the one that Linux has had built in, without pacing, since 2.6.19.
+/// TCP congestion control algorithm. CUBIC does not pace, and has been the Linux default since 2.6.19.
 const CONGESTION: &str = "cubic";
-/// Silence after which the system asks whether the other host is there, and how often it asks in vain.
+/// Idle time before the first TCP keepalive probe, and the interval between probes.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 const KEEPALIVES_MAX: u32 = 3;
-/// Time for the other host to take what it was sent. Without it a connection to one that lost its power would be tried
-/// at longer and longer intervals, and be found dead minutes after the host is back.
-const UNTAKEN_MAX: Duration = Duration::from_secs(5);
-/// Bytes that may be on their way within a host, as far as the system allows it.
-const NEAR_BYTES: usize = 4 << 20;
+/// Limit on how long sent data may stay unacknowledged. Without it, retransmission backoff would keep a dead
+/// connection open for minutes after the peer recovers from a power failure.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Requested send buffer size for Unix sockets. The kernel may cap it.
+const UNIX_SEND_BUFFER_BYTES: usize = 4 << 20;
 
 /// A connected socket.
 #[derive(Debug)]
 pub enum Socket {
-    /// To another host, or to one that does not listen nearby.
+    /// A TCP connection, used when the peer has no Unix listener on this host.
     Tcp(TcpStream),
-    /// To a process of this host.
+    /// A Unix socket connection to a process on this host.
     Near(UnixStream),
 }
 
 /// The reading end of a [`Socket`].
 #[derive(Debug)]
 pub enum ReadHalf {
-    /// Of a TCP connection.
+    /// The read half of a TCP connection.
     Tcp(tcp::OwnedReadHalf),
-    /// Of a connection within the host.
+    /// The read half of a Unix socket.
     Near(local::OwnedReadHalf),
 }
 
 /// The writing end of a [`Socket`].
 #[derive(Debug)]
 pub enum WriteHalf {
-    /// Of a TCP connection.
+    /// The write half of a TCP connection.
     Tcp(tcp::OwnedWriteHalf),
-    /// Of a connection within the host.
+    /// The write half of a Unix socket.
     Near(local::OwnedWriteHalf),
 }
 
-/// Listens at a TCP address, and beside it for this host's processes. Connections wait until a
-/// [`Listener`] accepts them.
+/// A bound TCP address and its companion Unix socket. Connections queue until a [`Listener`] accepts them.
 #[derive(Debug)]
 pub struct Bound {
     tcp: std::net::TcpListener,
@@ -75,19 +74,19 @@ pub struct Listener {
 }
 
 impl Socket {
-    /// Connects to who listens at `address`.
+    /// Connects to `address`, preferring its Unix socket if the listener is on this host.
     ///
     /// # Errors
     ///
-    /// That of the TCP connection, if nobody listens nearby either.
+    /// Returns the TCP error if both transports fail.
     pub async fn connect(address: SocketAddr) -> io::Result<Self> {
-        match near_stream(address) {
+        match connect_unix(address) {
             Ok(stream) => Ok(Self::Near(stream)),
             Err(_) => TcpStream::connect(address).await.map(Self::Tcp),
         }
     }
 
-    /// Takes the socket apart, set up for requests and replies.
+    /// Sets the socket options for request-reply traffic and splits the socket into halves.
     ///
     /// # Errors
     ///
@@ -96,7 +95,7 @@ impl Socket {
         match self {
             Self::Tcp(stream) => {
                 tune(&stream)?;
-                net::sockopt::set_tcp_user_timeout(&stream, UNTAKEN_MAX.as_millis() as u32)?;
+                net::sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT.as_millis() as u32)?;
                 let (read, write) = stream.into_split();
                 Ok((ReadHalf::Tcp(read), WriteHalf::Tcp(write)))
             }
@@ -109,7 +108,7 @@ impl Socket {
     }
 }
 
-/// Tells who is at the other end.
+/// Formats the peer's address.
 impl fmt::Display for Socket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -123,22 +122,24 @@ impl fmt::Display for Socket {
 }
 
 impl Bound {
-    /// Listens at `address`; at port 0 the system chooses one.
+    /// Binds `address`. Port 0 selects a free port.
     ///
     /// # Errors
     ///
-    /// That of the TCP socket.
+    /// Fails if the TCP address cannot be bound. Failure to bind the Unix socket is only logged.
     pub fn new(address: SocketAddr) -> io::Result<Self> {
         let tcp = std::net::TcpListener::bind(address)?;
         tcp.set_nonblocking(true)?;
         let address = tcp.local_addr()?;
-        let near = listen_near(address)
-            .inspect_err(|error| tracing::warn!(%address, %error, "cannot listen nearby"))
+        let near = listen_unix(address)
+            .inspect_err(
+                |error| tracing::warn!(%address, %error, "cannot bind Unix socket; using TCP only"),
+            )
             .ok();
         Ok(Self { tcp, near, address })
     }
 
-    /// Where it listens.
+    /// Returns the bound TCP address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -146,21 +147,21 @@ impl Bound {
 }
 
 impl Listener {
-    /// Begins to accept.
+    /// Registers the bound sockets with the current tokio runtime.
     ///
     /// # Errors
     ///
-    /// If a socket cannot be watched. Panics outside a tokio runtime.
+    /// Fails if a socket cannot be registered. Panics outside a runtime.
     pub fn new(bound: Bound) -> io::Result<Self> {
         let near = bound.near.map(UnixListener::from_std).transpose()?;
         Ok(Self { tcp: TcpListener::from_std(bound.tcp)?, near })
     }
 
-    /// The next connection.
+    /// Accepts the next TCP or Unix connection.
     ///
     /// # Errors
     ///
-    /// If the system cannot accept one now.
+    /// Returns the error from `accept(2)`.
     pub async fn accept(&self) -> io::Result<Socket> {
         let Some(near) = &self.near else {
             return Ok(Socket::Tcp(self.tcp.accept().await?.0));
@@ -186,11 +187,11 @@ impl AsyncRead for ReadHalf {
 }
 
 impl WriteHalf {
-    /// Returns when something may be written.
+    /// Waits until the socket is writable.
     ///
     /// # Errors
     ///
-    /// That of the socket.
+    /// Returns any socket error.
     pub async fn writable(&self) -> io::Result<()> {
         match self {
             Self::Tcp(half) => half.writable().await,
@@ -198,11 +199,11 @@ impl WriteHalf {
         }
     }
 
-    /// Writes what there is room for, and tells how many bytes.
+    /// Writes without blocking and returns the number of bytes written.
     ///
     /// # Errors
     ///
-    /// `WouldBlock` if there is no room; else that of the socket.
+    /// Returns `WouldBlock` if the send buffer is full, or any other socket error.
     pub fn try_write_vectored(&self, slices: &[io::IoSlice<'_>]) -> io::Result<usize> {
         match self {
             Self::Tcp(half) => half.try_write_vectored(slices),
@@ -210,11 +211,11 @@ impl WriteHalf {
         }
     }
 
-    /// Ends what is written.
+    /// Shuts down the write direction.
     ///
     /// # Errors
     ///
-    /// That of the socket.
+    /// Returns any socket error.
     pub async fn shutdown(&mut self) -> io::Result<()> {
         match self {
             Self::Tcp(half) => half.shutdown().await,
@@ -223,10 +224,10 @@ impl WriteHalf {
     }
 }
 
-/// Sets a socket up for requests and replies within a data centre: nothing waits to be sent with more,
-/// and nothing is paced. BBR, the default of some systems, paces by timers, which costs a sixth of the
-/// requests a second on a fast link (docs/results.md). A connection whose other host has gone without a word ends
-/// within a minute.
+/// Tunes a TCP socket for request-reply traffic within a data centre.
+///
+/// Disables Nagle's algorithm and avoids BBR, whose timer-based pacing costs about a sixth of the request
+/// rate on a fast link. Keepalives detect a dead peer within a minute.
 ///
 /// # Errors
 ///
@@ -238,33 +239,33 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
     net::sockopt::set_tcp_keepcnt(stream, KEEPALIVES_MAX)?;
     net::sockopt::set_socket_keepalive(stream, true)?;
     if let Err(error) = net::sockopt::set_tcp_congestion(stream, CONGESTION) {
-        tracing::debug!(%error, "congestion control stays the system's");
+        tracing::debug!(%error, "cannot set TCP congestion control; using the system default");
     }
     Ok(())
 }
 
-/// Gives a socket room for a payload of the greatest size. Whether it got all of it shows in speed only.
+/// Enlarges the send buffer to fit the largest payload. Failure affects only throughput.
 pub fn widen(stream: &UnixStream) {
-    if let Err(error) = net::sockopt::set_socket_send_buffer_size(stream, NEAR_BYTES) {
-        tracing::debug!(%error, "the socket's buffer stays the system's");
+    if let Err(error) = net::sockopt::set_socket_send_buffer_size(stream, UNIX_SEND_BUFFER_BYTES) {
+        tracing::debug!(%error, "cannot enlarge the send buffer; using the system default");
     }
 }
 
-fn near_name(address: SocketAddr) -> String {
+fn unix_name(address: SocketAddr) -> String {
     format!("tidewater/{address}")
 }
 
-/// Does not wait: within a host a connection is made at once, or refused.
-fn near_stream(address: SocketAddr) -> io::Result<UnixStream> {
-    let name = SocketAddrUnix::new_abstract_name(near_name(address).as_bytes())?;
+/// Connects to the Unix socket for `address`. A local connect succeeds or fails immediately.
+fn connect_unix(address: SocketAddr) -> io::Result<UnixStream> {
+    let name = SocketAddrUnix::new_abstract_name(unix_name(address).as_bytes())?;
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     net::connect(&socket, &name)?;
     UnixStream::from_std(socket.into())
 }
 
-fn listen_near(address: SocketAddr) -> io::Result<unix::net::UnixListener> {
-    let name = unix::net::SocketAddr::from_abstract_name(near_name(address))?;
+fn listen_unix(address: SocketAddr) -> io::Result<unix::net::UnixListener> {
+    let name = unix::net::SocketAddr::from_abstract_name(unix_name(address))?;
     let listener = unix::net::UnixListener::bind_addr(&name)?;
     listener.set_nonblocking(true)?;
     Ok(listener)
@@ -280,7 +281,7 @@ mod tests {
 
     const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-    /// A socket connects before anybody accepts.
+    /// Returns a connected socket and the listener that has yet to accept it.
     async fn connected() -> (Socket, Listener) {
         let bound = Bound::new(ANY_PORT).expect("a port");
         let from = Socket::connect(bound.address()).await.expect("connects");
@@ -327,7 +328,7 @@ mod tests {
         let socket = Socket::connect(address).await.expect("the TCP listener is there");
         assert!(matches!(socket, Socket::Tcp(_)));
         drop((socket, tcp));
-        let refused = Socket::connect(address).await.expect_err("nobody is there");
+        let refused = Socket::connect(address).await.expect_err("the listener is closed");
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

@@ -9,21 +9,22 @@ use crate::{checksum, frame::FrameError};
 
 /// Bytes of an encoded [`Header`].
 pub const HEADER_BYTES: usize = 160;
-/// `TWF1`.
+/// Magic number that starts every frame.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"TWF1");
 /// Framing version this build speaks.
 pub const VERSION: u8 = 1;
-/// Feature bits that whoever is told of them must know, or refuse the connection; the other half may be passed over.
+/// Mask of mandatory feature bits. A receiver refuses a connection with unknown bits in this mask, and
+/// ignores unknown bits outside it.
 pub const FEATURES_REQUIRED: u64 = 0xffff_ffff;
-/// Feature bit of a second connection between two shards of servers, which carries the copies that are being filled.
+/// Feature bit that marks the second connection between two shards, which carries replica transfers.
 pub const FEATURE_BULK: u64 = 1;
-/// Largest body: a route, a table of applied operations, the checksums of a chunk.
+/// Maximum body size. Bodies hold metadata such as routes, deduplication tables and checksums.
 pub const BODY_BYTES_MAX: u32 = 4 << 20;
 /// Largest payload: a chunk.
 pub const PAYLOAD_BYTES_MAX: u32 = 1 << 20;
 
-/// Header of one frame, little-endian, [`HEADER_BYTES`] long. Behind it: `body_len` bytes of body, then
-/// `payload_len` bytes of payload. Fields a kind does not use are zero; docs/format.md says which it uses.
+/// A little-endian frame header of [`HEADER_BYTES`] bytes, followed on the wire by the body and the payload.
+/// Unused fields are zero; docs/reference/formats.md lists the fields that each kind uses.
 #[derive(
     Clone,
     Copy,
@@ -39,19 +40,20 @@ pub const PAYLOAD_BYTES_MAX: u32 = 1 << 20;
 )]
 #[repr(C)]
 pub struct Header {
-    /// [`MAGIC`].
+    /// Always [`MAGIC`].
     pub magic: U32,
-    /// [`VERSION`].
+    /// Framing version; see [`VERSION`].
     pub version: u8,
-    /// What the frame is: see `frame::Kind`.
+    /// Message type, one of the constants in `frame::kind`.
     pub kind: u8,
-    /// Bit 0: discard (zero requests and entries), present (chunk copies).
+    /// Bit 0 depends on the kind: for example, discard on a zero request, or image present on a chunk
+    /// transfer.
     pub flags: U16,
     /// Bytes of body.
     pub body_len: U32,
     /// Bytes of payload.
     pub payload_len: U32,
-    /// Correlates a reply with its request, or numbers a lease.
+    /// Request id, lease number or transfer id, depending on the kind.
     pub request: U64,
     /// Volume of the segment.
     pub volume: U64,
@@ -65,25 +67,25 @@ pub struct Header {
     pub len: U32,
     /// Epoch of the sender.
     pub epoch: U64,
-    /// Token.
+    /// Fencing token.
     pub token: U64,
     /// Session of the operation.
     pub session: U64,
-    /// Its number.
+    /// Operation number within the session.
     pub number: U64,
-    /// Lowest open number of the session.
+    /// The session's lowest outstanding operation number.
     pub lowest_open: U64,
-    /// Copy that sends.
+    /// Sending replica.
     pub from: U64,
-    /// Copy it is for.
+    /// Destination replica.
     pub to: U64,
-    /// Epoch of the position the frame is about.
+    /// Epoch of the log position that the frame refers to.
     pub position_epoch: U64,
-    /// Sequence of it.
+    /// Sequence number that goes with `position_epoch`.
     pub position: U64,
     /// Epoch of the entry before, or of a second position.
     pub previous_epoch: U64,
-    /// Sequence of it.
+    /// Sequence number that goes with `previous_epoch`.
     pub previous: U64,
     /// Commit point.
     pub commit: U64,
@@ -96,7 +98,7 @@ pub struct Header {
 const _: () = assert!(size_of::<Header>() == HEADER_BYTES);
 
 impl Header {
-    /// Fills in magic, version and checksum, and gives the bytes.
+    /// Fills in the magic, version and checksum, and returns the encoded header.
     #[must_use]
     pub fn seal(mut self) -> [u8; HEADER_BYTES] {
         self.magic = MAGIC.into();
@@ -111,7 +113,7 @@ impl Header {
     ///
     /// # Errors
     ///
-    /// The first of them that is wrong; nothing of the stream can be trusted after that.
+    /// Returns the first failed check. The rest of the stream cannot be trusted after an error.
     pub fn parse(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let header: Self = zerocopy::transmute!(*bytes);
         if header.magic.get() != MAGIC {

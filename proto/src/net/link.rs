@@ -1,6 +1,7 @@
-//! One data-plane connection: frames in, frames out. Single-threaded: both ends of a link live in one
-//! `LocalSet`, requests are handled where they are read, and what is queued in one turn of the loop goes
-//! out in one vectored write.
+//! A framed data-plane connection.
+//!
+//! The reader and writer run in one `LocalSet`, so requests are handled on the thread that reads them. Frames
+//! queued during one event-loop turn are batched into a vectored write.
 
 use std::{cell::RefCell, collections::VecDeque, io, rc::Rc};
 
@@ -14,11 +15,11 @@ use crate::{
     socket::{ReadHalf, Socket, WriteHalf},
 };
 
-/// Bytes asked of the socket at once; many small frames fit.
+/// Read buffer size, large enough to receive many small frames per system call.
 const READ_BYTES: usize = 128 << 10;
-/// Slices of one vectored write.
+/// Maximum number of slices per vectored write.
 const SLICES: usize = 64;
-/// Room made for headers and bodies at once; one allocation is for many frames.
+/// Allocation size for encoded headers and bodies. Many frames share one allocation.
 const HEAD_BYTES: usize = 64 << 10;
 
 /// Why a link ended.
@@ -27,13 +28,12 @@ pub enum LinkError {
     /// The socket failed.
     #[error("connection failed")]
     Io(#[from] io::Error),
-    /// The other side sent what is no frame.
+    /// The peer sent an invalid frame.
     #[error("bad frame")]
     Frame(#[from] FrameError),
 }
 
-/// Takes a connected socket apart into its reading and writing ends, and the task that must run for
-/// anything to be written.
+/// Splits a socket into a frame reader, a frame sender and a [`Writer`], which the caller must run.
 ///
 /// # Errors
 ///
@@ -45,24 +45,24 @@ pub fn split(socket: Socket) -> Result<(FrameReader, FrameSender, Writer), LinkE
     Ok((reader, FrameSender { queue: Rc::clone(&queue) }, Writer { socket: write, queue }))
 }
 
-/// The writing end of a connected socket, and its task, for who reads the socket in a way of their own.
+/// Creates only the sending side of a link, for callers that have their own reader.
 pub fn writer(socket: WriteHalf) -> (FrameSender, Writer) {
     let queue = Rc::new(Queue::default());
     (FrameSender { queue: Rc::clone(&queue) }, Writer { socket, queue })
 }
 
-/// The reading end.
+/// The receiving half of a link.
 pub struct FrameReader {
     socket: ReadHalf,
     buffer: BytesMut,
 }
 
 impl FrameReader {
-    /// The next frame; none when the other side closed between two frames.
+    /// Reads the next frame. Returns `None` if the peer closed the connection between frames.
     ///
     /// # Errors
     ///
-    /// [`LinkError`] if the socket fails, closes within a frame, or carries what is no frame.
+    /// Fails on a socket error, or on a truncated or invalid frame.
     pub async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
         if !self.fill(HEADER_BYTES).await? {
             return Ok(None);
@@ -125,7 +125,7 @@ struct Queue {
 
 #[derive(Default)]
 struct QueueState {
-    /// Headers and bodies not yet cut off into `slices`.
+    /// Encoded headers and bodies not yet moved to `slices`.
     head: BytesMut,
     slices: VecDeque<Bytes>,
     bytes: usize,
@@ -141,14 +141,14 @@ impl QueueState {
     }
 }
 
-/// The writing end; clones share one queue.
+/// The sending half of a link. Clones share one queue.
 #[derive(Clone)]
 pub struct FrameSender {
     queue: Rc<Queue>,
 }
 
 impl FrameSender {
-    /// Queues a frame. It is dropped if the link has ended: whoever reads the link finds out.
+    /// Queues a frame. If the link is closed, the frame is dropped; the reader reports the failure.
     pub fn send(&self, frame: &Frame) {
         let mut state = self.queue.state.borrow_mut();
         if state.closed {
@@ -168,12 +168,12 @@ impl FrameSender {
         self.queue.wake.notify_one();
     }
 
-    /// Bytes queued and not yet taken by the socket. Callers bound what they have in flight by it.
+    /// Returns the number of queued bytes not yet written. Callers use it for backpressure.
     pub fn queued_bytes(&self) -> usize {
         self.queue.state.borrow().bytes
     }
 
-    /// Ends the link once what is queued is written.
+    /// Closes the link after the queued frames are written.
     pub fn close(&self) {
         self.queue.state.borrow_mut().closed = true;
         self.queue.wake.notify_one();
@@ -185,7 +185,7 @@ impl FrameSender {
     }
 }
 
-/// The task that writes what is queued.
+/// The task that writes queued frames to the socket.
 pub struct Writer {
     socket: WriteHalf,
     queue: Rc<Queue>,
@@ -227,7 +227,7 @@ impl Writer {
         }
     }
 
-    /// The slices for one write, shared with the queue.
+    /// Returns the slices for the next write without removing them from the queue.
     fn batch(&self) -> Vec<Bytes> {
         let mut state = self.queue.state.borrow_mut();
         state.cut();

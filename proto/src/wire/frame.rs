@@ -11,10 +11,10 @@ use crate::{
 pub use decode::decode;
 pub use encode::encode;
 
-/// Bytes that are no frame, or a frame no correct peer sends. The connection is closed.
+/// A corrupt or invalid frame. The receiver closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// Not a frame at all.
+    /// The header does not start with the magic number.
     #[error("bad magic {found:#010x}")]
     Magic {
         /// First four bytes.
@@ -26,13 +26,13 @@ pub enum FrameError {
         /// Version in the header.
         found: u8,
     },
-    /// Header damaged.
+    /// The header does not match its checksum.
     #[error("header checksum mismatch")]
     HeaderSum,
-    /// Body damaged.
+    /// The body does not match its checksum.
     #[error("body checksum mismatch")]
     BodySum,
-    /// Longer than any frame may be.
+    /// The body or payload exceeds its size limit.
     #[error("frame too long: body {body}, payload {payload} bytes")]
     TooLong {
         /// Bytes of body.
@@ -43,13 +43,13 @@ pub enum FrameError {
     /// Unknown kind.
     #[error("unknown frame kind {kind}")]
     Kind {
-        /// The kind.
+        /// The header's kind byte.
         kind: u8,
     },
-    /// Fields that contradict each other.
+    /// The fields are invalid for this kind of frame.
     #[error("malformed frame of kind {kind}")]
     Malformed {
-        /// The kind.
+        /// The header's kind byte.
         kind: u8,
     },
 }
@@ -57,35 +57,35 @@ pub enum FrameError {
 /// One message on the data plane.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Frame {
-    /// First frame of who connects.
+    /// Handshake sent by the connecting side.
     Hello(rpc::Hello),
-    /// First frame of who accepts.
+    /// Handshake response from the accepting side.
     Welcome(rpc::Welcome),
-    /// A client asks.
+    /// A client request.
     Request {
         /// Correlates the reply; unique among those open on the connection.
         id: u64,
-        /// What is asked.
+        /// The requested operation.
         request: Request<Payload>,
     },
-    /// The server answers.
+    /// The server's reply to a client request.
     Reply {
-        /// As in the request.
+        /// Id of the request being answered.
         id: u64,
-        /// The answer.
+        /// The result of the request.
         reply: Reply,
     },
-    /// Between copies of a segment.
+    /// A replication message between replicas of a segment.
     Peer(Wire),
     /// Lease messages of many segments between one pair of servers.
     Leases(Vec<Wire>),
-    /// Between copies of a segment, of which one has blocks that have gone wrong.
+    /// A block repair message between replicas of a segment.
     Mend(Mend),
 }
 
 macro_rules! kinds {
     ($($name:ident = $value:literal),* $(,)?) => {
-        /// The kinds of frames; pinned, see docs/format.md.
+        /// Frame kind numbers. These are part of the wire format: see docs/reference/formats.md.
         mod kind { $(pub(super) const $name: u8 = $value;)* }
     };
 }
@@ -105,7 +105,7 @@ const CHANGE_ACTIVATE: u32 = 0;
 const CHANGE_WRITE: u32 = 1;
 const CHANGE_ZERO: u32 = 2;
 const FLAG: u16 = 1;
-/// In a list of chunks: the chunk's image follows.
+/// Bit set on a chunk index in `CopyBegin` if the transfer will send that chunk's image.
 const CHUNK_FOLLOWS: u32 = 1 << 31;
 /// Bytes of one lease message in a [`Frame::Leases`] body: kind, volume, segment, from, to, epoch, number.
 const LEASE_BYTES: usize = 48;

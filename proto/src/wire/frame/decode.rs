@@ -1,4 +1,4 @@
-//! Bytes to messages.
+//! Frame decoding and validation.
 
 use bytes::Bytes;
 
@@ -22,8 +22,8 @@ use crate::{
     rpc,
 };
 
-/// Decodes a frame from its parsed header, body and payload. Does not verify the payload against its
-/// checksums: who uses the bytes does.
+/// Decodes a frame from its parsed header, body and payload. The consumer of the payload must verify its
+/// checksums.
 ///
 /// # Errors
 ///
@@ -95,7 +95,7 @@ impl Decoder<'_> {
         self.header.flags.get() & FLAG != 0
     }
 
-    /// The payload with its checksums, of the length that `extent` demands.
+    /// Returns the payload and its checksums after checking their lengths against `extent`.
     fn data(&self, extent: Extent) -> Result<Payload, FrameError> {
         let sums = extent.blocks().len() * 8;
         if self.payload.len() as u64 != extent.len() || self.body.len() != sums {
@@ -335,7 +335,7 @@ impl Decoder<'_> {
         })
     }
 
-    /// A body of numbers.
+    /// Parses the body as little-endian `u32` values.
     fn words(&self) -> Result<Vec<u32>, FrameError> {
         let (words, []) = self.body.as_chunks::<4>() else { return Err(self.malformed()) };
         Ok(words.iter().map(|word| u32::from_le_bytes(*word)).collect())

@@ -1,4 +1,4 @@
-//! Calls to the metadata cluster: finds the leader, follows it, gives up after a deadline.
+//! A metadata cluster client that follows the leader and retries until a deadline.
 
 use std::{
     collections::BTreeMap,
@@ -21,52 +21,51 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// How a node that does not lead names the leader; empty where it knows of none.
+/// gRPC metadata key in which a follower returns the leader's address. The value is empty if unknown.
 const LEADER_KEY: &str = "tidewater-leader";
-/// Time for a TCP connection to a meta node.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// A node from which nothing has come for this time is asked for a sign of life, and given up after as much again:
-/// a watch of a node that hangs or is cut off would wait for ever, and TCP would try for minutes.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
-/// How long a watch lasts at most. With the next one its client learns which meta nodes there are by then.
+/// HTTP/2 keepalive interval and timeout. Without keepalives, a watch on a hung or partitioned node would
+/// wait indefinitely.
+const KEEPALIVE: Duration = Duration::from_secs(1);
+/// Maximum lifetime of a watch. Restarting the watch refreshes the list of meta nodes.
 const WATCH_MAX: Duration = Duration::from_mins(1);
 /// Pause after each endpoint failed once, so that a cluster without a leader is not hammered.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
-/// Largest answer: the segments of a 64 TiB volume.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// Addresses remembered beside the given ones; leaders that were named.
+/// Maximum response size, enough for the segment records of a 64 TiB volume.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// Limit on the number of addresses learned from redirects and membership lists.
 const ADDRESSES_MAX: usize = 64;
 
 /// A call that the metadata cluster refused, or that did not reach it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetaError {
-    /// What went wrong.
+    /// The error category.
     pub code: MetaCode,
-    /// The server's words, for people.
+    /// Human-readable description.
     pub message: String,
 }
 
-/// What went wrong with a call.
+/// The category of a [`MetaError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MetaCode {
     /// No such volume, program, server or segment.
     NotFound,
     /// The name is taken.
     Exists,
-    /// The state does not allow it: attached, stale, wrong phase.
+    /// The current state forbids the call, for example because the volume is attached or the epoch is stale.
     Conflict,
-    /// Malformed.
+    /// The request is malformed.
     Invalid,
-    /// No placement: too few servers with room.
+    /// Too few servers have free space for the placement.
     NoRoom,
-    /// No meta node answered, or none of them leads. Whether the call took effect is open.
+    /// No leader could be reached. The call may have taken effect.
     Unreachable,
-    /// No answer in time. Whether the call takes effect is open.
+    /// The call timed out and may still take effect.
     TimedOut,
-    /// The name is taken, or what was to be removed is not there, and a first try of the same call was not answered:
-    /// either that try did it, or somebody else.
+    /// A retry returned "already exists" or "not found" after an unanswered attempt. Either that attempt or
+    /// another client made the change.
     Unknown,
-    /// The server does not know the call.
+    /// The server does not implement the call.
     Unsupported,
     /// The server failed.
     Internal,
@@ -76,7 +75,7 @@ impl fmt::Display for MetaError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.code {
             MetaCode::Unreachable => write!(f, "metadata cluster unreachable: {}", self.message),
-            MetaCode::TimedOut => write!(f, "it may still take effect: {}", self.message),
+            MetaCode::TimedOut => write!(f, "{}; the request may still take effect", self.message),
             MetaCode::NotFound
             | MetaCode::Exists
             | MetaCode::Conflict
@@ -87,7 +86,7 @@ impl fmt::Display for MetaError {
             MetaCode::Unknown => {
                 write!(
                     f,
-                    "{}, perhaps by this call, whose first try was not answered",
+                    "{}; an earlier, unanswered attempt of this request may have succeeded",
                     self.message
                 )
             }
@@ -98,7 +97,7 @@ impl fmt::Display for MetaError {
 impl std::error::Error for MetaError {}
 
 impl MetaError {
-    /// Whether another try may succeed by itself.
+    /// Returns whether a retry may succeed without intervention.
     pub fn is_transient(&self) -> bool {
         matches!(self.code, MetaCode::Unreachable | MetaCode::TimedOut)
     }
@@ -127,40 +126,40 @@ impl From<&Status> for MetaError {
     }
 }
 
-/// How long a call may take.
+/// Timeouts for a call to the metadata cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Patience {
-    /// One node's time to answer.
+    /// Timeout for each attempt.
     pub per_try: Duration,
-    /// All tries together.
+    /// Timeout for the call, including all retries.
     pub total: Duration,
 }
 
-/// News of a watch, until it ends.
+/// The stream of updates from a watch.
 pub type News = LocalBoxStream<'static, Result<rpc::WatchReply, MetaError>>;
 
-/// Client of all meta nodes. Bound to the runtime that first uses it.
+/// A client for the metadata cluster, bound to the runtime that first uses it.
 pub struct MetaClient {
-    /// A lock, because calls of many tasks share it; never held across an await.
+    /// Shared by concurrent calls. The lock is never held across an await.
     nodes: Mutex<Nodes>,
 }
 
 struct Nodes {
-    /// Those that were given, then those that were learned of.
+    /// The `given` configured addresses, followed by discovered ones.
     addresses: Vec<String>,
     given: usize,
     current: usize,
     channels: BTreeMap<String, Channel>,
 }
 
-/// Where an address leads, and how a meta node is connected to, also by others of its kind.
+/// Builds the gRPC endpoint for a meta node, with the connection settings used by clients and Raft peers.
 ///
 /// # Errors
 ///
 /// `Invalid` if it is not `host:port`.
 pub fn endpoint(address: &str) -> Result<Endpoint, MetaError> {
     let invalid = |why: String| {
-        let message = format!("{address:?} is not the address of a meta node, HOST:PORT: {why}");
+        let message = format!("invalid meta node address {address:?} (expected HOST:PORT): {why}");
         MetaError { code: MetaCode::Invalid, message }
     };
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
@@ -171,8 +170,8 @@ pub fn endpoint(address: &str) -> Result<Endpoint, MetaError> {
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
-        .http2_keep_alive_interval(SIGN_OF_LIFE)
-        .keep_alive_timeout(SIGN_OF_LIFE))
+        .http2_keep_alive_interval(KEEPALIVE)
+        .keep_alive_timeout(KEEPALIVE))
 }
 
 impl Nodes {
@@ -185,13 +184,13 @@ impl Nodes {
             self.channels.insert(address, channel.clone());
             channel
         };
-        let client = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let client = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         Ok((self.current, client))
     }
 
-    /// Goes to the leader that was named, or else to the next node. Nothing to do if another call
-    /// has gone on already. True if all nodes have had their turn.
-    fn move_on(&mut self, failed: usize, leader: Option<&str>) -> bool {
+    /// Switches from the `failed` node to the hinted leader, or else to the next node, unless a concurrent
+    /// call has already switched. Returns true when the rotation wraps around.
+    fn fail_over(&mut self, failed: usize, leader: Option<&str>) -> bool {
         if self.current != failed {
             return false;
         }
@@ -208,7 +207,8 @@ impl Nodes {
         leader.is_none() && self.current == 0
     }
 
-    /// The cluster has these nodes now. Whoever answers is kept in any case, and an address that leads nowhere is passed over.
+    /// Replaces the discovered addresses with the current membership. Keeps the node in use and skips invalid
+    /// addresses.
     fn learned(&mut self, nodes: impl Iterator<Item = String>) {
         let nodes = nodes.filter(|address| endpoint(address).is_ok());
         let current = self.addresses[self.current].clone();
@@ -231,7 +231,7 @@ impl MetaClient {
     /// `Invalid` if there are none, or one is malformed.
     pub fn new(endpoints: &[String]) -> Result<Self, MetaError> {
         if endpoints.is_empty() {
-            let message = "no endpoint of a meta node given".to_owned();
+            let message = "at least one meta node address is required".to_owned();
             return Err(MetaError { code: MetaCode::Invalid, message });
         }
         let addresses: Vec<_> = endpoints
@@ -250,11 +250,11 @@ impl MetaClient {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a watch, which has so much time to begin, and asks which meta nodes there are.
+    /// Starts a watch and refreshes the list of meta nodes. `patience` applies only to starting the watch.
     ///
     /// # Errors
     ///
-    /// [`MetaError`], here and as the last of the news.
+    /// Fails if the watch cannot be started. A later failure is the stream's last item.
     pub async fn begin_watch(
         &self,
         patience: Patience,
@@ -264,14 +264,14 @@ impl MetaClient {
         let news = self.call(patience, watch).await?;
         self.learn(patience).await;
         let next = |mut news: Streaming<rpc::WatchReply>| async move {
-            let told = news.message().await.map_err(|status| MetaError::from(&status))?;
-            Ok(told.map(|told| (told, news)))
+            let update = news.message().await.map_err(|status| MetaError::from(&status))?;
+            Ok(update.map(|update| (update, news)))
         };
         Ok(stream::try_unfold(news, next).take_until(sleep(WATCH_MAX)).boxed_local())
     }
 
-    /// Asks which meta nodes there are, for whoever runs longer than those that it was given. No answer changes nothing, nor
-    /// that of a node without a leader, which may be new or removed.
+    /// Refreshes the list of meta nodes, since a client may outlive all its configured nodes. Ignores errors,
+    /// and replies from a node without a leader, which may be new or removed.
     async fn learn(&self, patience: Patience) {
         let ask = |mut meta: Grpc<Channel>| async move { meta.status(rpc::StatusRequest {}).await };
         if let Ok(status) = self.call(patience, ask).await
@@ -281,11 +281,11 @@ impl MetaClient {
         }
     }
 
-    /// Calls until a node answers for good or the patience ends.
+    /// Runs `call`, following leader redirects and retrying transient failures until `patience` expires.
     ///
     /// # Errors
     ///
-    /// [`MetaError`].
+    /// Returns the first permanent error, or the last transient one.
     pub async fn call<R, F, Fut>(&self, patience: Patience, call: F) -> Result<R, MetaError>
     where
         F: FnMut(Grpc<Channel>) -> Fut,
@@ -294,11 +294,11 @@ impl MetaClient {
         self.run(patience, &[MetaCode::Exists], call).await
     }
 
-    /// As [`call`](Self::call), for one after which something is not there any more, or not by its name.
+    /// Like [`call`](Self::call), for a request that removes or renames an object.
     ///
     /// # Errors
     ///
-    /// [`MetaError`].
+    /// As for `call`, except that "not found" after an unanswered attempt becomes [`MetaCode::Unknown`].
     pub async fn call_to_remove<R, F, Fut>(
         &self,
         patience: Patience,
@@ -311,7 +311,8 @@ impl MetaClient {
         self.run(patience, &[MetaCode::Exists, MetaCode::NotFound], call).await
     }
 
-    /// `own` are refusals that an earlier try of the same call may be the reason of.
+    /// The retry loop. `own` lists errors that an earlier, unanswered attempt could have caused by
+    /// succeeding.
     async fn run<R, F, Fut>(
         &self,
         patience: Patience,
@@ -332,7 +333,7 @@ impl MetaClient {
             let status = match timeout(patience.per_try.min(left), call(client)).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("no answer in time"),
+                Err(_) => Status::deadline_exceeded("timed out waiting for the metadata cluster"),
             };
             let mut error = MetaError::from(&status);
             if unanswered && own.contains(&error.code) {
@@ -341,16 +342,18 @@ impl MetaClient {
             if !error.is_transient() || Instant::now() >= deadline {
                 return Err(error);
             }
-            unanswered |= !is_untouched(&status);
+            unanswered |= !had_no_effect(&status);
             let leader = status.metadata().get(LEADER_KEY).and_then(|v| v.to_str().ok());
             let leader = leader.filter(|l| !l.is_empty());
-            let round_over = self.nodes().move_on(node, leader);
-            // Until there is another leader, who is left may name the one that is gone.
+            let round_over = self.nodes().fail_over(node, leader);
+            // Followers may redirect to a dead leader until the next election, so also pause by attempt
+            // count.
             let all_tried = tries % self.nodes().addresses.len() == 0;
-            if round_over || all_tried || leader.is_some() && error_repeats(node, &self.nodes()) {
+            if round_over || all_tried || leader.is_some() && redirects_to_self(node, &self.nodes())
+            {
                 sleep(ROUND_PAUSE.min(deadline.saturating_duration_since(Instant::now()))).await;
             }
-            // A last try that has no time to reach anybody would say nothing but that.
+            // An attempt with too little time left would only replace this error with a timeout.
             if deadline.saturating_duration_since(Instant::now()) < enough {
                 return Err(error);
             }
@@ -358,8 +361,8 @@ impl MetaClient {
     }
 }
 
-/// Whether the call has certainly done nothing: it reached nobody, or a node that does not lead.
-fn is_untouched(status: &Status) -> bool {
+/// Returns whether the attempt certainly had no effect: it failed to connect, or reached a follower.
+fn had_no_effect(status: &Status) -> bool {
     if status.metadata().contains_key(LEADER_KEY) {
         return true;
     }
@@ -368,8 +371,8 @@ fn is_untouched(status: &Status) -> bool {
         .any(|error| error.downcast_ref::<ConnectError>().is_some())
 }
 
-/// A node that names itself the leader and yet refuses is about to change its mind.
-fn error_repeats(node: usize, nodes: &Nodes) -> bool {
+/// Returns whether `node` redirected to itself, which happens briefly during a leadership change.
+fn redirects_to_self(node: usize, nodes: &Nodes) -> bool {
     nodes.current == node
 }
 
@@ -382,16 +385,16 @@ mod tests {
         Nodes { addresses, given: 3, current: 0, channels: BTreeMap::new() }
     }
 
-    /// By and by all nodes that were given may be replaced, and none of them is left to name the leader.
+    /// Every configured node may eventually be replaced, leaving none to redirect to the leader.
     #[test]
     fn nodes_that_are_there_now_are_known_besides_those_that_were_given() {
         let mut nodes = nodes();
-        assert!(!nodes.move_on(0, Some("d:1")));
+        assert!(!nodes.fail_over(0, Some("d:1")));
         nodes.learned(["d:1", "a:1", "e:1"].map(str::to_owned).into_iter());
         assert_eq!(nodes.addresses, ["a:1", "b:1", "c:1", "d:1", "e:1"]);
         nodes.learned(["e:1", "f:1"].map(str::to_owned).into_iter());
         assert_eq!(nodes.addresses, ["a:1", "b:1", "c:1", "e:1", "f:1", "d:1"]);
-        assert_eq!(nodes.addresses[nodes.current], "d:1", "it answers");
+        assert_eq!(nodes.addresses[nodes.current], "d:1", "the node in use is kept");
     }
 
     #[test]
@@ -401,7 +404,7 @@ mod tests {
             assert_eq!(given.err().map(|error| error.code), Some(MetaCode::Invalid), "{address}");
             let mut nodes = nodes();
             nodes.learned(["d:1", address].map(str::to_owned).into_iter());
-            nodes.move_on(0, Some(address));
+            nodes.fail_over(0, Some(address));
             assert_eq!(nodes.addresses, ["a:1", "b:1", "c:1", "d:1"]);
         }
         assert!(MetaClient::new(&["[fd00::2]:7404".to_owned()]).is_ok());
@@ -410,13 +413,13 @@ mod tests {
     #[test]
     fn a_named_leader_is_followed_even_if_it_was_unknown() {
         let mut nodes = nodes();
-        assert!(!nodes.move_on(0, Some("c:1")));
+        assert!(!nodes.fail_over(0, Some("c:1")));
         assert_eq!(nodes.current, 2);
-        assert!(!nodes.move_on(2, Some("d:1")));
+        assert!(!nodes.fail_over(2, Some("d:1")));
         assert_eq!(nodes.addresses[nodes.current], "d:1");
     }
 
-    /// What a call ends with whose tries are answered so, one after the other.
+    /// Returns the error code of a call whose attempts receive `answers` in order.
     async fn call_answered(answers: Vec<Status>) -> MetaCode {
         let meta = MetaClient::new(&["a:1".to_owned(), "b:1".to_owned()]).expect("addresses");
         let limit = Duration::from_secs(10);
@@ -471,9 +474,9 @@ mod tests {
     #[test]
     fn without_a_leader_every_node_has_its_turn() {
         let mut nodes = nodes();
-        assert!(!nodes.move_on(0, None));
-        assert!(!nodes.move_on(0, None), "another call has gone on already");
-        assert!(!nodes.move_on(1, None));
-        assert!(nodes.move_on(2, None), "the round is over");
+        assert!(!nodes.fail_over(0, None));
+        assert!(!nodes.fail_over(0, None), "another call already switched nodes");
+        assert!(!nodes.fail_over(1, None));
+        assert!(nodes.fail_over(2, None), "the round is over");
     }
 }

@@ -1,4 +1,4 @@
-//! What replicas of one segment say to each other. Rules: docs/protocol.md.
+//! Replication messages, client requests and replies. See docs/internals/protocol.md for the rules.
 
 use crate::{
     entry::{Entry, Payload},
@@ -7,57 +7,56 @@ use crate::{
     record::Route,
 };
 
-/// A message between two copies of a segment.
+/// A message between two replicas of a segment.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Envelope<P> {
-    /// Which segment.
+    /// The segment being replicated.
     pub segment: SegmentId,
-    /// Copy that sends.
+    /// Sending replica.
     pub from: ReplicaId,
-    /// Copy it is for.
+    /// Destination replica.
     pub to: ReplicaId,
     /// Epoch the sender is in.
     pub epoch: Epoch,
-    /// What it says.
+    /// Message body.
     pub message: PeerMessage<P>,
 }
 
 /// Body of an [`Envelope`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum PeerMessage<P> {
-    /// A primary, or a former one, to another copy.
+    /// A message from a current or former primary to another replica.
     Primary(FromPrimary<P>),
-    /// Another copy to a primary.
+    /// A message from a replica to the primary.
     Answer(ToPrimary<P>),
 }
 
-/// What a primary says to a member or learner.
+/// A message from a primary to a member or learner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum FromPrimary<P> {
-    /// The next entry, behind `previous`.
+    /// Appends an entry after `previous`.
     Append {
         /// Entry before this one in the primary's log.
         previous: Position,
-        /// The entry.
+        /// The entry to append.
         entry: Entry<P>,
         /// The primary's commit point.
         commit: Sequence,
-        /// The copy that it belongs to; none for a peer that is whole.
+        /// The transfer in progress, or [`CopyId::NONE`] if the receiver is complete.
         copy: CopyId,
     },
-    /// The log up to `last` should be there, and the commit point. Sent when idle and after a
-    /// reconnection.
+    /// Announces the primary's last entry and commit point. Sent when idle and after reconnecting.
     Commit {
         /// Last entry of the primary's log.
         last: Position,
         /// The primary's commit point.
         commit: Sequence,
-        /// As in `Append`.
+        /// The transfer in progress, or [`CopyId::NONE`] if the receiver is complete.
         copy: CopyId,
     },
-    /// A new primary: what do you hold? Answered once no older lease can be alive.
+    /// A new primary requests the member's log position. The member replies once all older leases have ended.
     Query,
-    /// A new primary to the member with the longest tail: send your entries from here on.
+    /// A new primary requests missing entries from the member with the most advanced log.
     Fetch {
         /// First sequence wanted.
         from: Sequence,
@@ -72,137 +71,139 @@ pub enum FromPrimary<P> {
         /// Number of the highest request given back.
         number: u64,
     },
-    /// A copy begins. Entries behind `at` come as `Append`, the chunks in `follow` as `CopyChunk`; chunks
-    /// not in `live` are dropped. An entry that only changes chunks whose image is yet to be read comes
-    /// as [`Change::Activate`](crate::entry::Change::Activate): this copy's image shows it, another's may not.
+    /// Starts a transfer to a learner, which drops any chunks not in `live`.
+    ///
+    /// Entries after `at` arrive as `Append`, and the chunks in `follow` as `CopyChunk`. An entry that only
+    /// affects chunks not yet read is sent as a no-op [`Change::Activate`](crate::entry::Change::Activate).
+    /// Its effect is in this transfer's images, but not necessarily in those of another transfer.
     CopyBegin {
-        /// Its number; all that belongs to it bears it.
+        /// Transfer id, carried by every message of the transfer.
         copy: CopyId,
         /// The primary's commit point.
         at: Position,
-        /// Where the learner's own copy ended, as it said.
+        /// Sequence up to which the learner reported having data.
         have: Sequence,
         /// Chunks that hold data at the primary.
         live: Vec<u32>,
-        /// Those of them that changed since `have`.
+        /// The live chunks that will be sent because they changed after `have`.
         follow: Vec<u32>,
     },
-    /// One chunk.
+    /// Transfers one chunk to a learner.
     CopyChunk {
-        /// Of which copy.
+        /// Transfer id.
         copy: CopyId,
         /// Chunk within the segment.
         chunk: u32,
-        /// Last change of the chunk.
+        /// Sequence of the last entry that modified the chunk.
         changed: Sequence,
-        /// Commit point its content shows.
+        /// Commit point that the image reflects.
         at: Sequence,
-        /// Which blocks are written, and their bytes and checksums, but for
-        /// [lost blocks](crate::entry::Payload::is_lost); none if the chunk is a hole.
+        /// The chunk's data and checksums, or `None` for a hole. May contain [lost
+        /// blocks](crate::entry::Payload::is_lost).
         image: Option<P>,
     },
-    /// All chunks are sent. The state is whole as of `at`.
+    /// Ends a transfer: all chunks have been sent, and the learner is complete as of `at`.
     CopyEnd {
-        /// Of which copy.
+        /// Transfer id.
         copy: CopyId,
-        /// Entry the copy is consistent at.
+        /// Log position at which the transferred data is consistent.
         at: Position,
-        /// What the log up to `at` has left behind.
+        /// Deduplication state and epoch history up to `at`.
         applied: Past,
     },
 }
 
-/// What a primary is answered.
+/// A message from a member or learner to the primary.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ToPrimary<P> {
-    /// To `Append` and `Commit`: what the sender holds contiguously.
+    /// Acknowledges `Append` or `Commit` with the end of the sender's contiguous log.
     Appended {
-        /// In memory up to here.
+        /// Highest sequence held in memory.
         received: Sequence,
-        /// In the journal up to here.
+        /// Highest sequence persisted in the journal.
         durable: Sequence,
-        /// What may follow behind `received`.
+        /// Number of new chunks that entries after `received` may allocate.
         room: Room,
-        /// Set while the copy is being filled: where it ended before. What it has received says nothing of
-        /// what is below.
+        /// During a transfer, the sequence at which the replica's data ended beforehand. While this is set,
+        /// `received` does not imply that earlier data is present.
         filling: Option<Sequence>,
     },
-    /// To an `Append` or `Commit` that does not fit: a gap, or another entry at `previous`.
+    /// Rejects an `Append` or `Commit` because of a gap, or a conflicting entry at `previous`.
     Mismatch {
         /// Last entry the sender holds.
         last: Position,
         /// Commit point the sender knows.
         commit: Sequence,
-        /// The copy of what did not fit; after a reconnection the one that was begun here last.
+        /// Transfer id of the rejected message or, after reconnecting, of the last transfer started.
         copy: CopyId,
     },
-    /// To `Query`.
+    /// Replies to `Query` with the sender's log position.
     Answer {
         /// Last entry held durably.
         last: Position,
         /// Commit point known.
         commit: Sequence,
     },
-    /// To `Fetch`: one entry of the tail.
+    /// Replies to `Fetch` with one log entry.
     Tail {
-        /// The entry.
+        /// The fetched entry.
         entry: Entry<P>,
         /// Last entry of the sender's log.
         last: Position,
     },
-    /// The receiver of a message has a newer epoch; it is in the envelope.
+    /// Rejects a message from an older epoch. The envelope carries the newer epoch.
     Stale,
-    /// The receiver of a message has lost that copy, or never had it.
+    /// The addressed replica is lost or never existed on this server.
     Lost {
-        /// It has lost a part only, and can catch up from what is left.
+        /// Only some data is lost, and the replica can catch up from the remainder.
         partly: bool,
     },
-    /// The lease numbered so is given.
+    /// Grants the lease requested by `LeaseAsk`.
     LeaseGrant {
         /// Number of the request.
         number: u64,
     },
-    /// A learner holds everything up to `have`: what changed since is to be copied to it.
+    /// A learner requests a transfer of the chunks that changed after `have`.
     CopyAsk {
-        /// Where the learner's own copy ends.
+        /// Sequence up to which the learner has data.
         have: Sequence,
-        /// Chunks that it lacks although they have not changed since, by first and last.
+        /// Inclusive ranges of chunks that the learner needs even if they are unchanged.
         lacks: Vec<(u32, u32)>,
-        /// As in `Mismatch`.
+        /// Transfer id of the rejected message or, after reconnecting, of the last transfer started.
         copy: CopyId,
-        /// Set where that copy is being made and lacks nothing but the entries beside it that follow this one.
+        /// Set if the transfer is in progress and only the log entries after this position need resending.
         behind: Option<Position>,
     },
-    /// That chunk is durable here.
+    /// Acknowledges that a transferred chunk is durable.
     CopyTaken {
-        /// Of which copy.
+        /// Transfer id.
         copy: CopyId,
         /// Chunk within the segment.
         chunk: u32,
     },
-    /// The end of the copy is durable here.
+    /// Acknowledges that the end of the transfer is durable.
     CopyEnded {
-        /// Of which copy.
+        /// Transfer id.
         copy: CopyId,
-        /// As in `CopyEnd`.
+        /// The position from the acknowledged `CopyEnd`.
         at: Position,
     },
 }
 
-/// How many chunks without data may be given data by entries that are under way to a copy. A chunk that
-/// is given data takes space for good, so this is how a server that is low on space is not overrun.
+/// Number of new chunks that in-flight entries may allocate on a replica. This credit keeps a primary from
+/// overrunning a server that is low on space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Room(pub u32);
 
 impl Room {
-    /// None: the server is low on space.
+    /// No new chunks: the server is low on space.
     pub const NONE: Self = Self(0);
-    /// As many as there are.
+    /// No limit.
     pub const ANY: Self = Self(u32::MAX);
 }
 
 impl<P> PeerMessage<P> {
-    /// Whether it belongs to a copy that is being filled.
+    /// Returns whether the primary sends this message as part of a transfer to a learner.
     pub fn fills_a_copy(&self) -> bool {
         let Self::Primary(message) = self else { return false };
         match message {
@@ -232,24 +233,24 @@ impl<P> From<ToPrimary<P>> for PeerMessage<P> {
     }
 }
 
-/// Between two copies of which one has blocks whose stored bytes have gone wrong. Content is told right from
-/// wrong by the checksums that the asking copy has of it, so any copy may be asked at any time.
+/// A message for repairing corrupt blocks from another replica. The requester validates the reply against its
+/// own checksums, so it may ask any replica at any time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mend {
-    /// Which segment.
+    /// The segment being repaired.
     pub segment: SegmentId,
-    /// Copy that sends.
+    /// Sending replica.
     pub from: ReplicaId,
-    /// Copy it is for.
+    /// Destination replica.
     pub to: ReplicaId,
-    /// Whole blocks of one chunk.
+    /// Block-aligned range within one chunk.
     pub extent: Extent,
-    /// What it says.
+    /// Message body.
     pub message: MendMessage,
 }
 
 impl Mend {
-    /// The same with another body.
+    /// Replaces the message body, keeping the addressing and extent.
     #[must_use]
     pub fn with(self, message: MendMessage) -> Self {
         Self { message, ..self }
@@ -259,25 +260,25 @@ impl Mend {
 /// Body of a [`Mend`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MendMessage {
-    /// What do you hold there?
+    /// Requests the contents of the extent.
     Ask,
-    /// This.
+    /// Returns the requested blocks.
     Blocks {
         /// The bytes, with the checksum of each block.
         image: Payload,
-        /// Last change of the chunk, where all of it is as that change left it.
+        /// Sequence of the chunk's last change, if the entire chunk reflects exactly that change.
         changed: Option<Sequence>,
     },
-    /// Zeroes: after all entries up to this one the chunk has no data at all, and nothing that tells its last change.
+    /// The chunk is unallocated as of `upto`: it reads as zeroes and has no last-change sequence.
     Hole {
-        /// Commit point of the copy that answers.
+        /// Commit point of the responding replica.
         upto: Sequence,
     },
-    /// Nothing that can be read.
+    /// The responding replica cannot read the extent.
     Nothing,
 }
 
-/// What the entries of a log leave behind once they are in the chunks: a function of its committed prefix.
+/// Deduplication state and epoch history, derived from the committed log and kept after entries are destaged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Past {
     /// Operations applied, by session.
@@ -300,72 +301,72 @@ pub struct Past {
     serde::Deserialize,
 )]
 pub struct AppliedSession {
-    /// Session.
+    /// The client session.
     pub session: SessionId,
-    /// Token of its last operation.
+    /// Fencing token of the session's last operation.
     pub token: Token,
-    /// Numbers below are forgotten.
+    /// Lowest operation number that is still tracked.
     pub lowest_open: u64,
-    /// Numbers applied, with the entry that applied each.
+    /// Applied operation numbers and their log positions.
     pub applied: Vec<(u64, Position)>,
 }
 
 /// A request of a client to a segment's primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request<P> {
-    /// Which segment.
+    /// Target segment.
     pub segment: SegmentId,
-    /// Epoch the client believes in.
+    /// Epoch of the client's cached route.
     pub epoch: Epoch,
     /// Token of the client's attachment.
     pub token: Token,
-    /// Identity of the operation; reads and flushes have one too, which is not remembered.
+    /// Operation id for deduplicating retries. The ids of reads and flushes are not recorded.
     pub op: OpId,
-    /// The session's lowest open number.
+    /// The session's lowest outstanding operation number.
     pub lowest_open: u64,
-    /// What to do.
+    /// The operation to perform.
     pub action: Action<P>,
 }
 
-/// What a client asks for.
+/// An operation that a client can request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action<P> {
-    /// Bytes of `extent`.
+    /// Reads an extent.
     Read {
-        /// Where.
+        /// Range to read.
         extent: Extent,
     },
-    /// Replace bytes.
+    /// Writes an extent.
     Write {
-        /// Where.
+        /// Range to write.
         extent: Extent,
-        /// What.
+        /// Data to write.
         data: P,
     },
-    /// Replace by zeroes; whole chunks give their space back.
+    /// Zeroes an extent and frees the chunks that it fully covers.
     Zero {
-        /// Where.
+        /// Range to zero.
         extent: Extent,
-        /// Whether it was asked for as a discard.
+        /// Whether the client requested a discard.
         discard: bool,
     },
     /// Replace one block if it has the expected checksum and bytes.
     Compare {
-        /// One whole block.
+        /// The block to compare and write.
         extent: Extent,
-        /// What must be there.
+        /// Expected current contents.
         expect: P,
-        /// What replaces it.
+        /// New contents.
         data: P,
     },
-    /// Answered once `acked` is committed; `Lost` if the log did not keep it.
+    /// Waits until `acked` is committed. Fails with [`Refusal::Lost`] if that entry is no longer in the log.
     Flush {
         /// Highest (epoch, sequence) acknowledged to this client.
         acked: Position,
     },
-    /// Which chunks hold data.
+    /// Reports which chunks are allocated.
     Extents {
-        /// Where.
+        /// Range to query.
         extent: Extent,
     },
 }
@@ -378,29 +379,29 @@ pub enum Reply {
     Done(Position),
     /// Bytes and checksums of a read.
     Data(Payload),
-    /// The block holds other bytes; nothing was written.
+    /// The comparison failed, and nothing was written.
     Differs,
-    /// Runs of (bytes, holds data) that cover the extent asked for.
+    /// Runs of `(length in bytes, allocated)` that cover the requested extent.
     Extents(Vec<(u32, bool)>),
-    /// Not done.
+    /// The server rejected the request or failed to complete it.
     Refused(Refusal),
 }
 
-/// Why a server did not do what was asked. All but `Lost` and `Failed` mean that this try was not
-/// applied; none says anything about an earlier try of the same operation.
+/// The reason a request failed. Except for `Lost` and `Failed`, this attempt was not applied. An earlier
+/// attempt of the same operation may still have been.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The segment is in another epoch, or led by another server; the record says which.
+    /// The client's route has the wrong epoch or primary. Carries the route known to the server.
     #[error("segment is at epoch {}, led by {}", .0.epoch, .0.primary)]
     WrongEpoch(Route),
-    /// The server has no copy that leads this segment and knows no better.
+    /// The server is not the segment's primary and has no route to offer.
     #[error("server does not lead this segment")]
     NotPrimary,
     /// A newer exclusive attachment exists.
     #[error("fenced: the volume was attached again with token {0}")]
     Fenced(Token),
     /// The operation's number is below the session's lowest open one.
-    #[error("operation is older than the session remembers")]
+    #[error("operation is older than the session's deduplication window")]
     Old,
     /// Too much is queued; try again after a pause.
     #[error("server is busy")]
@@ -414,13 +415,13 @@ pub enum Refusal {
     /// No space for the write.
     #[error("no space left on the server's devices")]
     NoSpace,
-    /// Stored bytes do not match their checksum, and no good copy was found.
+    /// Stored data does not match its checksum, and no intact replica was found.
     #[error("stored data does not match its checksum")]
     Corrupt,
     /// The log did not keep an acknowledged write (durability `flush` only).
     #[error("an acknowledged write was lost before it was flushed")]
     Lost,
-    /// The device failed; whether the operation takes effect is open.
+    /// The device failed. The operation may still take effect.
     #[error("device failed")]
     Failed,
 }

@@ -1,4 +1,4 @@
-//! Between gRPC messages and domain types. The one place where control-plane input is validated.
+//! Validating conversions between gRPC messages and domain types.
 
 use std::net::SocketAddr;
 
@@ -16,37 +16,37 @@ pub enum Malformed {
     /// The primary is not among the members.
     #[error("segment {segment}: primary {primary} is not a member")]
     PrimaryNotMember {
-        /// Which segment.
+        /// The affected segment.
         segment: SegmentId,
-        /// Primary named.
+        /// The primary named in the record.
         primary: ReplicaId,
     },
-    /// A copy is told with the record of another segment.
-    #[error("copy of segment {segment} comes with the record of {named}")]
+    /// A replica report carries the record of a different segment.
+    #[error("replica report for segment {segment} carries the record of {named}")]
     OtherSegment {
-        /// Of the copy.
+        /// The replica's segment.
         segment: SegmentId,
-        /// Of the record.
+        /// The segment named in the record.
         named: SegmentId,
     },
-    /// Not an address.
+    /// A server address is not a valid `IP:PORT`.
     #[error("server {server}: bad address {address:?}")]
     Address {
-        /// Whose.
+        /// The server that the address belongs to.
         server: ServerId,
-        /// What was sent.
+        /// The invalid address.
         address: String,
     },
     /// A server must have at least one shard.
     #[error("server {server} has no shards")]
     NoShards {
-        /// Which server.
+        /// The server without shards.
         server: ServerId,
     },
 }
 
 impl rpc::Welcome {
-    /// Whether this shard answers, numbered from 0, or one of its server that does not tell its number.
+    /// Returns whether the sender is the zero-based `shard` of `server`. An unspecified shard matches any.
     pub fn is_from(&self, server: ServerId, shard: usize) -> bool {
         self.server == server.0 && [0, shard as u32 + 1].contains(&self.shard)
     }

@@ -1,4 +1,4 @@
-//! Messages to bytes.
+//! Frame encoding.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +20,7 @@ use crate::{
     rpc,
 };
 
-/// Encodes `frame`: header and body are appended to `head`; the payload, if any, is handed back to be
-/// sent right behind them.
+/// Appends the frame's header and body to `head`. Returns the payload, if any, which must be sent next.
 pub fn encode(frame: &Frame, head: &mut BytesMut) -> Option<Bytes> {
     let mut out = Encoder::default();
     match frame {
@@ -40,7 +39,7 @@ pub fn encode(frame: &Frame, head: &mut BytesMut) -> Option<Bytes> {
 struct Encoder {
     header: Header,
     body: Bytes,
-    /// Checksums behind `body`, for a request with two payloads.
+    /// Data sent after the body, kept separate to avoid copying it.
     payload: Option<Bytes>,
 }
 
@@ -257,7 +256,7 @@ impl Encoder {
     fn answer(&mut self, message: &ToPrimary<Payload>) -> u8 {
         match message {
             ToPrimary::Appended { received, durable, room, filling } => {
-                // 0 says `Room::ANY`, which wraps.
+                // Adding 1 wraps `Room::ANY` to 0, so an unset field means no limit.
                 self.header.code = room.0.wrapping_add(1).into();
                 self.header.position = received.0.into();
                 self.header.previous = durable.0.into();
@@ -332,7 +331,7 @@ impl Encoder {
                 PeerMessage::Primary(FromPrimary::LeaseReturn { number }) => {
                     (kind::LEASE_RETURN, number)
                 }
-                ref other => unreachable!("{other:?} is no lease message"),
+                ref other => unreachable!("{other:?} is not a lease message"),
             };
             body.put_u64_le(wire.segment.volume.0);
             body.put_u32_le(wire.segment.index);
