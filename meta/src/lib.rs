@@ -1,51 +1,32 @@
-//! The metadata cluster: a few nodes that agree, by Raft, who holds which copy of which segment, under
-//! which epoch and token. Everything that decides is a pure function of the replicated state and of
-//! arguments; the edges feed it.
+//! The metadata cluster: a Raft group that records the replica set, epoch and fencing token of every segment.
+//! Decisions are made in pure code, which receives time and heartbeats as arguments.
 //!
-//! | module | noun | |
+//! | module | responsibility | I/O |
 //! | --- | --- | --- |
-//! | `state` | tables, commands, `apply` | pure; INV-META, INV-EPOCH, INV-FENCE |
-//! | `detector` | who is alive | pure |
-//! | `placement` | where copies go | pure |
-//! | `silence` | whose fault a silence is | pure |
-//! | `repair` | what the state needs | pure |
-//! | `feed` | what watches have yet to be sent | pure |
-//! | `absence` | who believes that a segment is not placed | pure |
-//! | `plan` | what a leader proposes now | pure |
-//! | `outside`, `group` | time, randomness and Raft, as traits | seams |
-//! | `raft` | openraft's storage and network | edge |
-//! | `driver` | the leader's loop around `plan` | edge |
-//! | `service` | the gRPC service | edge |
-//! | [`sim`] | all that is pure, without the edges | for simulators |
-//! | [`MetaNode`], [`run`] | one node | edge |
+//! | `state` | tables, commands and `apply` (INV-META, INV-EPOCH, INV-FENCE) | no |
+//! | `health` | failure and slowness detection | no |
+//! | `schedule` | placement, repair, primary balancing and trash expiry | no |
+//! | `raft` | storage and network for openraft, backup and restore | yes |
+//! | `service` | the gRPC service | yes |
+//! | `node` | start-up ([`MetaNode`], [`run`]), configuration, the leader loop and metrics | yes |
+//! | [`sim`] | the pure modules behind one interface, for simulators | no |
 
-mod absence;
-mod config;
-mod detector;
-mod driver;
-mod feed;
-mod fleet;
-mod group;
-mod live;
-mod lost;
-mod metrics;
+mod health;
 mod node;
-mod outside;
-mod placement;
-mod plan;
 mod raft;
-mod repair;
+mod schedule;
 mod service;
-mod silence;
 pub mod sim;
-mod slowness;
 mod state;
 #[cfg(test)]
 mod testing;
 
-pub use config::{ConfigError, MetaConfig};
-pub use metrics::MetaMetrics;
-pub use node::{MetaError, MetaNode, run};
+pub use node::{
+    MetaError, MetaNode,
+    config::{ConfigError, MetaConfig},
+    metrics::MetaMetrics,
+    run,
+};
 pub use raft::{
     image::{CopyLeft, ImageError, Remains, VolumeLeft, write_image},
     restore::{RestoreError, Restored, restore},

@@ -1,8 +1,7 @@
-//! The metadata cluster without Raft, clock and network: its state and the pure parts that decide, behind
-//! functions that do what the edges do with them. For simulators, which bring the rest.
+//! The metadata state and decision logic for simulators, which supply their own log, clock and network.
 //!
-//! A [`Command`] becomes part of the state with [`SimMeta::apply`], in the order that whoever drives it
-//! chooses; all else are questions, and what the leader alone knows.
+//! Only [`SimMeta::apply`] changes the replicated state, in the order that the simulator chooses. Other
+//! methods query the state, build a [`Command`] or update leader-local state.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
@@ -12,12 +11,13 @@ use tidewater_proto::{
 };
 
 use crate::{
-    config::defaults,
-    detector::{Beat, Detector, Millis},
-    fleet,
-    plan::plan,
-    repair::{Patience, Planner},
-    slowness::Limits,
+    health::{
+        detector::{Detector, Heartbeat, Millis},
+        fleet,
+        slowness::Limits,
+    },
+    node::config::defaults,
+    schedule::{Planner, Timeouts, plan::plan},
     state::{
         State,
         apply::{apply, segments::is_news},
@@ -30,18 +30,18 @@ use crate::{
     },
 };
 
-/// How long the planner waits for what, milliseconds; as in [`MetaConfig`](crate::MetaConfig).
+/// Planner timeouts in milliseconds, as in [`MetaConfig`](crate::MetaConfig).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Waits {
-    /// Silence after which a server is dead.
+    /// Time without a heartbeat after which a server is declared dead.
     pub server_dead_after_ms: u64,
-    /// For a former member to come back, before a spare takes its place.
+    /// Time allowed for a former member to return before a spare replaces it.
     pub repair_delay_ms: u64,
-    /// For a live primary to activate its epoch.
+    /// Time allowed for a live primary to activate its epoch.
     pub activation_ms: u64,
-    /// How long a server must be far slower than its peers; 0: none is ever held to be.
+    /// How long a server must lag its peers to be marked slow. 0 disables detection.
     pub slow_after_ms: u64,
-    /// How long one that was must be fast.
+    /// How long a slow server must be fast before the mark is cleared.
     pub slow_hold_ms: u64,
 }
 
@@ -49,52 +49,52 @@ pub struct Waits {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command(Entry);
 
-/// What applying a command came to.
+/// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Done {
     /// A server registered.
     Server(ServerId),
-    /// A volume was made or changed.
+    /// A volume was created or changed.
     Volume(VolumeId),
     /// A session began.
     Session(SessionId),
-    /// Anything else.
+    /// The command succeeded and returned no id.
     Other,
 }
 
-/// The command changed nothing.
+/// The command was rejected and changed nothing.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct Refused(#[from] Rejected);
 
-/// One server's start.
+/// The registration that a chunkserver sends at start-up.
 #[derive(Clone, Debug)]
 pub struct Registration {
-    /// What it believes it is; none on its first start.
+    /// The server's stored id, or `None` on its first start.
     pub server: Option<ServerId>,
-    /// Identity of its data folder.
+    /// Identity of its data directory.
     pub store: String,
-    /// Process run.
+    /// Identifies this run of the server process.
     pub run: RunId,
-    /// Where it listens.
+    /// The server's listen address.
     pub address: SocketAddr,
-    /// Bytes of its only device.
+    /// Capacity of the server's only device.
     pub capacity_bytes: u64,
 }
 
-/// Replicated state with the leader's memory beside it.
+/// The replicated state together with leader-local state.
 #[derive(Debug)]
 pub struct SimMeta {
     state: State,
     revision: Revision,
     detector: Detector,
     planner: Planner,
-    /// Leaders so far.
+    /// Incremented on each leader change.
     term: u64,
-    patience: Patience,
+    timeouts: Timeouts,
 }
 
-impl From<Waits> for Patience {
+impl From<Waits> for Timeouts {
     fn from(waits: Waits) -> Self {
         Self {
             dead_after: waits.server_dead_after_ms,
@@ -116,7 +116,7 @@ fn device(capacity_bytes: u64) -> Device {
 }
 
 impl Command {
-    /// A server's start, told once or again.
+    /// Registers a server. Safe to repeat.
     pub fn register(server: &Registration) -> Self {
         Self(Entry::RegisterServer(RegisterServer {
             server: server.server,
@@ -129,14 +129,14 @@ impl Command {
         }))
     }
 
-    /// A new volume.
+    /// Creates a volume with synchronous durability.
     pub fn create_volume(name: &str, size_bytes: u64, replicas: u8) -> Self {
         let (name, durability) = (name.to_owned(), Durability::Sync);
         Self(Entry::CreateVolume(CreateVolume { name, size_bytes, replicas, durability }))
     }
 
-    /// A new attachment of a volume, exclusive and taking over, or shared. `request` is the client's own
-    /// name for it.
+    /// Attaches a volume, either exclusively with takeover or shared. `request` is the client's idempotency
+    /// key.
     pub fn attach(volume: &str, exclusive: bool, request: String) -> Self {
         let mode = if exclusive { AttachMode::Exclusive } else { AttachMode::Shared };
         Self(Entry::Attach(Attach {
@@ -149,19 +149,19 @@ impl Command {
         }))
     }
 
-    /// The end of an attachment; a forced one raises the token.
+    /// Detaches a session. A forced detach raises the fencing token.
     pub fn detach(session: SessionId, force: bool) -> Self {
         Self(Entry::Detach { session, force })
     }
 
-    /// Copies that a server has deleted.
+    /// Reports replicas that a server has deleted.
     pub fn report_deleted(server: ServerId, copies: Vec<(SegmentId, ReplicaId)>) -> Self {
         Self(Entry::ReportDeleted { server, copies })
     }
 }
 
 impl SimMeta {
-    /// A cluster that has just been initialised, led from `now` on.
+    /// Creates an initialised cluster whose leader starts at `now`.
     pub fn new(cluster: &str, segment_bytes: u64, waits: Waits, now: Millis) -> Self {
         let mut meta = Self {
             state: State::default(),
@@ -169,30 +169,30 @@ impl SimMeta {
             detector: Detector::new(waits.server_dead_after_ms, now),
             planner: Planner::default(),
             term: 0,
-            patience: Patience::from(waits),
+            timeouts: Timeouts::from(waits),
         };
         let uuid = cluster.to_owned();
         meta.apply(now, &Command(Entry::InitCluster { uuid, segment_bytes })).expect("the first");
         meta
     }
 
-    /// Another node leads: what the last leader remembered is gone.
+    /// Simulates a leader change, discarding leader-local state.
     pub fn lead(&mut self, now: Millis) {
         self.planner = Planner::default();
         self.term += 1;
         self.detector.lead(self.term, now);
     }
 
-    /// The next entry of the log is committed.
+    /// Applies `command` as the next committed log entry.
     ///
     /// # Errors
     ///
-    /// [`Refused`], and nothing has changed.
+    /// Returns [`Refused`] if the command is rejected, leaving the state unchanged.
     pub fn apply(&mut self, now_ms: u64, command: &Command) -> Result<Done, Refused> {
         self.revision.0 += 1;
         let proposal = Proposal { now_ms, command: command.0.clone() };
         let applied = apply(&mut self.state, self.revision, &proposal);
-        // Nothing stores the rows, and watches go by the revisions of the records.
+        // Discard the change lists: the simulator persists no rows, and its watches compare record revisions.
         self.state.drain_changes();
         self.state.drain_touched();
         Ok(match applied? {
@@ -203,18 +203,18 @@ impl SimMeta {
         })
     }
 
-    /// A server was registered by this leader.
+    /// Counts a server's registration as a heartbeat.
     pub fn registered(&mut self, server: ServerId, run: RunId, now: Millis) {
-        self.detector.heard(server, now, Beat { run, ..Beat::default() });
+        self.detector.heard(server, now, Heartbeat { run, ..Heartbeat::default() });
     }
 
-    /// Whether a server is held to be slow: it is to find out how long its journal takes.
+    /// Whether the server is marked slow and should therefore probe its journal latency.
     pub fn is_slow(&self, server: ServerId) -> bool {
         self.state.servers.get(&server).is_some_and(|row| row.slow)
     }
 
-    /// A server says that it is alive, or about to stop, whom it hears and how long servers took, microseconds; false
-    /// if it is to register.
+    /// Records a heartbeat with the server's reachable peers and observed latencies in microseconds. Returns
+    /// false if the server must register first.
     pub fn heartbeat(
         &mut self,
         server: ServerId,
@@ -225,19 +225,19 @@ impl SimMeta {
     ) -> bool {
         let known = self.state.servers.get(&server).is_some_and(|row| row.run == run);
         if known {
-            let beat = Beat { run, hears, leaving, latencies, ..Beat::default() };
+            let beat = Heartbeat { run, hears, leaving, latencies, ..Heartbeat::default() };
             self.detector.heard(server, now, beat);
         }
         known
     }
 
-    /// What the planner wants to be proposed now.
+    /// Runs the planner and returns the commands to propose.
     pub fn plan(&mut self, now: Millis) -> Vec<Command> {
-        let commands = plan(&mut self.planner, &self.state, &mut self.detector, now, self.patience);
+        let commands = plan(&mut self.planner, &self.state, &mut self.detector, now, self.timeouts);
         commands.into_iter().map(Command).collect()
     }
 
-    /// The first placement of a segment; none where there is no room for it.
+    /// Builds a segment's initial placement, or returns `None` if too few servers are available.
     pub fn place(&self, segment: SegmentId, now: Millis) -> Option<Command> {
         let volume = self.state.volumes.get(&segment.volume)?;
         let placed = fleet::place(&self.state, &self.detector, now, volume.replicas, false);
@@ -245,7 +245,7 @@ impl SimMeta {
         Some(Command(Entry::CreateSegment(CreateSegment { segment, servers })))
     }
 
-    /// What to commit where a primary asks for a change of its set.
+    /// Builds the command, if any, for a primary's request to change its replica set.
     pub fn change_set(
         &self,
         segment: SegmentId,
@@ -271,7 +271,7 @@ impl SimMeta {
         })))
     }
 
-    /// An operator's wish that another member leads; none if it cannot or does.
+    /// Builds a handover to `to`. Returns `None` if that server is not a member or is already the primary.
     pub fn move_primary(&self, segment: SegmentId, to: ServerId) -> Option<Command> {
         let record = self.state.segment(segment)?;
         let member = record.members.iter().find(|m| m.server == to)?;
@@ -287,7 +287,7 @@ impl SimMeta {
         })
     }
 
-    /// A primary's report that it is active, if it says anything new.
+    /// Builds a primary's activation report, or returns `None` if it is stale or already recorded.
     pub fn report_active(
         &self,
         server: ServerId,
@@ -310,7 +310,7 @@ impl SimMeta {
         self.state.segments_of(volume, 0)
     }
 
-    /// An attachment's token, and whether every primary has acknowledged it; none once it has ended.
+    /// An attachment's token and whether every primary has acknowledged it, or `None` after detach.
     pub fn attachment(&self, session: SessionId) -> Option<(Token, bool)> {
         let row = self.state.attachments.get(&session)?;
         Some((row.token, row.state == AttachState::Ready))
@@ -321,7 +321,8 @@ impl SimMeta {
         self.state.servers.iter().map(|(_, row)| row.address.clone()).collect()
     }
 
-    /// Whether every segment is active with all its members, and nothing is left over.
+    /// Whether every segment is active and fully replicated with no surplus replicas, and no attach is
+    /// pending.
     pub fn is_settled(&self) -> bool {
         self.state.index.unsettled.is_empty() && self.state.index.fencing.is_empty()
     }

@@ -1,8 +1,8 @@
-//! Makes a backup of a cluster of which nothing is left but its chunkservers' data folders.
+//! Builds a metadata backup from chunkserver data directories, for use when all metadata is lost.
 //!
-//! What a backup says of sets, epochs and tokens counts for nothing once the servers tell: this one names the
-//! cluster, the servers and the segments, and has ids that none of them has seen. A segment whose copies are all
-//! incomplete is in it with a copy that nobody has, so that reads of it fail and do not find a hole.
+//! The servers' reports replace replica sets, epochs and tokens during a restore, so the backup only needs to
+//! list the cluster, servers and segments, and to advance the id counters. A segment with no complete replica
+//! gets a placeholder replica, so that reads fail instead of returning zeros.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,106 +33,106 @@ use crate::state::{
     table::Single,
 };
 
-/// Last entry of the log that the backup stands for: far above that of any cluster, also of one restored often.
+/// Minimum log index of the backup, far above any index that a cluster reaches, even after many restores.
 const LAST_ENTRY: u64 = 1 << 50;
 /// No meta node has this id.
 const NODE: u64 = 0;
-/// Copies of each segment that a volume should have, as far as there are servers for them: how many it had is not
-/// known, and one more does no harm.
+/// Default replication factor, limited by the number of servers. The original is unknown, and an extra
+/// replica is harmless.
 const REPLICAS_MIN: usize = 3;
 const REPLICAS_MAX: usize = 5;
 
-/// Why there is no backup.
+/// An error while writing the backup.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// There is something in its place.
-    #[error("{} is there already", .0.display())]
+    /// The output path or one of its temporary paths already exists.
+    #[error("{} already exists", .0.display())]
     Exists(PathBuf),
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("{}", .path.display())]
     Io {
-        /// What was written.
+        /// The path being written.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The database refused.
+    /// A database operation failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// All that is known of a cluster.
+/// Cluster information recovered from chunkserver data directories.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remains {
-    /// Its identity.
+    /// The cluster id.
     pub cluster: String,
-    /// Size of its segments, bytes.
+    /// Segment size in bytes.
     pub segment_bytes: u64,
     /// Time of this attempt, Unix milliseconds.
     pub now_ms: u64,
-    /// Chunkservers, with the ids of their data folders.
+    /// Chunkservers, with the ids of their data directories.
     pub servers: BTreeMap<ServerId, String>,
-    /// Highest session that any copy has heard of.
+    /// Highest session id recorded by any replica.
     pub session: SessionId,
-    /// Copies of segments.
+    /// All replicas found.
     pub copies: Vec<CopyLeft>,
-    /// Copies that segments should have, if somebody knows.
+    /// The replication factor, if the operator supplied it.
     pub replicas: Option<u8>,
 }
 
-/// A copy as its data folder has it.
+/// A replica found in a chunkserver's data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyLeft {
-    /// Who has it.
+    /// The server that stores the replica.
     pub server: ServerId,
-    /// Its id.
+    /// The replica id.
     pub replica: ReplicaId,
-    /// Its segment.
+    /// The segment that the replica belongs to.
     pub segment: SegmentId,
     /// Highest epoch promised.
     pub epoch: Epoch,
-    /// Token promised with it.
+    /// Fencing token promised with that epoch.
     pub token: Token,
-    /// Its last entry.
+    /// Position of the replica's last log entry.
     pub last: Position,
-    /// It has every entry up to its last.
+    /// Whether the replica contains every entry up to `last`.
     pub whole: bool,
 }
 
 /// A volume of the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeLeft {
-    /// Its id.
+    /// The volume id.
     pub id: VolumeId,
-    /// Its name, made of the id.
+    /// A name generated from the id.
     pub name: String,
-    /// Up to the end of its last segment that a copy is there of, bytes.
+    /// Size in bytes, up to the end of the last segment found.
     pub size_bytes: u64,
-    /// Copies that each segment should have.
+    /// The replication factor.
     pub replicas: u8,
     /// When writes are acknowledged.
     pub durability: Durability,
-    /// Segments of which there is a whole copy.
+    /// Number of segments with a complete replica.
     pub segments: u32,
-    /// Those of which there are copies, and no whole one.
+    /// Segments that have only incomplete replicas.
     pub lost: Vec<SegmentId>,
 }
 
-/// Makes `out` a backup that [`restore`](super::restore::restore) takes. Returns its volumes.
+/// Writes a backup to `out` for use with [`restore`](super::restore::restore). Returns the recovered volumes.
 ///
 /// # Errors
 ///
-/// [`ImageError`]; then `out` is no backup, and what is left of it can be removed.
+/// Returns an [`ImageError`] if `out` exists or cannot be written. Partial output can be removed.
 pub fn write_image(out: &Path, remains: &Remains) -> Result<Vec<VolumeLeft>, ImageError> {
-    // Without a slash at its end.
+    // Strip any trailing slash.
     let out = &out.components().collect::<PathBuf>();
     let beside = |suffix: &str| {
         let mut name = out.as_os_str().to_owned();
         name.push(suffix);
         PathBuf::from(name)
     };
-    // RocksDB makes the last one, and empties it before.
+    // RocksDB uses the `.tmp` path for the checkpoint and would erase its contents.
     let making = beside(".new");
     if let Some(exists) = [out, &making, &beside(".tmp")].into_iter().find(|path| path.exists()) {
         return Err(ImageError::Exists(exists.clone()));
@@ -154,7 +154,7 @@ pub fn write_image(out: &Path, remains: &Remains) -> Result<Vec<VolumeLeft>, Ima
     checkpoint.create_checkpoint(out).map_err(StoreError::from)?;
     drop(checkpoint);
     drop(store);
-    // Last: without it the folder is no backup.
+    // Write the snapshot metadata last, because it marks the backup as complete.
     let leader = LeaderId::<u64, u64>::new(1, NODE).to_committed();
     let meta = SnapshotMeta {
         last_log_id: Some(LogId::new(leader, LAST_ENTRY.max(numbers_from(remains.now_ms)))),
@@ -165,7 +165,7 @@ pub fn write_image(out: &Path, remains: &Remains) -> Result<Vec<VolumeLeft>, Ima
     Ok(volumes)
 }
 
-/// The state of a cluster with these copies, and its volumes.
+/// Builds the cluster state and the volume list from the recovered replicas.
 fn table(remains: &Remains) -> (State, Vec<VolumeLeft>) {
     let mut state = State::default();
     let cluster = ClusterRow {
@@ -198,7 +198,7 @@ fn table(remains: &Remains) -> (State, Vec<VolumeLeft>) {
     (state, volumes)
 }
 
-/// Above all that any copy has.
+/// Sets each id counter to the highest id found, so that no id is reused.
 fn counters(remains: &Remains) -> Counters {
     let highest = |id: fn(&CopyLeft) -> u64| remains.copies.iter().map(id).max().unwrap_or(0);
     Counters {
@@ -210,7 +210,7 @@ fn counters(remains: &Remains) -> Counters {
     }
 }
 
-/// A server that has yet to say where it is.
+/// A server row with a placeholder address, which registration replaces.
 fn server(id: ServerId, store: &str) -> ServerRow {
     let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
     ServerRow {
@@ -264,7 +264,7 @@ fn volume(
     (row, left)
 }
 
-/// How many copies most segments have: some may have been on their way from one server to another.
+/// The most common replica count. Individual segments may differ if they were being moved.
 fn most_have(segments: &BTreeMap<SegmentId, &[&CopyLeft]>) -> usize {
     let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
     for copies in segments.values() {
@@ -273,14 +273,15 @@ fn most_have(segments: &BTreeMap<SegmentId, &[&CopyLeft]>) -> usize {
     counts.into_iter().max_by_key(|(_, segments)| *segments).map_or(0, |(copies, _)| copies)
 }
 
-/// Servers with a whole copy that has promised the newest epoch: most likely the set.
+/// Servers with a complete replica in the newest epoch, which most likely formed the replica set.
 fn newest(copies: &[&CopyLeft]) -> BTreeSet<ServerId> {
     let epoch = copies.iter().map(|copy| copy.epoch).max();
     let of_it = copies.iter().filter(|copy| copy.whole && Some(copy.epoch) == epoch);
     of_it.map(|copy| copy.server).collect()
 }
 
-/// A record older than every promise. It was active, so that the segment is lost if nobody has a whole copy.
+/// Builds a record at epoch 0, older than any replica's. It is marked active, so that the restore treats a
+/// segment without a complete replica as lost instead of unused.
 fn record(segment: SegmentId, volume: &VolumeRow, copies: &[&CopyLeft]) -> SegmentRecord {
     let last = copies.iter().filter(|copy| copy.whole).map(|copy| copy.last).max();
     let mut members: Vec<Member> = Vec::new();
@@ -387,7 +388,7 @@ mod tests {
             table(&Remains { replicas, ..remains(copies.to_vec()) }).1[0].replicas
         };
         assert_eq!(replicas(None, &copies), 3);
-        assert_eq!(replicas(Some(2), &copies), 2, "who knows says so");
+        assert_eq!(replicas(Some(2), &copies), 2, "an explicit count takes precedence");
     }
 
     #[test]
@@ -409,7 +410,7 @@ mod tests {
             record.members.iter().map(|m| (m.server.0, m.replica.0)).collect::<Vec<_>>()
         };
         assert_eq!(members(0), [(1, 1), (3, 3)]);
-        assert_eq!(members(1), [(2, 0)], "a copy that nobody has");
+        assert_eq!(members(1), [(2, 0)], "placeholder replica");
         assert_eq!(volumes[0].lost, [SegmentId { volume: VolumeId(1), index: 1 }]);
         assert_eq!((volumes[0].segments, volumes[0].size_bytes), (1, 2 * SEGMENT_BYTES));
     }
@@ -425,7 +426,7 @@ mod tests {
         assert_eq!(replicas(&[1, 2, 3, 4], of(&[1])), 3);
         assert_eq!(replicas(&[1], of(&[1])), 1);
         assert_eq!(replicas(&[1, 2, 3, 4], of(&[1, 2, 3, 4])), 4);
-        // One that has left the set has not heard of the newest epoch.
+        // A former member has not seen the newest epoch.
         let mut former: Vec<CopyLeft> = of(&[1, 2, 3, 4]);
         former[3].epoch = Epoch(2);
         assert_eq!(replicas(&[1, 2, 3, 4], former), 3);
@@ -442,7 +443,7 @@ mod tests {
         let state = State::load(rows).expect("as written");
         let mut world = World { state, revision: LAST_ENTRY };
         begin(&mut world.state, 1, 0);
-        world.run(Command::RegisterServer(register(1, 5))).expect("known by its folder");
+        world.run(Command::RegisterServer(register(1, 5))).expect("known by its directory");
         let CopyLeft { segment, replica, epoch, token, last, .. } = remains.copies[0];
         let told = CopyReport {
             segment,
@@ -455,25 +456,27 @@ mod tests {
             record: None,
         };
         let (server, run, servers) = (ServerId(1), RunId(5), Vec::new());
-        // Its server says nothing of a copy that may lack entries.
+        // The server does not report its incomplete replica.
         let report = ReportCopies { server, run, copies: vec![told], servers, last: true };
         world.run(Command::ReportCopies(report)).expect("registered");
-        world.run(Command::FinishRestore { without: Vec::new() }).expect("all have told");
+        world
+            .run(Command::FinishRestore { without: Vec::new() })
+            .expect("all servers have reported");
         let members = |index| world.record(index).members.iter().map(|m| m.replica.0).collect();
         let sets: [Vec<u64>; 2] = [0, 1].map(members);
-        assert_eq!(sets, [vec![1], vec![0]], "a copy that nobody has");
+        assert_eq!(sets, [vec![1], vec![0]], "placeholder replica");
         assert!(world.record(0).epoch > epoch && world.record(0).token > token);
     }
 
     #[test]
     fn what_is_written_is_a_backup_and_nothing_is_written_over() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let out = dir.path().join("backup");
         let remains = remains(vec![copy(1, 5, (12, 1), (3, 9))]);
         let volumes = write_image(&out, &remains).expect("written");
         assert_eq!(volumes.len(), 1);
         assert!(matches!(write_image(&out, &remains), Err(ImageError::Exists(_))));
-        let left: Vec<_> = fs::read_dir(dir.path()).expect("a folder").flatten().collect();
+        let left: Vec<_> = fs::read_dir(dir.path()).expect("a directory").flatten().collect();
         assert_eq!(left.len(), 1, "{left:?}");
         let config = MetaConfig::new(1, ([127, 0, 0, 1], 7400).into(), dir.path().join("m1"));
         let restored = restore(&config, &out, 4).expect("restored");

@@ -1,5 +1,4 @@
-//! openraft's log on RocksDB. Appends are written at once and made durable by one thread, many
-//! together.
+//! The Raft log on RocksDB. Appends are written immediately, and a dedicated thread syncs them in batches.
 
 use std::{
     fmt::Debug,
@@ -26,9 +25,9 @@ use super::{
 pub(super) const KEY_VOTE: &[u8] = b"vote";
 pub(super) const KEY_PURGED: &[u8] = b"purged";
 const KEY_COMMITTED: &[u8] = b"committed";
-/// Most bytes of entries, as they are stored, that another node is sent at once, if they are more than one.
+/// Maximum stored size of one replication batch. A single entry may exceed it.
 const SENT_BYTES_MAX: usize = 1 << 20;
-/// Appends that wait to become durable.
+/// Maximum number of appends waiting for a sync.
 const FLUSH_QUEUE: usize = 1024;
 
 /// The log, and the thread that makes it durable.
@@ -36,13 +35,12 @@ pub(crate) struct LogStore {
     reader: LogReader,
     logged: Logged,
     flusher: mpsc::Sender<IOFlushed<TypeConfig>>,
-    // After `flusher`: the thread ends once that is gone.
+    // Must be dropped after `flusher`, because closing that channel stops the thread.
     _thread: Joined,
 }
 
-/// A thread that is waited for. It has the database open, and a process that exits meanwhile runs
-/// RocksDB's static destructors under it, which aborts. It waits for nothing but a sync, so neither
-/// does whoever drops this.
+/// Joins the sync thread on drop, which waits only for pending syncs. The thread holds the database open, and
+/// running RocksDB's static destructors while it is alive would abort the process.
 struct Joined(Option<JoinHandle<()>>);
 
 impl Drop for Joined {
@@ -60,7 +58,7 @@ pub(crate) struct LogReader {
 }
 
 impl LogStore {
-    /// The log in `store`. Its thread ends before it is gone.
+    /// Opens the log and starts its sync thread, which is joined on drop.
     pub(crate) fn new(store: Store) -> Result<Self, StoreError> {
         let (flusher, queue) = mpsc::channel(FLUSH_QUEUE);
         let reader = LogReader { store: store.clone() };
@@ -73,13 +71,13 @@ impl LogStore {
         Ok(Self { reader, logged, flusher, _thread: Joined(Some(thread)) })
     }
 
-    /// The cluster that its entries make.
+    /// A handle to the cluster id recorded in the log.
     pub(crate) fn logged(&self) -> Logged {
         self.logged.clone()
     }
 }
 
-/// Syncs once for all appends that have come, until the log is dropped.
+/// Syncs once per batch of queued appends, until the log is dropped.
 fn flush(store: &Store, mut queue: mpsc::Receiver<IOFlushed<TypeConfig>>) {
     let mut waiting = Vec::new();
     while queue.blocking_recv_many(&mut waiting, FLUSH_QUEUE) > 0 {
@@ -101,7 +99,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Entry, StoreError> {
 }
 
 impl LogReader {
-    /// Entries up to `last`, one at least, and no more than take up `most_bytes`.
+    /// Reads entries `first..=last`, up to `most_bytes`. The first entry is returned regardless of its size.
     pub(super) fn range(
         &self,
         first: u64,
@@ -152,7 +150,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         Ok(self.range(first, last, usize::MAX)?)
     }
 
-    /// What is sent to another node at once: it has a tenth of a second to take it.
+    /// Reads one replication batch. The size is limited because the follower has about 100 ms to accept it.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         Ok(self.range(start, end.saturating_sub(1), SENT_BYTES_MAX)?)
     }

@@ -1,5 +1,5 @@
-//! openraft's state machine: the state in memory, its rows in RocksDB with the index of the log
-//! entry that made them, in one write batch.
+//! The Raft state machine. State is held in memory, and each entry's changed rows are written to RocksDB
+//! atomically with its log index.
 
 use std::{
     io,
@@ -22,8 +22,10 @@ use super::{
     store::{Store, StoreError, StoredRow, read_checkpoint},
 };
 use crate::{
-    feed::Feed,
-    live::{Live, View},
+    node::{
+        feed::Feed,
+        live::{Live, View},
+    },
     state::{
         State,
         apply::apply,
@@ -33,18 +35,18 @@ use crate::{
 
 pub(super) const KEY_APPLIED: &[u8] = b"applied";
 pub(super) const KEY_MEMBERSHIP: &[u8] = b"membership";
-/// Past every row's key: tags are small.
+/// An upper bound on row keys, whose first byte is a small table tag.
 const STATE_END: &[u8] = &[0xff];
 
 /// Applies the log.
 pub(crate) struct Machine {
     store: Store,
     live: Arc<Live>,
-    // A lock, because openraft builds a snapshot beside the machine that installs another.
+    // Locked because openraft may build one snapshot while the state machine installs another.
     snapshots: Arc<Mutex<Snapshots>>,
 }
 
-/// A snapshot being made: the checkpoint as of the moment the builder was asked for.
+/// Builds a snapshot from the checkpoint taken when the builder was created.
 pub(crate) struct Builder {
     meta: SnapshotMeta,
     checkpoint: Option<io::Result<SnapshotData>>,
@@ -74,7 +76,7 @@ impl Machine {
         Ok((Self { store, live: Arc::clone(&live), snapshots }, live))
     }
 
-    /// Where a snapshot from the leader is received.
+    /// The snapshot directory, which also receives snapshots from the leader.
     pub(crate) fn snapshots(&self) -> Arc<Mutex<Snapshots>> {
         Arc::clone(&self.snapshots)
     }
@@ -137,7 +139,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let taken = self.checkpoint.take();
-        let data = taken.ok_or_else(|| io::Error::other("a builder builds one snapshot"))??;
+        let data = taken.ok_or_else(|| io::Error::other("snapshot builder was already used"))??;
         let snapshot = lock(&self.snapshots).keep(&self.meta, &data)?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot })
     }
@@ -167,7 +169,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        // Taken here, where nothing is being applied, so that the rows are those of `meta`.
+        // No entry is applied during this call, so the checkpoint matches `meta`.
         let meta = {
             let view = self.live.read();
             SnapshotMeta { last_log_id: view.applied, last_membership: view.membership.clone() }
@@ -185,8 +187,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let rows = read_checkpoint(snapshot.path())?;
         let state = State::load(rows.iter().map(|(key, row)| (key, row)))
             .map_err(|bad| StoreError::Malformed { key: bad.key })?;
-        // Kept before the rows are those of `meta`: the log is purged up to there, and a node that needs more than the rest gets
-        // the snapshot that is current. What it relies on, a log that was cut, must be durable before it.
+        // Store the snapshot before replacing the rows: the log will be purged up to `meta`, and lagging
+        // peers then need this snapshot. Any preceding log truncation must be durable first.
         self.store.sync()?;
         lock(&self.snapshots).keep(meta, &snapshot)?;
         self.replace(meta, &rows)?;

@@ -1,4 +1,4 @@
-//! The Raft node's edge: openraft's storage on RocksDB, its network on tonic.
+//! Raft integration: openraft storage on RocksDB and transport over tonic.
 
 pub(crate) mod image;
 pub(crate) mod log;

@@ -27,7 +27,7 @@ use tonic::{
 
 use super::{Snapshot, SnapshotMeta, TypeConfig, Vote, origin::Origin, snapshot::SnapshotData};
 
-/// Names the node that a message is for, so that one with a reused address does not take it.
+/// Metadata key for the target node id, so that another node at a reused address rejects the message.
 pub(crate) const TO_NODE: &str = "tidewater-to";
 /// Largest message between meta nodes.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -40,7 +40,7 @@ const PARTS_AHEAD: usize = 4;
 pub(crate) struct SnapshotHeader {
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
-    /// Name and bytes of each file, in the order sent.
+    /// Name and size of each file, in the order sent.
     pub(crate) files: Vec<(String, u64)>,
 }
 
@@ -83,11 +83,11 @@ fn malformed(error: &(impl std::error::Error + 'static)) -> RPCError<TypeConfig>
 
 impl Connection {
     fn client(&self) -> Result<RaftClient<Channel>, RPCError<TypeConfig>> {
-        let bad = || unreachable(&Status::invalid_argument("node's address is no address"));
+        let bad = || unreachable(&Status::invalid_argument("invalid meta node address"));
         self.client.clone().ok_or_else(bad)
     }
 
-    /// A request with the names of both ends.
+    /// Wraps a message with the target node id and the sender's cluster id.
     fn address<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert(TO_NODE, self.to.clone());
@@ -99,7 +99,7 @@ impl Connection {
         Timeout { action, id: self.from, target: self.target, timeout: after }
     }
 
-    /// One request and its response, within the time openraft gives it.
+    /// Performs one RPC within the timeout set by openraft.
     async fn call<Q, A, F>(
         &self,
         action: RPCTypes,
@@ -184,7 +184,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             answer = tokio::time::timeout(limit, client.snapshot(request)) => answer,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
-        // The reader's own error, if it had one, says more than the broken stream.
+        // A read error is more informative than the broken stream that it causes.
         if let Some(Ok(Err(error))) = reader.now_or_never() {
             return Err(StreamingError::Network(NetworkError::new(&error)));
         }

@@ -1,5 +1,5 @@
-//! Which cluster a node belongs to, as its messages to others say. Node ids are the same in every cluster, and an
-//! address may be mistyped.
+//! Tags Raft messages with the cluster id and checks it on receipt. Clusters reuse node ids, so a mistyped
+//! address could otherwise mix two clusters.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -7,22 +7,24 @@ use openraft::{EntryPayload, entry::RaftEntry as _};
 use tonic::{Status, metadata::MetadataMap};
 
 use super::{Entry, log::LogReader, store::StoreError};
-use crate::{live::Live, state::command::Command};
+use crate::{node::live::Live, state::command::Command};
 
-/// Names the sender's cluster, if it has one yet.
+/// Metadata key for the sender's cluster id. Absent before initialisation.
 const CLUSTER: &str = "tidewater-cluster";
-/// The cluster is made among the first entries of the log.
+/// `InitCluster` appears within this many entries of the start of the log.
 const MADE_BEFORE: u64 = 1_024;
-/// A voter that has nothing while the log is longer has lost it, or was not started before now: then another has to vote.
+/// An empty node refuses to vote once the candidate's log reaches this index, because it may have lost its
+/// data.
 const VOTES_FROM_NOTHING: u64 = 16;
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// The cluster that a log's entries make, applied or not: whoever has them has to be heard by those that have applied them.
+/// Index and cluster id of the log's `InitCluster` entry. A node needs the id before applying the entry, or
+/// peers that have applied it would reject its messages.
 #[derive(Clone, Default)]
 pub(crate) struct Logged(Arc<Mutex<Option<(u64, String)>>>);
 
 impl Logged {
-    /// As found in a log.
+    /// Scans the start of the log for the cluster id.
     pub(super) fn read(log: &LogReader) -> Result<Self, StoreError> {
         let logged = Self::default();
         for entry in log.range(0, MADE_BEFORE, READ_BYTES_MAX)? {
@@ -31,17 +33,17 @@ impl Logged {
         Ok(logged)
     }
 
-    /// An entry is appended.
+    /// Records the cluster id if the appended entry is `InitCluster`.
     pub(super) fn note(&self, entry: &Entry) {
         if let EntryPayload::Normal(proposal) = &entry.payload
             && let Command::InitCluster { uuid, .. } = &proposal.command
         {
-            // The first counts: the others are refused when they are applied.
+            // Only the first `InitCluster` counts; `apply` rejects later ones.
             self.lock().get_or_insert_with(|| (entry.log_id().index, uuid.clone()));
         }
     }
 
-    /// Entries from this one on are cut off.
+    /// Clears the cluster id if truncating the log at `from` removes its entry.
     pub(super) fn truncated(&self, from: u64) {
         self.lock().take_if(|(index, _)| *index >= from);
     }
@@ -51,7 +53,7 @@ impl Logged {
     }
 }
 
-/// What a node knows of its cluster.
+/// A node's cluster identity, taken from its applied state or its log.
 #[derive(Clone)]
 pub(crate) struct Origin {
     pub(crate) live: Arc<Live>,
@@ -63,7 +65,7 @@ impl Origin {
         self.live.read().state.cluster().map(|cluster| cluster.uuid.clone())
     }
 
-    /// Says in a message where it comes from.
+    /// Adds this node's cluster id to an outgoing message.
     pub(super) fn sign(&self, metadata: &mut MetadataMap) {
         let logged = || self.logged.lock().as_ref().map(|(_, uuid)| uuid.clone());
         if let Some(Ok(uuid)) = self.applied().or_else(logged).map(|uuid| uuid.parse()) {
@@ -71,34 +73,34 @@ impl Origin {
         }
     }
 
-    /// Refuses a vote about a log that ends at `last`, where this node knows no cluster though the sender's has long been made: it
-    /// has lost what it stored, and may have acknowledged what the sender never got.
-    pub(super) fn check_memory(&self, metadata: &MetadataMap, last: u64) -> Result<(), Status> {
+    /// Refuses to vote if this node is empty but the candidate's log, ending at `last`, shows an established
+    /// cluster. This node may have lost acknowledged entries that the candidate never received.
+    pub(super) fn check_may_vote(&self, metadata: &MetadataMap, last: u64) -> Result<(), Status> {
         let knows_none = self.applied().is_none() && self.logged.lock().is_none();
         if knows_none && metadata.contains_key(CLUSTER) && last >= VOTES_FROM_NOTHING {
             tracing::error!(
-                "this node's data is gone: it does not vote, and is to be replaced by one with another id"
+                "refusing to vote because this node has lost its data; replace it with a node that has a new id"
             );
             return Err(Status::failed_precondition("this node has lost its data"));
         }
         Ok(())
     }
 
-    /// Refuses what another cluster sends. A node without one takes what comes.
+    /// Rejects messages from another cluster. An uninitialised node accepts any sender.
     pub(super) fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let Some(own) = self.applied() else { return Ok(()) };
         let theirs = metadata.get(CLUSTER).and_then(|uuid| uuid.to_str().ok());
         if theirs == Some(own.as_str()) {
             return Ok(());
         }
-        Err(Status::failed_precondition(format!("this node is of cluster {own}")))
+        Err(Status::failed_precondition(format!("this node belongs to cluster {own}")))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::live::View;
+    use crate::node::live::View;
 
     #[test]
     fn a_node_that_knows_no_cluster_votes_only_while_one_is_made() {
@@ -112,9 +114,9 @@ mod tests {
             (&ours, VOTES_FROM_NOTHING - 1, true),
             (&ours, VOTES_FROM_NOTHING, false),
         ] {
-            assert_eq!(new.check_memory(metadata, last).is_ok(), may, "{last}");
+            assert_eq!(new.check_may_vote(metadata, last).is_ok(), may, "{last}");
         }
         *new.logged.lock() = Some((3, "c".to_owned()));
-        assert!(new.check_memory(&ours, MADE_BEFORE).is_ok(), "it has a log");
+        assert!(new.check_may_vote(&ours, MADE_BEFORE).is_ok(), "it has a log");
     }
 }

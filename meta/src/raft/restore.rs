@@ -1,4 +1,4 @@
-//! Makes the data folder of a new cluster of one node from a backup: a copy of a snapshot folder.
+//! Restores a backup (a copied snapshot directory) into the data directory of a new single-node cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,77 +14,79 @@ use super::{
     store::{Store, StoreError, read_checkpoint},
 };
 use crate::{
-    config::{ConfigError, MetaConfig},
-    outside::{Outside as _, System},
+    node::{
+        config::{ConfigError, MetaConfig},
+        environment::{Environment as _, System},
+    },
     state::{
         State,
         apply::restore::{begin, beyond},
     },
 };
 
-/// Log entries passed over: more than a cluster has written since any backup. Chunkservers ignore
-/// records that are older, by the index of their entry, than what they have.
+/// Log indices to skip, more than the cluster can have used since the backup. Chunkservers ignore records
+/// with a lower revision than they already have.
 const ENTRIES_SKIPPED: u64 = 1 << 40;
-/// As a power of two. A cluster that is restored again from the same backup must give no number that the one before has
-/// given: both begin with one that says when they were made.
+/// Log2 of the ids reserved per second. Ids start from the restore time, so two restores of one backup never
+/// issue the same id.
 const NUMBERS_PER_SECOND: u32 = 21;
 
 /// Why a backup was not restored. The backup is never changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The configuration cannot work.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// Not a snapshot folder, or one of an empty node.
+    /// The path is not a snapshot directory, or the snapshot is from an uninitialised node.
     #[error("backup {}: {source}", path.display())]
     Backup {
-        /// What was read.
+        /// The backup path.
         path: PathBuf,
-        /// Why it failed.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The data folder holds a node already.
-    #[error("data folder {} is in use", dir.display())]
+    /// The data directory already contains a database.
+    #[error("data directory {} is in use", dir.display())]
     Exists {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
-    /// Other nodes of the old cluster would take the new node for the old one.
-    #[error("meta node {node} was part of the cluster: the id must be one never used before")]
+    /// The node id was used in the old cluster, whose nodes would mistake the new node for the old one.
+    #[error("meta node {node} was part of the cluster; choose an id that was never used before")]
     KnownNode {
-        /// Configured.
+        /// The configured node id.
         node: u64,
     },
-    /// The backup or the data folder.
+    /// Reading the backup's database or writing the new one failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// What a backup had.
+/// Summary of a restored backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
     /// Identity of the cluster.
     pub cluster: String,
-    /// Volumes, with those in the trash.
+    /// Number of volumes, including those in the trash.
     pub volumes: u64,
     /// Placed segments.
     pub segments: u64,
-    /// Chunkservers known then.
+    /// Number of chunkservers registered when the backup was taken.
     pub servers: u64,
 }
 
-/// Makes `config.dir` the data folder of a cluster of the one node `config.node`, with the state that
-/// `backup` has: a copy of a meta node's folder `snapshots/<n>`. Served, it decides nothing before
-/// `servers` chunkservers have told what they hold, and then raises every epoch and token above that.
+/// Restores `backup`, a copied `snapshots/<n>` directory, into `config.dir` as a single-node cluster. Once
+/// started, the node waits for `servers` chunkservers to report their replicas, raises every epoch and token
+/// above the reported values, and then serves requests.
 ///
 /// # Errors
 ///
-/// [`RestoreError`]; after one of the data folder that is to be removed.
+/// Returns a [`RestoreError`]. If writing the new data directory failed, remove it before retrying.
 pub fn restore(config: &MetaConfig, backup: &Path, servers: u32) -> Result<Restored, RestoreError> {
     config.validate()?;
     let damaged = |source| RestoreError::Backup { path: backup.to_owned(), source };
     let meta = snapshot::read_meta(backup).map_err(damaged)?;
-    let nothing = || damaged(io::Error::other("it is of a node without a cluster"));
+    let nothing = || damaged(io::Error::other("the snapshot is from an uninitialised node"));
     let last = meta.last_log_id.ok_or_else(nothing)?;
     if meta.last_membership.membership().get_node(&config.node).is_some() {
         return Err(RestoreError::KnownNode { node: config.node });
@@ -118,7 +120,7 @@ pub fn restore(config: &MetaConfig, backup: &Path, servers: u32) -> Result<Resto
     Ok(restored)
 }
 
-/// The first number to give in a cluster that is made anew at this Unix time.
+/// The first id to issue in a cluster restored at Unix time `now_ms`.
 pub(super) fn numbers_from(now_ms: u64) -> u64 {
     (now_ms / 1_000) << NUMBERS_PER_SECOND
 }
@@ -132,7 +134,7 @@ fn describe(state: &State) -> Option<Restored> {
     })
 }
 
-/// A Raft group of this node, whose log is empty behind the state.
+/// Writes the Raft metadata for a single-node group with a fully purged log.
 fn put_raft(store: &Store, batch: &mut WriteBatch, config: &MetaConfig, last: LogId, from: u64) {
     let term = last.committed_leader_id().term;
     let index = beyond(last.index, ENTRIES_SKIPPED, from);

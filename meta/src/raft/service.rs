@@ -19,7 +19,7 @@ use super::{
     snapshot::{SnapshotData, SnapshotDir, Snapshots},
 };
 
-/// Takes messages of other meta nodes.
+/// Handles Raft RPCs from other meta nodes.
 pub(crate) struct RaftService {
     pub(crate) node: u64,
     pub(crate) origin: Origin,
@@ -46,7 +46,7 @@ impl RaftService {
     fn ballot(&self, request: &Request<RaftBytes>) -> Result<VoteRequest<TypeConfig>, Status> {
         let message: VoteRequest<TypeConfig> = self.decode(request)?;
         let last = message.last_log_id.as_ref().map_or(0, |last| last.index);
-        self.origin.check_memory(request.metadata(), last)?;
+        self.origin.check_may_vote(request.metadata(), last)?;
         Ok(message)
     }
 
@@ -87,7 +87,7 @@ fn append(dir: &Path, part: &SnapshotPart) -> io::Result<()> {
     file.write_all(&part.data)
 }
 
-/// Makes a received file durable; an empty one came without parts.
+/// Syncs a received file. Empty files have no parts, so they are created here.
 fn finish(dir: &Path, name: &str) -> io::Result<()> {
     append(dir, &SnapshotPart { file: name.to_owned(), ..SnapshotPart::default() })?;
     fs::File::open(dir.join(name))?.sync_all()

@@ -1,4 +1,4 @@
-//! Snapshots on disk: a RocksDB checkpoint in a folder of its own.
+//! Snapshots on disk: a RocksDB checkpoint in a directory of its own.
 
 use std::{
     fs,
@@ -14,19 +14,19 @@ use super::{SnapshotMeta, store::Store};
 
 const META_FILE: &str = "meta.json";
 
-/// A snapshot's folder. It is removed when the last user of an obsolete one lets go, so that one
-/// being sent is not pulled away.
+/// A snapshot directory. An obsolete snapshot is deleted when its last reference is dropped, so that
+/// transfers in progress can finish.
 #[derive(Debug)]
 pub(crate) struct SnapshotDir {
     path: PathBuf,
     obsolete: AtomicBool,
 }
 
-/// What openraft passes around as a snapshot's data.
+/// The snapshot handle passed to openraft.
 pub(crate) type SnapshotData = Arc<SnapshotDir>;
 
 impl SnapshotDir {
-    /// An existing folder; removed on drop unless it is kept.
+    /// Wraps an existing directory, which is deleted on drop unless passed to [`Snapshots::keep`].
     pub(crate) fn temporary(path: PathBuf) -> SnapshotData {
         Arc::new(Self { path, obsolete: AtomicBool::new(true) })
     }
@@ -35,13 +35,13 @@ impl SnapshotDir {
         &self.path
     }
 
-    /// Files of the checkpoint: name and bytes.
+    /// Name and size of each file in the checkpoint.
     pub(crate) fn files(&self) -> io::Result<Vec<(String, u64)>> {
         let mut files = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let entry = entry?;
             let Ok(name) = entry.file_name().into_string() else { continue };
-            // RocksDB's own log and lock appear when a checkpoint is read.
+            // Skip the `LOG` and `LOCK` files that RocksDB creates when it opens a checkpoint.
             if name != META_FILE && !name.starts_with("LO") {
                 files.push((name, entry.metadata()?.len()));
             }
@@ -61,7 +61,7 @@ impl Drop for SnapshotDir {
     }
 }
 
-/// Up to where a snapshot reaches.
+/// Reads a snapshot's last log id and membership.
 pub(super) fn read_meta(path: &Path) -> io::Result<SnapshotMeta> {
     Ok(serde_json::from_slice(&fs::read(path.join(META_FILE))?)?)
 }
@@ -73,7 +73,7 @@ pub(super) fn write_meta(path: &Path, meta: &SnapshotMeta) -> io::Result<()> {
     fs::File::open(path)?.sync_all()
 }
 
-/// The folder that holds the snapshots of one node.
+/// The directory that holds the snapshots of one node.
 pub(crate) struct Snapshots {
     dir: PathBuf,
     next: u64,
@@ -81,7 +81,7 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    /// Finds the newest complete snapshot and removes all else.
+    /// Finds the newest complete snapshot and deletes everything else in the directory.
     pub(crate) fn open(store: &Store) -> io::Result<Self> {
         let dir = store.dir().join("snapshots");
         fs::create_dir_all(&dir)?;
@@ -101,9 +101,9 @@ impl Snapshots {
                 fs::remove_dir_all(path)?;
                 continue;
             }
-            // A snapshot is for sending only: one damaged by a power loss is made again when needed.
+            // Local recovery does not use snapshots, so one damaged by a power loss can be rebuilt on demand.
             let Ok(meta) = read_meta(&path) else {
-                tracing::warn!(path = %path.display(), "removes a damaged snapshot");
+                tracing::warn!(path = %path.display(), "removing a damaged snapshot");
                 fs::remove_dir_all(path)?;
                 continue;
             };
@@ -121,14 +121,14 @@ impl Snapshots {
         self.current.as_ref()
     }
 
-    /// A path for a snapshot being made; what is left there at a crash is removed at the next start.
+    /// Returns a temporary path for a new snapshot. Leftovers from a crash are deleted at the next start.
     pub(crate) fn building(&mut self) -> PathBuf {
         self.next += 1;
         self.dir.join(format!("building-{}", self.next))
     }
 
-    /// Makes the finished folder the current snapshot and drops the one before. One that reaches further stays: it may have
-    /// come from the leader while this was made.
+    /// Makes `data` the current snapshot, unless the current one is newer. A newer snapshot may have arrived
+    /// from the leader while this one was being built.
     pub(crate) fn keep(
         &mut self,
         meta: &SnapshotMeta,

@@ -1,7 +1,7 @@
-//! The data folder: one RocksDB for log and state, and the snapshots beside it.
+//! The data directory: one RocksDB for log and state, and the snapshots beside it.
 //!
 //! ```text
-//! lock                held by the process that serves the folder
+//! lock                held by the process that serves the directory
 //! durable             how far db is durable
 //! db/                 column families: log (index -> entry), meta, state (tag + key -> row)
 //! snapshots/<n>/      checkpoint of db, and meta.json; the highest n is the current one
@@ -21,7 +21,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::watermark::Watermark;
 
-/// Version of the database's content.
+/// Version of the database format.
 const FORMAT: u32 = 1;
 pub(super) const CF_LOG: &str = "log";
 const CF_META: &str = "meta";
@@ -34,76 +34,77 @@ pub(super) const KEY_NODE: &[u8] = b"node";
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
 /// Write-ahead log kept before memory is flushed.
 const WAL_BYTES_MAX: u64 = 64 << 20;
-/// What RocksDB notes of its files is written anew when it is so long: a start reads it, and every snapshot has a copy.
+/// Size at which RocksDB rewrites its manifest. Kept small because start-up reads it and every snapshot
+/// includes it.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 const INFO_LOG_BYTES: usize = 1 << 20;
 const INFO_LOG_FILES: usize = 2;
 
-/// Why a data folder cannot be served.
+/// An error while opening or using a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Another process has it open.
-    #[error("data folder {} is in use by another process", dir.display())]
+    /// Another process has locked the directory.
+    #[error("data directory {} is in use by another process", dir.display())]
     InUse {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
-    /// Written by a version that this one does not read.
-    #[error("data folder has format {found}, this version reads {supported}")]
+    /// The directory has an unsupported format version.
+    #[error("data directory has format {found}, this version reads {supported}")]
     Format {
-        /// In the folder.
+        /// The directory's format version.
         found: u32,
-        /// By this version.
+        /// The version supported by this build.
         supported: u32,
     },
-    /// Lacks writes that were durable: what it voted for or acknowledged may be among them, so the node must not
-    /// take part again.
+    /// Synced writes are missing. They may include votes or acknowledged entries, so the node must not
+    /// rejoin.
     #[error(
-        "data folder {} has lost what was durable: write {durable} was, and it ends at {found}; replace this node",
+        "data directory {} has lost durable writes: write {durable} was synced, but the database ends at {found}; replace this node",
         dir.display()
     )]
     RolledBack {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
-        /// Number of the last write known to have been durable.
+        /// Sequence number of the last synced write.
         durable: u64,
-        /// Number of the last write that is there.
+        /// Sequence number of the last write present.
         found: u64,
     },
     /// Belongs to another node of the cluster.
-    #[error("data folder belongs to meta node {found}, not to {configured}")]
+    #[error("data directory belongs to meta node {found}, not to {configured}")]
     OtherNode {
-        /// In the folder.
+        /// The node id stored in the directory.
         found: u64,
-        /// In the configuration.
+        /// The configured node id.
         configured: u64,
     },
     /// Belongs to another cluster.
-    #[error("data folder belongs to cluster {found}, not to {configured}")]
+    #[error("data directory belongs to cluster {found}, not to {configured}")]
     OtherCluster {
-        /// In the folder.
+        /// The cluster id stored in the directory.
         found: String,
-        /// In the configuration.
+        /// The configured cluster id.
         configured: String,
     },
-    /// A stored value is none of this format.
+    /// A stored value cannot be decoded.
     #[error("malformed value with key {key:02x?}")]
     Malformed {
         /// Key as stored.
         key: Vec<u8>,
     },
-    /// A log of the database has rotted in a way that RocksDB does not get over.
+    /// A write-ahead log or manifest has corruption that RocksDB cannot handle.
     #[error("{0}")]
     Rotten(io::Error),
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("{}: {source}", path.display())]
     Io {
-        /// What was opened.
+        /// The affected path.
         path: PathBuf,
-        /// Why it failed.
+        /// The underlying error.
         source: io::Error,
     },
-    /// RocksDB refused.
+    /// A RocksDB operation failed.
     #[error(transparent)]
     Db(#[from] rocksdb::Error),
 }
@@ -114,7 +115,7 @@ impl From<StoreError> for io::Error {
     }
 }
 
-/// An open data folder. Clones share it; the last one to go releases the lock.
+/// A shared handle to an open data directory. Dropping the last clone releases the lock.
 #[derive(Clone)]
 pub(crate) struct Store {
     inner: Arc<Inner>,
@@ -125,7 +126,7 @@ struct Inner {
     db: DB,
     durable: Watermark,
     dir: PathBuf,
-    // After `db`: the lock is released once the database is closed, and that is told last.
+    // Drop order matters: close the database, release the lock, then signal that the store is closed.
     _lock: File,
     _closed: DropGuard,
 }
@@ -162,11 +163,11 @@ fn lock(dir: &Path) -> Result<File, StoreError> {
 }
 
 impl Store {
-    /// Opens or makes the data folder of meta node `node`.
+    /// Opens or creates the data directory of meta node `node`.
     pub(crate) fn open(dir: &Path, node: u64) -> Result<Self, StoreError> {
         let lock = lock(dir)?;
         let path = dir.join(DURABLE);
-        // Made before the database: where there is one, there is a mark.
+        // Create the watermark first, so that a database never exists without one.
         let durable = Watermark::open(&path).map_err(|source| StoreError::Io { path, source })?;
         let path = dir.join("db");
         rocks_log::mend(&path).map_err(|source| StoreError::Io { path: path.clone(), source })?;
@@ -200,7 +201,7 @@ impl Store {
         }
     }
 
-    /// Fires once the last clone is gone and the folder is free for another process.
+    /// Fires once the last clone is gone and the directory is free for another process.
     pub(crate) fn closed(&self) -> CancellationToken {
         self.closed.clone()
     }
@@ -235,21 +236,21 @@ impl Store {
         batch.put_cf(self.family(CF_META), key, bytes);
     }
 
-    /// Writes to memory and to the write-ahead log, which a later sync makes durable in order.
+    /// Writes a batch without syncing. A later sync makes writes durable in order.
     pub(crate) fn write(&self, batch: WriteBatch) -> Result<(), StoreError> {
         Ok(self.inner.db.write(batch)?)
     }
 
-    /// Writes durably, with all that was written before.
+    /// Writes a batch and syncs it together with all earlier writes.
     pub(crate) fn write_synced(&self, batch: WriteBatch) -> Result<(), StoreError> {
         self.write(batch)?;
         self.sync()
     }
 
-    /// Makes durable all that was written before.
+    /// Syncs all earlier writes and advances the watermark.
     pub(crate) fn sync(&self) -> Result<(), StoreError> {
         let Inner { db, durable, dir, .. } = &*self.inner;
-        // Asked before: the sync need not cover what is written meanwhile.
+        // Read the sequence number first, because the sync may not cover concurrent writes.
         let last = db.latest_sequence_number();
         db.flush_wal(true)?;
         let failed = |source| StoreError::Io { path: dir.join(DURABLE), source };
@@ -271,7 +272,7 @@ pub(super) fn meta<T: DeserializeOwned>(db: &DB, key: &[u8]) -> Result<Option<T>
     value.map(Some).map_err(|_| StoreError::Malformed { key: key.to_vec() })
 }
 
-/// A database that is not changed.
+/// Opens a database read-only, after checking its logs for corruption.
 pub(super) fn read_only(dir: &Path) -> Result<DB, StoreError> {
     rocks_log::check(dir).map_err(|source| match source.kind() {
         io::ErrorKind::InvalidData => StoreError::Rotten(source),
@@ -289,7 +290,7 @@ pub(super) fn check_format(db: &DB) -> Result<(), StoreError> {
     }
 }
 
-/// All rows of the state in a checkpoint of this version.
+/// Checks a checkpoint's format version and reads all of its state rows.
 pub(crate) fn read_checkpoint(dir: &Path) -> Result<Vec<StoredRow>, StoreError> {
     let db = read_only(dir)?;
     check_format(&db)?;
@@ -306,7 +307,7 @@ mod tests {
     #[test]
     fn a_folder_in_use_or_of_another_node_or_format_is_refused() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let store = Store::open(dir.path(), 1).expect("new folder");
+        let store = Store::open(dir.path(), 1).expect("new directory");
         assert!(matches!(Store::open(dir.path(), 1), Err(StoreError::InUse { .. })));
         let mut batch = WriteBatch::default();
         store.put_meta(&mut batch, KEY_FORMAT, &(FORMAT + 1));
@@ -314,7 +315,7 @@ mod tests {
         drop(store);
         let other = Store::open(dir.path(), 2);
         assert!(matches!(other, Err(StoreError::OtherNode { found: 1, configured: 2 })));
-        let store = Store::open(dir.path(), 1).expect("own folder");
+        let store = Store::open(dir.path(), 1).expect("own directory");
         store.write_synced(batch).expect("write");
         drop(store);
         let newer = Store::open(dir.path(), 1);
@@ -329,11 +330,11 @@ mod tests {
         batch
     }
 
-    /// A closed folder in which 1 to 9 were written durably, one after the other, and 10 was not; and its
+    /// Returns a closed directory with writes 1 to 9 synced and write 10 unsynced, and the path of its
     /// write-ahead log.
     fn written() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().expect("tempdir");
-        let store = Store::open(dir.path(), 1).expect("new folder");
+        let store = Store::open(dir.path(), 1).expect("new directory");
         (1..10).for_each(|number| store.write_synced(put(&store, number)).expect("durable"));
         store.write(put(&store, 10)).expect("written");
         drop(store);
@@ -345,7 +346,7 @@ mod tests {
     fn newest(dir: &Path, part: &str) -> PathBuf {
         let files = std::fs::read_dir(dir.join("db")).expect("a database");
         let files = files.map(|entry| entry.expect("entry").path());
-        files.filter(|path| path.to_string_lossy().contains(part)).max().expect("there")
+        files.filter(|path| path.to_string_lossy().contains(part)).max().expect("exists")
     }
 
     #[test]
@@ -390,8 +391,8 @@ mod tests {
     #[test]
     fn a_folder_whose_last_write_was_torn_by_a_crash_is_served_without_it() {
         let (dir, log) = written();
-        let file = File::options().write(true).open(&log).expect("there");
-        file.set_len(file.metadata().expect("there").len() - 3).expect("torn");
+        let file = File::options().write(true).open(&log).expect("exists");
+        file.set_len(file.metadata().expect("exists").len() - 3).expect("torn");
         for _ in 0..2 {
             let store = Store::open(dir.path(), 1).expect("nothing durable is lost");
             assert_eq!(store.meta(KEY).expect("read"), Some(9));

@@ -1,5 +1,5 @@
-//! openraft's own contract suite for storage, with a crash after each change of the log, and snapshots that it does not
-//! cut short.
+//! Runs openraft's storage suite with a simulated crash after each log change, and tests interrupted
+//! snapshots.
 
 use std::{
     collections::BTreeMap,
@@ -33,21 +33,21 @@ use super::{
     watermark,
 };
 
-struct Folder;
+struct TempStore;
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for Folder {
+impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for TempStore {
     async fn build(
         &self,
     ) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().expect("tempdir");
-        let store = Store::open(dir.path(), 1).expect("new folder");
+        let store = Store::open(dir.path(), 1).expect("new directory");
         let log = LogStore::new(store.clone()).expect("log");
         let (machine, _) = Machine::open(store).expect("machine");
         Ok((dir, log, machine))
     }
 }
 
-/// What is in a log.
+/// Formats the log's contents for comparison.
 async fn contents(log: &mut LogStore) -> String {
     let (state, committed) = (log.get_log_state().await, log.read_committed().await);
     let mut reader = log.get_log_reader().await;
@@ -59,14 +59,15 @@ async fn contents(log: &mut LogStore) -> String {
 /// Length of each file of the write-ahead log.
 type Lengths = BTreeMap<OsString, u64>;
 
-/// What the log had when it was synced last, and how long its files and how high the folder's mark were.
+/// The log contents, file lengths and watermark at the last sync.
 struct Synced {
     contents: String,
     lengths: Lengths,
     mark: Option<u64>,
 }
 
-/// A log whose process is killed and whose power goes after each change. What is left is opened in another folder.
+/// A log that simulates a kill and a power loss after each change, by reopening its files in another
+/// directory.
 struct Crashing {
     log: LogStore,
     dir: PathBuf,
@@ -77,12 +78,12 @@ struct Crashing {
 fn lengths(dir: &Path) -> Lengths {
     let files = fs::read_dir(dir.join("db")).expect("a database").map(|file| file.expect("read"));
     let logs = files.filter(|file| file.path().extension().is_some_and(|end| end == "log"));
-    logs.map(|log| (log.file_name(), log.metadata().expect("there").len())).collect()
+    logs.map(|log| (log.file_name(), log.metadata().expect("exists").len())).collect()
 }
 
 fn copy(from: &Path, to: &Path) {
     fs::create_dir(to).expect("writable");
-    for file in fs::read_dir(from).expect("there").map(|file| file.expect("read")) {
+    for file in fs::read_dir(from).expect("exists").map(|file| file.expect("read")) {
         let (at, to) = (file.path(), to.join(file.file_name()));
         if at.is_dir() {
             copy(&at, &to);
@@ -92,7 +93,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// What a node finds in the folder when it starts, with so much of its write-ahead log.
+/// The log contents recovered after truncating the write-ahead log files to `lengths`.
 async fn found(dir: &Path, lengths: &Lengths) -> String {
     let new = tempfile::tempdir().expect("tempdir");
     let left = new.path().join("left");
@@ -122,7 +123,7 @@ impl Crashing {
             return;
         }
         let Synced { contents, lengths: synced, mark } = &self.synced;
-        // Else the machine has synced more since, or moved it to tables.
+        // Skip the check if the state machine has since synced, or RocksDB has flushed its memtables.
         let is_last = watermark::read(&self.dir.join(DURABLE)) == *mark;
         if is_last && lengths(&self.dir).keys().eq(synced.keys()) {
             assert_eq!(found(&self.dir, synced).await, *contents, "after a loss of power");
@@ -188,15 +189,15 @@ impl RaftLogStorage<TypeConfig> for Crashing {
     }
 }
 
-/// Builds such logs, and counts the crashes.
+/// Builds [`Crashing`] logs and counts their crashes.
 #[derive(Default)]
-struct CrashingFolder(Arc<AtomicU32>);
+struct CrashingStore(Arc<AtomicU32>);
 
-impl StoreBuilder<TypeConfig, Crashing, Machine, tempfile::TempDir> for CrashingFolder {
+impl StoreBuilder<TypeConfig, Crashing, Machine, tempfile::TempDir> for CrashingStore {
     async fn build(
         &self,
     ) -> Result<(tempfile::TempDir, Crashing, Machine), StorageError<TypeConfig>> {
-        let (dir, log, machine) = Folder.build().await?;
+        let (dir, log, machine) = TempStore.build().await?;
         let log = Crashing::new(log, dir.path().to_owned(), Arc::clone(&self.0)).await;
         Ok((dir, log, machine))
     }
@@ -205,7 +206,7 @@ impl StoreBuilder<TypeConfig, Crashing, Machine, tempfile::TempDir> for Crashing
 #[tokio::test(flavor = "multi_thread")]
 async fn storage_passes_openraft_suite() {
     let crashes = Arc::default();
-    Suite::test_all(CrashingFolder(Arc::clone(&crashes))).await.expect("openraft's storage suite");
+    Suite::test_all(CrashingStore(Arc::clone(&crashes))).await.expect("openraft's storage suite");
     let crashes = crashes.load(Ordering::Relaxed);
     println!("{crashes} crashes");
     assert!(crashes > 100, "{crashes} crashes");
@@ -213,7 +214,7 @@ async fn storage_passes_openraft_suite() {
 
 /// A machine that has applied blank entries up to `last`.
 async fn applied(last: u64) -> (tempfile::TempDir, LogStore, Machine) {
-    let (dir, log, mut machine) = Folder.build().await.expect("built");
+    let (dir, log, mut machine) = TempStore.build().await.expect("built");
     let entries = (0..=last).map(|index| Ok((blank_ent::<TypeConfig>(1, 1, index), None)));
     machine.apply(stream::iter(entries)).await.expect("applied");
     (dir, log, machine)
@@ -241,7 +242,7 @@ async fn a_snapshot_that_cannot_be_kept_is_not_installed() {
     let (dir, log, mut follows) = applied(3).await;
     let older = snapshot(&mut follows).await;
     let newer = snapshot(&mut leads).await;
-    // As on a full disk: what says how far it reaches cannot be written.
+    // Make writing the snapshot metadata fail, as it would on a full disk.
     let meta = newer.snapshot.path().join("meta.json");
     fs::remove_file(&meta).and_then(|()| fs::create_dir(&meta)).expect("replaced");
     follows.install_snapshot(&newer.meta, newer.snapshot).await.expect_err("not kept");

@@ -1,4 +1,4 @@
-//! The data folder of a meta node that does not run, read and compared with itself. Nothing in it is changed.
+//! Read-only consistency check of a stopped meta node's data directory.
 
 use std::{
     fs::{File, TryLockError},
@@ -17,52 +17,52 @@ use super::{
 };
 use crate::state::State;
 
-/// What is wrong with it.
+/// A problem found in the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeFinding {
-    /// Writes that were durable are not there; a crash costs none of these.
-    #[error("write {durable} was durable, and the database ends at {found}")]
+    /// Synced writes are missing, which a crash alone cannot cause.
+    #[error("write {durable} was durable, but the database ends at {found}")]
     RolledBack {
-        /// Number of the last write known to have been durable.
+        /// Sequence number of the last synced write.
         durable: u64,
-        /// Number of the last write that is there.
+        /// Sequence number of the last write present.
         found: u64,
     },
-    /// The file that says how far the database was durable is damaged or not there.
-    #[error("how far the database was durable is not known")]
+    /// The durability watermark file is missing or corrupt.
+    #[error("the durability watermark file is missing or corrupt")]
     NoWatermark,
     /// The database cannot be read to its end.
     #[error("{family} cannot be read: {source}")]
     Unreadable {
-        /// Which column family.
+        /// The affected column family.
         family: &'static str,
-        /// RocksDB's words.
+        /// The error reported by RocksDB.
         source: rocksdb::Error,
     },
-    /// A row of the state is none of this version.
+    /// A state row cannot be decoded.
     #[error("the row with key {key:02x?} is malformed")]
     Row {
-        /// As stored.
+        /// The row's stored key.
         key: Vec<u8>,
     },
-    /// An entry of the log is none of this version, or is not in its place.
+    /// A log entry cannot be decoded or is stored under the wrong index.
     #[error("entry {index} of the log is malformed")]
     Entry {
-        /// Its place.
+        /// The index under which the entry is stored.
         index: u64,
     },
     /// Entries of the log are missing.
-    #[error("the log goes on with entry {found} after {after}")]
+    #[error("the log has a gap between entries {after} and {found}")]
     Gap {
-        /// The last one before.
+        /// The last index before the gap.
         after: u64,
-        /// The next one that is there.
+        /// The first index after the gap.
         found: u64,
     },
 }
 
 impl NodeFinding {
-    /// Its name, which stays the same.
+    /// A stable, machine-readable code for the finding.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -76,32 +76,33 @@ impl NodeFinding {
     }
 }
 
-/// What the folder holds.
+/// The result of verifying a data directory.
 #[derive(Debug, Default)]
 pub struct NodeSeen {
     /// Id of the node.
     pub node: u64,
-    /// Its cluster; none if it has not heard of one.
+    /// The cluster id, or `None` if the node is uninitialised.
     pub cluster: Option<String>,
     /// Index of the last entry that is in the state.
     pub applied: u64,
     /// Index of the last entry of the log.
     pub last: u64,
-    /// Entries of the log that are there.
+    /// Number of log entries present.
     pub entries: u64,
-    /// Rows of the state.
+    /// Number of state rows.
     pub rows: u64,
     /// Hash of the state, as `cluster info` shows it: the same on all nodes at one index.
     pub state_hash: String,
-    /// The first thing that is wrong with each part.
+    /// The first problem found in each of the watermark, the log and the state.
     pub findings: Vec<NodeFinding>,
 }
 
-/// Reads the folder of a meta node.
+/// Verifies the data directory of a stopped meta node.
 ///
 /// # Errors
 ///
-/// [`StoreError`] if a process has it open, it is of another version or of no meta node, or the database does not open.
+/// Returns a [`StoreError`] if the directory is in use, has another format, is not a meta directory, or
+/// cannot be opened.
 pub fn verify_node(dir: &Path) -> Result<NodeSeen, StoreError> {
     let _lock = lock(dir)?;
     let db = store::read_only(&dir.join("db"))?;
@@ -110,7 +111,7 @@ pub fn verify_node(dir: &Path) -> Result<NodeSeen, StoreError> {
     match watermark::read(&dir.join(store::DURABLE)) {
         Some(durable) if found < durable => {
             seen.findings.push(NodeFinding::RolledBack { durable, found });
-            // What says whose it is may be gone, too.
+            // If every write is lost, the format and node id are lost too.
             if found == 0 {
                 return Ok(seen);
             }
@@ -138,7 +139,7 @@ fn lock(dir: &Path) -> Result<File, StoreError> {
     }
 }
 
-/// Every entry is in its place, and none is missing behind what was purged.
+/// Checks that each entry matches its key and that the log is contiguous after `purged`.
 fn read_log(db: &DB, purged: Option<u64>, seen: &mut NodeSeen) -> Result<(), NodeFinding> {
     let unreadable = |source| NodeFinding::Unreadable { family: store::CF_LOG, source };
     let mut last = purged;
@@ -180,9 +181,9 @@ mod tests {
     use crate::raft::store::Store;
 
     fn files(dir: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
-        let entries = fs::read_dir(dir).expect("a folder").map(|entry| entry.expect("readable"));
+        let entries = fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("readable"));
         let stamp = |path: &Path| {
-            let meta = path.metadata().expect("there");
+            let meta = path.metadata().expect("exists");
             (meta.len(), meta.modified().expect("known"))
         };
         let (folders, files): (Vec<_>, Vec<_>) =
@@ -205,7 +206,7 @@ mod tests {
         let before = files(dir.path());
         let seen = verify_node(dir.path()).expect("read");
         assert!(seen.node == 3 && seen.findings.is_empty(), "{seen:?}");
-        assert_eq!(files(dir.path()), before, "it was changed");
+        assert_eq!(files(dir.path()), before, "verification modified the directory");
 
         let store = Store::open(dir.path(), 3).expect("own");
         let mut batch = WriteBatch::default();

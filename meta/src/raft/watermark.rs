@@ -1,9 +1,9 @@
-//! How far the database was durable, in a file of its own beside it.
+//! Records the last synced RocksDB sequence number in a separate file, to detect lost writes.
 //!
-//! A crash may leave torn records at the end of RocksDB's write-ahead log, so RocksDB takes the first record that is
-//! damaged for the end, and opens without all that follows. Had that been synced, a voter would forget its vote and
-//! what it has acknowledged. The log alone cannot tell: of RocksDB's other ways to recover, one refuses what any
-//! crash leaves, and one refuses sectors that a loss of power has left out, yet takes a rotten length for a torn end.
+//! A crash can tear the tail of the write-ahead log, so RocksDB treats the first corrupt record as the end
+//! and discards the rest. If those records had been synced, the node would forget votes and acknowledged
+//! entries. The other recovery modes do not help: one rejects any torn tail, and the other rejects sectors
+//! left unwritten by a power loss but still mistakes a corrupt length for a torn tail.
 
 use std::{
     fs::{self, File},
@@ -15,14 +15,14 @@ use std::{
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A write's number and its checksum: within one sector, so that no crash tears them.
+/// A sequence number and its checksum. They fit in one sector, so a crash cannot tear them.
 type Stored = [u8; 16];
 
-/// The number of the last write of which a sync has returned.
+/// The sequence number of the last write known to be synced.
 #[derive(Debug)]
 pub(super) struct Watermark {
     file: File,
-    // A lock, because votes and log entries are synced by different threads: it must not fall.
+    // Votes and log entries are synced by different threads; the lock keeps the value monotonic.
     write: Mutex<u64>,
 }
 
@@ -39,7 +39,7 @@ fn decode(stored: &[u8]) -> Option<u64> {
 }
 
 impl Watermark {
-    /// The mark in `path`, or a new one at 0. A new one is durable on return.
+    /// Opens the watermark at `path`, or durably creates one at 0.
     ///
     /// # Errors
     ///
@@ -57,8 +57,8 @@ impl Watermark {
         *self.write.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Every write up to this one is durable. Survives the process at once, and a loss of power once the kernel has
-    /// written it back: an older mark protects less and does no harm.
+    /// Records that all writes up to `to` are durable. The file is not synced: after a power loss an older
+    /// value detects less but is still correct.
     pub(super) fn raise(&self, to: u64) -> io::Result<()> {
         let mut write = self.write.lock().unwrap_or_else(PoisonError::into_inner);
         if to > *write {
@@ -69,7 +69,7 @@ impl Watermark {
     }
 }
 
-/// The mark in `path`; none if it is not there or damaged.
+/// Reads the watermark at `path`, or returns `None` if it is missing or corrupt.
 pub(super) fn read(path: &Path) -> Option<u64> {
     decode(&fs::read(path).ok()?)
 }
@@ -96,8 +96,8 @@ mod tests {
         assert_eq!(mark.get(), 0);
         mark.raise(7).expect("written");
         mark.raise(5).expect("nothing to write");
-        assert_eq!(Watermark::open(&path).expect("there").get(), 7);
-        let mut stored = fs::read(&path).expect("there");
+        assert_eq!(Watermark::open(&path).expect("exists").get(), 7);
+        let mut stored = fs::read(&path).expect("exists");
         stored[0] ^= 1;
         fs::write(&path, stored).expect("written");
         assert_eq!(Watermark::open(&path).expect_err("damaged").kind(), ErrorKind::InvalidData);

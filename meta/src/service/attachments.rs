@@ -1,4 +1,4 @@
-//! Attachments.
+//! Handlers for attaching and detaching volumes.
 
 use std::time::Duration;
 
@@ -6,8 +6,7 @@ use tidewater_proto::{ids::SessionId, rpc};
 
 use super::{failure::Failure, wire};
 use crate::{
-    live::View,
-    node::Node,
+    node::{Node, live::View},
     state::{
         apply::attachments::is_fenced,
         command::{Attach, Command},
@@ -16,11 +15,11 @@ use crate::{
     },
 };
 
-/// For the holder to be fenced off whose attachment was ended by force; less than callers wait for one answer.
+/// How long a forced detach waits for fencing. Shorter than the client's RPC timeout.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns once no write with an older token can be accepted any more. The attachment stays if the wait
-/// is too long: the request repeated waits on.
+/// Attaches a volume and waits until writes with older tokens are fenced. After a timeout the attachment
+/// remains, and a retry resumes the wait.
 pub(super) async fn attach(
     node: &Node,
     request: rpc::AttachRequest,
@@ -45,7 +44,7 @@ pub(super) async fn attach(
         None => Some(Err(Failure::AttachmentEnded)),
         Some(row) => (row.state == AttachState::Ready).then_some(Ok(())),
     };
-    node.wait_until(limit, "primaries acknowledge the token", ready).await??;
+    node.wait_until(limit, "primaries to acknowledge the fencing token", ready).await??;
     reply(&node.live.read(), session)
 }
 
@@ -62,7 +61,7 @@ fn reply(view: &View, session: SessionId) -> Result<rpc::AttachReply, Failure> {
     })
 }
 
-/// By force, returns once the holder is fenced off.
+/// Detaches a session. A forced detach also waits until the holder is fenced.
 pub(super) async fn detach(
     node: &Node,
     request: rpc::DetachRequest,
@@ -82,9 +81,10 @@ pub(super) async fn detach(
             let row = view.state.volumes.get(&volume);
             row.is_none_or(|row| is_fenced(&view.state, volume, row.token)).then_some(())
         };
-        let waited = node.wait_until(FENCE_TIMEOUT, "primaries acknowledge the token", fenced);
+        let waited =
+            node.wait_until(FENCE_TIMEOUT, "primaries to acknowledge the fencing token", fenced);
         waited.await.map_err(|failure| match failure {
-            // Not to be repeated: the attachment is not there any more.
+            // Return a non-retryable error, because the attachment has already been removed.
             Failure::Waiting { limit_ms, .. } => Failure::NotFenced { limit_ms },
             other => other,
         })?;

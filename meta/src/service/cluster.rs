@@ -1,4 +1,4 @@
-//! The cluster and its meta nodes.
+//! Handlers for cluster initialisation, status, Raft membership and events.
 
 use std::{collections::BTreeMap, collections::BTreeSet, time::Duration};
 
@@ -24,20 +24,20 @@ use crate::{
     },
 };
 
-/// For a new node to catch up, from a snapshot if need be.
+/// Time allowed for a new node to catch up, including a snapshot transfer.
 const JOIN_TIMEOUT: Duration = Duration::from_mins(2);
-/// For every node that is alive to answer a heartbeat.
+/// Time allowed for live nodes to answer a Raft heartbeat.
 const HEARD_WITHIN: Duration = Duration::from_secs(2);
-/// For the first leader of a new cluster.
+/// Time allowed for a new cluster's first election.
 const ELECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// For another node to lead that was asked to, within one try of a caller.
+/// Time allowed for a leadership transfer. Shorter than the client's RPC timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// For a node of a new cluster to say who it is.
+/// Timeouts for checking a node's identity during initialisation.
 const CHECK: Patience =
     Patience { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
 const EVENTS_DEFAULT: u32 = 1_000;
 
-/// The last entry that another node is known to have, if this one leads.
+/// The last log index replicated to node `id`. Known only on the leader.
 fn replicated(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<u64> {
     metrics.replication.as_ref()?.get(&id)?.as_ref().map(|log_id| log_id.index)
 }
@@ -84,7 +84,7 @@ fn restore_status(state: &State, row: &RestoreRow) -> rpc::RestoreStatus {
     }
 }
 
-/// The restored cluster goes on without servers that are gone for good.
+/// Finishes a restore without waiting for the listed servers, which are permanently lost.
 pub(super) async fn finish_restore(
     node: &Node,
     request: rpc::FinishRestoreRequest,
@@ -94,7 +94,7 @@ pub(super) async fn finish_restore(
     Ok(rpc::Empty {})
 }
 
-/// Makes the Raft group, unless an earlier try has, and then the cluster.
+/// Initialises the Raft group, unless an earlier attempt did, and then creates the cluster.
 pub(super) async fn init(
     node: &Node,
     request: rpc::InitClusterRequest,
@@ -102,20 +102,21 @@ pub(super) async fn init(
     let mut voters = BTreeMap::new();
     for voter in &request.nodes {
         if voter.id == 0 || voter.address.is_empty() {
-            let reason = "every node has an id from 1 and an address";
+            let reason = "every node needs an address and an id of at least 1";
             return Err(Failure::Invalid { field: "nodes", reason });
         }
         check_address(&voter.address)?;
         voters.insert(voter.id, BasicNode { addr: voter.address.clone() });
     }
     if !voters.contains_key(&node.id) || voters.len() != request.nodes.len() {
-        let reason = "must be distinct and have the node that is asked among them";
+        let reason = "ids must be distinct and include the node that receives the request";
         return Err(Failure::Invalid { field: "nodes", reason });
     }
     if let Some(cluster) = node.live.read().state.cluster() {
         return Err(Rejected::ClusterExists { uuid: cluster.uuid.clone() }.into());
     }
-    // Nobody could take a wrong address back: that needs a leader. The others will reach this node by its own.
+    // Check every address first, including this node's: correcting one later requires a leader, which a wrong
+    // address may prevent.
     for voter in &request.nodes {
         check_new(voter).await?;
     }
@@ -139,7 +140,7 @@ fn check_address(address: &str) -> Result<(), Failure> {
     endpoint(address).map(|_| ()).map_err(|_| invalid)
 }
 
-/// Whether the node that answers at this address is the one that is meant, and of no cluster.
+/// Checks that the node at this address has the expected id and belongs to no cluster.
 async fn check_new(node: &rpc::MetaNode) -> Result<(), Failure> {
     let unfit =
         |why: String| Failure::NoNewNode { id: node.id, address: node.address.clone(), why };
@@ -150,7 +151,7 @@ async fn check_new(node: &rpc::MetaNode) -> Result<(), Failure> {
     };
     let status = client.call(CHECK, ask).await.map_err(|error| unfit(error.to_string()))?;
     if !status.cluster.is_empty() {
-        return Err(unfit(format!("it is of cluster {}", status.cluster)));
+        return Err(unfit(format!("it belongs to cluster {}", status.cluster)));
     }
     if status.node != node.id {
         return Err(unfit(format!("it is node {}", status.node)));
@@ -173,14 +174,14 @@ async fn wait_for_leader(node: &Node) -> Result<(), Failure> {
     }
 }
 
-/// The new node catches up as a learner first, so that the quorum never waits for it. One that was added by another address
-/// and has no vote yet is taken out before: that was a mistake, or it has moved.
+/// Adds a voter. The node first catches up as a learner, so that the quorum never waits for it. An existing
+/// learner with the same id and a different address is replaced.
 pub(super) async fn add_node(
     node: &Node,
     request: rpc::AddMetaNodeRequest,
 ) -> Result<rpc::Empty, Failure> {
     if request.id == 0 || request.address.is_empty() {
-        let reason = "a node has an id from 1 and an address";
+        let reason = "a node needs an address and an id of at least 1";
         return Err(Failure::Invalid { field: "id", reason });
     }
     check_address(&request.address)?;
@@ -205,14 +206,14 @@ pub(super) async fn add_node(
     Ok(rpc::Empty {})
 }
 
-/// Until another node has all of the log that there is now. openraft's own wait is over at once where the log is short, also
-/// for a node that never answers.
+/// Waits until node `id` has replicated the current log. openraft's own wait returns immediately for a short
+/// log, even if the node is unreachable.
 async fn await_caught_up(node: &Node, id: u64) -> Result<(), Failure> {
     let last = node.raft.metrics().borrow_watched().last_log_index;
     let caught_up = move |metrics: &RaftMetrics<TypeConfig>| {
         !metrics.state.is_leader() || replicated(metrics, id) >= last
     };
-    let what = "the new node catches up";
+    let what = "the new node to catch up";
     let limit_ms = JOIN_TIMEOUT.as_millis() as u64;
     let wait = node.raft.wait(Some(JOIN_TIMEOUT));
     tokio::select! {
@@ -253,8 +254,8 @@ pub(super) async fn remove_node(
     Ok(rpc::Empty {})
 }
 
-/// A voter that has answered nothing since, if those that have are no majority of all but `leaving`: nothing could be changed any
-/// more, nor that be undone.
+/// Returns an unresponsive voter if removing `leaving` would leave no majority that has responded after
+/// `since`. Such a removal could not be undone.
 fn missed_without(node: &Node, leaving: u64, since: Instant) -> Option<u64> {
     let metrics = node.raft.metrics().borrow_watched().clone();
     let heard = metrics.heartbeat.unwrap_or_default();
@@ -280,14 +281,14 @@ pub(super) async fn transfer_leader(
     }
     let asked = node.commit(node.raft.trigger().transfer_leader(request.to)).await?;
     asked.map_err(|error| Failure::Raft(error.to_string()))?;
-    let (what, limit) = ("the other node leads", TRANSFER_TIMEOUT);
+    let (what, limit) = ("the leadership transfer", TRANSFER_TIMEOUT);
     let leads = |metrics: &RaftMetrics<TypeConfig>| metrics.current_leader == Some(request.to);
     let moved = node.raft.wait(Some(limit)).metrics(leads, what).await;
     let limit_ms = limit.as_millis() as u64;
     moved.map(|_| rpc::Empty {}).map_err(|_| Failure::Waiting { what, limit_ms })
 }
 
-/// Events after a revision, oldest first. Those of one revision are never split.
+/// Lists events after a revision, oldest first. A page never splits the events of one revision.
 pub(super) async fn events(
     node: &Node,
     request: rpc::ListEventsRequest,

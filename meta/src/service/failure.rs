@@ -1,29 +1,29 @@
-//! Why a request was not done, as gRPC says it.
+//! Request errors and their gRPC status codes.
 
 use tidewater_proto::ids::ServerId;
 use tonic::{Code, Status, metadata::MetadataValue};
 
 use crate::{
-    fleet::Unplaced,
+    health::fleet::Unplaced,
     state::outcome::{Applied, Rejected},
 };
 
-/// Metadata key of an answer that did nothing because the node does not lead. Names the leader, or
-/// is empty where the node knows of none.
+/// Metadata key set when a follower rejects a request without effect. Holds the leader's address, or is empty
+/// if unknown.
 const LEADER: &str = "tidewater-leader";
 
-/// Why a request was not done.
+/// An error returned by a request handler.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    #[error("this meta node does not lead")]
+    #[error("this meta node is not the leader")]
     NotLeader { leader: Option<String> },
-    #[error("no quorum within {limit_ms} ms; whether it takes effect is open")]
+    #[error("no quorum within {limit_ms} ms; the request may still take effect")]
     NoQuorum { limit_ms: u64 },
     #[error("raft: {0}")]
     Raft(String),
-    #[error("not within {limit_ms} ms: {what}; it goes on")]
+    #[error("timed out after {limit_ms} ms waiting for {what}; the operation continues")]
     Waiting { what: &'static str, limit_ms: u64 },
-    #[error("this meta node stops")]
+    #[error("this meta node is shutting down")]
     Stopping,
     #[error(transparent)]
     Rejected(#[from] Rejected),
@@ -32,29 +32,31 @@ pub(crate) enum Failure {
     #[error("server belongs to cluster {claimed}, this is {actual}")]
     OtherCluster { claimed: String, actual: String },
     #[error(
-        "meta node {id} votes already, by another address: remove it first, and give the new one another id"
+        "meta node {id} is already a voter at another address; remove it first, and use a new id for the new node"
     )]
     OtherAddress { id: u64 },
-    #[error("there is no new meta node {id} at {address}: {why}")]
+    #[error("cannot use {address} as new meta node {id}: {why}")]
     NoNewNode { id: u64, address: String, why: String },
     #[error("there is no meta node {id}")]
     NoMember { id: u64 },
-    #[error("it is the only meta node that votes")]
+    #[error("cannot remove the only voting meta node")]
     LastVoter,
     #[error("{field} is malformed: {reason}")]
     Invalid { field: &'static str, reason: &'static str },
     #[error("{0}")]
     Malformed(#[from] tidewater_proto::convert::Malformed),
-    #[error("all other members of the segment are alive: it goes on without force")]
+    #[error("all other members of the segment are alive and it is active; force is not needed")]
     AllAlive,
     #[error(
-        "without node {id} no quorum is left, for node {silent} does not answer: remove that one first"
+        "removing node {id} would lose the quorum because node {silent} is not responding; remove node {silent} first"
     )]
     NoQuorumLeft { id: u64, silent: u64 },
-    #[error("the copy on {better} is alive and has all that was acknowledged: keep that")]
+    #[error(
+        "the replica on {better} is alive and has all acknowledged writes; keep that replica instead"
+    )]
     BetterCopy { better: ServerId },
     #[error(
-        "the copy on {kept} does not become active, as if it was lost: keep a former one, or what is left of it with \
+        "the replica on {kept} did not activate and may be lost; keep a former member, or salvage this replica with \
          --damaged"
     )]
     KeptIsLost { kept: ServerId },
@@ -63,9 +65,9 @@ pub(crate) enum Failure {
          still write"
     )]
     NotFenced { limit_ms: u64 },
-    #[error("the attachment ended while it waited")]
+    #[error("the attachment ended before the request completed")]
     AttachmentEnded,
-    #[error("apply answered with {applied:?}, which this request does not expect")]
+    #[error("internal error: unexpected command result {applied:?}")]
     Unexpected { applied: Applied },
 }
 
@@ -75,7 +77,7 @@ impl Failure {
             Self::NotLeader { .. } | Self::NoQuorum { .. } | Self::Raft(_) | Self::Stopping => {
                 Code::Unavailable
             }
-            // For the caller to try again.
+            // Clients retry on this code.
             Self::Waiting { .. } | Self::Unplaced(Unplaced::ServersDown(_)) => {
                 Code::DeadlineExceeded
             }
@@ -118,7 +120,7 @@ fn code_of(rejected: &Rejected) -> Code {
         | Rejected::BadPlacement { .. }
         | Rejected::PastEnd { .. } => Code::InvalidArgument,
         Rejected::LimitReached { .. } => Code::ResourceExhausted,
-        // For the caller to try again.
+        // Clients retry on this code.
         Rejected::Restoring => Code::Unavailable,
         Rejected::ServersAwaited { .. }
         | Rejected::NoCluster

@@ -1,8 +1,9 @@
-//! The gRPC service `Meta`: each method in the file of its noun.
+//! The `Meta` gRPC service. Handlers are grouped into modules by resource.
 
+pub(crate) mod absence;
 mod attachments;
 mod cluster;
-mod decide;
+mod consensus;
 mod failure;
 mod segments;
 mod servers;
@@ -29,8 +30,8 @@ fn answer<T>(done: Result<T, Failure>) -> Answer<T> {
     done.map(Response::new).map_err(Status::from)
 }
 
-/// What takes several steps is done also if its caller stops waiting.
-async fn to_its_end<T: Send + 'static>(
+/// Runs a multi-step change in its own task, so that it completes even if the caller disconnects.
+async fn run_to_completion<T: Send + 'static>(
     change: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
     tokio::spawn(change).await.unwrap_or(Err(Failure::Stopping))
@@ -65,7 +66,7 @@ impl Meta for MetaService {
     async fn add_meta_node(&self, request: Request<rpc::AddMetaNodeRequest>) -> Answer<rpc::Empty> {
         let node = Arc::clone(&self.node);
         let change = async move { cluster::add_node(&node, request.into_inner()).await };
-        answer(to_its_end(change).await)
+        answer(run_to_completion(change).await)
     }
 
     async fn remove_meta_node(
@@ -74,7 +75,7 @@ impl Meta for MetaService {
     ) -> Answer<rpc::Empty> {
         let node = Arc::clone(&self.node);
         let change = async move { cluster::remove_node(&node, request.into_inner()).await };
-        answer(to_its_end(change).await)
+        answer(run_to_completion(change).await)
     }
 
     async fn transfer_leader(
@@ -239,10 +240,10 @@ impl Meta for MetaService {
     }
 
     async fn ensure_segment(&self, request: Request<rpc::SegmentRequest>) -> Answer<rpc::Segment> {
-        // Of a placement that is broken off nobody could say whether it is committed.
+        // Cancelling a placement midway would leave its outcome unknown and block absence leases.
         let node = Arc::clone(&self.node);
         let placing = async move { segments::ensure(&node, request.into_inner()).await };
-        answer(to_its_end(placing).await)
+        answer(run_to_completion(placing).await)
     }
 
     async fn move_primary(

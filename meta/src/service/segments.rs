@@ -11,10 +11,8 @@ use tokio::time::timeout;
 
 use super::{failure::Failure, wire};
 use crate::{
-    detector::Liveness,
-    fleet,
-    live::View,
-    node::Node,
+    health::{detector::Liveness, fleet},
+    node::{Node, live::View},
     state::{
         apply::segments::is_news,
         command::{Active, ChangeSet, Command, CreateSegment},
@@ -22,17 +20,17 @@ use crate::{
     },
 };
 
-/// For a primary to activate.
+/// Time allowed for a primary to activate.
 const ACTIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same before a segment whose servers are all alive is forced: well within one try of a caller.
+/// How long a force request waits for the segment to activate. Well below the client's RPC timeout.
 const FORCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Servers that have just registered are given this long, in all, before a placement is refused.
+/// Placement attempts before failing, which gives newly registered servers time to start.
 const PLACE_TRIES: u32 = 20;
-/// Of these, for a full set: after them one is begun with fewer servers.
+/// Initial attempts that require a full replica set. Later attempts accept fewer servers.
 const FULL_SET_TRIES: u32 = 5;
 const PLACE_PAUSE: Duration = Duration::from_millis(100);
 const LIST_DEFAULT: u32 = 4_096;
-/// Segments of one reply.
+/// Maximum number of segments per reply.
 const LIST_MAX: u32 = 16_384;
 
 fn id(volume: u64, index: u32) -> SegmentId {
@@ -44,7 +42,7 @@ fn record(view: &View, segment: SegmentId) -> Result<Arc<SegmentRecord>, Failure
     found.ok_or(Failure::Rejected(Rejected::UnknownSegment { segment }))
 }
 
-/// Places the segment if it is not yet; returns once its primary is active.
+/// Places the segment if necessary and waits until its primary is active.
 pub(super) async fn ensure(
     node: &Node,
     request: rpc::SegmentRequest,
@@ -60,11 +58,11 @@ pub(super) async fn ensure(
     active(node, segment).await
 }
 
-/// A placement under way, during which nobody is given a lease on absence in its volume.
+/// A guard that blocks absence leases on a volume during a placement.
 struct Placing<'a> {
     node: &'a Node,
     volume: VolumeId,
-    /// Whether it is known what became of it. Else no lease is given until another leader's term.
+    /// Whether the outcome is known. If not, leases stay blocked until the next term.
     settled: bool,
 }
 
@@ -81,7 +79,7 @@ impl Drop for Placing<'_> {
     }
 }
 
-/// Commits a placement once no other session may believe that there is none.
+/// Commits a placement after other sessions' absence leases have expired.
 async fn create(node: &Node, args: CreateSegment, session: SessionId) -> Result<(), Failure> {
     let volume = args.segment.volume;
     let mut placing = Placing::begin(node, volume);
@@ -103,7 +101,7 @@ async fn create(node: &Node, args: CreateSegment, session: SessionId) -> Result<
     created.map(|_| ())
 }
 
-/// A segment's record; where there is none, a lease on that for the session that asks.
+/// Returns a segment's record, or an absence lease if the segment is not placed.
 pub(super) async fn find(
     node: &Node,
     request: rpc::SegmentRequest,
@@ -111,7 +109,7 @@ pub(super) async fn find(
     let term = node.linearized().await?;
     node.check_decides()?;
     let segment = id(request.volume, request.index);
-    // Before the look: a placement that begins after it sees the lease.
+    // Grant the lease before the lookup, so that any later placement sees it.
     let absent_ms = {
         let (mut absence, now) = (node.absence(), node.now());
         absence.lead(term, now);
@@ -159,10 +157,11 @@ async fn active(node: &Node, segment: SegmentId) -> Result<rpc::Segment, Failure
         Ok(record) => record.is_active().then(|| Ok(record.as_ref().into())),
         Err(gone) => Some(Err(gone)),
     };
-    node.wait_until(ACTIVE_TIMEOUT, "the primary activates", ready).await?
+    node.wait_until(ACTIVE_TIMEOUT, "the primary to activate", ready).await?
 }
 
-/// From any node, and perhaps stale, unless asked otherwise: a server's refusal corrects the reader.
+/// Lists segments on any node. Unless `linearizable` is set the result may be stale, which clients discover
+/// when a chunkserver rejects a request.
 pub(super) async fn list(
     node: &Node,
     request: &rpc::ListSegmentsRequest,
@@ -184,8 +183,8 @@ pub(super) async fn list(
     })
 }
 
-/// A primary asks for a change of its set. Where it is refused, or another change is the right one, the
-/// answer has the record as it then stands.
+/// Handles a primary's request to change its replica set. The reply contains the current record, even if the
+/// change was rejected or another was made instead.
 pub(super) async fn change_set(
     node: &Node,
     request: rpc::ChangeSetRequest,
@@ -196,7 +195,7 @@ pub(super) async fn change_set(
     let segment = id(request.volume, request.index);
     let current = record(&node.live.read(), segment)?;
     if request.reason.is_empty() {
-        return Err(Failure::Invalid { field: "reason", reason: "none given" });
+        return Err(Failure::Invalid { field: "reason", reason: "a value is required" });
     }
     let asked = match request.change {
         Some(Change::Remove(replica)) => SetChange::Remove { replica: ReplicaId(replica) },
@@ -204,7 +203,7 @@ pub(super) async fn change_set(
         Some(Change::Damaged(replica)) => SetChange::Damaged { replica: ReplicaId(replica) },
         Some(Change::Promote(replica)) => SetChange::Promote { replica: ReplicaId(replica) },
         Some(Change::Withdraw(_)) => SetChange::Withdraw,
-        None => return Err(Failure::Invalid { field: "change", reason: "none given" }),
+        None => return Err(Failure::Invalid { field: "change", reason: "a value is required" }),
     };
     if let (SetChange::Lost { replica } | SetChange::Damaged { replica }, [last]) =
         (asked, &current.members[..])
@@ -212,7 +211,7 @@ pub(super) async fn change_set(
     {
         node.lost().note(segment, replica, node.now());
         if !current.is_active() && current.learners.is_empty() {
-            // Its server says so once a second; nothing is left to be changed, and the log need not hold that.
+            // The server repeats this report every second. It changes nothing, so keep it out of the log.
             let segment = Some(current.as_ref().into());
             return Ok(rpc::ChangeSetReply { segment, changed: false });
         }
@@ -289,7 +288,7 @@ pub(super) async fn report_deleted(
     Ok(rpc::Empty {})
 }
 
-/// Has a set changed as an operator asks who may have given a name.
+/// Proposes an operator's replica set change. An empty `actor` defaults to "operator".
 async fn change_as_asked(
     node: &Node,
     (segment, expected_epoch): (SegmentId, Epoch),
@@ -304,7 +303,7 @@ async fn change_as_asked(
     Ok(())
 }
 
-/// Goes on from the copy of one server, where another member is silent.
+/// Forces an unavailable segment to continue from the replica on one server.
 pub(super) async fn force(
     node: &Node,
     request: rpc::ForceSegmentRequest,
@@ -318,7 +317,7 @@ pub(super) async fn force(
     if !was_alone {
         give_up_others(node, &current, &request).await?;
     }
-    // Its server need not run yet. One that was not heard for a moment may.
+    // The kept server may still be down, but one that is merely suspect is expected to activate.
     if request.damaged || was_alone && !is_dead(node, server) {
         await_last(node, segment, &request).await?;
     }
@@ -333,12 +332,12 @@ fn is_dead(node: &Node, server: ServerId) -> bool {
     node.detector().judge(server, node.now()).is_dead()
 }
 
-/// A copy may be lost though its server is alive. Then the segment does not become active.
+/// Waits briefly for activation, which fails if a live server has lost its replica.
 async fn becomes_active(node: &Node, segment: SegmentId) -> bool {
     matches!(timeout(FORCE_TIMEOUT, active(node, segment)).await, Ok(Ok(_)))
 }
 
-/// Waits until the only member serves. If it does not, a part of it may be lost, and the rest be wanted.
+/// Waits for the only member to activate. If it does not and `damaged` is set, salvages its remaining data.
 async fn await_last(
     node: &Node,
     segment: SegmentId,
@@ -353,7 +352,7 @@ async fn await_last(
         let change = SetChange::Force { keep: current.primary, damaged: true };
         let (at, actor) = ((segment, current.epoch), request.actor.clone());
         change_as_asked(node, at, change, actor, &request.reason).await?;
-        // There may be nothing left of it.
+        // Salvage can fail too, if no data remains.
         if !is_alive(node, kept) || becomes_active(node, segment).await {
             return Ok(());
         }
@@ -361,7 +360,7 @@ async fn await_last(
     Err(Failure::KeptIsLost { kept })
 }
 
-/// Leaves a set the one copy that is to be kept.
+/// Reduces the replica set to the replica that the operator chose to keep.
 async fn give_up_others(
     node: &Node,
     before: &SegmentRecord,
@@ -377,15 +376,15 @@ async fn give_up_others(
     let mut copies = current.members.iter().chain(&current.former).chain(learners);
     let kept = copies.find(|copy| copy.server == server);
     let keep = kept.ok_or(Rejected::UnknownServer { server })?.replica;
-    // Each member has all that was acknowledged. One of which that is not so leads in vain and leaves the set, but for the last:
-    // of that its primary has said so.
+    // Every member holds all acknowledged writes, because a member that loses data is removed. The last
+    // member cannot be removed, so check whether it has reported a loss.
     let is_lost = match &current.members[..] {
         [last] => !current.is_active() && node.lost().contains(segment, last.replica),
         _ => false,
     };
     let is_better = |m: &&Member| match current.member(keep) {
         Some(kept) => m.replica != keep && is_alive(node, m.server) && !is_alive(node, kept.server),
-        // It may only be late.
+        // A suspect member may only be late, and is still better than a non-member.
         None => !is_dead(node, m.server),
     };
     if let Some(better) = current.members.iter().find(is_better).filter(|_| !is_lost) {

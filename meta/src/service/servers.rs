@@ -1,4 +1,4 @@
-//! Chunkservers.
+//! Handlers for chunkserver registration, heartbeats and administration.
 
 use tidewater_proto::{
     ids::{RunId, ServerId},
@@ -8,8 +8,10 @@ use tidewater_proto::{
 
 use super::{failure::Failure, wire};
 use crate::{
-    detector::{Beat, Liveness},
-    fleet,
+    health::{
+        detector::{Heartbeat, Liveness},
+        fleet,
+    },
     node::Node,
     state::{
         apply::restore::is_awaited,
@@ -19,7 +21,7 @@ use crate::{
     },
 };
 
-/// Copies told in one message.
+/// Maximum number of replicas per report.
 const COPIES_MAX: usize = 4_096;
 
 pub(super) async fn register(
@@ -49,18 +51,18 @@ pub(super) async fn register(
     let (run, devices) = (args.run, args.devices.clone());
     let applied = node.propose(Command::RegisterServer(args)).await?;
     let Applied::Server(server) = applied else { return Err(Failure::Unexpected { applied }) };
-    // One that had no id before has yet to make its folder, and registers again when it serves.
+    // A new server must first create its data directory. It registers again once it is serving.
     if request.server == 0 {
         node.detector().joining(server);
     } else {
-        node.heard(term, server, Beat { run, devices, ..Beat::default() });
+        node.heard(term, server, Heartbeat { run, devices, ..Heartbeat::default() });
     }
     let (cluster, segment_bytes) = (cluster.uuid, cluster.segment_bytes);
     let report_copies = is_awaited(&node.live.read().state, server, run);
     Ok(rpc::RegisterServerReply { cluster, server: server.0, segment_bytes, report_copies })
 }
 
-/// What placement and people must know at once; use changes all the time.
+/// The device fields whose changes are committed to Raft. Usage is excluded because it changes constantly.
 fn essentials(devices: &[Device]) -> Vec<(&str, u64, bool)> {
     devices.iter().map(|d| (d.name.as_str(), d.capacity_bytes, d.failed)).collect()
 }
@@ -71,7 +73,7 @@ pub(super) async fn heartbeat(
 ) -> Result<rpc::HeartbeatReply, Failure> {
     let term = node.check_leads()?;
     let server = ServerId(request.server);
-    let mut beat = Beat {
+    let mut beat = Heartbeat {
         run: RunId(request.run),
         devices: wire::devices(request.devices)?,
         hears: request.hears.into_iter().map(ServerId).collect(),
@@ -94,7 +96,8 @@ pub(super) async fn heartbeat(
         let hash = view.state.servers.hash();
         let is_known = hash == request.servers_hash;
         let servers = if is_known { Vec::new() } else { wire::addresses(&view.state) };
-        // All are, while one is held to be slow: it is well when it is as fast as they.
+        // While a live server is marked slow, all servers probe their latency to provide a baseline for its
+        // recovery.
         let (detector, now) = (node.detector(), node.now());
         let lives = |server| !detector.judge(server, now).is_dead();
         let probe = view.state.servers.iter().any(|(&id, row)| row.slow && lives(id));
@@ -111,7 +114,7 @@ pub(super) async fn heartbeat(
     Ok(rpc::HeartbeatReply { register: false, servers, servers_hash, probe, may_leave })
 }
 
-/// What a server holds, for a cluster that is being restored.
+/// Records a server's replica inventory during a restore.
 pub(super) async fn report_copies(
     node: &Node,
     request: rpc::ReportCopiesRequest,

@@ -1,4 +1,4 @@
-//! Volumes and programs.
+//! Handlers for volumes and programs.
 
 use tidewater_proto::{ids::VolumeId, rpc};
 

@@ -1,5 +1,5 @@
-//! Watches: records as they change. Level-triggered: what is sent is the record as it is now, and a
-//! receiver may get the same one many times. From any node.
+//! Streams segment records as they change. Watches are level-triggered: each reply has the current record,
+//! possibly more than once. Any node can serve a watch.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,14 +13,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::{failure::Failure, wire};
-use crate::{feed::Change, live::View, node::Node};
+use crate::node::{Node, feed::Change, live::View};
 
-/// Segments of one reply. More come in several, of which only the last has the revision.
+/// Maximum segments per reply. Larger updates are split, and only the last reply carries the revision.
 const SEGMENTS_MAX: usize = 4_096;
-/// Replies ahead of the receiver.
+/// Maximum replies buffered for a receiver.
 const REPLIES_AHEAD: usize = 4;
 
-/// What a watch is about.
+/// Selects the segments that a watch covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Filter {
     Server(ServerId),
@@ -34,7 +34,7 @@ pub(super) fn watch(node: Arc<Node>, request: &rpc::WatchRequest) -> Result<Stre
     let filter = match request.filter {
         Some(Asked::Server(server)) => Filter::Server(ServerId(server)),
         Some(Asked::Volume(volume)) => Filter::Volume(VolumeId(volume)),
-        None => return Err(Failure::Invalid { field: "filter", reason: "none given" }),
+        None => return Err(Failure::Invalid { field: "filter", reason: "a value is required" }),
     };
     let (replies, stream) = mpsc::channel(REPLIES_AHEAD);
     tokio::spawn(feed(node, filter, Revision(request.from_revision), replies));
@@ -48,16 +48,16 @@ async fn feed(
     replies: mpsc::Sender<Result<rpc::WatchReply, Status>>,
 ) {
     let mut moved = node.live.watch();
-    // Nothing is covered from 0: a receiver that has nothing wants the full state, and to know so.
-    let mut told = Told { at: (from > Revision(0)).then_some(from), size_bytes: 0 };
+    // Revision 0 requests the full state, flagged as such.
+    let mut cursor = Cursor { at: (from > Revision(0)).then_some(from), size_bytes: 0 };
     let mut greets = true;
     loop {
         moved.mark_unchanged();
-        let news = told.next(&node.live.read(), filter);
-        // Also if nothing is new: the next watch of this receiver begins there, and not with all changes since.
-        let greeting = (greets && news.is_empty()).then(|| told.greeting()).flatten();
+        let update = cursor.next(&node.live.read(), filter);
+        // Send the current revision even without changes, so that the receiver's next watch resumes from it.
+        let greeting = (greets && update.is_empty()).then(|| cursor.greeting()).flatten();
         greets = false;
-        for reply in greeting.into_iter().chain(news.into_replies()) {
+        for reply in greeting.into_iter().chain(update.into_replies()) {
             if replies.send(Ok(reply)).await.is_err() {
                 return;
             }
@@ -70,51 +70,51 @@ async fn feed(
     }
 }
 
-/// What a receiver has been told.
-struct Told {
+/// Tracks what has been sent to a receiver.
+struct Cursor {
     at: Option<Revision>,
-    /// Of the volume it watches.
+    /// The last size sent for the watched volume.
     size_bytes: u64,
 }
 
-impl Told {
+impl Cursor {
     fn greeting(&self) -> Option<rpc::WatchReply> {
         self.at.map(|at| rpc::WatchReply { revision: at.0, ..rpc::WatchReply::default() })
     }
 
-    /// What is new. Nothing while a restored cluster collects: its records may be long past.
-    fn next(&mut self, view: &View, filter: Filter) -> News {
+    /// Returns the next update and advances the cursor. Empty during a restore, when records may be stale.
+    fn next(&mut self, view: &View, filter: Filter) -> Update {
         if view.state.restoring().is_some() {
-            return News::default();
+            return Update::default();
         }
-        let mut news = next(view, filter, self.at);
-        self.at = Some(news.revision);
+        let mut update = next(view, filter, self.at);
+        self.at = Some(update.revision);
         if let Filter::Volume(volume) = filter {
             let size_bytes = view.state.volumes.get(&volume).map_or(0, |row| row.size_bytes);
             if size_bytes != self.size_bytes {
-                (self.size_bytes, news.size_bytes) = (size_bytes, size_bytes);
+                (self.size_bytes, update.size_bytes) = (size_bytes, size_bytes);
             }
-            let records = news.segments.iter().map(AsRef::as_ref);
-            news.servers = wire::addresses_of(&view.state, records);
+            let records = update.segments.iter().map(AsRef::as_ref);
+            update.servers = wire::addresses_of(&view.state, records);
         }
-        news
+        update
     }
 }
 
-/// What a receiver is to be told.
+/// Changes to send to a receiver.
 #[derive(Debug, Default, PartialEq)]
-struct News {
+struct Update {
     revision: Revision,
     full: bool,
     segments: Vec<Arc<SegmentRecord>>,
     gone: Vec<SegmentId>,
     retired: Vec<rpc::RetiredCopy>,
     servers: Vec<rpc::ServerAddress>,
-    /// 0 if it is not new.
+    /// The volume's new size, or 0 if unchanged.
     size_bytes: u64,
 }
 
-impl News {
+impl Update {
     fn is_empty(&self) -> bool {
         let nothing = self.segments.is_empty() && self.gone.is_empty() && self.retired.is_empty();
         !self.full && nothing && self.size_bytes == 0
@@ -152,29 +152,29 @@ impl News {
     }
 }
 
-/// News since revision `at`, or the full state where the feed does not reach back.
-fn next(view: &View, filter: Filter, at: Option<Revision>) -> News {
-    // A receiver that has seen more than this node has is not sent back in time.
+/// Changes since revision `at`, or the full state if the feed no longer covers it.
+fn next(view: &View, filter: Filter, at: Option<Revision>) -> Update {
+    // Never lower the revision of a receiver that is ahead of this node.
     let revision = view.revision().max(at.unwrap_or_default());
     let changes = at.and_then(|at| view.feed.since(at));
     match changes {
-        Some(changes) => News { revision, ..changed(view, filter, changes) },
-        None => News { revision, full: true, ..full(view, filter) },
+        Some(changes) => Update { revision, ..changed(view, filter, changes) },
+        None => Update { revision, full: true, ..full(view, filter) },
     }
 }
 
-fn full(view: &View, filter: Filter) -> News {
+fn full(view: &View, filter: Filter) -> Update {
     let state = &view.state;
     match filter {
         Filter::Server(server) => {
             let named = state.index.on_server(server);
             let segments = named.filter_map(|segment| state.segment(segment)).cloned().collect();
             let retired = state.retired_on(server).map(|key| retired_copy(&key)).collect();
-            News { segments, retired, ..News::default() }
+            Update { segments, retired, ..Update::default() }
         }
         Filter::Volume(volume) => {
             let segments = state.segments_of(volume, 0).cloned().collect();
-            News { segments, ..News::default() }
+            Update { segments, ..Update::default() }
         }
     }
 }
@@ -184,8 +184,8 @@ fn retired_copy(key: &crate::state::table::RetiredKey) -> rpc::RetiredCopy {
     rpc::RetiredCopy { volume, index, replica: key.replica.0 }
 }
 
-fn changed<'a>(view: &View, filter: Filter, changes: impl Iterator<Item = &'a Change>) -> News {
-    let mut news = News::default();
+fn changed<'a>(view: &View, filter: Filter, changes: impl Iterator<Item = &'a Change>) -> Update {
+    let mut update = Update::default();
     let concerns = |change: &&Change| match filter {
         Filter::Server(server) => change.servers.contains(&server),
         Filter::Volume(volume) => change.segment.volume == volume,
@@ -198,16 +198,17 @@ fn changed<'a>(view: &View, filter: Filter, changes: impl Iterator<Item = &'a Ch
             Filter::Volume(volume) => segment.volume == volume,
         };
         if let Some(record) = record.filter(concerns) {
-            news.segments.push(Arc::clone(record));
+            update.segments.push(Arc::clone(record));
             continue;
         }
-        news.gone.push(segment);
+        update.gone.push(segment);
         if let Filter::Server(server) = filter {
-            news.retired
+            update
+                .retired
                 .extend(view.state.retired_copies(server, segment).map(|key| retired_copy(&key)));
         }
     }
-    news
+    update
 }
 
 #[cfg(test)]
@@ -216,7 +217,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        feed::Feed,
+        node::feed::Feed,
         raft::LogId,
         testing::{member, record, segment},
     };
@@ -248,10 +249,10 @@ mod tests {
         }
 
         /// (full, segments sent, segments gone) for server 1.
-        fn news(&self, at: Option<u64>) -> (bool, Vec<u32>, Vec<u32>) {
-            let news = next(&self.view, Filter::Server(ServerId(1)), at.map(Revision));
-            let sent = news.segments.iter().map(|r| r.segment.index).collect();
-            (news.full, sent, news.gone.iter().map(|s| s.index).collect())
+        fn update(&self, at: Option<u64>) -> (bool, Vec<u32>, Vec<u32>) {
+            let update = next(&self.view, Filter::Server(ServerId(1)), at.map(Revision));
+            let sent = update.segments.iter().map(|r| r.segment.index).collect();
+            (update.full, sent, update.gone.iter().map(|s| s.index).collect())
         }
     }
 
@@ -261,12 +262,12 @@ mod tests {
         steps.put(0, &[1, 2, 3]);
         steps.put(1, &[2, 3, 4]);
         steps.put(2, &[3, 1, 2]);
-        assert_eq!(steps.news(None), (true, vec![0, 2], vec![]));
-        assert_eq!(steps.news(Some(9)), (true, vec![0, 2], vec![]), "forgotten");
-        assert_eq!(steps.news(Some(10)), (false, vec![0, 2], vec![]));
-        assert_eq!(steps.news(Some(12)), (false, vec![2], vec![]));
-        assert_eq!(steps.news(Some(13)), (false, vec![], vec![]));
-        assert_eq!(steps.news(Some(99)), (false, vec![], vec![]), "ahead of this node");
+        assert_eq!(steps.update(None), (true, vec![0, 2], vec![]));
+        assert_eq!(steps.update(Some(9)), (true, vec![0, 2], vec![]), "forgotten");
+        assert_eq!(steps.update(Some(10)), (false, vec![0, 2], vec![]));
+        assert_eq!(steps.update(Some(12)), (false, vec![2], vec![]));
+        assert_eq!(steps.update(Some(13)), (false, vec![], vec![]));
+        assert_eq!(steps.update(Some(99)), (false, vec![], vec![]), "ahead of this node");
         let ahead = next(&steps.view, Filter::Server(ServerId(1)), Some(Revision(99)));
         assert_eq!(ahead.revision, Revision(99));
     }
@@ -277,15 +278,15 @@ mod tests {
         steps.put(0, &[1, 2, 3]);
         let retired = SegmentRecord { retired: vec![member(1)], ..record(&[2, 3]) };
         steps.step(|state| state.put_segment(retired));
-        assert_eq!(steps.news(Some(11)), (false, vec![0], vec![]));
+        assert_eq!(steps.update(Some(11)), (false, vec![0], vec![]));
         steps.put(0, &[2, 3]);
-        assert_eq!(steps.news(Some(12)), (false, vec![], vec![0]));
-        assert_eq!(steps.news(Some(11)), (false, vec![], vec![0]), "levels, not steps");
+        assert_eq!(steps.update(Some(12)), (false, vec![], vec![0]));
+        assert_eq!(steps.update(Some(11)), (false, vec![], vec![0]), "watches are level-triggered");
         steps.put(0, &[3, 2]);
-        assert_eq!(steps.news(Some(13)), (false, vec![], vec![]));
-        assert_eq!(steps.news(None), (true, vec![], vec![]));
+        assert_eq!(steps.update(Some(13)), (false, vec![], vec![]));
+        assert_eq!(steps.update(None), (true, vec![], vec![]));
         steps.put(0, &[3, 1]);
-        assert_eq!(steps.news(Some(14)), (false, vec![0], vec![]), "it is named again");
+        assert_eq!(steps.update(Some(14)), (false, vec![0], vec![]), "it is named again");
     }
 
     #[test]
@@ -302,8 +303,8 @@ mod tests {
             }
         });
         for at in [Some(Revision(11)), None] {
-            let news = next(&steps.view, Filter::Server(ServerId(1)), at);
-            let replicas: Vec<_> = news.retired.iter().map(|copy| copy.replica).collect();
+            let update = next(&steps.view, Filter::Server(ServerId(1)), at);
+            let replicas: Vec<_> = update.retired.iter().map(|copy| copy.replica).collect();
             assert_eq!(replicas, [1], "{at:?}");
         }
         let volume = next(&steps.view, Filter::Volume(VolumeId(1)), Some(Revision(11)));
@@ -318,22 +319,22 @@ mod tests {
         let mut view = View { state: world.state, ..View::default() };
         view.state.put_segment(record(&[1, 2]));
         let filter = Filter::Volume(VolumeId(1));
-        let mut told = Told { at: None, size_bytes: 0 };
+        let mut cursor = Cursor { at: None, size_bytes: 0 };
         let size = 64 * crate::testing::MIB;
-        let news = told.next(&view, filter);
-        assert_eq!((news.full, news.size_bytes, news.servers.len()), (true, size, 2));
-        assert!(told.next(&view, filter).is_empty());
-        assert!(told.greeting().is_some(), "a new receiver is told how far this is");
+        let update = cursor.next(&view, filter);
+        assert_eq!((update.full, update.size_bytes, update.servers.len()), (true, size, 2));
+        assert!(cursor.next(&view, filter).is_empty());
+        assert!(cursor.greeting().is_some(), "a new receiver gets the current revision");
         view.state.volumes.get_mut(&VolumeId(1)).expect("volume").size_bytes = 2 * size;
-        let news = told.next(&view, filter);
-        assert_eq!((news.full, news.size_bytes, news.segments.len()), (false, 2 * size, 0));
-        let replies = news.into_replies();
+        let update = cursor.next(&view, filter);
+        assert_eq!((update.full, update.size_bytes, update.segments.len()), (false, 2 * size, 0));
+        let replies = update.into_replies();
         assert_eq!((replies.len(), replies[0].size_bytes), (1, 2 * size));
 
         crate::state::apply::restore::begin(&mut view.state, 2, 0);
-        let mut late = Told { at: None, size_bytes: 0 };
+        let mut late = Cursor { at: None, size_bytes: 0 };
         assert!(late.next(&view, filter).into_replies().is_empty());
-        assert!(late.greeting().is_none(), "it is told all once the cluster serves");
+        assert!(late.greeting().is_none(), "nothing is sent during a restore");
     }
 
     #[test]

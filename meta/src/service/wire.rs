@@ -1,4 +1,4 @@
-//! Between rows and gRPC messages.
+//! Conversions between state rows and gRPC messages.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +52,7 @@ pub(super) fn devices(messages: Vec<rpc::Device>) -> Result<Vec<Device>, Failure
             rpc::Tier::Ssd => Tier::Ssd,
             rpc::Tier::Hdd => Tier::Hdd,
             rpc::Tier::Unspecified => {
-                return Err(Failure::Invalid { field: "tier", reason: "none given" });
+                return Err(Failure::Invalid { field: "tier", reason: "a value is required" });
             }
         };
         Ok(Device {

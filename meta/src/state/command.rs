@@ -1,6 +1,6 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! What the log holds. Time and random ids are arguments, drawn by the proposer; a command that
-//! depends on what its proposer saw names it (epoch), so a stale one is refused by `apply`.
+//! Commands stored in the Raft log. The proposer supplies timestamps and random ids. A command that depends
+//! on observed state carries the expected epoch, so that `apply` rejects it if stale.
 
 use std::fmt;
 
@@ -12,13 +12,13 @@ use tidewater_proto::{
 
 use super::rows::{AttachMode, Device, Holder, Instance, Topology};
 
-/// Who the audit trail names where the leader acts by itself.
+/// The audit trail's actor name for changes initiated by the leader.
 pub(crate) const REPAIR: &str = "repair";
 
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Proposal {
-    /// Unix milliseconds by the proposer's clock. For people: nothing is decided by it.
+    /// Unix time on the proposer's clock. For display only; no decision depends on it.
     pub(crate) now_ms: u64,
     pub(crate) command: Command,
 }
@@ -53,23 +53,23 @@ pub(crate) enum Command {
     FinishRestore { without: Vec<ServerId> },
 }
 
-/// A chunkserver's start, or the same told again.
+/// Registers a chunkserver at start-up. Safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RegisterServer {
-    /// What the server believes it is; none on its first start.
+    /// The server's stored id, or `None` on its first start.
     pub(crate) server: Option<ServerId>,
-    /// Identity of its data folder.
+    /// Identity of its data directory.
     pub(crate) store: String,
     pub(crate) run: RunId,
     pub(crate) topology: Topology,
     /// gRPC control port, `host:port`.
     pub(crate) control: std::net::SocketAddr,
-    /// Data plane, one listener a shard; never empty.
+    /// Data-plane addresses, one per shard. Never empty.
     pub(crate) shards: Vec<std::net::SocketAddr>,
     pub(crate) devices: Vec<Device>,
 }
 
-/// What changes of a server between its starts.
+/// Updates a registered server. Only the fields that are set are requested to change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UpdateServer {
     pub(crate) server: ServerId,
@@ -82,13 +82,13 @@ pub(crate) struct UpdateServer {
 }
 
 impl UpdateServer {
-    /// Changes nothing of a server.
+    /// An empty update for `server`.
     pub(crate) fn of(server: ServerId) -> Self {
         Self { server, cordoned: None, devices: None, slow: None, draining: None }
     }
 }
 
-/// A new volume.
+/// Creates a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CreateVolume {
     pub(crate) name: String,
@@ -97,22 +97,22 @@ pub(crate) struct CreateVolume {
     pub(crate) durability: Durability,
 }
 
-/// A new attachment.
+/// Attaches a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Attach {
     pub(crate) volume: String,
     pub(crate) mode: AttachMode,
     pub(crate) holder: Holder,
-    /// Detach by force whoever conflicts.
+    /// Forcibly detach conflicting attachments.
     pub(crate) take_over: bool,
-    /// The same of an earlier run of the holder.
+    /// Forcibly detach earlier attachments of the same holder.
     #[serde(default)]
     pub(crate) take_over_own: bool,
-    /// Drawn by the client; empty for none.
+    /// Idempotency key chosen by the client, or empty.
     pub(crate) request: String,
 }
 
-/// A first placement.
+/// Places a segment for the first time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CreateSegment {
     pub(crate) segment: SegmentId,
@@ -120,19 +120,19 @@ pub(crate) struct CreateSegment {
     pub(crate) servers: Vec<ServerId>,
 }
 
-/// A change of a segment's set.
+/// Changes a segment's replica set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChangeSet {
     pub(crate) segment: SegmentId,
     pub(crate) expected_epoch: Epoch,
     pub(crate) change: SetChange,
-    /// The server that asks, if one does; it must hold the primary.
+    /// The requesting server, which must hold the primary. `None` for the leader or an operator.
     pub(crate) proposer: Option<ServerId>,
     pub(crate) actor: String,
     pub(crate) reason: String,
 }
 
-/// A copy that starts to follow.
+/// Adds a learner: a replica that receives writes but is not yet a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AddLearner {
     pub(crate) segment: SegmentId,
@@ -141,15 +141,15 @@ pub(crate) struct AddLearner {
     pub(crate) reason: String,
 }
 
-/// Which copy becomes a learner.
+/// Which replica becomes a learner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum LearnerSource {
-    /// One that was a member, or follows as `Slow`: it catches up by what it missed.
+    /// A former member or a `Slow` learner, which catches up on the writes that it missed.
     Former(ReplicaId),
-    /// One that was a member, on a slow server: it follows as well as it can, and nobody waits for it.
+    /// A former member on a slow server. It follows on a best-effort basis, and commits do not wait for it.
     Slow(ReplicaId),
-    /// A new copy on a server that has none.
+    /// A new replica on a server that has none.
     Spare(ServerId),
 }
 
@@ -161,20 +161,20 @@ pub(crate) struct Active {
     pub(crate) token: Token,
 }
 
-/// Copies that a server holds, told to a cluster that is being restored.
+/// A server's replica inventory, reported during a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReportCopies {
     pub(crate) server: ServerId,
     pub(crate) run: RunId,
     pub(crate) copies: Vec<CopyReport>,
-    /// Every server it has been told of.
+    /// All servers known to the reporting server.
     pub(crate) servers: Vec<ServerId>,
-    /// All are told.
+    /// Whether this is the final part of the report.
     pub(crate) last: bool,
 }
 
 impl Command {
-    /// Whether it may change the state while a restored cluster collects: it decides nothing.
+    /// Whether the command is allowed while a restore is collecting reports.
     pub(crate) fn collects(&self) -> bool {
         matches!(
             self,

@@ -1,6 +1,6 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! What can be derived from the tables, kept so that no request and no plan walks all rows. Rebuilt when a
-//! state is loaded; never stored, never hashed.
+//! Secondary indexes that spare requests and plans a full table scan. They are rebuilt on load and are
+//! neither stored nor hashed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,36 +14,36 @@ use tidewater_proto::{
 pub(crate) struct Index {
     /// Volumes outside the trash, by name.
     pub(crate) names: BTreeMap<String, VolumeId>,
-    /// Servers by the identity of their data folder.
+    /// Servers by the identity of their data directory.
     pub(crate) stores: BTreeMap<String, ServerId>,
-    /// Attachments by the client's request.
+    /// Attachments by the client's idempotency key.
     pub(crate) requests: BTreeMap<String, SessionId>,
     /// Attachments by volume.
     pub(crate) attached: BTreeSet<(VolumeId, SessionId)>,
-    /// Every copy a record names, retired ones too.
+    /// Segments by the servers that hold their replicas, including retired replicas.
     pub(crate) copies: BTreeSet<(ServerId, SegmentId)>,
     /// Attachments in state `Fencing`.
     pub(crate) fencing: BTreeSet<SessionId>,
     /// Volumes in the trash.
     pub(crate) trashed: BTreeSet<VolumeId>,
-    /// Segments whose repair may have something to do.
+    /// Segments that may need repair; see [`is_settled`].
     pub(crate) unsettled: BTreeSet<SegmentId>,
     load: BTreeMap<ServerId, CopyCount>,
     placed: BTreeMap<VolumeId, u32>,
 }
 
-/// How many copies a server holds.
+/// How many replicas a server holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CopyCount {
     /// Members, learners and former members.
     pub(crate) copies: u32,
-    /// Of those, primaries.
+    /// Replicas that are primaries.
     pub(crate) primaries: u32,
-    /// Of those, learners that are to be members.
+    /// Learners catching up to become members.
     pub(crate) learners: u32,
 }
 
-/// Whether every copy of the set is where it should be, active, and nothing else is kept.
+/// Whether the segment is active and fully replicated, with no learners or former members.
 pub(crate) fn is_settled(record: &SegmentRecord) -> bool {
     record.is_active()
         && record.members.len() == usize::from(record.replicas)
@@ -52,17 +52,17 @@ pub(crate) fn is_settled(record: &SegmentRecord) -> bool {
 }
 
 impl Index {
-    /// Copies on `server`.
+    /// Replicas on `server`.
     pub(crate) fn load(&self, server: ServerId) -> CopyCount {
         self.load.get(&server).copied().unwrap_or_default()
     }
 
-    /// Segments of `volume` that are placed.
+    /// Number of placed segments in `volume`.
     pub(crate) fn placed(&self, volume: VolumeId) -> u32 {
         self.placed.get(&volume).copied().unwrap_or_default()
     }
 
-    /// Segments that name `server`.
+    /// Segments with a replica on `server`, including retired replicas.
     pub(crate) fn on_server(&self, server: ServerId) -> impl Iterator<Item = SegmentId> {
         let first = SegmentId::default();
         let last = SegmentId { volume: VolumeId(u64::MAX), index: u32::MAX };

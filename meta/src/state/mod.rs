@@ -40,23 +40,23 @@ const EVENTS: u8 = 9;
 const RESTORE: u8 = 10;
 const COPIES: u8 = 11;
 
-/// Segments a command changed, each with the servers that its record named before.
+/// Segments changed by a command, each with the servers in its record before or after the change.
 pub(crate) type Touched = BTreeMap<SegmentId, BTreeSet<ServerId>>;
 
-/// All that the Raft log has decided.
+/// The result of applying the committed Raft log.
 #[derive(Clone, Debug)]
 pub(crate) struct State {
     pub(crate) cluster: Table<Single, ClusterRow>,
     pub(crate) counters: Table<Single, Counters>,
     pub(crate) servers: Table<ServerId, ServerRow>,
     pub(crate) volumes: Table<VolumeId, VolumeRow>,
-    /// Changed through [`State::put_segment`] only, which keeps the index.
+    /// Private so that every change goes through methods that maintain the index.
     segments: Table<SegmentId, Arc<SegmentRecord>>,
     pub(crate) retired: Table<RetiredKey, RetiredRow>,
     pub(crate) attachments: Table<SessionId, AttachmentRow>,
     pub(crate) programs: Table<String, ProgramRow>,
     pub(crate) events: Table<u64, EventRow>,
-    /// While a cluster made from a backup collects; then empty.
+    /// Restore progress. Empty unless a restore is collecting reports.
     pub(crate) restore: Table<Single, RestoreRow>,
     pub(crate) copies: Table<ReplicaId, CopyRow>,
     pub(crate) index: Index,
@@ -64,7 +64,7 @@ pub(crate) struct State {
     hash: u64,
 }
 
-/// A stored row that is no row of this version.
+/// A stored row that this version cannot decode.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed row with key {key:02x?}")]
 pub(crate) struct BadRow {
@@ -94,7 +94,7 @@ impl Default for State {
 }
 
 impl State {
-    /// The state whose rows are these.
+    /// Rebuilds the state from stored rows.
     pub(crate) fn load<R: AsRef<[u8]>>(
         rows: impl IntoIterator<Item = (R, R)>,
     ) -> Result<Self, BadRow> {
@@ -155,7 +155,7 @@ impl State {
         self.index = index;
     }
 
-    /// Hash of all rows, as last drained. Equal on two nodes at one log index.
+    /// Hash of all rows as of the last [`Self::drain_changes`]. Equal on all nodes at the same log index.
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
@@ -206,7 +206,7 @@ impl State {
         self.cluster.get(&Single)
     }
 
-    /// Set while the cluster, made from a backup, decides nothing yet.
+    /// The progress of the current restore, if any.
     pub(crate) fn restoring(&self) -> Option<&RestoreRow> {
         self.restore.get(&Single)
     }
@@ -223,7 +223,7 @@ impl State {
         attached.filter_map(|(_, session)| self.attachments.get(session))
     }
 
-    /// Copies of purged segments that `server` has yet to delete.
+    /// Replicas of purged segments that `server` has yet to delete.
     pub(crate) fn retired_on(&self, server: ServerId) -> impl Iterator<Item = RetiredKey> {
         let first =
             RetiredKey { server, segment: SegmentId::default(), replica: ReplicaId::default() };
@@ -231,7 +231,7 @@ impl State {
         keys.take_while(move |key| key.server == server)
     }
 
-    /// The same, of one segment.
+    /// Like [`Self::retired_on`], for one segment.
     pub(crate) fn retired_copies(
         &self,
         server: ServerId,

@@ -1,49 +1,48 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! What applying a command came to.
+//! Results of applying a command.
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::ids::{Epoch, ReplicaId, SegmentId, ServerId, SessionId, VolumeId};
 
-/// Answer to a command.
 pub(crate) type Outcome = Result<Applied, Rejected>;
 
-/// What a command did; details are in the state.
+/// The result of an accepted command, with the id of the affected object where needed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Applied {
-    /// It changed the state.
+    /// The command changed the state.
     Done,
-    /// The state was as asked for already.
+    /// The state already matched the request.
     Unchanged,
     Server(ServerId),
     Volume(VolumeId),
     Session(SessionId),
 }
 
-/// Why a command changed nothing.
+/// The reason for rejecting a command. The state is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Rejected {
     #[error("the cluster is not initialised")]
     NoCluster,
-    #[error("the cluster is initialised already, as {uuid}")]
+    #[error("the cluster is already initialised as {uuid}")]
     ClusterExists { uuid: String },
     #[error("the cluster is being restored and waits for its chunkservers")]
     Restoring,
-    #[error("{missing} chunkservers have yet to tell what they hold")]
+    #[error("{missing} chunkservers have not yet reported their replicas")]
     ServersAwaited { missing: usize },
     #[error("segments of {segment_bytes} bytes: must be a multiple of 1 MiB, at most 1 GiB")]
     BadSegmentBytes { segment_bytes: u64 },
 
     #[error("no server {server}")]
     UnknownServer { server: ServerId },
-    #[error("data folder belongs to {owner}, not to {claimed}")]
+    #[error("data directory belongs to {owner}, not to {claimed}")]
     StoreMismatch { owner: ServerId, claimed: ServerId },
-    #[error("{server} is not known with this data folder; it may have been removed")]
+    #[error("{server} is not registered with this data directory; it may have been removed")]
     UnknownStore { server: ServerId },
-    #[error("server has no shards or no data folder identity")]
+    #[error("server has no shards or no data directory identity")]
     BadServer,
-    #[error("{server} still holds {copies} copies")]
+    #[error("{server} still holds {copies} replicas")]
     ServerHoldsCopies { server: ServerId, copies: u32 },
 
     #[error("no volume {name:?}")]
@@ -52,7 +51,7 @@ pub(crate) enum Rejected {
     UnknownVolumeId { id: VolumeId },
     #[error("volume {name:?} exists")]
     VolumeExists { name: String },
-    #[error("a name has 1 to 255 bytes and no control characters")]
+    #[error("a name must have 1 to 255 bytes and no control characters")]
     BadName,
     #[error("size {size_bytes} bytes: must be a positive multiple of 4096, at most 64 TiB")]
     BadSize { size_bytes: u64 },
@@ -87,7 +86,7 @@ pub(crate) enum Rejected {
     UnknownSegment { segment: SegmentId },
     #[error("segment {segment} is past the end of the volume, which has {segments}")]
     PastEnd { segment: SegmentId, segments: u32 },
-    #[error("segment takes {wanted} distinct known servers")]
+    #[error("segment needs {wanted} distinct registered servers")]
     BadPlacement { wanted: u8 },
     #[error("segment is at {actual}, not {expected}")]
     StaleEpoch { expected: Epoch, actual: Epoch },
@@ -99,13 +98,13 @@ pub(crate) enum Rejected {
     LastMember,
     #[error("set has {members} members already")]
     SetFull { members: usize },
-    #[error("copy {replica} is not in the state this change needs")]
+    #[error("replica {replica} has the wrong role for this change")]
     WrongRole { replica: ReplicaId },
-    #[error("{server} has a copy already")]
+    #[error("{server} already holds a replica of the segment")]
     ServerTaken { server: ServerId },
 }
 
-/// What there can be only so many of.
+/// A resource with a fixed maximum count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Limit {

@@ -17,7 +17,7 @@ pub(crate) struct ClusterRow {
     pub(crate) created_ms: u64,
 }
 
-/// Ids given so far; none is given twice.
+/// The last id issued of each kind. Ids are never reused.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Counters {
     pub(crate) server: u64,
@@ -27,7 +27,7 @@ pub(crate) struct Counters {
     pub(crate) event: u64,
 }
 
-/// Where something runs; empty where unknown.
+/// Location labels of a server or client. Unknown labels are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Topology {
     pub(crate) region: String,
@@ -59,15 +59,15 @@ pub(crate) struct Device {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServerRow {
     pub(crate) id: ServerId,
-    /// Identity of its data folder.
+    /// Identity of its data directory.
     pub(crate) store: String,
     pub(crate) run: RunId,
     pub(crate) topology: Topology,
     pub(crate) address: ServerAddress,
     pub(crate) devices: Vec<Device>,
-    /// Takes no new copies.
+    /// The server receives no new replicas.
     pub(crate) cordoned: bool,
-    /// Its copies go to other servers. Only one that is cordoned is drained.
+    /// The server's replicas are being moved elsewhere. Implies `cordoned`.
     #[serde(default)]
     pub(crate) draining: bool,
     /// Far slower than its peers.
@@ -76,23 +76,23 @@ pub(crate) struct ServerRow {
 }
 
 impl ServerRow {
-    /// Whether the copies it has are to be elsewhere.
+    /// Whether the server's replicas should be moved elsewhere.
     pub(crate) fn gives_away(&self) -> bool {
         self.slow || self.draining
     }
 }
 
-/// A volume's stay in the trash. Its end is decided by durations that leaders have counted, each by its
-/// own monotonic clock; the two times are for people, by the clock of the one that took the delete.
+/// A volume's trash state. Expiry depends on elapsed time measured by leaders on their monotonic clocks. The
+/// two timestamps come from the wall clock of the leader that handled the delete, and are for display.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trashed {
     pub(crate) deleted_ms: u64,
-    /// `deleted_ms` and how long it is kept.
+    /// `deleted_ms` plus the retention period.
     pub(crate) purge_ms: u64,
-    /// Where the log has the delete: one that follows a restore begins another stay.
+    /// Log index of the delete, which distinguishes repeated deletions of one volume.
     #[serde(default)]
     pub(crate) deletion: Revision,
-    /// How much of its time has passed, as far as leaders have recorded it.
+    /// Elapsed time in the trash, as last recorded by a leader.
     #[serde(default)]
     pub(crate) waited_ms: u64,
 }
@@ -117,7 +117,7 @@ pub(crate) struct VolumeRow {
     pub(crate) trashed: Option<Trashed>,
     /// The last writer to attach was exclusive: the next shared one raises the token.
     pub(crate) exclusive_last: bool,
-    /// Requests whose attachment has ended, newest last; a late copy of one must not attach again.
+    /// Idempotency keys of ended attachments, newest last, so that a delayed retry cannot attach again.
     pub(crate) ended: Vec<String>,
 }
 
@@ -130,7 +130,7 @@ pub(crate) enum AttachMode {
     ReadOnly,
 }
 
-/// Who attaches.
+/// The identity of the client that holds an attachment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holder {
     pub(crate) program: String,
@@ -140,7 +140,7 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    /// Whether `other` is the same instance, in whichever run.
+    /// Whether `other` is the same program instance on the same host, possibly restarted.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         (&self.program, &self.instance, &self.host)
             == (&other.program, &other.instance, &other.host)
@@ -155,7 +155,7 @@ pub(crate) enum AttachState {
     Ready,
 }
 
-/// One open of a volume.
+/// A client session's attachment to a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AttachmentRow {
     pub(crate) session: SessionId,
@@ -164,50 +164,50 @@ pub(crate) struct AttachmentRow {
     pub(crate) holder: Holder,
     pub(crate) token: Token,
     pub(crate) state: AttachState,
-    /// Drawn by the client; empty if it drew none.
+    /// Idempotency key chosen by the client, or empty.
     pub(crate) request: String,
     pub(crate) created_ms: u64,
 }
 
-/// A running copy of a program.
+/// A running instance of a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Instance {
     pub(crate) host: String,
     pub(crate) topology: Topology,
 }
 
-/// Who uses volumes.
+/// An application that uses volumes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProgramRow {
     pub(crate) created_ms: u64,
     pub(crate) instances: BTreeMap<String, Instance>,
 }
 
-/// A copy of a purged segment whose server has not yet reported it deleted.
+/// A replica of a purged segment whose server has not yet reported it deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RetiredRow {
     pub(crate) retired_ms: u64,
 }
 
-/// A cluster that was made from a backup and does not serve yet: who has told what they hold.
+/// Progress of a restore that is waiting for chunkservers to report their replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RestoreRow {
-    /// Chunkservers the cluster has, as the operator said.
+    /// Number of chunkservers to expect, as given by the operator.
     pub(crate) servers: u32,
-    /// Those that have told all, and the run that did.
+    /// Servers that have finished reporting, with the reporting run.
     pub(crate) reported: BTreeMap<ServerId, RunId>,
-    /// Servers that these know of.
+    /// Servers mentioned in the reports.
     pub(crate) named: BTreeSet<ServerId>,
 }
 
-/// A copy as its server has told it.
+/// A replica reported during a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CopyRow {
     pub(crate) server: ServerId,
     pub(crate) copy: CopyReport,
 }
 
-/// What an event is about.
+/// The type of an audit event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum EventKind {

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) trait Key: Ord + Clone {
     /// Appends the encoding.
     fn encode(&self, out: &mut Vec<u8>);
-    /// The key, if `bytes` is one's encoding.
+    /// Decodes a key, or returns `None` if `bytes` is malformed.
     fn decode(bytes: &[u8]) -> Option<Self>;
 }
 
@@ -20,7 +20,7 @@ pub(crate) trait Key: Ord + Clone {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Single;
 
-/// Key of a copy to be deleted after its segment was purged; by server, for its watch.
+/// Key of a purged segment's replica that awaits deletion. Ordered by server first, for per-server watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RetiredKey {
     pub(crate) server: ServerId,
@@ -109,7 +109,7 @@ pub(crate) type Change = (Vec<u8>, Option<Vec<u8>>);
 #[derive(Clone, Debug)]
 struct Row<V> {
     value: V,
-    /// Of the stored bytes; 0 until stored.
+    /// Hash of the stored bytes, or 0 until stored.
     hash: u64,
 }
 
@@ -118,12 +118,12 @@ struct Row<V> {
 pub(crate) struct Table<K, V> {
     tag: u8,
     rows: BTreeMap<K, Row<V>>,
-    /// Changed rows, with the hash of what the store has of each.
+    /// Changed keys, each with the hash of its previously stored row.
     dirty: BTreeMap<K, u64>,
 }
 
 impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
-    /// No rows. `tag` is the first byte of every stored key, unique to the table.
+    /// Creates an empty table. `tag` is the first byte of every stored key and must be unique to the table.
     pub(crate) fn new(tag: u8) -> Self {
         Self { tag, rows: BTreeMap::new(), dirty: BTreeMap::new() }
     }
@@ -151,7 +151,7 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         self.rows.range(range).map(|(key, row)| (key, &row.value))
     }
 
-    /// The row, to be changed; it counts as changed from here on.
+    /// Returns the row for modification and marks it dirty.
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let row = self.rows.get_mut(key)?;
         self.dirty.entry(key.clone()).or_insert(row.hash);
@@ -170,12 +170,13 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         Some(row.value)
     }
 
-    /// Tells these rows from others, once they are stored.
+    /// Hash of the table's rows. Valid only after changes have been drained.
     pub(crate) fn hash(&self) -> u64 {
         self.rows.values().fold(0, |hash, row| hash ^ row.hash)
     }
 
-    /// Takes a row as the store has it, without its tag. False if it is malformed.
+    /// Loads a stored row. `stored` is the full key, and `key` omits the tag. Returns false if the row is
+    /// malformed.
     pub(crate) fn load(&mut self, stored: &[u8], key: &[u8], value: &[u8], hash: &mut u64) -> bool {
         let (Some(key), Ok(row)) = (K::decode(key), serde_json::from_slice(value)) else {
             return false;

@@ -1,4 +1,4 @@
-//! Chunkservers as far as meta nodes can tell.
+//! Fake chunkservers that implement only the control plane.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(crate) fn registration(id: u64, run: u64) -> rpc::RegisterServerRequest {
     }
 }
 
-/// A chunkserver that stores nothing: beats, watches, and activates what it leads.
+/// A chunkserver without storage. It sends heartbeats, watches its segments and activates its primaries.
 pub(crate) struct FakeServer {
     pub(crate) id: u64,
     beats: JoinHandle<()>,
@@ -41,7 +41,7 @@ impl FakeServer {
         servers
     }
 
-    /// One that says it is so busy from its first heartbeat on, which the leader has heard.
+    /// Starts a server that reports `load`. Returns after the leader has received its first heartbeat.
     pub(crate) async fn start_loaded(mut client: Client, number: u64, run: u64, load: f64) -> Self {
         let reply = client.register_server(registration(number, run)).await.expect("register");
         let id = reply.into_inner().server;
@@ -57,7 +57,7 @@ impl FakeServer {
         self.serves.abort();
     }
 
-    /// It lives, and has nothing to serve any more.
+    /// Simulates data loss: heartbeats continue, but segments are no longer activated.
     pub(crate) fn lose_copies(&self) {
         self.serves.abort();
     }
@@ -67,7 +67,7 @@ async fn beat(mut client: Client, beat: rpc::HeartbeatRequest) {
     let mut tick = tokio::time::interval(Duration::from_millis(50));
     loop {
         tick.tick().await;
-        // A leader that no quorum has heard for a moment says so.
+        // Ignore errors, because the leader rejects heartbeats if its lease briefly lapses.
         drop(client.heartbeat(beat.clone()).await);
     }
 }

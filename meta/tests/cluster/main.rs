@@ -1,4 +1,4 @@
-//! Meta nodes in one process, on loopback, with real folders.
+//! Meta nodes in one process, on loopback, with real directories.
 
 mod fake_server;
 mod nodes;
@@ -72,7 +72,7 @@ async fn one_node_serves_volumes_attachments_and_segments_end_to_end() {
     let late = client.attach(exclusive("vm/disk", "r1")).await.expect_err("ended");
     assert_eq!(late.code(), Code::FailedPrecondition);
 
-    // The primary dies: another member leads, a spare joins, the dead copy is retired.
+    // The primary dies: another member leads, a spare joins, the dead replica is retired.
     let primary = taken.segments[0].members.iter().find(|m| m.replica == placed.primary);
     let primary = primary.expect("member").server;
     servers.iter().find(|s| s.id == primary).expect("server").kill();
@@ -91,14 +91,14 @@ async fn one_node_serves_volumes_attachments_and_segments_end_to_end() {
         assert!(kinds.iter().any(|k| k == kind), "no {kind} in {kinds:?}");
     }
 
-    // Purged copies are deleted by their servers.
+    // Purged replicas are deleted by their servers.
     let session = taken_session(&mut client).await;
     client.detach(rpc::DetachRequest { session, ..Default::default() }).await.expect("detach");
     let delete = rpc::DeleteVolumeRequest { name: "vm/disk".to_owned(), keep_seconds: 100 };
     client.delete_volume(delete).await.expect("delete");
     client.purge_volume(rpc::PurgeVolumeRequest { id: volume.id }).await.expect("purge");
     let node = cluster.nodes[0].as_ref().expect("runs");
-    // The dead server's copy stays retired.
+    // The dead server's replica stays retired.
     until("deleted copies", async || (node.metrics().copies_retired == 1).then_some(())).await;
 }
 
@@ -131,7 +131,7 @@ async fn a_placement_returns_after_other_sessions_leases_on_absence_and_not_afte
     assert_eq!(found.segment.expect("placed").index, 4);
     assert_eq!((found.servers.len(), found.absent_ms), (3, 0));
     let beyond = client.find_segment(asked(5, 0)).await.expect("find").into_inner();
-    assert_eq!((beyond.absent_before, beyond.absent_ms), (9, 0), "nobody to hold a lease");
+    assert_eq!((beyond.absent_before, beyond.absent_ms), (9, 0), "session 0 cannot hold a lease");
     let unknown = rpc::SegmentRequest { volume: 99, ..asked(0, 7) };
     assert_eq!(client.find_segment(unknown).await.expect_err("no volume").code(), Code::NotFound);
 }
@@ -165,7 +165,7 @@ async fn a_forced_detach_is_done_once_the_holder_is_fenced_off() {
     let hangs = client.attach(shared("r1")).await.expect("attach").into_inner();
     client.attach(shared("r2")).await.expect("attach");
     let placed = client.ensure_segment(segment_of(&volume, 0)).await.expect("ensure").into_inner();
-    // Nobody can tell that the token is durable before another leads.
+    // With the primary dead, the new token is acknowledged only after a failover.
     let primary = placed.members.iter().find(|m| m.replica == placed.primary).expect("a member");
     servers.iter().find(|s| s.id == primary.server).expect("server").kill();
     let session = hangs.attachment.expect("attachment").session;
@@ -200,7 +200,7 @@ async fn a_segment_whose_last_member_lives_and_has_lost_its_copy_goes_on_from_a_
     let (last, away) = (of(first.server), of(other.server));
 
     away.kill();
-    // Else it would be asked to come back.
+    // Wait for failure detection, or the planner would re-add the removed member.
     until("a dead server", async || {
         let servers = client.list_servers(rpc::Empty {}).await.expect("list").into_inner().servers;
         let is_its = |s: &&rpc::Server| s.address.as_ref().is_some_and(|at| at.server == away.id);
@@ -275,7 +275,7 @@ async fn three_nodes_survive_the_leader_and_agree_after_its_return() {
     make(&cluster.anybody(), "big", 65_536 * MIB).await;
     until("a follower that names the leader", async || {
         let leader = cluster.leader().await;
-        // Whoever leads by now says that there is one.
+        // If this node has since become the leader, it reports that the volume exists.
         let mut follower = cluster.client((leader + 1) % 3);
         let refused = create(&mut follower, "big", MIB).await.expect_err("not made twice");
         let named = refused.metadata().get("tidewater-leader")?;
@@ -364,7 +364,7 @@ async fn a_node_whose_vote_is_needed_is_not_removed() {
     let refused = remove(needed).await.expect_err("one of two would be left");
     assert_eq!(refused.code, MetaCode::Conflict, "{refused:?}");
     make(&meta, "v", MIB).await;
-    remove(silent).await.expect("it is missed by nobody");
+    remove(silent).await.expect("the quorum does not need the stopped node");
     make(&meta, "w", MIB).await;
 }
 
@@ -387,7 +387,7 @@ async fn a_node_that_nobody_reaches_gets_no_vote_and_may_be_added_by_another_add
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_was_cut_off_does_not_depose_the_leader_when_it_is_back() {
     const CUT_OFF: usize = 2;
-    // It alone would call elections.
+    // Only the partitioned node has a short election timeout.
     let configure = |index, config: &mut MetaConfig| {
         if index != CUT_OFF {
             calm(config);
@@ -399,7 +399,7 @@ async fn a_node_that_was_cut_off_does_not_depose_the_leader_when_it_is_back() {
     let term = cluster.status(leader).await.term;
     let gate = &cluster.gates[&CUT_OFF].open;
     gate.send_replace(false);
-    // For several election timeouts it hears nobody, though it can be heard.
+    // For several election timeouts, the node can send requests but receives none.
     let election_ms = config(1, cluster.listen[0], cluster.root.path()).election_max_ms;
     let end = Instant::now() + Duration::from_millis(4 * election_ms);
     let mut pace = tokio::time::interval(Duration::from_millis(50));
@@ -419,7 +419,7 @@ async fn a_node_that_was_cut_off_does_not_depose_the_leader_when_it_is_back() {
     assert_eq!((status.term, status.leader), (term, Some(leader as u64 + 1)));
 }
 
-/// Node ids are the same in every cluster, and addresses are typed by people.
+/// Clusters reuse node ids, so a mistyped address can reach a matching node of another cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_of_one_cluster_is_not_drawn_into_another() {
     let (ours, theirs) = (Cluster::start(3).await, Cluster::start(1).await);
@@ -435,7 +435,7 @@ async fn a_node_of_one_cluster_is_not_drawn_into_another() {
     make(&ours.anybody(), "later", MIB).await;
     ours.assert_equal_states().await;
 
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let new = MetaNode::start(config(1, ([127, 0, 0, 1], 0).into(), dir.path())).await;
     let new = new.expect("starts");
     let own = rpc::MetaNode { id: 1, address: new.address().to_string(), ..Default::default() };
@@ -449,8 +449,9 @@ async fn a_node_of_one_cluster_is_not_drawn_into_another() {
         };
         client.call(CALL, call).await
     };
-    let refused = init(vec![own.clone(), other]).await.expect_err("it is taken");
-    assert!(refused.message.contains("it is of cluster"), "{refused}");
+    let refused =
+        init(vec![own.clone(), other]).await.expect_err("node 2 belongs to another cluster");
+    assert!(refused.message.contains("it belongs to cluster"), "{refused}");
     init(vec![own]).await.expect("nothing was kept of the first try");
     new.stop().await;
 }
@@ -463,7 +464,7 @@ async fn leadership_moves_on_request() {
     until("the new leader", async || {
         let now = cluster.leader().await;
         if now != to {
-            // Refused or lost is possible; asking again does no harm.
+            // A transfer may be rejected or lost, and is safe to retry.
             let asked = cluster.client(now).transfer_leader(request).await;
             let refused = asked.as_ref().err().map(Status::code);
             assert!(matches!(refused, None | Some(Code::Unavailable)), "{asked:?}");
@@ -493,7 +494,7 @@ async fn a_dropped_node_stops_and_closes_its_folder() {
     let leader = cluster.leader().await;
     assert!(cluster.is_open(leader));
     cluster.nodes[leader] = None;
-    until("a closed folder", async || (!cluster.is_open(leader)).then_some(())).await;
+    until("a closed directory", async || (!cluster.is_open(leader)).then_some(())).await;
     cluster.leader().await;
     cluster.restart(leader).await;
     cluster.assert_equal_states().await;
@@ -511,7 +512,7 @@ fn a_runtime_that_ends_leaves_no_database_open() {
     }
 }
 
-/// A copy of the node's newest snapshot, as an operator would take it.
+/// Backs up the node's newest snapshot, as an operator would.
 fn back_up(cluster: &Cluster, index: usize) -> PathBuf {
     let snapshots = cluster.root.path().join(format!("m{}", index + 1)).join("snapshots");
     let all = std::fs::read_dir(snapshots).expect("snapshots");
@@ -525,7 +526,7 @@ fn back_up(cluster: &Cluster, index: usize) -> PathBuf {
     backup
 }
 
-/// What a server holds according to the records that it has been told.
+/// Builds a server's replica reports from segment records.
 fn copies_on(server: u64, records: &[rpc::Segment]) -> Vec<rpc::ReportedCopy> {
     let held = records.iter().filter_map(|record| {
         let member = record.members.iter().find(|m| m.server == server)?;
@@ -560,7 +561,7 @@ async fn a_cluster_restored_from_a_backup_goes_beyond_all_that_its_servers_know(
     until("a snapshot", async || (snapshot(&cluster) > 20).then_some(())).await;
     let backup = back_up(&cluster, 0);
 
-    // All this the backup does not know.
+    // The following changes are not in the backup.
     let taken = rpc::AttachRequest { take_over: true, ..exclusive("v", "r2") };
     let old_session = client.attach(taken).await.expect("attach").into_inner().attachment;
     client.ensure_segment(segment_of(&volume, 5)).await.expect("ensure");
@@ -587,7 +588,7 @@ async fn a_cluster_restored_from_a_backup_goes_beyond_all_that_its_servers_know(
     .await;
     assert_eq!(refused.code(), Code::Unavailable);
     let early = client.list_segments(list).await.expect_err("restoring");
-    assert_eq!(early.code(), Code::Unavailable, "what is not listed could be there");
+    assert_eq!(early.code(), Code::Unavailable, "a listing could be incomplete");
     for server in 1..=3 {
         let run = 100 + server;
         let beat = rpc::HeartbeatRequest { server, run, ..Default::default() };

@@ -23,16 +23,16 @@ use tonic::{Status, transport::Channel};
 
 use crate::MIB;
 
-/// For what happens within a moment where the machine has nothing else to do.
+/// A generous deadline for conditions that normally hold almost immediately.
 pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
-/// For a call, whoever leads by then.
+/// Timeouts for an RPC, allowing for leader changes.
 pub(crate) const CALL: Patience = Patience { per_try: Duration::from_secs(20), total: PATIENCE };
-/// Room that the nodes of some tests take.
+/// Free space needed to run several test clusters.
 const ROOM_BYTES: u64 = 1 << 30;
 
 pub(crate) type Client = Grpc<Channel>;
 
-/// Addresses of loopback that no other process uses, so that a node that restarts finds its own free.
+/// Loopback addresses unique to this process, so that a restarted node can bind its address again.
 fn addresses(count: usize) -> Vec<SocketAddr> {
     static NEXT_PORT: AtomicU16 = AtomicU16::new(7_000);
     // Ids of processes have 22 bits.
@@ -42,12 +42,13 @@ fn addresses(count: usize) -> Vec<SocketAddr> {
     std::iter::repeat_with(|| SocketAddr::from((host, port()))).take(count).collect()
 }
 
-/// In memory where there is room: no test here is about power loss, and a busy disk stalls for seconds.
+/// Creates a temporary directory, in memory if possible. These tests need no durability, and a busy disk can
+/// stall for seconds.
 fn folder() -> tempfile::TempDir {
     let shm = Path::new("/dev/shm");
     let room = rustix::fs::statvfs(shm).map_or(0, |fs| fs.f_bavail * fs.f_frsize);
     let made = if room < ROOM_BYTES { tempfile::tempdir() } else { tempfile::tempdir_in(shm) };
-    made.expect("a folder")
+    made.expect("a directory")
 }
 
 pub(crate) fn config(node: u64, listen: SocketAddr, root: &Path) -> MetaConfig {
@@ -59,25 +60,25 @@ pub(crate) fn config(node: u64, listen: SocketAddr, root: &Path) -> MetaConfig {
     }
 }
 
-/// No stall of this machine makes such a node call an election: the leader changes when a test has it change.
+/// Sets long election timeouts, so that a stall on the test machine does not change the leader.
 pub(crate) fn calm(config: &mut MetaConfig) {
     (config.election_min_ms, config.election_max_ms) = (10_000, 15_000);
 }
 
-/// Changes the configuration of the node with an index.
+/// Adjusts the configuration of the node at the given index.
 type Configure = fn(usize, &mut MetaConfig);
 
-/// Some of a cluster's nodes, running.
+/// An in-process meta cluster whose nodes can be stopped and restarted.
 pub(crate) struct Cluster {
     pub(crate) root: tempfile::TempDir,
     pub(crate) listen: Vec<SocketAddr>,
-    /// What other nodes reach a node by, where that is not where it listens.
+    /// Proxies through which peers reach each node, if enabled.
     pub(crate) gates: BTreeMap<usize, Gate>,
     pub(crate) nodes: Vec<Option<MetaNode>>,
     configure: Configure,
 }
 
-/// The way from all other nodes to one, which can be cut.
+/// A TCP proxy that can cut a node's inbound connections.
 pub(crate) struct Gate {
     address: SocketAddr,
     pub(crate) open: watch::Sender<bool>,
@@ -105,17 +106,17 @@ impl Gate {
 }
 
 impl Cluster {
-    /// `voters` nodes that form a cluster, and room for one more.
+    /// Starts a cluster of `voters` nodes and reserves an address for one more.
     pub(crate) async fn start(voters: usize) -> Self {
         Self::start_with(voters, |_, _| {}).await
     }
 
-    /// The same, with other configurations.
+    /// Like [`Self::start`], with adjusted configurations.
     pub(crate) async fn start_with(voters: usize, configure: Configure) -> Self {
         Self::form(voters, addresses(voters + 1), BTreeMap::new(), configure).await
     }
 
-    /// The same, each node behind a gate.
+    /// Like [`Self::start_with`], with each node behind a [`Gate`].
     pub(crate) async fn start_gated(voters: usize, configure: Configure) -> Self {
         let listen = addresses(voters + 1);
         let mut gates = BTreeMap::new();
@@ -143,7 +144,7 @@ impl Cluster {
             let request = request.clone();
             async move { meta.init_cluster(request).await }
         });
-        // Unknown: made by a first try that was not answered.
+        // `Unknown` means that an earlier attempt succeeded but its reply was lost.
         let made = made.await.map_err(|error| error.code);
         assert!(matches!(made, Ok(_) | Err(MetaCode::Unknown)), "{made:?}");
         cluster
@@ -173,7 +174,7 @@ impl Cluster {
         Client::new(Channel::from_shared(address).expect("address").connect_lazy())
     }
 
-    /// A client that follows the leader, as those of users do.
+    /// A client that follows leader redirects, as production clients do.
     pub(crate) fn anybody(&self) -> MetaClient {
         let running = self.running().into_iter().map(|index| self.listen[index].to_string());
         MetaClient::new(&running.collect::<Vec<_>>()).expect("a node runs")
@@ -222,7 +223,7 @@ impl Cluster {
     }
 }
 
-/// Whether a node's database is open: it has the folder locked until it is closed.
+/// Whether a node's database is open, judged by its directory lock.
 pub(crate) fn is_open(root: &Path, index: usize) -> bool {
     let path = root.join(format!("m{}", index + 1)).join("lock");
     let lock = File::open(path).expect("a node ran there");
@@ -255,12 +256,12 @@ pub(crate) async fn create(
     client.create_volume(request).await.map(tonic::Response::into_inner)
 }
 
-/// Makes a volume, whoever leads.
+/// Creates a volume, retrying across leader changes.
 pub(crate) async fn make(cluster: &MetaClient, name: &str, size_bytes: u64) {
     let made = cluster.call(CALL, |mut meta: Client| async move {
         create(&mut meta, name, size_bytes).await.map(tonic::Response::new)
     });
-    // Unknown: made by a first try that was not answered.
+    // `Unknown` means that an earlier attempt succeeded but its reply was lost.
     let made = made.await.map_err(|error| error.code);
     assert!(matches!(made, Ok(_) | Err(MetaCode::Unknown)), "{made:?}");
 }

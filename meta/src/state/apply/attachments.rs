@@ -8,8 +8,8 @@
 //! | forced detach, or an attach that takes over | raised |
 //! | any other attach or detach | kept |
 //!
-//! Readers go with every mode; an exclusive attachment excludes other writers. Those who stay when
-//! the token is raised are given the new one.
+//! Read-only attachments are compatible with every mode; an exclusive attachment excludes other writers.
+//! Remaining attachments receive the new token when it is raised.
 
 use tidewater_proto::ids::{SessionId, Token, VolumeId};
 
@@ -22,11 +22,11 @@ use crate::state::{
 };
 
 const ATTACHMENTS_MAX: usize = 1024;
-/// Ended requests remembered a volume.
+/// Number of ended attach request ids retained per volume.
 const ENDED_MAX: usize = 32;
 const REQUEST_BYTES_MAX: usize = 255;
 
-/// The refusal that names who holds the volume.
+/// Builds a rejection that identifies the volume's current holder.
 pub(super) fn held_by(held: &AttachmentRow) -> Rejected {
     Rejected::Attached {
         session: held.session,
@@ -48,7 +48,7 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach) -> Outcome {
     if args.request.len() > REQUEST_BYTES_MAX {
         return Err(Rejected::BadName);
     }
-    // The volume may have another name by now.
+    // Check for a retry first, because the volume may have been renamed since.
     if let Some(&session) = step.state.index.requests.get(&args.request) {
         return Ok(Applied::Session(session));
     }
@@ -57,7 +57,7 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach) -> Outcome {
         return Err(Rejected::RequestEnded);
     }
     let held: Vec<_> = step.state.attachments_of(volume.id).cloned().collect();
-    // Whoever reads goes with whoever writes, and may be another process beside it.
+    // A reader and a writer with the same identity may be separate processes, so neither replaces the other.
     let is_own = |a: &AttachmentRow| {
         args.take_over_own && a.holder.is_same(&args.holder) && reads(a.mode) == reads(args.mode)
     };
@@ -67,7 +67,7 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach) -> Outcome {
     if let Some(first) = conflicting.iter().find(|a| !may_end(a)) {
         return Err(held_by(first));
     }
-    // Readers that were killed stay attached, and are not to keep the writer out.
+    // Killed readers remain attached, so the limit must not lock out an exclusive writer.
     if staying.len() >= ATTACHMENTS_MAX && args.mode != AttachMode::Exclusive {
         return Err(Rejected::LimitReached { what: Limit::Attachments, limit: ATTACHMENTS_MAX });
     }
@@ -85,7 +85,7 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach) -> Outcome {
     Ok(Applied::Session(begin(step, volume.id, args)))
 }
 
-/// Makes the attachment's row, with the volume's token.
+/// Creates the attachment row with the volume's current token.
 fn begin(step: &mut Step<'_>, id: VolumeId, args: &Attach) -> SessionId {
     let session = SessionId(step.draw(|c| &mut c.session));
     let token = step.state.volumes.get_mut(&id).map_or(Token(0), |volume| {
@@ -184,7 +184,7 @@ fn end(step: &mut Step<'_>, row: &AttachmentRow, reason: &str) {
     step.event(EventKind::Detached, note(row, &name, reason, row.session.to_string()));
 }
 
-/// The next token, in the volume, in its segments' records and for those who stay.
+/// Increments the fencing token of the volume, its segment records and its remaining attachments.
 fn raise_token(step: &mut Step<'_>, id: VolumeId) {
     let Some(volume) = step.state.volumes.get_mut(&id) else { return };
     volume.token.0 += 1;

@@ -9,9 +9,8 @@ use tidewater_proto::{
 
 use super::restore;
 use crate::{
-    detector::Liveness,
-    repair::{Patience, Planner, World as Seen},
-    slowness::Limits,
+    health::{detector::Liveness, slowness::Limits},
+    schedule::{Planner, Timeouts, World as Seen},
     state::{
         State,
         command::{
@@ -22,7 +21,7 @@ use crate::{
     testing::{World, register, segment, volume},
 };
 
-/// What a set is: epoch, primary, and the copies by role.
+/// A replica set's epoch, primary and replicas by role.
 type Set = (Epoch, ReplicaId, [Vec<ReplicaId>; 3]);
 
 fn sets(state: &State) -> BTreeMap<SegmentId, Set> {
@@ -35,7 +34,7 @@ fn sets(state: &State) -> BTreeMap<SegmentId, Set> {
     volumes.map(|record| (record.segment, set(record))).collect()
 }
 
-/// Whether an event of this kind says that sets have changed.
+/// Whether this event kind records a replica set change.
 fn tells_of_sets(kind: EventKind) -> bool {
     use EventKind as K;
     match kind {
@@ -89,10 +88,10 @@ const ALL: [EventKind; 14] = [
     EventKind::CopyRetired,
 ];
 
-/// A world in which every command that changes a set must say so.
+/// A test cluster that asserts that every replica set change emits an event.
 struct Audited {
     world: World,
-    /// Kinds of events that told of a set, and who was named.
+    /// Kind and actor of each replica set event seen.
     told: BTreeSet<(&'static str, String)>,
 }
 
@@ -109,7 +108,7 @@ impl Audited {
         }
         let new: Vec<_> = self.events().split_off(before.1);
         let told: Vec<_> = new.into_iter().filter(|event| tells_of_sets(event.kind)).collect();
-        assert!(!told.is_empty(), "no event tells of {command:?}");
+        assert!(!told.is_empty(), "no event records {command:?}");
         for event in told {
             let named = !event.actor.is_empty() && !event.reason.is_empty();
             assert!(named, "{command:?} leaves actor or reason out: {event:?}");
@@ -150,16 +149,16 @@ impl Audited {
         self.run(&Command::CreateSegment(CreateSegment { segment, servers }));
     }
 
-    /// What the planner proposes when a volume has been in the trash for `ms`.
+    /// Runs the planner at time `ms` and applies its commands.
     fn plan_after(&mut self, planner: &mut Planner, ms: u64) {
         let alive = |(&id, _): (&ServerId, _)| (id, Liveness::Alive);
         let servers = self.world.state.servers.iter().map(alive).collect();
         let slow = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
-        let patience =
-            Patience { dead_after: 1_000, repair_delay: 30_000, activation: 5_000, slow };
+        let timeouts =
+            Timeouts { dead_after: 1_000, repair_delay: 30_000, activation: 5_000, slow };
         let (state, spares) = (&self.world.state, &[][..]);
         let (now, edges, low) = (ms, &[][..], &BTreeSet::new());
-        let seen = Seen { state, servers: &servers, spares, now, patience, edges, low };
+        let seen = Seen { state, servers: &servers, spares, now, timeouts, edges, low };
         for command in planner.plan(&seen) {
             self.run(&command);
         }
@@ -199,7 +198,7 @@ fn every_kind_of_set_change_carries_actor_and_reason() {
     audited.change(SetChange::Force { keep: fourth, damaged: false });
     audited.activate();
 
-    // A purge by an operator, and one because the time is over.
+    // Purge one volume by operator request and one by expiry.
     for (name, id) in [("asked", 2), ("over", 3)] {
         audited.place(name, id);
         audited.run(&Command::DeleteVolume { name: name.to_owned(), keep_ms: 1_000 });
@@ -210,7 +209,7 @@ fn every_kind_of_set_change_carries_actor_and_reason() {
     audited.plan_after(&mut planner, 1_000);
     for actor in ["operator", "repair"] {
         let told = audited.told.contains(&(EventKind::VolumePurged.name(), actor.to_owned()));
-        assert!(told, "a purge by {actor} is not told: {:?}", audited.told);
+        assert!(told, "no event records a purge by {actor}: {:?}", audited.told);
     }
 
     restore::begin(&mut audited.world.state, 5, 0);
@@ -228,6 +227,6 @@ fn every_kind_of_set_change_carries_actor_and_reason() {
     audited.run(&Command::FinishRestore { without: Vec::new() });
     for kind in ALL {
         let told = audited.told.iter().any(|(name, _)| *name == kind.name());
-        assert!(told && tells_of_sets(kind), "no set change was made that {kind:?} tells of");
+        assert!(told && tells_of_sets(kind), "no set change produced {kind:?}");
     }
 }

@@ -1,5 +1,5 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! The cluster itself.
+//! Cluster initialisation.
 
 use tidewater_proto::geometry::{CHUNK_BYTES, SEGMENT_BYTES};
 

@@ -6,10 +6,11 @@ use crate::state::rows::{EventKind, EventRow};
 
 /// Events kept; older ones are dropped.
 pub(crate) const EVENTS_MAX: usize = 10_000;
-/// Longest text of an event, bytes.
+/// Maximum length of each text field of an event.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// An event's texts.
+/// The text fields of an event. They are part of the state hash, so rewording a text produced by `apply`
+/// makes the hash differ between versions that apply the same entry (INV-META).
 pub(super) struct Note<'a> {
     pub(super) actor: &'a str,
     pub(super) reason: &'a str,

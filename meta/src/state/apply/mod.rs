@@ -38,7 +38,7 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
-    /// The next of one kind of id.
+    /// Allocates the next id from `counter`.
     fn draw(&mut self, counter: fn(&mut Counters) -> &mut u64) -> u64 {
         let mut counters = self.state.counters.get(&Single).cloned().unwrap_or_default();
         let next = counter(&mut counters);

@@ -166,14 +166,14 @@ fn resolve(state: &State, step: &Step) -> Option<Command> {
     })
 }
 
-/// What may never be true of a record.
+/// Asserts the invariants of a segment record.
 fn check_record(state: &State, record: &SegmentRecord) {
     assert!(record.member(record.primary).is_some(), "primary is no member: {record:?}");
     assert!(record.members.len() <= usize::from(record.replicas) + 1, "{record:?}");
     let holders: Vec<_> =
         record.members.iter().chain(&record.learners).chain(&record.former).collect();
     let learns = |aside: &ReplicaId| record.learners.iter().any(|l| l.replica == *aside);
-    assert!(record.aside.iter().all(learns), "no learner stands aside: {record:?}");
+    assert!(record.aside.iter().all(learns), "`aside` lists a non-learner: {record:?}");
     let distinct: BTreeSet<_> = holders.iter().map(|copy| copy.server).collect();
     assert_eq!(distinct.len(), holders.len(), "two copies on a server: {record:?}");
     for copy in &holders {
@@ -188,7 +188,7 @@ fn check_record(state: &State, record: &SegmentRecord) {
     }
 }
 
-/// What must hold between a state and the next.
+/// Earlier values, kept to check invariants that span state transitions.
 #[derive(Default)]
 struct History {
     epochs: BTreeMap<SegmentId, (Epoch, BTreeSet<ServerId>, ReplicaId)>,
@@ -226,7 +226,7 @@ impl History {
     }
 }
 
-/// A cluster with all servers.
+/// Commands that initialise the cluster and register all servers.
 fn initial() -> Vec<Command> {
     let init = Command::InitCluster { uuid: "u".to_owned(), segment_bytes: MIB };
     let servers = (1..=SERVERS).map(|id| Command::RegisterServer(register(id, 1)));
@@ -274,7 +274,7 @@ proptest! {
     }
 }
 
-/// Applies and stores; whether it was accepted.
+/// Applies a command and stores the changed rows. Returns whether the command was accepted.
 fn run(
     state: &mut State,
     revision: u64,

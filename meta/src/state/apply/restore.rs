@@ -1,6 +1,6 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! A cluster made from a backup. What the backup says of sets, epochs and tokens may be long past, so
-//! nothing is decided by it before the chunkservers have told what they hold.
+//! Restores a cluster from a backup. The backup's replica sets, epochs and tokens may be stale, so the
+//! cluster serves nothing until the chunkservers have reported their replicas.
 //!
 //! ```text
 //! begin (offline) ─► collecting ── ReportCopies of every server ── FinishRestore ─► serving
@@ -8,15 +8,16 @@
 //!
 //! | what is known of a segment | its record after the restore |
 //! | --- | --- |
-//! | a record at least as new as every promise | that record, without the copies that are gone |
-//! | only records older than some promise | the whole copies whose logs end last; the others are former members |
-//! | nothing but a backup in which it was never active | none |
-//! | no copy, though it was active | the primary alone, which is lost: reads must fail, not find a hole |
-//! | whole copies that lack what a lost one had committed | the lost one alone, and they are former members: an operator decides |
+//! | a record at least as new as every promised epoch | that record, without the missing replicas |
+//! | only records older than a promised epoch | the complete replicas with the newest log; the others become former members |
+//! | only a backup record that was never active | none |
+//! | once active, but no replica remains | only the lost primary, so that reads fail instead of returning zeros |
+//! | complete replicas that lack a lost replica's commits | only the lost replica, with the others as former members, until an operator decides |
 //!
-//! In the second row nobody serves the newest epoch: its primary would have told its record. A log that
-//! ends last, by epoch and sequence, has every committed entry that any copy has, so its holders alone may
-//! go on. Every epoch and token is raised above all that was told, so nothing older can be served.
+//! In the second case no primary is serving the newest epoch, or it would have reported its record. The
+//! newest log, by epoch and sequence, contains every committed entry that survives, so only its holders may
+//! continue. Every epoch and token is raised above all reported values, which fences older primaries and
+//! clients.
 
 #[cfg(test)]
 mod tests;
@@ -37,16 +38,16 @@ use crate::state::{
     table::Single,
 };
 
-/// Ids of replicas, volumes and sessions passed over: more than a cluster has given since any backup.
+/// Replica, volume and session ids to skip: more than the cluster can have issued since the backup.
 const IDS_SKIPPED: u64 = 1 << 32;
-/// Volumes in the trash stay there for so long: a hundred years.
+/// Trash retention after a restore: 100 years, which effectively disables expiry.
 const TRASH_KEPT_MS: u64 = 100 * 365 * 24 * 3_600_000;
-/// Epochs and tokens passed over above the highest told: what servers that are given up may have known.
+/// Margin added to the highest reported epoch and token, to exceed any value held by an abandoned server.
 const EPOCHS_SKIPPED: u64 = 1 << 20;
 
-/// Makes the state of a backup that of a restored cluster of `servers` chunkservers, which collects.
-/// Attachments end: who has been fenced off since the backup is not known. Sessions and volumes are numbered from `numbers_from`
-/// on, if that is above all numbers given.
+/// Puts a backup's state into restore mode, awaiting reports from `servers` chunkservers. All attachments
+/// end, because any may have been fenced since the backup. New ids start at `numbers_from` if it exceeds the
+/// issued ids.
 pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
     let sessions: Vec<_> = state.attachments.iter().map(|(&session, _)| session).collect();
     for session in sessions {
@@ -56,7 +57,7 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
     state.index.fencing.clear();
     state.index.attached.clear();
     let mut counters = state.counters.get(&Single).cloned().unwrap_or_default();
-    // Journals may have records of copies that the backup does not know, and whoever had a volume open then may run on.
+    // Avoid ids issued after the backup, which journals and running clients may still use.
     counters.replica = beyond(counters.replica, IDS_SKIPPED, numbers_from);
     counters.volume = beyond(counters.volume, IDS_SKIPPED, numbers_from);
     counters.session = beyond(counters.session, IDS_SKIPPED, numbers_from);
@@ -66,7 +67,8 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
     state.restore.insert(Single, RestoreRow { servers, ..RestoreRow::default() });
 }
 
-/// What was in the trash may have been taken out since, and be in use: nothing but an operator ends its stay.
+/// Disables trash expiry, because a volume may have been restored from the trash after the backup and be in
+/// use.
 fn keep_trash(state: &mut State) {
     let trashed: Vec<_> = state.index.trashed.iter().copied().collect();
     for id in trashed {
@@ -78,7 +80,7 @@ fn keep_trash(state: &mut State) {
     }
 }
 
-/// Goes on from `from`, or where that is behind the last number given, passes over `skipped`.
+/// Returns a counter value safely above `last`: `from` if it is higher, otherwise `last + skipped`.
 pub(crate) fn beyond(last: u64, skipped: u64, from: u64) -> u64 {
     if from > last { from } else { last + skipped }
 }
@@ -91,7 +93,7 @@ fn forget_copies(state: &mut State, which: impl Fn(&CopyRow) -> bool) {
     }
 }
 
-/// A server has started again: what it told is past.
+/// Discards the reports of a server that has restarted.
 pub(super) fn restarted(step: &mut Step<'_>, server: ServerId) {
     if let Some(row) = step.state.restore.get_mut(&Single) {
         row.reported.remove(&server);
@@ -99,19 +101,19 @@ pub(super) fn restarted(step: &mut Step<'_>, server: ServerId) {
     }
 }
 
-/// Whether `server` still has to tell, in this run, what it holds.
+/// Whether this run of `server` has yet to report its replicas.
 pub(crate) fn is_awaited(state: &State, server: ServerId, run: RunId) -> bool {
     state.restoring().is_some_and(|row| row.reported.get(&server) != Some(&run))
 }
 
-/// Servers known by name that have not told what they hold.
+/// Known servers that have not yet reported their replicas.
 pub(crate) fn awaited(state: &State, row: &RestoreRow) -> BTreeSet<ServerId> {
     let registered = state.servers.iter().map(|(&id, _)| id);
     let known = registered.chain(row.named.iter().copied());
     known.filter(|server| !row.reported.contains_key(server)).collect()
 }
 
-/// How many servers are still waited for if those in `without` are given up.
+/// Number of servers that must still report, excluding those in `without`.
 pub(crate) fn missing(state: &State, row: &RestoreRow, without: &[ServerId]) -> usize {
     let given_up: BTreeSet<_> =
         without.iter().filter(|server| !row.reported.contains_key(server)).collect();
@@ -144,10 +146,10 @@ pub(super) fn report(step: &mut Step<'_>, args: &ReportCopies) -> Outcome {
     Ok(Applied::Done)
 }
 
-/// What was told of each segment.
+/// Reported replicas, grouped by segment.
 type Told = BTreeMap<SegmentId, Vec<CopyRow>>;
 
-/// Ends the collecting: every segment gets a record above all that was told.
+/// Finishes the restore, giving each segment a record newer than any reported.
 pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
     let Some(row) = step.state.restoring().cloned() else { return Ok(Applied::Unchanged) };
     let missing = missing(step.state, &row, without);
@@ -181,7 +183,7 @@ pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
     Ok(Applied::Done)
 }
 
-/// No id that a server knows is given again.
+/// Advances the id counters past every reported id.
 fn raise_counters(step: &mut Step<'_>, row: &RestoreRow, told: &Told) {
     let mut counters = step.state.counters.get(&Single).cloned().unwrap_or_default();
     let servers = row.reported.keys().chain(&row.named).map(|server| server.0);
@@ -192,7 +194,7 @@ fn raise_counters(step: &mut Step<'_>, row: &RestoreRow, told: &Told) {
     step.state.counters.insert(Single, counters);
 }
 
-/// Raises the volume's token and the records of all its segments. Returns how many it has.
+/// Raises the volume's token and rebuilds its segment records. Returns the number of segments.
 fn restore_volume(step: &mut Step<'_>, id: VolumeId, told: &Told, row: &RestoreRow) -> usize {
     let first = SegmentId { volume: id, index: 0 };
     let last = SegmentId { volume: id, index: u32::MAX };
@@ -215,7 +217,7 @@ fn restore_volume(step: &mut Step<'_>, id: VolumeId, told: &Told, row: &RestoreR
     raised
 }
 
-/// The volume with a token above all that was told, and long enough for all its segments.
+/// Raises the volume's token above all reported tokens and grows the volume to cover segment `last`.
 fn raise_volume(
     step: &mut Step<'_>,
     id: VolumeId,
@@ -236,7 +238,7 @@ fn raise_volume(
     Some(volume.clone())
 }
 
-/// All that is known of one segment.
+/// The backup record and replica reports for one segment.
 struct Known<'a> {
     state: &'a State,
     row: &'a RestoreRow,
@@ -246,7 +248,7 @@ struct Known<'a> {
 }
 
 impl Known<'_> {
-    /// The segment's record from now on.
+    /// The segment's restored record, or `None` if it was never used.
     fn record(
         &self,
         segment: SegmentId,
@@ -289,13 +291,13 @@ impl Known<'_> {
         record.active.is_none() && !record.copies().any(|copy| self.may_be_there(copy))
     }
 
-    /// The newest record told, or the backup's.
+    /// The newest record among the reports and the backup.
     fn newest(&self) -> Option<&SegmentRecord> {
         let told = self.copies.iter().filter_map(|row| row.copy.record.as_ref());
         told.chain(&self.backup).max_by_key(|record| (record.epoch, record.revision))
     }
 
-    /// A record of a segment of which only copies are known.
+    /// An empty record for a segment that has replicas but no known record.
     fn empty(&self, segment: SegmentId) -> SegmentRecord {
         SegmentRecord {
             segment,
@@ -316,7 +318,7 @@ impl Known<'_> {
         }
     }
 
-    /// Whole copies, not retired, of registered servers.
+    /// Complete, non-retired replicas on registered servers.
     fn whole(&self, record: &SegmentRecord) -> Vec<(Position, Member)> {
         let usable = self.copies.iter().filter(|row| {
             let retired = record.retired.iter().any(|copy| copy.replica == row.copy.replica);
@@ -326,22 +328,21 @@ impl Known<'_> {
         usable.map(|row| (row.copy.last, member(row))).collect()
     }
 
-    /// The lost copy that had most.
+    /// The lost replica with the highest log position.
     fn lost(&self) -> Option<(Position, Member)> {
         let known = |row: &&CopyRow| row.copy.lost && self.state.servers.contains(&row.server);
         let lost = self.copies.iter().filter(known);
         lost.map(|row| (row.copy.last, member(row))).max_by_key(|&(last, _)| last)
     }
 
-    /// Whether a copy that a record names may still be there.
+    /// Whether a replica may still exist: it was reported intact, or its server has not reported.
     fn may_be_there(&self, copy: &Member) -> bool {
         let told = self.copies.iter().any(|row| row.copy.replica == copy.replica && !row.copy.lost);
         let silent = !self.row.reported.contains_key(&copy.server);
         self.state.servers.contains(&copy.server) && (told || silent)
     }
 
-    /// Retires the copies that their servers do not have. One member is left in any case, if only one
-    /// that nobody has.
+    /// Retires missing replicas. Always leaves one member, even if it is lost or a placeholder.
     fn keep_present(&self, record: &mut SegmentRecord) {
         if let (true, Some(row)) = (record.members.is_empty(), self.copies.first()) {
             let nobody = Member { replica: ReplicaId(0), server: row.server, fresh: false };
@@ -355,7 +356,7 @@ impl Known<'_> {
         for set in [&mut record.members, &mut record.learners] {
             gone.extend(set.extract_if(.., |copy| !stays(copy)));
         }
-        // Something may be left of a lost one, if the members turn out to be lost, too.
+        // Keep former members reported as lost: they may be salvageable if the members are lost too.
         let is_told =
             |copy: &Member| self.copies.iter().any(|row| row.copy.replica == copy.replica);
         gone.extend(record.former.extract_if(.., |copy| !stays(copy) && !is_told(copy)));
@@ -363,8 +364,8 @@ impl Known<'_> {
         record.retired.extend(gone);
     }
 
-    /// Copies that no record names become former members, one a server: they are made use of or retired
-    /// once the set is full. Lost ones are retired.
+    /// Adds reported replicas that the record omits as former members, at most one per server, for repair to
+    /// reuse or retire. Lost replicas are retired immediately.
     fn adopt_others(&self, record: &mut SegmentRecord) {
         for row in self.copies {
             let named = record.copies().any(|copy| copy.replica == row.copy.replica);
@@ -386,7 +387,8 @@ fn member(row: &CopyRow) -> Member {
     Member { replica, server: row.server, fresh: false }
 }
 
-/// The set is those copies, one a server, whose logs end last; or a lost one, if they lack what it had committed.
+/// Makes the replicas with the newest log the members, at most one per server. If a lost replica had
+/// committed more, it becomes the only member.
 fn longest(
     record: &mut SegmentRecord,
     mut copies: Vec<(Position, Member)>,

@@ -17,10 +17,10 @@ use crate::state::{
     table::RetiredKey,
 };
 
-/// Learners of one segment at a time.
+/// Maximum number of learners joining one segment at a time.
 pub(crate) const LEARNERS_MAX: usize = 2;
 
-/// Segments that cover `volume`.
+/// Number of segments needed to cover `volume`.
 pub(crate) fn segments_of(volume: &VolumeRow, segment_bytes: u64) -> u32 {
     volume.size_bytes.div_ceil(segment_bytes) as u32
 }
@@ -42,7 +42,7 @@ fn record_at(
     Ok(record.as_ref().clone())
 }
 
-/// A segment's first placement; nothing if it is placed already.
+/// Creates a segment's initial record. Does nothing if the segment is already placed.
 pub(super) fn create(step: &mut Step<'_>, args: &CreateSegment) -> Outcome {
     let segment = args.segment;
     if step.state.segment(segment).is_some() {
@@ -112,7 +112,7 @@ pub(super) fn change_set(step: &mut Step<'_>, args: &ChangeSet) -> Outcome {
     if let Some(server) = args.proposer.filter(|&server| server != primary) {
         return Err(Rejected::NotPrimary { server });
     }
-    // Only the serving primary knows that a learner has everything committed (docs/protocol.md, rule 8).
+    // Only the serving primary knows that a learner has everything committed (docs/internals/protocol.md, rule 8).
     let by_primary = matches!(args.change, SetChange::Promote { .. } | SetChange::Withdraw);
     if by_primary && args.proposer.is_none() {
         return Err(Rejected::NotPrimary { server: ServerId(0) });
@@ -128,7 +128,7 @@ pub(super) fn change_set(step: &mut Step<'_>, args: &ChangeSet) -> Outcome {
     Ok(Applied::Done)
 }
 
-/// A former member, or a new copy on a server without one, starts to follow. Keeps the epoch.
+/// Adds a former member or a new replica as a learner. The epoch is unchanged.
 pub(super) fn add_learner(step: &mut Step<'_>, args: &AddLearner) -> Outcome {
     let mut record = record_at(step.state, args.segment, args.expected_epoch)?;
     if record.joining().count() >= LEARNERS_MAX {
@@ -162,7 +162,7 @@ pub(super) fn add_learner(step: &mut Step<'_>, args: &AddLearner) -> Outcome {
     Ok(Applied::Done)
 }
 
-/// A former member or a learner is given up: its server deletes it. Keeps the epoch.
+/// Retires a former member or learner, so that its server deletes it. The epoch is unchanged.
 pub(super) fn retire(
     step: &mut Step<'_>,
     segment: SegmentId,
@@ -179,14 +179,14 @@ pub(super) fn retire(
     Ok(Applied::Done)
 }
 
-/// `copy` is no part of the set any more.
+/// Marks a replica as retired and records the event.
 fn give_up(step: &mut Step<'_>, record: &mut SegmentRecord, copy: Member, reason: &str) {
     record.retired.push(copy);
     let detail = format!("{} on {}", copy.replica, copy.server);
     note(step, EventKind::CopyRetired, record, "meta", reason, detail);
 }
 
-/// Whether `report` tells the record something.
+/// Whether `report` comes from the current primary and advances the recorded activation.
 pub(crate) fn is_news(record: &SegmentRecord, server: ServerId, report: &Active) -> bool {
     let current = report.epoch == record.epoch && record.primary_member().server == server;
     current && record.active.is_none_or(|acked| acked < (report.epoch, report.token))
@@ -206,7 +206,7 @@ pub(super) fn report_active(step: &mut Step<'_>, server: ServerId, reports: &[Ac
             }
         }
         record.active = Some((report.epoch, report.token));
-        // Activation asked every member, so each has its copy.
+        // Activation contacts every member, so each has now created its replica.
         for member in &mut record.members {
             member.fresh = false;
         }

@@ -1,5 +1,5 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Chunkservers: first and later starts, cordon, removal.
+//! Chunkserver registration, restart, cordoning and removal.
 
 use tidewater_proto::{
     ids::{RunId, ServerId},
@@ -17,8 +17,8 @@ use crate::state::{
 
 const SERVERS_MAX: usize = 10_000;
 
-/// Allots the id on a data folder's first registration. A new run raises the epoch of every segment
-/// that the server leads: an epoch is served by one run (INV-EPOCH).
+/// Registers a server, allocating an id for a new data directory. A restart raises the epoch of every segment
+/// with its primary on the server, because only one process run may serve an epoch (INV-EPOCH).
 pub(super) fn register(step: &mut Step<'_>, args: &RegisterServer) -> Outcome {
     if args.shards.is_empty() || args.store.is_empty() {
         return Err(Rejected::BadServer);
@@ -30,7 +30,7 @@ pub(super) fn register(step: &mut Step<'_>, args: &RegisterServer) -> Outcome {
             return Err(Rejected::StoreMismatch { owner, claimed });
         }
         (Some(owner), _) => owner,
-        // The backup may be older than the server, but the server knows the cluster.
+        // The server may have joined after the backup was taken, so accept its id.
         (None, Some(server)) if restoring && !step.state.servers.contains(&server) => server,
         (None, None) if restoring => return Err(Rejected::Restoring),
         (None, Some(server)) => return Err(Rejected::UnknownStore { server }),
@@ -71,7 +71,7 @@ fn note(server: ServerId, detail: String) -> Note<'static> {
     Note { actor: "server", reason: "", subject: server.to_string(), detail }
 }
 
-/// Next epoch, same set, for every segment whose primary is on `server`. Returns how many.
+/// Raises the epoch of every segment whose primary is on `server`. Returns the number of segments.
 fn raise_led(step: &mut Step<'_>, server: ServerId) -> usize {
     let led: Vec<_> = step
         .state
@@ -93,7 +93,7 @@ fn raise_led(step: &mut Step<'_>, server: ServerId) -> usize {
 
 /// The run that may serve as primary on `server` from now on.
 pub(crate) fn run_of(state: &State, server: ServerId) -> RunId {
-    // A server with a copy cannot be removed, so a member's server has a row.
+    // A server with a replica cannot be removed, so a member's server has a row.
     state.servers.get(&server).map(|row| row.run).unwrap_or_default()
 }
 
@@ -142,8 +142,8 @@ pub(super) fn update(step: &mut Step<'_>, args: &UpdateServer) -> Outcome {
     Ok(Applied::Done)
 }
 
-/// Removes a server that holds no copy but retired ones. Its id and data folder never come back, so
-/// what is retired there needs no report.
+/// Removes a server that holds only retired replicas. It can never rejoin under its id, so they are dropped
+/// without a deletion report.
 pub(super) fn remove(step: &mut Step<'_>, server: ServerId) -> Outcome {
     let Some(row) = step.state.servers.get(&server).cloned() else {
         return Err(Rejected::UnknownServer { server });

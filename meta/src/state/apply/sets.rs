@@ -12,7 +12,7 @@
 //! | promote | + | - | | | +1 |
 //! | withdraw, handover | | | | | +1 |
 //! | replace | - primary | | + primary | | +1 |
-//! | force | one copy | none | all others, until it is active | + learners never complete | +1 |
+//! | force | one replica | none | all others, until it is active | + learners never complete | +1 |
 
 use tidewater_proto::{
     ids::ReplicaId,
@@ -21,7 +21,7 @@ use tidewater_proto::{
 
 use crate::state::{outcome::Rejected, rows::EventKind};
 
-/// Fewest members of a set that should have `replicas`.
+/// The floor (minimum member count) of a replica set with replication factor `replicas`.
 pub(crate) fn floor(replicas: u8) -> u8 {
     if replicas >= 3 { 2 } else { 1 }
 }
@@ -40,8 +40,8 @@ pub(super) fn kind(change: SetChange) -> EventKind {
     }
 }
 
-/// The record after `change`, an epoch higher. Run and revision are the caller's to set.
-/// `successor` ranks members for the case that the primary's copy is lost; the lowest leads.
+/// Returns the record after `change`, with the next epoch. The caller sets the run and revision. If the
+/// primary's replica is lost, the member with the lowest `successor` rank takes over.
 pub(super) fn change<S: Ord>(
     record: &SegmentRecord,
     change: SetChange,
@@ -58,7 +58,8 @@ pub(super) fn change<S: Ord>(
         SetChange::Lost { replica } | SetChange::Damaged { replica }
             if next.members.iter().all(|m| m.replica == replica) =>
         {
-            // Nobody can fill them. Who was a member is kept as it was: an operator may go on from it.
+            // The learners have no source left. Keep those that were once members, so that an operator can
+            // force one.
             let learners = std::mem::take(&mut next.learners);
             if learners.is_empty() && !record.is_active() {
                 return Err(Rejected::LastMember);
@@ -95,25 +96,25 @@ pub(super) fn change<S: Ord>(
             next.former.push(left);
         }
         SetChange::Force { keep, damaged } => {
-            // Another may have what it lacks.
+            // Only the sole member may be salvaged, because another member may have the missing data.
             if damaged && next.members.iter().any(|m| m.replica != keep) {
                 return Err(Rejected::WrongRole { replica: keep });
             }
-            // One that was never complete may lack anything.
+            // Retire learners that never finished catching up, since any of their data may be missing.
             let learners = std::mem::take(&mut next.learners);
             let (fresh, old): (Vec<_>, Vec<_>) = learners.into_iter().partition(|l| l.fresh);
             next.retired.extend(fresh);
             next.former = [std::mem::take(&mut next.members), next.former, old].concat();
             next.members.push(take(&mut next.former, keep)?);
             next.primary = keep;
-            // The copy may turn out to be lost, and another be needed.
+            // Keep the other replicas until activation, in case the chosen one is lost too.
             next.active = Some(if damaged { SALVAGED } else { FORCED });
         }
     }
     Ok(next)
 }
 
-/// Takes the copy with this id out of `copies`.
+/// Takes the replica with this id out of `copies`.
 pub(super) fn take(copies: &mut Vec<Member>, replica: ReplicaId) -> Result<Member, Rejected> {
     let place = copies.iter().position(|copy| copy.replica == replica);
     place.map(|place| copies.remove(place)).ok_or(Rejected::WrongRole { replica })
@@ -140,7 +141,7 @@ fn remove(record: &mut SegmentRecord, replica: ReplicaId) -> Result<(), Rejected
         kept.push(learner);
         return Ok(());
     }
-    // The primary leaves by `Replace`, which names who leads next.
+    // The primary can only be removed by `Replace`, which names its successor.
     if replica == record.primary || record.member(replica).is_none() {
         return Err(Rejected::WrongRole { replica });
     }

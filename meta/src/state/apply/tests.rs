@@ -1,4 +1,4 @@
-//! Each rule of `apply`, by its trace.
+//! Example-based tests for each rule of `apply`.
 
 use tidewater_proto::{
     ids::{Epoch, ReplicaId, RunId, ServerId, SessionId, Token},
@@ -165,7 +165,7 @@ fn a_server_that_is_drained_is_cordoned_and_one_that_is_uncordoned_is_not_draine
     let mut world = World::new(1);
     let of = || UpdateServer::of(ServerId(1));
     let mut after = |update: UpdateServer| {
-        world.run(Command::UpdateServer(update)).expect("taken");
+        world.run(Command::UpdateServer(update)).expect("accepted");
         world.run(Command::RegisterServer(register(1, 7))).expect("it registers again");
         let row = world.state.servers.get(&ServerId(1)).expect("server");
         (row.cordoned, row.draining)
@@ -225,7 +225,7 @@ fn a_stale_epoch_or_a_stranger_changes_nothing() {
         change(&mut world, SetChange::Handover { to }).expect("an epoch more");
     }
     let before = world.record(0);
-    // Of the past, and of a future that the proposer cannot know.
+    // Both past and future epochs are rejected.
     for expected in [Epoch(2), Epoch(7)] {
         let stale = Command::ChangeSet(ChangeSet {
             segment: segment(0),
@@ -269,10 +269,14 @@ fn a_set_goes_on_from_one_copy_by_force_and_the_others_are_retired_once_it_is_ac
     learn(&mut world, LearnerSource::Spare(ServerId(4))).expect("learner");
     let learner = world.record(0).learners[0].replica;
     let unsure = change_as(&mut world, SetChange::Force { keep: learner, damaged: false }, None);
-    assert_eq!(unsure, Err(Rejected::WrongRole { replica: learner }), "it may lack anything");
+    assert_eq!(
+        unsure,
+        Err(Rejected::WrongRole { replica: learner }),
+        "a fresh learner is incomplete"
+    );
     let what_is_left = SetChange::Force { keep: two, damaged: true };
     let early = Err(Rejected::WrongRole { replica: two });
-    assert_eq!(change_as(&mut world, what_is_left, None), early, "another may have it all");
+    assert_eq!(change_as(&mut world, what_is_left, None), early, "another member may be intact");
     assert_eq!(
         change_as(&mut world, SetChange::Force { keep: two, damaged: false }, None),
         Ok(Applied::Done)
@@ -282,7 +286,7 @@ fn a_set_goes_on_from_one_copy_by_force_and_the_others_are_retired_once_it_is_ac
     assert_eq!((servers(&record.retired), servers(&record.former)), (vec![4], vec![1, 3]));
     assert_eq!(change_as(&mut world, what_is_left, None), Ok(Applied::Done));
     assert!(world.record(0).is_salvaged() && world.record(0).former.len() == 2);
-    // It turns out to be lost, too.
+    // The salvaged replica is lost too, so force another one.
     assert_eq!(
         change_as(&mut world, SetChange::Force { keep: three, damaged: false }, None),
         Ok(Applied::Done)
@@ -291,7 +295,7 @@ fn a_set_goes_on_from_one_copy_by_force_and_the_others_are_retired_once_it_is_ac
     let record = world.record(0);
     assert_eq!((servers(&record.members), record.former.len()), (vec![3], 0));
     assert_eq!(servers(&record.retired), [4, 2, 1]);
-    // One that was a member and has begun to follow again may be all there is.
+    // A former member that is catching up again may be the only replica left.
     let mut world = placed();
     activate(&mut world, 0).expect("active");
     change(&mut world, SetChange::Remove { replica: three }).expect("remove");
@@ -398,7 +402,7 @@ fn a_damaged_copy_leaves_like_a_lost_one_and_can_catch_up() {
     assert_eq!(servers(&world.record(0).learners), [1]);
 }
 
-/// Nobody can fill the others any more, and one of them may be all that is left.
+/// Learners can no longer catch up, and one of them may hold the only remaining data.
 #[test]
 fn where_the_only_member_is_lost_a_former_one_can_go_on_by_force() {
     let mut world = placed();
@@ -415,7 +419,7 @@ fn where_the_only_member_is_lost_a_former_one_can_go_on_by_force() {
     assert_eq!((servers(&record.members), servers(&record.former)), (vec![1], vec![2]));
     assert!(!record.is_active(), "{record:?}");
     let again = change(&mut world, SetChange::Lost { replica: one });
-    assert_eq!(again, Err(Rejected::LastMember), "it is known");
+    assert_eq!(again, Err(Rejected::LastMember), "the loss is already recorded");
     change(&mut world, SetChange::Force { keep: two, damaged: false }).expect("by an operator");
     assert_eq!(servers(&world.record(0).members), [2]);
 }
@@ -536,7 +540,11 @@ fn tokens_are_raised_by_exclusive_first_shared_and_forced_detach_only() {
     attach(&mut world, ReadOnly, "c", false).expect("reader");
     assert_eq!([token(&world, 1), token(&world, 2), token(&world, 3)], [0, 0, 0]);
     detach(&mut world, 1, true);
-    assert_eq!([token(&world, 2), token(&world, 3)], [1, 1], "those who stay get the new one");
+    assert_eq!(
+        [token(&world, 2), token(&world, 3)],
+        [1, 1],
+        "remaining sessions get the new token"
+    );
     detach(&mut world, 2, false);
     attach(&mut world, Exclusive, "d", false).expect("exclusive beside a reader");
     assert_eq!([token(&world, 3), token(&world, 4)], [2, 2]);
@@ -602,7 +610,7 @@ fn volumes_are_created_grown_and_renamed_within_the_rules() {
     ] {
         assert_eq!(world.run(command.clone()), Err(expected), "{command:?}");
     }
-    // Of 1 MiB each.
+    // Segments are 1 MiB in this cluster.
     let limit = 65_536;
     let many = Rejected::LimitReached { what: Limit::Segments, limit };
     assert_eq!(world.run(create("v", (limit as u64 + 1) * MIB, 3)), Err(many));

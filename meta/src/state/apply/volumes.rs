@@ -18,7 +18,7 @@ use crate::state::{
 const NAME_BYTES_MAX: usize = 255;
 const REPLICAS_MAX: u8 = 5;
 const VOLUMES_MAX: usize = 100_000;
-/// Segments of a volume: whoever attaches is told of all in one message.
+/// Maximum segments per volume. The attach reply must fit all their records in one message.
 const SEGMENTS_MAX: usize = 65_536;
 
 pub(super) fn is_name(name: &str) -> bool {
@@ -136,7 +136,7 @@ fn trashed(state: &State, id: VolumeId) -> Result<(VolumeRow, Trashed), Rejected
     Ok((volume.clone(), stay))
 }
 
-/// The volume in that stay in the trash, not in a later one.
+/// Returns the trashed volume, unless it has been restored and deleted again since `deletion`.
 fn trashed_since(
     state: &State,
     id: VolumeId,
@@ -149,7 +149,7 @@ fn trashed_since(
     Ok((volume, stay))
 }
 
-/// Records how much of a volume's time in the trash has passed: the next leader counts on from there.
+/// Records a volume's elapsed time in the trash, from which the next leader resumes counting.
 pub(super) fn age(
     step: &mut Step<'_>,
     id: VolumeId,
@@ -165,7 +165,7 @@ pub(super) fn age(
     Ok(Applied::Done)
 }
 
-/// Takes a volume out of the trash, under a new name unless that is empty.
+/// Restores a volume from the trash, renaming it if `name` is not empty.
 pub(super) fn restore(step: &mut Step<'_>, id: VolumeId, name: &str) -> Outcome {
     let (mut volume, _) = trashed(step.state, id)?;
     if !name.is_empty() {
@@ -180,8 +180,8 @@ pub(super) fn restore(step: &mut Step<'_>, id: VolumeId, name: &str) -> Outcome 
     Ok(Applied::Volume(id))
 }
 
-/// Ends a volume in the trash: its records go, its copies are retired. With `deletion` only if it has
-/// been there since then.
+/// Purges a trashed volume, removing its records and retiring its replicas. If given, `deletion` must match
+/// the volume's latest deletion.
 pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision>) -> Outcome {
     let ((volume, _), actor, reason) = match deletion {
         Some(deletion) => {

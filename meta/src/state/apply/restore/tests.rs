@@ -1,4 +1,4 @@
-//! Each row of the table of what becomes of a segment, and that nothing is decided before.
+//! Tests each case in the restore table, and that commands are rejected until the restore finishes.
 
 use tidewater_proto::{
     ids::{Revision, Sequence, SessionId},
@@ -14,8 +14,7 @@ use crate::{
     testing::{MIB, World, member, record, register, segment, volume},
 };
 
-/// A backup of a cluster of three servers that has one volume of three replicas, whose segment 0 is on
-/// all of them, being restored.
+/// A three-server cluster in restore mode, with one volume whose segment 0 is on all three servers.
 fn restored() -> World {
     let mut world = World::new(3);
     world.run(Command::CreateVolume(volume("v", 3))).expect("create");
@@ -40,7 +39,7 @@ fn restored() -> World {
     world
 }
 
-/// Copy `id`, on the server of that number, with its promise and the last entry of its log.
+/// A report for replica `id` with its promised epoch and last log position.
 fn copy(id: u64, epoch: u64, last: (u64, u64)) -> CopyReport {
     CopyReport {
         segment: segment(0),
@@ -60,13 +59,13 @@ fn tell(world: &mut World, server: u64, copies: Vec<CopyReport>) -> Outcome {
     world.run(Command::ReportCopies(args))
 }
 
-/// Every server tells its copy, and the restore is finished.
+/// Reports each server's replicas and finishes the restore.
 fn finish_with(world: &mut World, copies: &[CopyReport]) -> Option<SegmentRecord> {
     for server in 1..=3 {
         let own = copies.iter().filter(|c| c.replica.0 % 10 == server).cloned().collect();
         tell(world, server, own).expect("registered");
     }
-    world.run(Command::FinishRestore { without: Vec::new() }).expect("all have told");
+    world.run(Command::FinishRestore { without: Vec::new() }).expect("all servers have reported");
     assert!(world.state.restoring().is_none() && world.state.copies.len() == 0);
     world.state.segment(segment(0)).map(|record| record.as_ref().clone())
 }
@@ -94,7 +93,7 @@ fn nothing_is_decided_before_every_server_has_told_what_it_holds() {
         assert_eq!(early, Err(Rejected::ServersAwaited { missing: 4 - told }));
         tell(&mut world, told as u64, Vec::new()).expect("registered");
     }
-    world.run(Command::FinishRestore { without: Vec::new() }).expect("all have told");
+    world.run(Command::FinishRestore { without: Vec::new() }).expect("all servers have reported");
     world.run(attach).expect("serves again");
     assert_eq!(world.run(Command::FinishRestore { without: Vec::new() }), Ok(Applied::Unchanged));
 }
@@ -134,7 +133,7 @@ fn a_record_newer_than_the_backups_is_taken_over_without_the_copies_that_are_gon
         learners: vec![Member { replica: ReplicaId(11), ..member(1) }],
         ..record(&[2, 3])
     };
-    // Copy 1 has been retired and deleted; its server has a learner, told of by nobody else.
+    // Replica 1 was retired and deleted. Its server now holds learner 11.
     let told = CopyReport { record: Some(newer), ..copy(2, 6, (6, 9)) };
     let copies = vec![told, copy(3, 6, (6, 9)), copy(11, 6, (6, 2))];
     let after = finish_with(&mut world, &copies).expect("placed");
@@ -146,7 +145,7 @@ fn a_record_newer_than_the_backups_is_taken_over_without_the_copies_that_are_gon
 #[test]
 fn where_the_newest_set_is_not_known_those_whose_logs_end_last_go_on() {
     let mut world = restored();
-    // Copy 1 has a longer log of an older epoch; 3 is behind.
+    // Replica 1 has a longer log of an older epoch; 3 is behind.
     let copies = vec![copy(1, 5, (4, 99)), copy(2, 6, (6, 50)), copy(3, 5, (6, 49))];
     let after = finish_with(&mut world, &copies).expect("placed");
     assert_eq!((ids(&after.members), after.primary), (vec![2], ReplicaId(2)));
@@ -245,7 +244,7 @@ fn copies_of_clusters_restored_from_one_backup_at_two_times_have_ids_of_their_ow
     assert_ne!(next(1 << 50), next((1 << 50) + (1 << 21)));
 }
 
-/// The copy that acknowledged the last writes alone is lost, and its server is alive.
+/// The replica that acknowledged the last writes alone is lost, and its server is alive.
 #[test]
 fn a_copy_that_lacks_what_a_lost_one_had_committed_does_not_go_on_by_itself() {
     let mut world = restored();
@@ -256,9 +255,13 @@ fn a_copy_that_lacks_what_a_lost_one_had_committed_does_not_go_on_by_itself() {
     let mut world = restored();
     let lost = CopyReport { lost: true, ..copy(1, 6, (6, 900)) };
     let after = finish_with(&mut world, &[lost, copy(2, 5, (6, 900))]).expect("placed");
-    assert_eq!((ids(&after.members), ids(&after.retired)), (vec![2], vec![1]), "it has all");
+    assert_eq!(
+        (ids(&after.members), ids(&after.retired)),
+        (vec![2], vec![1]),
+        "replica 2 has every committed entry"
+    );
 
-    // The set is known, and the lost copy was all of it.
+    // The record is known, and the lost replica was its only member.
     let mut world = restored();
     let newer = SegmentRecord { epoch: Epoch(6), former: vec![member(2)], ..record(&[1]) };
     let lost = CopyReport { lost: true, record: Some(newer), ..copy(1, 6, (6, 900)) };

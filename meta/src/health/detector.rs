@@ -1,0 +1,263 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Heartbeat-based failure detection. All times come from the leader's monotonic clock, so clock skew between
+//! machines has no effect.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidewater_proto::ids::{RunId, ServerId};
+
+use crate::{health::slowness::Edge, state::rows::Device};
+
+/// Milliseconds of the leader's monotonic clock.
+pub(crate) type Millis = u64;
+
+/// How long a latency sample stays valid.
+const SAMPLE_TTL: Millis = 1_000;
+
+/// A server's liveness as judged by the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Liveness {
+    Alive,
+    /// No heartbeat for half the failure timeout.
+    Suspect,
+    /// The server announced a shutdown and is treated as dead.
+    Leaving,
+    /// No heartbeat for the full failure timeout.
+    Dead {
+        /// Time of the last heartbeat, or the start of the grace period if later.
+        since: Millis,
+    },
+}
+
+impl Liveness {
+    pub(crate) fn is_dead(self) -> bool {
+        matches!(self, Self::Leaving | Self::Dead { .. })
+    }
+}
+
+/// The contents of a chunkserver's heartbeat.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Heartbeat {
+    pub(crate) run: RunId,
+    pub(crate) devices: Vec<Device>,
+    /// Peers from which the server recently received data-plane traffic.
+    pub(crate) hears: BTreeSet<ServerId>,
+    pub(crate) load: f64,
+    /// The server is low on space and rejects new data.
+    pub(crate) low: bool,
+    /// The server is shutting down.
+    pub(crate) leaving: bool,
+    /// Latencies observed since the previous heartbeat, in microseconds, by observed server.
+    pub(crate) latencies: Vec<(ServerId, u64)>,
+}
+
+#[derive(Clone, Debug)]
+struct Seen {
+    at: Millis,
+    beat: Heartbeat,
+}
+
+/// Tracks the latest heartbeat of each chunkserver.
+#[derive(Clone, Debug)]
+pub(crate) struct Detector {
+    dead_after: Millis,
+    /// Start of the grace period after an election or a local stall. Timeouts run from here at the earliest.
+    grace_from: Millis,
+    last_tick: Millis,
+    term: u64,
+    seen: BTreeMap<ServerId, Seen>,
+    /// New servers that have an id but have not yet created their data directory.
+    joining: BTreeSet<ServerId>,
+    /// Latest latency sample per (observer, subject): its arrival time and its value in microseconds.
+    latencies: BTreeMap<(ServerId, ServerId), (Millis, u64)>,
+}
+
+impl Detector {
+    /// Creates a detector that declares a server dead after `dead_after` without a heartbeat.
+    pub(crate) fn new(dead_after: Millis, now: Millis) -> Self {
+        Self {
+            dead_after,
+            grace_from: now,
+            last_tick: now,
+            term: 0,
+            seen: BTreeMap::new(),
+            joining: BTreeSet::new(),
+            latencies: BTreeMap::new(),
+        }
+    }
+
+    /// Starts leadership in `term` and gives every server a full failure timeout. Idempotent within a term,
+    /// so both request handlers and the leader loop may call it.
+    pub(crate) fn lead(&mut self, term: u64, now: Millis) {
+        if term > self.term {
+            self.term = term;
+            self.grace_from = now;
+            self.last_tick = now;
+            self.seen.clear();
+            self.joining.clear();
+            self.latencies.clear();
+        }
+    }
+
+    /// Must be called regularly. A long gap means that this process stalled and missed heartbeats, so the
+    /// grace period restarts.
+    pub(crate) fn tick(&mut self, now: Millis) {
+        if now.saturating_sub(self.last_tick) > self.dead_after / 2 {
+            self.grace_from = now;
+        }
+        self.last_tick = now;
+    }
+
+    /// Records a new server, which counts as dead until it reports that it is serving.
+    pub(crate) fn joining(&mut self, server: ServerId) {
+        self.joining.insert(server);
+    }
+
+    pub(crate) fn heard(&mut self, server: ServerId, now: Millis, beat: Heartbeat) {
+        // Processing a heartbeat shows that this process is not stalled, even if the leader loop is busy.
+        self.tick(now);
+        self.joining.remove(&server);
+        for &(subject, micros) in &beat.latencies {
+            self.latencies.insert((server, subject), (now, micros));
+        }
+        self.seen.insert(server, Seen { at: now, beat });
+    }
+
+    pub(crate) fn forget(&mut self, server: ServerId) {
+        self.seen.remove(&server);
+        self.joining.remove(&server);
+    }
+
+    /// Drops expired latency samples and returns the rest.
+    pub(crate) fn edges(&mut self, now: Millis) -> Vec<Edge> {
+        self.latencies.retain(|_, (at, _)| now.saturating_sub(*at) <= SAMPLE_TTL);
+        let edge =
+            |(&(observer, subject), &(_, micros)): (&(ServerId, ServerId), &(Millis, u64))| Edge {
+                observer,
+                subject,
+                micros,
+            };
+        self.latencies.iter().map(edge).collect()
+    }
+
+    pub(crate) fn judge(&self, server: ServerId, now: Millis) -> Liveness {
+        let heard = self.seen.get(&server).map_or(0, |seen| seen.at);
+        let since = heard.max(self.grace_from);
+        if self.joining.contains(&server) {
+            return Liveness::Dead { since };
+        }
+        let silent = now.saturating_sub(since);
+        if silent >= self.dead_after {
+            Liveness::Dead { since }
+        } else if self.beat(server).is_some_and(|beat| beat.leaving) {
+            Liveness::Leaving
+        } else if silent >= self.dead_after / 2 {
+            Liveness::Suspect
+        } else {
+            Liveness::Alive
+        }
+    }
+
+    /// The server's latest heartbeat in this term, if any.
+    pub(crate) fn beat(&self, server: ServerId) -> Option<&Heartbeat> {
+        self.seen.get(&server).map(|seen| &seen.beat)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const S: ServerId = ServerId(1);
+
+    #[test]
+    fn silence_makes_suspect_then_dead_and_a_beat_makes_alive_again() {
+        let mut detector = Detector::new(1000, 0);
+        detector.heard(S, 100, Heartbeat::default());
+        let table = [
+            (100, Liveness::Alive),
+            (599, Liveness::Alive),
+            (600, Liveness::Suspect),
+            (1099, Liveness::Suspect),
+            (1100, Liveness::Dead { since: 100 }),
+            (9000, Liveness::Dead { since: 100 }),
+        ];
+        for (now, liveness) in table {
+            assert_eq!(detector.judge(S, now), liveness, "at {now}");
+        }
+        detector.heard(S, 9000, Heartbeat::default());
+        assert_eq!(detector.judge(S, 9001), Liveness::Alive);
+    }
+
+    #[test]
+    fn a_server_that_leaves_is_as_good_as_dead_until_it_starts_again() {
+        let mut detector = Detector::new(1000, 0);
+        detector.heard(S, 100, Heartbeat { leaving: true, ..Heartbeat::default() });
+        assert_eq!(detector.judge(S, 101), Liveness::Leaving);
+        assert_eq!(detector.judge(S, 1100), Liveness::Dead { since: 100 });
+        detector.heard(S, 1200, Heartbeat::default());
+        assert_eq!(detector.judge(S, 1201), Liveness::Alive);
+    }
+
+    #[test]
+    fn a_new_server_is_not_there_before_it_serves() {
+        let mut detector = Detector::new(1000, 0);
+        detector.joining(S);
+        assert!(detector.judge(S, 1).is_dead());
+        detector.heard(S, 2, Heartbeat::default());
+        assert_eq!(detector.judge(S, 3), Liveness::Alive);
+    }
+
+    #[test]
+    fn a_server_that_joined_under_another_leader_is_not_taken_for_dead() {
+        let mut detector = Detector::new(1000, 0);
+        detector.lead(1, 0);
+        detector.joining(S);
+        detector.lead(3, 5000);
+        assert_eq!(detector.judge(S, 5001), Liveness::Alive);
+    }
+
+    #[test]
+    fn a_new_leader_grants_everybody_a_full_detection_time() {
+        let mut detector = Detector::new(1000, 0);
+        detector.heard(S, 10, Heartbeat::default());
+        detector.lead(1, 5000);
+        assert!(!detector.judge(S, 5999).is_dead());
+        assert!(!detector.judge(ServerId(2), 5999).is_dead());
+        assert_eq!(detector.judge(S, 6000), Liveness::Dead { since: 5000 });
+    }
+
+    #[test]
+    fn what_a_leader_heard_in_its_term_is_kept_however_often_it_is_told_that_it_leads() {
+        let mut detector = Detector::new(1000, 0);
+        detector.lead(1, 0);
+        detector.heard(S, 500, Heartbeat { load: 0.5, ..Heartbeat::default() });
+        detector.lead(1, 600);
+        assert_eq!(detector.beat(S).map(|beat| beat.load), Some(0.5));
+        assert!(detector.judge(S, 1500).is_dead(), "no second grace");
+        detector.lead(2, 2000);
+        assert_eq!(detector.beat(S), None, "a new term clears heartbeats");
+    }
+
+    /// Planning can delay the leader's ticks during a large repair.
+    #[test]
+    fn a_leader_that_hears_others_finds_the_dead_however_seldom_it_looks() {
+        let mut detector = Detector::new(1000, 0);
+        for now in (0..=1000).step_by(100) {
+            detector.heard(ServerId(2), now, Heartbeat::default());
+        }
+        detector.tick(1050);
+        assert!(detector.judge(S, 1050).is_dead());
+    }
+
+    #[test]
+    fn a_leader_that_stood_still_blames_nobody_for_it() {
+        let mut detector = Detector::new(1000, 0);
+        detector.heard(S, 0, Heartbeat::default());
+        detector.tick(100);
+        detector.tick(4000);
+        assert!(!detector.judge(S, 4000).is_dead());
+        detector.tick(4100);
+        assert!(detector.judge(S, 5000).is_dead());
+    }
+}

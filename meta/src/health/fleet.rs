@@ -1,0 +1,284 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Queries that combine the registered chunkservers with their latest heartbeats.
+
+use std::collections::BTreeMap;
+
+use tidewater_proto::{
+    ids::{ReplicaId, ServerId},
+    record::{SegmentRecord, SetChange},
+};
+
+use crate::{
+    health::{
+        detector::{Detector, Liveness, Millis},
+        partition,
+    },
+    schedule::placement::{self, Candidate, Needs, NoPlacement},
+    state::{
+        State,
+        apply::sets::floor,
+        rows::{Device, ServerRow},
+    },
+};
+
+/// Every registered server, and whether it is alive.
+pub(crate) fn liveness(
+    state: &State,
+    detector: &Detector,
+    now: Millis,
+) -> BTreeMap<ServerId, Liveness> {
+    state.servers.iter().map(|(&id, _)| (id, detector.judge(id, now))).collect()
+}
+
+/// The server's devices from its latest heartbeat, falling back to the stored row.
+pub(crate) fn devices<'a>(row: &'a ServerRow, detector: &'a Detector) -> &'a [Device] {
+    detector
+        .beat(row.id)
+        .filter(|beat| !beat.devices.is_empty())
+        .map_or(&row.devices, |b| &b.devices)
+}
+
+/// Servers eligible for a new replica: not cordoned, not dead, and with a heartbeat in this term. Suspect
+/// servers are included, so that a brief overload does not fail a write for lack of servers.
+pub(crate) fn candidates(state: &State, detector: &Detector, now: Millis) -> Vec<Candidate> {
+    among(state, detector, |id| detector.beat(id).is_some() && !detector.judge(id, now).is_dead())
+}
+
+/// Builds a candidate for each uncordoned server that satisfies `is_up`. Failed devices add no capacity.
+fn among(state: &State, detector: &Detector, is_up: impl Fn(ServerId) -> bool) -> Vec<Candidate> {
+    let rows = state.servers.iter().map(|(_, row)| row);
+    let fit = rows.filter(|row| !row.cordoned && is_up(row.id));
+    fit.map(|row| {
+        let sum = |of: fn(&Device) -> u64| {
+            let working = devices(row, detector).iter().filter(|device| !device.failed);
+            working.map(of).fold(0, u64::saturating_add)
+        };
+        let (capacity, used) = (sum(|d| d.capacity_bytes), sum(|d| d.used_bytes));
+        let load = detector.beat(row.id).map_or(0.0, |beat| beat.load);
+        Candidate {
+            server: row.id,
+            topology: row.topology.clone(),
+            free_bytes: sum(|d| d.capacity_bytes.saturating_sub(d.used_bytes)),
+            used_percent: (used as f64 / capacity.max(1) as f64 * 100.0) as u32,
+            copies: state.index.load(row.id),
+            load_percent: (load.clamp(0.0, 1.0) * 100.0) as u32,
+            slow: row.slow,
+            low: detector.beat(row.id).is_some_and(|beat| beat.low),
+        }
+    })
+    .collect()
+}
+
+/// Why a segment cannot be placed now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Unplaced {
+    /// There are not enough servers with room.
+    #[error(transparent)]
+    NoRoom(NoPlacement),
+    /// Enough servers have space, but some of them are down or still starting.
+    #[error("{0}; other servers are down")]
+    ServersDown(NoPlacement),
+}
+
+/// Chooses servers for a new segment. With `full`, all `replicas` are required. Otherwise the set may be as
+/// small as its floor, and suspect servers are excluded because such a set cannot lose a member.
+pub(crate) fn place(
+    state: &State,
+    detector: &Detector,
+    now: Millis,
+    replicas: u8,
+    full: bool,
+) -> Result<Vec<ServerId>, Unplaced> {
+    let least = if full { replicas } else { floor(replicas) };
+    let range = (least.into(), replicas.into());
+    let needs = Needs::of(state);
+    let pick = |among: &[_]| placement::pick_enough(among, range, needs);
+    let mut up = candidates(state, detector, now);
+    if !full {
+        up.retain(|candidate| detector.judge(candidate.server, now) == Liveness::Alive);
+    }
+    pick(&up).map_err(|none| {
+        let if_all_were_up = pick(&among(state, detector, |_| true));
+        if_all_were_up.map_or(Unplaced::NoRoom(none), |_| Unplaced::ServersDown(none))
+    })
+}
+
+/// Whether `server` may finish a graceful shutdown. Each of its segments with another live member must either
+/// be served without it, or be at its floor with no replacement about to join.
+pub(crate) fn can_do_without(
+    state: &State,
+    detector: &Detector,
+    now: Millis,
+    server: ServerId,
+) -> bool {
+    let is_settled = |record: &SegmentRecord| {
+        let above_floor = record.members.len() > usize::from(record.floor);
+        let mut members = record.members.iter();
+        record.is_active()
+            && record.primary_member().server != server
+            && !(above_floor && members.any(|m| m.server == server))
+    };
+    // The set is at its floor, but a live learner will soon allow this server to leave.
+    let is_replaced_soon = |record: &SegmentRecord| {
+        record.members.len() <= usize::from(record.floor)
+            && record.members.iter().any(|m| m.server == server)
+            && record
+                .joining()
+                .any(|l| l.server != server && detector.judge(l.server, now) == Liveness::Alive)
+    };
+    let has_others = |record: &SegmentRecord| {
+        record.members.iter().any(|m| !detector.judge(m.server, now).is_dead())
+    };
+    let mut records = state.index.on_server(server).filter_map(|segment| state.segment(segment));
+    records.all(|record| !is_replaced_soon(record) && (is_settled(record) || !has_others(record)))
+}
+
+/// Decides how to handle a replica that does not respond to its primary; see [`partition::judge`].
+pub(crate) fn judge(
+    state: &State,
+    detector: &Detector,
+    now: Millis,
+    record: &SegmentRecord,
+    silent: ReplicaId,
+) -> Option<SetChange> {
+    let are_dead = |server| detector.judge(server, now).is_dead();
+    let hears = |server| {
+        let alive = state.servers.contains(&server) && !are_dead(server);
+        detector.beat(server).filter(|_| alive).map(|beat| &beat.hears)
+    };
+    partition::judge(record, silent, hears, are_dead)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        health::detector::Heartbeat,
+        state::{
+            command::{Command, RegisterServer, UpdateServer},
+            rows::Topology,
+        },
+        testing::{World, record, register},
+    };
+
+    #[test]
+    fn a_candidate_is_as_busy_and_as_full_as_its_last_heartbeat_says() {
+        let world = World::new(2);
+        let mut detector = Detector::new(1_000, 0);
+        let of = |load: f64, used_bytes: u64| {
+            let registered = &world.state.servers.get(&ServerId(1)).expect("registered").devices[0];
+            let works = Device { capacity_bytes: 1_000, used_bytes, ..registered.clone() };
+            let failed = Device { failed: true, ..works.clone() };
+            Heartbeat { devices: vec![works, failed], load, ..Heartbeat::default() }
+        };
+        for (load, used_bytes, expected) in
+            [(0.5, 300, (50, 30, 700)), (7.0, 1_000, (100, 100, 0)), (f64::NAN, 0, (0, 0, 1_000))]
+        {
+            detector.heard(ServerId(1), 10, of(load, used_bytes));
+            let candidates = candidates(&world.state, &detector, 20);
+            let c = &candidates[0];
+            assert_eq!((c.load_percent, c.used_percent, c.free_bytes), expected);
+            assert_eq!(candidates.len(), 1, "server 2 has sent no heartbeat");
+        }
+    }
+
+    #[test]
+    fn a_new_leader_places_nothing_where_it_has_heard_nobody_and_begins_no_short_set_with_one_that_is_late()
+     {
+        let world = World::new(4);
+        let mut detector = Detector::new(1_000, 0);
+        detector.lead(1, 5_000);
+        let place = |detector: &Detector, now, full| {
+            let placed = place(&world.state, detector, now, 3, full);
+            placed.map(|mut servers| {
+                servers.sort_unstable();
+                servers.into_iter().map(|server| server.0).collect::<Vec<_>>()
+            })
+        };
+        assert!(place(&detector, 5_001, false).is_err(), "no heartbeats in this term");
+        for (server, at) in [(1, 5_010), (2, 5_010), (3, 5_500)] {
+            detector.heard(ServerId(server), at, Heartbeat::default());
+        }
+        assert_eq!(place(&detector, 5_515, true), Ok(vec![1, 2, 3]));
+        assert!(place(&detector, 5_515, false).is_err(), "two servers are suspect");
+        detector.heard(ServerId(1), 5_515, Heartbeat::default());
+        assert_eq!(place(&detector, 5_515, false), Ok(vec![1, 3]));
+    }
+
+    #[test]
+    fn a_server_may_stop_once_no_set_needs_it() {
+        let mut world = World::new(3);
+        let mut detector = Detector::new(1_000, 0);
+        for id in 1..=3 {
+            detector.heard(ServerId(id), 10, Heartbeat::default());
+        }
+        let is_served_by = |replicas: &[u64], floor| SegmentRecord { floor, ..record(replicas) };
+        for (case, record, may_leave) in [
+            ("holds no replica", is_served_by(&[1, 2], 1), true),
+            ("holds the primary", is_served_by(&[3, 1], 1), false),
+            ("member of a set above its floor", is_served_by(&[1, 2, 3], 2), false),
+            ("the set may not be smaller", is_served_by(&[1, 3], 2), true),
+            ("others have to activate", SegmentRecord { active: None, ..record(&[1, 3]) }, false),
+        ] {
+            world.state.put_segment(record);
+            let leaves = can_do_without(&world.state, &detector, 20, ServerId(3));
+            assert_eq!(leaves, may_leave, "{case}");
+        }
+    }
+
+    #[test]
+    fn copies_keep_to_hosts_of_their_own_also_while_only_one_host_is_up() {
+        let mut world = World::new(2);
+        let on = |host: &str, id| RegisterServer {
+            topology: Topology { host: host.to_owned(), ..Topology::default() },
+            ..register(id, id)
+        };
+        world.run(Command::RegisterServer(on("host-1", 3))).expect("registered");
+        let mut detector = Detector::new(1_000, 0);
+        for id in [1, 3] {
+            detector.heard(ServerId(id), 10, Heartbeat::default());
+        }
+        let placed = place(&world.state, &detector, 20, 3, false);
+        assert!(matches!(placed, Err(Unplaced::ServersDown(_))), "{placed:?}");
+    }
+
+    #[test]
+    fn a_host_whose_servers_are_drained_is_no_reason_to_place_nothing_on_the_last_one() {
+        let mut world = World::new(2);
+        let beside = Topology { host: "host-1".to_owned(), ..Topology::default() };
+        let third = RegisterServer { topology: beside, ..register(3, 3) };
+        world.run(Command::RegisterServer(third)).expect("registered");
+        let drain = UpdateServer { draining: Some(true), ..UpdateServer::of(ServerId(2)) };
+        world.run(Command::UpdateServer(drain)).expect("accepted");
+        let mut detector = Detector::new(1_000, 0);
+        (1..=3).for_each(|id| detector.heard(ServerId(id), 10, Heartbeat::default()));
+        let placed = place(&world.state, &detector, 20, 3, false);
+        assert_eq!(placed.map(|servers| servers.len()), Ok(2));
+    }
+
+    /// This occurs during an upgrade from a version that did not require a host label.
+    #[test]
+    fn servers_that_name_no_host_share_none() {
+        let mut world = World::new(1);
+        for id in [2, 3] {
+            let second = RegisterServer { topology: Topology::default(), ..register(id, id) };
+            world.run(Command::RegisterServer(second)).expect("registered");
+        }
+        world.run(Command::RegisterServer(register(4, 4))).expect("registered");
+        let mut detector = Detector::new(1_000, 0);
+        (1..=3).for_each(|id| detector.heard(ServerId(id), 10, Heartbeat::default()));
+        let placed = place(&world.state, &detector, 20, 3, true);
+        assert_eq!(placed.map(|servers| servers.len()), Ok(3));
+    }
+
+    #[test]
+    fn there_is_no_room_only_if_there_would_be_none_with_every_server_up() {
+        let (detector, now) = (Detector::new(1_000, 0), 10_000);
+        let why = |servers: u64| {
+            place(&World::new(servers).state, &detector, now, 3, false).expect_err("all are down")
+        };
+        let none = NoPlacement { wanted: 3, found: 0, need_bytes: 1 << 20 };
+        assert_eq!(why(1), Unplaced::NoRoom(none));
+        assert_eq!(why(2), Unplaced::ServersDown(none), "two are enough to begin with");
+    }
+}

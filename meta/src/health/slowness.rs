@@ -1,0 +1,354 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Detects gray failures: servers that are alive but far slower than their peers. Heartbeats carry data-path
+//! latencies, each an edge from an observer to a subject. A self-edge is the server's journal latency.
+//!
+//! An edge is slow if it reaches both `floor_us` and `factor` times the lower quartile of all edges. Servers
+//! with a slow journal are blamed first. Otherwise the server with the most slow edges is blamed, provided
+//! that at least half of its edges are slow. A server blamed continuously for `after` is marked slow, as long
+//! as fewer than half of the live servers would be marked.
+//!
+//! The mark is cleared after `hold` of fast journal samples, doubled for each relapse within a day. Slow time
+//! is deducted twice, so an occasional slow sample costs little, but a server that is slow a third of the
+//! time stays marked.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use tidewater_proto::ids::ServerId;
+
+use crate::health::detector::Millis;
+
+/// A marked server counts as fast below this multiple of the lower-quartile latency.
+const WELL_FACTOR: u64 = 3;
+/// Milliseconds of recovery progress lost per millisecond of slowness.
+const SLOW_COST: u64 = 2;
+/// Maximum number of times that `hold` doubles.
+const DOUBLINGS_MAX: u32 = 6;
+
+/// How long an earlier mark counts towards doubling `hold`.
+const REMEMBERED: Millis = 24 * 60 * 60 * 1_000;
+
+/// Thresholds for marking a server slow and clearing the mark.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// Minimum ratio of a slow latency to the lower-quartile latency.
+    pub(crate) factor: u64,
+    /// Latencies below this are never slow.
+    pub(crate) floor_us: u64,
+    /// How long a server must be slow before it is marked. 0 disables marking.
+    pub(crate) after: Millis,
+    /// Recovery progress needed to clear a mark: fast time minus twice the slow time.
+    pub(crate) hold: Millis,
+}
+
+/// The latency of `subject` as measured by `observer`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Edge {
+    pub(crate) observer: ServerId,
+    pub(crate) subject: ServerId,
+    pub(crate) micros: u64,
+}
+
+impl Edge {
+    fn is_own(&self) -> bool {
+        self.observer == self.subject
+    }
+
+    fn touches(&self, server: ServerId) -> bool {
+        self.observer == server || self.subject == server
+    }
+}
+
+/// A marked server's recovery progress: fast time minus the penalty for slow time.
+#[derive(Clone, Copy, Debug)]
+struct Recovery {
+    fast: Millis,
+    /// Time of the last update.
+    at: Millis,
+}
+
+/// Leader-local state of slowness detection. Losing it affects only the timing of marks.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Slowness {
+    /// When each currently blamed server was first blamed. Several servers may alternate as the slowest.
+    blamed: BTreeMap<ServerId, Millis>,
+    /// How far marked servers have recovered.
+    recoveries: BTreeMap<ServerId, Recovery>,
+    /// Number of marks per server, and the time of the latest.
+    marks: BTreeMap<ServerId, (u32, Millis)>,
+}
+
+impl Slowness {
+    /// Returns the marks to change as `(server, is_slow)`. `marked` holds the servers currently marked in the
+    /// state.
+    pub(crate) fn judge(
+        &mut self,
+        now: Millis,
+        limits: &Limits,
+        edges: &[Edge],
+        alive: &BTreeSet<ServerId>,
+        marked: &BTreeSet<ServerId>,
+    ) -> Vec<(ServerId, bool)> {
+        self.marks.retain(|server, (_, last)| marked.contains(server) || now - *last < REMEMBERED);
+        let mut changes = self.recovered(now, limits, edges, marked);
+        let others: Vec<Edge> =
+            edges.iter().filter(|e| !marked.iter().any(|m| e.touches(*m))).copied().collect();
+        // Dead servers do not count towards the limit on marked servers.
+        let few = (marked.intersection(alive).count() + 1) * 2 < alive.len();
+        let mut to_blame = blame(&others, limits);
+        to_blame.retain(|server| few && alive.contains(server));
+        self.blamed.retain(|server, _| to_blame.contains(server));
+        for &server in &to_blame {
+            self.blamed.entry(server).or_insert(now);
+        }
+        let lasts = |server: &ServerId| now.saturating_sub(self.blamed[server]) >= limits.after;
+        let worst = to_blame.iter().find(|server| limits.after > 0 && lasts(server));
+        if let Some(&server) = worst {
+            let (count, last) = self.marks.entry(server).or_default();
+            (*count, *last) = (*count + 1, now);
+            self.blamed.remove(&server);
+            changes.push((server, true));
+        }
+        changes
+    }
+
+    fn recovered(
+        &mut self,
+        now: Millis,
+        limits: &Limits,
+        edges: &[Edge],
+        marked: &BTreeSet<ServerId>,
+    ) -> Vec<(ServerId, bool)> {
+        self.recoveries.retain(|server, _| marked.contains(server));
+        let mut changes = Vec::new();
+        for &server in marked {
+            let recovery = self.recoveries.entry(server).or_insert(Recovery { fast: 0, at: now });
+            let passed = now.saturating_sub(recovery.at);
+            recovery.at = now;
+            let is_well = is_well(edges, limits, server);
+            recovery.fast = match is_well {
+                Some(true) => recovery.fast + passed,
+                Some(false) => recovery.fast.saturating_sub(passed * SLOW_COST),
+                None => recovery.fast,
+            };
+            let again = self.marks.get(&server).map_or(0, |(count, _)| count.saturating_sub(1));
+            let hold = limits.hold.saturating_mul(1 << again.min(DOUBLINGS_MAX));
+            if is_well == Some(true) && recovery.fast >= hold {
+                changes.push((server, false));
+            }
+        }
+        changes
+    }
+}
+
+/// The lower-quartile latency of the edges.
+fn quick(edges: impl Iterator<Item = Edge>) -> Option<u64> {
+    let mut micros: Vec<u64> = edges.map(|edge| edge.micros).collect();
+    if micros.is_empty() {
+        return None;
+    }
+    let quarter = micros.len() / 4;
+    Some(*micros.select_nth_unstable(quarter).1)
+}
+
+/// The servers responsible for slow edges, worst first.
+fn blame(edges: &[Edge], limits: &Limits) -> Vec<ServerId> {
+    let Some(quick) = quick(edges.iter().copied()) else { return Vec::new() };
+    let bar = quick.saturating_mul(limits.factor).max(limits.floor_us);
+    let slow: Vec<Edge> = edges.iter().filter(|e| e.micros >= bar).copied().collect();
+    let mut own: Vec<_> = slow.iter().filter(|edge| edge.is_own()).collect();
+    if !own.is_empty() {
+        own.sort_by_key(|edge| Reverse(edge.micros));
+        return own.into_iter().map(|edge| edge.subject).collect();
+    }
+    let ends: BTreeSet<ServerId> = slow.iter().flat_map(|e| [e.observer, e.subject]).collect();
+    let count =
+        |edges: &[Edge], server| edges.iter().filter(|e| !e.is_own() && e.touches(server)).count();
+    let rank = |&server: &ServerId| {
+        let (slow_ones, all) = (count(&slow, server), count(edges, server));
+        let seen = slow.iter().filter(|e| e.subject == server).count();
+        (slow_ones * 2 >= all).then_some((slow_ones, slow_ones * 100 / all.max(1), seen))
+    };
+    let ranked = ends.into_iter().filter_map(|s| Some((rank(&s)?, s)));
+    ranked.max_by_key(|(rank, _)| *rank).map(|(_, s)| s).into_iter().collect()
+}
+
+/// Whether all latency samples of a marked server are fast. `None` if none is slow but its journal has no
+/// sample.
+fn is_well(edges: &[Edge], limits: &Limits, server: ServerId) -> Option<bool> {
+    let others = edges.iter().filter(|e| !e.touches(server)).copied();
+    let bar =
+        quick(others).unwrap_or_default().saturating_mul(WELL_FACTOR).max(limits.floor_us / 2);
+    let mut seen = edges.iter().filter(|e| e.subject == server);
+    let is_slow = seen.clone().any(|e| e.micros >= bar);
+    (is_slow || seen.any(Edge::is_own)).then_some(!is_slow)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: Limits = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
+    const SLOW: u64 = 200_000;
+
+    /// Observer, subject and microseconds.
+    type Seen<'a> = &'a [(u64, u64, u64)];
+
+    fn edges(list: Seen<'_>) -> Vec<Edge> {
+        let edge = |&(observer, subject, micros): &(u64, u64, u64)| Edge {
+            observer: ServerId(observer),
+            subject: ServerId(subject),
+            micros,
+        };
+        list.iter().map(edge).collect()
+    }
+
+    fn servers(ids: &[u64]) -> BTreeSet<ServerId> {
+        ids.iter().map(|&id| ServerId(id)).collect()
+    }
+
+    #[test]
+    fn the_server_is_to_blame_that_all_slow_edges_have_in_common() {
+        let table: &[(&str, Seen<'_>, Option<u64>)] = &[
+            ("nothing is known", &[], None),
+            ("all are fast", &[(1, 1, 900), (1, 2, 1_500), (1, 3, 1_700)], None),
+            ("fast, ten times slower", &[(1, 1, 90), (1, 2, 150), (1, 3, 1_700)], None),
+            ("a slow secondary", &[(1, 1, 900), (1, 2, 1_500), (1, 3, SLOW)], Some(3)),
+            (
+                "a secondary with a slow journal",
+                &[(1, 1, 900), (1, 2, 9_000), (1, 3, SLOW), (3, 3, SLOW)],
+                Some(3),
+            ),
+            ("a slow journal of a primary", &[(1, 1, SLOW), (1, 2, 1_500), (1, 3, 1_700)], Some(1)),
+            (
+                "a slow link of a primary",
+                &[(1, 1, 900), (1, 2, SLOW), (1, 3, SLOW), (2, 2, 900), (3, 3, 900)],
+                Some(1),
+            ),
+            ("one of two", &[(1, 1, 900), (1, 2, SLOW)], Some(2)),
+            (
+                "a slow link among many",
+                &[
+                    (1, 2, 900),
+                    (2, 3, SLOW),
+                    (4, 3, SLOW),
+                    (3, 1, SLOW),
+                    (4, 1, 900),
+                    (2, 4, 900),
+                    (1, 4, 900),
+                ],
+                Some(3),
+            ),
+            ("all are slow", &[(1, 1, SLOW), (1, 2, SLOW), (1, 3, SLOW)], None),
+        ];
+        for (case, list, expected) in table {
+            let worst = blame(&edges(list), &LIMITS).first().copied();
+            assert_eq!(worst, expected.map(ServerId), "{case}");
+        }
+    }
+
+    /// Runs detection every 100 ms and returns each mark change as `(time, server, is_slow)`.
+    fn run(
+        slowness: &mut Slowness,
+        alive: &[u64],
+        marked: &mut BTreeSet<ServerId>,
+        times: std::ops::Range<Millis>,
+        at: impl Fn(Millis) -> Vec<Edge>,
+    ) -> Vec<(Millis, u64, bool)> {
+        let mut found = Vec::new();
+        for now in times.step_by(100) {
+            for (server, slow) in slowness.judge(now, &LIMITS, &at(now), &servers(alive), marked) {
+                if slow {
+                    marked.insert(server)
+                } else {
+                    marked.remove(&server)
+                };
+                found.push((now, server.0, slow));
+            }
+        }
+        found
+    }
+
+    fn third(micros: u64) -> Vec<Edge> {
+        edges(&[(1, 1, 900), (1, 2, 1_500), (2, 2, 900), (1, 3, micros), (3, 3, micros)])
+    }
+
+    #[test]
+    fn a_mark_takes_time_to_come_and_longer_to_go_each_time() {
+        let (mut slowness, mut marked) = (Slowness::default(), BTreeSet::new());
+        let mut run = |times, at: &dyn Fn(Millis) -> Vec<Edge>| {
+            run(&mut slowness, &[1, 2, 3], &mut marked, times, at)
+        };
+        let blinks = |now: Millis| third(if now.is_multiple_of(1_400) { 1_500 } else { SLOW });
+        assert_eq!(run(0..10_000, &blinks), [], "it is fast now and then");
+        assert_eq!(run(10_000..20_000, &|_| third(SLOW)), [(11_400, 3, true)]);
+        let idle = |_| edges(&[(1, 1, 900), (1, 2, 1_500)]);
+        assert_eq!(run(20_000..90_000, &idle), [], "no samples, so the mark stays");
+        assert_eq!(run(90_000..130_000, &|_| third(1_000)), [(119_900, 3, false)]);
+        assert_eq!(run(130_000..140_000, &|_| third(SLOW)), [(131_500, 3, true)]);
+        assert_eq!(run(140_000..210_000, &|_| third(1_000)), [(199_900, 3, false)]);
+    }
+
+    /// The time at which a mark is cleared, if ever, when `slow` out of ten samples are slow.
+    fn recovered(slow: u64) -> Option<Millis> {
+        let (mut slowness, mut marked) = (Slowness::default(), servers(&[3]));
+        let at = |now: Millis| third(if now / 100 % 10 < slow { SLOW } else { 1_000 });
+        let found = run(&mut slowness, &[1, 2, 3], &mut marked, 0..1_000_000, at);
+        found.first().map(|&(at, ..)| at)
+    }
+
+    #[test]
+    fn a_slow_sample_now_and_then_costs_a_marked_server_little_and_many_keep_it_marked() {
+        assert_eq!(recovered(0), Some(LIMITS.hold));
+        let once_a_second = recovered(1).expect("the server recovers");
+        assert!(once_a_second < LIMITS.hold * 3 / 2, "{once_a_second}");
+        for slow in [4, 5, 10] {
+            assert_eq!(recovered(slow), None, "slow {slow} times of ten");
+        }
+    }
+
+    #[test]
+    fn a_server_that_is_slow_whenever_it_is_used_is_marked_ever_less_often() {
+        let (mut slowness, mut marked) = (Slowness::default(), BTreeSet::new());
+        let mut changes = 0;
+        for now in (0..3_600_000).step_by(100) {
+            let micros = if marked.is_empty() { SLOW } else { 1_000 };
+            let next = now..now + 100;
+            changes += run(&mut slowness, &[1, 2, 3], &mut marked, next, |_| third(micros)).len();
+        }
+        assert!(changes <= 14, "{changes} in an hour");
+    }
+
+    /// For example, two servers that share a disk controller.
+    #[test]
+    fn two_that_are_slow_together_are_marked_one_after_the_other() {
+        let (mut slowness, mut marked) = (Slowness::default(), BTreeSet::new());
+        let at = |now: Millis| {
+            let (one, other) = if (now / 200).is_multiple_of(2) { (290, 310) } else { (310, 290) };
+            edges(&[
+                (1, 1, 900),
+                (2, 2, 900),
+                (3, 3, 900),
+                (4, 4, one * 1_000),
+                (5, 5, other * 1_000),
+            ])
+        };
+        let found = run(&mut slowness, &[1, 2, 3, 4, 5, 6], &mut marked, 0..3_000, at);
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert!(found.iter().all(|(at, ..)| *at <= 2_000), "{found:?}");
+    }
+
+    #[test]
+    fn fewer_than_half_are_ever_marked() {
+        let (mut slowness, mut marked) = (Slowness::default(), servers(&[4]));
+        let found = run(&mut slowness, &[1, 2, 3, 4], &mut marked, 0..10_000, |_| third(SLOW));
+        assert_eq!(found, []);
+        let found = run(&mut slowness, &[1, 2, 3, 4, 5], &mut marked, 0..10_000, |_| third(SLOW));
+        assert_eq!(found, [(1_500, 3, true)]);
+        let (mut slowness, mut marked) = (Slowness::default(), servers(&[4]));
+        let found = run(&mut slowness, &[1, 2, 3], &mut marked, 0..10_000, |_| third(SLOW));
+        assert_eq!(found, [(1_500, 3, true)], "the other is dead by now");
+    }
+}

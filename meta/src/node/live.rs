@@ -1,0 +1,69 @@
+//! The applied state, shared between the Raft state machine and its readers.
+
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use tidewater_proto::ids::Revision;
+use tokio::sync::watch;
+
+use crate::{
+    node::feed::Feed,
+    raft::{LogId, StoredMembership},
+    state::{State, table::Change},
+};
+
+/// State at one log index.
+#[derive(Default)]
+pub(crate) struct View {
+    pub(crate) state: State,
+    pub(crate) feed: Feed,
+    pub(crate) applied: Option<LogId>,
+    pub(crate) membership: StoredMembership,
+}
+
+/// The current view, with a notification channel for changes.
+pub(crate) struct Live {
+    // A lock, because the one writer (the state machine) and the request handlers are different
+    // tasks and a state is too large to replica for each read. Never held across an await.
+    view: RwLock<View>,
+    moved: watch::Sender<Revision>,
+}
+
+impl View {
+    /// Index of the last log entry in the state.
+    pub(crate) fn revision(&self) -> Revision {
+        Revision(self.applied.map_or(0, |log_id| log_id.index))
+    }
+
+    /// Records that `log_id` was applied. Returns the changed rows to persist.
+    pub(crate) fn advance(&mut self, log_id: LogId) -> Vec<Change> {
+        self.applied = Some(log_id);
+        let touched = self.state.drain_touched();
+        self.feed.push(Revision(log_id.index), touched);
+        self.state.drain_changes()
+    }
+}
+
+impl Live {
+    pub(crate) fn new(view: View) -> Self {
+        let moved = watch::Sender::new(view.revision());
+        Self { view: RwLock::new(view), moved }
+    }
+
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, View> {
+        self.view.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, View> {
+        self.view.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notifies watchers that the view has advanced to `revision`.
+    pub(crate) fn announce(&self, revision: Revision) {
+        self.moved.send_replace(revision);
+    }
+
+    /// Subscribes to changes of the view.
+    pub(crate) fn watch(&self) -> watch::Receiver<Revision> {
+        self.moved.subscribe()
+    }
+}

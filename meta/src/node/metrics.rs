@@ -1,0 +1,114 @@
+//! Monitoring metrics of a meta node.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use openraft::{Instant as _, async_runtime::watch::WatchReceiver};
+use tidewater_proto::ids::{SegmentId, ServerId};
+
+use crate::{
+    health::detector::{Detector, Liveness},
+    node::Node,
+    raft::Metrics,
+    state::State,
+};
+
+/// A snapshot of a node's metrics. Only the leader reports chunkserver liveness.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MetaMetrics {
+    /// Raft term.
+    pub term: u64,
+    /// Index of the last entry that is known to be committed.
+    pub committed: u64,
+    /// Index of the last entry applied.
+    pub applied: u64,
+    /// Id of the current leader, if known.
+    pub leader: Option<u64>,
+    /// Whether this node is the leader and is in contact with a quorum.
+    pub is_leader: bool,
+    /// Last log index included in the current snapshot.
+    pub snapshot: u64,
+    /// Registered chunkservers.
+    pub servers: u64,
+    /// Chunkservers with a recent heartbeat. `None` unless this node is the leader.
+    pub servers_alive: Option<u64>,
+    /// Volumes outside the trash.
+    pub volumes: u64,
+    /// Volumes in the trash.
+    pub volumes_trashed: u64,
+    /// Open attachments across all volumes.
+    pub attachments: u64,
+    /// Placed segments.
+    pub segments: u64,
+    /// Segments with fewer members than their replication factor.
+    pub segments_degraded: u64,
+    /// Segments with blocked I/O: the primary has not activated the current epoch and token, or (known only
+    /// on the leader) a required member is dead.
+    pub segments_inactive: u64,
+    /// Replicas that are catching up to become members.
+    pub learners: u64,
+    /// Replicas of purged segments that are yet to be deleted.
+    pub copies_retired: u64,
+}
+
+impl MetaMetrics {
+    pub(crate) fn of(node: &Node) -> Self {
+        let raft = node.raft.metrics().borrow_watched().clone();
+        let is_leader = leads(node, &raft);
+        let now = node.now();
+        let view = node.live.read();
+        let state = &view.state;
+        let detector = is_leader.then(|| node.detector());
+        let alive = |detector: &Detector| {
+            let judged = state.servers.iter().map(|(&id, _)| detector.judge(id, now));
+            judged.filter(|liveness| *liveness == Liveness::Alive).count() as u64
+        };
+        let waiting = |detector: &Detector| {
+            let dead = |server| matches!(detector.judge(server, now), Liveness::Dead { .. });
+            let dead = state.servers.iter().map(|(&id, _)| id).filter(|&id| dead(id));
+            dead.flat_map(|server| waits_for(state, server)).collect()
+        };
+        let mut waiting: BTreeSet<_> = detector.as_deref().map(waiting).unwrap_or_default();
+        let unsettled = || state.index.unsettled.iter().filter_map(|&s| state.segment(s));
+        waiting.extend(unsettled().filter(|r| !r.is_active()).map(|r| r.segment));
+        let trashed = state.volumes.iter().filter(|(_, v)| v.trashed.is_some()).count();
+        Self {
+            term: raft.current_term,
+            committed: raft.cluster_committed.as_ref().map_or(0, |id| id.index),
+            applied: view.revision().0,
+            leader: raft.current_leader,
+            is_leader,
+            snapshot: raft.snapshot.map_or(0, |log_id| log_id.index),
+            servers: state.servers.len() as u64,
+            servers_alive: detector.as_deref().map(alive),
+            volumes: (state.volumes.len() - trashed) as u64,
+            volumes_trashed: trashed as u64,
+            attachments: state.attachments.len() as u64,
+            segments: state.segment_count() as u64,
+            segments_degraded: unsettled()
+                .filter(|r| r.members.len() < usize::from(r.replicas))
+                .count() as u64,
+            segments_inactive: waiting.len() as u64,
+            learners: unsettled().map(|r| r.joining().count() as u64).sum(),
+            copies_retired: state.retired.len() as u64,
+        }
+    }
+}
+
+/// Whether this node is the leader with a quorum. openraft leaders do not step down after losing their
+/// quorum.
+fn leads(node: &Node, raft: &Metrics) -> bool {
+    let voters = raft.membership_config.membership().voter_ids().count();
+    let silence = Duration::from_millis(node.raft.config().election_timeout_max) * 2;
+    let is_heard = raft.last_quorum_acked.is_some_and(|at| at.elapsed() < silence);
+    raft.state.is_leader() && (voters == 1 || is_heard)
+}
+
+/// Segments that cannot drop their member on `server` because the set is at its minimum size.
+fn waits_for(state: &State, server: ServerId) -> impl Iterator<Item = SegmentId> {
+    let records = state.index.on_server(server).filter_map(|segment| state.segment(segment));
+    let waits = records.filter(move |record| {
+        let is_member = record.members.iter().any(|member| member.server == server);
+        is_member && record.members.len() <= usize::from(record.floor)
+    });
+    waits.map(|record| record.segment)
+}

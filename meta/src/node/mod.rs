@@ -1,0 +1,375 @@
+//! A meta node: shared state, start-up and shutdown.
+
+pub(crate) mod config;
+pub(crate) mod environment;
+pub(crate) mod feed;
+pub(crate) mod group;
+mod leader;
+pub(crate) mod live;
+pub(crate) mod metrics;
+
+use std::{
+    future::Future,
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use openraft::async_runtime::watch::WatchReceiver;
+use tidewater_proto::{
+    ids::ServerId,
+    rpc::{meta_server::MetaServer, raft_server::RaftServer},
+};
+use tokio::{net::TcpListener, task::JoinHandle};
+use tokio_stream::wrappers::TcpListenerStream;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::transport::Server;
+
+use self::{
+    config::{ConfigError, MetaConfig},
+    environment::{Environment, System},
+    live::Live,
+    metrics::MetaMetrics,
+};
+use crate::{
+    health::{
+        detector::{Detector, Heartbeat, Millis},
+        lost::LostReplicas,
+    },
+    raft::{
+        Raft,
+        log::LogStore,
+        machine::Machine,
+        network::{Factory, MESSAGE_BYTES_MAX},
+        origin::Origin,
+        service::RaftService,
+        store::{Store, StoreError},
+    },
+    service::{MetaService, absence::AbsenceLeases},
+};
+
+/// Grace period for in-flight requests at shutdown, and the interval between slow-shutdown warnings.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval between HTTP/2 keepalive pings to clients.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Why a meta node cannot serve.
+#[derive(Debug, thiserror::Error)]
+pub enum MetaError {
+    /// The configuration is invalid.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The data directory cannot be opened.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The listen address is in use or is not local.
+    #[error("cannot listen on {address}: {source}")]
+    Listen {
+        /// The configured address.
+        address: SocketAddr,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+    /// The Raft core stopped: its storage failed.
+    #[error("raft stopped: {reason}")]
+    Raft {
+        /// The error reported by openraft.
+        reason: String,
+    },
+    /// The gRPC server stopped.
+    #[error("server stopped: {0}")]
+    Server(#[from] tonic::transport::Error),
+    /// The gRPC server exited unexpectedly.
+    #[error("gRPC server exited unexpectedly")]
+    ServerGone,
+}
+
+/// State shared by the request handlers and the leader loop. Tests substitute another
+/// [`Group`](group::Group).
+pub(crate) struct Node<G = Raft> {
+    pub(crate) id: u64,
+    pub(crate) config: MetaConfig,
+    pub(crate) raft: G,
+    pub(crate) live: Arc<Live>,
+    /// Cancelled at shutdown, which interrupts every wait.
+    pub(crate) closing: CancellationToken,
+    // Shared between request tasks and the leader loop. These locks are never held across an await.
+    detector: Mutex<Detector>,
+    absence: Mutex<AbsenceLeases>,
+    lost: Mutex<LostReplicas>,
+    environment: Box<dyn Environment>,
+}
+
+impl<G> Node<G> {
+    pub(crate) fn new(
+        config: MetaConfig,
+        raft: G,
+        live: Arc<Live>,
+        environment: impl Environment,
+    ) -> Self {
+        Self {
+            id: config.node,
+            detector: Mutex::new(Detector::new(config.server_dead_after_ms, environment.now())),
+            config,
+            raft,
+            live,
+            closing: CancellationToken::new(),
+            absence: Mutex::default(),
+            lost: Mutex::default(),
+            environment: Box::new(environment),
+        }
+    }
+
+    /// See [`Environment::now`].
+    pub(crate) fn now(&self) -> Millis {
+        self.environment.now()
+    }
+
+    /// See [`Environment::wall_ms`].
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.environment.wall_ms()
+    }
+
+    /// See [`Environment::unique_name`].
+    pub(crate) fn unique_name(&self) -> String {
+        self.environment.unique_name()
+    }
+
+    pub(crate) fn detector(&self) -> MutexGuard<'_, Detector> {
+        self.detector.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn lost(&self) -> MutexGuard<'_, LostReplicas> {
+        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a heartbeat received as leader in `term`, which the leader loop may not have observed yet.
+    pub(crate) fn heard(&self, term: u64, server: ServerId, beat: Heartbeat) {
+        let (mut detector, now) = (self.detector(), self.now());
+        detector.lead(term, now);
+        detector.heard(server, now, beat);
+    }
+
+    pub(crate) fn absence(&self) -> MutexGuard<'_, AbsenceLeases> {
+        self.absence.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A running meta node. Dropping it starts a shutdown on its original runtime; [`stop`](Self::stop) also
+/// waits for completion. The database is closed once the node has stopped or its runtime has been dropped.
+pub struct MetaNode {
+    pub(crate) node: Arc<Node>,
+    address: SocketAddr,
+    /// `None` after [`Self::failed`] has reported the server's exit.
+    server: Option<JoinHandle<Result<(), tonic::transport::Error>>>,
+    leader_loop: JoinHandle<()>,
+    backup: JoinHandle<()>,
+    closer: JoinHandle<()>,
+    closed: CancellationToken,
+    _closing: DropGuard,
+}
+
+impl MetaNode {
+    /// Recovers from the data directory and serves. Runs on the caller's tokio runtime.
+    pub async fn start(config: MetaConfig) -> Result<Self, MetaError> {
+        config.validate()?;
+        let store = Store::open(&config.dir, config.node)?;
+        let closed = store.closed();
+        let started = Self::start_on(config, store).await;
+        if started.is_err() {
+            // Wait for the database to close, so that the caller can reopen the directory.
+            closed.cancelled().await;
+        }
+        started
+    }
+
+    async fn start_on(config: MetaConfig, store: Store) -> Result<Self, MetaError> {
+        let closed = store.closed();
+        let log = LogStore::new(store.clone())?;
+        let (machine, live) = Machine::open(store)?;
+        check_cluster(&config, &live)?;
+        let origin = Origin { live: Arc::clone(&live), logged: log.logged() };
+        let listener = TcpListener::bind(config.listen)
+            .await
+            .map_err(|source| MetaError::Listen { address: config.listen, source })?;
+        let address = listener
+            .local_addr()
+            .map_err(|source| MetaError::Listen { address: config.listen, source })?;
+        let snapshots = machine.snapshots();
+        let raft_config = Arc::new(config.raft().map_err(ConfigError::from)?);
+        let network = Factory { from: config.node, origin: origin.clone() };
+        let raft = Raft::new(config.node, raft_config, network, log, machine)
+            .await
+            .map_err(|fatal| MetaError::Raft { reason: fatal.to_string() })?;
+        let node = Arc::new(Node::new(config, raft, live, System::new()));
+        let raft = node.raft.clone();
+        let raft_service = RaftService { node: node.id, origin, raft, snapshots };
+        let server = Some(tokio::spawn(serve(Arc::clone(&node), raft_service, listener)));
+        let leader_loop = tokio::spawn(leader::run(Arc::clone(&node)));
+        let backup = tokio::spawn(make_snapshots(Arc::clone(&node)));
+        let closer = tokio::spawn(close(Arc::clone(&node)));
+        tracing::info!(node = node.id, %address, "meta node started");
+        let guard = node.closing.clone().drop_guard();
+        Ok(Self { node, address, server, leader_loop, backup, closer, closed, _closing: guard })
+    }
+
+    /// The bound listen address.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Returns the current metrics.
+    pub fn metrics(&self) -> MetaMetrics {
+        MetaMetrics::of(&self.node)
+    }
+
+    /// Returns a metrics callback that does not borrow the node or keep it alive.
+    pub fn metrics_source(&self) -> impl Fn() -> MetaMetrics + Send + Sync + 'static {
+        let node = Arc::downgrade(&self.node);
+        move || node.upgrade().map(|node| MetaMetrics::of(&node)).unwrap_or_default()
+    }
+
+    /// Waits for a fatal error and returns it.
+    pub async fn failed(&mut self) -> MetaError {
+        let raft = raft_failed(&self.node.raft);
+        let Some(server) = &mut self.server else { return raft.await };
+        let ended = tokio::select! {
+            error = raft => return error,
+            ended = server => ended,
+        };
+        self.server = None;
+        match ended {
+            Ok(Err(error)) => MetaError::Server(error),
+            Ok(Ok(())) | Err(_) => MetaError::ServerGone,
+        }
+    }
+
+    /// Stops serving and waits for the database to close. Exiting with RocksDB open aborts the process.
+    pub async fn stop(self) {
+        self.node.closing.cancel();
+        if let Some(mut server) = self.server
+            && tokio::time::timeout(STOP_TIMEOUT, &mut server).await.is_err()
+        {
+            server.abort();
+        }
+        let tasks =
+            [(self.leader_loop, "leader loop"), (self.backup, "backup"), (self.closer, "closer")];
+        for (task, name) in tasks {
+            if let Err(error) = task.await {
+                tracing::warn!(%error, "{name} failed");
+            }
+        }
+        drop(self.node);
+        while tokio::time::timeout(STOP_TIMEOUT, self.closed.cancelled()).await.is_err() {
+            tracing::warn!("still waiting for the data directory to close");
+        }
+    }
+}
+
+/// Stops the Raft core at shutdown, releasing its handle on the data directory.
+async fn close(node: Arc<Node>) {
+    node.closing.cancelled().await;
+    if let Err(error) = node.raft.shutdown().await {
+        tracing::warn!(%error, "raft did not shut down cleanly");
+    }
+}
+
+/// Takes periodic snapshots even if the log is short, because backups are copied from the latest snapshot.
+async fn make_snapshots(node: Arc<Node>) {
+    let interval = Duration::from_millis(node.config.snapshot_interval_ms);
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(interval) => {}
+            () = node.closing.cancelled() => return,
+        }
+        let is_due = {
+            let metrics = node.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            metrics.last_applied > metrics.snapshot
+        };
+        if is_due && let Err(error) = node.raft.trigger().snapshot().await {
+            tracing::warn!(%error, "cannot trigger the periodic snapshot");
+        }
+    }
+}
+
+async fn raft_failed(raft: &Raft) -> MetaError {
+    // This is the least frequently updated Raft channel, and it closes when the core exits.
+    let mut role = raft.server_metrics();
+    while role.changed().await.is_ok() {}
+    let ended = raft.metrics().borrow_watched().running_state.clone();
+    let reason =
+        ended.map_or_else(|fatal| fatal.to_string(), |()| "the Raft core exited".to_owned());
+    MetaError::Raft { reason }
+}
+
+fn check_cluster(config: &MetaConfig, live: &Live) -> Result<(), StoreError> {
+    let view = live.read();
+    let (Some(row), Some(configured)) = (view.state.cluster(), &config.cluster) else {
+        return Ok(());
+    };
+    if row.uuid != *configured {
+        let (found, configured) = (row.uuid.clone(), configured.clone());
+        return Err(StoreError::OtherCluster { found, configured });
+    }
+    Ok(())
+}
+
+async fn serve(
+    node: Arc<Node>,
+    raft: RaftService,
+    listener: TcpListener,
+) -> Result<(), tonic::transport::Error> {
+    let closing = node.closing.clone();
+    let raft = RaftServer::new(raft)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    Server::builder()
+        .tcp_nodelay(true)
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .add_service(MetaServer::new(MetaService { node }))
+        .add_service(raft)
+        .serve_with_incoming_shutdown(TcpListenerStream::new(listener), closing.cancelled_owned())
+        .await
+}
+
+/// Serves a meta node until `shutdown` resolves or the node fails.
+pub async fn run(
+    config: MetaConfig,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), MetaError> {
+    let mut node = MetaNode::start(config).await?;
+    let failed = tokio::select! {
+        () = shutdown => None,
+        error = node.failed() => Some(error),
+    };
+    node.stop().await;
+    failed.map_or(Ok(()), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_mins(1);
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_fails_when_its_raft_core_ends_and_not_before() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let listen = ([127, 0, 0, 1], 0).into();
+        let config = MetaConfig::new(1, listen, dir.path().to_owned());
+        let mut node = MetaNode::start(config).await.expect("starts");
+        let raft = node.node.raft.clone();
+        raft.initialize(std::collections::BTreeMap::from([(1, openraft::BasicNode::new("x"))]))
+            .await
+            .expect("a group of one");
+        let leads = |metrics: &openraft::RaftMetrics<_>| metrics.state.is_leader();
+        raft.wait(Some(PATIENCE)).metrics(leads, "leads").await.expect("leads");
+        assert!(futures::FutureExt::now_or_never(Box::pin(node.failed())).is_none());
+        raft.shutdown().await.expect("stops");
+        let failed = tokio::time::timeout(PATIENCE, node.failed()).await;
+        assert!(matches!(failed, Ok(MetaError::Raft { .. })), "{failed:?}");
+        node.stop().await;
+    }
+}

@@ -1,0 +1,105 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Balances primaries across servers. A restarted server has lost all its primaries, and would otherwise
+//! never serve reads again.
+
+use std::cmp::Reverse;
+
+use tidewater_proto::{
+    ids::{SegmentId, ServerId},
+    record::{SegmentRecord, SetChange},
+};
+
+use super::{Command, World, change_set};
+use crate::{
+    health::detector::{Liveness, Millis},
+    state::rows::ServerRow,
+};
+
+/// How long the cluster must be stable before balancing starts.
+const CALM: Millis = 60_000;
+/// Interval between handovers, each of which briefly leaves a segment without a primary.
+const PAUSE: Millis = 1_000;
+/// Backoff after a handover causes a segment to lose a live member.
+const AFTER_TROUBLE: Millis = 60 * 60 * 1_000;
+/// Minimum difference in primary counts for a handover. The difference must also reach a quarter of the
+/// target's count.
+const SPREAD: u32 = 4;
+
+/// Leader-local balancing state. Losing it only delays balancing.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Balance {
+    calm_since: Option<Millis>,
+    /// The segment most recently handed over.
+    given: Option<SegmentId>,
+    /// Earliest time of the next attempt.
+    due: Millis,
+}
+
+impl Balance {
+    /// Plans at most one primary handover.
+    pub(super) fn plan(&mut self, world: &World<'_>) -> Option<Command> {
+        let state = world.state;
+        let unsettled = &state.index.unsettled;
+        // Segments that only await activation (after placement or an attach) do not block balancing.
+        let is_troubled = |segment| state.segment(segment).is_some_and(|r| lacks_copies(r));
+        let is_calm = !unsettled.iter().copied().any(is_troubled)
+            && world.servers.values().all(|l| matches!(l, Liveness::Alive | Liveness::Dead { .. }));
+        let since = *self.calm_since.get_or_insert(world.now);
+        if !is_calm {
+            self.calm_since = None;
+        }
+        if self.given.is_some_and(is_troubled) {
+            self.given = None;
+            if world.servers.values().all(|l| *l == Liveness::Alive) {
+                // Every server is alive, so the new primary probably cannot reach the other members.
+                self.due = world.now + AFTER_TROUBLE;
+            }
+        }
+        let is_settling = self.given.is_some_and(|given| unsettled.contains(&given));
+        if !is_calm || is_settling || world.now < (since + CALM).max(self.due) {
+            return None;
+        }
+        let found = unequal(world);
+        self.given = found.as_ref().map(|(segment, _)| *segment);
+        // An unsuccessful search may scan every segment, so repeat it less often.
+        self.due = world.now + if found.is_some() { PAUSE } else { CALM };
+        found.map(|(_, command)| command)
+    }
+}
+
+fn lacks_copies(record: &SegmentRecord) -> bool {
+    let others = record.learners.len() + record.former.len();
+    record.members.len() < usize::from(record.replicas) || others > 0
+}
+
+/// Finds a handover that reduces the imbalance, starting from the server with the most primaries.
+fn unequal(world: &World<'_>) -> Option<(SegmentId, Command)> {
+    let leads = |server: ServerId| world.state.index.load(server).primaries;
+    let is_there = |server: &ServerId| {
+        let row = world.state.servers.get(server);
+        world.servers.get(server) == Some(&Liveness::Alive)
+            && !row.is_some_and(ServerRow::gives_away)
+    };
+    let mut servers: Vec<_> = world.servers.keys().copied().filter(is_there).collect();
+    servers.sort_by_key(|server| Reverse(leads(*server)));
+    let least = servers.last().map(|server| leads(*server))?;
+    let is_less = |few: u32, many: u32| few + SPREAD.max(few / 4) <= many;
+    for server in servers.iter().copied().take_while(|server| is_less(least, leads(*server))) {
+        for segment in world.state.index.on_server(server) {
+            let record = world.state.segment(segment)?;
+            if record.primary_member().server != server || !record.is_active() {
+                continue;
+            }
+            let successors = record.members.iter().filter(|m| is_there(&m.server));
+            let successor = successors.min_by_key(|m| leads(m.server))?;
+            if is_less(leads(successor.server), leads(server)) {
+                let change = SetChange::Handover { to: successor.replica };
+                return Some((
+                    segment,
+                    change_set(record, change, "balancing primaries across servers"),
+                ));
+            }
+        }
+    }
+    None
+}

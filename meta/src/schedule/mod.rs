@@ -1,0 +1,111 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Decides which commands the leader proposes. Planning is pure, and commands carry the epoch that they
+//! were planned for, so that `apply` rejects a stale plan.
+//!
+//! Each job is a struct that owns its state, and [`Planner`] runs the jobs in priority order. During a
+//! restore the only command planned is `FinishRestore`, once every server has reported its replicas.
+
+mod balance;
+pub(crate) mod placement;
+pub(crate) mod plan;
+pub(crate) mod repair;
+#[cfg(test)]
+mod tests;
+mod trash;
+mod world;
+
+use tidewater_proto::{
+    ids::ServerId,
+    record::{SegmentRecord, SetChange},
+};
+
+pub(crate) use self::world::{Timeouts, World};
+use self::{balance::Balance, repair::Repair, trash::TrashExpiry};
+use crate::{
+    health::slowness::Slowness,
+    state::{
+        State,
+        apply::{attachments::is_fenced, restore::missing},
+        command::{AddLearner, ChangeSet, Command, LearnerSource, REPAIR, UpdateServer},
+    },
+};
+
+/// Maximum repair commands per plan. The remainder waits for the next plan.
+const COMMANDS_MAX: usize = 1024;
+/// Maximum trash commands per plan, because each purge can be slow to apply.
+const TRASH_COMMANDS_MAX: usize = 64;
+
+/// The leader's scheduling jobs. Their state is not replicated: a new leader only restarts their timers.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Planner {
+    slowness: Slowness,
+    repair: Repair,
+    trash: TrashExpiry,
+    balance: Balance,
+}
+
+impl Planner {
+    /// Returns the commands to propose now: at most [`COMMANDS_MAX`], followed by trash and balancing work.
+    pub(crate) fn plan(&mut self, world: &World<'_>) -> Vec<Command> {
+        if let Some(row) = world.state.restoring() {
+            let all_reported = missing(world.state, row, &[]) == 0;
+            return all_reported
+                .then(|| Command::FinishRestore { without: Vec::new() })
+                .into_iter()
+                .collect();
+        }
+        let mut commands = ready_attachments(world.state);
+        commands.extend(self.slowness(world));
+        self.repair.plan(world, &mut commands);
+        commands.truncate(COMMANDS_MAX);
+        commands.extend(self.trash.plan(world).into_iter().take(TRASH_COMMANDS_MAX));
+        commands.extend(self.balance.plan(world));
+        commands
+    }
+
+    /// Sets and clears the slow mark on servers.
+    fn slowness(&mut self, world: &World<'_>) -> Vec<Command> {
+        let alive = world.servers.iter().filter(|(_, liveness)| !liveness.is_dead());
+        let alive = alive.map(|(&server, _)| server).collect();
+        let marked = slow(world.state).collect();
+        let changes =
+            self.slowness.judge(world.now, &world.timeouts.slow, world.edges, &alive, &marked);
+        let update = |(server, slow)| {
+            Command::UpdateServer(UpdateServer { slow: Some(slow), ..UpdateServer::of(server) })
+        };
+        changes.into_iter().map(update).collect()
+    }
+}
+
+/// Marks attachments as ready once every primary has acknowledged their token.
+fn ready_attachments(state: &State) -> Vec<Command> {
+    let fencing = state.index.fencing.iter().filter_map(|session| state.attachments.get(session));
+    fencing
+        .filter(|a| is_fenced(state, a.volume, a.token))
+        .map(|a| Command::AttachReady { session: a.session, token: a.token })
+        .collect()
+}
+
+fn slow(state: &State) -> impl Iterator<Item = ServerId> + '_ {
+    state.servers.iter().filter(|(_, row)| row.slow).map(|(&id, _)| id)
+}
+
+fn change_set(record: &SegmentRecord, change: SetChange, reason: &str) -> Command {
+    Command::ChangeSet(ChangeSet {
+        segment: record.segment,
+        expected_epoch: record.epoch,
+        change,
+        proposer: None,
+        actor: REPAIR.to_owned(),
+        reason: reason.to_owned(),
+    })
+}
+
+fn add_learner(record: &SegmentRecord, source: LearnerSource, reason: &str) -> Command {
+    Command::AddLearner(AddLearner {
+        segment: record.segment,
+        expected_epoch: record.epoch,
+        source,
+        reason: reason.to_owned(),
+    })
+}

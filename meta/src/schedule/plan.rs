@@ -1,0 +1,73 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Collects the planner's inputs from the state and the failure detector.
+
+use std::ops::DerefMut;
+
+use crate::{
+    health::{
+        detector::{Detector, Millis},
+        fleet,
+    },
+    schedule::{Planner, Timeouts, World},
+    state::{State, command::Command},
+};
+
+/// Returns the commands to propose now. Releases the detector before planning, so that heartbeats are not
+/// blocked.
+pub(crate) fn plan(
+    planner: &mut Planner,
+    state: &State,
+    mut detector: impl DerefMut<Target = Detector>,
+    now: Millis,
+    timeouts: Timeouts,
+) -> Vec<Command> {
+    detector.tick(now);
+    let servers = fleet::liveness(state, &detector, now);
+    // This runs ten times per second, so skip building candidates when nothing needs repair.
+    let gives_away = || state.servers.iter().any(|(_, row)| row.gives_away());
+    let spares = if !state.index.unsettled.is_empty() || gives_away() {
+        fleet::candidates(state, &detector, now)
+    } else {
+        Vec::new()
+    };
+    let edges = detector.edges(now);
+    let servers_of = state.servers.iter().map(|(&id, _)| id);
+    let low = servers_of.filter(|&id| detector.beat(id).is_some_and(|beat| beat.low)).collect();
+    drop(detector);
+    let (servers, spares, edges) = (&servers, spares.as_slice(), edges.as_slice());
+    planner.plan(&World { state, servers, spares, now, timeouts, edges, low: &low })
+}
+
+#[cfg(test)]
+mod tests {
+    use tidewater_proto::ids::ServerId;
+
+    use super::*;
+    use crate::{
+        health::{detector::Heartbeat, slowness::Limits},
+        state::command::{LearnerSource, UpdateServer},
+        testing::{World as Log, record},
+    };
+
+    #[test]
+    fn what_a_drained_or_slow_server_holds_gets_a_place_though_nothing_else_is_to_be_done() {
+        let of = || UpdateServer::of(ServerId(2));
+        for (update, wanted) in [
+            (of(), false),
+            (UpdateServer { draining: Some(true), ..of() }, true),
+            (UpdateServer { slow: Some(true), ..of() }, true),
+        ] {
+            let mut log = Log::new(3);
+            log.state.put_segment(record(&[1, 2]));
+            log.run(Command::UpdateServer(update.clone())).expect("accepted");
+            let mut detector = Detector::new(1_000, 0);
+            (1..=3).for_each(|id| detector.heard(ServerId(id), 10, Heartbeat::default()));
+            let slow = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
+            let timeouts =
+                Timeouts { dead_after: 1_000, repair_delay: 30_000, activation: 5_000, slow };
+            let plan = plan(&mut Planner::default(), &log.state, &mut detector, 20, timeouts);
+            let to_third = |command: &Command| matches!(command, Command::AddLearner(args) if args.source == LearnerSource::Spare(ServerId(3)));
+            assert_eq!(plan.iter().any(to_third), wanted, "{update:?}: {plan:?}");
+        }
+    }
+}

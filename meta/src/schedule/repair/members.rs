@@ -1,0 +1,158 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Moves primaries and removes replicas from dead, slow and draining servers.
+
+use std::collections::BTreeMap;
+
+use tidewater_proto::{
+    ids::{ReplicaId, ServerId},
+    record::{Member, SegmentRecord, SetChange},
+};
+
+use super::{kept, may_shrink, spares::SparePool};
+use crate::{
+    health::detector::Liveness,
+    schedule::{World, change_set},
+    state::command::{ChangeSet, Command},
+};
+
+/// Failure timeouts to wait before removing a dead member. Removal by its primary is preferred, because that
+/// needs no new activation.
+const DEAD_MEMBER_TIMEOUTS: u64 = 3;
+
+/// Plans the failovers and removals of one repair round.
+pub(super) struct MemberPlanner<'a> {
+    world: &'a World<'a>,
+    /// Primaries assigned to each server in this round.
+    primaries: BTreeMap<ServerId, u32>,
+}
+
+impl<'a> MemberPlanner<'a> {
+    pub(super) fn new(world: &'a World<'a>) -> Self {
+        Self { world, primaries: BTreeMap::new() }
+    }
+
+    /// Counts planned primary moves, so that a failed server's primaries do not all go to one successor.
+    pub(super) fn record_successors(&mut self, record: &SegmentRecord, planned: &[Command]) {
+        for command in planned {
+            let Command::ChangeSet(ChangeSet { change, .. }) = command else { continue };
+            if let SetChange::Replace { to } | SetChange::Handover { to } = change
+                && let Some(successor) = record.member(*to)
+            {
+                *self.primaries.entry(successor.server).or_default() += 1;
+            }
+        }
+    }
+
+    /// Number of primaries on a server, including those assigned by this plan.
+    fn primary_count(&self, server: ServerId) -> u32 {
+        let given = self.primaries.get(&server).copied().unwrap_or_default();
+        self.world.state.index.load(server).primaries + given
+    }
+
+    /// Whether the set can drop `leaving`. Suspect members do not count as alive, because they may have lost
+    /// power at the same time.
+    fn can_do_without(&self, record: &SegmentRecord, leaving: ReplicaId) -> bool {
+        record.members.len() > usize::from(record.floor)
+            && may_shrink(record, leaving, |server| self.world.liveness(server) == Liveness::Alive)
+    }
+
+    /// Removes one member from an oversized set, preferring a draining server.
+    pub(super) fn remove_extra(&self, record: &SegmentRecord) -> Option<Command> {
+        if !record.is_active() || record.members.len() <= usize::from(record.replicas) {
+            return None;
+        }
+        let successor =
+            |m: &&Member| self.world.may_stay(m.server) && !self.world.is_dead(m.server);
+        let rank = |m: &&Member| self.primary_count(m.server);
+        let leads = self.world.is_draining(record.primary_member().server);
+        let to = record.members.iter().filter(successor).min_by_key(rank).filter(|_| leads);
+        let change = if let Some(to) = to {
+            SetChange::Replace { to: to.replica }
+        } else {
+            // The drain may have been cancelled after the replacement joined; the set must still shrink.
+            let others = || record.members.iter().filter(|m| m.replica != record.primary);
+            let leaves = others()
+                .find(|m| self.world.is_draining(m.server))
+                .or_else(|| others().next_back());
+            SetChange::Remove { replica: leaves?.replica }
+        };
+        Some(change_set(record, change, "a replacement replica has joined"))
+    }
+
+    /// Moves the primary to a live member, preferring healthy servers with few primaries.
+    pub(super) fn replace_primary(&self, record: &SegmentRecord, reason: &str) -> Option<Command> {
+        let rank = |m: &&Member| {
+            let late = self.world.liveness(m.server) != Liveness::Alive;
+            (late, !self.world.may_stay(m.server), self.primary_count(m.server), m.server)
+        };
+        let live = |m: &&Member| m.replica != record.primary && !self.world.is_dead(m.server);
+        let to = record.members.iter().filter(live).min_by_key(rank)?.replica;
+        let dead = self.world.is_dead(record.primary_member().server);
+        // A live primary may not be at fault, so it remains a member.
+        let change = if dead && self.can_do_without(record, record.primary) {
+            SetChange::Replace { to }
+        } else {
+            SetChange::Handover { to }
+        };
+        Some(change_set(record, change, reason))
+    }
+
+    /// Removes learners from slow or draining servers, and moves primaries off slow servers. A slow member is
+    /// removed if more than [`kept`] members are alive.
+    pub(super) fn evict_slow(
+        &self,
+        record: &SegmentRecord,
+        spares: &SparePool<'_>,
+    ) -> Option<Command> {
+        // A passive learner delays no commit, so keep it until the set is full.
+        let follows =
+            |m: &Member| record.aside.contains(&m.replica) && !self.world.is_draining(m.server);
+        let leaves = |m: &&Member| {
+            !self.world.may_stay(m.server) && !follows(m) && !spares.is_last_resort(record, m)
+        };
+        if let Some(learner) = record.learners.iter().find(leaves) {
+            let change = SetChange::Remove { replica: learner.replica };
+            return Some(change_set(record, change, "learner's server is slow or drained"));
+        }
+        let may_leave = record.is_active() && self.world.live_members(record) > kept(record);
+        let slow = |m: &&Member| self.world.is_slow(m.server);
+        if self.world.is_slow(record.primary_member().server) {
+            let successor =
+                |m: &&Member| !self.world.is_slow(m.server) && !self.world.is_dead(m.server);
+            let rank = |m: &&Member| self.primary_count(m.server);
+            let to = record.members.iter().filter(successor).min_by_key(rank)?.replica;
+            let change =
+                if may_leave { SetChange::Replace { to } } else { SetChange::Handover { to } };
+            return record
+                .is_active()
+                .then(|| change_set(record, change, "primary's server is slow"));
+        }
+        let member = record.members.iter().find(slow).filter(|_| may_leave)?;
+        let change = SetChange::Remove { replica: member.replica };
+        Some(change_set(record, change, "member's server is slow"))
+    }
+
+    /// Removes one learner or member whose server is dead or shutting down.
+    pub(super) fn remove_dead(&self, record: &SegmentRecord) -> Option<Command> {
+        // A dead passive learner blocks nothing, so give it the repair delay to return.
+        let delay = |m: &Member| {
+            if record.aside.contains(&m.replica) { self.world.timeouts.repair_delay } else { 0 }
+        };
+        let is_gone =
+            |m: &&Member| self.world.is_dead(m.server) && self.world.dead_for(m.server) >= delay(m);
+        if let Some(learner) = record.learners.iter().find(is_gone) {
+            let change = SetChange::Remove { replica: learner.replica };
+            return Some(change_set(record, change, "learner is dead"));
+        }
+        let grace = self.world.timeouts.dead_after * DEAD_MEMBER_TIMEOUTS;
+        let leaves = |m: &Member| self.world.liveness(m.server) == Liveness::Leaving;
+        let gone = |m: &&Member| leaves(m) || self.world.dead_for(m.server) >= grace;
+        let gone = record.members.iter().find(gone);
+        gone.filter(|member| self.can_do_without(record, member.replica)).map(|member| {
+            let change = SetChange::Remove { replica: member.replica };
+            let reason =
+                if leaves(member) { "member's server is shutting down" } else { "member is dead" };
+            change_set(record, change, reason)
+        })
+    }
+}

@@ -1,0 +1,178 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Restores each segment to an active, fully replicated set on healthy servers.
+//!
+//! | condition | command |
+//! | --- | --- |
+//! | dead primary, and a live member | `Replace`, or `Handover` if the set cannot shrink |
+//! | live primary that fails to activate | `Handover` |
+//! | primary on a slow server | `Replace`, or `Handover` if too few members would remain |
+//! | learner on a dead, slow or draining server, unless it is passive or the last resort | `Remove` |
+//! | member that is shutting down, or is dead and was not removed by its primary | `Remove` |
+//! | member on a slow server, and two other members | `Remove` |
+//! | member on a draining server whose replacement has joined | `Remove`, or `Replace` for the primary |
+//! | too few members, and a former member is back | `AddLearner`, with backoff if it flaps |
+//! | member missing for the repair delay, or on a slow or draining server | `AddLearner` on a spare |
+//! | former member on a slow server, and no spare | `AddLearner` as a passive (`Slow`) learner |
+//! | learner low on space for the repair delay, and a spare exists | `Remove` |
+//! | full set with extra former members or learners | `Retire` |
+
+mod activation;
+pub(super) mod learners;
+mod members;
+pub(super) mod rejoin_backoff;
+mod spare_backoff;
+pub(super) mod spares;
+
+use std::collections::BTreeSet;
+
+use tidewater_proto::{
+    ids::{ReplicaId, SegmentId, ServerId},
+    record::{Member, SegmentRecord},
+};
+
+use self::{
+    activation::ActivationTimers,
+    learners::{LearnerHistory, LearnerPlanner},
+    members::MemberPlanner,
+    spare_backoff::SpareBackoff,
+    spares::SparePool,
+};
+use super::{COMMANDS_MAX, World};
+use crate::{health::detector::Liveness, state::command::Command};
+
+/// Members that must remain after removing a slow one, capped by the replication factor.
+const WITHOUT_SLOW_MIN: usize = 2;
+
+/// Repair state that persists between plans.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Repair {
+    activation: ActivationTimers,
+    learners: LearnerHistory,
+    spare_backoff: SpareBackoff,
+}
+
+impl Repair {
+    /// Appends repairs to `commands`, stopping once it holds at least [`COMMANDS_MAX`].
+    pub(super) fn plan(&mut self, world: &World<'_>, commands: &mut Vec<Command>) {
+        let segments = suspects(world);
+        self.activation.retain(&segments);
+        self.learners.prune(&segments, world.now);
+        self.spare_backoff.forget(world.now);
+        let spares = SparePool::new(world, &mut self.spare_backoff);
+        let learners = LearnerPlanner::new(world, spares, &mut self.learners);
+        let mut round = Round { world, members: MemberPlanner::new(world), learners };
+        for segment in segments {
+            if commands.len() >= COMMANDS_MAX {
+                break;
+            }
+            if let Some(record) = world.state.segment(segment) {
+                let stuck = self.activation.is_stuck(record, world);
+                let planned = round.segment(record, stuck);
+                round.members.record_successors(record, &planned);
+                commands.extend(planned);
+            }
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn start_activation_timer(&mut self, record: &SegmentRecord, world: &World<'_>) {
+        self.activation.is_stuck(record, world);
+    }
+}
+
+/// Segments that may need repair: unsettled ones, and those with a replica on a dead, slow or draining
+/// server.
+pub(super) fn suspects(world: &World<'_>) -> BTreeSet<SegmentId> {
+    let mut segments = world.state.index.unsettled.clone();
+    for (&server, liveness) in world.servers {
+        // Skip servers with only retired replicas, which stay listed if the server never returns.
+        if liveness.is_dead() && world.state.index.load(server).copies > 0 {
+            segments.extend(world.state.index.on_server(server));
+        }
+    }
+    for (&server, _) in world.state.servers.iter().filter(|(_, row)| row.gives_away()) {
+        segments.extend(world.state.index.on_server(server));
+    }
+    segments
+}
+
+/// One pass over the segments that may need repair.
+struct Round<'a> {
+    world: &'a World<'a>,
+    members: MemberPlanner<'a>,
+    learners: LearnerPlanner<'a>,
+}
+
+impl Round<'_> {
+    /// Plans the most urgent repair for a segment. A set change is returned alone, because raising the epoch
+    /// would make other commands stale.
+    fn segment(&mut self, record: &SegmentRecord, stuck: bool) -> Vec<Command> {
+        let primary = record.primary_member().server;
+        if self.world.is_dead(primary) || stuck {
+            let reason = match self.world.liveness(primary) {
+                Liveness::Leaving => "primary's server is shutting down",
+                Liveness::Dead { .. } => "primary is dead",
+                Liveness::Alive | Liveness::Suspect => "primary did not activate in time",
+            };
+            let change = self.members.replace_primary(record, reason);
+            // A serving primary that only awaits a token acknowledgement can still take learners.
+            if change.is_some() || !record.is_served() || self.world.is_dead(primary) {
+                return change.into_iter().collect();
+            }
+        }
+        if let Some(change) = self
+            .members
+            .remove_dead(record)
+            .or_else(|| self.members.evict_slow(record, self.learners.spares()))
+        {
+            return vec![change];
+        }
+        // Learners can only catch up from a serving primary.
+        if !record.is_served() {
+            return Vec::new();
+        }
+        if let Some(change) = self.members.remove_extra(record) {
+            return vec![change];
+        }
+        let staying = record.members.iter().filter(|m| self.world.may_stay(m.server)).count();
+        if staying < usize::from(record.replicas) {
+            let change = self.learners.abandon_low_space(record);
+            return change
+                .map_or_else(|| self.learners.add_learners(record), |change| vec![change]);
+        }
+        surplus(record)
+    }
+}
+
+/// Whether the set may drop `leaving`. A serving set may drop any secondary, because it can add learners.
+/// Otherwise at least `floor` live members must remain: activation needs every member, so dead ones are kept
+/// until it is known which returns first.
+pub(crate) fn may_shrink(
+    record: &SegmentRecord,
+    leaving: ReplicaId,
+    is_alive: impl Fn(ServerId) -> bool,
+) -> bool {
+    let stay = record.members.iter().filter(|m| m.replica != leaving && is_alive(m.server));
+    record.is_served() && leaving != record.primary || stay.count() >= usize::from(record.floor)
+}
+
+/// Minimum number of members to keep when removing a slow one.
+fn kept(record: &SegmentRecord) -> usize {
+    WITHOUT_SLOW_MIN.min(record.replicas.into()).max(record.floor.into())
+}
+
+/// Retires the former members and learners of a fully replicated segment.
+fn surplus(record: &SegmentRecord) -> Vec<Command> {
+    let retire = |copy: &Member| Command::Retire {
+        segment: record.segment,
+        replica: copy.replica,
+        expected_epoch: record.epoch,
+        reason: "set is full".to_owned(),
+    };
+    // Wait for activation, because until then the extra replicas may still be needed.
+    if record.is_active() {
+        record.former.iter().chain(&record.learners).map(retire).collect()
+    } else {
+        Vec::new()
+    }
+}

@@ -1,0 +1,174 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Chooses spare servers for new replicas and limits the number of learners per server.
+
+use std::collections::BTreeMap;
+
+use tidewater_proto::{
+    ids::{SegmentId, ServerId},
+    record::{Member, SegmentRecord},
+};
+
+use super::{kept, spare_backoff::SpareBackoff};
+use crate::{
+    schedule::{
+        World, add_learner,
+        placement::{Candidate, Needs, pick_one},
+    },
+    state::{
+        State,
+        command::{Command, LearnerSource},
+        index::CopyCount,
+        rows::Topology,
+    },
+};
+
+/// Maximum number of learners catching up on one server.
+pub(crate) const LEARNERS_PER_SERVER_MAX: u32 = 32;
+
+/// The spare servers and learner slots available in one repair round.
+pub(super) struct SparePool<'a> {
+    world: &'a World<'a>,
+    /// Candidates that are neither slow nor low on space.
+    spares: Vec<&'a Candidate>,
+    /// Learners added to each server in this round.
+    learners: BTreeMap<ServerId, u32>,
+    /// Set once every spare is at its learner limit, to skip the search for thousands of waiting segments.
+    all_are_busy: bool,
+    backoff: &'a mut SpareBackoff,
+}
+
+impl<'a> SparePool<'a> {
+    pub(super) fn new(world: &'a World<'a>, backoff: &'a mut SpareBackoff) -> Self {
+        // A replica on a full server would either never catch up or cause the segment's writes to fail.
+        let spares = world.spares.iter().filter(|spare| !spare.slow && !spare.low).collect();
+        Self { world, spares, learners: BTreeMap::new(), all_are_busy: false, backoff }
+    }
+
+    pub(super) fn all_are_busy(&self) -> bool {
+        self.all_are_busy
+    }
+
+    /// Whether some spare can take a replica of the segment now.
+    pub(super) fn has_spare(&self, record: &SegmentRecord) -> bool {
+        self.free_servers(record).pick().is_some()
+    }
+
+    /// Temporarily excludes a server that ran out of space for the segment.
+    pub(super) fn had_no_space(&mut self, segment: SegmentId, server: ServerId) {
+        self.backoff.had_no_space(segment, server, self.world.now);
+    }
+
+    /// Whether a replica on a slow or draining server must be used for lack of alternatives. A slow replica
+    /// is used only below [`kept`] live members, the same threshold that removes slow members, so that it
+    /// does not flap.
+    pub(super) fn is_last_resort(&self, record: &SegmentRecord, copy: &Member) -> bool {
+        if !self.world.is_slow(copy.server) {
+            return self.is_irreplaceable(record, copy);
+        }
+        // A former member that is already following has less to catch up than any spare.
+        let has_followed = !copy.fresh && record.learners.contains(copy);
+        self.world.live_members(record) < kept(record)
+            && (has_followed && !self.world.is_dead(copy.server)
+                || self.is_irreplaceable(record, copy))
+    }
+
+    /// Whether a former member on a slow server should become a passive learner, which commits do not wait
+    /// for. Requires enough other members and no available spare.
+    pub(super) fn may_follow(&self, record: &SegmentRecord, copy: &Member) -> bool {
+        self.world.is_slow(copy.server)
+            && !self.world.is_draining(copy.server)
+            && self.world.live_members(record) >= kept(record)
+            && self.is_irreplaceable(record, copy)
+    }
+
+    fn is_irreplaceable(&self, record: &SegmentRecord, copy: &Member) -> bool {
+        !self.world.is_dead(copy.server) && self.spares_of(record, u32::MAX).pick().is_none()
+    }
+
+    /// Servers that can take another replica of the segment now. The host of a departing replica may be
+    /// reused, but not that of a member that may return soon.
+    fn free_servers(&self, record: &SegmentRecord) -> FreeServers<'_> {
+        self.spares_of(record, LEARNERS_PER_SERVER_MAX)
+    }
+
+    /// Like [`Self::free_servers`], with `busy` as the per-server learner limit.
+    fn spares_of(&self, record: &SegmentRecord, busy: u32) -> FreeServers<'_> {
+        let mut free: Vec<Candidate> = Vec::new();
+        for &candidate in &self.spares {
+            let holds = record.copies().any(|copy| copy.server == candidate.server);
+            let learners = self.learners_on(candidate);
+            let key = (record.segment, candidate.server);
+            let is_filled = record.joining().next().is_some();
+            let avoided = self.backoff.holds(key, is_filled, self.world.now);
+            if !holds && !avoided && learners < busy {
+                let copies = CopyCount { learners, ..candidate.copies };
+                free.push(Candidate { copies, ..candidate.clone() });
+            }
+        }
+        let holders = record.members.iter().chain(&record.learners);
+        let delay = self.world.timeouts.repair_delay;
+        let may_be_back =
+            |m: &Member| !self.world.is_dead(m.server) || self.world.dead_for(m.server) < delay;
+        let staying = holders.filter(|m| self.world.may_stay(m.server) && may_be_back(m));
+        let rows = staying.filter_map(|m| self.world.state.servers.get(&m.server));
+        let taken = rows.map(|row| &row.topology).collect();
+        FreeServers { free, taken, needs: Needs::of(self.world.state) }
+    }
+
+    /// Adds up to `wanted` learners on the best available spares.
+    pub(super) fn allocate(&mut self, record: &SegmentRecord, wanted: usize) -> Vec<Command> {
+        if wanted == 0 || self.all_are_busy {
+            return Vec::new();
+        }
+        let mut free = self.free_servers(record);
+        let picked: Vec<_> = (0..wanted).map_while(|_| free.take(self.world.state)).collect();
+        let is_busy = |spare: &&Candidate| self.learners_on(spare) >= LEARNERS_PER_SERVER_MAX;
+        let are_busy = !self.spares.is_empty() && self.spares.iter().all(is_busy);
+        self.all_are_busy = picked.is_empty() && are_busy;
+        let add = |server: ServerId| {
+            *self.learners.entry(server).or_default() += 1;
+            self.backoff.begun(record.segment, server, self.world.now);
+            add_learner(record, LearnerSource::Spare(server), "member is gone")
+        };
+        picked.into_iter().map(add).collect()
+    }
+
+    /// Number of learners on a spare, including those added by this plan.
+    fn learners_on(&self, spare: &Candidate) -> u32 {
+        let added = self.learners.get(&spare.server).copied().unwrap_or_default();
+        spare.copies.learners + added
+    }
+
+    /// Reserves a learner slot on `server`. Returns false if none is free.
+    pub(super) fn reserve_slot(&mut self, server: ServerId) -> bool {
+        let is_free = !self.is_at_learner_limit(server);
+        *self.learners.entry(server).or_default() += u32::from(is_free);
+        is_free
+    }
+
+    pub(super) fn is_at_learner_limit(&self, server: ServerId) -> bool {
+        let added = self.learners.get(&server).copied().unwrap_or_default();
+        self.world.state.index.load(server).learners + added >= LEARNERS_PER_SERVER_MAX
+    }
+}
+
+/// Candidates for a segment's next replica, with the locations of its existing replicas.
+struct FreeServers<'a> {
+    free: Vec<Candidate>,
+    taken: Vec<&'a Topology>,
+    needs: Needs,
+}
+
+impl<'a> FreeServers<'a> {
+    fn pick(&self) -> Option<ServerId> {
+        pick_one(&self.free, &self.taken, self.needs)
+    }
+
+    /// Picks the best candidate and marks its location as taken.
+    fn take(&mut self, rows: &'a State) -> Option<ServerId> {
+        let server = self.pick()?;
+        self.free.retain(|candidate| candidate.server != server);
+        self.taken.extend(rows.servers.get(&server).map(|row| &row.topology));
+        Some(server)
+    }
+}

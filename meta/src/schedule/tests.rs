@@ -1,0 +1,533 @@
+//! Tests of the commands planned for each segment condition.
+
+mod convergence;
+mod marked;
+mod trash;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidewater_proto::{
+    ids::{Epoch, ReplicaId, RunId, Token, VolumeId},
+    record::Member,
+};
+
+use super::{
+    placement::Candidate,
+    repair::{
+        learners::LOW_SPACE_DELAYS, rejoin_backoff::RejoinBackoff, spares::LEARNERS_PER_SERVER_MAX,
+        suspects,
+    },
+    trash::TRASH_RECORD_MS,
+    *,
+};
+use crate::{
+    health::{
+        detector::{Liveness, Millis},
+        slowness::{Edge, Limits},
+    },
+    state::{
+        apply::segments::LEARNERS_MAX, command::RegisterServer, index::CopyCount, rows::Topology,
+    },
+    testing::{World as Log, member, record, register, segment},
+};
+
+const TIMEOUTS: Timeouts =
+    Timeouts { dead_after: 1_000, repair_delay: 30_000, activation: 5_000, slow: SLOW };
+const SLOW: Limits = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
+const NOW: Millis = 100_000;
+static NONE: BTreeSet<ServerId> = BTreeSet::new();
+
+/// Liveness of servers 1 to 6. `dead` lists server ids with their downtime.
+fn servers(dead: &[(u64, Millis)]) -> BTreeMap<ServerId, Liveness> {
+    let mut all: BTreeMap<_, _> = (1..=6).map(|id| (ServerId(id), Liveness::Alive)).collect();
+    for &(id, ago) in dead {
+        all.insert(ServerId(id), Liveness::Dead { since: NOW - ago });
+    }
+    all
+}
+
+fn spares(servers: &BTreeMap<ServerId, Liveness>) -> Vec<Candidate> {
+    let alive = servers.iter().filter(|(_, liveness)| **liveness == Liveness::Alive);
+    alive
+        .map(|(&server, _)| Candidate {
+            server,
+            topology: Topology { host: format!("host-{}", server.0), ..Topology::default() },
+            free_bytes: 1 << 40,
+            used_percent: 0,
+            copies: CopyCount::default(),
+            load_percent: 0,
+            slow: false,
+            low: false,
+        })
+        .collect()
+}
+
+fn world<'a>(
+    state: &'a State,
+    servers: &'a BTreeMap<ServerId, Liveness>,
+    spares: &'a [Candidate],
+    now: Millis,
+) -> World<'a> {
+    World { state, servers, spares, now, timeouts: TIMEOUTS, edges: &[], low: &NONE }
+}
+
+/// Plans for one record in a cluster of six servers.
+fn plan(record: &SegmentRecord, dead: &[(u64, Millis)], stuck: bool) -> Vec<Command> {
+    let mut log = Log::new(6);
+    log.state.put_segment(record.clone());
+    let servers = servers(dead);
+    let spares = spares(&servers);
+    let state = &log.state;
+    let world = self::world(state, &servers, &spares, NOW);
+    let mut planner = Planner::default();
+    if stuck {
+        let since = NOW - TIMEOUTS.activation;
+        // Start the activation timer without affecting the other repair state.
+        planner.repair.start_activation_timer(record, &World { now: since, ..world });
+    }
+    planner.plan(&world)
+}
+
+fn changes(commands: &[Command]) -> Vec<SetChange> {
+    let change = |c: &Command| match c {
+        Command::ChangeSet(args) => Some(args.change),
+        _ => None,
+    };
+    commands.iter().filter_map(change).collect()
+}
+
+fn learners(commands: &[Command]) -> Vec<LearnerSource> {
+    let source = |c: &Command| match c {
+        Command::AddLearner(args) => Some(args.source),
+        _ => None,
+    };
+    commands.iter().filter_map(source).collect()
+}
+
+/// Members 1 (primary) and 2; 3 was removed.
+fn short() -> SegmentRecord {
+    SegmentRecord { replicas: 3, floor: 2, former: vec![member(3)], ..record(&[1, 2]) }
+}
+
+#[test]
+fn a_settled_segment_needs_nothing() {
+    assert_eq!(plan(&record(&[1, 2, 3]), &[], false), []);
+    assert_eq!(plan(&record(&[1, 2, 3]), &[(4, 90_000)], false), []);
+}
+
+#[test]
+fn a_dead_primary_is_replaced_by_a_live_member() {
+    let to = |id| ReplicaId(id);
+    let three = record(&[1, 2, 3]);
+    let two = short();
+    for (case, record, dead, expected) in [
+        ("primary dead", &three, vec![(1, 1_000)], vec![SetChange::Replace { to: to(2) }]),
+        (
+            "and one member: whoever comes back first is enough",
+            &three,
+            vec![(1, 1_000), (2, 1_000)],
+            vec![SetChange::Handover { to: to(3) }],
+        ),
+        ("all dead", &three, vec![(1, 1_000), (2, 1_000), (3, 1_000)], vec![]),
+        ("at the floor", &two, vec![(1, 1_000)], vec![SetChange::Handover { to: to(2) }]),
+    ] {
+        assert_eq!(changes(&plan(record, &dead, false)), expected, "{case}");
+    }
+}
+
+/// Two servers that lose power together may be declared dead at different times.
+#[test]
+fn a_dead_primary_stays_a_member_while_another_member_is_late() {
+    let mut log = Log::new(6);
+    log.state.put_segment(record(&[1, 2, 3]));
+    let mut servers = servers(&[(1, 1_000)]);
+    servers.insert(ServerId(2), Liveness::Suspect);
+    let spares = spares(&servers);
+    let plan = Planner::default().plan(&world(&log.state, &servers, &spares, NOW));
+    assert_eq!(changes(&plan), [SetChange::Handover { to: ReplicaId(3) }]);
+}
+
+#[test]
+fn a_server_that_is_about_to_stop_leaves_its_sets_at_once_and_is_awaited_like_one_that_is_away() {
+    let plan = |record: &SegmentRecord, leaving: u64| {
+        let mut log = Log::new(6);
+        log.state.put_segment(record.clone());
+        let mut servers = servers(&[]);
+        servers.insert(ServerId(leaving), Liveness::Leaving);
+        let spares = spares(&servers);
+        let commands = Planner::default().plan(&world(&log.state, &servers, &spares, NOW));
+        assert_eq!(learners(&commands), [], "no spare before the repair delay");
+        changes(&commands)
+    };
+    let three = record(&[1, 2, 3]);
+    assert_eq!(plan(&three, 1), [SetChange::Replace { to: ReplicaId(2) }]);
+    assert_eq!(plan(&three, 3), [SetChange::Remove { replica: ReplicaId(3) }]);
+    assert_eq!(plan(&short(), 3), [], "it has left");
+    let at_floor = SegmentRecord { floor: 2, ..record(&[1, 2]) };
+    assert_eq!(plan(&at_floor, 1), [SetChange::Handover { to: ReplicaId(2) }]);
+    assert_eq!(plan(&at_floor, 2), [], "writes need it");
+}
+
+#[test]
+fn a_live_primary_that_does_not_activate_hands_over_but_stays_a_member() {
+    let record = SegmentRecord { active: None, ..record(&[1, 2, 3]) };
+    assert_eq!(plan(&record, &[], false), []);
+    let handover = SetChange::Handover { to: ReplicaId(2) };
+    assert_eq!(changes(&plan(&record, &[], true)), [handover]);
+}
+
+#[test]
+fn waiting_starts_again_with_each_epoch() {
+    let mut log = Log::new(6);
+    let record = SegmentRecord { active: None, ..record(&[1, 2, 3]) };
+    let mut planner = Planner::default();
+    let servers = servers(&[]);
+    let mut at = |epoch: u64, now| {
+        log.state.put_segment(SegmentRecord { epoch: Epoch(epoch), ..record.clone() });
+        let (state, spares) = (&log.state, &[][..]);
+        let world = self::world(state, &servers, spares, now);
+        planner.plan(&world).len()
+    };
+    assert_eq!([at(1, 0), at(1, 4_999), at(1, 5_000)], [0, 0, 1]);
+    assert_eq!([at(2, 5_000), at(2, 9_999), at(2, 10_000)], [0, 0, 1]);
+}
+
+#[test]
+fn a_dead_member_is_removed_only_after_its_primary_had_its_time_and_never_below_the_floor() {
+    let remove = SetChange::Remove { replica: ReplicaId(3) };
+    let set = record(&[1, 2, 3]);
+    assert_eq!(changes(&plan(&set, &[(3, 2_999)], false)), []);
+    assert_eq!(changes(&plan(&set, &[(3, 3_000)], false)), [remove]);
+    assert_eq!(changes(&plan(&short(), &[(2, 9_000), (3, 9_000)], false)), []);
+}
+
+#[test]
+fn a_dead_learner_is_dropped() {
+    let record = SegmentRecord { learners: vec![member(4)], ..short() };
+    let remove = SetChange::Remove { replica: ReplicaId(4) };
+    assert_eq!(changes(&plan(&record, &[(4, 1_000)], false)), [remove]);
+}
+
+#[test]
+fn a_former_member_that_is_back_follows_at_once_and_a_spare_only_after_the_delay() {
+    let former = LearnerSource::Former(ReplicaId(3));
+    assert_eq!(learners(&plan(&short(), &[], false)), [former]);
+    assert_eq!(learners(&plan(&short(), &[(3, 29_999)], false)), []);
+    let spare = LearnerSource::Spare(ServerId(4));
+    assert_eq!(learners(&plan(&short(), &[(3, 30_000)], false)), [spare]);
+    let lost = SegmentRecord { former: vec![], ..short() };
+    assert_eq!(learners(&plan(&lost, &[], false)), [LearnerSource::Spare(ServerId(3))]);
+}
+
+#[test]
+fn a_copy_that_had_trouble_once_is_waited_for_like_any_other_when_it_has_stayed_or_its_server_started_again()
+ {
+    let (copy, delay) = (ReplicaId(3), TIMEOUTS.repair_delay);
+    let mut returns = RejoinBackoff::default();
+    // The replica rejoins twice and drops out immediately each time.
+    for (epoch, now) in [(1, 0), (2, 100)] {
+        returns.is_due(copy, (RunId(1), Epoch(epoch)), now);
+        returns.added(copy);
+    }
+    assert!(!returns.is_due(copy, (RunId(1), Epoch(3)), 200));
+    assert_eq!(returns.failing_since(copy, RunId(1), 300), Some(0));
+    assert_eq!(returns.failing_since(copy, RunId(2), 300), None, "another run");
+    assert!(returns.is_due(copy, (RunId(1), Epoch(3)), 5_000));
+    returns.added(copy);
+    assert_eq!(
+        returns.failing_since(copy, RunId(1), delay),
+        None,
+        "the replica has been stable since"
+    );
+}
+
+#[test]
+fn a_spare_may_be_on_the_host_of_a_copy_that_leaves() {
+    let mut log = Log::new(3);
+    let beside = Topology { host: "host-1".to_owned(), ..Topology::default() };
+    let fourth = RegisterServer { topology: beside.clone(), ..register(4, 4) };
+    log.run(Command::RegisterServer(fourth)).expect("registered");
+    let drain = UpdateServer { draining: Some(true), ..UpdateServer::of(ServerId(1)) };
+    log.run(Command::UpdateServer(drain)).expect("accepted");
+    log.state.put_segment(record(&[1, 2, 3]));
+    let servers = servers(&[]);
+    let mut spares = spares(&servers);
+    spares.retain(|candidate| candidate.server == ServerId(4));
+    spares[0].topology = beside;
+    let (state, spares) = (&log.state, spares.as_slice());
+    let world = self::world(state, &servers, spares, NOW);
+    assert_eq!(learners(&Planner::default().plan(&world)), [LearnerSource::Spare(ServerId(4))]);
+}
+
+#[test]
+fn a_spare_is_not_on_the_host_of_a_member_that_is_away_for_a_moment() {
+    let mut log = Log::new(3);
+    let beside = Topology { host: "host-2".to_owned(), ..Topology::default() };
+    let fourth = RegisterServer { topology: beside.clone(), ..register(4, 4) };
+    log.run(Command::RegisterServer(fourth)).expect("registered");
+    log.state.put_segment(short());
+    let spare_after = |away| {
+        let servers = servers(&[(2, away), (3, 90_000)]);
+        let mut spares = spares(&servers);
+        spares.retain(|candidate| [4, 5].contains(&candidate.server.0));
+        spares[0].topology = beside.clone();
+        learners(&Planner::default().plan(&world(&log.state, &servers, &spares, NOW)))
+    };
+    assert_eq!(spare_after(2_000), [LearnerSource::Spare(ServerId(5))]);
+    let both = [4, 5].map(|id| LearnerSource::Spare(ServerId(id)));
+    assert_eq!(
+        spare_after(TIMEOUTS.repair_delay),
+        both[..1],
+        "its host is reusable after the delay"
+    );
+}
+
+#[test]
+fn a_spare_keeps_to_a_host_of_its_own_also_without_a_repair_delay() {
+    let mut log = Log::new(4);
+    log.state.put_segment(short());
+    let servers = servers(&[(3, 5_000)]);
+    let mut spares = spares(&servers);
+    spares.retain(|candidate| [4, 5].contains(&candidate.server.0));
+    spares[0].topology = Topology { host: "host-1".to_owned(), ..Topology::default() };
+    let timeouts = Timeouts { repair_delay: 0, ..TIMEOUTS };
+    let world = World { timeouts, ..world(&log.state, &servers, &spares, NOW) };
+    assert_eq!(learners(&Planner::default().plan(&world)), [LearnerSource::Spare(ServerId(5))]);
+}
+
+#[test]
+fn a_spare_that_is_low_on_space_is_none() {
+    let mut log = Log::new(6);
+    log.state.put_segment(short());
+    let servers = servers(&[(3, 31_000)]);
+    let taken = |low: &[u64]| {
+        let mut spares = spares(&servers);
+        for spare in &mut spares {
+            spare.low = low.contains(&spare.server.0);
+        }
+        learners(&Planner::default().plan(&world(&log.state, &servers, &spares, NOW)))
+    };
+    assert_eq!(taken(&[4]), [LearnerSource::Spare(ServerId(5))]);
+    assert_eq!(taken(&[4, 5, 6]), []);
+}
+
+#[test]
+fn a_copy_that_fits_on_no_server_does_not_go_back_and_forth() {
+    let mut log = Log::new(4);
+    let (delay, mut planner) = (TIMEOUTS.repair_delay, Planner::default());
+    let servers = servers(&[]);
+    // Only the server that currently holds the learner is low on space.
+    let mut removed = |replica, server: u64, epoch, now| {
+        let learner = Member { replica: ReplicaId(replica), server: ServerId(server), fresh: true };
+        log.state.put_segment(SegmentRecord {
+            epoch: Epoch(epoch),
+            active: Some((Epoch(epoch), Token(0))),
+            former: Vec::new(),
+            learners: vec![learner],
+            ..short()
+        });
+        let mut spares = spares(&servers);
+        spares.retain(|candidate| [3, 4].contains(&candidate.server.0));
+        let low = BTreeSet::from([ServerId(server)]);
+        let world = World { low: &low, ..world(&log.state, &servers, &spares, now) };
+        changes(&planner.plan(&world)).len()
+    };
+    assert_eq!([removed(10, 3, 1, NOW), removed(10, 3, 1, NOW + delay)], [0, 1]);
+    let later = NOW + delay + 100;
+    assert_eq!([removed(11, 4, 2, later), removed(11, 4, 2, later + delay)], [0, 0]);
+}
+
+/// The spare can reach meta but not the primary.
+#[test]
+fn a_spare_that_never_becomes_a_member_is_tried_less_and_less_often_and_in_nobodys_way() {
+    let mut log = Log::new(4);
+    let (mut planner, servers) = (Planner::default(), servers(&[(3, 90_000)]));
+    let mut begun = |following: &[u64], now| {
+        let following = following.iter().map(|&id| member(id)).collect();
+        let record = SegmentRecord { learners: following, former: Vec::new(), ..short() };
+        log.state.put_segment(SegmentRecord { replicas: 4, ..record });
+        let mut spares = spares(&servers);
+        spares.retain(|candidate| candidate.server == ServerId(4));
+        learners(&planner.plan(&world(&log.state, &servers, &spares, now))).len()
+    };
+    let times = (0..60_000).step_by(700).filter(|at| begun(&[], NOW + at) > 0).count();
+    assert!((4..8).contains(&times), "{times} times in a minute");
+    assert_eq!(begun(&[5], NOW + 120_000), 0, "another copy is being filled");
+    assert_eq!(begun(&[], NOW + 120_000), 1);
+}
+
+#[test]
+fn a_member_too_many_leaves_though_nobody_is_drained_any_more() {
+    let four = SegmentRecord { replicas: 3, ..record(&[1, 2, 3, 4]) };
+    assert_eq!(changes(&plan(&four, &[], false)), [SetChange::Remove { replica: ReplicaId(4) }]);
+}
+
+#[test]
+fn a_learner_whose_server_has_no_space_gives_its_place_to_a_spare_after_the_delay() {
+    let record = SegmentRecord { former: Vec::new(), learners: vec![member(3)], ..short() };
+    let mut log = Log::new(6);
+    log.state.put_segment(record);
+    let servers = servers(&[]);
+    let low = [3, 4].map(ServerId).into();
+    // A cordoned server is not a spare, but still reports low space.
+    let mut spares = spares(&servers);
+    spares.retain(|candidate| candidate.server != ServerId(3));
+    spares[2].low = true;
+    let mut planner = Planner::default();
+    let mut plan = |state: &State, now| {
+        let spares = spares.as_slice();
+        let world = World { low: &low, ..world(state, &servers, spares, now) };
+        planner.plan(&world)
+    };
+    assert_eq!(plan(&log.state, NOW), []);
+    assert_eq!(plan(&log.state, NOW + TIMEOUTS.repair_delay - 1), []);
+    let given_up = plan(&log.state, NOW + TIMEOUTS.repair_delay);
+    assert_eq!(changes(&given_up), [SetChange::Remove { replica: ReplicaId(3) }]);
+    // The former member could rejoin, but spares now take priority.
+    log.state.put_segment(SegmentRecord {
+        epoch: Epoch(2),
+        active: Some((Epoch(2), Token(0))),
+        ..short()
+    });
+    let next = plan(&log.state, NOW + TIMEOUTS.repair_delay + 100);
+    assert_eq!(learners(&next), [LearnerSource::Spare(ServerId(5))], "4 has no space either");
+}
+
+#[test]
+fn learners_that_cannot_be_filled_do_not_keep_a_servers_other_copies_away_for_good() {
+    let mut log = Log::new(3);
+    let crowded = SegmentRecord { former: Vec::new(), learners: vec![member(3)], ..short() };
+    for index in 0..LEARNERS_PER_SERVER_MAX {
+        log.state.put_segment(SegmentRecord { segment: segment(index), ..crowded.clone() });
+    }
+    log.state.put_segment(SegmentRecord { segment: segment(LEARNERS_PER_SERVER_MAX), ..short() });
+    let (mut servers, low) = (servers(&[]), BTreeSet::from([ServerId(3)]));
+    servers.retain(|server, _| server.0 <= 3);
+    let mut planner = Planner::default();
+    let mut plan = |now| {
+        let world = World { low: &low, ..world(&log.state, &servers, &[], now) };
+        planner.plan(&world)
+    };
+    assert_eq!(plan(NOW), []);
+    assert_eq!(plan(NOW + LOW_SPACE_DELAYS * TIMEOUTS.repair_delay - 1), []);
+    let given_up = changes(&plan(NOW + LOW_SPACE_DELAYS * TIMEOUTS.repair_delay));
+    assert_eq!(given_up.len(), 1, "one at a time: {given_up:?}");
+}
+
+#[test]
+fn no_more_learners_are_added_than_members_lack() {
+    let following = SegmentRecord { learners: vec![member(4)], ..short() };
+    assert_eq!(plan(&following, &[], false), []);
+    assert_eq!(plan(&following, &[(3, 90_000)], false), []);
+}
+
+#[test]
+fn a_former_member_that_is_back_does_not_wait_until_a_spare_is_filled() {
+    let begun = Member { fresh: true, ..member(4) };
+    let filling = SegmentRecord { learners: vec![begun], ..short() };
+    let both = SegmentRecord { learners: vec![begun, member(3)], former: Vec::new(), ..short() };
+    let (mut log, mut planner) = (Log::new(6), Planner::default());
+    let mut added = |record: &SegmentRecord, dead: &[(u64, Millis)]| {
+        log.state.put_segment(record.clone());
+        learners(&planner.plan(&world(&log.state, &servers(dead), &[], NOW)))
+    };
+    assert_eq!(added(&filling, &[]), [], "it left though its server lives");
+    assert_eq!(added(&filling, &[(3, 40_000)]), []);
+    assert_eq!(added(&filling, &[]), [LearnerSource::Former(ReplicaId(3))]);
+    assert_eq!(added(&both, &[]), []);
+    let inactive = SegmentRecord { active: None, ..filling.clone() };
+    assert_eq!(added(&inactive, &[(3, 1_000)]), []);
+    assert_eq!(added(&filling, &[(3, 40_000)]), []);
+    assert_eq!(added(&filling, &[]), [], "it left again, and the spare would begin anew");
+}
+
+/// Servers 1 to 3 hold 24 segments, all with their primary on server 1. Primary counts are sampled every
+/// second.
+#[test]
+fn a_server_that_leads_nothing_is_given_segments_one_by_one_once_all_has_been_well_for_long() {
+    let mut log = Log::new(3);
+    for index in 0..24 {
+        log.state.put_segment(SegmentRecord { segment: segment(index), ..record(&[1, 2, 3]) });
+    }
+    let (mut servers, mut planner) = (servers(&[]), Planner::default());
+    servers.retain(|server, _| server.0 <= 3);
+    let lead = |log: &Log| [1, 2, 3].map(|id| log.state.index.load(ServerId(id)).primaries);
+    let mut after = Vec::new();
+    for second in 0..200 {
+        let late = if second == 20 { Liveness::Suspect } else { Liveness::Alive };
+        servers.insert(ServerId(2), late);
+        for command in planner.plan(&world(&log.state, &servers, &[], second * 1_000)) {
+            let Command::ChangeSet(change) = &command else { panic!("{command:?}") };
+            let moved = change.segment;
+            log.run(command).expect("moved");
+            let mut record = log.state.segment(moved).expect("placed").as_ref().clone();
+            record.active = Some((record.epoch, record.token));
+            log.state.put_segment(record);
+        }
+        after.push(lead(&log));
+    }
+    assert_eq!((after[80], after[81]), ([24, 0, 0], [23, 1, 0]), "a minute after one was late");
+    assert!(after.windows(2).all(|pair| pair[0][0] - pair[1][0] <= 1), "one at a time");
+    let last = after[199];
+    assert!(last.iter().max() < last.iter().min().map(|least| least + 4).as_ref(), "{last:?}");
+    assert_eq!(after[150], last, "balancing converges");
+}
+
+#[test]
+fn a_spare_never_holds_a_copy_already() {
+    let retired = vec![member(4), member(5)];
+    let record = SegmentRecord { retired, ..short() };
+    let spare = LearnerSource::Spare(ServerId(6));
+    assert_eq!(learners(&plan(&record, &[(3, 30_000)], false)), [spare]);
+}
+
+#[test]
+fn what_is_left_over_goes_once_the_full_set_is_active() {
+    let full =
+        SegmentRecord { former: vec![member(4)], learners: vec![member(5)], ..record(&[1, 2, 3]) };
+    let inactive = SegmentRecord { active: None, ..full.clone() };
+    assert_eq!(plan(&inactive, &[], false), []);
+    let retired: Vec<_> = plan(&full, &[], false)
+        .into_iter()
+        .map(|c| match c {
+            Command::Retire { replica, .. } => replica.0,
+            other => panic!("{other:?}"),
+        })
+        .collect();
+    assert_eq!(retired, [4, 5]);
+}
+
+/// The last member that has to acknowledge a new token is dead, and the set at its floor.
+#[test]
+fn a_segment_that_waits_for_a_token_is_given_other_members() {
+    let record = SegmentRecord { token: Token(1), ..short() };
+    for stuck in [false, true] {
+        let plan = plan(&record, &[(2, 5_000)], stuck);
+        assert_eq!(learners(&plan), [LearnerSource::Former(ReplicaId(3))], "{stuck}");
+    }
+}
+
+#[test]
+fn a_server_is_not_given_more_learners_than_it_can_take() {
+    let mut log = Log::new(6);
+    for index in 0..2 * LEARNERS_PER_SERVER_MAX {
+        log.state.put_segment(SegmentRecord { segment: segment(index), ..short() });
+    }
+    let servers = servers(&[]);
+    let (state, spares) = (&log.state, &[][..]);
+    let world = self::world(state, &servers, spares, NOW);
+    let commands = Planner::default().plan(&world);
+    assert_eq!(learners(&commands).len(), LEARNERS_PER_SERVER_MAX as usize);
+}
+
+#[test]
+fn a_plan_is_bounded() {
+    let mut log = Log::new(6);
+    for index in 0..2_000 {
+        log.state.put_segment(SegmentRecord { segment: segment(index), ..record(&[1, 2, 3]) });
+    }
+    let servers = servers(&[(1, 2_000)]);
+    let (state, spares) = (&log.state, &[][..]);
+    let world = self::world(state, &servers, spares, NOW);
+    assert_eq!(Planner::default().plan(&world).len(), COMMANDS_MAX);
+}

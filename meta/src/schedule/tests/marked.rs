@@ -1,0 +1,230 @@
+//! Servers that are slow or drained.
+
+use super::*;
+use crate::state::rows::EventKind;
+
+/// Plans for one record where servers are slow.
+fn plan_with_slow(record: &SegmentRecord, slow: &[u64]) -> Vec<Command> {
+    plan_with(record, slow, &[])
+}
+
+/// Plans for one record with the given slow and draining servers.
+fn plan_with(record: &SegmentRecord, slow: &[u64], drained: &[u64]) -> Vec<Command> {
+    let mut log = Log::new(6);
+    log.state.put_segment(record.clone());
+    let of = |server: &u64| UpdateServer::of(ServerId(*server));
+    let marks = slow.iter().map(|server| UpdateServer { slow: Some(true), ..of(server) });
+    let drains = drained.iter().map(|server| UpdateServer { draining: Some(true), ..of(server) });
+    for update in marks.chain(drains) {
+        log.run(Command::UpdateServer(update)).expect("marked");
+    }
+    let servers = servers(&[]);
+    let mut spares = spares(&servers);
+    spares.retain(|spare| !drained.contains(&spare.server.0));
+    for spare in &mut spares {
+        spare.slow = slow.contains(&spare.server.0);
+    }
+    let (state, spares) = (&log.state, spares.as_slice());
+    let world = self::world(state, &servers, spares, NOW);
+    Planner::default().plan(&world)
+}
+
+#[test]
+fn a_slow_server_leads_nothing_and_is_no_member_where_two_others_are() {
+    let (remove, to) = (|id| SetChange::Remove { replica: ReplicaId(id) }, ReplicaId);
+    let three = record(&[1, 2, 3]);
+    let with_learner = SegmentRecord { learners: vec![member(4)], ..record(&[1, 2, 3]) };
+    let inactive = SegmentRecord { active: None, ..record(&[1, 2, 3]) };
+    for (case, record, slow, expected) in [
+        ("a member", &three, vec![3], vec![remove(3)]),
+        ("the primary", &three, vec![1], vec![SetChange::Replace { to: to(2) }]),
+        ("the primary and another", &three, vec![1, 2], vec![SetChange::Replace { to: to(3) }]),
+        ("all", &three, vec![1, 2, 3], vec![]),
+        ("none of its own", &three, vec![4], vec![]),
+        ("a learner", &with_learner, vec![4], vec![remove(4)]),
+        ("before it is active", &inactive, vec![3], vec![]),
+        ("one of two", &record(&[1, 2]), vec![2], vec![]),
+        ("the primary of two", &record(&[1, 2]), vec![1], vec![SetChange::Handover { to: to(2) }]),
+    ] {
+        assert_eq!(changes(&plan_with_slow(record, &slow)), expected, "{case}");
+    }
+}
+
+#[test]
+fn what_a_slow_or_dead_server_led_is_shared_among_the_others() {
+    let mut log = Log::new(6);
+    for index in 0..10 {
+        log.state.put_segment(SegmentRecord { segment: segment(index), ..record(&[1, 2, 3]) });
+    }
+    let servers = servers(&[(1, 1_000)]);
+    let plan = Planner::default().plan(&world(&log.state, &servers, &spares(&servers), NOW));
+    let to = |successor| SetChange::Replace { to: ReplicaId(successor) };
+    let successors = changes(&plan);
+    let count = |successor| successors.iter().filter(|change| **change == to(successor)).count();
+    assert_eq!((successors.len(), count(2), count(3)), (10, 5, 5));
+}
+
+#[test]
+fn what_a_slow_server_held_goes_to_a_spare_at_once() {
+    let spares = |record: &SegmentRecord, slow: &[u64]| learners(&plan_with_slow(record, slow));
+    // Replica 3 was removed. Its server is alive, so it rejoins once it is no longer slow.
+    assert_eq!(spares(&short(), &[3]), [LearnerSource::Spare(ServerId(4))]);
+    assert_eq!(spares(&short(), &[]), [LearnerSource::Former(ReplicaId(3))]);
+    let slow = LearnerSource::Slow(ReplicaId(3));
+    assert_eq!(spares(&short(), &[3, 4, 5, 6]), [slow], "no spare is fast");
+    // In a set of two, the slow member stays until a spare has caught up.
+    assert_eq!(spares(&record(&[1, 2]), &[2]), [LearnerSource::Spare(ServerId(3))]);
+    let filled = SegmentRecord { replicas: 2, floor: 1, ..record(&[1, 2, 3]) };
+    let only = SegmentRecord { replicas: 1, floor: 1, ..record(&[1]) };
+    assert_eq!(spares(&only, &[1]), [LearnerSource::Spare(ServerId(2))]);
+    let twice = SegmentRecord { replicas: 1, floor: 1, ..record(&[1, 2]) };
+    assert_eq!(changes(&plan_with_slow(&twice, &[1])), [SetChange::Replace { to: ReplicaId(2) }]);
+    assert_eq!(
+        changes(&plan_with_slow(&filled, &[2])),
+        [SetChange::Remove { replica: ReplicaId(2) }]
+    );
+}
+
+#[test]
+fn a_copy_on_a_drained_or_slow_server_is_better_than_none() {
+    let back = [LearnerSource::Former(ReplicaId(3))];
+    let all = [3, 4, 5, 6];
+    assert_eq!(learners(&plan_with(&short(), &[], &all)), back, "there is no spare");
+    assert_eq!(learners(&plan_with(&short(), &[], &[3])), [LearnerSource::Spare(ServerId(4))]);
+    let learns = SegmentRecord { learners: vec![member(3)], former: Vec::new(), ..short() };
+    assert_eq!(plan_with(&learns, &[], &all), [], "the learner stays until a spare exists");
+    assert_eq!(
+        changes(&plan_with(&learns, &[], &[3])),
+        [SetChange::Remove { replica: ReplicaId(3) }]
+    );
+    // A slow replica rejoins as a member only if fewer than two others remain.
+    let alone = SegmentRecord { replicas: 3, floor: 2, former: vec![member(3)], ..record(&[1]) };
+    assert_eq!(learners(&plan_with(&alone, &[2, 3, 4, 5, 6], &[])), back);
+    let aside = [LearnerSource::Slow(ReplicaId(3))];
+    assert_eq!(
+        learners(&plan_with(&short(), &[2, 3, 4, 5, 6], &[])),
+        aside,
+        "with two members it is a passive learner"
+    );
+    // With two draining servers and one spare, the former member is not re-added.
+    let one_spare = plan_with(&short(), &[], &[2, 3, 5, 6]);
+    assert_eq!(learners(&one_spare), [LearnerSource::Spare(ServerId(4))]);
+}
+
+#[test]
+fn a_slow_server_without_a_spare_follows_until_it_is_fast_or_needed() {
+    let follows = |members: &[u64]| SegmentRecord {
+        replicas: 3,
+        floor: 2,
+        learners: vec![member(3)],
+        aside: vec![ReplicaId(3)],
+        ..record(members)
+    };
+    let two = follows(&[1, 2]);
+    assert_eq!(plan_with_slow(&two, &[3, 4, 5, 6]), []);
+    let joins = [LearnerSource::Former(ReplicaId(3))];
+    assert_eq!(learners(&plan_with_slow(&two, &[4, 5, 6])), joins, "it is fast");
+    let needed = learners(&plan_with_slow(&follows(&[1]), &[2, 3]));
+    assert!(needed.contains(&joins[0]), "it is needed, whatever spares there are: {needed:?}");
+    let leaves = [SetChange::Remove { replica: ReplicaId(3) }];
+    let spare = plan_with_slow(&two, &[3, 5, 6]);
+    assert_eq!(
+        (changes(&spare), learners(&spare)),
+        (vec![], vec![LearnerSource::Spare(ServerId(4))])
+    );
+    assert_eq!(changes(&plan_with(&two, &[3, 4, 5, 6], &[3])), leaves, "it is drained");
+    assert_eq!(changes(&plan(&two, &[(3, 30_000)], false)), leaves, "it is gone");
+    // Passive learners do not use up learner slots, and resume joining only as slots allow.
+    let five = SegmentRecord {
+        replicas: 5,
+        former: vec![member(5)],
+        learners: vec![member(3), member(4)],
+        aside: vec![ReplicaId(3), ReplicaId(4)],
+        ..two
+    };
+    let back = [LearnerSource::Former(ReplicaId(5))];
+    assert_eq!(learners(&plan_with_slow(&five, &[3, 4, 6])), back);
+    let three =
+        SegmentRecord { learners: [member(6)].into_iter().chain(five.learners).collect(), ..five };
+    assert_eq!(learners(&plan_with_slow(&three, &[])).len(), 1, "there is room for one more");
+}
+
+#[test]
+fn a_copy_on_a_drained_server_is_not_taken_back_where_it_would_be_one_too_many_or_spares_are_busy()
+{
+    let whole = SegmentRecord { former: vec![member(4)], ..record(&[1, 2, 3]) };
+    assert_eq!(learners(&plan_with(&whole, &[], &[3, 4, 5, 6])), []);
+    let mut log = Log::new(6);
+    log.state.put_segment(short());
+    let drain = UpdateServer { draining: Some(true), ..UpdateServer::of(ServerId(3)) };
+    log.run(Command::UpdateServer(drain)).expect("accepted");
+    let servers = servers(&[]);
+    let mut spares = spares(&servers);
+    for spare in &mut spares {
+        spare.copies.learners = LEARNERS_PER_SERVER_MAX;
+    }
+    let plan = Planner::default().plan(&world(&log.state, &servers, &spares, NOW));
+    assert_eq!(plan, [], "the segment waits for a free learner slot");
+}
+
+#[test]
+fn a_drained_server_gives_each_copy_away_once_there_is_another() {
+    let (remove, replace) = (
+        |id| SetChange::Remove { replica: ReplicaId(id) },
+        |id| SetChange::Replace { to: ReplicaId(id) },
+    );
+    let three = record(&[1, 2, 3]);
+    let four = SegmentRecord { replicas: 3, ..record(&[1, 2, 3, 4]) };
+    let learns = SegmentRecord { learners: vec![member(4)], ..three.clone() };
+    let inactive = SegmentRecord { active: None, ..four.clone() };
+    let only = SegmentRecord { replicas: 1, floor: 1, ..record(&[1]) };
+    let spare = |id| vec![LearnerSource::Spare(ServerId(id))];
+    for (case, record, drained, sources, expected) in [
+        ("a member", &three, vec![3], spare(4), vec![]),
+        ("the primary", &three, vec![1], spare(4), vec![]),
+        ("two of three", &three, vec![1, 2], [spare(4), spare(5)].concat(), vec![]),
+        ("while its replacement catches up", &learns, vec![3], vec![], vec![]),
+        ("whose successor is drained, too", &learns, vec![3, 4], vec![], vec![remove(4)]),
+        ("once there is another", &four, vec![3], vec![], vec![remove(3)]),
+        ("that leads, once there is another", &four, vec![1], vec![], vec![replace(2)]),
+        ("two of four", &four, vec![2, 3], vec![], vec![remove(2)]),
+        ("before the set is active", &inactive, vec![3], vec![], vec![]),
+        ("with no server for it", &three, vec![3, 4, 5, 6], vec![], vec![]),
+        ("with the only copy", &only, vec![1], spare(2), vec![]),
+    ] {
+        let plan = plan_with(record, &[], &drained);
+        assert_eq!((learners(&plan), changes(&plan)), (sources, expected), "{case}");
+    }
+    // A former member on a draining server is not re-added, even though it is alive.
+    assert_eq!(learners(&plan_with(&short(), &[], &[3])), spare(4));
+}
+
+#[test]
+fn who_is_far_slower_than_its_peers_is_marked() {
+    let mut log = Log::new(6);
+    let (servers, mut planner) = (servers(&[]), Planner::default());
+    let edge = |observer: u64, subject: u64, micros| Edge {
+        observer: ServerId(observer),
+        subject: ServerId(subject),
+        micros,
+    };
+    let edges = [edge(1, 1, 900), edge(1, 2, 1_500), edge(1, 3, 200_000)];
+    let mut marked = Vec::new();
+    for now in (0..4_000).step_by(100) {
+        let (state, spares) = (&log.state, &[][..]);
+        let world = World { edges: &edges, ..world(state, &servers, spares, now) };
+        for command in planner.plan(&world) {
+            log.run(command).expect("applied");
+            marked.push(now);
+        }
+    }
+    assert_eq!(marked, [1_500], "once");
+    assert!(log.state.servers.get(&ServerId(3)).expect("registered").slow);
+    let told = log.state.events.iter().last().map(|(_, event)| event.kind);
+    assert_eq!(told, Some(EventKind::ServerSlow));
+}
+
+#[test]
+fn no_more_learners_are_asked_for_than_a_segment_may_have() {
+    assert_eq!(learners(&plan_with(&record(&[1, 2, 3]), &[], &[1, 2, 3])).len(), LEARNERS_MAX);
+}

@@ -1,0 +1,78 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! The read-only inputs shared by all scheduling jobs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidewater_proto::{ids::ServerId, record::SegmentRecord};
+
+use super::placement::Candidate;
+use crate::{
+    health::{
+        detector::{Liveness, Millis},
+        slowness::{Edge, Limits},
+    },
+    state::{State, rows::ServerRow},
+};
+
+/// Timeouts and thresholds used by the planner.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timeouts {
+    /// Time without a heartbeat after which a server is declared dead.
+    pub(crate) dead_after: Millis,
+    /// Time allowed for a former member to return before a spare replaces it.
+    pub(crate) repair_delay: Millis,
+    /// Time allowed for a live primary to activate its epoch.
+    pub(crate) activation: Millis,
+    pub(crate) slow: Limits,
+}
+
+/// The replicated state and server health at one instant.
+pub(crate) struct World<'a> {
+    pub(crate) state: &'a State,
+    /// Every registered server.
+    pub(crate) servers: &'a BTreeMap<ServerId, Liveness>,
+    /// Servers eligible for a new replica. May be empty when no segment needs repair.
+    pub(crate) spares: &'a [Candidate],
+    /// The current time on the failure detector's clock.
+    pub(crate) now: Millis,
+    pub(crate) timeouts: Timeouts,
+    /// Recent latency samples between servers.
+    pub(crate) edges: &'a [Edge],
+    /// Servers that are low on space and reject new data.
+    pub(crate) low: &'a BTreeSet<ServerId>,
+}
+
+impl World<'_> {
+    pub(super) fn liveness(&self, server: ServerId) -> Liveness {
+        // An unregistered server has been removed permanently.
+        self.servers.get(&server).copied().unwrap_or(Liveness::Dead { since: 0 })
+    }
+
+    pub(super) fn is_dead(&self, server: ServerId) -> bool {
+        self.liveness(server).is_dead()
+    }
+
+    pub(super) fn is_slow(&self, server: ServerId) -> bool {
+        self.state.servers.get(&server).is_some_and(|row| row.slow)
+    }
+
+    pub(super) fn is_draining(&self, server: ServerId) -> bool {
+        self.state.servers.get(&server).is_some_and(|row| row.draining)
+    }
+
+    /// Whether replicas may remain on `server`, which must be neither slow nor draining.
+    pub(super) fn may_stay(&self, server: ServerId) -> bool {
+        !self.state.servers.get(&server).is_some_and(ServerRow::gives_away)
+    }
+
+    pub(super) fn dead_for(&self, server: ServerId) -> Millis {
+        match self.liveness(server) {
+            Liveness::Dead { since } => self.now.saturating_sub(since),
+            Liveness::Alive | Liveness::Suspect | Liveness::Leaving => 0,
+        }
+    }
+
+    pub(super) fn live_members(&self, record: &SegmentRecord) -> usize {
+        record.members.iter().filter(|m| !self.is_dead(m.server)).count()
+    }
+}

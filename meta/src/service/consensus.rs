@@ -1,0 +1,176 @@
+//! Raft helpers for request handlers: proposals, linearizable reads and bounded waits.
+
+use std::{future::Future, time::Duration};
+
+use openraft::{
+    ReadPolicy,
+    async_runtime::watch::WatchReceiver,
+    errors::{
+        ChangeMembershipError, ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError,
+    },
+};
+
+use super::failure::Failure;
+use crate::{
+    node::{Node, group::Group, live::View},
+    raft::TypeConfig,
+    state::{
+        command::{Command, Proposal},
+        outcome::{Applied, Rejected},
+    },
+};
+
+/// Time allowed for a command to be committed and applied.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Retry interval while a new leader awaits its quorum or a membership change is in progress.
+const RETRY: Duration = Duration::from_millis(20);
+
+fn not_leader(forward: ForwardToLeader<TypeConfig>) -> Failure {
+    Failure::NotLeader { leader: forward.leader_node.map(|node| node.addr) }
+}
+
+fn write_failure(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Failure {
+    match error {
+        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => not_leader(forward),
+        // Includes entries overwritten locally by a new leader. Their outcome is unknown, because another
+        // node may still commit them.
+        other => Failure::Raft(other.to_string()),
+    }
+}
+
+fn is_in_progress(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> bool {
+    matches!(
+        error,
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::InProgress(_)
+        ))
+    )
+}
+
+fn read_failure(error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>) -> Failure {
+    match error {
+        RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)) => not_leader(forward),
+        other => Failure::Raft(other.to_string()),
+    }
+}
+
+impl Node {
+    /// Runs `work` until it completes, `limit` elapses or the node shuts down.
+    async fn bounded<T>(
+        &self,
+        limit: Duration,
+        late: Failure,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
+        tokio::select! {
+            done = tokio::time::timeout(limit, work) => done.map_err(|_| late),
+            () = self.closing.cancelled() => Err(Failure::Stopping),
+        }
+    }
+
+    /// Commits the command and applies it.
+    pub(crate) async fn propose(&self, command: Command) -> Result<Applied, Failure> {
+        let proposal = Proposal { now_ms: self.wall_ms(), command };
+        let written = self.commit(async {
+            loop {
+                match self.raft.client_write(proposal.clone()).await {
+                    Err(error) if self.awaits_lease(&error) => tokio::time::sleep(RETRY).await,
+                    done => return done,
+                }
+            }
+        });
+        Ok(written.await?.map_err(write_failure)?.data?)
+    }
+
+    /// Whether nothing was proposed because this leader has yet to hear from a quorum, as at the start
+    /// of its term.
+    fn awaits_lease(&self, error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> bool {
+        let unled = matches!(
+            error,
+            RaftError::APIError(ClientWriteError::ForwardToLeader(f)) if f.leader_id.is_none()
+        );
+        unled && self.check_leads().is_ok()
+    }
+
+    /// Waits for a change of the log to be committed.
+    pub(crate) async fn commit<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {
+        let late = Failure::NoQuorum { limit_ms: COMMIT_TIMEOUT.as_millis() as u64 };
+        self.bounded(COMMIT_TIMEOUT, late, work).await
+    }
+
+    /// Changes the Raft membership, retrying while another change is in progress.
+    pub(crate) async fn reconfigure<T, F>(
+        &self,
+        limit: Duration,
+        change: impl Fn() -> F,
+    ) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
+    {
+        let late = Failure::NoQuorum { limit_ms: limit.as_millis() as u64 };
+        let changed = self.bounded(limit, late, async {
+            loop {
+                match Box::pin(change()).await {
+                    Err(error) if is_in_progress(&error) => tokio::time::sleep(RETRY).await,
+                    done => return done,
+                }
+            }
+        });
+        changed.await?.map_err(write_failure)
+    }
+
+    /// Waits until the local state includes everything committed before the call, and returns the term. Fails
+    /// on a follower.
+    pub(crate) async fn linearized(&self) -> Result<u64, Failure> {
+        let read = self.commit(self.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await?;
+        read.map(|read| read.committed_leader_id().term).map_err(read_failure)
+    }
+
+    /// Fails if the leader lease has expired, in which case another node may have been elected.
+    pub(crate) async fn check_lease(&self) -> Result<(), Failure> {
+        let read = self.commit(self.raft.ensure_linearizable(ReadPolicy::LeaseRead)).await?;
+        read.map(|_| ()).map_err(read_failure)
+    }
+
+    /// Fails while the cluster, restored from a backup, waits for its chunkservers.
+    pub(crate) fn check_decides(&self) -> Result<(), Failure> {
+        match self.live.read().state.restoring() {
+            Some(_) => Err(Rejected::Restoring.into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the term if this node believes that it is the leader. Does not contact a quorum.
+    pub(crate) fn check_leads(&self) -> Result<u64, Failure> {
+        if let Some(term) = self.raft.led_term() {
+            return Ok(term);
+        }
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let members = metrics.membership_config.membership();
+        let leader = metrics.current_leader.and_then(|id| members.get_node(&id));
+        Err(Failure::NotLeader { leader: leader.map(|node| node.addr.clone()) })
+    }
+
+    /// Runs `check` after each state change until it returns a value. `what` names the condition in the
+    /// timeout error.
+    pub(crate) async fn wait_until<T>(
+        &self,
+        limit: Duration,
+        what: &'static str,
+        mut check: impl FnMut(&View) -> Option<T>,
+    ) -> Result<T, Failure> {
+        let mut moved = self.live.watch();
+        let late = Failure::Waiting { what, limit_ms: limit.as_millis() as u64 };
+        let found = self.bounded(limit, late, async {
+            loop {
+                moved.mark_unchanged();
+                if let Some(found) = check(&self.live.read()) {
+                    return Ok(found);
+                }
+                moved.changed().await.map_err(|_| Failure::Stopping)?;
+            }
+        });
+        found.await?
+    }
+}
