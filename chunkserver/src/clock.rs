@@ -4,10 +4,10 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::replica::Time;
 
-/// Source of time for leases. It counts time asleep, so that a machine that was suspended does not
-/// believe in leases that have run out.
+/// Time source for leases. Includes time spent suspended, so that a resumed machine does not rely on expired
+/// leases.
 pub trait Clock {
-    /// Now.
+    /// Returns the current time.
     fn now(&self) -> Time;
 }
 
@@ -22,12 +22,12 @@ impl Clock for BootClock {
     }
 }
 
-/// A clock that is set by hand.
+/// A manually advanced clock for tests and simulation.
 #[derive(Debug, Default)]
 pub struct SimClock(std::cell::Cell<u64>);
 
 impl SimClock {
-    /// Moves on.
+    /// Moves the clock forward by `by`.
     pub fn advance(&self, by: std::time::Duration) {
         self.0.set(self.0.get() + by.as_micros() as u64);
     }
@@ -39,7 +39,7 @@ impl Clock for SimClock {
     }
 }
 
-/// A clock that several read.
+/// Lets several owners share a clock.
 impl<C: Clock + ?Sized> Clock for std::rc::Rc<C> {
     fn now(&self) -> Time {
         (**self).now()
@@ -52,7 +52,7 @@ mod tests {
 
     use super::*;
 
-    /// The contract: a later reading is never smaller, and time goes on.
+    /// Checks that the clock advances and does not go backwards.
     fn contract(clock: &impl Clock, mut pass: impl FnMut()) {
         let first = clock.now();
         while clock.now() == first {
@@ -66,7 +66,7 @@ mod tests {
         contract(&BootClock, || {});
     }
 
-    /// In a time namespace (`time_namespaces(7)`) the clocks are as on a machine that has slept for so long.
+    /// Uses a time namespace (`time_namespaces(7)`) to simulate a long suspension.
     #[test]
     fn the_boot_clock_counts_time_asleep() {
         const ASLEEP: &str = "1000000";

@@ -1,4 +1,4 @@
-//! What a chunkserver is told when it starts.
+//! Start-up configuration of a chunkserver.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,26 +6,25 @@ use tidewater_proto::rpc::Topology;
 
 use crate::{replica::Timing, shard::RebuildRate, store::StoreConfig};
 
-/// Configuration of one chunkserver, validated by who reads it from a file.
+/// Configuration of one chunkserver. The caller validates the values.
 #[derive(Clone, Debug)]
 pub struct ChunkserverConfig {
     /// Meta nodes, `host:port`.
     pub meta: Vec<String>,
     /// Control address.
     pub listen: SocketAddr,
-    /// Data-plane addresses, one a shard; a port of 0 picks a free one.
+    /// Data-plane addresses, one per shard. Port 0 selects a free port.
     pub shard_listen: Vec<SocketAddr>,
-    /// Where others reach the server, if not at the addresses that it listens on; the ports are the same.
+    /// IP address to register in place of the listen addresses. The ports stay the same.
     pub advertise: Option<IpAddr>,
-    /// Where the server is.
+    /// The server's failure domains, used for placement.
     pub topology: Topology,
-    /// Folder, devices and bounds of the store.
+    /// Data directory, devices and limits of the store.
     pub store: StoreConfig,
-    /// Durations of the replication protocol; the same on every server.
+    /// Replication timeouts. Must be the same on every server.
     pub timing: Timing,
-    /// Rate at which learners are sent what they lack, per shard.
+    /// Per-shard rate limits for sending catch-up data to learners.
     pub rebuild: RebuildRate,
-    /// Rate at which stored bytes are read to see whether they are still right, per shard, while clients are idle; 0:
-    /// never.
+    /// Per-shard scrub rate while clients are idle. 0 disables scrubbing.
     pub scrub_bytes_per_second: u64,
 }

@@ -1,20 +1,20 @@
-//! Chunkserver: shards that hold copies of segments.
+//! The chunkserver stores segment replicas and serves client I/O.
 //!
-//! | module | noun |
+//! | module | responsibility |
 //! | --- | --- |
-//! | [`replica`] | one copy of a segment: the pure replication protocol |
-//! | [`store`] | journal, catalog, slots: where a shard's copies are kept |
+//! | [`replica`] | the replication protocol, as a pure state machine |
+//! | [`store`] | on-disk storage: journal, catalog and slots |
 //! | [`shard`] | the thread that owns a subset of the segments |
-//! | [`server`] | registration, heartbeats, records and reports |
-//! | [`config`] | what a chunkserver is told when it starts |
+//! | [`server`] | identity, registration, heartbeats and the control loop |
+//! | [`config`] | start-up configuration |
 //!
-//! INV-ACK, INV-LIN, INV-EPOCH, INV-FENCE and INV-LOG are kept by [`replica`], INV-SUM by [`store`] and
-//! the checks where frames come in, INV-BOUND by constants beside each queue.
+//! [`replica`] enforces INV-ACK, INV-LIN, INV-EPOCH, INV-FENCE and INV-LOG. [`store`] and the checks on
+//! incoming frames enforce INV-SUM. Each queue has a size limit (INV-BOUND). See
+//! docs/internals/invariants.md.
 
 mod clock;
 pub mod config;
-mod identity;
-mod load;
+
 pub mod replica;
 pub mod server;
 pub mod shard;
@@ -22,5 +22,6 @@ pub mod store;
 
 pub use clock::{BootClock, Clock, SimClock};
 pub use config::ChunkserverConfig;
-pub use identity::IdentityError;
+use server::identity;
+pub use server::identity::IdentityError;
 pub use server::{ServerError, ServerMetrics, run};

@@ -1,5 +1,5 @@
-//! Activation (rule 7): a new primary asks every member what it holds, takes the longest tail, and has
-//! it durable everywhere before it serves.
+//! Activation (rule 7): before serving, a new primary queries every member's log, adopts the longest tail and
+//! makes it durable on all members.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
@@ -12,11 +12,11 @@ use tidewater_proto::{
 
 use super::{Effect, Reason, Replica, Role, Time, Timing, serving::Serving};
 
-/// An epoch that is not served yet.
+/// State of a primary that is activating its epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Activation {
     pub(super) epoch: Epoch,
-    /// The other members, and when each was last heard.
+    /// The other members, with the time of each one's last message.
     others: BTreeMap<ReplicaId, Time>,
     answers: BTreeMap<ReplicaId, Answer>,
     fetching: Option<Fetching>,
@@ -24,12 +24,12 @@ pub(super) struct Activation {
     proposed_at: Option<Time>,
 }
 
-/// The longest tail on its way.
+/// Progress in fetching the longest log tail from another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Fetching {
     from: ReplicaId,
     last: Position,
-    /// The own log is the same up to here.
+    /// The local log matches that member's log up to this sequence.
     same: Sequence,
 }
 
@@ -44,8 +44,8 @@ impl Activation {
         self.others.keys().copied()
     }
 
-    /// Nobody is held to be silent before what was said is heard.
-    pub(super) fn listen(&mut self, now: Time, timing: &Timing) {
+    /// After a local stall, extends peer timeouts so that queued replies are read first.
+    pub(super) fn extend_timeouts(&mut self, now: Time, timing: &Timing) {
         for heard in self.others.values_mut() {
             *heard = timing.nearly(timing.silence, now).max(*heard);
         }
@@ -59,13 +59,13 @@ impl Activation {
 }
 
 impl<P: Clone> Replica<P> {
-    /// The record names this run of this copy primary of the promised epoch.
+    /// Becomes primary of the promised epoch. The record must name this replica and this process run.
     pub(super) fn lead(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let epoch = self.promised;
         match &self.role {
             Role::Activating(a) if a.epoch == epoch => return,
             Role::Serving(s) if s.epoch == epoch || s.epoch.next() == epoch => {
-                // No other primary can have been between: go on without activation.
+                // No other primary can have served in between, so activation is unnecessary.
                 self.reconfigure(now, out);
                 return;
             }
@@ -107,11 +107,11 @@ impl<P: Clone> Replica<P> {
         }
         activation.asked_at = now;
         if self.copying.is_some() {
-            // It would never be ready: nobody fills a primary.
+            // An incomplete replica can never activate, because primaries do not receive transfers.
             self.propose_removal_activating(now, self.id, Reason::CopyDamaged, out);
             return;
         }
-        // Who has answered is asked no more, and may have to wait for another's lease to run out.
+        // Only members that owe a reply can time out. The others are no longer being queried.
         let fetched = activation.fetching.map(|fetching| fetching.from);
         let owes = |replica| !activation.answers.contains_key(replica) || fetched == Some(*replica);
         let silent = activation
@@ -164,7 +164,7 @@ impl<P: Clone> Replica<P> {
             ToPrimary::Lost { partly } => {
                 self.propose_removal_activating(now, from, Reason::of_loss(partly), out);
             }
-            // An answer to an earlier epoch of this copy, or none that activation waits for.
+            // Activation does not use these messages.
             ToPrimary::Appended { .. }
             | ToPrimary::Mismatch { .. }
             | ToPrimary::Stale
@@ -175,7 +175,8 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Goes on when every member has answered and the own promises allow it.
+    /// Advances activation once all members have answered, the promise is durable and earlier local lease
+    /// grants have expired.
     pub(super) fn activation_progress(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let Role::Activating(activation) = &self.role else { return };
         let own_ready = self.promised_durable == self.promised
@@ -188,7 +189,7 @@ impl<P: Clone> Replica<P> {
         let commit = activation.answers.values().map(|a| a.commit).max().unwrap_or(self.commit);
         let longest = activation.answers.iter().max_by_key(|(_, a)| a.last);
         let longest = longest.map(|(&r, a)| (r, a.last)).filter(|(_, l)| *l > self.log.last());
-        // What any member knows to be committed is on every member, so it is in this log too.
+        // A committed entry is on every member, so the local log has it too.
         self.advance_commit(commit, out);
         match longest {
             None => self.settle(now, out),
@@ -202,8 +203,8 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Takes an entry of the longest tail. One that is here stays as it is: it may be committed, and on its
-    /// way to the disk again it would be missing for a while. What differs gives way.
+    /// Accepts an entry of the longest tail, replacing any conflicting entry. A matching entry is kept: it
+    /// may be committed, and rewriting it would leave it briefly non-durable.
     fn take_tail(
         &mut self,
         now: Time,
@@ -220,7 +221,7 @@ impl<P: Clone> Replica<P> {
             return;
         }
         let before = std::mem::replace(&mut fetching.same, at.sequence);
-        // What is on its way is not asked for again.
+        // The fetch is progressing, so postpone its retry.
         activation.asked_at = now;
         if !self.log.agrees(at) {
             self.truncate(before, out);
@@ -231,8 +232,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Has the longest tail: appends the epoch's first entry behind it. Once that is on every member, so
-    /// is all before it.
+    /// Appends the epoch's first entry after the adopted tail. Committing that entry commits the tail too.
     fn settle(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let Role::Activating(activation) = &self.role else { return };
         let epoch = activation.epoch;
@@ -252,7 +252,7 @@ impl<P: Clone> Replica<P> {
         serving.set_aside(&aside);
         self.role = Role::Serving(Box::new(serving));
         if token > self.token_durable {
-            // Raised while the epoch was being activated: no other record need come.
+            // The token was raised during activation. Persist it now, because no further record may arrive.
             self.promise(epoch, token, out);
         }
         self.append(

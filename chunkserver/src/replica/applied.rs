@@ -1,5 +1,5 @@
-//! Which client operations are in the log's committed prefix (rule 9), and where its epochs begin. A function of that
-//! prefix alone.
+//! Deduplication table for committed client operations (rule 9), and the first position of each epoch.
+//! Derived only from the committed log, so all replicas agree on it.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,13 +10,14 @@ use tidewater_proto::{
     peer::{AppliedSession, Past},
 };
 
-/// Most sessions remembered; beyond it the one that has done nothing for longest is forgotten.
+/// Maximum sessions tracked. The least recently active session is evicted first.
 const SESSIONS_MAX: usize = 1_024;
-/// Most operations remembered for one session; its lowest open number normally keeps it far below.
+/// Maximum operations tracked per session. The client's `lowest_open` normally keeps the count far lower.
 const OPS_MAX: usize = 65_536;
-/// Most operations remembered for all of them: a learner is told of all in one message, of 30 bytes each at most.
+/// Maximum operations tracked in total. The table must fit in one message to a learner, at up to 30 bytes per
+/// operation.
 const OPS_IN_ALL_MAX: usize = 131_072;
-/// Most epochs remembered.
+/// Maximum epochs tracked.
 const EPOCHS_MAX: usize = 64;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -26,29 +27,29 @@ struct Session {
     applied: BTreeMap<u64, Position>,
 }
 
-/// What the table says of an operation.
+/// Result of looking up an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Seen {
-    /// Not applied as far as the prefix goes.
+    /// Not in the committed log.
     New,
-    /// Applied by this entry.
+    /// Applied at this position.
     At(Position),
-    /// Too old to say.
+    /// No longer tracked, so the outcome is unknown.
     Forgotten,
 }
 
-/// What is remembered of the entries applied so far.
+/// Recent operations and epochs of the committed log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Applied {
     sessions: BTreeMap<SessionId, Session>,
-    /// Operations of all sessions.
+    /// Total number of operations in `sessions`.
     ops: usize,
     /// The first entry of each epoch.
     epochs: VecDeque<Position>,
 }
 
 impl Applied {
-    /// As it was saved when `last` was applied.
+    /// Restores a table that was saved at position `last`.
     pub(crate) fn load(saved: Past, last: Position) -> Self {
         let session = |s: AppliedSession| {
             let applied = s.applied.into_iter().collect();
@@ -58,13 +59,13 @@ impl Applied {
         let ops = sessions.values().map(|session| session.applied.len()).sum();
         let mut epochs = VecDeque::from(saved.epochs);
         if epochs.is_empty() && last.sequence > Sequence(0) {
-            // Saved before epochs were. Those of the last one's epoch are contiguous up to it.
+            // Older formats stored no epochs. Entries of the last epoch are contiguous up to `last`.
             epochs.push_back(Position { epoch: last.epoch, sequence: Sequence(0) });
         }
         Self { sessions, ops, epochs }
     }
 
-    /// For the catalog, and for learners.
+    /// Exports the table for the catalog or a learner.
     pub(crate) fn save(&self) -> Past {
         let session = |(&session, s): (&SessionId, &Session)| AppliedSession {
             session,
@@ -76,13 +77,14 @@ impl Applied {
         Past { sessions, epochs: self.epochs.iter().copied().collect() }
     }
 
-    /// Whether the entry that was given `at` is among those applied, which reach further; false also if that is forgotten.
+    /// Whether the entry applied at `at.sequence` has `at.epoch`. The sequence must already be applied.
+    /// Returns false if its epoch is no longer tracked.
     pub(crate) fn contains(&self, at: Position) -> bool {
         let first = self.epochs.iter().rev().find(|first| first.sequence <= at.sequence);
         first.is_some_and(|first| first.epoch == at.epoch)
     }
 
-    /// What is known of `op`.
+    /// Looks up whether `op` has been applied.
     pub(crate) fn seen(&self, op: OpId) -> Seen {
         let Some(session) = self.sessions.get(&op.session) else {
             return Seen::New;
@@ -93,7 +95,7 @@ impl Applied {
         session.applied.get(&op.number).map_or(Seen::New, |&at| Seen::At(at))
     }
 
-    /// Takes the next committed entry.
+    /// Records the next committed entry.
     pub(crate) fn take<P>(&mut self, entry: &Entry<P>) {
         if self.epochs.back().is_none_or(|first| first.epoch < entry.position.epoch) {
             self.epochs.push_back(entry.position);
@@ -130,7 +132,7 @@ impl Applied {
         while self.ops > OPS_IN_ALL_MAX {
             let busy = self.sessions.values_mut().filter(|session| !session.applied.is_empty());
             let Some(idlest) = busy.min_by_key(|session| last(session)) else { return };
-            // Whoever asks for one of them again is refused: it would be done twice else.
+            // Raise `lowest_open` so that retries of evicted operations are refused, not applied twice.
             let (number, _) = idlest.applied.pop_last().expect("not empty");
             idlest.lowest_open = number + 1;
             self.ops -= idlest.applied.len() + 1;
@@ -155,7 +157,7 @@ mod tests {
         }
     }
 
-    /// INV-BOUND: what a learner is told at the end of its copy fits into a frame.
+    /// INV-BOUND: the table sent to a learner at the end of a transfer fits in one frame.
     #[test]
     fn what_is_remembered_of_many_busy_sessions_fits_into_a_message() {
         let mut applied = Applied::default();
@@ -170,7 +172,11 @@ mod tests {
         let ops: usize = saved.sessions.iter().map(|s| s.applied.len()).sum();
         assert_eq!((ops, applied.ops), (OPS_IN_ALL_MAX, OPS_IN_ALL_MAX));
         let op = |session, number| OpId { session: SessionId(session), number };
-        assert_eq!(applied.seen(op(1, 1)), Seen::Forgotten, "else it would be done twice");
+        assert_eq!(
+            applied.seen(op(1, 1)),
+            Seen::Forgotten,
+            "an evicted operation must not be applied twice"
+        );
         assert_eq!(applied.seen(op(1, 4_097)), Seen::New);
         assert!(matches!(applied.seen(op(64, 1)), Seen::At(_)));
         const { assert!(OPS_IN_ALL_MAX * 30 + SESSIONS_MAX * 64 < 4 << 20) }

@@ -1,17 +1,16 @@
-//! Catch-up of a learner that the log no longer reaches (rule 8): chunks that changed since its own copy
-//! ended, beside the log.
+//! Chunk transfer to a learner that is too far behind to catch up from the log (rule 8). The primary sends
+//! images of the changed chunks alongside new log entries. Message and type names call a transfer a "copy".
 //!
-//! Each chunk is read once. Until it is, entries that change it are sent without their bytes: the image
-//! will show them. From then on they are sent whole, and the learner lays them over the image. So a
-//! learner never has to keep changes of a chunk that it does not have.
+//! Each chunk is read once. Until then, writes to it are sent without payload, because the image will include
+//! them. Later writes are sent in full and applied over the image. The learner therefore never buffers writes
+//! to a chunk that it does not have.
 //!
-//! That needs two things. Only committed entries are sent, for an image cannot be undone. And while a
-//! chunk is read, nothing is sent that was committed later: the learner has applied nothing that the
-//! image does not show. A read is short, because the turn for it is awaited before.
+//! This requires two restrictions. Only committed entries are sent, because an image cannot be rolled back.
+//! And entries committed during a chunk read are held until the image is sent, so that the learner is never
+//! ahead of the image. The hold is short because the rate limiter is awaited before the read.
 //!
-//! A copy that is cut off is begun anew, while reads, entries, images and answers of the one before are still under
-//! way. What an image shows and which entries need it is a matter of one copy, so each has a number, all that belongs
-//! to it bears it, and neither side takes anything that belongs to another.
+//! An interrupted transfer restarts while its reads and messages may still be in flight. All of these carry a
+//! [`CopyId`], and neither side accepts data from another transfer.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,42 +26,42 @@ use super::{
     serving::{Part, Peer},
 };
 
-/// Chunks sent before any of them is acknowledged.
+/// Maximum unacknowledged chunks per transfer.
 const WINDOW: usize = 4;
 
-/// Where a learner's own copy ended, and the chunks that it lacks although they have not changed since, by first and last.
-pub(super) type Own = (Sequence, Vec<(u32, u32)>);
+/// A learner's state: the sequence up to which it has data, and inclusive ranges of chunks that it has lost.
+pub(super) type LearnerState = (Sequence, Vec<(u32, u32)>);
 
 fn is_among(chunks: &[(u32, u32)], chunk: u32) -> bool {
     chunks.iter().any(|(first, last)| (*first..=*last).contains(&chunk))
 }
 
-/// A copy under way, at the primary.
+/// The primary's state for one outgoing transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct CopyOut {
+pub(super) struct OutgoingTransfer {
     id: CopyId,
-    /// Where the learner's own copy ended.
+    /// The learner has the data up to this sequence.
     have: Sequence,
-    /// Chunks that it lacks all the same.
+    /// Inclusive ranges of chunks to send even if unchanged since `have`.
     missing: Vec<(u32, u32)>,
     begun: bool,
     /// Chunks still to be read.
     queue: BTreeSet<u32>,
-    /// The next one is the first from here on, so that one that cannot be read holds up no other.
+    /// Round-robin cursor into `queue`, so that an unreadable chunk does not block the others.
     next: u32,
     reading: Option<u32>,
-    /// Chunks that could not be read, and since when.
+    /// Unreadable chunks, with the time of their first failure.
     unread: BTreeMap<u32, Time>,
     untaken: BTreeSet<u32>,
-    /// Highest commit point the learner may hear of now.
+    /// Highest commit point that may be sent to the learner. Frozen during a chunk read.
     cap: Sequence,
     ending: Option<Position>,
-    /// The learner had no room for what comes behind this.
+    /// The learner had no room for the entries after this sequence.
     lacks: Option<Sequence>,
 }
 
-impl CopyOut {
-    fn new(id: CopyId, (have, missing): Own, commit: Sequence) -> Self {
+impl OutgoingTransfer {
+    fn new(id: CopyId, (have, missing): LearnerState, commit: Sequence) -> Self {
         Self {
             id,
             have,
@@ -91,7 +90,7 @@ impl CopyOut {
         self.cap
     }
 
-    /// How far the learner may be sent entries.
+    /// Returns the highest sequence that may be sent, advancing it to `commit` unless a chunk is being read.
     pub(super) fn reach(&mut self, commit: Sequence) -> Sequence {
         if self.reading.is_none() {
             self.cap = commit;
@@ -99,7 +98,7 @@ impl CopyOut {
         self.cap
     }
 
-    /// An entry as the learner is sent it: without its bytes if images yet to be read show it.
+    /// Prepares an entry for the learner. A write becomes a no-op if images still to be sent include it.
     pub(super) fn as_sent<P: Clone>(&self, entry: &Entry<P>) -> Entry<P> {
         let shown = |chunk: u32| self.queue.contains(&chunk) || self.reading == Some(chunk);
         match &entry.change {
@@ -131,21 +130,21 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    fn copy_mut(&mut self, learner: ReplicaId, id: CopyId) -> Option<&mut CopyOut> {
+    fn copy_mut(&mut self, learner: ReplicaId, id: CopyId) -> Option<&mut OutgoingTransfer> {
         match &mut self.peer_mut(learner)?.part {
             Part::Copies(copy) if copy.id == id => Some(copy),
             Part::Copies(_) | Part::Member | Part::Probed | Part::Follows => None,
         }
     }
 
-    /// Whether a learner that speaks of `copy` is being sent another one: it will come to it.
+    /// Whether a different transfer has superseded `copy`, making the learner's message about it stale.
     pub(super) fn copies_other(&self, learner: ReplicaId, copy: CopyId) -> bool {
         let Role::Serving(s) = &self.role else { return false };
         let part = s.peers.get(&learner).map(|peer| &peer.part);
         matches!(part, Some(Part::Copies(current)) if current.id != copy)
     }
 
-    /// Asks every learner whose state is unknown how far it is.
+    /// Requests the log position of every learner whose state is unknown.
     pub(super) fn probe_learners(&mut self, out: &mut Vec<Effect<P>>) {
         let (last, commit) = (self.log.last(), self.commit);
         let Role::Serving(s) = &self.role else { return };
@@ -156,7 +155,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// A learner fell out of the log's reach.
+    /// Probes a learner again after the entries it needs were dropped from the log.
     pub(super) fn probe_again(&mut self, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
         if let Some(peer) = self.peer_mut(learner).filter(|p| !matches!(p.part, Part::Member)) {
             peer.part = Part::Probed;
@@ -164,12 +163,12 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Begins to fill a learner. A member that is not whole is none: what it holds is lost to the set.
+    /// Starts a transfer to a learner. A member that needs a transfer is reported as damaged instead.
     pub(super) fn start_copy(
         &mut self,
         now: Time,
         learner: ReplicaId,
-        own: Own,
+        own: LearnerState,
         out: &mut Vec<Effect<P>>,
     ) {
         let commit = self.commit;
@@ -181,25 +180,25 @@ impl<P: Clone> Replica<P> {
             return;
         }
         if !is_active || peer.aside {
-            // The learner may have been told of commits that are not known here yet. It asks again when it is probed. What
-            // a slow server cannot follow would only make it slower.
+            // Defer until the next probe. Before activation the learner may know a higher commit point than
+            // this primary, and a transfer to a slow server would slow it further.
             peer.part = Part::Probed;
             return;
         }
         s.copies = CopyId::after(s.copies, s.since);
         (peer.received, peer.durable) = (Sequence(0), Sequence(0));
         peer.flow.broken();
-        peer.part = Part::Copies(CopyOut::new(s.copies, own, commit));
+        peer.part = Part::Copies(OutgoingTransfer::new(s.copies, own, commit));
         out.push(Effect::PlanCopy { learner });
     }
 
-    /// A learner that is being filled lacks the entries behind `last`: it had no room for them. They are sent again, and
-    /// so is the end; where the log does not reach that far, the copy begins again.
+    /// Resends the entries after `last`, which the learner had no room for, and then the end of the transfer.
+    /// Restarts the transfer if the log no longer has them.
     pub(super) fn send_beside_copy(
         &mut self,
         now: Time,
         (learner, id): (ReplicaId, CopyId),
-        own: Own,
+        own: LearnerState,
         last: Position,
         out: &mut Vec<Effect<P>>,
     ) {
@@ -216,8 +215,8 @@ impl<P: Clone> Replica<P> {
         self.copy_progress(learner, out);
     }
 
-    /// A learner that is not whole has received so much: it counts for nothing but its flow. A copy that
-    /// this primary does not know of, or no more, begins again; a member that is not whole is none.
+    /// Handles an acknowledgement from an incomplete replica, which counts only for flow control. Starts a
+    /// new transfer if none is running.
     pub(super) fn take_ack_of_filling(
         &mut self,
         now: Time,
@@ -234,7 +233,7 @@ impl<P: Clone> Replica<P> {
                 self.serving_progress(now, out);
             }
             Part::Probed | Part::Follows | Part::Member => {
-                // If it lacks more it will not have this one, and says so.
+                // If the learner has also lost chunks, it rejects this transfer and lists them.
                 self.start_copy(now, learner, (have, Vec::new()), out);
             }
         }
@@ -266,7 +265,7 @@ impl<P: Clone> Replica<P> {
         self.copy_progress(learner, out);
     }
 
-    /// Goes on with every copy under way.
+    /// Advances all outgoing transfers.
     pub(super) fn copies_progress(&mut self, out: &mut Vec<Effect<P>>) {
         let Role::Serving(s) = &self.role else { return };
         let copies = s.peers.iter().filter(|(_, p)| matches!(p.part, Part::Copies(_)));
@@ -276,22 +275,22 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Sends what is committed, then awaits the turn for the next chunk, or ends the copy when nothing is
+    /// Sends committed entries, then requests a turn for the next chunk, or ends the transfer if none is
     /// left.
     pub(super) fn copy_progress(&mut self, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
         self.push(learner, out);
         let at = self.log.position(self.commit).unwrap_or(self.log.base());
         let applied = &self.applied;
         let Role::Serving(s) = &mut self.role else { return };
-        // Else a copy of the epoch before could have brought the learner entries without their bytes that are committed
-        // behind this end.
+        // Wait for activation: a transfer of the previous epoch may have sent payload-free entries beyond the
+        // current commit point.
         let may_end = s.is_active(self.commit);
         let Some(peer) = s.peers.get_mut(&learner) else { return };
         let acknowledged = peer.acknowledged();
         let Part::Copies(copy) = &mut peer.part else { return };
-        // Until it has taken some of what it lacked, the end would only have it sent that again.
+        // Until the learner accepts entries again, sending the end would only trigger another resend.
         let has_room = copy.lacks.is_none_or(|at| acknowledged > at || peer.sent <= at);
-        // The learner's log must reach as far as the next image and the end show.
+        // The learner must be sent all entries that the next image or the end covers.
         let lags = peer.sent < copy.cap;
         if !copy.begun || copy.reading.is_some() || copy.ending.is_some() || lags {
             return;
@@ -307,12 +306,12 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// There is time for the next chunk.
+    /// Reads the next chunk after the rate limiter has granted a turn.
     pub(super) fn copy_next(&mut self, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
         self.push(learner, out);
         let Some(peer) = self.peer_mut(learner) else { return };
         let Part::Copies(copy) = &mut peer.part else { return };
-        // Where the learner lags, its next acknowledgement goes on.
+        // If the learner lags, its next acknowledgement resumes the transfer.
         if !copy.begun || copy.reading.is_some() || peer.sent < copy.cap {
             return;
         }
@@ -341,8 +340,7 @@ impl<P: Clone> Replica<P> {
         self.serving_progress(now, out);
     }
 
-    /// The chunk is tried again later; the next tick goes on, so that one that stays unreadable is not
-    /// read over and over.
+    /// Requeues an unreadable chunk. The transfer resumes on the next tick, which avoids a tight retry loop.
     pub(super) fn copy_unread(&mut self, now: Time, learner: ReplicaId, id: CopyId, chunk: u32) {
         if let Some(copy) = self.copy_mut(learner, id).filter(|c| c.reading == Some(chunk)) {
             copy.reading = None;
@@ -365,8 +363,8 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// The learner's copy is whole as of `at`, of whichever end that was: it follows the log from now on.
-    pub(super) fn copy_is_whole(
+    /// Switches a learner to log replication after it reports its transfer complete as of `at`.
+    pub(super) fn copy_completed(
         &mut self,
         now: Time,
         learner: ReplicaId,
@@ -386,7 +384,7 @@ impl<P: Clone> Replica<P> {
         self.ask_leases(now, out);
     }
 
-    // ---------- at the learner ----------
+    // Learner side.
 
     pub(super) fn begin_copy(
         &mut self,
@@ -396,7 +394,7 @@ impl<P: Clone> Replica<P> {
         out: &mut Vec<Effect<P>>,
     ) {
         let own_end = self.copying.unwrap_or(self.commit);
-        // Numbers only rise: another one is of a connection that has ended since, or comes twice.
+        // Transfer ids increase, so an id at or below the current one is stale or duplicated.
         if have > own_end || copy <= self.copy {
             return;
         }
@@ -405,19 +403,19 @@ impl<P: Clone> Replica<P> {
             return;
         }
         if self.copying.is_none() && have < self.commit {
-            // Whole, and further than the primary thinks: the beginning comes late, and may be that of a copy which would
-            // get less far. A primary that means it hears how far this is.
+            // This replica is complete and further ahead than the primary assumes. The message may be stale,
+            // and accepting it could move the replica backwards, so report the current position instead.
             self.refuse(copy, out);
             return;
         }
         let missed = |chunk: &u32| is_among(&self.lacks, *chunk) && !follow.contains(chunk);
         if live.iter().any(missed) {
-            // The primary knows only where this one ended.
+            // The plan omits chunks that were lost locally, so list them for the primary.
             self.ask_again(copy, None, out);
             return;
         }
         let own = self.copying.is_none().then(|| self.freeze_point());
-        self.forsake_waiters(Sequence(0), out);
+        self.fail_waiters(Sequence(0), out);
         self.log.reset(at);
         self.destaged = at;
         (self.commit, self.durable) = (at.sequence, at.sequence);
@@ -443,32 +441,32 @@ impl<P: Clone> Replica<P> {
             out.push(Effect::TakeChunk { copy, chunk, changed, at, image });
             return;
         }
-        // Behind what is applied here already, or before the beginning of its copy.
+        // The image is older than the applied entries, or arrived before the start of its transfer.
         let is_lost = if is_filled { self.awaited.contains(&chunk) } else { copy != self.copy };
         if is_lost {
             self.ask_again(copy, None, out);
         }
     }
 
-    /// Part of a copy is lost, or an answer to it, and the primary would wait for ever: unlike a refusal this is said each
-    /// time, however little space there is.
+    /// Reports this replica's state after a transfer message was lost, because the primary would wait
+    /// forever. Unlike a refusal, this is sent every time and even without free space.
     pub(super) fn ask_again(
         &mut self,
         copy: CopyId,
         behind: Option<Position>,
         out: &mut Vec<Effect<P>>,
     ) {
-        // That one is asked for once the end of the copy before it is on the disk, however much of it comes until then.
+        // A missed transfer is requested once, after the previous transfer's end is durable.
         if self.begin_missed == Some(copy) {
             return;
         }
         let Role::Following(following) = &mut self.role else { return };
         following.refused = true;
         let primary = following.primary;
-        self.tell_state(primary, copy, behind, out);
+        self.report_state(primary, copy, behind, out);
     }
 
-    /// Whether this copy is being filled by that one, and its end is yet to come.
+    /// Whether `copy` is the current incoming transfer and its end has not arrived.
     fn is_filled_by(&self, copy: CopyId) -> bool {
         self.copying.is_some() && self.copy == copy && !self.copy_ends
     }
@@ -514,7 +512,7 @@ impl<P: Clone> Replica<P> {
             return;
         }
         self.lacks.clear();
-        // Some of the entries up to here came without their bytes: they must never be sent on.
+        // Drop the log up to here: some entries arrived without payload and must never be forwarded.
         self.destaged(at);
         if let Some(primary) = self.copied_from {
             self.send(primary, ToPrimary::CopyEnded { copy: self.copy, at }, out);

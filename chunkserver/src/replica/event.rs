@@ -1,4 +1,4 @@
-//! What can happen to a copy, and what it asks its driver to do.
+//! Inputs and outputs of the replica state machine.
 
 use tidewater_proto::{
     entry::Entry,
@@ -10,244 +10,244 @@ use tidewater_proto::{
 
 use super::Time;
 
-/// Names a client request while it is open at this server; chosen by the driver, never used twice.
+/// Identifies an open client request. Assigned by the driver and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// How far a copy is, for its disk.
+/// A replica's checkpoint state, stored with its chunks when they are destaged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FreezePoint {
     /// The commit point.
     pub at: Position,
-    /// Operations applied up to it.
+    /// Deduplication table as of `at`.
     pub applied: Past,
-    /// Highest sequence known to be committed that is durable in this copy's journal, and all before it.
+    /// Highest sequence up to which all entries are both committed and durable in the local journal.
     pub committed: Sequence,
 }
 
-/// Something that happened. Every event may come late or twice.
+/// An input to a replica. Any event may be delayed or duplicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event<P> {
-    /// The segment's Raft record as the server knows it now.
+    /// The server's latest version of the segment's Raft record.
     Configure(SegmentRecord),
-    /// Another copy says something.
+    /// A message from another replica.
     Message(Envelope<P>),
-    /// Everything persisted up to and with this record, counted from 1 in the order asked, is durable.
+    /// The first `n` records requested by [`Effect::Persist`] are durable.
     Persisted(u64),
-    /// A client asks something.
+    /// A client request.
     Request {
-        /// For the reply.
+        /// Identifies the request in its reply.
         id: RequestId,
-        /// What is asked.
+        /// The operation, with its epoch and fencing token.
         request: Request<P>,
-        /// Chunks it writes to that hold no data, by what is applied.
+        /// Chunks that the request writes to and that are unallocated in the applied state.
         fresh: Vec<u32>,
     },
-    /// The own server has room for so many new chunks on the way to this copy.
+    /// The number of new chunks that the local server allows in flight to this replica.
     Room(Room),
     /// The comparison asked for with [`Effect::Compare`] is done.
     Compared {
-        /// The request.
+        /// The compare-and-write request.
         id: RequestId,
-        /// Whether the block held what was expected.
+        /// Whether the block matched the expected data.
         equal: bool,
     },
-    /// The connection to this copy's server is up (again): what was sent before may be lost.
+    /// A connection to the given replica's server was established. Earlier messages may have been lost.
     Connected(ReplicaId),
-    /// The connection to this copy's server broke and could not be made again at once.
+    /// The given replica's server refused a connection.
     Refused(ReplicaId),
-    /// Time passes.
+    /// The periodic timer fired.
     Tick,
-    /// The driver has stood still until now: what others said meanwhile is yet to be heard.
+    /// The driver's event loop stalled, so peer messages may be waiting unread.
     StoodStill,
-    /// Everything up to here is in the chunks.
+    /// All entries up to this position have been written to the chunks.
     Destaged(Position),
     /// Answer to [`Effect::AwaitTurn`].
     Turn {
-        /// For whom.
+        /// The learner that may be sent more data.
         learner: ReplicaId,
     },
     /// Answer to [`Effect::PlanCopy`]: live chunks and their last changes as of the commit point.
     CopyPlan {
-        /// For whom.
+        /// The learner receiving the transfer.
         learner: ReplicaId,
-        /// Live chunks.
+        /// Each allocated chunk, with the sequence of its last change.
         chunks: Vec<(u32, Sequence)>,
     },
     /// Answer to [`Effect::ReadChunk`].
     CopyRead {
-        /// For whom.
+        /// The learner receiving the transfer.
         learner: ReplicaId,
-        /// For which copy.
+        /// Transfer id.
         copy: CopyId,
         /// Chunk within the segment.
         chunk: u32,
-        /// Its last change when the reading began.
+        /// Sequence of the chunk's last change when the read began.
         changed: Sequence,
-        /// Its content; none for a hole.
+        /// The chunk's data, or `None` for a hole.
         image: Option<P>,
     },
-    /// Answer to [`Effect::ReadChunk`]: it cannot be read now.
+    /// Answer to [`Effect::ReadChunk`]: the read failed.
     CopyUnread {
-        /// For whom.
+        /// The learner receiving the transfer.
         learner: ReplicaId,
-        /// For which copy.
+        /// Transfer id.
         copy: CopyId,
         /// Chunk within the segment.
         chunk: u32,
     },
-    /// Answer to [`Effect::TakeChunk`]: durable.
+    /// Answer to [`Effect::TakeChunk`]: the chunk is durable.
     ChunkTaken {
-        /// Of which copy.
+        /// Transfer id.
         copy: CopyId,
         /// Chunk within the segment.
         chunk: u32,
     },
-    /// Answer to [`Effect::EndCopy`]: durable.
+    /// Answer to [`Effect::EndCopy`]: the end of the transfer is durable.
     CopyEnded(Position),
 }
 
-/// What the driver must make durable, in the order asked.
+/// A record that the driver must make durable, in request order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Persist<P> {
-    /// An entry, and the commit point known with it.
+    /// A log entry.
     Entry {
-        /// The entry.
+        /// The entry to append.
         entry: Entry<P>,
-        /// Commit point.
+        /// The commit point when the entry was appended.
         commit: Sequence,
     },
-    /// The copy takes part in nothing older than `epoch`; writes with a lower token are refused.
+    /// A promise to reject older epochs and fencing tokens.
     Promise {
-        /// Epoch.
+        /// Lowest accepted epoch.
         epoch: Epoch,
-        /// Token.
+        /// Lowest accepted fencing token.
         token: Token,
     },
 }
 
-/// What the driver must do. All but `Persist` may be lost with the process.
+/// An action for the driver to execute. Any effect other than `Persist` may be lost in a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect<P> {
-    /// Make durable; answered by [`Event::Persisted`] with the count of these.
+    /// Make a record durable. Answered by [`Event::Persisted`] with the cumulative record count.
     Persist(Persist<P>),
-    /// Send to another copy.
+    /// Send a message to another replica.
     Send(Envelope<P>),
-    /// The entry is committed: it goes into the chunks, in this order.
+    /// Apply a committed entry to the store, in effect order.
     Apply(Entry<P>),
     /// Answer a client.
     Reply(RequestId, Reply),
-    /// Answer a client's read from what is applied now.
+    /// Answer a client's read from the current applied state.
     Read(RequestId, Extent),
-    /// Answer a client's question for extents from what is applied now.
+    /// Answer a client's extent query from the current applied state.
     Extents(RequestId, Extent),
-    /// Compare a block with what is applied now; answered by [`Event::Compared`].
+    /// Compare a block of the applied state with `expect`. Answered by [`Event::Compared`].
     Compare {
-        /// The request.
+        /// The compare-and-write request.
         id: RequestId,
-        /// One block.
+        /// The block to compare.
         extent: Extent,
-        /// What is expected there.
+        /// The expected data.
         expect: P,
     },
-    /// Ask the metadata cluster for a change of the set.
+    /// Propose a replica set change to the metadata cluster.
     Propose {
-        /// Epoch it is meant for.
+        /// The change applies only if the segment is still in this epoch.
         epoch: Epoch,
-        /// The change.
+        /// The proposed change.
         change: SetChange,
-        /// Why.
+        /// The reason recorded in the audit trail.
         reason: Reason,
     },
-    /// Tell the metadata cluster that this epoch and token are active and durable.
+    /// Report to the metadata cluster that this epoch and token are active and durable.
     Active {
-        /// Epoch served.
+        /// The epoch being served.
         epoch: Epoch,
-        /// Token durable; every write accepted with an older one is committed.
+        /// The durable fencing token. All writes accepted with older tokens are committed.
         token: Token,
     },
-    /// A piece of what a learner lacks could be sent, about a chunk; answered by [`Event::Turn`]
-    /// when there is time for it.
+    /// Ask the rate limiter for a turn to send about one chunk of catch-up data. Answered by [`Event::Turn`].
     AwaitTurn {
-        /// For whom.
+        /// The learner that is catching up.
         learner: ReplicaId,
     },
-    /// List the live chunks, at once; answered by [`Event::CopyPlan`].
+    /// List the allocated chunks synchronously. Answered by [`Event::CopyPlan`].
     PlanCopy {
-        /// For whom.
+        /// The learner receiving the transfer.
         learner: ReplicaId,
     },
-    /// Read a chunk as it is applied now, at once; answered by [`Event::CopyRead`] or
+    /// Start reading a chunk's current applied state immediately. Answered by [`Event::CopyRead`] or
     /// [`Event::CopyUnread`].
     ReadChunk {
-        /// For whom.
+        /// The learner receiving the transfer.
         learner: ReplicaId,
-        /// For which copy.
+        /// Transfer id.
         copy: CopyId,
         /// Chunk within the segment.
         chunk: u32,
-        /// Since when it cannot be read, if it was tried before.
+        /// Time of the first failed read of this chunk, if any.
         since: Option<Time>,
     },
-    /// A copy begins here: durably note that this copy is whole only up to `have`, and drop chunks
-    /// that are not `live`.
+    /// Start an incoming transfer: persist that this replica is complete only up to `have`, and drop the
+    /// chunks that are not `live`.
     BeginCopy {
-        /// Entries follow behind this one.
+        /// Log replication resumes after this position.
         at: Position,
-        /// Where the own copy ended.
+        /// This replica has the data up to this sequence.
         have: Sequence,
-        /// The primary's chunks.
+        /// Chunks allocated on the primary.
         live: Vec<u32>,
-        /// Those of them that come as images. All others are whole from the start, and what the log
-        /// changes in them may be destaged.
+        /// The live chunks that will be sent. All others are already complete, so writes to them may be
+        /// destaged.
         follow: Vec<u32>,
-        /// Where it stood before; none if the copy was begun before and the disk knows.
+        /// The replica's checkpoint before the transfer, or `None` if an interrupted transfer already stored
+        /// it.
         own: Option<FreezePoint>,
     },
     /// Store a chunk durably; answered by [`Event::ChunkTaken`].
     TakeChunk {
-        /// Of which copy.
+        /// Transfer id.
         copy: CopyId,
         /// Chunk within the segment.
         chunk: u32,
-        /// Its last change.
+        /// Sequence of the chunk's last change.
         changed: Sequence,
-        /// Commit point its content shows.
+        /// Commit point at which the image was read.
         at: Sequence,
-        /// Its content; none for a hole.
+        /// The chunk's data, or `None` for a hole.
         image: Option<P>,
     },
-    /// Durably note that the copy is whole as of `at`; answered by [`Event::CopyEnded`].
+    /// Persist that the replica is complete as of `at`. Answered by [`Event::CopyEnded`].
     EndCopy {
-        /// Entry the copy is whole at.
+        /// Last entry that the transfer covers.
         at: Position,
-        /// Applied operations as of it.
+        /// Deduplication table as of `at`.
         applied: Past,
     },
 }
 
-/// Why a primary asks for a change of its set.
+/// Why a primary proposes a replica set change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Reason {
-    /// The copy's server does not answer.
+    /// The replica's server does not respond.
     Silent,
-    /// The copy's server has no space for an entry that is under way.
+    /// The replica's server has no space for an in-flight entry.
     NoSpace,
-    /// The copy is lost or has forgotten entries it had acknowledged.
+    /// The replica is missing, or has lost entries that it acknowledged.
     CopyLost,
-    /// The copy has lost a part of what it had.
+    /// The replica has lost part of its data.
     CopyDamaged,
     /// The learner has caught up.
     CaughtUp,
 }
 
 impl Reason {
-    /// Why a copy leaves that is lost, or a part of it.
+    /// Returns the reason for a partial or total loss of a replica.
     pub fn of_loss(partly: bool) -> Self {
         if partly { Self::CopyDamaged } else { Self::CopyLost }
     }
 
-    /// What is proposed for it.
+    /// Returns the set change to propose for `replica`.
     pub fn change(self, replica: ReplicaId) -> SetChange {
         match self {
             Self::Silent | Self::NoSpace => SetChange::Remove { replica },
@@ -257,7 +257,7 @@ impl Reason {
         }
     }
 
-    /// For the audit trail.
+    /// The name recorded in the audit trail.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Silent => "silent",

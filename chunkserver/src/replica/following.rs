@@ -1,4 +1,4 @@
-//! The follower's side: members and learners behind a primary (rules 3, 5, 6).
+//! The follower role, used by non-primary members and by learners (rules 3, 5 and 6).
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use tidewater_proto::{
@@ -36,7 +36,7 @@ impl<P: Clone> Replica<P> {
         out: &mut Vec<Effect<P>>,
     ) {
         if let Role::Idle = self.role {
-            // A record that left this copy out, or another run of its own process, may be behind.
+            // The record that made this replica idle may be stale, so follow the sender.
             self.role = Role::Following(Following { primary: from, ..Following::default() });
         }
         let Role::Following(following) = &mut self.role else {
@@ -54,7 +54,7 @@ impl<P: Clone> Replica<P> {
             FromPrimary::Query => {
                 following.queried = true;
                 self.try_answer(now, out);
-                self.show_life(out);
+                self.send_keepalive(out);
             }
             FromPrimary::Fetch { from: first } => self.send_tail(from, first, out),
             FromPrimary::LeaseAsk { number } => {
@@ -68,19 +68,21 @@ impl<P: Clone> Replica<P> {
                 self.take_chunk(copy, (chunk, changed, at, image), out);
             }
             FromPrimary::CopyEnd { copy, at, applied } => self.end_copy(copy, at, applied, out),
-            // Taken before any role is looked at.
+            // Handled in `receive`, regardless of role.
             FromPrimary::LeaseReturn { .. } => {}
         }
     }
 
-    /// Whether entries of a copy, or of none, may be taken. One that is being filled takes those of the copy that was
-    /// begun in this run alone: others may be without bytes that only the other copy's images show.
+    /// Whether entries tagged with `copy` are acceptable. An incomplete replica accepts only entries of its
+    /// current transfer, because another transfer's entries may omit payloads that only that transfer's
+    /// images contain.
     fn belongs(&self, copy: CopyId) -> bool {
         let whole = self.copying.is_none() && copy == CopyId::NONE;
         whole || copy != CopyId::NONE && copy == self.copy
     }
 
-    /// What comes beside no copy says that the primary knows of none under way.
+    /// Forgets the transfer's sender once a message without a transfer id shows that the primary considers it
+    /// finished.
     fn follows_on(&mut self, copy: CopyId) {
         if copy == CopyId::NONE {
             self.copied_from = None;
@@ -131,18 +133,24 @@ impl<P: Clone> Replica<P> {
         self.acknowledge(out);
     }
 
-    /// Says once that what came, of a copy or of none, does not fit; the primary starts again from there.
+    /// Reports a mismatch once, so that the primary resumes from this replica's position.
     pub(super) fn refuse(&mut self, copy: CopyId, out: &mut Vec<Effect<P>>) {
-        self.object(copy, None, out);
+        self.report_mismatch(copy, None, out);
     }
 
-    /// The same of entries. Beside a copy that is being made here only those are missing, not the copy.
+    /// Reports a log mismatch. During the current transfer, requests only the missing entries and not a
+    /// restart.
     pub(super) fn refuse_entries(&mut self, copy: CopyId, out: &mut Vec<Effect<P>>) {
         let behind = self.belongs(copy).then(|| self.log.last());
-        self.object(copy, behind, out);
+        self.report_mismatch(copy, behind, out);
     }
 
-    fn object(&mut self, copy: CopyId, behind: Option<Position>, out: &mut Vec<Effect<P>>) {
+    fn report_mismatch(
+        &mut self,
+        copy: CopyId,
+        behind: Option<Position>,
+        out: &mut Vec<Effect<P>>,
+    ) {
         let Role::Following(following) = &mut self.role else { return };
         if std::mem::replace(&mut following.refused, true) {
             return;
@@ -152,11 +160,11 @@ impl<P: Clone> Replica<P> {
             self.acknowledge(out);
             return;
         }
-        self.tell_state(primary, copy, behind, out);
+        self.report_state(primary, copy, behind, out);
     }
 
-    /// Says where this copy stands, whatever the primary takes it to have.
-    pub(super) fn tell_state(
+    /// Sends this replica's position: a transfer request if it is incomplete, otherwise a log mismatch.
+    pub(super) fn report_state(
         &self,
         to: ReplicaId,
         copy: CopyId,
@@ -173,13 +181,13 @@ impl<P: Clone> Replica<P> {
         self.send(to, message, out);
     }
 
-    /// Whether this is a learner that would not take what it asked for.
+    /// Whether this is a learner with no space for catch-up data.
     fn waits_for_space(&self) -> bool {
         let learns = |r: &super::RecordView| r.learners.contains(&self.id);
         self.room == Room::NONE && self.record.as_ref().is_some_and(learns)
     }
 
-    /// The log up to `sequence` is the primary's.
+    /// Records that the log matches the primary's up to `sequence`.
     fn matched(&mut self, sequence: Sequence) {
         if let Role::Following(following) = &mut self.role {
             following.refused = false;
@@ -193,7 +201,8 @@ impl<P: Clone> Replica<P> {
             return;
         }
         if self.copy == CopyId::NONE && !self.lacks.is_empty() && !self.waits_for_space() {
-            // A primary that only heard where this one ended would begin without them, and again.
+            // An acknowledgement cannot list lost chunks, so the primary would keep planning transfers
+            // without them.
             self.refuse(CopyId::NONE, out);
             return;
         }
@@ -210,7 +219,8 @@ impl<P: Clone> Replica<P> {
         self.tell_room(out);
     }
 
-    /// Acknowledges what there is, unless the primary has to be told something else first.
+    /// Sends an acknowledgement with the current space allowance, unless a mismatch or an activation query is
+    /// outstanding.
     pub(super) fn tell_room(&mut self, out: &mut Vec<Effect<P>>) {
         let Role::Following(following) = &self.role else { return };
         if !following.refused && !following.queried {
@@ -218,8 +228,8 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Answers what a primary of the promised epoch asked, once the epoch is durable and no older lease
-    /// of this member can be alive.
+    /// Answers pending lease requests and activation queries, once the promise is durable and any lease
+    /// granted to another primary has expired.
     pub(super) fn try_answer(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let Role::Following(following) = &mut self.role else {
             self.activation_progress(now, out);
@@ -241,9 +251,9 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// A member that may not answer yet, because an older lease may be alive, says that it is alive: it
-    /// acknowledges nothing.
-    fn show_life(&self, out: &mut Vec<Effect<P>>) {
+    /// Sends an empty acknowledgement while an activation query must wait, so that the primary does not time
+    /// this member out.
+    fn send_keepalive(&self, out: &mut Vec<Effect<P>>) {
         let Role::Following(following) = &self.role else { return };
         if following.queried && self.promised_durable == self.promised {
             let (received, durable) = (Sequence(0), Sequence(0));

@@ -1,4 +1,5 @@
-//! Leases (rule 6): who may answer reads, and what a member that gave its word must wait for.
+//! Read leases (rule 6). A primary serves reads only with a lease from every member, and a member answers a
+//! new primary only after its previous grant has ended.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -7,10 +8,10 @@ use tidewater_proto::ids::ReplicaId;
 
 use super::time::{Time, Timing};
 
-/// Requests whose time of sending is remembered; more than a lease's worth.
+/// Number of lease requests whose send time is kept. Covers more than one lease period.
 const ASKED_MAX: usize = 64;
 
-/// The holder's side: grants in hand.
+/// The leases that a primary holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Holder {
     /// Number and time of each request, oldest first. Time is read before the request is sent.
@@ -20,12 +21,12 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    /// Numbers continue behind those of an earlier holder of the same replica.
+    /// Continues request numbering from `last_number`, the last used by this replica as primary.
     pub(crate) fn new(last_number: u64) -> Self {
         Self { last_number, ..Self::default() }
     }
 
-    /// When leases were last asked for.
+    /// Time of the latest lease request.
     pub(crate) fn last_asked(&self) -> Option<Time> {
         self.asked.back().map(|(_, at)| *at)
     }
@@ -40,7 +41,7 @@ impl Holder {
         self.last_number
     }
 
-    /// A grant came in.
+    /// Records a grant. The lease runs from the time its request was sent.
     pub(crate) fn granted(&mut self, from: ReplicaId, number: u64, timing: &Timing) {
         let Some(&(_, sent)) = self.asked.iter().find(|(n, _)| *n == number) else {
             return;
@@ -50,23 +51,23 @@ impl Holder {
         *held = (*held).max(until);
     }
 
-    /// What `granter` gave counts no more: it may have been restarted, and cannot give another for a while.
+    /// Discards the lease from `granter`, which may have restarted and be temporarily unable to renew it.
     pub(crate) fn forget(&mut self, granter: ReplicaId) {
         self.until.remove(&granter);
     }
 
-    /// Whether every one of `granters` has given a lease that lasts beyond `now`.
+    /// Whether every one of `granters` has granted a lease that is valid at `now`.
     pub(crate) fn covers(&self, mut granters: impl Iterator<Item = ReplicaId>, now: Time) -> bool {
         granters.all(|g| self.until.get(&g).is_some_and(|&until| now < until))
     }
 
-    /// The highest number asked for, which is how leases are given back.
+    /// The latest request number. Returning it releases all leases up to that request.
     pub(crate) fn last_number(&self) -> u64 {
         self.last_number
     }
 }
 
-/// The granter's side: a word given.
+/// A lease that this member has granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Grant {
     pub(crate) holder: ReplicaId,
@@ -74,10 +75,10 @@ pub(crate) struct Grant {
     pub(crate) until: Time,
 }
 
-/// What the member has promised. It survives no restart, so a restarted member waits one full lease.
+/// A member's outstanding grant. Grants are not persisted, so a restarted member waits one full lease period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Granter {
-    /// A lease given by an earlier run of this process may last until then.
+    /// Latest possible expiry of a lease granted before the restart.
     restarted_until: Time,
     grant: Option<Grant>,
 }
@@ -87,20 +88,20 @@ impl Granter {
         Self { restarted_until, grant: None }
     }
 
-    /// Gives `holder` a lease from `now` on.
+    /// Grants `holder` a lease starting at `now`.
     pub(crate) fn grant(&mut self, holder: ReplicaId, number: u64, now: Time, timing: &Timing) {
         let until = now.after(timing.lease);
         self.grant = Some(Grant { holder, number, until });
     }
 
-    /// `holder` gives back everything up to `number`.
+    /// Releases the grants to `holder` up to request `number`.
     pub(crate) fn returned(&mut self, holder: ReplicaId, number: u64) {
         if self.grant.is_some_and(|g| g.holder == holder && g.number <= number) {
             self.grant = None;
         }
     }
 
-    /// Whether nobody but `next` can hold a lease of this member at `now`.
+    /// Whether no replica other than `next` can hold a lease from this member at `now`.
     pub(crate) fn is_free_for(&self, next: ReplicaId, now: Time) -> bool {
         now >= self.restarted_until && self.grant.is_none_or(|g| g.holder == next || now >= g.until)
     }

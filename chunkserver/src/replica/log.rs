@@ -8,10 +8,10 @@ use tidewater_proto::{
     ids::{Position, Sequence},
 };
 
-/// Room for twice as many entries is kept, however few there are.
+/// The buffer never shrinks below twice this many entries.
 const KEPT_MIN: usize = 64;
 
-/// A contiguous run of entries behind `base`.
+/// The contiguous entries after `base`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Log<P> {
     base: Position,
@@ -28,12 +28,12 @@ impl<P> Log<P> {
         log
     }
 
-    /// Everything up to here is in the chunks.
+    /// Position just before the first in-memory entry. All entries up to it are destaged.
     pub(crate) fn base(&self) -> Position {
         self.base
     }
 
-    /// The last entry.
+    /// Position of the last entry, or the base if the log is empty.
     pub(crate) fn last(&self) -> Position {
         self.entries.back().map_or(self.base, |e| e.position)
     }
@@ -52,8 +52,8 @@ impl<P> Log<P> {
         self.get(sequence).map(|e| e.position)
     }
 
-    /// Whether the log agrees with another one at `at`. Everything up to the base is committed, so it
-    /// agrees there with every log that has it.
+    /// Whether this log contains position `at`. Positions below the base always match, because they are
+    /// committed.
     pub(crate) fn agrees(&self, at: Position) -> bool {
         at.sequence < self.base.sequence || self.position(at.sequence) == Some(at)
     }
@@ -65,13 +65,13 @@ impl<P> Log<P> {
         self.entries.push_back(entry);
     }
 
-    /// Drops what is above `sequence`.
+    /// Drops the entries after `sequence`.
     pub(crate) fn truncate(&mut self, sequence: Sequence) {
-        assert!(sequence >= self.base.sequence, "what is in the chunks cannot be undone");
+        assert!(sequence >= self.base.sequence, "destaged entries cannot be truncated");
         self.entries.truncate((sequence.0 - self.base.sequence.0) as usize);
     }
 
-    /// Everything up to `base` is in the chunks now.
+    /// Drops the entries up to `base`, which have been destaged.
     pub(crate) fn advance_base(&mut self, base: Position) {
         while self.entries.front().is_some_and(|e| e.position.sequence <= base.sequence) {
             self.entries.pop_front();
@@ -79,14 +79,14 @@ impl<P> Log<P> {
         if base.sequence > self.base.sequence {
             self.base = base;
         }
-        // Of thousands of segments each has much to do once: none is to keep the room for that.
+        // Shrink after a burst, or thousands of segments would each keep their peak allocation.
         let kept = 2 * self.entries.len().max(KEPT_MIN);
         if self.entries.capacity() > 2 * kept {
             self.entries.shrink_to(kept);
         }
     }
 
-    /// Starts over behind `base`: a copy replaces what was there.
+    /// Empties the log and restarts it at `base`, for an incoming transfer.
     pub(crate) fn reset(&mut self, base: Position) {
         *self = Self { base, entries: VecDeque::new() };
     }

@@ -1,5 +1,5 @@
-//! One copy of a segment: the replication protocol as a pure state machine (rules 1 to 10 of
-//! docs/protocol.md). No clock, no I/O: [`Replica::step`] takes the time and an event and lists effects.
+//! The replication protocol for one segment replica, as a pure state machine. [`Replica::step`] takes the
+//! time and an event, and emits effects. Rule numbers refer to docs/internals/protocol.md.
 //!
 //! ```text
 //!                     record names it primary of a newer epoch, in this run
@@ -14,16 +14,16 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod activation;
+mod allocation;
 mod applied;
 mod catchup;
 mod event;
+mod flow;
 mod following;
 mod lease;
 mod log;
-mod pushing;
 mod requests;
 mod serving;
-mod space;
 mod time;
 
 #[cfg(test)]
@@ -44,35 +44,35 @@ pub use self::{
     time::{Time, Timing},
 };
 
-/// What a copy knows when its process starts.
+/// A replica's state as recovered from disk.
 #[derive(Clone, Debug)]
 pub struct Restored<P> {
-    /// Which copy.
+    /// The replica's id.
     pub id: ReplicaId,
-    /// Of which segment.
+    /// The segment that it replicates.
     pub segment: SegmentId,
-    /// Takes part in nothing older.
+    /// Highest promised epoch. Older epochs are rejected.
     pub promised: Epoch,
-    /// Token durable with it.
+    /// Highest durable fencing token.
     pub token: Token,
-    /// Everything up to here is in the chunks.
+    /// All entries up to this position are destaged.
     pub base: Position,
     /// Operations applied as of `base`.
     pub applied: Past,
     /// Entries above `base`.
     pub entries: Vec<Entry<P>>,
-    /// Those are in memory alone, and have to become durable once more.
+    /// Whether `entries` were salvaged into memory and must be journaled again.
     pub salvaged: bool,
     /// Highest commit point found on disk: a lower bound.
     pub commit: Sequence,
-    /// A copy into this replica was under way: it is whole only up to here.
+    /// If a transfer was interrupted, the sequence up to which the replica has data.
     pub copying: Option<Sequence>,
-    /// Chunks that it lacks although they have not changed since then, by first and last.
+    /// Inclusive ranges of lost chunks, which must be transferred even if unchanged.
     pub lacks: Vec<(u32, u32)>,
 }
 
 impl<P> Restored<P> {
-    /// A copy just made.
+    /// The state of a newly created replica.
     pub fn empty(id: ReplicaId, segment: SegmentId) -> Self {
         Self {
             id,
@@ -90,88 +90,88 @@ impl<P> Restored<P> {
     }
 }
 
-/// How a copy takes part in its segment.
+/// A replica's role in its segment.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Role<P> {
-    /// Not at all: no member, no learner, or the primary's run is another.
+    /// Not in the replica set, or named primary for a different process run.
     Idle,
-    /// As member or learner behind a primary.
+    /// A member or learner that follows a primary.
     Following(Following),
-    /// As the primary that has yet to activate its epoch.
+    /// A primary that is collecting the members' logs.
     Activating(Activation),
-    /// As the primary.
+    /// A primary that replicates its log. It serves clients once its first entry commits.
     Serving(Box<Serving<P>>),
 }
 
 /// State of a follower that lasts as long as the epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Following {
-    /// Who leads; known from the record or the first message of the epoch.
+    /// The primary, learned from the record or from the epoch's first message.
     primary: ReplicaId,
-    /// The log up to here was seen to be the primary's; a tail of an older epoch above it is not
-    /// acknowledged. The commit point is matched in any case.
+    /// The log matches the primary's up to this sequence, and always up to the commit point. Later entries
+    /// may be from an older epoch and are not acknowledged.
     matched: Sequence,
-    /// A mismatch was reported and nothing has fitted since.
+    /// A mismatch was reported and no message has matched since.
     refused: bool,
-    /// The primary asked what is held and has not been answered.
+    /// An activation query is waiting for an answer.
     queried: bool,
-    /// A lease was asked for that could not be given yet.
+    /// Number of a lease request that cannot be granted yet.
     asked: Option<u64>,
 }
 
-/// A write that was given a sequence here and whose client waits.
+/// A sequenced write whose client is waiting for the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Waiter {
     at: Position,
     id: RequestId,
 }
 
-/// What becomes durable with a persisted record.
+/// A journal record that is not yet durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Pending {
     Entry(Position),
     Promise(Epoch, Token),
 }
 
-/// One copy of a segment.
+/// The replication state machine for one replica. `P` is the payload type of writes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Replica<P> {
     id: ReplicaId,
     segment: SegmentId,
     run: RunId,
     timing: Timing,
-    /// Newest record heard of; none before the first.
+    /// The newest segment record received, if any.
     record: Option<RecordView>,
-    /// Highest epoch heard of; asked to be durable before anything of it is answered.
+    /// Highest epoch seen. It must be durable before anything in that epoch is acknowledged.
     promised: Epoch,
     promised_durable: Epoch,
     token_durable: Token,
     log: Log<P>,
-    /// Everything up to here is in the chunks; the log may reach further back, for learners.
+    /// All entries up to this position are destaged. The log may retain earlier ones for learners.
     destaged: Position,
-    /// Entries up to here are in the own journal.
+    /// Entries up to this sequence are durable in the local journal.
     durable: Sequence,
-    /// Commit point as far as known.
+    /// Highest sequence known to be committed.
     commit: Sequence,
-    /// What the own server has room for.
+    /// The local server's allowance for new chunks.
     room: Room,
     applied: Applied,
     granter: Granter,
-    /// Set while this copy is a learner whose content is being replaced: where the own copy ended.
+    /// While the replica is incomplete and needs a transfer, the sequence up to which it has data.
     copying: Option<Sequence>,
-    /// Chunks that are missing besides, until it is whole.
+    /// Inclusive ranges of lost chunks. Cleared when a transfer completes.
     lacks: Vec<(u32, u32)>,
-    /// The copy that was begun in this run last, and may be whole by now.
+    /// The latest incoming transfer since start-up, possibly finished.
     copy: CopyId,
-    /// Who sends it, until it has heard that all of it is here. A record from before, in which this is no learner, changes
-    /// nothing of that.
+    /// The transfer's sender, kept until it knows that the transfer is complete. Stored outside the role so
+    /// that a stale record cannot clear it.
     copied_from: Option<ReplicaId>,
-    /// Its end is on the way to the disk. Until it is there nothing of another copy is taken: the end would be taken for
-    /// that one's.
+    /// The transfer's end is being persisted. No other transfer may start meanwhile, or the completion would
+    /// be attributed to it.
     copy_ends: bool,
-    /// The beginning of another copy came meanwhile.
+    /// A transfer whose start was ignored while `copy_ends` was set.
     begin_missed: Option<CopyId>,
-    /// Chunks of it whose images are not durable here yet.
+    /// Chunks of the current transfer that are not yet durable.
     awaited: BTreeSet<u32>,
     role: Role<P>,
     waiters: VecDeque<Waiter>,
@@ -180,7 +180,7 @@ pub struct Replica<P> {
     lease_numbers: u64,
 }
 
-/// The part of the record that the protocol reads. Kept apart so that a copy's state is small and
+/// The fields of a segment record that the protocol uses. A separate type keeps the replica state small and
 /// hashable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct RecordView {
@@ -191,7 +191,7 @@ struct RecordView {
     primary_run: RunId,
     members: Vec<ReplicaId>,
     learners: Vec<ReplicaId>,
-    /// Learners that nobody waits for.
+    /// Learners on slow servers, which commits never wait for.
     aside: Vec<ReplicaId>,
     floor: usize,
     durability: Durability,
@@ -219,9 +219,10 @@ impl From<&SegmentRecord> for RecordView {
 }
 
 impl<P: Clone> Replica<P> {
-    /// A copy as found on disk at `now`, and the effects of finding it: its committed entries are
-    /// applied. It takes part only once a record or a primary says so, and answers an activation only
-    /// when every lease an earlier run may have given has run out.
+    /// Restores a replica and returns the effects that apply its committed entries.
+    ///
+    /// The replica is idle until a record or a primary's message arrives. It answers an activation only after
+    /// any lease granted before the restart has expired.
     pub fn restore(
         found: Restored<P>,
         run: RunId,
@@ -272,7 +273,8 @@ impl<P: Clone> Replica<P> {
         (replica, out)
     }
 
-    /// Takes one event. Total: what does not fit the state changes nothing.
+    /// Handles one event and appends its effects to `out`. Events that do not apply to the current state are
+    /// ignored.
     pub fn step(&mut self, now: Time, event: Event<P>, out: &mut Vec<Effect<P>>) {
         match event {
             Event::Configure(record) => self.configure(now, &record, out),
@@ -299,12 +301,12 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Which copy this is.
+    /// The replica's id.
     pub fn id(&self) -> ReplicaId {
         self.id
     }
 
-    /// Of which segment.
+    /// The segment that this replica belongs to.
     pub fn segment(&self) -> SegmentId {
         self.segment
     }
@@ -314,14 +316,14 @@ impl<P: Clone> Replica<P> {
         self.log.position(self.commit).unwrap_or(self.log.base())
     }
 
-    /// What a destage round that freezes now must write beside the chunks.
+    /// The checkpoint that a destage round starting now must store with the chunks.
     pub fn freeze_point(&self) -> FreezePoint {
         let at = self.committed();
         let committed = self.commit.min(self.durable);
         FreezePoint { at, applied: self.applied.save(), committed }
     }
 
-    /// Whether it lacks what only a copy from a primary brings.
+    /// Whether the replica is incomplete and needs a chunk transfer from a primary.
     pub fn is_being_filled(&self) -> bool {
         self.copying.is_some()
     }
@@ -344,8 +346,8 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Whether a read that came now would be answered: it is the active primary and holds a lease of every
-    /// other member.
+    /// Whether this replica can serve reads: it is the active primary and has a lease from every other
+    /// member.
     pub fn answers_reads(&self, now: Time) -> bool {
         match &self.role {
             Role::Serving(s) => s.is_active(self.commit) && s.has_lease(now),
@@ -353,18 +355,18 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Whether it is the primary of its epoch, active or not yet.
+    /// Whether this replica is the primary, including during activation.
     pub fn leads(&self) -> bool {
         matches!(self.role, Role::Serving(_) | Role::Activating(_))
     }
 
-    /// Highest epoch this copy has promised to take part in.
+    /// Highest epoch that this replica has promised.
     pub fn promised(&self) -> Epoch {
         self.promised
     }
 
-    /// What a restored metadata cluster must know of this copy; `record` is the newest that this run was
-    /// told. What it has promised or asked to be durable counts, durable or not: another copy may know of it.
+    /// Describes this replica for a restored metadata cluster. `record` is the newest record received since
+    /// start-up. Includes state that is not yet durable, because other replicas may have seen it.
     pub fn report(&self, record: Option<SegmentRecord>) -> CopyReport {
         let told = self.record.as_ref().map_or(Token(0), |record| record.token);
         CopyReport {
@@ -389,7 +391,7 @@ impl<P: Clone> Replica<P> {
         self.log.above(self.commit)
     }
 
-    /// Copies this one talks to as primary.
+    /// The other members and learners that this primary communicates with. Empty for a non-primary.
     pub fn peers(&self) -> Vec<ReplicaId> {
         match &self.role {
             Role::Serving(s) => s.peers.keys().copied().collect(),
@@ -420,12 +422,12 @@ impl<P: Clone> Replica<P> {
         } else {
             self.step_down(out);
             self.role = Role::Idle;
-            // Nobody tells this copy what is committed any more: whoever leads does.
-            self.forsake_waiters(self.commit, out);
+            // An idle replica learns of no more commits, so clients must retry at the new primary.
+            self.fail_waiters(self.commit, out);
         }
     }
 
-    /// Records that nothing older than `epoch` is taken part in.
+    /// Persists a promise to reject epochs older than `epoch`.
     fn promise(&mut self, epoch: Epoch, token: Token, out: &mut Vec<Effect<P>>) {
         debug_assert!(epoch >= self.promised, "INV-EPOCH: a promise is never taken back");
         self.promised = epoch;
@@ -450,7 +452,7 @@ impl<P: Clone> Replica<P> {
         self.persist(Pending::Entry(position), record, out);
     }
 
-    /// Whether the entry that was given `at` is part of the log.
+    /// Whether the entry sequenced at `at` is still in the log or was applied.
     fn keeps(&self, at: Position) -> bool {
         match self.log.position(at.sequence) {
             Some(position) => position == at,
@@ -463,7 +465,7 @@ impl<P: Clone> Replica<P> {
         assert!(sequence >= self.commit, "INV-LOG: a committed entry is never dropped");
         self.log.truncate(sequence);
         self.durable = self.durable.min(sequence);
-        self.forsake_waiters(sequence, out);
+        self.fail_waiters(sequence, out);
     }
 
     fn persisted(&mut self, now: Time, count: u64, out: &mut Vec<Effect<P>>) {
@@ -475,7 +477,7 @@ impl<P: Clone> Replica<P> {
                     self.promised_durable = self.promised_durable.max(epoch);
                     self.token_durable = self.token_durable.max(token);
                 }
-                // An entry that was replaced since says nothing of the one now in its place.
+                // Ignore the completion if the entry has since been replaced.
                 Pending::Entry(at) if self.log.position(at.sequence) == Some(at) => {
                     self.durable = self.durable.max(at.sequence);
                 }
@@ -507,8 +509,8 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Answers the clients whose write was given a place in the log up to here. Where another entry has it now, what became
-    /// of the write only a retry can tell.
+    /// Replies to the writes sequenced up to `sequence`. A write whose entry was replaced fails, and the
+    /// client must retry to learn the outcome.
     fn settle_waiters(&mut self, sequence: Sequence, out: &mut Vec<Effect<P>>) {
         while let Some(&Waiter { at, id }) =
             self.waiters.front().filter(|w| w.at.sequence <= sequence)
@@ -520,19 +522,19 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// What became of writes that were given a place above `sequence` will not be known here.
-    fn forsake_waiters(&mut self, sequence: Sequence, out: &mut Vec<Effect<P>>) {
+    /// Fails the waiting writes after `sequence`, whose outcome this replica will not learn.
+    fn fail_waiters(&mut self, sequence: Sequence, out: &mut Vec<Effect<P>>) {
         let first = self.waiters.partition_point(|w| w.at.sequence <= sequence);
         for Waiter { id, .. } in self.waiters.drain(first..) {
             out.push(Effect::Reply(id, Reply::Refused(Refusal::Failed)));
         }
     }
 
-    /// The copy is no more: the effects answer everybody who waits for it.
+    /// Shuts the replica down. The returned effects fail all pending requests.
     pub fn end(mut self) -> Vec<Effect<P>> {
         let mut out = Vec::new();
         self.step_down(&mut out);
-        self.forsake_waiters(Sequence(0), &mut out);
+        self.fail_waiters(Sequence(0), &mut out);
         out
     }
 
@@ -552,7 +554,8 @@ impl<P: Clone> Replica<P> {
             return;
         }
         match message {
-            // It comes from a primary that may not know the newer epoch, or be the first to tell.
+            // Accept a lease return from any epoch: the former primary may be behind or ahead of this
+            // replica.
             PeerMessage::Primary(FromPrimary::LeaseReturn { number }) => {
                 self.granter.returned(from, number);
                 self.try_answer(now, out);
@@ -582,13 +585,13 @@ impl<P: Clone> Replica<P> {
         self.receive_as_follower(now, from, message, out);
     }
 
-    /// Who was not heard while nobody listened has time to be heard.
+    /// After a local stall, extends peer timeouts so that queued replies are read first.
     fn stood_still(&mut self, now: Time) {
         let timing = &self.timing;
         match &mut self.role {
             Role::Idle | Role::Following(_) => {}
-            Role::Activating(activation) => activation.listen(now, timing),
-            Role::Serving(serving) => serving.listen(now, timing),
+            Role::Activating(activation) => activation.extend_timeouts(now, timing),
+            Role::Serving(serving) => serving.extend_timeouts(now, timing),
         }
     }
 

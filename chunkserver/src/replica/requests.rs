@@ -1,5 +1,5 @@
-//! Requests of clients at the primary: checks, duplicates, reads that wait, compare-and-write
-//! (rules 2, 6, 9, 10).
+//! Client requests at the primary: fencing, deduplication, read ordering and compare-and-write (rules 2, 6, 9
+//! and 10).
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use tidewater_proto::{
@@ -11,11 +11,11 @@ use tidewater_proto::{
 
 use super::{Effect, Replica, RequestId, Role, Time, Waiter, applied::Seen, serving::Serving};
 
-/// Most writes that wait for their commit.
+/// Maximum writes waiting to commit.
 const WAITERS_MAX: usize = 4_096;
-/// Most reads that wait for earlier writes or a lease.
+/// Maximum reads waiting for earlier writes or a lease.
 const READS_MAX: usize = 1_024;
-/// Most compare-and-writes under way, and most writes held behind them.
+/// Limit on pending compare-and-writes, and separately on the writes that they block.
 const HOLDS_MAX: usize = 256;
 
 /// A read that waits for `after` to be committed, or for a lease.
@@ -26,7 +26,6 @@ pub(super) struct ParkedRead {
     kind: ReadKind,
 }
 
-/// What is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum ReadKind {
     Data(Extent),
@@ -36,31 +35,32 @@ enum ReadKind {
 
 /// A compare-and-write: writes to its block wait until it is decided.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Hold<P> {
+pub(super) struct PendingCompare<P> {
     id: RequestId,
     op: OpId,
-    /// It may be raised while the block is read: then the write comes too late (rule 2).
+    /// Checked again after the comparison, because the client may be fenced while the block is read (rule 2).
     token: Token,
     lowest_open: u64,
     extent: Extent,
     expect: P,
     data: P,
     fresh: Vec<u32>,
-    /// Compared once this is committed.
+    /// The comparison starts once this sequence is committed.
     after: Sequence,
     comparing: bool,
 }
 
-/// A write that may be held behind a compare-and-write or for room; checked again when it is let go.
+/// A write that is not yet sequenced. If it waits for a compare-and-write or for space, it is validated again
+/// afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Held<P> {
+pub(super) struct PendingWrite<P> {
     pub(super) id: RequestId,
     op: OpId,
     lowest_open: u64,
     epoch: tidewater_proto::ids::Epoch,
     token: tidewater_proto::ids::Token,
     change: Change<P>,
-    /// Chunks it writes to that held no data when it came.
+    /// The write's chunks that were unallocated when it arrived.
     pub(super) fresh: Vec<u32>,
 }
 
@@ -86,17 +86,25 @@ impl<P: Clone> Replica<P> {
             Action::Flush { acked } => self.flush(now, id, acked, out),
             Action::Write { extent, data } => {
                 let change = Change::Write { extent, data };
-                self.write(now, Held { id, op, lowest_open, epoch, token, change, fresh }, out);
+                self.write(
+                    now,
+                    PendingWrite { id, op, lowest_open, epoch, token, change, fresh },
+                    out,
+                );
             }
             Action::Zero { extent, discard } => {
                 let change = Change::Zero { extent, discard };
                 let fresh = Vec::new();
-                self.write(now, Held { id, op, lowest_open, epoch, token, change, fresh }, out);
+                self.write(
+                    now,
+                    PendingWrite { id, op, lowest_open, epoch, token, change, fresh },
+                    out,
+                );
             }
             Action::Compare { extent, expect, data } => {
                 let after = self.last_overlapping(extent);
                 let comparing = false;
-                let hold = Hold {
+                let hold = PendingCompare {
                     id,
                     op,
                     token,
@@ -113,7 +121,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Whether this copy serves `epoch` to holders of `token`.
+    /// Checks that this replica is the active primary of `epoch` and that `token` is current.
     fn admit(
         &self,
         epoch: tidewater_proto::ids::Epoch,
@@ -137,7 +145,7 @@ impl<P: Clone> Replica<P> {
         match token.cmp(&serving.token) {
             std::cmp::Ordering::Less => Err(Refusal::Fenced(serving.token)),
             std::cmp::Ordering::Equal => Ok(()),
-            // Raft has raised it and the record is on its way here.
+            // The client's token is newer than the local record, which will be updated shortly.
             std::cmp::Ordering::Greater => Err(Refusal::Busy),
         }
     }
@@ -181,7 +189,7 @@ impl<P: Clone> Replica<P> {
         self.serve_reads(now, out);
     }
 
-    /// Answers the reads, and compares for the holds, that wait for nothing any more.
+    /// Starts the reads and comparisons, and answers the flushes, whose commit and lease conditions are met.
     pub(super) fn serve_reads(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let commit = self.commit;
         let Role::Serving(serving) = &mut self.role else { return };
@@ -213,8 +221,8 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Sequences a write unless it was before, or a compare-and-write holds its block.
-    fn write(&mut self, now: Time, write: Held<P>, out: &mut Vec<Effect<P>>) {
+    /// Sequences a write, unless it is a duplicate or must wait for a compare-and-write or for space.
+    fn write(&mut self, now: Time, write: PendingWrite<P>, out: &mut Vec<Effect<P>>) {
         if self.is_duplicate(write.op, write.id, out) {
             return;
         }
@@ -236,16 +244,21 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Takes up a write that was held: epoch, token and duplicates may be others now.
-    pub(super) fn write_again(&mut self, now: Time, write: Held<P>, out: &mut Vec<Effect<P>>) {
+    /// Resumes a held write, checking its epoch, token and duplicate status again.
+    pub(super) fn write_again(
+        &mut self,
+        now: Time,
+        write: PendingWrite<P>,
+        out: &mut Vec<Effect<P>>,
+    ) {
         match self.admit(write.epoch, write.token) {
             Ok(()) => self.write(now, write, out),
             Err(refusal) => out.push(Effect::Reply(write.id, Reply::Refused(refusal))),
         }
     }
 
-    fn sequence(&mut self, now: Time, write: Held<P>, out: &mut Vec<Effect<P>>) {
-        let Held { id, op, lowest_open, change, fresh, .. } = write;
+    fn sequence(&mut self, now: Time, write: PendingWrite<P>, out: &mut Vec<Effect<P>>) {
+        let PendingWrite { id, op, lowest_open, change, fresh, .. } = write;
         let sequence = self.log.last().sequence.next();
         let Role::Serving(serving) = &mut self.role else { return };
         serving.new_chunks.sequenced(&fresh, sequence);
@@ -257,7 +270,8 @@ impl<P: Clone> Replica<P> {
         self.serving_progress(now, out);
     }
 
-    /// Answers, or lets wait, an operation that is in the log already (rule 9).
+    /// Detects a retry (rule 9) and either answers it or makes it wait for the original entry. Returns false
+    /// for a new operation.
     fn is_duplicate(&mut self, op: OpId, id: RequestId, out: &mut Vec<Effect<P>>) -> bool {
         match self.applied.seen(op) {
             Seen::At(position) => {
@@ -283,7 +297,7 @@ impl<P: Clone> Replica<P> {
         true
     }
 
-    fn compare(&mut self, now: Time, hold: Hold<P>, out: &mut Vec<Effect<P>>) {
+    fn compare(&mut self, now: Time, hold: PendingCompare<P>, out: &mut Vec<Effect<P>>) {
         if self.is_duplicate(hold.op, hold.id, out) {
             return;
         }
@@ -321,9 +335,9 @@ impl<P: Clone> Replica<P> {
                 out.push(Effect::Reply(id, Reply::Refused(Refusal::Fenced(token))));
             }
             (true, None) => {
-                let Hold { id, op, lowest_open, extent, data, fresh, .. } = hold;
+                let PendingCompare { id, op, lowest_open, extent, data, fresh, .. } = hold;
                 let change = Change::Write { extent, data };
-                let write = Held { id, op, lowest_open, epoch, token, change, fresh };
+                let write = PendingWrite { id, op, lowest_open, epoch, token, change, fresh };
                 self.sequence(now, write, out);
             }
             (true, Some(refusal)) => out.push(Effect::Reply(id, Reply::Refused(refusal))),

@@ -1,4 +1,4 @@
-//! The primary's side: sequencing, commitment, leases, silent and new members (rules 1 to 8).
+//! The primary role: commits, leases, and removal and promotion of peers (rules 1 to 8).
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{collections::BTreeMap, time::Duration};
@@ -11,17 +11,17 @@ use tidewater_proto::{
 
 use super::{
     Effect, Reason, Replica, Role, Time, Timing,
-    catchup::CopyOut,
+    allocation::NewChunks,
+    catchup::OutgoingTransfer,
+    flow::Flow,
     lease::Holder,
-    pushing::Flow,
-    requests::{Held, Hold, ParkedRead},
-    space::NewChunks,
+    requests::{ParkedRead, PendingCompare, PendingWrite},
 };
 
 /// A learner this close to the end of the log is proposed as a member.
 const CAUGHT_UP_ENTRIES: u64 = 256;
 
-/// What a primary knows of another copy.
+/// The primary's replication state for another replica.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Peer {
     pub(super) part: Part,
@@ -29,46 +29,49 @@ pub(super) struct Peer {
     pub(super) sent: Sequence,
     pub(super) received: Sequence,
     pub(super) durable: Sequence,
-    /// New chunks that may be under way to it behind `received`.
+    /// Number of new chunks that entries after `received` may allocate on the peer.
     pub(super) room: Room,
-    /// How much it is sent while it is a learner.
+    /// Flow control while the peer is catching up.
     pub(super) flow: Flow,
-    /// It is a learner that nobody waits for, for its server is slow: it follows as long as the log has what it lacks.
+    /// The peer is a learner on a slow server. Commits never wait for it, and it follows only while the log
+    /// has the entries it needs.
     pub(super) aside: bool,
-    /// A member that refused entries, and where it stood: it is sent the rest in bounded amounts.
+    /// Set when a member has refused entries, which are then resent under flow control.
     pub(super) refused: Option<Refused>,
-    /// When it was first asked what it has not answered. It may have been silent for long before, for nobody asked.
+    /// Time of the oldest unanswered request. Timeouts start here, because an idle peer has no reason to
+    /// send.
     pub(super) asked: Option<Time>,
     refused_since: Option<Time>,
-    /// It was to be a member, but took nothing more for long, for its server is busy with something else. It may be one when it
-    /// has what there was then.
+    /// End of the log when this learner stalled during promotion. It must reach this sequence before another
+    /// attempt.
     stuck_at: Option<Sequence>,
 }
 
-/// A member that lacked entries when it was last told of them.
+/// Retransmission state for a member that reported missing entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Refused {
     from: Sequence,
-    /// It had taken nothing since the time before: its journal is full. One entry at a time shows when there is room.
+    /// The member refused twice at the same position, so its journal is full. Send one entry at a time until
+    /// it has room.
     pub(super) again: bool,
     since: Time,
 }
 
-/// How a peer takes part.
+/// A peer's replication mode.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Part {
-    /// Every commit waits for it.
+    /// A member, whose acknowledgement every commit requires.
     Member,
-    /// Asked how far it is.
+    /// A learner whose position has been requested but is not yet known.
     Probed,
-    /// Learner that follows the log.
+    /// A learner that is catching up from the log.
     Follows,
-    /// Learner that is sent chunks beside the log.
-    Copies(CopyOut),
+    /// A learner that is receiving a chunk transfer as well as the log.
+    Copies(OutgoingTransfer),
 }
 
 impl Part {
-    /// Whether it is a learner that is sent the log.
+    /// Whether the peer is a learner that is being sent log entries.
     pub(super) fn streams(&self) -> bool {
         match self {
             Self::Follows => true,
@@ -78,11 +81,11 @@ impl Part {
     }
 }
 
-/// An epoch being served.
+/// State of a serving primary.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Serving<P> {
     pub(super) epoch: Epoch,
-    /// This copy has been primary without a break since this epoch.
+    /// First epoch of this replica's uninterrupted term as primary.
     pub(super) since: Epoch,
     pub(super) token: Token,
     /// Writes up to here may have been accepted with an older token.
@@ -91,22 +94,22 @@ pub(super) struct Serving<P> {
     activation: Sequence,
     pub(super) peers: BTreeMap<ReplicaId, Peer>,
     pub(super) leases: Holder,
-    /// Learner that is to be a member: commits and leases need it too until the outcome is known.
+    /// The learner being promoted. Commits and leases require it until the outcome is known.
     pub(super) adding: Option<ReplicaId>,
-    /// How far it was when it last got on, and when.
-    got_on: (Sequence, Time),
-    /// It was proposed, so that the epoch with it may be committed at any time.
+    /// Durable sequence and time of the last progress by `adding`.
+    progress: (Sequence, Time),
+    /// The promotion has been proposed, so `adding` may become a member at any moment.
     offered: bool,
     proposed_at: Option<Time>,
     reported_at: Option<Time>,
     pub(super) probed_at: Time,
     pub(super) reads: Vec<ParkedRead>,
-    pub(super) holds: Vec<Hold<P>>,
-    pub(super) held: Vec<Held<P>>,
+    pub(super) holds: Vec<PendingCompare<P>>,
+    pub(super) held: Vec<PendingWrite<P>>,
     pub(super) new_chunks: NewChunks<P>,
-    /// With durability `flush`: clients were told that entries up to here are written, committed or not.
+    /// With `flush` durability, the highest sequence acknowledged to clients. It may be uncommitted.
     told: Sequence,
-    /// The last copy begun.
+    /// Id of the most recently started transfer.
     pub(super) copies: CopyId,
 }
 
@@ -126,7 +129,7 @@ impl<P> Serving<P> {
             peers: BTreeMap::new(),
             leases: Holder::new(lease_numbers),
             adding: None,
-            got_on: Default::default(),
+            progress: Default::default(),
             offered: false,
             proposed_at: None,
             reported_at: None,
@@ -148,7 +151,7 @@ impl<P> Serving<P> {
         self.add(replica, Part::Probed, Sequence(0));
     }
 
-    /// These learners are those that nobody waits for.
+    /// Marks exactly these learners as slow, so that commits do not wait for them.
     pub(super) fn set_aside(&mut self, aside: &[ReplicaId]) {
         for (replica, peer) in &mut self.peers {
             peer.aside = aside.contains(replica);
@@ -161,7 +164,7 @@ impl<P> Serving<P> {
             sent: behind,
             received: Sequence(0),
             durable: Sequence(0),
-            // One at a time until it has said more.
+            // Allow one new chunk at a time until the peer reports its space.
             room: Room(1),
             flow: Flow::default(),
             aside: false,
@@ -182,14 +185,14 @@ impl<P> Serving<P> {
         matches!(peer.part, Part::Member) || self.adding == Some(replica)
     }
 
-    /// Whether `replica` may be a member already.
+    /// Whether `replica` is a member, or has been proposed and so may already be one.
     fn counts_for_good(&self, replica: ReplicaId) -> bool {
         let is_member = |peer: &Peer| matches!(peer.part, Part::Member);
         self.peers.get(&replica).is_some_and(is_member)
             || self.offered && self.adding == Some(replica)
     }
 
-    /// The other copies that every commit and every lease needs.
+    /// The peers required for every commit and every read lease.
     pub(super) fn required(&self) -> impl Iterator<Item = (ReplicaId, &Peer)> {
         self.peers.iter().map(|(&r, p)| (r, p)).filter(|(r, p)| self.counts(*r, p))
     }
@@ -203,8 +206,8 @@ impl<P> Serving<P> {
         1 + self.peers.values().filter(|p| matches!(p.part, Part::Member)).count()
     }
 
-    /// Nobody is held to be silent before what was said is heard.
-    pub(super) fn listen(&mut self, now: Time, timing: &Timing) {
+    /// After a local stall, extends peer timeouts so that queued replies are read first.
+    pub(super) fn extend_timeouts(&mut self, now: Time, timing: &Timing) {
         let silent = timing.nearly(timing.silence, now);
         let refused = timing.nearly(timing.refused, now);
         for peer in self.peers.values_mut() {
@@ -218,7 +221,7 @@ impl<P> Serving<P> {
 }
 
 impl<P: Clone> Replica<P> {
-    /// The record changed and this copy goes on as primary: in the same epoch, or in the next.
+    /// Applies a new record in which this replica remains primary, in the same epoch or the next.
     pub(super) fn reconfigure(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let (epoch, commit, last) = (self.promised, self.commit, self.log.last().sequence);
         let Some(record) = &self.record else { return };
@@ -233,22 +236,23 @@ impl<P: Clone> Replica<P> {
             }
         }
         for &replica in learners {
-            // It may have been a member, if the record between was missed.
+            // The learner may still be listed as a member here, if an intermediate record was missed.
             if s.peers.get(&replica).is_none_or(|known| matches!(known.part, Part::Member)) {
                 s.leases.forget(replica);
                 s.add_learner(replica);
             }
         }
         s.set_aside(&record.aside);
-        // One that is retired cannot be a member any more.
+        // Cancel the promotion of a learner that has left the record.
         if s.adding.is_some_and(|adding| !s.peers.contains_key(&adding)) {
             (s.adding, s.offered) = (None, false);
         }
-        // A record of the same epoch may be the answer to a refused proposal: it keeps its pace.
+        // Reset proposals only for a new epoch. A rejected proposal also returns a record, and must stay rate
+        // limited.
         if record_epoch > s.epoch {
             (s.adding, s.offered, s.proposed_at) = (None, false, None);
-            // A learner that heard of the epoch first has dropped what was sent of the one before, and what it has
-            // answered meanwhile was not taken here: nobody says either again.
+            // Restart transfers. If the learner saw the new epoch first, both sides have dropped messages
+            // that are never resent.
             for peer in s.peers.values_mut().filter(|p| matches!(p.part, Part::Copies(_))) {
                 peer.part = Part::Probed;
                 peer.flow.broken();
@@ -268,11 +272,11 @@ impl<P: Clone> Replica<P> {
         self.probe_learners(out);
         self.probe(now, out);
         self.serving_progress(now, out);
-        self.uncrowd(now, out);
+        self.resume_allocations(now, out);
     }
 
-    /// Stops leading: gives leases back and refuses what waits. Clients of writes that were sequenced
-    /// wait on: the next primary may commit them.
+    /// Stops serving, returns the leases and refuses unsequenced requests. Sequenced writes keep waiting,
+    /// because the next primary may commit them.
     pub(super) fn step_down(&mut self, out: &mut Vec<Effect<P>>) {
         let Role::Serving(serving) = std::mem::replace(&mut self.role, Role::Idle) else {
             return;
@@ -309,7 +313,7 @@ impl<P: Clone> Replica<P> {
         out: &mut Vec<Effect<P>>,
     ) {
         if let (ToPrimary::Stale, true) = (&message, epoch > self.promised) {
-            // Someone leads a newer epoch; the record will say who. Nothing of this one is served on.
+            // A newer epoch exists, so stop serving. The next record will name its primary.
             self.promise(epoch, self.token_durable, out);
             self.step_down(out);
             return;
@@ -345,7 +349,7 @@ impl<P: Clone> Replica<P> {
                     Some(have) => self.take_ack_of_filling(now, from, received, have, out),
                     None => self.take_ack(now, from, received, durable, out),
                 }
-                self.uncrowd(now, out);
+                self.resume_allocations(now, out);
             }
             ToPrimary::Mismatch { last, commit, copy } => {
                 if !self.copies_other(from, copy) {
@@ -360,7 +364,7 @@ impl<P: Clone> Replica<P> {
                 self.serve_reads(now, out);
                 self.propose_promotion(now, out);
             }
-            // A learner's server may yet have to hear that it is one, and will take up what is left.
+            // A damaged learner is reopened once its server receives the record that makes it a learner.
             ToPrimary::Lost { partly: true } if !self.is_member(from) => {}
             ToPrimary::Lost { partly } => self.propose_lost(now, from, partly, out),
             ToPrimary::CopyAsk { have, ref lacks, copy, behind: None } => {
@@ -372,8 +376,8 @@ impl<P: Clone> Replica<P> {
                 self.send_beside_copy(now, (from, copy), (have, lacks.clone()), last, out);
             }
             ToPrimary::CopyTaken { copy, chunk } => self.copy_taken(from, copy, chunk, out),
-            ToPrimary::CopyEnded { copy, at } => self.copy_is_whole(now, from, copy, at, out),
-            // A newer epoch was seen to before; the others answer an activation.
+            ToPrimary::CopyEnded { copy, at } => self.copy_completed(now, from, copy, at, out),
+            // The caller handles `Stale`, and the other two matter only during activation.
             ToPrimary::Stale | ToPrimary::Answer { .. } | ToPrimary::Tail { .. } => {}
         }
     }
@@ -391,16 +395,16 @@ impl<P: Clone> Replica<P> {
         let Some(peer) = s.peers.get_mut(&from) else { return };
         peer.flow.received(received);
         if let Part::Copies(_) = peer.part {
-            // From before the copy began.
+            // This acknowledgement predates the transfer.
             return;
         }
         let joins = matches!(peer.part, Part::Probed);
         if joins {
             if self.log.position(received.min(last)).is_none() {
-                // It lacks what is not in the log any more, and has no space for a copy: it is asked again later.
+                // The learner needs a transfer but has no space for one. It is probed again later.
                 return;
             }
-            // It holds the whole log as of the probe.
+            // The learner's log matched the probe.
             peer.part = Part::Follows;
             peer.sent = received.min(last);
             peer.flow.broken();
@@ -411,7 +415,7 @@ impl<P: Clone> Replica<P> {
             && received > refused.from
         {
             refused.again = false;
-            // It takes entries again, and nothing is saved up.
+            // Lift flow control once the member's backlog has been sent.
             peer.refused.take_if(|_| peer.sent == last);
         }
         self.push(from, out);
@@ -444,12 +448,12 @@ impl<P: Clone> Replica<P> {
                 return;
             }
             Part::Member => {
-                // All that is committed is there, and stays in the log until it is destaged.
+                // A member has all committed entries, so the commit point is always a valid place to resume.
                 peer.sent = if agrees { last.sequence } else { committed };
                 let before = peer.refused.filter(|refused| refused.from == peer.sent);
                 let since = before.map_or(now, |refused| refused.since);
                 let refused = Refused { from: peer.sent, again: before.is_some(), since };
-                // Where nothing is missing, it was only asked for anew.
+                // If no entries are missing, the member was only reporting its position.
                 peer.refused = (peer.sent != end).then_some(refused);
             }
             Part::Probed | Part::Follows if agrees => {
@@ -469,7 +473,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Commits what is durable everywhere and does what waited for it.
+    /// Commits the entries that are durable on all required replicas, and resumes the work waiting for them.
     pub(super) fn serving_progress(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let limit = self.commit_limit(now);
         let own = self.durable.min(limit);
@@ -495,8 +499,8 @@ impl<P: Clone> Replica<P> {
         self.propose_promotion(now, out);
     }
 
-    /// Reports epoch and token once active, the token durable and older writes committed; repeats until
-    /// the record shows it.
+    /// Reports the epoch and token once the epoch is active, the token is durable and writes with older
+    /// tokens are committed. Repeats until the record confirms them.
     fn report_active(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let (commit, durable) = (self.commit, self.token_durable);
         let shown = self.record.as_ref().and_then(|r| r.active);
@@ -526,7 +530,7 @@ impl<P: Clone> Replica<P> {
             self.probe(now, out);
         }
         self.propose_removal(now, out);
-        self.look_at_learners();
+        self.mark_near_learners();
         self.serving_progress(now, out);
     }
 
@@ -540,9 +544,11 @@ impl<P: Clone> Replica<P> {
         true
     }
 
-    /// Asks for a silent copy to be taken out, as long as the set stays at its floor; and for one that has no space for what
-    /// all commits wait for. The primary refuses what it knows to need space there, but a chunk that it still holds may have
-    /// been given back at the member.
+    /// Proposes removing a peer that is unresponsive, or a member that blocks commits for lack of space.
+    /// Never shrinks the membership below the floor.
+    ///
+    /// The primary normally refuses writes that a member has no space for, but the member may have freed a
+    /// chunk that is still allocated here.
     fn propose_removal(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let timing = self.timing;
         let floor = self.record.as_ref().map_or(usize::MAX, |r| r.floor);
@@ -551,7 +557,7 @@ impl<P: Clone> Replica<P> {
         let lasts = |since: Option<Time>, limit| since.is_some_and(|at| now.since(at) >= limit);
         let silent =
             |p: &Peer, silence, refused| lasts(p.asked, silence) || lasts(p.refused_since, refused);
-        // They were not asked at the same time.
+        // Use half the timeout, because the peers' timers started at different moments.
         let in_doubt = |p: &Peer| silent(p, timing.silence / 2, Duration::ZERO);
         let members = || s.peers.values().filter(|p| matches!(p.part, Part::Member));
         let alone = members().count() > 1 && members().all(in_doubt);
@@ -580,7 +586,7 @@ impl<P: Clone> Replica<P> {
         s.peers.get(&peer).is_some_and(|peer| matches!(peer.part, Part::Member))
     }
 
-    /// A copy is lost, or a part of it.
+    /// Proposes removing a replica that has lost some or all of its data.
     pub(super) fn propose_lost(
         &mut self,
         now: Time,
@@ -596,18 +602,18 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Proposes a learner that has caught up (rule 8). First commits need it, then it is waited for until
-    /// it has all that is committed, and only then is it proposed: so whenever the epoch with it is
-    /// committed, every committed entry is on it.
+    /// Promotes a caught-up learner (rule 8) in three steps: require it for new commits, wait until it has
+    /// all committed entries, then propose it. It therefore has every committed entry whenever the promotion
+    /// takes effect.
     fn propose_promotion(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let (commit, last, patience) =
+        let (commit, last, timeout) =
             (self.commit, self.log.last().sequence, self.timing.repeat * 2);
         let Role::Serving(s) = &mut self.role else { return };
         if !s.is_active(commit) {
             return;
         }
-        let answers = |p: &Peer| p.asked.is_none_or(|at| now.since(at) < patience);
-        // Without space it takes no new chunks: what waits for it must need none.
+        let answers = |p: &Peer| p.asked.is_none_or(|at| now.since(at) < timeout);
+        // A learner without space qualifies only if its outstanding entries allocate no chunks.
         let takes_all = |p: &Peer| {
             p.room != Room::NONE || p.durable >= commit && s.new_chunks.behind(p.durable) == 0
         };
@@ -615,24 +621,24 @@ impl<P: Clone> Replica<P> {
         let is_awaited = |p: &Peer| matches!(p.part, Part::Follows) && !p.aside;
         let follows = |p: &Peer| is_awaited(p) && answers(p) && takes_all(p) && gets_on(p);
         if let Some(peer) = s.adding.and_then(|adding| s.peers.get_mut(&adding)) {
-            if peer.durable > s.got_on.0 || peer.durable == last {
-                s.got_on = (peer.durable, now);
-            } else if now.since(s.got_on.1) >= self.timing.silence {
+            if peer.durable > s.progress.0 || peer.durable == last {
+                s.progress = (peer.durable, now);
+            } else if now.since(s.progress.1) >= self.timing.silence {
                 peer.stuck_at = Some(last);
             }
         }
-        // Nobody was told of it yet, so it can be let go as it was taken.
+        // A promotion that has not been proposed can be cancelled locally.
         if !s.offered && s.adding.is_some_and(|r| !s.peers.get(&r).is_some_and(follows)) {
             s.adding = None;
         }
         if s.adding.is_none() {
             let near = |p: &Peer| follows(p) && p.durable.0 + CAUGHT_UP_ENTRIES >= last.0;
-            // Reads will need its lease, which one that has just started cannot give yet.
+            // Reads will need the learner's lease, which it cannot grant just after a restart.
             let may_join =
                 |(r, p): &(&ReplicaId, &Peer)| near(p) && s.leases.covers([**r].into_iter(), now);
             let Some((&next, peer)) = s.peers.iter().find(may_join) else { return };
-            (s.adding, s.got_on) = (Some(next), (peer.durable, now));
-            // It is needed now, so it is sent all there is.
+            (s.adding, s.progress) = (Some(next), (peer.durable, now));
+            // Commits now wait for the learner, so send its backlog without flow control.
             self.push(next, out);
         }
         let Role::Serving(s) = &mut self.role else { return };
@@ -655,7 +661,7 @@ impl<P: Clone> Replica<P> {
             Role::Serving(s) => {
                 let Some(known) = s.peers.get_mut(&peer) else { return };
                 known.refused_since = None;
-                // It may have been another process, with another idea of its space.
+                // The peer may have restarted, so its space allowance may be stale.
                 known.room = known.room.min(Room(1));
                 known.sent = known.durable.max(self.commit.min(known.sent));
                 known.flow.broken();
@@ -672,7 +678,7 @@ impl<P: Clone> Replica<P> {
             Role::Following(following) => {
                 following.refused = false;
                 let leads = following.primary == peer;
-                // Answers may have been lost with the connection before, and nobody says them again.
+                // Replies lost with the old connection are not resent, so report the current state.
                 if self.copied_from == Some(peer) {
                     self.ask_again(self.copy, None, out);
                 } else if leads {
@@ -680,7 +686,7 @@ impl<P: Clone> Replica<P> {
                 }
             }
             Role::Idle if self.copied_from == Some(peer) => {
-                self.tell_state(peer, self.copy, None, out);
+                self.report_state(peer, self.copy, None, out);
             }
             Role::Activating(_) | Role::Idle => {}
         }

@@ -7,31 +7,31 @@ use std::time::Duration;
 pub struct Time(pub u64);
 
 impl Time {
-    /// This much later.
+    /// Returns this time plus `duration`, saturating on overflow.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(duration.as_micros() as u64))
     }
 
-    /// How long after `earlier`; zero if before it.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Durations of the protocol; the same on every server of a cluster.
+/// Replication timeouts. Must be the same on every server of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Timing {
-    /// How long a granter keeps its word.
+    /// Lease duration, as measured by the granter.
     pub lease: Duration,
-    /// How often leases are asked for.
+    /// Interval between lease renewals.
     pub renew: Duration,
-    /// A peer that does not answer for this long is silent.
+    /// A peer that leaves a request unanswered for this long is considered failed.
     pub silence: Duration,
-    /// A peer whose connection is refused for this long is silent.
+    /// A peer that refuses connections for this long is considered failed.
     pub refused: Duration,
-    /// How often an unanswered question or proposal is repeated.
+    /// Retry interval for unanswered requests and proposals.
     pub repeat: Duration,
 }
 
@@ -51,28 +51,28 @@ impl Default for Timing {
 const DRIFT_PERCENT: u32 = 5;
 
 impl Timing {
-    /// When something began that has all but lasted for `duration` at `now`: for one repetition more it does not count.
+    /// Returns the start time at which a timeout of `duration` would have one retry interval left at `now`.
     #[must_use]
     pub fn nearly(&self, duration: Duration, now: Time) -> Time {
         let lasted = duration.saturating_sub(self.repeat);
         Time(now.0.saturating_sub(lasted.as_micros() as u64))
     }
 
-    /// For how long all peers are silent before one of them is to be removed. The others have told meta by then whom they
-    /// hear no more, and it decides whether the primary goes.
+    /// Removal timeout when all members are unresponsive. The primary itself may be isolated, so this gives
+    /// the metadata cluster time to collect heartbeats and replace it.
     #[must_use]
     pub fn alone(&self) -> Duration {
         self.silence * 5 / 2
     }
 
-    /// For how long a member without space may take nothing before it is to be removed: its journal may be full, and then it takes
-    /// more once a round of destaging has ended.
+    /// Removal timeout for a member that has no space and accepts no entries. Long enough for a destage round
+    /// to empty a full journal.
     #[must_use]
     pub fn crowded(&self) -> Duration {
         self.silence * 100
     }
 
-    /// How long a holder may rely on a lease, counted from before it asked.
+    /// How long a primary may rely on a lease, counted from before it sent the request.
     #[must_use]
     pub fn holder_lease(&self) -> Duration {
         self.lease * (100 - DRIFT_PERCENT) / 100

@@ -1,20 +1,24 @@
-//! The server: holds the data folder, registers with the metadata cluster, starts the shards, and
-//! carries records to them and their reports back.
+//! Server start-up and shutdown: locks the data directory, registers with the metadata cluster and starts the
+//! shards.
 //!
-//! | module | noun |
+//! | module | responsibility |
 //! | --- | --- |
-//! | `liaison` | the control thread between the metadata cluster and the shards |
-//! | `outside` | what it has from outside: calls, clock, number of the run |
-//! | `vitals` | what a heartbeat says of the server |
-//! | `watch` | news of records, and who is to hear them (pure) |
-//! | `reports` | what shards report, as the cluster is told it (pure) |
+//! | `identity` | the data directory's identity file and lock |
+//! | `control_loop` | relaying between the metadata cluster and the shards |
+//! | `environment` | metadata RPCs, clock and run id, replaceable in tests |
+//! | `heartbeat` | statistics sent in heartbeats |
+//! | `load` | utilisation meter (pure) |
+//! | `watch` | converting watch updates to shard commands (pure) |
+//! | `reports` | converting shard reports to RPC requests (pure) |
 
-mod liaison;
-mod outside;
+mod control_loop;
+mod environment;
+mod heartbeat;
+pub(crate) mod identity;
+mod load;
 mod reports;
 #[cfg(test)]
 mod tests;
-mod vitals;
 mod watch;
 
 use std::{future::Future, io, net::SocketAddr, sync::Arc, thread::JoinHandle};
@@ -25,78 +29,78 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     config::ChunkserverConfig,
-    identity::{Folder, IdentityError, Membership},
     shard::{
         self, Commands, Hearing, Latencies, REPORTS_MAX, ShardCounters, ShardParts, ShardReport,
         ShardStart, UsageTable,
     },
     store::{self, OpenError, Recovered, ShardStore, Store},
 };
-use liaison::{Liaison, register};
-use outside::Outside;
-use vitals::Vitals;
+use control_loop::{ControlLoop, register};
+use environment::Environment;
+use heartbeat::HeartbeatStats;
+use identity::{Folder, IdentityError, Membership};
 
-pub use liaison::HEARTBEAT;
-pub use vitals::HEARS;
+pub use control_loop::HEARTBEAT;
+pub use heartbeat::HEARS;
 
-/// The server cannot start or go on.
+/// An error that prevents the server from starting or continuing.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// The data folder.
+    /// The data directory cannot be locked or identified.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The store.
+    /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] OpenError),
     /// An address cannot be bound.
-    #[error("listen on {address}")]
+    #[error("cannot listen on {address}")]
     Listen {
-        /// Which.
+        /// The listen address.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Others cannot reach an unspecified address, and none was given for them.
-    #[error("listening on {address}, the server needs an address to advertise")]
+    /// The server listens on a wildcard address and has no advertise address.
+    #[error("{address} is a wildcard address, so the server needs an address to advertise")]
     NoAdvertise {
-        /// Where it was to listen.
+        /// The wildcard address.
         address: SocketAddr,
     },
     /// The metadata cluster refused the registration.
     #[error("registration refused")]
     Register(#[source] MetaError),
     /// A thread cannot be started.
-    #[error("start a shard")]
+    #[error("cannot start a shard thread")]
     Thread(#[source] io::Error),
     /// At least one shard and one device are needed.
     #[error("a chunkserver needs at least one shard address and one device")]
     Nothing,
-    /// The journal, the catalog or every device failed; the process ends so that its copies are replaced.
+    /// The journal, the catalog or every device failed. The process exits so that its replicas are replaced.
     #[error("storage failed")]
     Failed,
 }
 
-/// What the metrics endpoint reads while the server runs.
+/// Live counters for the metrics endpoint.
 #[derive(Clone, Debug, Default)]
 pub struct ServerMetrics {
-    /// One a shard.
+    /// Counters of each shard.
     pub shards: Vec<Arc<ShardCounters>>,
-    /// What each program does on each volume.
+    /// Request counters by program and volume.
     pub usage: Arc<UsageTable>,
     store: Option<Arc<Store>>,
 }
 
 impl ServerMetrics {
-    /// The devices as they are now.
+    /// Returns the current capacity, usage and health of each device.
     #[must_use]
     pub fn devices(&self) -> Vec<rpc::Device> {
-        self.store.as_deref().map_or_else(Vec::new, vitals::devices)
+        self.store.as_deref().map_or_else(Vec::new, heartbeat::devices)
     }
 }
 
-/// Runs a chunkserver until `shutdown` resolves and others have taken over, which may take some seconds. `on_ready` is
-/// called once it is registered and serves.
+/// Runs a chunkserver until `shutdown` resolves and other servers have taken over, which may take a few
+/// seconds. Calls `on_ready` once the server is registered and serving.
 ///
 /// # Errors
 ///
@@ -110,26 +114,26 @@ pub async fn run(
         return Err(ServerError::Nothing);
     }
     check_addresses(&config)?;
-    // Its lock lasts as long as the threads.
-    let mut folder = Folder::open(&config.store.dir, || uuid::Uuid::new_v4().to_string())?;
-    let outside = Outside::real(&config.meta).map_err(ServerError::Register)?;
+    // The directory must stay locked until the shard threads have exited.
+    let mut directory = Folder::open(&config.store.dir, || uuid::Uuid::new_v4().to_string())?;
+    let environment = Environment::real(&config.meta).map_err(ServerError::Register)?;
     let (cancel, mut threads) = (CancellationToken::new(), Vec::new());
     tokio::pin!(shutdown);
     let started = tokio::select! {
-        started = start(config, &mut folder, outside, cancel.clone(), &mut threads) => {
+        started = start(config, &mut directory, environment, cancel.clone(), &mut threads) => {
             started.map(Some)
         }
         () = &mut shutdown => Ok(None),
     };
     let result = match started {
-        Ok(Some((liaison, mut reports))) => {
-            let vitals = &liaison.vitals;
+        Ok(Some((control_loop, mut reports))) => {
+            let stats = &control_loop.stats;
             on_ready(ServerMetrics {
-                shards: vitals.counters.clone(),
-                usage: Arc::clone(&vitals.usage),
-                store: Some(Arc::clone(&vitals.store)),
+                shards: stats.counters.clone(),
+                usage: Arc::clone(&stats.usage),
+                store: Some(Arc::clone(&stats.store)),
             });
-            liaison.run(&mut reports, shutdown).await
+            control_loop.run(&mut reports, shutdown).await
         }
         Ok(None) => Ok(()),
         Err(error) => Err(error),
@@ -142,30 +146,31 @@ pub async fn run(
 /// Opens the store, starts the shards, whose threads go into `threads`, and registers.
 async fn start(
     config: ChunkserverConfig,
-    folder: &mut Folder,
-    outside: Outside,
+    directory: &mut Folder,
+    environment: Environment,
     shutdown: CancellationToken,
     threads: &mut Vec<Thread>,
-) -> Result<(Liaison, mpsc::Receiver<ShardReport>), ServerError> {
+) -> Result<(ControlLoop, mpsc::Receiver<ShardReport>), ServerError> {
     let listeners = bind(&config.shard_listen)?;
-    let mut registration = registration(&config, folder, &outside, &listeners);
-    // A folder that knows its server is opened before the registration, so that from the moment the
-    // cluster counts on this run it serves.
-    if folder.identity.member.is_none() {
-        let joined = register(&*outside.control, &registration).await?;
-        folder.join(joined.member)?;
+    let mut registration = registration(&config, directory, &environment, &listeners);
+    // Only a new server registers before opening the store, to get its id. Others register last, when they
+    // are ready to serve.
+    if directory.identity.member.is_none() {
+        let joined = register(&*environment.control, &registration).await?;
+        directory.join(joined.member)?;
     }
-    let member = folder.identity.member.clone().expect("set above");
+    let member = directory.identity.member.clone().expect("set above");
     registration.cluster.clone_from(&member.cluster);
     registration.server = member.server.0;
     let identity = store::Identity { cluster: member.cluster.clone(), server: member.server };
     let store = Store::open(config.store.clone(), &identity)?;
-    // All are opened before any begins: each journal may name slots that no shard may take.
+    // Recover all shards before starting any: a journal may refer to slots that other shards must not
+    // allocate.
     let opened: Result<Vec<_>, OpenError> =
         (0..listeners.len()).map(|index| ShardStore::open(&store, index)).collect();
     let usage = Arc::<UsageTable>::default();
     let counters = || ShardCounters { usage: Arc::clone(&usage), ..ShardCounters::default() };
-    let vitals = Vitals {
+    let stats = HeartbeatStats {
         store,
         hearing: Arc::new(Hearing::default()),
         latencies: Arc::new(Latencies::default()),
@@ -173,39 +178,39 @@ async fn start(
         usage,
     };
     let (to_server, reports) = mpsc::channel(REPORTS_MAX);
-    let starting = Starting { config, member, outside, vitals, to_server, shutdown };
+    let starting = Starting { config, member, environment, stats, to_server, shutdown };
     let mut shards = Vec::new();
     for (index, (listener, opened)) in listeners.into_iter().zip(opened?).enumerate() {
         let (commands, thread) = starting.shard(index, listener, opened)?;
         shards.push(commands);
         threads.push(thread);
     }
-    let Starting { member, outside, vitals, .. } = starting;
-    register(&*outside.control, &registration).await?;
-    let liaison = Liaison { id: member.server, outside, registration, vitals, shards };
-    Ok((liaison, reports))
+    let Starting { member, environment, stats, .. } = starting;
+    register(&*environment.control, &registration).await?;
+    let control_loop = ControlLoop { id: member.server, environment, registration, stats, shards };
+    Ok((control_loop, reports))
 }
 
-/// Waits until the shards have ended: no thread may be at the catalog when the process ends.
+/// Waits for the shard threads, so that none is using the catalog when the process exits.
 fn join(threads: Vec<Thread>) {
     for thread in threads {
         match thread.join() {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!(%error, "shard ended"),
+            Ok(Err(error)) => tracing::error!(%error, "shard failed"),
             Err(_) => tracing::error!("shard panicked"),
         }
     }
 }
 
-/// A shard's.
+/// Handle of a shard's thread.
 type Thread = JoinHandle<io::Result<()>>;
 
-/// What all shards of a server start with.
+/// Start-up state shared by all shards.
 struct Starting {
     config: ChunkserverConfig,
     member: Membership,
-    outside: Outside,
-    vitals: Vitals,
+    environment: Environment,
+    stats: HeartbeatStats,
     to_server: mpsc::Sender<ShardReport>,
     shutdown: CancellationToken,
 }
@@ -221,7 +226,7 @@ impl Starting {
         let parts = ShardParts {
             index,
             server: self.member.server,
-            run: self.outside.run,
+            run: self.environment.run,
             cluster: self.member.cluster.clone(),
             segment_bytes: self.member.segment_bytes,
             timing: self.config.timing,
@@ -229,9 +234,9 @@ impl Starting {
             scrub: self.config.scrub_bytes_per_second,
             store,
             reports: self.to_server.clone(),
-            hearing: Arc::clone(&self.vitals.hearing),
-            latencies: Arc::clone(&self.vitals.latencies),
-            counters: Arc::clone(&self.vitals.counters[index]),
+            hearing: Arc::clone(&self.stats.hearing),
+            latencies: Arc::clone(&self.stats.latencies),
+            counters: Arc::clone(&self.stats.counters[index]),
         };
         let shutdown = self.shutdown.clone();
         let start = ShardStart { parts, recovered, listener, commands, shutdown };
@@ -240,7 +245,7 @@ impl Starting {
     }
 }
 
-/// Others have to reach the server under the addresses that it registers.
+/// Rejects wildcard listen addresses unless an advertise address is set.
 fn check_addresses(config: &ChunkserverConfig) -> Result<(), ServerError> {
     let mut listens = config.shard_listen.iter().chain([&config.listen]);
     match listens.find(|address| address.ip().is_unspecified()) {
@@ -255,11 +260,11 @@ fn bind(addresses: &[SocketAddr]) -> Result<Vec<Bound>, ServerError> {
     addresses.iter().map(bind).collect()
 }
 
-/// What the cluster is told of this run; without the names that the first registration gives.
+/// Builds a registration request, leaving the cluster and server ids unset.
 fn registration(
     config: &ChunkserverConfig,
-    folder: &Folder,
-    outside: &Outside,
+    directory: &Folder,
+    environment: &Environment,
     listeners: &[Bound],
 ) -> rpc::RegisterServerRequest {
     let reached = |listens: SocketAddr| {
@@ -268,11 +273,11 @@ fn registration(
     rpc::RegisterServerRequest {
         cluster: String::new(),
         server: 0,
-        run: outside.run.0,
+        run: environment.run.0,
         topology: Some(config.topology.clone()),
         control: reached(config.listen),
         shards: listeners.iter().map(|bound| reached(bound.address())).collect(),
-        devices: config.store.devices.iter().map(vitals::configured).collect(),
-        store: folder.identity.store.clone(),
+        devices: config.store.devices.iter().map(heartbeat::configured).collect(),
+        store: directory.identity.store.clone(),
     }
 }

@@ -1,4 +1,4 @@
-//! What shards report, as the metadata cluster is told it.
+//! Converts shard reports to metadata RPC requests.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use tidewater_proto::{
@@ -9,21 +9,20 @@ use tidewater_proto::{
 
 use crate::{replica::Reason, shard::ShardReport};
 
-/// Copies told in one message: far below what one may hold, 4,096 and 4 MiB.
-const COPIES_TOLD: usize = 1_024;
+/// Replicas per request, well below the limits of 4,096 replicas and 4 MiB.
+const REPLICAS_PER_REPORT: usize = 1_024;
 
-/// Reports that came together.
+/// Shard reports grouped by the RPC that carries them.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     pub(super) active: Vec<rpc::ActiveReport>,
     pub(super) deleted: Vec<rpc::DeletedReport>,
     pub(super) proposals: Vec<rpc::ChangeSetRequest>,
-    /// Storage has failed for good.
+    /// Storage has failed permanently.
     pub(super) failed: bool,
 }
 
 impl Batch {
-    /// Sorts what the shards of a server have reported.
     pub(super) fn of(server: ServerId, reports: impl Iterator<Item = ShardReport>) -> Self {
         let mut batch = Self::default();
         for report in reports {
@@ -66,7 +65,7 @@ fn proposal(
         SetChange::Damaged { replica } => Change::Damaged(replica.0),
         SetChange::Promote { replica } => Change::Promote(replica.0),
         SetChange::Withdraw => Change::Withdraw(true),
-        // Only the metadata cluster decides who leads.
+        // Only the metadata cluster chooses primaries.
         SetChange::Handover { .. } | SetChange::Replace { .. } | SetChange::Force { .. } => {
             return None;
         }
@@ -81,7 +80,7 @@ fn proposal(
     })
 }
 
-/// The messages that tell `copies`: several, if there are many; the last says that it is.
+/// Splits a replica list into requests and marks the final one as `last`.
 pub(super) fn copies(
     server: ServerId,
     run: u64,
@@ -95,11 +94,11 @@ pub(super) fn copies(
         servers: Vec::new(),
         last: false,
     };
-    let mut reports: Vec<_> = copies.chunks(COPIES_TOLD).map(report).collect();
+    let mut reports: Vec<_> = copies.chunks(REPLICAS_PER_REPORT).map(report).collect();
     let last = rpc::ReportCopiesRequest { servers, last: true, ..report(&[]) };
     match reports.last_mut() {
         Some(report) => (report.servers, report.last) = (last.servers, true),
-        // A server without copies tells that.
+        // A server without replicas must still report.
         None => reports.push(last),
     }
     reports
@@ -127,7 +126,7 @@ mod tests {
 
     #[test]
     fn all_copies_are_told_in_messages_of_which_the_last_one_says_so() {
-        let full = COPIES_TOLD as u64;
+        let full = REPLICAS_PER_REPORT as u64;
         for (count, messages) in [(0, 1), (1, 1), (full, 1), (full + 1, 2), (3 * full, 3)] {
             let reports = copies(ServerId(3), 9, &some(count), vec![1, 2, 3]);
             assert_eq!(reports.len(), messages, "{count} copies");

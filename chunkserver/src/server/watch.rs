@@ -1,4 +1,4 @@
-//! What a watch has told of the segments that name this server, and which shard is to hear what of it.
+//! Converts watch updates for this server's segments to shard commands.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeSet;
@@ -11,23 +11,23 @@ use tidewater_proto::{
 
 use crate::shard::ShardCommand;
 
-/// What is known from watches, which begin anew from there.
+/// Watch progress, kept across reconnections.
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct WatchState {
     revision: u64,
     named: BTreeSet<SegmentId>,
-    /// Segments of a full answer that is still coming in.
+    /// Segments received so far in an incomplete full listing.
     full: Option<BTreeSet<SegmentId>>,
 }
 
-impl Known {
-    /// Up to which revision all is known. What came of a full answer that was cut off comes again.
+impl WatchState {
+    /// Returns the revision to resume from. Discards any incomplete listing, which will be resent.
     pub(super) fn begin(&mut self) -> u64 {
         self.full = None;
         self.revision
     }
 
-    /// Takes news; what the shards with these segments are to be told.
+    /// Applies an update and returns the commands for each segment's shard.
     pub(super) fn take(&mut self, news: &rpc::WatchReply) -> Vec<(SegmentId, ShardCommand)> {
         if news.full {
             self.full = Some(BTreeSet::new());
@@ -50,7 +50,7 @@ impl Known {
             self.named.remove(&segment);
             told.push((segment, ShardCommand::Gone(segment)));
         }
-        // A revision of 0: one part of a larger answer.
+        // Revision 0 means that more parts of this update follow.
         if news.revision > 0 {
             self.revision = news.revision;
             told.extend(self.end_full());
@@ -58,7 +58,7 @@ impl Known {
         told
     }
 
-    /// What was named before a full answer and is not in it is gone.
+    /// Completes a full listing. Previously known segments that it omits are gone.
     fn end_full(&mut self) -> Vec<(SegmentId, ShardCommand)> {
         let Some(full) = self.full.take() else { return Vec::new() };
         let before = std::mem::replace(&mut self.named, full);
@@ -67,12 +67,12 @@ impl Known {
     }
 }
 
-/// A record as the shard with its segment is told it; none if it is malformed.
+/// Converts a record to a shard command. Returns `None` if the record is malformed.
 pub(super) fn record(segment: &rpc::Segment) -> Option<(SegmentId, ShardCommand)> {
     match SegmentRecord::try_from(segment) {
         Ok(record) => Some((record.segment, ShardCommand::Record(record))),
         Err(error) => {
-            tracing::warn!(%error, "bad record");
+            tracing::warn!(%error, "ignoring malformed segment record");
             None
         }
     }
@@ -102,7 +102,7 @@ mod tests {
         rpc::WatchReply { revision, full, segments, ..rpc::WatchReply::default() }
     }
 
-    /// What is told, as numbers of segments: records, and those that are gone.
+    /// Returns the indexes of the updated segments and of the removed segments.
     fn told(commands: &[(SegmentId, ShardCommand)]) -> (Vec<u32>, Vec<u32>) {
         let of = |gone: bool| {
             let wanted = commands.iter().filter(move |(id, command)| match command {
@@ -117,13 +117,13 @@ mod tests {
 
     #[test]
     fn what_is_not_in_a_full_answer_is_gone_once_all_of_it_has_come() {
-        let mut known = Known::default();
+        let mut known = WatchState::default();
         assert_eq!(told(&known.take(&news(5, true, &[1, 2, 3]))), (vec![1, 2, 3], vec![]));
         assert_eq!(told(&known.take(&news(6, false, &[4]))), (vec![4], vec![]));
         assert_eq!(known.begin(), 6);
-        // The answer comes in parts, and the connection ends between two.
+        // The connection drops between two parts of a full listing.
         assert_eq!(told(&known.take(&news(0, true, &[1]))), (vec![1], vec![]));
-        assert_eq!(known.begin(), 6, "half an answer is none");
+        assert_eq!(known.begin(), 6, "a partial listing does not advance the revision");
         assert_eq!(told(&known.take(&news(0, true, &[2]))), (vec![2], vec![]));
         assert_eq!(told(&known.take(&news(9, false, &[4]))), (vec![4], vec![1, 3]));
         assert_eq!(known.begin(), 9);
@@ -133,6 +133,6 @@ mod tests {
     fn a_malformed_record_is_left_out_and_the_others_are_told() {
         let mut all = news(5, false, &[1, 2]);
         all.segments[0].members.clear();
-        assert_eq!(told(&Known::default().take(&all)), (vec![2], vec![]));
+        assert_eq!(told(&WatchState::default().take(&all)), (vec![2], vec![]));
     }
 }

@@ -1,9 +1,8 @@
-//! The channels between the server's control thread and its shards, both bounded (INV-BOUND).
+//! Bounded channels between the control loop and the shards (INV-BOUND).
 //!
-//! The control thread waits where a shard's commands are full. A shard waits for nobody: it takes its next
-//! command whatever became of its reports, and a report that does not fit is left out if the protocol makes
-//! it again, else kept. So of two full channels one is always being emptied, and no circle of waiting can
-//! close.
+//! The control loop waits when a command channel is full, but a shard never waits, so the two cannot
+//! deadlock. When the report channel is full, the shard drops reports that the protocol repeats and buffers
+//! the rest.
 
 use std::collections::VecDeque;
 
@@ -11,16 +10,16 @@ use tokio::sync::mpsc::{self, error::TrySendError};
 
 use super::{ShardCommand, ShardReport};
 
-/// Most commands that wait for a shard.
+/// Capacity of each shard's command channel.
 pub(crate) const COMMANDS_MAX: usize = 1_024;
-/// Most reports, of all shards, that wait for the control thread.
+/// Capacity of the report channel, which all shards share.
 pub const REPORTS_MAX: usize = 1_024;
 
-/// The server's end of a shard's commands.
+/// Sending end of a shard's command channel.
 #[derive(Clone, Debug)]
 pub(crate) struct Commands(mpsc::Sender<ShardCommand>);
 
-/// Commands are full.
+/// The command channel is full.
 #[derive(Debug)]
 pub(crate) struct Full;
 
@@ -31,16 +30,16 @@ impl Commands {
         (Self(sender), receiver)
     }
 
-    /// Tells the shard, once there is room.
-    pub(crate) async fn tell(&self, command: ShardCommand) {
-        // A shard that ended has said so through its thread.
+    /// Sends a command, waiting while the channel is full.
+    pub(crate) async fn send(&self, command: ShardCommand) {
+        // The shard's thread reports its own failure.
         if self.0.send(command).await.is_err() {
             tracing::debug!("shard is gone");
         }
     }
 
-    /// Tells the shard if there is room now.
-    pub(crate) fn try_tell(&self, command: ShardCommand) -> Result<(), Full> {
+    /// Sends a command without waiting.
+    pub(crate) fn try_send(&self, command: ShardCommand) -> Result<(), Full> {
         match self.0.try_send(command) {
             Err(TrySendError::Full(_)) => Err(Full),
             Ok(()) | Err(TrySendError::Closed(_)) => Ok(()),
@@ -48,11 +47,11 @@ impl Commands {
     }
 }
 
-/// A shard's end of the reports.
+/// Sending end of the report channel.
 #[derive(Debug)]
 pub(super) struct Reports {
     to_server: mpsc::Sender<ShardReport>,
-    /// Those that nothing makes again. Bounded by the copies there were and one failure.
+    /// Unsent reports that the protocol will not repeat: at most one per deleted replica, plus a failure.
     kept: VecDeque<ShardReport>,
 }
 
@@ -61,7 +60,7 @@ impl Reports {
         Self { to_server, kept: VecDeque::new() }
     }
 
-    /// Reports now, later or, where it will be said again, perhaps not at all.
+    /// Sends a report. If the channel is full, drops a repeatable report and buffers any other.
     pub(super) fn send(&mut self, report: ShardReport) {
         match self.to_server.try_send(report) {
             Ok(()) => {}
@@ -69,12 +68,12 @@ impl Reports {
                 ShardReport::Propose { .. } | ShardReport::Active { .. } => {}
                 ShardReport::Deleted { .. } | ShardReport::Failed => self.kept.push_back(report),
             },
-            // The server part outlives its shards; at shutdown nobody listens any more.
+            // The receiver closes only at shutdown.
             Err(TrySendError::Closed(_)) => tracing::debug!("report after shutdown"),
         }
     }
 
-    /// Reports what was kept, as far as it fits.
+    /// Sends as many buffered reports as the channel accepts.
     pub(super) fn retry(&mut self) {
         for _ in 0..self.kept.len() {
             if let Some(report) = self.kept.pop_front() {
@@ -127,18 +126,18 @@ mod tests {
     fn over_the_bound_the_control_thread_waits_or_is_told() {
         let (commands, mut receiver) = Commands::channel();
         for _ in 0..COMMANDS_MAX {
-            commands.try_tell(ShardCommand::Gone(SEGMENT)).expect("below the bound");
+            commands.try_send(ShardCommand::Gone(SEGMENT)).expect("below the bound");
         }
-        commands.try_tell(ShardCommand::Gone(SEGMENT)).expect_err("at the bound");
-        let waits = futures::FutureExt::now_or_never(commands.tell(ShardCommand::Gone(SEGMENT)));
+        commands.try_send(ShardCommand::Gone(SEGMENT)).expect_err("at the bound");
+        let waits = futures::FutureExt::now_or_never(commands.send(ShardCommand::Gone(SEGMENT)));
         assert!(waits.is_none());
         receiver.try_recv().expect("one");
-        let went = futures::FutureExt::now_or_never(commands.tell(ShardCommand::Gone(SEGMENT)));
+        let went = futures::FutureExt::now_or_never(commands.send(ShardCommand::Gone(SEGMENT)));
         assert!(went.is_some());
     }
 
-    /// Both channels hold one message, and each command makes the shard report thrice: whoever waited for
-    /// the other's queue would never end.
+    /// Both channels have capacity 1 and each command causes three reports, so a blocking shard could
+    /// deadlock.
     #[test]
     fn two_threads_that_fill_each_others_queues_both_get_on() {
         const COMMANDS: u64 = 2_000;
@@ -161,9 +160,9 @@ mod tests {
             }
         });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-        let tell = async move {
+        let send = async move {
             for replica in 1..=COMMANDS {
-                to_shard.tell(ShardCommand::Retired(SEGMENT, ReplicaId(replica))).await;
+                to_shard.send(ShardCommand::Retired(SEGMENT, ReplicaId(replica))).await;
             }
         };
         let carry = async {
@@ -175,9 +174,9 @@ mod tests {
             }
             gone
         };
-        let both = async { tokio::join!(tell, carry).1 };
+        let both = async { tokio::join!(send, carry).1 };
         let limited = async { tokio::time::timeout(Duration::from_secs(30), both).await };
-        let gone = runtime.expect("a runtime").block_on(limited).expect("both get on");
+        let gone = runtime.expect("a runtime").block_on(limited).expect("no deadlock");
         assert_eq!(gone.len() as u64, COMMANDS, "every deletion was reported");
         shard.join().expect("it ended");
     }

@@ -1,30 +1,29 @@
-//! What a copy asks for, done.
+//! Executes the effects that replicas emit, and handles store completions.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use tidewater_proto::{
-    entry::{Change, Entry, Payload},
-    ids::{CopyId, ReplicaId, Sequence},
-    peer::{Refusal, Reply, Room},
+    entry::{Change, Payload},
+    ids::ReplicaId,
+    peer::{Refusal, Reply},
 };
 
 use super::{
-    Incoming, Job, Journaled, Owned, Purpose, ReadJob, Shard, ShardReport, latency::entry_bytes,
-    pace::Wanted, replicas::frozen,
+    Job, Journaled, Owned, Purpose, ReadJob, Shard, ShardReport,
+    background::{pace::Wanted, transfer::Incoming},
+    stats::latency::entry_bytes,
 };
 use crate::{
-    replica::{Effect, Event, FreezePoint, Persist, Time},
-    store::{ChunkImage, Completion, ReadError, Record, Ticket, chunk_extent},
+    replica::{Effect, Event, Persist},
+    store::{ChunkImage, Completion, ReadError, Record, Ticket},
 };
 
-/// How long a learner waits for a chunk while a copy that may have its right bytes is silent: a machine has started again by then.
-const DOUBT_MAX: Duration = Duration::from_mins(5);
+/// How long a transfer retries a corrupt chunk while a replica that may hold intact data is unreachable. Long
+/// enough for a reboot.
+const REPAIR_WAIT_MAX: Duration = Duration::from_mins(5);
 
 impl Shard {
-    /// Steps a copy and does what it asks for.
+    /// Delivers an event to a replica and executes the resulting effects.
     pub(super) fn step(&mut self, id: ReplicaId, event: Event<Payload>) {
         let now = self.now();
         let Some(owned) = self.owned.get_mut(&id) else { return };
@@ -33,22 +32,22 @@ impl Shard {
         self.perform(id, effects);
     }
 
-    /// Does what a copy asks for, in order. What is answered at once comes last: the answer steps the copy again, and what
-    /// it asks for then belongs behind all of this. Entries would else go to the journal before earlier ones.
+    /// Executes effects in order, but defers those that may step the replica again synchronously. Otherwise
+    /// entries from the nested step could reach the journal before earlier entries.
     pub(super) fn perform(&mut self, id: ReplicaId, effects: Vec<Effect<Payload>>) {
         for effect in effects {
             match effect {
                 Effect::Compare { .. } | Effect::PlanCopy { .. } | Effect::ReadChunk { .. } => {
-                    self.questions.push_back((id, effect));
+                    self.deferred.push_back((id, effect));
                 }
                 effect => self.do_effect(id, effect),
             }
         }
-        if !std::mem::replace(&mut self.answering, true) {
-            while let Some((id, question)) = self.questions.pop_front() {
+        if !std::mem::replace(&mut self.running_deferred, true) {
+            while let Some((id, question)) = self.deferred.pop_front() {
                 self.do_effect(id, question);
             }
-            self.answering = false;
+            self.running_deferred = false;
         }
     }
 
@@ -58,7 +57,7 @@ impl Shard {
             Effect::Send(envelope) => self.send_peer(envelope),
             Effect::Apply(entry) => {
                 self.zeroed |= matches!(entry.change, Change::Zero { .. });
-                self.note_whole(id, &entry);
+                self.transfers.mark_complete(&mut self.store, id, &entry);
                 self.store.apply(id, &entry);
             }
             Effect::Reply(request, reply) => self.reply(request, reply),
@@ -92,19 +91,14 @@ impl Shard {
             }
             Effect::BeginCopy { at, have, live, follow, own } => {
                 let (live, follow) = (live.into_iter().collect(), follow.into_iter().collect());
-                self.begin_copy(id, have, own, Incoming { at, live, follow });
+                if self.owned.contains_key(&id) {
+                    self.transfer_handler().begin(id, have, own, Incoming { at, live, follow });
+                }
             }
             Effect::TakeChunk { copy, chunk, changed, image, .. } => {
-                self.store.expect_chunk(id, chunk);
-                self.unplaced.push_back((id, copy, ChunkImage { chunk, changed, image }));
-                self.place_chunks();
+                self.transfer_handler().receive(id, copy, ChunkImage { chunk, changed, image });
             }
-            Effect::EndCopy { at, applied } => {
-                let tag = self.job(Job::Ended { replica: id, at });
-                let keep = self.chunks_kept(id);
-                self.store.end_copy(id, at, applied, keep, tag);
-                self.turn.notify_one();
-            }
+            Effect::EndCopy { at, applied } => self.transfer_handler().end(id, at, applied),
         }
     }
 
@@ -119,7 +113,7 @@ impl Shard {
             if entry.change.extent().is_some() {
                 self.pace.serve(self.now());
             }
-            let new: Vec<u32> = self.unheld(id, &entry.change).collect();
+            let new: Vec<u32> = self.unallocated(id, &entry.change).collect();
             for chunk in new {
                 self.space.claim(id, chunk);
             }
@@ -146,103 +140,11 @@ impl Shard {
         self.turn.notify_one();
     }
 
-    fn begin_copy(
-        &mut self,
-        id: ReplicaId,
-        have: Sequence,
-        own: Option<FreezePoint>,
-        incoming: Incoming,
-    ) {
-        let at = incoming.at.sequence;
-        // Also what newer zeroes hide: these may be of the copy that this one takes the place of, and go with it.
-        let mut gone = self.store.stored_chunks(id);
-        gone.retain(|chunk| !incoming.live.contains(chunk));
-        let Some(owned) = self.owned.get_mut(&id) else { return };
-        owned.incoming = Some(incoming);
-        self.unplaced.retain(|(replica, ..)| *replica != id);
-        match own {
-            // Names the point, so that the journal need not be kept back to the one before it.
-            Some(point) => self.store.begin_copy_at(frozen(id, point)),
-            None => self.store.begin_copy(id, have),
-        }
-        // What the primary has dropped must be gone before the stream writes there again.
-        for chunk in gone {
-            let tag = self.job(Job::Taken { replica: id, copy: CopyId::NONE, chunk });
-            let hole = ChunkImage { chunk, changed: at, image: None };
-            self.store.put_chunk(id, hole, false, tag);
-        }
-        self.turn.notify_one();
-    }
-
-    /// Chunks that no image comes of are whole while a copy is filled: what is applied to them need not
-    /// wait in memory for the end.
-    fn note_whole(&mut self, id: ReplicaId, entry: &Entry<Payload>) {
-        let incoming = self.owned.get(&id).and_then(|owned| owned.incoming.as_ref());
-        let (Some(incoming), Some(extent)) = (incoming, entry.change.extent()) else { return };
-        for chunk in extent.chunks().filter(|chunk| !incoming.follow.contains(chunk)) {
-            self.store.mark_whole(id, chunk);
-        }
-    }
-
-    /// Stores the chunks that have come from primaries, as far as there is space for them.
-    pub(super) fn place_chunks(&mut self) {
-        for (id, copy, image) in std::mem::take(&mut self.unplaced) {
-            let chunk = image.chunk;
-            let new = image.image.is_some() && !self.store.holds(id, chunk);
-            if new && self.space.room() == Room::NONE {
-                self.unplaced.push_back((id, copy, image));
-                continue;
-            }
-            if new {
-                self.space.claim(id, chunk);
-            }
-            let tag = self.job(Job::Taken { replica: id, copy, chunk });
-            self.store.put_chunk(id, image, self.pace.has_clients(self.now()), tag);
-            self.turn.notify_one();
-        }
-    }
-
-    /// Chunks that a copy which ends now has: those the primary had when it began, and those written
-    /// since. What else lies here is from before, and the primary has dropped it.
-    fn chunks_kept(&mut self, id: ReplicaId) -> Option<BTreeSet<u32>> {
-        let Incoming { at, live, .. } = self.owned.get_mut(&id)?.incoming.take()?;
-        let table = self.store.chunk_table(id);
-        let since = table.iter().filter(|(_, changed)| *changed > at.sequence).map(|(c, _)| *c);
-        Some(live.into_iter().chain(since).collect())
-    }
-
-    /// Lets learners have the turns whose time has come.
-    pub(super) fn give_turns(&mut self) {
-        let now = self.now();
-        while let Some(Wanted { replica, learner }) = self.pace.take(now) {
-            self.step(replica, Event::Turn { learner });
-        }
-    }
-
-    fn read_chunk(
-        &mut self,
-        replica: ReplicaId,
-        (learner, copy): (ReplicaId, CopyId),
-        (chunk, since): (u32, Option<Time>),
-    ) {
-        let extent = chunk_extent(chunk, self.segment_bytes).expect("a chunk lies in its segment");
-        let table = self.store.chunk_table(replica);
-        let changed = table.iter().find(|(c, _)| *c == chunk).map(|(_, s)| *s);
-        let Some(changed) = changed else {
-            let changed = self.owned.get(&replica).map(|o| o.replica.commit_point());
-            let changed = changed.unwrap_or_default();
-            self.step(replica, Event::CopyRead { learner, copy, chunk, changed, image: None });
-            return;
-        };
-        let purpose = Purpose::Learner { learner, copy, chunk, since, changed };
-        self.read(ReadJob::new(replica, extent, purpose));
-    }
-
-    /// Takes what the store has finished.
+    /// Handles completed store operations.
     pub fn poll_store(&mut self) {
         let mut done = Vec::new();
         self.store.poll(&mut done);
-        // The store has forgotten them, and what it is asked for them reads as holes: they go before anything else is done.
+        // Handle lost replicas first: the store has dropped them, so reading one would return zeroes.
         done.sort_by_key(|completion| !matches!(completion, Completion::Lost { .. }));
         for completion in done {
             self.complete(completion);
@@ -250,7 +152,7 @@ impl Shard {
         if self.store.freeze_wanted() {
             self.freeze();
         }
-        self.unstall();
+        self.resume_writes();
     }
 
     pub(super) fn complete(&mut self, completion: Completion) {
@@ -259,7 +161,9 @@ impl Shard {
             Completion::Probed => self.time_probe(),
             Completion::Read { tag, result } => self.read_done(tag, result),
             Completion::ChunkPut { tag } | Completion::CopyEnded { tag } => self.copied(tag),
-            Completion::Mended { tag, outcome } => self.mended(tag, &outcome),
+            Completion::Mended { tag, outcome } => {
+                self.with_repair(|repair| repair.verified(tag, &outcome));
+            }
             Completion::Destaged(points) => {
                 for (replica, base) in points {
                     self.step(replica, Event::Destaged(base));
@@ -288,14 +192,15 @@ impl Shard {
         }
     }
 
-    /// Begins a read, and ends it if all of it is in memory.
+    /// Starts a read. Completes it immediately if all the data is in memory.
     pub(super) fn read(&mut self, read: ReadJob) {
         let (replica, extent) = (read.replica, read.extent);
-        // A copy's bytes may be what a client waits for elsewhere; a learner's and the scrub's are not.
+        // Transfer and scrub reads yield to clients. Repair reads do not, because a remote client may be
+        // waiting.
         let can_wait = matches!(read.purpose, Purpose::Learner { .. } | Purpose::Scrub);
         let aside = can_wait && self.pace.has_clients(self.now());
         let lossy = read.lossy;
-        let tag = self.job(Job::Read(read));
+        let tag = self.jobs.start(Job::Read(read));
         self.time_read(tag, extent);
         let found = if lossy {
             self.store.read_lossy(replica, extent, tag)
@@ -311,18 +216,20 @@ impl Shard {
 
     fn read_done(&mut self, tag: u64, result: Result<Payload, ReadError>) {
         self.time_read_end(tag);
-        let Some(Job::Read(read)) = self.jobs.remove(&tag) else {
-            debug_assert!(false, "a read answers a read");
+        let Some(Job::Read(read)) = self.jobs.finish(tag) else {
+            debug_assert!(false, "read completion without a read job");
             return;
         };
         match result {
-            Ok(found) => self.read_well(read, found),
-            Err(error) if error.is_of_these_bytes() && !read.lossy => self.mend_for(read, error),
-            Err(error) => self.read_failed(read, &Unread::Store(error)),
+            Ok(found) => self.read_succeeded(read, found),
+            Err(error) if error.is_of_these_bytes() && !read.lossy => {
+                self.with_repair(|repair| repair.start(read, error));
+            }
+            Err(error) => self.read_failed(read, &ReadFailure::Store(error)),
         }
     }
 
-    fn read_well(&mut self, read: ReadJob, found: Payload) {
+    fn read_succeeded(&mut self, read: ReadJob, found: Payload) {
         let replica = read.replica;
         match read.purpose {
             Purpose::Client(id) => self.reply(id, Reply::Data(found)),
@@ -336,13 +243,15 @@ impl Shard {
                 let image = Some(found);
                 self.step(replica, Event::CopyRead { learner, copy, chunk, changed, image });
             }
-            Purpose::Copy { back, changed } => self.answered(*back, changed, Some(found)),
-            Purpose::Scrub => self.scrubbed(),
+            Purpose::Repair { back, changed } => {
+                self.with_repair(|repair| repair.answer(*back, changed, Some(found)));
+            }
+            Purpose::Scrub => self.scrub.finish(&self.counters),
             Purpose::Probe => {}
         }
     }
 
-    pub(super) fn read_failed(&mut self, read: ReadJob, error: &Unread) {
+    pub(super) fn read_failed(&mut self, read: ReadJob, error: &ReadFailure) {
         let replica = read.replica;
         match read.purpose {
             Purpose::Client(id) => self.reply(id, Reply::Refused(refusal(error))),
@@ -350,7 +259,7 @@ impl Shard {
                 self.reply(id, Reply::Refused(refusal(error)));
                 self.step(replica, Event::Compared { id, equal: false });
             }
-            // The rest of the chunk is not to be without a further copy for what is lost already.
+            // Skip the lost blocks so that the rest of the chunk is still replicated.
             Purpose::Learner { since, .. }
                 if error.is_loss(since.map(|at| self.now().since(at))) =>
             {
@@ -360,62 +269,69 @@ impl Shard {
                 tracing::error!(%replica, chunk, %error, "cannot read a chunk for a learner");
                 self.step(replica, Event::CopyUnread { learner, copy, chunk });
             }
-            Purpose::Copy { back, changed } => self.answered(*back, changed, None),
-            Purpose::Scrub => self.scrub_failed(),
+            Purpose::Repair { back, changed } => {
+                self.with_repair(|repair| repair.answer(*back, changed, None));
+            }
+            Purpose::Scrub => {
+                self.scrub.fail(self.now());
+                self.scrub.finish(&self.counters);
+            }
             Purpose::Probe => {}
         }
     }
 
     fn copied(&mut self, tag: u64) {
-        match self.jobs.remove(&tag) {
+        match self.jobs.finish(tag) {
             Some(Job::Taken { replica, copy, chunk }) => {
                 self.step(replica, Event::ChunkTaken { copy, chunk });
             }
             Some(Job::Ended { replica, at }) => self.step(replica, Event::CopyEnded(at)),
-            Some(Job::Read(_) | Job::Mend) | None => {
-                debug_assert!(false, "a put answers a put");
+            Some(Job::Read(_) | Job::Repair) | None => {
+                debug_assert!(false, "transfer completion without a transfer job");
             }
         }
     }
 }
 
-/// Why a read has no bytes.
+/// Why a read failed, after any attempt at block repair.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unread {
-    /// The store has none.
+pub(super) enum ReadFailure {
+    /// The store's error, when repair was impossible or did not help.
     #[error(transparent)]
     Store(ReadError),
-    /// Those stored are wrong, and another copy may have the right ones.
-    #[error("stored bytes do not match their checksums, and not every copy was heard")]
+    /// The data is corrupt, and a replica that may have it intact gave no usable answer.
+    #[error("checksum mismatch; some replicas have not answered the repair request")]
     Undecided,
-    /// They are, and of the other copies only one that has left the set may have the right ones, which was not heard.
-    #[error("no copy of the set has the right bytes")]
+    /// The data is corrupt, and only an unresponsive former member may have it intact.
+    #[error("no current replica has intact data")]
     Away,
-    /// They are, and too many others are being put right.
-    #[error("stored bytes do not match their checksums, and too many others are being put right")]
+    /// The data is corrupt, and the repair queue is full.
+    #[error("checksum mismatch; too many block repairs are in progress")]
     Busy,
-    /// Those stored are wrong, and so are those of every other copy.
-    #[error("no copy has the right bytes")]
+    /// The data is corrupt on every replica.
+    #[error("no replica has intact data")]
     Lost,
 }
 
-impl Unread {
-    /// Whether a learner is to do without the blocks, after it has waited for so long. A copy that does not answer may be gone,
-    /// and the set may need the learner to go on without it.
+impl ReadFailure {
+    /// Whether a transfer that has retried for `waited` should skip the corrupt blocks. The wait is bounded
+    /// because an unresponsive replica may never return, and the learner may be needed to replace it.
     fn is_loss(&self, waited: Option<Duration>) -> bool {
         match self {
             Self::Lost => true,
-            Self::Undecided | Self::Away => waited.is_some_and(|waited| waited >= DOUBT_MAX),
+            Self::Undecided | Self::Away => waited.is_some_and(|waited| waited >= REPAIR_WAIT_MAX),
             Self::Busy | Self::Store(_) => false,
         }
     }
 }
 
-fn refusal(error: &Unread) -> Refusal {
+fn refusal(error: &ReadFailure) -> Refusal {
     match error {
-        Unread::Undecided | Unread::Busy => Refusal::Busy,
-        Unread::Lost | Unread::Away | Unread::Store(ReadError::Corrupt) => Refusal::Corrupt,
-        Unread::Store(ReadError::Failed(_) | ReadError::OutOfService) => Refusal::Failed,
-        Unread::Store(ReadError::Gone) => Refusal::NotPrimary,
+        ReadFailure::Undecided | ReadFailure::Busy => Refusal::Busy,
+        ReadFailure::Lost | ReadFailure::Away | ReadFailure::Store(ReadError::Corrupt) => {
+            Refusal::Corrupt
+        }
+        ReadFailure::Store(ReadError::Failed(_) | ReadError::OutOfService) => Refusal::Failed,
+        ReadFailure::Store(ReadError::Gone) => Refusal::NotPrimary,
     }
 }

@@ -1,4 +1,4 @@
-//! What a simulator sees of a shard between two of its steps.
+//! Access to a shard's state for the simulator.
 
 use tidewater_proto::{entry::Payload, geometry::Extent, ids::ReplicaId};
 
@@ -8,20 +8,21 @@ use crate::{
     store::{Completion, ReadError},
 };
 
-/// No job has this tag.
+/// Store tag for inspection reads. Job tags start at 1.
 const LOOK: u64 = 0;
 
 impl Shard {
-    /// The copies it owns, by their ids.
+    /// The shard's replicas in id order.
     pub fn copies(&self) -> impl Iterator<Item = &Replica<Payload>> {
         self.owned.values().map(|owned| &owned.replica)
     }
 
-    /// What a copy has applied, whoever leads. For a store whose crew is the caller, which reads at once.
+    /// Reads a replica's applied data regardless of its role. The store must run its I/O on the calling
+    /// thread.
     ///
     /// # Errors
     ///
-    /// [`ReadError`], also if the store did not answer at once.
+    /// [`ReadError`] if the read fails or does not complete synchronously.
     pub fn content(&mut self, replica: ReplicaId, extent: Extent) -> Result<Payload, ReadError> {
         if let Some(payload) = self.store.read(replica, extent, false, LOOK) {
             return Ok(payload);

@@ -1,49 +1,37 @@
-//! One shard: the thread that alone owns a subset of the server's segments. It has its own listener, its
-//! own journal, and steps its replicas in line with what it reads.
+//! A shard exclusively owns a subset of the server's segments, with its own listener and journal.
 //!
-//! [`Shard`] itself has no thread, task, socket or clock of its own. Whoever drives it hands it frames,
-//! commands and ticks, and gives it an [`Outlet`] for each connection: `runtime` does with tokio and TCP,
-//! a simulator with queues in memory, a [`SimClock`](crate::SimClock) and a store on simulated disks.
-//! Nothing in it is random: the run's number is given to it.
+//! [`Shard`] is deterministic and has no thread, socket or clock of its own. A driver supplies frames,
+//! commands, ticks and an [`Outlet`] per connection. `runtime` does so with tokio and sockets; the simulator
+//! uses in-memory queues, a [`SimClock`](crate::SimClock) and simulated disks.
 //!
-//! | module | noun |
+//! | module | responsibility |
 //! | --- | --- |
-//! | `runtime` | the shard's thread and its tasks |
-//! | `links` | the tasks that keep connections to peers up |
-//! | `outlet` | the sending end of a connection |
-//! | `replicas` | the copies it owns: made, configured, deleted |
-//! | `effects` | what a copy asks for, done |
-//! | `inspect` | what a simulator sees of it |
-//! | `channels` | what the server tells a shard, and is told |
-//! | `clients` | requests of clients |
-//! | `peers` | links to the shards of other servers |
-//! | `mend` | stored bytes that have gone wrong, put right |
-//! | `scrub` | stored bytes read again and again |
-//! | `latency` | how long other servers take, and the own journal |
-//! | `pace` | how fast learners are sent what they lack |
-//! | `space` | how much can still be taken |
-//! | `usage` | counters of who uses it |
+//! | `runtime` | the shard's thread and tasks |
+//! | `channels` | commands from and reports to the control loop |
+//! | `replicas` | creating, configuring and deleting replicas |
+//! | `effects` | executing replica effects and store completions |
+//! | `admission` | journal backpressure on client writes |
+//! | `capacity` | free-space accounting |
+//! | `net` | client and peer connections |
+//! | `background` | block repair, scrub, chunk transfer and pacing |
+//! | `stats` | latency samples and usage counters |
+//! | `inspect` | state access for the simulator |
 
+mod admission;
+mod background;
+mod capacity;
 mod channels;
-mod clients;
 mod effects;
 mod inspect;
-mod latency;
-mod links;
-mod mend;
-mod outlet;
-mod pace;
-mod peers;
+mod net;
 mod replicas;
 mod runtime;
-mod scrub;
-mod space;
+mod stats;
 #[cfg(test)]
 mod tests;
-mod usage;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     io,
     rc::Rc,
     sync::Arc,
@@ -53,7 +41,7 @@ use tidewater_proto::{
     entry::Payload,
     geometry::Extent,
     ids::{CopyId, Epoch, ReplicaId, RunId, SegmentId, ServerId, Token},
-    peer::{Mend, Request, Room},
+    peer::{Mend, Room},
     record::{CopyReport, SegmentRecord, ServerAddress, SetChange},
 };
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -61,79 +49,76 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use crate::{
     clock::Clock,
     replica::{Effect, Reason, Replica, RequestId, Time, Timing},
-    store::{ChunkImage, Ready, Recovered, ShardStore, Ticket},
+    store::{Ready, Recovered, ShardStore, Ticket},
 };
+use admission::Admission;
+use background::{pace::Pace, repair::BlockRepair, scrub::Scrub, transfer::Transfers};
+use capacity::Space;
 use channels::Reports;
-use clients::OpenRequests;
-use latency::Stopwatches;
-use mend::Mendings;
-use pace::Pace;
-use peers::Peers;
-use scrub::Scrub;
-use space::Space;
-use usage::Users;
+use net::{clients::OpenRequests, peers::Peers};
+use stats::{latency::Stopwatches, usage::Users};
 
+pub use background::pace::RebuildRate;
+pub use background::scrub::SCRUB_BYTES_PER_SECOND;
 pub use channels::REPORTS_MAX;
 pub(crate) use channels::{Commands, Full};
-pub use clients::Client;
-pub use latency::{Latencies, Latency};
-pub use outlet::{Outlet, SimOutlet};
-pub use pace::RebuildRate;
-pub use peers::{Hearing, Lane, PeerShard};
-pub use scrub::SCRUB_BYTES_PER_SECOND;
-pub use usage::{LATENCY_BOUNDS_US, OpCounts, UsageCounts, UsageTable, User};
+pub use net::clients::Client;
+pub use net::outlet::{Outlet, SimOutlet};
+pub use net::peers::{Hearing, Lane, PeerShard};
+pub use stats::latency::{Latencies, Latency};
+pub use stats::usage::{LATENCY_BOUNDS_US, OpCounts, UsageCounts, UsageTable, User};
 
 pub use runtime::TICK;
 pub(crate) use runtime::{ShardStart, start};
 
-/// What the server tells a shard.
+/// A command from the control loop to a shard.
 #[derive(Debug)]
 pub enum ShardCommand {
     /// A record of a segment this shard owns.
     Record(SegmentRecord),
     /// The record no longer names this server.
     Gone(SegmentId),
-    /// The id of a copy of a purged volume is retired.
+    /// Deletes a retired replica of a purged volume.
     Retired(SegmentId, ReplicaId),
-    /// Where all servers listen.
+    /// The data-plane addresses of all servers.
     Servers(Vec<ServerAddress>),
-    /// A restored metadata cluster asks what copies there are.
+    /// Lists the shard's replicas for a metadata cluster that was restored from backup.
     TellCopies(oneshot::Sender<Vec<CopyReport>>),
-    /// Find out how long the journal and reads take.
+    /// Measures journal and read latency with probe I/O.
     Probe,
 }
 
-/// What a shard tells the server.
+/// A report from a shard to the control loop.
 #[derive(Debug)]
 pub enum ShardReport {
-    /// A primary wants its set changed.
+    /// A primary proposes a change to its replica set.
     Propose {
-        /// Which segment.
+        /// The segment to reconfigure.
         segment: SegmentId,
-        /// Epoch it is meant for.
+        /// The change applies only if the segment is still in this epoch.
         epoch: Epoch,
-        /// What is to change.
+        /// The proposed change.
         change: SetChange,
-        /// Why.
+        /// The reason recorded in the audit trail.
         reason: Reason,
     },
     /// A primary is active.
     Active {
-        /// Which segment.
+        /// The activated segment.
         segment: SegmentId,
-        /// Epoch it serves.
+        /// The epoch being served.
         epoch: Epoch,
-        /// Token that is durable.
+        /// The fencing token that the primary has persisted.
         token: Token,
     },
-    /// A retired copy is deleted.
+    /// A retired replica has been deleted.
     Deleted {
-        /// Which segment.
+        /// The replica's segment.
         segment: SegmentId,
-        /// Which copy.
+        /// The deleted replica.
         replica: ReplicaId,
     },
-    /// A device or the journal failed for good.
+    /// Storage or the shard's thread failed permanently.
     Failed,
 }
 
@@ -148,82 +133,70 @@ pub struct ShardCounters {
     pub flushes: std::sync::atomic::AtomicU64,
     /// Client requests refused.
     pub refused: std::sync::atomic::AtomicU64,
-    /// Copies held.
+    /// Number of replicas on the shard.
     pub replicas: std::sync::atomic::AtomicU64,
-    /// Copies that lead.
+    /// Number of replicas that are primaries.
     pub primaries: std::sync::atomic::AtomicU64,
-    /// Reads that found stored bytes which did not match their checksums.
+    /// Reads that found corrupt or unreadable data.
     pub rotten_reads: std::sync::atomic::AtomicU64,
-    /// Blocks put right with the bytes of another copy.
+    /// Blocks repaired from another replica.
     pub mended_blocks: std::sync::atomic::AtomicU64,
-    /// Times that no copy had the right bytes.
+    /// Repairs abandoned because no replica had intact data.
     pub rotten_given_up: std::sync::atomic::AtomicU64,
     /// Bytes read by the scrub.
     pub scrubbed_bytes: std::sync::atomic::AtomicU64,
-    /// Times that the scrub has been through all chunks.
+    /// Completed scrub passes over all chunks.
     pub scrub_rounds: std::sync::atomic::AtomicU64,
     /// Chunk bytes sent to learners.
     pub copied_bytes: std::sync::atomic::AtomicU64,
-    /// Bytes a second that learners may be sent now.
+    /// Current rebuild rate limit, in bytes per second.
     pub rebuild_rate: std::sync::atomic::AtomicU64,
-    /// Time that its thread was not waiting for anything to do, microseconds.
+    /// Cumulative busy time of the shard's thread, in microseconds.
     pub busy_us: std::sync::atomic::AtomicU64,
-    /// By program and volume; all shards of a server share it.
+    /// Request counters by program and volume, shared by all shards.
     pub usage: Arc<UsageTable>,
     /// 1 if the shard is so low on space that it takes no new chunks.
     pub low_on_space: std::sync::atomic::AtomicU64,
 }
 
-/// Everything a shard is made of.
+/// Configuration and dependencies for [`Shard::new`].
 pub struct ShardParts {
-    /// Its number in the server.
+    /// Index of the shard within its server.
     pub index: usize,
-    /// The server.
+    /// Id of the local server.
     pub server: ServerId,
-    /// Random number of the process run.
+    /// Random id that changes each time the process starts.
     pub run: RunId,
-    /// Id of the cluster; connections of another one are refused.
+    /// Cluster id. Connections from other clusters are refused.
     pub cluster: String,
-    /// Bytes of a segment.
+    /// Segment size in bytes.
     pub segment_bytes: u64,
-    /// Durations of the replication protocol.
+    /// Replication timeouts.
     pub timing: Timing,
-    /// How fast learners may be sent what they lack.
+    /// Rate limits for sending catch-up data to learners.
     pub rebuild: RebuildRate,
-    /// Bytes a second that its scrub reads while clients are idle; 0: none.
+    /// Scrub rate in bytes per second while clients are idle. 0 disables scrubbing.
     pub scrub: u64,
-    /// Where its copies are kept.
+    /// Storage for the shard's replicas.
     pub store: ShardStore,
-    /// Where its reports go.
+    /// Channel to the control loop.
     pub reports: mpsc::Sender<ShardReport>,
-    /// When peers were heard.
+    /// Time of the last frame from each peer server.
     pub hearing: Arc<Hearing>,
-    /// How long servers took.
+    /// Latency samples for heartbeats.
     pub latencies: Arc<Latencies>,
-    /// What the metrics show.
+    /// Counters exported as metrics.
     pub counters: Arc<ShardCounters>,
 }
 
-/// A copy and what its driver remembers of it.
+/// A replica and the shard's bookkeeping for it.
 struct Owned {
     replica: Replica<Payload>,
-    /// Records it has given to the journal.
+    /// Number of records that the replica has submitted to the journal.
     persists: u64,
-    /// A copy into it that is under way.
-    incoming: Option<Incoming>,
-    /// The first entry that was not committed when a client last wrote and the journal was filling, and since when.
-    awaited: Option<(tidewater_proto::ids::Sequence, Time)>,
 }
 
-/// What a copy from a primary began with.
-struct Incoming {
-    at: tidewater_proto::ids::Position,
-    live: BTreeSet<u32>,
-    /// Those whose image comes.
-    follow: BTreeSet<u32>,
-}
-
-/// A record in the journal's hands: its ticket, whose it is, and the copy's own count of it.
+/// A journal record that is not yet durable. `count` is its number among the replica's records.
 struct Journaled {
     ticket: Ticket,
     replica: ReplicaId,
@@ -242,32 +215,28 @@ pub struct Shard {
     clock: Box<dyn Clock>,
     store: ShardStore,
     owned: BTreeMap<ReplicaId, Owned>,
-    /// What copies asked that is answered at once, and whether that is being done.
-    questions: VecDeque<(ReplicaId, Effect<Payload>)>,
-    answering: bool,
-    /// Oldest first.
+    /// Effects postponed by [`Self::perform`] because they may step a replica again.
+    deferred: VecDeque<(ReplicaId, Effect<Payload>)>,
+    running_deferred: bool,
+    /// Journal records that are not yet durable, oldest first.
     journaled: VecDeque<Journaled>,
-    /// Bytes of entries that are on their way to the journal.
+    /// Total payload size of `journaled`.
     journaling_bytes: u64,
     by_segment: BTreeMap<SegmentId, ReplicaId>,
     records: BTreeMap<SegmentId, SegmentRecord>,
     peers: Peers,
     open: OpenRequests,
-    /// Client requests that wait for room in the store, oldest first.
-    stalled: VecDeque<(RequestId, Request<Payload>)>,
-    stalled_bytes: usize,
-    /// The copy being deleted, to be reported.
+    admission: Admission,
+    /// The replica that the store is currently deleting.
     deleting: Option<(ReplicaId, SegmentId)>,
-    /// Copies to be deleted after it.
+    /// Replicas queued for deletion.
     retired: BTreeMap<ReplicaId, SegmentId>,
-    /// Copies that are lost, as they were, until their ids are retired.
+    /// Last known state of each lost replica, kept until its id is retired.
     lost: BTreeMap<ReplicaId, CopyReport>,
-    /// What an outstanding store operation is for.
-    jobs: BTreeMap<u64, Job>,
-    next_job: u64,
+    jobs: Jobs,
     pace: Pace,
     reports: Reports,
-    /// Woken when something is to be done at the end of this turn of the loop.
+    /// Notified when [`Self::end_turn`] has work to do.
     turn: Rc<Notify>,
     hearing: Arc<Hearing>,
     latencies: Arc<Latencies>,
@@ -275,18 +244,17 @@ pub struct Shard {
     counters: Arc<ShardCounters>,
     users: Users,
     space: Space,
-    /// What the copies were told of it.
-    told_room: Room,
-    /// Something was zeroed since the last round: destaging it may free space.
+    /// The new-chunk allowance last announced to the replicas.
+    announced_room: Room,
+    /// A range was zeroed since the last destage round, so another round may free space.
     zeroed: bool,
-    /// Chunks from primaries that wait for space, oldest first. Bounded: each copy has a window.
-    unplaced: VecDeque<(ReplicaId, CopyId, ChunkImage)>,
-    mendings: Mendings,
+    transfers: Transfers,
+    repair: BlockRepair,
     scrub: Scrub,
     ticks: u64,
     ticked_at: Time,
-    /// When it last found that it had.
-    stood_still_at: Time,
+    /// Time of the last detected event-loop stall.
+    stalled_at: Time,
 }
 
 /// A read of the store.
@@ -294,15 +262,15 @@ struct ReadJob {
     replica: ReplicaId,
     extent: Extent,
     purpose: Purpose,
-    /// Chunks of it, from the first, for which all has been done that could be: what is wrong there now stays so.
-    chunks_mended: usize,
-    /// Blocks that no copy has right are left out.
+    /// Number of leading chunks of `extent` that have been through repair and are not tried again.
+    chunks_repaired: usize,
+    /// Omit unrepairable blocks instead of failing the read.
     lossy: bool,
 }
 
-/// What a read is for.
+/// The consumer of a read, which determines how its result is handled.
 enum Purpose {
-    /// A client.
+    /// A client's read request.
     Client(RequestId),
     /// A compare-and-write of one block.
     Compare { id: RequestId, expect: Payload },
@@ -311,48 +279,74 @@ enum Purpose {
         learner: ReplicaId,
         copy: CopyId,
         chunk: u32,
-        /// Since when it cannot be read, if it was tried before.
+        /// Time of the first failed read of this chunk, if any.
         since: Option<Time>,
         changed: tidewater_proto::ids::Sequence,
     },
-    /// Another copy whose bytes have gone wrong.
-    Copy {
-        /// The answer, still without bytes.
+    /// Another replica's block repair.
+    Repair {
+        /// The addressed reply, to be completed with the data.
         back: Box<Mend>,
         /// Last change of the chunk when the read began.
         changed: Option<tidewater_proto::ids::Sequence>,
     },
-    /// To see whether the bytes are right.
+    /// Background checksum verification.
     Scrub,
-    /// To see how long it takes.
+    /// A latency measurement.
     Probe,
 }
 
 impl ReadJob {
     fn new(replica: ReplicaId, extent: Extent, purpose: Purpose) -> Self {
-        Self { replica, extent, purpose, chunks_mended: 0, lossy: false }
+        Self { replica, extent, purpose, chunks_repaired: 0, lossy: false }
     }
 
-    /// Other copies are not asked if its bytes are wrong.
+    /// Disables block repair for this read.
     fn once(self) -> Self {
-        Self { chunks_mended: self.extent.chunks().len(), ..self }
+        Self { chunks_repaired: self.extent.chunks().len(), ..self }
     }
 }
 
-/// An operation of the store that answers later.
+/// An asynchronous store operation.
 enum Job {
-    /// A read.
     Read(ReadJob),
-    /// Blocks to be put right.
-    Mend,
-    /// A chunk from a primary.
-    Taken { replica: ReplicaId, copy: CopyId, chunk: u32 },
-    /// The end of a copy.
-    Ended { replica: ReplicaId, at: tidewater_proto::ids::Position },
+    /// Verifying and writing replacement blocks.
+    Repair,
+    /// Storing a chunk received from a primary.
+    Taken {
+        replica: ReplicaId,
+        copy: CopyId,
+        chunk: u32,
+    },
+    /// Persisting the end of a transfer.
+    Ended {
+        replica: ReplicaId,
+        at: tidewater_proto::ids::Position,
+    },
+}
+
+/// Store operations in progress, by the tag that their completion will carry.
+#[derive(Default)]
+struct Jobs {
+    pending: BTreeMap<u64, Job>,
+    last_tag: u64,
+}
+
+impl Jobs {
+    /// Registers a job and returns its tag, which is never 0.
+    fn start(&mut self, job: Job) -> u64 {
+        self.last_tag += 1;
+        self.pending.insert(self.last_tag, job);
+        self.last_tag
+    }
+
+    fn finish(&mut self, tag: u64) -> Option<Job> {
+        self.pending.remove(&tag)
+    }
 }
 
 impl Shard {
-    /// A shard with the copies that its store found. `clock` is the lease clock.
+    /// Creates a shard with the replicas recovered from its store. `clock` is the lease clock.
     pub fn new(parts: ShardParts, clock: Box<dyn Clock>, recovered: Vec<Recovered>) -> Self {
         let ticked_at = clock.now();
         let mut shard = Self {
@@ -365,21 +359,19 @@ impl Shard {
             clock,
             store: parts.store,
             owned: BTreeMap::new(),
-            questions: VecDeque::new(),
-            answering: false,
+            deferred: VecDeque::new(),
+            running_deferred: false,
             journaled: VecDeque::new(),
             journaling_bytes: 0,
             by_segment: BTreeMap::new(),
             records: BTreeMap::new(),
             peers: Peers::default(),
             open: OpenRequests::default(),
-            stalled: VecDeque::new(),
-            stalled_bytes: 0,
+            admission: Admission::default(),
             deleting: None,
             retired: BTreeMap::new(),
             lost: BTreeMap::new(),
-            jobs: BTreeMap::new(),
-            next_job: 0,
+            jobs: Jobs::default(),
             pace: Pace::new(parts.rebuild),
             reports: Reports::new(parts.reports),
             turn: Rc::new(Notify::new()),
@@ -389,23 +381,23 @@ impl Shard {
             users: Users::new(Arc::clone(&parts.counters.usage)),
             counters: parts.counters,
             space: Space::default(),
-            told_room: Room::ANY,
+            announced_room: Room::ANY,
             zeroed: false,
-            unplaced: VecDeque::new(),
-            mendings: Mendings::default(),
+            transfers: Transfers::default(),
+            repair: BlockRepair::default(),
             scrub: Scrub::new(parts.scrub),
             ticks: 0,
             ticked_at,
-            stood_still_at: Time::default(),
+            stalled_at: Time::default(),
         };
         for found in recovered {
             shard.recover(found);
         }
         let start = shard.run.0 as usize % shard.owned.len().max(1);
         if let Some(&before) = shard.owned.keys().take(start).next_back() {
-            shard.scrub.begin_behind(before);
+            shard.scrub.start_after(before);
         }
-        shard.look_at_space();
+        shard.refresh_space();
         shard
     }
 
@@ -414,10 +406,9 @@ impl Shard {
         Rc::clone(&self.turn)
     }
 
-    /// Ends a turn of the loop: what was read together goes to the journal, and lease messages to the
-    /// links, together.
+    /// Ends an event-loop iteration by submitting its journal records and lease messages in batches.
     pub fn end_turn(&mut self) {
-        self.tell_room();
+        self.announce_room();
         self.give_turns();
         self.send_leases();
         self.store.submit();
@@ -427,9 +418,9 @@ impl Shard {
         }
     }
 
-    /// Time passes; to be called every 25 ms or so.
+    /// Runs timers and background work. Call once per [`TICK`].
     pub fn tick(&mut self) {
-        self.notice_standstill();
+        self.detect_stall();
         self.tick_replicas();
         self.poll_store();
         self.end_turn();
@@ -439,19 +430,13 @@ impl Shard {
     ///
     /// # Errors
     ///
-    /// If the operating system refuses to tell.
+    /// If the operating system cannot set up the notification.
     pub fn completions(&self) -> io::Result<Ready> {
         self.store.ready()
     }
 
     fn now(&self) -> Time {
         self.clock.now()
-    }
-
-    fn job(&mut self, job: Job) -> u64 {
-        self.next_job += 1;
-        self.jobs.insert(self.next_job, job);
-        self.next_job
     }
 
     fn report(&mut self, report: ShardReport) {

@@ -1,4 +1,4 @@
-//! The copies a shard owns: made, configured and deleted as the records say.
+//! Replica lifecycle: recovery, creation, configuration, periodic work and deletion.
 
 use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed};
 
@@ -10,28 +10,29 @@ use tidewater_proto::{
     record::{CopyReport, Member, SegmentRecord},
 };
 
-use super::{Owned, Shard, ShardCommand, ShardReport, space::Look};
+use super::{Owned, Shard, ShardCommand, ShardReport, capacity::Capacity};
 use crate::{
     replica::{Event, FreezePoint, Reason, Replica, Restored},
     store::{Freeze, Recovered, Rest},
 };
 
-/// Ticks between two looks at the free space.
+/// Ticks between free-space checks.
 const TICKS_PER_SPACE_CHECK: u64 = 8;
-/// Ticks between two reports of primaries that are lost.
+/// Ticks between reports of lost primaries.
 const TICKS_PER_LOSS_REPORT: u64 = 40;
-/// Ticks between two looks at how long the journal takes, while clients are served and nothing is written.
+/// Ticks between journal latency probes under a read-only workload.
 const TICKS_PER_PROBE: u64 = 20;
-/// Ticks between two mixed slots that are emptied while clients are idle: 20 a second, so 5,120 blocks at most.
+/// Ticks between compactions of one mixed slot while clients are idle: 20 slots, or up to 5,120 blocks, per
+/// second.
 const TICKS_PER_TIDYING: u64 = 2;
 
 impl Shard {
-    /// Takes up a copy found on disk. One that is damaged is not: it answers as lost until it is to be filled.
+    /// Loads a replica found on disk. A damaged replica is reported as lost until it is due to be rebuilt.
     pub(super) fn recover(&mut self, found: Recovered) {
         let (id, segment) = (found.replica, found.segment);
         if found.damaged {
             let left = found.left;
-            tracing::error!(replica = %id, %segment, ?left, "journal or catalog damaged, or device lost: the copy counts as none");
+            tracing::error!(replica = %id, %segment, ?left, "replica marked lost: damaged journal or catalog, or missing device");
             self.lost.insert(id, lost_at_start(&found));
             return;
         }
@@ -41,18 +42,18 @@ impl Shard {
     fn own(&mut self, restored: Restored<Payload>) {
         let (id, segment) = (restored.id, restored.segment);
         let (replica, effects) = Replica::restore(restored, self.run, self.timing, self.now());
-        self.owned.insert(id, Owned { replica, persists: 0, incoming: None, awaited: None });
+        self.owned.insert(id, Owned { replica, persists: 0 });
         self.by_segment.insert(segment, id);
         self.perform(id, effects);
-        self.step(id, Event::Room(self.told_room));
+        self.step(id, Event::Room(self.announced_room));
     }
 
-    /// Does what the server says.
+    /// Executes a command from the control loop.
     pub fn command(&mut self, command: ShardCommand) {
         match command {
             ShardCommand::Record(record) => self.record(record),
             ShardCommand::Gone(segment) => {
-                // Nothing is deleted for want of being named: only a retired id is.
+                // Keep the data. Only an explicitly retired replica is deleted.
                 self.records.remove(&segment);
             }
             ShardCommand::Retired(segment, replica) => self.delete(segment, replica),
@@ -62,16 +63,17 @@ impl Shard {
                 self.probe_reads();
             }
             ShardCommand::TellCopies(answer) => {
-                // The cluster was restored, and may need what it had deleted since: it tells again what it does not.
+                // The restored cluster may need replicas retired after its backup. It will retire unneeded
+                // ones again.
                 self.retired.clear();
                 if answer.send(self.copy_reports()).is_err() {
-                    tracing::debug!("nobody waits for the copies any more");
+                    tracing::debug!("replica list request was cancelled");
                 }
             }
         }
     }
 
-    /// What it holds, as a restored metadata cluster wants to know it.
+    /// Describes all replicas, including lost ones, for a restored metadata cluster.
     fn copy_reports(&self) -> Vec<CopyReport> {
         let owned = self.owned.values().map(|owned| owned.replica.report(None));
         let told = |copy: CopyReport| {
@@ -97,15 +99,15 @@ impl Shard {
         }
     }
 
-    /// What is left of a damaged copy is taken up once a primary is to fill it: then it is only sent what it lacks. Or an
-    /// operator goes on from it. Until then it stays as it is, for it may be the best there is.
+    /// Reopens a damaged replica when a primary is to send its missing chunks, or an operator forces recovery
+    /// from it. Until then the replica is left untouched, because it may be the best one remaining.
     fn take_up(&mut self, record: &SegmentRecord) {
         let (rest, copies): (_, Vec<_>) = if record.is_salvaged() {
             (Rest::IsAll, record.members.iter().collect())
         } else {
             (Rest::IsFilled, record.joining().collect())
         };
-        // An older record may be of a time before it was a member.
+        // Ignore older records, which may predate the replica's promotion to member.
         let is_free = |id: &ReplicaId| self.lost.get(id).is_some_and(|l| l.epoch <= record.epoch);
         let Some(id) = copies.iter().map(|m| m.replica).find(is_free) else { return };
         match self.store.take_up(id, rest) {
@@ -114,7 +116,7 @@ impl Shard {
                 self.own(Restored { salvaged: rest == Rest::IsAll, ..restored(found) });
             }
             Ok(None) => {}
-            Err(error) => tracing::warn!(replica = %id, %error, "cannot take up what is left"),
+            Err(error) => tracing::warn!(replica = %id, %error, "cannot reopen damaged replica"),
         }
     }
 
@@ -125,8 +127,8 @@ impl Shard {
             |id: &ReplicaId| !self.owned.contains_key(id) && !self.store.has_given_up(*id);
         let Some(id) = fresh.filter(missing) else { return };
         if let Err(error) = self.store.create(id, record.segment) {
-            // Nothing is written to a catalog any more that has refused once.
-            tracing::error!(replica = %id, segment = %record.segment, %error, "cannot make the copy");
+            // The catalog accepts no more writes after a failure.
+            tracing::error!(replica = %id, segment = %record.segment, %error, "cannot create replica");
             return self.report(ShardReport::Failed);
         }
         self.own(Restored::empty(id, record.segment));
@@ -140,8 +142,8 @@ impl Shard {
         }
     }
 
-    /// Deletes a copy whose id a Raft record has retired; repeating it does no harm. One after the other: a purged volume
-    /// may have thousands, and what clients write waits for the store to have done all that it was given.
+    /// Queues a retired replica for deletion. Idempotent. Deletions run one at a time because a purged volume
+    /// may have thousands of replicas, and client writes would queue behind them.
     fn delete(&mut self, segment: SegmentId, id: ReplicaId) {
         if self.deleting.is_none_or(|(deleting, _)| deleting != id) {
             self.retired.insert(id, segment);
@@ -157,12 +159,12 @@ impl Shard {
         let Some((id, _)) = self.deleting else { return };
         self.disown(id);
         self.lost.remove(&id);
-        self.unplaced.retain(|(replica, ..)| *replica != id);
+        self.transfers.discard_chunks(id);
         self.store.delete(id);
         self.turn.notify_one();
     }
 
-    /// The store has freed what a retired copy held.
+    /// Reports a completed deletion and starts the next.
     pub(super) fn deleted(&mut self, id: ReplicaId) {
         if let Some((_, segment)) = self.deleting.take_if(|(deleting, _)| *deleting == id) {
             self.report(ShardReport::Deleted { segment, replica: id });
@@ -170,7 +172,7 @@ impl Shard {
         self.delete_next();
     }
 
-    /// A copy is lost with a device: who asks for it is told so, as after a restart without it.
+    /// Marks a replica as lost after a device failure. Peers that address it receive `Lost`.
     pub(super) fn lose(&mut self, id: ReplicaId) {
         if let Some(Owned { replica, .. }) = self.owned.get(&id) {
             let lost =
@@ -179,13 +181,15 @@ impl Shard {
             self.lost.insert(id, lost);
         }
         let Some(segment) = self.disown(id) else { return };
-        tracing::error!(replica = %id, %segment, "the copy is lost with a device");
+        tracing::error!(replica = %id, %segment, "replica lost in a device failure");
         self.report_lost();
     }
 
-    /// Takes part with a copy no more, and answers who waits for it.
+    /// Stops a replica and fails its pending requests.
     fn disown(&mut self, id: ReplicaId) -> Option<SegmentId> {
         let Owned { replica, .. } = self.owned.remove(&id)?;
+        self.transfers.forget(id);
+        self.admission.forget(id);
         let segment = replica.segment();
         if self.by_segment.get(&segment) == Some(&id) {
             self.by_segment.remove(&segment);
@@ -194,8 +198,8 @@ impl Shard {
         Some(segment)
     }
 
-    /// Asks for other primaries where this server's copy leads and is lost: nobody else would notice, for
-    /// nobody asks a primary for its copy.
+    /// Proposes replacing each lost local primary. Followers do not poll their primary, so no other server
+    /// would notice the loss.
     fn report_lost(&mut self) {
         let primaries = self.records.values().map(|r| (r.segment, r.primary, r.epoch));
         let lost: Vec<_> = primaries.filter(|&(s, replica, _)| self.has_lost(s, replica)).collect();
@@ -206,7 +210,7 @@ impl Shard {
         }
     }
 
-    /// Whether this server should hold `id` and does not: it has lost it.
+    /// Whether the record places replica `id` on this server but its data is missing.
     pub(super) fn has_lost(&self, segment: SegmentId, id: ReplicaId) -> bool {
         let record = self.records.get(&segment);
         let named = record.and_then(|r| r.copies().find(|m| m.replica == id));
@@ -214,17 +218,17 @@ impl Shard {
         named.is_some_and(had) && !self.owned.contains_key(&id)
     }
 
-    /// This thread may have waited for a disk, or the machine may have slept. What peers said meanwhile waits in the
-    /// sockets, and a peer that was asked nothing has said nothing.
-    pub(super) fn notice_standstill(&mut self) {
+    /// Detects an event-loop stall, such as blocking I/O or suspension, and extends peer timeouts so that
+    /// queued replies are read first.
+    pub(super) fn detect_stall(&mut self) {
         let now = self.now();
         let before = std::mem::replace(&mut self.ticked_at, now);
         let silence = self.timing.silence;
-        // Once in a while: between two standstills others can be heard.
-        if now.since(before) < silence / 4 || now.since(self.stood_still_at) < silence {
+        // Extend at most once per silence timeout, so that repeated stalls cannot hide a dead peer.
+        if now.since(before) < silence / 4 || now.since(self.stalled_at) < silence {
             return;
         }
-        self.stood_still_at = now;
+        self.stalled_at = now;
         let ids: Vec<_> = self.owned.keys().copied().collect();
         for id in ids {
             self.step(id, Event::StoodStill);
@@ -233,7 +237,7 @@ impl Shard {
 
     pub(super) fn tick_replicas(&mut self) {
         if self.ticks.is_multiple_of(TICKS_PER_SPACE_CHECK) {
-            self.look_at_space();
+            self.refresh_space();
             self.users.sweep(self.now());
         }
         if self.ticks.is_multiple_of(TICKS_PER_LOSS_REPORT) {
@@ -242,9 +246,9 @@ impl Shard {
         self.ticks += 1;
         self.reports.retry();
         self.pace.adjust(self.now(), self.open.len());
-        self.look_at_mendings();
+        self.expire_repair_requests();
         self.scrub();
-        // Who only reads would else not show that a disk is slow.
+        // A read-only workload would not otherwise reveal a slow journal.
         if self.ticks.is_multiple_of(TICKS_PER_PROBE) && self.pace.has_clients(self.now()) {
             self.probe_journal();
         }
@@ -254,7 +258,7 @@ impl Shard {
         self.counters.rebuild_rate.store(self.pace.rate(), Relaxed);
         let ids: Vec<_> = self.owned.keys().copied().collect();
         for &id in &ids {
-            // The others of a retired copy may be deleted already, which is no news.
+            // Skip retired replicas: their peers may already be deleted, which is not a failure.
             if !self.retired.contains_key(&id) {
                 self.step(id, Event::Tick);
             }
@@ -264,32 +268,32 @@ impl Shard {
         self.counters.primaries.store(primaries as u64, Relaxed);
     }
 
-    /// Counts what is free, and what entries that are not applied yet will need of it.
-    pub(super) fn look_at_space(&mut self) {
+    /// Recomputes free space, less the chunks that uncommitted entries will allocate.
+    pub(super) fn refresh_space(&mut self) {
         let mut claimed = BTreeSet::new();
         for (&id, owned) in &self.owned {
             for entry in owned.replica.uncommitted() {
-                claimed.extend(self.unheld(id, &entry.change).map(|chunk| (id, chunk)));
+                claimed.extend(self.unallocated(id, &entry.change).map(|chunk| (id, chunk)));
             }
         }
-        let look = Look {
+        let look = Capacity {
             free: self.store.free_chunks(),
             share: self.store.share_chunks(),
             copies: self.owned.len() as u64,
             segment_chunks: self.segment_bytes.div_ceil(CHUNK_BYTES),
         };
         self.space.look(look, claimed);
-        self.tell_room();
-        let short = self.told_room != Room::ANY;
+        self.announce_room();
+        let short = self.announced_room != Room::ANY;
         let frees = short && (self.zeroed || self.store.has_slots_to_settle());
         if frees && !self.store.is_destaging() {
             self.freeze();
         }
-        self.place_chunks();
+        self.transfer_handler().place_chunks();
     }
 
-    /// Chunks that a change gives data to and that hold none.
-    pub(super) fn unheld(
+    /// Returns the unallocated chunks that `change` writes to.
+    pub(super) fn unallocated(
         &self,
         id: ReplicaId,
         change: &Change<Payload>,
@@ -301,15 +305,15 @@ impl Shard {
         chunks.filter(move |&chunk| !self.store.holds(id, chunk))
     }
 
-    /// Tells the copies what there is room for, where that has changed.
-    pub(super) fn tell_room(&mut self) {
+    /// Announces the new-chunk allowance to all replicas if it has changed.
+    pub(super) fn announce_room(&mut self) {
         let room = self.space.room();
-        if std::mem::replace(&mut self.told_room, room) == room {
+        if std::mem::replace(&mut self.announced_room, room) == room {
             return;
         }
         let low = room == Room::NONE;
         if low != (self.counters.low_on_space.swap(low.into(), Relaxed) == 1) {
-            tracing::warn!(low, "space for new chunks");
+            tracing::warn!(low, "low-space state changed");
         }
         let ids: Vec<_> = self.owned.keys().copied().collect();
         for id in ids {
@@ -329,7 +333,7 @@ impl Shard {
     }
 }
 
-/// A copy as the disk has it.
+/// Converts the store's recovery result to a replica's initial state.
 fn restored(found: Recovered) -> Restored<Payload> {
     let is_filled = found.copying.is_some();
     Restored {
@@ -347,11 +351,11 @@ fn restored(found: Recovered) -> Restored<Payload> {
     }
 }
 
-/// A copy of which what the disk has is good for nothing.
+/// Describes a replica that recovery found damaged.
 pub(super) fn lost_at_start(found: &Recovered) -> CopyReport {
     let committed = found.entries.iter().rev().map(|entry| entry.position);
     let held = committed.into_iter().find(|at| at.sequence <= found.commit).unwrap_or(found.base);
-    // What it has lost counts: others that end where its entries do may lack as much.
+    // Include committed entries that were lost, so that other replicas without them do not look up to date.
     let last = if held.sequence < found.commit {
         Position { epoch: found.epoch, sequence: found.commit }
     } else {
@@ -369,7 +373,7 @@ pub(super) fn lost_at_start(found: &Recovered) -> CopyReport {
     }
 }
 
-/// What the store writes beside the chunks of a copy.
+/// Converts a replica's freeze point to the checkpoint stored with its chunks.
 pub(super) fn frozen(replica: ReplicaId, point: FreezePoint) -> Freeze {
     let FreezePoint { at, applied, committed } = point;
     Freeze { replica, at, applied, committed }

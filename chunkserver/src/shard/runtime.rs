@@ -1,5 +1,4 @@
-//! The shard's thread: one single-threaded runtime, one listener, and a turn that hands the journal
-//! everything that came together.
+//! Drives a shard on its own thread, with a single-threaded tokio runtime and one listener.
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,20 +24,21 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Client, Lane, PeerShard, Shard, ShardCommand, ShardCounters, ShardParts, ShardReport, links,
+    Client, Lane, PeerShard, Shard, ShardCommand, ShardCounters, ShardParts, ShardReport,
+    net::links,
 };
 use crate::{
     clock::BootClock,
     store::{Ready, Recovered},
 };
 
-/// How often replicas see time pass.
+/// Interval between timer ticks of a shard.
 pub const TICK: Duration = Duration::from_millis(25);
-/// Time for a connection to say who it is.
+/// Timeout for a new connection's hello frame.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest name of a program, which becomes a label of metrics.
+/// Maximum length of a client's program name, which is used as a metric label.
 const PROGRAM_BYTES_MAX: usize = 256;
-/// Most connections of one shard, and of these, clients'.
+/// Connection limits per shard: in total, and for clients.
 const CONNECTIONS_MAX: usize = 2_048;
 const CLIENTS_MAX: usize = 1_024;
 
@@ -63,7 +63,7 @@ pub(crate) fn start(start: ShardStart) -> io::Result<JoinHandle<io::Result<()>>>
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let ended = runtime.and_then(|runtime| LocalSet::new().block_on(&runtime, run(start)));
         if ended.is_err() {
-            // The others do not go on without it. A server that has ended hears of nothing.
+            // A failed shard stops the server. Sending fails only if the server has already stopped.
             drop(reports.blocking_send(ShardReport::Failed));
         }
         ended
@@ -100,8 +100,8 @@ async fn run(start: ShardStart) -> io::Result<()> {
     Ok(())
 }
 
-/// Ends each turn of the loop: what was read together goes to the journal together. First the other tasks have
-/// their turn, for what they send to other members must not wait for this member's journal.
+/// Submits each event-loop iteration's journal batch. Yields first, so that replication to other members does
+/// not wait for the local journal write.
 async fn turns(shard: &Rc<RefCell<Shard>>, turn: &Notify) {
     loop {
         turn.notified().await;
@@ -131,38 +131,38 @@ async fn tick(shard: &Rc<RefCell<Shard>>, counters: &ShardCounters) {
     }
 }
 
-/// Who is connected. Clients have a limit of their own: other servers must always get through.
+/// Open connections. Clients have a lower limit so that they cannot lock out peer servers.
 #[derive(Default)]
-struct Guests {
+struct ConnectionCounts {
     all: Cell<usize>,
     clients: Cell<usize>,
 }
 
 async fn accept(shard: &Rc<RefCell<Shard>>, listener: &Listener) {
-    let guests = Rc::<Guests>::default();
+    let counts = Rc::<ConnectionCounts>::default();
     loop {
         match listener.accept().await {
-            Ok(socket) if guests.all.get() < CONNECTIONS_MAX => {
-                let (shard, guests) = (Rc::clone(shard), Rc::clone(&guests));
+            Ok(socket) if counts.all.get() < CONNECTIONS_MAX => {
+                let (shard, counts) = (Rc::clone(shard), Rc::clone(&counts));
                 let from = socket.to_string();
-                guests.all.update(|all| all + 1);
+                counts.all.update(|all| all + 1);
                 tokio::task::spawn_local(async move {
-                    if let Err(error) = serve(&shard, socket, &guests.clients).await {
+                    if let Err(error) = serve(&shard, socket, &counts.clients).await {
                         tracing::debug!(%from, %error, "connection ended");
                     }
-                    guests.all.update(|all| all - 1);
+                    counts.all.update(|all| all - 1);
                 });
             }
             Ok(from) => tracing::warn!(%from, "too many connections: refused"),
             Err(error) => {
-                tracing::warn!(%error, "cannot accept");
+                tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(TICK).await;
             }
         }
     }
 }
 
-/// One connection, from hello to end.
+/// Performs the handshake, then serves the connection until it closes.
 async fn serve(
     shard: &Rc<RefCell<Shard>>,
     socket: Socket,
@@ -235,7 +235,7 @@ async fn peers(
 }
 
 impl Shard {
-    /// Why a connection is not wanted.
+    /// Returns the reason for rejecting a handshake, if any.
     pub(super) fn refusal(&self, hello: &rpc::Hello) -> Option<&'static str> {
         if hello.cluster != self.cluster {
             return Some("another cluster");
@@ -251,7 +251,8 @@ impl Shard {
         if hello.version == 0 || !named {
             return Some("malformed hello");
         }
-        // Who had this address before may still be looked for; that is no newer connection of who looks.
+        // A peer may be dialling the previous owner of this address. That must not supersede its real
+        // connection to this server.
         if let Some(rpc::hello::Who::Server(who)) = &hello.who
             && who.to != 0
             && who.to != self.server.0

@@ -1,4 +1,4 @@
-//! Attachments, durability modes and compare-and-write, each rule by a test of its own.
+//! Fencing, durability modes and compare-and-write.
 
 use tidewater_proto::{
     entry::Change,
@@ -68,7 +68,9 @@ fn modes_flush_acknowledges_from_memory_and_flush_makes_durable() {
     world.deliver((A, C), 0);
     world.deliver((B, A), 0);
     world.deliver((C, A), 0);
-    let Some(Answer::Done(at)) = world.answer(1).cloned() else { panic!("in every memory") };
+    let Some(Answer::Done(at)) = world.answer(1).cloned() else {
+        panic!("in memory on every member")
+    };
     assert!(!world.node(B).disk.has(at), "and on no disk yet");
     world.acked.clear();
     world.request(A, 2, 2, Action::Flush { acked: at });
@@ -85,7 +87,7 @@ fn modes_a_flush_after_the_write_was_lost_says_so() {
         world.deliver(link, 0);
     }
     let Some(Answer::Done(at)) = world.answer(1).cloned() else { panic!("acknowledged") };
-    // Power cut: nobody had it on disk. In this mode that is no violation.
+    // Power fails before any replica has persisted the write. `flush` durability permits this loss.
     world.acked.clear();
     for id in [A, B, C] {
         world.crash(id);
@@ -101,7 +103,8 @@ fn modes_a_flush_after_the_write_was_lost_says_so() {
     assert_eq!(world.answer(2), Some(&Answer::Refused(Refused::Lost)));
 }
 
-/// Else it could lead alone without a write that no power cut has taken.
+/// Otherwise the learner could become the only member and lose an acknowledged write without any power
+/// failure.
 #[test]
 fn modes_flush_a_learner_is_no_member_before_it_has_what_clients_were_told_is_written() {
     let mut world = World::new(&[A]);
@@ -112,7 +115,10 @@ fn modes_flush_a_learner_is_no_member_before_it_has_what_clients_were_told_is_wr
     world.commit(|r| r.learners.push(Member { replica: D, server: ServerId(4), fresh: true }));
     world.configure_all();
     world.write(A, 1, 1);
-    assert!(matches!(world.answer(1), Some(Answer::Done(_))), "it is in every memory");
+    assert!(
+        matches!(world.answer(1), Some(Answer::Done(_))),
+        "the write is in memory on every member"
+    );
     // In this mode a write need not be committed.
     world.acked.clear();
     let is_entry = |envelope: &Envelope<Value>| {

@@ -1,4 +1,4 @@
-//! Learners that catch up while clients write: bounded, and getting on.
+//! Learner catch-up under client writes: progress and resource bounds.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -18,7 +18,7 @@ use super::{
 
 const CHUNKS: u64 = 16;
 const SEGMENT: u64 = CHUNKS * CHUNK_BYTES;
-/// Entries that a learner lacks: more than may be missing of one that is proposed.
+/// A backlog, in entries, that is too large for promotion.
 const BEHIND: u64 = 600;
 
 fn extent(offset: u64, len: u64) -> Extent {
@@ -39,7 +39,7 @@ fn learner(id: ReplicaId) -> Member {
     Member { replica: id, server: ServerId(id.0), fresh: true }
 }
 
-/// A primary with data in every chunk, destaged, and a learner that the log does not reach.
+/// Creates a primary with destaged data in every chunk, and a learner that needs a transfer.
 fn with_learner_behind() -> (World, u64) {
     let mut world = World::serving(&[A, B, C]);
     for chunk in 0..CHUNKS {
@@ -52,7 +52,7 @@ fn with_learner_behind() -> (World, u64) {
     (world, CHUNKS)
 }
 
-/// The same, and its copy has begun; no turn is given.
+/// Like `with_learner_behind`, with the transfer started but no turn granted.
 fn with_copy_begun() -> (World, u64) {
     let (mut world, number) = with_learner_behind();
     world.holds_turns = true;
@@ -61,8 +61,8 @@ fn with_copy_begun() -> (World, u64) {
     (world, number)
 }
 
-/// A learner that follows the log from its start, with this many small entries to go. It is not near
-/// enough to be proposed, and no turn is given.
+/// Creates a learner with a log backlog of `entries` small writes, too far behind for promotion. No turn is
+/// granted.
 fn with_follower_behind(entries: u64) -> World {
     let mut world = World::serving(&[A, B, C]);
     for number in 1..=entries {
@@ -86,7 +86,7 @@ fn sent_to_d(world: &World) -> Vec<(u32, bool)> {
     sent(world, D)
 }
 
-/// Entries on their way to a copy, as (chunk, whether the bytes are there).
+/// Entries in flight to a replica, as (chunk, has payload).
 fn sent(world: &World, to: ReplicaId) -> Vec<(u32, bool)> {
     let link = world.links.get(&(A, to)).into_iter().flatten();
     link.filter_map(|envelope| match &envelope.message {
@@ -106,7 +106,7 @@ fn same_content(world: &World) {
     assert_eq!(differs, None, "sector {differs:?} differs");
 }
 
-/// The learner is proposed as a member within so many probes, and has what the primary has.
+/// Asserts that the learner is proposed within `probes` probes and matches the primary.
 fn gets_whole(mut world: World, probes: u32) {
     world.holds_turns = false;
     world.run_for(timing().repeat * probes);
@@ -117,8 +117,8 @@ fn gets_whole(mut world: World, probes: u32) {
 #[test]
 fn rule_8_bytes_that_an_image_will_show_are_not_sent_before_it() {
     let (mut world, mut number) = with_copy_begun();
-    // Chunk 0 is read and sent, the others are to come.
-    assert!(world.give_turn(), "the copy has begun");
+    // Send only chunk 0.
+    assert!(world.give_turn(), "the transfer has started");
     world.settle();
     for chunk in [0, 5] {
         number += 1;
@@ -149,13 +149,13 @@ fn rule_8_a_learner_keeps_nothing_for_images_to_come_and_gets_on_under_heavy_wri
         world.give_turn();
         world.advance(Duration::from_millis(25));
         rounds += 1;
-        assert!(rounds < 100, "it does not get on: {:?}", world.proposals);
+        assert!(rounds < 100, "no progress: {:?}", world.proposals);
     }
     world.run_for(timing().renew * 2);
     same_content(&world);
 }
 
-/// Of the copy that was begun last.
+/// Id of the most recently started transfer.
 fn copy_number(world: &World) -> CopyId {
     let Role::Serving(serving) = &world.replica(A).role else { panic!("A serves") };
     serving.copies
@@ -174,7 +174,7 @@ fn rule_8_entries_that_a_learner_had_no_room_for_are_sent_again_and_its_copy_goe
             write(&mut world, number, block(0, number));
             world.settle_between(&[A, B, C]);
         }
-        // The end of the copy, if all chunks are there, comes without the entries before it.
+        // Drop the entries, so that the end of the transfer can arrive without them.
         let link = world.links.get_mut(&(A, D)).expect("entries are on their way");
         let is_entry = |e: &Envelope<Value>| {
             matches!(e.message, PeerMessage::Primary(FromPrimary::Append { .. }))
@@ -188,7 +188,7 @@ fn rule_8_entries_that_a_learner_had_no_room_for_are_sent_again_and_its_copy_goe
     }
 }
 
-/// Clients write whole chunks, of which D takes nothing, until one is not acknowledged; how many were.
+/// Writes full chunks, which D does not accept, until a write blocks. Returns the number acknowledged.
 fn write_until_it_waits(world: &mut World, number: &mut u64) -> u64 {
     for written in 0..64 {
         *number += 1;
@@ -201,7 +201,7 @@ fn write_until_it_waits(world: &mut World, number: &mut u64) -> u64 {
     panic!("clients leave the learner behind");
 }
 
-/// Else the end of its copy and what it lacks would go to and fro as fast as they can.
+/// Otherwise the end message and the request for missing entries would alternate in a tight loop.
 #[test]
 fn rule_8_a_copy_does_not_end_before_the_learner_has_room_for_what_it_lacks() {
     let (mut world, mut number) = with_copy_begun();
@@ -217,7 +217,7 @@ fn rule_8_a_copy_does_not_end_before_the_learner_has_room_for_what_it_lacks() {
     gets_whole(world, 5);
 }
 
-/// It says so again and again.
+/// The learner's repeated refusals must not extend the wait.
 #[test]
 fn rule_8_commits_do_not_wait_for_a_learner_whose_journal_is_full() {
     let (mut world, mut number) = with_copy_begun();
@@ -261,7 +261,7 @@ fn rule_8_commits_do_not_wait_for_a_learner_without_space() {
     }
 }
 
-/// Its server is slow. It has what it keeps up with, and is made a member when that is over.
+/// A learner on a slow server follows as best it can, and is promoted after the server recovers.
 #[test]
 fn rule_8_nobody_waits_for_a_learner_that_stands_aside() {
     let mut world = World::serving(&[A, B, C, D]);
@@ -277,7 +277,7 @@ fn rule_8_nobody_waits_for_a_learner_that_stands_aside() {
     }
     let last = |world: &World, id| world.replica(id).entries().last().map(|entry| entry.position);
     assert_eq!(last(&world, D), last(&world, A), "it follows");
-    // Now it takes nothing, whatever clients write.
+    // From here on the learner accepts no entries.
     let last = CHUNKS + 64;
     for number in CHUNKS + 1..=last {
         write(&mut world, number, extent(number % CHUNKS * CHUNK_BYTES, CHUNK_BYTES));
@@ -286,7 +286,7 @@ fn rule_8_nobody_waits_for_a_learner_that_stands_aside() {
     }
     assert_eq!(sent_to_d(&world).len(), 1, "no more is on its way than it may take long for");
     world.destage(A);
-    assert_eq!(world.replica(A).entries().count(), 0, "nothing is kept for it");
+    assert_eq!(world.replica(A).entries().count(), 0, "no entries are retained for the learner");
     world.run_for(timing().repeat * 5);
     assert!(world.images() == 0 && !is_proposed(&world), "it is left alone");
     world.commit(|r| r.aside.clear());
@@ -312,7 +312,7 @@ fn rule_8_a_learner_that_does_not_answer_is_sent_a_bounded_amount() {
     same_content(&world);
 }
 
-/// Its journal is full. Else each question would have all that it lacks sent again, whether the last time is over or not.
+/// While the member's journal is full, probes must not each trigger a resend of its entire backlog.
 #[test]
 fn a_member_without_room_is_sent_little_again_until_it_has_some() {
     for writes in [4, 32] {
@@ -376,19 +376,19 @@ fn rule_8_what_the_primary_dropped_does_not_show_below_what_is_written_there_lat
     );
     world.settle();
     world.destage(A);
-    // D comes back with chunk 1 as it was, and the chunk is used again while the copy runs.
+    // D returns with a stale chunk 1, which is rewritten during the transfer.
     world.commit(|r| r.learners.push(learner(D)));
     world.restart(D);
     world.configure_all();
     world.settle_until(|w| w.node(D).disk.copying.is_some());
     write(&mut world, 4, block(1, 1));
-    // It has been started again, and can give no lease for a while.
+    // After its restart, D cannot grant a lease for one lease period.
     world.run_for(timing().lease * 2);
     assert!(is_proposed(&world));
     same_content(&world);
 }
 
-/// The message that begins the learner's copy, while it is under way.
+/// Returns the in-flight `CopyBegin` message, if any.
 fn beginning(world: &World) -> Option<Envelope<Value>> {
     let mut link = world.links.get(&(A, D)).into_iter().flatten();
     let begins = |envelope: &&Envelope<Value>| {
@@ -397,8 +397,8 @@ fn beginning(world: &World) -> Option<Envelope<Value>> {
     link.find(begins).cloned()
 }
 
-/// A member to which the beginning of a copy comes late, after it was whole and became a member. The primary took it to be
-/// so many entries behind where it is.
+/// Delivers a stale `CopyBegin` to a promoted learner. The message assumes that it is `behind` entries
+/// further back than it is.
 fn begun_late(behind: u64) -> World {
     let (mut world, _) = with_learner_behind();
     world.configure_all();
@@ -421,11 +421,11 @@ fn begun_late(behind: u64) -> World {
 
 fn with_a_member_that_is_being_filled() -> World {
     let world = begun_late(0);
-    assert!(world.node(D).disk.copying.is_some(), "it is being filled");
+    assert!(world.node(D).disk.copying.is_some(), "a transfer is in progress");
     world
 }
 
-/// Else its journal would have to keep what lies between the two until the copy ends.
+/// Otherwise the learner's journal would have to retain the entries in between until the transfer ends.
 #[test]
 fn rule_8_a_copy_begins_where_the_learner_is_and_not_before() {
     let mut world = begun_late(1);
@@ -458,7 +458,7 @@ fn rule_8_a_copy_that_begins_again_while_its_end_is_being_written_is_not_taken_f
     let (mut world, number) = with_learner_behind();
     world.configure_all();
     world.settle_until(|world| beginning(world).is_some());
-    // What is committed meanwhile takes the learner further than where its copy began.
+    // A new commit moves the learner past the start of its transfer.
     write(&mut world, number + 1, block(3, 1));
     let mut again = beginning(&world).expect("reached");
     let PeerMessage::Primary(FromPrimary::CopyBegin { copy, at, .. }) = &mut again.message else {
@@ -477,12 +477,12 @@ fn rule_8_a_copy_that_begins_again_while_its_end_is_being_written_is_not_taken_f
     world.step(D, Event::Message(end));
     assert_eq!(said(&world), before, "it is asked for once, and not before the end is written");
     world.finish_ends();
-    assert_eq!(world.replica(D).commit_point(), commit, "what it knew to be committed");
+    assert_eq!(world.replica(D).commit_point(), commit, "the last known commit point");
     gets_whole(world, 5);
 }
 
-/// Answers of the learner that match are lost with its connection, which it makes anew; that to it lasts. It may have no
-/// space at that moment.
+/// Drops the learner's replies that match `lost` and reconnects only its outgoing link, optionally while it
+/// has no space.
 fn lose_an_answer(has_space: bool, lost: impl Fn(&PeerMessage<Value>) -> bool) {
     let (mut world, number) = with_learner_behind();
     world.configure_all();
@@ -526,7 +526,7 @@ fn rule_8_a_copy_gets_on_though_the_learner_hears_of_an_epoch_before_its_primary
         link.any(taken)
     };
     world.settle_until(answers);
-    // D was told of the next epoch while it took the chunk: its answer is of an epoch that A does not know yet.
+    // D learns of the next epoch while storing the chunk, so it replies in an epoch that A does not know yet.
     world.commit(|r| r.epoch = r.epoch.next());
     let epoch = world.record().epoch;
     for envelope in world.links.get_mut(&(D, A)).into_iter().flatten() {
@@ -544,7 +544,7 @@ fn rule_8_what_was_read_for_a_copy_that_was_cut_off_does_not_go_into_the_next() 
     world.links.retain(|(from, to), _| *from != D && *to != D);
     world.step(A, Event::Connected(D));
     world.settle_between(&[A, B, C, D]);
-    // Sent without its bytes: the image of the copy that has begun again is to show it.
+    // This write is sent without payload, so the restarted transfer's image must include it.
     write(&mut world, number + 1, block(0, 1));
     world.settle_between(&[A, B, C, D]);
     assert!(world.give_turn(), "chunk 0 is being read again");
@@ -570,7 +570,7 @@ fn rule_8_the_beginning_of_a_copy_that_comes_late_leaves_a_whole_copy_whole() {
     same_content(&world);
 }
 
-/// The primary waits for it to be taken, and would not send it again by itself.
+/// The primary waits for the image's acknowledgement and never resends it unprompted.
 #[test]
 fn rule_8_an_image_that_comes_behind_newer_entries_is_asked_for_again() {
     let (mut world, number) = with_copy_begun();
@@ -582,7 +582,7 @@ fn rule_8_an_image_that_comes_behind_newer_entries_is_asked_for_again() {
     gets_whole(world, 5);
 }
 
-/// As above. The learner has refused something already, and no image comes after which it would do so again.
+/// The learner must ask again despite an earlier refusal, because no later image will prompt it.
 #[test]
 fn rule_8_the_end_of_a_copy_that_comes_before_its_beginning_is_asked_for_again() {
     let mut world = World::serving(&[A, B, C]);
@@ -597,7 +597,7 @@ fn rule_8_the_end_of_a_copy_that_comes_before_its_beginning_is_asked_for_again()
     assert!(is_proposed(&world));
 }
 
-/// As above.
+/// The primary never resends an image unprompted.
 #[test]
 fn rule_8_an_image_that_comes_before_the_beginning_of_its_copy_is_asked_for_again() {
     let (mut world, _) = with_learner_behind();
@@ -610,7 +610,7 @@ fn rule_8_an_image_that_comes_before_the_beginning_of_its_copy_is_asked_for_agai
     gets_whole(world, 5);
 }
 
-/// Who fills it learns of a change of the set before it does, and it may hear of the one before only then.
+/// The primary may see a set change first, while the learner is still receiving the previous record.
 #[test]
 fn rule_8_a_copy_that_becomes_whole_is_told_though_its_server_is_behind_with_the_record() {
     for is_lost in [false, true] {
@@ -618,7 +618,8 @@ fn rule_8_a_copy_that_becomes_whole_is_told_though_its_server_is_behind_with_the
     }
 }
 
-/// What it tells may be lost with a connection.
+/// Completes a transfer under a stale record. With `is_lost`, a connection failure drops the learner's
+/// report.
 fn become_whole_behind_with_the_record(is_lost: bool) {
     let (mut world, _) = with_learner_behind();
     let mut before = world.record().clone();
@@ -638,7 +639,7 @@ fn become_whole_behind_with_the_record(is_lost: bool) {
     gets_whole(world, 5);
 }
 
-/// Else it would take the chunk for a hole.
+/// Otherwise the learner would treat the lost chunk as a hole.
 #[test]
 fn rule_8_a_copy_that_does_not_bring_all_that_a_learner_lacks_is_refused() {
     let (mut world, _) = with_learner_behind();
@@ -681,7 +682,7 @@ fn rule_8_a_chunk_that_cannot_be_read_holds_up_no_other() {
     world.run_for(timing().repeat * 10);
     let held = |world: &World| (0..CHUNKS as u32).filter(|c| world.node(D).shelf.holds(*c)).count();
     assert_eq!(held(&world) as u64, CHUNKS - 1);
-    assert!(!is_proposed(&world), "it is not whole");
+    assert!(!is_proposed(&world), "the replica is incomplete");
     world.unreadable.clear();
     gets_whole(world, 5);
 }

@@ -1,5 +1,5 @@
-//! Every history of three copies with few faults, in which every link and every disk is as slow as it likes: a
-//! walk over all distinct states, with the invariants checked in each. `together` has more faults at once.
+//! Exhaustive exploration of three replicas with few faults and arbitrary link and disk delays, checking the
+//! invariants in every state. `together` combines more faults.
 
 use tidewater_proto::ids::ReplicaId;
 
@@ -8,7 +8,7 @@ use super::{
     world::{A, B, C, World, timing},
 };
 
-/// What may still happen beside deliveries and disk writes.
+/// The client actions and faults that may still be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Budget {
     writes: u8,
@@ -26,7 +26,7 @@ struct Budget {
 struct State {
     world: World,
     budget: Budget,
-    /// Who has heard of the present record.
+    /// Replicas that have received the current record.
     told: Vec<ReplicaId>,
 }
 
@@ -89,7 +89,7 @@ impl Walked for State {
 
     fn take(&mut self, step: Step) {
         match step {
-            // A group commit: all that waits becomes durable together.
+            // Group commit: all queued records become durable together.
             Step::Persist(id) => while self.world.persist_one(id) {},
             Step::Deliver(link) => {
                 self.world.deliver(link, 0);
@@ -142,7 +142,7 @@ fn start(budget: Budget) -> State {
     State { world, budget, told: ALL.to_vec() }
 }
 
-/// A walk that is larger fails: something blew it up.
+/// The test fails above this many states, to catch state-space explosion.
 const STATES_MAX: usize = 3_000_000;
 
 const NONE: Budget = Budget {
@@ -156,7 +156,7 @@ const NONE: Budget = Budget {
     lapses: 0,
 };
 
-/// Walks all of `budgets` and prints how many states there were; at least `at_least`.
+/// Explores each budget, prints the state count and asserts that it reaches `at_least`.
 fn walk_all(budgets: &[Budget], at_least: usize) {
     let mut total = 0;
     for &budget in budgets {

@@ -1,5 +1,4 @@
-//! The protocol, tested against a small world: three copies, their disks, the links between them and
-//! the metadata cluster's record.
+//! Protocol tests against simulated replicas, disks, links and a Raft record.
 
 mod attachments;
 mod catchup;
@@ -15,6 +14,6 @@ mod together;
 mod walk;
 mod world;
 
-/// That of the product. Walks over all histories make and drop small worlds, and little else.
+/// The production allocator. State-space exploration is dominated by small allocations.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -1,8 +1,7 @@
-//! Random histories of four copies against a model of the segment: for each sector, the values that it may
-//! hold by what clients were told.
+//! Checks random histories of four replicas against a model that tracks each sector's possible values, given
+//! the replies that clients received.
 //!
-//! A history is a list of [`Op`]s. Places, copies and messages are picked modulo what there is, so that
-//! every list means something and shrinks well.
+//! A history is a list of [`Op`]s. Indexes wrap around, so every list is valid and shrinks well.
 
 use std::{
     cell::RefCell,
@@ -26,54 +25,54 @@ use crate::replica::{Event, RequestId};
 const CHUNKS: u64 = 4;
 const SEGMENT: u64 = CHUNKS * CHUNK_BYTES;
 const ALL: [ReplicaId; 4] = [A, B, C, D];
-/// Sectors that histories touch, counted from each chunk's border: few, so that writes overlap.
+/// Number of sectors used around each chunk boundary. Small, so that writes overlap.
 const NEAR: u64 = 12;
 
-/// Histories of one run of the test; about ten seconds.
+/// Histories per test run, which takes about ten seconds.
 const CASES: u32 = 3_000;
 
-/// One thing that happens.
+/// A step of a history.
 #[derive(Clone, Debug)]
 enum Op {
     /// A client writes some sectors around the border of two chunks.
     Write { place: u8, sectors: u8, to: u8 },
     /// A client zeroes some sectors, or discards a chunk.
     Zero { place: u8, sectors: u8, discard: bool, to: u8 },
-    /// A client tries a write again that it has no answer to.
+    /// A client retries an unanswered write.
     Retry { which: u8, to: u8 },
     /// A client reads.
     Read { place: u8, sectors: u8, to: u8 },
-    /// A copy's disk takes what was asked of it.
+    /// A replica's disk persists queued records.
     Persist(u8),
-    /// So many messages arrive.
+    /// A link delivers `count` messages.
     Deliver { link: u8, count: u8 },
-    /// The oldest message of a link is lost, and with it the connection, or alone.
+    /// A link loses its oldest message, and optionally its connection.
     Lose { link: u8, connection: bool },
     /// A message overtakes another, or comes twice.
     Late { link: u8, twice: bool },
-    /// A copy's process ends.
+    /// A replica's process crashes.
     Crash(u8),
-    /// And starts again.
+    /// A crashed replica restarts.
     Restart(u8),
     /// Raft makes another member primary; the old one stays or leaves.
     Lead { to: u8, leaves: bool },
-    /// Raft decides on what was proposed.
+    /// Raft decides the pending proposals.
     Decide,
-    /// Raft makes a copy that is out a learner.
+    /// Raft adds a removed replica as a learner.
     Learn(u8),
-    /// A copy hears of the record.
+    /// A replica receives the current record.
     Tell(u8),
-    /// The volume is attached anew: who held it before has an older token from now on.
+    /// A new attachment raises the fencing token.
     Attach,
     /// Time passes.
     Pass { ms: u16 },
-    /// What a copy has applied goes to its slots.
+    /// A replica destages its applied entries.
     Destage(u8),
-    /// A primary may send something bulky.
+    /// The rate limiter grants a primary a turn.
     Turn,
     /// A chunk has been read for a learner.
     ChunkRead,
-    /// Everything on its way arrives.
+    /// All in-flight messages are delivered.
     Settle,
 }
 
@@ -115,7 +114,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
     prop::collection::vec(op, 40..160)
 }
 
-/// What a client knows of one of its writes.
+/// A write as seen by its client.
 #[derive(Clone, Debug)]
 struct Write {
     action: Action<Value>,
@@ -126,7 +125,7 @@ struct Write {
     after: BTreeSet<u64>,
     open: BTreeSet<RequestId>,
     acked: bool,
-    /// Some try of it ended without saying whether it took effect.
+    /// At least one attempt ended with an unknown outcome.
     unknown: bool,
 }
 
@@ -143,9 +142,9 @@ struct Read {
 struct Model {
     writes: BTreeMap<u64, Write>,
     reads: BTreeMap<RequestId, Read>,
-    /// By sector, the writes that may be the last one; 0 stands for the zeroes before all.
+    /// For each sector, the writes that may be the latest. 0 stands for the initial zeroes.
     last: BTreeMap<u32, BTreeSet<u64>>,
-    /// Tries of writes that are not answered: of which, and where.
+    /// Unanswered attempts, with their write number and target replica.
     tries: BTreeMap<RequestId, (u64, ReplicaId)>,
     requests: u64,
 }
@@ -183,7 +182,7 @@ impl Model {
         self.writes.insert(number, write);
     }
 
-    /// It took effect before now, so nothing that had been acknowledged before it was sent is the last.
+    /// Records that a write has taken effect, superseding all writes acknowledged before it was sent.
     fn settle(&mut self, number: u64, only: Option<u32>) {
         let Some(write) = self.writes.get(&number).cloned() else { return };
         let all = sectors(write.extent);
@@ -199,7 +198,7 @@ impl Model {
         }
     }
 
-    /// A try did not take effect. If every try of the write is like that, neither did the write.
+    /// Records a refused attempt. A write has no effect if all its attempts are refused.
     fn refused(&mut self, number: u64, id: RequestId) {
         let write = self.writes.get_mut(&number).expect("it was sent");
         write.open.remove(&id);
@@ -228,11 +227,11 @@ impl Model {
     }
 }
 
-/// The world, the model and what goes on between them.
+/// A simulation and the model that checks it.
 struct Run {
     world: World,
     model: Model,
-    /// Replies taken so far.
+    /// Number of replies already processed.
     seen: usize,
 }
 
@@ -262,7 +261,7 @@ impl Run {
         ALL.into_iter().filter(runs).collect()
     }
 
-    /// Where a client turns: mostly to who leads by the record, now and then to somebody else.
+    /// Picks a request's target: usually the primary, occasionally another replica.
     fn server(&self, to: u8) -> Option<ReplicaId> {
         let primary = self.world.record().primary;
         let id = if to < 200 { primary } else { pick(&ALL, to)? };
@@ -278,7 +277,7 @@ impl Run {
         let id = self.model.next();
         let fresh = self.world.fresh_chunks(to, &action);
         let (epoch, token) = (self.world.record().epoch, self.world.record().token);
-        // Every fourth request is of one who has not heard of the last attach.
+        // Every fourth request uses a stale token.
         let older = number.is_multiple_of(4);
         let token = if older { Token((token.0 - 1).max(1)) } else { token };
         let session = SessionId(7 + u64::from(older));
@@ -318,7 +317,7 @@ impl Run {
         let open: Vec<u64> =
             self.model.writes.iter().filter(|(_, w)| !w.acked).map(|(n, _)| *n).collect();
         let Some(number) = pick(&open, which) else { return };
-        // A client that was refused for good does not come again.
+        // A client does not retry after a definite refusal.
         let write = &self.model.writes[&number];
         if !write.open.is_empty() || write.unknown {
             let action = write.action.clone();
@@ -336,7 +335,7 @@ impl Run {
         assert_eq!(asked, id);
     }
 
-    /// Takes what clients were told since.
+    /// Feeds new replies to the model.
     fn take_replies(&mut self) {
         let new: Vec<_> = self.world.replies[self.seen..].to_vec();
         self.seen = self.world.replies.len();
@@ -344,7 +343,8 @@ impl Run {
             let number = self.model.tries.remove(&id).map(|(number, _)| number);
             match (number, answer) {
                 (Some(number), Answer::Done(_)) => self.model.acked(number),
-                // Forgotten as too old, or no more in this log: it, or an earlier try, may have taken effect.
+                // These refusals leave the outcome unknown: this attempt or an earlier one may have taken
+                // effect.
                 (Some(number), Answer::Refused(Refused::Old | Refused::Failed)) => {
                     self.model.writes.get_mut(&number).expect("sent").unknown = true;
                 }
@@ -358,7 +358,7 @@ impl Run {
         }
     }
 
-    /// What was asked of a process that ended is not answered any more.
+    /// Abandons the requests that were open on a crashed replica.
     fn forget_requests(&mut self, of: ReplicaId) {
         let gone: Vec<_> = self.model.tries.extract_if(.., |_, (_, at)| *at == of).collect();
         for (id, (number, _)) in gone {
@@ -473,8 +473,7 @@ impl Run {
         self.world.commit(|r| r.learners.push(learner));
     }
 
-    /// Every fault ends: all run, all are connected, Raft decides on what is proposed and brings every
-    /// copy back, until one serves and all are members.
+    /// Clears all faults and runs until there is an active primary and every replica is a member.
     fn heal(&mut self) {
         self.world.holds_turns = false;
         for id in ALL {
@@ -498,15 +497,15 @@ impl Run {
             if whole && self.world.serves(record.primary) == Some(record.epoch) {
                 return;
             }
-            // A primary that does not activate is replaced; here, by starting it anew.
+            // Start a new epoch if the primary fails to activate, in place of a failover.
             if round % 10 == 9 && self.world.serves(record.primary).is_none() {
                 self.world.commit(|r| r.epoch = r.epoch.next());
             }
         }
-        panic!("it does not heal: {:?}", self.world);
+        panic!("the replica set does not recover: {:?}", self.world);
     }
 
-    /// All copies hold the same, which is what clients may read.
+    /// Asserts that all replicas hold the same data and that the model allows it.
     fn check_whole(&mut self) {
         self.world.run_for(timing().renew * 2);
         self.take_replies();
@@ -535,7 +534,7 @@ impl Run {
     }
 }
 
-/// What happened in the histories, so that ones in which nothing does are noticed.
+/// Coverage counts, used to detect histories that exercise nothing.
 #[derive(Clone, Debug, Default)]
 struct Tally {
     acked: usize,
@@ -543,7 +542,7 @@ struct Tally {
     epochs: u64,
     images: usize,
     refused: usize,
-    /// Attaches that have returned.
+    /// Completed attaches.
     fenced: u64,
 }
 
@@ -590,7 +589,13 @@ fn clients_read_what_the_model_allows_through_every_random_history() {
          {fenced} attaches"
     );
     let cases = CASES as usize;
-    assert!(acked > 4 * cases && reads > 2 * cases && refused > cases, "clients get nowhere");
-    assert!(epochs > 3 * u64::from(CASES) && images > cases, "too little happens to the copies");
+    assert!(
+        acked > 4 * cases && reads > 2 * cases && refused > cases,
+        "clients make too little progress"
+    );
+    assert!(
+        epochs > 3 * u64::from(CASES) && images > cases,
+        "the histories exercise too few replica changes"
+    );
     assert!(fenced > u64::from(CASES), "nobody is fenced off");
 }

@@ -35,7 +35,7 @@ fn rule_9_a_retry_at_the_next_primary_is_applied_once() {
     assert_eq!(world.answer(1), world.answer(2));
 }
 
-/// Whoever is not answered keeps its place among the open requests of a server for good.
+/// An unanswered request would count against the server's open-request limit forever.
 #[test]
 fn rule_9_a_write_whose_entry_is_replaced_is_answered_as_failed() {
     let mut world = World::serving(&[A, B, C]);
@@ -82,24 +82,25 @@ fn rule_9_numbers_below_the_lowest_open_one_are_refused_as_old() {
     let old = Some(Answer::Refused(Refused::Old));
     assert!(matches!(ask(&mut world, A, 1, 1, 1), Some(Answer::Done(_))));
     assert!(matches!(ask(&mut world, A, 2, 9, 9), Some(Answer::Done(_))));
-    // The first is forgotten, and 8 was never there: of neither can be said that it was not applied.
+    // Operation 1 is no longer tracked and 8 was never sent. The primary cannot prove that either was not
+    // applied.
     assert_eq!(ask(&mut world, A, 3, 1, 9), old);
     assert_eq!(ask(&mut world, A, 4, 8, 9), old);
     assert!(matches!(ask(&mut world, A, 5, 9, 9), Some(Answer::Done(_))), "9 is a duplicate");
     assert_eq!(written(&world, A), [1, 9], "what is old is not written again");
-    // The table is the log's, so the next primary refuses the same.
+    // The table is derived from the log, so the next primary refuses the same operations.
     world.crash(A);
     world.change_primary(B, true);
     world.configure_all();
     world.run_for(timing().lease * 2);
     assert_eq!(ask(&mut world, B, 6, 8, 9), old);
     assert_eq!(written(&world, B), [1, 9]);
-    // Another session's numbers are its own.
+    // Operation numbers are scoped to a session.
     let other = OpId { session: SessionId(8), number: 1 };
     assert_eq!(World::table(world.applied_of(B)).seen(other), crate::replica::applied::Seen::New);
 }
 
-/// The next primary does not talk to it.
+/// The removed primary receives no more commits, so it would never learn the outcome.
 #[test]
 fn rule_9_a_write_at_a_primary_that_leaves_its_set_is_answered_at_once() {
     let mut world = World::serving(&[A, B, C]);

@@ -1,4 +1,4 @@
-//! One test for each rule of docs/protocol.md; each fails when its rule is taken out.
+//! Tests for each rule of docs/internals/protocol.md. Each fails if its rule is removed.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ fn rule_4_an_entry_in_memory_is_not_durable_because_the_one_before_it_is() {
     for to in [B, C] {
         world.deliver((A, to), 0);
         world.deliver((A, to), 0);
-        // Group commit took the first entry alone.
+        // The group commit covers only the first entry.
         world.persist_one(to);
         while world.deliver((to, A), 0) {}
     }
@@ -89,7 +89,7 @@ fn rule_3_a_newer_epoch_of_the_same_primary_is_durable_before_anything_in_it_is_
         r.epoch = r.epoch.next();
         r.members.pop().expect("C leaves");
     });
-    // A goes on without activation.
+    // A remains primary without a new activation.
     world.configure(A);
     while world.deliver((A, B), 0) {}
     assert!(!world.links.contains_key(&(B, A)), "B answers before its promise is durable");
@@ -117,13 +117,13 @@ fn rule_3_a_gap_is_refused_and_resent() {
     let mut world = World::serving(&[A, B, C]);
     world.write(A, 1, 1);
     world.write(A, 2, 2);
-    // The first entry to B is lost; the second does not fit.
+    // Drop the first entry to B, so that the second leaves a gap.
     world.links.get_mut(&(A, B)).expect("under way").pop_front();
     world.settle();
     assert!(done(&world, 1) && done(&world, 2));
 }
 
-/// A restarts, and B leads a set without C, which is to learn from it.
+/// Restarts A and makes B primary, with C as a learner.
 fn succeed_without_c(world: &mut World) {
     world.crash(A);
     world.restart(A);
@@ -160,7 +160,7 @@ fn rule_3_the_sync_of_an_entry_that_was_replaced_says_nothing_of_the_one_in_its_
         });
         durable.max()
     };
-    // The entry is the last of what its disk was asked for.
+    // The entry is the last record in C's disk queue.
     while world.has_queued(C) {
         assert!(claimed(&world) < Some(last.sequence), "C acknowledges what is not durable");
         world.persist_one(C);
@@ -171,14 +171,14 @@ fn rule_3_the_sync_of_an_entry_that_was_replaced_says_nothing_of_the_one_in_its_
 #[test]
 fn rule_3_a_tail_of_an_older_epoch_is_not_acknowledged_as_the_new_primarys() {
     let mut world = World::serving(&[A, B, C]);
-    // C alone gets a write of A durable. A restarts without it, and B leads a set without C.
+    // Only C persists a write from A. A restarts without it, and B leads a set without C.
     world.write(A, 1, 1);
     world.deliver((A, C), 0);
     while world.persist_one(C) {}
     succeed_without_c(&mut world);
     let tail = world.replica(C).last();
     assert_eq!((tail.epoch, tail.sequence), (Epoch(1), Sequence(2)));
-    // C follows B from the start, and its journal tells it of nothing but its own promise.
+    // C follows B from the start, and the only journal completion it sees is for its promise.
     let mut claims = 0;
     world.configure_all();
     for _ in 0..60 {
@@ -196,10 +196,10 @@ fn rule_3_a_tail_of_an_older_epoch_is_not_acknowledged_as_the_new_primarys() {
     assert!(claims > 0, "C says nothing");
     assert_eq!(world.serves(B), Some(Epoch(2)));
     let at = |id| world.replica(id).log.position(Sequence(2)).map(|at| at.epoch);
-    assert_eq!([at(A), at(B), at(C)], [Some(Epoch(2)); 3], "the tail gave way");
+    assert_eq!([at(A), at(B), at(C)], [Some(Epoch(2)); 3], "the conflicting tail was replaced");
 }
 
-/// Counts what C acknowledges to B, none of which may be other than what B has.
+/// Counts C's acknowledgements to B and asserts that each matches B's log.
 fn check_claims(world: &World) -> usize {
     let mut claims = 0;
     for envelope in world.links.get(&(C, B)).into_iter().flatten() {
@@ -249,21 +249,21 @@ fn rule_6_no_read_is_answered_without_a_lease_of_every_member() {
         let mut world = World::serving(&[A, B, C]);
         world.run_for(timing().renew);
         world.request(A, 1, 1, Action::Read { extent: block() });
-        assert_eq!(world.answer(1), Some(&Answer::block(0)), "both have given one");
-        // The other one goes on giving leases while this one's runs out.
+        assert_eq!(world.answer(1), Some(&Answer::block(0)), "both members have granted a lease");
+        // The other member keeps granting leases while the silent member's lease expires.
         let others: Vec<_> = [A, B, C].into_iter().filter(|id| *id != silent).collect();
         run_between(&mut world, &others, timing().lease);
         assert!(world.replica(A).leases_of(&others[1..], world.now), "the other one's lease");
         world.request(A, 2, 2, Action::Read { extent: block() });
-        assert_eq!(world.answer(2), None, "{silent} may have let go");
+        assert_eq!(world.answer(2), None, "the lease from {silent} may have expired");
         world.settle();
-        assert_eq!(world.answer(2), None, "what was lost on the way gives no lease");
+        assert_eq!(world.answer(2), None, "a lost message grants no lease");
         world.run_for(timing().renew);
         assert_eq!(world.answer(2), Some(&Answer::block(0)), "it is back");
     }
 }
 
-/// Time passes among some copies only; the others are cut off.
+/// Runs the replicas in `ids` for `duration`, with the others partitioned away.
 fn run_between(world: &mut World, ids: &[ReplicaId], duration: Duration) {
     let step = ms(50);
     for _ in 0..duration.as_millis() / step.as_millis() {
@@ -275,7 +275,7 @@ fn run_between(world: &mut World, ids: &[ReplicaId], duration: Duration) {
 }
 
 impl<P: Clone> Replica<P> {
-    /// Whether it holds a lease of each of these.
+    /// Whether this replica holds a valid lease from each of `granters`.
     fn leases_of(&self, granters: &[ReplicaId], now: Time) -> bool {
         match &self.role {
             Role::Serving(s) => s.leases.covers(granters.iter().copied(), now),
@@ -300,7 +300,7 @@ fn rule_6_a_member_that_is_being_added_has_to_give_its_lease_too() {
         None,
         "the epoch with D, and another primary, may be there already"
     );
-    // Only another epoch says that D is not a member.
+    // Only a new epoch proves that D was not promoted.
     world.proposals.clear();
     world.decide(Epoch(1), SetChange::Remove { replica: D });
     for id in [A, B, C] {
@@ -315,7 +315,7 @@ fn rule_6_the_holder_counts_from_before_it_asked_and_deducts_the_drift_of_clocks
     let mut world = World::serving(&[A, B, C]);
     world.advance(timing().renew);
     let asked = world.now;
-    // The request is on its way for a while, and so is the answer.
+    // Delay both the lease request and the grant.
     world.now = asked.after(ms(200));
     for to in [B, C] {
         while world.deliver((A, to), 0) {}
@@ -330,7 +330,10 @@ fn rule_6_the_holder_counts_from_before_it_asked_and_deducts_the_drift_of_clocks
     };
     let lease = timing().lease;
     assert!(read(1, asked.after(lease * 94 / 100)), "a lease in hand");
-    assert!(!read(2, asked.after(lease * 96 / 100)), "a granter with a fast clock may have let go");
+    assert!(
+        !read(2, asked.after(lease * 96 / 100)),
+        "the lease may have expired on a granter with a fast clock"
+    );
     assert!(!read(3, granted.after(lease * 94 / 100)), "counted from the granter's answer");
 }
 
@@ -367,11 +370,11 @@ fn rule_6_giving_back_names_the_number_so_a_late_return_does_not_end_a_newer_lea
         let Role::Serving(serving) = &world.replica(A).role else { panic!("A leads") };
         let number = serving.leases.last_number();
         assert!(number > 1, "leases were asked for more than once");
-        // A is cut off. What it gave back in an earlier epoch, or gives back now, still comes.
+        // A is partitioned, but a lease return from this or an earlier epoch still arrives.
         world.change_primary(B, true);
         world.links.clear();
         if !waits {
-            // Whoever gives back its last lease has stopped answering.
+            // A primary that returns its latest lease has stopped serving reads.
             world.crash(A);
         }
         for to in [B, C] {
@@ -392,7 +395,7 @@ fn rule_6_giving_back_names_the_number_so_a_late_return_does_not_end_a_newer_lea
 fn rule_6_a_member_answers_activation_when_its_grant_has_run_out() {
     let mut world = World::serving(&[A, B, C]);
     world.run_for(timing().renew);
-    // A is alive but cut off, so it gives nothing back.
+    // A is alive but partitioned, so it cannot return its leases.
     world.change_primary(B, true);
     world.configure(B);
     world.configure(C);
@@ -418,7 +421,7 @@ fn rule_6_leases_given_back_make_a_hand_over_immediate() {
     assert_eq!(world.serves(A), None);
 }
 
-/// What it gave before it was restarted runs out, and it gives nothing else meanwhile.
+/// A restarted learner's old lease expires before it can grant a new one.
 #[test]
 fn rule_6_reads_do_not_wait_for_a_learner_that_cannot_give_its_lease_yet() {
     for away in [Duration::ZERO, timing().lease * 2] {
@@ -456,7 +459,7 @@ fn rule_6_a_restarted_member_waits_one_full_lease() {
     world.change_primary(B, true);
     world.configure(B);
     world.configure(C);
-    // B's own grant is out of the way; C does not remember what it granted.
+    // B's own grant no longer blocks activation, but C has forgotten what it granted.
     let refused = |w: &World| match &w.replica(C).role {
         Role::Following(f) => f.queried,
         Role::Idle | Role::Activating(_) | Role::Serving(_) => false,
@@ -478,9 +481,9 @@ fn rule_7_a_silent_member_is_removed_and_service_goes_on_without_activation() {
     assert_eq!(world.serves(A), Some(Epoch(2)));
 }
 
-/// What a primary proposes that was away for long and is ticked before it has heard anybody.
+/// Counts the proposals of a primary that ticks after a long stall, before reading any replies.
 fn proposed_after_a_standstill(mut world: World, primary: ReplicaId, told: bool) -> usize {
-    // It has asked, and the answers wait.
+    // The primary sends requests, and the replies stay queued.
     world.now = world.now.after(timing().renew);
     world.step(primary, Event::Tick);
     let away = timing().silence * 5;
@@ -574,10 +577,10 @@ fn rule_7_activation_takes_the_longest_tail() {
     assert_eq!(numbers, [1, 2]);
 }
 
-/// Which copy B fetches a tail from in epoch 9, if A and C say that theirs end so.
+/// Returns the replica whose tail B fetches in epoch 9, given the last positions of A and C.
 fn fetched_from(ends: [(u64, u64); 2]) -> Option<ReplicaId> {
     let mut world = World::serving(&[A, B, C]);
-    // No lease is in the way.
+    // Let all leases expire.
     world.now = world.now.after(timing().lease);
     world.commit(|r| (r.epoch, r.primary) = (Epoch(9), B));
     world.configure(B);
@@ -609,7 +612,7 @@ fn rule_7_tails_are_compared_by_the_epoch_of_the_last_entry_and_then_by_sequence
         ([(2, 3), (2, 4)], Some(C)),
         ([(2, 4), (2, 3)], Some(A)),
         ([(1, 1), (1, 2)], Some(C)),
-        // Its own ends at (1, 1).
+        // B's own log ends at (1, 1).
         ([(1, 1), (1, 1)], None),
         ([(0, 7), (1, 1)], None),
     ] {
@@ -646,7 +649,7 @@ fn rule_7_a_member_that_answered_is_not_silent_while_another_waits_for_a_lease_t
     world.run_for(timing().renew);
     world.change_primary(B, false);
     world.configure_all();
-    // What A gives back to C is lost: B has the answer of A at once, and that of C a lease later.
+    // A's lease return to C is lost, so A answers B immediately and C one lease period later.
     world.links.remove(&(A, C));
     world.proposals.clear();
     world.settle();
@@ -707,7 +710,7 @@ fn rule_8_from_the_proposal_on_commits_need_the_learner() {
     world.write(A, 1, 1);
     world.settle();
     assert!(!done(&world, 1), "the epoch with D may be committed already");
-    // It is withdrawn by a further epoch change, not by a timeout.
+    // Only an epoch change withdraws the promotion; a timeout does not.
     world.proposals.clear();
     world.run_for(timing().silence + ms(200));
     assert!(!done(&world, 1));
@@ -790,7 +793,7 @@ fn replicas_a_member_that_forgot_what_it_acknowledged_is_reported_lost() {
     world.crash(C);
     world.nodes.remove(&C);
     world.add(C);
-    // The empty copy comes back under the same id: its disk was swapped.
+    // The replica returns empty under the same id, as after a disk swap.
     world.acked.clear();
     world.step(A, Event::Connected(C));
     world.configure(C);

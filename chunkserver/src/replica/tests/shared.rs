@@ -1,4 +1,4 @@
-//! What worlds have in common with those that they were cloned from.
+//! Copy-on-write sharing between cloned simulation states.
 
 use std::{
     cell::Cell,
@@ -9,8 +9,8 @@ use std::{
 
 use super::walk::hash_of;
 
-/// A part of a world that is copied, and hashed anew, only when it changes: a walk makes a million worlds, and each
-/// differs from the one before in little.
+/// A copy-on-write value with a cached hash. Exploration creates about a million states, each differing
+/// little from its parent.
 #[derive(Clone, Debug)]
 pub(super) struct Shared<T>(Rc<Hashed<T>>);
 

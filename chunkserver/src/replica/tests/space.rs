@@ -1,4 +1,4 @@
-//! Members that are low on space: new chunks are refused, everything else goes on.
+//! Members that are low on space refuse new chunks but serve all other requests.
 
 use tidewater_proto::{
     geometry::Extent,
@@ -65,7 +65,7 @@ fn space_no_more_new_chunks_are_under_way_than_a_member_has_room_for() {
     for chunk in 1..=5 {
         write(&mut world, chunk, chunk);
     }
-    // Another write to a chunk that is under way needs nothing more.
+    // A second write to a chunk that is being allocated needs no extra space.
     write(&mut world, 6, 1);
     let chunks = |world: &World| {
         let to_b = world.links.get(&(A, B)).into_iter().flatten();
@@ -79,7 +79,7 @@ fn space_no_more_new_chunks_are_under_way_than_a_member_has_room_for() {
     world.deliver((A, B), 0);
     while world.persist_one(B) {}
     world.deliver((B, A), 0);
-    // Chunk 1 is written to once more behind what B has: it counts still.
+    // Chunk 1 still counts, because B has not received its second write.
     assert_eq!(chunks(&world), [2, 1]);
     world.settle();
     assert!((1..=6).all(|id| is_done(&world, id)), "none is refused: {:?}", world.replies);
@@ -94,7 +94,7 @@ fn space_writes_that_wait_for_room_are_refused_when_the_room_is_gone() {
     assert_eq!(world.answer(2), None, "it waits");
     world.step(B, Event::Room(Room::NONE));
     world.settle();
-    assert!(is_done(&world, 1), "what was under way is taken");
+    assert!(is_done(&world, 1), "in-flight writes are accepted");
     assert_eq!(world.answer(2), REFUSED);
 }
 
@@ -140,11 +140,11 @@ fn space_a_learner_has_no_say_until_it_is_proposed_as_a_member() {
     let epoch = world.record().epoch;
     assert!(world.proposals.contains(&(epoch, SetChange::Promote { replica: D })));
     write(&mut world, 2, 2);
-    assert_eq!(world.answer(2), REFUSED, "it may be a member already");
+    assert_eq!(world.answer(2), REFUSED, "the learner may already be a member");
     assert!(world.node(D).disk.has(world.replica(A).last()));
 }
 
-/// It has space, but its journal is full.
+/// The learner has free chunks, but its journal is full.
 #[test]
 fn space_a_learner_that_takes_nothing_more_is_not_waited_for_as_if_it_were_a_member() {
     let mut world = World::serving(&[A, B, C]);
@@ -163,7 +163,7 @@ fn space_a_learner_that_takes_nothing_more_is_not_waited_for_as_if_it_were_a_mem
     world.full.clear();
     world.run_for(timing().renew);
     let offer = (world.record().epoch, SetChange::Promote { replica: D });
-    assert!(world.proposals.contains(&offer), "it gets on");
+    assert!(world.proposals.contains(&offer), "the learner makes progress");
 }
 
 #[test]

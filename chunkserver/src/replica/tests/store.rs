@@ -1,4 +1,4 @@
-//! What one copy has stored: a small model of the chunk store, sector by sector.
+//! A sector-level model of one replica's store.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,7 +11,7 @@ use tidewater_proto::{
 
 use super::super::Persist;
 
-/// What a write puts into each of its sectors; never 0, which is what zeroes read as.
+/// The value that a write stores in each sector. 0 is reserved for zeroed sectors.
 pub(super) type Value = u32;
 
 const CHUNK_SECTORS: u32 = (CHUNK_BYTES / SECTOR_BYTES) as u32;
@@ -25,11 +25,11 @@ pub(super) fn sectors(extent: Extent) -> std::ops::Range<u32> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Chunk {
     pub(super) changed: Sequence,
-    /// By sector of the segment; the others are zeroes.
+    /// Values by sector number within the segment. Absent sectors read as zero.
     pub(super) sectors: BTreeMap<u32, Value>,
 }
 
-/// A change that is applied and not in the slots.
+/// A change that is applied but not yet destaged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Over {
     at: Sequence,
@@ -38,16 +38,16 @@ struct Over {
     value: Value,
 }
 
-/// A copy that is being filled.
+/// An incoming transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Incoming {
     at: Sequence,
     live: BTreeSet<u32>,
-    /// Chunks whose images are yet to come: what is applied to them stays in memory.
+    /// Chunks whose images have not arrived. Writes to them stay in memory.
     follow: BTreeSet<u32>,
 }
 
-/// What one copy has on disk, and what it has asked for that is not there yet.
+/// A replica's durable state and its queued disk writes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Disk {
     pub(super) promised: Epoch,
@@ -92,7 +92,7 @@ impl Disk {
         }
     }
 
-    /// What a restart finds; what was still on its way when the base moved past it does not count.
+    /// Returns the durable entries after `base`, as recovery would find them.
     pub(super) fn entries_above(&self, base: Position) -> Vec<Entry<Value>> {
         let above = |entry: &&Entry<Value>| entry.position.sequence > base.sequence;
         self.entries.iter().filter(above).cloned().collect()
@@ -104,7 +104,7 @@ impl Disk {
     }
 }
 
-/// What is applied in memory, over the slots of the disk.
+/// The applied state: an in-memory overlay on the disk's slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Shelf {
     slots: BTreeMap<u32, Chunk>,
@@ -115,7 +115,7 @@ pub(super) struct Shelf {
 }
 
 impl Shelf {
-    /// As a restart finds it.
+    /// Recovers the state from `disk`.
     pub(super) fn found(disk: &Disk) -> Self {
         Self { slots: disk.slots.clone(), applied: disk.base.sequence, ..Self::default() }
     }
@@ -137,7 +137,7 @@ impl Shelf {
         over.extent.chunks().contains(&chunk) && over.at > slot
     }
 
-    /// A chunk with all that lies over it; none if it holds nothing.
+    /// Returns a chunk merged with the overlay, or `None` for a hole.
     pub(super) fn chunk(&self, chunk: u32) -> Option<Chunk> {
         let mut now = self.slots.get(&chunk).cloned().unwrap_or_default();
         for over in self.over.iter().filter(|over| self.lies_over(over, chunk)) {
@@ -158,7 +158,7 @@ impl Shelf {
         self.chunk(chunk).is_some()
     }
 
-    /// Sector by sector.
+    /// Returns the value of each sector in `extent`.
     pub(super) fn read(&self, extent: Extent) -> Vec<Value> {
         let chunks: BTreeMap<u32, Chunk> =
             extent.chunks().filter_map(|c| Some((c, self.chunk(c)?))).collect();
@@ -183,7 +183,7 @@ impl Shelf {
         self.over.iter().filter(pinned).count()
     }
 
-    /// Brings to the disk what may be: all, but for chunks whose image is yet to come.
+    /// Writes the overlay to disk, except for chunks whose image has not arrived.
     fn destage(&mut self, disk: &mut Disk) {
         let waits = |chunk: u32| self.incoming.as_ref().is_some_and(|i| i.follow.contains(&chunk));
         let over: BTreeSet<u32> = self.over.iter().flat_map(|over| over.extent.chunks()).collect();
@@ -200,7 +200,7 @@ impl Shelf {
         }
     }
 
-    /// A round of destaging; whether the copy's base moved to `at`.
+    /// Runs a destage round. Returns whether the replica's base advanced to `at`.
     pub(super) fn freeze(&mut self, disk: &mut Disk, at: Position, applied: Past) -> bool {
         self.destage(disk);
         if disk.copying.is_some() {
@@ -212,7 +212,7 @@ impl Shelf {
         true
     }
 
-    /// A copy begins behind `at`.
+    /// Starts an incoming transfer at position `at`.
     pub(super) fn begin_copy(
         &mut self,
         disk: &mut Disk,
@@ -239,9 +239,9 @@ impl Shelf {
         self.incoming = Some(Incoming { at: at.sequence, live, follow });
     }
 
-    /// An image of a chunk; `shows` is the commit point it shows.
+    /// Stores a chunk image that was read at commit point `shows`.
     pub(super) fn put(&mut self, disk: &mut Disk, chunk: u32, image: Chunk, shows: Sequence) {
-        assert!(self.applied <= shows, "INV-LOG: an image goes over what is newer than it");
+        assert!(self.applied <= shows, "INV-LOG: a chunk image overwrites newer data");
         self.slots.insert(chunk, image.clone());
         disk.slots.insert(chunk, image);
         if let Some(incoming) = &mut self.incoming {
@@ -249,7 +249,7 @@ impl Shelf {
         }
     }
 
-    /// The copy is whole as of `at`.
+    /// Completes the transfer as of `at`.
     pub(super) fn end_copy(&mut self, disk: &mut Disk, at: Position, applied: Past) {
         let Some(incoming) = self.incoming.take() else { return };
         self.destage(disk);

@@ -1,10 +1,9 @@
-//! Every history of three copies, two writers of which one is fenced off, one epoch change, one crash, one lost
-//! and one late message, all in one walk.
+//! Exhaustive exploration of combined faults: three replicas, two writers (one fenced), an epoch change, a
+//! crash, a lost message and a delayed message.
 //!
-//! What happens by itself happens in the order in which it came about: messages arrive and disks write one after
-//! the other. When the rest happens is open: each of the writes, the epoch change, the attach, the crash and the
-//! restart comes at any moment; any message may be lost; and any message or record may be late, and then
-//! arrives at any moment after. `histories` has fewer faults, and every order.
+//! Deliveries and disk writes run in FIFO order. The writes, epoch change, attach, crash and restart may
+//! occur at any step. Any message may be lost, and any message or record may be delayed to any later step.
+//! `histories` explores all orderings with fewer faults.
 
 use std::collections::VecDeque;
 
@@ -21,16 +20,16 @@ use super::{
 
 const ALL: [ReplicaId; 3] = [A, B, C];
 
-/// What may still happen beside what happens by itself.
+/// The client actions and faults that may still be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Budget {
-    /// Of the session that is there from the start, and of one that attaches.
+    /// Remaining writes of the initial session and of the session that attaches later.
     writes: [u8; 2],
     attaches: u8,
     epoch_changes: u8,
     /// Whether the old primary leaves the set with the epoch change.
     leaves: bool,
-    /// Who may crash.
+    /// The replica that may crash.
     crashes: Option<ReplicaId>,
     restarts: u8,
     lost: u8,
@@ -64,8 +63,8 @@ impl State {
         self.world.nodes[&id].replica.is_some()
     }
 
-    /// The token of each writer: the one that is there first knows no other, the one that attaches has its
-    /// own once the attach has returned.
+    /// Returns a writer's token. The first writer keeps the initial token; the second has one only after its
+    /// attach completes.
     fn token(&self, writer: usize) -> Option<Token> {
         match writer {
             0 => Some(Token(1)),
@@ -159,7 +158,7 @@ impl Walked for State {
             Step::Crash(id) => {
                 self.budget.crashes = None;
                 self.world.crash(id);
-                // What was under way to and from it is gone.
+                // The crash also drops any delayed event that involves this replica.
                 let of_it = self.late.as_ref().is_some_and(|(due, _)| match *due {
                     Due::Disk(of) | Due::Record(of) => of == id,
                     Due::Message((from, to)) => from == id || to == id,
@@ -193,7 +192,7 @@ fn start(budget: Budget) -> State {
     State { world, budget, late: None }
 }
 
-/// A walk that is larger fails: something blew it up.
+/// The test fails above this many states, to catch state-space explosion.
 const STATES_MAX: usize = 6_000_000;
 
 const EVERYTHING: Budget = Budget {
@@ -208,7 +207,7 @@ const EVERYTHING: Budget = Budget {
     lapses: 1,
 };
 
-/// Walks all of `budgets` and prints how many states there were; at least `at_least`.
+/// Explores each budget, prints the state count and asserts that it reaches `at_least`.
 fn walk_all(budgets: &[Budget], at_least: usize) {
     let mut total = 0;
     for &budget in budgets {

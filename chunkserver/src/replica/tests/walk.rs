@@ -1,6 +1,6 @@
-//! A walk over all states that can be reached.
+//! Exhaustive exploration of a state space.
 
-// Nobody goes through what was seen, so its order does not matter.
+// The visited set is never iterated, so hash order cannot affect the result.
 #![allow(clippy::disallowed_types)]
 
 use std::{
@@ -11,7 +11,7 @@ use std::{
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A state, what may happen in it, and what must hold.
+/// A state with its possible transitions and its invariants.
 pub(super) trait Walked: Clone + Hash + fmt::Debug {
     type Step: Copy;
 
@@ -23,7 +23,7 @@ pub(super) trait Walked: Clone + Hash + fmt::Debug {
     fn check(&self);
 }
 
-/// Gathers what is hashed, for many small pieces cost less in one go.
+/// Buffers hash input, because hashing once is faster than hashing many small pieces.
 struct Gathered(Vec<u8>);
 
 impl Hasher for Gathered {
@@ -36,15 +36,15 @@ impl Hasher for Gathered {
     }
 }
 
-/// Cheap: a walk does little else.
+/// A fast state hash. Hashing dominates the cost of exploration.
 pub(super) fn hash_of(state: &impl Hash) -> u64 {
     let mut gathered = Gathered(Vec::with_capacity(2048));
     state.hash(&mut gathered);
     gathered.finish()
 }
 
-/// Walks every reachable state once and returns how many there were, and whether these are all: `limit`
-/// stops the walk.
+/// Visits each reachable state once, up to `limit`. Returns the count and whether the exploration was
+/// complete.
 pub(super) fn walk<S: Walked>(start: S, limit: usize) -> (usize, bool) {
     let mut seen = HashSet::from([hash_of(&start)]);
     let mut stack = vec![start];

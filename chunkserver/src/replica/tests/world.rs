@@ -1,5 +1,4 @@
-//! Three copies of one segment with simulated disks, links and records, and the invariants that must
-//! hold in every state of it.
+//! A simulation of one segment's replicas, disks, links and Raft record, with invariant checks.
 
 mod passing;
 
@@ -27,7 +26,7 @@ use super::{
     store::{Chunk, Disk, Shelf, Value},
 };
 
-/// One copy's server.
+/// The simulated server of one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Node {
     pub(super) replica: Option<Replica<Value>>,
@@ -36,7 +35,7 @@ pub(super) struct Node {
     pub(super) shelf: Shelf,
 }
 
-/// Everything there is.
+/// The complete simulation state.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct World {
     pub(super) now: Time,
@@ -49,41 +48,41 @@ pub(super) struct World {
     pub(super) proposals: Vec<(Epoch, SetChange)>,
     pub(super) active: Vec<(ReplicaId, Epoch, Token)>,
     pub(super) fence: Fence,
-    /// What is due, in the order in which it came about, if that is wanted.
+    /// Pending events in creation order. `None` disables this ordering.
     pub(super) due: Option<VecDeque<Due>>,
-    /// Primaries that wait to send something bulky, and to whom.
+    /// (primary, learner) pairs waiting for a rate limiter turn.
     pub(super) turns: VecDeque<(ReplicaId, ReplicaId)>,
     /// Chunks that are being read for learners.
     reads: VecDeque<ChunkRead>,
-    /// Turns are given by the test alone.
+    /// If set, turns are granted only when the test calls `give_turn`.
     pub(super) holds_turns: bool,
     /// Chunks that cannot be read for learners now.
     pub(super) unreadable: Vec<u32>,
-    /// Copies whose server has no space for any entry.
+    /// Replicas whose server has no space for any entry.
     pub(super) full: Vec<ReplicaId>,
-    /// Blocks that were read for compares and are not there yet; none: they are at once.
+    /// Delayed comparison results. With `None`, comparisons complete immediately.
     pub(super) compared: Option<Vec<(ReplicaId, RequestId, bool)>>,
-    /// Ends of copies that are not durable yet; none: they are at once.
+    /// Transfer ends that are not yet durable. With `None`, they persist immediately.
     pub(super) ends: Option<Vec<(ReplicaId, Position)>>,
-    /// Contents of the chunks that were read for learners; an image on its way is a place here.
+    /// Chunk images read for learners. Messages carry an index into this list.
     images: Vec<BTreeMap<u32, Value>>,
 }
 
-/// An exclusive attachment that has returned: no write with an older token is committed behind `upto`.
+/// A completed exclusive attach. No write with an older token may commit after `upto`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Fence {
     pub(super) token: Token,
     upto: Sequence,
 }
 
-/// Something that will happen by itself.
+/// A pending event that needs no action from the test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Due {
-    /// All that a disk was asked for becomes durable.
+    /// All queued records of a disk become durable.
     Disk(ReplicaId),
     /// The oldest message of a link arrives.
     Message((ReplicaId, ReplicaId)),
-    /// A copy hears of the record.
+    /// A replica receives the current record.
     Record(ReplicaId),
 }
 
@@ -98,11 +97,11 @@ struct ChunkRead {
     image: Option<Value>,
 }
 
-/// A reply without what differs between equal histories.
+/// A reply, without the details that differ between equivalent histories.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Answer {
     Done(Position),
-    /// By sector.
+    /// The value of each sector.
     Read(Vec<Value>),
     Differs,
     Refused(Refused),
@@ -159,7 +158,7 @@ fn member(replica: ReplicaId) -> Member {
     Member { replica, server: ServerId(replica.0), fresh: false }
 }
 
-/// What a failure has to say: a line for the record, each copy and each link.
+/// Prints one line for the record, each replica and each link.
 impl fmt::Debug for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let r = self.record();
@@ -200,14 +199,14 @@ impl<P> Replica<P> {
 }
 
 impl Answer {
-    /// A block of one value.
+    /// The reply for a block filled with `value`.
     pub(super) fn block(value: Value) -> Self {
         Self::Read(vec![value; 8])
     }
 }
 
 impl World {
-    /// Copies that nobody has told anything yet.
+    /// Creates replicas that have not yet received a record.
     pub(super) fn new(members: &[ReplicaId]) -> Self {
         let record = SegmentRecord {
             segment: segment(),
@@ -252,7 +251,7 @@ impl World {
         world
     }
 
-    /// Copies with an active primary and nothing under way.
+    /// Creates replicas with an active primary and no pending events.
     pub(super) fn serving(members: &[ReplicaId]) -> Self {
         let mut world = Self::new(members);
         world.configure_all();
@@ -307,7 +306,7 @@ impl World {
         self.perform(id, effects);
     }
 
-    /// SIGKILL: what is not persisted is gone, and so is what is under way to and from it.
+    /// Simulates SIGKILL: drops the replica's non-durable state and its in-flight messages.
     pub(super) fn crash(&mut self, id: ReplicaId) {
         let node = known(&mut self.nodes, id);
         node.replica = None;
@@ -413,7 +412,7 @@ impl World {
         }
     }
 
-    /// Chunks that were read for learners so far.
+    /// Number of chunks read for learners so far.
     pub(super) fn images(&self) -> usize {
         self.images.len()
     }
@@ -433,21 +432,21 @@ impl World {
         self.reads.push_back(ChunkRead { by: id, learner, copy, chunk, changed, image });
     }
 
-    /// The blocks of compares that were held up are there.
+    /// Completes the delayed comparisons.
     pub(super) fn finish_compares(&mut self) {
         for (by, id, equal) in self.compared.take().unwrap_or_default() {
             self.step(by, Event::Compared { id, equal });
         }
     }
 
-    /// The ends of copies that were held up are durable.
+    /// Makes the delayed transfer ends durable.
     pub(super) fn finish_ends(&mut self) {
         for (id, at) in self.ends.take().unwrap_or_default() {
             self.step(id, Event::CopyEnded(at));
         }
     }
 
-    /// The oldest read of a chunk is done; what was applied meanwhile is not in it.
+    /// Completes the oldest chunk read, with the data from when it started.
     pub(super) fn finish_read(&mut self) -> bool {
         let Some(read) = self.reads.pop_front() else { return false };
         let ChunkRead { by, learner, copy, chunk, changed, image } = read;
@@ -455,7 +454,7 @@ impl World {
         true
     }
 
-    /// Raft takes the report if it is of the current epoch's primary; with it an attachment returns.
+    /// Accepts an activation report from the current primary, which completes a pending attach.
     fn reported_active(&mut self, id: ReplicaId, epoch: Epoch, token: Token) {
         self.active.push((id, epoch, token));
         let record = &self.record.0;
@@ -492,7 +491,7 @@ impl World {
         self.replies.iter().rev().find(|(r, _)| r.0 == id).map(|(_, a)| a)
     }
 
-    // ---------- what may happen ----------
+    // Actions.
 
     pub(super) fn configure(&mut self, id: ReplicaId) {
         let record = self.record.0.clone();
@@ -536,7 +535,7 @@ impl World {
         self.step(to, Event::Request { id: RequestId(id), request, fresh });
     }
 
-    /// Chunks that a copy would have to give space to.
+    /// Returns the chunks that `action` would allocate on a replica.
     pub(super) fn fresh_chunks(&self, id: ReplicaId, action: &Action<Value>) -> Vec<u32> {
         let (Action::Write { extent, .. } | Action::Compare { extent, .. }) = action else {
             return Vec::new();
@@ -558,7 +557,7 @@ impl World {
         record.primary_run = run;
     }
 
-    /// Raft commits that another member leads, the old primary staying or leaving.
+    /// Commits a change of primary. The old primary leaves the set if `leaves` is true.
     pub(super) fn change_primary(&mut self, to: ReplicaId, leaves: bool) {
         self.commit(|r| {
             r.epoch = r.epoch.next();
@@ -569,7 +568,7 @@ impl World {
         });
     }
 
-    /// Raft decides on a proposal as `apply` would.
+    /// Accepts or rejects a proposal as the metadata state machine would.
     pub(super) fn decide(&mut self, epoch: Epoch, change: SetChange) -> bool {
         if self.record.0.epoch != epoch {
             return false;
@@ -603,7 +602,7 @@ impl World {
         true
     }
 
-    /// Decides on every proposal there is and tells everyone.
+    /// Decides all pending proposals and delivers the resulting record.
     pub(super) fn decide_all(&mut self) {
         for (epoch, change) in std::mem::take(&mut self.proposals) {
             self.decide(epoch, change);
@@ -611,9 +610,9 @@ impl World {
         self.configure_all();
     }
 
-    // ---------- what is due, in order ----------
+    // Ordered event delivery.
 
-    /// Everybody who runs is to hear of the record, `first` before the others.
+    /// Queues the record for all running replicas, starting with `first`.
     pub(super) fn tell_in_order(&mut self, first: ReplicaId) {
         let others = self.nodes.keys().copied().filter(|id| *id != first);
         let told: Vec<_> = std::iter::once(first).chain(others).collect();
@@ -622,7 +621,7 @@ impl World {
         due.extend(told.into_iter().map(Due::Record));
     }
 
-    /// Takes what is due next out of the order; a message is given with it.
+    /// Removes the next pending event, together with its message if it has one.
     pub(super) fn take_due(&mut self) -> Option<(Due, Option<Envelope<Value>>)> {
         let due = self.due.as_mut()?.pop_front()?;
         let Due::Message(link) = due else { return Some((due, None)) };
@@ -634,7 +633,7 @@ impl World {
         Some((due, envelope))
     }
 
-    /// What was due happens.
+    /// Executes an event returned by `take_due`.
     pub(super) fn happen(&mut self, due: Due, envelope: Option<Envelope<Value>>) {
         match (due, envelope) {
             (Due::Disk(id), _) => while self.persist_one(id) {},
@@ -644,7 +643,7 @@ impl World {
         }
     }
 
-    /// Forgets what has no influence on what comes.
+    /// Drops history that cannot affect later steps, so that equivalent states compare equal.
     pub(super) fn forget_answers(&mut self) {
         self.acked.sort_unstable();
         self.acked.dedup();
@@ -653,7 +652,7 @@ impl World {
         self.proposals.clear();
     }
 
-    // ---------- what must hold ----------
+    // Invariants.
 
     /// INV-EPOCH, INV-LOG, INV-ACK and INV-LIN in this state.
     pub(super) fn check(&self) {
@@ -679,8 +678,7 @@ impl World {
         }
     }
 
-    /// INV-LIN: who may answer reads has applied, or has in its log before any later read, every
-    /// acknowledged write.
+    /// INV-LIN: a replica that may serve reads has every acknowledged write applied or in its log.
     fn check_sees_everything(&self, id: ReplicaId) {
         let replica = self.replica(id);
         for (request, at) in &self.acked {
@@ -704,7 +702,7 @@ impl World {
         }
     }
 
-    /// INV-ACK: what is acknowledged is on the disk of every member of the set.
+    /// INV-ACK: every acknowledged write is durable on every member.
     fn check_acked_is_everywhere(&self) {
         for member in &self.record.0.members {
             let disk = &self.nodes[&member.replica].disk;
@@ -750,7 +748,7 @@ impl World {
 }
 
 impl World {
-    /// Settles among some copies only; the others are cut off.
+    /// Runs the replicas in `ids` until idle, with the others partitioned away.
     pub(super) fn settle_between(&mut self, ids: &[tidewater_proto::ids::ReplicaId]) {
         for _ in 0..1_000 {
             let mut busy = false;
@@ -767,7 +765,7 @@ impl World {
                 return;
             }
         }
-        panic!("the world does not come to rest: {self:?}");
+        panic!("the simulation never becomes idle: {self:?}");
     }
 
     /// Takes one step after another until `reached`.

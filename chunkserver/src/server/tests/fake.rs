@@ -24,28 +24,28 @@ use tokio_stream::{
 };
 use tonic::{Request, Response, Status, transport::Server};
 
-use crate::server::outside::{Answer, Control};
+use crate::server::environment::{Answer, Control};
 
 pub(super) const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// What the node knows.
+/// State of the fake meta node.
 #[derive(Debug)]
 pub(super) struct World {
     /// The run that is registered.
     pub(super) run: Option<u64>,
-    /// It was restored from a backup, and asks for copies.
+    /// Simulates a restore from backup, after which the node requests replica lists.
     pub(super) restored: bool,
     pub(super) segment: rpc::Segment,
     pub(super) active: Vec<rpc::ActiveReport>,
     pub(super) deleted: Vec<rpc::DeletedReport>,
     pub(super) copies: Vec<rpc::ReportCopiesRequest>,
-    /// Heartbeats of a server that leaves.
+    /// Number of heartbeats with `leaving` set.
     pub(super) leaving: usize,
     /// Segments need the server.
     pub(super) is_needed: bool,
-    /// It does not answer.
+    /// Simulates an unreachable node.
     pub(super) is_down: bool,
-    /// Watches that were begun.
+    /// Number of watches opened.
     pub(super) watches: usize,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct Fake {
     world: Arc<Mutex<World>>,
     /// The revision of the last change.
     news: Arc<watch::Sender<u64>>,
-    /// Woken when copies were told.
+    /// Notified when a replica list arrives.
     pub(super) told: Arc<Notify>,
 }
 
@@ -86,7 +86,7 @@ impl Fake {
         Self { world: Arc::new(Mutex::new(world)), news, told: Arc::default() }
     }
 
-    /// Serves on a port of its own; the address.
+    /// Serves gRPC on a free port and returns the address.
     pub(super) async fn listen(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
@@ -241,7 +241,7 @@ macro_rules! calls {
     };
 }
 
-/// Without a connection.
+/// Calls the fake directly, bypassing gRPC.
 impl Control for Fake {
     calls! {
         register: register_server(RegisterServerRequest) -> RegisterServerReply;

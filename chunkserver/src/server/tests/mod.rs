@@ -1,5 +1,4 @@
-//! The control thread in memory: a metadata node that is called directly, shards that are channels, and clocks that
-//! stand until all wait for them.
+//! Tests of the control loop with a fake meta node, channels in place of shards, and a paused clock.
 
 mod fake;
 
@@ -20,9 +19,9 @@ use tokio::{
 };
 
 use super::{
-    liaison::{HEARTBEAT, Liaison, QUIET_MAX},
-    outside::{Control, Outside},
-    vitals::Vitals,
+    control_loop::{ControlLoop, HEARTBEAT, QUIET_MAX},
+    environment::{Control, Environment},
+    heartbeat::HeartbeatStats,
 };
 use crate::{
     SimClock,
@@ -39,10 +38,10 @@ use fake::{Fake, SEGMENT_BYTES};
 
 const SEGMENT: SegmentId = SegmentId { volume: VolumeId(1), index: 0 };
 const RUN: u64 = 7;
-/// By the test's clock, which stands while anybody has something to do.
+/// In virtual time, which advances only when all tasks are idle.
 const DEADLINE: Duration = Duration::from_mins(1);
 
-/// What both sides of [`Control`] do, as far as the control thread relies on it.
+/// Checks the behaviour that the control loop needs from any [`Control`] implementation.
 async fn control_keeps_the_contract(control: &dyn Control, fake: &Fake) {
     let beat = || rpc::HeartbeatRequest { run: RUN, ..rpc::HeartbeatRequest::default() };
     assert!(control.heartbeat(beat()).await.expect("answers").register, "it is not known");
@@ -122,7 +121,7 @@ fn store() -> Arc<Store> {
 /// The control thread of a server with one shard, and the shard's ends of the channels.
 struct Scene {
     fake: Fake,
-    liaison: Liaison,
+    control_loop: ControlLoop,
     commands: mpsc::Receiver<ShardCommand>,
     to_server: mpsc::Sender<ShardReport>,
     reports: mpsc::Receiver<ShardReport>,
@@ -131,12 +130,12 @@ struct Scene {
 impl Scene {
     fn new() -> Self {
         let fake = Fake::new();
-        let outside = Outside {
+        let environment = Environment {
             control: Rc::new(fake.clone()),
             clock: Rc::new(SimClock::default()),
             run: RunId(RUN),
         };
-        let vitals = Vitals {
+        let stats = HeartbeatStats {
             usage: Arc::default(),
             store: store(),
             hearing: Arc::default(),
@@ -147,16 +146,17 @@ impl Scene {
         let registration =
             rpc::RegisterServerRequest { run: RUN, ..rpc::RegisterServerRequest::default() };
         let id = ServerId(1);
-        let liaison = Liaison { id, outside, registration, vitals, shards: vec![shard] };
+        let control_loop =
+            ControlLoop { id, environment, registration, stats, shards: vec![shard] };
         let (to_server, reports) = mpsc::channel(REPORTS_MAX);
-        Self { fake, liaison, commands, to_server, reports }
+        Self { fake, control_loop, commands, to_server, reports }
     }
 }
 
-/// The epoch of the next record that a shard is told.
+/// Returns the epoch of the next record sent to the shard.
 async fn next_record(commands: &mut mpsc::Receiver<ShardCommand>) -> Epoch {
     loop {
-        match commands.recv().await.expect("the control thread goes on") {
+        match commands.recv().await.expect("the control loop keeps running") {
             ShardCommand::Record(record) => return record.epoch,
             ShardCommand::Servers(_) => {}
             other => panic!("{other:?}"),
@@ -166,14 +166,14 @@ async fn next_record(commands: &mut mpsc::Receiver<ShardCommand>) -> Epoch {
 
 #[tokio::test(start_paused = true)]
 async fn records_reach_the_shards_and_their_reports_the_cluster() {
-    let Scene { fake, liaison, mut commands, to_server, mut reports } = Scene::new();
+    let Scene { fake, control_loop, mut commands, to_server, mut reports } = Scene::new();
     let script = async {
         assert_eq!(next_record(&mut commands).await, Epoch(1));
         let change = SetChange::Remove { replica: ReplicaId(2) };
         let (epoch, reason) = (Epoch(1), Reason::Silent);
         let proposal = ShardReport::Propose { segment: SEGMENT, epoch, change, reason };
         to_server.send(proposal).await.expect("heard");
-        // Once as the answer and once as news.
+        // The record arrives twice: in the reply and through the watch.
         assert_eq!(next_record(&mut commands).await, Epoch(2));
         assert_eq!(next_record(&mut commands).await, Epoch(2));
         let active = ShardReport::Active { segment: SEGMENT, epoch: Epoch(2), token: Token(1) };
@@ -182,17 +182,17 @@ async fn records_reach_the_shards_and_their_reports_the_cluster() {
         pending::<()>().await;
     };
     let ended = tokio::select! {
-        ended = liaison.run(&mut reports, pending()) => ended,
+        ended = control_loop.run(&mut reports, pending()) => ended,
         ended = timeout(DEADLINE, script) => panic!("{ended:?}"),
     };
     assert!(matches!(ended, Err(super::ServerError::Failed)), "{ended:?}");
     assert_eq!(fake.world().segment.epoch, 2);
 }
 
-/// The shard may have its record from the answer to an earlier proposal, which was overtaken by the news of its end.
+/// A late reply to an earlier proposal can leave the shard with the record of a deleted segment.
 #[tokio::test(start_paused = true)]
 async fn a_shard_that_proposes_for_a_segment_which_is_no_more_is_told_so() {
-    let Scene { fake: _, liaison, mut commands, to_server, mut reports } = Scene::new();
+    let Scene { fake: _, control_loop, mut commands, to_server, mut reports } = Scene::new();
     let script = async {
         let segment = SegmentId { index: 1, ..SEGMENT };
         let change = SetChange::Lost { replica: ReplicaId(2) };
@@ -206,17 +206,17 @@ async fn a_shard_that_proposes_for_a_segment_which_is_no_more_is_told_so() {
         }
     };
     tokio::select! {
-        ended = liaison.run(&mut reports, pending()) => panic!("{ended:?}"),
-        told = timeout(DEADLINE, script) => told.expect("told in time"),
+        ended = control_loop.run(&mut reports, pending()) => panic!("{ended:?}"),
+        told = timeout(DEADLINE, script) => told.expect("reported before the deadline"),
     }
 }
 
-/// Who tells may have been taken out of the cluster, and hears nothing any more.
+/// The watched meta node may have been removed from the cluster and receive no more updates.
 #[tokio::test(start_paused = true)]
 async fn a_watch_that_tells_nothing_is_begun_again() {
-    let Scene { fake, liaison, mut reports, to_server: _open, commands: _too } = Scene::new();
+    let Scene { fake, control_loop, mut reports, to_server: _open, commands: _too } = Scene::new();
     tokio::select! {
-        ended = liaison.run(&mut reports, pending()) => panic!("{ended:?}"),
+        ended = control_loop.run(&mut reports, pending()) => panic!("{ended:?}"),
         () = sleep(4 * QUIET_MAX) => {}
     }
     assert!((3..=5).contains(&fake.world().watches), "{}", fake.world().watches);
@@ -224,7 +224,7 @@ async fn a_watch_that_tells_nothing_is_begun_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_deletion_that_nobody_heard_of_is_told_until_somebody_has() {
-    let Scene { fake, liaison, mut reports, to_server, commands: _open } = Scene::new();
+    let Scene { fake, control_loop, mut reports, to_server, commands: _open } = Scene::new();
     let deleted = || fake.world().deleted.iter().map(|d| d.replica).collect::<Vec<_>>();
     let script = async {
         fake.world().is_down = true;
@@ -238,14 +238,14 @@ async fn a_deletion_that_nobody_heard_of_is_told_until_somebody_has() {
         }
     };
     tokio::select! {
-        ended = liaison.run(&mut reports, pending()) => panic!("{ended:?}"),
+        ended = control_loop.run(&mut reports, pending()) => panic!("{ended:?}"),
         () = script => {}
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_restored_cluster_that_does_not_know_this_run_is_told_of_it_and_of_every_copy() {
-    let Scene { fake, liaison, mut commands, mut reports, to_server: _open } = Scene::new();
+    let Scene { fake, control_loop, mut commands, mut reports, to_server: _open } = Scene::new();
     fake.world().restored = true;
     let script = async {
         loop {
@@ -257,8 +257,8 @@ async fn a_restored_cluster_that_does_not_know_this_run_is_told_of_it_and_of_eve
         fake.told.notified().await;
     };
     tokio::select! {
-        ended = liaison.run(&mut reports, pending()) => panic!("{ended:?}"),
-        told = timeout(DEADLINE, script) => told.expect("told in time"),
+        ended = control_loop.run(&mut reports, pending()) => panic!("{ended:?}"),
+        told = timeout(DEADLINE, script) => told.expect("reported before the deadline"),
     }
     let world = fake.world();
     assert_eq!(world.run, Some(RUN));
@@ -267,14 +267,15 @@ async fn a_restored_cluster_that_does_not_know_this_run_is_told_of_it_and_of_eve
 
 #[tokio::test(start_paused = true)]
 async fn a_server_that_is_told_to_stop_goes_on_until_nobody_needs_it_or_nobody_can_tell() {
-    // Needed for so long; whether the cluster answers; until when it may go on.
+    // Cases: how long the server is needed, whether the cluster answers, and the expected exit time in ms.
     for (needed, answers, ends) in [
         (Duration::ZERO, true, 0..HEARTBEAT.as_millis()),
         (Duration::from_secs(2), true, 2_000..2_500),
         (DEADLINE, true, 5_000..5_500),
         (DEADLINE, false, 2_500..3_500),
     ] {
-        let Scene { fake, liaison, mut reports, to_server: _open, commands: _too } = Scene::new();
+        let Scene { fake, control_loop, mut reports, to_server: _open, commands: _too } =
+            Scene::new();
         fake.world().is_needed = true;
         let stop = async {
             sleep(Duration::from_secs(1)).await;
@@ -289,7 +290,7 @@ async fn a_server_that_is_told_to_stop_goes_on_until_nobody_needs_it_or_nobody_c
         };
         let begun = Instant::now();
         tokio::select! {
-            ended = liaison.run(&mut reports, stop) => ended.expect("stops in order"),
+            ended = control_loop.run(&mut reports, stop) => ended.expect("clean shutdown"),
             () = freed => {}
         }
         let took = begun.elapsed().as_millis() - 1_000;

@@ -1,4 +1,4 @@
-//! What shards do together.
+//! Replication between shards.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn done(reply: &Reply) -> bool {
     matches!(reply, Reply::Done(_))
 }
 
-/// A little of everything, and the bytes of all that was sent.
+/// Runs a mixed workload and returns the bytes of all delivered frames.
 fn script() -> Vec<u8> {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
     assert!(done(&net.write(extent(512, 8192), 1)));
@@ -106,7 +106,8 @@ fn rule_1_a_request_that_is_damaged_or_out_of_bounds_is_refused_and_changes_noth
     assert_eq!(net.read(block), [9; 4096]);
 }
 
-/// Else it would have rows of chunks that there cannot be, and end with the first look at them.
+/// Accepting the message would create catalog rows for impossible chunks, and reading those would crash the
+/// shard.
 #[test]
 fn a_peer_that_names_what_lies_outside_of_the_segment_is_cut_off() {
     let mut net = Net::new(&[LARGE, LARGE], 0);
@@ -136,7 +137,7 @@ fn a_peer_that_names_what_lies_outside_of_the_segment_is_cut_off() {
     }
 }
 
-/// A shard's thread may wait for a disk, and what peers say meanwhile waits in its sockets.
+/// While a shard's thread blocks on a disk, peer replies queue in its sockets.
 #[test]
 fn a_shard_that_stood_still_hears_its_peers_before_it_calls_them_silent() {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
@@ -154,7 +155,7 @@ fn rule_6_a_read_that_comes_when_the_lease_is_over_waits_for_another() {
     assert!(done(&net.write(block, 9)));
     net.run_for(Duration::from_millis(300));
     net.cut_off(ServerId(1));
-    // The shard's thread had no turn meanwhile: the time it knew last is of before.
+    // Advance the clock without a tick, so that the shard's last observed time is stale.
     net.stand_still(Duration::from_secs(2));
     let read = net.post(Action::Read { extent: block });
     assert!(net.answered().is_empty());
@@ -162,7 +163,8 @@ fn rule_6_a_read_that_comes_when_the_lease_is_over_waits_for_another() {
     assert!(matches!(net.answer(read), Reply::Data(_)));
 }
 
-/// What is acknowledged lets a compare-and-write go on, which is decided at once, and a write that waited for room.
+/// One acknowledgement releases both a compare-and-write, which completes synchronously, and a write waiting
+/// for space.
 #[test]
 fn entries_that_are_sequenced_together_are_in_the_journal_in_their_order() {
     // Room for two new chunks at a time.
@@ -194,17 +196,17 @@ fn an_image_that_waits_for_space_is_not_covered_by_what_it_shows() {
     for number in 0..=LAST {
         assert!(done(&net.write(block(number), 1)));
     }
-    // The log does not reach back to these any more.
+    // Destaging drops these writes from the log.
     net.destage(1);
     net.commit(|r| r.learners.push(member(3)));
     net.run_for(Duration::from_secs(1));
     let discard = |number| Action::Zero { extent: chunk(number), discard: true };
-    // The image of the last one is yet to be read. It comes when there is space for another.
+    // The last chunk has not been read yet. It is sent once the learner has space for another chunk.
     assert!(done(&net.ask(discard(LAST))) && done(&net.write(block(LAST), 2)));
     assert!(done(&net.ask(discard(0))) && done(&net.ask(discard(1))));
     net.run_for(Duration::from_secs(1));
     assert!(
-        net.shard(3).unplaced.iter().any(|(.., image)| u64::from(image.chunk) == LAST),
+        net.shard(3).transfers.unplaced.iter().any(|(.., image)| u64::from(image.chunk) == LAST),
         "it waits"
     );
     assert!(done(&net.write(block(2), 3)));
@@ -225,13 +227,13 @@ fn an_image_that_needs_no_space_does_not_wait_behind_one_that_does() {
     net.commit(|r| r.learners.push(member(3)));
     net.run_for(Duration::from_secs(1));
     let shard = net.shard(3);
-    assert!(!shard.unplaced.is_empty(), "there is no space for all");
-    // Of another segment.
+    assert!(!shard.transfers.unplaced.is_empty(), "there is no space for all");
+    // A replica of another segment.
     let other = ReplicaId(103);
     let hole = ChunkImage { chunk: 0, changed: Sequence(1), image: None };
-    shard.unplaced.push_back((other, CopyId::NONE, hole));
-    shard.place_chunks();
-    assert!(shard.unplaced.iter().all(|(id, ..)| *id != other));
+    shard.transfers.unplaced.push_back((other, CopyId::NONE, hole));
+    shard.transfer_handler().place_chunks();
+    assert!(shard.transfers.unplaced.iter().all(|(id, ..)| *id != other));
 }
 
 #[test]
@@ -239,7 +241,7 @@ fn the_same_steps_send_the_same_bytes() {
     let (first, second) = (script(), script());
     assert!(!first.is_empty());
     assert_eq!(first.len(), second.len());
-    assert!(first == second, "a shard depends on something that is not given to it");
+    assert!(first == second, "the shard is not deterministic");
 }
 
 #[test]
@@ -283,7 +285,7 @@ fn a_chunk_that_the_primary_dropped_does_not_show_below_later_writes() {
         r.epoch = r.epoch.next();
         r.members.pop();
     });
-    // While server 3 is away a chunk is given back, and the log forgets it.
+    // Discard a chunk while server 3 is offline, and drop the discard from the log.
     let chunk = extent(CHUNK_BYTES, CHUNK_BYTES);
     assert!(done(&net.ask(Action::Zero { extent: chunk, discard: true })));
     assert!(done(&net.write(extent(2 * CHUNK_BYTES, 4096), 2)));
@@ -293,7 +295,7 @@ fn a_chunk_that_the_primary_dropped_does_not_show_below_later_writes() {
     let mut back = member(3);
     back.fresh = false;
     net.commit(|r| r.learners.push(back));
-    // Before the copy is whole the chunk is used again.
+    // Write to the chunk again before the transfer completes.
     assert!(done(&net.write(extent(CHUNK_BYTES + 8192, 4096), 3)));
     net.await_proposal(SetChange::Promote { replica: ReplicaId(3) });
     net.run_for(Duration::from_millis(300));
@@ -303,7 +305,7 @@ fn a_chunk_that_the_primary_dropped_does_not_show_below_later_writes() {
     }
 }
 
-/// Its other members may be away for long, and the shard has other segments.
+/// A segment whose members are offline must leave journal space for the shard's other segments.
 #[test]
 fn a_segment_that_commits_nothing_does_not_get_all_of_the_journal() {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
@@ -319,7 +321,7 @@ fn a_segment_that_commits_nothing_does_not_get_all_of_the_journal() {
     }
 }
 
-/// The member has given chunks back that the primary still has slots for, and others have taken their space.
+/// The member has freed chunks that are still allocated on the primary, and the space has been reused.
 #[test]
 fn a_member_without_space_for_what_its_primary_holds_is_to_leave() {
     let mut net = Net::new(&[LARGE, 24 << 20], 0);
@@ -381,7 +383,7 @@ fn a_member_with_a_small_device_stops_new_chunks_and_takes_all_else() {
         net.run_for(Duration::from_millis(250));
     }
     assert_eq!(net.write(chunk(written + 5), 4), Reply::Refused(Refusal::NoSpace));
-    // Zeroes over a part of nothing are no data: they make no place for a write.
+    // Zeroing part of a hole allocates nothing, so a later write still needs space.
     for bytes in [4096, 512] {
         let part = extent((written + 5) * CHUNK_BYTES, bytes);
         assert!(done(&net.ask(Action::Zero { extent: part, discard: true })));

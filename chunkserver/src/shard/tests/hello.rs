@@ -1,4 +1,4 @@
-//! Whose connection is wanted.
+//! Handshake validation.
 
 use tidewater_proto::rpc::{self, hello::Who};
 

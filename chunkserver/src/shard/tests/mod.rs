@@ -1,8 +1,8 @@
-//! Shards with real stores on simulated ground, stepped by hand.
+//! Tests of manually stepped shards with real stores on simulated disks.
 
 mod cluster;
-mod copies;
 mod hello;
-mod mend;
 mod net;
+mod repair;
+mod replicas;
 mod usage;

@@ -46,10 +46,10 @@ pub(super) const SEGMENT_BYTES: u64 = 64 * CHUNK_BYTES;
 pub(super) const SEGMENT: SegmentId = SegmentId { volume: VolumeId(1), index: 0 };
 pub(super) const CLUSTER: &str = "simulated";
 const TICK: Duration = Duration::from_millis(25);
-/// Nobody connects by address here.
+/// Placeholder: simulated connections do not use addresses.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
-/// What is left of a server that is off.
+/// The state that survives a server's restart.
 struct Disks {
     power: Arc<disk::SimClock>,
     journal: SimDisk,
@@ -80,16 +80,16 @@ pub(super) struct Net {
     pipes: Vec<Pipe>,
     pub(super) record: SegmentRecord,
     pub(super) proposals: Vec<SetChange>,
-    /// Copies that servers have reported as deleted.
+    /// Replicas reported as deleted.
     pub(super) deleted: Vec<(SegmentId, ReplicaId)>,
     client: SimOutlet,
     requests: u64,
     lowest_open: u64,
-    /// Frames to and from it wait.
+    /// Frames to and from this server are delayed.
     cut_off: Option<ServerId>,
-    /// Frames from one to the other wait, but for those of the connection for copies.
+    /// Prompt-lane frames from the first server to the second are delayed.
     held_up: Option<(ServerId, ServerId)>,
-    /// The next bytes that are sent to it are damaged on their way.
+    /// The next payload sent to this server is corrupted in transit.
     damages: Option<ServerId>,
     /// Every frame delivered, as bytes.
     pub(super) history: Vec<u8>,
@@ -103,7 +103,7 @@ pub(super) fn member(server: u64) -> Member {
     Member { replica: ReplicaId(server), server: ServerId(server), fresh: true }
 }
 
-/// Changes a bit of what an entry writes; false if the frame has none.
+/// Flips a bit in an entry's payload. Returns false if the frame has no such payload.
 fn spoil(frame: &mut Frame) -> bool {
     let Frame::Peer(Wire { message, .. }) = frame else { return false };
     let PeerMessage::Primary(FromPrimary::Append { entry, .. }) = message else { return false };
@@ -156,7 +156,7 @@ impl Disks {
 }
 
 impl Net {
-    /// Servers with devices of so many bytes; the first ones, all but `spares`, are members.
+    /// Creates one server per device capacity. All but the last `spares` servers are members.
     pub(super) fn new(capacities: &[u64], spares: usize) -> Self {
         let members = capacities.len() - spares;
         let record = SegmentRecord {
@@ -204,7 +204,7 @@ impl Net {
         net
     }
 
-    /// Starts a server on what its disks hold.
+    /// Starts a server from its existing disks.
     pub(super) fn start(&mut self, id: ServerId) {
         let addresses = self.servers.keys().map(|&server| ServerAddress {
             server,
@@ -238,7 +238,7 @@ impl Net {
         server.reports = Some(reports);
     }
 
-    /// Takes a server off the net at once.
+    /// Stops a server abruptly.
     pub(super) fn stop(&mut self, id: ServerId) {
         self.servers.get_mut(&id).expect("known").shard = None;
         self.pipes.retain(|pipe| pipe.from != id && pipe.to != id);
@@ -249,7 +249,7 @@ impl Net {
         }
     }
 
-    /// The connection for copies from one server to another ends with an image on its way, and is not made again.
+    /// Permanently closes a bulk connection while a chunk image is in flight.
     pub(super) fn lose_image(&mut self, from: u64, to: u64) {
         let is_it = |pipe: &Pipe| (pipe.from.0, pipe.to.0, pipe.lane) == (from, to, Lane::Bulk);
         for _ in 0..400 {
@@ -266,7 +266,7 @@ impl Net {
         panic!("no image is sent");
     }
 
-    /// The connection for copies is there again, while an image is on its way by the other one, which is slow.
+    /// Restores a bulk connection while a chunk image is delayed on the prompt connection.
     pub(super) fn pass_image(&mut self, from: u64, to: u64) {
         let (from, to) = (ServerId(from), ServerId(to));
         let is_it = |pipe: &Pipe| (pipe.from, pipe.to) == (from, to);
@@ -288,28 +288,28 @@ impl Net {
         panic!("no image is sent");
     }
 
-    /// Frames to and from a server wait from now on.
+    /// Delays all frames to and from a server.
     pub(super) fn cut_off(&mut self, id: ServerId) {
         self.cut_off = Some(id);
     }
 
-    /// Has the next bytes damaged that one server sends to this one.
+    /// Corrupts the next payload sent to a server.
     pub(super) fn damage(&mut self, id: ServerId) {
         self.damages = Some(id);
     }
 
-    /// They are delivered now.
+    /// Resumes delivery of delayed frames.
     pub(super) fn reconnect(&mut self) {
         (self.cut_off, self.held_up) = (None, None);
     }
 
-    /// Spoils a byte of a block that the server has in its first slot.
+    /// Corrupts one byte of a block in the server's first slot.
     pub(super) fn rot(&self, id: ServerId, block: Extent) {
         let behind_the_header = CHUNK_BYTES;
         self.device(id).flip("slots", behind_the_header + block.offset() + 99, 3);
     }
 
-    /// Spoils the first block of the server's journal that is full of this byte.
+    /// Corrupts the first journal block that is filled with `byte`.
     pub(super) fn rot_journal(&self, id: ServerId, byte: u8) {
         let (disk, name) = (&self.servers[&id].disks.journal, "journal-0-0");
         let file = disk.open(name, Mode::Durable).expect("there");
@@ -338,10 +338,10 @@ impl Net {
         &self.servers[&id].disks.device
     }
 
-    /// A server that is off loses all that it stored.
+    /// Erases the storage of a stopped server.
     pub(super) fn forget(&mut self, id: ServerId) {
         let server = self.servers.get_mut(&id).expect("known");
-        assert!(server.shard.is_none(), "it is off");
+        assert!(server.shard.is_none(), "the server is stopped");
         server.disks = Disks::new(server.disks.capacity_bytes);
     }
 
@@ -349,7 +349,7 @@ impl Net {
         self.servers.get_mut(&ServerId(id)).and_then(|s| s.shard.as_mut()).expect("runs")
     }
 
-    /// Raft commits a change of the record, and every server hears of it.
+    /// Simulates a Raft commit of a record change and delivers it to every server.
     pub(super) fn commit(&mut self, change: impl FnOnce(&mut SegmentRecord)) {
         self.record.revision.0 += 1;
         change(&mut self.record);
@@ -366,7 +366,7 @@ impl Net {
         }
     }
 
-    /// Makes the connections that are wanted and not there.
+    /// Opens the missing connections that shards have requested.
     fn connect(&mut self) {
         let (mut wanted, mut ups) = (Vec::new(), Vec::new());
         for (&from, server) in &mut self.servers {
@@ -396,7 +396,7 @@ impl Net {
         }
     }
 
-    /// Delivers what is on the way; whether there was anything.
+    /// Delivers queued frames. Returns whether there were any.
     fn turn(&mut self) -> bool {
         self.connect();
         let mut frames = Vec::new();
@@ -423,7 +423,7 @@ impl Net {
             self.history.extend_from_slice(&head);
             self.history.extend_from_slice(&payload);
             let is_kept = self.shard(to.0).peer_frame(peer, connection, frame);
-            assert_eq!(is_kept, !is_damaged, "a connection ends when what it carries is wrong");
+            assert_eq!(is_kept, !is_damaged, "a corrupt frame closes the connection");
             if is_damaged {
                 (self.damages, ended) = (None, Some((to, peer)));
                 self.pipes.retain(|pipe| (pipe.from, pipe.to) != (peer.server, to));
@@ -439,18 +439,18 @@ impl Net {
         busy
     }
 
-    /// Until nothing is on the way.
+    /// Runs until no frames are in flight.
     pub(super) fn settle(&mut self) {
         let mut idle = 0;
         for _ in 0..100_000 {
-            // What a poll finished may have frames follow in the turn after.
+            // A store completion may produce frames in the next iteration.
             idle = if self.turn() { 0 } else { idle + 1 };
             if idle == 3 {
                 self.take_reports();
                 return;
             }
         }
-        panic!("the net does not come to rest");
+        panic!("the network never becomes idle");
     }
 
     fn take_reports(&mut self) {
@@ -471,7 +471,7 @@ impl Net {
         }
     }
 
-    /// Time passes, and nobody does anything.
+    /// Advances the clock without running any shard.
     pub(super) fn stand_still(&mut self, duration: Duration) {
         self.time.advance(duration);
     }
@@ -502,13 +502,13 @@ impl Net {
         panic!("{wanted:?} is not proposed, but {:?}", self.proposals);
     }
 
-    /// A client asks the primary, and waits for the answer.
+    /// Sends a client request to the primary and waits for the reply.
     pub(super) fn ask(&mut self, action: Action<Payload>) -> Reply {
         let number = self.post(action);
         self.answer(number)
     }
 
-    /// A client asks the primary; nothing is delivered yet.
+    /// Submits a client request to the primary without delivering any frames.
     pub(super) fn post(&mut self, action: Action<Payload>) -> u64 {
         self.requests += 1;
         let number = self.requests;
@@ -528,7 +528,7 @@ impl Net {
         number
     }
 
-    /// Requests that are answered once nothing is on its way any more.
+    /// Delivers all frames and returns the ids of the answered requests.
     pub(super) fn answered(&mut self) -> BTreeSet<u64> {
         self.settle();
         let replies = std::iter::from_fn(|| self.client.take());
@@ -567,13 +567,13 @@ impl Net {
         }
     }
 
-    /// Brings what is applied at a server to its slots.
+    /// Destages a server's applied entries to its slots.
     pub(super) fn destage(&mut self, id: u64) {
         self.shard(id).freeze();
         self.settle();
     }
 
-    /// What a server's copy holds, whoever leads.
+    /// Reads a server's replica directly, regardless of its role.
     pub(super) fn content(&mut self, id: u64, extent: Extent) -> Vec<u8> {
         let shard = self.shard(id);
         let payload = shard.store.read(ReplicaId(id), extent, false, 0).unwrap_or_else(|| {

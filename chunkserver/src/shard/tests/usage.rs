@@ -1,4 +1,4 @@
-//! Whose requests are counted, answered or not.
+//! Accounting of client requests and connections.
 
 use std::rc::Rc;
 
@@ -49,7 +49,7 @@ fn what_a_client_leaves_behind_takes_no_place() {
     assert_eq!(net.shard(1).open.len(), 1);
 }
 
-/// What a lost connection still brings may be asked for a second time, and answered as a comparison that found something else.
+/// A compare-and-write delayed on an old connection must not run after its retry has reported a mismatch.
 #[test]
 fn requests_on_an_earlier_connection_of_a_session_count_no_more() {
     let mut net = Net::new(&[64 << 20], 0);

@@ -1,4 +1,4 @@
-//! What happens by itself: disks write, messages arrive or do not, time passes.
+//! Advances the simulation: disk writes, message delivery and loss, and time.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ impl World {
             && let PeerMessage::Primary(FromPrimary::Append { previous, commit, copy, .. }) =
                 envelope.message
         {
-            // As the shard does: only what comes with the entry is taken, where it fits.
+            // Like the shard, drop the entry but keep its commit point if the logs match.
             if self.replica(link.1).last() != previous {
                 return true;
             }
@@ -55,14 +55,14 @@ impl World {
         }
     }
 
-    /// The second message of a link is before the first.
+    /// Swaps the first two messages of a link.
     pub(crate) fn overtake(&mut self, link: (ReplicaId, ReplicaId)) {
         if let Some(queue) = self.links.get_mut(&link).filter(|queue| queue.len() > 1) {
             queue.swap(0, 1);
         }
     }
 
-    /// The oldest message of a link comes twice.
+    /// Duplicates the oldest message of a link.
     pub(crate) fn repeat(&mut self, link: (ReplicaId, ReplicaId)) {
         if let Some(queue) = self.links.get_mut(&link) {
             let first = queue.front().cloned();
@@ -90,17 +90,17 @@ impl World {
                 return;
             }
         }
-        panic!("the world does not come to rest: {self:?}");
+        panic!("the simulation never becomes idle: {self:?}");
     }
 
-    /// Whoever waits longest may send something bulky.
+    /// Grants a turn to the primary that has waited longest.
     pub(crate) fn give_turn(&mut self) -> bool {
         let Some((primary, learner)) = self.turns.pop_front() else { return false };
         self.step(primary, Event::Turn { learner });
         true
     }
 
-    /// Time passes, seen by everyone.
+    /// Advances the clock and ticks every replica.
     pub(crate) fn advance(&mut self, by: Duration) {
         self.now = self.now.after(by);
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
@@ -108,7 +108,7 @@ impl World {
         }
     }
 
-    /// Time passes unseen by primaries, whose timers would only add messages.
+    /// Advances the clock without ticking primaries, whose timers would only add messages.
     pub(crate) fn lapse(&mut self, by: Duration) {
         self.now = self.now.after(by);
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
@@ -118,7 +118,7 @@ impl World {
         }
     }
 
-    /// Time passes in small steps, everything being delivered.
+    /// Advances the clock in small steps, delivering all messages after each.
     pub(crate) fn run_for(&mut self, duration: Duration) {
         let step = Duration::from_millis(50);
         let mut passed = Duration::ZERO;

@@ -1,5 +1,5 @@
-//! What the control thread has from outside: the metadata cluster, the lease clock, and the number of this run of the
-//! process. All other time is tokio's.
+//! The control loop's external dependencies: the metadata cluster, the lease clock and the run id. Timers use
+//! tokio's clock.
 
 use std::{rc::Rc, time::Duration};
 
@@ -12,31 +12,31 @@ use tidewater_proto::{
 
 use crate::clock::{BootClock, Clock};
 
-/// Time for a heartbeat: the next one follows soon.
+/// Heartbeat timeouts. Short, because the next heartbeat follows soon.
 const HEARTBEAT: Patience =
     Patience { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
-/// Time for every other call.
+/// Timeouts for all other calls.
 const CALL: Patience = Patience { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
 
-/// An answer of the metadata cluster. Boxed, as these calls are rare.
+/// A pending metadata RPC. Boxing is acceptable because these calls are infrequent.
 pub(super) type Answer<'a, T> = LocalBoxFuture<'a, Result<T, MetaError>>;
 
 /// The calls that a chunkserver makes to the metadata cluster; as in `proto/proto/tidewater.proto`.
 pub(super) trait Control {
-    /// Makes this run of the server known.
+    /// Registers this run of the server process.
     fn register(&self, request: rpc::RegisterServerRequest)
     -> Answer<'_, rpc::RegisterServerReply>;
-    /// Says that the server is alive, and how it is.
+    /// Reports liveness and statistics.
     fn heartbeat(&self, request: rpc::HeartbeatRequest) -> Answer<'_, rpc::HeartbeatReply>;
-    /// Tells a restored cluster what copies there are.
+    /// Lists this server's replicas for a restored cluster.
     fn report_copies(&self, request: rpc::ReportCopiesRequest) -> Answer<'_, rpc::Empty>;
-    /// Tells which epochs and tokens are active.
+    /// Reports the epochs and tokens that primaries have activated.
     fn report_active(&self, request: rpc::ReportActiveRequest) -> Answer<'_, rpc::Empty>;
-    /// Tells which retired copies are deleted.
+    /// Reports that retired replicas have been deleted.
     fn report_deleted(&self, request: rpc::ReportDeletedRequest) -> Answer<'_, rpc::Empty>;
-    /// Proposes another set.
+    /// Proposes a replica set change.
     fn change_set(&self, request: rpc::ChangeSetRequest) -> Answer<'_, rpc::ChangeSetReply>;
-    /// Begins a watch.
+    /// Opens a stream of segment record updates.
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News>;
 }
 
@@ -66,19 +66,19 @@ impl Control for MetaClient {
     }
 }
 
-/// What the control thread has from outside.
+/// Dependencies of the control loop that tests replace.
 #[derive(Clone)]
-pub(super) struct Outside {
-    /// Reaches the metadata cluster.
+pub(super) struct Environment {
+    /// Client of the metadata cluster.
     pub(super) control: Rc<dyn Control>,
-    /// As the shards' own.
+    /// Must be the same time source that the shards use.
     pub(super) clock: Rc<dyn Clock>,
-    /// Random number of this run of the process.
+    /// Random id that changes each time the process starts.
     pub(super) run: RunId,
 }
 
-impl Outside {
-    /// The cluster behind these endpoints, the system's clock and a number that no other run has.
+impl Environment {
+    /// Creates the production environment: a client for `endpoints`, the boot clock and a random run id.
     ///
     /// # Errors
     ///

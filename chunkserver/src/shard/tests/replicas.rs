@@ -1,4 +1,4 @@
-//! Copies: deleted on a retired id alone, told to a restored cluster, and answered as lost when they are gone.
+//! Replica lifecycle: deletion, reports to a restored cluster, and loss.
 
 use std::rc::Rc;
 
@@ -36,34 +36,34 @@ fn has_data(net: &mut Net, server: u64) -> bool {
 #[test]
 fn a_copy_is_deleted_when_its_id_is_retired_and_for_nothing_else() {
     let mut net = written();
-    // Nobody names the copy any more, as when a watch begins anew on metadata that lost its record.
+    // The record disappears, as when a watch restarts against metadata that has lost it.
     net.shard(3).command(ShardCommand::Gone(SEGMENT));
     net.settle();
-    assert!(has_data(&mut net, 3), "a copy that is not named was deleted");
-    // A record in which it is neither member nor retired.
+    assert!(has_data(&mut net, 3), "a replica without a record was deleted");
+    // The record lists the replica as neither a member nor retired.
     net.commit(|r| {
         r.epoch = r.epoch.next();
         r.members.pop();
     });
-    assert!(has_data(&mut net, 3), "a copy that left the set was deleted");
+    assert!(has_data(&mut net, 3), "a replica that left the set was deleted");
     // Another id of the same segment is retired.
     net.shard(3).command(ShardCommand::Retired(SEGMENT, ReplicaId(9)));
     net.settle();
-    assert!(has_data(&mut net, 3), "another copy was retired");
+    assert!(has_data(&mut net, 3), "another replica was retired");
     net.stop(ServerId(3));
     net.start(ServerId(3));
     assert!(has_data(&mut net, 3), "it was gone after a restart");
     net.commit(|r| r.retired.push(member(3)));
     net.settle();
-    assert!(!net.shard(3).owned.contains_key(&ReplicaId(3)), "a retired copy is still there");
+    assert!(!net.shard(3).owned.contains_key(&ReplicaId(3)), "a retired replica was not deleted");
     let deleted = [9, 3].map(|id| (SEGMENT, ReplicaId(id)));
-    assert_eq!(net.deleted, deleted, "what is retired is reported as deleted, there or not");
+    assert_eq!(net.deleted, deleted, "a retired replica is reported as deleted even if absent");
     net.stop(ServerId(3));
     net.start(ServerId(3));
-    assert!(!net.shard(3).owned.contains_key(&ReplicaId(3)), "it came back");
+    assert!(!net.shard(3).owned.contains_key(&ReplicaId(3)), "the deleted replica was recreated");
 }
 
-/// Writes wait for the store to have done all that it was given, and a purged volume may have thousands of copies.
+/// A purged volume may have thousands of replicas, and writes would queue behind their deletion.
 #[test]
 fn retired_copies_are_deleted_one_after_the_other() {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
@@ -76,7 +76,7 @@ fn retired_copies_are_deleted_one_after_the_other() {
     assert_eq!(net.deleted, [11, 12, 13, 14, 15].map(|id| (SEGMENT, ReplicaId(id))));
 }
 
-/// The cluster was restored from a backup of the time before.
+/// The cluster is restored from a backup taken before the replica was retired.
 #[test]
 fn a_copy_that_a_restored_cluster_was_told_of_is_not_deleted_for_what_it_had_said_before() {
     let mut net = written();
@@ -91,7 +91,8 @@ fn a_copy_that_a_restored_cluster_was_told_of_is_not_deleted_for_what_it_had_sai
     assert!(has_data(&mut net, 3));
 }
 
-/// A restored cluster goes on from a copy that is older only if an operator says so.
+/// The reported position keeps a restored cluster from choosing an older replica without an operator's
+/// consent.
 #[test]
 fn a_lost_copy_was_as_far_as_it_had_committed() {
     let at = |sequence| Position { epoch: Epoch(2), sequence: Sequence(sequence) };
@@ -114,7 +115,7 @@ fn a_lost_copy_was_as_far_as_it_had_committed() {
     assert_eq!(lost_at_start(&found(9)).last, beyond, "what is missing was there");
 }
 
-/// What server 3 answers a primary on server 1 that asks copy `to` how far it is.
+/// Returns server 3's replies when the primary on server 1 queries replica `to`.
 fn asked(net: &mut Net, to: ReplicaId) -> Vec<PeerMessage<tidewater_proto::entry::Payload>> {
     let peer = PeerShard { server: ServerId(1), shard: 0 };
     let outlet = SimOutlet::default();
@@ -143,17 +144,17 @@ fn a_server_without_a_copy_that_it_should_have_answers_lost_and_is_silent_about_
     net.stop(ServerId(3));
     net.forget(ServerId(3));
     net.start(ServerId(3));
-    // Before it has heard of the record it cannot know that it lost anything.
+    // Without the record, the server cannot know that a replica is missing.
     assert_eq!(asked(&mut net, ReplicaId(3)), []);
-    // The record says that the copy was there before: it is not to be made anew.
+    // The record says that the replica already existed, so it must not be created empty.
     net.commit(|r| r.members[2].fresh = false);
     assert_eq!(asked(&mut net, ReplicaId(3)), std::slice::from_ref(&lost));
-    assert_eq!(asked(&mut net, ReplicaId(9)), [], "a copy that is not its own");
-    assert!(net.shard(3).owned.is_empty(), "an empty copy was made in its place");
+    assert_eq!(asked(&mut net, ReplicaId(9)), [], "the replica belongs to another server");
+    assert!(net.shard(3).owned.is_empty(), "the lost replica was recreated empty");
     net.await_proposal(SetChange::Lost { replica: ReplicaId(3) });
 }
 
-/// As where its server is of a version that knows no such connection.
+/// The same fallback serves peers that do not support bulk connections.
 #[test]
 fn a_copy_goes_on_by_the_other_connection_when_its_own_has_ended() {
     let mut net = Net::new(&[LARGE; 4], 1);
@@ -205,7 +206,7 @@ fn destaged() -> Net {
     net
 }
 
-/// Starts server 3, whose copy lacks something, and has it catch up; how many chunks that takes.
+/// Starts server 3 with a damaged replica and returns the number of chunks transferred to rebuild it.
 fn caught_up(net: &mut Net) -> u64 {
     net.start(ServerId(3));
     net.commit(|_| {});
@@ -243,7 +244,7 @@ fn rows_that_rot_cost_a_copy_only_their_chunks() {
     assert_eq!(caught_up(&mut net), 4);
     net.stop(ServerId(3));
     net.start(ServerId(3));
-    assert!(net.shard(3).owned.contains_key(&ReplicaId(3)), "it is whole again");
+    assert!(net.shard(3).owned.contains_key(&ReplicaId(3)), "the replica was rebuilt");
 }
 
 #[test]
@@ -257,13 +258,13 @@ fn an_operator_goes_on_from_what_is_left_of_the_last_copy() {
         r.former = r.members.extract_if(.., |m| m.replica != ReplicaId(3)).collect();
     });
     net.await_proposal(SetChange::Damaged { replica: ReplicaId(3) });
-    assert!(net.shard(3).owned.is_empty(), "it serves nothing by itself");
+    assert!(net.shard(3).owned.is_empty(), "a damaged replica stays closed");
     net.commit(|r| (r.epoch, r.active) = (r.epoch.next(), Some(SALVAGED)));
     for restarts in 0..2 {
         net.run_for(std::time::Duration::from_secs(2));
         let told = net.write(extent(20 * CHUNK_BYTES, BYTES), 9);
         assert!(matches!(told, Reply::Done(_)), "{restarts} restarts: {told:?}");
-        // What came behind the rotten entry is lost with it.
+        // Entries after the corrupt entry are lost too.
         for (chunk, byte) in [(0, 5), (2, 6), (3, 0), (4, 0), (9, 5), (10, 5), (20, 9)] {
             let found = net.content(3, extent(chunk * CHUNK_BYTES, BYTES));
             assert_eq!(found, vec![byte; BYTES as usize], "chunk {chunk}, {restarts} restarts");
@@ -292,7 +293,7 @@ fn a_restored_cluster_is_told_of_every_copy_as_it_is() {
         let record = copy.record.as_ref().expect("it was told");
         assert_eq!((record.revision, record.token.0), (net.record.revision, 7));
     }
-    // After a restart nobody has told it anything, but what it promised is on its disk.
+    // After a restart the server has no record, but its promised epoch is on disk.
     net.stop(ServerId(2));
     net.start(ServerId(2));
     let (answer, mut told) = oneshot::channel();

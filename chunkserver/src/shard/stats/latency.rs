@@ -1,6 +1,6 @@
-//! How long the other servers take to make an entry durable, and the own journal and reads of the own devices, as the data
-//! path sees it. By samples, one open at a time for each server and shard: what is timed costs nothing where much is under
-//! way.
+//! Latency sampling for slow-server detection: replication to peers, local journal writes and local reads.
+//!
+//! A shard times one operation of each kind per server at a time, so the overhead does not grow with load.
 
 use std::{
     collections::BTreeMap,
@@ -15,53 +15,57 @@ use tidewater_proto::{
     peer::{FromPrimary, PeerMessage, ToPrimary, Wire},
 };
 
-use super::{Job, Purpose, ReadJob, Shard};
-use crate::{replica::Time, store::Ticket};
+use crate::{
+    replica::Time,
+    shard::{Job, Purpose, ReadJob, Shard},
+    store::Ticket,
+};
 
-/// Samples of a server between two heartbeats; more say nothing more.
+/// Maximum samples kept per server between heartbeats.
 const SAMPLES_MAX: usize = 64;
-/// What the own journal has not ended for so long counts as a sample each time that samples are taken: what hangs may never
-/// end, and the shard's thread may hang with it.
+/// Local I/O pending for this long yields a sample at every heartbeat, because hung I/O may never complete
+/// and may block the shard's thread.
 const HANGS_AFTER: Duration = Duration::from_millis(100);
-/// Reads of more bytes may take long for that alone.
+/// Larger reads are not sampled, because their size alone can make them slow.
 const READ_BYTES_MAX: u64 = 64 << 10;
-/// A second for so many bytes is taken off a sample: who has much to write is not slow for that.
+/// Assumed throughput. Transfer time at this rate is subtracted from samples, so that a busy server does not
+/// look slow.
 const BYTES_PER_SECOND: u64 = 64 << 20;
-/// A sample that is open for so long is given up: what would have closed it was lost.
+/// A peer sample is abandoned after this time, on the assumption that the acknowledgement was lost.
 const OPEN_MAX: Duration = Duration::from_secs(5);
 
-/// How long any server may take to write so much.
+/// Time allowed for transferring `bytes`.
 fn time_for(bytes: u64) -> Duration {
     Duration::from_micros(bytes * 1_000_000 / BYTES_PER_SECOND)
 }
 
-/// What a server took since the last heartbeat.
+/// A server's latency since the last heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Latency {
-    /// Which server.
+    /// The measured server.
     pub server: ServerId,
     /// Median of the samples.
     pub median: Duration,
-    /// How many there are.
+    /// Number of samples.
     pub samples: u32,
 }
 
-/// Samples by server; written by shards, taken by the heartbeat. A lock, because threads share it; held for one map
-/// operation.
+/// Latency samples, written by the shard threads and drained by the heartbeat. The lock is held only briefly.
 #[derive(Debug, Default)]
-pub struct Latencies(Mutex<Noted>);
+pub struct Latencies(Mutex<Recorded>);
 
 #[derive(Debug, Default)]
-struct Noted {
+struct Recorded {
     samples: BTreeMap<ServerId, Vec<Duration>>,
-    /// Since when the journal of each shard is at work on what is timed, what that may take, and the server that is theirs.
+    /// The journal write being timed on each shard: local server id, start time and transfer allowance.
     at_work: BTreeMap<usize, (ServerId, Time, Duration)>,
-    /// Reads of the own devices, and since when each shard waits for the one that is timed, and what that may take.
+    /// Samples of local reads. `reading` has the start time and transfer allowance of each shard's pending
+    /// sample.
     reads: Vec<Duration>,
     reading: BTreeMap<usize, (Time, Duration)>,
 }
 
-impl Noted {
+impl Recorded {
     fn add(&mut self, server: ServerId, took: Duration) {
         let samples = self.samples.entry(server).or_default();
         if samples.len() < SAMPLES_MAX {
@@ -71,7 +75,7 @@ impl Noted {
 }
 
 impl Latencies {
-    fn lock(&self) -> MutexGuard<'_, Noted> {
+    fn lock(&self) -> MutexGuard<'_, Recorded> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -107,8 +111,8 @@ impl Latencies {
         self.lock().reading.remove(&shard);
     }
 
-    /// What was noted since this was asked last. The server `own` is as slow as its journal or its reads, whichever takes
-    /// longer.
+    /// Drains the samples and returns each server's median. The local server `own` gets the higher of its
+    /// journal and read medians.
     pub fn take(&self, own: ServerId, now: Time) -> Vec<Latency> {
         let mut noted = self.lock();
         let took = |since, may| now.since(since).saturating_sub(may);
@@ -141,31 +145,31 @@ fn latency(server: ServerId, mut took: Vec<Duration>) -> Option<Latency> {
     Some(Latency { server, median, samples })
 }
 
-/// An entry that another server is to make durable.
+/// A timed entry that a peer has not yet acknowledged as durable.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
-    /// The primary's own copy.
+    /// The local replica that sent the entry.
     primary: ReplicaId,
     sequence: Sequence,
     at: Time,
-    /// With what was sent before it and is not committed.
+    /// Size of this entry and all earlier uncommitted entries.
     bytes: u64,
 }
 
-/// The open samples of a shard.
+/// The operations that a shard is currently timing.
 #[derive(Debug, Default)]
-pub(super) struct Stopwatches {
+pub(in crate::shard) struct Stopwatches {
     sent: BTreeMap<ServerId, Sent>,
-    /// A record of the own journal.
+    /// The local journal record being timed.
     own: Option<Ticket>,
-    /// The journal was asked to write for no other reason than to see how long it takes.
+    /// Whether a probe write to the journal is in progress.
     probes: bool,
-    /// A read of the own devices, by its job.
+    /// Job tag of the local read being timed.
     read: Option<u64>,
 }
 
-/// What is written of an entry, about.
-pub(super) fn entry_bytes(entry: &Entry<Payload>) -> u64 {
+/// Payload size of an entry, as an estimate of its journal size.
+pub(in crate::shard) fn entry_bytes(entry: &Entry<Payload>) -> u64 {
     match &entry.change {
         Change::Write { extent, .. } => extent.len(),
         Change::Activate | Change::Zero { .. } => 0,
@@ -173,15 +177,15 @@ pub(super) fn entry_bytes(entry: &Entry<Payload>) -> u64 {
 }
 
 impl Stopwatches {
-    /// The connection to a server is gone, and what was sent on it may be.
-    pub(super) fn disconnected(&mut self, server: ServerId) {
+    /// Abandons the pending sample for a disconnected server, because the entry may be lost.
+    pub(in crate::shard) fn disconnected(&mut self, server: ServerId) {
         self.sent.remove(&server);
     }
 }
 
 impl Shard {
-    /// An entry goes to another server. Learners have much to take that nobody waits for: only members are timed.
-    pub(super) fn time_entry(&mut self, server: ServerId, wire: &Wire) {
+    /// Starts timing an outgoing entry. Only members are timed, because learners may have a large backlog.
+    pub(in crate::shard) fn time_entry(&mut self, server: ServerId, wire: &Wire) {
         let PeerMessage::Primary(FromPrimary::Append { entry, .. }) = &wire.message else { return };
         let open = self.watches.sent.get(&server);
         if open.is_some_and(|open| self.now().since(open.at) < OPEN_MAX) {
@@ -197,8 +201,8 @@ impl Shard {
         }
     }
 
-    /// Another server answers: perhaps with what was timed.
-    pub(super) fn time_answer(&mut self, server: ServerId, wire: &Wire) {
+    /// Records a sample if `wire` acknowledges the timed entry.
+    pub(in crate::shard) fn time_answer(&mut self, server: ServerId, wire: &Wire) {
         let PeerMessage::Answer(ToPrimary::Appended { durable, filling: None, .. }) = wire.message
         else {
             return;
@@ -211,8 +215,8 @@ impl Shard {
         }
     }
 
-    /// A record was given to the own journal.
-    pub(super) fn time_record(&mut self, ticket: Ticket) {
+    /// Starts timing a journal record, unless another write is being timed.
+    pub(in crate::shard) fn time_record(&mut self, ticket: Ticket) {
         if self.watches.own.is_none() && !self.watches.probes {
             self.watches.own = Some(ticket);
             let (now, bytes) = (self.now(), self.journaling_bytes);
@@ -220,24 +224,25 @@ impl Shard {
         }
     }
 
-    /// The own journal is durable up to there.
-    pub(super) fn time_durable(&mut self, ticket: Ticket) {
-        // What was asked for to time it may have been written together with records.
+    /// Records a journal sample if `ticket` covers the timed write.
+    pub(in crate::shard) fn time_durable(&mut self, ticket: Ticket) {
+        // The probe may have been written in the same batch as these records.
         let probed = std::mem::take(&mut self.watches.probes);
         if self.watches.own.take_if(|timed| *timed <= ticket).is_some() || probed {
             self.latencies.journal_ends(self.index, self.now());
         }
     }
 
-    /// The own journal has written what it was asked for that reason.
-    pub(super) fn time_probe(&mut self) {
+    /// Records the sample for a completed journal probe.
+    pub(in crate::shard) fn time_probe(&mut self) {
         if std::mem::take(&mut self.watches.probes) {
             self.latencies.journal_ends(self.index, self.now());
         }
     }
 
-    /// A read may go to a device. One that keeps limits, or has to move its heads, is slow for that.
-    pub(super) fn time_read(&mut self, job: u64, extent: Extent) {
+    /// Starts timing a small read. Throttled and rotational devices are expected to be slow and are not
+    /// sampled.
+    pub(in crate::shard) fn time_read(&mut self, job: u64, extent: Extent) {
         if self.watches.read.is_none() && extent.len() <= READ_BYTES_MAX && self.store.is_quick() {
             self.watches.read = Some(job);
             let bytes = self.store.bytes_being_read() + extent.len();
@@ -245,34 +250,37 @@ impl Shard {
         }
     }
 
-    /// All of it was in memory.
-    pub(super) fn forget_read(&mut self, job: u64) {
+    /// Discards the sample of a read that was served from memory.
+    pub(in crate::shard) fn forget_read(&mut self, job: u64) {
         if self.watches.read.take_if(|timed| *timed == job).is_some() {
             self.latencies.read_forgotten(self.index);
         }
     }
 
-    /// A read has ended.
-    pub(super) fn time_read_end(&mut self, job: u64) {
+    /// Records a sample if `job` is the timed read.
+    pub(in crate::shard) fn time_read_end(&mut self, job: u64) {
         if self.watches.read.take_if(|timed| *timed == job).is_some() {
             self.latencies.read_ends(self.index, self.now());
         }
     }
 
-    /// Finds out how long reads take where nobody reads: the server may hold nothing any more.
-    pub(super) fn probe_reads(&mut self) {
+    /// Issues a probe read, to measure latency even if the server has no readers or no replicas.
+    pub(in crate::shard) fn probe_reads(&mut self) {
         if self.watches.read.is_none() {
             let extent = Extent::new(0, BLOCK_BYTES, BLOCK_BYTES).expect("a block");
-            let tag =
-                self.job(Job::Read(ReadJob::new(ReplicaId::default(), extent, Purpose::Probe)));
+            let tag = self.jobs.start(Job::Read(ReadJob::new(
+                ReplicaId::default(),
+                extent,
+                Purpose::Probe,
+            )));
             self.time_read(tag, extent);
             self.store.probe_devices(tag);
             self.turn.notify_one();
         }
     }
 
-    /// Finds out how long the own journal takes where nothing else is written to it.
-    pub(super) fn probe_journal(&mut self) {
+    /// Issues a probe write to measure the latency of an idle journal.
+    pub(in crate::shard) fn probe_journal(&mut self) {
         if !self.watches.probes && self.watches.own.is_none() && self.store.probe_journal() {
             self.watches.probes = true;
             self.latencies.journal_begins(self.index, self.server, self.now(), 0);
@@ -324,7 +332,7 @@ mod tests {
         assert_eq!(told(at(2_100)), [0], "it had much to write");
         latencies.journal_begins(0, ServerId(1), at(3_000), 8 << 20);
         latencies.journal_ends(0, at(3_200));
-        assert_eq!(told(at(3_300)), [75], "not so much");
+        assert_eq!(told(at(3_300)), [75], "only the transfer allowance is subtracted");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! How much the shard can still take: chunks that can be stored, less those that entries on their way will
-//! need. Destaging must never run out of slots, so new chunks are stopped before it does.
+//! Free-space accounting in chunks. Destaging must never run out of slots, so writes to new chunks are
+//! throttled and then refused before the devices fill.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeSet;
@@ -8,41 +8,41 @@ use tidewater_proto::{ids::ReplicaId, peer::Room};
 
 use crate::store::spare_chunks;
 
-/// Part of the devices that is kept for what is under way, beside what destaging needs.
+/// About `1 / KEPT_SHARE` of the capacity is reserved for in-flight writes, on top of the destage reserve.
 const KEPT_SHARE: u64 = 32;
-/// Most new chunks under way to one copy while space is not plentiful.
+/// Maximum new chunks in flight per replica while space is limited.
 const WINDOW_MAX: u64 = 16;
 
-/// What a look at the store found.
+/// A measurement of the store's capacity.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Look {
+pub(super) struct Capacity {
     /// Chunks that can still be stored.
     pub(super) free: u64,
-    /// Chunks that could be stored if there were none.
+    /// The shard's total capacity in chunks.
     pub(super) share: u64,
-    /// Copies that the shard owns.
+    /// Number of replicas on the shard.
     pub(super) copies: u64,
-    /// Chunks of a segment.
+    /// Chunks per segment.
     pub(super) segment_chunks: u64,
 }
 
-/// Space as of the last look, and what was claimed since.
+/// Free space at the last measurement, and the chunks claimed against it.
 #[derive(Debug, Default)]
 pub(super) struct Space {
     free: u64,
     claimed: BTreeSet<(ReplicaId, u32)>,
-    /// For destaging.
+    /// Chunks reserved for destaging.
     slack: u64,
-    /// Below it nothing new may be sequenced; what is under way then still fits above `slack`.
+    /// New chunks are refused at or below this level, so that in-flight writes still fit above `slack`.
     low: u64,
-    /// From it on nothing that the copies could ever need would not fit.
+    /// At or above this level every replica could fill its segment, so no limit applies.
     plenty: u64,
     window: u32,
 }
 
 impl Space {
-    /// Starts from a look, and from the chunks that uncommitted entries will need.
-    pub(super) fn look(&mut self, look: Look, claimed: BTreeSet<(ReplicaId, u32)>) {
+    /// Resets the accounting from a measurement and the chunks that uncommitted entries will allocate.
+    pub(super) fn look(&mut self, look: Capacity, claimed: BTreeSet<(ReplicaId, u32)>) {
         let kept = look.share / KEPT_SHARE;
         let copies = look.copies.max(1);
         let window = (kept / copies).clamp(1, WINDOW_MAX).min(look.segment_chunks);
@@ -54,12 +54,12 @@ impl Space {
         self.window = window as u32;
     }
 
-    /// An entry that is taken needs the chunk, which holds no data.
+    /// Reserves space for an unallocated chunk that is about to be written.
     pub(super) fn claim(&mut self, replica: ReplicaId, chunk: u32) {
         self.claimed.insert((replica, chunk));
     }
 
-    /// Whether it is counted already.
+    /// Whether space is already reserved for the chunk.
     pub(super) fn is_claimed(&self, replica: ReplicaId, chunk: u32) -> bool {
         self.claimed.contains(&(replica, chunk))
     }
@@ -68,7 +68,7 @@ impl Space {
         self.free.saturating_sub(self.claimed.len() as u64)
     }
 
-    /// What each copy may have under way.
+    /// Number of new chunks that each replica may have in flight.
     pub(super) fn room(&self) -> Room {
         match self.left() {
             left if left <= self.low => Room::NONE,
@@ -77,7 +77,7 @@ impl Space {
         }
     }
 
-    /// Whether not even what is under way may be taken.
+    /// Whether only the destage reserve is left, so that even in-flight writes cannot allocate.
     pub(super) fn is_full(&self) -> bool {
         self.left() <= self.slack
     }
@@ -89,8 +89,8 @@ mod tests {
 
     const COPIES: u64 = 10;
 
-    fn look(free: u64) -> Look {
-        Look { free, share: 16_384, copies: COPIES, segment_chunks: 1_024 }
+    fn look(free: u64) -> Capacity {
+        Capacity { free, share: 16_384, copies: COPIES, segment_chunks: 1_024 }
     }
 
     #[test]
@@ -107,15 +107,14 @@ mod tests {
         assert_eq!(room(256 + 161), (Room(16), false));
     }
 
-    /// INV-BOUND: what every copy was allowed to have under way when space became short fits above what
-    /// destaging needs.
+    /// INV-BOUND: when space runs low, all permitted in-flight writes fit without using the destage reserve.
     #[test]
     fn what_is_under_way_when_space_runs_out_still_fits() {
         for share in [4, 64, 200, 1 << 10, 1 << 14, 1 << 22] {
             for copies in [1, 3, 100, 1_000] {
                 let mut space = Space::default();
                 let mut free = share;
-                let at = |free| Look { free, share, copies, segment_chunks: 1_024 };
+                let at = |free| Capacity { free, share, copies, segment_chunks: 1_024 };
                 space.look(at(free), BTreeSet::new());
                 while space.room() != Room::NONE {
                     free -= 1;
@@ -144,7 +143,7 @@ mod tests {
     fn a_device_without_use_takes_its_first_chunks() {
         let mut space = Space::default();
         for share in [8, 64, 128] {
-            let look = Look { free: share, share, copies: 2, segment_chunks: 1 };
+            let look = Capacity { free: share, share, copies: 2, segment_chunks: 1 };
             space.look(look, BTreeSet::new());
             assert_ne!(space.room(), Room::NONE, "{share}: {space:?}");
         }

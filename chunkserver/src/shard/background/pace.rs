@@ -1,5 +1,5 @@
-//! How fast learners are sent what they lack: a token bucket whose rate falls while clients are busy, so
-//! that a rebuild leaves room for them, and rises again when they are not.
+//! Rate limiter for learner catch-up: a token bucket that slows down under client load and recovers when
+//! clients are idle.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{collections::VecDeque, time::Duration};
@@ -8,38 +8,40 @@ use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId};
 
 use crate::replica::Time;
 
-/// How often the rate is set.
+/// Interval between rate adjustments.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The rate rises by this part of the limit at a time, so that a client that pauses is not overrun.
+/// Each adjustment adds at most `limit / RISES`, so that a brief client pause does not unleash a full-speed
+/// rebuild.
 const RISES: u64 = 10;
-/// What a client's request counts for besides its bytes.
+/// Fixed cost of a client request, added to its payload size.
 const REQUEST_BYTES: u64 = 16 << 10;
-/// While clients ask for anything a rebuild gets this part of what it does alone, percent: what a copy writes is in the
-/// way of what clients wait for, however little that is.
+/// Percentage of its uncontended throughput that a rebuild gets while any client is active. Rebuild writes
+/// delay even a light client load.
 const BESIDE_CLIENTS: u64 = 20;
-/// What it does alone, as a part of the limit, until that was seen.
+/// Until measured, uncontended throughput is assumed to be the limit divided by this value.
 const ALONE_AT_FIRST: u64 = 2;
-/// Over how long it is measured.
+/// Measurement window for uncontended throughput.
 const ALONE: Duration = Duration::from_secs(1);
-/// What it once did alone counts less by this part each time that it does less: a rebuild that ends sends little, too.
+/// The throughput estimate falls by at most `1 / FADES` per window, because a low reading may only mean that
+/// a rebuild is ending.
 const FADES: u64 = 64;
-/// A byte of a client takes the place of so many of a rebuild: each is written on every member, and its client waits.
+/// Rebuild bytes given up per client byte. Client writes go to every member and are sensitive to latency.
 const YIELD: u64 = 4;
-/// As many requests open at once say that clients wait.
+/// With this many open client requests, the rate drops to the floor.
 const OPEN_BUSY: usize = 64;
-/// So long after something was done for a client others can wait for it.
+/// Background I/O keeps low priority for this long after client I/O.
 const LATELY: Duration = Duration::from_secs(1);
-/// Clients that nothing was answered for so long wait for what the rebuild may bring them.
-const IN_VAIN: Duration = Duration::from_secs(1);
-/// Time that may be saved up: two ticks, for turns are taken no oftener when nothing else happens.
+/// If no request succeeds for this long, clients may be waiting for the rebuild itself, so it stops yielding.
+const STARVED_AFTER: Duration = Duration::from_secs(1);
+/// Maximum burst credit. Two ticks, because an idle shard grants turns only when it ticks.
 const SAVED: Duration = Duration::from_millis(50);
 
-/// Bounds of the rate, bytes a second.
+/// Rebuild rate limits, in bytes per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RebuildRate {
-    /// While clients are idle.
+    /// Maximum rate, used while clients are idle.
     pub limit: u64,
-    /// However busy clients are.
+    /// Minimum rate under any client load.
     pub floor: u64,
 }
 
@@ -51,43 +53,41 @@ impl Default for RebuildRate {
 
 /// A learner that waits for its turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Wanted {
-    pub(super) replica: ReplicaId,
-    pub(super) learner: ReplicaId,
+pub(in crate::shard) struct Wanted {
+    pub(in crate::shard) replica: ReplicaId,
+    pub(in crate::shard) learner: ReplicaId,
 }
 
-/// What clients did since the rate was set.
+/// Client load since the last rate adjustment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Clients {
-    /// Requests that came.
-    pub(super) requests: u64,
-    /// Bytes they wrote or read.
-    pub(super) bytes: u64,
+pub(in crate::shard) struct Clients {
+    pub(in crate::shard) requests: u64,
+    /// Bytes read or written.
+    pub(in crate::shard) bytes: u64,
 }
 
-/// Learners waiting for their turn, one entry each.
+/// Grants turns to waiting learners in FIFO order. A turn permits sending about one chunk.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(in crate::shard) struct Pace {
     bounds: RebuildRate,
     rate: u64,
     set_at: Time,
-    /// Bytes a second that were sent when nothing kept it from its limit: as much as disks and network let it. None before
-    /// that was seen.
+    /// Measured uncontended throughput in bytes per second, if known.
     alone: Option<u64>,
-    /// What was sent since, nothing keeping it from its limit.
+    /// Start of the current uncontended measurement, and the bytes sent since.
     sent: Option<(Time, u64)>,
     clients: Clients,
-    /// When something was last done for a client, of this shard or of another server.
+    /// Time of the last client I/O, including writes replicated from other servers.
     served: Option<Time>,
-    /// When one of this shard's clients was last answered, or none waited.
+    /// Last time that a client request succeeded or none was open.
     answered: Time,
-    /// When the turns so far are paid for.
+    /// Earliest time of the next turn.
     paid: Time,
     queue: VecDeque<Wanted>,
 }
 
 impl Pace {
-    pub(super) fn new(bounds: RebuildRate) -> Self {
+    pub(in crate::shard) fn new(bounds: RebuildRate) -> Self {
         let limit = bounds.limit.max(1);
         let bounds = RebuildRate { limit, floor: bounds.floor.clamp(1, limit) };
         Self {
@@ -104,39 +104,39 @@ impl Pace {
         }
     }
 
-    /// Bytes a second now.
-    pub(super) fn rate(&self) -> u64 {
+    /// Current rate in bytes per second.
+    pub(in crate::shard) fn rate(&self) -> u64 {
         self.rate
     }
 
-    /// Whether clients keep it below its limit.
-    pub(super) fn is_yielding(&self) -> bool {
+    /// Whether client load holds the rate below the limit.
+    pub(in crate::shard) fn is_yielding(&self) -> bool {
         self.rate < self.bounds.limit
     }
 
-    /// A client waits for this shard's disk.
-    pub(super) fn serve(&mut self, now: Time) {
+    /// Records client I/O on this shard's disks.
+    pub(in crate::shard) fn serve(&mut self, now: Time) {
         self.served = Some(now);
     }
 
-    /// Whether a client may wait for this shard's disk.
-    pub(super) fn has_clients(&self, now: Time) -> bool {
+    /// Whether the shard has recently done client I/O.
+    pub(in crate::shard) fn has_clients(&self, now: Time) -> bool {
         self.served.is_some_and(|at| now.since(at) < LATELY)
     }
 
-    /// A client's request came.
-    pub(super) fn client(&mut self, bytes: u64) {
+    /// Records the arrival of a client request.
+    pub(in crate::shard) fn client(&mut self, bytes: u64) {
         self.clients.requests += 1;
         self.clients.bytes += bytes;
     }
 
-    /// A client's request was done.
-    pub(super) fn answer(&mut self, now: Time) {
+    /// Records the success of a client request.
+    pub(in crate::shard) fn answer(&mut self, now: Time) {
         self.answered = now;
     }
 
-    /// Sets the rate by what clients did since it was set last; `open` requests wait for an answer now.
-    pub(super) fn adjust(&mut self, now: Time, open: usize) {
+    /// Adjusts the rate to recent client load. `open` is the number of unanswered requests.
+    pub(in crate::shard) fn adjust(&mut self, now: Time, open: usize) {
         let passed = now.since(self.set_at).as_micros() as u64;
         if u128::from(passed) < INTERVAL.as_micros() {
             return;
@@ -146,9 +146,9 @@ impl Pace {
         if open == 0 {
             self.answered = now;
         }
-        let in_vain = now.since(self.answered) >= IN_VAIN;
+        let starved = now.since(self.answered) >= STARVED_AFTER;
         let (Clients { requests, bytes }, open) =
-            if in_vain { Default::default() } else { (clients, open) };
+            if starved { Default::default() } else { (clients, open) };
         let done = (bytes + requests * REQUEST_BYTES).saturating_mul(1_000_000) / passed;
         let RebuildRate { limit, floor } = self.bounds;
         let has_clients = requests > 0 || open > 0;
@@ -160,7 +160,7 @@ impl Pace {
         self.rate = left.clamp(floor, limit).min(risen);
     }
 
-    /// Learns what it does alone.
+    /// Updates the estimate of uncontended throughput.
     fn measure(&mut self, now: Time, has_clients: bool) {
         if has_clients || self.is_yielding() {
             self.sent = None;
@@ -172,19 +172,19 @@ impl Pace {
             return;
         }
         let rate = sent.saturating_mul(1_000_000) / passed.as_micros() as u64;
-        // Less tells of a rebuild that has little to do, and would change nothing.
+        // A rate below the floor only shows that there was little to rebuild.
         if rate >= self.bounds.floor {
             self.alone = Some(self.alone.map_or(rate, |alone| rate.max(alone - alone / FADES)));
         }
         self.sent = Some((now, 0));
     }
 
-    pub(super) fn push(&mut self, wanted: Wanted) {
+    pub(in crate::shard) fn push(&mut self, wanted: Wanted) {
         self.queue.push_back(wanted);
     }
 
-    /// Whose turn it is, if its time has come. A turn is worth a chunk.
-    pub(super) fn take(&mut self, now: Time) -> Option<Wanted> {
+    /// Returns the next waiting learner if the rate allows another chunk.
+    pub(in crate::shard) fn take(&mut self, now: Time) -> Option<Wanted> {
         if now < self.paid {
             return None;
         }
@@ -211,8 +211,7 @@ mod tests {
         Time(n * 1_000)
     }
 
-    /// Rates after each of some tenths of a second, in each of which clients do so many requests of so
-    /// many bytes.
+    /// Returns the rate in MiB/s after each of `tenths` intervals under the given client load.
     fn rates(pace: &mut Pace, tenths: usize, requests: u64, bytes: u64) -> Vec<u64> {
         let rate = |_| {
             for _ in 0..requests {
@@ -265,7 +264,7 @@ mod tests {
     fn the_rate_falls_to_the_floor_at_once_and_rises_to_the_limit_in_a_second() {
         let mut pace = Pace::new(BOUNDS);
         assert_eq!(rates(&mut pace, 3, 0, 0), [400, 400, 400]);
-        // 100 MiB a second in large requests take all from the rebuild but the least.
+        // 100 MiB/s of client traffic pushes the rebuild down to its floor.
         assert_eq!(rates(&mut pace, 2, 10, MIB), [20, 20]);
         assert_eq!(rates(&mut pace, 10, 0, 0), [60, 100, 140, 180, 220, 260, 300, 340, 380, 400]);
     }
@@ -305,7 +304,7 @@ mod tests {
         assert_eq!(pace.rate(), BOUNDS.floor);
     }
 
-    /// As where a set lacks a member, and the copy that is being filled is to take its place.
+    /// Models a replica set that cannot commit until the learner replaces a missing member.
     #[test]
     fn clients_that_are_answered_nothing_do_not_slow_down_what_they_wait_for() {
         let mut pace = Pace::new(BOUNDS);

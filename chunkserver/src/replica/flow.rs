@@ -1,11 +1,11 @@
-//! Entries on their way to the other copies: at once to members, in bounded amounts to learners and to members that had
-//! no room for some, so that one that catches up holds up neither the link it shares with others nor its own server.
+//! Sending log entries to peers, with flow control.
 //!
-//! One that has nearly caught up is kept near: commits wait while it gets on, or writes as fast as the disks take them
-//! would leave it behind again and again.
+//! Members are sent entries immediately. Learners, and members that have refused entries, get a bounded
+//! window so that catch-up overloads neither the shared link nor their server. A learner is sent data at the
+//! clients' write rate, plus part of its backlog on each turn that the driver's rate limiter grants.
 //!
-//! A learner is sent as much as clients write, plus what it is behind, a turn at a time: the driver gives
-//! turns as fast as rebuilding may be.
+//! Once a learner is nearly caught up, commits are throttled to its pace while it makes progress. Otherwise
+//! sustained writes could keep it from ever catching up.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::VecDeque;
@@ -21,20 +21,20 @@ use super::{
     serving::{Part, Peer},
 };
 
-/// Bytes sent to a learner, or again to a member, and not yet acknowledged.
+/// Maximum unacknowledged bytes to a learner, or to a member during retransmission.
 const FLIGHT_BYTES_MAX: u64 = 8 << 20;
-/// The same for one whose server is slow: that may have many such.
+/// Smaller window for a learner on a slow server, which may host many learners.
 const SLOW_FLIGHT_BYTES_MAX: u64 = 256 << 10;
 /// Bytes of the log that a learner is sent in one turn.
 const TURN_BYTES: u64 = 1 << 20;
-/// Counted for an entry besides its payload.
+/// Fixed overhead counted per entry, in addition to its payload.
 const ENTRY_BYTES: u64 = 256;
-/// Bytes of destaged entries that the log keeps for learners that are yet to acknowledge them.
+/// Maximum bytes of destaged entries retained for learners that have not acknowledged them.
 const HELD_BYTES_MAX: u64 = 16 << 20;
-/// A learner that is yet to acknowledge no more than that of what is committed is near.
+/// A learner is nearly caught up when its committed backlog is at most this size.
 const NEAR_BYTES: u64 = HELD_BYTES_MAX / 2;
 
-/// What an entry counts for.
+/// Size of an entry for flow control, in bytes.
 fn weight<P>(entry: &Entry<P>) -> u64 {
     let payload = match &entry.change {
         Change::Write { extent, .. } => extent.len(),
@@ -43,24 +43,24 @@ fn weight<P>(entry: &Entry<P>) -> u64 {
     payload + ENTRY_BYTES
 }
 
-/// How much a learner is sent. Members need none of it.
+/// Flow-control state for a peer that is catching up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Flow {
-    /// Sent and not acknowledged, oldest first, with their weights.
+    /// Sequences and sizes of unacknowledged entries, oldest first.
     flight: VecDeque<(Sequence, u64)>,
     flight_bytes: u64,
-    /// Bytes that may be sent of what it is behind.
+    /// Bytes of backlog that may be sent before the next turn.
     credit: u64,
-    /// A turn was asked for.
+    /// A turn has been requested from the rate limiter.
     turn: bool,
-    /// No commit may get so far that the log would not be kept for it.
+    /// The learner is nearly caught up, so commits must stay within the log retained for it.
     pub(super) near: bool,
-    /// Commits wait for it to acknowledge more than that, since then.
+    /// While the learner blocks commits: its acknowledged sequence, and when the wait began.
     awaited: Option<(Sequence, Time)>,
 }
 
 impl Flow {
-    /// The learner has everything up to here.
+    /// Removes acknowledged entries from the window.
     pub(super) fn received(&mut self, upto: Sequence) {
         while let Some(&(sequence, weight)) = self.flight.front() {
             if sequence > upto {
@@ -71,26 +71,26 @@ impl Flow {
         }
     }
 
-    /// What was sent may be lost.
+    /// Resets the window, because in-flight entries may have been lost.
     pub(super) fn broken(&mut self) {
         self.flight.clear();
         self.flight_bytes = 0;
         (self.near, self.awaited) = (false, None);
     }
 
-    /// What was sent is sent again, for the learner had no room: it gets no more time for it.
+    /// Resets the window for a retransmission, without extending the time that commits wait for the learner.
     pub(super) fn again(&mut self) {
         let (near, awaited) = (self.near, self.awaited);
         self.broken();
         (self.near, self.awaited) = (near, awaited);
     }
 
-    /// Whether a turn has to be asked for now.
+    /// Marks a turn as requested. Returns false if one already was.
     pub(super) fn wants_turn(&mut self) -> bool {
         !std::mem::replace(&mut self.turn, true)
     }
 
-    /// Whether a turn that came was asked for.
+    /// Clears the turn request. Returns whether there was one.
     pub(super) fn take_turn(&mut self) -> bool {
         std::mem::take(&mut self.turn)
     }
@@ -104,12 +104,12 @@ impl Flow {
 }
 
 impl Peer {
-    /// Whether it has to acknowledge something before it is sent more.
+    /// Whether the peer's send window is full.
     fn is_full(&self) -> bool {
         self.flow.flight_bytes >= if self.aside { SLOW_FLIGHT_BYTES_MAX } else { FLIGHT_BYTES_MAX }
     }
 
-    /// How far a learner has what it was sent; it may have to be sent the rest again.
+    /// Highest sequence that the learner has acknowledged. Later entries may need to be resent.
     pub(super) fn acknowledged(&self) -> Sequence {
         let first = self.flow.flight.front();
         first.map_or(self.sent, |(first, _)| Sequence(first.0.saturating_sub(1)))
@@ -126,7 +126,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Sends the entry that was just given its sequence, and to learners as much of what they lack.
+    /// Sends a newly sequenced entry, and gives learners send credit of the same size.
     pub(super) fn push_new(&mut self, out: &mut Vec<Effect<P>>) {
         let weight = self.log.get(self.log.last().sequence).map_or(0, weight);
         let Role::Serving(s) = &mut self.role else { return };
@@ -136,7 +136,7 @@ impl<P: Clone> Replica<P> {
         self.push_all(out);
     }
 
-    /// Sends a peer what it was not sent yet, as far as it may be.
+    /// Sends a peer its unsent entries, as far as flow control allows.
     pub(super) fn push(&mut self, to: ReplicaId, out: &mut Vec<Effect<P>>) {
         let (last, commit) = (self.log.last().sequence, self.commit);
         let (segment, from, epoch) = (self.segment, self.id, self.promised);
@@ -146,7 +146,7 @@ impl<P: Clone> Replica<P> {
         let (upto, told, limited, copy) = match &mut peer.part {
             Part::Member => (last, commit, peer.refused.is_some(), CopyId::NONE),
             Part::Follows => (last, commit, !adding, CopyId::NONE),
-            // What is not committed may be replaced, and a chunk's image cannot be undone.
+            // Send only committed entries during a transfer, because a chunk image cannot be rolled back.
             Part::Copies(copy) if copy.begun() => {
                 let reach = copy.reach(commit);
                 (reach, reach, true, copy.id())
@@ -154,7 +154,8 @@ impl<P: Clone> Replica<P> {
             Part::Copies(_) | Part::Probed => return,
         };
         let Some(mut previous) = self.log.position(peer.sent) else {
-            // Out of the log's reach: only a learner can be, a member has all that is committed.
+            // The log no longer has the next entry. This happens only to learners; members have all committed
+            // entries.
             self.probe_again(to, out);
             return;
         };
@@ -179,14 +180,14 @@ impl<P: Clone> Replica<P> {
             previous = position;
         }
         if peer.sent == upto {
-            // Nothing is saved up.
+            // A caught-up peer does not accumulate credit.
             peer.flow.credit = 0;
         } else if paced && !peer.is_full() && peer.flow.wants_turn() {
             out.push(Effect::AwaitTurn { learner: to });
         }
     }
 
-    /// There is time for a piece of what a learner lacks.
+    /// Uses a turn from the rate limiter to send a learner more entries or its next chunk.
     pub(super) fn turn(&mut self, now: Time, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
         let Role::Serving(s) = &mut self.role else { return };
         let Some(peer) = s.peers.get_mut(&learner) else { return };
@@ -204,7 +205,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Tells every peer how far its log should be and what is committed.
+    /// Sends every peer its expected log position and the commit point, which also detects lost entries.
     pub(super) fn probe(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let (end, commit) = (self.log.last(), self.commit);
         let Role::Serving(s) = &mut self.role else { return };
@@ -236,7 +237,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Everything up to `base` is in the chunks. The log keeps what learners are yet to acknowledge, within bounds.
+    /// Drops the destaged entries up to `base`, retaining up to [`HELD_BYTES_MAX`] for learners.
     pub(super) fn destaged(&mut self, base: Position) {
         self.destaged = self.destaged.max(base);
         let held = self.held_from();
@@ -246,7 +247,7 @@ impl<P: Clone> Replica<P> {
         self.log.advance_base(if bytes > HELD_BYTES_MAX { self.destaged } else { held });
     }
 
-    /// Lets go of what was kept for learners and is acknowledged.
+    /// Drops retained entries that learners have now acknowledged.
     pub(super) fn trim_log(&mut self) {
         if self.log.base() < self.destaged {
             let held = self.held_from();
@@ -254,8 +255,8 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Finds out which learners have come near.
-    pub(super) fn look_at_learners(&mut self) {
+    /// Marks the learners that are nearly caught up.
+    pub(super) fn mark_near_learners(&mut self) {
         let commit = self.commit;
         let Role::Serving(s) = &mut self.role else { return };
         let far = |p: &&mut Peer| p.part.streams() && !p.aside && !p.flow.near;
@@ -267,10 +268,10 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// How far commits may go for the sake of learners that are near. One without space for new chunks has no say, and
-    /// one that acknowledges nothing more for as long as a silent member is waited for is left behind.
+    /// Highest sequence that can commit without leaving a nearly caught-up learner behind. Ignores learners
+    /// that have no space or have made no progress for the silence timeout.
     pub(super) fn commit_limit(&mut self, now: Time) -> Sequence {
-        let (mut limit, patience) = (Sequence(u64::MAX), self.timing.silence);
+        let (mut limit, timeout) = (Sequence(u64::MAX), self.timing.silence);
         let Role::Serving(s) = &mut self.role else { return limit };
         let waited_for = |p: &&mut Peer| p.part.streams() && p.flow.near && p.room != Room::NONE;
         for peer in s.peers.values_mut().filter(waited_for) {
@@ -287,7 +288,7 @@ impl<P: Clone> Replica<P> {
             }
             let awaited = flow.awaited.filter(|(at, _)| *at == from);
             let (_, since) = *flow.awaited.insert(awaited.unwrap_or((from, now)));
-            if now.since(since) < patience {
+            if now.since(since) < timeout {
                 limit = limit.min(reach);
             } else {
                 (flow.near, flow.awaited) = (false, None);
@@ -296,7 +297,8 @@ impl<P: Clone> Replica<P> {
         limit
     }
 
-    /// The destaged point, or where the learner that has acknowledged least is if that is below it.
+    /// Position from which the log is retained: the destaged point or the slowest learner's acknowledgement,
+    /// whichever is lower.
     fn held_from(&self) -> Position {
         let Role::Serving(s) = &self.role else { return self.destaged };
         let learners = s.peers.values().filter(|p| p.part.streams() && !p.aside);

@@ -1,4 +1,4 @@
-//! How the server is: what it says of itself with each heartbeat.
+//! Statistics that the server sends in each heartbeat.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -7,29 +7,29 @@ use std::{
 
 use tidewater_proto::{geometry::CHUNK_BYTES, ids::ServerId, rpc};
 
+use super::load::{Busy, LoadMeter};
 use crate::{
-    load::{Busy, LoadMeter},
     replica::Time,
     shard::{Hearing, Latencies, Latency, ShardCounters, UsageTable},
     store::{Device, DeviceConfig, Store, Tier},
 };
 
-/// A peer heard within this time is reported as heard.
+/// A peer is reported as reachable if it sent a frame within this time.
 pub const HEARS: Duration = Duration::from_secs(1);
 
-/// Where it is read.
+/// Sources of the heartbeat statistics.
 #[derive(Debug)]
-pub(super) struct Vitals {
+pub(super) struct HeartbeatStats {
     pub(super) store: Arc<Store>,
     pub(super) hearing: Arc<Hearing>,
     pub(super) latencies: Arc<Latencies>,
-    /// One a shard.
+    /// Counters of each shard.
     pub(super) counters: Vec<Arc<ShardCounters>>,
     pub(super) usage: Arc<UsageTable>,
 }
 
-impl Vitals {
-    /// The server as it is now. Latencies are told once.
+impl HeartbeatStats {
+    /// Collects the current statistics and drains the latency samples.
     pub(super) fn read(
         &self,
         own: ServerId,
@@ -47,7 +47,7 @@ impl Vitals {
         }
     }
 
-    /// How long threads and devices were busy so far.
+    /// Cumulative busy time of each shard thread and device.
     fn busy(&self) -> Busy {
         let thread = |shard: &Arc<ShardCounters>| {
             Duration::from_micros(shard.busy_us.load(Ordering::Relaxed))
@@ -73,7 +73,7 @@ fn tier(tier: Tier) -> rpc::Tier {
     }
 }
 
-/// A device before it is opened.
+/// Describes a device from its configuration, before it is opened.
 pub(super) fn configured(device: &DeviceConfig) -> rpc::Device {
     rpc::Device {
         name: device.name.clone(),
@@ -84,7 +84,7 @@ pub(super) fn configured(device: &DeviceConfig) -> rpc::Device {
     }
 }
 
-/// The devices as they are now.
+/// Returns the current capacity, usage and health of each device.
 pub(super) fn devices(store: &Store) -> Vec<rpc::Device> {
     store.devices().iter().map(device).collect()
 }

@@ -1,4 +1,4 @@
-//! Keeps the connections up that a shard wants to its peers: two to each, one of them for copies that are being filled.
+//! Tasks that maintain two outgoing connections to each peer shard, one per [`Lane`].
 
 use std::{
     cell::RefCell,
@@ -18,33 +18,33 @@ use tidewater_proto::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Lane, PeerShard, Shard};
+use crate::shard::{Lane, PeerShard, Shard};
 
-/// Time for a connection to be made and welcomed.
+/// Timeout for connecting, and again for the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause after a connection failed.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
-/// Pause after a connection was not welcome: another server has the address now, or it is of another cluster.
+/// Delay after a rejected handshake, such as when the address now belongs to another server or cluster.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
-/// How a connection ended that was no error.
+/// How a connection ended, when there was no I/O error.
 enum Ended {
-    /// It may be made again.
+    /// The peer closed the connection.
     Later,
-    /// Who is there is not who was meant, or does not want it.
+    /// The handshake was rejected, or a different server answered.
     Refused,
 }
 
-/// A connection that is welcome.
+/// A connection that has completed its handshake.
 struct Open {
     reader: FrameReader,
     sender: FrameSender,
-    /// Ends with this: it would else keep the connection open.
+    /// Aborted on drop, because the writer task would keep the socket open.
     _writing: AbortOnDropHandle<Result<(), LinkError>>,
 }
 
-/// Connects to peers that nobody connects to yet.
-pub(super) fn connect(shard: &Rc<RefCell<Shard>>) {
+/// Spawns a connection task for each newly needed peer.
+pub(in crate::shard) fn connect(shard: &Rc<RefCell<Shard>>) {
     let wanted = shard.borrow_mut().wanted_links();
     for peer in wanted {
         tokio::task::spawn_local(keep_link(Rc::downgrade(shard), peer));
@@ -85,25 +85,26 @@ async fn run_link(
     link.end().await.map(|()| Ended::Later)
 }
 
-/// Keeps the connection for copies up beside the other one.
+/// Maintains the bulk connection while the prompt connection is up.
 async fn keep_bulk(weak: Weak<RefCell<Shard>>, peer: PeerShard, address: SocketAddr) {
     loop {
         match open(&weak, peer, address, Lane::Bulk).await {
             Ok(Some(link)) => {
                 let ended = link.end().await;
-                tracing::debug!(?peer, ?ended, "the connection for copies has ended");
+                tracing::debug!(?peer, ?ended, "bulk connection closed");
                 let Some(shard) = weak.upgrade() else { return };
                 shard.borrow_mut().bulk_down(peer);
             }
-            // Of a version that knows only one, or it has too many.
+            // The peer does not support bulk connections, or is at its connection limit.
             Ok(None) => tokio::time::sleep(REFUSED_PAUSE).await,
-            Err(error) => tracing::debug!(?peer, %error, "no connection for copies"),
+            Err(error) => tracing::debug!(?peer, %error, "cannot open bulk connection"),
         }
         tokio::time::sleep(RECONNECT_PAUSE).await;
     }
 }
 
-/// Connects and tells the shard; none where who is there is not who was meant, or does not want it.
+/// Connects and registers the link with the shard. Returns `None` if the handshake is rejected or a different
+/// server answers.
 async fn open(
     weak: &Weak<RefCell<Shard>>,
     peer: PeerShard,
@@ -132,7 +133,7 @@ async fn open(
 }
 
 impl Open {
-    /// Waits for the end, the only thing that comes this way.
+    /// Waits for the connection to close. The peer sends no frames in this direction.
     async fn end(mut self) -> Result<(), LinkError> {
         let end = self.reader.next().await;
         self.sender.close();

@@ -1,34 +1,34 @@
-//! How busy the server is: a share from 0 to 1, for placement.
+//! Server utilisation from 0 to 1, reported in heartbeats for placement.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{collections::VecDeque, time::Duration};
 
 use crate::replica::Time;
 
-/// The share is over this time.
+/// Period over which utilisation is averaged.
 const WINDOW: Duration = Duration::from_secs(5);
 
-/// Time that each was busy since it started.
+/// Cumulative busy times since start-up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Busy {
-    /// The shards' threads.
+    /// One value per shard thread.
     pub(crate) threads: Vec<Duration>,
-    /// The devices.
+    /// One value per device.
     pub(crate) devices: Vec<Duration>,
 }
 
-/// Readings of the last seconds. Bounded by how often it is asked.
+/// Readings within the last [`WINDOW`]. The heartbeat rate bounds their number.
 #[derive(Debug, Default)]
 pub(crate) struct LoadMeter {
     readings: VecDeque<(Time, Busy)>,
 }
 
 impl LoadMeter {
-    /// Takes a reading and returns the busy share over the last seconds: the mean of the threads' or that
-    /// of the devices', whichever is higher. 0 until there are two readings.
+    /// Adds a reading and returns the mean thread utilisation or the mean device utilisation, whichever is
+    /// higher. Returns 0 until there are two readings.
     pub(crate) fn read(&mut self, now: Time, busy: Busy) -> f64 {
         self.readings.push_back((now, busy));
-        // The oldest is the last one at or before the window's start.
+        // Keep the last reading at or before the start of the window.
         while self.readings.get(1).is_some_and(|(at, _)| now.since(*at) >= WINDOW) {
             self.readings.pop_front();
         }
@@ -57,7 +57,7 @@ fn mean_share(before: &[Duration], after: &[Duration], passed: Duration) -> f64 
 mod tests {
     use super::*;
 
-    /// Reads every 200 ms while threads and devices are busy for these parts of the time.
+    /// Feeds the meter a reading every 200 ms at the given utilisations.
     fn load(
         meter: &mut LoadMeter,
         from: u64,
@@ -84,7 +84,7 @@ mod tests {
         close(load(&mut LoadMeter::default(), 0, 10, &[0.0, 0.0], &[0.0]), 0.0);
         close(load(&mut LoadMeter::default(), 0, 10, &[1.0, 0.2], &[0.1]), 0.6);
         close(load(&mut LoadMeter::default(), 0, 10, &[0.1, 0.1], &[0.9, 0.5]), 0.7);
-        // A thread that was waited for can look busier than time has passed.
+        // Busy time is published late, so it can grow by more than the elapsed time.
         close(load(&mut LoadMeter::default(), 0, 10, &[1.5], &[]), 1.0);
     }
 

@@ -1,50 +1,34 @@
-//! Requests of clients while they are open here, and their answers.
+//! Client connections, request validation and replies.
 
 use std::{
     collections::HashMap,
     rc::Rc,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
 };
 
 use tidewater_proto::{
     entry::Payload,
     frame::Frame,
     geometry::Extent,
-    ids::{ReplicaId, SegmentId, SessionId, VolumeId},
+    ids::{ReplicaId, SessionId, VolumeId},
     peer::{Action, Refusal, Reply, Request},
     record::Route,
     rpc,
 };
 
-use super::{
-    Outlet, Purpose, ReadJob, Shard, User,
-    usage::{Kind, Usage},
+use crate::{
+    replica::{Event, RequestId, Time},
+    shard::{
+        Outlet, Purpose, ReadJob, Shard, User,
+        admission::payload_bytes,
+        stats::usage::{Kind, Usage},
+    },
 };
-use crate::replica::{Event, RequestId, Time};
 
-/// Most client requests open at one shard; more are refused as busy.
+/// Limit on unanswered requests per shard. Further requests are refused as busy.
 const OPEN_MAX: usize = 8_192;
 /// Bytes of replies queued to one client before its requests are refused as busy.
 const REPLY_BYTES_MAX: usize = 64 << 20;
-
-/// Most writes that wait for room in the store, and their bytes.
-const STALLED_MAX: usize = 1_024;
-const STALLED_BYTES_MAX: usize = 32 << 20;
-
-/// A segment that commits nothing for so long is not given the rest of the journal.
-const STUCK_AFTER: Duration = Duration::from_millis(250);
-
-fn payload_bytes(request: &Request<Payload>) -> usize {
-    match &request.action {
-        Action::Write { data, .. } => data.data.len(),
-        Action::Compare { expect, data, .. } => expect.data.len() + data.data.len(),
-        Action::Read { .. }
-        | Action::Zero { .. }
-        | Action::Flush { .. }
-        | Action::Extents { .. } => 0,
-    }
-}
 
 /// Bytes that a request writes or reads.
 fn moved_bytes(request: &Request<Payload>) -> u64 {
@@ -58,26 +42,27 @@ fn moved_bytes(request: &Request<Payload>) -> u64 {
     }
 }
 
-/// Where answers go.
+/// Unanswered requests and the connections to reply on.
 #[derive(Default)]
-pub(super) struct OpenRequests {
+pub(in crate::shard) struct OpenRequests {
     last: u64,
     open: HashMap<RequestId, Open>,
     connections: u64,
     sessions: HashMap<SessionId, Connections>,
 }
 
-/// Those of one session.
+/// The connections of one client session.
 #[derive(Default)]
 struct Connections {
     open: usize,
-    /// The newest that has brought a request: the hello of one that was given up may come late.
+    /// Newest connection that has carried a request. A handshake is not enough, because an abandoned
+    /// connection's hello can arrive late.
     newest: u64,
 }
 
 impl OpenRequests {
-    /// Requests that are not answered yet.
-    pub(super) fn len(&self) -> usize {
+    /// Number of unanswered requests.
+    pub(in crate::shard) fn len(&self) -> usize {
         self.open.len()
     }
 }
@@ -101,8 +86,10 @@ pub struct Client {
 }
 
 impl Shard {
-    /// A client has connected and said who it is. Answers go to `outlet`. Requests on earlier connections of its session count
-    /// no more: one that was asked again since, and was answered without an entry in the log, would be taken for new.
+    /// Registers a client after its handshake. Replies go to `outlet`.
+    ///
+    /// Once this connection carries a request, the session's older connections are rejected. Otherwise a
+    /// delayed request could run again after its retry was answered without a log entry.
     pub fn client_connected(&mut self, who: &rpc::HelloClient, outlet: Rc<dyn Outlet>) -> Client {
         let user = User { program: who.program.clone(), volume: VolumeId(who.volume) };
         let (user, usage) = self.users.connected(user, self.now());
@@ -112,7 +99,7 @@ impl Shard {
         Client { session, connection, outlet, user, usage }
     }
 
-    /// A client's connection has ended: nobody waits for the answers to what it asked, and others get its places.
+    /// Drops the open requests of a closed connection, so that they no longer count towards the limit.
     pub fn client_gone(&mut self, client: &Client) {
         self.open.open.retain(|_, open| !Rc::ptr_eq(&open.outlet, &client.outlet));
         self.users.gone(&client.user, self.now());
@@ -124,7 +111,7 @@ impl Shard {
         }
     }
 
-    /// A frame from a client; false if its connection is to be closed.
+    /// Handles a client frame. Returns false if the connection must be closed.
     pub fn client_frame(&mut self, client: &Client, frame: Frame) -> bool {
         let Frame::Request { id, request } = frame else { return false };
         let session = self.open.sessions.entry(client.session).or_default();
@@ -159,49 +146,28 @@ impl Shard {
             self.reply(ours, Reply::Refused(refusal));
             return;
         }
-        if matches!(kind, Kind::Write) && self.is_stuck(request.segment) {
-            self.reply(ours, Reply::Refused(Refusal::Busy));
-            return;
+        match kind {
+            Kind::Write => self.admit_write(ours, request),
+            Kind::Read | Kind::Flush => self.serve(ours, request),
         }
-        if matches!(kind, Kind::Write) && (!self.store.room() || !self.stalled.is_empty()) {
-            self.stall(ours, request);
-            return;
-        }
-        self.serve(ours, request);
     }
 
-    /// Whether the segment commits nothing while the journal fills: what it waits for may be away for long, and the others need
-    /// the room.
-    fn is_stuck(&mut self, segment: SegmentId) -> bool {
-        if self.store.has_room_to_spare() {
-            return false;
-        }
-        let now = self.now();
-        let Some(&id) = self.by_segment.get(&segment) else { return false };
-        let Some(owned) = self.owned.get_mut(&id) else { return false };
-        let first = owned.replica.uncommitted().next().map(|entry| entry.position.sequence);
-        let before = owned.awaited.filter(|(sequence, _)| Some(*sequence) == first);
-        owned.awaited = before.or(first.map(|first| (first, now)));
-        owned.awaited.is_some_and(|(_, since)| now.since(since) >= STUCK_AFTER)
-            || self.store.has_more_than_its_share(id)
-    }
-
-    /// Lets a write wait for room, or refuses it where enough wait already: its client comes again.
-    fn stall(&mut self, id: RequestId, request: Request<Payload>) {
-        let bytes = payload_bytes(&request);
-        if self.stalled_bytes + bytes > STALLED_BYTES_MAX || self.stalled.len() >= STALLED_MAX {
+    /// Serves, queues or refuses a write, depending on journal space.
+    fn admit_write(&mut self, id: RequestId, request: Request<Payload>) {
+        let owned = self.by_segment.get(&request.segment).and_then(|id| self.owned.get(id));
+        if owned.is_some_and(|o| self.admission.is_throttled(&o.replica, &self.store, &*self.clock))
+        {
             self.reply(id, Reply::Refused(Refusal::Busy));
-            return;
+        } else if !self.admission.must_queue(&self.store) {
+            self.serve(id, request);
+        } else if let Err(refusal) = self.admission.enqueue(id, request) {
+            self.reply(id, Reply::Refused(refusal));
         }
-        self.stalled_bytes += bytes;
-        self.stalled.push_back((id, request));
     }
 
-    /// Lets requests go on that waited for room.
-    pub(super) fn unstall(&mut self) {
-        while !self.stalled.is_empty() && self.store.room() {
-            let Some((id, request)) = self.stalled.pop_front() else { return };
-            self.stalled_bytes -= payload_bytes(&request);
+    /// Serves queued writes while the store has room.
+    pub(in crate::shard) fn resume_writes(&mut self) {
+        while let Some((id, request)) = self.admission.dequeue(&self.store) {
             self.serve(id, request);
         }
     }
@@ -209,7 +175,7 @@ impl Shard {
     fn serve(&mut self, id: RequestId, request: Request<Payload>) {
         let segment = request.segment;
         if let Some(&replica) = self.by_segment.get(&segment) {
-            self.tell_room();
+            self.announce_room();
             let fresh = self.fresh_chunks(replica, &request.action);
             self.step(replica, Event::Request { id, request, fresh });
             return;
@@ -221,7 +187,7 @@ impl Shard {
         self.reply(id, Reply::Refused(refusal));
     }
 
-    /// Bounds, and checksums of what is to be written (INV-SUM).
+    /// Validates a request's bounds and payload checksums (INV-SUM).
     fn check(&self, request: &Request<Payload>) -> Result<(), Refusal> {
         let within = |extent: &Extent| {
             let ok = extent.end() <= self.segment_bytes;
@@ -249,7 +215,7 @@ impl Shard {
         }
     }
 
-    /// Chunks that a request would give data to and that hold none.
+    /// Returns the unallocated chunks that `action` would write to.
     fn fresh_chunks(&self, replica: ReplicaId, action: &Action<Payload>) -> Vec<u32> {
         let chunks = match action {
             Action::Write { extent, .. } | Action::Compare { extent, .. } => extent.chunks(),
@@ -266,8 +232,8 @@ impl Shard {
         usage.count_refused();
     }
 
-    /// Answers a client, if it still waits.
-    pub(super) fn reply(&mut self, id: RequestId, reply: Reply) {
+    /// Sends a reply, unless the request is already answered or its client has disconnected.
+    pub(in crate::shard) fn reply(&mut self, id: RequestId, reply: Reply) {
         let Some(open) = self.open.open.remove(&id) else { return };
         if let Reply::Refused(_) = reply {
             self.count_refused(&open.usage);
@@ -286,8 +252,8 @@ impl Shard {
         open.outlet.send(&Frame::Reply { id: open.id, reply });
     }
 
-    /// Reads for a client from what is applied.
-    pub(super) fn read_for(&mut self, replica: ReplicaId, id: RequestId, extent: Extent) {
+    /// Starts a client read of the replica's applied state.
+    pub(in crate::shard) fn read_for(&mut self, replica: ReplicaId, id: RequestId, extent: Extent) {
         self.read(ReadJob::new(replica, extent, Purpose::Client(id)));
     }
 }

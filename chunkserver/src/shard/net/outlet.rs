@@ -1,5 +1,5 @@
-//! Where frames go: the shard's view of a connection. What arrives is handed to it frame by frame, so this
-//! is all a shard needs of a network.
+//! The sending side of a connection. The driver delivers incoming frames, so a shard needs no other network
+//! interface.
 
 use std::{cell::RefCell, collections::VecDeque, rc::Rc};
 
@@ -9,15 +9,15 @@ use tidewater_proto::{
     link::FrameSender,
 };
 
-/// The sending end of a connection. Frames arrive whole and in order, or not at all.
+/// The sending end of a connection. Frames arrive complete and in order, or not at all.
 pub trait Outlet {
     /// Queues a frame. It is dropped if the connection has ended.
     fn send(&self, frame: &Frame);
 
-    /// Bytes queued and not yet on their way.
+    /// Bytes queued but not yet sent.
     fn queued_bytes(&self) -> usize;
 
-    /// Ends the connection once what is queued is on its way.
+    /// Closes the connection after sending the queued frames.
     fn close(&self);
 }
 
@@ -35,21 +35,20 @@ impl Outlet for FrameSender {
     }
 }
 
-/// A connection in memory: who simulates takes the frames and carries them, or does not. Clones share one
-/// queue.
+/// An in-memory connection. The simulator takes each frame and delivers or drops it. Clones share one queue.
 #[derive(Clone, Debug, Default)]
 pub struct SimOutlet(Rc<RefCell<SimQueue>>);
 
 #[derive(Debug, Default)]
 struct SimQueue {
-    /// With their lengths on the wire.
+    /// Each frame with its encoded size.
     frames: VecDeque<(Frame, usize)>,
     bytes: usize,
     closed: bool,
 }
 
 impl SimOutlet {
-    /// The oldest frame queued.
+    /// Removes and returns the oldest queued frame.
     pub fn take(&self) -> Option<Frame> {
         let mut queue = self.0.borrow_mut();
         let (frame, bytes) = queue.frames.pop_front()?;
@@ -111,7 +110,8 @@ mod tests {
         (1..).zip(replies).map(|(id, reply)| Frame::Reply { id, reply }).collect()
     }
 
-    /// The contract. `next` waits for the next frame at the other end; none once the connection has ended.
+    /// Checks the [`Outlet`] contract. `next` returns the next received frame, or `None` after the connection
+    /// closes.
     async fn contract(outlet: &dyn Outlet, mut next: impl AsyncFnMut() -> Option<Frame>) {
         assert_eq!(outlet.queued_bytes(), 0);
         for frame in frames() {

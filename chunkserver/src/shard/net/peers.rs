@@ -1,4 +1,4 @@
-//! Links to the shards of other servers. Each direction has a connection of its own: who sends connects.
+//! Messaging between shards of different servers. Connections are one-way and opened by the sender.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,60 +12,82 @@ use tidewater_proto::{
     entry::{Entry, Payload},
     frame::Frame,
     geometry::{CHUNK_BYTES, Extent},
-    ids::{ReplicaId, SegmentId, ServerId},
+    ids::{ReplicaId, ServerId},
     peer::{FromPrimary, Mend, PeerMessage, Room, ToPrimary, Wire},
     record::{SegmentRecord, ServerAddress},
 };
 
-use super::{Outlet, Shard};
-use crate::replica::{Event, Time};
+use crate::{
+    replica::{Event, Time},
+    shard::{Outlet, Shard},
+};
 
-/// Bytes queued to one shard before the link is given up: its other end does not read.
+/// A link is closed when its send queue exceeds this size, because the peer is not reading.
 const QUEUED_BYTES_MAX: usize = 512 << 20;
 
 /// A shard of another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerShard {
-    /// Its server.
+    /// The server that runs the shard.
     pub server: ServerId,
-    /// Its number there.
+    /// Index of the shard within that server.
     pub shard: usize,
 }
 
-/// Which of its two connections to a peer shard.
+/// One of the two connections to a peer shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
-    /// For all that somebody may wait for.
+    /// Latency-sensitive traffic, such as replication and leases.
     Prompt,
-    /// For copies that are being filled: their frames are as long as a chunk, and nothing else is to wait behind them.
+    /// Chunk transfers, whose large frames would delay other traffic.
     Bulk,
 }
 
 /// Outgoing links, and what is known of incoming ones.
 #[derive(Default)]
-pub(super) struct Peers {
+pub(in crate::shard) struct Peers {
     addresses: BTreeMap<ServerId, Vec<SocketAddr>>,
     links: BTreeMap<PeerShard, Link>,
-    /// Peers that nobody connects to yet.
+    /// Peers that the driver has not yet been asked to connect to.
     wanted: Vec<PeerShard>,
-    /// Number of the newest connection of each peer shard; frames of older ones are not taken.
+    /// Newest incoming connection for each peer and lane. Frames from older connections are rejected.
     incoming: BTreeMap<(PeerShard, Lane), u64>,
     connections: u64,
+}
+
+impl Peers {
+    /// Sends a block repair message. Drops it if the link is down or congested; the requester then tries
+    /// another replica.
+    pub(in crate::shard) fn send_repair(&self, record: &SegmentRecord, mend: Mend) {
+        let Some(peer) = self.shard_of(record, mend.to) else { return };
+        let link = self.links.get(&peer).and_then(|link| link.sender.as_ref());
+        if let Some(sender) = link.filter(|sender| sender.queued_bytes() <= QUEUED_BYTES_MAX) {
+            sender.send(&Frame::Mend(mend));
+        }
+    }
+
+    /// Finds the peer shard that holds a replica of the record's segment.
+    fn shard_of(&self, record: &SegmentRecord, replica: ReplicaId) -> Option<PeerShard> {
+        let server = record.copies().find(|m| m.replica == replica)?.server;
+        let shards = self.addresses.get(&server)?.len();
+        Some(PeerShard { server, shard: record.segment.shard(shards) })
+    }
 }
 
 #[derive(Default)]
 struct Link {
     sender: Option<Rc<dyn Outlet>>,
-    /// The one for copies; where there is none the other takes them, too.
+    /// The bulk connection. Without it, transfers use `sender`.
     bulk: Option<Rc<dyn Outlet>>,
-    /// Learners whose copies go that way. All of a copy goes the way that it began, or its entries could overtake its images.
+    /// Learners whose transfer uses `bulk`. A transfer stays on one connection so that entries cannot
+    /// overtake chunk images.
     by_bulk: BTreeSet<ReplicaId>,
     /// Lease messages of this turn, sent as one frame.
     leases: Vec<Wire>,
 }
 
-/// When each server was last heard on the data plane; written by shards, read by the heartbeat. A lock,
-/// because threads share it; held for one map operation.
+/// Time of the last data-plane frame from each server. Written by the shard threads and read by the
+/// heartbeat.
 #[derive(Debug, Default)]
 pub struct Hearing(Mutex<BTreeMap<ServerId, Time>>);
 
@@ -74,7 +96,7 @@ impl Hearing {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(server, now);
     }
 
-    /// Servers heard within `window`.
+    /// Returns the servers that sent a frame within the last `window`.
     pub fn since(&self, now: Time, window: Duration) -> Vec<ServerId> {
         let heard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         heard.iter().filter(|(_, at)| now.since(**at) <= window).map(|(&s, _)| s).collect()
@@ -82,9 +104,10 @@ impl Hearing {
 }
 
 impl Shard {
-    /// Sends to another copy. What cannot be sent now is dropped: the protocol says it again.
-    pub(super) fn send_peer(&mut self, envelope: Wire) {
-        let Some(peer) = self.shard_of(envelope.segment, envelope.to) else { return };
+    /// Sends a message to another replica. Drops it if the link is down; the protocol retransmits.
+    pub(in crate::shard) fn send_peer(&mut self, envelope: Wire) {
+        let Some(record) = self.records.get(&envelope.segment) else { return };
+        let Some(peer) = self.peers.shard_of(record, envelope.to) else { return };
         self.time_entry(peer.server, &envelope);
         let Some(link) = self.peers.links.get_mut(&peer) else { return };
         match envelope.message {
@@ -106,7 +129,7 @@ impl Shard {
                 if let Some(sender) = bulk.or(link.sender.as_ref()) {
                     sender.send(&Frame::Peer(envelope));
                     if sender.queued_bytes() > QUEUED_BYTES_MAX {
-                        tracing::warn!(server = %peer.server, "peer does not read: link given up");
+                        tracing::warn!(server = %peer.server, "peer send queue is full; closing the link");
                         sender.close();
                     }
                 }
@@ -114,17 +137,7 @@ impl Shard {
         }
     }
 
-    /// Asks another copy for blocks, or answers one that asked. Dropped where there is no link: who asked asks
-    /// another.
-    pub(super) fn send_mend(&mut self, mend: Mend) {
-        let Some(peer) = self.shard_of(mend.segment, mend.to) else { return };
-        let link = self.peers.links.get(&peer).and_then(|link| link.sender.as_ref());
-        if let Some(sender) = link.filter(|sender| sender.queued_bytes() <= QUEUED_BYTES_MAX) {
-            sender.send(&Frame::Mend(mend));
-        }
-    }
-
-    pub(super) fn send_leases(&mut self) {
+    pub(in crate::shard) fn send_leases(&mut self) {
         for link in self.peers.links.values_mut() {
             if link.leases.is_empty() {
                 continue;
@@ -136,16 +149,8 @@ impl Shard {
         }
     }
 
-    /// Which shard of which server holds a copy.
-    fn shard_of(&self, segment: SegmentId, replica: ReplicaId) -> Option<PeerShard> {
-        let record = self.records.get(&segment)?;
-        let server = record.copies().find(|m| m.replica == replica)?.server;
-        let shards = self.peers.addresses.get(&server)?.len();
-        Some(PeerShard { server, shard: segment.shard(shards) })
-    }
-
-    /// `servers` are all there are: others have been removed.
-    pub(super) fn learn_servers(&mut self, servers: Vec<ServerAddress>) {
+    /// Replaces the address table. Servers missing from `servers` have been removed from the cluster.
+    pub(in crate::shard) fn learn_servers(&mut self, servers: Vec<ServerAddress>) {
         let addresses = servers.into_iter().map(|server| (server.server, server.shards));
         self.peers.addresses = addresses.collect();
         let records: Vec<_> = self.records.values().cloned().collect();
@@ -154,8 +159,8 @@ impl Shard {
         }
     }
 
-    /// Makes sure that there is a link to every other copy's shard.
-    pub(super) fn connect_to(&mut self, record: &SegmentRecord) {
+    /// Requests a link to the shard of every other replica in `record`.
+    pub(in crate::shard) fn connect_to(&mut self, record: &SegmentRecord) {
         let others: BTreeSet<ServerId> = record
             .members
             .iter()
@@ -175,12 +180,12 @@ impl Shard {
         }
     }
 
-    /// Whoever is gone is not connected to any more; a link is made anew should it come back.
-    pub(super) fn forget_link(&mut self, peer: PeerShard) {
+    /// Drops the link to a removed server. A new link is created if the server returns.
+    pub(in crate::shard) fn forget_link(&mut self, peer: PeerShard) {
         self.peers.links.remove(&peer);
     }
 
-    /// Copies of this shard's segments that the peer shard holds.
+    /// Returns (local, remote) replica ids for the segments shared with `peer`.
     fn copies_at(&self, peer: PeerShard) -> Vec<(ReplicaId, ReplicaId)> {
         let shards = self.peers.addresses.get(&peer.server).map_or(1, Vec::len);
         self.records
@@ -192,8 +197,8 @@ impl Shard {
             .collect()
     }
 
-    /// Peers that a connection is wanted to since this was asked last. Whoever drives the shard connects
-    /// to each, and again whenever the connection ends.
+    /// Takes the peers newly needed since the last call. The driver must connect to each, and reconnect after
+    /// failures.
     pub fn wanted_links(&mut self) -> Vec<PeerShard> {
         std::mem::take(&mut self.peers.wanted)
     }
@@ -203,7 +208,7 @@ impl Shard {
         self.peers.addresses.get(&peer.server)?.get(peer.shard).copied()
     }
 
-    /// A connection to a peer shard is made and welcomed: the prompt one first.
+    /// Registers an outgoing connection after its handshake. Register the prompt lane before the bulk lane.
     pub fn link_up(&mut self, peer: PeerShard, lane: Lane, sender: Rc<dyn Outlet>) {
         if let Some(link) = self.peers.links.get_mut(&peer) {
             if lane == Lane::Bulk {
@@ -217,7 +222,7 @@ impl Shard {
         }
     }
 
-    /// The connection for copies has ended, and what was on its way is lost.
+    /// Handles the loss of the bulk connection and of any frames in flight on it.
     pub fn bulk_down(&mut self, peer: PeerShard) {
         if let Some(link) = self.peers.links.get_mut(&peer) {
             link.bulk = None;
@@ -230,7 +235,8 @@ impl Shard {
         }
     }
 
-    /// The connections to a peer shard have ended, or were not made; `refused` if nobody listens there.
+    /// Handles a closed link or a failed connection attempt. `refused` means that nothing listens at the
+    /// address.
     pub fn link_down(&mut self, peer: PeerShard, refused: bool) {
         self.watches.disconnected(peer.server);
         if let Some(link) = self.peers.links.get_mut(&peer) {
@@ -243,15 +249,15 @@ impl Shard {
         }
     }
 
-    /// A peer shard has connected: frames of its earlier connections count no more. Returns the number of
-    /// the connection.
+    /// Registers an incoming connection, superseding the peer's earlier one on this lane. Returns the
+    /// connection number.
     pub fn peer_connected(&mut self, peer: PeerShard, lane: Lane) -> u64 {
         self.peers.connections += 1;
         self.peers.incoming.insert((peer, lane), self.peers.connections);
         self.peers.connections
     }
 
-    /// A frame from a peer shard; false if its connection is to be closed.
+    /// Handles a peer's frame. Returns false if the connection must be closed.
     pub fn peer_frame(&mut self, peer: PeerShard, connection: u64, frame: Frame) -> bool {
         let newest = [Lane::Prompt, Lane::Bulk].map(|lane| self.peers.incoming.get(&(peer, lane)));
         if !newest.contains(&Some(&connection)) {
@@ -259,8 +265,8 @@ impl Shard {
         }
         self.hearing.heard(peer.server, self.now());
         let goes_on = self.take_frame(peer, frame);
-        // What is committed now leaves room in the journal.
-        self.unstall();
+        // The frame may have committed entries, which frees journal space.
+        self.resume_writes();
         goes_on
     }
 
@@ -277,7 +283,7 @@ impl Shard {
                 true
             }
             Frame::Mend(mend) => {
-                self.mend_message(mend);
+                self.with_repair(|repair| repair.receive(mend));
                 true
             }
             Frame::Hello(_) | Frame::Welcome(_) | Frame::Request { .. } | Frame::Reply { .. } => {
@@ -287,18 +293,18 @@ impl Shard {
     }
 
     fn peer_message(&mut self, wire: Wire) -> bool {
-        if !is_sound(&wire.message) {
-            tracing::warn!(segment = %wire.segment, from = %wire.from, "payload damaged on the way");
+        if !checksums_match(&wire.message) {
+            tracing::warn!(segment = %wire.segment, from = %wire.from, "payload corrupted in transit");
             return false;
         }
         if !lies_within(&wire.message, self.segment_bytes) {
-            tracing::error!(segment = %wire.segment, from = %wire.from, "a peer names what lies outside");
+            tracing::error!(segment = %wire.segment, from = %wire.from, "peer message exceeds segment bounds");
             return false;
         }
         let to = wire.to;
         if self.owned.contains_key(&to) {
-            self.tell_room();
-            if let Some(wire) = self.as_far_as_there_is_room(wire) {
+            self.announce_room();
+            if let Some(wire) = self.admit_entry(wire) {
                 self.step(to, Event::Message(wire));
             }
         } else if self.has_lost(wire.segment, to) {
@@ -307,12 +313,10 @@ impl Shard {
         }
         true
     }
-}
 
-impl Shard {
-    /// An entry that cannot be taken now counts as lost on the way: its primary sends it again. What comes with it of
-    /// the commit point is taken where it fits, for what is committed soon leaves room.
-    fn as_far_as_there_is_room(&self, wire: Wire) -> Option<Wire> {
+    /// Drops an entry that the store has no room for; the primary will resend it. Keeps the message's commit
+    /// point if the logs match, because committing frees space.
+    fn admit_entry(&self, wire: Wire) -> Option<Wire> {
         let PeerMessage::Primary(FromPrimary::Append { entry, previous, commit, copy }) =
             &wire.message
         else {
@@ -327,20 +331,20 @@ impl Shard {
         follows.then_some(Wire { message, ..wire })
     }
 
-    /// Whether there is space for an entry. What a primary has under way to a member always fits; a learner may be
-    /// far behind, so it must not take what is kept for members.
+    /// Whether there is space for an entry. Space is reserved for entries in flight to members. Learners may
+    /// be far behind and must not use that reserve.
     fn has_space_for(&self, wire: &Wire, entry: &Entry<Payload>) -> bool {
         if self.space.room() != Room::NONE {
             return true;
         }
         let record = self.records.get(&wire.segment);
         let learns = record.is_some_and(|r| r.learners.iter().any(|l| l.replica == wire.to));
-        let mut new = self.unheld(wire.to, &entry.change);
+        let mut new = self.unallocated(wire.to, &entry.change);
         !(learns || self.space.is_full()) || new.all(|c| self.space.is_claimed(wire.to, c))
     }
 }
 
-/// Whether all that a message would have changed lies within a segment of so many bytes.
+/// Whether every extent and chunk that the message changes is within the segment.
 fn lies_within(message: &PeerMessage<Payload>, segment_bytes: u64) -> bool {
     let holds = |chunk: &u32| u64::from(*chunk) * CHUNK_BYTES < segment_bytes;
     match message {
@@ -357,7 +361,7 @@ fn lies_within(message: &PeerMessage<Payload>, segment_bytes: u64) -> bool {
 }
 
 /// Whether the bytes a message carries match their checksums (INV-SUM).
-fn is_sound(message: &PeerMessage<Payload>) -> bool {
+fn checksums_match(message: &PeerMessage<Payload>) -> bool {
     use tidewater_proto::entry::Change;
     match message {
         PeerMessage::Primary(FromPrimary::Append { entry, .. })

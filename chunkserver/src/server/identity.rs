@@ -1,5 +1,7 @@
-//! Who a data folder belongs to: a file beside the store, because a server has no id before its first
-//! registration and must not register before it holds the folder alone.
+//! The identity file and lock of a data directory.
+//!
+//! The identity is kept outside the store because a server has no id until it first registers, and it must
+//! lock the directory before it registers.
 
 use std::{
     fs::{File, OpenOptions},
@@ -11,23 +13,23 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use tidewater_proto::ids::ServerId;
 
-/// Version of the file.
+/// Format version of the identity file.
 const FORMAT: u32 = 1;
 const FILE: &str = "identity.json";
 const LOCK: &str = "server.lock";
 
-/// Contents of the file.
+/// Contents of `identity.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Identity {
     format: u32,
-    /// Drawn at random when the folder was made.
+    /// Random id generated when the directory was created.
     pub(crate) store: String,
     /// Set by the first registration.
     pub(crate) member: Option<Membership>,
 }
 
-/// What a registration gives.
+/// Values that the metadata cluster assigns at the first registration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Membership {
@@ -36,37 +38,37 @@ pub(crate) struct Membership {
     pub(crate) segment_bytes: u64,
 }
 
-/// The folder cannot be used. Nothing in it was changed.
+/// The data directory cannot be used. Its contents are unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// Another process runs on the folder.
+    /// Another process holds the directory's lock.
     #[error("{} is in use by another process", .0.display())]
     InUse(PathBuf),
-    /// The system refused.
+    /// A file system operation failed.
     #[error("{}", .path.display())]
     Io {
-        /// File or folder.
+        /// The file or directory being accessed.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Not what this version writes.
-    #[error("{} is no identity file of format {FORMAT}", .0.display())]
+    /// The identity file is malformed or has an unsupported version.
+    #[error("{} is not a valid identity file (expected format version {FORMAT})", .0.display())]
     Format(PathBuf),
 }
 
-/// A data folder held by this process.
+/// A data directory locked by this process.
 #[derive(Debug)]
 pub(crate) struct Folder {
     dir: PathBuf,
     pub(crate) identity: Identity,
-    /// Dropped with the process; the lock goes with it.
+    /// Closing this file releases the lock.
     _lock: File,
 }
 
 impl Folder {
-    /// Makes or opens the folder and locks it.
+    /// Creates or opens the directory and locks it exclusively.
     pub(crate) fn open(
         dir: &Path,
         new_store: impl FnOnce() -> String,
@@ -91,7 +93,8 @@ impl Folder {
         Ok(folder)
     }
 
-    /// Keeps servers off the folder while it is looked at, and changes nothing; none if no server was ever there.
+    /// Opens the directory read-only, with a shared lock that keeps servers from starting on it. Returns
+    /// `None` if no server has used the directory.
     pub(crate) fn inspect(dir: &Path) -> Result<Option<Self>, IdentityError> {
         let path = dir.join(LOCK);
         let lock = match File::open(&path) {
@@ -105,7 +108,7 @@ impl Folder {
         Ok(found.map(|identity| Self { dir: dir.to_owned(), identity, _lock: lock }))
     }
 
-    /// Keeps what a registration gave, durably.
+    /// Persists the result of the first registration.
     pub(crate) fn join(&mut self, member: Membership) -> Result<(), IdentityError> {
         self.identity.member = Some(member);
         self.save()
@@ -144,7 +147,7 @@ mod tests {
 
     #[test]
     fn an_identity_outlives_the_process_and_admits_one_at_a_time() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("temporary directory");
         let mut folder = Folder::open(dir.path(), || "one".into()).expect("new");
         let member =
             Membership { cluster: "c".into(), server: ServerId(3), segment_bytes: 1 << 20 };
@@ -158,7 +161,7 @@ mod tests {
 
     #[test]
     fn another_format_is_refused() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("temporary directory");
         std::fs::write(dir.path().join(FILE), br#"{"format":9,"store":"x","member":null}"#)
             .expect("written");
         let opened = Folder::open(dir.path(), || "one".into());

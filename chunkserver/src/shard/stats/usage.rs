@@ -1,5 +1,5 @@
-//! Who uses a shard: counters for each program and volume, bounded in number, gone when nobody is attached
-//! and nothing was asked for a while.
+//! Request counters per program and volume. Their number is bounded, and they expire after the client
+//! disconnects.
 
 use std::{
     collections::BTreeMap,
@@ -14,12 +14,12 @@ use tidewater_proto::ids::VolumeId;
 
 use crate::replica::Time;
 
-/// Users that are counted apart; more are counted together, under no name and volume 0.
+/// Maximum users tracked separately. The rest share an entry with an empty name and volume 0.
 const USERS_MAX: usize = 256;
-/// Counters of who is detached are kept this long after the last request: longer than a scrape interval.
+/// Retention of a disconnected user's counters. Longer than a scrape interval.
 const KEPT: Duration = Duration::from_mins(5);
 
-/// Upper bounds of the latency buckets, microseconds; those of the client's.
+/// Upper bounds of the latency buckets in microseconds. The client uses the same bounds.
 pub const LATENCY_BOUNDS_US: [u64; 14] = [
     50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 500_000, 1_000_000,
     5_000_000,
@@ -28,30 +28,30 @@ pub const LATENCY_BOUNDS_US: [u64; 14] = [
 /// A program on a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct User {
-    /// As the client says.
+    /// Program name from the client's handshake.
     pub program: String,
-    /// As the client says.
+    /// Volume id from the client's handshake.
     pub volume: VolumeId,
 }
 
 /// Requests of one kind.
 #[derive(Debug, Default)]
-pub(super) struct OpCounters {
+pub(in crate::shard) struct OpCounters {
     ops: AtomicU64,
     bytes: AtomicU64,
     micros: AtomicU64,
-    /// Not cumulative; the last is for all that took longer.
+    /// Non-cumulative latency buckets. The last is the overflow bucket.
     buckets: [AtomicU64; LATENCY_BOUNDS_US.len() + 1],
 }
 
-/// What [`OpCounters`] held at one moment.
+/// A snapshot of the counters for one kind of request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpCounts {
     /// Requests answered.
     pub ops: u64,
-    /// Bytes they read or wrote.
+    /// Bytes read or written.
     pub bytes: u64,
-    /// Time from their arrival to their answer, summed, microseconds.
+    /// Total time from arrival to reply, in microseconds.
     pub micros: u64,
     /// Requests that took no longer than each of [`LATENCY_BOUNDS_US`].
     pub within: [u64; LATENCY_BOUNDS_US.len()],
@@ -81,7 +81,7 @@ impl OpCounters {
 
 /// Counters of one user at one shard.
 #[derive(Debug, Default)]
-pub(super) struct Usage {
+pub(in crate::shard) struct Usage {
     reads: OpCounters,
     writes: OpCounters,
     flushes: OpCounters,
@@ -91,7 +91,7 @@ pub(super) struct Usage {
 /// A user's counts, over all shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UsageCounts {
-    /// Reads, and questions for extents.
+    /// Reads and extent queries.
     pub reads: OpCounts,
     /// Writes, zeroes and compares.
     pub writes: OpCounts,
@@ -101,21 +101,21 @@ pub struct UsageCounts {
     pub refused: u64,
 }
 
-/// Counters by user, of all shards of a server. A lock, because whoever serves metrics reads them; a shard takes it when a
-/// client connects or is forgotten.
+/// Counters by user across all shards. The lock is taken only to scrape metrics and to add or expire a user.
 #[derive(Debug, Default)]
 pub struct UsageTable(Mutex<BTreeMap<User, Row>>);
 
-/// A user that some shard knows.
+/// One user's counters on each shard.
 #[derive(Debug, Default)]
 struct Row {
     shards: Vec<Arc<Usage>>,
-    /// Counted by shards that have forgotten it since: a sum that fell would be taken for a restart.
+    /// Totals from shards that have expired the user. Kept because a decreasing counter would look like a
+    /// restart.
     before: UsageCounts,
 }
 
 impl UsageTable {
-    /// What each user did.
+    /// Returns each user's totals.
     pub fn counts(&self) -> BTreeMap<User, UsageCounts> {
         let sum = |row: &Row| {
             let mut sum = row.before.clone();
@@ -133,7 +133,7 @@ impl UsageTable {
         self.rows().entry(user.clone()).or_default().shards.push(Arc::clone(usage));
     }
 
-    /// A shard has forgotten a user, which goes with the last one.
+    /// Detaches one shard's counters, and removes the user if no shard is left.
     fn remove(&self, user: &User, usage: &Arc<Usage>) {
         let mut rows = self.rows();
         let Some(row) = rows.get_mut(user) else { return };
@@ -146,17 +146,17 @@ impl UsageTable {
     }
 }
 
-/// What kind of request is counted.
+/// Category under which a request is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(in crate::shard) enum Kind {
     Read,
     Write,
     Flush,
 }
 
-/// The shard's side: who is attached.
+/// The current and recent users of one shard.
 #[derive(Debug)]
-pub(super) struct Users {
+pub(in crate::shard) struct Users {
     table: Arc<UsageTable>,
     known: BTreeMap<User, Known>,
 }
@@ -169,12 +169,13 @@ struct Known {
 }
 
 impl Users {
-    pub(super) fn new(table: Arc<UsageTable>) -> Self {
+    pub(in crate::shard) fn new(table: Arc<UsageTable>) -> Self {
         Self { table, known: BTreeMap::new() }
     }
 
-    /// A client of `user` has connected. Returns whom it is counted as.
-    pub(super) fn connected(&mut self, user: User, now: Time) -> (User, Arc<Usage>) {
+    /// Registers a connection. Returns the user it is counted under, which may be the overflow entry, and the
+    /// counters.
+    pub(in crate::shard) fn connected(&mut self, user: User, now: Time) -> (User, Arc<Usage>) {
         if self.known.len() >= USERS_MAX && !self.known.contains_key(&user) {
             self.forget(now, Duration::ZERO);
         }
@@ -191,16 +192,16 @@ impl Users {
         (user, Arc::clone(&known.usage))
     }
 
-    /// One of its connections has ended.
-    pub(super) fn gone(&mut self, user: &User, now: Time) {
+    /// Records that one of the user's connections has closed.
+    pub(in crate::shard) fn gone(&mut self, user: &User, now: Time) {
         if let Some(known) = self.known.get_mut(user) {
             known.connections = known.connections.saturating_sub(1);
             known.used_at = now;
         }
     }
 
-    /// Forgets who has been detached for long.
-    pub(super) fn sweep(&mut self, now: Time) {
+    /// Expires users that have been disconnected for [`KEPT`].
+    pub(in crate::shard) fn sweep(&mut self, now: Time) {
         self.forget(now, KEPT);
     }
 
@@ -218,7 +219,7 @@ impl Users {
 }
 
 impl Usage {
-    pub(super) fn count(&self, kind: Kind, bytes: u64, took: Duration) {
+    pub(in crate::shard) fn count(&self, kind: Kind, bytes: u64, took: Duration) {
         match kind {
             Kind::Read => self.reads.count(bytes, took),
             Kind::Write => self.writes.count(bytes, took),
@@ -233,7 +234,7 @@ impl Usage {
         sum.refused += self.refused.load(Relaxed);
     }
 
-    pub(super) fn count_refused(&self) {
+    pub(in crate::shard) fn count_refused(&self) {
         self.refused.fetch_add(1, Relaxed);
     }
 }
@@ -304,7 +305,7 @@ mod tests {
         assert!(table.counts().is_empty());
     }
 
-    /// INV-BOUND.
+    /// INV-BOUND: the number of tracked users is limited.
     #[test]
     fn more_users_than_are_counted_apart_are_counted_together() {
         let table = Arc::new(UsageTable::default());
@@ -315,7 +316,7 @@ mod tests {
         let (as_whom, _) = users.connected(user(1_000), at(1));
         assert_eq!(as_whom, User::default());
         assert_eq!(table.counts().len(), USERS_MAX + 1);
-        // Who is detached gives way at once.
+        // A full table evicts disconnected users immediately.
         users.gone(&user(7), at(2));
         users.gone(&as_whom, at(2));
         assert_eq!(users.connected(user(1_001), at(3)).0, user(1_001));

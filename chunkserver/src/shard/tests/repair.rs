@@ -1,4 +1,4 @@
-//! Stored bytes that have gone wrong.
+//! Repair of corrupt blocks.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::net::{Net, extent, member};
 
 const LARGE: u64 = 256 << 20;
 
-/// Two blocks of sevens, in the slots of every server.
+/// Creates a cluster with two blocks of byte 7 destaged on every server.
 fn stored() -> Net {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
     assert!(matches!(net.write(extent(0, 2 * BLOCK_BYTES), 7), Reply::Done(_)));
@@ -24,7 +24,7 @@ fn stored() -> Net {
     net
 }
 
-/// The other copies have given the chunk up by then, and with it the number of its last change.
+/// The other replicas have freed the chunk, so they no longer know its last-change sequence.
 #[test]
 fn a_rotten_block_of_which_each_half_was_zeroed_holds_zeroes() {
     let mut net = stored();
@@ -42,7 +42,7 @@ fn a_rotten_block_of_which_each_half_was_zeroed_holds_zeroes() {
     assert_eq!(net.read(block), [0; BLOCK_BYTES as usize]);
 }
 
-/// With two of three copies damaged the third must be heard, however long its disk takes.
+/// With two of three replicas corrupt, repair must wait for the third, however slow it is.
 #[test]
 fn a_good_copy_that_is_late_is_asked_again_before_a_read_fails() {
     let mut net = stored();
@@ -52,7 +52,7 @@ fn a_good_copy_that_is_late_is_asked_again_before_a_read_fails() {
     }
     net.cut_off(ServerId(3));
     let early = net.ask(Action::Read { extent: first });
-    assert_eq!(early, Reply::Refused(Refusal::Busy), "the good copy was not heard");
+    assert_eq!(early, Reply::Refused(Refusal::Busy), "the intact replica has not answered");
     net.reconnect();
     assert_eq!(net.read(first), [7; BLOCK_BYTES as usize]);
     assert_eq!(net.ask(Action::Read { extent: second }), Reply::Refused(Refusal::Corrupt));
@@ -97,7 +97,7 @@ fn a_new_copy_gets_all_but_the_block_that_every_copy_has_lost() {
         net.destage(server);
         net.rot(ServerId(server), first);
     }
-    // What another copy still has right is no loss.
+    // A block that is intact on another replica is not lost.
     net.rot(ServerId(1), second);
     net.commit(|r| r.learners.push(member(4)));
     net.await_proposal(SetChange::Promote { replica: ReplicaId(4) });
@@ -139,7 +139,7 @@ fn a_copy_that_comes_back_brings_the_last_right_bytes_of_a_block() {
     assert_eq!(net.read(second), [8; BLOCK_BYTES as usize]);
 }
 
-/// It has left the set, and may be back before the new copy takes its place for good.
+/// A former member with intact data may return before the learner replaces it.
 #[test]
 fn a_copy_that_is_away_is_waited_for_before_a_new_one_does_without_its_bytes() {
     let mut net = Net::new(&[LARGE; 3], 1);

@@ -1,5 +1,5 @@
-//! Keeps the metadata cluster and the shards informed of each other: registrations, heartbeats, records and reports.
-//! What is refused or lost is said again, by the next heartbeat, the watch or the shards.
+//! The control loop between the metadata cluster and the shards: registration, heartbeats, segment records
+//! and reports. Failed calls are repeated by the next heartbeat, the watch or the shards.
 
 use std::time::Duration;
 
@@ -19,54 +19,51 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     ServerError,
-    outside::{Control, Outside},
-    reports::{self, Batch},
-    vitals::Vitals,
-    watch::{self, Known},
-};
-use crate::{
+    environment::{Control, Environment},
+    heartbeat::HeartbeatStats,
     identity::Membership,
     load::LoadMeter,
-    shard::{Commands, Full, REPORTS_MAX, ShardCommand, ShardReport},
+    reports::{self, Batch},
+    watch::{self, WatchState},
 };
+use crate::shard::{Commands, Full, REPORTS_MAX, ShardCommand, ShardReport};
 
-/// How often the server says that it is alive.
+/// Interval between heartbeats.
 pub const HEARTBEAT: Duration = Duration::from_millis(200);
-/// A watch that tells nothing for so long is begun again, where calls go by now: who tells may have been taken out of the
-/// cluster, or be cut off.
+/// A watch that is idle for this long is restarted, because its meta node may be partitioned or removed.
 pub(super) const QUIET_MAX: Duration = Duration::from_secs(5);
-/// The metadata cluster has another leader after this time, or none at all.
+/// Time allowed for a metadata leader election before a stopping server gives up on handover.
 const ELECTION_MAX: Duration = Duration::from_secs(3);
-/// How long a server that is told to stop waits for others to take over.
+/// Maximum time that a stopping server waits for other servers to take over.
 const LEAVE_MAX: Duration = Duration::from_secs(5);
 /// Pause before a registration or a watch is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The addresses that the shards were told.
+/// The server addresses last sent to the shards.
 #[derive(Default)]
 struct Peers {
     hash: u64,
     servers: Vec<rpc::ServerAddress>,
 }
 
-/// The control thread's part in the server.
-pub(super) struct Liaison {
+/// State of the server's control thread.
+pub(super) struct ControlLoop {
     pub(super) id: ServerId,
-    pub(super) outside: Outside,
-    /// Said again when the cluster does not know this run.
+    pub(super) environment: Environment,
+    /// Resent when the cluster does not recognise this process run.
     pub(super) registration: rpc::RegisterServerRequest,
-    pub(super) vitals: Vitals,
+    pub(super) stats: HeartbeatStats,
     pub(super) shards: Vec<Commands>,
 }
 
-/// What a registration answers.
+/// The result of a registration.
 pub(super) struct Joined {
     pub(super) member: Membership,
-    /// The cluster wants to know what copies there are.
+    /// The cluster requests a list of this server's replicas.
     report_copies: bool,
 }
 
-/// Registers until the metadata cluster answers; a refusal ends the server.
+/// Registers the server, retrying transient errors indefinitely.
 pub(super) async fn register(
     control: &dyn Control,
     registration: &rpc::RegisterServerRequest,
@@ -90,8 +87,8 @@ pub(super) async fn register(
     }
 }
 
-impl Liaison {
-    /// Goes on until storage fails, no shard is left, or after `stop` nobody needs the server any more.
+impl ControlLoop {
+    /// Runs until storage fails, all shards exit, or the handover that follows `stop` completes or times out.
     pub(super) async fn run(
         &self,
         reports: &mut mpsc::Receiver<ShardReport>,
@@ -102,7 +99,7 @@ impl Liaison {
             stop.await;
             leaving.cancel();
             sleep(LEAVE_MAX).await;
-            tracing::warn!("stops although segments need this server");
+            tracing::warn!("handover timed out; stopping while segments still need this server");
         };
         tokio::select! {
             () = self.heartbeats(&leaving) => Ok(()),
@@ -113,10 +110,10 @@ impl Liaison {
     }
 
     fn control(&self) -> &dyn Control {
-        &*self.outside.control
+        &*self.environment.control
     }
 
-    /// Until the server is `leaving` and may, or nobody answers it then.
+    /// Sends heartbeats until the server is `leaving` and the cluster either lets it stop or is unreachable.
     async fn heartbeats(&self, leaving: &CancellationToken) {
         let mut interval = interval(HEARTBEAT);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -131,19 +128,19 @@ impl Liaison {
             let leaving = leaving.is_cancelled();
             let beat = rpc::HeartbeatRequest {
                 server: self.id.0,
-                run: self.outside.run.0,
+                run: self.environment.run.0,
                 leaving,
                 servers_hash: known.hash,
-                ..self.vitals.read(self.id, self.outside.clock.now(), &mut load)
+                ..self.stats.read(self.id, self.environment.clock.now(), &mut load)
             };
             match self.control().heartbeat(beat).await {
                 Ok(reply) if leaving && reply.may_leave => return,
                 Ok(reply) => {
                     answered = Instant::now();
-                    self.heed(reply, &mut known).await;
+                    self.handle_heartbeat_reply(reply, &mut known).await;
                 }
                 Err(error) if leaving && answered.elapsed() >= ELECTION_MAX => {
-                    tracing::warn!(%error, "stops without anybody to take over");
+                    tracing::warn!(%error, "metadata cluster unreachable; stopping without handover");
                     return;
                 }
                 Err(error) => tracing::debug!(%error, "heartbeat not answered"),
@@ -151,35 +148,35 @@ impl Liaison {
         }
     }
 
-    /// Does what the answer to a heartbeat asks for.
-    async fn heed(&self, reply: rpc::HeartbeatReply, known: &mut Peers) {
+    /// Acts on a heartbeat reply.
+    async fn handle_heartbeat_reply(&self, reply: rpc::HeartbeatReply, known: &mut Peers) {
         if reply.probe {
             self.probe();
         }
         if reply.register {
             if let Err(error) = self.register_again(&known.servers).await {
-                tracing::warn!(%error, "not registered");
+                tracing::warn!(%error, "re-registration failed");
             }
         } else if !reply.servers.is_empty() {
             let rpc::HeartbeatReply { servers, servers_hash: hash, .. } = reply;
-            // Shards that cannot be told now are told with the next one: a heartbeat waits for no shard.
-            if servers == known.servers || self.tell_servers(&servers).is_ok() {
+            // Heartbeats must not block on a shard. If a channel is full, retry after the next heartbeat.
+            if servers == known.servers || self.send_addresses(&servers).is_ok() {
                 *known = Peers { hash, servers };
             }
         }
     }
 
-    /// The cluster holds this server to be slow and wants to know when it is no more. Nobody writes to it meanwhile.
+    /// Has every shard measure its latency. A server marked slow gets no writes, so only probes can show that
+    /// it has recovered.
     fn probe(&self) {
         for shard in &self.shards {
-            // A shard that cannot be told now is busy enough to be timed.
-            drop(shard.try_tell(ShardCommand::Probe));
+            // A shard with a full channel is busy enough to produce samples anyway.
+            drop(shard.try_send(ShardCommand::Probe));
         }
     }
 
-    /// Registers under the same run, and tells what copies there are where that is asked for: the metadata
-    /// was restored from a backup, and decides nothing before it knows. What is not told now is asked for
-    /// with the next heartbeat.
+    /// Registers again under the same run id, and lists the replicas if a restored metadata cluster needs
+    /// them. After a failure, the next heartbeat reply repeats the request.
     async fn register_again(&self, known: &[rpc::ServerAddress]) -> Result<(), ServerError> {
         let joined = register(self.control(), &self.registration).await?;
         if !joined.report_copies {
@@ -187,42 +184,45 @@ impl Liaison {
         }
         let Some(copies) = self.copies().await else { return Ok(()) };
         let count = copies.len();
-        tracing::info!(copies = count, "the metadata was restored: telling what copies there are");
+        tracing::info!(
+            copies = count,
+            "metadata was restored from backup; reporting local replicas"
+        );
         let servers: Vec<u64> = known.iter().map(|address| address.server).collect();
-        for report in reports::copies(self.id, self.outside.run.0, &copies, servers) {
+        for report in reports::copies(self.id, self.environment.run.0, &copies, servers) {
             self.control().report_copies(report).await.map_err(ServerError::Register)?;
         }
         Ok(())
     }
 
-    /// The copies of all shards; none if one of them is too busy to be asked now, or gone.
+    /// Lists the replicas of all shards. Returns `None` if a shard has exited or its channel is full.
     async fn copies(&self) -> Option<Vec<CopyReport>> {
         let mut copies = Vec::new();
         for shard in &self.shards {
             let (answer, told) = oneshot::channel();
-            shard.try_tell(ShardCommand::TellCopies(answer)).ok()?;
+            shard.try_send(ShardCommand::TellCopies(answer)).ok()?;
             copies.extend(told.await.ok()?);
         }
         Some(copies)
     }
 
-    fn tell_servers(&self, servers: &[rpc::ServerAddress]) -> Result<(), Full> {
+    fn send_addresses(&self, servers: &[rpc::ServerAddress]) -> Result<(), Full> {
         let servers: Result<Vec<ServerAddress>, Malformed> =
             servers.iter().map(TryFrom::try_from).collect();
         match servers {
             Ok(servers) => {
                 for shard in &self.shards {
-                    shard.try_tell(ShardCommand::Servers(servers.clone()))?;
+                    shard.try_send(ShardCommand::Servers(servers.clone()))?;
                 }
             }
-            Err(error) => tracing::warn!(%error, "bad addresses"),
+            Err(error) => tracing::warn!(%error, "ignoring malformed server addresses"),
         }
         Ok(())
     }
 
-    /// Follows the records that name this server, from whichever meta node answers.
+    /// Watches this server's segment records, reconnecting as needed.
     async fn follow(&self) {
-        let mut known = Known::default();
+        let mut known = WatchState::default();
         loop {
             if let Err(error) = self.watch(&mut known).await {
                 tracing::debug!(%error, "watch ended");
@@ -231,23 +231,23 @@ impl Liaison {
         }
     }
 
-    async fn watch(&self, known: &mut Known) -> Result<(), MetaError> {
+    async fn watch(&self, known: &mut WatchState) -> Result<(), MetaError> {
         let filter = Some(rpc::watch_request::Filter::Server(self.id.0));
         let request = rpc::WatchRequest { from_revision: known.begin(), filter };
         let mut news = self.control().watch(request).await?;
         while let Ok(Some(told)) = timeout(QUIET_MAX, news.next()).await {
             for (segment, command) in known.take(&told?) {
-                self.tell(segment, command).await;
+                self.send(segment, command).await;
             }
         }
         Ok(())
     }
 
-    async fn tell(&self, segment: SegmentId, command: ShardCommand) {
-        self.shards[segment.shard(self.shards.len())].tell(command).await;
+    async fn send(&self, segment: SegmentId, command: ShardCommand) {
+        self.shards[segment.shard(self.shards.len())].send(command).await;
     }
 
-    /// Carries what the shards report to the metadata cluster.
+    /// Forwards shard reports to the metadata cluster.
     async fn carry_reports(
         &self,
         reports: &mut mpsc::Receiver<ShardReport>,
@@ -255,7 +255,8 @@ impl Liaison {
         let (mut together, mut deleted) = (Vec::new(), Vec::new());
         loop {
             let more = reports.recv_many(&mut together, REPORTS_MAX);
-            // Shards tell a deletion once, and until it is known no other copy of the segment comes here.
+            // Retry deletion reports here: shards send them only once, and an unreported deletion blocks
+            // placing the segment on this server.
             let ended = if deleted.is_empty() {
                 more.await == 0
             } else {
@@ -287,11 +288,11 @@ impl Liaison {
         }
         let request = rpc::ReportActiveRequest { server: self.id.0, reports };
         if let Err(error) = self.control().report_active(request).await {
-            tracing::debug!(%error, "activity not reported");
+            tracing::debug!(%error, "cannot report active primaries");
         }
     }
 
-    /// False if it is to be said again.
+    /// Reports deleted replicas. Returns false if the call must be retried.
     async fn report_deleted(&self, reports: &[rpc::DeletedReport]) -> bool {
         if reports.is_empty() {
             return true;
@@ -300,7 +301,7 @@ impl Liaison {
         match self.control().report_deleted(request).await {
             Ok(rpc::Empty {}) => true,
             Err(error) => {
-                tracing::debug!(%error, "deletion not reported");
+                tracing::debug!(%error, "cannot report deleted replicas");
                 !error.is_transient()
             }
         }
@@ -310,17 +311,17 @@ impl Liaison {
         let calls = proposals.into_iter().map(|proposal| async move {
             let segment = SegmentId { volume: VolumeId(proposal.volume), index: proposal.index };
             match self.control().change_set(proposal).await {
-                // The record as it is now, changed or not.
+                // The reply has the current record, whether or not the change was accepted.
                 Ok(reply) => {
                     if let Some((id, command)) = reply.segment.as_ref().and_then(watch::record) {
-                        self.tell(id, command).await;
+                        self.send(id, command).await;
                     }
                 }
-                // Its record may have come as the answer to an earlier proposal, after the news that it is gone.
+                // A late reply to an earlier proposal may have reinstated the record of a deleted segment.
                 Err(error) if error.code == MetaCode::NotFound => {
-                    self.tell(segment, ShardCommand::Gone(segment)).await;
+                    self.send(segment, ShardCommand::Gone(segment)).await;
                 }
-                Err(error) => tracing::info!(%error, "set change not made"),
+                Err(error) => tracing::info!(%error, "replica set change failed"),
             }
         });
         futures::future::join_all(calls).await;

@@ -1,9 +1,8 @@
-//! Space for new chunks. A write to a chunk without data takes space on every member, for good. So each
-//! member says with its acknowledgements how many such chunks may be under way to it; a primary lets
-//! writes wait that would be more, and refuses them while a member has room for none.
+//! Flow control for chunk allocation. Writing to an unallocated chunk uses space on every member, so each
+//! acknowledgement states how many new chunks may be in flight. The primary queues writes beyond that
+//! allowance, and refuses them while any member's allowance is zero.
 //!
-//! A learner has no say: it takes what it has space for and falls behind, until it is proposed as a
-//! member.
+//! A learner's allowance is ignored until its promotion begins. A learner without space falls behind.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,18 +12,18 @@ use tidewater_proto::{
     peer::{Refusal, Reply, Room},
 };
 
-use super::{Effect, Replica, Role, Time, requests::Held};
+use super::{Effect, Replica, Role, Time, requests::PendingWrite};
 
-/// Most writes that wait for room.
+/// Maximum writes waiting for an allocation allowance.
 const CROWDED_MAX: usize = 256;
 
-/// Chunks that are being given data, and writes that wait until they may.
+/// Chunk allocations in flight, and the writes waiting to allocate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct NewChunks<P> {
-    /// The last entry, not committed yet, that writes to each.
+    /// The last uncommitted entry that writes to each new chunk.
     under_way: BTreeMap<u32, Sequence>,
-    /// Oldest first.
-    crowded: VecDeque<Held<P>>,
+    /// Writes waiting for an allowance, oldest first.
+    crowded: VecDeque<PendingWrite<P>>,
 }
 
 impl<P> Default for NewChunks<P> {
@@ -36,33 +35,33 @@ impl<P> Default for NewChunks<P> {
 /// Whether there is room for a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// On every member.
+    /// Every member has room.
     Go,
-    /// Once a member has acknowledged more.
+    /// Wait until a member acknowledges earlier allocations.
     Wait,
-    /// Not before a member has space again.
+    /// A member is out of space.
     Refuse,
 }
 
 impl<P> NewChunks<P> {
-    /// The entry at `at` writes to these chunks, which hold no data.
+    /// Records that the entry at `at` allocates `chunks`.
     pub(super) fn sequenced(&mut self, chunks: &[u32], at: Sequence) {
         self.under_way.extend(chunks.iter().map(|&chunk| (chunk, at)));
     }
 
-    /// Chunks written by entries up to `commit` hold data.
+    /// Stops tracking the allocations that are now committed.
     pub(super) fn committed(&mut self, commit: Sequence) {
         if !self.under_way.is_empty() {
             self.under_way.retain(|_, at| *at > commit);
         }
     }
 
-    /// How many of the chunks are written by entries behind `received`.
+    /// Number of new chunks written by entries after `received`.
     pub(super) fn behind(&self, received: Sequence) -> usize {
         self.under_way.values().filter(|at| **at > received).count()
     }
 
-    pub(super) fn into_crowded(self) -> impl Iterator<Item = Held<P>> {
+    pub(super) fn into_crowded(self) -> impl Iterator<Item = PendingWrite<P>> {
         self.crowded.into_iter()
     }
 }
@@ -85,12 +84,12 @@ impl<P: Clone> Replica<P> {
         if crowded { Verdict::Wait } else { Verdict::Go }
     }
 
-    /// Gives a write back if there is room for it; else it waits or is refused.
+    /// Returns the write if there is room for it. Otherwise queues or refuses it.
     pub(super) fn find_room(
         &mut self,
-        write: Held<P>,
+        write: PendingWrite<P>,
         out: &mut Vec<Effect<P>>,
-    ) -> Option<Held<P>> {
+    ) -> Option<PendingWrite<P>> {
         let refusal = match self.room_for(&write.fresh) {
             Verdict::Go => return Some(write),
             Verdict::Refuse => Refusal::NoSpace,
@@ -107,7 +106,8 @@ impl<P: Clone> Replica<P> {
         None
     }
 
-    /// Why a compare-and-write that needs these chunks cannot be taken now; it does not wait.
+    /// Returns the refusal for a compare-and-write that cannot allocate `fresh` now. These requests are never
+    /// queued.
     pub(super) fn no_room(&self, fresh: &[u32]) -> Option<Refusal> {
         match self.room_for(fresh) {
             Verdict::Go => None,
@@ -116,20 +116,20 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// The own server has room for so many now.
+    /// Handles a change in the local server's allowance for new chunks.
     pub(super) fn take_room(&mut self, now: Time, room: Room, out: &mut Vec<Effect<P>>) {
         if std::mem::replace(&mut self.room, room) == room {
             return;
         }
         match &self.role {
             Role::Following(_) => self.tell_room(out),
-            Role::Serving(_) => self.uncrowd(now, out),
+            Role::Serving(_) => self.resume_allocations(now, out),
             Role::Idle | Role::Activating(_) => {}
         }
     }
 
-    /// Lets writes go on that waited for room, in their order.
-    pub(super) fn uncrowd(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
+    /// Resumes writes that were waiting for an allowance, in arrival order.
+    pub(super) fn resume_allocations(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         loop {
             let Role::Serving(s) = &self.role else { return };
             let Some(first) = s.new_chunks.crowded.front() else { return };

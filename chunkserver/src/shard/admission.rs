@@ -1,0 +1,102 @@
+//! Admission control: queues or refuses client writes when the journal is short of space.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use tidewater_proto::{
+    entry::Payload,
+    ids::{ReplicaId, Sequence},
+    peer::{Action, Refusal, Request},
+};
+
+use crate::{
+    clock::Clock,
+    replica::{Replica, RequestId, Time},
+    store::ShardStore,
+};
+
+/// Limits on the number and total size of queued writes (INV-BOUND).
+const QUEUED_MAX: usize = 1_024;
+const QUEUED_BYTES_MAX: usize = 32 << 20;
+/// A replica that commits nothing for this long may not use the remaining journal space.
+const STUCK_AFTER: Duration = Duration::from_millis(250);
+
+/// Backpressure state of one shard.
+#[derive(Default)]
+pub(super) struct Admission {
+    /// Writes waiting for room in the store, oldest first.
+    queue: VecDeque<(RequestId, Request<Payload>)>,
+    queued_bytes: usize,
+    /// Each replica's oldest uncommitted entry and when it was first seen. Updated only while the journal is filling.
+    oldest_uncommitted: BTreeMap<ReplicaId, (Sequence, Time)>,
+}
+
+impl Admission {
+    /// Whether to refuse writes to `replica` to save journal space for other segments: the journal is filling,
+    /// and the replica has stopped committing or exceeds its share.
+    pub(super) fn is_throttled(
+        &mut self,
+        replica: &Replica<Payload>,
+        store: &ShardStore,
+        clock: &dyn Clock,
+    ) -> bool {
+        if store.has_room_to_spare() {
+            return false;
+        }
+        let (id, now) = (replica.id(), clock.now());
+        let first = replica.uncommitted().next().map(|entry| entry.position.sequence);
+        let unchanged = self.oldest_uncommitted.remove(&id).filter(|(at, _)| Some(*at) == first);
+        let oldest = unchanged.or(first.map(|first| (first, now)));
+        self.oldest_uncommitted.extend(oldest.map(|oldest| (id, oldest)));
+        oldest.is_some_and(|(_, since)| now.since(since) >= STUCK_AFTER)
+            || store.has_more_than_its_share(id)
+    }
+
+    /// Whether a new write must wait, either for room or behind earlier writes.
+    pub(super) fn must_queue(&self, store: &ShardStore) -> bool {
+        !store.room() || !self.queue.is_empty()
+    }
+
+    /// Queues a write, or refuses it as busy if the queue is full.
+    pub(super) fn enqueue(
+        &mut self,
+        id: RequestId,
+        request: Request<Payload>,
+    ) -> Result<(), Refusal> {
+        let bytes = payload_bytes(&request);
+        if self.queued_bytes + bytes > QUEUED_BYTES_MAX || self.queue.len() >= QUEUED_MAX {
+            return Err(Refusal::Busy);
+        }
+        self.queued_bytes += bytes;
+        self.queue.push_back((id, request));
+        Ok(())
+    }
+
+    /// Takes the oldest queued write if the store has room.
+    pub(super) fn dequeue(&mut self, store: &ShardStore) -> Option<(RequestId, Request<Payload>)> {
+        if self.queue.is_empty() || !store.room() {
+            return None;
+        }
+        let (id, request) = self.queue.pop_front()?;
+        self.queued_bytes -= payload_bytes(&request);
+        Some((id, request))
+    }
+
+    /// Stops tracking a replica that the shard no longer runs.
+    pub(super) fn forget(&mut self, id: ReplicaId) {
+        self.oldest_uncommitted.remove(&id);
+    }
+}
+
+pub(super) fn payload_bytes(request: &Request<Payload>) -> usize {
+    match &request.action {
+        Action::Write { data, .. } => data.data.len(),
+        Action::Compare { expect, data, .. } => expect.data.len() + data.data.len(),
+        Action::Read { .. }
+        | Action::Zero { .. }
+        | Action::Flush { .. }
+        | Action::Extents { .. } => 0,
+    }
+}

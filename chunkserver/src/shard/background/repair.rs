@@ -1,0 +1,433 @@
+//! Block repair: replaces corrupt blocks with data from other replicas, then retries the failed read once.
+//!
+//! The store accepts a replacement that matches the locally stored checksum, or that comes from a replica
+//! with the same last change to the chunk. Repair is therefore independent of epochs and leases: any replica
+//! may be asked, and late or duplicate answers are harmless. Replicas are asked one at a time and skipped on
+//! timeout.
+//!
+//! If no replica has the entire extent intact, each corrupt block is requested separately, because replicas
+//! may be corrupt in different blocks. A block counts as lost only when every replica has answered. Until
+//! then the reader is asked to retry, which starts a new repair.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::atomic::Ordering::Relaxed,
+    time::Duration,
+};
+
+use tidewater_proto::{
+    entry::Payload,
+    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent, SEGMENT_BYTES},
+    ids::{ReplicaId, SegmentId, Sequence},
+    peer::{Mend, MendMessage},
+    record::SegmentRecord,
+};
+use tokio::sync::Notify;
+
+use crate::{
+    replica::Time,
+    shard::{
+        Job, Jobs, Owned, Purpose, ReadJob, Shard, ShardCounters, effects::ReadFailure,
+        net::peers::Peers,
+    },
+    store::{Mended, ReadError, ShardStore},
+};
+
+/// Maximum concurrent repairs. Reads that need another fail as busy.
+const REPAIRS_MAX: usize = 32;
+/// Maximum reads waiting for one repair.
+const WAITING_MAX: usize = 256;
+/// Maximum concurrent reads for other replicas' repairs. Further requests are dropped and time out.
+const ANSWERS_MAX: usize = 16;
+/// Timeout for a replica's answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+const GONE: ReadFailure = ReadFailure::Store(ReadError::Gone);
+
+/// A repair in progress within one chunk.
+struct Repair {
+    replica: ReplicaId,
+    /// The block-aligned extent to repair.
+    wanted: Extent,
+    /// The extent currently requested: first all of `wanted`, then single blocks.
+    extent: Extent,
+    /// All replicas have been tried for `extent`, and the store was asked which blocks remain corrupt.
+    exhausted: bool,
+    /// Corrupt blocks still to be requested separately.
+    rest: Vec<Extent>,
+    /// Replicas not yet asked for `extent`.
+    ask: VecDeque<ReplicaId>,
+    /// The replica last asked, and the deadline for its answer.
+    asked: Option<(ReplicaId, Time)>,
+    /// Skipped replicas that may have intact data.
+    doubtful: Vec<ReplicaId>,
+    /// At least one block could not be repaired.
+    lost: bool,
+    /// Tag of the store job that is verifying an answer.
+    tag: Option<u64>,
+    waiting: Vec<ReadJob>,
+}
+
+/// A shard's repairs in progress, and the number of reads it is serving for remote repairs.
+#[derive(Default)]
+pub(in crate::shard) struct BlockRepair {
+    open: Vec<Repair>,
+    answers: usize,
+}
+
+impl BlockRepair {
+    /// Index of a repair whose request has timed out.
+    fn timed_out(&self, now: Time) -> Option<usize> {
+        let late = |m: &Repair| m.tag.is_none() && m.asked.is_some_and(|(_, until)| until <= now);
+        self.open.iter().position(late)
+    }
+}
+
+/// Work that the handler leaves to the shard, because completing a read can step a replica.
+enum Action {
+    /// Read local data for another replica's repair.
+    Read(ReadJob),
+    /// Retry a read whose blocks were repaired.
+    Retry(ReadJob),
+    /// Fail reads whose blocks could not be repaired.
+    Fail(Vec<ReadJob>, ReadFailure),
+}
+
+/// Handles one repair event, borrowing the parts of the shard that it needs.
+pub(in crate::shard) struct RepairHandler<'a> {
+    state: &'a mut BlockRepair,
+    store: &'a mut ShardStore,
+    jobs: &'a mut Jobs,
+    owned: &'a BTreeMap<ReplicaId, Owned>,
+    records: &'a BTreeMap<SegmentId, SegmentRecord>,
+    peers: &'a Peers,
+    counters: &'a ShardCounters,
+    turn: &'a Notify,
+    segment_bytes: u64,
+    now: Time,
+    actions: Vec<Action>,
+}
+
+impl RepairHandler<'_> {
+    /// Starts or joins a repair for a failed read. Fails the read if its chunks were already repaired, there
+    /// is no other replica, or a limit is reached.
+    pub(in crate::shard) fn start(&mut self, read: ReadJob, error: ReadError) {
+        let Some(extent) = next_chunk(&read) else {
+            return self.fail(read, ReadFailure::Store(error));
+        };
+        self.counters.rotten_reads.fetch_add(1, Relaxed);
+        let same = |m: &&mut Repair| m.replica == read.replica && m.wanted == extent;
+        if let Some(repair) = self.state.open.iter_mut().find(same) {
+            if repair.waiting.len() >= WAITING_MAX {
+                return self.fail(read, ReadFailure::Busy);
+            }
+            return repair.waiting.push(read);
+        }
+        let ask = self.others(read.replica);
+        if ask.is_empty() {
+            return self.fail(read, ReadFailure::Store(error));
+        }
+        if self.state.open.len() >= REPAIRS_MAX {
+            return self.fail(read, ReadFailure::Busy);
+        }
+        let (replica, waiting) = (read.replica, vec![read]);
+        tracing::warn!(%replica, ?extent, %error, "read failed; repairing from another replica");
+        self.state.open.push(Repair {
+            replica,
+            wanted: extent,
+            extent,
+            exhausted: false,
+            rest: Vec::new(),
+            ask,
+            asked: None,
+            doubtful: Vec::new(),
+            lost: false,
+            tag: None,
+            waiting,
+        });
+        self.ask_next(self.state.open.len() - 1);
+    }
+
+    /// The segment's other replicas in the order to ask them: members, learners, former members.
+    fn others(&self, replica: ReplicaId) -> VecDeque<ReplicaId> {
+        let Some(owned) = self.owned.get(&replica) else { return VecDeque::new() };
+        let record = self.records.get(&owned.replica.segment());
+        let copies =
+            record.into_iter().flat_map(|r| r.members.iter().chain(&r.learners).chain(&r.former));
+        copies.map(|copy| copy.replica).filter(|&copy| copy != replica).collect()
+    }
+
+    /// Asks the next replica or, if none is left, checks which blocks remain corrupt.
+    fn ask_next(&mut self, at: usize) {
+        let until = self.now.after(ANSWER_TIMEOUT);
+        let repair = &mut self.state.open[at];
+        let (from, extent) = (repair.replica, repair.extent);
+        let segment = self.owned.get(&from).map(|owned| owned.replica.segment());
+        let Some(segment) = segment else { return self.give_up(at) };
+        if let Some(to) = repair.ask.pop_front() {
+            repair.asked = Some((to, until));
+            self.send(Mend { segment, from, to, extent, message: MendMessage::Ask });
+        } else {
+            self.find_corrupt_blocks(at);
+        }
+    }
+
+    /// Has the store list the blocks that fail their checksums. Any replacement image would do, so this
+    /// offers zeroes.
+    fn find_corrupt_blocks(&mut self, at: usize) {
+        let tag = self.jobs.start(Job::Repair);
+        let repair = &mut self.state.open[at];
+        (repair.exhausted, repair.tag) = (true, Some(tag));
+        let (replica, extent) = (repair.replica, repair.extent);
+        let zeroes = Payload::new(extent, vec![0; extent.len() as usize].into());
+        self.store.mend(replica, extent, zeroes, None, tag);
+        self.turn.notify_one();
+    }
+
+    /// Requests the next corrupt block, or finishes the repair if none is left.
+    fn next_block(&mut self, at: usize) {
+        if let Some(extent) = self.state.open[at].rest.pop() {
+            let mut ask = self.others(self.state.open[at].replica);
+            let repair = &mut self.state.open[at];
+            ask.retain(|copy| !repair.doubtful.contains(copy));
+            (repair.extent, repair.ask, repair.exhausted) = (extent, ask, false);
+            return self.ask_next(at);
+        }
+        if self.state.open[at].lost {
+            return self.give_up(at);
+        }
+        let waiting = self.state.open.swap_remove(at).waiting;
+        for mut read in waiting {
+            read.chunks_repaired += 1;
+            self.actions.push(Action::Retry(read));
+        }
+    }
+
+    fn give_up(&mut self, at: usize) {
+        let Repair { replica, wanted, doubtful, waiting, .. } = self.state.open.swap_remove(at);
+        let segment = self.owned.get(&replica).map(|owned| owned.replica.segment());
+        let record = segment.and_then(|segment| self.records.get(&segment));
+        let has_left =
+            |copy: &ReplicaId| record.is_some_and(|r| r.former.iter().any(|f| f.replica == *copy));
+        let error = if segment.is_none() {
+            GONE
+        } else if !doubtful.is_empty() && doubtful.iter().all(has_left) {
+            self.counters.rotten_given_up.fetch_add(1, Relaxed);
+            ReadFailure::Away
+        } else if !doubtful.is_empty() {
+            tracing::warn!(%replica, ?wanted, ?doubtful, "some replicas did not answer; the next read retries the repair");
+            ReadFailure::Undecided
+        } else {
+            self.counters.rotten_given_up.fetch_add(1, Relaxed);
+            ReadFailure::Lost
+        };
+        self.actions.push(Action::Fail(waiting, error));
+    }
+
+    /// Handles a repair request or answer from another replica.
+    pub(in crate::shard) fn receive(&mut self, mend: Mend) {
+        let Mend { segment, from, to, extent, message } = mend;
+        match message {
+            MendMessage::Ask => {
+                let back = Mend { segment, from: to, to: from, extent, message };
+                self.serve_request(back);
+            }
+            MendMessage::Blocks { image, changed } => {
+                if image.verify(extent).is_ok() {
+                    self.take_blocks((to, from), extent, image, changed);
+                } else {
+                    tracing::warn!(%segment, %from, "repair data corrupted in transit");
+                }
+            }
+            MendMessage::Hole { upto } => self.take_hole((to, from), extent, upto),
+            MendMessage::Nothing => {
+                if let Some(at) = self.asking((to, from), extent) {
+                    self.ask_next(at);
+                }
+            }
+        }
+    }
+
+    /// Index of the repair in which `replica` is waiting for `extent` from `asked`.
+    fn asking(&self, (replica, asked): (ReplicaId, ReplicaId), extent: Extent) -> Option<usize> {
+        self.state.open.iter().position(|m| {
+            let to = m.asked.map(|(to, _)| to);
+            (m.replica, m.extent, to, m.tag) == (replica, extent, Some(asked), None)
+        })
+    }
+
+    fn take_blocks(
+        &mut self,
+        who: (ReplicaId, ReplicaId),
+        extent: Extent,
+        image: Payload,
+        of: Option<Sequence>,
+    ) {
+        let Some(at) = self.asking(who, extent) else { return };
+        let tag = self.jobs.start(Job::Repair);
+        self.state.open[at].tag = Some(tag);
+        self.store.mend(who.0, extent, image, of, tag);
+        self.turn.notify_one();
+    }
+
+    /// Handles an answer that the chunk is a hole as of `upto`. A hole has no last-change sequence, but
+    /// zeroes are correct if the local chunk has not changed after `upto`.
+    fn take_hole(&mut self, who: (ReplicaId, ReplicaId), extent: Extent, upto: Sequence) {
+        let Some(at) = self.asking(who, extent) else { return };
+        let committed = self.owned.get(&who.0).map(|owned| owned.replica.commit_point());
+        if committed.is_some_and(|committed| committed < upto) {
+            // The hole may come from an entry that is not yet applied locally.
+            self.state.open[at].doubtful.push(who.1);
+            return self.ask_next(at);
+        }
+        let changed = self.store.last_change(who.0, extent.chunks().start);
+        let zeroes = Payload::new(extent, vec![0; extent.len() as usize].into());
+        self.take_blocks(who, extent, zeroes, changed.filter(|changed| *changed <= upto));
+    }
+
+    /// Continues a repair after the store has verified a replacement.
+    pub(in crate::shard) fn verified(&mut self, tag: u64, outcome: &Mended) {
+        self.jobs.finish(tag);
+        let Some(at) = self.state.open.iter().position(|m| m.tag == Some(tag)) else { return };
+        self.counters.mended_blocks.fetch_add(outcome.right.into(), Relaxed);
+        let repair = &mut self.state.open[at];
+        repair.tag = None;
+        let (replica, extent) = (repair.replica, repair.extent);
+        if outcome.right > 0 {
+            tracing::warn!(%replica, ?extent, blocks = outcome.right, "repaired corrupt blocks");
+        }
+        if !outcome.wrong.is_empty() {
+            if !repair.exhausted {
+                return self.ask_next(at);
+            }
+            if extent.len() == BLOCK_BYTES {
+                if repair.doubtful.is_empty() {
+                    tracing::error!(%replica, ?extent, "no replica has intact data");
+                }
+                repair.lost = true;
+            } else {
+                let offset = |block: &u32| extent.offset() + u64::from(*block) * BLOCK_BYTES;
+                repair.rest = outcome.wrong.iter().map(offset).map(block).collect();
+            }
+        }
+        self.next_block(at);
+    }
+
+    fn serve_request(&mut self, back: Mend) {
+        let (replica, extent) = (back.from, back.extent);
+        let whole = self.owned.get(&replica).filter(|owned| !owned.replica.is_being_filled());
+        let Some(owned) = whole.filter(|_| extent.end() <= self.segment_bytes) else {
+            return self.send(back.with(MendMessage::Nothing));
+        };
+        if self.store.is_hole(replica, extent.chunks().start) {
+            let upto = owned.replica.commit_point();
+            return self.send(back.with(MendMessage::Hole { upto }));
+        }
+        if self.state.answers >= ANSWERS_MAX {
+            return;
+        }
+        self.state.answers += 1;
+        // Do not start a nested repair. A client read or the scrub will find any local corruption.
+        let changed = self.store.last_change(replica, extent.chunks().start);
+        let purpose = Purpose::Repair { back: Box::new(back), changed };
+        self.actions.push(Action::Read(ReadJob::new(replica, extent, purpose).once()));
+    }
+
+    /// Answers a remote repair request once the local read has finished.
+    pub(in crate::shard) fn answer(
+        &mut self,
+        back: Mend,
+        before: Option<Sequence>,
+        found: Option<Payload>,
+    ) {
+        self.state.answers -= 1;
+        let changed = self.store.last_change(back.from, back.extent.chunks().start);
+        let changed = changed.filter(|_| changed == before);
+        let message = match found {
+            Some(image) => MendMessage::Blocks { image, changed },
+            None => MendMessage::Nothing,
+        };
+        self.send(back.with(message));
+    }
+
+    /// Moves on from a replica that did not answer in time.
+    fn skip_silent(&mut self, at: usize) {
+        let repair = &mut self.state.open[at];
+        repair.doubtful.extend(repair.asked.take().map(|(silent, _)| silent));
+        self.ask_next(at);
+    }
+
+    fn send(&self, mend: Mend) {
+        if let Some(record) = self.records.get(&mend.segment) {
+            self.peers.send_repair(record, mend);
+        }
+    }
+
+    fn fail(&mut self, read: ReadJob, error: ReadFailure) {
+        self.actions.push(Action::Fail(vec![read], error));
+    }
+}
+
+impl Shard {
+    /// Runs one repair event, then starts, retries or fails the reads that it affects.
+    pub(in crate::shard) fn with_repair(&mut self, event: impl FnOnce(&mut RepairHandler<'_>)) {
+        let mut handler = RepairHandler {
+            now: self.now(),
+            state: &mut self.repair,
+            store: &mut self.store,
+            jobs: &mut self.jobs,
+            owned: &self.owned,
+            records: &self.records,
+            peers: &self.peers,
+            counters: &self.counters,
+            turn: &self.turn,
+            segment_bytes: self.segment_bytes,
+            actions: Vec::new(),
+        };
+        event(&mut handler);
+        for action in handler.actions {
+            match action {
+                Action::Read(read) => self.read(read),
+                Action::Retry(read) => self.read_again(read),
+                Action::Fail(reads, error) => {
+                    for read in reads {
+                        self.read_failed(read, &error);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Advances the repairs whose requests have timed out.
+    pub(in crate::shard) fn expire_repair_requests(&mut self) {
+        let now = self.now();
+        while let Some(at) = self.repair.timed_out(now) {
+            self.with_repair(|repair| repair.skip_silent(at));
+        }
+    }
+
+    /// Retries a read after repair. Fails it if the replica has since been removed or has begun to receive a
+    /// transfer.
+    fn read_again(&mut self, read: ReadJob) {
+        let whole =
+            self.owned.get(&read.replica).is_some_and(|owned| !owned.replica.is_being_filled());
+        if !whole {
+            return self.read_failed(read, &GONE);
+        }
+        self.read(read);
+    }
+}
+
+fn block(offset: u64) -> Extent {
+    Extent::new(offset, BLOCK_BYTES, SEGMENT_BYTES).expect("a block within a segment")
+}
+
+/// The blocks of `read` within its first chunk that has not been through repair.
+fn next_chunk(read: &ReadJob) -> Option<Extent> {
+    let blocks = read.extent.blocks();
+    let chunk = read.extent.chunks().nth(read.chunks_repaired)?;
+    let first = blocks.start.max(chunk * CHUNK_BLOCKS as u32);
+    let end = blocks.end.min((chunk + 1) * CHUNK_BLOCKS as u32);
+    let (at, len) = (u64::from(first) * BLOCK_BYTES, u64::from(end - first) * BLOCK_BYTES);
+    Extent::new(at, len, SEGMENT_BYTES).ok()
+}

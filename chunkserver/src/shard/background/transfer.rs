@@ -1,0 +1,188 @@
+//! Chunk transfer to learners. `replica::catchup` decides what to send; this module reads the chunks on the
+//! primary and stores them on the learner.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use tidewater_proto::{
+    entry::{Entry, Payload},
+    ids::{CopyId, Position, ReplicaId, Sequence},
+    peer::{Past, Room},
+};
+use tokio::sync::Notify;
+
+use crate::{
+    replica::{Event, FreezePoint, Time},
+    shard::{
+        Job, Jobs, Purpose, ReadJob, Shard, background::pace::Wanted, capacity::Space,
+        replicas::frozen,
+    },
+    store::{ChunkImage, ShardStore, chunk_extent},
+};
+
+/// The primary's plan for an incoming transfer.
+pub(in crate::shard) struct Incoming {
+    /// The primary's commit point when the transfer began.
+    pub(in crate::shard) at: Position,
+    /// Chunks allocated on the primary at that point.
+    pub(in crate::shard) live: BTreeSet<u32>,
+    /// The live chunks that will be sent.
+    pub(in crate::shard) follow: BTreeSet<u32>,
+}
+
+/// A shard's incoming transfers.
+#[derive(Default)]
+pub(in crate::shard) struct Transfers {
+    incoming: BTreeMap<ReplicaId, Incoming>,
+    /// Received chunks waiting for space, oldest first. Bounded by each transfer's send window.
+    pub(in crate::shard) unplaced: VecDeque<(ReplicaId, CopyId, ChunkImage)>,
+}
+
+impl Transfers {
+    /// Marks the chunks that `entry` changes as complete unless the transfer sends an image of them, so that
+    /// they can be destaged before the transfer ends.
+    pub(in crate::shard) fn mark_complete(
+        &self,
+        store: &mut ShardStore,
+        id: ReplicaId,
+        entry: &Entry<Payload>,
+    ) {
+        let incoming = self.incoming.get(&id);
+        let (Some(incoming), Some(extent)) = (incoming, entry.change.extent()) else { return };
+        for chunk in extent.chunks().filter(|chunk| !incoming.follow.contains(chunk)) {
+            store.mark_whole(id, chunk);
+        }
+    }
+
+    /// Drops the plan of a replica that the shard no longer runs.
+    pub(in crate::shard) fn forget(&mut self, id: ReplicaId) {
+        self.incoming.remove(&id);
+    }
+
+    /// Drops the replica's chunks that are waiting for space.
+    pub(in crate::shard) fn discard_chunks(&mut self, id: ReplicaId) {
+        self.unplaced.retain(|(replica, ..)| *replica != id);
+    }
+}
+
+/// Writes incoming transfers to the store.
+pub(in crate::shard) struct TransferHandler<'a> {
+    state: &'a mut Transfers,
+    store: &'a mut ShardStore,
+    space: &'a mut Space,
+    jobs: &'a mut Jobs,
+    turn: &'a Notify,
+    /// Whether chunk writes yield to client I/O.
+    low_priority: bool,
+}
+
+impl TransferHandler<'_> {
+    /// Starts a transfer into a replica that is complete up to `have`, replacing any earlier transfer.
+    pub(in crate::shard) fn begin(
+        &mut self,
+        id: ReplicaId,
+        have: Sequence,
+        own: Option<FreezePoint>,
+        incoming: Incoming,
+    ) {
+        let at = incoming.at.sequence;
+        // Include chunks hidden by newer zeroes: those zeroes may be discarded with a superseded transfer.
+        let mut gone = self.store.stored_chunks(id);
+        gone.retain(|chunk| !incoming.live.contains(chunk));
+        self.state.incoming.insert(id, incoming);
+        self.state.discard_chunks(id);
+        match own {
+            // Checkpoint here, so that the journal need not be retained back to the previous checkpoint.
+            Some(point) => self.store.begin_copy_at(frozen(id, point)),
+            None => self.store.begin_copy(id, have),
+        }
+        // Free the chunks that the primary has dropped before new entries write to them.
+        for chunk in gone {
+            let tag = self.jobs.start(Job::Taken { replica: id, copy: CopyId::NONE, chunk });
+            let hole = ChunkImage { chunk, changed: at, image: None };
+            self.store.put_chunk(id, hole, false, tag);
+        }
+        self.turn.notify_one();
+    }
+
+    /// Stores a received chunk, or queues it until there is space.
+    pub(in crate::shard) fn receive(&mut self, id: ReplicaId, copy: CopyId, image: ChunkImage) {
+        self.store.expect_chunk(id, image.chunk);
+        self.state.unplaced.push_back((id, copy, image));
+        self.place_chunks();
+    }
+
+    /// Stores the queued chunks for which there is space.
+    pub(in crate::shard) fn place_chunks(&mut self) {
+        for (id, copy, image) in std::mem::take(&mut self.state.unplaced) {
+            let chunk = image.chunk;
+            let new = image.image.is_some() && !self.store.holds(id, chunk);
+            if new && self.space.room() == Room::NONE {
+                self.state.unplaced.push_back((id, copy, image));
+                continue;
+            }
+            if new {
+                self.space.claim(id, chunk);
+            }
+            let tag = self.jobs.start(Job::Taken { replica: id, copy, chunk });
+            self.store.put_chunk(id, image, self.low_priority, tag);
+            self.turn.notify_one();
+        }
+    }
+
+    /// Persists that the replica is complete as of `at`.
+    pub(in crate::shard) fn end(&mut self, id: ReplicaId, at: Position, applied: Past) {
+        let tag = self.jobs.start(Job::Ended { replica: id, at });
+        let keep = self.chunks_kept(id);
+        self.store.end_copy(id, at, applied, keep, tag);
+        self.turn.notify_one();
+    }
+
+    /// Consumes the plan and returns the chunks to keep: those live at the start, and those written since.
+    fn chunks_kept(&mut self, id: ReplicaId) -> Option<BTreeSet<u32>> {
+        let Incoming { at, live, .. } = self.state.incoming.remove(&id)?;
+        let table = self.store.chunk_table(id);
+        let since = table.iter().filter(|(_, changed)| *changed > at.sequence).map(|(c, _)| *c);
+        Some(live.into_iter().chain(since).collect())
+    }
+}
+
+impl Shard {
+    pub(in crate::shard) fn transfer_handler(&mut self) -> TransferHandler<'_> {
+        TransferHandler {
+            low_priority: self.pace.has_clients(self.now()),
+            state: &mut self.transfers,
+            store: &mut self.store,
+            space: &mut self.space,
+            jobs: &mut self.jobs,
+            turn: &self.turn,
+        }
+    }
+
+    /// Lets waiting learners be sent more data, as far as the rebuild rate allows.
+    pub(in crate::shard) fn give_turns(&mut self) {
+        let now = self.now();
+        while let Some(Wanted { replica, learner }) = self.pace.take(now) {
+            self.step(replica, Event::Turn { learner });
+        }
+    }
+
+    /// Reads a chunk for a learner. A hole is answered immediately.
+    pub(in crate::shard) fn read_chunk(
+        &mut self,
+        replica: ReplicaId,
+        (learner, copy): (ReplicaId, CopyId),
+        (chunk, since): (u32, Option<Time>),
+    ) {
+        let extent = chunk_extent(chunk, self.segment_bytes).expect("a chunk lies in its segment");
+        let table = self.store.chunk_table(replica);
+        let changed = table.iter().find(|(c, _)| *c == chunk).map(|(_, s)| *s);
+        let Some(changed) = changed else {
+            let changed = self.owned.get(&replica).map(|o| o.replica.commit_point());
+            let changed = changed.unwrap_or_default();
+            self.step(replica, Event::CopyRead { learner, copy, chunk, changed, image: None });
+            return;
+        };
+        let purpose = Purpose::Learner { learner, copy, chunk, since, changed };
+        self.read(ReadJob::new(replica, extent, purpose));
+    }
+}

@@ -1,0 +1,6 @@
+//! Connections to clients and to the shards of other servers.
+
+pub(super) mod clients;
+pub(super) mod links;
+pub(super) mod outlet;
+pub(super) mod peers;
