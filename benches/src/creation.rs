@@ -1,4 +1,4 @@
-//! How long it takes to make a large volume: its segments are placed when they are first written to.
+//! Measures the time to create a large volume. Segments are placed lazily, on first write.
 
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,11 @@ const VOLUME_BYTES: u64 = 64 << 40;
 const REPLICAS: u32 = 3;
 const MOST: Duration = Duration::from_secs(1);
 
-/// Makes some, one after the other.
+/// Creates several volumes in sequence and reports the slowest.
 ///
 /// # Errors
 ///
-/// Where one is refused.
+/// Fails if a volume cannot be created.
 pub fn measure(cluster: &Cluster) -> anyhow::Result<Row> {
     let mut longest = Duration::ZERO;
     for number in 0..VOLUMES {
@@ -26,7 +26,7 @@ pub fn measure(cluster: &Cluster) -> anyhow::Result<Row> {
         longest = longest.max(begun.elapsed());
     }
     let row = Row::new(
-        format!("a volume of 64 TiB is made, the longest of {VOLUMES}"),
+        format!("a volume of 64 TiB is created, the slowest of {VOLUMES}"),
         format!("{} ms", longest.as_millis()),
     );
     let verdict = at_most(longest.as_secs_f64(), MOST.as_secs_f64());

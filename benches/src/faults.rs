@@ -1,5 +1,5 @@
-//! Kills under a small load: how long until I/O goes on, and how long nothing completes while the
-//! metadata cluster is hurt.
+//! Measures failover under a light load: the time until I/O resumes after a chunkserver is killed, and I/O
+//! stalls during metadata outages.
 
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
@@ -21,15 +21,15 @@ const REPLICAS: u32 = 3;
 /// Many small segments, so that every server leads some.
 const SEGMENT_BYTES: u64 = 64 << 20;
 const SEGMENTS: u32 = 16;
-/// No copy is replaced: every killed server comes back.
+/// Long enough to prevent rebuilds, because every killed server is restarted.
 const REPAIR_DELAY: Duration = Duration::from_hours(1);
-/// I/O that has not resumed by then will not.
+/// Time allowed for I/O to resume.
 const RESUME_LIMIT: Duration = Duration::from_secs(30);
-/// Every copy is whole again by then.
+/// Time allowed to regain full redundancy.
 const HEAL_LIMIT: Duration = Duration::from_mins(1);
-/// Time of the load alone, for comparison.
+/// Length of the fault-free baseline measurement.
 const QUIET: Duration = Duration::from_secs(10);
-/// Between two lines about a scenario, in kills.
+/// Number of kills between progress lines.
 const REPORT_EVERY: usize = 10;
 
 const PRIMARY_RESUMES_MS: f64 = 3_000.0;
@@ -41,7 +41,7 @@ pub struct Scene {
     cluster: Cluster,
     volume: u64,
     load: Load,
-    /// What the load completed since the last fault began.
+    /// Operations completed since the last fault began.
     seen: Vec<Done>,
 }
 
@@ -50,7 +50,7 @@ impl Scene {
     ///
     /// # Errors
     ///
-    /// Where a process, the volume or the load fails.
+    /// Fails if a process, the volume or the load fails.
     pub fn start(folder: Option<PathBuf>) -> anyhow::Result<Self> {
         let mut cluster = Cluster::start(ClusterSpec {
             chunkservers: 3,
@@ -67,11 +67,11 @@ impl Scene {
         Ok(Self { cluster, volume, load, seen: Vec::new() })
     }
 
-    /// Plays scenarios, each of `kills` deaths or one outage of `outage`; `tell` hears of the rows of each.
+    /// Runs each scenario with `kills` kills or one `outage`, passing its result rows to `tell`.
     ///
     /// # Errors
     ///
-    /// Where I/O does not resume, the cluster does not heal, or an operation of the load fails.
+    /// Fails if I/O does not resume, the cluster does not heal, or an operation of the load fails.
     pub fn play(
         mut self,
         scenarios: &[Scenario],
@@ -83,7 +83,7 @@ impl Scene {
             tell(self.one(scenario, kills, outage).with_context(|| scenario.to_string())?);
             Ok(())
         });
-        // An operation that failed is why the scenario did.
+        // Prefer the load's error, which is the root cause of a failed scenario.
         self.load.finish().and(played)
     }
 
@@ -99,7 +99,7 @@ impl Scene {
             Scenario::MetaLeader => self.kill_leaders(kills),
             Scenario::MetaOutage => self.kill_metas(outage),
             Scenario::Idle | Scenario::Memory | Scenario::SlowServer | Scenario::Rebuild => {
-                Err(anyhow!("{scenario} is no fault of this scene"))
+                Err(anyhow!("{scenario} is not a kill scenario"))
             }
         }
     }
@@ -113,10 +113,11 @@ impl Scene {
         Ok(Death { killed_us, gone_us: self.load.now_us() })
     }
 
-    /// Until every lane completes what was issued after the death; each one's time, microseconds.
+    /// Waits until every lane completes an operation issued after the kill. Returns the times in
+    /// microseconds.
     fn await_resumed(&mut self, lanes: &BTreeSet<Lane>, death: Death) -> anyhow::Result<Vec<u64>> {
         let (load, seen) = (&self.load, &mut self.seen);
-        self.cluster.await_condition("I/O to go on", RESUME_LIMIT, |_| {
+        self.cluster.await_condition("I/O to resume", RESUME_LIMIT, |_| {
             match load.take() {
                 Ok(done) => seen.extend(done),
                 Err(failed) => return Ok(Err(failed)),
@@ -125,7 +126,7 @@ impl Scene {
         })?
     }
 
-    /// Until every lane completes something issued from now on.
+    /// Waits until every lane completes a new operation.
     fn await_flow(&mut self) -> anyhow::Result<()> {
         let now_us = self.load.now_us();
         let lanes = (0..SEGMENTS).flat_map(lanes_of).collect();
@@ -164,11 +165,11 @@ impl Scene {
                 .judged(format!("{most_ms:.0} ms"), at_most(p99_ms, most_ms))
                 .beside(&probe.used_by(&self.cluster.pids())?),
             row(format!("{what}, the first operation"), &Spread::of(first)),
-            row(format!("all copies whole after the restart of a {role}"), &Spread::of(whole)),
+            row(format!("full redundancy after the restart of a {role}"), &Spread::of(whole)),
         ])
     }
 
-    /// A chunkserver that has this role in some segments, and the lanes of those.
+    /// Picks a chunkserver to kill, and the lanes of the segments in which it has `role`.
     fn victim(&self, role: Role) -> anyhow::Result<(Seat, BTreeSet<Lane>)> {
         let led = self.cluster.led(self.volume)?;
         let by_led = |(_, segments): &(&Seat, &Vec<u32>)| segments.len();
@@ -231,7 +232,7 @@ impl Scene {
         ])
     }
 
-    /// The load undisturbed.
+    /// Measures the fault-free baseline.
     fn quiet(&mut self) -> anyhow::Result<Vec<Row>> {
         let what = format!("of the load alone for {} s", QUIET.as_secs());
         self.seen = self.load.take()?;
@@ -274,7 +275,7 @@ fn gap_row(what: &str, spread: &Spread) -> Row {
         .judged(format!("{GAP_MS:.0} ms"), at_most(longest_ms, GAP_MS))
 }
 
-/// What the load felt of something that began at `from_us`.
+/// The impact on the load of an event that began at `from_us`.
 #[derive(Clone, Copy, Debug)]
 struct Felt {
     from_us: u64,
@@ -282,7 +283,7 @@ struct Felt {
     slowest: Done,
 }
 
-/// The slowest operations, and where and when the slowest of them was: a clue to what it waited for.
+/// Reports the slowest operations, with the segment and start time of the worst to help diagnose it.
 fn slow_row(what: &str, felt: &[Felt]) -> Row {
     let spread = Spread::of(felt.iter().map(|f| f.slowest.took_us()));
     let worst = felt.iter().max_by_key(|f| f.slowest.took_us());
@@ -295,7 +296,7 @@ fn slow_row(what: &str, felt: &[Felt]) -> Row {
     Row::new(format!("slowest operation {what}"), format!("{spread}{clue}"))
 }
 
-/// What a killed chunkserver is for the segments that are looked at.
+/// The killed chunkserver's role in the measured segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Primary,

@@ -1,4 +1,4 @@
-//! fio's jobs: run by `fio_table.py`, whose JSON is read back, and put together over the repeats.
+//! Runs fio jobs through `fio_table.py` and aggregates its JSON results over the repeats.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,13 +64,13 @@ struct Results {
 pub struct Job {
     /// Name in the job file.
     pub name: String,
-    /// Operations a second.
+    /// Operations per second.
     pub iops: f64,
     /// Slowest and fastest run.
     pub iops_range: (f64, f64),
-    /// 10^6 bytes a second.
+    /// 10^6 bytes per second.
     pub mbps: f64,
-    /// p50, p99 and p99.9 of reads and then of writes, microseconds; of those that there are.
+    /// p50, p99 and p99.9 in microseconds, for reads and then writes. An absent kind is omitted.
     pub latency_us: Vec<[f64; 3]>,
     /// CPU seconds of the servers for 1,000 operations.
     pub cpu_servers: f64,
@@ -78,17 +78,17 @@ pub struct Job {
     pub cpu_fio: f64,
     /// Busy cores of the machine.
     pub busy_cores: f64,
-    /// Of these, cores of neither fio nor servers.
+    /// Cores used by processes other than fio and the servers.
     pub others_cores: f64,
     /// Time taken by the hypervisor, of all cores' time; the worst run.
     pub steal_percent: f64,
-    /// Memory of all servers together at the end of a run, the most, MiB.
+    /// Highest total server memory at the end of a run, in MiB.
     pub memory_mib: f64,
     /// Highest memory of one watched process in any run, MiB.
     pub peak_mib: f64,
     /// KiB that the disk wrote for each write.
     pub disk_kib_per_write: Option<f64>,
-    /// Parts of the time of all cores, percent, by who had it: threads of servers, fio, others, nobody.
+    /// Percentage of total CPU time by consumer: server threads, fio, other processes and idle.
     pub time: Vec<(String, f64)>,
 }
 
@@ -99,11 +99,11 @@ impl Job {
     }
 }
 
-/// Puts runs together by job, in the order in which the jobs first ran.
+/// Parses and aggregates runs by job, in order of first appearance.
 ///
 /// # Errors
 ///
-/// What is not the JSON of `fio_table.py`.
+/// Fails if `json` is not output of `fio_table.py`.
 pub fn parse(json: &str) -> serde_json::Result<Vec<Job>> {
     let Results { runs } = serde_json::from_str(json)?;
     let mut names: Vec<&str> = Vec::new();
@@ -155,23 +155,23 @@ fn together(name: &str, runs: &[&Run]) -> Job {
 /// A call of `fio_table.py`.
 #[derive(Clone, Debug)]
 pub struct Call<'a> {
-    /// For its messages.
+    /// Label for progress messages.
     pub label: &'a str,
     /// A file of [`files`].
     pub jobs: &'a str,
-    /// Some of its jobs; all where empty.
+    /// The jobs to run, or empty for all.
     pub only: Vec<&'a str>,
     /// fio's options that name engine and target.
     pub engine: String,
     /// Runs of each job.
     pub repeat: u32,
-    /// Seconds of each run; as the file says where left out.
+    /// Duration of each run. Defaults to the job file's setting.
     pub seconds: Option<u64>,
-    /// Seconds that a run waits for the machine to be quiet, at most; 0: it does not look.
+    /// Maximum wait for an idle machine before each run. 0 skips the check.
     pub quiet_wait_seconds: u32,
     /// Servers whose CPU counts.
     pub servers: Vec<u32>,
-    /// Those of them whose highest memory is watched.
+    /// Process ids whose peak memory is tracked.
     pub watched: Vec<u32>,
 }
 
@@ -180,7 +180,7 @@ impl Call<'_> {
     ///
     /// # Errors
     ///
-    /// Where the script, fio or a job fails.
+    /// Fails if the script, fio or a job fails.
     pub fn run(&self, out: &Path) -> anyhow::Result<Vec<Job>> {
         let list = |pids: &[u32]| pids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
         let mut command = Command::new("python3");
@@ -202,18 +202,18 @@ impl Call<'_> {
     }
 }
 
-/// Runs a command whose table on standard output is not wanted. A signal to this process ends it, too.
+/// Runs a command with standard output discarded, and stops it if this process is interrupted.
 fn run(command: &mut Command) -> anyhow::Result<()> {
     let mut child = command.stdout(Stdio::null()).process_group(0).spawn()?;
     let ended = wait_until("fio", Duration::MAX, || match child.try_wait() {
         Ok(Some(status)) => Ok(Ok(status)),
-        Ok(None) => Err("it runs".to_owned()),
+        Ok(None) => Err("still running".to_owned()),
         Err(error) => Ok(Err(error)),
     });
     if ended.is_err() {
-        // fio ends its jobs itself, which have left the group.
+        // Send SIGTERM first, so that fio stops its jobs, which are outside the process group.
         for signal in [Signal::TERM, Signal::KILL] {
-            // Once it has ended there is nobody to tell.
+            // The group may already have exited.
             kill_process_group(Pid::from_child(&child), signal).ok();
             let until = Instant::now() + STOP_MAX;
             while child.try_wait()?.is_none() && Instant::now() < until {
@@ -226,7 +226,7 @@ fn run(command: &mut Command) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What the disk under `parent` does at best; the files for it are removed again.
+/// Measures the raw limits of the disk under `parent`, using temporary files.
 ///
 /// # Errors
 ///

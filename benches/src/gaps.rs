@@ -1,4 +1,4 @@
-//! What a fault did to a load, read off the times of its operations.
+//! Computes a fault's impact from operation timestamps.
 //!
 //! Times are microseconds since the load began.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, fmt};
 
 use hdrhistogram::Histogram;
 
-/// Longest time that is told apart, microseconds.
+/// Upper bound of the histogram, in microseconds.
 const TIME_US_MAX: u64 = 600_000_000;
 /// Significant digits of a time.
 const DIGITS: u8 = 3;
@@ -15,25 +15,25 @@ const DIGITS: u8 = 3;
 /// Operations of one kind on one segment, one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lane {
-    /// Position in the volume.
+    /// Index of the segment in the volume.
     pub segment: u32,
-    /// Writes, or reads.
+    /// Whether the lane writes rather than reads.
     pub writes: bool,
 }
 
 /// An operation that completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Done {
-    /// Where.
+    /// The lane that issued the operation.
     pub lane: Lane,
-    /// When it was asked for.
+    /// Submission time.
     pub issued_us: u64,
-    /// When it was answered.
+    /// Completion time.
     pub ended_us: u64,
 }
 
 impl Done {
-    /// From question to answer, microseconds.
+    /// Latency in microseconds.
     pub fn took_us(&self) -> u64 {
         self.ended_us - self.issued_us
     }
@@ -42,18 +42,18 @@ impl Done {
 /// A process's death.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Death {
-    /// SIGKILL was about to be sent.
+    /// Time just before SIGKILL was sent.
     pub killed_us: u64,
-    /// The process was gone. What was asked for before may have been answered by it.
+    /// Time by which the process had exited. It may have served earlier requests.
     pub gone_us: u64,
 }
 
-/// For each lane, how long after the SIGKILL the first of its operations completed that was issued
-/// when the process was gone, microseconds.
+/// For each lane, the microseconds from SIGKILL to the first completion of an operation issued after the
+/// process had exited.
 ///
 /// # Errors
 ///
-/// The lanes that have completed none.
+/// Returns the lanes that have not resumed yet.
 pub fn resumed(
     done: &[Done],
     lanes: &BTreeSet<Lane>,
@@ -85,12 +85,12 @@ pub fn slowest(done: &[Done], from_us: u64, to_us: u64) -> Option<Done> {
     open.max_by_key(|d| d.took_us()).copied()
 }
 
-/// How times are spread.
+/// A distribution of durations.
 #[derive(Clone, Debug)]
 pub struct Spread(Histogram<u64>);
 
 impl Spread {
-    /// Of microseconds.
+    /// Builds the distribution from durations in microseconds.
     pub fn of(times_us: impl IntoIterator<Item = u64>) -> Self {
         let mut histogram =
             Histogram::new_with_max(TIME_US_MAX, DIGITS).expect("constants are valid");
@@ -98,7 +98,7 @@ impl Spread {
         Self(histogram)
     }
 
-    /// Microseconds that a share of the times, up to 1, do not exceed.
+    /// The quantile `share` (0 to 1), in microseconds.
     pub fn at(&self, share: f64) -> u64 {
         self.0.value_at_quantile(share)
     }

@@ -1,4 +1,4 @@
-//! What processes cost that have nothing to do: a cluster with a full volume open and no I/O.
+//! Measures the CPU use of an idle cluster with a filled volume attached.
 
 use std::{collections::BTreeMap, thread, time::Duration};
 
@@ -6,9 +6,9 @@ use tidewater_cli::cluster::{Cluster, Seat};
 
 use crate::{machine::Probe, report::Row, targets::at_most};
 
-/// What earlier I/O left behind has been moved and compacted by then.
+/// Time allowed for destaging and compaction of earlier writes.
 const SETTLE_LIMIT: Duration = Duration::from_mins(1);
-/// A process is at rest that used less than this of one core.
+/// A process counts as settled below this percentage of one core.
 const REST_PERCENT: f64 = 5.0;
 /// Share of one core that an idle process may use.
 const MOST_PERCENT: f64 = 2.0;
@@ -18,7 +18,7 @@ const LOOK: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 ///
-/// Where a process ends.
+/// Fails if a process ends.
 pub fn measure(cluster: &mut Cluster, time: Duration) -> anyhow::Result<Row> {
     settle(cluster, SETTLE_LIMIT)?;
     let seats = cluster.running_by_pid();
@@ -27,11 +27,11 @@ pub fn measure(cluster: &mut Cluster, time: Duration) -> anyhow::Result<Row> {
     Ok(row.judged(format!("{MOST_PERCENT:.0} %"), at_most(percent, MOST_PERCENT)))
 }
 
-/// Until no process does more than a little, or for as long as `limit`; whether they came to rest.
+/// Waits up to `limit` for background work to finish, and returns whether it did.
 ///
 /// # Errors
 ///
-/// Where a process ends.
+/// Fails if a process ends.
 pub fn settle(cluster: &mut Cluster, limit: Duration) -> anyhow::Result<bool> {
     let seats = cluster.running_by_pid();
     for _ in 0..limit.as_secs() / LOOK.as_secs() {

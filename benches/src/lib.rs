@@ -2,20 +2,20 @@
 //! library, idle processes, memory, and kills under load. `make bench` runs them all; docs/results.md
 //! keeps what it printed.
 //!
-//! | module | noun |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`plan`] | pure: what a run measures |
-//! | [`scene`] | the cluster that is measured, and its volume, written in full |
-//! | [`fio`] | fio's jobs and the disk's limits |
-//! | [`library`] | a random mix through the client library |
-//! | [`idle`] | CPU of processes that have nothing to do |
-//! | [`creation`] | how long it takes to make a large volume |
-//! | [`load`], [`gaps`], [`faults`] | a small load; pure: what a fault did to it; kills under it |
-//! | [`slow`] | a chunkserver that is ten times slower than its peers |
-//! | [`rebuild`], [`loss`], [`windows`], [`plain`] | the loss of a chunkserver; its cluster; pure: what it did to a load; a plain copy |
-//! | [`scrape`] | counters of a process |
-//! | [`machine`] | CPU by process, work of others, steal |
-//! | [`targets`], [`report`], [`number`] | pure: what must be reached, and the tables |
+//! | [`plan`] | selection of benchmarks |
+//! | [`scene`] | the cluster under test and its prefilled volume |
+//! | [`fio`] | fio jobs and raw disk limits |
+//! | [`library`] | the same jobs through the client library |
+//! | [`idle`] | idle CPU use |
+//! | [`creation`] | volume creation time |
+//! | [`load`], [`gaps`], [`faults`] | failover under a light load |
+//! | [`slow`] | detection of a slow chunkserver |
+//! | [`rebuild`], [`loss`], [`windows`], [`plain`] | rebuild rate and its impact on clients |
+//! | [`scrape`] | Prometheus scraping |
+//! | [`machine`] | CPU, steal and memory accounting |
+//! | [`targets`], [`report`], [`number`] | targets and result tables |
 
 pub mod creation;
 pub mod faults;

@@ -20,30 +20,30 @@ use crate::{
     targets::{Unit, target},
 };
 
-/// Highest latency that is told apart, microseconds.
+/// Upper bound of the latency histogram, in microseconds.
 const LATENCY_US_MAX: u64 = 60_000_000;
 /// Significant digits of a latency.
 const LATENCY_DIGITS: u8 = 3;
 
-/// One job: what fio's job of the same name does.
+/// The library equivalent of the fio job with the same name.
 #[derive(Clone, Copy, Debug)]
 pub struct Mix {
     /// Its name in tables.
     pub name: &'static str,
-    /// Bytes of each request.
+    /// Size in bytes of each request.
     pub block_bytes: u32,
     /// Requests in flight.
     pub depth: usize,
     /// Share of reads.
     pub read_ratio: f64,
-    /// One request behind the other, rather than anywhere.
+    /// Whether offsets are sequential rather than random.
     pub sequential: bool,
-    /// It stays in the first bytes, which were read twice before: they fit the caches.
+    /// Whether the job stays in a small region that is read twice beforehand to warm the caches.
     pub hot: bool,
 }
 
 const HOT_BYTES: u64 = 128 << 20;
-/// Of what is read before a hot job begins.
+/// Request size for warming the caches.
 const WARM_BYTES: u32 = 1 << 20;
 
 const fn random(name: &'static str, block_bytes: u32, depth: usize, read_ratio: f64) -> Mix {
@@ -67,14 +67,14 @@ pub const MIXES: [Mix; 9] = [
     random("randwrite-128k-qd16", 128 << 10, 16, 0.0),
 ];
 
-/// What one run of a job did.
+/// Results of one run of a job.
 #[derive(Debug)]
 struct Run {
     operations: u64,
     /// Latency of each, microseconds.
     latency_us: Histogram<u64>,
     used: Used,
-    /// Of all servers together, at the end.
+    /// Total server memory at the end of the run.
     memory_mib: f64,
 }
 
@@ -84,7 +84,7 @@ impl Run {
     }
 }
 
-/// What a job did in all its runs.
+/// Results of all runs of a job.
 #[derive(Debug)]
 pub struct Figures {
     mix: Mix,
@@ -132,14 +132,14 @@ impl Figures {
     }
 }
 
-/// Where a mix runs.
+/// The cluster and volume that a job runs against.
 #[derive(Clone, Debug)]
 pub struct Place {
     /// Meta nodes.
     pub endpoints: Vec<String>,
     /// The volume.
     pub volume: &'static str,
-    /// The first bytes of it, which the mix stays in.
+    /// The job accesses only this many bytes at the start of the volume.
     pub span_bytes: u64,
     /// Processes whose CPU counts.
     pub servers: Vec<u32>,
@@ -203,11 +203,11 @@ fn histogram() -> Histogram<u64> {
     Histogram::new_with_max(LATENCY_US_MAX, LATENCY_DIGITS).expect("constants are valid")
 }
 
-/// Where a job's requests go.
+/// Generates a job's request offsets.
 struct Blocks {
     mix: Mix,
     count: u64,
-    /// Of a sequential job; its workers share it.
+    /// Next block of a sequential job, shared by its workers.
     next: Arc<AtomicU64>,
 }
 

@@ -19,17 +19,17 @@ use tokio::time::MissedTickBehavior;
 
 use crate::gaps::{Done, Lane};
 
-/// Between two operations of a lane. The processes use a part of one core.
+/// Interval between a lane's operations. Keeps the load below one core.
 const PACE: Duration = Duration::from_millis(10);
 /// Longer than any failover: an operation that fails ends the load.
 const IO_TIMEOUT: Duration = Duration::from_mins(1);
-/// Completions kept until they are taken: those of some minutes.
+/// Maximum number of uncollected completions, enough for several minutes.
 const KEPT_MAX: usize = 1 << 20;
 
 struct Shared {
     begun: Instant,
     stop: AtomicBool,
-    /// Locked by a lane for each completion, and by whoever takes them.
+    /// Completions not yet collected by `Load::take`.
     done: Mutex<Vec<Done>>,
 }
 
@@ -40,7 +40,7 @@ impl Shared {
 
     fn keep(&self, done: Done) -> anyhow::Result<()> {
         let mut kept = self.done.lock().expect("no panic while held");
-        ensure!(kept.len() < KEPT_MAX, "nobody took {KEPT_MAX} completions");
+        ensure!(kept.len() < KEPT_MAX, "{KEPT_MAX} completions were never collected");
         kept.push(done);
         Ok(())
     }
@@ -53,11 +53,11 @@ pub struct Load {
 }
 
 impl Load {
-    /// Opens the volume, writes once to each segment, and starts a thread that goes on.
+    /// Opens the volume, writes once to each segment, and starts the load thread.
     ///
     /// # Errors
     ///
-    /// Where the volume cannot be opened or written.
+    /// Fails if the volume cannot be opened or written.
     pub fn start(
         endpoints: &[String],
         volume: &str,
@@ -76,7 +76,7 @@ impl Load {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(async {
                 let volume = open(&endpoints, &volume, segments, segment_bytes).await?;
-                ready.send(()).context("nobody waits for the load")?;
+                ready.send(()).context("the thread that started the load has exited")?;
                 go(volume, theirs, segments, segment_bytes).await
             })
         };
@@ -92,17 +92,17 @@ impl Load {
         self.shared.now_us()
     }
 
-    /// What completed since the last call, in no order.
+    /// Takes the operations completed since the last call, in no particular order.
     ///
     /// # Errors
     ///
-    /// Where the load has ended.
+    /// Fails if the load has ended.
     pub fn take(&self) -> anyhow::Result<Vec<Done>> {
         ensure!(!self.thread.is_finished(), "an operation of the load failed");
         Ok(std::mem::take(&mut *self.shared.done.lock().expect("no panic while held")))
     }
 
-    /// Ends the load and gives the volume back.
+    /// Stops the load and detaches the volume.
     ///
     /// # Errors
     ///

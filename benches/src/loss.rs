@@ -1,5 +1,5 @@
-//! The cluster that loses a chunkserver: five of them, and a volume full of data in many small segments, so
-//! that those who are left all send and all take.
+//! The cluster for the rebuild benchmark: five chunkservers and many small full segments, so that every
+//! survivor both sends and receives.
 
 use std::{
     net::SocketAddr,
@@ -21,32 +21,32 @@ use crate::{
 };
 
 const VOLUME: &str = "rebuild";
-/// Each server has three fifths of these.
+/// Number of segments. Each server holds replicas of three fifths of them.
 const SEGMENTS: u64 = 32;
-/// Of one segment, all of it written.
+/// Size of a segment. Every segment is fully written.
 pub const SEGMENT_BYTES: u64 = 128 << 20;
 const VOLUME_BYTES: u64 = SEGMENTS * SEGMENT_BYTES;
 const REPLICAS: u32 = 3;
 const CHUNKSERVERS: usize = 5;
-/// Room for all copies, and for those that a lost server leaves behind until it has dropped them.
+/// Room for all replicas, including stale ones that a restarted server has yet to delete.
 const DEVICE_BYTES: u64 = 16 << 30;
 const JOURNAL_BYTES: u64 = 512 << 20;
-/// As short as can be: what is measured begins with the first byte.
+/// Kept short, because the measurement starts only with the first rebuilt byte.
 const REPAIR_DELAY: Duration = Duration::from_secs(1);
-/// A rebuild that has not begun, or not ended, by then will not.
+/// Time allowed for a rebuild to start.
 const BEGIN_LIMIT: Duration = Duration::from_secs(30);
 const END_LIMIT: Duration = Duration::from_mins(2);
-/// For writes to be moved from journals to their places, and for dropped copies to be gone.
+/// Time allowed for destaging and for deleting stale replicas.
 const SETTLE_LIMIT: Duration = Duration::from_secs(20);
-/// Between two samples while a load runs.
+/// Interval between samples while a load runs.
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 
-/// A chunkserver that is to be lost.
+/// The chunkserver to kill.
 #[derive(Clone, Copy, Debug)]
 pub struct Victim {
     /// The process.
     pub seat: Seat,
-    /// Copies of segments that it has.
+    /// Number of replicas that the server holds.
     pub copies: usize,
 }
 
@@ -59,12 +59,12 @@ pub struct Scene {
 }
 
 impl Scene {
-    /// Starts the cluster below `folder`, each shard of which fills learners at `limit` bytes a second or at
-    /// the default, and fills the volume.
+    /// Starts the cluster under `folder` and fills the volume. `limit` overrides the rebuild rate per shard,
+    /// in bytes/s.
     ///
     /// # Errors
     ///
-    /// Where a process, the volume or fio fails.
+    /// Fails if a process, the volume or fio fails.
     pub fn start(folder: Option<PathBuf>, limit: Option<u64>) -> anyhow::Result<Self> {
         let mut cluster = Cluster::start(ClusterSpec {
             chunkservers: CHUNKSERVERS,
@@ -80,7 +80,7 @@ impl Scene {
         let volume = cluster.create_volume(VOLUME, VOLUME_BYTES, REPLICAS, Durability::Sync)?.id;
         let gateway = cluster.add_gateway(&[ExportSpec::exclusive(VOLUME)])?;
         let mut scene = Self { cluster, gateway, volume, begun: Instant::now() };
-        // On a machine that stands still, servers that were just started count as dead, and nothing can be placed.
+        // On a stalled machine, new servers can be marked dead, which blocks placement.
         scene.settle()?;
         scene.fio("rebuild.fio", "fill", "", None).context("filling the volume")?;
         scene.settle()?;
@@ -96,7 +96,7 @@ impl Scene {
     ///
     /// # Errors
     ///
-    /// Where no meta node answers.
+    /// Fails if no meta node answers.
     pub fn segments(&self) -> anyhow::Result<Vec<Segment>> {
         Ok(self.cluster.segments(self.volume)?)
     }
@@ -105,7 +105,7 @@ impl Scene {
     ///
     /// # Errors
     ///
-    /// Where fio or a server fails.
+    /// Fails if fio or a server fails.
     pub fn fio(
         &self,
         jobs: &str,
@@ -130,7 +130,7 @@ impl Scene {
         ran.into_iter().next().ok_or_else(|| anyhow!("{job} did not run"))
     }
 
-    /// The same, with samples from before its first request to after its last.
+    /// Runs a fio job while sampling the server counters.
     ///
     /// # Errors
     ///
@@ -165,11 +165,11 @@ impl Scene {
         running.map(|seat| (seat, self.cluster.metrics_address(seat))).collect()
     }
 
-    /// Counters now.
+    /// Samples the counters of all running chunkservers.
     ///
     /// # Errors
     ///
-    /// Where a chunkserver does not tell.
+    /// Fails if a chunkserver's metrics cannot be scraped.
     pub fn sample(&self) -> anyhow::Result<Sample> {
         sample(&self.servers(), self.begun)
     }
@@ -178,7 +178,7 @@ impl Scene {
     ///
     /// # Errors
     ///
-    /// Where a process has ended.
+    /// Fails if a process has ended.
     pub fn settle(&mut self) -> anyhow::Result<()> {
         if !settle(&mut self.cluster, SETTLE_LIMIT)? {
             eprintln!("rebuild: processes are still at work after {SETTLE_LIMIT:?}");
@@ -188,11 +188,11 @@ impl Scene {
 
     // ---------- the loss ----------
 
-    /// The chunkserver with the most copies.
+    /// The chunkserver with the most replicas.
     ///
     /// # Errors
     ///
-    /// Where no meta node answers.
+    /// Fails if no meta node answers.
     pub fn victim(&self) -> anyhow::Result<Victim> {
         let segments = self.segments()?;
         let copies = |server| {
@@ -212,7 +212,7 @@ impl Scene {
     ///
     /// # Errors
     ///
-    /// Where no rebuild begins.
+    /// Fails if no rebuild begins.
     pub fn lose(&mut self, victim: Victim) -> anyhow::Result<Sample> {
         self.cluster.kill(victim.seat)?;
         let (servers, begun) = (self.servers(), self.begun);
@@ -227,30 +227,30 @@ impl Scene {
         })?)
     }
 
-    /// Whether some segment lacks a copy.
+    /// Whether some segment lacks a replica.
     ///
     /// # Errors
     ///
-    /// Where no meta node answers.
+    /// Fails if no meta node answers.
     pub fn lacks_copies(&self) -> anyhow::Result<bool> {
         Ok(self.segments()?.iter().any(|s| s.members.len() < s.replicas as usize))
     }
 
-    /// Waits until every segment has all its copies, and returns a sample of then.
+    /// Waits until every segment has all its replicas, and returns a sample of then.
     ///
     /// # Errors
     ///
-    /// Where that takes too long, or a process ends.
+    /// Fails if that takes too long, or a process ends.
     pub fn await_whole(&mut self) -> anyhow::Result<Sample> {
         self.cluster.await_full_redundancy(self.volume, END_LIMIT)?;
         self.sample()
     }
 
-    /// Starts a lost chunkserver again, as a spare: none of its copies is wanted any more.
+    /// Starts a lost chunkserver again, as a spare: none of its replicas is wanted any more.
     ///
     /// # Errors
     ///
-    /// Where it does not come up.
+    /// Fails if the server does not start.
     pub fn bring_back(&mut self, victim: Victim) -> anyhow::Result<()> {
         self.cluster.restart(victim.seat)?;
         self.settle()

@@ -1,4 +1,4 @@
-//! The machine and what it does beside the load: CPU by process, work of others, steal, memory.
+//! Resource accounting from `/proc`: CPU per process, unrelated load, steal and memory.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ struct Total {
     all: f64,
 }
 
-/// What ran for how long at one moment.
+/// A snapshot of CPU counters.
 #[derive(Debug)]
 pub struct Probe {
     at: Instant,
@@ -32,10 +32,10 @@ pub struct Probe {
     servers: BTreeMap<u32, f64>,
 }
 
-/// What ran between two moments.
+/// CPU use between two snapshots.
 #[derive(Clone, Debug)]
 pub struct Used {
-    /// Between the moments.
+    /// Elapsed time.
     pub time: Duration,
     /// CPU seconds of each server that ran all the time.
     pub servers: BTreeMap<u32, f64>,
@@ -43,18 +43,18 @@ pub struct Used {
     pub own: f64,
     /// Cores that were busy.
     pub busy_cores: f64,
-    /// Of these, with neither a server, nor a child that has ended, nor this process.
+    /// Cores used by anything other than this process and its children.
     pub others_cores: f64,
     /// Time taken by the hypervisor, of all cores' time.
     pub steal_percent: f64,
 }
 
 impl Probe {
-    /// Looks at the machine, at this process and at `servers`.
+    /// Takes a snapshot of the machine, this process and `servers`.
     ///
     /// # Errors
     ///
-    /// Where a server is gone.
+    /// Fails if a server is gone.
     pub fn now(servers: &[u32]) -> anyhow::Result<Self> {
         let total = total(&read(Path::new("/proc/stat"))?)?;
         let of = |&pid: &u32| Ok((pid, cpu(&read(Path::new(&format!("/proc/{pid}/stat")))?)?));
@@ -64,22 +64,22 @@ impl Probe {
         Ok(Self { at: Instant::now(), total, own, ended, servers })
     }
 
-    /// What ran since then.
+    /// CPU use since this snapshot.
     ///
     /// # Errors
     ///
-    /// Where a server is gone.
+    /// Fails if a server is gone.
     pub fn used(&self) -> anyhow::Result<Used> {
         let pids: Vec<_> = self.servers.keys().copied().collect();
         self.used_by(&pids)
     }
 
-    /// What ran since then, where `servers` are those that run now: children of this process, as
-    /// those were that ran then.
+    /// CPU use since this snapshot, given the current `servers`. Old and new servers must all be children of
+    /// this process.
     ///
     /// # Errors
     ///
-    /// Where a server is gone.
+    /// Fails if a server is gone.
     pub fn used_by(&self, servers: &[u32]) -> anyhow::Result<Used> {
         let now = Self::now(servers)?;
         let time = now.at - self.at;
@@ -103,7 +103,7 @@ impl Probe {
 }
 
 impl Probe {
-    /// CPU seconds of this process and of all that it started: what ends moves from `servers` to `ended`.
+    /// CPU seconds of this process and its children. An exited child's time moves from `servers` to `ended`.
     fn known(&self) -> f64 {
         self.own + self.ended + self.servers.values().sum::<f64>()
     }
@@ -116,11 +116,11 @@ impl Used {
     }
 }
 
-/// Resident memory of all of them.
+/// Total resident memory of the processes, in MiB.
 ///
 /// # Errors
 ///
-/// Where one is gone.
+/// Fails if a process has exited.
 pub fn memory_mib(pids: &[u32]) -> anyhow::Result<f64> {
     let of = |pid: &u32| {
         let text = read(Path::new(&format!("/proc/{pid}/status")))?;
@@ -161,7 +161,7 @@ fn cpu(text: &str) -> anyhow::Result<f64> {
     seconds_at(text, 11)
 }
 
-/// The same of its children that have ended and were waited for.
+/// User and system time of the process's reaped children.
 fn cpu_of_ended(text: &str) -> anyhow::Result<f64> {
     seconds_at(text, 13)
 }
@@ -173,7 +173,7 @@ fn seconds_at(text: &str, column: usize) -> anyhow::Result<f64> {
     Ok(ticks.iter().sum::<f64>() / TICKS_PER_SECOND)
 }
 
-/// What the figures were measured on, as rows of a table.
+/// Describes the hardware and software as table rows.
 pub fn described(folder: &Path) -> Vec<(&'static str, String)> {
     let said = |program: &str, args: &[&str]| {
         let output = Command::new(program).args(args).output().ok();

@@ -15,7 +15,7 @@ use tidewater_cli::cluster::{ClusterError, is_interrupted, stop_at_signal};
 /// Seconds of a run of a job, and of a quick one.
 const SECONDS: u64 = 20;
 const QUICK_SECONDS: u64 = 5;
-/// Seconds of a run of a limit, where it is quick.
+/// Duration of each raw disk job with `--quick`.
 const QUICK_LIMIT_SECONDS: u64 = 2;
 const REPEAT: u32 = 3;
 const KILLS: usize = 100;
@@ -29,18 +29,18 @@ const QUICK_SLOW: usize = 1;
 /// Pairs of windows, without and with a rebuild, of each load.
 const PAIRS: usize = 10;
 const QUICK_PAIRS: usize = 2;
-/// Seconds of such a window.
+/// Duration of each rebuild measurement window.
 const WINDOW_SECONDS: u64 = 2;
-/// How long idle processes are looked at.
+/// Duration of the idle measurement.
 const IDLE: Duration = Duration::from_secs(30);
 const QUICK_IDLE: Duration = Duration::from_secs(10);
-/// Between two looks for a signal.
+/// Interval between checks for an interrupt signal.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Measures a cluster of release binaries on this machine.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Folder below which data go; on the disk to be measured
+    /// Parent directory for data, on the disk to measure
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Seconds of each run of a job (default 20, quick 5)
@@ -62,7 +62,7 @@ struct Args {
     /// Leave out the disk's limits
     #[arg(long)]
     no_limits: bool,
-    /// Everything short, and without the sustained job: to see that it works
+    /// Smoke test: short runs and no sustained job
     #[arg(long)]
     quick: bool,
 }
@@ -88,7 +88,7 @@ fn main() -> anyhow::Result<()> {
     let parent = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     let mut report = Report { machine: machine::described(&parent), ..Report::default() };
     let measured = measure(&args, &plan, &parent, &mut report);
-    // What was measured before something failed is worth its print.
+    // Print partial results even after a failure.
     println!("{report}");
     measured
 }
@@ -127,7 +127,7 @@ fn kills(args: &Args, plan: &Plan, report: &mut Report) -> anyhow::Result<()> {
     scene.play(&plan.kills(), kills, outage, |rows| report.rows.extend(rows))
 }
 
-/// What is measured on a cluster with a full volume.
+/// Runs the benchmarks that need a filled volume.
 fn figures(args: &Args, plan: &Plan, report: &mut Report) -> anyhow::Result<()> {
     let mut scene = Scene::start(args.dir.clone())?;
     if plan.idle {
@@ -170,7 +170,7 @@ async fn interrupted() {
 mod tests {
     use super::*;
 
-    /// What the page gives `make bench`, command by command.
+    /// The arguments of each `make bench` command on the results page.
     fn shown() -> impl Iterator<Item = &'static str> {
         let page = include_str!("../../docs/results.md");
         let commands = page.lines().filter_map(|line| line.strip_prefix("make bench"));

@@ -16,12 +16,12 @@ use anyhow::{Context, ensure};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use rustix::fs::OFlags;
 
-/// Of each read and write.
+/// Size of each read and write.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Of memory that goes past the page cache; no disk asks for more.
+/// Buffer alignment for direct I/O.
 const ALIGN_BYTES: usize = 4096;
 
-/// A file to be copied, on the disk that is measured. Removed with what lies in its folder.
+/// A source file on the measured disk. It is removed together with its directory.
 #[derive(Debug)]
 pub struct Plain {
     from: PathBuf,
@@ -34,7 +34,7 @@ impl Plain {
     ///
     /// # Errors
     ///
-    /// Where the disk fails or is full.
+    /// Fails if the disk fails or is full.
     pub fn lay(folder: &Path, bytes: u64) -> anyhow::Result<Self> {
         ensure!(bytes > 0 && bytes.is_multiple_of(PIECE_BYTES), "{bytes} bytes to be copied");
         let plain = Self { from: folder.join("plain-from"), to: folder.join("plain-to"), bytes };
@@ -49,11 +49,11 @@ impl Plain {
         Ok(plain)
     }
 
-    /// Copies the file with so many pieces in flight; bytes a second, the sync included.
+    /// Copies the file at queue depth `depth`. Returns bytes/s, including the final sync.
     ///
     /// # Errors
     ///
-    /// Where the disk fails or is full.
+    /// Fails if the disk fails or is full.
     pub fn copy(&self, depth: usize) -> anyhow::Result<f64> {
         let begun = Instant::now();
         self.write(depth)?;
@@ -75,7 +75,7 @@ impl Plain {
         Ok(to.sync_all()?)
     }
 
-    /// Copies pieces that nobody else has taken.
+    /// Claims and copies pieces until none remain.
     fn carry(&self, from: &File, to: &File, next: &AtomicU64) -> io::Result<()> {
         let mut piece = Aligned::new();
         loop {
@@ -94,7 +94,7 @@ fn direct(path: &Path, options: &mut OpenOptions) -> anyhow::Result<File> {
     options.custom_flags(flag).open(path).with_context(|| path.display().to_string())
 }
 
-/// One piece, where the disk can reach it.
+/// A buffer aligned for direct I/O.
 struct Aligned {
     room: Vec<u8>,
     begin: usize,

@@ -1,4 +1,4 @@
-//! What a run measures.
+//! Selects the benchmarks to run.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::fmt;
@@ -13,7 +13,7 @@ const LIMITS: &str = "limits";
 const NBD: &str = "nbd";
 const LIBRARY: &str = "library";
 
-/// What is measured beside the speed of jobs.
+/// A benchmark other than a throughput job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scenario {
     /// CPU of processes that have nothing to do.
@@ -59,7 +59,7 @@ impl Scenario {
         }
     }
 
-    /// Whether something is killed or goes wrong.
+    /// Whether the scenario injects a fault.
     fn is_fault(self) -> bool {
         !matches!(self, Self::Idle | Self::Memory)
     }
@@ -71,15 +71,15 @@ impl fmt::Display for Scenario {
     }
 }
 
-/// A name that stands for nothing.
+/// An unknown benchmark name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("nothing is called {name:?}; there are {known}")]
+#[error("unknown benchmark {name:?}; choose from {known}")]
 pub struct UnknownName {
     name: String,
     known: String,
 }
 
-/// What a run measures, in order.
+/// The selected benchmarks, in execution order.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
     /// The disk's limits, before and after.
@@ -90,15 +90,15 @@ pub struct Plan {
     pub sustained: bool,
     /// Mixes through the client library.
     pub library: Vec<Mix>,
-    /// Whether idle processes are looked at.
+    /// Whether to measure idle CPU use.
     pub idle: bool,
     /// Faults.
     pub faults: Vec<Scenario>,
 }
 
 impl Plan {
-    /// All that `only` names, or everything where it names nothing; `quick` leaves out what takes
-    /// minutes unless it is named.
+    /// Selects the benchmarks in `only`, or all if it is empty. `quick` skips the sustained job unless it is
+    /// named.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! From the loss of a chunkserver to full redundancy: how fast beside a plain copy of as many bytes, what
-//! clients feel of it, and what they leave of its rate.
+//! Measures a rebuild after losing a chunkserver: its rate against a plain file copy, its effect on client
+//! latency, and its rate under client load.
 
 use std::{path::PathBuf, time::Instant};
 
@@ -16,46 +16,46 @@ use crate::{
     windows::{Pair, Sample, rate_option, ratio, ratio_in_words, taken, under_load},
 };
 
-/// What a chunkserver's shard sends at most unless told otherwise (docs/operations.md).
+/// Default rebuild rate limit per shard, in bytes/s. See `docs/reference/configuration.md`.
 const DEFAULT_LIMIT: u64 = 400 << 20;
-/// More than any disk here.
+/// A rate limit well above the disk's throughput.
 const RAISED_LIMIT: u64 = 4 << 30;
 /// A server that sent this share of its limit was held back by it.
 const BINDS: f64 = 0.9;
-/// Pieces in flight of the plain copies.
+/// Queue depths for the baseline file copy.
 const DEPTHS: [usize; 2] = [1, 4];
 
 const COPY_LEAST: f64 = 0.60;
 const P99_MOST: f64 = 1.5;
 const SHARE_LEAST: f64 = 0.20;
 
-/// Of the full rate of a load, in a window.
+/// Client load during a window, as a fraction of its unthrottled rate.
 const LOAD_SHARE: f64 = 0.4;
 const FULL_SECONDS: u64 = 4;
-/// fio's operations in its first moments do not count: what clients feel of the loss is over by then.
+/// Excludes fio's first operations, which would include the failover itself.
 const RAMP: &str = "--ramp_time=500ms";
-/// Position in a job's latencies.
+/// Index of p99 in a job's latency array.
 const P99: usize = 1;
-/// Losses of a server beyond the pairs that are asked for: a rebuild may end before a window does.
+/// Extra attempts allowed, because a rebuild may finish before a window does.
 const SPARE_LOSSES: usize = 4;
 
 /// A job that is held to a part of its rate, and the share of reads in it.
 const LOADS: [(&str, f64); 2] = [("randwrite-4k-qd32", 0.0), ("mixed7030-4k-qd32", 0.7)];
 
-/// How much of it is done.
+/// Number and length of the measurement windows.
 #[derive(Clone, Copy, Debug)]
 pub struct Extent {
     /// Pairs of windows of each load.
     pub pairs: usize,
-    /// Of each window.
+    /// Duration of each window.
     pub window_seconds: u64,
 }
 
-/// Measures all of it below `folder`; `tell` hears of the rows of each part.
+/// Runs all rebuild benchmarks under `folder`, passing each part's rows to `tell`.
 ///
 /// # Errors
 ///
-/// Where a process fails or a rebuild does not end.
+/// Fails if a process fails or a rebuild does not end.
 pub fn measure(
     folder: Option<&PathBuf>,
     extent: Extent,
@@ -77,16 +77,16 @@ pub fn measure(
 
 // ---------- idle clients ----------
 
-/// A rebuild with nothing beside it, and plain copies of as many bytes before and after it.
+/// A rebuild without client load, with baseline file copies of equal size before and after.
 #[derive(Debug)]
 struct Idle {
     limit: u64,
     victim: Victim,
     from: Sample,
     to: Sample,
-    /// Copies that each server has got.
+    /// Number of replicas that each server received.
     taken: Vec<usize>,
-    /// Bytes a second of the plain copies of each of [`DEPTHS`], before and after.
+    /// Bytes per second of the plain copies of each of [`DEPTHS`], before and after.
     plain: [[f64; 2]; 2],
     used: Used,
 }
@@ -108,12 +108,12 @@ fn without_clients(scene: &mut Scene, limit: u64) -> anyhow::Result<Idle> {
 }
 
 impl Idle {
-    /// Bytes a second.
+    /// Rebuild rate in bytes/s.
     fn rate(&self) -> f64 {
         self.to.rate_since(&self.from)
     }
 
-    /// The mean of before and after, of the depth that is faster.
+    /// Baseline copy rate: the mean of before and after, at the faster queue depth.
     fn plain(&self) -> f64 {
         let [before, after] = self.plain;
         let of = |depth: usize| f64::midpoint(before[depth], after[depth]);
@@ -144,7 +144,7 @@ impl Idle {
         vec![
             judged,
             Row::new(format!("{}: plain copy", self.name()), self.plain_in_words()),
-            Row::new(format!("{}: who sent and took", self.name()), self.servers_in_words()),
+            Row::new(format!("{}: sources and targets", self.name()), self.servers_in_words()),
             Row::new(format!("{}: CPU", self.name()), self.cpu_in_words()),
         ]
     }
@@ -185,20 +185,20 @@ impl Idle {
 
 // ---------- with clients ----------
 
-/// A load, and what its windows showed.
+/// A client load and its measurements.
 #[derive(Debug)]
 struct Load {
     name: &'static str,
-    /// Operations a second without a limit.
+    /// Operations per second without a limit.
     full_iops: f64,
     option: String,
     /// A series for each kind of operation: reads, then writes, of those that there are.
     pairs: Vec<Vec<Pair>>,
-    /// Bytes a second of the rebuild in each window with one.
+    /// Bytes per second of the rebuild in each window with one.
     rates: Vec<f64>,
-    /// Operations a second in these windows.
+    /// Operations per second in these windows.
     iops: Vec<f64>,
-    /// Windows that the rebuild did not outlast: they say nothing.
+    /// Number of windows discarded because the rebuild finished first.
     short: usize,
 }
 
@@ -209,7 +209,7 @@ impl Load {
         format!("{} p99 ratio {}, rebuild {rate} MB/s", self.name, ratios.join(" and "))
     }
 
-    /// Measures its full speed.
+    /// Measures the load's unthrottled rate and derives its throttle.
     fn new(scene: &Scene, (name, read_share): (&'static str, f64)) -> anyhow::Result<Self> {
         let full_iops = scene.fio("jobs.fio", name, "", Some(FULL_SECONDS))?.iops;
         let option = format!("{RAMP} {}", rate_option(full_iops * LOAD_SHARE, read_share));
@@ -268,7 +268,7 @@ fn share(rates: &[f64], whole: f64) -> f64 {
     if rates.is_empty() { f64::NAN } else { median(rates.iter().copied()) / whole }
 }
 
-/// Windows of each load without and with a rebuild in turn, a loss for each pair of each.
+/// Measures pairs of windows without and with a rebuild, killing a server in each round.
 fn with_clients(
     scene: &mut Scene,
     extent: Extent,
@@ -284,7 +284,7 @@ fn with_clients(
             break;
         }
         alone.extend(lose_under_load(scene, extent.window_seconds, &mut loads)?);
-        // None is always the first to meet a rebuild.
+        // Rotate, so that the same load does not always see the start of the rebuild.
         loads.rotate_left(1);
         let said: Vec<_> = loads.iter().map(Load::so_far).collect();
         let seconds = begun.elapsed().as_secs();
@@ -297,7 +297,7 @@ fn with_clients(
     Ok((loads, rows))
 }
 
-/// One window of each load, a loss, one more of each, and what is left of the rebuild; its rate then, if anything is left.
+/// Measures each load before and after killing a server. Returns the rate of the remaining rebuild, if any.
 fn lose_under_load(
     scene: &mut Scene,
     seconds: u64,

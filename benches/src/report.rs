@@ -13,10 +13,10 @@ use crate::{
 
 /// Memory of a chunkserver under load, MiB.
 const MEMORY_MOST_MIB: f64 = 512.0;
-/// Less of the cores' time is not worth a word.
+/// Consumers below this percentage of CPU time are omitted.
 const SHOWN_PERCENT: f64 = 1.0;
 
-/// A figure that is no job's speed.
+/// A result other than a job's throughput.
 #[derive(Clone, Debug)]
 pub struct Row {
     what: String,
@@ -31,13 +31,13 @@ impl Row {
         Self { what, measured, target: None, beside: "-".to_owned() }
     }
 
-    /// Against this target.
+    /// Adds a target and its verdict.
     #[must_use]
     pub fn judged(self, target: String, verdict: Verdict) -> Self {
         Self { target: Some((target, verdict)), ..self }
     }
 
-    /// With what else the machine did meanwhile.
+    /// Adds the unrelated load and steal time seen during the measurement.
     #[must_use]
     pub fn beside(self, used: &Used) -> Self {
         let beside = format!("{:.2}, {:.1} %", used.others_cores, used.steal_percent);
@@ -45,7 +45,7 @@ impl Row {
     }
 }
 
-/// What a run found; parts that were not measured are left out of the print.
+/// Benchmark results. Sections without measurements are not printed.
 #[derive(Debug, Default)]
 pub struct Report {
     /// Rows about the machine.
@@ -63,7 +63,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// The limit beside a job: the mean of before and after, in the job's unit.
+    /// The raw disk limit for a job: the mean of before and after, in the job's unit.
     fn limit(&self, target: &Target) -> Option<f64> {
         let found = [&self.before, &self.after].into_iter();
         let values: Vec<_> = found
@@ -86,7 +86,7 @@ impl Report {
         self.memory().into_iter().chain(self.rows.iter().cloned()).collect()
     }
 
-    /// Each figure that is not within its bar: what, measured, target, share.
+    /// Each missed target as name, measurement, target and ratio.
     fn missed(&self) -> Vec<[String; 4]> {
         let mut missed = Vec::new();
         for job in &self.nbd {
@@ -199,7 +199,7 @@ impl Report {
         )
     }
 
-    /// Of each job over NBD who had the cores, from the most on.
+    /// Prints the CPU consumers of each NBD job, largest first.
     fn print_time(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.nbd.iter().all(|job| job.time.is_empty()) {
             return Ok(());

@@ -41,7 +41,7 @@ impl Scene {
     ///
     /// # Errors
     ///
-    /// Where a process or the volume fails.
+    /// Fails if a process or the volume fails.
     pub fn start(folder: Option<PathBuf>) -> anyhow::Result<Self> {
         let spec = ClusterSpec {
             chunkservers: 3,
@@ -79,7 +79,7 @@ impl Scene {
     ///
     /// # Errors
     ///
-    /// Where fio or a server fails.
+    /// Fails if fio or a server fails.
     pub fn fio(
         &self,
         jobs: &str,
@@ -105,11 +105,11 @@ impl Scene {
         call.run(&self.cluster.folder().join("fio.json"))
     }
 
-    /// The place for mixes through the library, once the gateway has given the volume up.
+    /// Stops the gateway to release the volume, and returns the target for library jobs.
     ///
     /// # Errors
     ///
-    /// Where the gateway does not end cleanly.
+    /// Fails if the gateway does not end cleanly.
     pub fn library(&mut self) -> anyhow::Result<Place> {
         self.cluster.stop(self.gateway)?;
         Ok(Place {

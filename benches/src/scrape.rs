@@ -8,14 +8,14 @@ use std::{
 
 use anyhow::{Context, ensure};
 
-/// A process that lives answers within this time, however busy the machine is.
+/// Generous timeout for a scrape.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
 /// All metrics of the process that serves them at `address`.
 ///
 /// # Errors
 ///
-/// Where it does not answer, or not with metrics.
+/// Fails if the request fails or the status is not 200.
 pub fn metrics(address: SocketAddr) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect(address).with_context(|| format!("metrics {address}"))?;
     stream.set_read_timeout(Some(ANSWER_LIMIT))?;

@@ -1,5 +1,5 @@
-//! A chunkserver that becomes ten times slower than its peers: how long until nothing waits for it any more, and what
-//! clients feel then.
+//! Makes a chunkserver ten times slower than its peers, and measures the time to exclude it and the client
+//! latency afterwards.
 
 use std::{
     path::Path,
@@ -22,19 +22,19 @@ use crate::{
 
 const VOLUME: &str = "slow";
 const REPLICAS: u32 = 3;
-/// One more than copies and a spare, so that there is always a quick one.
+/// Three replicas and two spares, so that a fast spare is always available.
 const SERVERS: usize = 5;
 const SEGMENT_BYTES: u64 = 64 << 20;
 const SEGMENTS: u32 = 16;
-/// A copy is only replaced where its server is held to be slow.
+/// A replica is only replaced where its server is held to be slow.
 const REPAIR_DELAY: Duration = Duration::from_hours(1);
-/// How long a server must be fast again before it gets copies.
+/// How long a server must be fast again before it gets replicas.
 const HOLD: Duration = Duration::from_secs(2);
-/// A write to the slow disk takes longer by so many times what clients wait for a write.
+/// The added disk delay, as a multiple of the median client write latency.
 const SLOWER: u32 = 10;
-/// And by no less: below `slow-floor` no server counts as slow.
+/// Minimum delay, because a server below `slow-floor` never counts as slow.
 const DELAY_MIN: Duration = Duration::from_millis(6);
-/// How long clients are looked at, before and meanwhile.
+/// Length of each latency measurement.
 const WINDOW: Duration = Duration::from_secs(5);
 const LIMIT: Duration = Duration::from_mins(2);
 const NOTICED_MS: f64 = 5_000.0;
@@ -49,11 +49,11 @@ struct Scene {
     _folder: Folder,
 }
 
-/// Makes the server that leads the most slow, `times` times.
+/// Slows the server with the most primaries, repeating `times` times.
 ///
 /// # Errors
 ///
-/// Where disks cannot be mounted, a process or the load fails, or a slow server is never left out.
+/// Fails if disks cannot be mounted, a process or the load fails, or a slow server is never left out.
 pub fn measure(parent: Option<&Path>, times: usize) -> anyhow::Result<Vec<Row>> {
     let mut scene = Scene::start(parent)?;
     let (mut noticed, mut pairs) = (Vec::new(), Vec::new());
@@ -101,17 +101,17 @@ impl Scene {
         Ok(Self { load, volume, cluster, disks, _folder: folder })
     }
 
-    /// What completes from now on.
+    /// Collects the operations that complete in the next window.
     fn window(&self) -> anyhow::Result<Vec<Done>> {
         self.load.take()?;
         thread::sleep(WINDOW);
         self.load.take()
     }
 
-    /// How long it took until a slow server was left out, and what clients felt before and then.
+    /// Slows one server. Returns the time to exclude it and the client p99 before and after.
     fn slow_down(&mut self) -> anyhow::Result<(Duration, Pair)> {
         let before = self.window()?;
-        let seat = self.cluster.busiest(self.volume)?.context("nobody leads")?;
+        let seat = self.cluster.busiest(self.volume)?.context("no segment has a primary")?;
         let Seat::Chunkserver(number) = seat else { return Err(anyhow!("{seat} leads")) };
         let server = self.cluster.server(seat)?.address.context("no address")?.server;
         let writes = Spread::of(before.iter().filter(|d| d.lane.writes).map(Done::took_us));
@@ -131,7 +131,7 @@ impl Scene {
         let then = self.window()?;
         self.cluster.await_full_redundancy(self.volume, LIMIT)?;
         self.disks[number].lift(rule);
-        self.cluster.await_condition("it to be well again", LIMIT, |cluster| {
+        self.cluster.await_condition("the slow mark to clear", LIMIT, |cluster| {
             match cluster.server(seat) {
                 Ok(server) if !server.slow => Ok(()),
                 other => Err(format!("{other:?}")),

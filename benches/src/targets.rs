@@ -1,45 +1,45 @@
-//! What each job must reach, and the disk's limit that stands beside its figure.
+//! Performance targets of the jobs, and the raw disk limits they are compared with.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::fmt;
 
 use crate::number::shown;
 
-/// What a job's speed is counted in.
+/// Unit of a job's throughput.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
-    /// Operations a second.
+    /// Operations per second.
     Iops,
-    /// 10^6 bytes a second.
+    /// 10^6 bytes per second.
     MegabytesPerSecond,
 }
 
 /// How fast a job must be, in its [`Unit`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Bar {
-    /// This much.
+    /// A fixed minimum.
     Least(f64),
-    /// This much, or the share of the disk's limit where that is lower.
+    /// The lower of a fixed minimum and a fraction of the disk limit.
     LeastOrShare {
-        /// In the job's unit.
+        /// Fixed minimum, in the job's unit.
         least: f64,
-        /// Of the limit, up to 1.
+        /// Fraction of the disk limit, from 0 to 1.
         share: f64,
     },
     /// A share of the disk's limit.
     Share(f64),
 }
 
-/// One job and its bars.
+/// The targets of one job.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
     /// Name in `jobs.fio` or `sustained.fio`.
     pub job: &'static str,
-    /// Name in `limits.fio` of what the disk does at best when asked for the like.
+    /// Name of the comparable raw disk job in `limits.fio`.
     pub limit: &'static str,
-    /// Of its speed and of the limit.
+    /// Unit of the throughput and of the disk limit.
     pub unit: Unit,
-    /// Its speed.
+    /// Required throughput.
     pub bar: Bar,
     /// CPU seconds of servers and fio for 1,000 operations, at most.
     pub cpu_most: Option<f64>,
@@ -84,12 +84,12 @@ pub fn target(job: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.job == job)
 }
 
-/// Whether a figure is within its bar.
+/// Whether a measurement meets its target.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Verdict {
-    /// It is.
+    /// The target is met.
     Met,
-    /// It is this share of what is asked for.
+    /// The target is missed. Holds the ratio of measurement to target.
     Missed(f64),
     /// The limit that it is compared with was not measured.
     Open,
@@ -106,7 +106,7 @@ impl fmt::Display for Verdict {
 }
 
 impl Target {
-    /// What is asked for, given the disk's limit in the same unit.
+    /// The required throughput, given the disk limit in the same unit.
     pub fn wanted(&self, limit: Option<f64>) -> Option<f64> {
         match self.bar {
             Bar::Least(least) => Some(least),
@@ -117,7 +117,7 @@ impl Target {
         }
     }
 
-    /// Judges a speed.
+    /// Checks a speed.
     pub fn judge(&self, speed: f64, limit: Option<f64>) -> Verdict {
         match self.wanted(limit) {
             None => Verdict::Open,
@@ -125,18 +125,18 @@ impl Target {
         }
     }
 
-    /// Judges CPU seconds for 1,000 operations; nothing where the job has no such bar.
+    /// Checks CPU seconds for 1,000 operations; nothing where the job has no such bar.
     pub fn judge_cpu(&self, cpu: f64) -> Option<Verdict> {
         self.cpu_most.map(|most| at_most(cpu, most))
     }
 }
 
-/// Judges what must not be exceeded.
+/// Compares a value with an upper bound.
 pub fn at_most(value: f64, most: f64) -> Verdict {
     if value <= most { Verdict::Met } else { Verdict::Missed(value / most) }
 }
 
-/// Judges what must be reached.
+/// Compares a value with a lower bound.
 pub fn at_least(value: f64, least: f64) -> Verdict {
     if value >= least { Verdict::Met } else { Verdict::Missed(value / least) }
 }

@@ -1,5 +1,5 @@
-//! What clients feel of a rebuild and what they leave it: read off counters, and off windows of load, one
-//! without a rebuild and one with it in turn.
+//! Derives rebuild rates from server counters, and latency impact from paired windows without and with a
+//! rebuild.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ pub struct Sample {
     pub at_seconds: f64,
     /// Bytes that each running chunkserver has sent to learners.
     pub sent: BTreeMap<Seat, f64>,
-    /// Requests of clients that they have answered.
+    /// Total client requests served by the chunkservers.
     pub served: f64,
 }
 
@@ -30,14 +30,14 @@ impl Sample {
         both.collect()
     }
 
-    /// Bytes a second that all servers sent since `before`.
+    /// Bytes per second that all servers sent since `before`.
     pub fn rate_since(&self, before: &Self) -> f64 {
         let bytes: f64 = self.sent_since(before).values().sum();
         bytes / (self.at_seconds - before.at_seconds)
     }
 }
 
-/// The samples between which clients were served all the time; none where that was nowhere.
+/// The samples between the start and end of client load. Empty if there was no load.
 pub fn under_load(samples: &[Sample]) -> &[Sample] {
     let mut steps = samples.windows(2).map(|pair| pair[1].served > pair[0].served);
     let (Some(first), Some(last)) = (steps.clone().position(|up| up), steps.rposition(|up| up))
@@ -48,7 +48,7 @@ pub fn under_load(samples: &[Sample]) -> &[Sample] {
     samples.get(first + 1..=last).unwrap_or(&[])
 }
 
-/// How many copies each server has got that were in no set before.
+/// Number of new replicas on each server.
 pub fn taken(before: &[rpc::Segment], after: &[rpc::Segment]) -> BTreeMap<u64, usize> {
     let had: BTreeSet<_> = before.iter().flat_map(|s| &s.members).map(|m| m.replica).collect();
     let mut taken = BTreeMap::new();
@@ -63,9 +63,9 @@ pub fn taken(before: &[rpc::Segment], after: &[rpc::Segment]) -> BTreeMap<u64, u
 /// p99 of a load in two windows, one right after the other, microseconds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Pair {
-    /// Nothing else went on.
+    /// Baseline p99.
     pub without_us: f64,
-    /// A rebuild did, or a server was slow, all the time.
+    /// p99 during a rebuild or with a slow server.
     pub with_us: f64,
 }
 
@@ -80,7 +80,7 @@ pub fn ratio(pairs: &[Pair]) -> f64 {
     if pairs.is_empty() { f64::NAN } else { median(pairs.iter().map(Pair::ratio)) }
 }
 
-/// The same in words, with the least and the most.
+/// Formats the median ratio, its range and the median latencies.
 pub fn ratio_in_words(pairs: &[Pair]) -> String {
     let ratios = || pairs.iter().map(Pair::ratio);
     let (least, most) = (ratios().fold(f64::INFINITY, f64::min), ratios().fold(0.0, f64::max));

@@ -1,4 +1,4 @@
-//! Clients that are processes of their own, so that they can be killed and made to stand still.
+//! Clients that run as separate processes, so that the nemesis can kill and pause them.
 
 use std::{
     collections::BTreeMap,
@@ -15,20 +15,20 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::nemesis::Variables;
 
-/// Those of a run.
+/// The client processes of a run.
 #[derive(Default)]
 pub(crate) struct Clients {
-    /// File of the network namespace for some of those that reach the cluster by themselves.
+    /// Path of the network namespace for clients that connect to the cluster directly.
     namespace: Option<PathBuf>,
-    /// What those that reach the cluster by themselves have in their environment.
+    /// Environment variables for clients that connect to the cluster directly.
     variables: Variables,
     /// Answers of clients whose wall clock was wrong.
     wrong_times: AtomicU64,
-    /// A lock because whoever works through a client and the nemesis reach for it at any time.
+    /// Running processes, shared between workload threads and the nemesis.
     running: Mutex<BTreeMap<u64, Child>>,
 }
 
-/// One of them. It is killed when this is dropped.
+/// Handle to a client process. Dropping it kills the process.
 pub(crate) struct Client<'a> {
     all: &'a Clients,
     number: u64,
@@ -39,7 +39,8 @@ impl Clients {
         Self { namespace, variables, ..Self::default() }
     }
 
-    /// Begins the command of one that reaches the cluster by itself; `away` on the host that is for clients, if there is one.
+    /// Builds the command for a direct client. With `away`, it runs in the clients' namespace, if there is
+    /// one.
     pub(crate) fn command(&self, program: &Path, away: bool) -> Command {
         let mut command = match self.namespace.as_ref().filter(|_| away) {
             Some(namespace) => {
@@ -53,7 +54,7 @@ impl Clients {
         command
     }
 
-    /// Answers so far whose clients had another time than it was.
+    /// Number of replies so far that carried a wrong wall-clock time.
     pub(crate) fn wrong_times(&self) -> u64 {
         self.wrong_times.load(Ordering::Relaxed)
     }
@@ -62,7 +63,7 @@ impl Clients {
         self.running.lock().expect("no panic while held")
     }
 
-    /// Starts one; `take` gets what is to be had of the child before anybody else sees it.
+    /// Spawns a client. `take` can take the child's pipes before other threads see it.
     pub(crate) fn start<T>(
         &self,
         command: &mut Command,
@@ -76,7 +77,7 @@ impl Clients {
         Ok((Client { all: self, number }, taken))
     }
 
-    /// One that runs.
+    /// Applies `act` to the running client selected by `pick`, if any.
     fn one<T>(
         &self,
         pick: u64,
@@ -90,12 +91,12 @@ impl Clients {
         at.map(|at| act(alive[at])).transpose()
     }
 
-    /// SIGKILL to one; whoever works through it finds out. Gives how many there were to kill.
+    /// Sends SIGKILL to one client. Returns the number killed, 0 or 1.
     pub(crate) fn kill(&self, pick: u64) -> io::Result<u64> {
         Ok(u64::from(self.one(pick, Child::kill)?.is_some()))
     }
 
-    /// SIGSTOP to one. Gives its process id.
+    /// Sends SIGSTOP to one client and returns its process id.
     pub(crate) fn pause(&self, pick: u64) -> io::Result<Option<u32>> {
         self.one(pick, |child| {
             kill_process(Pid::from_child(child), Signal::STOP)?;
@@ -115,12 +116,12 @@ impl Clients {
 }
 
 impl Client<'_> {
-    /// It answered, and its wall clock was wrong.
+    /// Counts a reply that carried a wrong wall-clock time.
     pub(crate) fn note_wrong_time(&self) {
         self.all.wrong_times.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether it has ended, by whoever's hand.
+    /// Whether the process has exited or been killed.
     pub(crate) fn has_ended(&self) -> bool {
         let mut running = self.all.running();
         running.get_mut(&self.number).is_none_or(|child| !matches!(child.try_wait(), Ok(None)))
@@ -129,12 +130,12 @@ impl Client<'_> {
 
 impl Drop for Client<'_> {
     fn drop(&mut self) {
-        // Waited for without the lock: the nemesis may have to do something before it can go.
+        // Wait without holding the lock: the child may be unable to exit until the nemesis acts.
         let child = self.all.running().remove(&self.number);
         let ended =
             child.map_or(Ok(()), |mut child| child.kill().and_then(|()| child.wait()).map(drop));
         if let Err(error) = ended {
-            eprintln!("cannot end a client: {error}");
+            eprintln!("cannot kill a client: {error}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Programs of the system: run to their end, and what they printed.
+//! Runs external commands and captures their output.
 
 use std::{
     ffi::OsString,
@@ -12,43 +12,43 @@ use tidewater_cli::cluster::binary;
 /// Name of this program.
 const PROGRAM: &str = "tidewater-jepsen";
 
-/// Why a program did not do what it should.
+/// Failure of an external command.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
     /// A program is missing or could not be started.
     #[error("{program}: {source}")]
     Start {
-        /// Which.
+        /// Name of the program.
         program: String,
-        /// Why.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// A program refused.
+    /// The command exited unsuccessfully.
     #[error("{command}: {status}: {output}")]
     Failed {
-        /// With its arguments.
+        /// The full command line.
         command: String,
-        /// How it ended.
+        /// Exit status.
         status: ExitStatus,
-        /// What it said.
+        /// Captured standard error.
         output: String,
     },
 }
 
-/// This program, or the one that belongs to the tests.
+/// Path of the `tidewater-jepsen` binary, also when called from a test.
 pub(crate) fn own_program() -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe()?;
     let is_own = own.file_name().is_some_and(|name| name == PROGRAM);
     Ok(if is_own { own } else { binary()?.with_file_name(PROGRAM) })
 }
 
-/// Runs a program that has nothing to say.
+/// Runs a command and discards its output.
 pub(crate) fn run(command: &[&str]) -> Result<(), CommandError> {
     run_with_input(command, "").map(drop)
 }
 
-/// Runs a program; gives what it printed.
+/// Runs a command with `input` on standard input and returns its standard output.
 pub(crate) fn run_with_input(command: &[&str], input: &str) -> Result<String, CommandError> {
     let start = |source| CommandError::Start { program: command[0].to_owned(), source };
     let mut child = program(command)
@@ -57,7 +57,7 @@ pub(crate) fn run_with_input(command: &[&str], input: &str) -> Result<String, Co
         .stderr(Stdio::piped())
         .spawn()
         .map_err(start)?;
-    // Small enough for the pipe, and dropped at once: the program sees its end.
+    // The input fits the pipe buffer. Dropping the pipe signals end of file.
     let written = child.stdin.take().map_or(Ok(()), |mut pipe| pipe.write_all(input.as_bytes()));
     let output = child.wait_with_output().map_err(start)?;
     if output.status.success() {
@@ -71,14 +71,14 @@ pub(crate) fn run_with_input(command: &[&str], input: &str) -> Result<String, Co
     })
 }
 
-/// A program with its arguments, where everyone and administrators have theirs.
+/// Builds a command whose `PATH` includes the sbin directories.
 pub(crate) fn program(command: &[&str]) -> Command {
     let mut program = Command::new(command[0]);
     program.args(&command[1..]).env("PATH", path());
     program
 }
 
-/// Administrators' programs are not on everyone's path.
+/// `PATH` plus the sbin directories, which ordinary users often lack.
 fn path() -> OsString {
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     path.push(":/usr/sbin:/sbin");

@@ -1,4 +1,4 @@
-//! What a register holds: its value, spread over every sector so that a part of another write shows.
+//! Register encoding. Every sector repeats the value, so that torn writes are detected.
 //!
 //! A sector holds the value, its own number on the device, and bytes that follow from both and the
 //! seed. Sectors of zeroes were never written. Anything else is [`FOREIGN`]: torn, misplaced, or of
@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::{RegisterValue, UNWRITTEN};
 
-/// Bytes of a sector.
+/// Size in bytes of a sector.
 pub(crate) const SECTOR: usize = 512;
-/// What a read gives for bytes that no write put there.
+/// Value reported for data that no write produced.
 pub(crate) const FOREIGN: RegisterValue = -1;
 
-/// Where registers are on a device, and what their values look like there.
+/// Placement and encoding of registers on a device.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Layout {
     /// Seed of the run.
@@ -33,7 +33,7 @@ impl Layout {
         (self.base + register * self.stride) * SECTOR as u64
     }
 
-    /// Bytes of `span` registers, which lie one after the other where there are several.
+    /// Size in bytes of `span` contiguous registers.
     pub(crate) fn bytes(&self, span: u32) -> usize {
         debug_assert!(
             span == 1 || self.stride == self.sectors,
@@ -42,7 +42,7 @@ impl Layout {
         u64::from(span) as usize * self.sectors as usize * SECTOR
     }
 
-    /// What registers that all have `value` look like.
+    /// Encodes `value` into `span` registers starting at `register`.
     pub(crate) fn fill(&self, register: u64, span: u32, value: RegisterValue) -> Vec<u8> {
         let mut data = vec![0; self.bytes(span)];
         if value != UNWRITTEN {
@@ -54,7 +54,7 @@ impl Layout {
         data
     }
 
-    /// The value of each register in what was read.
+    /// Decodes the values in `data`, which starts at `register`.
     pub(crate) fn values(&self, register: u64, data: &[u8]) -> Vec<RegisterValue> {
         let first = self.base + register * self.stride;
         let sectors: Vec<_> = (first..)

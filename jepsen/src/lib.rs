@@ -1,38 +1,39 @@
 //! Fault testing: clusters of real processes under load and faults, and a verdict on what clients saw.
 //!
-//! | module | noun |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`history`] | every operation with its begin, end and outcome; as JSON lines, as EDN for Jepsen |
-//! | [`checker`] | a history judged against the invariants of `docs/invariants.md` |
-//! | [`workload`] | what clients do: registers of blocks and sectors, take-overs, a log |
-//! | [`nemesis`] | faults as a schedule drawn from a seed: of processes, network, disks and clocks |
-//! | [`disk`] | a file system below the processes that loses, breaks and delays what it is told to |
-//! | [`net`] | a network of namespaces for the processes, and the cuts in it |
-//! | [`run`](mod@run), [`report`] | one run from start to verdict; what is said of it |
-//! | [`matrix`](mod@matrix) | the standard runs |
-//! | `content`, `recorder` | what a register looks like on a disk; the history while it happens |
-//! | `clients`, `command` | clients that are processes of their own; programs of the system |
-//! | `finale` | what is looked at when all is healed: every copy, every meta node's state, every data folder |
-//! | `pulse`, `redundancy`, `reigns`, `memory` | changes of the metadata all the time; how many copies there are; who serves which epoch; what processes take |
+//! | [`history`] | recorded operations, as JSON lines or as EDN for Jepsen |
+//! | [`checker`] | checks a history against `docs/internals/invariants.md` |
+//! | [`workload`] | client workloads |
+//! | [`nemesis`] | seeded schedules of process, network, disk and clock faults |
+//! | [`disk`] | a FUSE file system that injects disk faults |
+//! | [`net`] | network namespaces and proxies that inject network faults |
+//! | [`run`](mod@run), [`report`] | a single run and its reports |
+//! | [`matrix`](mod@matrix) | the standard set of runs |
+//! | `content`, `recorder` | register encoding, history recording |
+//! | `clients`, `command` | client processes, external commands |
+//! | `final_checks`, `replicas` | inspection of replicas, meta nodes and data directories after healing |
+//! | `meta_load` | background metadata writes |
+//! | `redundancy`, `primary_history`, `memory` | observers of replica counts, primaries and peak memory |
 //!
-//! `tidewater-jepsen run --workload registers --nemesis kills --seconds 30 --seed 1` is the whole of it.
+//! Example: `tidewater-jepsen run --workload registers --nemesis kills --seconds 30 --seed 1`.
 
 pub mod checker;
 mod clients;
 mod command;
 mod content;
-mod copies;
 pub mod disk;
-mod finale;
+mod final_checks;
 pub mod history;
 pub mod matrix;
 mod memory;
+mod meta_load;
 pub mod nemesis;
 pub mod net;
-mod pulse;
+mod primary_history;
 mod recorder;
 mod redundancy;
-mod reigns;
+mod replicas;
 pub mod report;
 pub mod run;
 pub mod workload;

@@ -22,45 +22,45 @@ enum Args {
     Run(Run),
     /// Run all workloads under the standard faults, one after the other
     Matrix(Matrix),
-    /// Be a client of a run that can be killed
+    /// Run as a client subprocess of a test run
     #[command(hide = true)]
     Client,
 }
 
 #[derive(Debug, clap::Args)]
 struct Matrix {
-    /// How long, all together
+    /// Total duration of all runs
     #[arg(long, default_value_t = 1800)]
     seconds: u64,
-    /// That of the first run; each other has the next. Drawn and printed where left out
+    /// Seed of the first run, incremented for each later run. Default: random
     #[arg(long)]
     seed: Option<u64>,
-    /// Folder for the histories and reports; on a disk. Default: a new one below TMPDIR
+    /// Disk-backed directory for histories and reports. Default: a new one under TMPDIR
     #[arg(long)]
     dir: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
 struct Run {
-    /// What clients do
+    /// Client workload
     #[arg(long, value_enum, default_value = "registers")]
     workload: Workload,
-    /// What is done to the cluster
+    /// Faults to inject
     #[arg(long, value_enum, default_value = "kills")]
     nemesis: Nemesis,
-    /// How long
+    /// Duration of the run
     #[arg(long, default_value_t = 30)]
     seconds: u64,
-    /// Fixes the faults and what clients choose; drawn and printed where left out
+    /// Seed for faults and client operations. Default: random
     #[arg(long)]
     seed: Option<u64>,
-    /// Leave the processes' folders and logs behind whatever the verdict
+    /// Keep data directories and logs even if the run is valid
     #[arg(long)]
     keep: bool,
-    /// Put TCP proxies between processes, as is done where network namespaces are not allowed
+    /// Inject network faults with TCP proxies instead of network namespaces
     #[arg(long)]
     proxied: bool,
-    /// Folder for the history and the report; on a disk. Default: a new one below TMPDIR
+    /// Disk-backed directory for the history and report. Default: a new one under TMPDIR
     #[arg(long)]
     dir: Option<PathBuf>,
 }
@@ -99,7 +99,7 @@ fn run_matrix(args: Matrix) -> ExitCode {
 }
 
 fn run_one(args: Run) -> ExitCode {
-    // As one of many it ends with them.
+    // When started by `matrix`, exit together with the parent.
     follow_parent();
     let seed = args.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let fresh = || std::env::temp_dir().join(format!("tidewater-jepsen-{seed}"));

@@ -1,5 +1,5 @@
-//! The standard runs, one after the other, with one summary. Each is a process of its own: one that hangs, dies or takes
-//! all memory costs the others nothing.
+//! Executes the standard runs in sequence and summarises them. Each run is a separate process, so a hang,
+//! crash or memory exhaustion does not affect the others.
 
 use std::{
     collections::BTreeSet,
@@ -21,22 +21,22 @@ use crate::{
     workload::Workload,
 };
 
-/// What the standard runs have to show together.
+/// Minimum number of checked operations over all runs.
 const OPERATIONS_MIN: usize = 500_000;
-/// Of the operations, that set something, percent.
+/// Minimum percentage of operations that modify data.
 const CHANGES_MIN_PERCENT: usize = 50;
 const BLOCKS_MIN: usize = 1000;
 const FAULTS_MIN: usize = 300;
 const OF_A_KIND_MIN: usize = 10;
 const TOTAL_POWER_CUTS_MIN: usize = 10;
 const RACK_POWER_CUTS_MIN: usize = 5;
-/// Runs in which each checker has to have something to judge: one that never does finds nothing.
+/// Minimum number of runs in which each checker must reach a verdict.
 const JUDGED_MIN: usize = 2;
-/// What a run takes beyond its length at most: its start, healing, the last reads, and the search for an order.
+/// Time allowed beyond a run's length for start-up, healing, final reads and checking.
 const OVERTIME: Duration = Duration::from_mins(10);
-/// What a run printed, in its folder.
-const SAID_FILE: &str = "said.txt";
-/// What all runs came to, in the folder of them all.
+/// File in each run's directory that captures its output.
+const OUTPUT_FILE: &str = "said.txt";
+/// File in the top directory that holds the overall summary.
 const RESULTS_FILE: &str = "results.txt";
 
 /// Each run with its part of the time, per mille.
@@ -65,15 +65,15 @@ const RUNS: [(Workload, Nemesis, u32); 19] = [
 /// The standard runs.
 #[derive(Clone, Debug)]
 pub struct MatrixSpec {
-    /// Of all runs together, about.
+    /// Approximate total duration.
     pub length: Duration,
-    /// That of the first run; each other has the next.
+    /// Seed of the first run, incremented for each later run.
     pub seed: u64,
-    /// A folder in it for each run.
+    /// Output directory, with one subdirectory per run.
     pub folder: PathBuf,
 }
 
-/// One of them.
+/// One run of the matrix.
 struct Run {
     workload: Workload,
     nemesis: Nemesis,
@@ -82,7 +82,7 @@ struct Run {
     folder: PathBuf,
 }
 
-/// Runs all of them, tells `say` of each as it ends, and gives the verdict.
+/// Executes all runs, passes progress text to `say`, and returns the overall verdict.
 pub fn matrix(spec: &MatrixSpec, mut say: impl FnMut(&str)) -> Rank {
     let begun = Instant::now();
     let (mut sum, mut table, mut details) = (Tally::default(), HEAD.to_owned(), String::new());
@@ -123,14 +123,14 @@ pub fn matrix(spec: &MatrixSpec, mut say: impl FnMut(&str)) -> Rank {
     rank(&sum)
 }
 
-/// Of the table with a row for each run.
+/// Header of the results table.
 const HEAD: &str = "\
 | run | operations | faults | showed | verdict |
 | --- | ---: | ---: | ---: | --- |
 ";
 
 impl std::fmt::Display for Run {
-    /// As it is done again.
+    /// Formats the arguments that repeat this run.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (workload, nemesis) = (name(&self.workload), name(&self.nemesis));
         let seconds = self.length.as_secs();
@@ -143,12 +143,12 @@ impl std::fmt::Display for Run {
 }
 
 impl Run {
-    /// Runs it in a process of its own, to its end or until it has taken far too long.
+    /// Executes the run in a child process, which is killed on timeout.
     fn run(&self) -> anyhow::Result<Tally> {
         fs::create_dir_all(&self.folder)?;
-        // What an earlier run left in this folder must not count for one that fails.
+        // Truncate any stale tally, so that it cannot count for a failed run.
         File::create(self.folder.join(TALLY_FILE))?;
-        let said = self.folder.join(SAID_FILE);
+        let said = self.folder.join(OUTPUT_FILE);
         let (out, errors) = (File::create(&said)?, File::options().append(true).open(&said)?);
         let mut child = Command::new(own_program()?)
             .arg("run")
@@ -163,7 +163,7 @@ impl Run {
             .stderr(errors)
             .spawn()?;
         let ended = wait_until("a run to end", self.length + OVERTIME, || match child.try_wait() {
-            Ok(None) => Err("it runs".to_owned()),
+            Ok(None) => Err("still running".to_owned()),
             ended => Ok(ended),
         });
         if ended.is_err() {
@@ -171,12 +171,12 @@ impl Run {
             child.wait()?;
         }
         ended??;
-        read(&self.folder).context("it did not come to an end")
+        read(&self.folder).context("the run did not finish")
     }
 
-    /// What it printed.
+    /// The run's captured output.
     fn said(&self) -> String {
-        let said = fs::read(self.folder.join(SAID_FILE)).unwrap_or_default();
+        let said = fs::read(self.folder.join(OUTPUT_FILE)).unwrap_or_default();
         format!("\n{}", String::from_utf8_lossy(&said))
     }
 
@@ -191,13 +191,13 @@ fn read(folder: &Path) -> anyhow::Result<Tally> {
     Ok(serde_json::from_slice(&fs::read(folder.join(TALLY_FILE))?)?)
 }
 
-/// The worst verdict; unknown at best where the runs together show less than they have to.
+/// The worst verdict, and at best unknown if a coverage minimum was missed.
 fn rank(sum: &Tally) -> Rank {
     let worst = sum.rank.unwrap_or(Rank::Unknown);
     if totals(sum).iter().all(Total::is_reached) { worst } else { worst.max(Rank::Unknown) }
 }
 
-/// Every kind of fault that a run can do: also those that a short one did not come to.
+/// Every fault kind that the runs can inject, whether or not they got to it.
 fn kinds() -> BTreeSet<&'static str> {
     RUNS.iter().flat_map(|(_, nemesis, _)| nemesis.kinds(Reach::ALL)).collect()
 }
@@ -246,7 +246,7 @@ fn write_text(out: &mut String, sum: &Tally) -> std::fmt::Result {
     writeln!(out, "verdict      {}", rank(sum))
 }
 
-/// What the runs have to show together.
+/// A coverage count and its required minimum.
 struct Total {
     name: String,
     found: usize,
@@ -267,7 +267,7 @@ mod tests {
 
     use super::*;
 
-    /// Faults of one kind that showed.
+    /// Counts for one fault kind, of which `felt` had an observable effect.
     fn felt(felt: usize) -> BTreeMap<String, Faults> {
         let half =
             |upon: &str, felt| (upon.to_owned(), Faults { all: 40, felt, ..Faults::default() });

@@ -1,4 +1,4 @@
-//! The most memory that each process of a cluster takes, noted in the history at the end of a run.
+//! Records the peak memory of each cluster process in the history.
 
 use std::{
     collections::BTreeMap,
@@ -16,16 +16,16 @@ use crate::{
     recorder::Recorder,
 };
 
-/// Between two looks: what a process takes in the last moment before it is killed may be missed.
+/// Sampling interval. Growth just before a process is killed may be missed.
 const EVERY: Duration = Duration::from_millis(500);
 
-/// Looks until told to stop at all whose configuration is below `folder`.
+/// Samples every process whose config file is under `folder`, until `stop` is set.
 pub(crate) fn note(recorder: &Recorder, folder: &Path, stop: &AtomicBool) -> anyhow::Result<()> {
     let mut peaks: BTreeMap<String, u64> = BTreeMap::new();
     loop {
         let is_last = stop.load(Ordering::Relaxed);
         for process in fs::read_dir("/proc")?.flatten() {
-            // It may have ended meanwhile.
+            // The process may have exited since the listing.
             if let Some((server, kib)) = peak(&process.path(), folder) {
                 let highest = peaks.entry(server).or_default();
                 *highest = kib.max(*highest);
@@ -42,7 +42,7 @@ pub(crate) fn note(recorder: &Recorder, folder: &Path, stop: &AtomicBool) -> any
     Ok(())
 }
 
-/// The name of a process's configuration below `folder`, and the most memory it has had at any time, KiB (proc(5)).
+/// Returns the process's config name and peak resident memory in KiB, if its config is under `folder`.
 fn peak(process: &Path, folder: &Path) -> Option<(String, u64)> {
     let command = fs::read(process.join("cmdline")).ok()?;
     let mut arguments =

@@ -1,4 +1,4 @@
-//! Writes the history down while it happens, for many threads.
+//! Thread-safe recording of the history.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +15,8 @@ use crate::history::{Event, Kind, Op, Process, RegisterValue, Value, write_json}
 
 /// Events of one run; beyond it the run ends early. About a gigabyte of memory.
 const EVENTS_MAX: usize = 4_000_000;
-/// Values of a process: its number, shifted by this, and a counter. Fits 53 bits, as JSON wants.
+/// A written value is the process number shifted by this many bits, plus a counter. It fits JSON's 53-bit
+/// integers.
 const COUNTER_BITS: u32 = 24;
 
 /// The history of a run in the making. The lock orders events of all threads by time.
@@ -83,17 +84,22 @@ impl Recorder {
         self.state().events.len()
     }
 
-    /// Whether no more events should come.
+    /// Whether `condition` holds for the events recorded so far.
+    pub(crate) fn satisfies(&self, condition: impl Fn(&[Event]) -> bool) -> bool {
+        condition(&self.state().events)
+    }
+
+    /// Whether the history has reached its size limit.
     pub(crate) fn is_full(&self) -> bool {
         self.len() >= EVENTS_MAX
     }
 
-    /// A number that no process had.
+    /// Allocates an unused process number.
     fn new_process(&self) -> u64 {
         self.next_process.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The whole history.
+    /// Flushes the file and returns all events.
     ///
     /// # Errors
     ///
@@ -105,16 +111,16 @@ impl Recorder {
     }
 }
 
-/// A logical process: it has at most one operation in flight, and another number after one of unknown
-/// outcome.
-pub(crate) struct Voice<'a> {
+/// Records the operations of one logical process, one at a time. Takes a new process number after an
+/// operation of unknown outcome.
+pub(crate) struct ProcessLog<'a> {
     recorder: &'a Recorder,
     process: u64,
     counter: u64,
     pub(crate) session: Option<u64>,
 }
 
-/// An operation that was announced.
+/// An operation and its arguments.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) op: Op,
@@ -123,7 +129,7 @@ pub(crate) struct Call {
     pub(crate) value: Value,
 }
 
-impl<'a> Voice<'a> {
+impl<'a> ProcessLog<'a> {
     pub(crate) fn new(recorder: &'a Recorder, session: Option<u64>) -> Self {
         Self { recorder, process: recorder.new_process(), counter: 0, session }
     }
@@ -152,25 +158,25 @@ impl<'a> Voice<'a> {
         }
     }
 
-    /// An operation starts.
+    /// Records the start of an operation.
     pub(crate) fn invoke(&self, call: &Call) {
         self.recorder.put(self.event(Kind::Invoke, call));
     }
 
-    /// It took effect; a read found `found`.
+    /// Records success. `found` is the result of a read.
     pub(crate) fn ok(&self, call: &Call, found: Option<Value>) {
         let event = self.event(Kind::Ok, call);
         let value = found.unwrap_or_else(|| call.value.clone());
         self.recorder.put(Event { value, ..event });
     }
 
-    /// It did not take effect.
+    /// Records that the operation did not take effect.
     pub(crate) fn fail(&self, call: &Call, error: impl Into<String>) {
         let event = self.event(Kind::Fail, call);
         self.recorder.put(Event { error: Some(error.into()), ..event });
     }
 
-    /// Nobody knows whether it took effect.
+    /// Records an unknown outcome and switches to a new process number.
     pub(crate) fn info(&mut self, call: &Call, error: impl Into<String>) {
         let event = self.event(Kind::Info, call);
         self.recorder.put(Event { error: Some(error.into()), ..event });

@@ -1,4 +1,4 @@
-//! How many copies there are of how many there should be, noted in the history while a run goes on.
+//! Records the live and desired replica counts during a run.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -10,12 +10,12 @@ use tidewater_client::{Cluster, MetaError, rpc};
 
 use crate::{history::Op, recorder::Recorder};
 
-/// Between two looks.
+/// Sampling interval.
 const EVERY: Duration = Duration::from_millis(500);
-/// A metadata cluster that does not answer by then has no leader: there is nothing to note.
+/// Metadata timeout. The sample is skipped if no leader answers in time.
 const LIMIT: Duration = Duration::from_secs(1);
 
-/// Notes it until told to stop, whenever it has changed.
+/// Records every change of the replica counts until `stop` is set.
 pub(crate) fn note(
     recorder: &Recorder,
     endpoints: &[String],
@@ -25,7 +25,7 @@ pub(crate) fn note(
     let cluster = Cluster::builder().endpoints(endpoints).timeout(LIMIT).build()?;
     let mut last = None;
     loop {
-        // Once more after that: the last change may just have come.
+        // Sample once more after the stop, to catch the last change.
         let is_last = stop.load(Ordering::Relaxed);
         let found = runtime.block_on(copies(&cluster)).ok();
         if found.is_some() && found != last {
@@ -40,7 +40,7 @@ pub(crate) fn note(
     }
 }
 
-/// Copies of placed segments on servers that are alive, and those wanted.
+/// Returns the number of replicas on live servers and the desired number.
 async fn copies(cluster: &Cluster) -> Result<(u64, u64), MetaError> {
     let alive: Vec<_> = cluster.list_servers(rpc::Empty {}).await?.servers;
     let is_alive = |member: &&rpc::Member| {

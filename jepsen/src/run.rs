@@ -14,82 +14,82 @@ use tidewater_cli::cluster::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat}
 use crate::{
     checker::{Rank, Verdict, judge},
     clients::Clients,
-    finale,
+    final_checks,
     history::{Event, Op, Stage, write_edn},
-    memory,
+    memory, meta_load,
     nemesis::{
-        Bite, Clocks, Disks, Grounds, Hand, Nemesis, Network, Reach, TELLS_TIME, Users, bites,
-        plan, unfelt,
+        Bite, CLOCK_PROBE_FILTER, Clocks, Disks, FaultLayers, Injector, Nemesis, Network, Reach,
+        Users, bites, plan, unfelt,
     },
     net::{Net, Place, Proxies, can_cut},
-    pulse,
+    primary_history,
     recorder::Recorder,
-    redundancy, reigns, report,
-    workload::{Attachment, Gateway, IO_TIMEOUT, Scene, VOLUME, Workload},
+    redundancy, report,
+    workload::{Attachment, Gateway, IO_TIMEOUT, RunContext, VOLUME, Workload},
 };
 
-/// A copy that is missing for longer goes to another server, while faults go on.
+/// Time before a missing replica is rebuilt elsewhere. Short, so that repairs overlap faults.
 const REPAIR_DELAY: Duration = Duration::from_secs(2);
-/// How long a server that was slow must be fast before it gets copies again.
+/// How long a server that was slow must be fast before it gets replicas again.
 const SLOW_HOLD: Duration = Duration::from_secs(2);
-/// The cluster must be whole again this long after the last fault.
-const WHOLE_LIMIT: Duration = Duration::from_mins(2);
-/// The same where disks lie: what they have lost may never come back.
+/// Time allowed to regain full redundancy after the last fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(2);
+/// Shorter recovery timeout for disks that ignore syncs, as the cluster may never recover.
 const LOST_LIMIT: Duration = Duration::from_secs(8);
-/// What an operation may take beyond its own time, on a busy machine.
+/// Allowance on top of the I/O timeout for a busy machine.
 const SLACK: Duration = Duration::from_secs(15);
-/// Events after which clients are at work: faults begin then, and the run's length counts from there.
-const AT_WORK: usize = 100;
-/// By when they are, on a busy machine.
-const AT_WORK_LIMIT: Duration = Duration::from_mins(1);
+/// Number of events to record before the faults and the run's timer start.
+const WARM_UP_EVENTS: usize = 100;
+/// Time allowed for the warm-up.
+const WARM_UP_TIMEOUT: Duration = Duration::from_mins(1);
 /// Journal of each shard: the smallest, so that chunks are written to their slots and read from there all the time.
 const JOURNAL_BYTES: u64 = 24 << 20;
-/// Each shard's scrub, eight times as fast as by default: what rots is met while the fault lasts, also where clients do
-/// not read it.
+/// Scrub rate per shard: eight times the default, so that corruption in unread data is found during the
+/// fault.
 const SCRUB_BYTES_PER_SECOND: u64 = 64 << 20;
 /// Room on each device: the volumes are small.
 const DEVICE_BYTES: u64 = 2 << 30;
 
-/// What to run.
+/// Parameters of a run.
 #[derive(Clone, Debug)]
 pub struct RunSpec {
-    /// What clients do.
+    /// The client workload.
     pub workload: Workload,
-    /// What is done to the cluster.
+    /// The faults to inject.
     pub nemesis: Nemesis,
-    /// How long, about; the last fault may end a little earlier.
+    /// Approximate duration. The last fault may end slightly earlier.
     pub length: Duration,
     /// Fixes the schedule of faults, the values and the choices of each client; not the timing.
     pub seed: u64,
-    /// Folder for the history and the report, and for the cluster while it runs.
+    /// Directory for the history and the report, and for the cluster while it runs.
     pub folder: PathBuf,
-    /// Leave the cluster's folder there even if the run is valid.
+    /// Leave the cluster's directory there even if the run is valid.
     pub keep: bool,
-    /// Put TCP proxies between processes, as where there can be no network of the run's own.
+    /// Inject network faults with TCP proxies instead of network namespaces.
     pub proxied: bool,
 }
 
-/// What came of it.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Outcome {
-    /// By checker.
+    /// Each checker's name and verdict.
     pub verdicts: Vec<(&'static str, Verdict)>,
-    /// What the faults did.
+    /// The impact of each fault.
     pub bites: Vec<Bite>,
-    /// What went wrong with the cluster itself: processes that ended, conditions that never came.
+    /// Problems outside the checkers' scope, such as unexpected exits and timeouts.
     pub trouble: Vec<String>,
     /// Kinds of faults that this machine cannot do, and why.
     pub left_out: Option<LeftOut>,
-    /// Everything that happened.
+    /// The complete history.
     pub events: Vec<Event>,
 }
 
 /// Faults that were not possible.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeftOut {
-    /// Their kinds.
+    /// The skipped fault kinds.
     pub kinds: BTreeSet<&'static str>,
-    /// For people.
+    /// Human-readable reason.
     pub why: String,
 }
 
@@ -100,7 +100,7 @@ impl Outcome {
         if self.trouble.is_empty() { worst } else { worst.max(Rank::Unknown) }
     }
 
-    /// The verdict on the run: a kind of fault that never showed proves nothing either.
+    /// The overall verdict. At best unknown if some fault kind never had an observable effect.
     pub fn rank(&self) -> Rank {
         let judged = self.judged();
         if unfelt(&self.bites).is_empty() { judged } else { judged.max(Rank::Unknown) }
@@ -111,12 +111,26 @@ impl Outcome {
 ///
 /// # Errors
 ///
-/// Where the harness failed: nothing is known of the cluster then.
+/// Fails if the harness itself fails, which implies nothing about the cluster.
 pub fn run(spec: &RunSpec) -> anyhow::Result<Outcome> {
+    run_until(spec, Duration::ZERO, |_| true)
+}
+
+/// Like [`run`], but continues the load and the faults past `spec.length` until `is_enough` accepts the
+/// history, for at most `overtime`. Tests use this to reach an operation count on a machine of any speed.
+///
+/// # Errors
+///
+/// Fails if the harness itself fails. Using up the overtime is not an error.
+pub fn run_until(
+    spec: &RunSpec,
+    overtime: Duration,
+    is_enough: impl Fn(&[Event]) -> bool,
+) -> anyhow::Result<Outcome> {
     let (reach, left_out) = reach(spec);
     anyhow::ensure!(
         spec.nemesis.can_harm(reach),
-        "with this workload this nemesis has nothing to harm here: {reach:?}{}",
+        "this nemesis has no target under this workload on this machine: {reach:?}{}",
         left_out.map(|left_out| format!("; {}", left_out.why)).unwrap_or_default()
     );
     fs::create_dir_all(&spec.folder).with_context(|| spec.folder.display().to_string())?;
@@ -137,20 +151,20 @@ pub fn run(spec: &RunSpec) -> anyhow::Result<Outcome> {
     let clocks = spec.nemesis.needs_clocks().then(make_clocks).transpose().context("clocks")?;
     let mount = || Disks::mount(&spec.folder, servers(), spec.seed);
     let disks = spec.nemesis.needs_disks().then(mount).transpose().context("disks")?;
-    let grounds = Grounds {
+    let layers = FaultLayers {
         net: net.as_ref(),
         proxies: proxies.as_ref(),
         disks: disks.as_ref(),
         clocks: clocks.as_ref(),
     };
-    let mut cluster = start(spec, grounds)?;
+    let mut cluster = start(spec, layers)?;
     let recorder = Recorder::new(file);
-    let mut trouble = work(spec, reach, &mut cluster, grounds, &recorder)?;
+    let mut trouble = work(spec, reach, &mut cluster, layers, &recorder, overtime, is_enough)?;
     let events = recorder.finish()?;
     let verdicts = judge(&events, IO_TIMEOUT + SLACK);
     let bites = bites(&events);
     if bites.is_empty() && spec.nemesis != Nemesis::None {
-        trouble.push("there was no fault".to_owned());
+        trouble.push("no fault was injected".to_owned());
     }
     let outcome = Outcome { verdicts, bites, trouble, left_out, events };
     let is_kept = spec.keep || outcome.judged() != Rank::Valid;
@@ -165,7 +179,7 @@ pub fn run(spec: &RunSpec) -> anyhow::Result<Outcome> {
     Ok(outcome)
 }
 
-/// What there is to harm in a run, and what of it this machine does not allow.
+/// Determines the run's fault targets, and the fault kinds that this machine cannot inject.
 fn reach(spec: &RunSpec) -> (Reach, Option<LeftOut>) {
     let gateways = !spec.workload.exports().is_empty();
     let (clients, hosts_clients) = (spec.workload.has_clients(), spec.workload.hosts_clients());
@@ -185,7 +199,7 @@ fn reach(spec: &RunSpec) -> (Reach, Option<LeftOut>) {
 const METAS: usize = 3;
 const CHUNKSERVERS: usize = 4;
 const COPIES: u32 = 3;
-/// Shards of a server, at most: every other seed has so many, the others one.
+/// Maximum shards per server. Odd seeds use two, even seeds one.
 const SHARDS_MAX: u64 = 2;
 
 fn servers() -> impl Iterator<Item = Seat> {
@@ -197,14 +211,14 @@ fn seats(workload: Workload) -> impl Iterator<Item = Seat> {
     servers().chain((0..workload.exports().len()).map(Seat::Gateway))
 }
 
-/// What has a place in the network.
+/// The hosts of the run's network.
 fn places(workload: Workload) -> impl Iterator<Item = Place> {
     seats(workload).map(Place::from).chain(workload.hosts_clients().then_some(Place::Clients))
 }
 
 fn start(
     spec: &RunSpec,
-    Grounds { net, proxies, disks, clocks }: Grounds<'_>,
+    FaultLayers { net, proxies, disks, clocks }: FaultLayers<'_>,
 ) -> anyhow::Result<Cluster> {
     let variables = |clocks: &Clocks| {
         let of = |seat: Seat| (seat, clocks.variables(seat.into()));
@@ -227,7 +241,7 @@ fn start(
         relay: proxies.map(Proxies::relay),
         folders: disks.map(Disks::folders).unwrap_or_default(),
         variables: clocks.map(variables).unwrap_or_default(),
-        log_filter: format!("{},{TELLS_TIME}", rest.log_filter),
+        log_filter: format!("{},{CLOCK_PROBE_FILTER}", rest.log_filter),
         ..rest
     })?;
     let size = spec.workload.volume_bytes();
@@ -235,7 +249,7 @@ fn start(
     Ok(cluster)
 }
 
-/// The gateways of a workload; what they attach is in the history where there are registers to be fenced off from.
+/// Starts the workload's gateways. Their attaches are recorded only if they can fence register writes.
 fn add_gateways<'a>(
     workload: Workload,
     cluster: &mut Cluster,
@@ -251,20 +265,22 @@ fn add_gateways<'a>(
     exports.map(add).collect()
 }
 
-/// Load and faults, then peace, then the last looks. Gives what went wrong with the cluster.
+/// Runs the load under faults, heals the cluster and runs the final checks. Returns the problems encountered.
 fn work(
     spec: &RunSpec,
     reach: Reach,
     cluster: &mut Cluster,
-    grounds: Grounds<'_>,
+    layers: FaultLayers<'_>,
     recorder: &Recorder,
+    overtime: Duration,
+    is_enough: impl Fn(&[Event]) -> bool,
 ) -> anyhow::Result<Vec<String>> {
     let (stop, fenced) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let variables = grounds.clocks.map(|clocks| clocks.variables(Place::Clients));
-    let clients = Clients::new(grounds.net.and_then(Net::clients), variables.unwrap_or_default());
+    let variables = layers.clocks.map(|clocks| clocks.variables(Place::Clients));
+    let clients = Clients::new(layers.net.and_then(Net::clients), variables.unwrap_or_default());
     let (endpoints, folder) = (cluster.endpoints().to_vec(), cluster.folder().to_path_buf());
     let gateways = add_gateways(spec.workload, cluster, recorder)?;
-    let scene = Scene {
+    let context = RunContext {
         recorder,
         endpoints: &endpoints,
         gateways: &gateways,
@@ -274,86 +290,92 @@ fn work(
         stop: &stop,
         fenced: &fenced,
     };
-    let faults = plan(spec.nemesis, reach, spec.seed, spec.length);
+    let faults = plan(spec.nemesis, reach, spec.seed, spec.length + overtime);
     let contested = spec.workload.contests_gateway();
     let users = Users { gateways: &gateways, clients: &clients, contested };
-    let mut hand = Hand::new(cluster, grounds, users, recorder);
+    let mut injector = Injector::new(cluster, layers, users, recorder);
     let lies = spec.nemesis == Nemesis::LyingDisks;
     let (mut trouble, settled) = (Vec::new(), AtomicBool::new(false));
     let whole = std::thread::scope(|scope| {
-        let load = scope.spawn(|| spec.workload.run(&scene));
+        let load = scope.spawn(|| spec.workload.run(&context));
         let observers = [
             scope.spawn(|| redundancy::note(recorder, &endpoints, &settled)),
-            scope.spawn(|| reigns::note(recorder, &endpoints, &stop)),
+            scope.spawn(|| primary_history::note(recorder, &endpoints, &stop)),
             scope.spawn(|| memory::note(recorder, &folder, &settled)),
         ];
-        scope.spawn(|| pulse::beat(&endpoints, &stop));
-        if !wait(AT_WORK_LIMIT, || recorder.len() >= AT_WORK) {
-            trouble.push("clients did next to nothing".to_owned());
+        scope.spawn(|| meta_load::run(&endpoints, &stop));
+        if !wait(WARM_UP_TIMEOUT, || recorder.len() >= WARM_UP_EVENTS) {
+            trouble.push("clients completed too few operations to start the faults".to_owned());
         }
         if lies {
-            // Not before: what they had made until now stays, and is served without what came after it.
-            hand.lie();
+            // Start ignoring syncs only now, so that a power cut rolls back to a valid but stale state.
+            injector.lie();
         }
-        let until = Duration::from_nanos(recorder.now()) + spec.length;
-        let rest = || until.saturating_sub(Duration::from_nanos(recorder.now()));
-        let is_over = || load.is_finished() || rest().is_zero();
-        let harmed = hand.run(faults, is_over).err();
+        let now = || Duration::from_nanos(recorder.now());
+        let until = now() + spec.length;
+        let rest = || (until + overtime).saturating_sub(now());
+        let is_done = || now() >= until && recorder.satisfies(&is_enough);
+        let is_over = || load.is_finished() || rest().is_zero() || is_done();
+        let harmed = injector.run(faults, is_over).err();
         trouble.extend(harmed.map(|error| format!("under faults: {error}")));
         if trouble.is_empty() {
             wait(rest(), is_over);
         }
-        let healed = hand.heal().err();
+        let healed = injector.heal().err();
         trouble.extend(healed.map(|error| format!("while healing: {error}")));
-        // They go on until they are told to stop, unless all have lost the volume: what came after that showed nothing.
+        // Clients exit early only if all were fenced, in which case later faults tested nothing.
         if load.is_finished() && !recorder.is_full() {
             trouble.push("clients gave up before the end".to_owned());
         }
         recorder.nemesis(Op::Stage, Stage::Healed.name());
         stop.store(true, Ordering::Relaxed);
         let worked = load.join();
-        let whole = hand.await_whole(if lies { LOST_LIMIT } else { WHOLE_LIMIT });
+        let whole = injector.await_healthy(if lies { LOST_LIMIT } else { RECOVERY_TIMEOUT });
         settled.store(true, Ordering::Relaxed);
         for observer in observers {
             let seen = observer.join().map_err(|_| anyhow::anyhow!("an observer panicked"))?;
-            trouble.extend(seen.err().map(|error| format!("nobody watched: {error:#}")));
+            trouble.extend(seen.err().map(|error| format!("observer failed: {error:#}")));
         }
         worked.map_err(|_| anyhow::anyhow!("a client panicked"))??;
         anyhow::Ok(whole)
     })?;
-    // A volume of which every copy of a segment is lost opens for nobody.
+    // A volume cannot be opened if a segment has lost every replica.
     let opens = whole.is_ok() || !lies;
     match whole {
         Ok(()) => recorder.nemesis(Op::Stage, Stage::Healthy.name()),
-        Err(error) => trouble.push(format!("not whole again: {error}")),
+        Err(error) => trouble.push(format!("cluster did not recover: {error}")),
     }
     let fenced = fenced.load(Ordering::Relaxed);
     if fenced > 0 && !spec.workload.contends() {
-        trouble.push(format!("{fenced} clients lost the volume, which nobody took from them"));
+        trouble.push(format!("{fenced} clients were fenced although no takeover happened"));
     }
-    let damaged = hand.damaged;
+    let damaged = injector.damaged;
     if opens {
-        // What disks have lost that lie shows in any copy, and some may never lead.
+        // With ignored syncs, any replica shows the loss, and some may never become primary.
         let turns = if lies { 1 } else { COPIES };
-        let read = finale::read_every_copy(spec, cluster, &scene, turns).err();
+        let read = final_checks::read_every_replica(spec, cluster, &context, turns).err();
         trouble.extend(read.map(|error| format!("final reads: {error:#}")));
     }
-    trouble.extend(look_back(cluster, recorder, &damaged));
+    trouble.extend(inspect_servers(cluster, recorder, &damaged));
     Ok(trouble)
 }
 
-/// The last looks, even at a cluster that is not whole: what is lost shows. Gives what could not be looked at, and why.
-fn look_back(cluster: &mut Cluster, recorder: &Recorder, damaged: &BTreeSet<Seat>) -> Vec<String> {
+/// Inspects meta states, data directories and logs, even on an unhealthy cluster. Returns the failures.
+fn inspect_servers(
+    cluster: &mut Cluster,
+    recorder: &Recorder,
+    damaged: &BTreeSet<Seat>,
+) -> Vec<String> {
     let looks = [
-        ("states of meta nodes", finale::note_states(cluster, recorder)),
-        ("data folders", finale::note_stores(cluster, damaged, recorder)),
-        ("logs", finale::look_for_panics(cluster.folder())),
+        ("states of meta nodes", final_checks::note_states(cluster, recorder)),
+        ("data directories", final_checks::note_stores(cluster, damaged, recorder)),
+        ("logs", final_checks::look_for_panics(cluster.folder())),
     ];
     let failed = looks.into_iter().filter_map(|(what, result)| Some((what, result.err()?)));
     failed.map(|(what, error)| format!("{what}: {error:#}")).collect()
 }
 
-/// Waits for so long at most; says whether it was over before.
+/// Waits up to `time` for `is_over` and returns its final value.
 fn wait(time: Duration, is_over: impl Fn() -> bool) -> bool {
     let until = std::time::Instant::now() + time;
     while std::time::Instant::now() < until && !is_over() {

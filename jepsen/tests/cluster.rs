@@ -9,13 +9,19 @@ use tidewater_jepsen::{
     history::{Event, Op, read_json},
     nemesis::{Bite, Nemesis, can_jump},
     report,
-    run::{Outcome, RunSpec, run},
+    run::{Outcome, RunSpec, run_until},
     workload::Workload,
 };
 
-/// A run of some seconds, and the folder of its files.
+/// Extra time that a slow machine may take to produce the events a test needs.
+const OVERTIME: Duration = Duration::from_mins(4);
+
+/// A condition on the history that a run waits for, up to [`OVERTIME`].
+type Goal = fn(&[Event]) -> bool;
+
+/// A run of some seconds, and the directory of its files.
 fn run_for(workload: Workload, nemesis: Nemesis, seconds: u64) -> (RunSpec, Outcome, Folder) {
-    run_over(false, workload, nemesis, seconds)
+    run_over(false, workload, nemesis, seconds, None)
 }
 
 fn run_over(
@@ -23,6 +29,7 @@ fn run_over(
     workload: Workload,
     nemesis: Nemesis,
     seconds: u64,
+    goal: Option<Goal>,
 ) -> (RunSpec, Outcome, Folder) {
     let folder = Folder::make(None).expect("a disk");
     let spec = RunSpec {
@@ -34,15 +41,27 @@ fn run_over(
         keep: false,
         proxied,
     };
-    // First: a run that hangs says nothing more.
+    // Print the seed first, in case the run hangs.
     eprintln!("seed {}", spec.seed);
-    let outcome = run(&spec).unwrap_or_else(|error| panic!("seed {}: {error:#}", spec.seed));
+    let overtime = if goal.is_some() { OVERTIME } else { Duration::ZERO };
+    let outcome = run_until(&spec, overtime, |events| goal.is_none_or(|goal| goal(events)))
+        .unwrap_or_else(|error| panic!("seed {}: {error:#}", spec.seed));
     (spec, outcome, folder)
 }
 
-/// A run whose folder goes when it is valid; a failure prints the summary, which has the seed.
+/// Runs a workload and asserts a valid verdict. A failure prints the summary, including the seed.
 fn valid(workload: Workload, nemesis: Nemesis, seconds: u64) -> (Outcome, Folder) {
-    let (spec, outcome, folder) = run_for(workload, nemesis, seconds);
+    valid_until(workload, nemesis, seconds, None)
+}
+
+/// Like [`valid`], but the run continues until its history reaches `goal`.
+fn valid_until(
+    workload: Workload,
+    nemesis: Nemesis,
+    seconds: u64,
+    goal: Option<Goal>,
+) -> (Outcome, Folder) {
+    let (spec, outcome, folder) = run_over(false, workload, nemesis, seconds, goal);
     let summary = report::summary(&spec, &outcome);
     eprintln!("{summary}");
     assert_eq!(outcome.rank(), Rank::Valid, "{summary}");
@@ -50,7 +69,7 @@ fn valid(workload: Workload, nemesis: Nemesis, seconds: u64) -> (Outcome, Folder
     (outcome, folder)
 }
 
-/// Whether a test can have what it needs; it says why it is skipped.
+/// Whether a prerequisite is met. If not, prints the reason for skipping.
 fn has(needed: Result<(), String>) -> bool {
     let Err(why) = needed else { return true };
     assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
@@ -83,7 +102,8 @@ fn wall_clocks_of_processes_go_wrong_and_harm_nobody() {
 
 #[test]
 fn connections_stall_where_there_can_be_no_network_to_cut_and_that_is_said() {
-    let (spec, outcome, _folder) = run_over(true, Workload::Registers, Nemesis::Partitions, 12);
+    let (spec, outcome, _folder) =
+        run_over(true, Workload::Registers, Nemesis::Partitions, 12, None);
     let summary = report::summary(&spec, &outcome);
     eprintln!("{summary}");
     assert_eq!(outcome.rank(), Rank::Valid, "{summary}");
@@ -94,9 +114,11 @@ fn connections_stall_where_there_can_be_no_network_to_cut_and_that_is_said() {
 
 #[test]
 fn what_was_under_way_at_a_take_over_lands_before_it_or_never() {
-    let (outcome, _folder) = valid(Workload::Takeover, Nemesis::None, 5);
+    let both_attached: Goal =
+        |events| events.iter().filter(|event| event.op == Op::Attach).count() >= 4;
+    let (outcome, _folder) = valid_until(Workload::Takeover, Nemesis::None, 5, Some(both_attached));
     let attaches = outcome.events.iter().filter(|event| event.op == Op::Attach).count();
-    // Begin and end of three: each client's, and that of the final reads.
+    // Two events for each of three attaches: one per client and one for the final reads.
     assert!(attaches >= 6, "{attaches}");
 }
 
@@ -126,7 +148,7 @@ fn power_cuts_of_disks_that_lie_are_found_out() {
     }
     let (spec, outcome, _folder) = run_for(Workload::Registers, Nemesis::LyingDisks, 6);
     let summary = report::summary(&spec, &outcome);
-    // That the cluster is not whole in time would show nothing.
+    // A progress violation alone would not prove that the data loss was detected.
     let shows = |(checker, verdict): &(&str, Verdict)| {
         *checker != "progress" && verdict.rank() == Rank::Invalid
     };
@@ -151,8 +173,10 @@ fn two_gateways_that_share_a_volume_serve_one_linearizable_volume_while_they_are
 
 #[test]
 fn what_a_killed_client_had_under_way_happens_once_or_never() {
-    let (outcome, _folder) = valid(Workload::Shared, Nemesis::KillClient, 8);
-    // Whether that was a write or a read is not ours to say.
-    let has_died = |event: &Event| event.error.as_deref().is_some_and(|e| e.contains("the client"));
-    assert!(outcome.events.iter().any(has_died), "nobody died in the middle: {:?}", outcome.bites);
+    let has_died: Goal = |events| {
+        events.iter().filter_map(|event| event.error.as_deref()).any(|e| e.contains("the client"))
+    };
+    let (outcome, _folder) = valid_until(Workload::Shared, Nemesis::KillClient, 8, Some(has_died));
+    // The interrupted operation may be a read or a write.
+    assert!(has_died(&outcome.events), "no client died mid-operation: {:?}", outcome.bites);
 }

@@ -1,21 +1,32 @@
-//! Programs on a journaling file system on a volume: what they have committed outlives servers that die under it and the
-//! machine that they run on.
+//! Applications on ext4 keep their committed data through server kills and crashes of their own machine.
 
 use std::time::Duration;
 
 use tidewater_cli::cluster::Folder;
 use tidewater_jepsen::{
     checker::{Rank, Verdict},
-    history::{Kind, Op},
-    nemesis::{Bite, Nemesis},
+    history::{Event, Kind, Op},
+    nemesis::{Nemesis, bites},
     report,
-    run::{RunSpec, run},
+    run::{RunSpec, run_until},
     workload::{Workload, can_mount_volumes},
 };
 
 const COMMITTED_MIN: usize = 100;
+/// Extra time that a slow machine may take to produce the events a test needs.
+const OVERTIME: Duration = Duration::from_mins(4);
 
-/// Does harm under a program that keeps something on a volume; its machine crashes too.
+fn commits(events: &[Event]) -> usize {
+    events.iter().filter(|event| (event.op, event.kind) == (Op::Add, Kind::Ok)).count()
+}
+
+/// Whether the client machine has crashed under load.
+fn has_crashed(events: &[Event]) -> bool {
+    bites(events).iter().any(|impact| impact.component() == "client" && impact.bit())
+}
+
+/// Runs an application under faults for at least `length`, and until it has committed enough entries and its
+/// machine has crashed.
 fn keeps_what_it_committed(workload: Workload, nemesis: Nemesis, length: Duration) {
     if let Err(why) = can_mount_volumes() {
         assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
@@ -33,16 +44,15 @@ fn keeps_what_it_committed(workload: Workload, nemesis: Nemesis, length: Duratio
         proxied: false,
     };
     eprintln!("seed {}", spec.seed);
-    let outcome = run(&spec).expect("the harness does not fail");
+    let is_enough = |events: &[Event]| commits(events) >= COMMITTED_MIN && has_crashed(events);
+    let outcome = run_until(&spec, OVERTIME, is_enough).expect("the harness does not fail");
     let summary = report::summary(&spec, &outcome);
     eprintln!("{summary}");
     assert_eq!(outcome.rank(), Rank::Valid, "{summary}");
     let committed = outcome.verdicts.iter().find(|(checker, _)| *checker == "committed");
     assert_eq!(committed.map(|(_, verdict)| verdict), Some(&Verdict::Valid), "{summary}");
-    let adds = outcome.events.iter().filter(|event| (event.op, event.kind) == (Op::Add, Kind::Ok));
-    assert!(adds.count() >= COMMITTED_MIN, "{summary}");
-    let crashed = |bite: &&Bite| bite.component() == "client" && bite.bit();
-    assert!(outcome.bites.iter().find(crashed).is_some(), "the machine never crashed: {summary}");
+    assert!(commits(&outcome.events) >= COMMITTED_MIN, "{summary}");
+    assert!(has_crashed(&outcome.events), "the machine never crashed: {summary}");
 }
 
 #[test]

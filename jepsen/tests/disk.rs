@@ -17,13 +17,13 @@ use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Keep, Rule, can_
 const SECTOR: usize = 512;
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// A disk below a folder that goes with it.
+/// A faulty disk in a temporary directory.
 struct Scene {
     disk: FaultyDisk,
     folder: TempDir,
 }
 
-/// A mounted disk; a test that needs one says why it is skipped.
+/// Mounts a disk, or prints the reason for skipping the test.
 fn scene() -> Option<Scene> {
     if let Err(why) = can_mount() {
         assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
@@ -54,7 +54,7 @@ impl Scene {
     }
 }
 
-/// Runs `dd`, which writes 64 KiB of zeroes' complement to `path`.
+/// Writes 64 KiB of `x` to `path` with `dd` and the options `how`.
 fn dd(path: &Path, how: &[&str]) {
     let script = format!(
         "tr '\\0' 'x' </dev/zero | dd of={} bs=4096 count=16 iflag=fullblock {}",
@@ -230,7 +230,7 @@ fn a_slow_disk_answers_late_and_a_hung_one_when_it_is_let_go() {
     assert!(begun.elapsed() >= late);
     scene.disk.lift(rule);
     let rule = scene.rule(Access::Sync, Effect::Hang);
-    // Another program: one that waits for itself could never end.
+    // Use a child process, because waiting on our own held reply would deadlock.
     let path = scene.path("d0/slots");
     let mut program = Command::new("sync").arg(&path).spawn().expect("sync runs");
     let is_held = || if scene.disk.held() == 1 { Ok(()) } else { Err(String::new()) };

@@ -1,4 +1,4 @@
-//! The planted bugs of `jepsen/mutants` still fit the sources. What they do is `make mutants`.
+//! Checks that the patches in `jepsen/mutants` still apply. `make mutants` runs them.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ fn patches() -> Vec<PathBuf> {
     paths.filter(|path| path.extension().is_some_and(|end| end == "patch")).collect()
 }
 
-/// All sources below a folder.
+/// All sources below a directory.
 fn sources(folder: &Path) -> String {
     let entries = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry"));
     let text = entries.map(|entry| match entry.path() {

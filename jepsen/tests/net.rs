@@ -30,14 +30,14 @@ fn is_possible() -> bool {
     false
 }
 
-/// Who can answer has answered by then, however busy the machine is.
+/// Generous timeout for an expected reply.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 /// How long an answer is waited for that must not come.
 const SILENCE: Duration = Duration::from_secs(1);
 /// A port on which nobody listens.
 const CLOSED: u16 = 9;
 
-/// Does `work` in the namespace of a place.
+/// Runs `work` in the network namespace of `seat`.
 fn within<T: Send>(net: &Net, seat: Seat, work: impl FnOnce() -> T + Send) -> T {
     let hosts = net.hosts();
     let path = hosts[&seat].namespace.as_ref().expect("in a namespace");
@@ -47,11 +47,11 @@ fn within<T: Send>(net: &Net, seat: Seat, work: impl FnOnce() -> T + Send) -> T 
             .expect("as root");
         work()
     };
-    // A thread of its own: the namespace is the thread's.
+    // Entering a namespace affects the calling thread, so use a temporary one.
     thread::scope(|scope| scope.spawn(work).join().expect("no panic"))
 }
 
-/// Whether `from` hears back from `to` within `limit`: no port is open there, so what it hears is a refusal, at once.
+/// Whether `from` reaches `to` within `limit`. The port is closed, so a refusal proves connectivity.
 fn hears_within(net: &Net, from: Seat, to: Seat, limit: Duration) -> bool {
     let to = SocketAddr::new(net.hosts()[&to].address, CLOSED);
     let connect = || TcpStream::connect_timeout(&to, limit).expect_err("nobody listens").kind();
@@ -66,7 +66,7 @@ fn hears_back(net: &Net, from: Seat, to: Seat) -> bool {
     hears_within(net, from, to, ANSWER_LIMIT)
 }
 
-/// Whether `from` hears nothing of `to` because packets are dropped at `at`. Silence alone may be a busy machine's.
+/// Whether `to` is unreachable and the drop counter at `at` rises. A timeout alone could be due to load.
 fn is_cut(net: &Net, from: Seat, to: Seat, at: Seat) -> bool {
     let dropped = || net.hindered(at).expect("counted");
     let before = dropped();
@@ -99,7 +99,7 @@ fn a_network_cuts_what_it_is_told_and_leaves_nothing_behind() {
     assert!(!namespaces.iter().any(|path| path.exists()), "{namespaces:?}");
 }
 
-/// As after a loss of power: nobody says that the connection is over.
+/// As after a power failure, the peer sends neither FIN nor RST.
 #[test]
 fn a_connection_of_the_data_plane_ends_soon_after_its_other_host_has_gone() {
     if !is_possible() {
@@ -142,7 +142,7 @@ fn what_a_killed_owner_left_behind_is_swept() {
     assert!(!Path::new(&namespace).exists() && !Path::new(&link).exists());
 }
 
-/// How long a place takes to hear a refusal from another; it always hears one.
+/// Round-trip time of a refused connection attempt.
 fn answer_time(net: &Net, from: Seat, to: Seat) -> Duration {
     let begun = Instant::now();
     assert!(hears_back(net, from, to));
@@ -160,7 +160,7 @@ fn a_switch_of_our_own_delays_doubles_and_reorders_what_it_is_told() {
     assert_eq!(net.happened().all(), 0);
     let delay = Duration::from_millis(150);
     net.wire(A, Wire { delay, ..Wire::default() }).expect("a switch");
-    // There and back.
+    // The delay applies in both directions.
     assert!(answer_time(&net, B, A) >= delay * 2);
     let delayed = net.happened();
     assert!(delayed.delayed >= 2 && delayed.duplicated == 0, "{delayed:?}");
@@ -180,7 +180,7 @@ fn a_switch_of_our_own_delays_doubles_and_reorders_what_it_is_told() {
     assert!(!namespaces.iter().any(|path| path.exists()), "{namespaces:?}");
 }
 
-/// Sends so many bytes through a connection; how long they take to come back.
+/// Sends `bytes` bytes to the echo server and returns the round-trip time.
 fn echo(stream: &mut TcpStream, bytes: usize) -> std::io::Result<Duration> {
     let (begun, mut back) = (Instant::now(), vec![0; bytes]);
     stream.write_all(&vec![7; bytes])?;

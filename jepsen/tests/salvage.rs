@@ -1,5 +1,5 @@
-//! All disks had lied when the power went, and every copy knows that it has lost something: nothing is served until an
-//! operator goes on from what is left.
+//! After a power cut on disks that ignored syncs, every replica detects data loss. The segment stays offline
+//! until an operator salvages it.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Keep, Rule, can_
 const SERVERS: usize = 3;
 const BLOCK: usize = 4096;
 const BLOCKS: u64 = 512;
-/// Written over so often that the journals, which are the smallest there are, go round.
+/// Enough overwrites to wrap the minimum-size journals.
 const ROUNDS: u8 = 24;
 const LIMIT: Duration = Duration::from_mins(1);
 
 fn write_all(disk: &blocking::Disk<tidewater_client::Volume>, value: u8) {
-    // Small pieces: whole chunks would pass the journal by.
+    // Use small writes, because full-chunk writes bypass the journal.
     const PIECE: u64 = 32;
     for first in (0..BLOCKS).step_by(PIECE as usize) {
         let data = vec![value; PIECE as usize * BLOCK];
@@ -23,7 +23,7 @@ fn write_all(disk: &blocking::Disk<tidewater_client::Volume>, value: u8) {
     }
 }
 
-/// The only member left, once its server has said that it is lost.
+/// Waits until the segment is inactive with a single remaining member.
 fn last_copy(cluster: &mut Cluster, volume: u64) -> rpc::Segment {
     let alone = |cluster: &Cluster| {
         let segments = cluster.segments(volume).map_err(|error| error.to_string())?;
@@ -31,7 +31,7 @@ fn last_copy(cluster: &mut Cluster, volume: u64) -> rpc::Segment {
         let is_alone = segment.members.len() == 1 && segment.active_epoch != Some(segment.epoch);
         if is_alone { Ok(segment.clone()) } else { Err(format!("{segment:?}")) }
     };
-    cluster.await_condition("copies to say that they are lost", LIMIT, alone).expect("they do")
+    cluster.await_condition("replicas to report data loss", LIMIT, alone).expect("they do")
 }
 
 #[test]
@@ -97,5 +97,7 @@ fn what_disks_that_lied_have_left_is_served_once_an_operator_says_so() {
     assert!(values.iter().all(|value| (1..=ROUNDS).contains(value)), "{values:?}");
     assert!(values.iter().any(|value| *value < ROUNDS), "nothing was lost: the disks did not lie");
     write_all(&disk, ROUNDS + 1);
-    cluster.await_full_redundancy(volume, LIMIT).expect("others are made of it");
+    cluster
+        .await_full_redundancy(volume, LIMIT)
+        .expect("replicas are rebuilt from the salvaged one");
 }

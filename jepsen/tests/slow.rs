@@ -1,8 +1,8 @@
-//! A chunkserver whose disk is far slower than the others' but which is alive: others lead and hold what it held, before
-//! users have felt much of it, and nothing goes back and forth. That goes for a disk, too, that is slow for reads only.
+//! A live chunkserver with slow writes or reads loses its primaries and replicas quickly and without
+//! flapping.
 //!
-//! All data is in memory, below disks that are as slow as they are told: what else the machine's disk does would count
-//! as theirs. Clients leave the machine time for the servers.
+//! The disks are backed by tmpfs, so that other I/O on the machine does not affect their latency. Clients
+//! pause between requests to leave CPU time for the servers.
 
 use std::{
     collections::BTreeMap,
@@ -26,31 +26,31 @@ const SERVERS: usize = 5;
 const REPLICAS: u32 = 3;
 const SEGMENTS: u64 = 5;
 const SEGMENT_BYTES: u64 = 4 << 20;
-/// The smallest, for it takes memory.
+/// The minimum journal size, to save tmpfs memory.
 const JOURNAL_BYTES: u64 = 24 << 20;
 const BLOCK: u64 = 4096;
-/// Written at once, where it is much.
+/// Write size when filling the volume.
 const PIECE: usize = 512 << 10;
-/// So many are more than servers keep in memory.
+/// Large enough that the data exceeds the servers' caches.
 const LARGE_SEGMENT_BYTES: u64 = 16 << 20;
-/// What each write or read of the slow disk takes longer.
+/// Latency added to each access of the slow disk.
 const DELAY: Duration = Duration::from_millis(300);
-/// The same where nothing but that it is noticed is asked: ten times what the others take, and little.
+/// A smaller delay for detection-only tests: about ten times the peers' latency.
 const MILD_DELAY: Duration = Duration::from_millis(15);
-/// Three times what was is little on a quick machine, and what else it does may come to that: this is no fault yet. A quarter
-/// of the delay, which users would feel in whole.
+/// Latency that is always tolerated: a quarter of `DELAY`. On a fast machine, noise alone can triple the
+/// baseline.
 const FELT: Duration = Duration::from_millis(75);
-/// A client thinks between two writes.
+/// Pause between a client's requests.
 const THINKS: Duration = Duration::from_millis(10);
-/// By when the slow server leads nothing and is no member.
+/// Time allowed for removing the slow server from all replica sets.
 const NOTICED: Duration = Duration::from_secs(5);
-/// How long is measured before and after.
+/// Minimum length of a latency measurement.
 const WINDOW: Duration = Duration::from_secs(3);
-/// How long a server must be fast again.
+/// How long a server must stay fast before its slow mark clears.
 const HOLD: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_mins(1);
 
-/// Has clients stop when what they are there for is over, or has failed.
+/// Stops the clients on drop, including when the test panics.
 struct StopAtEnd<'a>(&'a AtomicBool);
 
 impl Drop for StopAtEnd<'_> {
@@ -95,19 +95,22 @@ fn read(disk: &blocking::Disk<tidewater_client::Volume>, segment: u64, stop: &At
     }
 }
 
-/// The time that so many of 100 writes of a window that begins now stay below.
+/// Measures a write latency percentile from now on, for at least `WINDOW` and more than 100 writes.
 fn percentile_from_now(percent: usize, writes: &Writes) -> Duration {
     let from = Instant::now();
     thread::sleep(WINDOW);
-    let writes = writes.lock().expect("no panic");
-    let within = |(at, _): &&(Instant, Duration)| (from..from + WINDOW).contains(at);
-    let mut took: Vec<_> = writes.iter().filter(within).map(|(_, took)| *took).collect();
-    assert!(took.len() > 100, "{} writes in a window", took.len());
+    let mut took = wait_until("more than 100 writes", LIMIT, || {
+        let writes = writes.lock().expect("no panic");
+        let took: Vec<_> =
+            writes.iter().filter(|(at, _)| *at >= from).map(|(_, took)| *took).collect();
+        if took.len() > 100 { Ok(took) } else { Err(format!("{} writes", took.len())) }
+    })
+    .expect("clients make progress");
     took.sort_unstable();
     took[took.len() * percent / 100]
 }
 
-/// A folder in memory, until it is dropped.
+/// A tmpfs mount, unmounted on drop.
 struct Memory(PathBuf);
 
 impl Memory {
@@ -126,7 +129,7 @@ impl Drop for Memory {
     }
 }
 
-/// A cluster on disks that can be made slow, and a client that has its volume open. They end in this order.
+/// A cluster on faulty disks and a client with an open volume. The field order is the required drop order.
 struct Scene {
     disk: blocking::Disk<tidewater_client::Volume>,
     _client: blocking::Cluster,
@@ -138,12 +141,12 @@ struct Scene {
 }
 
 impl Scene {
-    /// None where there can be no such disks.
+    /// Starts the default cluster, or returns `None` if faulty disks are unavailable.
     fn start(segment_bytes: u64) -> Option<Self> {
         Self::of(SERVERS, segment_bytes)
     }
 
-    /// The same with so many chunkservers.
+    /// Starts a cluster with `servers` chunkservers.
     fn of(servers: usize, segment_bytes: u64) -> Option<Self> {
         if let Err(why) = can_mount() {
             assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
@@ -188,7 +191,7 @@ impl Scene {
     }
 }
 
-/// What the audit trail says of servers that are slow, and no more.
+/// The `server-slow` and `server-well` events in the audit log.
 fn told(cluster: &Cluster) -> Vec<String> {
     let request = rpc::ListEventsRequest { after_revision: 0, limit: 10_000 };
     let events = cluster.block_on(cluster.control().list_events(request)).expect("answered").events;
@@ -247,7 +250,7 @@ fn a_slow_server_that_no_spare_can_replace_follows_and_is_waited_for_by_nobody()
         disk.write_at(segment * SEGMENT_BYTES, vec![1; BLOCK as usize]).expect("written");
     }
     cluster.await_full_redundancy(volume, LIMIT).expect("whole");
-    let seat = cluster.busiest(volume).expect("answered").expect("somebody leads");
+    let seat = cluster.busiest(volume).expect("answered").expect("a primary exists");
     let id = cluster.server(seat).expect("known").address.expect("it has one").server;
     let slow = Rule { access: Access::Write, class: None, effect: Effect::Delay(DELAY), one_in: 1 };
     let (rule, stop, writes) = (disks[&seat].add(slow), AtomicBool::new(false), Writes::default());
@@ -266,7 +269,9 @@ fn a_slow_server_that_no_spare_can_replace_follows_and_is_waited_for_by_nobody()
             scope.spawn(move || load(disk, segment, stop, writes));
         }
         let _stop = StopAtEnd(&stop);
-        cluster.await_condition("it to follow", NOTICED, follows).expect("noticed");
+        cluster
+            .await_condition("the slow server to become a learner", NOTICED, follows)
+            .expect("noticed");
         percentile_from_now(50, &writes)
     });
     assert!(median < FELT, "writes wait for it: {median:?}");
@@ -290,7 +295,7 @@ fn is_left_out_whose_writes_have(effect: Effect) {
     });
 }
 
-/// Makes the disk of the server that leads the most slower, under `load` of each segment until it is told to stop.
+/// Slows the disk of the server with the most primaries under `load`, and asserts that it is excluded.
 fn is_left_out(
     scene: &mut Scene,
     (access, effect): (Access, Effect),
@@ -299,7 +304,7 @@ fn is_left_out(
     let Scene { disk, cluster, disks, volume, .. } = scene;
     let (disk, volume) = (&*disk, *volume);
     cluster.await_full_redundancy(volume, LIMIT).expect("whole");
-    let seat = cluster.busiest(volume).expect("answered").expect("somebody leads");
+    let seat = cluster.busiest(volume).expect("answered").expect("a primary exists");
     let id = cluster.server(seat).expect("known").address.expect("it has one").server;
     let slow = Rule { access, class: None, effect, one_in: 1 };
     let (rule, stop) = (disks[&seat].add(slow), AtomicBool::new(false));
@@ -310,17 +315,17 @@ fn is_left_out(
         }
         let is_away = |cluster: &Cluster| holds_nothing(cluster, volume, id);
         let _stop = StopAtEnd(&stop);
-        cluster.await_condition("it to be left out", NOTICED, is_away)
+        cluster.await_condition("the slow server to be excluded", NOTICED, is_away)
     });
-    // Clients do nothing there any more, and it is no better.
+    // The server is now idle but still slow, and must stay excluded.
     let whole = cluster.await_full_redundancy(volume, LIMIT);
     thread::sleep(HOLD + HOLD / 2);
     let (held, told) = (holds_nothing(cluster, volume, id), told(cluster));
-    // No process ends that waits for its disk.
+    // Lift the rule before asserting, because a process blocked on its disk cannot exit.
     disks[&seat].lift(rule);
     noticed.expect("noticed");
     whole.expect("spares took its place");
-    assert!(held.is_ok(), "it came back while it was slow");
+    assert!(held.is_ok(), "the server rejoined while still slow");
     assert_eq!(told, [format!("s{id} server-slow")], "no flapping");
 }
 
@@ -331,8 +336,8 @@ fn under_load(
     writes: &Writes,
 ) {
     let before = percentile_from_now(99, writes);
-    // One that leads, and is a secondary elsewhere.
-    let seat = cluster.busiest(volume).expect("answered").expect("somebody leads");
+    // Pick a server that is primary for some segments and secondary for others.
+    let seat = cluster.busiest(volume).expect("answered").expect("a primary exists");
     let id = cluster.server(seat).expect("known").address.expect("it has one").server;
     let slow = Rule { access: Access::Write, class: None, effect: Effect::Delay(DELAY), one_in: 1 };
     let (rule, begun) = (disks[&seat].add(slow), Instant::now());
@@ -340,11 +345,11 @@ fn under_load(
     cluster.await_condition("the slow server to be left out", NOTICED, is_away).expect("noticed");
     let noticed = begun.elapsed();
     cluster.await_full_redundancy(volume, LIMIT).expect("spares took its place");
-    // What else this machine does may fall into one window.
+    // Take the median of three windows, as unrelated load may disturb one.
     let mut windows = [(); 3].map(|()| percentile_from_now(99, writes));
     windows.sort_unstable();
     let meanwhile = windows[1];
-    assert!(is_away(cluster).is_ok(), "it came back while it was slow");
+    assert!(is_away(cluster).is_ok(), "the server rejoined while still slow");
     assert_eq!(told(cluster), [format!("s{id} server-slow")], "no flapping");
     assert!(disks[&seat].lift(rule) > 0, "the disk was used");
     wait_until("the mark to go", LIMIT, || match cluster.server(seat) {
@@ -356,7 +361,7 @@ fn under_load(
     println!(
         "left out after {noticed:?}; p99 {before:?} before, {meanwhile:?} while slow, {after:?} after"
     );
-    // What else this machine does may begin between two windows.
+    // Use the higher baseline, as unrelated load may start between windows.
     let allowed = (before.max(after) * 3).max(FELT);
     assert!(meanwhile <= allowed, "p99 while the server is slow: {meanwhile:?} of {allowed:?}");
 }

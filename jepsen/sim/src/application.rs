@@ -1,5 +1,5 @@
-//! What runs on a client: logical processes that read, write and compare registers, one operation at a time,
-//! and attach the volume.
+//! The simulated workload: logical processes that attach the volume and then read, write and
+//! compare-and-write registers, one operation at a time.
 
 use std::sync::Arc;
 
@@ -27,32 +27,32 @@ use crate::{
 
 /// Mean time between two operations of a process.
 const THINK: Micros = 380 * MS;
-/// Until an attach is asked for again.
+/// Interval between retries of an attach request.
 const ATTACH_AGAIN: Micros = 3 * SECOND;
-/// Until an attach that nobody answers is given up.
+/// Time after which an unanswered attach is abandoned.
 const ATTACH_TIMEOUT: Micros = 60 * SECOND;
-/// Until a process that could do nothing looks again.
+/// Polling interval of a process whose client is not attached.
 const LOOK_AGAIN: Micros = 100 * MS;
 
-/// An operation under way.
+/// An operation in flight.
 struct Open {
     operation: Operation,
     left: usize,
     done: usize,
-    /// What was read.
+    /// Buffer that collects the parts of a read.
     data: Vec<u8>,
     differs: bool,
     failed: Option<(Why, Outcome)>,
 }
 
-/// One operation at a time.
+/// A logical process, with at most one operation in flight.
 pub(crate) struct Process {
-    /// In the history; another after each operation of unknown outcome.
+    /// Process number in the history. Changes after each operation of unknown outcome.
     number: u64,
     open: Option<Open>,
-    /// What it last saw of a register, for its next compare.
+    /// Last observed register and value, which the next compare-and-write expects.
     seen: Option<(u64, RegisterValue)>,
-    /// What the final reads found.
+    /// Values returned by the latest read. Used to collect the final reads.
     pub(crate) found: Vec<RegisterValue>,
 }
 
@@ -67,7 +67,7 @@ impl Process {
 }
 
 impl World {
-    /// A process looks for something to do.
+    /// Starts an idle process's next operation, or attaches its client first.
     pub(crate) fn wake(&mut self, client: u32, process: usize) {
         if !self.working || !self.clients[client as usize].processes[process].is_idle() {
             return;
@@ -81,7 +81,7 @@ impl World {
         self.start_operation(client, process, operation);
     }
 
-    /// An operation on the window that is this process' alone.
+    /// Draws a random operation on the register window that this process owns.
     fn draw_alone(&mut self, client: u32, process: usize) -> Operation {
         let layout = self.settings.layout;
         let before: usize = self.settings.processes[..client as usize].iter().sum();
@@ -129,7 +129,7 @@ impl World {
         Operation { op, register, span, value, session }
     }
 
-    /// Reads a register for the last time.
+    /// Starts the final read of the window that begins at `register`.
     pub(crate) fn read_finally(&mut self, client: u32, process: usize, register: u64) {
         let session = self.clients[client as usize].session.as_ref().map(|s| s.id.0);
         let span = self.settings.layout.window();
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// One request of an operation has ended.
+    /// Records the result of one request, and completes the operation after its last request.
     pub(crate) fn part_done(&mut self, client: u32, process: usize, part: Part, done: PartDone) {
         let own = &mut self.clients[client as usize].processes[process];
         let Some(open) = &mut own.open else { return };
@@ -262,7 +262,7 @@ impl World {
         self.queue.put(think, Event::Wake { client, process });
     }
 
-    /// Asks for an attachment, again or for the first time.
+    /// Starts an attach, unless the client is busy or its takeover is not due yet.
     pub(crate) fn attach(&mut self, client: u32) {
         let now = self.queue.now();
         let own = &mut self.clients[client as usize];
@@ -277,7 +277,7 @@ impl World {
         self.ask_to_attach(client, &request);
     }
 
-    /// The question is repeated until it is answered: it names itself, so it attaches once.
+    /// Sends the attach request and schedules a retry. The request id makes retries idempotent.
     pub(crate) fn ask_to_attach(&mut self, client: u32, request: &str) {
         let now = self.queue.now();
         let own = &mut self.clients[client as usize];
@@ -298,7 +298,7 @@ impl World {
         self.queue.put(ATTACH_AGAIN, Event::AttachAgain { client, request });
     }
 
-    /// Somebody else has taken over before the attachment was ready.
+    /// Handles an attach that another client took over before it became ready.
     pub(crate) fn not_attached(&mut self, client: u32, request: &str) {
         let now = self.queue.now();
         let own = &mut self.clients[client as usize];
@@ -307,7 +307,7 @@ impl World {
         }
     }
 
-    /// An attachment is ready.
+    /// Starts a session for an attachment that has become ready.
     pub(crate) fn attached(
         &mut self,
         client: u32,
@@ -322,7 +322,7 @@ impl World {
         let Some((_, process, _)) = asked else { return };
         self.history.attach(now, process, Kind::Ok, Some(session.0), Some(token.0 as i64));
         own.session = Some(Session::new(session, token, records));
-        // When it will come again, should another take over from it.
+        // Earliest time at which this client takes the volume back after being fenced.
         let lasts = self.random.within(10 * SECOND..60 * SECOND);
         if own.exclusive {
             own.takes_over_at = now + lasts;
@@ -331,7 +331,7 @@ impl World {
         self.tally.attached += 1;
     }
 
-    /// A client's process ends: what it had under way is never heard of.
+    /// Crashes a client. The outcome of its in-flight writes stays unknown.
     pub(crate) fn crash_client(&mut self, client: u32) {
         let now = self.queue.now();
         let own = &mut self.clients[client as usize];
@@ -352,7 +352,7 @@ impl World {
         for process in open {
             self.queue.put(SECOND, Event::Wake { client, process });
         }
-        // An operator sees to it that a dead client's attachment ends; that raises the token.
+        // An operator usually detaches the dead client, which raises the fencing token.
         if let Some(session) = session.filter(|_| self.random.chance(700)) {
             self.call(Site::Meta, Call::Detach { session });
         }

@@ -1,4 +1,4 @@
-//! What must hold at every moment, and what once all is whole.
+//! Invariant checks that run during the simulation and after recovery.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::{
     world::{Event, World},
 };
 
-/// Which server, in which run and life, served an epoch of a segment.
+/// The server, run id and incarnation that served each epoch of each segment.
 pub(crate) type Served = BTreeMap<(SegmentId, Epoch), ((ServerId, RunId), u64)>;
 
 impl World {
@@ -41,7 +41,7 @@ impl World {
         }
     }
 
-    /// INV-EPOCH: at most one copy of a segment answers reads.
+    /// INV-EPOCH: at most one replica of a segment answers reads.
     pub(crate) fn check_readers(&mut self) {
         let mut readers: BTreeMap<SegmentId, ServerId> = BTreeMap::new();
         let mut both = None;
@@ -79,7 +79,7 @@ impl World {
             let log = logs.entry(copy.segment()).or_default();
             for entry in copy.entries() {
                 if entry.token < token {
-                    wrong = Some(format!("INV-FENCE: the token falls at {id}: {entry:?}"));
+                    wrong = Some(format!("INV-FENCE: the token decreases at {id}: {entry:?}"));
                 }
                 token = entry.token;
                 let at = entry.position;
@@ -97,8 +97,8 @@ impl World {
         }
     }
 
-    /// INV-LOG: the members of every segment hold the same, byte for byte.
-    pub(crate) fn check_copies(&mut self) {
+    /// INV-LOG: all members of a segment hold identical data.
+    pub(crate) fn check_replicas(&mut self) {
         for record in self.meta.records() {
             let mut first: Option<(ServerId, Vec<Payload>)> = None;
             for member in &record.members {
@@ -132,13 +132,13 @@ impl World {
         replica: tidewater_proto::ids::ReplicaId,
     ) -> Result<Vec<Payload>, String> {
         let shard = self.servers.get_mut(&server).and_then(|s| s.shard());
-        let shard = shard.ok_or("its server is off")?;
+        let shard = shard.ok_or("the server is down")?;
         let mut chunks = Vec::new();
         for chunk in 0..SEGMENT_BYTES / CHUNK_BYTES {
             let extent = Extent::new(chunk * CHUNK_BYTES, CHUNK_BYTES, SEGMENT_BYTES);
             let extent = extent.map_err(|error| error.to_string())?;
             let payload = shard.content(replica, extent).map_err(|error| error.to_string())?;
-            payload.verify(extent).map_err(|_| "its sums do not match")?;
+            payload.verify(extent).map_err(|_| "checksum mismatch")?;
             chunks.push(payload);
         }
         Ok(chunks)

@@ -1,10 +1,10 @@
-//! A client: the production retry core, window and split, and around them what a session's tasks do.
+//! A simulated client: drives the production retry state machine, operation window and request splitter.
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
 use tidewater_client::{
     Kind, Outcome, Window,
-    retry::{Action, Class, End, Event as Happened, Retry},
+    retry::{Action, Class, End, Event as RetryEvent, Retry},
     split::Part,
 };
 use tidewater_proto::{
@@ -26,19 +26,19 @@ use crate::{
     world::{Event, World},
 };
 
-/// Time for an operation.
+/// Deadline for a request, including all retries.
 pub(crate) const IO_TIMEOUT: Micros = 12 * SECOND;
-/// Until a try is late, as in production.
+/// Timeout of a single attempt, as in production.
 const TRY_TIMEOUT: Micros = 525 * MS;
-/// Patience with the metadata cluster, as in production.
+/// Timeout of a metadata lookup, as in production.
 const LOOKUP_TIMEOUT: Micros = 600 * MS;
 const PLACE_TIMEOUT: Micros = 5 * SECOND;
 const CHECK_TIMEOUT: Micros = SECOND;
 
-/// What the metadata cluster says.
+/// A reply from the metadata cluster.
 #[derive(Clone, Debug)]
 pub(crate) enum Answer {
-    /// The record; none if there is no such segment.
+    /// The segment's record, or `None` if the segment does not exist.
     Segment(Option<Arc<SegmentRecord>>),
     /// The attachment's token; none if it has ended.
     Attachment(Option<Token>),
@@ -48,7 +48,7 @@ pub(crate) enum Answer {
     Attached { request: String, session: SessionId, token: Token, records: Vec<Arc<SegmentRecord>> },
 }
 
-/// What became of a request.
+/// Final result of one request.
 #[derive(Clone, Debug)]
 pub(crate) enum PartDone {
     Reply(Reply),
@@ -56,7 +56,7 @@ pub(crate) enum PartDone {
     Failed(Kind, Outcome),
 }
 
-/// One request to one segment, until it ends.
+/// State of one request to one segment, across all its attempts.
 struct Run {
     process: usize,
     part: Part,
@@ -71,9 +71,9 @@ struct Run {
 struct Try {
     run: u64,
     server: ServerId,
-    /// Its run was told that it is late, and does not listen before it waits on.
+    /// The attempt has timed out. Its result is buffered until the retry logic chooses to keep waiting.
     late: bool,
-    /// What has become of it since.
+    /// Result that arrived while `late` was set.
     missed: Option<TryEnd>,
 }
 
@@ -83,15 +83,15 @@ enum TryEnd {
     ConnectionLost,
 }
 
-/// Signs of life of a connection.
+/// Liveness tracking for a connection.
 #[derive(Clone, Copy, Debug, Default)]
 struct Heard {
     frames: u64,
-    /// Frames heard when a try first timed out with nothing heard since, and when that was.
+    /// Frame count and time at the first timeout since the last received frame.
     silent_since: Option<(u64, Micros)>,
 }
 
-/// One attachment.
+/// Client state for one attachment.
 pub(crate) struct Session {
     pub(crate) id: SessionId,
     pub(crate) token: Token,
@@ -100,9 +100,9 @@ pub(crate) struct Session {
     routes: BTreeMap<u32, Rc<Route>>,
     runs: BTreeMap<u64, Run>,
     tries: BTreeMap<u64, Try>,
-    /// Questions to the metadata cluster, and for which run.
+    /// Pending metadata calls: maps each call id to the request that waits for it.
     asks: BTreeMap<u64, u64>,
-    /// Runs that wait for a connection.
+    /// Requests waiting for a connection, by server.
     connecting: BTreeMap<ServerId, Vec<(u64, Epoch)>>,
     heard: BTreeMap<ServerId, Heard>,
 }
@@ -110,13 +110,13 @@ pub(crate) struct Session {
 /// A client process.
 pub(crate) struct Client {
     pub(crate) session: Option<Session>,
-    /// The attachment that was asked for: its name, the process that asked in the history, and when.
+    /// Pending attach: request id, process number in the history, and start time.
     pub(crate) attaching: Option<(String, u64, Micros)>,
     pub(crate) exclusive: bool,
-    /// When it takes the volume over, if it is fenced off.
+    /// Earliest time at which the client may take the volume over.
     pub(crate) takes_over_at: Micros,
     pub(crate) processes: Vec<Process>,
-    /// Numbers of runs, tries and questions; none is used twice.
+    /// Counter that gives requests, attempts and metadata calls unique ids.
     numbers: u64,
 }
 
@@ -130,15 +130,15 @@ fn class(ask: &Ask<Payload>) -> Class {
 }
 
 /// INV-SUM: bytes count as an answer only if they match their checksums.
-fn judge(reply: &Reply, read: Option<Extent>, verifies: bool) -> Happened {
+fn judge(reply: &Reply, read: Option<Extent>, verifies: bool) -> RetryEvent {
     match (reply, read) {
         (Reply::Data(payload), Some(extent)) => {
             let whole = payload.data.len() as u64 == extent.len();
             let sound = whole && (!verifies || payload.verify(extent).is_ok());
-            if sound { Happened::Answered } else { Happened::Damaged }
+            if sound { RetryEvent::Answered } else { RetryEvent::Damaged }
         }
-        (Reply::Data(_), None) | (_, Some(_)) => Happened::Damaged,
-        (_, None) => Happened::Answered,
+        (Reply::Data(_), None) | (_, Some(_)) => RetryEvent::Damaged,
+        (_, None) => RetryEvent::Answered,
     }
 }
 
@@ -167,7 +167,7 @@ impl Session {
         }
     }
 
-    /// Whether a request of it is under way.
+    /// Whether any request is in flight.
     pub(crate) fn is_busy(&self) -> bool {
         !self.runs.is_empty()
     }
@@ -187,7 +187,7 @@ impl Client {
         self.numbers
     }
 
-    /// Whether it can ask for something now.
+    /// Whether the client has a session that is not fenced.
     pub(crate) fn is_attached(&self) -> bool {
         self.session.as_ref().is_some_and(|session| !session.fenced)
     }
@@ -219,7 +219,7 @@ impl World {
         true
     }
 
-    /// Does what the retry core wants.
+    /// Performs an action chosen by the retry state machine.
     fn act(&mut self, client: u32, run: u64, action: Action) {
         let Some(session) = self.session(client) else { return };
         let Some(state) = session.runs.get(&run) else { return };
@@ -251,21 +251,21 @@ impl World {
         }
     }
 
-    fn ask(&mut self, client: u32, run: u64, patience: Micros) -> u64 {
+    fn ask(&mut self, client: u32, run: u64, timeout: Micros) -> u64 {
         let ask = self.clients[client as usize].number();
         if let Some(session) = self.session(client) {
             session.asks.insert(ask, run);
         }
-        self.queue.put(patience, Event::AskTimedOut { client, ask });
+        self.queue.put(timeout, Event::AskTimedOut { client, ask });
         ask
     }
 
     fn check_token(&mut self, client: u32, run: u64, wanted: Token) {
         let Some(session) = self.session(client) else { return };
         if session.fenced {
-            self.happened(client, run, Happened::Detached);
+            self.happened(client, run, RetryEvent::Detached);
         } else if session.token >= wanted {
-            self.happened(client, run, Happened::TokenRaised);
+            self.happened(client, run, RetryEvent::TokenRaised);
         } else {
             let id = session.id;
             let ask = self.ask(client, run, CHECK_TIMEOUT);
@@ -273,15 +273,15 @@ impl World {
         }
     }
 
-    /// Something happened to a request.
-    pub(crate) fn happened(&mut self, client: u32, run: u64, event: Happened) {
+    /// Feeds an event to a request's retry state machine and performs the resulting action.
+    pub(crate) fn happened(&mut self, client: u32, run: u64, event: RetryEvent) {
         let jitter = self.random.bits();
         let now = self.queue.now();
         let Some(session) = self.session(client) else { return };
         let Some(state) = session.runs.get_mut(&run) else { return };
         let mut action = state.retry.step(event, jitter);
         if !matches!(action, Action::Finish(_)) && now >= state.deadline {
-            action = state.retry.step(Happened::Expired, 0);
+            action = state.retry.step(RetryEvent::Expired, 0);
         }
         self.act(client, run, action);
     }
@@ -297,7 +297,7 @@ impl World {
         }
     }
 
-    /// A connection of a client is made, or not.
+    /// Completes a connection attempt and, on success, sends the waiting requests.
     pub(crate) fn client_connects(&mut self, client: u32, id: SessionId, server: ServerId) {
         let Some(session) = self.session(client).filter(|session| session.id == id) else { return };
         let hello = rpc::HelloClient {
@@ -317,11 +317,11 @@ impl World {
         }
     }
 
-    /// A connection of a client could not be made.
+    /// Reports a failed connection attempt to the requests that waited for it.
     pub(crate) fn client_unconnected(&mut self, client: u32, server: ServerId) {
         let Some(session) = self.session(client) else { return };
         for (run, _) in session.connecting.remove(&server).unwrap_or_default() {
-            self.happened(client, run, Happened::ConnectionLost { sent: false });
+            self.happened(client, run, RetryEvent::ConnectionLost { sent: false });
         }
     }
 
@@ -348,7 +348,7 @@ impl World {
         self.send((Site::Client(client), server), true, Frame::Request { id, request });
     }
 
-    /// Listens again to the try that was late.
+    /// Resumes waiting for an attempt that had timed out.
     fn wait_on(&mut self, client: u32, run: u64) {
         let Some(session) = self.session(client) else { return };
         let found = session.tries.iter_mut().find(|(_, sent)| sent.run == run);
@@ -363,10 +363,10 @@ impl World {
         }
     }
 
-    /// A reply reaches a client.
+    /// Delivers a reply to a client.
     pub(crate) fn client_hears(&mut self, client: u32, server: ServerId, frame: Frame) {
         let Frame::Reply { id, reply } = frame else {
-            self.fail(format!("client {client} is sent a frame that is no reply"));
+            self.fail(format!("client {client} received a frame other than a reply"));
             return;
         };
         let Some(session) = self.session(client) else { return };
@@ -381,17 +381,17 @@ impl World {
         }
     }
 
-    /// A try has its answer, or has lost its connection.
+    /// Handles an attempt's reply or the loss of its connection.
     fn try_ended(&mut self, client: u32, run: u64, end: TryEnd) {
         let verifies = self.mutant != Some(Mutant::UncheckedSums);
         let Some(session) = self.session(client) else { return };
         let event = match end {
-            TryEnd::ConnectionLost => Happened::ConnectionLost { sent: true },
+            TryEnd::ConnectionLost => RetryEvent::ConnectionLost { sent: true },
             TryEnd::Reply(Reply::Refused(refusal)) => {
                 if let Refusal::WrongEpoch(route) = &refusal {
                     session.learn(route.clone());
                 }
-                Happened::Refused(refusal)
+                RetryEvent::Refused(refusal)
             }
             TryEnd::Reply(reply) => {
                 let Some(state) = session.runs.get_mut(&run) else { return };
@@ -407,7 +407,7 @@ impl World {
         self.happened(client, run, event);
     }
 
-    /// A client's connection has ended.
+    /// Fails the attempts that were in flight on a closed connection.
     pub(crate) fn client_loses(&mut self, client: u32, server: ServerId) {
         let Some(session) = self.session(client) else { return };
         session.heard.remove(&server);
@@ -422,7 +422,7 @@ impl World {
         }
     }
 
-    /// A try has had its time.
+    /// Handles an attempt's timeout, and closes the connection if it has stayed silent.
     pub(crate) fn try_timed_out(&mut self, client: u32, id: u64) {
         let now = self.queue.now();
         let Some(session) = self.session(client) else { return };
@@ -437,7 +437,7 @@ impl World {
                 false
             }
         };
-        self.happened(client, run, Happened::TryTimedOut);
+        self.happened(client, run, RetryEvent::TryTimedOut);
         if dead {
             self.break_link((Site::Client(client), server), false);
         }
@@ -447,11 +447,11 @@ impl World {
     pub(crate) fn ask_timed_out(&mut self, client: u32, ask: u64) {
         let Some(session) = self.session(client) else { return };
         if let Some(run) = session.asks.remove(&ask) {
-            self.happened(client, run, Happened::MapUnavailable);
+            self.happened(client, run, RetryEvent::MapUnavailable);
         }
     }
 
-    /// The metadata cluster answers.
+    /// Delivers a metadata reply to a client.
     pub(crate) fn answered(&mut self, client: u32, ask: u64, answer: Answer) {
         if let Answer::Attached { request, session, token, records } = answer {
             self.attached(client, &request, session, token, &records);
@@ -467,25 +467,25 @@ impl World {
             Answer::Segment(Some(record)) => {
                 session.learn(Route::from(record.as_ref()));
                 let route = session.route(record.segment.index);
-                route.map_or(Happened::MapUnavailable, Happened::Routed)
+                route.map_or(RetryEvent::MapUnavailable, RetryEvent::Routed)
             }
-            Answer::Segment(None) => Happened::Absent,
+            Answer::Segment(None) => RetryEvent::Absent,
             Answer::Attachment(None) => {
                 session.fenced = true;
-                Happened::Detached
+                RetryEvent::Detached
             }
             Answer::Attachment(Some(token)) if token > session.token => {
                 session.token = token;
-                Happened::TokenRaised
+                RetryEvent::TokenRaised
             }
             Answer::Attachment(Some(_)) | Answer::Attached { .. } | Answer::NotAttached { .. } => {
-                Happened::MapUnavailable
+                RetryEvent::MapUnavailable
             }
         };
         self.happened(client, run, event);
     }
 
-    /// A client's watch tells a route.
+    /// Delivers a route update from the client's watch.
     pub(crate) fn routed(&mut self, client: u32, route: Route) {
         if let Some(session) = self.session(client) {
             session.learn(route);

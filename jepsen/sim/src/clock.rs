@@ -9,7 +9,7 @@ use crate::queue::TrueTime;
 pub(crate) struct DriftingClock {
     time: TrueTime,
     offset_us: u64,
-    /// Parts per million by which it is faster than true time.
+    /// Drift from true time in parts per million. Positive means fast.
     drift_ppm: i64,
 }
 

@@ -1,25 +1,25 @@
-//! Where the registers are on the volume, and what their values look like there.
+//! Placement and encoding of test registers on the volume.
 //!
-//! Registers lie in windows around borders of chunks and of the segments, so that few of them cover all kinds
-//! of operations. A register is a sector, or a block. Every sector of it holds the value, its own number and
-//! bytes that follow from both, so that what is torn, misplaced or invented is seen.
+//! A register is a sector or a block. Registers are grouped in windows around chunk and segment boundaries,
+//! so a few of them exercise every kind of request. Each sector holds the value, its sector number and filler
+//! derived from both, which exposes torn, misplaced and invented data.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use tidewater_jepsen::history::{RegisterValue, UNWRITTEN};
 use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES};
 
-/// Bytes of a segment.
+/// Size in bytes of a segment.
 pub(crate) const SEGMENT_BYTES: u64 = 4 * CHUNK_BYTES;
 /// Segments of the volume.
 pub(crate) const SEGMENTS: u64 = 2;
-/// What a read gives for bytes that no write put there.
+/// Value reported for data that no write produced.
 pub(crate) const FOREIGN: RegisterValue = -1;
 
-/// Borders around which the windows lie, bytes from the volume's start.
+/// Volume offsets, in bytes, on which the windows are centred.
 const BORDERS: [u64; 5] =
     [CHUNK_BYTES, 3 * CHUNK_BYTES, SEGMENT_BYTES, 5 * CHUNK_BYTES, 7 * CHUNK_BYTES];
 
-/// What one register is.
+/// The size of a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
     /// A sector, 12 to a window.
@@ -29,7 +29,7 @@ pub enum Layout {
 }
 
 impl Layout {
-    /// Bytes of a register.
+    /// Size in bytes of a register.
     pub fn bytes(self) -> u64 {
         match self {
             Self::Sectors => SECTOR_BYTES,
@@ -37,7 +37,7 @@ impl Layout {
         }
     }
 
-    /// Registers of a window; they lie one after the other.
+    /// Number of contiguous registers in a window.
     pub fn window(self) -> u64 {
         match self {
             Self::Sectors => 12,
@@ -45,7 +45,7 @@ impl Layout {
         }
     }
 
-    /// All registers.
+    /// Total number of registers.
     pub fn registers(self) -> u64 {
         BORDERS.len() as u64 * self.window()
     }
@@ -57,7 +57,8 @@ impl Layout {
         start + within * self.bytes()
     }
 
-    /// Where a discard of these registers reaches, offset and length: over the whole chunk, where no others are.
+    /// Offset and length for discarding these registers. Covers the entire chunk if they are exactly the
+    /// registers in that chunk.
     pub fn discarded(self, register: u64, span: u64) -> (u64, u64) {
         let chunk = self.offset(register) / CHUNK_BYTES;
         let there = (0..self.registers()).filter(|r| self.offset(*r) / CHUNK_BYTES == chunk);
@@ -68,7 +69,7 @@ impl Layout {
         }
     }
 
-    /// What `span` registers that all have `value` look like.
+    /// Encodes `value` into `span` registers starting at `register`.
     pub fn fill(self, register: u64, span: u64, value: RegisterValue) -> Vec<u8> {
         let mut data = vec![0; (span * self.bytes()) as usize];
         let first = self.offset(register) / SECTOR_BYTES;
@@ -78,7 +79,7 @@ impl Layout {
         data
     }
 
-    /// The values of the registers from this one on.
+    /// Decodes the values in `data`, which starts at `register`.
     pub fn values(self, register: u64, data: &[u8]) -> Vec<RegisterValue> {
         let mut sector = self.offset(register) / SECTOR_BYTES;
         let mut values = Vec::new();

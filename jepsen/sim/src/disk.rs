@@ -1,4 +1,4 @@
-//! Disks that lose, tear, rot, misdirect and fail: the store's simulated ones with more faults in front.
+//! Wraps the store's simulated disks to add lost writes, misdirected writes, corruption and ignored syncs.
 
 use std::{
     collections::VecDeque,
@@ -20,25 +20,25 @@ use tidewater_proto::{
 
 use crate::{CLUSTER, random::Random};
 
-/// Bytes of a server's device.
+/// Size in bytes of a server's device.
 pub(crate) const CAPACITY_BYTES: u64 = 32 << 20;
 /// Overlay of a server: small, so that it is destaged often.
 const OVERLAY_BYTES: u64 = 256 << 10;
 const JOURNAL: Shape = Shape { files: 4, file_bytes: 128 << 10 };
 
-/// What a write is made to suffer.
+/// A fault applied to one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Harm {
-    /// It is acknowledged and not done.
+pub(crate) enum WriteFault {
+    /// The write is acknowledged but dropped.
     Lose,
-    /// It is done at another place, so many blocks further on.
+    /// The write lands this many blocks past its offset.
     Misdirect(u64),
 }
 
-/// Writes of a disk that are remembered, to damage one of them.
+/// Number of recent writes tracked as candidates for corruption.
 const REMEMBERED: usize = 8;
 
-/// Where a write went.
+/// Location of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Place {
     name: String,
@@ -48,15 +48,15 @@ struct Place {
 
 #[derive(Debug, Default)]
 struct Faults {
-    /// The last writes behind the first block of a file, the newest last.
+    /// Recent writes at non-zero offsets, oldest first.
     written: VecDeque<Place>,
-    next_write: Option<Harm>,
+    next_write: Option<WriteFault>,
     /// Syncs are acknowledged and not done.
     lies: bool,
 }
 
-/// A folder whose files suffer faults. The lock is needed because the store shares its disks among threads,
-/// of which there is one here.
+/// A simulated directory with fault injection. The simulation is single-threaded, but the store requires
+/// thread-safe disks, hence the mutex.
 #[derive(Clone, Debug)]
 pub(crate) struct FaultyDisk {
     disk: SimDisk,
@@ -84,17 +84,17 @@ impl FaultyDisk {
         Self { disk: self.disk.after_crash(keep, power), faults: Arc::clone(&self.faults) }
     }
 
-    /// Lets the next write suffer.
-    pub(crate) fn harm_next_write(&self, harm: Harm) {
+    /// Applies a fault to the next write.
+    pub(crate) fn fault_next_write(&self, harm: WriteFault) {
         lock(&self.faults).next_write = Some(harm);
     }
 
-    /// Whether syncs are acknowledged without being done.
+    /// Sets whether syncs are acknowledged without being performed.
     pub(crate) fn lie(&self, lies: bool) {
         lock(&self.faults).lies = lies;
     }
 
-    /// Lets every write and sync fail from now on.
+    /// Makes all later writes and syncs fail with `errno`.
     pub(crate) fn fail(&self, errno: i32) {
         self.disk.fail(errno);
     }
@@ -104,9 +104,9 @@ impl FaultyDisk {
         self.disk.flip(name, offset, bit);
     }
 
-    /// Flips a bit of the write that is so many before the last one, as far as they are remembered; where that
-    /// was, among those remembered.
-    pub(crate) fn rot_write(&self, before_last: usize, bit: u8) -> Option<usize> {
+    /// Flips a bit in a recent write, counting `before_last` back from the newest. Returns the write's index
+    /// among the tracked writes.
+    pub(crate) fn corrupt_write(&self, before_last: usize, bit: u8) -> Option<usize> {
         let (place, rotten) = {
             let written = &lock(&self.faults).written;
             let place = written.len().checked_sub(1 + before_last)?;
@@ -116,7 +116,7 @@ impl FaultyDisk {
         Some(place)
     }
 
-    /// Wipes the remembered writes from this place on: what a reader who stops at the first has of them.
+    /// Zeroes the tracked writes from index `place` onwards, imitating a recovery that stops at that write.
     pub(crate) fn forget_writes_from(&self, place: usize) {
         let wiped: Vec<Place> = lock(&self.faults).written.drain(place..).collect();
         for Place { name, offset, len } in wiped {
@@ -142,7 +142,7 @@ impl Disk for FaultyDisk {
     }
 
     fn open(&self, name: &str, mode: Mode) -> Result<Arc<dyn DiskFile>, DiskError> {
-        // Opened without durability, which is then added or, by a disk that lies, not.
+        // Open without durability, so that the wrapper can perform or skip each sync itself.
         let file = self.disk.open(name, Mode::Direct)?;
         let (name, faults) = (name.to_owned(), Arc::clone(&self.faults));
         Ok(Arc::new(FaultyFile { name, file, mode, faults }))
@@ -174,8 +174,8 @@ impl DiskFile for FaultyFile {
             (offset / step + blocks) % places * step
         };
         match harm {
-            Some(Harm::Lose) => {}
-            Some(Harm::Misdirect(blocks)) => {
+            Some(WriteFault::Lose) => {}
+            Some(WriteFault::Misdirect(blocks)) => {
                 self.file.write_pieces_at(there(blocks), pieces)?;
             }
             None => self.file.write_pieces_at(offset, pieces)?,
@@ -196,23 +196,23 @@ impl DiskFile for FaultyFile {
     }
 }
 
-/// All that a server has when it is off.
+/// A server's persistent state.
 #[derive(Debug)]
 pub(crate) struct Disks {
     power: Arc<SimClock>,
-    /// Operation at which the power goes.
+    /// Number of the disk operation during which the power fails.
     power_goes_at: Option<u64>,
-    /// Of the journal.
+    /// Disk that holds the journal.
     pub(crate) journal: FaultyDisk,
-    /// Of the slots.
+    /// Disk that holds the chunk slots.
     pub(crate) device: FaultyDisk,
     catalog: Arc<SimCatalog>,
-    /// Which disks these are, of all that the server has had.
+    /// Incremented each time the server's disks are replaced.
     generation: u8,
 }
 
 impl Disks {
-    /// Empty ones.
+    /// Creates empty disks.
     pub(crate) fn new(generation: u8) -> Self {
         let power = SimClock::new(1);
         Self {
@@ -225,13 +225,13 @@ impl Disks {
         }
     }
 
-    /// New ones in their place.
+    /// Returns empty replacement disks.
     #[must_use]
     pub(crate) fn replaced(&self) -> Self {
         Self::new(self.generation.wrapping_add(1))
     }
 
-    /// As the next start finds them.
+    /// Returns the disks as a restart would find them after a crash.
     #[must_use]
     pub(crate) fn after_crash(&self, keep: Keep, random: &mut Random) -> Self {
         let power = SimClock::new(random.bits());
@@ -245,7 +245,7 @@ impl Disks {
         }
     }
 
-    /// Lets the power go during the operation of the disks that is so many from now.
+    /// Schedules a power failure `operations` disk operations from now.
     pub(crate) fn lose_power_in(&mut self, operations: u64) {
         let at = self.power.ops() + operations.max(1);
         self.power_goes_at = Some(at);
@@ -257,13 +257,13 @@ impl Disks {
         self.power_goes_at.is_some_and(|at| self.power.ops() >= at)
     }
 
-    /// Lets the operation that is so many from now fail, once.
+    /// Schedules a single I/O error `operations` disk operations from now.
     pub(crate) fn fail_in(&self, operations: u64, errno: i32) {
         self.power.fail_at(self.power.ops() + operations.max(1), errno);
     }
 
-    /// Takes back faults that have not come about.
-    pub(crate) fn calm(&mut self) {
+    /// Cancels scheduled faults that have not fired yet.
+    pub(crate) fn cancel_faults(&mut self) {
         if !self.are_off() {
             self.power_goes_at = None;
             self.power.crash_at(u64::MAX);
@@ -271,7 +271,7 @@ impl Disks {
         }
     }
 
-    /// Opens the store on them.
+    /// Opens the store on these disks.
     ///
     /// # Errors
     ///
@@ -328,10 +328,10 @@ mod tests {
     #[test]
     fn a_write_is_lost_or_misdirected_once_and_the_next_one_is_not() -> Result<(), DiskError> {
         let (disk, file) = disk()?;
-        disk.harm_next_write(Harm::Lose);
+        disk.fault_next_write(WriteFault::Lose);
         file.write_at(0, &page(2))?;
         assert_eq!(found(&disk)?, [1, 0, 0, 0]);
-        disk.harm_next_write(Harm::Misdirect(2));
+        disk.fault_next_write(WriteFault::Misdirect(2));
         file.write_at(4_096, &page(3))?;
         assert_eq!(found(&disk)?, [1, 0, 0, 3]);
         file.write_at(4_096, &page(4))?;
@@ -345,13 +345,13 @@ mod tests {
         for number in 1..4 {
             file.write_at(u64::from(number) * 4_096, &page(number))?;
         }
-        assert_eq!(disk.rot_write(1, 0), Some(1));
+        assert_eq!(disk.corrupt_write(1, 0), Some(1));
         let mut all = AlignedBuf::zeroed(16_384);
         disk.open("a", Mode::Direct)?.read_at(0, &mut all)?;
         assert_eq!(all.iter().filter(|byte| **byte == 2).count(), 4_095, "one byte of the second");
         disk.forget_writes_from(1);
         assert_eq!(found(&disk)?, [1, 1, 0, 0]);
-        assert_eq!(disk.rot_write(1, 0), None, "only one is remembered now");
+        assert_eq!(disk.corrupt_write(1, 0), None, "only one is remembered now");
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! What clients did and saw, as the checkers want it.
+//! Records client operations in the format that the checkers read.
 
 use tidewater_jepsen::history::{Event, Kind, Op, Process, RegisterValue, Stage, Value};
 
@@ -10,7 +10,7 @@ pub(crate) struct Operation {
     pub(crate) op: Op,
     pub(crate) register: u64,
     pub(crate) span: u64,
-    /// What it is given: nothing, one value, or the two of a compare.
+    /// The argument: none for a read, one value for a write, two for a compare-and-write.
     pub(crate) value: Value,
     pub(crate) session: Option<u64>,
 }
@@ -25,12 +25,12 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Nothing yet, by clients that attach exclusively or not.
+    /// Creates an empty history. `exclusive` is the clients' attachment mode.
     pub(crate) fn new(exclusive: bool) -> Self {
         Self { exclusive, ..Self::default() }
     }
 
-    /// An attachment, where there are only exclusive ones: those who share a volume fence nobody off.
+    /// Records an attach event. Shared attachments fence no other client, so they are not recorded.
     pub(crate) fn attach(
         &mut self,
         now: Micros,
@@ -46,13 +46,13 @@ impl History {
         }
     }
 
-    /// A process that did nothing yet.
+    /// Allocates an unused process number.
     pub(crate) fn process(&mut self) -> u64 {
         self.processes += 1;
         self.processes
     }
 
-    /// A value that nobody has written.
+    /// Allocates a unique value to write.
     pub(crate) fn value(&mut self) -> RegisterValue {
         self.values += 1;
         self.values
@@ -89,7 +89,7 @@ impl History {
         self.events.push(Event::nemesis(now * 1_000, Op::Fault, what));
     }
 
-    /// Begins the next round: what the registers hold and who is attached is told as if done now.
+    /// Starts a new round, seeding the history with the current attachments and register values.
     pub(crate) fn begin(
         &mut self,
         now: Micros,

@@ -1,29 +1,29 @@
-//! Deterministic simulation: whole clusters of production code in one thread, in virtual time, with everything
-//! that happens drawn from one seed.
+//! Deterministic simulation: runs a cluster of production code on one thread in virtual time, driven by a
+//! single seed.
 //!
-//! What is stepped is the production code itself: [`Shard`](tidewater_chunkserver::shard::Shard) with its
-//! replicas, journal, catalog rows, destaging and recovery; the metadata cluster's `apply`, placement, failure
-//! detection and repair ([`tidewater_meta::sim`]); the client's
-//! [retry core](tidewater_client::retry), window and split. What is simulated is around them.
+//! The production code under test is [`Shard`](tidewater_chunkserver::shard::Shard) with its replicas,
+//! journal, catalog, destaging and recovery; the metadata state machine, placement, failure detection and
+//! repair ([`tidewater_meta::sim`]); and the client's [retry logic](tidewater_client::retry), window and
+//! request splitter. Everything around them is simulated.
 //!
-//! | module | noun |
+//! | module | purpose |
 //! | --- | --- |
-//! | `random`, `queue`, `clock` | the seed's numbers; virtual time; lease clocks that drift (pure) |
-//! | `disk` | disks that lose unsynced writes, tear, rot, misdirect, lie and fail |
-//! | `net` | connections; cuts, delays, and frames that are lost, doubled and late |
-//! | `server`, `meta`, `client` | what drives the production code at each of the three |
-//! | `application` | what clients do: registers read, written and compared; attachments |
-//! | `nemesis` | faults |
-//! | `check` | what must hold at every moment, and of all copies once they are whole |
-//! | `history`, `content` | what clients saw, for `tidewater-jepsen`'s checkers; what registers look like |
-//! | `mutant` | bugs planted in what is simulated |
-//! | `world` | all of it, and the loop |
+//! | `random`, `queue`, `clock` | seeded random numbers, virtual time, drifting lease clocks |
+//! | `disk` | disks with fault injection |
+//! | `net` | connections, partitions, and lost, duplicated or delayed frames |
+//! | `server`, `meta`, `client` | drivers for the production code of each role |
+//! | `application` | the client workload |
+//! | `nemesis` | random faults |
+//! | `check` | invariant checks |
+//! | `history`, `content` | operation history for the checkers, register encoding |
+//! | `mutant` | deliberate bugs that the checks must detect |
+//! | `world` | overall state and the event loop |
 //!
 //! `tidewater-sim --seed K --hours H` runs one seed. A failure prints the command that repeats it.
 
 // Values and tokens stay far below 2^63.
 #![allow(clippy::cast_possible_wrap)]
-// Both outcomes of a connection stand side by side, and what is asked for is handed over.
+// Event handlers take their event by value and spell out each outcome as a match arm.
 #![allow(clippy::single_match_else, clippy::needless_pass_by_value, clippy::match_same_arms)]
 #![allow(clippy::redundant_closure_for_method_calls, clippy::naive_bytecount)]
 
@@ -60,43 +60,43 @@ pub use world::World;
 
 /// Id of the simulated cluster.
 const CLUSTER: &str = "simulated";
-/// Nobody connects by address here.
+/// Placeholder address. The simulated network routes by server id.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
-/// What is wrong, and when it was seen.
+/// A violation found by the simulation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("after {at:?} of simulated time: {what}")]
 pub struct Failure {
     /// Simulated time.
     pub at: Duration,
-    /// What.
+    /// Description of the violation.
     pub what: String,
 }
 
-/// What happened, in numbers.
+/// Statistics of a simulation run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Events of the queue.
+    /// Events processed.
     pub events: u64,
-    /// Operations of applications that ended.
+    /// Client operations completed.
     pub operations: u64,
     /// Writes and compares acknowledged.
     pub acknowledged: u64,
-    /// Operations that failed or of which nobody knows.
+    /// Operations that failed or whose outcome is unknown.
     pub failed: u64,
     /// Requests sent.
     pub tries: u64,
     /// Attachments made.
     pub attached: u64,
-    /// Faults.
+    /// Faults injected.
     pub faults: u64,
     /// Processes that ended because their storage failed.
     pub failed_stores: u64,
     /// Servers that were given new disks.
     pub replaced_disks: u64,
-    /// Rounds judged.
+    /// Rounds checked.
     pub rounds: u64,
-    /// Verdicts that nobody could reach.
+    /// Inconclusive checker verdicts.
     pub undecided: u64,
     /// Epochs served.
     pub epochs: u64,
@@ -124,12 +124,12 @@ impl fmt::Display for Tally {
     }
 }
 
-/// One run: what decides it.
+/// The parameters that fully determine a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Decides everything.
+    /// Seed for every random choice.
     pub seed: u64,
-    /// How long, simulated.
+    /// Simulated duration.
     pub simulated: Duration,
     /// A planted bug.
     pub mutant: Option<Mutant>,
@@ -145,7 +145,7 @@ pub fn run(plan: &Plan) -> Result<Tally, Failure> {
     run_world(&mut world, plan.simulated)
 }
 
-/// Runs a world that is there already, so that its trace can be looked at.
+/// Runs an existing world, so that the caller can inspect its trace afterwards.
 ///
 /// # Errors
 ///
@@ -158,14 +158,14 @@ pub fn run_world(world: &mut World, simulated: Duration) -> Result<Tally, Failur
         Err(panic) => {
             let said = panic.downcast_ref::<String>().map(String::as_str);
             let said = said.or_else(|| panic.downcast_ref::<&str>().copied());
-            let what = format!("panic: {}", said.unwrap_or("without a word"));
+            let what = format!("panic: {}", said.unwrap_or("no message"));
             Err(Failure { at: world.elapsed(), what })
         }
     }
 }
 
 impl Plan {
-    /// The command that repeats it.
+    /// The command line that replays this run.
     pub fn command(&self) -> String {
         let minutes = self.simulated.as_secs_f64() / 60.0;
         let mutant = self.mutant.map(|mutant| {

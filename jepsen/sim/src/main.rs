@@ -18,10 +18,10 @@ struct Args {
     /// Seed of the first run.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Seeds to run, one after the other.
+    /// Number of consecutive seeds to run.
     #[arg(long, default_value_t = 1)]
     seeds: u64,
-    /// Seeds that run at the same time, each in a thread of its own.
+    /// Number of seeds to run in parallel.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=256))]
     jobs: u64,
     /// Simulated hours of each run.
@@ -30,15 +30,15 @@ struct Args {
     /// Simulated minutes of each run.
     #[arg(long)]
     minutes: Option<f64>,
-    /// Plants a bug, which is to be found.
+    /// Inject a deliberate bug that the checks should detect.
     #[arg(long)]
     mutant: Option<Mutant>,
-    /// Writes every event to this file; of one seed.
+    /// Write every event to this file (single seed only).
     #[arg(long, conflicts_with = "seeds")]
     trace: Option<PathBuf>,
 }
 
-/// What seeds came to.
+/// Totals over several seeds.
 #[derive(Clone, Copy, Debug, Default)]
 struct Sum {
     hours: f64,
@@ -47,7 +47,7 @@ struct Sum {
     failed: u64,
 }
 
-/// Runs one seed, and says what came of it.
+/// Runs one seed and prints its result.
 fn run_seed(plan: &Plan, trace: Option<&Path>) -> anyhow::Result<Sum> {
     let begun = Instant::now();
     let mut world = World::new(plan.seed, plan.mutant, trace.is_some());
@@ -57,7 +57,7 @@ fn run_seed(plan: &Plan, trace: Option<&Path>) -> anyhow::Result<Sum> {
     }
     let (took, hours) = (begun.elapsed(), world.elapsed().as_secs_f64() / 3_600.0);
     let tally = world.tally();
-    // What could not be judged was not shown to be right.
+    // An inconclusive verdict counts as a failure.
     let failed = u64::from(outcome.is_err() || tally.undecided > 0);
     let why = outcome.err().map_or("undecided".to_owned(), |failure| failure.to_string());
     let verdict = if failed == 0 {
@@ -111,7 +111,7 @@ impl Sum {
         }
     }
 
-    /// All of it in one line, with what it comes to by time.
+    /// Formats the totals and rates as one line.
     fn line(&self, took: Duration) -> String {
         let rate = self.hours * 3_600.0 / took.as_secs_f64();
         let a_second = self.operations as f64 / (self.hours * 3_600.0);

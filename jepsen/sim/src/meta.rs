@@ -1,6 +1,7 @@
-//! The metadata cluster: the production state and leader's decisions behind one log. Raft itself is not here:
-//! its nodes are one place that takes a while to commit, is without a leader at times, and then forgets what
-//! its leader remembered; what was under way may or may not be committed, and nobody is told.
+//! The simulated metadata cluster: the production state machine and leader logic on a single log.
+//!
+//! Raft is modelled as a commit delay and occasional leaderless periods. A leader change discards the
+//! leader's volatile state; pending commands may or may not commit, and their callers get no reply.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,9 +25,9 @@ use crate::{
 
 /// Name of the only volume.
 pub(crate) const VOLUME: &str = "v";
-/// Its id.
+/// Id of the only volume.
 pub(crate) const VOLUME_ID: VolumeId = VolumeId(1);
-/// As in production, but for the delay of repairs, so that spares are taken often.
+/// Leader timeouts. The repair delay is shorter than in production so that spares are used often.
 const WAITS: Waits = Waits {
     server_dead_after_ms: 1_000,
     repair_delay_ms: 12_000,
@@ -34,14 +35,14 @@ const WAITS: Waits = Waits {
     slow_after_ms: 1_500,
     slow_hold_ms: 3_000,
 };
-/// Between two plans, as in production.
+/// Interval between the leader's planning passes, as in production.
 const PLAN: Micros = 100 * MS;
-/// For a command to be committed.
+/// Commit latency of a command.
 const COMMIT: std::ops::Range<Micros> = 500..6 * MS;
-/// By which a node that does not lead may lag.
+/// Replication lag of a follower.
 const LAG: std::ops::Range<Micros> = 0..400 * MS;
 
-/// What is asked of the metadata cluster.
+/// A request to the metadata cluster.
 #[derive(Clone, Debug)]
 pub(crate) enum Call {
     Register {
@@ -75,7 +76,7 @@ pub(crate) enum Call {
         segment: SegmentId,
         replica: ReplicaId,
     },
-    /// Of a client. The answer names the question.
+    /// A client's segment lookup. The reply echoes `ask`.
     Find {
         client: u32,
         ask: u64,
@@ -110,7 +111,7 @@ pub(crate) enum Call {
     },
 }
 
-/// What is done once a command is committed.
+/// Follow-up action to run once a command commits.
 #[derive(Clone, Debug)]
 pub(crate) enum Then {
     Nothing,
@@ -120,7 +121,7 @@ pub(crate) enum Then {
     Attached { client: u32, request: String },
 }
 
-/// A question whose answer comes with the state.
+/// A request whose reply waits for a condition on the metadata state.
 #[derive(Clone, Debug)]
 pub(crate) enum Waiter {
     /// The segment's primary is active.
@@ -131,14 +132,14 @@ pub(crate) enum Waiter {
 
 pub(crate) struct Meta {
     pub(crate) core: SimMeta,
-    /// Raised whenever another node leads.
+    /// Incremented on every leader change.
     term: u64,
     pub(crate) down_until: Micros,
     last_commit: Micros,
     waiters: Vec<Waiter>,
-    /// What a node that lags knows.
+    /// Segment records as seen by a lagging follower.
     lagging: BTreeMap<u32, Arc<SegmentRecord>>,
-    /// When the last news of its watch reaches each server: they keep their order.
+    /// Arrival time of each server's latest watch update, used to keep updates in order.
     watches: BTreeMap<ServerId, Micros>,
     commits: u64,
 }
@@ -148,7 +149,7 @@ pub(crate) fn segment(index: u32) -> SegmentId {
 }
 
 impl Meta {
-    /// A cluster with servers of which each has registered once.
+    /// Creates a cluster with the given servers registered and one volume.
     pub(crate) fn new(registrations: impl IntoIterator<Item = Registration>) -> Self {
         let mut core = SimMeta::new(CLUSTER, SEGMENT_BYTES, WAITS, 0);
         let mut must = |command: Command| core.apply(0, &command).expect("a new cluster");
@@ -172,7 +173,7 @@ impl Meta {
         self.core.records(VOLUME_ID).cloned().collect()
     }
 
-    /// The copies of a server that are members of their sets.
+    /// The replicas on `server` that are members of their replica sets.
     pub(crate) fn members_at(&self, server: ServerId) -> impl Iterator<Item = ReplicaId> {
         let members = self.core.records(VOLUME_ID).flat_map(|record| record.members.iter());
         members.filter(move |member| member.server == server).map(|member| member.replica)
@@ -189,16 +190,16 @@ impl World {
         self.queue.now() / MS
     }
 
-    /// Asks the metadata cluster, if it can be reached.
+    /// Sends a request to the metadata cluster, unless the network drops it.
     pub(crate) fn call(&mut self, from: Site, call: Call) {
-        if self.net.is_cut(from, Site::Meta) || self.random.chance(self.net.rough.lost) {
+        if self.net.is_cut(from, Site::Meta) || self.random.chance(self.net.frame_faults.lost) {
             return;
         }
         let way = self.net.delay(from, &mut self.random);
         self.queue.put(way, Event::Call(call));
     }
 
-    /// A question arrives.
+    /// Handles a request that has reached the metadata cluster.
     pub(crate) fn called(&mut self, call: Call) {
         if let Call::List { client, ask, segment } = call {
             let known = self.meta.lagging.get(&segment).cloned();
@@ -285,8 +286,8 @@ impl World {
         self.queue.put_at(at, Event::Commit { term, command, then });
     }
 
-    /// A command is committed, unless its leader lost its place meanwhile: then it may be, and nobody hears
-    /// of it.
+    /// Commits a command. If the leader has changed since the proposal, the command commits half of the time
+    /// and the caller gets no reply.
     pub(crate) fn commit(&mut self, term: u64, command: &Command, then: Then) {
         let stale = term != self.meta.term;
         if stale && self.random.chance(500) {
@@ -327,7 +328,7 @@ impl World {
         self.look_for_waiters();
     }
 
-    /// Answers those whose time has come.
+    /// Replies to the waiters whose condition now holds.
     fn look_for_waiters(&mut self) {
         for waiter in std::mem::take(&mut self.meta.waiters) {
             match &waiter {
@@ -364,7 +365,7 @@ impl World {
         self.queue.put(way, Event::Answer { client, ask, answer });
     }
 
-    /// Tells watches what has changed.
+    /// Publishes changed records to followers, clients and servers.
     fn publish(&mut self) {
         for record in self.meta.records() {
             let index = record.segment.index;
@@ -387,7 +388,7 @@ impl World {
         }
     }
 
-    /// A node that lags has caught up with a record.
+    /// Applies a record to the lagging follower.
     pub(crate) fn follow(&mut self, record: Arc<SegmentRecord>) {
         let index = record.segment.index;
         let lags = self.meta.lagging.get(&index).is_none_or(|l| l.revision < record.revision);
@@ -396,7 +397,7 @@ impl World {
         }
     }
 
-    /// Tells a server what it does not know of the records that name it, or did.
+    /// Sends a server every record that is newer than the version it has.
     fn catch_up(&mut self, id: ServerId) {
         let server = &self.servers[&id];
         if !server.is_registered() {
@@ -424,10 +425,10 @@ impl World {
         self.queue.put_at(at, Event::Record { server, life, record, watched });
     }
 
-    /// The leader looks at the state and proposes what is to be done.
+    /// Runs one planning pass of the leader and proposes the resulting commands.
     pub(crate) fn plan(&mut self) {
         self.queue.put(PLAN, Event::Plan);
-        self.look_at_wounds();
+        self.check_repaired();
         if self.meta.down_until > self.queue.now() {
             return;
         }
@@ -437,7 +438,7 @@ impl World {
         }
     }
 
-    /// The leader is gone; another one leads after a while.
+    /// Deposes the leader and schedules the next election.
     pub(crate) fn lose_leader(&mut self, elected_after: Micros) {
         self.meta.term += 1;
         self.meta.waiters.clear();
@@ -452,8 +453,8 @@ impl World {
         }
     }
 
-    /// Whether every segment has all its copies and every server runs.
-    pub(crate) fn is_whole(&self) -> bool {
+    /// Whether every segment is fully replicated and every server is running.
+    pub(crate) fn is_healthy(&self) -> bool {
         let running = self.servers.values().all(|s| s.is_registered() && !s.damaged);
         let (now, records) = (self.queue.now(), self.meta.records());
         let pauses = self.servers.values().any(|s| s.paused_until(now).is_some());

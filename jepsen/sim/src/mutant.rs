@@ -1,34 +1,34 @@
-//! Bugs planted in what is simulated, to show that they are found. Production code is as it is.
+//! Deliberate bugs that prove the checks work. They alter the simulated environment, not the production code.
 
 use clap::ValueEnum;
 
-/// One bug.
+/// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Mutant {
     /// Every disk acknowledges syncs and does nothing.
     LyingDisks,
-    /// The network answers every request for a lease with a grant that nobody gave.
+    /// The network forges a grant for every lease request.
     ForgedLease,
     /// The network changes the bytes of an entry on its way to one member, checksums and all.
     AlteredEntry,
     /// One server's lease clock runs at half the rate of the others.
     SlowClock,
-    /// A process that restarts calls itself by the same run, so that it may serve in its old epoch.
+    /// A restarted process reuses its run id, so it can serve in its old epoch.
     ReusedRun,
-    /// Every request reaches its server with the token that the server wants.
+    /// Every request's token is raised to the current one, which defeats fencing.
     UncheckedToken,
-    /// A new primary hears from the others that they hold nothing, so that it takes its own log for the longest.
+    /// Members report empty logs to a new primary, so it assumes its own log is the longest.
     SkippedTail,
-    /// A process that starts does not see what its journal holds behind an entry that has rotted.
+    /// Recovery silently drops the journal entries that follow a corrupt one.
     EndAtRot,
-    /// Clients take bytes whose checksums do not match.
+    /// Clients accept data whose checksums do not match.
     UncheckedSums,
-    /// A client gives every try of a write an operation number of its own.
+    /// Clients use a new operation number for each retry, which defeats deduplication.
     NumberPerTry,
 }
 
 impl Mutant {
-    /// All of them.
+    /// Every mutant.
     pub const ALL: [Self; 10] = [
         Self::LyingDisks,
         Self::ForgedLease,

@@ -1,39 +1,39 @@
-//! Who does harm. What, when and to whom is drawn from the seed, so that it overlaps in every way; storage is
-//! damaged on one server at a time, for no protocol restores what no sound copy is left of.
+//! Random fault injection. The seed picks each fault's kind, time and target, and faults may overlap. Storage
+//! is corrupted on only one server at a time, because repair needs an intact replica.
 
 use tidewater_chunkserver::store::disk::Keep;
 use tidewater_proto::ids::ServerId;
 
 use crate::{
     application::Process,
-    disk::Harm,
+    disk::WriteFault,
     meta::Call,
     mutant::Mutant,
-    net::{Rough, Site},
+    net::{FrameFaults, Site},
     queue::{MS, Micros, SECOND},
     server::End,
     world::{Event, World},
 };
 
-/// Mean time between two faults while there are any.
+/// Mean interval between faults.
 const BETWEEN: Micros = 30 * SECOND;
-/// For the others to notice what a copy has lost.
+/// Time allowed for peers to detect that a replica has lost data.
 const NOTICED: Micros = 10 * SECOND;
 /// System error number of a broken disk.
 const EIO: i32 = 5;
 
-/// The end of a fault, or what follows from it.
+/// A scheduled event that ends a fault or follows from it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Ending {
     Mend(u64),
     Smooth,
     Fast(Site),
     FastDisk(ServerId),
-    /// A damaged server starts anew, so that the damage is found.
-    Shock(ServerId),
-    /// It gets new disks.
+    /// Power-cycles a damaged server so that recovery finds the damage.
+    PowerCycle(ServerId),
+    /// Replaces a damaged server's disks.
     Replace(ServerId),
-    /// A server that was told to stop does.
+    /// Completes a graceful shutdown.
     Stop(ServerId),
 }
 
@@ -50,13 +50,13 @@ impl World {
         self.trace.line(now, || format!("fault: {what}"));
     }
 
-    /// A fault begins, if it is time for faults.
-    pub(crate) fn strike(&mut self) {
-        if !self.harming {
+    /// Injects a random fault and schedules the next, while injection is enabled.
+    pub(crate) fn inject_fault(&mut self) {
+        if !self.injecting {
             return;
         }
         let next = self.random.until_next(BETWEEN);
-        self.queue.put(next, Event::Strike);
+        self.queue.put(next, Event::InjectFault);
         let id = self.some_server();
         match self.random.within(0..100) {
             0..12 => self.kill(id),
@@ -64,13 +64,13 @@ impl World {
             23..26 => self.cut_all_power(),
             26..34 => self.pause_server(id),
             34..50 => self.cut_something(id),
-            50..57 => self.roughen(),
+            50..57 => self.start_frame_faults(),
             57..61 => self.slow_down(id),
             61..69 => self.depose(),
             69..73 => self.slow_disk(id),
             73..77 => self.break_once(id),
             77..85 => self.damage(id),
-            85..92 => self.rot_journal(id),
+            85..92 => self.corrupt_journal(id),
             92..95 => self.end_a_client(),
             95..97 => self.move_a_primary(id),
             _ => self.stop(id),
@@ -82,14 +82,14 @@ impl World {
         if self.servers[&id].is_up() {
             self.end(id, End::Killed);
         }
-        // Now and then for so long that a spare takes its place.
+        // Sometimes stay down long enough for a spare to replace the server.
         let long = self.random.chance(150);
         let away = if long { 15 * SECOND..40 * SECOND } else { 50 * MS..6 * SECOND };
         let back = self.random.within(away);
         self.queue.put(back, Event::Start(id));
     }
 
-    /// A server says that it leaves, and does so whether or not others have taken over.
+    /// Starts a graceful shutdown. The server exits whether or not its handovers finish.
     fn stop(&mut self, id: ServerId) {
         self.note_fault(&format!("{id} is told to stop"));
         self.servers.get_mut(&id).expect("known").leave(true);
@@ -97,7 +97,7 @@ impl World {
         self.queue.put(ends, Event::Ends(Ending::Stop(id)));
     }
 
-    /// The power goes within the next operations of the disks, wherever that is.
+    /// Schedules a power failure during one of the server's next disk operations.
     fn cut_power(&mut self, id: ServerId) {
         self.note_fault(&format!("{id} loses its power"));
         let operations = self.random.within(1..40);
@@ -155,17 +155,21 @@ impl World {
         self.queue.put(lasts, Event::Ends(Ending::Mend(number)));
     }
 
-    fn roughen(&mut self) {
+    fn start_frame_faults(&mut self) {
         self.note_fault("frames are lost, doubled, late and damaged");
         let mut up_to = |most: u64| self.random.within(0..most);
-        self.net.rough =
-            Rough { lost: up_to(80), doubled: up_to(80), late: up_to(200), damaged: up_to(60) };
+        self.net.frame_faults = FrameFaults {
+            lost: up_to(80),
+            doubled: up_to(80),
+            late: up_to(200),
+            damaged: up_to(60),
+        };
         let lasts = self.random.within(SECOND..12 * SECOND);
         self.queue.put(lasts, Event::Ends(Ending::Smooth));
     }
 
     fn slow_down(&mut self, id: ServerId) {
-        self.note_fault(&format!("{id} is far away"));
+        self.note_fault(&format!("{id} has high network latency"));
         let site = Site::Server(id);
         let slow = self.random.within(10 * MS..500 * MS);
         self.net.slow.insert(site, slow);
@@ -187,7 +191,7 @@ impl World {
         self.queue.put(lasts, Event::Ends(Ending::FastDisk(id)));
     }
 
-    /// One operation of the disks fails, and none after it.
+    /// Schedules a single transient disk error.
     fn break_once(&mut self, id: ServerId) {
         self.note_fault(&format!("a disk of {id} fails once"));
         let operations = self.random.within(1..40);
@@ -197,15 +201,15 @@ impl World {
         }
     }
 
-    /// Another sound copy is there of all that a server holds.
-    fn may_be_wounded(&self) -> bool {
-        !self.wounded && self.meta.records().iter().all(|record| record.members.len() >= 2)
+    /// Whether every segment would keep an intact replica if one server were corrupted now.
+    fn may_corrupt(&self) -> bool {
+        !self.unrepaired && self.meta.records().iter().all(|record| record.members.len() >= 2)
     }
 
-    /// One of the last batches of the journal rots while the power is off for a moment. The very last looks
-    /// like one that was never finished, and another copy has it; any other is seen to be missing.
-    fn rot_journal(&mut self, id: ServerId) {
-        if !self.may_be_wounded() || !self.servers[&id].is_up() {
+    /// Corrupts a recent journal batch during a short power cut. A corrupt last batch looks like an
+    /// unfinished write and must come from another replica; recovery detects any earlier one as a gap.
+    fn corrupt_journal(&mut self, id: ServerId) {
+        if !self.may_corrupt() || !self.servers[&id].is_up() {
             self.kill(id);
             return;
         }
@@ -214,12 +218,12 @@ impl World {
         let which = if last { "last batch" } else { "batch before the last" };
         self.note_fault(&format!("the power of {id} fails, and a {which} of its journal rots"));
         self.end(id, End::Power(Keep::All));
-        self.wounded = true;
+        self.unrepaired = true;
         let (now, bit) = (self.queue.now(), self.random.within(0..8) as u8);
         let server = self.servers.get_mut(&id).expect("known");
-        server.tail_rotted |= last;
-        server.rots_until = now + NOTICED;
-        let rotten = server.disks().journal.rot_write(before_last, bit);
+        server.tail_corrupt |= last;
+        server.undetected_until = now + NOTICED;
+        let rotten = server.disks().journal.corrupt_write(before_last, bit);
         if let Some(place) = rotten.filter(|_| !last && self.mutant == Some(Mutant::EndAtRot)) {
             server.disks().journal.forget_writes_from(place);
         }
@@ -227,14 +231,13 @@ impl World {
         self.queue.put(back, Event::Start(id));
     }
 
-    /// What is stored is damaged. The damage is found when the server starts anew, or earlier, and then the
-    /// disks are replaced.
+    /// Damages a server's storage, then schedules a restart to expose the damage, and a disk replacement.
     fn damage(&mut self, id: ServerId) {
-        if !self.may_be_wounded() {
+        if !self.may_corrupt() {
             self.kill(id);
             return;
         }
-        self.wounded = true;
+        self.unrepaired = true;
         let kind = self.random.within(0..7);
         let journal = self.random.chance(500);
         let (blocks, bit) = (self.random.within(1..200), self.random.within(0..8) as u8);
@@ -253,11 +256,11 @@ impl World {
                 "rots"
             }
             2 => {
-                disk.harm_next_write(Harm::Misdirect(blocks));
+                disk.fault_next_write(WriteFault::Misdirect(blocks));
                 "misdirects a write"
             }
             3 => {
-                disk.harm_next_write(Harm::Lose);
+                disk.fault_next_write(WriteFault::Lose);
                 "loses a write"
             }
             4 => {
@@ -277,7 +280,7 @@ impl World {
         let which = if journal { "journal" } else { "device" };
         self.note_fault(&format!("the {which} of {id} {what}"));
         let found = self.random.within(2 * SECOND..30 * SECOND);
-        self.queue.put(found, Event::Ends(Ending::Shock(id)));
+        self.queue.put(found, Event::Ends(Ending::PowerCycle(id)));
         let replaced = found + self.random.within(2 * SECOND..30 * SECOND);
         self.queue.put(replaced, Event::Ends(Ending::Replace(id)));
     }
@@ -294,7 +297,7 @@ impl World {
         self.call(Site::Meta, Call::MovePrimary { segment, to });
     }
 
-    /// A fault ends.
+    /// Handles the scheduled end of a fault.
     pub(crate) fn ends(&mut self, ending: Ending) {
         self.trace.line(self.queue.now(), || format!("{ending:?}"));
         match ending {
@@ -302,12 +305,12 @@ impl World {
                 self.net.mend(number);
                 self.release_held();
             }
-            Ending::Smooth => self.smooth(),
+            Ending::Smooth => self.end_frame_faults(),
             Ending::Fast(site) => {
                 self.net.slow.remove(&site);
             }
             Ending::FastDisk(id) => self.servers.get_mut(&id).expect("known").slow_disk = 0,
-            Ending::Shock(id) => {
+            Ending::PowerCycle(id) => {
                 if self.servers[&id].damaged && self.servers[&id].is_up() {
                     let keep = self.random.pick(&[Keep::None, Keep::Half, Keep::All]);
                     self.end(id, End::Power(keep.expect("three")));
@@ -329,18 +332,18 @@ impl World {
         }
     }
 
-    /// Takes all faults back.
+    /// Stops fault injection and reverts all active faults.
     pub(crate) fn heal(&mut self) {
-        self.harming = false;
+        self.injecting = false;
         self.net.heal();
-        self.smooth();
+        self.end_frame_faults();
         self.release_held();
         for id in self.servers.keys().copied().collect::<Vec<_>>() {
             let server = self.servers.get_mut(&id).expect("known");
             server.slow_disk = 0;
             server.pause(0);
             server.leave(false);
-            server.disks().calm();
+            server.disks().cancel_faults();
             if server.damaged {
                 self.replace_disks(id);
             } else if !server.is_up() {
@@ -349,19 +352,19 @@ impl World {
         }
     }
 
-    /// Looks whether the last damage is made good.
-    pub(crate) fn look_at_wounds(&mut self) {
+    /// Allows corruption faults again once the previous damage has been repaired.
+    pub(crate) fn check_repaired(&mut self) {
         let now = self.queue.now();
-        let rots = self.servers.values().any(|server| server.rots_until > now);
-        self.wounded = self.wounded && (rots || !self.is_whole());
-        if !self.wounded {
+        let rots = self.servers.values().any(|server| server.undetected_until > now);
+        self.unrepaired = self.unrepaired && (rots || !self.is_healthy());
+        if !self.unrepaired {
             for server in self.servers.values_mut() {
-                server.tail_rotted = false;
+                server.tail_corrupt = false;
             }
         }
     }
 
-    /// Whether nothing that clients asked for is under way.
+    /// Whether no client has an operation or attach in flight.
     pub(crate) fn is_idle(&self) -> bool {
         let idle = |client: &crate::client::Client| {
             client.attaching.is_none() && client.processes.iter().all(Process::is_idle)

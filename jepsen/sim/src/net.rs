@@ -1,4 +1,4 @@
-//! The network: who reaches whom, how long it takes, and what is lost, doubled or late.
+//! The simulated network: partitions, latency, and lost, duplicated, reordered or corrupt frames.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,91 +22,91 @@ use crate::{
 
 /// One-way delay of a good network.
 const DELAY: std::ops::Range<Micros> = 40..400;
-/// For a connection to be made.
+/// Time after which a connection attempt to an unreachable host fails.
 const CONNECT_TIMEOUT: Micros = 500 * MS;
 /// Pause after a connection failed.
 const RECONNECT: Micros = 50 * MS;
 
-/// Where something runs. The metadata cluster is one place: what its nodes do to each other is a delay.
+/// A network endpoint. The metadata cluster counts as one; its internal traffic is modelled as a delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Site {
     Server(ServerId),
     Client(u32),
     Meta,
-    /// A server, as who connects a second time: for copies that are being filled.
+    /// A server as the origin of its second connection, which carries rebuild traffic.
     Bulk(ServerId),
 }
 
 impl Site {
-    /// Where that is.
+    /// The host that this endpoint is on.
     fn host(self) -> Self {
         if let Self::Bulk(server) = self { Self::Server(server) } else { self }
     }
 }
 
-/// Who connects, and to which server.
+/// Identifies a connection by its initiator and its destination server.
 pub(crate) type LinkKey = (Site, ServerId);
 
-/// How frames suffer, in a thousand of them.
+/// Rates of frame faults, per thousand frames.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Rough {
+pub(crate) struct FrameFaults {
     pub(crate) lost: u64,
     pub(crate) doubled: u64,
     pub(crate) late: u64,
-    /// A bit of the payload is wrong.
+    /// Rate of frames with one payload bit flipped.
     pub(crate) damaged: u64,
 }
 
-/// What hangs at a connection's ends.
+/// Endpoint state of an open connection.
 enum Ends {
     Peer { outlet: SimOutlet, connection: u64 },
     Client { client: Client, replies: SimOutlet },
 }
 
-/// A connection, or the place of one.
+/// A connection, open or closed.
 #[derive(Default)]
 pub(crate) struct Link {
-    /// Frames of an earlier connection are not delivered.
+    /// Changes on reconnect, so that frames of an earlier connection are dropped.
     generation: u64,
     ends: Option<Ends>,
-    /// The far host lost its power: nobody has been told.
+    /// The remote host lost power and the initiator has not noticed yet.
     dead: bool,
-    /// A frame was lost within it. No connection stays up for good without what was sent over it.
+    /// A frame was lost. The connection must eventually break, as TCP never skips data.
     holed: bool,
-    /// Forth and back.
+    /// Per-direction state, indexed by `forward`.
     ways: [Way; 2],
 }
 
 #[derive(Default)]
 struct Way {
-    /// When the last frame arrives: connections keep order.
+    /// Arrival time of the latest frame, used to keep frames in order.
     last: Micros,
-    /// Frames that a cut holds back.
+    /// Frames held back by a partition.
     held: Vec<Frame>,
 }
 
-/// All connections and what is wrong with them.
+/// All connections and active network faults.
 #[derive(Default)]
 pub(crate) struct Net {
     pub(crate) links: BTreeMap<LinkKey, Link>,
     generations: u64,
-    /// Connections for copies that have ended, by generation, with their servers' numbers for them: what was on its way is
-    /// still read there, until there is a newer one.
+    /// Closed bulk connections by generation, with the receiving server and its connection number. The
+    /// receiver still reads their in-flight frames until a newer connection exists.
     ended: BTreeMap<u64, (ServerId, u64)>,
-    /// The cuts there are from one to another, by their numbers.
+    /// Ids of the active partitions for each (source, destination) pair.
     cuts: BTreeMap<(Site, Site), BTreeSet<u64>>,
-    pub(crate) rough: Rough,
-    /// What is added to the delay of all that comes from there.
+    pub(crate) frame_faults: FrameFaults,
+    /// Maximum extra delay for traffic from each site.
     pub(crate) slow: BTreeMap<Site, Micros>,
 }
 
 impl Net {
-    /// Cuts one off from another, in one direction.
+    /// Blocks traffic from `from` to `to` as part of partition `number`.
     pub(crate) fn cut(&mut self, number: u64, from: Site, to: Site) {
         self.cuts.entry((from, to)).or_default().insert(number);
     }
 
-    /// Takes one cut back.
+    /// Removes partition `number`.
     pub(crate) fn mend(&mut self, number: u64) {
         self.cuts.retain(|_, numbers| {
             numbers.remove(&number);
@@ -114,7 +114,7 @@ impl Net {
         });
     }
 
-    /// Takes everything back.
+    /// Removes all partitions and extra delays.
     pub(crate) fn heal(&mut self) {
         self.cuts.clear();
         self.slow.clear();
@@ -124,13 +124,13 @@ impl Net {
         self.cuts.contains_key(&(from, to))
     }
 
-    /// How long something takes on the way.
+    /// Draws the one-way delay of a message sent by `from`.
     pub(crate) fn delay(&self, from: Site, random: &mut Random) -> Micros {
         let slow = self.slow.get(&from).map_or(0, |slow| random.within(0..*slow));
         random.within(DELAY) + slow
     }
 
-    /// Takes a connection away, but for what is on its way.
+    /// Removes a connection but keeps its in-flight frames deliverable.
     fn end(&mut self, key: LinkKey) {
         let Some(link) = self.links.remove(&key) else { return };
         if let (Some(Ends::Peer { connection, .. }), false) = (link.ends, link.dead) {
@@ -148,7 +148,7 @@ fn ends((site, server): LinkKey, forward: bool) -> (Site, Site) {
     if forward { (site, server) } else { (server, site) }
 }
 
-/// A bit of what a frame carries is flipped, and its checksums are not.
+/// Flips one payload bit without updating the checksums.
 fn damage(mut frame: Frame, place: u64) -> Frame {
     use tidewater_proto::{
         entry::{Change, Payload},
@@ -181,7 +181,7 @@ fn damage(mut frame: Frame, place: u64) -> Frame {
     frame
 }
 
-/// A member that is asked by a new primary says that it holds nothing.
+/// Mutant: makes a member report an empty log to a new primary.
 fn shorten_answer(mut frame: Frame) -> Frame {
     if let Frame::Peer(wire) = &mut frame
         && let PeerMessage::Answer(ToPrimary::Answer { last, .. }) = &mut wire.message
@@ -198,8 +198,8 @@ impl World {
             return;
         };
         let generation = link.generation;
-        let rough = self.net.rough;
-        if self.random.chance(rough.lost) {
+        let frame_faults = self.net.frame_faults;
+        if self.random.chance(frame_faults.lost) {
             if let Some(link) = self.net.links.get_mut(&key) {
                 link.holed = true;
             }
@@ -211,15 +211,15 @@ impl World {
             Some(Mutant::SkippedTail) => shorten_answer(frame),
             _ => frame,
         };
-        let damaged = self.random.chance(rough.damaged);
+        let damaged = self.random.chance(frame_faults.damaged);
         let frame = if damaged { damage(frame, self.random.bits()) } else { frame };
-        if self.random.chance(rough.doubled) {
+        if self.random.chance(frame_faults.doubled) {
             let later = self.random.within(MS..100 * MS);
             let frame = frame.clone();
             self.queue.put(later, Event::Frame { key, generation, forward, frame });
         }
         let mut at = self.queue.now() + self.net.delay(ends(key, forward).0, &mut self.random);
-        if self.random.chance(rough.late) {
+        if self.random.chance(frame_faults.late) {
             at += self.random.within(MS..50 * MS);
         } else if let Some(link) = self.net.links.get_mut(&key) {
             let way = &mut link.ways[usize::from(forward)];
@@ -229,7 +229,7 @@ impl World {
         self.queue.put_at(at, Event::Frame { key, generation, forward, frame });
     }
 
-    /// Every lease that is asked for is granted, by nobody.
+    /// Mutant: forges a grant for every lease request in the frame.
     fn forge_lease(&mut self, key: LinkKey, frame: Frame) -> Frame {
         let Frame::Leases(wires) = &frame else { return frame };
         let mut forged = Vec::new();
@@ -250,7 +250,7 @@ impl World {
         frame
     }
 
-    /// One entry in a few hundred reaches a member with other bytes, which match their checksums.
+    /// Mutant: replaces the data of 0.3% of appended entries, with matching checksums.
     fn alter_entry(&mut self, mut frame: Frame) -> Frame {
         use tidewater_proto::entry::{Change, Payload};
         if let Frame::Peer(wire) = &mut frame
@@ -263,10 +263,10 @@ impl World {
         frame
     }
 
-    /// A frame arrives.
+    /// Delivers a frame, unless its connection is closed or partitioned or the receiver is paused.
     pub(crate) fn arrive(&mut self, key: LinkKey, generation: u64, forward: bool, frame: Frame) {
         let (from, to) = ends(key, forward);
-        // Grants that nobody gave are not stopped by anything.
+        // Forged grants cross partitions.
         let forged = self.mutant == Some(Mutant::ForgedLease) && matches!(frame, Frame::Leases(_));
         let cut = self.net.is_cut(from, to) && !forged;
         let paused = self.paused_until(key.1).filter(|_| forward);
@@ -322,7 +322,7 @@ impl World {
         }
     }
 
-    /// Takes what a server has queued to its connections.
+    /// Sends the frames that a server has queued on its connections.
     pub(crate) fn carry(&mut self, server: ServerId) {
         let mut out = Vec::new();
         let of = |site| self.net.links.range((site, ServerId(0))..=(site, ServerId(u64::MAX)));
@@ -351,7 +351,7 @@ impl World {
         }
     }
 
-    /// What a dead server had queued goes nowhere.
+    /// Discards the frames queued on a dead server's connections.
     pub(crate) fn drop_queued(&mut self, server: ServerId) {
         for (_, link) in self
             .net
@@ -367,7 +367,7 @@ impl World {
         }
     }
 
-    /// A connection ends, and who made it notices.
+    /// Closes a connection and notifies its initiator.
     pub(crate) fn break_link(&mut self, key: LinkKey, refused: bool) {
         if let (Site::Bulk(from), true) = (key.0, self.net.is_up(key)) {
             self.net.end(key);
@@ -382,7 +382,7 @@ impl World {
         let ends = link.ends.take();
         match (ends, key.0) {
             (Some(Ends::Client { client, .. }), Site::Client(number)) => {
-                // A process that has started since knows nothing of it.
+                // A server that has restarted since does not know this client.
                 let shard = self.servers.get_mut(&key.1).and_then(|s| s.shard());
                 if let Some(shard) = shard.filter(|_| !dead) {
                     shard.client_gone(&client);
@@ -413,7 +413,7 @@ impl World {
         self.queue.put(RECONNECT, Event::ConnectBulk { from, life, to });
     }
 
-    /// A server's connections end with its process; with its power they only fall silent.
+    /// Closes a dead server's connections. After a power failure (`silently`), peers are not notified.
     pub(crate) fn lose_links(&mut self, server: ServerId, silently: bool) {
         self.net.ended.retain(|_, (to, _)| *to != server);
         let keys: Vec<_> = self.net.links.keys().copied().collect();
@@ -433,7 +433,7 @@ impl World {
         }
     }
 
-    /// A server is back: connections that it knows nothing of are reset.
+    /// Resets the stale connections to a server that has restarted.
     pub(crate) fn reset_links(&mut self, server: ServerId) {
         let dead = self.net.links.iter().filter(|((_, to), link)| *to == server && link.dead);
         let keys: Vec<_> = dead.map(|(key, _)| *key).collect();
@@ -442,12 +442,13 @@ impl World {
         }
     }
 
-    /// Whether a connection can be made; if not, how long it takes to know, and whether it was refused.
+    /// Checks whether `from` can connect to `to`. The error holds the time until the attempt fails and
+    /// whether it was refused.
     fn reach(&self, from: Site, to: ServerId) -> Result<(), (Micros, bool)> {
         let there = Site::Server(to);
         let cut = self.net.is_cut(from, there) || self.net.is_cut(there, from);
         let server = &self.servers[&to];
-        if cut || server.is_dark() || server.paused_until(self.queue.now()).is_some() {
+        if cut || server.is_powered_off() || server.paused_until(self.queue.now()).is_some() {
             Err((CONNECT_TIMEOUT, false))
         } else if server.is_up() {
             Ok(())
@@ -474,7 +475,7 @@ impl World {
         }
     }
 
-    /// A server that is connected to another tries to connect once more, for copies.
+    /// Opens the bulk connection for rebuild traffic, provided the main connection is up.
     pub(crate) fn connect_bulk(&mut self, from: ServerId, life: u64, to: ServerId) {
         let (prompt, key) = ((Site::Server(from), to), (Site::Bulk(from), to));
         let alive = self.servers[&from].is_life(life);
@@ -514,7 +515,7 @@ impl World {
         self.net.links.insert(key, link);
     }
 
-    /// A client tries to connect; how long until it knows that it could not.
+    /// Connects a client to a server. The error is the time until the attempt fails.
     pub(crate) fn client_connect(
         &mut self,
         client: u32,
@@ -530,9 +531,9 @@ impl World {
         Ok(())
     }
 
-    /// Frames are lost no more: connections that miss some end.
-    pub(crate) fn smooth(&mut self) {
-        self.net.rough = Rough::default();
+    /// Ends frame faults and breaks every connection that lost a frame.
+    pub(crate) fn end_frame_faults(&mut self) {
+        self.net.frame_faults = FrameFaults::default();
         let holed = self.net.links.iter().filter(|(_, link)| link.holed);
         let keys: Vec<_> = holed.map(|(key, _)| *key).collect();
         for key in keys {
@@ -540,7 +541,7 @@ impl World {
         }
     }
 
-    /// What cuts held back goes on, or its connections have had enough.
+    /// After a partition heals, resends the held frames or, at random, breaks their connection.
     pub(crate) fn release_held(&mut self) {
         let keys: Vec<_> = self.net.links.keys().copied().collect();
         for key in keys {

@@ -1,4 +1,4 @@
-//! Virtual time, and what is going to happen in it.
+//! Virtual time and the event queue.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{cell::Cell, cmp::Ordering, collections::BinaryHeap, fmt, rc::Rc};
@@ -20,7 +20,7 @@ struct Slot<E> {
     event: E,
 }
 
-/// Events by time, those of one time in the order they were put. Time is that of the last one taken.
+/// Events ordered by time, then by insertion. Taking an event advances virtual time.
 pub(crate) struct Queue<E> {
     time: TrueTime,
     numbers: u64,
@@ -41,7 +41,7 @@ impl<E> PartialOrd for Slot<E> {
     }
 }
 
-/// The earliest is the greatest, for the heap gives the greatest first.
+/// Reversed, so that the max-heap yields the earliest event first.
 impl<E> Ord for Slot<E> {
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.number).cmp(&(self.at, self.number))
@@ -61,28 +61,28 @@ impl<E> Default for Queue<E> {
 }
 
 impl<E> Queue<E> {
-    /// Now.
+    /// The current virtual time.
     pub(crate) fn now(&self) -> Micros {
         self.time.get()
     }
 
-    /// For clocks that follow.
+    /// A shared handle to virtual time, for simulated clocks.
     pub(crate) fn time(&self) -> TrueTime {
         Rc::clone(&self.time)
     }
 
-    /// Lets `event` happen at `at`, at once if that has passed.
+    /// Schedules `event` for `at`, or for now if `at` has passed.
     pub(crate) fn put_at(&mut self, at: Micros, event: E) {
         self.numbers += 1;
         self.slots.push(Slot { at: at.max(self.now()), number: self.numbers, event });
     }
 
-    /// Lets `event` happen after a time.
+    /// Schedules `event` after a delay.
     pub(crate) fn put(&mut self, after: Micros, event: E) {
         self.put_at(self.now() + after, event);
     }
 
-    /// The next event up to `until`, and time moves there; without one time moves to `until`.
+    /// Takes the next event due by `until` and advances time to it. If there is none, advances to `until`.
     pub(crate) fn take(&mut self, until: Micros) -> Option<E> {
         if self.slots.peek().is_none_or(|slot| slot.at > until) {
             self.time.set(until.max(self.now()));

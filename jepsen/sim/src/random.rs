@@ -1,4 +1,4 @@
-//! Random numbers that a seed decides, the same on every machine and with every version of every crate.
+//! A seeded random generator whose output is independent of the platform and of crate versions.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::ops::Range;
@@ -8,7 +8,6 @@ use std::ops::Range;
 pub(crate) struct Random(u64);
 
 impl Random {
-    /// The sequence of a seed.
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -22,23 +21,23 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number of the range, which is not empty. The bias of the remainder is of no matter here.
+    /// Draws from a non-empty range. The modulo bias is negligible here.
     pub(crate) fn within(&mut self, range: Range<u64>) -> u64 {
         range.start + self.bits() % (range.end - range.start)
     }
 
-    /// True so many times in a thousand.
+    /// Returns true with probability `per_mille` / 1000.
     pub(crate) fn chance(&mut self, per_mille: u64) -> bool {
         self.within(0..1_000) < per_mille
     }
 
-    /// One of them; none if there is none.
+    /// Picks a random element, or `None` from an empty slice.
     pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> Option<T> {
         let place = self.bits() as usize;
         (!from.is_empty()).then(|| from[place % from.len()])
     }
 
-    /// A time until the next of events that come by themselves, `mean` apart.
+    /// Draws an interval between random events, averaging `mean`.
     pub(crate) fn until_next(&mut self, mean: u64) -> u64 {
         // The sum of two uniform numbers: less spread than an exponential one, and no logarithm.
         1 + self.within(0..mean) + self.within(0..mean)

@@ -1,4 +1,4 @@
-//! A chunkserver: the production shard on simulated disks, and around it what the server's thread does.
+//! A simulated chunkserver: drives the production shard on simulated disks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,23 +37,23 @@ use crate::{
     world::{Event, World},
 };
 
-/// A chunk every two seconds, of the few there are: what the rest of the time is for is worth more than hashing.
+/// Scrub rate of one chunk every two seconds, kept low so that hashing does not dominate the run time.
 const SCRUB_BYTES_PER_SECOND: u64 = 512 << 10;
-/// How often replicas see time pass.
+/// Interval between replica timer ticks.
 const TICK: Micros = shard::TICK.as_micros() as Micros;
-/// How often the server says that it is alive.
+/// Interval between heartbeats.
 const HEARTBEAT: Micros = server::HEARTBEAT.as_micros() as Micros;
-/// Until a registration is tried again.
+/// Interval between registration retries.
 const REGISTER_AGAIN: Micros = 300 * MS;
-/// From the beginning of a turn to its end.
+/// Duration of one event-loop turn.
 const TURN: std::ops::Range<Micros> = 5..80;
-/// For a write to be durable.
+/// Latency of a durable write.
 const DISK: std::ops::Range<Micros> = 50..500;
 
 /// Why a process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// SIGKILL, or by itself.
+    /// The process was killed or exited.
     Killed,
     /// The machine lost its power.
     Power(Keep),
@@ -67,11 +67,11 @@ struct Running {
     turn: Rc<Notify>,
     turning: bool,
     registered: bool,
-    /// It was told to stop, and has others take over.
+    /// The server is shutting down gracefully and handing over its primaries.
     leaving: bool,
-    /// Records told to the shard, and since when.
+    /// Latest record revision delivered to the shard, per segment.
     told: BTreeMap<SegmentId, Revision>,
-    /// Copies that the shard has deleted: it says so once, and its server until the cluster knows.
+    /// Deleted replicas. The shard reports each once; the server repeats it until the metadata reflects it.
     deleted: BTreeSet<(SegmentId, ReplicaId)>,
 }
 
@@ -80,21 +80,21 @@ pub(crate) struct Server {
     disks: Disks,
     clock: DriftingClock,
     running: Option<Box<Running>>,
-    /// Number of starts and ends so far: events of an earlier life are stale.
+    /// Incarnation number, incremented on every start and exit. Events of earlier incarnations are ignored.
     life: u64,
     run: RunId,
     /// The host is without power.
-    dark: bool,
+    powered_off: bool,
     paused_until: Micros,
-    /// What is added to the time of disk operations.
+    /// Maximum extra latency of disk operations.
     pub(crate) slow_disk: Micros,
-    /// Its disks have lost or damaged something, or may have.
+    /// A fault may have lost or corrupted data on this server's disks.
     pub(crate) damaged: bool,
-    /// The end of its journal has rotted, which looks as if it was never written.
-    pub(crate) tail_rotted: bool,
-    /// Until then the others may not have noticed what its journal has lost.
-    pub(crate) rots_until: Micros,
-    /// What each copy knew to be committed when the last process ended. All of that was durable.
+    /// The last journal batch is corrupt, which recovery cannot distinguish from an unfinished write.
+    pub(crate) tail_corrupt: bool,
+    /// Time until which peers may not have detected the journal corruption.
+    pub(crate) undetected_until: Micros,
+    /// Each member's commit point when the process last exited. Everything up to it was durable.
     committed: BTreeMap<ReplicaId, Sequence>,
 }
 
@@ -107,12 +107,12 @@ impl Server {
             running: None,
             life: 0,
             run: RunId(0),
-            dark: false,
+            powered_off: false,
             paused_until: 0,
             slow_disk: 0,
             damaged: false,
-            tail_rotted: false,
-            rots_until: 0,
+            tail_corrupt: false,
+            undetected_until: 0,
             committed: BTreeMap::new(),
         }
     }
@@ -159,8 +159,8 @@ impl Server {
         self.is_up() && self.life == life
     }
 
-    pub(crate) fn is_dark(&self) -> bool {
-        self.dark
+    pub(crate) fn is_powered_off(&self) -> bool {
+        self.powered_off
     }
 
     pub(crate) fn is_registered(&self) -> bool {
@@ -185,7 +185,7 @@ impl Server {
         }
     }
 
-    /// Its disks lie from the beginning.
+    /// Makes both disks acknowledge syncs without performing them.
     pub(crate) fn lie(&self) {
         self.disks.journal.lie(true);
         self.disks.device.lie(true);
@@ -194,11 +194,11 @@ impl Server {
     fn replace_disks(&mut self) {
         self.disks = self.disks.replaced();
         self.damaged = false;
-        self.tail_rotted = false;
+        self.tail_corrupt = false;
         self.committed.clear();
     }
 
-    /// Whether the shard was told of this record, or a later one.
+    /// Whether the shard has received this record or a newer one.
     pub(crate) fn knows(&self, record: &SegmentRecord) -> bool {
         let told = self.running.as_ref().and_then(|r| r.told.get(&record.segment));
         told.is_some_and(|told| *told >= record.revision)
@@ -206,7 +206,7 @@ impl Server {
 }
 
 impl Running {
-    /// Whether the shard wants its turn ended.
+    /// Whether the shard has requested an `end_turn` call.
     fn wants_turn(&self) -> bool {
         let mut context = Context::from_waker(Waker::noop());
         let notified = pin!(self.turn.notified());
@@ -219,7 +219,7 @@ impl World {
         self.servers[&server].paused_until(self.queue.now())
     }
 
-    /// Starts a server's process on what its disks hold.
+    /// Starts a server process, recovering from its disks.
     pub(crate) fn start(&mut self, id: ServerId) {
         let addresses = self.addresses();
         let reuse = self.mutant == Some(Mutant::ReusedRun);
@@ -228,7 +228,7 @@ impl World {
         if server.is_up() {
             return;
         }
-        server.dark = false;
+        server.powered_off = false;
         server.paused_until = 0;
         server.life += 1;
         if server.run == RunId(0) || !reuse {
@@ -296,10 +296,11 @@ impl World {
         self.after(id);
     }
 
-    /// INV-ACK: what a member knew to be committed, it holds after its restart, or it is given up.
+    /// INV-ACK: a restarted member still holds every entry it knew to be committed, unless the replica was
+    /// dropped.
     fn check_restarted(&mut self, id: ServerId) {
         let server = &self.servers[&id];
-        if server.damaged || server.tail_rotted {
+        if server.damaged || server.tail_corrupt {
             return;
         }
         let mut short = None;
@@ -316,7 +317,7 @@ impl World {
         }
     }
 
-    /// A server's process ends, and what its disks keep is settled.
+    /// Terminates a server process and decides which unsynced data survives.
     pub(crate) fn end(&mut self, id: ServerId, end: End) {
         self.trace.line(self.queue.now(), || format!("{id} ends: {end:?}"));
         self.drop_queued(id);
@@ -333,11 +334,11 @@ impl World {
             End::Power(keep) => keep,
         };
         server.disks = server.disks.after_crash(keep, &mut self.random);
-        server.dark = end != End::Killed;
+        server.powered_off = end != End::Killed;
         self.lose_links(id, end != End::Killed);
     }
 
-    /// What follows every step of a server: its frames and reports go out, its turn is ended soon.
+    /// Runs after every server step: sends its frames and reports, and schedules the end of its turn.
     pub(crate) fn after(&mut self, id: ServerId) {
         let server = self.servers.get_mut(&id).expect("known");
         let Some(running) = &mut server.running else { return };
@@ -398,7 +399,7 @@ impl World {
         self.call(Site::Server(id), call);
     }
 
-    /// Lets a server wait for its turn, if it is paused; true if it cannot do anything.
+    /// Returns true if the server cannot handle `event` now. A paused server gets the event when it resumes.
     fn is_away(&mut self, id: ServerId, life: u64, event: Event) -> bool {
         if !self.servers[&id].is_life(life) {
             return true;
@@ -489,7 +490,7 @@ impl World {
         }
     }
 
-    /// The metadata cluster holds the server to be slow.
+    /// Probes the journal latency of a server that is marked slow.
     pub(crate) fn probe_journal(&mut self, id: ServerId, life: u64) {
         let server = self.servers.get_mut(&id).expect("known");
         if let Some(running) = server.running.as_mut().filter(|_| server.life == life) {
@@ -498,7 +499,7 @@ impl World {
         }
     }
 
-    /// The metadata cluster does not know this run.
+    /// Registers again after the metadata cluster rejected a heartbeat from this run.
     pub(crate) fn register_again(&mut self, id: ServerId, life: u64) {
         if self.servers[&id].is_life(life) {
             let registration = self.servers[&id].registration(true);
@@ -522,7 +523,7 @@ impl World {
         let running = server.running.as_mut().expect("alive");
         let told = running.told.entry(record.segment).or_default();
         if watched && record.revision < *told {
-            // A watch tells records in order.
+            // A watch never delivers an older revision.
             return;
         }
         *told = record.revision.max(*told);

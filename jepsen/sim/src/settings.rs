@@ -1,27 +1,27 @@
-//! What a seed decides before anything happens.
+//! Cluster and workload settings derived from the seed.
 
 use crate::{content::Layout, random::Random};
 
 /// The cluster and its clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Chunkservers; volumes have three copies.
+    /// Number of chunkservers. The volume has three replicas.
     pub servers: u64,
-    /// By how much each server's lease clock is fast, parts per million.
+    /// Drift of each server's lease clock, in parts per million.
     pub drift_ppm: Vec<i64>,
-    /// What a register is.
+    /// Register size.
     pub layout: Layout,
-    /// Clients take the volume from each other, or share it.
+    /// Whether clients attach exclusively and take the volume over from each other.
     pub exclusive: bool,
     /// Processes of each client.
     pub processes: Vec<usize>,
-    /// Each window is one process', which also discards there: zeroes come again and again, so that only who is alone can
-    /// tell whether they are the right ones.
+    /// Whether each process owns one window and also zeroes and discards in it. Zeroes are not unique values,
+    /// so they can be checked only with a single writer.
     pub alone: bool,
 }
 
 impl Settings {
-    /// Those of a seed.
+    /// Draws random settings.
     pub(crate) fn draw(random: &mut Random) -> Self {
         let servers = random.within(4..6);
         // Any two clocks differ in rate by at most 5 %.

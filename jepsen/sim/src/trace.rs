@@ -1,4 +1,4 @@
-//! What happened, line by line; kept only if asked for.
+//! An optional text trace of simulation events.
 
 use std::fmt::Write as _;
 
@@ -15,12 +15,12 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// One that keeps its lines, or none.
+    /// Creates a trace that records lines only if `keeps` is set.
     pub(crate) fn new(keeps: bool) -> Self {
         Self { lines: keeps.then(String::new) }
     }
 
-    /// Adds a line, which is made only if it is kept.
+    /// Appends a line. `what` is evaluated only if tracing is enabled.
     pub(crate) fn line(&mut self, now: Micros, what: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.lines {
             writeln!(lines, "{now:>12} {}", what()).expect("a string takes everything");
@@ -38,7 +38,7 @@ impl Trace {
     }
 }
 
-/// A frame in a few words, with a hash of all its bytes.
+/// Summarises a frame, with a hash of its encoding.
 pub(crate) fn describe(frame: &Frame) -> String {
     let mut head = BytesMut::new();
     let payload = frame::encode(frame, &mut head);
@@ -67,7 +67,7 @@ pub(crate) fn describe(frame: &Frame) -> String {
     format!("{what} {:016x}", hash.digest())
 }
 
-/// The beginning of what a message looks like, up to its payload.
+/// The message's debug form, truncated before its payload.
 fn name(message: &impl std::fmt::Debug) -> String {
     let mut text = format!("{message:?}");
     if let Some(payload) = text.find("Payload {") {

@@ -1,4 +1,4 @@
-//! Everything there is, and the loop that lets it happen.
+//! The complete simulation state and its event loop.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -31,16 +31,16 @@ use crate::{
     trace::{self, Trace},
 };
 
-/// Faults of one round last so long; then everything is healed and looked at.
+/// Length of a round's fault phase. Healing and checking follow.
 const ROUND: Micros = 480 * SECOND;
-/// For the cluster to be whole again after the last fault.
-const WHOLE_AFTER: Micros = 120 * SECOND;
-/// Most that is told of a verdict.
-const TOLD_BYTES: usize = 3_000;
-/// For what is under way to come to rest.
+/// Time allowed to regain full redundancy after the last fault.
+const RECOVERY_TIMEOUT: Micros = 120 * SECOND;
+/// Maximum length of the verdict text in a failure.
+const VERDICT_BYTES_MAX: usize = 3_000;
+/// Time allowed for in-flight work to settle.
 const REST: Micros = 4 * SECOND;
 
-/// Something that happens at a time.
+/// A scheduled simulation event.
 #[derive(Debug)]
 pub(crate) enum Event {
     Tick(ServerId, u64),
@@ -68,7 +68,7 @@ pub(crate) enum Event {
     ClientUnconnected { client: u32, server: ServerId },
     TryTimedOut { client: u32, id: u64 },
     AskTimedOut { client: u32, ask: u64 },
-    Strike,
+    InjectFault,
     Ends(Ending),
     CheckLogs,
 }
@@ -86,14 +86,14 @@ pub struct World {
     pub(crate) history: History,
     pub(crate) trace: Trace,
     pub(crate) tally: Tally,
-    /// Who served which epoch, in which life.
+    /// The server incarnation that served each epoch.
     pub(crate) served: Served,
-    /// Processes start new operations.
+    /// Whether client processes start new operations.
     pub(crate) working: bool,
-    /// New faults begin.
-    pub(crate) harming: bool,
-    /// Something stored was damaged, and not every copy is whole again since.
-    pub(crate) wounded: bool,
+    /// Whether new faults are injected.
+    pub(crate) injecting: bool,
+    /// Storage was damaged and the cluster has not fully recovered yet.
+    pub(crate) unrepaired: bool,
     failure: Option<String>,
 }
 
@@ -104,7 +104,7 @@ impl fmt::Debug for World {
 }
 
 impl World {
-    /// The world of a seed, with a planted bug if asked for.
+    /// Builds the cluster for `seed`, optionally with a deliberate bug and with tracing.
     pub fn new(seed: u64, mutant: Option<Mutant>, traces: bool) -> Self {
         let mut random = Random::new(seed);
         let settings = Settings::draw(&mut random);
@@ -141,8 +141,8 @@ impl World {
             tally: Tally::default(),
             served: BTreeMap::new(),
             working: false,
-            harming: false,
-            wounded: false,
+            injecting: false,
+            unrepaired: false,
             failure: None,
         };
         world.switch_on();
@@ -161,17 +161,17 @@ impl World {
         self.queue.put(SECOND, Event::CheckLogs);
     }
 
-    /// Something is wrong. The first counts.
+    /// Records a violation. Only the first is kept.
     pub(crate) fn fail(&mut self, what: String) {
         self.failure.get_or_insert(what);
     }
 
-    /// What was counted so far.
+    /// Statistics so far.
     pub fn tally(&self) -> Tally {
         Tally { epochs: self.served.len() as u64, ..self.tally.clone() }
     }
 
-    /// What was traced so far.
+    /// The event trace so far.
     pub fn trace(&self) -> &Trace {
         &self.trace
     }
@@ -250,19 +250,19 @@ impl World {
             Event::ClientUnconnected { client, server } => self.client_unconnected(client, server),
             Event::TryTimedOut { client, id } => self.try_timed_out(client, id),
             Event::AskTimedOut { client, ask } => self.ask_timed_out(client, ask),
-            Event::Strike => self.strike(),
+            Event::InjectFault => self.inject_fault(),
             Event::Ends(ending) => self.ends(ending),
             Event::CheckLogs => self.check_logs(),
         }
     }
 
-    /// Runs until `reached`, looking every 100 ms; false if that takes longer than `patience`.
+    /// Runs until `reached` holds, checking every 100 ms. Returns false on timeout.
     fn run_until_reached(
         &mut self,
-        patience: Micros,
+        timeout: Micros,
         reached: impl Fn(&Self) -> bool,
     ) -> Result<bool, Failure> {
-        let until = self.queue.now() + patience;
+        let until = self.queue.now() + timeout;
         while !reached(self) {
             if self.queue.now() >= until {
                 return Ok(false);
@@ -272,7 +272,7 @@ impl World {
         Ok(true)
     }
 
-    /// Simulates at least so long, in whole rounds; the last may be shorter.
+    /// Runs rounds until at least `simulated` has elapsed. The last round may be shorter.
     ///
     /// # Errors
     ///
@@ -286,33 +286,36 @@ impl World {
         Ok(())
     }
 
-    /// Clients work under faults; then all is healed, must become whole, and is looked at.
+    /// Runs one round: load under faults, healing, recovery, and checks.
     fn round(&mut self, faults: Micros) -> Result<(), Failure> {
         self.working = true;
         self.wake_all();
-        self.harming = true;
+        self.injecting = true;
         let first = self.random.within(SECOND..20 * SECOND);
-        self.queue.put(first, Event::Strike);
+        self.queue.put(first, Event::InjectFault);
         self.run_until(self.queue.now() + faults)?;
         self.heal();
         self.history.stage(self.queue.now(), Stage::Healed);
         let attached = |world: &Self| world.clients.iter().any(Client::is_attached);
-        let whole = |world: &Self| world.is_whole() && attached(world);
-        if !self.run_until_reached(WHOLE_AFTER, whole)? {
+        let whole = |world: &Self| world.is_healthy() && attached(world);
+        if !self.run_until_reached(RECOVERY_TIMEOUT, whole)? {
             let records = self.meta.records();
-            self.fail(format!("not whole after {} s: {records:#?}", WHOLE_AFTER / SECOND));
+            self.fail(format!(
+                "not fully replicated after {} s: {records:#?}",
+                RECOVERY_TIMEOUT / SECOND
+            ));
             return self.failed();
         }
         self.history.stage(self.queue.now(), Stage::Healthy);
-        // Clients work on a whole cluster for a moment.
+        // Keep the load running briefly on the healthy cluster.
         self.run_until(self.queue.now() + REST)?;
         self.working = false;
         if !self.run_until_reached(IO_TIMEOUT + 60 * SECOND, Self::is_idle)? {
-            self.fail("clients do not come to rest".to_owned());
+            self.fail("client operations did not finish".to_owned());
             return self.failed();
         }
         self.run_until(self.queue.now() + REST)?;
-        self.check_copies();
+        self.check_replicas();
         self.failed()?;
         let last = self.final_reads()?;
         self.judge()?;
@@ -339,7 +342,7 @@ impl World {
     fn final_reads(&mut self) -> Result<Vec<RegisterValue>, Failure> {
         self.history.stage(self.queue.now(), Stage::Final);
         let layout = self.settings.layout;
-        // Who attached last: others may not know yet that they are fenced off.
+        // Use the newest attachment: older ones may be fenced without knowing it yet.
         let newest = |client: &&usize| {
             let session = self.clients[**client].session.as_ref();
             session.map(|session| (session.token, session.id))
@@ -355,7 +358,7 @@ impl World {
         Ok(values)
     }
 
-    /// What clients saw, judged as the fault tests with real processes judge it.
+    /// Checks the history with the same checkers as the fault tests on real processes.
     fn judge(&mut self) -> Result<(), Failure> {
         let longest = Duration::from_micros(IO_TIMEOUT + 6 * SECOND);
         for (name, verdict) in judge(&self.history.events, longest) {
@@ -367,8 +370,8 @@ impl World {
                 }
                 Rank::Invalid => {
                     let mut told = verdict.to_string();
-                    // The last operations are those that nothing explains.
-                    let last = told.len().saturating_sub(TOLD_BYTES);
+                    // Keep the end of the text, which lists the offending operations.
+                    let last = told.len().saturating_sub(VERDICT_BYTES_MAX);
                     let told = told.split_off(told.floor_char_boundary(last));
                     self.fail(format!("{name}: {told}"));
                     return self.failed();

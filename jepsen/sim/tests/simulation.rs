@@ -14,8 +14,8 @@ fn must_pass(seed: u64, simulated: Duration) {
         Ok(tally) => {
             println!("seed {seed}: {tally}");
             let seconds = simulated.as_secs();
-            assert!(tally.operations > 3 * seconds, "seed {seed}: clients get nowhere");
-            assert!(tally.faults * 100 > seconds, "seed {seed}: too little goes wrong");
+            assert!(tally.operations > 3 * seconds, "seed {seed}: too few operations");
+            assert!(tally.faults * 100 > seconds, "seed {seed}: too few faults");
             assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
         }
         Err(failure) => panic!("{failure}\nagain: {}", plan.command()),
@@ -61,7 +61,8 @@ fn a_fresh_seed_keeps_every_promise() {
 /// Seeds in which a planted bug has to be found.
 const SEEDS: u64 = 48;
 
-/// By the check whose words are `said`. Begins with a seed that has found it before.
+/// Asserts that some seed fails with a message containing `said`. Starts at `first`, a seed known to find the
+/// bug.
 fn must_be_found(mutant: Mutant, first: u64, said: &str) {
     for seed in (first..=SEEDS).chain(1..first) {
         let plan = Plan { seed, simulated: minutes(16), mutant: Some(mutant) };

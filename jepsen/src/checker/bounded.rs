@@ -1,13 +1,13 @@
-//! No process takes more memory than it may, whatever happens to it and to the others.
+//! Checks that no process exceeds the memory limit under faults.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::{Claim, Undecided, Verdict, Violation};
 use crate::history::{Event, MemoryOf, Op, noted};
 
-/// What a chunkserver is to take at most under load, KiB; these runs, with small journals and volumes, need far less.
+/// A chunkserver's memory budget under load. These runs use small journals and volumes and need far less.
 const MEMORY_MAX_KIB: u64 = 512 << 10;
 
-/// Judges the most memory that each process had.
+/// Checks each process's peak memory.
 pub fn bounded(events: &[Event]) -> Verdict {
     let peaks: Vec<_> = noted(events, Op::Memory, MemoryOf::read).collect();
     if peaks.is_empty() {

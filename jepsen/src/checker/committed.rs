@@ -1,7 +1,7 @@
-//! A program that keeps entries on a volume finds all that it was told are there for good, and none that it did not add.
+//! Checks that an application finds every entry it committed, and none that it never added.
 //!
-//! An entry under way when its machine crashed may be there or not. The first audit after that decides: once it was
-//! found it stays, and once it was not it never comes.
+//! An entry in flight during a crash may or may not survive. The next audit decides: afterwards the entry
+//! must neither vanish nor appear.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Claim, Undecided, Verdict, Violation};
 use crate::history::{Action, Event, Kind, Op, Operation, Process, RegisterValue, Stage, Value};
 
-/// Judges every audit that could be done.
+/// Checks every completed audit.
 pub fn committed(events: &[Event]) -> Verdict {
     let (mut state, mut found, mut is_final) = (State::default(), Vec::new(), false);
     for event in events {
@@ -34,7 +34,7 @@ pub fn committed(events: &[Event]) -> Verdict {
             }
             (Op::Audit, Kind::Ok, _) => {
                 let ended = event.time / 1_000_000;
-                let note = format!("process {process} could not read it at {ended} ms");
+                let note = format!("process {process} could not read its data at {ended} ms");
                 found.push(Violation::noted(Claim::Damaged, [note]));
             }
             _ => {}
@@ -50,30 +50,30 @@ pub fn committed(events: &[Event]) -> Verdict {
 #[derive(Default)]
 struct State {
     added: BTreeMap<RegisterValue, Operation>,
-    /// Entries that are there for good.
+    /// Entries that every later audit must find.
     owed: BTreeSet<RegisterValue>,
-    /// Audits in the end.
+    /// Number of audits in the final stage.
     audits: usize,
 }
 
 impl State {
-    /// What is wrong with the entries that were found.
+    /// Checks one audit's result for lost or invented entries.
     fn audit(&mut self, entries: &BTreeSet<RegisterValue>) -> Option<Violation> {
         let witness = |entries: Vec<&RegisterValue>| {
             entries.into_iter().filter_map(|entry| self.added.get(entry).copied()).collect()
         };
-        let lost: Vec<_> = self.owed.difference(entries).take(TOLD_MAX).collect();
+        let lost: Vec<_> = self.owed.difference(entries).take(REPORTED_MAX).collect();
         if !lost.is_empty() {
             return Some(Violation::seen(Claim::LostWrite, None, witness(lost)));
         }
         let invented = entries.iter().filter(|entry| !self.added.contains_key(entry));
-        let invented: Vec<_> = invented.take(TOLD_MAX).map(|e| format!("entry {e}")).collect();
+        let invented: Vec<_> = invented.take(REPORTED_MAX).map(|e| format!("entry {e}")).collect();
         self.owed.extend(entries);
-        // Entries are added one by one on one machine, which is dead before the next asks.
+        // The writer is dead before the audit starts, so an entry missing now can never appear later.
         self.added.retain(|entry, _| entries.contains(entry));
         (!invented.is_empty()).then(|| Violation::noted(Claim::Invented, invented))
     }
 }
 
-/// Entries told of that are lost.
-const TOLD_MAX: usize = 8;
+/// Maximum number of entries listed in a violation.
+const REPORTED_MAX: usize = 8;

@@ -1,13 +1,13 @@
 //! The final reads find every acknowledged write, or one that may have come after it.
 //!
-//! Linearizability says so too, where the search can decide; this looks at acknowledgements alone, and
-//! names the writes that are lost.
+//! Linearizability implies this, but its search can be inconclusive. This check needs only acknowledgements,
+//! and names the lost writes.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use super::{Claim, Undecided, Verdict, Violation, settle::writers};
+use super::{Claim, Undecided, Verdict, Violation, indeterminate::writers};
 use crate::history::{Event, Malformed, Operation, UNWRITTEN, final_reads, registers};
 
-/// Judges the final read of every register to which a write was acknowledged.
+/// Checks the final read of every register to which a write was acknowledged.
 pub fn durable(events: &[Event]) -> Verdict {
     match judge(events) {
         Ok(verdict) => verdict,
@@ -37,8 +37,8 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
             found.push(Violation::seen(Claim::Invented, Some(block), witness));
             continue;
         }
-        // The register held `value` last. A write that started after that was surely set is lost; one
-        // of unknown outcome may have come at any time.
+        // `value` is final, so any write that started after its writer completed is lost. A writer of unknown
+        // outcome may have taken effect at any time.
         let set_by = writer.map_or(0, |write| write.end);
         let lost = acknowledged.into_iter().filter(|op| op.call > set_by && op.end < read.call);
         let mut witness: Vec<_> = writer.into_iter().collect();

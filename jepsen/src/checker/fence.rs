@@ -1,9 +1,9 @@
 //! After an exclusive attach has returned, nothing of an older attachment takes effect.
 //!
-//! Each attachment is fenced off when the first newer one is ready. Newer is: with a higher token where
-//! both are known, else begun after the older one was ready. Writes through it that started later must
-//! not be acknowledged; those that had started took effect before that time, or never. So the check is
-//! the one for linearizability, of a history in which every such write ends with the fence.
+//! An attachment is fenced when the first newer one becomes ready. "Newer" means a higher token or, if a
+//! token is unknown, started after the older one was ready. Writes that start after the fence must not be
+//! acknowledged, and writes in flight take effect before it or never. The check therefore clamps each write's
+//! end to the fence and tests linearizability.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ impl Attach {
     }
 }
 
-/// Judges the writes of every attachment that a newer one fenced off.
+/// Checks the writes of every attachment that a newer one fenced.
 pub fn fence(events: &[Event]) -> Verdict {
     match judge(events) {
         Ok(verdict) => verdict,
@@ -56,7 +56,7 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
                     late.push(Violation::seen(Claim::WriteAfterFence, Some(block), witness));
                     kept.push(operation);
                 }
-                // Whoever sees its value has seen what nobody wrote.
+                // Drop the write, so that any read of its value is a violation.
                 Some(fence) if operation.call > fence => {}
                 Some(fence) if operation.done => {
                     kept.push(Operation { end: operation.end.min(fence), ..operation });
@@ -73,13 +73,13 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
     Ok(linear::judge(&clamped, Claim::WriteAfterFence))
 }
 
-/// Writes through two attachments of which nobody knows which is newer, begun after both were ready: one of them had fenced
-/// off the other by then.
+/// Finds pairs of unordered attachments that both wrote after both were ready. One of the two must have been
+/// fenced by then.
 fn both_write(
     attaches: &BTreeMap<u64, Attach>,
     registers: &BTreeMap<u64, Vec<Operation>>,
 ) -> Vec<Violation> {
-    // The last that was acknowledged, by session.
+    // Last acknowledged write of each session.
     let mut last: BTreeMap<u64, (u64, Operation)> = BTreeMap::new();
     for (&block, operations) in registers {
         for operation in operations.iter().filter(|op| op.done && op.sets().is_some()) {
@@ -109,7 +109,7 @@ fn both_write(
     found
 }
 
-/// When each attachment was fenced off.
+/// When each attachment was fenced.
 fn fences(attaches: &BTreeMap<u64, Attach>) -> BTreeMap<u64, u64> {
     let mut fences = BTreeMap::new();
     for (session, older) in attaches {

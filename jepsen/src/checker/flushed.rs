@@ -1,22 +1,22 @@
-//! Of a volume of durability `flush`: no read finds less than what was flushed before it began.
+//! Checks volumes with `flush` durability: no read returns data older than the last flush before it.
 //!
-//! A flush that succeeded covers every write that was acknowledged before the flush began. What was acknowledged
-//! and not flushed may be gone after a crash, any part of it, and what replaced it may be there. That is told once: a
-//! flush that failed takes the word back for all that was acknowledged before it ended.
+//! A successful flush covers every write acknowledged before the flush began. A crash may lose any subset of
+//! the unflushed writes. The loss is reported once: a failed flush withdraws the guarantee for unflushed
+//! writes acknowledged before it ended.
 //!
-//! Reads find only what is durable. So a write that was read is in its place for good, whatever its client was told: it
-//! does not come after another that began later.
+//! Reads return only durable data. A write that has been read is therefore fixed in the order, whatever its
+//! reported outcome, and cannot follow a write that began later.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
 
-use super::{Claim, Undecided, Verdict, Violation, settle::writers};
+use super::{Claim, Undecided, Verdict, Violation, indeterminate::writers};
 use crate::history::{
     Action, Event, Kind, Malformed, Op, Operation, Process, RegisterValue, UNWRITTEN, final_reads,
     registers,
 };
 
-/// Judges every read, and whether what was flushed was read in the end.
+/// Checks every read, and that every flushed register has a final read.
 pub fn flushed(events: &[Event]) -> Verdict {
     match judge(events) {
         Ok(verdict) => verdict,
@@ -29,7 +29,7 @@ pub fn flushed(events: &[Event]) -> Verdict {
 struct Flush {
     call: u64,
     end: u64,
-    /// What was acknowledged before this was given up by one that failed and began before this one ended.
+    /// Writes acknowledged before this time are not covered, because an earlier or concurrent flush failed.
     given_up: u64,
 }
 
@@ -57,7 +57,7 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
                 found.push(Violation::seen(Claim::Invented, Some(block), witness));
                 continue;
             }
-            // The register held `value` last, and was surely set to it before this.
+            // Latest time at which the register can have been set to `value`.
             let set_by = writer.map_or(0, |write| write.end.min(seen_by[&value]));
             let latest = owed.latest_at(read.call);
             judged |= latest.is_some();
@@ -101,7 +101,7 @@ fn flushes(events: &[Event]) -> Vec<Flush> {
             all.push((call, event.time));
         }
     }
-    // One that never ended may still tell.
+    // A flush that never completed may still report a loss, so treat it as failed.
     failed.extend(open.into_values().map(|call| (call, u64::MAX)));
     let given_up = |until: u64| {
         let before = failed.iter().filter(|(call, _)| *call < until);
@@ -111,7 +111,7 @@ fn flushes(events: &[Event]) -> Vec<Flush> {
     flushes.into_iter().map(flush).collect()
 }
 
-/// Writes that a flush covers, by the time when it ended, each with the one that began last of it and those before.
+/// Flush completion times in order, each with the latest-started write that is guaranteed by then.
 struct Owed(Vec<(u64, Operation)>);
 
 impl Owed {
@@ -131,7 +131,7 @@ impl Owed {
         Self(owed)
     }
 
-    /// The write that began last of those that are owed at `time`.
+    /// The latest-started write that is guaranteed durable at `time`.
     fn latest_at(&self, time: u64) -> Option<Operation> {
         let count = self.0.partition_point(|(since, _)| *since < time);
         count.checked_sub(1).map(|last| self.0[last].1)

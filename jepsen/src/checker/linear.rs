@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 
 use super::{
     Claim, Undecided, Verdict, Violation,
+    indeterminate::settle,
     search::{Found, search},
-    settle::settle,
     shrink::shrink,
 };
 use crate::history::{Action, Event, Malformed, Operation, registers};
 
-/// Registers told of; what breaks more breaks the same way, and each costs many searches to shrink.
-const TOLD_MAX: usize = 8;
+/// Maximum number of violating registers reported. More add little, and each is costly to shrink.
+const REPORTED_MAX: usize = 8;
 
-/// Judges every register.
+/// Checks every register.
 pub fn linear(events: &[Event]) -> Verdict {
     match registers(events) {
         Ok(registers) => judge(&registers, Claim::NotLinearizable),
@@ -23,7 +23,7 @@ pub fn linear(events: &[Event]) -> Verdict {
     }
 }
 
-/// Judges registers; what nothing explains is told as `claim`.
+/// Checks each register and reports non-linearizable ones as `claim`.
 pub(super) fn judge(registers: &BTreeMap<u64, Vec<Operation>>, claim: Claim) -> Verdict {
     let looked =
         |operation: &Operation| operation.done && !matches!(operation.action, Action::Write(_));
@@ -32,7 +32,7 @@ pub(super) fn judge(registers: &BTreeMap<u64, Vec<Operation>>, claim: Claim) -> 
     }
     let (mut found, mut undecided) = (Vec::new(), None);
     for (&block, operations) in registers {
-        if found.len() >= TOLD_MAX {
+        if found.len() >= REPORTED_MAX {
             break;
         }
         match explain(operations) {
@@ -42,7 +42,7 @@ pub(super) fn judge(registers: &BTreeMap<u64, Vec<Operation>>, claim: Claim) -> 
             Err(Gap::TooMany) => undecided = Some(Undecided::TooMany { block }),
         }
     }
-    // A violation stands, whatever else is not known.
+    // A violation takes precedence over an inconclusive register.
     match undecided {
         Some(why) if found.is_empty() => Verdict::Unknown(why),
         Some(_) | None => Verdict::of(found),
@@ -55,7 +55,7 @@ pub(super) enum Gap {
     TooMany,
 }
 
-/// None if an order explains the operations, else as few of them as none does.
+/// Returns `None` if the operations are linearizable, otherwise a shrunk counterexample.
 pub(super) fn explain(operations: &[Operation]) -> Result<Option<Vec<Operation>>, Gap> {
     let settled = settle(operations).map_err(Gap::Malformed)?;
     match search(&settled) {
@@ -72,7 +72,7 @@ fn is_wrong(operations: &[Operation]) -> bool {
     settle(operations).is_ok_and(|settled| matches!(search(&settled), Found::Nothing(_)))
 }
 
-/// The history up to a time: what had not started is not in it, what had not ended is open.
+/// Truncates the history at `until`. Writes still in flight get an unknown outcome.
 fn before(operations: &[Operation], until: u64) -> Vec<Operation> {
     let started = operations.iter().filter(|op| op.call <= until);
     let cut = started.filter_map(|op| match op.end {

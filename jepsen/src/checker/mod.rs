@@ -1,38 +1,38 @@
-//! A history judged. Pure: events in, verdicts out.
+//! History checkers: pure functions from events to verdicts.
 //!
-//! | checker | claim of `docs/invariants.md` |
+//! | checker | claim of `docs/internals/invariants.md` |
 //! | --- | --- |
 //! | [`linear`] | INV-LIN: each register is linearizable |
 //! | [`durable`] | INV-ACK: the final reads find every acknowledged write, or a later one |
-//! | [`flushed`] | INV-ACK with durability `flush`: no read finds less than what was flushed |
-//! | [`owned`] | INV-LIN where each register has one user and zeroes come again and again |
-//! | [`fence`] | INV-FENCE: nothing lands through an attachment after a newer one was ready |
-//! | [`committed`] | INV-ACK for a program on a file system: it finds every entry that it was told is there for good |
-//! | [`stored`] | INV-ACK: data folders are what they say, but for what a fault did to them |
-//! | [`led`] | INV-EPOCH: each epoch is served by one run of one server, and none once a newer one is |
-//! | [`logged`] | INV-LOG: members have all that is committed, and the same |
+//! | [`flushed`] | INV-ACK with durability `flush`: flushed writes are never lost |
+//! | [`owned`] | INV-LIN for single-owner registers that are zeroed repeatedly |
+//! | [`fence`] | INV-FENCE: a fenced attachment's writes never take effect |
+//! | [`committed`] | INV-ACK: an application on a file system keeps every committed entry |
+//! | [`stored`] | INV-ACK: data directories are intact unless a fault damaged them |
+//! | [`led`] | INV-EPOCH: each epoch has one primary, which stops before a newer one serves |
+//! | [`logged`] | INV-LOG: members hold the same committed entries |
 //! | [`alike`] | INV-LOG: members hold the same bytes |
-//! | [`agreed`] | INV-META: meta nodes at one index of the log have the same state |
-//! | [`bounded`] | INV-BOUND: no process takes more memory than it may |
+//! | [`agreed`] | INV-META: meta nodes at the same log index have the same state |
+//! | [`bounded`] | INV-BOUND: no process exceeds the memory limit |
 //! | [`progress`] | nothing is stuck: operations end, and the cluster heals |
 //!
-//! What is not known is never taken for good: a history that is no history, a search that was given
-//! up or a run that did not get to its final reads is [`Verdict::Unknown`].
+//! An inconclusive check never counts as valid. A malformed history, an abandoned search or a run without
+//! final reads yields [`Verdict::Unknown`].
 
-mod agreed;
+mod agreement;
 mod bounded;
 mod committed;
 mod durable;
 mod fence;
 mod flushed;
-mod led;
+mod indeterminate;
 mod linear;
-mod logged;
+mod log_agreement;
 mod owned;
 mod progress;
 mod search;
-mod settle;
 mod shrink;
+mod single_primary;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -41,40 +41,40 @@ use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-pub use agreed::{agreed, alike};
+pub use agreement::{agreed, alike};
 pub use bounded::bounded;
 pub use committed::committed;
 pub use durable::durable;
 pub use fence::fence;
 pub use flushed::flushed;
-pub use led::led;
 pub use linear::linear;
-pub use logged::logged;
+pub use log_agreement::logged;
 pub use owned::owned;
 pub use progress::progress;
+pub use single_primary::led;
 pub use stored::stored;
 
 use crate::history::{Event, Kind, Malformed, Op, Operation};
 
-/// What a checker says.
+/// The result of a checker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The claim holds in this history.
     Valid,
-    /// It does not; with everything found.
+    /// The claim is violated in these ways.
     Invalid(Vec<Violation>),
-    /// It is not known whether it does.
+    /// The check was inconclusive.
     Unknown(Undecided),
 }
 
 /// Why there is no verdict.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Undecided {
-    /// The events are no history.
+    /// The history is malformed.
     #[error(transparent)]
     Malformed(#[from] Malformed),
     /// Too many orders of the operations are possible.
-    #[error("register {block}: too many orders are possible to look at all")]
+    #[error("register {block}: too many possible orderings to search")]
     TooMany {
         /// Register.
         block: u64,
@@ -82,14 +82,14 @@ pub enum Undecided {
     /// The run ended before the final reads.
     #[error("the run has no final reads")]
     NoFinalReads,
-    /// A register that was written was not read in the end.
-    #[error("register {block} was not read in the end")]
+    /// A written register has no final read.
+    #[error("register {block} has no final read")]
     NotRead {
         /// Register.
         block: u64,
     },
-    /// A register that one thread was to use alone had two operations at a time.
-    #[error("register {block} was used by two at a time")]
+    /// A single-owner register had concurrent operations.
+    #[error("register {block} had concurrent operations but must have a single owner")]
     Shared {
         /// Register.
         block: u64,
@@ -99,60 +99,60 @@ pub enum Undecided {
     Nothing,
 }
 
-/// A claim broken.
+/// A violated claim and its evidence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// What is wrong.
+    /// The kind of violation.
     pub claim: Claim,
-    /// Where.
+    /// The affected register, if any.
     pub block: Option<u64>,
-    /// As few operations as show it; the rest of the history is not needed to see it.
+    /// A small set of operations that suffices to show the violation.
     pub witness: Vec<Operation>,
-    /// Where it is nothing that clients did: as few notes of servers and of the run as show it.
+    /// Observations of servers or of the run that show the violation.
     pub notes: Vec<String>,
 }
 
 impl Violation {
-    /// Clients have seen it.
+    /// A violation shown by client operations.
     fn seen(claim: Claim, block: Option<u64>, witness: Vec<Operation>) -> Self {
         Self { claim, block, witness, notes: Vec::new() }
     }
 
-    /// What was noted shows it.
+    /// A violation shown by the harness's observations.
     fn noted(claim: Claim, notes: impl IntoIterator<Item = impl ToString>) -> Self {
         let notes = notes.into_iter().map(|note| note.to_string()).collect();
         Self { claim, block: None, witness: Vec::new(), notes }
     }
 }
 
-/// What can be wrong.
+/// Kinds of violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
     /// No order of the operations explains what they saw.
     NotLinearizable,
     /// An acknowledged write is not there in the end, and nothing later took its place.
     LostWrite,
-    /// The final read found what nobody wrote there.
+    /// A read returned a value that was never written.
     Invented,
-    /// A write took effect, or was acknowledged, after its attachment was fenced off.
+    /// A write took effect, or was acknowledged, after its attachment was fenced.
     WriteAfterFence,
-    /// An operation never ended, took longer than it may, or failed on a whole cluster.
+    /// An operation never completed, exceeded its time limit, or failed on a healthy cluster.
     Stuck,
-    /// The cluster was not whole again in time after the last fault.
+    /// The cluster did not regain full redundancy in time after the last fault.
     NotHealed,
-    /// Meta nodes that have applied the same entries have other states.
+    /// Meta nodes have different states after applying the same entries.
     StatesDiffer,
-    /// What a program keeps on the volume is not whole.
+    /// The application's data on the volume is corrupt.
     Damaged,
-    /// Something is wrong in a data folder that no fault had damaged.
+    /// A data directory is corrupt although no fault damaged it.
     BadStore,
     /// Two processes served a segment in one epoch, or one did in an epoch that was over.
     TwoPrimaries,
     /// A member lacks a committed entry, or has another one in its place.
     LogsDiffer,
-    /// Members of a segment hold other bytes, and nobody writes.
+    /// Members of a segment hold different data after writes have stopped.
     CopiesDiffer,
-    /// A process took more memory than it may.
+    /// A process exceeded the memory limit.
     TooLarge,
 }
 
@@ -161,17 +161,17 @@ impl fmt::Display for Claim {
         f.write_str(match self {
             Self::NotLinearizable => "no order of the operations explains what they saw",
             Self::LostWrite => "an acknowledged write is lost",
-            Self::Invented => "the final read found what nobody wrote there",
+            Self::Invented => "a read returned a value that was never written",
             Self::WriteAfterFence => "a write landed after its attachment was fenced off",
             Self::Stuck => "an operation is stuck",
-            Self::NotHealed => "the cluster was not whole again in time",
+            Self::NotHealed => "the cluster did not regain full redundancy in time",
             Self::StatesDiffer => "meta nodes differ",
-            Self::Damaged => "what a program keeps on the volume is not whole",
-            Self::BadStore => "something is wrong in a data folder that no fault had damaged",
+            Self::Damaged => "the application's data on the volume is corrupt",
+            Self::BadStore => "a data directory is corrupt although no fault damaged it",
             Self::TwoPrimaries => "a segment had two primaries at a time",
             Self::LogsDiffer => "the logs of a segment's members differ",
-            Self::CopiesDiffer => "the members of a segment hold other bytes",
-            Self::TooLarge => "a process took more memory than it may",
+            Self::CopiesDiffer => "the replicas of a segment hold different data",
+            Self::TooLarge => "a process exceeded the memory limit",
         })
     }
 }
@@ -217,7 +217,7 @@ impl Verdict {
         verdicts.into_iter().map(Self::rank).max().unwrap_or(Rank::Unknown)
     }
 
-    /// Without the reasons.
+    /// The verdict without its evidence.
     pub fn rank(&self) -> Rank {
         match self {
             Self::Valid => Rank::Valid,
@@ -232,9 +232,9 @@ impl Verdict {
 pub enum Rank {
     /// The claim holds.
     Valid,
-    /// It is not known.
+    /// The check was inconclusive.
     Unknown,
-    /// It does not hold.
+    /// The claim is violated.
     Invalid,
 }
 
@@ -267,7 +267,7 @@ pub const CHECKERS: [&str; 13] = [
 
 /// Every checker's verdict, by name. `longest` is how long an operation may take.
 pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, Verdict)> {
-    // A volume that is flushed promises no order over a crash for what was not.
+    // With `flush` durability, unflushed writes need not be linearizable across a crash.
     let has = |op| events.iter().any(|event| event.op == op);
     let mut verdicts = if has(Op::Flush) {
         vec![("flushed", flushed(events))]
@@ -282,7 +282,7 @@ pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, Verdict)
     if has(Op::State) {
         verdicts.push(("agreed", agreed(events)));
     }
-    // Of folders that faults had damaged there is nothing to say, nor where there was no second copy to look at.
+    // Omit server checks that had no input, such as only damaged directories or a single replica.
     let of_servers = [
         ("stored", stored(events)),
         ("led", led(events)),

@@ -1,14 +1,14 @@
-//! Registers that one thread alone uses: each read finds what that thread did last.
+//! Checks single-owner registers: each read returns the owner's last write.
 //!
-//! Zeroes are written many times, which the search for an order of concurrent operations does not take; where
-//! operations do not meet, what may be found is a list. An operation of unknown outcome may take effect at any time
-//! after its begin, once, or never.
+//! The linearizability search needs unique values and so cannot handle repeated zeroing. Without concurrency,
+//! a sequential replay suffices. An operation of unknown outcome may take effect at most once, at any time
+//! after it starts.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::{Claim, Undecided, Verdict, Violation};
 use crate::history::{Action, Event, Malformed, Operation, UNWRITTEN, final_reads, registers};
 
-/// Judges every read, and whether what was set was read in the end: a volume that has shrunk shows no loss.
+/// Checks every read. Every written register needs a final read, or a shrunken volume could hide a loss.
 pub fn owned(events: &[Event]) -> Verdict {
     match judge(events) {
         Ok(verdict) => verdict,
@@ -42,10 +42,10 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
     })
 }
 
-/// Follows one register; gives how many reads it had. The error is what a wrong read saw and why that is wrong, or
-/// nothing where two operations met.
+/// Replays one register and returns its number of reads. The error holds a counterexample, or `None` if two
+/// operations overlapped.
 fn follow(operations: &[Operation]) -> Result<usize, Option<Vec<Operation>>> {
-    // What the register was last set by, as far as is known, and what may still set it.
+    // The last write known to have taken effect, and the writes that still may.
     let (mut last, mut pending): (Option<Operation>, Vec<Operation>) = Default::default();
     let (mut reads, mut free_at) = (0, 0);
     for operation in operations {
@@ -64,7 +64,7 @@ fn follow(operations: &[Operation]) -> Result<usize, Option<Vec<Operation>>> {
                     let Some(at) = landed else {
                         return Err(Some(last.into_iter().chain([*operation]).collect()));
                     };
-                    // It excuses nothing that is seen later.
+                    // A pending write takes effect only once.
                     last = Some(pending.swap_remove(at));
                 }
             }

@@ -1,5 +1,4 @@
-//! Nothing is stuck: every operation ends within its time, the cluster says in time that it is whole
-//! again, and what is asked of it then succeeds.
+//! Checks liveness: operations complete in time, the cluster recovers in time, and the final reads succeed.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{collections::BTreeMap, time::Duration};
@@ -7,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{Claim, Undecided, Verdict, Violation};
 use crate::history::{Event, Kind, Op, Process, Stage, Value, registers};
 
-/// Judges the times of operations and the stages of the run.
+/// Checks the times of operations and the stages of the run.
 pub fn progress(events: &[Event], longest: Duration) -> Verdict {
     if let Err(malformed) = registers(events) {
         return malformed.into();
@@ -17,7 +16,7 @@ pub fn progress(events: &[Event], longest: Duration) -> Verdict {
     if has(Stage::Healed) && !has(Stage::Healthy) {
         let mut copies = events.iter().rev().filter(|event| event.op == Op::Copies);
         let copies = copies.find_map(|event| match &event.value {
-            Value::Text(text) => Some(format!("copies in the end: {text}")),
+            Value::Text(text) => Some(format!("final replica count: {text}")),
             Value::None | Value::One(_) | Value::Many(_) => None,
         });
         found.push(Violation::noted(Claim::NotHealed, copies));
@@ -36,7 +35,7 @@ fn stuck(events: &[Event], longest: Duration) -> Vec<Violation> {
         if event.kind == Kind::Invoke {
             open.insert(process, event);
         } else if let Some(begin) = open.remove(&process)
-            // Attaching waits for servers to be replaced, and bounds itself; an audit reads everything.
+            // Exempt: an attach may wait for failover under its own timeout, and an audit reads everything.
             && !matches!(begin.op, Op::Attach | Op::Audit)
             && event.time - begin.time > longest.as_nanos() as u64
         {
@@ -44,7 +43,7 @@ fn stuck(events: &[Event], longest: Duration) -> Vec<Violation> {
         }
     }
     found.extend(open.into_values().map(|begin| (begin, None)));
-    // A whole cluster without faults serves.
+    // No operation may fail in the final stage, when there are no faults.
     let peace = events.iter().skip_while(|event| !event.begins(Stage::Final));
     let failed = peace.filter(|event| {
         matches!(event.process, Process::Client(_)) && matches!(event.kind, Kind::Fail | Kind::Info)

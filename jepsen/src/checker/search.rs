@@ -1,4 +1,4 @@
-//! Whether operations on one register can be put in an order that explains them.
+//! Linearizability search for one register.
 //!
 //! The algorithm is Wing and Gong's (1993) as Lowe improved it ("Testing for linearizability", 2017):
 //! just-in-time linearization with all configurations kept. The events are gone through in time. A
@@ -14,31 +14,31 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
-use super::settle::Settled;
+use super::indeterminate::Settled;
 use crate::history::{Action, Operation, RegisterValue, UNWRITTEN};
 
 /// Configurations kept at once; beyond it the search is given up.
 const CONFIGURATIONS_MAX: usize = 1 << 18;
-/// Stands for every value that nobody saw. No write sets it.
+/// Represents any value that was never observed. No write uses it.
 const UNSEEN: RegisterValue = RegisterValue::MIN;
 
-/// What the search found.
+/// Result of the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Found {
-    /// An order that explains everything.
+    /// A valid linearization exists.
     Order,
-    /// Nothing explains this operation; its index in the list of certain ones.
+    /// No linearization exists. Holds the offending operation's index in `Settled::certain`.
     Nothing(usize),
-    /// There are too many to look at.
+    /// The search space exceeded its limit.
     GaveUp,
 }
 
 /// Value, and the open operations that have taken effect, a bit each.
 type Configuration = (RegisterValue, u128);
-/// With the fewest unseen writes used up that lead to it.
+/// Maps each configuration to the fewest unobserved writes needed to reach it.
 type Configurations = BTreeMap<Configuration, usize>;
 
-/// Something happens to the open operations.
+/// An event on the search's timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     // At equal times, beginnings come first: such operations count as concurrent.
@@ -48,7 +48,7 @@ enum Step {
     End(usize),
 }
 
-/// Looks for an order.
+/// Searches for a linearization.
 pub(super) fn search(settled: &Settled) -> Found {
     let mut steps: Vec<(u64, Step)> = Vec::with_capacity(settled.certain.len() * 2);
     for (at, operation) in settled.certain.iter().enumerate() {
@@ -106,7 +106,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// False if there is no bit left.
+    /// Opens an operation. Returns false if 128 are open already.
     fn begin(&mut self, at: usize) -> bool {
         let bit = (!self.busy).trailing_zeros() as usize;
         if bit >= self.open.len() {
@@ -154,7 +154,7 @@ impl<'a> Search<'a> {
         true
     }
 
-    /// Every configuration that one more effect leads to.
+    /// Calls `reach` for each configuration reachable by applying one more operation.
     fn follow(
         &self,
         (value, taken): Configuration,
@@ -168,7 +168,7 @@ impl<'a> Search<'a> {
                 Action::Cas { from, to } if from == value => {
                     reach(self.at_value(to, taken | 1 << bit), used);
                 }
-                // Only a compare that waits for another value gains by one that nobody saw.
+                // An unobserved write matters only to a failed compare that expected the current value.
                 Action::Differs { from } => wanted |= from == value,
                 Action::Cas { .. } | Action::Read(_) => {}
             }
@@ -176,7 +176,7 @@ impl<'a> Search<'a> {
         if !wanted {
             return;
         }
-        // No value comes twice, so a compare of unknown outcome can have set it but once.
+        // Values are unique, so a compare of unknown outcome can succeed at most once.
         if self.unseen_compares.contains(&value) {
             reach(self.at_value(UNSEEN, taken), used);
         } else if used < self.unseen_writes {
@@ -184,7 +184,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// With every open operation that changes nothing and fits the value.
+    /// The configuration at `value`, after applying every open read-only operation that matches it.
     fn at_value(&self, value: RegisterValue, taken: u128) -> Configuration {
         let fits = |&bit: &u32| holds(self.action(bit), value);
         let fitting = bits(self.busy & !taken).filter(fits);
@@ -215,7 +215,7 @@ fn bits(mut set: u128) -> impl Iterator<Item = u32> {
     })
 }
 
-/// Whether it is new, or better than what was known.
+/// Keeps the lower `used` count for `key`. Returns true if the entry is new or improved.
 fn keep_least(configurations: &mut Configurations, key: Configuration, used: usize) -> bool {
     match configurations.entry(key) {
         Entry::Vacant(entry) => {

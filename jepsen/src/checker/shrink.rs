@@ -1,16 +1,16 @@
-//! Of operations that nothing explains, as few as still show it.
+//! Shrinks a non-linearizable history to a small counterexample.
 //!
-//! Only steps are taken that turn explained operations into explained ones, so what is left is as
-//! wrong as the whole: what changes nothing may go; a write may go with everything that saw its value.
-//! A compare that found another value goes with any write, as it may have found the one that goes.
+//! Every removal preserves linearizability, so a failing remainder is a real violation. Read-only operations
+//! can always be removed. A write is removed together with all operations that observed its value, and with
+//! all failed compares, which may have observed it.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use crate::history::{Action, Operation};
 
-/// Looks taken at a smaller list; each is a search.
+/// Maximum number of candidate histories tried. Each costs one search.
 const TRIALS_MAX: usize = 4000;
 
-/// Takes away what is not needed for `wrong` to hold.
+/// Removes operations for as long as `wrong` still holds.
 pub(super) fn shrink(
     mut operations: Vec<Operation>,
     wrong: impl Fn(&[Operation]) -> bool,
@@ -40,7 +40,7 @@ pub(super) fn shrink(
     }
 }
 
-/// Without some operations and all that must go with them.
+/// Removes the operations in `range` and all that depend on them.
 fn without(operations: &[Operation], range: std::ops::Range<usize>) -> Vec<Operation> {
     let mut gone: Vec<bool> = (0..operations.len()).map(|at| range.contains(&at)).collect();
     if operations.iter().zip(&gone).any(|(op, gone)| *gone && op.sets().is_some()) {

@@ -1,10 +1,10 @@
-//! Data folders of servers that do not run hold nothing wrong, where no fault put it there, and servers start on them.
+//! Checks that data directories are intact and that servers start on them, unless a fault damaged them.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::{Claim, Undecided, Verdict, Violation};
 use crate::history::{Event, Op, StoreOf, noted};
 
-/// Judges what was noted of each folder.
+/// Checks the verification result of each data directory.
 pub fn stored(events: &[Event]) -> Verdict {
     let stores = noted(events, Op::Store, StoreOf::read);
     let stores: Vec<_> = stores.filter(|store| !store.damaged).collect();

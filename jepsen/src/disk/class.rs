@@ -1,12 +1,12 @@
-//! What a file of a data folder is for, told by its path.
+//! Classifies the files of a data directory by path.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{fmt, path::Path};
 
-/// Kind of file, as `docs/format.md` lays data folders out.
+/// Kind of file in a data directory. See `docs/reference/formats.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
-    /// Ring of a chunkserver's shard.
+    /// A shard's journal.
     Journal,
     /// Chunks of a device.
     Slots,
@@ -19,7 +19,7 @@ pub enum Class {
 }
 
 impl Class {
-    /// Of a path relative to the data folder.
+    /// Classifies a path relative to the data directory.
     pub fn of(path: &Path) -> Self {
         let first = path.components().next().and_then(|part| part.as_os_str().to_str());
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The kernel's requests, as `fuser` hands them over.
+//! FUSE request handlers.
 
 use std::{
     ffi::OsStr,
@@ -17,22 +17,22 @@ use fuser::{
 use rustix::fs::{OFlags, Stat};
 
 use super::{
-    held::{Held, Outcome, When},
+    deferred::{Held, Outcome, When},
     state::State,
 };
 
-/// The kernel keeps no names and attributes: a power cut changes them behind its back.
+/// Disables kernel caching of names and attributes, because a power cut changes them.
 const NOT_KEPT: Duration = Duration::ZERO;
-/// Each inode is one file, as the one beneath is kept open.
+/// Inode numbers are never reused while the backing file is open, so one generation suffices.
 const GENERATION: Generation = Generation(0);
-/// Every access comes here, or a fault would not be seen; several writes of a file may be under way.
+/// Bypass the page cache so that faults apply to every access, and allow parallel writes to a file.
 const FLAGS: FopenFlags =
     FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES);
 
 /// `O_DSYNC` of asm-generic/fcntl.h, which `O_SYNC` contains. (`rustix::fs::OFlags::DSYNC` is `O_SYNC`.)
 const O_DSYNC: i32 = 0o10_000;
 
-/// A file system whose files are those of a folder.
+/// A pass-through file system over a backing directory.
 #[derive(Clone)]
 pub(super) struct Fuse {
     pub(super) state: Arc<Mutex<State>>,
@@ -98,7 +98,7 @@ impl Fuse {
 
 impl Filesystem for Fuse {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Without it a thread waits for each of its requests, also those of a ring.
+        // Without this capability direct I/O is synchronous, even through `io_uring`.
         if config.add_capabilities(InitFlags::FUSE_ASYNC_DIO).is_err() {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -317,7 +317,7 @@ impl Filesystem for Fuse {
         let list = || -> io::Result<Vec<_>> {
             let folder = self.state().tree.link(inode.0)?;
             let mut entries = std::fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
-            // The kernel asks again from where the last answer ended.
+            // The kernel resumes by offset, so the order must be stable.
             entries.sort_by_key(std::fs::DirEntry::file_name);
             Ok(entries)
         };

@@ -1,27 +1,29 @@
-//! Disk faults below unmodified programs: a file system (FUSE) that passes all to a folder beneath, keeps apart
-//! what was not synced, and goes wrong as it is told.
+//! Disk fault injection for unmodified programs: a FUSE file system that forwards to a backing directory and
+//! tracks unsynced changes.
 //!
-//! | module | noun |
+//! | module | purpose |
 //! | --- | --- |
-//! | `fuse` | the kernel's requests |
-//! | `state`, `tree` | what is done with the files beneath |
-//! | `unsynced`, `names` | bytes and names that a power cut may take back |
-//! | [`rule`](Rule) | what goes wrong, and how often |
-//! | `held` | answers that are given later |
-//! | `rot` | bits that flip where they lie |
+//! | `fuse` | kernel request handlers |
+//! | `state`, `tree` | operations on the backing files |
+//! | `unsynced`, `namespace` | data and directory changes that a power cut may undo |
+//! | [`rule`](Rule) | fault rules |
+//! | `deferred` | delayed replies |
+//! | `corruption` | bit flips in stored data |
 //!
-//! Files are opened past the page cache, so each access comes here. `O_DSYNC`, fsync, fdatasync and fsync of a folder
-//! are what makes durable. A power cut of a machine is [`FaultyDisk::freeze`], SIGKILL of its processes,
-//! [`FaultyDisk::let_go`], and when they are gone [`FaultyDisk::cut`]: writes that were under way then are torn too.
-//! The process that serves a disk must not itself wait for an answer that it holds back: nobody could give it.
-//! A file's bytes and its length are apart, and so are its names; those are kept in the order in which they changed,
-//! as a journaling file system does.
+//! Files bypass the page cache. Only `O_DSYNC`, fsync, fdatasync and directory fsync make changes durable. A
+//! file's data, length and names persist independently; name changes persist in order, as on a journaling
+//! file system.
+//!
+//! To cut the power, call [`FaultyDisk::freeze`], send SIGKILL, call [`FaultyDisk::let_go`], and call
+//! [`FaultyDisk::cut`] once the processes have exited. This also tears in-flight writes.
+//!
+//! The process that serves a disk deadlocks if it waits for one of its own held replies.
 
 mod class;
+mod corruption;
+mod deferred;
 mod fuse;
-mod held;
-mod names;
-mod rot;
+mod namespace;
 mod rule;
 mod state;
 mod tree;
@@ -42,26 +44,26 @@ use rustix::{
 };
 
 pub use class::Class;
+use deferred::{Held, Outcome};
 use fuse::Fuse;
-use held::{Held, Outcome};
 pub use rule::{Access, Effect, Rule, RuleId};
 use state::{Power, State};
 
-/// Begin of the name of each such file system; the process id of its owner follows.
+/// Prefix of the mount source name. The owner's process id follows.
 const SOURCE: &str = "tidewater-disk-";
 
 /// How much of what was not synced survives a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
-    /// Nothing.
+    /// All unsynced changes are lost.
     None,
-    /// Sectors drawn at random, about half, so that writes are torn; the older changes of names.
+    /// A random half of the sectors survives, which tears writes, as does a prefix of the name changes.
     Half,
-    /// Everything.
+    /// All unsynced changes survive.
     All,
 }
 
-/// What a power cut did.
+/// The effect of a power cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lost {
     /// Sectors whose new content is gone.
@@ -73,7 +75,7 @@ pub struct Lost {
 }
 
 impl Lost {
-    /// Whether there was anything to decide.
+    /// Whether the disk had any unsynced changes.
     pub fn had_unsynced(&self) -> bool {
         self.sectors + self.kept + self.names > 0
     }
@@ -89,11 +91,11 @@ pub struct FaultyDisk {
     _session: BackgroundSession,
 }
 
-/// Whether such disks can be mounted here; the reason if not.
+/// Checks that this machine can mount faulty disks.
 ///
 /// # Errors
 ///
-/// For people.
+/// Returns a description of the missing prerequisite.
 pub fn can_mount() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("mounting a disk with faults needs root".to_owned());
@@ -106,28 +108,28 @@ pub fn can_mount() -> Result<(), String> {
         .map_err(|error| format!("/dev/fuse: {error}"))
 }
 
-/// Where the disk of this name below a folder is mounted, and the folder beneath it.
+/// Returns the mount point and backing directory of disk `name` under `folder`.
 pub(crate) fn places(folder: &Path, name: impl Display) -> [PathBuf; 2] {
     ["disk", "beneath"].map(|kind| folder.join(format!("{kind}-{name}")))
 }
 
 impl FaultyDisk {
-    /// Mounts a disk of this name below a folder, which has its files, too.
+    /// Mounts disk `name`, with its mount point and backing directory under `folder`.
     ///
     /// # Errors
     ///
-    /// The system's.
+    /// Fails if a directory or the mount cannot be created.
     pub fn mount_below(folder: &Path, name: impl Display, seed: u64) -> io::Result<Self> {
         let [disk, beneath] = places(folder, name);
         Self::mount(&disk, &beneath, seed)
     }
 
-    /// Mounts a disk at `mountpoint`, whose files lie in `beneath`; both are made where they are missing. `seed` fixes
-    /// what is drawn, not the order of what programs do.
+    /// Mounts a disk at `mountpoint`, backed by `beneath`, creating both if needed. `seed` fixes the random
+    /// choices but not the order of accesses.
     ///
     /// # Errors
     ///
-    /// The system's.
+    /// Fails if a directory or the mount cannot be created.
     pub fn mount(mountpoint: &Path, beneath: &Path, seed: u64) -> io::Result<Self> {
         sweep()?;
         let (data, trash) = (beneath.join("data"), beneath.join("trash"));
@@ -153,17 +155,17 @@ impl FaultyDisk {
         self.state.lock().expect("no panic while held")
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub fn path(&self) -> &Path {
         &self.mountpoint
     }
 
-    /// Something goes wrong from now on.
+    /// Activates a fault rule.
     pub fn add(&self, rule: Rule) -> RuleId {
         self.state().rules.add(rule)
     }
 
-    /// It does no longer; gives the operations it hit. What hung is answered.
+    /// Removes a rule and returns its hit count. Releases held replies unless another fault holds them.
     pub fn lift(&self, rule: RuleId) -> u64 {
         let (hits, hangs) = {
             let mut state = self.state();
@@ -176,7 +178,7 @@ impl FaultyDisk {
         hits
     }
 
-    /// Nothing goes wrong any more, and what was held back is answered.
+    /// Removes all rules, restores the power and releases held replies.
     pub fn heal(&self) {
         {
             let mut state = self.state();
@@ -186,11 +188,11 @@ impl FaultyDisk {
         self.held.let_go(Outcome::Done);
     }
 
-    /// Removes every file: an empty disk in place of this one. Nobody may have files open.
+    /// Deletes every file, simulating a disk replacement. No file may be open.
     ///
     /// # Errors
     ///
-    /// Those of the files beneath.
+    /// Returns any I/O error from the backing files.
     pub fn wipe(&self) -> io::Result<()> {
         self.cut(Keep::All)?;
         for entry in fs::read_dir(&self.beneath)? {
@@ -205,49 +207,49 @@ impl FaultyDisk {
         self.state().rules.hits(rule)
     }
 
-    /// The power is about to go: from now on nothing becomes durable, and no change is answered.
+    /// Begins a power cut: nothing more becomes durable, and replies to changes are held.
     pub fn freeze(&self) {
         self.state().power = Power::Fading;
     }
 
-    /// Answers that are held back.
+    /// Number of replies currently held.
     pub fn held(&self) -> usize {
         self.held.count()
     }
 
-    /// Ends all that waits for an answer with EIO, and what comes until the cut, so that killed programs can go.
+    /// Fails held operations, and further changes until the cut, with EIO so that killed processes can exit.
     pub fn let_go(&self) {
         self.state().power = Power::Off;
         self.held.let_go(Outcome::Gone);
     }
 
-    /// The power goes, and comes back: nobody may have files open.
+    /// Completes a power cut and restores the power. No file may be open.
     ///
     /// # Errors
     ///
-    /// Those of the files beneath.
+    /// Returns any I/O error from the backing files.
     pub fn cut(&self, keep: Keep) -> io::Result<Lost> {
         self.let_go();
         self.state().cut(keep)
     }
 
-    /// Flips a bit in each of up to `count` sectors that hold anything, in files of a class, where they lie. Gives how
-    /// many there were.
+    /// Flips one bit in each of up to `count` non-zero sectors in files of `class`. Returns the number of
+    /// sectors corrupted.
     ///
     /// # Errors
     ///
-    /// Those of the files beneath.
+    /// Returns any I/O error from the backing files.
     pub fn rot(&self, class: Class, count: usize, seed: u64) -> io::Result<usize> {
-        let places = rot::places(&self.beneath, class, count, seed)?;
+        let places = corruption::places(&self.beneath, class, count, seed)?;
         let mut state = self.state();
         for place in &places {
-            rot::flip(&self.beneath, place)?;
+            corruption::flip(&self.beneath, place)?;
             state.mark_rotten(place.inode, place.sector);
         }
         Ok(places.len())
     }
 
-    /// Reads that met a rotten sector so far.
+    /// Number of reads so far that covered a corrupt sector.
     pub fn rotten_reads(&self) -> u64 {
         self.state().rotten_reads()
     }

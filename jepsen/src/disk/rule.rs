@@ -1,4 +1,4 @@
-//! What goes wrong, and how often: rules that each operation is judged by.
+//! Rules that select which disk operations fail, and how.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::time::Duration;
@@ -7,22 +7,22 @@ use rand::{Rng as _, rngs::StdRng};
 
 use super::Class;
 
-/// What a program asks of the disk.
+/// Kind of disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Bytes of a file.
+    /// A read.
     Read,
-    /// Bytes into a file, or room for them.
+    /// A write, file creation or space allocation.
     Write,
     /// Durability: fsync, fdatasync, and each write to a file opened with `O_DSYNC`.
     Sync,
 }
 
-/// What happens instead.
+/// The fault applied to a matching operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// An error number, and nothing is done. After a failed sync a later one does not make durable what this one
-    /// should have, as on Linux.
+    /// The operation fails with this errno. As on Linux, a later sync does not persist the data of a failed
+    /// one.
     Fail(i32),
     /// A write is acknowledged and not done.
     Lose,
@@ -43,17 +43,17 @@ pub enum Effect {
 /// One fault of a disk, until it is lifted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// What it applies to.
+    /// The kind of operation affected.
     pub access: Access,
-    /// Files that it applies to; none: all.
+    /// The class of files affected, or `None` for all.
     pub class: Option<Class>,
-    /// What happens.
+    /// The fault to apply.
     pub effect: Effect,
-    /// One operation in so many, drawn; 1: each.
+    /// A matching operation is hit with probability 1 / `one_in`.
     pub one_in: u32,
 }
 
-/// Name of a rule in force.
+/// Identifies an active rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RuleId(u64);
 
@@ -91,7 +91,7 @@ impl Rules {
         self.rules.iter().any(|(_, rule, _)| rule.effect == Effect::Hang)
     }
 
-    /// What happens to an operation: that of the oldest rule that hits it.
+    /// Returns the effect of the oldest rule that hits this operation, and counts the hit.
     pub(super) fn judge(
         &mut self,
         access: Access,

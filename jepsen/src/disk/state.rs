@@ -1,4 +1,4 @@
-//! What the file system does with the files beneath, and what goes wrong then.
+//! File operations on the backing directory, with faults applied.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,8 +19,8 @@ use rustix::{
 
 use super::{
     Access, Class, Effect, Keep, Lost,
-    held::When,
-    names::Names,
+    deferred::When,
+    namespace::Names,
     rule::Rules,
     tree::Tree,
     unsynced::{SECTOR, Unsynced},
@@ -41,14 +41,13 @@ struct Handle {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Power {
     On,
-    /// Nothing becomes durable any more, and no change is answered.
+    /// Nothing more becomes durable, and replies to changes are held.
     Fading,
-    /// Nothing becomes durable, and each change fails, so that killed programs can go.
+    /// Every change fails, so that killed processes can exit.
     Off,
 }
 
-/// The one owner of a mounted disk's state, behind one lock: requests come from the kernel, faults from whoever
-/// does harm.
+/// All state of a mounted disk. The FUSE thread and the fault injector share it under one lock.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) tree: Tree,
@@ -58,21 +57,21 @@ pub(super) struct State {
     handles: BTreeMap<u64, Handle>,
     next_handle: u64,
     unsynced: BTreeMap<u64, Unsynced>,
-    /// Sectors that rotted and were not written since.
+    /// Corrupted (inode, sector) pairs that have not been overwritten.
     rotten: BTreeSet<(u64, u64)>,
-    /// Reads that met them.
+    /// Number of reads that covered a corrupt sector.
     rotten_reads: u64,
     pub(super) power: Power,
 }
 
-/// What a write to a file opened with `O_DSYNC` asks for beside.
+/// The sync that `O_DSYNC` adds to a write, and any fault that applies to it.
 #[derive(Clone, Copy)]
 struct Durability {
     wanted: bool,
     effect: Option<Effect>,
 }
 
-/// Result of an operation, and when it is told.
+/// An operation's result and when to reply with it.
 type Told<T> = (io::Result<T>, When);
 
 impl State {
@@ -95,7 +94,7 @@ impl State {
         self.rules.judge(access, class, &mut self.random)
     }
 
-    /// When a change is told of that had this effect.
+    /// When to reply to a change, given its fault and the power state.
     fn when(&self, effect: Option<Effect>) -> When {
         match effect {
             _ if self.power == Power::Fading => When::Held,
@@ -108,7 +107,7 @@ impl State {
 
     // ---------- names ----------
 
-    /// Makes a file where there is none, and opens it.
+    /// Creates a file where there is none, and opens it.
     pub(super) fn create(
         &mut self,
         folder: u64,
@@ -192,7 +191,7 @@ impl State {
         self.handles.get(&handle).ok_or_else(|| Errno::BADF.into())
     }
 
-    /// What a file has that may not be durable; from here on that is kept apart.
+    /// Returns the file's unsynced changes, starting to track them if needed.
     fn unsynced(&mut self, inode: u64) -> io::Result<&mut Unsynced> {
         use std::collections::btree_map::Entry;
         match self.unsynced.entry(inode) {
@@ -365,7 +364,7 @@ impl State {
         file.set_len(len)
     }
 
-    /// Room for a range; only for what a file grows by.
+    /// Implements `fallocate`. Only plain allocation is supported.
     pub(super) fn allocate(
         &mut self,
         handle: u64,
@@ -381,15 +380,15 @@ impl State {
         if let Some(Effect::Fail(errno)) = self.judge(Access::Write, class) {
             return Err(io::Error::from_raw_os_error(errno));
         }
-        // The length before is what is on the disk.
+        // Record the durable length before the file grows.
         self.unsynced(inode)?;
         let file = self.handle(handle)?.file.as_fd();
         Ok(rustix::fs::fallocate(file, flags, offset, len)?)
     }
 
-    // ---------- harm ----------
+    // ---------- faults ----------
 
-    /// The power goes, and comes back.
+    /// Drops unsynced changes according to `keep` and restores the power.
     pub(super) fn cut(&mut self, keep: Keep) -> io::Result<Lost> {
         let mut lost = Lost::default();
         for unsynced in std::mem::take(&mut self.unsynced).into_values() {
@@ -402,7 +401,7 @@ impl State {
         Ok(lost)
     }
 
-    /// Sectors of a file that were made rotten.
+    /// Marks a sector as corrupt, so that reads of it are counted.
     pub(super) fn mark_rotten(&mut self, inode: u64, sector: u64) {
         self.rotten.insert((inode, sector));
     }

@@ -1,4 +1,4 @@
-//! The files and folders that the kernel knows, by inode number.
+//! The files and directories that the kernel knows, by inode number.
 
 use std::{
     collections::BTreeMap,
@@ -14,17 +14,17 @@ use rustix::fs::{Mode, OFlags, Stat};
 /// Number of the root, as FUSE has it.
 const ROOT: u64 = 1;
 
-/// A file or folder.
+/// A file or directory.
 #[derive(Debug)]
 pub(super) struct Node {
-    /// Keeps the inode and its number, whatever its name.
+    /// Pins the inode and its number across renames and unlinks.
     fd: OwnedFd,
-    /// From the root.
+    /// Path relative to the root.
     pub(super) path: PathBuf,
     lookups: u64,
 }
 
-/// What the kernel has looked up and not forgotten.
+/// The inodes that the kernel currently references.
 #[derive(Debug)]
 pub(super) struct Tree {
     nodes: BTreeMap<u64, Node>,
@@ -40,7 +40,7 @@ impl Tree {
         self.nodes.get(&inode).ok_or_else(|| rustix::io::Errno::STALE.into())
     }
 
-    /// Path of an entry of a folder.
+    /// Path of an entry of a directory.
     pub(super) fn path(&self, folder: u64, name: &OsStr) -> io::Result<PathBuf> {
         Ok(self.node(folder)?.path.join(name))
     }
@@ -52,7 +52,7 @@ impl Tree {
         Ok(stat)
     }
 
-    /// Looks an entry up; the kernel will forget it once.
+    /// Looks up a directory entry and increments its lookup count.
     pub(super) fn look_up(&mut self, folder: u64, name: &OsStr) -> io::Result<Stat> {
         let parent = self.node(folder)?;
         let path = parent.path.join(name);
@@ -74,7 +74,7 @@ impl Tree {
         }
     }
 
-    /// A name changed: so did the paths of all below it.
+    /// Updates the paths of a renamed node and its descendants.
     pub(super) fn renamed(&mut self, before: &Path, now: &Path) {
         for node in self.nodes.values_mut() {
             if let Ok(rest) = node.path.strip_prefix(before) {
@@ -94,7 +94,7 @@ impl Tree {
         Ok(PathBuf::from(format!("/proc/self/fd/{fd}")))
     }
 
-    /// The file beneath, for reading and writing.
+    /// Opens the backing file for reading and writing.
     pub(super) fn open(&self, inode: u64) -> io::Result<File> {
         OpenOptions::new().read(true).write(true).open(self.link(inode)?)
     }

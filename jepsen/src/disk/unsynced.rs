@@ -1,7 +1,7 @@
-//! One file's bytes that a power cut may take back.
+//! Tracks the data of one file that a power cut may lose.
 //!
-//! Writes go to the file beneath at once; what each 512-byte sector held on the disk is kept until a sync. A power
-//! cut decides sector by sector which of the two stays.
+//! Writes reach the backing file immediately, and each sector's old contents are kept until a sync. A power
+//! cut chooses the old or new contents per sector.
 
 use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt as _};
 
@@ -9,13 +9,13 @@ use rand::{Rng as _, rngs::StdRng};
 
 use super::Keep;
 
-/// What a disk writes as a whole, bytes.
+/// Size of an atomic disk write, in bytes.
 pub(super) const SECTOR: u64 = 512;
 
-/// What a sector holds on the disk; `None`: zeroes, or it is beyond the end.
+/// A sector's durable contents. `None` means zeroes or past the end of the file.
 type Old = Option<Box<[u8; SECTOR as usize]>>;
 
-/// Of a power cut: sectors whose new content is gone, and those that kept it.
+/// Numbers of unsynced sectors lost and kept in a power cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Fate {
     pub(super) lost: u64,
@@ -26,15 +26,15 @@ pub(super) struct Fate {
 #[derive(Debug)]
 pub(super) struct Unsynced {
     file: File,
-    /// Length on the disk.
+    /// Durable length of the file.
     len: u64,
     old: BTreeMap<u64, Old>,
-    /// Sectors that a failed sync gave up: no later sync makes them durable, only a new write and one.
+    /// Sectors dropped by a failed sync. They become durable only if rewritten and synced again.
     given_up: BTreeMap<u64, Old>,
 }
 
 impl Unsynced {
-    /// A file as it is now, all of it durable.
+    /// Starts tracking a file whose current contents are durable.
     pub(super) fn of(file: File) -> io::Result<Self> {
         let len = file.metadata()?.len();
         let (old, given_up) = Default::default();
@@ -47,7 +47,7 @@ impl Unsynced {
         Self { file, len: 0, old, given_up }
     }
 
-    /// Bytes are about to change, or to be cut off.
+    /// Saves the old contents of a range that is about to be overwritten or truncated.
     pub(super) fn before(&mut self, offset: u64, len: u64) -> io::Result<()> {
         for sector in sectors(offset, len) {
             if let Some(old) = self.given_up.remove(&sector) {
@@ -60,10 +60,10 @@ impl Unsynced {
         Ok(())
     }
 
-    /// Everything from `len` on is about to be cut off.
+    /// Saves the contents that truncating to `len` would remove.
     pub(super) fn before_truncate(&mut self, len: u64) -> io::Result<()> {
         let now = self.file.metadata()?.len();
-        // What was never on the disk needs no memory of it.
+        // Data past the durable length need not be saved.
         let end = now.min(self.len.next_multiple_of(SECTOR));
         if len < end { self.before(len, end - len) } else { Ok(()) }
     }
@@ -84,14 +84,14 @@ impl Unsynced {
         Ok(bytes.iter().any(|&byte| byte != 0).then_some(bytes))
     }
 
-    /// All that was written is durable.
+    /// Marks the pending writes and the length as durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         self.old.clear();
         self.len = self.file.metadata()?.len();
         Ok(())
     }
 
-    /// One write is durable, with the length that it gave the file.
+    /// Marks one write as durable, including any growth of the file.
     pub(super) fn sync_range(&mut self, offset: u64, len: u64) {
         for sector in sectors(offset, len) {
             self.old.remove(&sector);
@@ -99,20 +99,20 @@ impl Unsynced {
         self.len = self.len.max(offset + len);
     }
 
-    /// A sync failed.
+    /// Records a failed sync, after which later syncs skip the dirty sectors.
     pub(super) fn give_up(&mut self) {
         let mut old = std::mem::take(&mut self.old);
         old.append(&mut self.given_up);
         self.given_up = old;
     }
 
-    /// Whether the file is as it is on the disk.
+    /// Whether the file has no unsynced changes.
     pub(super) fn is_durable(&self) -> io::Result<bool> {
         let same_len = self.file.metadata()?.len() == self.len;
         Ok(same_len && self.old.is_empty() && self.given_up.is_empty())
     }
 
-    /// The power goes.
+    /// Applies a power cut, reverting sectors according to `keep`.
     pub(super) fn cut(mut self, keep: Keep, random: &mut StdRng) -> io::Result<Fate> {
         self.give_up();
         let written = self.file.metadata()?.len();
@@ -126,7 +126,7 @@ impl Unsynced {
             let bytes = old.as_deref().unwrap_or(&[0; SECTOR as usize]);
             self.file.write_all_at(bytes, sector * SECTOR)?;
         }
-        // The length is apart from the bytes: a file may end in zeroes that nobody wrote.
+        // The length persists independently of the data, so a file may end in unwritten zeroes.
         let len = if keep.draw(random) { written } else { self.len };
         self.file.set_len(len)?;
         Ok(fate)
@@ -178,7 +178,7 @@ mod tests {
         (0..len / SECTOR).map(byte).collect()
     }
 
-    /// Content after a cut of a file that had 1, 2, 3 and then got `writes`, some of them synced.
+    /// Applies `change` to a file with sectors 1, 2, 3, cuts the power and returns the contents.
     fn after(keep: Keep, change: impl FnOnce(&mut Unsynced)) -> Vec<u8> {
         let file = file(&[1, 2, 3]);
         let copy = file.try_clone().expect("a handle");

@@ -14,7 +14,7 @@ use super::{Event, Kind, Op, Process, UNWRITTEN, Value};
 ///
 /// # Errors
 ///
-/// Those of `out`.
+/// Returns any I/O error from `out`.
 pub fn write_edn(out: &mut impl Write, events: &[Event], block: Option<u64>) -> io::Result<()> {
     let (mut index, processes) = (0, processes(events));
     for event in events {
@@ -71,7 +71,7 @@ fn line(
         Kind::Info => "info",
     };
     let op = match event.op {
-        // To Jepsen entries are a set.
+        // Jepsen models the entries as a set, so an audit is a read.
         Op::Read | Op::Audit => "read",
         // To Knossos zeroes are a write like any other.
         Op::Write | Op::Zero | Op::Discard => "write",

@@ -4,30 +4,30 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// What is known with the event.
+/// Whether an event starts an operation or reports its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
     /// The operation is about to start.
     Invoke,
-    /// It took effect.
+    /// The operation took effect.
     Ok,
-    /// It did not and will not take effect.
+    /// The operation did not and will not take effect.
     Fail,
-    /// It may have taken effect or do so later; also every event of the nemesis.
+    /// The outcome is unknown. Also used for all nemesis events.
     Info,
 }
 
-/// Who did it.
+/// The source of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Process {
     /// A logical thread of a client: one operation at a time.
     Client(u64),
-    /// What does harm, and the runner itself.
+    /// The fault injector or the harness.
     Nemesis,
 }
 
-/// What was done.
+/// The operation or observation that an event records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Op {
@@ -39,7 +39,7 @@ pub enum Op {
     Cas,
     /// Set registers to zeroes.
     Zero,
-    /// Give registers back; they read as zeroes then.
+    /// Discard registers, which then read as zeroes.
     Discard,
     /// Make durable all that was acknowledged.
     Flush,
@@ -55,25 +55,25 @@ pub enum Op {
     Heal,
     /// A server gets an empty disk.
     Replace,
-    /// How many copies there are, of how many there should be.
+    /// The live and desired replica counts.
     Copies,
     /// The run enters a stage.
     Stage,
     /// The state of a meta node: a [`StateOf`](super::StateOf).
     State,
-    /// What the data folder of a server that does not run looks like: a [`StoreOf`](super::StoreOf).
+    /// Verification of a stopped server's data directory: a [`StoreOf`](super::StoreOf).
     Store,
-    /// How far the log of a member goes on its disk: a [`LogOf`](super::LogOf).
+    /// A member's on-disk log positions: a [`LogOf`](super::LogOf).
     Log,
-    /// What a member holds: a [`ContentOf`](super::ContentOf).
+    /// A hash of a member's data: a [`ContentOf`](super::ContentOf).
     Content,
-    /// Who has served an epoch of a segment: a [`ReignOf`](super::ReignOf).
+    /// The primary observed in an epoch: a [`ReignOf`](super::ReignOf).
     Reign,
     /// The most memory that a process has had: a [`MemoryOf`](super::MemoryOf).
     Memory,
 }
 
-/// What an operation was given or found.
+/// An operation's argument or result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Value {
@@ -84,7 +84,7 @@ pub enum Value {
     One(i64),
     /// A value for each register, in order; for a `cas`, what is expected and what replaces it.
     Many(Vec<i64>),
-    /// What the nemesis says.
+    /// A description of a fault or observation.
     Text(String),
 }
 
@@ -97,16 +97,16 @@ impl Value {
 /// Stages of a run, in order; the value of an [`Op::Stage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// No more faults, and all that were are taken back.
+    /// All faults have been reverted.
     Healed,
-    /// The cluster says that it is whole.
+    /// The cluster reports full redundancy.
     Healthy,
     /// From here on every register is read for the last time.
     Final,
 }
 
 impl Stage {
-    /// As it stands in a history.
+    /// The stage's name in a history file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Healed => "healed",
@@ -122,23 +122,23 @@ impl Stage {
 pub struct Event {
     /// Nanoseconds since the run began, by one monotonic clock.
     pub time: u64,
-    /// Who.
+    /// The source of the event.
     pub process: Process,
-    /// What is known.
+    /// Invocation or outcome.
     #[serde(rename = "type")]
     pub kind: Kind,
-    /// What.
+    /// The operation.
     pub op: Op,
     /// First register.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block: Option<u64>,
-    /// Registers; 1 where left out.
+    /// Number of registers. Defaults to 1.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub span: u32,
-    /// Given or found.
+    /// Argument or result.
     #[serde(default, skip_serializing_if = "Value::is_none")]
     pub value: Value,
-    /// The attachment through which it went.
+    /// The attachment that the operation used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<u64>,
     /// Why it is not `ok`. A `cas` that found another value fails with [`Event::DIFFERS`].

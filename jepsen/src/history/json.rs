@@ -10,22 +10,22 @@ const LINE_BYTES_MAX: usize = 2 << 20;
 /// Why a history could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The file.
+    /// Reading the input failed.
     #[error("reading a history")]
     Io(#[from] io::Error),
-    /// A line that is no event.
-    #[error("line {line} is no event")]
+    /// A line is not a valid event.
+    #[error("line {line} is not a valid event")]
     Line {
-        /// From 1.
+        /// Line number, starting at 1.
         line: usize,
-        /// What is wrong with it.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
     /// A line that is longer than any event.
-    #[error("line {line} is longer than any event")]
+    #[error("line {line} exceeds the maximum event size")]
     TooLong {
-        /// From 1.
+        /// Line number, starting at 1.
         line: usize,
     },
 }
@@ -34,7 +34,7 @@ pub enum ReadError {
 ///
 /// # Errors
 ///
-/// Those of `out`.
+/// Returns any I/O error from `out`.
 pub fn write_json(out: &mut impl Write, event: &Event) -> io::Result<()> {
     serde_json::to_writer(&mut *out, event)?;
     out.write_all(b"\n")

@@ -1,14 +1,13 @@
-//! What clients and nemeses did, event by event; its two file formats; and the operations that the
-//! events make up.
+//! Histories: events, their two file formats, and their pairing into operations.
 //!
-//! A history is a list of [`Event`]s in the order of their time. A client's operation is two of them:
-//! `invoke`, then `ok` (it happened), `fail` (it did not) or `info` (nobody knows). After `info` the
-//! process number is never used again, as what it started may still happen. These are Jepsen's rules.
+//! A history is a time-ordered list of [`Event`]s that follows Jepsen's rules. An operation is an `invoke`
+//! followed by `ok` (took effect), `fail` (did not) or `info` (unknown). A process number is retired after
+//! `info`, because its operation may still take effect.
 
 mod edn;
 mod event;
 mod json;
-mod noted;
+mod observations;
 mod operation;
 #[cfg(test)]
 mod tests;
@@ -16,7 +15,7 @@ mod tests;
 pub use edn::write_edn;
 pub use event::{Event, Kind, Op, Process, Stage, Value};
 pub use json::{ReadError, read_json, write_json};
-pub use noted::{ContentOf, LogOf, MemoryOf, ReignOf, StateOf, StoreOf, noted};
+pub use observations::{ContentOf, LogOf, MemoryOf, ReignOf, StateOf, StoreOf, noted};
 pub use operation::{
     Action, Malformed, Operation, RegisterValue, UNWRITTEN, final_reads, registers,
 };

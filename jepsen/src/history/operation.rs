@@ -1,4 +1,4 @@
-//! The operations that events make up, register by register.
+//! Pairs events into operations, grouped by register.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{
@@ -14,23 +14,23 @@ pub type RegisterValue = i64;
 /// Value of a register that was never written.
 pub const UNWRITTEN: RegisterValue = 0;
 
-/// What an operation did to a register, or saw of it.
+/// An operation's effect on, or observation of, a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// It held this.
+    /// A read returned this value.
     Read(RegisterValue),
-    /// It was set to this.
+    /// A write stored this value.
     Write(RegisterValue),
-    /// It held `from` and was set to `to`.
+    /// A compare-and-write replaced `from` with `to`.
     Cas {
-        /// Before.
+        /// The expected value.
         from: RegisterValue,
-        /// After.
+        /// The new value.
         to: RegisterValue,
     },
-    /// It held anything but this.
+    /// A compare-and-write found a value other than `from`.
     Differs {
-        /// What was expected.
+        /// The expected value.
         from: RegisterValue,
     },
 }
@@ -38,7 +38,7 @@ pub enum Action {
 /// An operation on one register that took effect, or may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Who.
+    /// The logical process that issued the operation.
     pub process: u64,
     /// The attachment it went through.
     pub session: Option<u64>,
@@ -48,7 +48,7 @@ pub struct Operation {
     pub end: u64,
     /// Whether it is known to have taken effect.
     pub done: bool,
-    /// What.
+    /// The effect or observation.
     pub action: Action,
 }
 
@@ -85,17 +85,17 @@ impl fmt::Display for Operation {
     }
 }
 
-/// Why a list of events is no history. The harness is at fault, not what it tests.
+/// Why a history is malformed. This indicates a bug in the harness, not in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     /// An event is earlier than the one before it.
     #[error("event {0}: time goes back")]
     TimeGoesBack(usize),
     /// A process starts an operation before it ended the last, or after one of unknown outcome.
-    #[error("event {0}: its process is not free")]
+    #[error("event {0}: its process is busy or retired")]
     NotFree(usize),
-    /// An operation ends that did not start, or not as the one that started.
-    #[error("event {0}: ends what did not start")]
+    /// A completion has no matching invocation.
+    #[error("event {0}: completion without a matching invocation")]
     NotStarted(usize),
     /// The value does not fit the operation.
     #[error("event {0}: the value does not fit the operation")]
@@ -144,8 +144,7 @@ fn calls(events: &[Event]) -> Result<Vec<Call<'_>>, Malformed> {
     Ok(calls)
 }
 
-/// The operations on each register. What did not happen is left out, and so are reads that found
-/// nothing out.
+/// Groups operations by register, omitting failed writes and reads without a result.
 ///
 /// # Errors
 ///
@@ -169,7 +168,7 @@ pub fn registers(events: &[Event]) -> Result<BTreeMap<u64, Vec<Operation>>, Malf
     Ok(registers)
 }
 
-/// What a call did to its `at`-th register, and whether that is certain.
+/// A call's effect on its `at`-th register, and whether that effect is certain.
 fn action(call: &Call<'_>, at: usize) -> Result<Option<(Action, bool)>, Malformed> {
     let bad = Malformed::BadValue(call.at);
     let end = call.end.map_or(Kind::Info, |end| end.kind);
@@ -220,8 +219,7 @@ fn action(call: &Call<'_>, at: usize) -> Result<Option<(Action, bool)>, Malforme
     }
 }
 
-/// What the reads after the mark [`Stage::Final`] found in each register, the last of each; none
-/// where the run did not get there.
+/// Returns each register's last read after [`Stage::Final`], or `None` if the run never reached that stage.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! The formats are pinned by bytes; what is no history is told apart.
+//! Golden tests of the file formats, and rejection of malformed histories.
 
 use std::io::BufReader;
 

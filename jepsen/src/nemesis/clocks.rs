@@ -1,7 +1,7 @@
-//! Wall clocks of processes that jump and run at other rates: libfaketime, loaded into each.
+//! Wall-clock jumps and skew, injected by preloading libfaketime.
 //!
-//! The library reads a file at each look at the wall clock. Monotonic clocks and the clock of leases
-//! (`CLOCK_BOOTTIME`, asked of the kernel past the library) stay as they are.
+//! The library rereads a control file on every wall-clock query. Monotonic clocks and the lease clock
+//! (`CLOCK_BOOTTIME`, read by a direct system call) are unaffected.
 
 use std::{
     collections::BTreeMap,
@@ -17,28 +17,28 @@ use tidewater_cli::cluster::wait_until;
 
 use crate::net::Place;
 
-/// Where Debian's package puts the library: in a folder of the machine's architecture.
+/// Where Debian's package puts the library: in a directory of the machine's architecture.
 const LIBRARIES: &str = "/usr/lib";
 const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
 
-/// What processes have to log besides, so that any of them tells its time when it is asked: a line for each client that
-/// breaks off a request for metrics.
-pub(crate) const TELLS_TIME: &str = "tidewater_cli::metrics::http=debug";
-/// That line.
+/// Log filter that makes a process log each aborted metrics request. The line's timestamp reveals its wall
+/// clock.
+pub(crate) const CLOCK_PROBE_FILTER: &str = "tidewater_cli::metrics::http=debug";
+/// Text of the log line for an aborted metrics request.
 const LEFT_EARLY: &str = "a client left early";
-/// By when a process that runs has written it.
-const TOLD_LIMIT: Duration = Duration::from_secs(2);
+/// Time allowed for the log line to appear.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Seconds of a day.
 const DAY_S: f64 = 86_400.0;
-/// A clock that is less than this off is right: lines have microseconds.
+/// Tolerance when comparing a log timestamp with real time.
 const OFF_MIN_S: f64 = 0.001;
 
-/// How a wall clock goes.
+/// Offset and rate of a faked wall clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clock {
-    /// Seconds off.
+    /// Offset from real time, in seconds.
     pub off_s: i32,
-    /// Times as fast, thousandths; 0: as it should.
+    /// Rate relative to real time, in thousandths. 0 leaves the rate unchanged.
     pub rate_thousandths: u32,
 }
 
@@ -51,11 +51,11 @@ pub(crate) struct Clocks {
 /// A process's environment, or a part of it.
 pub(crate) type Variables = Vec<(String, String)>;
 
-/// The library; the reason if it is not there.
+/// Locates libfaketime.
 ///
 /// # Errors
 ///
-/// For people.
+/// Returns a description of the missing prerequisite.
 pub fn can_jump() -> Result<PathBuf, String> {
     let folders = fs::read_dir(LIBRARIES).map_err(|error| error.to_string())?;
     let mut places = folders.flatten().map(|entry| entry.path().join(LIBRARY));
@@ -65,7 +65,7 @@ pub fn can_jump() -> Result<PathBuf, String> {
 }
 
 impl fmt::Display for Clock {
-    /// As libfaketime reads it.
+    /// Formats the clock in libfaketime's syntax.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:+}", self.off_s)?;
         match self.rate_thousandths {
@@ -76,7 +76,7 @@ impl fmt::Display for Clock {
 }
 
 impl Clocks {
-    /// Right clocks for `places`, in files below a folder.
+    /// Creates a control file under `folder` for each place, set to real time.
     pub(crate) fn make(folder: &Path, places: impl IntoIterator<Item = Place>) -> io::Result<Self> {
         let library = can_jump().map_err(io::Error::other)?;
         let file = |place| match place {
@@ -89,7 +89,7 @@ impl Clocks {
         Ok(clocks)
     }
 
-    /// What those at a place need in their environment; nothing where there is no clock for them.
+    /// Environment variables that give a process the clock of `place`. Empty if it has none.
     pub(crate) fn variables(&self, place: Place) -> Variables {
         let Some(path) = self.files.get(&place) else { return Vec::new() };
         [
@@ -107,20 +107,19 @@ impl Clocks {
     /// Sets the clock of a place.
     pub(crate) fn set(&self, place: Place, clock: Clock) -> io::Result<()> {
         let Some(path) = self.files.get(&place) else { return Ok(()) };
-        // Replaced as a whole: the library may read at any time.
+        // Replace the file atomically, because the library may read it at any time.
         let fresh = path.with_extension("new");
         fs::write(&fresh, format!("{clock}\n"))?;
         fs::rename(fresh, path)
     }
 
-    /// Every clock is right.
+    /// Resets every clock to real time.
     pub(crate) fn heal(&self) -> io::Result<()> {
         self.files.keys().try_for_each(|place| self.set(*place, Clock::default()))
     }
 }
 
-/// Whether the wall clock of a process is wrong, as a line shows that it is made to log. A process that says nothing shows
-/// nothing.
+/// Whether a provoked log line shows a wrong wall clock. False if the process logs nothing.
 pub(crate) fn is_wrong(metrics: SocketAddr, log: &Path) -> bool {
     let before = SystemTime::now();
     let told = line_of_now(metrics, log).ok().and_then(|line| second_told(&line));
@@ -132,12 +131,12 @@ pub(crate) fn is_wrong(metrics: SocketAddr, log: &Path) -> bool {
 fn line_of_now(metrics: SocketAddr, log: &Path) -> io::Result<String> {
     let mut log = fs::File::open(log)?;
     log.seek(SeekFrom::End(0))?;
-    let client = TcpStream::connect_timeout(&metrics, TOLD_LIMIT)?;
-    // So that the connection is reset: one that ends in order is no news.
+    let client = TcpStream::connect_timeout(&metrics, PROBE_TIMEOUT)?;
+    // Force a reset, because an orderly close is not logged.
     set_socket_linger(&client, Some(Duration::ZERO))?;
     drop(client);
     let mut said = String::new();
-    let told = wait_until("a process to tell its time", TOLD_LIMIT, || {
+    let told = wait_until("a timestamped log line", PROBE_TIMEOUT, || {
         log.read_to_string(&mut said).map_err(|error| error.to_string())?;
         let line = said.lines().find(|line| line.contains(LEFT_EARLY));
         line.map(str::to_owned).ok_or_else(|| said.clone())
@@ -156,7 +155,7 @@ fn second_told(line: &str) -> Option<f64> {
     Some(parts.next()?? * 3600.0 + parts.next()?? * 60.0 + parts.next()??)
 }
 
-/// Whether `told` is not between two seconds of a day, or of two that follow each other.
+/// Whether `told` is outside `from..=until`. All are seconds of the day, and the range may span midnight.
 fn is_outside(told: f64, from: f64, until: f64) -> bool {
     let after = |time: f64| (time - from + OFF_MIN_S).rem_euclid(DAY_S);
     after(told) > after(until) + OFF_MIN_S

@@ -10,14 +10,14 @@ use tidewater_cli::cluster::Seat;
 
 use crate::disk::{Access, Effect, FaultyDisk, Rule, places};
 
-/// Data of each server on a disk of its own that can go wrong.
+/// One fault-injecting disk per server.
 pub(crate) struct Disks {
     folder: PathBuf,
     disks: BTreeMap<Seat, FaultyDisk>,
 }
 
 impl Disks {
-    /// Mounts a disk for each of `seats` below a folder.
+    /// Mounts a disk for each of `seats` below a directory.
     pub(crate) fn mount(
         folder: &Path,
         seats: impl IntoIterator<Item = Seat>,
@@ -30,7 +30,7 @@ impl Disks {
         Ok(Self { folder: folder.to_path_buf(), disks })
     }
 
-    /// Unmounts them and deletes what they hold.
+    /// Unmounts the disks and deletes their contents.
     pub(crate) fn remove(self) -> io::Result<()> {
         let Self { folder, disks } = self;
         let seats: Vec<Seat> = disks.into_keys().collect();
@@ -42,8 +42,8 @@ impl Disks {
         self.disks.iter().map(|(seat, disk)| (*seat, disk.path().to_path_buf())).collect()
     }
 
-    /// From now on nothing that a chunkserver writes is durable, whatever its disk says. All of it goes back to one
-    /// instant then: a journal that had only lost its end would be found out by its server.
+    /// Makes every chunkserver disk ignore all syncs, so that a power cut rolls all files back to one
+    /// instant. A server would detect the loss if only its journal were cut short.
     pub(crate) fn lie(&self) {
         let lie = Rule { access: Access::Sync, class: None, effect: Effect::Lie, one_in: 1 };
         let is_chunkserver = |seat: &Seat| matches!(seat, Seat::Chunkserver(_));

@@ -1,27 +1,27 @@
-//! Faults that go on at the same time: each lane has one after the other.
+//! Lanes of a fault schedule. Lanes run concurrently, and each runs its faults in sequence.
 
 use std::time::{Duration, Instant};
 
 use super::plan::Fault;
 
-/// Between two looks at whether the cluster has all its copies again.
-const LOOK: Duration = Duration::from_millis(300);
+/// Interval between checks for full redundancy.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// One lane of a schedule, while it is carried out.
 pub(super) struct Lane<U> {
     faults: std::vec::IntoIter<Fault>,
     pub(super) state: State<U>,
-    /// When it is to be looked at.
+    /// Time of the lane's next step.
     pub(super) due: Instant,
 }
 
-/// What a lane is at.
+/// The phase of a lane.
 pub(super) enum State<U> {
-    /// Nothing is wrong, and then this will be.
+    /// Waiting to start this fault.
     Quiet(Fault),
-    /// Something is.
-    UnderWay(U),
-    /// Copies are being made again that the last fault cost.
+    /// A fault is active.
+    Active(U),
+    /// Waiting for the repair of replicas lost in the last fault.
     Recovering,
     /// There is nothing more to do.
     Over,
@@ -34,7 +34,7 @@ impl<U> Lane<U> {
         lane
     }
 
-    /// The next fault begins after its quiet time.
+    /// Schedules the next fault after its quiet period.
     pub(super) fn rest(&mut self, now: Instant) {
         self.state = match self.faults.next() {
             Some(fault) => {
@@ -45,22 +45,22 @@ impl<U> Lane<U> {
         };
     }
 
-    /// A fault that cannot begin yet does so later.
-    pub(super) fn put_off(&mut self, fault: Fault, time: Duration) {
+    /// Postpones a fault that cannot start yet.
+    pub(super) fn postpone(&mut self, fault: Fault, time: Duration) {
         self.state = State::Quiet(fault);
         self.due += time;
     }
 
-    /// A fault has begun.
-    pub(super) fn suffer(&mut self, under_way: U, until: Instant) {
-        self.state = State::UnderWay(under_way);
+    /// Marks a fault as active until `until`.
+    pub(super) fn activate(&mut self, active: U, until: Instant) {
+        self.state = State::Active(active);
         self.due = until;
     }
 
-    /// The cluster is to be whole before the next one.
+    /// Holds back the next fault until the cluster has recovered.
     pub(super) fn recover(&mut self, now: Instant) {
         self.state = State::Recovering;
-        self.due = now + LOOK;
+        self.due = now + POLL_INTERVAL;
     }
 
     pub(super) fn is_over(&self) -> bool {

@@ -1,27 +1,27 @@
-//! What does harm: a schedule of faults drawn from the seed, and the hand that carries it out.
+//! Seeded fault schedules and the injector that executes them.
 //!
-//! A fault has a begin and an end, both in the history. [`Bite`] says what it did to operations, or to what the
-//! disk was asked: a fault that nobody felt shows nothing.
+//! The history records each fault's start and end. [`Bite`] measures its impact, because a fault without an
+//! observable effect tests nothing.
 
-mod bite;
 mod clocks;
 mod disks;
-mod hand;
-mod harm;
+mod fault_kind;
+mod health;
+mod impact;
+mod injector;
 mod lane;
-mod members;
-mod menu;
+mod membership;
 mod partition;
 mod plan;
 mod processes;
+mod profiles;
 mod victims;
-mod whole;
 
-pub use bite::{Bite, bites, unfelt};
+pub(crate) use clocks::{CLOCK_PROBE_FILTER, Clocks, Variables};
 pub use clocks::{Clock, can_jump};
-pub(crate) use clocks::{Clocks, TELLS_TIME, Variables};
 pub(crate) use disks::Disks;
-pub(crate) use hand::{Grounds, Hand, Users};
-pub use harm::{DiskHarm, Harm, On};
-pub use menu::{Nemesis, Network, Reach};
+pub use fault_kind::{DiskHarm, Harm, On};
+pub use impact::{Bite, bites, unfelt};
+pub(crate) use injector::{FaultLayers, Injector, Users};
 pub use plan::{Fault, plan};
+pub use profiles::{Nemesis, Network, Reach};

@@ -1,14 +1,14 @@
-//! Who does not hear whom while the network between servers is cut.
+//! Computes network partitions between servers.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use tidewater_cli::cluster::Seat;
 
-use super::harm::Harm;
+use super::fault_kind::Harm;
 
-/// A server and those that it does not hear.
+/// A server and the peers whose packets it drops.
 pub(super) type Deaf = (Seat, Vec<Seat>);
 
-/// The cuts that a fault makes between `servers`. `named` are those that it is upon: one side, or the bridge.
+/// The drop rules for a fault. `named` are its targets: one side of the partition, or the bridge.
 pub(super) fn partition(harm: Harm, named: &[Seat], servers: &[Seat]) -> Vec<Deaf> {
     let others: Vec<_> = servers.iter().copied().filter(|seat| !named.contains(seat)).collect();
     match harm {
@@ -16,7 +16,7 @@ pub(super) fn partition(harm: Harm, named: &[Seat], servers: &[Seat]) -> Vec<Dea
         Harm::Deaf => deaf(named, &others),
         Harm::Mute => deaf(&others, named),
         Harm::Bridge => {
-            // Each kind is cut in two.
+            // Split meta nodes and chunkservers separately, so that each side has both.
             let (metas, chunkservers): (Vec<_>, Vec<_>) =
                 others.into_iter().partition(|seat| matches!(seat, Seat::Meta(_)));
             let [left, right] = [0, 1].map(|side| {
@@ -35,12 +35,12 @@ fn apart(left: &[Seat], right: &[Seat]) -> Vec<Deaf> {
     [deaf(left, right), deaf(right, left)].concat()
 }
 
-/// None of these hears any of `others`.
+/// Makes each of `these` drop packets from `others`.
 fn deaf(these: &[Seat], others: &[Seat]) -> Vec<Deaf> {
     these.iter().map(|seat| (*seat, others.to_vec())).collect()
 }
 
-/// Each hears those that are next to it: a majority, and no two the same.
+/// Connects each server to its ring neighbours only, so that each sees a different majority.
 fn ring(servers: &[Seat]) -> Vec<Deaf> {
     let mut ring = servers.to_vec();
     // Meta nodes are not next to each other.
@@ -64,7 +64,7 @@ mod tests {
         (0..3).map(Seat::Meta).chain((0..4).map(Seat::Chunkserver)).collect()
     }
 
-    /// Whom each server hears, itself too.
+    /// The servers that each server can receive from, including itself.
     fn heard(harm: Harm, named: &[Seat]) -> Vec<(Seat, BTreeSet<Seat>)> {
         let deaf = partition(harm, named, &servers());
         let hears = |seat: Seat| {

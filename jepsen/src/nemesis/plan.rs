@@ -6,38 +6,38 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::{
-    harm::{Harm, On, kind},
-    menu::{Nemesis, Reach},
+    fault_kind::{Harm, On, kind},
+    profiles::{Nemesis, Reach},
 };
 
 /// Load before the first fault.
 const FIRST_MS: std::ops::Range<u64> = 1000..2000;
 /// How long a fault lasts.
 const LAST_MS: std::ops::Range<u64> = 500..4000;
-/// The same of long ones.
+/// Duration of a long pause.
 const LONG_MS: std::ops::Range<u64> = 12_000..36_000;
-/// What hits at once lasts so many times shorter.
+/// Divisor for the duration of faults that take effect immediately.
 const SHORTER: u32 = 3;
-/// From the end of one to the begin of the next.
+/// Quiet period between faults.
 const QUIET_MS: std::ops::Range<u64> = 300..1500;
 
 /// One fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// From the end of the fault before in its lane, or the begin of the load.
+    /// Delay after the lane's previous fault, or after the start of the load.
     pub after: Duration,
-    /// How long it lasts.
+    /// Duration of the fault.
     pub lasts: Duration,
-    /// What.
+    /// The kind of fault.
     pub harm: Harm,
-    /// To whom.
+    /// The kind of target.
     pub on: On,
-    /// Which of them, where there are several.
+    /// Random number that selects among the possible targets.
     pub pick: u64,
 }
 
 impl Fault {
-    /// Whether it ends every process.
+    /// Whether the fault takes down every process.
     pub(super) fn is_total(&self) -> bool {
         self.on == On::All && matches!(self.harm, Harm::Kill | Harm::PowerCut(_))
     }
@@ -63,7 +63,7 @@ fn plan_lane(
         (Duration::from_millis(random.random_range(range)), random.random())
     };
     let (mut faults, mut at, mut quiet) = (Vec::new(), Duration::ZERO, FIRST_MS);
-    // All of the menu in turn, each time in another order.
+    // Go through all faults in rounds, reshuffling for each round.
     let mut round: Vec<(Harm, On)> = Vec::new();
     loop {
         let (after, dice) = between(quiet);
@@ -84,7 +84,8 @@ fn plan_lane(
     }
 }
 
-/// Orders what is taken from the end so that each kind comes once before any comes twice: a run may be too short for all.
+/// Reorders `round`, which is consumed from the end, so that each kind occurs before any repeats. A short run
+/// may not finish the round.
 fn spread_kinds(round: &mut Vec<(Harm, On)>) {
     let mut so_far: BTreeMap<&str, usize> = BTreeMap::new();
     let mut counted = Vec::with_capacity(round.len());

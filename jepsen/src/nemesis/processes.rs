@@ -1,4 +1,4 @@
-//! Processes that are killed and stand still, and that are there again.
+//! Kills, pauses and restarts cluster processes.
 
 use std::{
     collections::BTreeSet,
@@ -8,27 +8,27 @@ use std::{
 
 use tidewater_cli::cluster::{ClusterError, Seat};
 
-use super::hand::{Hand, HarmError};
+use super::injector::{InjectError, Injector};
 use crate::{
     disk::Keep,
     history::{Op, StoreOf},
 };
 
-/// From the moment when nothing becomes durable any more until the processes are gone: writes gather.
+/// Time between freezing the disks and killing the processes, during which unsynced writes accumulate.
 const POWER_FADES: Duration = Duration::from_millis(10);
-/// Starts of a process that ends at once each time, until its disk is given up.
+/// Number of failed starts after which a server's disk is replaced.
 const STARTS_MAX: u32 = 4;
-/// Processes that end by themselves are started again for so long, where all are waited for.
+/// How long to keep restarting processes that exit while waiting for them to come up.
 const UP_LIMIT: Duration = Duration::from_mins(2);
 
 /// Whether a process is stopped, as the kernel says.
-pub(super) fn stands_still(pid: u32) -> bool {
+pub(super) fn is_suspended(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
     stat.is_ok_and(|text| text.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')))
 }
 
-/// What is noted of the data folder of a server that ends at each start. None ends because others are not there yet, so
-/// it is at fault itself, unless a fault had damaged its disk.
+/// The finding recorded for a server that exits on every start. Missing peers never cause that, so it is a
+/// bug unless a fault damaged the disk.
 fn given_up(seat: Seat, damaged: &BTreeSet<Seat>) -> StoreOf {
     StoreOf {
         server: seat.to_string(),
@@ -38,22 +38,22 @@ fn given_up(seat: Seat, damaged: &BTreeSet<Seat>) -> StoreOf {
     }
 }
 
-impl Hand<'_, '_> {
-    /// Gives how many there were to kill.
-    pub(super) fn kill(&mut self, seats: &[Seat]) -> Result<u64, HarmError> {
-        // Who ended by itself and was not started again is dead already.
+impl Injector<'_, '_> {
+    /// Kills the processes and returns how many were running.
+    pub(super) fn kill(&mut self, seats: &[Seat]) -> Result<u64, InjectError> {
+        // Skip processes that have already exited.
         let running = seats.iter().filter(|seat| self.cluster.is_running(**seat));
         let running: Vec<_> = running.copied().collect();
         running.iter().try_for_each(|seat| self.cluster.kill(*seat))?;
         Ok(running.len() as u64)
     }
 
-    /// Cuts the power. Gives how much there was to lose.
-    pub(super) fn cut_power(&mut self, seats: &[Seat], keep: Keep) -> Result<u64, HarmError> {
+    /// Cuts the power. Returns the number of unsynced sectors and name changes at risk.
+    pub(super) fn cut_power(&mut self, seats: &[Seat], keep: Keep) -> Result<u64, InjectError> {
         self.disks_of(seats).for_each(|(_, disk)| disk.freeze());
         thread::sleep(POWER_FADES);
         self.cluster.begin_kill(seats)?;
-        // What waits for its disk cannot go before it is answered.
+        // A process blocked on disk I/O cannot exit until it gets a reply.
         self.disks_of(seats).for_each(|(_, disk)| disk.let_go());
         self.kill(seats)?;
         let mut undecided = 0;
@@ -65,7 +65,7 @@ impl Hand<'_, '_> {
     }
 
     /// Starts a process again, without waiting for it.
-    pub(super) fn launch(&mut self, seat: Seat) -> Result<(), HarmError> {
+    pub(super) fn launch(&mut self, seat: Seat) -> Result<(), InjectError> {
         self.kill(&[seat])?;
         match self.users.gateways.iter().find(|gateway| gateway.seat == seat) {
             Some(gateway) => gateway.starts_anew(),
@@ -74,8 +74,9 @@ impl Hand<'_, '_> {
         Ok(self.cluster.launch(seat)?)
     }
 
-    /// Starts again who ended by itself: a server whose disk failed says so and ends, and a gateway that finds nobody.
-    pub(super) fn tend(&mut self) -> Result<(), HarmError> {
+    /// Restarts processes that exited on their own, such as a server with a failed disk or a gateway that
+    /// could not reach the cluster.
+    pub(super) fn restart_exited(&mut self) -> Result<(), InjectError> {
         let seats: Vec<_> =
             self.cluster.seats().filter(|seat| !self.harmed.contains(seat)).collect();
         for seat in seats {
@@ -83,7 +84,7 @@ impl Hand<'_, '_> {
                 continue;
             }
             if self.starts.get(&seat).is_some_and(|starts| *starts >= STARTS_MAX) {
-                // Before the disk is wiped, and with it what shows why.
+                // Record the failure before wiping the disk destroys the evidence.
                 let store = given_up(seat, &self.damaged);
                 self.recorder.nemesis(Op::Store, store.to_string());
                 self.replace(seat)?;
@@ -95,7 +96,7 @@ impl Hand<'_, '_> {
     }
 
     /// Starts everything that does not run, and waits until all take part.
-    pub(super) fn start_all(&mut self) -> Result<(), HarmError> {
+    pub(super) fn start_all(&mut self) -> Result<(), InjectError> {
         let seats: Vec<_> = self.cluster.seats().collect();
         let down = seats.iter().filter(|seat| !self.cluster.is_running(**seat));
         let down: Vec<_> = down.copied().collect();
@@ -105,12 +106,11 @@ impl Hand<'_, '_> {
         Ok(())
     }
 
-    /// Waits until processes take part. One that ends by itself may not like its disk, or met another that was not there
-    /// yet: it is started again, and its starts are counted.
-    pub(super) fn await_up(&mut self, seats: &[Seat]) -> Result<(), HarmError> {
+    /// Waits until the processes are up, restarting any that exit and counting their starts.
+    pub(super) fn await_up(&mut self, seats: &[Seat]) -> Result<(), InjectError> {
         let until = Instant::now() + UP_LIMIT;
         loop {
-            self.tend()?;
+            self.restart_exited()?;
             match seats.iter().try_for_each(|seat| self.cluster.await_up(*seat)) {
                 Err(ClusterError::Ended { .. }) if Instant::now() < until => {}
                 result => return Ok(result?),
@@ -118,12 +118,12 @@ impl Hand<'_, '_> {
         }
     }
 
-    /// Whether it stands still.
+    /// Whether the process is suspended by SIGSTOP.
     pub(super) fn is_stopped(&self, seat: Seat) -> bool {
-        self.cluster.pid(seat).is_ok_and(stands_still)
+        self.cluster.pid(seat).is_ok_and(is_suspended)
     }
 
-    pub(super) fn resume(&mut self, seat: Seat) -> Result<(), HarmError> {
+    pub(super) fn resume(&mut self, seat: Seat) -> Result<(), InjectError> {
         let is_there = self.cluster.is_running(seat) && !self.cluster.has_ended(seat);
         if is_there { Ok(self.cluster.resume(seat)?) } else { Ok(()) }
     }

@@ -1,21 +1,21 @@
-//! Whom a fault hits.
+//! Selects the targets of a fault.
 
 use std::collections::BTreeSet;
 
 use tidewater_cli::cluster::{Seat, wait_until};
 
 use super::{
-    hand::{Hand, LEADER_LIMIT},
-    harm::{Harm, On},
+    fault_kind::{Harm, On},
+    injector::{Injector, LEADER_LIMIT},
     plan::Fault,
 };
 
-impl Hand<'_, '_> {
+impl Injector<'_, '_> {
     pub(super) fn servers(&self) -> impl Iterator<Item = Seat> {
         self.cluster.seats().filter(|seat| !matches!(seat, Seat::Gateway(_)))
     }
 
-    /// The processes of the cluster that a fault hits; nobody where all it could hit are under another fault.
+    /// The processes that a fault targets, or `None` if no candidate is available.
     pub(super) fn victims(&mut self, fault: Fault) -> Option<Vec<Seat>> {
         let free = self.free();
         let one_of = |wanted: &dyn Fn(&Seat) -> bool| {
@@ -54,22 +54,22 @@ impl Hand<'_, '_> {
         }
     }
 
-    /// Of a fault of everything, those that have it by name.
+    /// The processes that a cluster-wide fault names explicitly.
     fn among_all(&self, fault: Fault) -> Vec<Seat> {
         let (metas, chunkservers) = (self.cluster.spec().metas, self.cluster.spec().chunkservers);
         let meta = Seat::Meta(fault.pick as usize % metas);
         let chunkserver = |at| Seat::Chunkserver((fault.pick as usize + at) % chunkservers);
         match fault.harm {
-            // A minority of either kind, or half.
+            // One side has a minority of the meta nodes and half of the chunkservers.
             Harm::Halves => vec![meta, chunkserver(0), chunkserver(1)],
             Harm::Bridge => vec![meta, chunkserver(0)],
-            // There may be no leader meanwhile.
+            // Reserve all meta nodes, because a ring may leave them without a leader.
             Harm::Ring => (0..metas).map(Seat::Meta).collect(),
             _ => self.cluster.seats().collect(),
         }
     }
 
-    /// Those that run and that no fault is upon.
+    /// Running processes that no active fault targets.
     fn free(&mut self) -> Vec<Seat> {
         let mut all: Vec<_> = self.cluster.seats().collect();
         all.retain(|seat| {
@@ -79,11 +79,11 @@ impl Hand<'_, '_> {
         all
     }
 
-    /// The next process in turn; `first` says which is the first of all.
+    /// The next process in a rolling restart. `first` selects the starting point.
     fn next(&mut self, free: &[Seat], first: u64) -> Option<Vec<Seat>> {
         let seats: Vec<_> = self.cluster.seats().collect();
         let from = self.turn.unwrap_or(first as usize % seats.len());
-        // A gateway that is told to stop waits until servers have answered.
+        // A stopping gateway waits for server replies, so skip it during other faults.
         let can_stop = |seat: &Seat| self.harmed.is_empty() || !matches!(seat, Seat::Gateway(_));
         let is_one = |at: &usize| {
             let seat = &seats[at % seats.len()];
@@ -94,7 +94,7 @@ impl Hand<'_, '_> {
         Some(vec![seats[at]])
     }
 
-    /// Chunkservers that have copies: a fault of another shows nothing.
+    /// Chunkservers that hold replicas. A fault on an empty server would test nothing.
     fn with_copies(&self) -> BTreeSet<Seat> {
         let servers = self.cluster.servers().unwrap_or_default();
         let used = servers.iter().filter(|server| server.segments > 0);

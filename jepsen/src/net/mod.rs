@@ -6,11 +6,12 @@
 //! namespace chunkserver-1: eth0 ...  ┼── bridge 10.213.x.1 (clients and the harness)
 //! ```
 //!
-//! Or each `eth0` is a TAP device whose frames pass a switch of our own, which can delay, double and reorder them.
+//! Alternatively each `eth0` is a TAP device on a user-space switch that can delay, duplicate and reorder
+//! frames.
 //!
-//! Packets are dropped by nftables where they come in, so one direction can be cut alone; rates are
-//! limited by a token bucket where they go out. Everything carries the process id of its owner in its
-//! name, goes when the owner drops it, and is swept by the next owner if this one was killed.
+//! nftables drops packets on ingress, which allows one-way partitions. A token bucket limits the egress rate.
+//! Every resource has its owner's process id in its name and is removed on drop, or by the next owner if this
+//! one was killed.
 
 mod proxy;
 mod rules;
@@ -38,36 +39,36 @@ pub use wire::{Happened, Wire};
 pub use crate::command::CommandError;
 use crate::command::{self, run_with_input};
 
-/// Begin of every name that is made here. The owner's process id follows, then `x` and which of its
-/// networks it is; then `-` and a number for a namespace, `v` and the number for its cable.
+/// Prefix of all resource names. A network is `twj<pid>x<serial>`; its namespaces append `-<n>` and its veth
+/// devices `v<n>`.
 const PREFIX: &str = "twj";
 /// Where `ip netns` keeps namespaces.
 const NAMESPACES: &str = "/run/netns";
 /// Where the kernel shows network devices.
 const LINKS: &str = "/sys/class/net";
-/// Bytes that may leave at once whatever the rate; a frame of 64 KiB has to fit.
+/// Burst size of the token bucket. A 64 KiB frame must fit.
 const BURST_BYTES: u32 = 68 << 10;
 
 /// Why the network could not be changed.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// A program that changes it.
+    /// A network configuration command failed.
     #[error(transparent)]
     Command(#[from] CommandError),
     /// The switch could not be made.
-    #[error("a switch")]
+    #[error("cannot create the user-space switch")]
     Switch(#[source] io::Error),
-    /// The network has no switch of our own.
-    #[error("the network has no switch of its own")]
+    /// The network has no user-space switch.
+    #[error("the network has no user-space switch")]
     NoSwitch,
 }
 
-/// A place in a network.
+/// A host in the test network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
-    /// That of a process of the cluster.
+    /// The host of a cluster process.
     Seat(Seat),
-    /// The host of clients that are processes of their own.
+    /// The host of clients that are separate processes.
     Clients,
 }
 
@@ -77,37 +78,37 @@ impl From<Seat> for Place {
     }
 }
 
-/// Networks that this process made.
+/// Number of networks this process has created.
 static MADE: AtomicU32 = AtomicU32::new(0);
 
-/// A network, until it is dropped.
+/// A test network, removed on drop.
 pub struct Net {
-    /// Of the bridge; begin of all other names.
+    /// Name of the bridge, and prefix of all other names.
     name: String,
     /// Third byte of every address.
     subnet: u8,
     hosts: BTreeMap<Place, NetHost>,
-    /// In place of the bridge.
+    /// The user-space switch, if it replaces the bridge.
     switch: Option<Switch>,
 }
 
-/// Longest packet over a switch of our own, bytes: fewer are cheaper.
+/// MTU on the user-space switch. Larger frames reduce its per-packet overhead.
 const SWITCH_MTU: &str = "9000";
 
 struct NetHost {
-    /// Of the switch.
+    /// Port number on the switch.
     port: usize,
     namespace: String,
     address: Ipv4Addr,
-    /// What is dropped here. A lock because faults come from whoever has the network.
+    /// The host's drop rules, locked because faults are injected through `&Net`.
     rules: Mutex<Rules>,
 }
 
-/// Whether networks can be made here; the reason if not.
+/// Checks that this machine can create test networks.
 ///
 /// # Errors
 ///
-/// For people.
+/// Returns a description of the missing prerequisite.
 pub fn can_cut() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("network namespaces need root".to_owned());
@@ -124,12 +125,12 @@ impl Net {
     ///
     /// # Errors
     ///
-    /// [`NetError`]; whatever was made is removed.
+    /// [`NetError`]; any partial setup is removed.
     pub fn new(places: impl IntoIterator<Item = impl Into<Place>>) -> Result<Self, NetError> {
         let mut net = Self::named();
         let bridge = net.name.clone();
         run(&["ip", "link", "add", &bridge, "type", "bridge"])?;
-        net.be_there(&bridge)?;
+        net.configure_host(&bridge)?;
         for (at, place) in (0_u8..).zip(places) {
             let (namespace, address) = net.place(place.into(), at);
             join(&bridge, &namespace, address, at)?;
@@ -137,11 +138,11 @@ impl Net {
         Ok(net)
     }
 
-    /// The same with a switch of our own in place of the bridge. `seed` fixes what that draws.
+    /// Like [`Net::new`], but with a user-space switch whose random choices follow `seed`.
     ///
     /// # Errors
     ///
-    /// [`NetError`]; whatever was made is removed.
+    /// [`NetError`]; any partial setup is removed.
     pub fn switched(
         places: impl IntoIterator<Item = impl Into<Place>>,
         seed: u64,
@@ -155,16 +156,16 @@ impl Net {
             let path = Path::new(NAMESPACES).join(&namespace);
             taps.push(tap("eth0", Some(&path)).map_err(NetError::Switch)?);
             run(&["ip", "-n", &namespace, "link", "set", "eth0", "mtu", SWITCH_MTU])?;
-            be_inside(&namespace, address)?;
+            configure_namespace(&namespace, address)?;
         }
         taps.push(tap(&own, None).map_err(NetError::Switch)?);
         run(&["ip", "link", "set", &own, "mtu", SWITCH_MTU])?;
-        net.be_there(&own)?;
+        net.configure_host(&own)?;
         net.switch = Some(Switch::start(taps, seed).map_err(NetError::Switch)?);
         Ok(net)
     }
 
-    /// Nothing yet but names, of which nobody has the same.
+    /// Picks a unique name and a subnet without creating anything yet.
     fn named() -> Self {
         sweep();
         let (owner, serial) = (std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
@@ -174,13 +175,13 @@ impl Net {
     }
 
     /// Brings the harness's own end up.
-    fn be_there(&self, device: &str) -> Result<(), NetError> {
+    fn configure_host(&self, device: &str) -> Result<(), NetError> {
         let address = format!("10.213.{}.1/24", self.subnet);
         run(&["ip", "addr", "add", &address, "dev", device])?;
         run(&["ip", "link", "set", device, "up"])
     }
 
-    /// Gives a place. Known before anything is made, so that a failure on the way removes it.
+    /// Registers a host before its resources exist, so that a partial setup is cleaned up.
     fn place(&mut self, place: Place, at: u8) -> (String, Ipv4Addr) {
         let namespace = format!("{}-{at}", self.name);
         let address = Ipv4Addr::new(10, 213, self.subnet, 11 + at);
@@ -208,7 +209,7 @@ impl Net {
         self.hosts.get(&Place::Clients).map(NetHost::file)
     }
 
-    /// `place` hears nothing of `others` any more; they may still hear it.
+    /// Drops packets from `others` to `place`. The opposite direction is unaffected.
     ///
     /// # Errors
     ///
@@ -223,7 +224,7 @@ impl Net {
         self.change(place.into(), |rules| rules.deaf_to.extend(from))
     }
 
-    /// Part of the packets to `place` are lost, percent.
+    /// Drops `percent` of the packets to `place`.
     ///
     /// # Errors
     ///
@@ -259,7 +260,7 @@ impl Net {
         ])
     }
 
-    /// What happens to the packets to and from `place`; only over a switch of our own.
+    /// Sets delay, duplication and reordering for `place`. Requires the user-space switch.
     ///
     /// # Errors
     ///
@@ -272,7 +273,7 @@ impl Net {
         Ok(())
     }
 
-    /// Packets that were delayed, doubled and overtaken so far.
+    /// Packets that were delayed, duplicated and reordered so far.
     pub fn happened(&self) -> Happened {
         self.switch.as_ref().map_or_else(Happened::default, Switch::happened)
     }
@@ -290,7 +291,7 @@ impl Net {
         Ok(dropped(&tables) + held_up(&run_with_input(&queues, "")?))
     }
 
-    /// Takes every fault back.
+    /// Reverts all network faults.
     ///
     /// # Errors
     ///
@@ -301,7 +302,7 @@ impl Net {
             if let Some(switch) = &self.switch {
                 switch.set(host.port, Wire::default());
             }
-            // Replaced by the default, so that there is no error where there was no limit.
+            // Replace the qdisc, because deleting it fails if no limit was set.
             run(&[
                 "tc",
                 "-n",
@@ -340,7 +341,7 @@ fn run(command: &[&str]) -> Result<(), NetError> {
     Ok(command::run(command)?)
 }
 
-/// Makes a namespace whose `eth0` is on the bridge.
+/// Creates a namespace whose `eth0` is on the bridge.
 fn join(bridge: &str, namespace: &str, address: Ipv4Addr, at: u8) -> Result<(), NetError> {
     let outside = format!("{bridge}v{at}");
     run(&["ip", "netns", "add", namespace])?;
@@ -348,19 +349,19 @@ fn join(bridge: &str, namespace: &str, address: Ipv4Addr, at: u8) -> Result<(), 
         "ip", "link", "add", &outside, "type", "veth", "peer", "name", "eth0", "netns", namespace,
     ])?;
     run(&["ip", "link", "set", &outside, "master", bridge, "up"])?;
-    be_inside(namespace, address)
+    configure_namespace(namespace, address)
 }
 
-/// Brings the end in a namespace up.
-fn be_inside(namespace: &str, address: Ipv4Addr) -> Result<(), NetError> {
+/// Assigns the address and brings up the interfaces in a namespace.
+fn configure_namespace(namespace: &str, address: Ipv4Addr) -> Result<(), NetError> {
     run(&["ip", "-n", namespace, "addr", "add", &format!("{address}/24"), "dev", "eth0"])?;
     run(&["ip", "-n", namespace, "link", "set", "lo", "up"])?;
     run(&["ip", "-n", namespace, "link", "set", "eth0", "up"])
 }
 
-/// Removes a network, as far as it is there.
+/// Removes whichever parts of a network exist.
 fn remove(name: &str) {
-    // The cables go with their namespaces.
+    // Deleting a namespace also deletes its veth pair.
     for namespace in namespaces().filter(|namespace| net_of(namespace) == Some(name)) {
         report(run(&["ip", "netns", "delete", &namespace]));
     }

@@ -1,5 +1,5 @@
-//! TCP proxies in front of a cluster's processes, for machines where it can have no network of its own: what goes to a
-//! process and back can be late, slow or held, and its connections can be reset. No more than that.
+//! TCP proxies in front of cluster processes, for machines without network namespaces. They can only delay,
+//! throttle, stall and reset connections.
 //!
 //! A process listens at 127.0.0.1 and is reached at a loopback address of its own, on the same port.
 
@@ -23,43 +23,43 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-/// Read at once.
+/// Size of one read from a socket.
 const PIECE_BYTES: usize = 64 << 10;
-/// Pieces of one direction of a connection that are on their way.
+/// Maximum number of queued buffers per direction of a connection.
 const PIECES: usize = 64;
 
-/// What happens to the connections of a process.
+/// The faults applied to a process's connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Passage {
-    /// Everything comes later by this.
+    /// Added latency in each direction.
     pub delay: Duration,
-    /// In each direction of a connection, where it is limited.
+    /// Rate limit for each direction of a connection.
     pub bytes_per_second: Option<u64>,
-    /// Nothing comes through.
+    /// Whether all traffic is stalled.
     pub is_shut: bool,
 }
 
-/// In front of one process.
+/// Fault state of one process's proxy.
 #[derive(Debug)]
-struct Door {
+struct Proxy {
     passage: watch::Sender<Passage>,
     /// How often its connections were reset.
     resets: watch::Sender<u64>,
-    /// Pieces that came later for what was done here, and connections that ended.
+    /// Number of buffers delayed and connections reset.
     touched: AtomicU64,
 }
 
-/// Opens doors for the addresses that a cluster allots.
+/// Opens proxy listeners for the addresses that a cluster allocates.
 #[derive(Debug)]
 struct Opener {
     runtime: Handle,
-    doors: BTreeMap<IpAddr, Arc<Door>>,
+    proxies: BTreeMap<IpAddr, Arc<Proxy>>,
 }
 
 /// A proxy for each process, until they are dropped.
 #[derive(Debug)]
 pub struct Proxies {
-    /// Carries all connections; ends with this.
+    /// Runs all proxy tasks. Dropping it closes the connections.
     _runtime: Runtime,
     seats: BTreeMap<Seat, IpAddr>,
     opener: Arc<Opener>,
@@ -70,14 +70,14 @@ impl Proxies {
     ///
     /// # Errors
     ///
-    /// Where there can be no thread for them.
+    /// Fails if the runtime cannot be started.
     pub fn new(seats: impl IntoIterator<Item = Seat>) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let address = |at: u8| IpAddr::from(Ipv4Addr::new(127, 0, 1, at));
         let seats: BTreeMap<_, _> =
             seats.into_iter().zip(1..).map(|(seat, at)| (seat, address(at))).collect();
-        let doors = seats.values().map(|address| (*address, Arc::new(Door::new()))).collect();
-        let opener = Arc::new(Opener { runtime: runtime.handle().clone(), doors });
+        let proxies = seats.values().map(|address| (*address, Arc::new(Proxy::new()))).collect();
+        let opener = Arc::new(Opener { runtime: runtime.handle().clone(), proxies });
         Ok(Self { _runtime: runtime, seats, opener })
     }
 
@@ -90,71 +90,71 @@ impl Proxies {
         self.seats.iter().map(host).collect()
     }
 
-    /// What the cluster opens its addresses with.
+    /// The relay through which the cluster opens its proxied addresses.
     pub fn relay(&self) -> Arc<dyn Relay> {
         Arc::clone(&self.opener) as Arc<dyn Relay>
     }
 
-    fn door(&self, seat: Seat) -> Option<&Arc<Door>> {
-        self.opener.doors.get(self.seats.get(&seat)?)
+    fn proxy(&self, seat: Seat) -> Option<&Arc<Proxy>> {
+        self.opener.proxies.get(self.seats.get(&seat)?)
     }
 
-    /// From now on this happens to the connections of `seat`.
+    /// Sets the faults for the connections of `seat`.
     pub fn set(&self, seat: Seat, passage: Passage) {
-        if let Some(door) = self.door(seat) {
-            door.passage.send_replace(passage);
+        if let Some(proxy) = self.proxy(seat) {
+            proxy.passage.send_replace(passage);
         }
     }
 
     /// Resets every connection of `seat`; it may have new ones at once.
     pub fn reset(&self, seat: Seat) {
-        if let Some(door) = self.door(seat) {
-            door.resets.send_modify(|resets| *resets += 1);
+        if let Some(proxy) = self.proxy(seat) {
+            proxy.resets.send_modify(|resets| *resets += 1);
         }
     }
 
-    /// Takes everything back.
+    /// Reverts all proxy faults.
     pub fn heal(&self) {
         self.seats.keys().for_each(|seat| self.set(*seat, Passage::default()));
     }
 
-    /// Pieces that came later for what was done, and connections that were reset, so far.
+    /// Total number of buffers delayed and connections reset.
     pub fn touched(&self) -> u64 {
-        self.opener.doors.values().map(|door| door.touched.load(Ordering::Relaxed)).sum()
+        self.opener.proxies.values().map(|proxy| proxy.touched.load(Ordering::Relaxed)).sum()
     }
 }
 
 impl Relay for Opener {
     fn open(&self, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
-        let door = self.doors.get(&from.ip()).ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let proxy = self.proxies.get(&from.ip()).ok_or(io::ErrorKind::AddrNotAvailable)?;
         let listener = self.runtime.block_on(TcpListener::bind(from))?;
-        self.runtime.spawn(accept(listener, to, Arc::clone(door)));
+        self.runtime.spawn(accept(listener, to, Arc::clone(proxy)));
         Ok(())
     }
 }
 
-async fn accept(listener: TcpListener, to: SocketAddr, door: Arc<Door>) {
+async fn accept(listener: TcpListener, to: SocketAddr, proxy: Arc<Proxy>) {
     loop {
         match listener.accept().await {
-            Ok((near, _)) => drop(tokio::spawn(carry(near, to, Arc::clone(&door)))),
-            // Out of descriptors, perhaps; others may end.
+            Ok((near, _)) => drop(tokio::spawn(carry(near, to, Arc::clone(&proxy)))),
+            // Possibly out of file descriptors. Wait for other connections to close.
             Err(_) => sleep(Duration::from_millis(10)).await,
         }
     }
 }
 
-/// One connection, until either end has ended it or it is reset.
-async fn carry(mut near: TcpStream, to: SocketAddr, door: Arc<Door>) {
-    let mut resets = door.resets.subscribe();
+/// Forwards one connection until it closes or is reset.
+async fn carry(mut near: TcpStream, to: SocketAddr, proxy: Arc<Proxy>) {
+    let mut resets = proxy.resets.subscribe();
     let connected = TcpStream::connect(to).await;
     if let Ok(mut far) = connected {
         for stream in [&near, &far] {
-            // Else small messages would wait for each other.
+            // Nagle's algorithm would delay small messages.
             let _ = stream.set_nodelay(true);
         }
         let ((near_in, near_out), (far_in, far_out)) = (near.split(), far.split());
         let both =
-            async { tokio::join!(pass(near_in, far_out, &door), pass(far_in, near_out, &door)) };
+            async { tokio::join!(pass(near_in, far_out, &proxy), pass(far_in, near_out, &proxy)) };
         let was_reset = tokio::select! {
             _ = both => false,
             _ = resets.changed() => true,
@@ -162,23 +162,23 @@ async fn carry(mut near: TcpStream, to: SocketAddr, door: Arc<Door>) {
         if !was_reset {
             return;
         }
-        door.touched.fetch_add(1, Ordering::Relaxed);
-        // Closed below all the same.
+        proxy.touched.fetch_add(1, Ordering::Relaxed);
+        // Ignore errors: the socket is closed either way.
         let _ = far.set_zero_linger();
     }
-    // Nobody listens there: that is as near as it comes to a refusal.
+    // Reset the caller. If the target is down, this is the closest match to a refused connection.
     let _ = near.set_zero_linger();
 }
 
 /// One direction of a connection.
-async fn pass(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, door: &Door) {
+async fn pass(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, proxy: &Proxy) {
     let (queue, mut pieces) = mpsc::channel::<(Instant, Vec<u8>)>(PIECES);
     let take = async move {
         loop {
             let mut piece = vec![0; PIECE_BYTES];
             let Ok(read @ 1..) = from.read(&mut piece).await else { return };
             piece.truncate(read);
-            let due = Instant::now() + door.passage.borrow().delay;
+            let due = Instant::now() + proxy.passage.borrow().delay;
             if queue.send((due, piece)).await.is_err() {
                 return;
             }
@@ -186,24 +186,24 @@ async fn pass(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin,
     };
     let give = async move {
         while let Some((due, piece)) = pieces.recv().await {
-            door.hold(due, piece.len()).await;
+            proxy.hold(due, piece.len()).await;
             if to.write_all(&piece).await.is_err() {
                 return;
             }
         }
-        // The other direction goes on.
+        // Half-close, so that the other direction continues.
         let _ = to.shutdown().await;
     };
     tokio::join!(take, give);
 }
 
-impl Door {
+impl Proxy {
     fn new() -> Self {
         let (passage, resets) = (watch::Sender::new(Passage::default()), watch::Sender::new(0));
         Self { passage, resets, touched: AtomicU64::new(0) }
     }
 
-    /// Until so many bytes that are due then may pass.
+    /// Waits out the delay, rate limit and stall for a buffer of `bytes`.
     async fn hold(&self, due: Instant, bytes: usize) {
         let mut passages = self.passage.subscribe();
         let passage = *passages.borrow_and_update();
@@ -214,10 +214,10 @@ impl Door {
         sleep_until(due).await;
         if let Some(rate) = passage.bytes_per_second {
             let takes = Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
-            // A rate that is taken back counts no more.
+            // Stop waiting early if the settings change.
             let _ = tokio::time::timeout(takes, passages.wait_for(|now| *now != passage)).await;
         }
-        // The sender is `self`.
+        // Cannot fail, because `self` owns the sender.
         let _ = passages.wait_for(|now| !now.is_shut).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What a namespace drops of what comes in.
+//! nftables ingress rules of a namespace.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
@@ -6,9 +6,9 @@ use std::{collections::BTreeSet, net::Ipv4Addr};
 /// Rules of one namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rules {
-    /// Packets from here are dropped.
+    /// Source addresses whose packets are dropped.
     pub(super) deaf_to: BTreeSet<Ipv4Addr>,
-    /// Of the others this part is dropped, percent.
+    /// Percentage of the remaining packets to drop.
     pub(super) loss_percent: u8,
 }
 
@@ -24,7 +24,7 @@ impl Rules {
             let from: Vec<_> = self.deaf_to.iter().map(ToString::to_string).collect();
             text.extend(["    ip saddr { ", &from.join(", "), " } counter drop\n"]);
         }
-        // The comparison must have both outcomes.
+        // Use the random comparison only where both outcomes are possible.
         match self.loss_percent {
             0 => {}
             100.. => text += "    iifname \"eth0\" counter drop\n",
@@ -38,13 +38,13 @@ impl Rules {
     }
 }
 
-/// Packets that rules have dropped, as `nft list table` tells it: each counts its own.
+/// Sums the drop counters in an `nft list` output.
 pub(super) fn dropped(listing: &str) -> u64 {
     let after = listing.split("counter packets ").skip(1);
     after.filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok()).sum()
 }
 
-/// Packets that a token bucket has made wait, as `tc -s qdisc` tells it.
+/// Sums the throttled-packet counters in a `tc -s qdisc` output.
 pub(super) fn held_up(listing: &str) -> u64 {
     let after = listing.split("overlimits ").skip(1);
     after.filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok()).sum()

@@ -5,8 +5,8 @@
 //! namespace ...                ┼── switch ── TAP of the harness (clients)
 //! ```
 //!
-//! Addresses are learnt from what is sent, and frames to an unknown one go to all, as in any switch. A frame is late,
-//! overtaken or doubled as the wires of both ends say.
+//! The switch learns source addresses and floods frames to unknown ones. The [`Wire`] settings of both ports
+//! determine a frame's delay, reordering and duplication.
 
 use std::{
     collections::{BTreeMap, BinaryHeap},
@@ -36,11 +36,11 @@ const TUNSETIFF: rustix::ioctl::Opcode = 0x4004_54ca;
 const TAP: u16 = 0x1002;
 /// Longest frame, bytes; larger than any that is sent.
 const FRAME_BYTES: usize = 16 << 10;
-/// Frames on their way at most; what comes then is lost, as in any switch.
+/// Maximum number of queued frames. Further frames are dropped.
 const FRAMES_MAX: usize = 16_384;
-/// Between two looks at whether the switch is to go.
-const LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-/// Bytes of an Ethernet address.
+/// Interval between checks for shutdown.
+const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+/// Size in bytes of an Ethernet address.
 const ADDRESS: usize = 6;
 
 /// `struct ifreq` of linux/if.h, as `TUNSETIFF` reads it.
@@ -51,7 +51,7 @@ struct Request {
     rest: [u8; 22],
 }
 
-/// A frame that comes later.
+/// A delayed frame.
 struct Late {
     due: Instant,
     to: usize,
@@ -136,12 +136,12 @@ impl Shared {
         self.is_over.load(Ordering::Relaxed)
     }
 
-    /// Passes on what comes from a port, until the switch or the device goes.
+    /// Forwards frames from a port until the switch stops or the device disappears.
     fn listen(&self, port: usize) {
         let mut frame = vec![0; FRAME_BYTES];
         while !self.is_over() {
             let mut ready = [PollFd::new(&self.taps[port], PollFlags::IN)];
-            match poll(&mut ready, Some(&LOOK)) {
+            match poll(&mut ready, Some(&POLL_INTERVAL)) {
                 Ok(0) | Err(rustix::io::Errno::INTR) => continue,
                 Ok(_) => {}
                 Err(_) => return,
@@ -195,7 +195,7 @@ impl Shared {
 }
 
 impl State {
-    /// Whether a frame comes later; it is kept then.
+    /// Applies wire faults. Returns true if the frame was queued for later delivery.
     fn is_late(&mut self, from: usize, to: usize, frame: &[u8]) -> bool {
         let (out, into) = (self.wires[from], self.wires[to]);
         let passage = out.draw(&mut self.random).and(into.draw(&mut self.random));
@@ -222,7 +222,7 @@ impl State {
     }
 }
 
-/// The earliest first.
+/// Reversed, so that the max-heap yields the earliest frame first.
 impl Ord for Late {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         other.due.cmp(&self.due)
@@ -243,7 +243,7 @@ impl PartialEq for Late {
 
 impl Eq for Late {}
 
-/// Makes a TAP device, in a network namespace where one is given. It goes when it is closed.
+/// Creates a TAP device, optionally inside a namespace. Closing it removes the device.
 pub(super) fn tap(name: &str, namespace: Option<&Path>) -> io::Result<OwnedFd> {
     let make = || -> io::Result<OwnedFd> {
         if let Some(namespace) = namespace {
@@ -267,6 +267,6 @@ pub(super) fn tap(name: &str, namespace: Option<&Path>) -> io::Result<OwnedFd> {
         }
         Ok(tap.into())
     };
-    // A thread of its own: the namespace is the thread's, and this one stays where it is.
+    // Entering a namespace affects the calling thread, so use a temporary one.
     thread::scope(|scope| scope.spawn(make).join().expect("no panic"))
 }

@@ -1,49 +1,49 @@
-//! What happens to frames on their way.
+//! Frame delay, duplication and reordering.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::time::Duration;
 
 use rand::{Rng as _, rngs::StdRng};
 
-/// How much later a frame comes that is to be overtaken by those behind it.
+/// Extra delay that lets later frames overtake a reordered one.
 const OVERTAKEN: Duration = Duration::from_millis(5);
 
-/// What happens to frames to and from one place; nothing by default.
+/// Faults applied to one host's frames. The default applies none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Wire {
-    /// Each comes so much later.
+    /// Fixed delay of every frame.
     pub delay: Duration,
-    /// And up to so much more, drawn; they stay in order.
+    /// Maximum extra random delay. Jitter preserves frame order.
     pub jitter: Duration,
-    /// So many come twice, percent.
+    /// Percentage of frames duplicated.
     pub duplicate_percent: u8,
-    /// So many come later than those behind them, percent.
+    /// Percentage of frames reordered.
     pub reorder_percent: u8,
 }
 
-/// Frames to which something happened.
+/// Counts of frames affected by faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Happened {
-    /// Came later.
+    /// Frames delayed.
     pub delayed: u64,
-    /// Came twice.
+    /// Frames duplicated.
     pub duplicated: u64,
-    /// Were overtaken.
+    /// Frames reordered.
     pub reordered: u64,
 }
 
 impl Happened {
-    /// All of them.
+    /// The sum of all counts.
     pub fn all(self) -> u64 {
         self.delayed + self.duplicated + self.reordered
     }
 }
 
-/// What happens to one frame.
+/// The faults drawn for one frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Passage {
     pub(super) delay: Duration,
-    /// Those behind it may come before it.
+    /// Whether later frames may overtake this one.
     pub(super) overtaken: bool,
     pub(super) twice: bool,
 }
@@ -62,7 +62,7 @@ impl Wire {
 }
 
 impl Passage {
-    /// Over one wire, then over another.
+    /// Combines the faults of two consecutive links.
     pub(super) fn and(self, other: Self) -> Self {
         Self {
             delay: self.delay + other.delay,

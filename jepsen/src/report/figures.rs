@@ -23,7 +23,7 @@ pub(super) struct Point {
     pub(super) end: End,
 }
 
-/// All operations, by the time they ended. A compare that found another value is as good as any.
+/// All operations in completion order. A compare mismatch counts as a success.
 pub(super) fn points(events: &[Event]) -> Vec<Point> {
     let mut open: BTreeMap<u64, u64> = BTreeMap::new();
     let mut points = Vec::new();
@@ -45,7 +45,7 @@ pub(super) fn points(events: &[Event]) -> Vec<Point> {
     points
 }
 
-/// Part of the copies that were there, by the time since which: 1 is full redundancy.
+/// Time series of the fraction of replicas available, where 1 is full redundancy.
 pub(super) fn redundancy(events: &[Event]) -> Vec<(u64, f64)> {
     let parts = events.iter().filter(|event| event.op == Op::Copies).filter_map(|event| {
         let Value::Text(text) = &event.value else { return None };

@@ -20,7 +20,7 @@ svg line{stroke:#ddd}.fault{fill:#d33;opacity:.15}.rate{fill:#89a}
 table{border-collapse:collapse}td,th{padding:.2em .8em;text-align:left;border-bottom:1px solid #ddd}
 pre{background:#f5f5f5;padding:1em;overflow:auto}";
 
-/// The page.
+/// Renders the report as a self-contained HTML page.
 pub fn html(spec: &RunSpec, outcome: &Outcome) -> String {
     let title = format!(
         "Tidewater under fault: {} / {}, seed {}",
@@ -40,7 +40,7 @@ pub fn html(spec: &RunSpec, outcome: &Outcome) -> String {
          <h2>Operations over time</h2>\n<p>Latency of each operation when it ended (log scale): \
          <span style=\"color:#37b\">reads</span>, <span style=\"color:#293\">writes</span>, \
          <span style=\"color:#e80\">failed</span>, <span style=\"color:#c0c\">outcome unknown</span>; \
-         below, completed operations a second, and the part of the copies that is there. Bands are faults.</p>\n{chart}\n\
+         below, completed operations a second, and the fraction of replicas available. Bands are faults.</p>\n{chart}\n\
          <h2>Faults</h2>\n<table><tr><th>at</th><th>fault</th><th>lasted</th><th>in flight</th>\
          <th>hits</th><th>hurt</th><th>longest</th><th>gap</th><th>felt</th></tr>\n{faults}</table>\n\
          <h2>Summary</h2>\n<pre>{summary}</pre>\n</body></html>\n",

@@ -1,4 +1,4 @@
-//! What is said of a run: a summary for a terminal and a page for a browser.
+//! Run reports: a text summary and an HTML page.
 
 mod figures;
 mod html;

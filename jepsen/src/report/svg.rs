@@ -16,10 +16,10 @@ const HEIGHT: f64 = 530.0;
 /// The latency axis goes from 100 us to 100 s.
 const LOWEST_MS: f64 = 0.1;
 const DECADES: f64 = 6.0;
-/// Points drawn; slow and failed ones always are.
+/// Maximum number of sampled points. Slow and failed operations are always drawn.
 const POINTS_MAX: usize = 6000;
 const ALWAYS_MS: f64 = 100.0;
-/// Columns of the rate.
+/// Number of bars in the throughput chart.
 const BINS: usize = 120;
 
 /// The chart of a run.
@@ -131,7 +131,7 @@ impl Chart {
 }
 
 impl Chart {
-    /// A step for each change.
+    /// Draws the redundancy as a step line.
     fn copies(&self, out: &mut String, redundancy: &[(u64, f64)]) -> std::fmt::Result {
         let (top, bottom) = (COPIES_TOP + 4.0, COPIES_TOP + COPIES_HEIGHT);
         let y = |part: f64| bottom - part.min(1.0) * (bottom - top);
@@ -144,7 +144,7 @@ impl Chart {
         if !path.is_empty() {
             writeln!(out, r#"<path class="copies" d="{path} H{WIDTH}"/>"#)?;
         }
-        writeln!(out, r#"<text x="0" y="{:.1}">copies</text>"#, top + 8.0)
+        writeln!(out, r#"<text x="0" y="{:.1}">replicas</text>"#, top + 8.0)
     }
 }
 
@@ -164,7 +164,7 @@ fn latency_y(ms: f64) -> f64 {
     LATENCY_HEIGHT * (1.0 - part.min(1.0))
 }
 
-/// Text between tags.
+/// Escapes text for use as element content.
 pub(super) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

@@ -1,4 +1,4 @@
-//! What a run comes to, in numbers that can be added up: the standard runs are judged together.
+//! Run statistics that can be summed to check the coverage of the standard runs.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{blocks, changes, operations};
 use crate::{checker::Rank, run::Outcome};
 
-/// A run's own, in its folder.
+/// Name of the statistics file in a run's directory.
 pub(crate) const TALLY_FILE: &str = "tally.json";
 
 /// Numbers of one run, or of several.
@@ -15,11 +15,11 @@ pub(crate) const TALLY_FILE: &str = "tally.json";
 pub struct Tally {
     /// Operations that were judged.
     pub operations: usize,
-    /// Of them, those that set something.
+    /// Checked operations that modified data.
     pub changes: usize,
     /// Registers that were used.
     pub blocks: usize,
-    /// Faults, by kind and by what they were upon.
+    /// Faults by kind and target component.
     pub faults: BTreeMap<String, BTreeMap<String, Faults>>,
     /// Kinds of faults that the machine did not allow, and why.
     pub left_out: BTreeMap<String, String>,
@@ -33,19 +33,19 @@ pub struct Tally {
 /// Faults of one kind upon one kind of process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Faults {
-    /// How many.
+    /// Number of faults injected.
     pub all: usize,
-    /// Of them, those that showed.
+    /// Number of faults with an observable effect.
     pub felt: usize,
-    /// The longest time without any operation completing from the begin of one on, nanoseconds.
+    /// Longest interval without a successful operation during a fault, in nanoseconds.
     pub gap: u64,
-    /// The longest from the end of one until an operation completed, nanoseconds.
+    /// Longest recovery time after a fault, in nanoseconds.
     #[serde(default)]
     pub back: u64,
 }
 
 impl Tally {
-    /// That of one run.
+    /// Computes the statistics of one run.
     pub fn of(outcome: &Outcome) -> Self {
         let mut faults: BTreeMap<String, BTreeMap<String, Faults>> = BTreeMap::new();
         for bite in &outcome.bites {
@@ -65,7 +65,7 @@ impl Tally {
             faults,
             left_out: left_out.collect(),
             judged: judged.map(|(checker, _)| ((*checker).to_owned(), 1)).collect(),
-            // Which kinds showed is asked of all runs together.
+            // Fault coverage is checked over all runs, not per run.
             rank: Some(outcome.judged()),
         }
     }
@@ -88,7 +88,7 @@ impl Tally {
         self.rank = self.rank.max(other.rank);
     }
 
-    /// Faults of a kind, upon whatever.
+    /// Totals for one fault kind over all components.
     pub fn of_kind(&self, kind: &str) -> Faults {
         let mut sum = Faults::default();
         self.faults.get(kind).into_iter().flat_map(BTreeMap::values).for_each(|one| sum.add(*one));

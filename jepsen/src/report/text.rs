@@ -11,7 +11,7 @@ use crate::{
     run::{LeftOut, Outcome, RunSpec},
 };
 
-/// The version, and the commit that the sources are at, where git can tell: a seed means little without.
+/// The version and, if available, the git commit. A seed is reproducible only with both.
 pub(crate) fn version() -> String {
     let version = env!("CARGO_PKG_VERSION");
     let describe = ["-C", env!("CARGO_MANIFEST_DIR"), "describe", "--always", "--dirty"];
@@ -23,7 +23,7 @@ pub(crate) fn version() -> String {
     }
 }
 
-/// As it is named on the command line.
+/// The value's name on the command line.
 pub(crate) fn name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
 }
@@ -32,19 +32,19 @@ pub(super) fn ms(ns: u64) -> f64 {
     ns as f64 / 1e6
 }
 
-/// Operations that clients did.
+/// Number of successful client operations.
 pub(crate) fn operations(outcome: &Outcome) -> usize {
     known(outcome).operations()
 }
 
-/// Of operations that have told what they did: of others hardly anything can be wrong.
+/// Statistics of successful operations only, as the others give the checkers little to verify.
 fn known(outcome: &Outcome) -> Figures {
     let mut points = points(&outcome.events);
     points.retain(|point| matches!(point.end, End::Ok));
     Figures::of(&points)
 }
 
-/// Of them, those that set something.
+/// Number of successful operations that modified data.
 pub(crate) fn changes(outcome: &Outcome) -> usize {
     let by_op = known(outcome).by_op;
     ["writes", "compares", "zeroes", "discards", "entries"]
@@ -60,7 +60,7 @@ pub(crate) fn blocks(outcome: &Outcome) -> usize {
     spans.flat_map(|(first, span)| first..first + u64::from(span)).collect::<BTreeSet<_>>().len()
 }
 
-/// What was found in data folders in the end.
+/// The verification results of the data directories.
 fn stores(events: &[Event]) -> impl Iterator<Item = StoreOf> {
     noted(events, Op::Store, StoreOf::read)
 }
@@ -106,7 +106,7 @@ fn write_summary(out: &mut String, spec: &RunSpec, outcome: &Outcome) -> std::fm
         writeln!(out, "  {}", line(bite))?;
     }
     for store in stores(&outcome.events).filter(|store| store.findings > 0) {
-        writeln!(out, "data folder  {store}")?;
+        writeln!(out, "data dir     {store}")?;
     }
     if let Some(most) = noted(&outcome.events, Op::Memory, MemoryOf::read).max_by_key(|of| of.kib) {
         writeln!(out, "memory       {most}, the most of any process")?;
@@ -133,7 +133,7 @@ fn write_summary(out: &mut String, spec: &RunSpec, outcome: &Outcome) -> std::fm
     writeln!(out, "verdict      {}", outcome.rank())
 }
 
-/// The first and the last line: between them is a log, which is in the folder too.
+/// Keeps only the first and last line. The log excerpt between them is also in the run's directory.
 fn ends(text: &str) -> String {
     match text.trim().split_once('\n') {
         Some((first, rest)) => format!("{first} ... {}", rest.lines().last().unwrap_or_default()),

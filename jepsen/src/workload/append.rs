@@ -1,5 +1,5 @@
-//! A log that grows block by block through a fresh volume, so that segments are placed while servers
-//! die, and then from the begin again; others read what was appended.
+//! Appends blocks to a new volume, so that segments are placed during faults, and wraps around at the end.
+//! Readers follow the log.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -10,11 +10,11 @@ use std::{
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tidewater_client::{Open, blocking::Disk};
 
-use super::{Scene, device::Device, open, worker::perform};
+use super::{RunContext, device::Device, open, worker::perform};
 use crate::{
     content::Layout,
     history::{Op, Value},
-    recorder::{Call, Voice},
+    recorder::{Call, ProcessLog},
 };
 
 const WRITERS: u64 = 5;
@@ -22,8 +22,8 @@ const READERS: u64 = 2;
 /// Pause of a reader while there is nothing to read, and after a failure.
 const PAUSE: Duration = Duration::from_millis(20);
 
-pub(super) fn run(scene: &Scene<'_>, layout: Layout, registers: u64) -> anyhow::Result<()> {
-    let volume = open(scene.endpoints, Open::exclusive())?;
+pub(super) fn run(context: &RunContext<'_>, layout: Layout, registers: u64) -> anyhow::Result<()> {
+    let volume = open(context.endpoints, Open::exclusive())?;
     let tail = AtomicU64::new(0);
     thread::scope(|scope| {
         for number in 0..WRITERS + READERS {
@@ -31,9 +31,9 @@ pub(super) fn run(scene: &Scene<'_>, layout: Layout, registers: u64) -> anyhow::
             let tail = &tail;
             scope.spawn(move || {
                 if number < WRITERS {
-                    append(scene, &mut device, tail, registers);
+                    append(context, &mut device, tail, registers);
                 } else {
-                    follow(scene, &mut device, tail, registers, number);
+                    follow(context, &mut device, tail, registers, number);
                 }
             });
         }
@@ -41,39 +41,44 @@ pub(super) fn run(scene: &Scene<'_>, layout: Layout, registers: u64) -> anyhow::
     })
 }
 
-fn append(scene: &Scene<'_>, device: &mut impl super::Registers, tail: &AtomicU64, registers: u64) {
-    let mut voice = Voice::new(scene.recorder, None);
-    while !scene.is_over() {
+fn append(
+    context: &RunContext<'_>,
+    device: &mut impl super::Registers,
+    tail: &AtomicU64,
+    registers: u64,
+) {
+    let mut log = ProcessLog::new(context.recorder, None);
+    while !context.is_over() {
         let block = tail.fetch_add(1, Ordering::Relaxed) % registers;
-        let value = Value::One(voice.fresh());
+        let value = Value::One(log.fresh());
         let call = Call { op: Op::Write, block: Some(block), span: 1, value };
-        if perform(&mut voice, device, &call).is_err() {
+        if perform(&mut log, device, &call).is_err() {
             thread::sleep(PAUSE);
         }
     }
 }
 
 fn follow(
-    scene: &Scene<'_>,
+    context: &RunContext<'_>,
     device: &mut impl super::Registers,
     tail: &AtomicU64,
     registers: u64,
     number: u64,
 ) {
-    let mut random = StdRng::seed_from_u64(scene.seed ^ (number << 32));
-    let mut voice = Voice::new(scene.recorder, None);
-    while !scene.is_over() {
+    let mut random = StdRng::seed_from_u64(context.seed ^ (number << 32));
+    let mut log = ProcessLog::new(context.recorder, None);
+    while !context.is_over() {
         let end = tail.load(Ordering::Relaxed);
         if end == 0 {
             thread::sleep(PAUSE);
             continue;
         }
-        // The end of the log is where writes are under way.
+        // Favour the end of the log, where writes are in flight.
         let near = end.min(16);
         let from = if random.random_bool(0.5) { end - near } else { end.saturating_sub(registers) };
         let block = Some(random.random_range(from..end) % registers);
         let call = Call { op: Op::Read, block, span: 1, value: Value::None };
-        if perform(&mut voice, device, &call).is_err() {
+        if perform(&mut log, device, &call).is_err() {
             thread::sleep(PAUSE);
         }
     }

@@ -1,4 +1,4 @@
-//! Registers on something that stores blocks: what workers see of the library and of NBD.
+//! The register interface that workers use over the client library and NBD.
 
 use serde::{Deserialize, Serialize};
 use tidewater_client::{BlockDevice, BlockError, Kind, Outcome, blocking::Disk};
@@ -8,23 +8,23 @@ use crate::{content::Layout, history::RegisterValue};
 /// Why an operation on registers failed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Failure {
-    /// It may have taken effect.
+    /// Whether the operation may have taken effect.
     pub(crate) maybe: bool,
     /// The attachment is gone for good.
     pub(crate) fenced: bool,
-    /// For people.
+    /// Human-readable description.
     pub(crate) text: String,
 }
 
 /// Registers, as one thread uses them.
 pub(crate) trait Registers {
-    /// Before each operation: the attachment that it will go through, where that is of interest.
+    /// Prepares for an operation and returns its attachment, if the history tracks it.
     fn session(&mut self) -> Result<Option<u64>, Failure>;
     /// The values of `span` registers.
     fn read(&mut self, first: u64, span: u32) -> Result<Vec<RegisterValue>, Failure>;
     /// Sets `span` registers to one value.
     fn write(&mut self, first: u64, span: u32, value: RegisterValue) -> Result<(), Failure>;
-    /// Sets `span` registers to zeroes, or gives them back.
+    /// Zeroes or discards `span` registers.
     fn zero(&mut self, first: u64, span: u32, discard: bool) -> Result<(), Failure>;
     /// Sets a register if it has the value `from`; says whether it did.
     fn cas(
@@ -49,7 +49,7 @@ impl<D: BlockDevice> Device<D> {
         Self { disk, layout, session: None }
     }
 
-    /// Through this attachment.
+    /// Attributes the device's operations to `session` in the history.
     pub(crate) fn of_session(self, session: u64) -> Self {
         Self { session: Some(session), ..self }
     }

@@ -8,35 +8,35 @@ use std::{
 use tidewater_cli::cluster::Seat;
 
 use super::announce_attach;
-use crate::recorder::{Call, Recorder, Voice};
+use crate::recorder::{Call, ProcessLog, Recorder};
 
 pub(crate) struct Gateway<'a> {
     pub(crate) seat: Seat,
     pub(crate) address: SocketAddr,
     pub(crate) is_paused: AtomicBool,
     recorder: &'a Recorder,
-    /// None where the history has no need of it, as where it shares the volume and fences nobody off. A lock because
-    /// the nemesis starts gateways, and clients find out that they are there.
+    /// `None` if the history does not track the attachment, as for a shared volume. Locked because the
+    /// nemesis restarts gateways while clients connect.
     attachment: Option<Mutex<Attachment<'a>>>,
 }
 
-/// What the process that runs now has attached, or is about to.
+/// The attach operation of the current gateway process.
 pub(crate) struct Attachment<'a> {
-    voice: Voice<'a>,
+    log: ProcessLog<'a>,
     call: Call,
     is_ready: bool,
 }
 
 impl<'a> Attachment<'a> {
-    /// Before the process starts.
+    /// Records the attach's invocation. Call before starting the process.
     pub(crate) fn announce(recorder: &'a Recorder) -> Self {
-        let (voice, call) = announce_attach(recorder);
-        Self { voice, call, is_ready: false }
+        let (log, call) = announce_attach(recorder);
+        Self { log, call, is_ready: false }
     }
 }
 
 impl<'a> Gateway<'a> {
-    /// One that serves its clients at `address`; with its attachment where that is to be in the history.
+    /// Describes a gateway at `address`. Pass `attachment` to track its attaches in the history.
     pub(crate) fn new(
         seat: Seat,
         address: SocketAddr,
@@ -51,31 +51,32 @@ impl<'a> Gateway<'a> {
         Some(self.attachment.as_ref()?.lock().expect("no panic while held"))
     }
 
-    /// Another process is about to start; the one before is dead. So a connection belongs to the attachment that is
-    /// here before and after it was made.
+    /// Records a new attach. Call after the old process has died and before the new one starts, so that a
+    /// connection belongs to the session seen both before and after connecting.
     pub(crate) fn starts_anew(&self) {
         if let Some(mut last) = self.attachment() {
             if !last.is_ready {
                 let call = last.call.clone();
-                last.voice.info(&call, "the gateway has ended");
+                last.log.info(&call, "the gateway has ended");
             }
             *last = Attachment::announce(self.recorder);
         }
     }
 
-    /// The attachment of the process that runs now: the number of the logical process that made it.
+    /// The current session id, which is the number of the logical process that attached.
     pub(crate) fn session(&self) -> Option<u64> {
-        self.attachment()?.voice.session
+        self.attachment()?.log.session
     }
 
-    /// A client was let in, so it has the volume. False where that was another process than the one of `session`.
+    /// Completes the attach once a client has connected. Returns false if the gateway has restarted since
+    /// `session`.
     pub(crate) fn has_attached(&self, session: Option<u64>) -> bool {
         let Some(mut now) = self.attachment() else { return true };
-        if now.voice.session != session {
+        if now.log.session != session {
             return false;
         }
         if !std::mem::replace(&mut now.is_ready, true) {
-            now.voice.ok(&now.call, None);
+            now.log.ok(&now.call, None);
         }
         true
     }

@@ -1,24 +1,23 @@
-//! A client that takes the volume over whenever its gateway stands still. What the gateway had under way
-//! wakes up fenced.
+//! Takes the volume over whenever the gateway is paused, so that its in-flight writes are fenced on resume.
 
 use std::{sync::atomic::Ordering, thread, time::Duration};
 
-use super::{Gateway, Scene, Worker, attach, takeover};
+use super::{Gateway, RunContext, Worker, attach, takeover};
 
-/// Between two looks at the gateway.
-const LOOK: Duration = Duration::from_millis(10);
+/// Interval between checks of whether the gateway is paused.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) fn contend(
-    scene: &Scene<'_>,
+    context: &RunContext<'_>,
     gateway: &Gateway<'_>,
     worker: impl Fn(u64) -> Worker + Sync,
 ) -> anyhow::Result<()> {
-    while !scene.is_over() {
+    while !context.is_over() {
         if !gateway.is_paused.load(Ordering::SeqCst) {
-            thread::sleep(LOOK);
-        } else if let Some((volume, session)) = attach(scene) {
+            thread::sleep(POLL_INTERVAL);
+        } else if let Some((volume, session)) = attach(context) {
             // Ends when the gateway is started anew and takes the volume back.
-            takeover::work(scene, &volume, session, &worker)?;
+            takeover::work(context, &volume, session, &worker)?;
         }
     }
     Ok(())

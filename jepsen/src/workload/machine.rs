@@ -1,5 +1,5 @@
-//! A machine that has a volume for its disk, with a mounted file system. Its disk is a client of a gateway: where that
-//! is killed, the machine has crashed, and what it had in memory only is gone.
+//! A simulated client machine: ext4 mounted on a volume through `nbdfuse`. Killing `nbdfuse` acts as a crash
+//! that loses the page cache.
 
 use std::{
     fs,
@@ -15,27 +15,27 @@ use rustix::{
 };
 use tidewater_cli::cluster::wait_until;
 
-use super::{Gateway, Scene, VOLUME};
+use super::{Gateway, RunContext, VOLUME};
 use crate::{
     clients::Client,
     command::{program, run},
 };
 
-/// A gateway that serves has answered by then.
+/// Time allowed for connecting to the gateway.
 const START_LIMIT: Duration = Duration::from_secs(20);
 
 pub(super) struct Machine<'a> {
-    /// Serves a file of the volume's bytes; none once it has crashed.
+    /// The `nbdfuse` process that exposes the volume as a file. `None` after a crash.
     disk: Option<Client<'a>>,
     device: PathBuf,
     point: PathBuf,
 }
 
-/// What it takes; the reason if that is not there.
+/// Checks for the privileges and tools needed to mount a volume.
 ///
 /// # Errors
 ///
-/// For people.
+/// Returns a description of the missing prerequisite.
 pub fn can_mount_volumes() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("mounting a volume needs root".to_owned());
@@ -59,17 +59,17 @@ fn text(path: &Path) -> &str {
 }
 
 impl<'a> Machine<'a> {
-    /// Starts one, whose files are in the run's folder; the last one has to be gone.
-    pub(super) fn start(scene: &Scene<'a>, gateway: &Gateway<'_>) -> anyhow::Result<Self> {
-        let (device, point) = (scene.folder.join("device"), scene.folder.join("point"));
+    /// Starts a machine in the run's directory. The previous machine must have been dropped.
+    pub(super) fn start(context: &RunContext<'a>, gateway: &Gateway<'_>) -> anyhow::Result<Self> {
+        let (device, point) = (context.folder.join("device"), context.folder.join("point"));
         fs::write(&device, "")?;
         fs::create_dir_all(&point)?;
         let uri = format!("nbd://{}/{VOLUME}", gateway.address);
-        // It ends with whoever started it, however that ends.
+        // The parent-death signal kills `nbdfuse` however the harness exits.
         let mut command =
             program(&["setpriv", "--pdeathsig", "KILL", "nbdfuse", text(&device), &uri]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let (disk, ()) = scene.clients.start(&mut command, |_| ())?;
+        let (disk, ()) = context.clients.start(&mut command, |_| ())?;
         let machine = Self { disk: Some(disk), device, point };
         wait_until("a disk", START_LIMIT, || match fs::metadata(&machine.device) {
             Ok(data) if data.len() > 0 => Ok(Ok(())),
@@ -87,19 +87,19 @@ impl<'a> Machine<'a> {
         Ok(run(&["mkfs.ext4", "-q", "-F", text(&self.device)])?)
     }
 
-    /// Mounts the file system; gives where.
+    /// Mounts the file system and returns the mount point.
     pub(super) fn mount(&self) -> anyhow::Result<&Path> {
         run(&["mount", "-o", "loop", text(&self.device), text(&self.point)])?;
         Ok(&self.point)
     }
 
-    /// Unmounts it, and has it checked from end to end.
+    /// Unmounts the file system and runs a full `e2fsck`.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         run(&["umount", text(&self.point)])?;
         run(&["e2fsck", "-fn", text(&self.device)]).context("the file system is not clean")
     }
 
-    /// What was in its memory is gone.
+    /// Kills the disk process, losing all unwritten data.
     pub(super) fn crash(&mut self) {
         self.disk = None;
     }
@@ -107,11 +107,11 @@ impl<'a> Machine<'a> {
 
 impl Drop for Machine<'_> {
     fn drop(&mut self) {
-        // First, so that nothing waits for the disk.
+        // Crash first, so that unmounting cannot block on I/O.
         self.crash();
         for path in [&self.point, &self.device] {
             match unmount(path, UnmountFlags::DETACH) {
-                // It was not mounted, or not any more.
+                // `EINVAL` means that the path is not mounted.
                 Ok(()) | Err(Errno::INVAL) => {}
                 Err(error) => eprintln!("cannot unmount {}: {error}", path.display()),
             }

@@ -1,16 +1,16 @@
-//! What clients do while the nemesis does harm.
+//! Client workloads that run during fault injection.
 //!
 //! | workload | registers | through |
 //! | --- | --- | --- |
 //! | [`Workload::Registers`] | 1,024 blocks over 8 segments, 64 of them hot: read, write, compare-and-write | one exclusive attachment |
-//! | [`Workload::Shared`] | the same | nine clients that are processes of their own, each with a shared attachment; two of them only read |
+//! | [`Workload::Shared`] | the same | nine clients that are separate processes, each with a shared attachment; two of them only read |
 //! | [`Workload::Sectors`] | 48 sectors across a segment's end: reads and writes of 1 to 12 | two shared attachments |
 //! | [`Workload::Takeover`] | 4 blocks over 4 segments | exclusive attachments that take the volume from each other |
 //! | [`Workload::Append`] | a log of blocks through up to 128 segments | one exclusive attachment |
 //! | [`Workload::Gateway`] | 1,024 blocks over 8 segments, 64 of them hot: read, write | NBD |
 //! | [`Workload::Flush`] | 512 blocks over 16 segments: writes, a flush, reads | one exclusive attachment of a volume of durability `flush` |
 //! | [`Workload::Reshape`] | 2,048 to 8,192 blocks, each of one thread: read, write, zero and discard of 1 to 256, while the volume grows | one exclusive attachment |
-//! | [`Workload::Gateways`] | the same | NBD, through two gateways that share the volume |
+//! | [`Workload::Gateways`] | as for `Gateway` | NBD, through two gateways that share the volume |
 //! | [`Workload::Database`] | none: transactions of a database | a machine with a mounted ext4, whose disk is a client of a gateway |
 //! | [`Workload::Filesystem`] | none: files | the same |
 //! | [`Workload::Handover`] | 4 blocks over 4 segments | NBD; while the gateway is paused, an attachment that takes over |
@@ -55,19 +55,19 @@ const MIB: u64 = 1 << 20;
 const MIB_SECTORS: u64 = MIB / 512;
 /// Sectors of a block.
 const BLOCK_SECTORS: u64 = 8;
-/// What a volume grows to.
+/// Final size of the volume in the reshape workload.
 const RESHAPED_BYTES: u64 = 32 * MIB;
 /// Time for one operation: longer than any failover that is expected.
 pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(15);
 /// Name of the volume.
 pub(crate) const VOLUME: &str = "register";
 
-/// What clients do.
+/// A client workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Workload {
     /// Read, write and compare-and-write of blocks, through one exclusive attachment
     Registers,
-    /// The same by several processes that share the volume
+    /// Read, write and compare-and-write by several processes that share the volume
     Shared,
     /// Reads and writes of sectors that overlap each other and a segment's end
     Sectors,
@@ -81,44 +81,44 @@ pub enum Workload {
     Reshape,
     /// Read and write of blocks over NBD
     Gateway,
-    /// The same through two gateways that share the volume
+    /// Read and write through two gateways that share the volume
     Gateways,
     /// A database on a file system on a machine that has the volume over NBD
     Database,
-    /// Files on such a file system
+    /// Files on a file system mounted over NBD
     Filesystem,
-    /// The same, and whenever the gateway is paused another client takes the volume over
+    /// NBD reads and writes, with a takeover whenever the gateway is paused
     Handover,
 }
 
-/// What all threads of a workload share.
-pub(crate) struct Scene<'a> {
+/// State shared by all threads of a workload.
+pub(crate) struct RunContext<'a> {
     pub(crate) recorder: &'a Recorder,
     pub(crate) endpoints: &'a [String],
     pub(crate) gateways: &'a [Gateway<'a>],
     pub(crate) clients: &'a Clients,
-    /// Of the run.
+    /// The run's output directory.
     pub(crate) folder: &'a Path,
     pub(crate) seed: u64,
     pub(crate) stop: &'a AtomicBool,
-    /// Clients that were told that somebody else has the volume.
+    /// Number of clients that have been fenced.
     pub(crate) fenced: &'a AtomicUsize,
 }
 
-impl Scene<'_> {
-    /// A client has lost the volume to another, and ends.
+impl RunContext<'_> {
+    /// Counts a client that stops because it was fenced.
     pub(crate) fn lose_volume(&self) {
         self.fenced.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether to start nothing more.
+    /// Whether workers should stop issuing operations.
     pub(crate) fn is_over(&self) -> bool {
         self.stop.load(Ordering::Relaxed) || self.recorder.is_full()
     }
 }
 
 impl Workload {
-    /// Bytes of a segment.
+    /// Size in bytes of a segment.
     pub(crate) fn segment_bytes(self) -> u64 {
         match self {
             Self::Append => MIB,
@@ -152,8 +152,8 @@ impl Workload {
             Self::Append => self.volume_bytes() / 4096,
             Self::Reshape => RESHAPED_BYTES / 4096,
             Self::Flush => 512,
-            // Many more than threads: a block with a write under way tells nothing of its segment's
-            // other blocks, which a server that lost its role must not answer for either.
+            // Use many more blocks than threads, so that a deposed primary also gets reads of blocks with no
+            // write in flight.
             Self::Registers | Self::Shared | Self::Gateway | Self::Gateways => 1024,
             Self::Takeover | Self::Handover => 4,
             Self::Sectors => 48,
@@ -161,19 +161,19 @@ impl Workload {
         }
     }
 
-    /// Where they are.
+    /// The placement of the registers on the volume.
     pub(crate) fn layout(self, seed: u64) -> Layout {
         let (base, stride, sectors) = match self {
             Self::Append | Self::Reshape | Self::Database | Self::Filesystem => {
                 (0, BLOCK_SECTORS, BLOCK_SECTORS)
             }
-            // Eight in each segment, and none at its begin.
+            // Eight registers per MiB, none at the start of a segment.
             Self::Flush => (BLOCK_SECTORS, MIB_SECTORS / 8, BLOCK_SECTORS),
             Self::Registers | Self::Shared | Self::Gateway | Self::Gateways => {
                 (BLOCK_SECTORS, MIB_SECTORS / 32, BLOCK_SECTORS)
             }
             Self::Takeover | Self::Handover => (BLOCK_SECTORS, 4 * MIB_SECTORS, BLOCK_SECTORS),
-            // Half of them in either segment, and blocks begin at every eighth.
+            // The registers straddle a segment boundary and several block boundaries.
             Self::Sectors => (4 * MIB_SECTORS - 20, 1, 1),
         };
         Layout { seed, base, stride, sectors }
@@ -189,7 +189,7 @@ impl Workload {
         if self == Self::Flush { rpc::Durability::Flush } else { rpc::Durability::Sync }
     }
 
-    /// The gateways that it goes through, by what each exports.
+    /// The export of each gateway that the workload needs.
     pub(crate) fn exports(self) -> Vec<ExportSpec> {
         let alone = ExportSpec { take_over: true, ..ExportSpec::exclusive(VOLUME) };
         match self {
@@ -210,12 +210,12 @@ impl Workload {
         matches!(self, Self::Shared) || self.ledger().is_some()
     }
 
-    /// Whether they reach the cluster by themselves, not through a gateway.
+    /// Whether client processes connect to the cluster directly rather than through a gateway.
     pub(crate) fn hosts_clients(self) -> bool {
         self == Self::Shared
     }
 
-    /// What a program keeps on a mounted file system, where it does: then there are no registers.
+    /// The application, for workloads that use a file system instead of registers.
     pub(crate) fn ledger(self) -> Option<Ledger> {
         match self {
             Self::Database => Some(Ledger::Bank),
@@ -229,61 +229,61 @@ impl Workload {
         self == Self::Handover
     }
 
-    /// Runs until told to stop.
+    /// Runs until the run ends.
     ///
     /// # Errors
     ///
     /// If a client could not be set up.
-    pub(crate) fn run(self, scene: &Scene<'_>) -> anyhow::Result<()> {
-        let layout = self.layout(scene.seed);
+    pub(crate) fn run(self, context: &RunContext<'_>) -> anyhow::Result<()> {
+        let layout = self.layout(context.seed);
         let worker = |number, mix, span_max| {
             let registers = self.registers();
-            Worker { layout, registers, mix, span_max, seed: scene.seed, number }
+            Worker { layout, registers, mix, span_max, seed: context.seed, number }
         };
         match self {
             Self::Registers => {
-                together(scene, &[Open::exclusive()], 8, |number| worker(number, Mix::ALL, 1))
+                together(context, &[Open::exclusive()], 8, |number| worker(number, Mix::ALL, 1))
             }
             Self::Shared => {
                 std::thread::scope(|threads| {
                     for number in 0..9 {
                         let only_reads = number % 4 == 3;
-                        let (endpoints, away) = (scene.endpoints.to_vec(), number % 2 == 1);
+                        let (endpoints, away) = (context.endpoints.to_vec(), number % 2 == 1);
                         let role = Role { endpoints, only_reads, layout, away };
-                        let mut client = Remote::new(scene.clients, role);
+                        let mut client = Remote::new(context.clients, role);
                         let mix = if only_reads { Mix::READ } else { Mix::ALL };
                         let worker = worker(number, mix, 1);
-                        threads.spawn(move || worker.run(scene, &mut client));
+                        threads.spawn(move || worker.run(context, &mut client));
                     }
                 });
                 Ok(())
             }
             Self::Sectors => {
                 let open = [Open::shared(), Open::shared()];
-                together(scene, &open, 4, |number| worker(number, Mix::READ_WRITE, 12))
+                together(context, &open, 4, |number| worker(number, Mix::READ_WRITE, 12))
             }
-            Self::Takeover => takeover::run(scene, |number| worker(number, Mix::READ_WRITE, 1)),
-            Self::Append => append::run(scene, layout, self.registers()),
-            Self::Reshape => reshape::run(scene, layout, RESHAPED_BYTES),
-            Self::Flush => flush::run(scene, layout, self.registers()),
-            Self::Database => Ledger::Bank.run(scene),
-            Self::Filesystem => Ledger::Files.run(scene),
+            Self::Takeover => takeover::run(context, |number| worker(number, Mix::READ_WRITE, 1)),
+            Self::Append => append::run(context, layout, self.registers()),
+            Self::Reshape => reshape::run(context, layout, RESHAPED_BYTES),
+            Self::Flush => flush::run(context, layout, self.registers()),
+            Self::Database => Ledger::Bank.run(context),
+            Self::Filesystem => Ledger::Files.run(context),
             Self::Gateway | Self::Gateways | Self::Handover => {
                 let worker = |number| worker(number, Mix::READ_WRITE, 1);
                 std::thread::scope(|threads| {
-                    for (number, gateway) in (0..8).zip(scene.gateways.iter().cycle()) {
+                    for (number, gateway) in (0..8).zip(context.gateways.iter().cycle()) {
                         let mut client = nbd::Connection::new(gateway, VOLUME, layout);
-                        threads.spawn(move || worker(number).run(scene, &mut client));
+                        threads.spawn(move || worker(number).run(context, &mut client));
                     }
-                    let contested = scene.gateways.first().filter(|_| self.contests_gateway());
-                    contested.map_or(Ok(()), |gateway| handover::contend(scene, gateway, worker))
+                    let contested = context.gateways.first().filter(|_| self.contests_gateway());
+                    contested.map_or(Ok(()), |gateway| handover::contend(context, gateway, worker))
                 })
             }
         }
     }
 }
 
-/// A volume, opened; for threads without async.
+/// Opens the test volume from synchronous code.
 pub(crate) fn open(endpoints: &[String], options: Open) -> anyhow::Result<Volume> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -292,21 +292,21 @@ pub(crate) fn open(endpoints: &[String], options: Open) -> anyhow::Result<Volume
     })
 }
 
-/// Workers on one attachment for each of `attachments`, `threads` on each.
+/// Opens each of `attachments` and runs `threads` workers on it.
 fn together(
-    scene: &Scene<'_>,
+    context: &RunContext<'_>,
     attachments: &[Open],
     threads: u64,
     worker: impl Fn(u64) -> Worker,
 ) -> anyhow::Result<()> {
-    let volumes = attachments.iter().map(|options| open(scene.endpoints, options.clone()));
+    let volumes = attachments.iter().map(|options| open(context.endpoints, options.clone()));
     let volumes = volumes.collect::<anyhow::Result<Vec<_>>>()?;
     std::thread::scope(|scope| {
         for number in 0..threads * volumes.len() as u64 {
             let volume = volumes[number as usize % volumes.len()].clone();
             let worker = worker(number);
             let disk = Disk::new(volume)?;
-            scope.spawn(move || worker.run(scene, &mut Device::new(disk, worker.layout)));
+            scope.spawn(move || worker.run(context, &mut Device::new(disk, worker.layout)));
         }
         Ok(())
     })

@@ -42,7 +42,7 @@ impl<'a> Connection<'a> {
     }
 }
 
-/// Nothing was sent.
+/// A failure that occurred before any request was sent.
 fn not_connected(why: &dyn ToString) -> Failure {
     Failure { maybe: false, fenced: false, text: why.to_string() }
 }

@@ -1,5 +1,5 @@
-//! Registers through a client that is a process of its own: it may be killed, or stand still. The process is this
-//! program again; it is asked one thing after the other, a line of JSON each, and answers so, with the time it has.
+//! Register access through a client subprocess that can be killed or paused. The subprocess is this same
+//! binary. It exchanges one JSON line per request and reply, and each reply carries its wall-clock time.
 
 use std::{
     io::{self, BufRead, BufReader, Write},
@@ -23,13 +23,13 @@ use crate::{
 /// This program's command for a client.
 const COMMAND: &str = "client";
 
-/// What a client is to be: the first thing that it is told.
+/// A client's configuration, sent as the first line.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Role {
     pub(super) endpoints: Vec<String>,
     pub(super) only_reads: bool,
     pub(super) layout: Layout,
-    /// Whether it is on the host for clients, where there is one.
+    /// Whether the client runs in the clients' network namespace, if there is one.
     pub(super) away: bool,
 }
 
@@ -54,11 +54,11 @@ type Told = Result<Answer, Failure>;
 #[derive(Serialize, Deserialize)]
 struct Said {
     told: Told,
-    /// By the client's wall clock.
+    /// Time of the reply, by the client's wall clock.
     at: SystemTime,
 }
 
-// ---------- who asks ----------
+// ---------- parent process ----------
 
 /// A client, started when it is needed.
 pub(super) struct Remote<'a> {
@@ -96,7 +96,7 @@ fn no_client(why: &dyn ToString) -> Failure {
 }
 
 impl<'a> Process<'a> {
-    /// Starts one, and waits until it has the volume.
+    /// Starts a client and waits until it has attached the volume.
     fn start(clients: &'a Clients, role: &Role) -> anyhow::Result<Self> {
         let mut command = clients.command(&own_program()?, role.away);
         command.arg(COMMAND).env(PARENT_VARIABLE, std::process::id().to_string());
@@ -109,13 +109,13 @@ impl<'a> Process<'a> {
         Ok(process)
     }
 
-    /// Gives what it answers.
+    /// Sends one line and returns the reply.
     fn say(&mut self, line: &impl Serialize) -> io::Result<Told> {
         let asked = SystemTime::now();
         write_line(&mut self.to, line)?;
         let mut said = String::new();
         self.from.read_line(&mut said)?;
-        // Nothing, or half a line, where it was killed.
+        // Parsing fails on an empty or partial line if the client was killed.
         let Said { told, at } = serde_json::from_str(&said)?;
         if !(asked..=SystemTime::now()).contains(&at) {
             self.client.note_wrong_time();
@@ -172,17 +172,17 @@ impl Registers for Remote<'_> {
     }
 }
 
-// ---------- who is asked ----------
+// ---------- client process ----------
 
-/// Is a client for whoever started this process, until told no more.
+/// Runs as a client subprocess, serving requests until standard input closes.
 ///
 /// # Errors
 ///
-/// Where it is told nonsense, or nobody listens any more.
+/// Fails on a malformed request or a broken pipe.
 pub fn be_a_client() -> anyhow::Result<()> {
     follow_parent();
     let (mut lines, mut out) = (io::stdin().lines(), io::stdout());
-    let role = lines.next().context("not told what to be")??;
+    let role = lines.next().context("no role on standard input")??;
     let mut device = match attach(&serde_json::from_str(&role)?) {
         Ok(device) => device,
         Err(error) => {

@@ -1,5 +1,5 @@
-//! A volume that grows while its clients write, zero and discard, up to whole chunks at a time. Each chunk belongs to
-//! one thread, so zeroes need no name to be told apart.
+//! Grows the volume while clients write, zero and discard up to a chunk at a time. Each chunk has a single
+//! owner thread, so zeroes can be checked although they are not unique.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -10,11 +10,11 @@ use std::{
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tidewater_client::{Cluster, Open, blocking::Disk, rpc};
 
-use super::{MIB, Registers, Scene, VOLUME, device::Device, open, worker::perform};
+use super::{MIB, Registers, RunContext, VOLUME, device::Device, open, worker::perform};
 use crate::{
     content::Layout,
     history::{Op, UNWRITTEN, Value},
-    recorder::{Call, Voice},
+    recorder::{Call, ProcessLog},
 };
 
 const THREADS: u64 = 6;
@@ -24,51 +24,51 @@ const CHUNK: u64 = MIB / 4096;
 const SPAN_MAX: u64 = 16;
 /// Bytes that the volume grows by.
 const STEP: u64 = 4 * MIB;
-/// Between two steps, and after one that failed.
+/// Interval between resize attempts.
 const BETWEEN: Duration = Duration::from_secs(2);
-/// Between two looks at the end of the run.
-const LOOK: Duration = Duration::from_millis(20);
+/// Interval between checks for the end of the run.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Pause after a failure.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Runs until told to stop; the volume grows to `bytes_max`.
-pub(super) fn run(scene: &Scene<'_>, layout: Layout, bytes_max: u64) -> anyhow::Result<()> {
-    let volume = open(scene.endpoints, Open::exclusive())?;
+/// Runs until the run ends; the volume grows to `bytes_max`.
+pub(super) fn run(context: &RunContext<'_>, layout: Layout, bytes_max: u64) -> anyhow::Result<()> {
+    let volume = open(context.endpoints, Open::exclusive())?;
     let chunks = AtomicU64::new(Disk::new(volume.clone())?.info().size_bytes / MIB);
     let chunks = &chunks;
     thread::scope(|scope| {
         for number in 0..THREADS {
             let mut device = Device::new(Disk::new(volume.clone())?, layout);
-            scope.spawn(move || work(scene, &mut device, chunks, number));
+            scope.spawn(move || work(context, &mut device, chunks, number));
         }
         let growing = Disk::new(volume.clone())?;
         scope
-            .spawn(move || grow(scene, &growing, chunks, bytes_max))
+            .spawn(move || grow(context, &growing, chunks, bytes_max))
             .join()
-            .map_err(|_| anyhow::anyhow!("who grows the volume panicked"))?
+            .map_err(|_| anyhow::anyhow!("the resize thread panicked"))?
     })
 }
 
 /// Grows the volume step by step. The new chunks are used when the attachment has heard of them.
 fn grow<D: tidewater_client::BlockDevice>(
-    scene: &Scene<'_>,
+    context: &RunContext<'_>,
     disk: &Disk<D>,
     chunks: &AtomicU64,
     bytes_max: u64,
 ) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let cluster = runtime.block_on(Cluster::connect(scene.endpoints))?;
-    while !scene.is_over() {
+    let cluster = runtime.block_on(Cluster::connect(context.endpoints))?;
+    while !context.is_over() {
         let size_bytes = (disk.info().size_bytes + STEP).min(bytes_max);
         let request = rpc::ResizeVolumeRequest { name: VOLUME.to_owned(), size_bytes };
-        // One that fails is tried again; who knows whether it happened.
+        // A failed resize has an unknown outcome and is retried in the next round.
         let done = runtime.block_on(cluster.resize_volume(request));
-        for _ in 0..BETWEEN.as_millis() / LOOK.as_millis() {
+        for _ in 0..BETWEEN.as_millis() / POLL_INTERVAL.as_millis() {
             chunks.store(disk.info().size_bytes / MIB, Ordering::SeqCst);
-            if scene.is_over() || (done.is_ok() && size_bytes == bytes_max) {
+            if context.is_over() || (done.is_ok() && size_bytes == bytes_max) {
                 break;
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
         if disk.info().size_bytes == bytes_max {
             return Ok(());
@@ -77,25 +77,25 @@ fn grow<D: tidewater_client::BlockDevice>(
     Ok(())
 }
 
-fn work(scene: &Scene<'_>, device: &mut impl Registers, chunks: &AtomicU64, number: u64) {
-    let mut random = StdRng::seed_from_u64(scene.seed ^ (number << 32));
-    let mut voice = Voice::new(scene.recorder, None);
-    while !scene.is_over() {
+fn work(context: &RunContext<'_>, device: &mut impl Registers, chunks: &AtomicU64, number: u64) {
+    let mut random = StdRng::seed_from_u64(context.seed ^ (number << 32));
+    let mut log = ProcessLog::new(context.recorder, None);
+    while !context.is_over() {
         let own = (chunks.load(Ordering::SeqCst) - number).div_ceil(THREADS);
-        // The newest as often as all others.
+        // Half of the operations go to the thread's newest chunk.
         let at = if random.random() { own - 1 } else { random.random_range(0..own) };
         let first = (at * THREADS + number) * CHUNK;
-        let call = next(&mut random, &mut voice, first);
-        match perform(&mut voice, device, &call) {
+        let call = next(&mut random, &mut log, first);
+        match perform(&mut log, device, &call) {
             Ok(_) => {}
-            Err(failure) if failure.fenced => return scene.lose_volume(),
+            Err(failure) if failure.fenced => return context.lose_volume(),
             Err(_) => thread::sleep(PAUSE),
         }
     }
 }
 
 /// An operation within the chunk whose first register is `first`.
-fn next(random: &mut StdRng, voice: &mut Voice<'_>, first: u64) -> Call {
+fn next(random: &mut StdRng, log: &mut ProcessLog<'_>, first: u64) -> Call {
     let op = match random.random_range(0..10) {
         0..4 => Op::Read,
         4..8 => Op::Write,
@@ -109,7 +109,7 @@ fn next(random: &mut StdRng, voice: &mut Voice<'_>, first: u64) -> Call {
     let value = match op {
         Op::Read => Value::None,
         _ if clears => Value::One(UNWRITTEN),
-        _ => Value::One(voice.fresh()),
+        _ => Value::One(log.fresh()),
     };
     Call { op, block, span: span as u32, value }
 }

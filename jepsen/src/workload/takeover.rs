@@ -1,4 +1,4 @@
-//! Attachments that take the volume from each other, again and again, with writes under way.
+//! Attachments that take the volume from each other, again and again, with writes in flight.
 
 use std::{
     thread,
@@ -8,25 +8,28 @@ use std::{
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tidewater_client::{Open, Volume, blocking::Disk};
 
-use super::{Scene, Worker, device::Device, open};
+use super::{RunContext, Worker, device::Device, open};
 use crate::{
     history::{Op, Value},
-    recorder::{Call, Recorder, Voice},
+    recorder::{Call, ProcessLog, Recorder},
 };
 
 const CONTENDERS: u64 = 2;
 /// Threads on one attachment.
 const THREADS: u64 = 3;
-/// Longest time until someone who was fenced takes the volume back.
-const PATIENCE_MS: u64 = 1500;
-/// Between two looks at the end of the run.
-const LOOK: Duration = Duration::from_millis(10);
+/// Maximum delay before a fenced client takes the volume back.
+const RETAKE_DELAY_MAX_MS: u64 = 1500;
+/// Interval between checks for the end of the run.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) fn run(scene: &Scene<'_>, worker: impl Fn(u64) -> Worker + Sync) -> anyhow::Result<()> {
+pub(super) fn run(
+    context: &RunContext<'_>,
+    worker: impl Fn(u64) -> Worker + Sync,
+) -> anyhow::Result<()> {
     let worker = &worker;
     thread::scope(|scope| {
         let contenders: Vec<_> = (0..CONTENDERS)
-            .map(|contender| scope.spawn(move || contend(scene, worker, contender)))
+            .map(|contender| scope.spawn(move || contend(context, worker, contender)))
             .collect();
         contenders.into_iter().try_for_each(|contender| {
             contender.join().map_err(|_| anyhow::anyhow!("a contender panicked"))?
@@ -35,70 +38,70 @@ pub(super) fn run(scene: &Scene<'_>, worker: impl Fn(u64) -> Worker + Sync) -> a
 }
 
 fn contend(
-    scene: &Scene<'_>,
+    context: &RunContext<'_>,
     worker: &(impl Fn(u64) -> Worker + Sync),
     contender: u64,
 ) -> anyhow::Result<()> {
-    let mut random = StdRng::seed_from_u64(scene.seed ^ (contender << 48));
-    while !scene.is_over() {
-        // Half of the time at once: then both are at it together.
+    let mut random = StdRng::seed_from_u64(context.seed ^ (contender << 48));
+    while !context.is_over() {
+        // Skip the delay half of the time, so that attaches race.
         if random.random() {
-            wait(scene, Duration::from_millis(random.random_range(0..PATIENCE_MS)));
+            wait(context, Duration::from_millis(random.random_range(0..RETAKE_DELAY_MAX_MS)));
         }
-        let Some((volume, session)) = attach(scene) else { continue };
-        work(scene, &volume, session, worker)?;
+        let Some((volume, session)) = attach(context) else { continue };
+        work(context, &volume, session, worker)?;
     }
     Ok(())
 }
 
-/// Works through an attachment until it is fenced off or the run is over.
+/// Works through an attachment until it is fenced or the run is over.
 pub(super) fn work(
-    scene: &Scene<'_>,
+    context: &RunContext<'_>,
     volume: &Volume,
     session: u64,
     worker: &(impl Fn(u64) -> Worker + Sync),
 ) -> anyhow::Result<()> {
     thread::scope(|scope| {
         for number in 0..THREADS {
-            // Other operations with each attachment.
+            // Give each attachment a different random sequence.
             let worker = worker(session * THREADS + number);
             let disk = Disk::new(volume.clone())?;
             let mut device = Device::new(disk, worker.layout).of_session(session);
-            scope.spawn(move || worker.run(scene, &mut device));
+            scope.spawn(move || worker.run(context, &mut device));
         }
         Ok(())
     })
 }
 
 /// Records that an attach begins, by a process whose number is the session's.
-pub(crate) fn announce_attach(recorder: &Recorder) -> (Voice<'_>, Call) {
-    let mut voice = Voice::new(recorder, None);
-    voice.session = Some(voice.process());
+pub(crate) fn announce_attach(recorder: &Recorder) -> (ProcessLog<'_>, Call) {
+    let mut log = ProcessLog::new(recorder, None);
+    log.session = Some(log.process());
     let call = Call { op: Op::Attach, block: None, span: 1, value: Value::None };
-    voice.invoke(&call);
-    (voice, call)
+    log.invoke(&call);
+    (log, call)
 }
 
-/// Takes the volume and records it; the session is the number of the process that did.
-pub(crate) fn attach(scene: &Scene<'_>) -> Option<(Volume, u64)> {
-    let (mut voice, call) = announce_attach(scene.recorder);
-    let session = voice.process();
+/// Takes the volume over and records the attach. The session id is the attaching process's number.
+pub(crate) fn attach(context: &RunContext<'_>) -> Option<(Volume, u64)> {
+    let (mut log, call) = announce_attach(context.recorder);
+    let session = log.process();
     let options = Open::exclusive().take_over().program("jepsen", session.to_string());
-    match open(scene.endpoints, options) {
+    match open(context.endpoints, options) {
         Ok(volume) => {
-            voice.ok(&call, None);
+            log.ok(&call, None);
             Some((volume, session))
         }
         Err(error) => {
-            voice.info(&call, format!("{error:#}"));
+            log.info(&call, format!("{error:#}"));
             None
         }
     }
 }
 
-fn wait(scene: &Scene<'_>, time: Duration) {
+fn wait(context: &RunContext<'_>, time: Duration) {
     let until = Instant::now() + time;
-    while !scene.is_over() && Instant::now() < until {
-        thread::sleep(LOOK);
+    while !context.is_over() && Instant::now() < until {
+        thread::sleep(POLL_INTERVAL);
     }
 }

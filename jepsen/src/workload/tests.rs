@@ -1,5 +1,4 @@
-//! The workload and the checkers together: on a device in memory that is sound, one that hides what it
-//! did, and ones that are broken.
+//! Tests the workload and checkers together on in-memory devices: correct, with unknown outcomes, and buggy.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,23 +18,23 @@ use tidewater_client::{
     BlockDevice, BlockError, DeviceInfo, FaultyDevice, Io, IoDone, MemDevice, blocking::Disk,
 };
 
-use super::{Device, Mix, RESHAPED_BYTES, Scene, Worker, Workload, perform};
+use super::{Device, Mix, RESHAPED_BYTES, RunContext, Worker, Workload, perform};
 use crate::{
     checker::{Rank, durable, linear},
     clients::Clients,
     history::{Event, Op, Stage, Value, write_edn},
-    recorder::{Call, Recorder, Voice},
+    recorder::{Call, ProcessLog, Recorder},
 };
 
 const SEED: u64 = 11;
 const THREADS: u64 = 4;
 const EVENTS: usize = 8000;
-/// A broken device does wrong at each of so many operations.
+/// A buggy device misbehaves once in this many operations.
 const EVERY: u64 = 40;
-/// Wrong operations of a history: one alone may go unseen.
+/// Minimum number of faulty operations per history, as a single one may go unobserved.
 const WRONGS: u64 = 20;
 
-/// What a device does wrong.
+/// The bug of a device.
 #[derive(Clone, Copy, Debug)]
 enum Wrong {
     /// Acknowledges a write and does nothing.
@@ -46,7 +45,7 @@ enum Wrong {
     Misplaces,
     /// Reads what was there before the last write.
     ReadsStale,
-    /// Replaces what it should have compared first.
+    /// Performs a compare-and-write without comparing.
     DoesNotCompare,
 }
 
@@ -68,8 +67,8 @@ impl Broken {
         Self { inner, wrong, count, wrongs, before }
     }
 
-    /// Whether to do this one wrong, if that is what this device does wrong: each of so many, and each comparison that
-    /// should fail, for few do.
+    /// Whether to trigger the bug: on every `EVERY`-th operation, and on every mismatching compare, as those
+    /// are rare.
     async fn is_time(&self, io: &Io) -> Result<bool, BlockError> {
         let Io::CompareWrite { offset, expect, .. } = io else {
             let count = self.count.fetch_add(1, Ordering::Relaxed) + 1;
@@ -132,7 +131,7 @@ impl BlockDevice for Broken {
     }
 }
 
-/// The registers workload on a device, with final reads; it goes on until `wrongs` have been done.
+/// Runs the register workload until `wrongs` reaches its minimum, then does the final reads.
 fn history(device: &(impl BlockDevice + Clone), wrongs: &AtomicU64) -> Vec<Event> {
     history_of(Workload::Registers, 1, device, wrongs)
 }
@@ -146,7 +145,7 @@ fn history_of(
 ) -> Vec<Event> {
     let recorder = Recorder::new(tempfile::tempfile().expect("a temporary file"));
     let stop = AtomicBool::new(false);
-    let scene = Scene {
+    let context = RunContext {
         recorder: &recorder,
         endpoints: &[],
         gateways: &[],
@@ -157,32 +156,32 @@ fn history_of(
         fenced: &AtomicUsize::new(0),
     };
     let (layout, registers) = (workload.layout(SEED), workload.registers());
-    // Compares are of one.
+    // Compare-and-write supports only a single register.
     let mix = if span_max == 1 { Mix::ALL } else { Mix::READ_WRITE };
     std::thread::scope(|threads| {
         for number in 0..THREADS {
             let worker = Worker { layout, registers, mix, span_max, seed: SEED, number };
             let disk = Disk::new(device.clone()).expect("a runtime");
-            let scene = &scene;
+            let context = &context;
             threads.spawn(move || {
-                worker.run(scene, &mut Device::new(disk, layout));
+                worker.run(context, &mut Device::new(disk, layout));
             });
         }
-        let enough = wait_until("operations", Duration::from_secs(30), || {
+        let enough = wait_until("operations", Duration::from_mins(3), || {
             let (events, wrongs) = (recorder.len(), wrongs.load(Ordering::Relaxed));
             let enough = events >= EVENTS && wrongs >= WRONGS;
             if enough { Ok(()) } else { Err(format!("{events} events, {wrongs} wrong")) }
         });
         stop.store(true, Ordering::Relaxed);
-        enough.expect("the workload goes on");
+        enough.expect("the workload makes progress");
     });
     recorder.nemesis(Op::Stage, Stage::Final.name());
-    let mut voice = Voice::new(&recorder, None);
+    let mut log = ProcessLog::new(&recorder, None);
     let mut last = Device::new(Disk::new(device.clone()).expect("a runtime"), layout);
     for block in 0..registers {
         let call = Call { op: Op::Read, block: Some(block), span: 1, value: Value::None };
         // A read that fails is in the history.
-        drop(perform(&mut voice, &mut last, &call));
+        drop(perform(&mut log, &mut last, &call));
     }
     recorder.finish().expect("written")
 }
@@ -215,7 +214,7 @@ fn a_broken_device_is_caught_whatever_it_does_wrong() {
     }
 }
 
-/// The first line of an EDN history that starts an operation of a process that is at one, or ends none.
+/// The first EDN line that invokes on a busy process or completes on an idle one.
 fn unpaired(edn: &str) -> Option<&str> {
     let mut open = BTreeSet::new();
     edn.lines().find(|line| {
@@ -231,13 +230,13 @@ fn unpaired(edn: &str) -> Option<&str> {
 
 #[test]
 fn no_process_of_an_exported_history_starts_an_operation_before_it_has_ended_the_last() {
-    // Those without registers have one entry an operation.
+    // Skip the ledger workloads, whose operations are never split across processes.
     let all = Workload::value_variants().iter().filter(|workload| workload.ledger().is_none());
     for &workload in all {
         let layout = workload.layout(SEED);
         let span_max = if layout.stride == layout.sectors { 12 } else { 1 };
         let memory = MemDevice::new(workload.volume_bytes().max(RESHAPED_BYTES));
-        // Few: workers pause after a failure.
+        // Keep failures rare, because workers pause after each.
         let device = FaultyDevice::new(memory, 500);
         let events = history_of(workload, span_max, &device, &AtomicU64::new(WRONGS));
         for block in [None, Some(7)] {

@@ -1,25 +1,25 @@
-//! One logical process after the other on a thread: operations on random registers, recorded.
+//! A worker thread that performs and records operations on random registers.
 
 use std::{collections::BTreeMap, thread, time::Duration};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use super::{Failure, Registers, Scene};
+use super::{Failure, Registers, RunContext};
 use crate::{
     content::{FOREIGN, Layout},
     history::{Event, Op, RegisterValue, UNWRITTEN, Value},
-    recorder::{Call, Voice},
+    recorder::{Call, ProcessLog},
 };
 
 /// Pause after a failure, so that a dead server does not fill the history with refusals.
 const AFTER_FAILURE: Duration = Duration::from_millis(50);
 
-/// So many of the registers are used more than the others: operations meet on them.
+/// Number of hot registers, on which operations contend.
 const HOT: u64 = 64;
-/// Part of the operations that is on those.
+/// Fraction of operations directed at the hot registers.
 const ON_HOT: f64 = 0.7;
 
-/// Parts of each kind of operation; the rest are compares.
+/// Fractions of reads and writes. The remainder are compare-and-writes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mix {
     read: f64,
@@ -28,12 +28,12 @@ pub(crate) struct Mix {
 
 impl Mix {
     pub(crate) const ALL: Self = Self { read: 0.3, write: 0.45 };
-    /// Who only reads is not told by failing writes that a server has lost its role.
+    /// A read-only client has no failing writes to reveal that its primary was deposed.
     pub(crate) const READ: Self = Self { read: 1.0, write: 0.0 };
     pub(crate) const READ_WRITE: Self = Self { read: 0.4, write: 0.6 };
 }
 
-/// What one thread does.
+/// Configuration of one worker thread.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Worker {
     pub(crate) layout: Layout,
@@ -42,30 +42,30 @@ pub(crate) struct Worker {
     /// Registers of one operation, at most.
     pub(crate) span_max: u32,
     pub(crate) seed: u64,
-    /// Tells its random numbers from those of others.
+    /// Mixed into the seed to give each worker its own random sequence.
     pub(crate) number: u64,
 }
 
 impl Worker {
-    /// Works until the scene is over or the attachment is gone.
-    pub(crate) fn run(&self, scene: &Scene<'_>, registers: &mut impl Registers) {
+    /// Issues operations until the run ends or the attachment is fenced.
+    pub(crate) fn run(&self, context: &RunContext<'_>, registers: &mut impl Registers) {
         let mut random = StdRng::seed_from_u64(self.seed ^ (self.number << 32));
-        let mut voice = Voice::new(scene.recorder, None);
-        // What was last seen of each register, to compare with.
+        let mut log = ProcessLog::new(context.recorder, None);
+        // Last observed value of each register, which the next compare expects.
         let mut seen = BTreeMap::new();
-        while !scene.is_over() {
+        while !context.is_over() {
             let Ok(session) = registers.session() else {
                 thread::sleep(AFTER_FAILURE);
                 continue;
             };
-            voice.session = session;
-            let call = self.next(&mut random, &mut voice, &seen);
-            match perform(&mut voice, registers, &call) {
+            log.session = session;
+            let call = self.next(&mut random, &mut log, &seen);
+            match perform(&mut log, registers, &call) {
                 Ok(values) => {
                     let first = call.block.unwrap_or_default();
                     seen.extend((first..).zip(values));
                 }
-                Err(failure) if failure.fenced => return scene.lose_volume(),
+                Err(failure) if failure.fenced => return context.lose_volume(),
                 Err(_) => thread::sleep(AFTER_FAILURE),
             }
         }
@@ -74,7 +74,7 @@ impl Worker {
     fn next(
         &self,
         random: &mut StdRng,
-        voice: &mut Voice<'_>,
+        log: &mut ProcessLog<'_>,
         seen: &BTreeMap<u64, RegisterValue>,
     ) -> Call {
         let span = random.random_range(1..=self.span_max);
@@ -86,23 +86,22 @@ impl Worker {
         let (op, value) = if dice < self.mix.read {
             (Op::Read, Value::None)
         } else if dice < self.mix.read + self.mix.write {
-            (Op::Write, Value::One(voice.fresh()))
+            (Op::Write, Value::One(log.fresh()))
         } else {
             let from = seen.get(&block).copied().filter(|value| *value != FOREIGN);
-            (Op::Cas, Value::Many(vec![from.unwrap_or(UNWRITTEN), voice.fresh()]))
+            (Op::Cas, Value::Many(vec![from.unwrap_or(UNWRITTEN), log.fresh()]))
         };
         Call { op, block: Some(block), span, value }
     }
 }
 
-/// Announces, performs and records one operation. Gives what the registers held when it ended, where
-/// that is known.
+/// Performs and records one operation. Returns the resulting register values, if known.
 pub(crate) fn perform(
-    voice: &mut Voice<'_>,
+    log: &mut ProcessLog<'_>,
     registers: &mut impl Registers,
     call: &Call,
 ) -> Result<Vec<RegisterValue>, Failure> {
-    voice.invoke(call);
+    log.invoke(call);
     let block = call.block.unwrap_or_default();
     let result = match (call.op, &call.value) {
         (Op::Write, Value::One(value)) => {
@@ -111,7 +110,7 @@ pub(crate) fn perform(
         (Op::Cas, Value::Many(pair)) => match registers.cas(block, pair[0], pair[1]) {
             Ok(true) => Ok(vec![pair[1]]),
             Ok(false) => {
-                voice.fail(call, Event::DIFFERS);
+                log.fail(call, Event::DIFFERS);
                 return Ok(Vec::new());
             }
             Err(failure) => Err(failure),
@@ -122,10 +121,10 @@ pub(crate) fn perform(
         _ => registers.read(block, call.span),
     };
     match &result {
-        Ok(values) => voice.ok(call, (call.op == Op::Read).then(|| found(values))),
+        Ok(values) => log.ok(call, (call.op == Op::Read).then(|| found(values))),
         // A read that failed changed nothing.
-        Err(failure) if failure.maybe && call.op != Op::Read => voice.info(call, &*failure.text),
-        Err(failure) => voice.fail(call, &*failure.text),
+        Err(failure) if failure.maybe && call.op != Op::Read => log.info(call, &*failure.text),
+        Err(failure) => log.fail(call, &*failure.text),
     }
     result
 }

@@ -1,5 +1,5 @@
-//! The segment replica, model checked: `stateright` walks every history of three copies, within the budgets
-//! below, and looks at the invariants in each state. The copies' actors call the production
+//! Model checking of the replication protocol. `stateright` explores every history of three replicas within
+//! the budgets below and checks the invariants in each state. Each replica runs the production
 //! [`Replica::step`](tidewater_chunkserver::replica::Replica::step).
 
 mod state;
@@ -27,7 +27,7 @@ enum Step {
     Lapse,
 }
 
-/// Copies with a budget of what may happen to them.
+/// The model: a replica set and a budget of operations and faults.
 #[derive(Clone, Debug)]
 struct Histories {
     members: Vec<ReplicaId>,
@@ -149,7 +149,7 @@ impl Model for Histories {
     }
 }
 
-/// Whoever answers reads has applied all that was acknowledged, the newest of it last.
+/// Any replica that answers reads has applied every acknowledged write.
 fn reads_see_every_acknowledged_write(state: &State) -> bool {
     let sees = |id: &ReplicaId| {
         let applied = &state.nodes[id].applied;
@@ -160,7 +160,7 @@ fn reads_see_every_acknowledged_write(state: &State) -> bool {
     ALL.iter().filter(|id| state.answers_a_read(**id)).all(sees)
 }
 
-/// What two copies have applied agrees as far as both go; what was acknowledged is durable on every member.
+/// Applied logs agree on their common prefix, and acknowledged writes are durable on every member.
 fn logs_agree_and_members_keep(state: &State) -> bool {
     let agree = |x: ReplicaId, y: ReplicaId| {
         let (x, y) = (&state.nodes[&x].applied, &state.nodes[&y].applied);
@@ -183,7 +183,7 @@ fn histories(members: &[ReplicaId], budget: Budget, late: Late) -> Histories {
     Histories { members: members.to_vec(), budget, late, broken: None }
 }
 
-/// Walks all histories; how many states there are.
+/// Explores all histories, asserts the properties and returns the number of states.
 fn walk(histories: Histories) -> usize {
     let begun = Instant::now();
     let budget = histories.budget;
@@ -210,7 +210,7 @@ const NONE: Budget = Budget {
     lost: 0,
 };
 
-/// Everything is late, everyone may crash.
+/// Any replica may persist late, receive records late, or crash.
 const ANYHOW: Late = Late { disks: &ALL, told: &ALL, crash: &ALL };
 
 #[test]
@@ -225,7 +225,7 @@ fn two_writes_a_crash_an_epoch_change_and_leases_that_run_out_keep_the_invariant
             Budget { leaves: true, ..budget },
             Late { disks: &[], told: &[A], crash: &[A, C] },
         ))
-        // Who is to lead crashes.
+        // The incoming primary crashes.
         + walk(three(Budget { lapses: 0, ..budget }, Late { disks: &[], told: &[A], crash: &[B] }));
     println!("states walked: {states}");
     assert!(states >= 100_000, "only {states} states");
@@ -248,14 +248,14 @@ fn a_member_is_added_while_another_crashes_and_clients_write() {
         + walk(histories(&[A, B], budget, Late { disks: &[], told: &[A], crash: &[B] }));
     println!("states walked: {states}");
     assert!(states >= 10_000, "only {states} states");
-    // The addition comes about: asked for as something that never happens, it is refuted.
+    // Prove that the addition can complete, by finding a counterexample to the opposite claim.
     let late = Late { disks: &[], told: &[A], crash: &[] };
     let added = Added(histories(&[A, B], Budget { writes: 1, additions: 1, ..NONE }, late));
     let checker = added.checker().finish_when(HasDiscoveries::Any).spawn_bfs().join();
     checker.assert_any_discovery("no epoch of three members serves");
 }
 
-/// The same histories, with the claim that nothing comes of an addition.
+/// The same model with one deliberately false property: adding a member never completes.
 #[derive(Clone, Debug)]
 struct Added(Histories);
 
@@ -294,7 +294,7 @@ fn a_raised_token_fences_off_what_was_sent_with_the_old_one() {
     assert!(states >= 10_000, "only {states} states");
 }
 
-/// The property that a broken driver violates, as the checker finds it.
+/// Asserts that the checker finds a violation of `property` with a broken driver.
 fn refutes(broken: Broken, property: &'static str, budget: Budget, late: Late) {
     let histories = Histories { members: ALL.to_vec(), budget, late, broken: Some(broken) };
     let found = HasDiscoveries::AnyOf([property].into());

@@ -1,5 +1,4 @@
-//! One state of the model: copies of a segment that run the production replica, their disks, what is on its
-//! way between them, and the segment's record.
+//! A model state: a segment's production replicas, their disks, in-flight messages and the segment record.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -25,24 +24,24 @@ pub(crate) const B: ReplicaId = ReplicaId(2);
 pub(crate) const C: ReplicaId = ReplicaId(3);
 pub(crate) const ALL: [ReplicaId; 3] = [A, B, C];
 
-/// What a write puts into the only block.
+/// The value written to the model's only block.
 pub(crate) type Value = u8;
 pub(crate) type Link = (ReplicaId, ReplicaId);
 
-/// What is wrong on purpose with those who drive the replicas.
+/// A deliberate bug in the code that drives the replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Broken {
-    /// What was asked to be durable is said to be so at once.
+    /// Writes are reported durable before they are persisted.
     EarlyDurable,
-    /// The clock of the first primary stands still while it leads.
+    /// The clock of the first primary stops while it leads.
     StillClock,
     /// A process that restarts takes the number of its last run.
     SameRun,
-    /// A token is called active when it is committed, whoever has acknowledged it.
+    /// A token counts as active on commit, before the primary has acknowledged it.
     EarlyFence,
 }
 
-/// What may still happen beside deliveries and disk writes.
+/// Remaining number of each action. Deliveries and disk writes are unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Budget {
     pub(crate) writes: u8,
@@ -57,18 +56,18 @@ pub(crate) struct Budget {
     pub(crate) lost: u8,
 }
 
-/// To whom what happens when it likes. All others do it at once, so that a walk ends.
+/// Selects the replicas with arbitrary timing. The others act immediately, which bounds the state space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Late {
-    /// Copies whose disks write late.
+    /// Replicas whose disk writes may be delayed.
     pub(crate) disks: &'static [ReplicaId],
-    /// Copies that hear late of a record.
+    /// Replicas whose record updates may be delayed.
     pub(crate) told: &'static [ReplicaId],
-    /// Copies that may crash.
+    /// Replicas that may crash.
     pub(crate) crash: &'static [ReplicaId],
 }
 
-/// One copy with its server.
+/// One replica with its server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Node {
     pub(crate) replica: Option<Replica<Value>>,
@@ -94,7 +93,7 @@ impl Hash for Record {
     }
 }
 
-/// Everything.
+/// The complete state of the model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct State {
     pub(crate) now: Time,
@@ -109,14 +108,14 @@ pub(crate) struct State {
     pub(crate) acked: Vec<(u64, Position)>,
     /// The highest token that an attachment may rely on.
     fenced: Token,
-    /// Writes that were sent with an older one after that.
+    /// Writes sent with a token that was already fenced.
     pub(crate) late: BTreeSet<u64>,
-    /// Who served which epoch.
+    /// The replica and process start that served each epoch.
     served: BTreeMap<Epoch, (ReplicaId, u64)>,
     /// Starts of processes so far.
     starts: BTreeMap<ReplicaId, u64>,
     pub(crate) served_twice: bool,
-    /// Something was asked for that the model does not have.
+    /// A replica emitted an effect that the model does not implement.
     pub(crate) beyond: bool,
 }
 
@@ -133,7 +132,7 @@ fn member(replica: ReplicaId) -> Member {
 }
 
 impl State {
-    /// Copies that have activated their first epoch and come to rest.
+    /// The initial state: the first epoch is active and no messages are in flight.
     pub(crate) fn serving(members: &[ReplicaId], budget: Budget, broken: Option<Broken>) -> Self {
         let record = SegmentRecord {
             segment: segment(),
@@ -177,7 +176,7 @@ impl State {
             state.tell(id);
         }
         while state.settle_once() {}
-        // Leases are asked for as time passes.
+        // A tick makes the primary request leases.
         state.step(members[0], Event::Tick);
         while state.settle_once() {}
         assert!(state.node(members[0]).is_some_and(|r| r.serves() == Some(Epoch(1))));
@@ -235,7 +234,7 @@ impl State {
         self.perform(id, effects);
     }
 
-    /// The process ends: what is not durable is gone, and so is what is on its way to and from it.
+    /// Crashes a replica, dropping its unpersisted writes and in-flight messages.
     pub(crate) fn crash(&mut self, id: ReplicaId) {
         let node = self.node_mut(id);
         node.replica = None;
@@ -268,7 +267,8 @@ impl State {
         self.note_serving(id);
     }
 
-    /// INV-EPOCH: one process run serves an epoch. Runs are counted here, whatever they call themselves.
+    /// INV-EPOCH: one process run serves an epoch. The model counts starts itself rather than trusting run
+    /// ids.
     fn note_serving(&mut self, id: ReplicaId) {
         let Some(epoch) = self.node(id).and_then(Replica::serves) else { return };
         let who = (id, self.starts[&id]);
@@ -328,9 +328,9 @@ impl State {
         }
     }
 
-    // ---------- what may happen ----------
+    // ---------- actions ----------
 
-    /// A group commit: all that waits becomes durable together.
+    /// Persists all queued records as one group commit.
     pub(crate) fn persist(&mut self, id: ReplicaId) {
         let node = self.node_mut(id);
         while let Some(record) = node.queued.pop_front() {
@@ -458,7 +458,7 @@ impl State {
         }
     }
 
-    /// Does what is done at once.
+    /// Performs the record updates and disk writes that `late` does not allow to be delayed.
     pub(crate) fn settle(&mut self, late: &Late) {
         for id in ALL {
             if self.runs(id) && !late.told.contains(&id) && !self.told.contains(&id) {
@@ -470,14 +470,14 @@ impl State {
         }
     }
 
-    /// What is durable of an acknowledged write at a copy.
+    /// Whether the replica has persisted the entry at `at`.
     pub(crate) fn keeps(&self, id: ReplicaId, at: Position) -> bool {
         self.nodes[&id].entries.iter().any(|entry| entry.position == at)
     }
 
-    /// Whether a read that came now would be answered: the production step is asked.
+    /// Whether the replica would answer a read now, tested by stepping a clone of it.
     pub(crate) fn answers_a_read(&self, id: ReplicaId) -> bool {
-        // Who serves no epoch answers none; that much is looked up, as states are many.
+        // Skip the costly clone for a replica that serves no epoch.
         let Some(replica) = self.node(id).filter(|r| r.serves().is_some()) else { return false };
         let still = self.broken == Some(Broken::StillClock) && id == A;
         let now = if still { Time(10_000_000) } else { self.now };

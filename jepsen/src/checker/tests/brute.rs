@@ -1,11 +1,11 @@
-//! All orders of few operations, tried one after the other: what the search must agree with.
+//! Compares the linearizability search with brute force on small histories.
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom as _};
 
 use super::{
     super::{
+        indeterminate::settle,
         search::{Found, search},
-        settle::settle,
         shrink::shrink,
     },
     simulated::{Bug, Simulation},
@@ -13,7 +13,7 @@ use super::{
 use crate::history::{Action, Operation, RegisterValue, UNWRITTEN};
 
 const SEEDS: u64 = 30_000;
-/// Operations that all orders can be tried of.
+/// History length at which trying every order is still feasible.
 const FEW: usize = 9;
 
 /// Wing and Gong's search, without any short cut.
@@ -48,7 +48,7 @@ fn search_finds_an_order(operations: &[Operation]) -> bool {
     }
 }
 
-/// A few operations of a sound simulation, some of which then saw something else.
+/// Generates a short valid history, then alters up to two observed values.
 fn few(random: &mut StdRng) -> Vec<Operation> {
     let processes = random.random_range(1..5);
     let mut operations =

@@ -1,4 +1,4 @@
-//! One small history for each way to be wrong, and for each way to be right that looks wrong.
+//! Small example histories: one per violation, and one per valid case that resembles a violation.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn event(time: u64, process: u64, kind: Kind, op: Op, value: Value) -> Event {
     Event { time, process, kind, op, block, span: 1, value, session: None, error: None }
 }
 
-/// An operation, from and to.
+/// The invocation and completion events of one operation.
 fn does(process: u64, times: (u64, u64), kind: Kind, op: Op, value: Value) -> [Event; 2] {
     let given = if op == Op::Read { Value::None } else { value.clone() };
     [event(times.0, process, Kind::Invoke, op, given), event(times.1, process, kind, op, value)]
@@ -114,7 +114,7 @@ fn two_compares_that_expect_the_same_cannot_both_win() {
 fn a_compare_that_did_not_find_what_was_there_all_the_time_is_wrong() {
     let there = [write(0, (1, 2), 5), differs(1, (3, 4), 5), read(0, (5, 6), 5)];
     assert_eq!(is_linear(there.clone()), Rank::Invalid);
-    // A write of unknown outcome that nobody saw may have been there in between, but not afterwards.
+    // An unobserved write can explain the failed compare, unless the old value is read again afterwards.
     let [first, second, third] = there;
     let unseen = lost_sight_of(2, (1, 2), 9);
     assert_eq!(is_linear([first.clone(), second.clone(), unseen.clone()]), Rank::Valid);
@@ -190,7 +190,7 @@ fn nothing_lands_through_an_attachment_that_was_fenced_off() {
         Verdict::Invalid(found) => found.iter().all(|found| found.claim == Claim::WriteAfterFence),
         Verdict::Valid | Verdict::Unknown(_) => false,
     };
-    // Under way at the take-over: before it, or never.
+    // A write in flight at the takeover takes effect before it or never.
     for late in [write(0, (5, 30), 7), lost_sight_of(0, (5, 30), 7)] {
         assert_eq!(take_over(late.clone(), [7, 7]), Verdict::Valid);
         assert!(seen_late(take_over(late, [0, 7])), "it landed between two reads of the new one");
@@ -350,7 +350,7 @@ fn a_member_without_a_committed_entry_or_with_another_in_its_place_is_found() {
     assert_eq!(run(&[whole, whole]), Verdict::Valid);
     let behind = ((2, 9), (3, 18), 17);
     assert_eq!(run(&[whole, behind]), Verdict::Valid, "it lacks nothing that is committed");
-    // It may have another entry where none is committed.
+    // Logs may differ beyond the commit point.
     assert_eq!(run(&[whole, ((1, 5), (2, 20), 18)]), Verdict::Valid);
     for wrong in [((1, 5), (3, 17), 17), ((2, 5), (3, 20), 18), ((3, 4), (3, 20), 18)] {
         let Verdict::Invalid(found) = run(&[whole, wrong]) else { panic!("{wrong:?}") };

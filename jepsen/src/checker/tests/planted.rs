@@ -37,10 +37,10 @@ fn each_planted_bug_is_caught_where_operations_do_not_overlap() {
             let Verdict::Invalid(found) = linear(&events) else { continue };
             caught += 1;
             let witness = &found[0].witness;
-            // Of 200; compares that build on each other cannot be told apart from what they show.
+            // Chains of dependent compares limit how far the 200 operations can shrink.
             assert!(witness.len() <= 20, "{bug:?}, seed {seed}: {}", found[0]);
         }
-        // A bug that is planted near the end, or overwritten before anybody looks, shows nowhere.
+        // A bug is undetectable if it fires near the end or is overwritten before a read.
         assert!(caught >= SEEDS / 2, "{bug:?}: {caught} of {SEEDS}");
     }
 }

@@ -1,5 +1,4 @@
-//! A register that is linearizable by making, and the histories that clients of it record; with a bug,
-//! one that is not.
+//! Generates histories from a register that is linearizable by construction, optionally with one bug.
 
 use rand::{Rng, rngs::StdRng, seq::IndexedRandom as _};
 
@@ -10,7 +9,7 @@ use crate::history::{
 /// Longest time between two steps of a process.
 const STEP_NS: u64 = 1000;
 
-/// What a broken register does, once.
+/// A bug that fires once per history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bug {
     /// A read gives the value before the last.
@@ -47,7 +46,7 @@ pub(super) struct Simulation {
     pub(super) bug: Option<Bug>,
 }
 
-/// What happened, by time; the register's number is 1.
+/// The generated events in time order, all on register 1.
 pub(super) struct Simulated(pub(super) Vec<Event>);
 
 impl Simulated {
@@ -56,7 +55,7 @@ impl Simulated {
     }
 }
 
-/// An operation before it is known what it does.
+/// The timing and kind of an operation, before its result is computed.
 struct Plan {
     process: u64,
     call: u64,
@@ -72,7 +71,7 @@ impl Simulation {
         let mut plans = self.plan(random);
         plans.sort_by_key(|plan| plan.effect);
         let mut register = Register { history: vec![UNWRITTEN], held: None };
-        // Not the first and not the last: there is something before it and something to see it.
+        // Never start with the bug: it needs an earlier operation to be visible.
         let mut breaks_from = match self.bug {
             Some(_) => random.random_range(1..plans.len().max(2)),
             None => usize::MAX,
@@ -116,7 +115,7 @@ impl Simulation {
 }
 
 struct Register {
-    /// Every value it had, the present one last.
+    /// All values the register has held, oldest first.
     history: Vec<RegisterValue>,
     /// A write that waits for the next one to overtake it.
     held: Option<RegisterValue>,
@@ -128,7 +127,7 @@ impl Register {
         self.history.extend(self.held.take());
     }
 
-    /// Applies a planned operation and records it. True if the bug was let loose.
+    /// Applies and records a planned operation. Returns true if the bug fired.
     fn apply(
         &mut self,
         plan: &Plan,
@@ -214,10 +213,10 @@ impl Register {
     }
 }
 
-/// What an operation came to.
+/// The result of an operation.
 struct Effect {
     value: Value,
     end: Kind,
-    /// The bug showed itself.
+    /// Whether the bug fired.
     loose: bool,
 }

@@ -1,5 +1,5 @@
-//! Entries that a program keeps on a mounted file system, one after the other; it says which are there for good. After
-//! each crash of its machine, and in the end, it is asked which there are.
+//! An application commits entries one at a time on a mounted file system. The entries are audited after each
+//! crash of its machine and at the end.
 
 use std::{
     io::{self, BufRead as _, BufReader, Write as _},
@@ -11,17 +11,17 @@ use std::{
 
 use anyhow::Context as _;
 
-use super::{Scene, machine::Machine};
+use super::{RunContext, machine::Machine};
 use crate::{
     command::{program, run_with_input},
     history::{Op, Value},
-    recorder::{Call, Voice},
+    recorder::{Call, ProcessLog},
 };
 
 /// Pause after a crash, or where there is no gateway.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What keeps the entries.
+/// The application that stores the entries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Ledger {
     /// A database: transactions, with a sum that never changes.
@@ -38,49 +38,49 @@ impl Ledger {
         }
     }
 
-    /// Runs until told to stop.
-    pub(super) fn run(self, scene: &Scene<'_>) -> anyhow::Result<()> {
+    /// Runs until the run ends.
+    pub(super) fn run(self, context: &RunContext<'_>) -> anyhow::Result<()> {
         let mut is_made = false;
-        while !scene.is_over() {
-            // Whatever goes wrong is a crash: its disk is gone, and comes back with the gateway.
-            if self.live(scene, &mut is_made).is_err() {
+        while !context.is_over() {
+            // Treat any error as a machine crash. The disk returns with the gateway.
+            if self.live(context, &mut is_made).is_err() {
                 thread::sleep(PAUSE);
             }
         }
-        anyhow::ensure!(is_made, "there was never a file system");
+        anyhow::ensure!(is_made, "the file system was never created");
         Ok(())
     }
 
-    /// A machine from its start to its crash.
-    fn live(self, scene: &Scene<'_>, is_made: &mut bool) -> anyhow::Result<()> {
-        let mut machine = start(scene)?;
+    /// Boots a machine, audits it, and adds entries until it crashes or the run ends.
+    fn live(self, context: &RunContext<'_>, is_made: &mut bool) -> anyhow::Result<()> {
+        let mut machine = start(context)?;
         if !*is_made {
             machine.make_file_system()?;
             *is_made = true;
         }
         let point = machine.mount()?.to_path_buf();
-        let mut voice = Voice::new(scene.recorder, None);
-        audit(&mut voice, || self.found(&point))?;
-        let mut keeper = Keeper::start(self, &point)?;
-        while !scene.is_over() && !machine.has_crashed() {
-            let value = voice.fresh();
+        let mut log = ProcessLog::new(context.recorder, None);
+        audit(&mut log, || self.found(&point))?;
+        let mut keeper = Application::start(self, &point)?;
+        while !context.is_over() && !machine.has_crashed() {
+            let value = log.fresh();
             let call = Call { op: Op::Add, block: None, span: 1, value: Value::One(value) };
-            voice.invoke(&call);
+            log.invoke(&call);
             if let Err(error) = keeper.add(value) {
-                voice.info(&call, error.to_string());
+                log.info(&call, error.to_string());
                 break;
             }
-            voice.ok(&call, None);
+            log.ok(&call, None);
         }
-        // Before the program, which must not see its disk go and clean up.
+        // Crash before dropping the application, so that no clean-up reaches the disk.
         machine.crash();
         Ok(())
     }
 
-    /// Asks once more, on a machine that has read nothing yet, and has the file system checked.
-    pub(crate) fn read_all(self, scene: &Scene<'_>) -> anyhow::Result<()> {
-        let machine = start(scene)?;
-        audit(&mut Voice::new(scene.recorder, None), || {
+    /// Runs the final audit on a machine with a cold cache, then checks the file system.
+    pub(crate) fn read_all(self, context: &RunContext<'_>) -> anyhow::Result<()> {
+        let machine = start(context)?;
+        audit(&mut ProcessLog::new(context.recorder, None), || {
             let found = self.found(machine.mount()?)?;
             machine.check()?;
             Ok(found)
@@ -89,7 +89,7 @@ impl Ledger {
 
     /// The entries that are there, or what is wrong with them.
     fn found(self, point: &Path) -> anyhow::Result<Value> {
-        let point = point.to_str().context("a folder in UTF-8")?;
+        let point = point.to_str().context("the mount point is not valid UTF-8")?;
         let said = run_with_input(&["python3", "-c", self.script(), "audit", point], "")?;
         let (verdict, entries) = said.split_once('\n').unwrap_or((&said, ""));
         if verdict != "ok" {
@@ -102,37 +102,37 @@ impl Ledger {
 
 /// Records what `look` finds.
 fn audit(
-    voice: &mut Voice<'_>,
+    log: &mut ProcessLog<'_>,
     look: impl FnOnce() -> anyhow::Result<Value>,
 ) -> anyhow::Result<()> {
     let call = Call { op: Op::Audit, block: None, span: 1, value: Value::None };
-    voice.invoke(&call);
+    log.invoke(&call);
     match look() {
         Ok(found) => {
-            voice.ok(&call, Some(found));
+            log.ok(&call, Some(found));
             Ok(())
         }
         Err(error) => {
-            voice.fail(&call, format!("{error:#}"));
+            log.fail(&call, format!("{error:#}"));
             Err(error)
         }
     }
 }
 
-fn start<'a>(scene: &Scene<'a>) -> anyhow::Result<Machine<'a>> {
-    Machine::start(scene, scene.gateways.first().context("this workload needs a gateway")?)
+fn start<'a>(context: &RunContext<'a>) -> anyhow::Result<Machine<'a>> {
+    Machine::start(context, context.gateways.first().context("this workload needs a gateway")?)
 }
 
-/// The program, until it is dropped.
-struct Keeper {
+/// The application process, killed on drop.
+struct Application {
     process: Child,
     to: ChildStdin,
     from: BufReader<ChildStdout>,
 }
 
-impl Keeper {
+impl Application {
     fn start(ledger: Ledger, point: &Path) -> anyhow::Result<Self> {
-        let point = point.to_str().context("a folder in UTF-8")?;
+        let point = point.to_str().context("the mount point is not valid UTF-8")?;
         let mut process = program(&["python3", "-c", ledger.script(), "keep", point])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -143,7 +143,7 @@ impl Keeper {
         Ok(Self { process, to, from })
     }
 
-    /// Returns when the entry is there for good.
+    /// Adds an entry and waits until it is committed.
     fn add(&mut self, entry: i64) -> io::Result<()> {
         writeln!(self.to, "{entry}")?;
         let mut said = String::new();
@@ -156,10 +156,10 @@ impl Keeper {
     }
 }
 
-impl Drop for Keeper {
+impl Drop for Application {
     fn drop(&mut self) {
         if let Err(error) = self.process.kill().and_then(|()| self.process.wait()) {
-            eprintln!("cannot end a program: {error}");
+            eprintln!("cannot kill a program: {error}");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! What is noted of servers when all is healed, as text that can be read back.
+//! Observations of servers, stored in the history as parseable text.
 
 use std::fmt;
 
 use super::{Event, Op, Value};
 
-/// What was noted with `op`, as `read` understands its text.
+/// Parses the text of every `op` event with `read`.
 pub fn noted<T>(
     events: &[Event],
     op: Op,
@@ -16,13 +16,13 @@ pub fn noted<T>(
     })
 }
 
-/// The numbers in a text, if there are so many.
+/// Extracts exactly `N` decimal numbers from `text`.
 fn numbers<const N: usize>(text: &str) -> Option<[u64; N]> {
     let parts = text.split(|c: char| !c.is_ascii_digit()).filter(|part| !part.is_empty());
     parts.map(|part| part.parse().ok()).collect::<Option<Vec<_>>>()?.try_into().ok()
 }
 
-/// What a meta node has made of the log up to an index; the value of an [`Op::State`].
+/// A meta node's state hash at a log index; the value of an [`Op::State`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateOf {
     /// The node.
@@ -34,7 +34,7 @@ pub struct StateOf {
 }
 
 impl StateOf {
-    /// From what [`Display`](fmt::Display) writes; none if it is something else.
+    /// Parses the [`Display`](fmt::Display) form. Returns `None` for any other text.
     pub fn read(text: &str) -> Option<Self> {
         let (node, rest) = text.split_once(" at ")?;
         let (index, hash) = rest.split_once(": ")?;
@@ -48,24 +48,24 @@ impl fmt::Display for StateOf {
     }
 }
 
-/// What is wrong with the data folder of a server that does not run; the value of an [`Op::Store`].
+/// The result of verifying a stopped server's data directory; the value of an [`Op::Store`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreOf {
     /// The server.
     pub server: String,
-    /// Whether a fault had put something wrong there: then there may be findings.
+    /// Whether a fault corrupted the directory, in which case findings are allowed.
     pub damaged: bool,
-    /// Their number.
+    /// Number of findings.
     pub findings: u64,
-    /// The first of them.
+    /// Text of the first few findings.
     pub first: String,
 }
 
-/// Between the server and its findings, where a fault had damaged its disk.
+/// Suffix on the server name if a fault corrupted its disk.
 const DAMAGED: &str = " (damaged by a fault)";
 
 impl StoreOf {
-    /// From what [`Display`](fmt::Display) writes; none if it is something else.
+    /// Parses the [`Display`](fmt::Display) form. Returns `None` for any other text.
     pub fn read(text: &str) -> Option<Self> {
         let (server, rest) = text.split_once(": ")?;
         let (findings, first) = rest.split_once(" findings")?;
@@ -87,7 +87,7 @@ impl fmt::Display for StoreOf {
     }
 }
 
-/// How far the log of a member goes on the disk of a server that does not run; the value of an [`Op::Log`].
+/// A member's on-disk log positions after shutdown; the value of an [`Op::Log`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOf {
     /// The segment.
@@ -96,14 +96,14 @@ pub struct LogOf {
     pub server: u64,
     /// Epoch and sequence of the entry up to which everything is in the slots.
     pub base: (u64, u64),
-    /// Those of the last entry.
+    /// Epoch and sequence of the last entry.
     pub last: (u64, u64),
     /// Highest sequence that this disk says is committed.
     pub committed: u64,
 }
 
 impl LogOf {
-    /// From what [`Display`](fmt::Display) writes; none if it is something else.
+    /// Parses the [`Display`](fmt::Display) form. Returns `None` for any other text.
     pub fn read(text: &str) -> Option<Self> {
         let (segment, rest) = text.split_once(' ')?;
         let [server, base_epoch, base, last_epoch, last, committed] = numbers(rest)?;
@@ -120,7 +120,7 @@ impl fmt::Display for LogOf {
     }
 }
 
-/// What the member that leads a segment holds; the value of an [`Op::Content`].
+/// A hash of a segment as read from its primary; the value of an [`Op::Content`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContentOf {
     /// The segment.
@@ -132,7 +132,7 @@ pub struct ContentOf {
 }
 
 impl ContentOf {
-    /// From what [`Display`](fmt::Display) writes; none if it is something else.
+    /// Parses the [`Display`](fmt::Display) form. Returns `None` for any other text.
     pub fn read(text: &str) -> Option<Self> {
         let (segment, rest) = text.split_once(' ')?;
         let [server, sum] = numbers(rest)?;
@@ -146,7 +146,7 @@ impl fmt::Display for ContentOf {
     }
 }
 
-/// Who has served an epoch of a segment, as those who asked found out; the value of an [`Op::Reign`].
+/// A primary that probes observed serving an epoch; the value of an [`Op::Reign`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReignOf {
     /// The segment.
@@ -157,12 +157,12 @@ pub struct ReignOf {
     pub by: (u64, u64),
     /// When the first answer had come, nanoseconds since the run began.
     pub answered: u64,
-    /// When the last question was asked that was answered.
+    /// Send time of the last probe that was answered.
     pub asked: u64,
 }
 
 impl ReignOf {
-    /// From what [`Display`](fmt::Display) writes; none if it is something else.
+    /// Parses the [`Display`](fmt::Display) form. Returns `None` for any other text.
     pub fn read(text: &str) -> Option<Self> {
         let (segment, rest) = text.split_once(' ')?;
         let [epoch, server, run, answered, asked] = numbers(rest)?;
@@ -181,14 +181,14 @@ impl fmt::Display for ReignOf {
 /// The most memory that a process has had, over all its runs; the value of an [`Op::Memory`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemoryOf {
-    /// Its seat.
+    /// Name of the process.
     pub server: String,
     /// Resident, KiB.
     pub kib: u64,
 }
 
 impl MemoryOf {
-    /// From what [`Display`](fmt::Display) writes; none if it is something else.
+    /// Parses the [`Display`](fmt::Display) form. Returns `None` for any other text.
     pub fn read(text: &str) -> Option<Self> {
         let (server, kib) = text.strip_suffix(" KiB")?.split_once(": ")?;
         Some(Self { server: server.to_owned(), kib: kib.parse().ok()? })

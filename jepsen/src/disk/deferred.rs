@@ -1,28 +1,28 @@
-//! Answers that are given later: after a time, or when they are let go.
+//! FUSE replies that are delayed, or held until released.
 
 use std::{
     sync::{Arc, Condvar, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
-/// Gives an answer: that of the operation, or that the disk is gone.
+/// Callback that sends the operation's result, or an error if the disk is gone.
 pub(super) type Answer = Box<dyn FnOnce(Outcome) + Send>;
 
-/// How a held operation ends for who waits for it.
+/// How a deferred operation completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Done,
     Gone,
 }
 
-/// When an answer is given.
+/// When to send a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum When {
     Now,
     After(Duration),
-    /// When it is let go.
+    /// Hold the reply until it is released.
     Held,
-    /// Now, that the disk is gone.
+    /// Fail immediately, because the disk is gone.
     Never,
 }
 
@@ -33,7 +33,7 @@ struct Queue {
     is_over: bool,
 }
 
-/// Answers on their way. A lock because operations come from the kernel and are let go by whoever does harm.
+/// Queue of deferred replies, shared by the FUSE thread and the fault injector.
 #[derive(Default)]
 pub(super) struct Held {
     queue: Mutex<Queue>,
@@ -41,7 +41,7 @@ pub(super) struct Held {
 }
 
 impl Held {
-    /// With the thread that gives the answers that are due; it ends with [`Held::close`].
+    /// Creates the queue and its timer thread, which runs until [`Held::close`].
     pub(super) fn start() -> std::io::Result<Arc<Self>> {
         let held = Arc::<Self>::default();
         let own = held.clone();
@@ -63,12 +63,12 @@ impl Held {
         self.changed.notify_one();
     }
 
-    /// Answers that are held, now.
+    /// Number of replies currently held.
     pub(super) fn count(&self) -> usize {
         self.queue().held.len()
     }
 
-    /// Gives every answer that is held, or not due.
+    /// Sends all held and delayed replies now.
     pub(super) fn let_go(&self, outcome: Outcome) {
         let (due, held) = {
             let mut queue = self.queue();

@@ -1,23 +1,22 @@
-//! What can be said of operations of unknown outcome, because every write sets another value.
+//! Resolves operations of unknown outcome, using the fact that every write has a unique value.
 //!
-//! A value that some operation saw was set, and before that operation ended: the write that sets it is
-//! as good as acknowledged then. A value that nobody saw matters to nobody, except that it may be why
-//! a compare found something else than it expected. All such values are alike, so how many writes of
-//! them have started is all that counts. What remains is a history in which every operation ends, and
-//! its search does not grow with the number of unknown outcomes.
+//! If an operation observed a value, its write took effect before that operation ended and counts as
+//! acknowledged then. An unobserved value can only explain a failed compare. Such values are interchangeable,
+//! so only their count matters. Every remaining operation has an end time, and the search does not grow with
+//! the number of unknown outcomes.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
 
 use crate::history::{Action, Malformed, Operation, RegisterValue, UNWRITTEN};
 
-/// Operations on one register, each certain, and those that may have happened unseen.
+/// One register's operations, split into certain and unobserved ones.
 pub(super) struct Settled {
-    /// They took effect between their `call` and their `end`.
+    /// Operations that took effect between their `call` and `end`.
     pub(super) certain: Vec<Operation>,
-    /// Starts of writes of values that nobody saw; they may take effect at any later time, or never.
+    /// Start times of unobserved writes, which may take effect later or never.
     pub(super) unseen_writes: Vec<u64>,
-    /// The same for compares, with the value each expects.
+    /// Start times and expected values of unobserved compares.
     pub(super) unseen_compares: Vec<(u64, RegisterValue)>,
 }
 
@@ -30,7 +29,7 @@ pub(super) fn settle(operations: &[Operation]) -> Result<Settled, Malformed> {
         let (saw, end) = (settled[observer].saw(), settled[observer].end);
         let Some(&writer) = saw.and_then(|value| writers.get(&value)) else { continue };
         let write = &mut settled[writer];
-        // One seen before it started is a violation, which the search finds when the reader ends.
+        // A write observed before it started is a violation, which the search finds when the reader ends.
         let end = end.max(write.call);
         if !write.done || end < write.end {
             write.done = true;

@@ -1,4 +1,4 @@
-//! Carries faults out on a cluster, and takes them back.
+//! Injects faults into a cluster and reverts them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,14 +12,14 @@ use tidewater_cli::cluster::{Cluster, ClusterError, Seat};
 use tidewater_client::MetaError;
 
 use super::{
-    bite::END,
     clocks::{Clocks, is_wrong},
     disks::Disks,
-    harm::{Harm, On},
+    fault_kind::{Harm, On},
+    impact::END,
     lane::{Lane, State},
     partition::partition,
     plan::Fault,
-    processes::stands_still,
+    processes::is_suspended,
 };
 use crate::{
     clients::Clients,
@@ -30,61 +30,61 @@ use crate::{
     workload::Gateway,
 };
 
-/// Between two looks at whether the run was broken off.
-const LOOK: Duration = Duration::from_millis(20);
-/// What is wrong with a disk lasts so much longer where it has hit nothing: an idle disk is asked for little.
-const PATIENCE: Duration = Duration::from_secs(6);
-/// Between two looks at whether it has.
-const LOOK_AT_DISK: Duration = Duration::from_millis(100);
-/// What a woken process gets before it is killed.
+/// Interval between checks for the end of the run.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum extension of a disk fault that has hit nothing yet, as idle disks see little I/O.
+const HIT_TIMEOUT: Duration = Duration::from_secs(6);
+/// Interval between checks on a pending or active disk fault.
+const DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time that a resumed gateway runs before it is restarted.
 const WOKEN: Duration = Duration::from_millis(500);
-/// A cluster has a meta leader within this time, or the fault that wants one is left out.
+/// Time to wait for a meta leader before skipping a fault that needs one.
 pub(super) const LEADER_LIMIT: Duration = Duration::from_secs(10);
-/// Sectors that rot at once. Those of slots are met when their block is read, and many hold what no chunk has any more.
+/// Number of sectors to corrupt. Slots need more, because many are unused or never read.
 const fn rotten(class: Class) -> usize {
     if matches!(class, Class::Slots) { 128 } else { 4 }
 }
 
-/// Why a fault could not be carried out or taken back.
+/// Failure to inject or revert a fault.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum HarmError {
+pub(crate) enum InjectError {
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     #[error(transparent)]
     Net(#[from] NetError),
-    #[error("a disk")]
+    #[error("disk fault injection failed")]
     Disk(#[from] io::Error),
     #[error(transparent)]
     Meta(#[from] MetaError),
 }
 
-/// A fault under way.
-struct UnderWay {
+/// An active fault.
+struct Active {
     fault: Fault,
     seats: Vec<Seat>,
     text: String,
-    /// Term of the meta leader before.
+    /// The meta leader's term before the fault.
     term: Option<u64>,
-    /// What is wrong with which disk.
+    /// The disk rules that the fault installed.
     rules: Vec<(Seat, RuleId)>,
-    /// A client that stands still.
+    /// Process id of the paused client.
     client: Option<u32>,
-    /// What it has hit so far, or what had been hit before it, where that is counted on.
+    /// The hit count or, for a cumulative counter, its value before the fault.
     hits: u64,
-    /// By when it ends whatever it has hit.
+    /// Deadline at which the fault ends even without a hit.
     until: Instant,
 }
 
-/// What processes stand on that can go wrong, as far as the nemesis needs it.
+/// The fault-injection layers that this run has set up.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Grounds<'a> {
+pub(crate) struct FaultLayers<'a> {
     pub(crate) net: Option<&'a Net>,
     pub(crate) proxies: Option<&'a Proxies>,
     pub(crate) disks: Option<&'a Disks>,
     pub(crate) clocks: Option<&'a Clocks>,
 }
 
-/// Who uses the cluster, and can be harmed as well.
+/// The gateways and clients, which faults can also target.
 #[derive(Clone, Copy)]
 pub(crate) struct Users<'a> {
     pub(crate) gateways: &'a [Gateway<'a>],
@@ -93,49 +93,49 @@ pub(crate) struct Users<'a> {
     pub(crate) contested: bool,
 }
 
-/// Does harm to one cluster.
-pub(crate) struct Hand<'c, 'a> {
+/// Injects faults into one cluster.
+pub(crate) struct Injector<'c, 'a> {
     pub(super) cluster: &'c mut Cluster,
-    grounds: Grounds<'a>,
+    layers: FaultLayers<'a>,
     pub(super) users: Users<'a>,
     pub(super) recorder: &'a Recorder,
-    /// Whom a fault is upon.
+    /// Processes targeted by an active fault.
     pub(super) harmed: BTreeSet<Seat>,
-    /// That is everything.
+    /// Whether an active fault has taken down every process.
     is_total: bool,
-    /// Starts of each process since it was last seen up, or a fault came upon it.
+    /// Start attempts per process since it was last seen up or targeted by a fault.
     pub(super) starts: BTreeMap<Seat, u32>,
-    /// Which process is next, where each has its turn.
+    /// Index of the next process in a rolling restart.
     pub(super) turn: Option<usize>,
-    /// Servers whose disk holds something wrong that a fault put there.
+    /// Servers whose disks a fault has corrupted.
     pub(crate) damaged: BTreeSet<Seat>,
 }
 
-impl<'c, 'a> Hand<'c, 'a> {
+impl<'c, 'a> Injector<'c, 'a> {
     pub(crate) fn new(
         cluster: &'c mut Cluster,
-        grounds: Grounds<'a>,
+        layers: FaultLayers<'a>,
         users: Users<'a>,
         recorder: &'a Recorder,
     ) -> Self {
         let (harmed, starts, damaged) = Default::default();
         let (is_total, turn) = (false, None);
-        Self { cluster, grounds, users, recorder, harmed, is_total, starts, turn, damaged }
+        Self { cluster, layers, users, recorder, harmed, is_total, starts, turn, damaged }
     }
 
-    /// From now on no disk keeps its word: what it says is synced is not.
+    /// Makes the chunkservers' disks acknowledge syncs without performing them.
     pub(crate) fn lie(&mut self) {
-        self.grounds.disks.into_iter().for_each(Disks::lie);
+        self.layers.disks.into_iter().for_each(Disks::lie);
         self.damaged.extend(self.cluster.seats());
     }
 
-    /// Carries out a schedule, the faults of each lane one after the other, until `is_over`; but for the first fault,
-    /// which comes however late it is.
+    /// Executes a schedule until `is_over`, running each lane's faults in sequence. The first fault is always
+    /// injected, however late.
     pub(crate) fn run(
         &mut self,
         schedule: Vec<Vec<Fault>>,
         is_over: impl Fn() -> bool,
-    ) -> Result<(), HarmError> {
+    ) -> Result<(), InjectError> {
         let begun = Instant::now();
         let mut lanes: Vec<_> =
             schedule.into_iter().map(|faults| Lane::new(faults, begun)).collect();
@@ -146,35 +146,35 @@ impl<'c, 'a> Hand<'c, 'a> {
                 break;
             }
             match std::mem::replace(&mut lane.state, State::Over) {
-                // What hits everything comes alone: servers that are cut off could not be waited for.
+                // A cluster-wide fault runs alone, because its restart cannot wait for partitioned servers.
                 State::Quiet(fault) if !self.harmed.is_empty() && fault.is_total() => {
-                    lane.put_off(fault, LOOK);
+                    lane.postpone(fault, POLL_INTERVAL);
                 }
-                State::Quiet(fault) if self.is_total => lane.put_off(fault, LOOK),
+                State::Quiet(fault) if self.is_total => lane.postpone(fault, POLL_INTERVAL),
                 State::Quiet(fault) if fault.harm.may_cost_a_disk() && self.whole().is_err() => {
-                    lane.put_off(fault, LOOK_AT_DISK);
+                    lane.postpone(fault, DISK_POLL_INTERVAL);
                 }
                 State::Quiet(fault) => {
-                    self.tend()?;
+                    self.restart_exited()?;
                     match self.begin(fault)? {
-                        Some(under_way) => {
+                        Some(active) => {
                             is_first = false;
-                            lane.suffer(under_way, Instant::now() + fault.lasts);
+                            lane.activate(active, Instant::now() + fault.lasts);
                         }
                         None => lane.rest(Instant::now()),
                     }
                 }
-                State::UnderWay(under_way) if self.waits_for_a_hit(&under_way) => {
-                    lane.suffer(under_way, Instant::now() + LOOK_AT_DISK);
+                State::Active(active) if self.waits_for_a_hit(&active) => {
+                    lane.activate(active, Instant::now() + DISK_POLL_INTERVAL);
                 }
-                State::UnderWay(under_way) => {
-                    let costs_a_copy = under_way.fault.harm.costs_a_copy();
-                    self.end(under_way, is_single)?;
+                State::Active(active) => {
+                    let costs_a_replica = active.fault.harm.costs_a_replica();
+                    self.end(active, is_single)?;
                     let now = Instant::now();
-                    if costs_a_copy { lane.recover(now) } else { lane.rest(now) }
+                    if costs_a_replica { lane.recover(now) } else { lane.rest(now) }
                 }
                 State::Recovering => {
-                    self.tend()?;
+                    self.restart_exited()?;
                     let is_whole = self.whole().is_ok();
                     if is_whole {
                         self.forget_replaced();
@@ -186,28 +186,28 @@ impl<'c, 'a> Hand<'c, 'a> {
             }
         }
         lanes.into_iter().try_for_each(|lane| match lane.state {
-            State::UnderWay(under_way) => self.end(under_way, false),
+            State::Active(active) => self.end(active, false),
             State::Quiet(_) | State::Recovering | State::Over => Ok(()),
         })
     }
 
-    /// Takes everything back, whatever state it is in, and waits until every process takes part.
-    pub(crate) fn heal(&mut self) -> Result<(), HarmError> {
+    /// Reverts all faults and waits until every process is up.
+    pub(crate) fn heal(&mut self) -> Result<(), InjectError> {
         self.harmed.clear();
-        if let Some(net) = self.grounds.net {
+        if let Some(net) = self.layers.net {
             net.heal()?;
         }
-        self.grounds.proxies.into_iter().for_each(Proxies::heal);
+        self.layers.proxies.into_iter().for_each(Proxies::heal);
         let seats: Vec<_> = self.cluster.seats().collect();
         self.disks_of(&seats).for_each(|(_, disk)| disk.heal());
-        self.grounds.clocks.map_or(Ok(()), Clocks::heal)?;
+        self.layers.clocks.map_or(Ok(()), Clocks::heal)?;
         seats.into_iter().try_for_each(|seat| self.resume(seat))?;
         self.users.clients.resume()?;
         self.start_all()?;
-        self.take_back()
+        self.uncordon_all()
     }
 
-    fn begin(&mut self, fault: Fault) -> Result<Option<UnderWay>, HarmError> {
+    fn begin(&mut self, fault: Fault) -> Result<Option<Active>, InjectError> {
         let term = self.term();
         let Some(seats) = self.victims(fault) else { return Ok(None) };
         let names: Vec<_> = seats.iter().map(ToString::to_string).collect();
@@ -223,21 +223,21 @@ impl<'c, 'a> Hand<'c, 'a> {
         let role = if fault.on == On::Leader { " (meta leader)" } else { "" };
         self.recorder.nemesis(Op::Fault, format!("{text}{role}; {in_flight} in flight"));
         self.harmed.extend(&seats);
-        // Those that earlier faults made necessary say nothing of the disk.
+        // Restarts caused by earlier faults do not indicate a broken disk.
         self.starts.retain(|seat, _| !seats.contains(seat));
         let (rules, client, hits) = Default::default();
-        let until = Instant::now() + fault.lasts + PATIENCE;
-        let mut under_way = UnderWay { fault, seats, text, term, rules, client, hits, until };
-        self.harm(&mut under_way)?;
-        Ok(Some(under_way))
+        let until = Instant::now() + fault.lasts + HIT_TIMEOUT;
+        let mut active = Active { fault, seats, text, term, rules, client, hits, until };
+        self.harm(&mut active)?;
+        Ok(Some(active))
     }
 
-    fn harm(&mut self, under_way: &mut UnderWay) -> Result<(), HarmError> {
-        let UnderWay { fault, seats, rules, client, hits, .. } = under_way;
+    fn harm(&mut self, active: &mut Active) -> Result<(), InjectError> {
+        let Active { fault, seats, rules, client, hits, .. } = active;
         if fault.harm.leaves_damage() {
             self.damaged.extend(seats.iter());
         }
-        match (fault.harm, self.grounds.net) {
+        match (fault.harm, self.layers.net) {
             (Harm::Kill, _) if fault.on == On::Client => {
                 *hits = self.users.clients.kill(fault.pick)?;
             }
@@ -260,7 +260,7 @@ impl<'c, 'a> Hand<'c, 'a> {
                 }
             }
             (Harm::Rot(class), _) => {
-                // What is in memory is not read again: only a start is sure to meet it.
+                // Restart the process, because it would not reread cached data.
                 self.kill(seats)?;
                 *hits = self.rotten_reads(seats);
                 for (_, disk) in self.disks_of(seats) {
@@ -295,16 +295,16 @@ impl<'c, 'a> Hand<'c, 'a> {
         Ok(())
     }
 
-    fn end(&mut self, under_way: UnderWay, wait: bool) -> Result<(), HarmError> {
-        let UnderWay { fault, seats, text, term, rules, client, mut hits, .. } = under_way;
+    fn end(&mut self, active: Active, wait: bool) -> Result<(), InjectError> {
+        let Active { fault, seats, text, term, rules, client, mut hits, .. } = active;
         self.harmed.retain(|seat| !seats.contains(seat));
-        // A client may have been paused beside it.
+        // A client fault may end while a cluster-wide fault is still active.
         self.is_total &= !fault.is_total();
-        match (fault.harm, self.grounds.net) {
-            // Whoever works through it starts another.
+        match (fault.harm, self.layers.net) {
+            // The workload thread restarts its own client.
             (Harm::Kill, _) if fault.on == On::Client => {}
             (Harm::Pause, _) if fault.on == On::Client => {
-                hits = client.map_or(0, |pid| u64::from(stands_still(pid)));
+                hits = client.map_or(0, |pid| u64::from(is_suspended(pid)));
                 self.users.clients.resume()?;
             }
             (Harm::Kill | Harm::PowerCut(_), _) => {
@@ -318,13 +318,13 @@ impl<'c, 'a> Hand<'c, 'a> {
                 seats.iter().try_for_each(|seat| self.resume(*seat))?;
                 self.tell_paused(&seats, false);
                 if fault.on == On::Gateway && self.users.contested {
-                    // Time for what it had under way to try to land.
+                    // Give the gateway's stale writes time to reach the servers.
                     thread::sleep(WOKEN);
                     seats.iter().try_for_each(|seat| self.launch(*seat))?;
                 }
             }
             (Harm::Disk(harm), _) => {
-                let lift = |(seat, rule)| self.grounds.disks?.of(seat).map(|disk| disk.lift(rule));
+                let lift = |(seat, rule)| self.layers.disks?.of(seat).map(|disk| disk.lift(rule));
                 hits = rules.into_iter().filter_map(lift).sum();
                 if harm.breaks() {
                     seats.iter().try_for_each(|seat| self.launch(*seat))?;
@@ -332,17 +332,17 @@ impl<'c, 'a> Hand<'c, 'a> {
             }
             (Harm::Rot(_), _) => hits = self.rotten_reads(&seats) - hits,
             (Harm::Jump(_) | Harm::Skew(_), _) => {
-                // Only now: a clock at another rate needs time to be wrong.
+                // Probe at the end, because a skewed clock needs time to diverge.
                 hits = match fault.on {
                     On::Client => self.users.clients.wrong_times() - hits,
                     _ => seats.iter().filter(|seat| self.has_wrong_clock(**seat)).count() as u64,
                 };
-                self.grounds.clocks.map_or(Ok(()), Clocks::heal)?;
+                self.layers.clocks.map_or(Ok(()), Clocks::heal)?;
             }
             (Harm::Drain, _) => {
                 self.exchange_empty(&seats)?;
-                // Without a leader now, it is done in the end.
-                drop(self.take_back());
+                // This fails without a leader; the final heal then repeats it.
+                drop(self.uncordon_all());
             }
             (Harm::NewDisk | Harm::Restart, _) => {}
             (_, Some(net)) => {
@@ -368,22 +368,19 @@ impl<'c, 'a> Hand<'c, 'a> {
         &self,
         seats: &'b [Seat],
     ) -> impl Iterator<Item = (Seat, &'a crate::disk::FaultyDisk)> + use<'a, 'b> {
-        let disks = self.grounds.disks;
+        let disks = self.layers.disks;
         seats.iter().filter_map(move |seat| Some((*seat, disks?.of(*seat)?)))
     }
 
-    /// Reads that met what had rotted, so far.
+    /// Number of reads so far that covered a corrupt sector.
     fn rotten_reads(&self, seats: &[Seat]) -> u64 {
         self.disks_of(seats).map(|(_, disk)| disk.rotten_reads()).sum()
     }
 
     /// Whether a fault of a disk has hit nothing yet, and may still.
-    fn waits_for_a_hit(
-        &self,
-        UnderWay { fault, seats, rules, hits, until, .. }: &UnderWay,
-    ) -> bool {
+    fn waits_for_a_hit(&self, Active { fault, seats, rules, hits, until, .. }: &Active) -> bool {
         let count =
-            |(seat, rule): &(Seat, RuleId)| self.grounds.disks?.of(*seat).map(|d| d.hits(*rule));
+            |(seat, rule): &(Seat, RuleId)| self.layers.disks?.of(*seat).map(|d| d.hits(*rule));
         let has_hit = match fault.harm {
             Harm::Disk(_) => rules.iter().filter_map(count).sum::<u64>() > 0,
             Harm::Rot(_) => self.rotten_reads(seats) > *hits,
@@ -398,8 +395,8 @@ impl<'c, 'a> Hand<'c, 'a> {
         }
     }
 
-    fn set_clocks(&self, seats: &[Seat], fault: &Fault) -> Result<(), HarmError> {
-        let (Some(clocks), Some(clock)) = (self.grounds.clocks, fault.harm.clock()) else {
+    fn set_clocks(&self, seats: &[Seat], fault: &Fault) -> Result<(), InjectError> {
+        let (Some(clocks), Some(clock)) = (self.layers.clocks, fault.harm.clock()) else {
             return Ok(());
         };
         Ok(places(seats, fault).try_for_each(|place| clocks.set(place, clock))?)
@@ -411,10 +408,10 @@ impl<'c, 'a> Hand<'c, 'a> {
     }
 
     fn proxies(&self) -> &'a Proxies {
-        self.grounds.proxies.expect("made where a nemesis cuts and has no network of its own")
+        self.layers.proxies.expect("made where a nemesis cuts and has no network of its own")
     }
 
-    /// Packets so far that a fault of this kind has touched.
+    /// Number of packets affected so far by faults of this kind.
     fn happened(&self, net: &Net, harm: Harm) -> Result<u64, NetError> {
         if harm.wire().is_some() {
             return Ok(net.happened().all());
@@ -458,13 +455,13 @@ impl<'c, 'a> Hand<'c, 'a> {
     }
 }
 
-/// Where those are that a fault is upon.
+/// The hosts that a fault targets.
 fn places(seats: &[Seat], fault: &Fault) -> impl Iterator<Item = Place> {
     let clients = (fault.on == On::Client).then_some(Place::Clients);
     seats.iter().copied().map(Place::from).chain(clients)
 }
 
-/// Does to the connections of a process what a proxy can.
+/// Applies a network fault through a process's TCP proxy.
 fn hinder(proxies: &Proxies, seat: Seat, harm: Harm) {
     let free = Passage::default();
     match harm {
@@ -481,13 +478,13 @@ fn hinder(proxies: &Proxies, seat: Seat, harm: Harm) {
     }
 }
 
-/// Waits; false if the run was over before.
+/// Sleeps until `until`. Returns false if the run ends first.
 fn wait(until: Instant, is_over: &impl Fn() -> bool) -> bool {
     while Instant::now() < until {
         if is_over() {
             return false;
         }
-        thread::sleep(LOOK);
+        thread::sleep(POLL_INTERVAL);
     }
     !is_over()
 }

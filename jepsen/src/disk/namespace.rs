@@ -1,8 +1,8 @@
-//! Changes of names that a power cut may take back: an ordered log, as a journaling file system keeps it.
+//! An ordered undo log of directory changes, modelled on a journaling file system.
 //!
-//! A sync of a folder, or of a file, makes durable every change up to the last one of that folder or file. A power
-//! cut keeps the durable ones and a prefix of the others. What is removed or replaced lies in a trash folder until
-//! that is durable.
+//! Syncing a file or directory persists every change up to the last one that involves it. A power cut keeps
+//! the durable changes and a prefix of the rest. Removed and replaced files stay in a trash directory until
+//! their removal is durable.
 
 use std::{
     io,
@@ -15,24 +15,24 @@ use rustix::fs::{AtFlags, Mode};
 
 use super::Keep;
 
-/// How a change is taken back. Paths are as they are after the change, from the root.
+/// How to undo a change. Paths are relative to the root, as of after the change.
 #[derive(Debug)]
 enum Undo {
-    /// A name was given to a file.
+    /// Undoes a create or link.
     RemoveName(PathBuf),
-    /// A name was taken away; the file lies in the trash.
+    /// Undoes an unlink by restoring the file from the trash.
     Restore { trash: String, path: PathBuf },
-    /// A name was changed; what had that name lies in the trash.
+    /// Undoes a rename, restoring any replaced file from the trash.
     Rename { now: PathBuf, before: PathBuf, trash: Option<String> },
-    /// A folder was made.
+    /// Undoes a mkdir.
     RemoveFolder(PathBuf),
-    /// An empty folder was removed.
+    /// Undoes an rmdir.
     MakeFolder(PathBuf),
 }
 
 #[derive(Debug)]
 struct Change {
-    /// Inodes whose sync makes it durable: the folders, and the file itself.
+    /// Inodes whose sync makes it durable: the directories, and the file itself.
     concerns: [u64; 3],
     undo: Undo,
 }
@@ -47,7 +47,7 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// Of an open folder, with an open folder for what is removed from it, on the same file system.
+    /// `root` and `trash` must be directories on the same file system.
     pub(super) fn new(root: OwnedFd, trash: OwnedFd) -> Self {
         Self { root, trash, serial: 0, changes: Vec::new() }
     }
@@ -56,33 +56,33 @@ impl Names {
         self.changes.push(Change { concerns, undo });
     }
 
-    /// A file got a name.
+    /// Logs a create or link.
     pub(super) fn named(&mut self, folder: u64, inode: u64, path: PathBuf) {
         self.log([folder, folder, inode], Undo::RemoveName(path));
     }
 
-    /// Makes a folder.
+    /// Creates a directory.
     pub(super) fn make_folder(&mut self, folder: u64, path: PathBuf, mode: Mode) -> io::Result<()> {
         rustix::fs::mkdirat(&self.root, &path, mode)?;
         self.log([folder; 3], Undo::RemoveFolder(path));
         Ok(())
     }
 
-    /// Removes an empty folder.
+    /// Removes an empty directory.
     pub(super) fn remove_folder(&mut self, folder: u64, path: PathBuf) -> io::Result<()> {
         rustix::fs::unlinkat(&self.root, &path, AtFlags::REMOVEDIR)?;
         self.log([folder; 3], Undo::MakeFolder(path));
         Ok(())
     }
 
-    /// Takes a file's name away.
+    /// Unlinks a file by moving it to the trash.
     pub(super) fn remove(&mut self, folder: u64, inode: u64, path: PathBuf) -> io::Result<()> {
         let trash = self.discard(&path)?;
         self.log([folder, folder, inode], Undo::Restore { trash, path });
         Ok(())
     }
 
-    /// Gives a file or folder another name, in place of whatever file has that.
+    /// Renames a file or directory, replacing any file at the destination.
     pub(super) fn rename(
         &mut self,
         folders: [u64; 2],
@@ -112,13 +112,13 @@ impl Names {
         Ok(trash)
     }
 
-    /// A file or folder was synced.
+    /// Persists all changes up to the last one that involves `inode`.
     pub(super) fn sync(&mut self, inode: u64) -> io::Result<()> {
         let last = self.changes.iter().rposition(|change| change.concerns.contains(&inode));
         self.settle(last.map_or(0, |last| last + 1))
     }
 
-    /// The first changes are durable.
+    /// Makes the oldest `count` changes permanent.
     fn settle(&mut self, count: usize) -> io::Result<()> {
         for change in self.changes.drain(..count) {
             match change.undo {
@@ -134,7 +134,7 @@ impl Names {
         Ok(())
     }
 
-    /// The power goes. Gives the changes that are undone.
+    /// Applies a power cut and returns the number of changes undone.
     pub(super) fn cut(&mut self, keep: Keep, random: &mut StdRng) -> io::Result<u64> {
         let kept = match keep {
             Keep::None => 0,

@@ -1,12 +1,12 @@
-//! Kinds of schedules, each with the faults that it draws from.
+//! Nemesis profiles and the faults that each draws from.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeSet;
 
-use super::harm::{DiskHarm, Harm, On, kind};
+use super::fault_kind::{DiskHarm, Harm, On, kind};
 use crate::disk::{Class, Keep};
 
-/// A kind of schedule.
+/// A named set of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Nemesis {
     /// No faults
@@ -43,7 +43,7 @@ pub enum Nemesis {
     Loss,
     /// A node behind a slow link
     Slow,
-    /// Packets of a server or gateway that are delayed, doubled or overtaken
+    /// Packets of a server or gateway that are delayed, duplicated or reordered
     Wires,
     /// Wall clocks that jump by an hour, either way, and that run ten times as fast, or slower
     Clocks,
@@ -51,7 +51,7 @@ pub enum Nemesis {
     PowerCut,
     /// Power cut of everything at once
     PowerCutAll,
-    /// Power cuts of everything on disks that say they have synced and have not: no program can keep its word
+    /// Cluster-wide power cuts on disks that ignore syncs; data loss is expected
     LyingDisks,
     /// EIO on some reads of a server, or wrong bytes on some of a chunkserver's slots
     ReadErrors,
@@ -61,23 +61,23 @@ pub enum Nemesis {
     SyncErrors,
     /// ENOSPC on the writes of a server
     FullDisk,
-    /// Bits that flip in any file of a server, where they lie
+    /// Bit flips in a server's stored files
     Rot,
-    /// Bits that flip in the journal or in the slots of a chunkserver, where they lie
+    /// Bit flips in a chunkserver's journal or slots
     RotData,
-    /// Bits that flip in the catalog of a chunkserver, where they lie
+    /// Bit flips in a chunkserver's catalog
     RotCatalog,
-    /// Bits that flip in the database of a meta node, where they lie
+    /// Bit flips in a meta node's database
     RotRaftLog,
     /// Writes to journal or slots of a chunkserver that are acknowledged and lost, torn or misdirected
     WrongWrites,
-    /// The same of the database of a chunkserver or a meta node, and EIO on some reads of a meta node
+    /// Lost, torn or misdirected database writes, and EIO on some reads of a meta node
     WrongRows,
     /// A server whose disk answers late, or not at all
     SlowDisk,
     /// Servers that lose their disk and are replaced, that are drained, and processes restarted one by one
     Members,
-    /// A rolling restart: each process in turn, and the next when the cluster is whole
+    /// A rolling restart: each process in turn, and the next when the cluster is healthy
     Rolling,
     /// All disk faults that a server must survive by itself, and power cuts, in turn
     Disks,
@@ -89,36 +89,36 @@ pub enum Nemesis {
 
 type Menu = &'static [(Harm, On)];
 
-/// What a run has to harm besides the servers and their disks.
+/// The fault targets that a run has besides servers and disks.
 #[derive(Clone, Copy, Debug)]
 pub struct Reach {
-    /// Gateways.
+    /// Whether the run has gateways.
     pub gateways: bool,
-    /// Clients that are processes of their own.
+    /// Whether clients run as separate processes.
     pub clients: bool,
-    /// Whether those reach the cluster by themselves.
+    /// Whether those clients connect to the cluster directly.
     pub hosts_clients: bool,
-    /// What is between its processes.
+    /// The available network fault mechanism.
     pub network: Network,
 }
 
-/// What can be done to connections.
+/// The mechanism for injecting network faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Network {
-    /// Nothing.
+    /// No network faults are possible.
     Untouched,
     /// TCP proxies can delay, slow, stall and reset what goes to a process.
     Proxied,
-    /// It is the run's own, of namespaces: everything.
+    /// Network namespaces, which support partitions and packet-level faults.
     Own,
 }
 
 impl Reach {
-    /// All that there is.
+    /// Every target, with network namespaces.
     pub const ALL: Self =
         Self { gateways: true, clients: true, hosts_clients: true, network: Network::Own };
 
-    /// What becomes of an item of a menu.
+    /// Adapts a fault to the available targets, or returns `None` if it is impossible.
     fn of(self, (harm, on): (Harm, On)) -> Option<(Harm, On)> {
         let is_there = match on {
             On::Gateway => self.gateways,
@@ -168,7 +168,7 @@ const DISKS: Menu = &[
     (Harm::Disk(DiskHarm::SyncError), On::Server),
     (Harm::Disk(DiskHarm::Full), On::Server),
     (Harm::Disk(DiskHarm::Slow), On::Server),
-    // Twice: it shows only where something is on its way to the disk.
+    // Listed twice, because a hang has an effect only if a write is in flight.
     (Harm::Disk(DiskHarm::Hung), On::Server),
     (Harm::Disk(DiskHarm::Hung), On::Server),
     (Harm::Rot(Class::Journal), On::Chunkserver),
@@ -199,15 +199,15 @@ const MIXED: Menu = &[
     (Harm::Loss(10), On::Chunkserver),
     (Harm::Slow(300), On::Chunkserver),
 ];
-/// Of everything: what happens to processes and disks. No disk with copies on it is lost for good, for the other fault may have cost
-/// another copy: a set that is at its floor would have to wait for an operator.
+/// The process and disk lane of `Everything`. It never discards a disk that holds replicas: the other lane
+/// may have cost a second replica, and a set at its floor would need an operator.
 const HEAVY: Menu = &[
     (Harm::Kill, On::Chunkserver),
     (Harm::Kill, On::Leader),
     (Harm::PowerCut(Keep::None), On::Server),
     (Harm::PowerCut(Keep::Half), On::Rack),
     (Harm::PowerCut(Keep::Half), On::All),
-    // Twice: often nothing is read from a disk meanwhile.
+    // Listed twice, because often no read reaches the disk during the fault.
     (Harm::Disk(DiskHarm::ReadError), On::Chunkserver),
     (Harm::Disk(DiskHarm::ReadError), On::Chunkserver),
     (Harm::Disk(DiskHarm::WrongRead), On::Chunkserver),
@@ -228,8 +228,7 @@ const HEAVY: Menu = &[
     (Harm::Drain, On::Chunkserver),
     (Harm::Restart, On::Next),
 ];
-/// Of everything: what may happen at the same time. Each kind hits all that it can hit; what would come too seldom is there
-/// twice.
+/// The concurrent lane of `Everything`. Each kind covers all its targets; rare kinds are listed twice.
 const LIGHT: Menu = &[
     (Harm::Pause, On::Chunkserver),
     (Harm::Pause, On::Leader),
@@ -258,7 +257,7 @@ const LIGHT: Menu = &[
     (Harm::Loss(10), On::Server),
     (Harm::Loss(10), On::Gateway),
     (Harm::Loss(10), On::Client),
-    // Meta nodes send too little to feel it.
+    // Meta nodes send too little for a rate limit to matter.
     (Harm::Slow(300), On::Chunkserver),
     (Harm::Slow(300), On::Chunkserver),
     (Harm::Slow(2000), On::Gateway),
@@ -274,7 +273,7 @@ const LIGHT: Menu = &[
     (Harm::Reorder(20), On::Server),
     (Harm::Reorder(20), On::Gateway),
     (Harm::Reorder(20), On::Client),
-    // Back, and then forward again.
+    // Healing a backward jump also tests a forward jump.
     (Harm::Jump(-3600), On::Server),
     (Harm::Jump(-3600), On::Gateway),
     (Harm::Jump(-3600), On::Client),
@@ -284,14 +283,14 @@ const LIGHT: Menu = &[
 ];
 
 impl Nemesis {
-    /// What it draws from, for each of its lanes: those go on at the same time.
+    /// The faults to draw from, one list per concurrent lane.
     fn menus(self) -> Vec<Menu> {
         use Harm::{Deaf, Disk, Halves, Isolate, Kill, Loss, Pause, Rot, Slow};
         use On::{All, Chunkserver, Client, Gateway, Leader, Meta, Server};
         let menu: Menu = match self {
             Self::None => return Vec::new(),
             Self::Everything => return vec![HEAVY, LIGHT],
-            // Chunkservers twice: they are what data goes through.
+            // Chunkservers are listed twice because they are on the data path.
             Self::Kills => &[
                 (Kill, Chunkserver),
                 (Kill, Chunkserver),
@@ -394,7 +393,7 @@ impl Nemesis {
             Self::FullDisk => {
                 &[(Disk(DiskHarm::Full), Chunkserver), (Disk(DiskHarm::Full), Leader)]
             }
-            // More often where it alone does so, or often shows nothing.
+            // Repeat the kinds that no other standard run covers or that often have no effect.
             Self::Rot => &[
                 (Rot(Class::Journal), Chunkserver),
                 (Rot(Class::Slots), Chunkserver),
@@ -434,20 +433,20 @@ impl Nemesis {
         vec![menu]
     }
 
-    /// What of that a run can do, where it can do any of it.
+    /// The lanes restricted to faults possible with `reach`, omitting empty lanes.
     pub(super) fn within(self, reach: Reach) -> Vec<Vec<(Harm, On)>> {
         let can = |menu: Menu| menu.iter().filter_map(|item| reach.of(*item)).collect();
         let menus = self.menus().into_iter().map(can);
         menus.filter(|menu: &Vec<_>| !menu.is_empty()).collect()
     }
 
-    /// Kinds of faults that it does in a run.
+    /// The fault kinds that this profile can inject with `reach`.
     pub(crate) fn kinds(self, reach: Reach) -> BTreeSet<&'static str> {
         let texts = self.within(reach).into_iter().flatten().map(|(harm, _)| harm.to_string());
         texts.map(|text| kind(&text)).collect()
     }
 
-    /// Whether there is anything for it to do in a run.
+    /// Whether this profile is usable with `reach`.
     pub(crate) fn can_harm(self, reach: Reach) -> bool {
         self == Self::None || !self.within(reach).is_empty()
     }
@@ -456,22 +455,22 @@ impl Nemesis {
         self.menus().into_iter().flatten().any(is)
     }
 
-    /// Whether it does harm to connections.
+    /// Whether this profile includes network faults.
     pub(crate) fn cuts(self) -> bool {
         self.has(|(harm, _)| harm.cuts())
     }
 
-    /// Whether a network of its own needs a switch of its own for that.
+    /// Whether this profile needs the user-space switch.
     pub(crate) fn needs_switch(self) -> bool {
         self.has(|(harm, _)| harm.wire().is_some())
     }
 
-    /// Whether processes need clocks of their own.
+    /// Whether this profile needs libfaketime.
     pub(crate) fn needs_clocks(self) -> bool {
         self.has(|(harm, _)| harm.clock().is_some())
     }
 
-    /// Whether it needs disks of its own.
+    /// Whether this profile needs fault-injecting disks.
     pub(crate) fn needs_disks(self) -> bool {
         self.has(|(harm, _)| harm.needs_disks())
     }

@@ -1,4 +1,4 @@
-//! Who has applied the same entries has the same state: meta nodes, and the members of a segment.
+//! Checks that meta nodes, and the members of a segment, have the same state after applying the same entries.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{
@@ -9,19 +9,20 @@ use std::{
 use super::{Claim, Undecided, Verdict, Violation};
 use crate::history::{ContentOf, Event, Op, StateOf, noted};
 
-/// Judges the states of meta nodes, at each index of their log.
+/// Checks the states of meta nodes, at each index of their log.
 pub fn agreed(events: &[Event]) -> Verdict {
     let states = noted(events, Op::State, StateOf::read);
     same(states, |of| (of.index, of.node.clone(), of.hash.clone()), Claim::StatesDiffer)
 }
 
-/// Judges what the members of each segment hold when nobody writes any more.
+/// Checks that the members of each segment hold identical data after writes have stopped.
 pub fn alike(events: &[Event]) -> Verdict {
     let contents = noted(events, Op::Content, ContentOf::read);
     same(contents, |of| (of.segment.clone(), of.server, of.sum), Claim::CopiesDiffer)
 }
 
-/// `parts` of a note: of what it is, who has that, and in which state. Two who have it are the least that says something.
+/// Checks that observations agree. `parts` returns an observation's subject, holder and state. Subjects with
+/// fewer than two holders are ignored.
 fn same<N: Display, O: Ord, W: Ord, S: Ord>(
     notes: impl Iterator<Item = N>,
     parts: impl Fn(&N) -> (O, W, S),

@@ -1,4 +1,4 @@
-//! Each epoch of a segment is served by one run of one server, and none any more once a newer one is.
+//! Checks that each epoch of a segment is served by one run of one server, and never after a newer epoch.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::{Claim, Undecided, Verdict, Violation};
 use crate::history::{Event, Op, ReignOf, noted};
 
-/// Judges who has answered in which epoch.
+/// Checks the primary history of every segment.
 pub fn led(events: &[Event]) -> Verdict {
     let mut segments: BTreeMap<String, Vec<ReignOf>> = BTreeMap::new();
     for reign in noted(events, Op::Reign, ReignOf::read) {
@@ -22,7 +22,7 @@ pub fn led(events: &[Event]) -> Verdict {
 fn two_at_a_time(reigns: &[ReignOf]) -> Option<[&ReignOf; 2]> {
     let wrong = |old: &ReignOf, new: &ReignOf| {
         let is_shared = old.epoch == new.epoch && old.by != new.by;
-        // Asked when the newer one had answered, and answered all the same.
+        // The old primary answered a probe sent after the new primary had already answered.
         is_shared || (old.epoch < new.epoch && old.asked > new.answered)
     };
     let mut pairs = reigns.iter().flat_map(|old| reigns.iter().map(move |new| [old, new]));

@@ -1,4 +1,4 @@
-//! Bits that flip where they lie.
+//! Flips bits in stored data.
 
 use std::{
     fs::{self, File},
@@ -11,10 +11,10 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
 
 use super::{Class, unsynced::SECTOR};
 
-/// Read at a time, bytes.
+/// Read size in bytes when scanning a file.
 const PIECE: usize = 1 << 20;
 
-/// A sector that holds something.
+/// A non-zero sector and the bit to flip in it.
 pub(super) struct Place {
     path: PathBuf,
     pub(super) inode: u64,
@@ -72,7 +72,7 @@ fn filled(file: &File) -> io::Result<Vec<u64>> {
     }
 }
 
-/// Flips the bit; one of the bytes that the sector has.
+/// Flips the chosen bit, wrapping around if the file ends within the sector.
 pub(super) fn flip(root: &Path, place: &Place) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(root.join(&place.path))?;
     let begin = place.sector * SECTOR;

@@ -1,60 +1,61 @@
-//! What faults did to operations, read from the history.
+//! Measures each fault's impact on client operations from the history.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::harm::{component, kind};
+use super::fault_kind::{component, kind};
 use crate::history::{Event, Kind, Op, Process, Value};
 
-/// Begin of what the nemesis says at the end of a fault; what it said at the begin follows, up to a semicolon.
+/// Prefix of a heal event's text. The fault's description follows, up to a semicolon.
 pub(super) const END: &str = "end of: ";
 
-/// An operation that takes this many times the median felt something.
+/// An operation counts as slow above this multiple of the median latency.
 const SLOW_TIMES: u64 = 8;
-/// And no less than this, nanoseconds.
+/// Lower bound on the threshold for a slow operation.
 const SLOW_NS_MIN: u64 = 50_000_000;
 
-/// A fault as the clients felt it.
+/// The impact of one fault on clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bite {
-    /// What the nemesis said when it began.
+    /// Text of the event that started the fault.
     pub fault: String,
-    /// What it said in the end.
+    /// Text of the event that ended the fault.
     pub end: String,
-    /// Nanoseconds since the run began.
+    /// Start of the fault, in nanoseconds since the run began.
     pub from: u64,
-    /// The same, when it was taken back.
+    /// End of the fault, in nanoseconds since the run began.
     pub until: u64,
-    /// Operations that were under way when it began.
+    /// Operations in flight when the fault began.
     pub in_flight: usize,
-    /// Operations that overlap it and were slow, or whose outcome is not `ok`.
+    /// Operations during the fault that were slow or did not succeed.
     pub hurt: usize,
-    /// The longest operation that overlaps it, nanoseconds.
+    /// Highest latency of an operation during the fault, in nanoseconds.
     pub longest: u64,
-    /// The longest time without any operation completing, from its begin on, nanoseconds.
+    /// Longest interval without a successful operation during the fault, in nanoseconds.
     pub gap: u64,
-    /// From when it was taken back, and somebody asked for something, until an operation completed, or until the last one
-    /// failed, nanoseconds.
+    /// Recovery time in nanoseconds: from the first moment after the fault with a request pending, to the
+    /// first success or, without one, the last failure.
     pub back: u64,
-    /// A meta node was elected meanwhile.
+    /// Whether a meta leader was elected during the fault.
     pub elected: bool,
-    /// What it did itself: processes ended or found standing still, packets dropped, held up or touched, operations
-    /// of a disk that went wrong, sectors that a power cut had to decide about, clocks found wrong.
+    /// Count of the fault's direct effects: processes killed or paused, packets affected, disk operations
+    /// hit, unsynced sectors at a power cut, or wrong clocks observed.
     pub hits: u64,
 }
 
 impl Bite {
-    /// Whether it showed: it hit something, and operations were under way then or were hurt.
+    /// Whether the fault had an observable effect: it hit something, and it overlapped operations or an
+    /// election.
     pub fn bit(&self) -> bool {
         self.hits > 0 && (self.in_flight > 0 || self.hurt > 0 || self.elected)
     }
 
-    /// What it was upon.
+    /// The kind of component that the fault targeted.
     pub fn component(&self) -> &'static str {
         component(&self.fault)
     }
 
-    /// What kind of fault it was.
+    /// The kind of fault.
     pub fn kind(&self) -> &'static str {
         kind(&self.fault)
     }
@@ -67,7 +68,7 @@ struct Span {
     good: bool,
 }
 
-/// All faults of a history.
+/// Computes the impact of every fault in a history.
 pub fn bites(events: &[Event]) -> Vec<Bite> {
     let spans = spans(events);
     let slow = slow_ns(&spans);
@@ -79,7 +80,7 @@ pub fn bites(events: &[Event]) -> Vec<Bite> {
     let mut begun: Vec<&Event> = Vec::new();
     let mut bites = Vec::new();
     for event in events {
-        // Several may be under way; the end names the one it is of.
+        // Faults can overlap, so match each heal event to its fault by description.
         let ended: Vec<_> = match event.op {
             Op::Fault => {
                 begun.push(event);
@@ -122,12 +123,12 @@ pub fn bites(events: &[Event]) -> Vec<Bite> {
     bites
 }
 
-/// How often a fault hit something, as its end says; never, where it says nothing.
+/// Parses the hit count from a heal event's text, defaulting to 0.
 fn hits(end: &str) -> u64 {
     end.split("; ").find_map(|part| part.strip_suffix(" hits")?.parse().ok()).unwrap_or(0)
 }
 
-/// Kinds of faults of which none showed.
+/// The fault kinds that never had an observable effect.
 pub fn unfelt(bites: &[Bite]) -> BTreeSet<&'static str> {
     let felt: BTreeSet<_> = bites.iter().filter(|bite| bite.bit()).map(Bite::kind).collect();
     bites.iter().map(Bite::kind).filter(|kind| !felt.contains(kind)).collect()
@@ -148,7 +149,7 @@ fn bite(spans: &[Span], slow: u64, fault: String, end: String, from: u64, until:
         }
         before = end;
     }
-    // An operation that began before asks for something from then on.
+    // An operation already in flight counts as pending from the end of the fault.
     let after = spans.iter().filter(|span| span.until > until);
     let asked = after.clone().map(|span| span.from.max(until)).min().unwrap_or(until);
     let last = after.clone().map(|span| span.until).max();

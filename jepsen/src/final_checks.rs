@@ -1,5 +1,4 @@
-//! What is looked at when all is healed: what every copy has, whether meta nodes agree, and the data folders of servers
-//! that do not run any more.
+//! Checks after healing: reads every replica, compares meta node states and verifies the data directories.
 
 use std::{collections::BTreeSet, fs, path::Path, process::Command, time::Duration};
 
@@ -10,54 +9,53 @@ use tidewater_client::{Volume, blocking::Disk};
 
 use crate::{
     content::SECTOR,
-    copies::{Leads, note_contents, segments},
     history::{LogOf, Op, Stage, StateOf, StoreOf, Value},
-    recorder::{Call, Recorder, Voice},
+    recorder::{Call, ProcessLog, Recorder},
+    replicas::{PrimaryRotation, note_contents, segments},
     run::RunSpec,
-    workload::{self, Device, Scene, perform},
+    workload::{self, Device, RunContext, perform},
 };
 
-/// A whole cluster does what it is told within this time.
+/// Timeout for an administrative action on a healthy cluster.
 const LIMIT: Duration = Duration::from_mins(1);
 /// Registers of one final read, where they lie side by side.
 const FINAL_SPAN: u32 = 64;
-/// Findings of a folder that are told.
-const TOLD_MAX: usize = 3;
+/// Maximum number of findings reported per data directory.
+const REPORTED_MAX: usize = 3;
 /// Exit code of `verify-store` where it found something.
 const UNHEALTHY: i32 = 6;
-/// A panic that harms nobody: openraft ends a request so whose node is ending for a failed disk, if one before it that
-/// waited for that end was given up by its client.
+/// Message of a harmless openraft panic. It occurs when a request reaches a node that is shutting down after
+/// a disk failure, and an earlier request waiting for that shutdown was cancelled.
 const ASKED_TOO_LATE: &str = "RaftCore should have already quit";
-/// What it says of a copy that lacks nothing.
+/// The state that `verify-store` reports for a complete replica.
 const WHOLE: &str = "whole";
 
-/// Reads everything once more, `turns` times, each led by another copy: as many as there are, so that all are read, and
-/// compared.
-pub(crate) fn read_every_copy(
+/// Reads all data `turns` times, each time from a different primary, so that the replicas can be compared.
+pub(crate) fn read_every_replica(
     spec: &RunSpec,
     cluster: &mut Cluster,
-    scene: &Scene<'_>,
+    context: &RunContext<'_>,
     turns: u32,
 ) -> anyhow::Result<()> {
-    scene.recorder.nemesis(Op::Stage, Stage::Final.name());
+    context.recorder.nemesis(Op::Stage, Stage::Final.name());
     if let Some(ledger) = spec.workload.ledger() {
-        // Once: who mounts a file system writes to it.
-        ledger.read_all(scene)?;
+        // Audit only once, because mounting the file system writes to it.
+        ledger.read_all(context)?;
     }
-    // Whoever had the volume is fenced off: copies stay as they are.
-    let (volume, session) = workload::attach(scene).context("no attachment")?;
-    let mut leads = Leads::default();
+    // Fence all earlier clients so that the replicas stop changing.
+    let (volume, session) = workload::attach(context).context("no attachment")?;
+    let mut leads = PrimaryRotation::default();
     for turn in 0..turns {
         if turn > 0 {
-            leads.pass_on(cluster, LIMIT)?;
+            leads.rotate(cluster, LIMIT)?;
         }
-        read_all(spec, scene, &volume, session)?;
-        note_contents(cluster, &volume, scene.recorder)?;
+        read_all(spec, context, &volume, session)?;
+        note_contents(cluster, &volume, context.recorder)?;
     }
     Ok(())
 }
 
-/// Fails where a process has panicked, though it was started again or went on without a task.
+/// Fails if any log contains a panic, even if the process survived or was restarted.
 pub(crate) fn look_for_panics(logs: &Path) -> anyhow::Result<()> {
     for entry in fs::read_dir(logs)? {
         let path = entry?.path();
@@ -77,13 +75,13 @@ pub(crate) fn look_for_panics(logs: &Path) -> anyhow::Result<()> {
 /// Reads every register.
 fn read_all(
     spec: &RunSpec,
-    scene: &Scene<'_>,
+    context: &RunContext<'_>,
     volume: &Volume,
     session: u64,
 ) -> anyhow::Result<()> {
     let layout = spec.workload.layout(spec.seed);
     let disk = Disk::new(volume.clone())?;
-    let mut voice = Voice::new(scene.recorder, Some(session));
+    let mut log = ProcessLog::new(context.recorder, Some(session));
     let side_by_side = layout.stride == layout.sectors;
     let bytes = disk.info().size_bytes - layout.offset(0);
     let there = bytes.div_ceil(layout.stride * SECTOR as u64);
@@ -92,13 +90,13 @@ fn read_all(
     while block < end {
         let span = if side_by_side { FINAL_SPAN.min((end - block) as u32) } else { 1 };
         let call = Call { op: Op::Read, block: Some(block), span, value: Value::None };
-        perform(&mut voice, &mut device, &call).map_err(|failure| anyhow::anyhow!(failure.text))?;
+        perform(&mut log, &mut device, &call).map_err(|failure| anyhow::anyhow!(failure.text))?;
         block += u64::from(span);
     }
     Ok(())
 }
 
-/// Notes the state of every meta node, once all have applied the same entries.
+/// Records the state of every meta node, once all have applied the same entries.
 pub(crate) fn note_states(cluster: &mut Cluster, recorder: &Recorder) -> anyhow::Result<()> {
     let metas: Vec<_> = cluster.seats().filter(|seat| matches!(seat, Seat::Meta(_))).collect();
     let states = cluster.await_condition("meta nodes at one index", LIMIT, |cluster| {
@@ -117,7 +115,7 @@ pub(crate) fn note_states(cluster: &mut Cluster, recorder: &Recorder) -> anyhow:
     Ok(())
 }
 
-/// What is read of the output of `verify-store`.
+/// The fields of the `verify-store` output that the checks use.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
@@ -164,14 +162,14 @@ struct Found {
     message: String,
 }
 
-/// Ends every process, and notes what `tidewater debug verify-store` finds in the data folder of each chunkserver, and
-/// how far the logs of members go there. `damaged` are those on whose disk a fault has put something wrong.
+/// Kills all processes, runs `tidewater debug verify-store` on each chunkserver's data directory, and records
+/// the findings and log positions. `damaged` lists the servers that a fault has corrupted.
 pub(crate) fn note_stores(
     cluster: &mut Cluster,
     damaged: &BTreeSet<Seat>,
     recorder: &Recorder,
 ) -> anyhow::Result<()> {
-    // Where nobody tells who is a member, folders are looked at all the same.
+    // Verify the directories even if the membership is unavailable.
     let members = segments(cluster).unwrap_or_default().into_iter().flat_map(|segment| {
         segment.members.into_iter().map(move |member| (member.replica, segment.epoch))
     });
@@ -194,7 +192,7 @@ pub(crate) fn note_stores(
         let is_told = matches!(output.status.code(), Some(0 | UNHEALTHY));
         anyhow::ensure!(is_told, "{seat}: {}: {}", output.status, said.trim());
         let report: Report = serde_json::from_slice(&output.stdout).context("verify-store")?;
-        let told = report.first_findings.iter().take(TOLD_MAX);
+        let told = report.first_findings.iter().take(REPORTED_MAX);
         let told: Vec<_> = told.map(|found| format!("{} {}", found.code, found.message)).collect();
         let store = StoreOf {
             server: seat.to_string(),
@@ -203,7 +201,7 @@ pub(crate) fn note_stores(
             first: told.join(", "),
         };
         recorder.nemesis(Op::Store, store.to_string());
-        // One that has heard of a newer epoch may be a member no more.
+        // A replica that has seen a newer epoch may no longer be a member.
         let is_sound = |copy: &&CopyFound| {
             let is_member = members.contains(&(copy.replica, copy.epoch));
             !store.damaged && copy.state == WHOLE && is_member

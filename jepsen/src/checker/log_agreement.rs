@@ -1,5 +1,5 @@
-//! The logs of a segment's members agree, as far as data folders tell when nothing runs any more. This holds at every
-//! moment, also in the middle of writes.
+//! Checks that the on-disk logs of a segment's members agree. This must hold even if the servers were killed
+//! during writes.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::{Claim, Undecided, Verdict, Violation};
 use crate::history::{Event, LogOf, Op, noted};
 
-/// Judges the logs of every segment of which there are two.
+/// Checks every segment with at least two observed logs.
 pub fn logged(events: &[Event]) -> Verdict {
     let mut segments: BTreeMap<String, Vec<LogOf>> = BTreeMap::new();
     for log in noted(events, Op::Log, LogOf::read) {
@@ -21,7 +21,7 @@ pub fn logged(events: &[Event]) -> Verdict {
     Verdict::of(found.map(|logs| Violation::noted(Claim::LogsDiffer, logs)).collect())
 }
 
-/// Whether each has all that any knows to be committed, one epoch at each sequence, and epochs that never fall.
+/// Whether every log reaches the highest commit point, with one epoch per sequence and no decreasing epochs.
 fn agree(logs: &[LogOf]) -> bool {
     let committed = logs.iter().map(|log| log.committed).max().unwrap_or(0);
     let known = logs.iter().flat_map(|log| [log.base, log.last]);

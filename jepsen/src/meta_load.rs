@@ -1,4 +1,4 @@
-//! Changes of the metadata all the time, so that faults of meta nodes meet writes.
+//! Background metadata writes, so that meta node faults hit writes in flight.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -8,15 +8,15 @@ use std::{
 
 use tidewater_client::{Cluster, rpc};
 
-/// A change that takes longer is given up.
+/// Timeout of one metadata write.
 const LIMIT: Duration = Duration::from_secs(1);
-/// Between two changes.
+/// Pause between rounds.
 const EVERY: Duration = Duration::from_millis(100);
-/// Name of a program that comes and goes.
+/// Name of the dummy program that is registered and removed.
 const PROGRAM: &str = "jepsen-pulse";
 
-/// Changes something until told to stop. What becomes of it matters to nobody.
-pub(crate) fn beat(endpoints: &[String], stop: &AtomicBool) {
+/// Registers and removes a dummy program until `stop` is set, ignoring errors.
+pub(crate) fn run(endpoints: &[String], stop: &AtomicBool) {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return;
     };

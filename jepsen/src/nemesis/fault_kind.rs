@@ -1,4 +1,4 @@
-//! What may be done, and to whom.
+//! Fault kinds and their targets.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{fmt, time::Duration};
@@ -11,65 +11,65 @@ use crate::{
     net::Wire,
 };
 
-/// What is done.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Harm {
     /// SIGKILL, and a start on the same data.
     Kill,
     /// SIGSTOP, and SIGCONT.
     Pause,
-    /// The servers fall into two parts that do not hear each other; clients hear all.
+    /// Partitions the servers into two groups. Clients still reach both.
     Halves,
-    /// The servers fall into two parts that do not hear each other, but for some that hear both and are heard.
+    /// Partitions the servers into two groups, with bridge nodes that reach both.
     Bridge,
-    /// Each server hears those next to it in a ring: a majority, and no two the same.
+    /// Each server reaches only its neighbours in a ring, so each sees a different majority.
     Ring,
-    /// Other servers and one do not hear each other.
+    /// Disconnects the target from all other servers.
     Isolate,
-    /// Every other server, and a gateway or clients, do not hear each other.
+    /// Disconnects a gateway or the clients from half of the servers.
     IsolateHalf,
-    /// One server hears no other, but is heard; of a gateway or of clients, no server.
+    /// Drops traffic from servers to the target.
     Deaf,
-    /// One server is heard by no other, but hears them; of a gateway or of clients, by no server.
+    /// Drops traffic from the target to servers.
     Mute,
-    /// Part of the packets to one server are lost, percent.
+    /// Drops this percentage of the packets to the target.
     Loss(u8),
     /// One server sends no faster than this, kbit/s.
     Slow(u32),
-    /// Nothing comes through to one server or back, and connections stay; only through a proxy.
+    /// Stalls the target's connections without closing them. Requires a proxy.
     Stall,
     /// Connections to one server are reset; only through a proxy.
     Reset,
-    /// Packets to and from one server come later by so many ms, and up to half as much again.
+    /// Delays the target's packets by this many milliseconds, plus up to 50% jitter.
     Delay(u32),
-    /// So many of its packets come twice, percent.
+    /// Duplicates this percentage of the target's packets.
     Duplicate(u8),
-    /// So many of its packets are overtaken by those behind them, percent.
+    /// Reorders this percentage of the target's packets.
     Reorder(u8),
-    /// The wall clock of one server, or of all clients, jumps by so many seconds.
+    /// Shifts the target's wall clock by this many seconds.
     Jump(i32),
-    /// The wall clock of one server, or of all clients, goes so many times as fast, thousandths.
+    /// Runs the target's wall clock at this rate, in thousandths of real time.
     Skew(u32),
-    /// The power of one server, or of all, goes and comes back.
+    /// Cuts and restores the target's power.
     PowerCut(Keep),
-    /// A disk goes wrong for a while; then the process is restarted if it took that for broken.
+    /// A temporary disk fault, followed by a restart if the fault breaks writes.
     Disk(DiskHarm),
-    /// One server's data is gone, and it begins anew on an empty disk.
+    /// Restarts a server on an empty disk.
     NewDisk,
-    /// One chunkserver gets no new copies for a while, and gives its own away; if it has none left, another takes its place.
+    /// Drains a chunkserver for a while, and replaces it if it becomes empty.
     Drain,
-    /// One process is told to stop, as for an upgrade, and started again.
+    /// Restarts a process gracefully, as in an upgrade.
     Restart,
-    /// Bits flip where they lie in these files, and the process is restarted.
+    /// Flips bits in stored files of this class and restarts the process.
     Rot(Class),
 }
 
-/// How a disk goes wrong.
+/// A kind of disk fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskHarm {
     /// Some reads fail with EIO.
     ReadError,
-    /// A bit of what some reads of slots give is wrong, each time another. Databases are hardly ever read from the disk.
+    /// Some slot reads return a flipped bit. Databases are excluded because they rarely read from disk.
     WrongRead,
     /// Each write fails with EIO.
     WriteError,
@@ -89,7 +89,7 @@ pub enum DiskHarm {
     Hung,
 }
 
-/// To whom.
+/// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum On {
     /// One of the chunkservers.
@@ -100,9 +100,9 @@ pub enum On {
     Leader,
     /// One of the gateways.
     Gateway,
-    /// A client that is a process of its own.
+    /// A client that is a separate process.
     Client,
-    /// A meta node and a chunkserver, which stand in one rack; each rack has its own.
+    /// A meta node and the chunkserver in the same rack.
     Rack,
     /// Every process.
     All,
@@ -112,16 +112,16 @@ pub enum On {
     Next,
 }
 
-/// What a slow disk adds to each access.
+/// Latency that a slow disk adds to each access.
 const SLOW: Duration = Duration::from_millis(200);
-/// One read in so many fails.
+/// One read in this many fails.
 const READ_ERRORS: u32 = 5;
-/// One read in so many gives wrong bytes.
+/// One read in this many gives wrong bytes.
 const WRONG_READS: u32 = 10;
-/// One write in so many is lost, torn or misdirected.
+/// One write in this many is lost, torn or misdirected.
 const WRONG_WRITES: u32 = 10;
 
-/// Kinds of faults, each as its text begins.
+/// Names of the fault kinds. A fault's description starts with its name.
 pub(crate) const KINDS: [&str; 35] = [
     "kill",
     "pause",
@@ -165,7 +165,7 @@ pub(crate) fn kind(text: &str) -> &'static str {
     KINDS.into_iter().find(|kind| text.starts_with(kind)).unwrap_or("other")
 }
 
-/// What a fault was upon, by its text.
+/// Derives the targeted component from a fault's description.
 pub(crate) fn component(text: &str) -> &'static str {
     let whom = text.split(';').next().unwrap_or_default();
     let is = |part: &str| whom.contains(part);
@@ -181,7 +181,7 @@ pub(crate) fn component(text: &str) -> &'static str {
 }
 
 impl Harm {
-    /// Whether a network of the harness's own is needed.
+    /// Whether this is a network fault.
     pub(crate) fn cuts(self) -> bool {
         match self {
             Self::Halves
@@ -199,12 +199,12 @@ impl Harm {
         }
     }
 
-    /// Whether it comes upon several clients at once: those on the host for clients or, for clocks, all.
+    /// Whether the fault affects several clients: those in the client namespace or, for clocks, all.
     pub(crate) fn is_on_several_clients(self) -> bool {
         self.cuts() || self.clock().is_some()
     }
 
-    /// What TCP proxies can do in its place, where there is no network of the harness's own.
+    /// The closest fault that TCP proxies can inject, if any.
     pub(crate) fn by_proxy(self) -> Option<Self> {
         match self {
             Self::Halves
@@ -220,7 +220,7 @@ impl Harm {
         }
     }
 
-    /// What it does to packets on their way, which takes a switch of the harness's own.
+    /// The switch settings for a fault that needs the user-space switch.
     pub(crate) fn wire(self) -> Option<Wire> {
         let wire = Wire::default();
         match self {
@@ -234,7 +234,7 @@ impl Harm {
         }
     }
 
-    /// How it sets a clock.
+    /// The clock setting for a clock fault.
     pub(crate) fn clock(self) -> Option<Clock> {
         match self {
             Self::Jump(off_s) => Some(Clock { off_s, ..Clock::default() }),
@@ -243,12 +243,12 @@ impl Harm {
         }
     }
 
-    /// Whether data must lie on disks of the harness's own.
+    /// Whether the fault needs fault-injecting disks.
     pub(crate) fn needs_disks(self) -> bool {
         matches!(self, Self::PowerCut(_) | Self::Disk(_) | Self::Rot(_) | Self::NewDisk)
     }
 
-    /// Whether it needs no time to hurt.
+    /// Whether the fault takes effect immediately, so that it can be short.
     pub(crate) fn hits_at_once(self) -> bool {
         match self {
             Self::PowerCut(_) | Self::NewDisk | Self::Restart => true,
@@ -258,14 +258,14 @@ impl Harm {
         }
     }
 
-    /// Whether the disk holds something wrong after it, perhaps for long: what nobody reads is found by the scrub.
+    /// Whether the fault leaves corruption on disk, possibly until a scrub finds it.
     pub(crate) fn leaves_damage(self) -> bool {
         use DiskHarm::{Lost, Misdirected, Torn};
         matches!(self, Self::Rot(_) | Self::Disk(Lost(_) | Torn(_) | Misdirected(_)))
     }
 
-    /// Whether a server may be lost with all its copies. Sets that lack a copy just then could be left with one, which is
-    /// more than the cluster promises to get over.
+    /// Whether the fault may destroy all replicas on a server. An already degraded segment could be left with
+    /// one replica, which exceeds the cluster's guarantees.
     pub(crate) fn may_cost_a_disk(self) -> bool {
         use DiskHarm::{Lost, Misdirected, Torn};
         match self {
@@ -277,8 +277,8 @@ impl Harm {
         }
     }
 
-    /// Whether a copy may be gone after it: the next one has to wait until there is another.
-    pub(crate) fn costs_a_copy(self) -> bool {
+    /// Whether the fault may lose a replica, so that the lane's next fault must wait for repair.
+    pub(crate) fn costs_a_replica(self) -> bool {
         match self {
             Self::Rot(_) | Self::NewDisk | Self::Drain | Self::Restart => true,
             Self::Disk(harm) => harm.breaks(),
@@ -288,7 +288,7 @@ impl Harm {
 }
 
 impl DiskHarm {
-    /// What goes wrong with the disk.
+    /// The disk rules that implement this fault.
     pub(crate) fn rules(self) -> Vec<Rule> {
         let (eio, full) =
             (Effect::Fail(Errno::IO.raw_os_error()), Effect::Fail(Errno::NOSPC.raw_os_error()));
@@ -322,7 +322,7 @@ impl DiskHarm {
         }
     }
 
-    /// Whether the process has to start anew on the repaired disk, even where it goes on.
+    /// Whether the process must be restarted after the fault, even if it is still running.
     pub(crate) fn breaks(self) -> bool {
         !matches!(self, Self::ReadError | Self::WrongRead | Self::Slow | Self::Hung)
     }

@@ -1,15 +1,15 @@
-//! Whether the cluster has all that it should have.
+//! Checks whether the cluster has fully recovered.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use tidewater_cli::cluster::{ClusterError, Seat, wait_until};
 use tidewater_client::rpc;
 
-use super::hand::{Hand, HarmError};
-use crate::copies::segments;
+use super::injector::{InjectError, Injector};
+use crate::replicas::segments;
 
-impl Hand<'_, '_> {
-    /// Whether every server is alive and every segment has all its copies; what is missing if not.
+impl Injector<'_, '_> {
+    /// Whether every server is alive and every segment has all its replicas; what is missing if not.
     pub(super) fn whole(&mut self) -> Result<(), String> {
         let servers = self.cluster.servers().map_err(|error| error.to_string())?;
         let is_dead = |server: &&rpc::Server| !server.alive && !is_replaced(server, &servers);
@@ -26,14 +26,15 @@ impl Hand<'_, '_> {
         let segments = segments(self.cluster).map_err(|error| error.to_string())?;
         let lacking = segments.iter().filter(|segment| !is_full(segment)).count();
         if dead + lacking > 0 {
-            return Err(format!("{dead} servers are dead, {lacking} segments lack a copy"));
+            return Err(format!("{dead} servers are dead, {lacking} segments lack a replica"));
         }
         self.metas_answer()?;
         self.starts.clear();
         Ok(())
     }
 
-    /// A meta node that does not take its disk back is missed by nobody, until the next fault costs the majority.
+    /// Checks that meta nodes respond. One that failed to restart would otherwise go unnoticed until the next
+    /// fault breaks the quorum.
     fn metas_answer(&self) -> Result<(), String> {
         let is_expected =
             |seat: &Seat| matches!(seat, Seat::Meta(_)) && !self.harmed.contains(seat);
@@ -43,19 +44,19 @@ impl Hand<'_, '_> {
         })
     }
 
-    /// Waits until it is. What a fault left on a disk may be found only now, and end a server, which is started again as
-    /// during faults; no other may end any more.
-    pub(crate) fn await_whole(&mut self, limit: Duration) -> Result<(), HarmError> {
-        wait_until("the cluster to be whole", limit, || {
+    /// Waits for full recovery. A server with a damaged disk may still exit and is restarted; any other exit
+    /// is an error.
+    pub(crate) fn await_healthy(&mut self, limit: Duration) -> Result<(), InjectError> {
+        wait_until("full redundancy", limit, || {
             let seats: Vec<Seat> = self.cluster.seats().collect();
             let ended = seats.into_iter().filter(|seat| self.cluster.has_ended(*seat));
             let ended: Vec<_> = ended.collect();
             if ended.iter().any(|seat| !self.damaged.contains(seat)) {
-                return Ok(self.cluster.check_alive().map_err(HarmError::from));
+                return Ok(self.cluster.check_alive().map_err(InjectError::from));
             }
-            match self.tend() {
+            match self.restart_exited() {
                 Ok(()) => self.whole().map(Ok),
-                Err(HarmError::Cluster(ClusterError::Meta(error)) | HarmError::Meta(error)) => {
+                Err(InjectError::Cluster(ClusterError::Meta(error)) | InjectError::Meta(error)) => {
                     Err(error.to_string())
                 }
                 Err(error) => Ok(Err(error)),
@@ -64,8 +65,8 @@ impl Hand<'_, '_> {
     }
 }
 
-/// Whether a later server is at its place: its disk was replaced. One that has just registered is not heard yet, while the
-/// one before it may still be held to be alive.
+/// Whether a newer live server has the same address, meaning the disk was replaced. Ids are compared because
+/// the old server can still appear alive before the new one's first heartbeat.
 pub(crate) fn is_replaced(server: &rpc::Server, all: &[rpc::Server]) -> bool {
     let Some(at) = &server.address else { return false };
     let others = all.iter().filter(|other| other.alive).filter_map(|other| other.address.as_ref());

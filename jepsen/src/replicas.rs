@@ -1,4 +1,4 @@
-//! Copies of segments in turn as primaries, so that what is read comes from each of them.
+//! Makes each replica primary in turn, so that the final reads cover all replicas.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,7 @@ pub(crate) fn segments(cluster: &Cluster) -> anyhow::Result<Vec<rpc::Segment>> {
     Ok(segments.collect::<Result<Vec<_>, _>>()?.concat())
 }
 
-/// Notes what the primary of each segment holds, to the last byte.
+/// Records a hash of each segment's contents, as read from its current primary.
 pub(crate) fn note_contents(
     cluster: &Cluster,
     volume: &Volume,
@@ -35,7 +35,7 @@ pub(crate) fn note_contents(
     let disk = Disk::new(volume.clone())?;
     let (end, segment_bytes) = (disk.info().size_bytes, cluster.spec().segment_bytes);
     for segment in segments(cluster)? {
-        let server = primary(&segment).context("a primary that is no member")?;
+        let server = primary(&segment).context("the primary is not a member of its segment")?;
         let (begin, mut sum) = (u64::from(segment.index) * segment_bytes, DefaultHasher::new());
         for offset in (begin..end.min(begin + segment_bytes)).step_by(PIECE_BYTES as usize) {
             sum.write(&disk.read_at(offset, PIECE_BYTES)?);
@@ -49,11 +49,11 @@ pub(crate) fn note_contents(
 
 /// Which servers have led each segment, by volume and index.
 #[derive(Debug, Default)]
-pub(crate) struct Leads(BTreeMap<(u64, u32), BTreeSet<u64>>);
+pub(crate) struct PrimaryRotation(BTreeMap<(u64, u32), BTreeSet<u64>>);
 
-impl Leads {
-    /// Every segment is led by a member that has not led it under this, and whole.
-    pub(crate) fn pass_on(&mut self, cluster: &mut Cluster, limit: Duration) -> anyhow::Result<()> {
+impl PrimaryRotation {
+    /// Moves each segment's primary to a member that has not had a turn, then waits for full redundancy.
+    pub(crate) fn rotate(&mut self, cluster: &mut Cluster, limit: Duration) -> anyhow::Result<()> {
         let list = cluster.control().list_volumes(rpc::ListVolumesRequest { trash: false });
         for volume in cluster.block_on(list)?.volumes {
             for segment in cluster.segments(volume.id)? {
@@ -63,14 +63,14 @@ impl Leads {
             cluster.await_condition("other members to lead", limit, |cluster| {
                 let segments = cluster.segments(volume.id).map_err(|error| error.to_string())?;
                 let wait = segments.iter().filter(|segment| !self.moved(cluster, segment)).count();
-                if wait == 0 { Ok(()) } else { Err(format!("{wait} segments do not")) }
+                if wait == 0 { Ok(()) } else { Err(format!("{wait} segments have not moved")) }
             })?;
             cluster.await_full_redundancy(volume.id, limit)?;
         }
         Ok(())
     }
 
-    /// Whether a segment is led by another member now; asks for it if not.
+    /// Whether the segment has an active new primary. Requests the move if it is still needed.
     fn moved(&self, cluster: &Cluster, segment: &rpc::Segment) -> bool {
         let (volume, index) = (segment.volume, segment.index);
         let Some(led) = self.0.get(&(volume, index)) else { return true };
@@ -81,7 +81,7 @@ impl Leads {
         };
         let actor = "final reads".to_owned();
         let request = rpc::MovePrimaryRequest { volume, index, to_server, actor };
-        // Refused where the set has just changed: looked at again.
+        // The move is refused if the replica set has just changed. The caller retries.
         drop(cluster.block_on(cluster.control().move_primary(request)));
         false
     }

@@ -1,18 +1,18 @@
-//! Who takes part changes: disks that are replaced, servers that are drained, and restarted.
+//! Membership faults: disk replacement, draining and graceful restarts.
 
 use tidewater_cli::cluster::{ClusterError, Seat, wait_until};
 use tidewater_client::{MetaCode, rpc};
 
 use super::{
-    hand::{Hand, HarmError, LEADER_LIMIT},
-    whole::is_replaced,
+    health::is_replaced,
+    injector::{InjectError, Injector, LEADER_LIMIT},
 };
 use crate::history::Op;
 
-impl Hand<'_, '_> {
-    /// As an operator does with a server that says that its disk is broken: it begins on an empty one, a chunkserver
-    /// as another server, a meta node after it was taken out of the cluster.
-    pub(super) fn replace(&mut self, seat: Seat) -> Result<(), HarmError> {
+impl Injector<'_, '_> {
+    /// Replaces a server's disk as an operator would. A chunkserver rejoins under a new id; a meta node is
+    /// removed from the cluster and added again.
+    pub(super) fn replace(&mut self, seat: Seat) -> Result<(), InjectError> {
         self.recorder.nemesis(Op::Replace, format!("{seat} gets an empty disk"));
         self.kill(&[seat])?;
         for (_, disk) in self.disks_of(&[seat]) {
@@ -23,7 +23,7 @@ impl Hand<'_, '_> {
         let Seat::Meta(at) = seat else { return self.launch(seat) };
         let lost = rpc::RemoveMetaNodeRequest { id: self.cluster.meta_id(at) };
         match self.cluster.block_on(self.cluster.control().remove_meta_node(lost)) {
-            // A first try was not answered, and did it.
+            // An earlier attempt may have succeeded without a reply.
             Err(error) if !matches!(error.code, MetaCode::NotFound | MetaCode::Unknown) => {
                 return Err(error.into());
             }
@@ -39,7 +39,7 @@ impl Hand<'_, '_> {
         Ok(())
     }
 
-    /// Servers that others took the place of are forgotten, once they hold no copies. Gives how many.
+    /// Removes replaced servers that no longer hold replicas. Returns the number removed.
     pub(super) fn forget_replaced(&self) -> u64 {
         let Ok(servers) = self.cluster.servers() else { return 0 };
         let gone = servers.iter().filter(|server| {
@@ -48,15 +48,15 @@ impl Hand<'_, '_> {
         let mut forgotten = 0;
         for server in gone.filter_map(|server| server.address.as_ref()) {
             let request = rpc::RemoveServerRequest { server: server.server };
-            // One that was named again meanwhile is refused, and forgotten another time.
+            // Removal is refused if a record has named the server since. A later call retries.
             let done = self.cluster.block_on(self.cluster.control().remove_server(request));
             forgotten += u64::from(done.is_ok());
         }
         forgotten
     }
 
-    /// A chunkserver gets no new copies, and its own go to others while clients go on. Gives how many have left by the
-    /// time that the first has: none where the metadata cluster has no leader in time.
+    /// Starts draining a chunkserver and waits for the first replica to move. Returns the number moved, or 0
+    /// on failure or timeout.
     pub(super) fn drain(&self, seat: Seat) -> u64 {
         let Ok(before) = self.cluster.server(seat) else { return 0 };
         let Some(server) = before.address.map(|address| address.server) else { return 0 };
@@ -69,11 +69,11 @@ impl Hand<'_, '_> {
             Ok(now) => Err(format!("{} copies", now.segments)),
             Err(error) => Err(error.to_string()),
         };
-        wait_until("a copy to leave", LEADER_LIMIT, left).unwrap_or(0).into()
+        wait_until("a replica to move away", LEADER_LIMIT, left).unwrap_or(0).into()
     }
 
-    /// Replaces those drained servers whose copies have all left in time.
-    pub(super) fn exchange_empty(&mut self, seats: &[Seat]) -> Result<(), HarmError> {
+    /// Replaces those drained servers whose replicas have all left in time.
+    pub(super) fn exchange_empty(&mut self, seats: &[Seat]) -> Result<(), InjectError> {
         for &seat in seats {
             if self.cluster.server(seat).is_ok_and(|server| server.draining && server.segments == 0)
             {
@@ -83,8 +83,8 @@ impl Hand<'_, '_> {
         Ok(())
     }
 
-    /// Every server may get copies again.
-    pub(super) fn take_back(&self) -> Result<(), HarmError> {
+    /// Uncordons every server.
+    pub(super) fn uncordon_all(&self) -> Result<(), InjectError> {
         let servers = self.cluster.servers()?.into_iter().filter(|server| server.cordoned);
         let mut ids = servers.filter_map(|server| server.address.map(|at| at.server));
         ids.try_for_each(|server| {
@@ -93,11 +93,11 @@ impl Hand<'_, '_> {
         })
     }
 
-    /// As an upgrade does: the process is told to stop, and started again. Gives how many there were.
-    pub(super) fn stop_and_start(&mut self, seats: &[Seat]) -> Result<u64, HarmError> {
+    /// Stops processes gracefully and starts them again. Returns their number.
+    pub(super) fn stop_and_start(&mut self, seats: &[Seat]) -> Result<u64, InjectError> {
         for &seat in seats {
             match self.cluster.stop(seat) {
-                // It works on until others have taken over, and may find what is wrong with its disk.
+                // A server keeps working during handover and may exit on finding the corruption.
                 Err(ClusterError::Ended { .. }) if self.damaged.contains(&seat) => {}
                 // A gateway ends with an error where another client has taken its volume.
                 Err(ClusterError::Ended { .. }) if matches!(seat, Seat::Gateway(_)) => {}

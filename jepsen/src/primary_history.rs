@@ -1,5 +1,5 @@
-//! Who serves which epoch of each segment, asked as clients ask: all servers, all the time, and for epochs that are past
-//! as well.
+//! Records which server serves each epoch of each segment, by continuously probing all servers with client
+//! requests for current and past epochs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,18 +27,18 @@ use crate::{
     recorder::Recorder,
 };
 
-/// Between two rounds.
+/// Pause between probe rounds.
 const EVERY: Duration = Duration::from_millis(250);
 /// A call to the metadata cluster that takes longer is given up.
 const META_LIMIT: Duration = Duration::from_millis(500);
-/// A server that stands still, or may not answer, does not by then.
+/// Probe timeout. A paused server, or one without a lease, does not answer.
 const LIMIT: Duration = Duration::from_millis(200);
-/// Epochs of a segment that are asked for, the newest: a primary that was replaced may not know.
+/// Number of recent epochs probed per segment. A deposed primary may still be serving an old one.
 const EPOCHS: usize = 2;
-/// Segments that are asked for in one round, so that clients feel little of it.
+/// Segments probed per round, limited so as not to disturb the workload.
 const SEGMENTS: usize = 16;
 
-/// Asks until told to stop, then notes who has answered.
+/// Probes until `stop` is set, then records the observed primaries.
 pub(crate) fn note(
     recorder: &Recorder,
     endpoints: &[String],
@@ -49,7 +49,7 @@ pub(crate) fn note(
     let mut known = Known::default();
     while !stop.load(Ordering::Relaxed) {
         runtime.block_on(async {
-            // Without news, what was known is asked for.
+            // If the metadata is unavailable, probe the epochs already known.
             drop(known.learn(&cluster).await);
             known.ask_all(recorder).await;
         });
@@ -63,7 +63,7 @@ pub(crate) fn note(
     Ok(())
 }
 
-/// What is asked for: whether a server serves an epoch of a segment.
+/// A probe of whether a server serves an epoch of a segment.
 #[derive(Clone, Copy)]
 struct Question {
     segment: SegmentId,
@@ -82,7 +82,7 @@ struct Known {
     servers: BTreeSet<Vec<String>>,
     /// The newest epochs of each segment, with the token of each.
     epochs: BTreeMap<SegmentId, BTreeMap<Epoch, Token>>,
-    /// When each was first answered, and when those that were answered had last been asked.
+    /// For each primary: the time of its first reply, and the send time of the last probe it answered.
     reigns: BTreeMap<Reign, (u64, u64)>,
     /// The segment that is asked for first in the next round.
     next: usize,
@@ -110,7 +110,7 @@ impl Known {
         Ok(())
     }
 
-    /// Some segments, others each time.
+    /// Builds the probes for the next batch of segments, round-robin.
     fn questions(&mut self) -> Vec<Question> {
         let count = self.epochs.len();
         let segments = self.epochs.iter().cycle().skip(self.next).take(SEGMENTS.min(count));
@@ -129,7 +129,7 @@ impl Known {
                 let is_its = |question: &Question| question.segment.shard(shards.len()) == at;
                 let own: Vec<_> = questions.iter().copied().filter(is_its).collect();
                 let Ok(address) = address.parse() else { continue };
-                // Whoever does not answer serves nobody.
+                // A server that does not answer is not serving.
                 drop(timeout(LIMIT, self.ask(address, &own, recorder)).await);
             }
         }
@@ -177,7 +177,7 @@ impl Known {
 }
 
 impl Question {
-    /// Which parts of the first block hold data: answered under a lease, as reads are, and without a look at the disk.
+    /// An extents query on the first block. Like a read it needs a lease, but it does no disk I/O.
     fn request(&self) -> Request<Payload> {
         let extent = Extent::new(0, BLOCK_BYTES, BLOCK_BYTES).expect("a block is an extent");
         let Self { segment, epoch, token } = *self;
