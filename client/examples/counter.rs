@@ -1,4 +1,4 @@
-//! Several programs count together in one block of a shared volume, by compare-and-write.
+//! Uses compare-and-write to increment a counter that several processes share in one block of a volume.
 
 use std::env;
 

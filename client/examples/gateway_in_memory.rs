@@ -1,4 +1,4 @@
-//! Exports a block device of one's own over NBD, here 64 MiB of memory, until it is stopped. Needs no cluster.
+//! Exports a 64 MiB in-memory block device over NBD. No cluster is required.
 
 use std::rc::Rc;
 

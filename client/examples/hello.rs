@@ -1,4 +1,5 @@
-//! Makes a volume, writes to it and reads back. `TIDEWATER_ENDPOINT` names the meta nodes.
+//! Creates a volume, writes to it and reads the data back. Set `TIDEWATER_ENDPOINT` to the meta node
+//! addresses.
 
 use std::env;
 
@@ -14,8 +15,8 @@ async fn main() -> anyhow::Result<()> {
         ..rpc::CreateVolumeRequest::default()
     };
     match cluster.create_volume(request).await {
-        Err(error) if error.code == MetaCode::Exists => println!("volume hello is there already"),
-        result => println!("made volume {}", result?.name),
+        Err(error) if error.code == MetaCode::Exists => println!("volume hello already exists"),
+        result => println!("created volume {}", result?.name),
     }
     let volume = cluster.volume("hello").open(Open::exclusive().take_over()).await?;
     volume.write_at(0, "hello, tidewater".repeat(32)).await?;

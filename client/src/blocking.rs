@@ -1,4 +1,6 @@
-//! The same without async, for programs that have no runtime.
+//! A synchronous API for programs without an async runtime.
+//!
+//! These types drive their own tokio runtime, so their blocking methods panic if called from async code.
 
 use std::{io, ops::Range, sync::Arc};
 
@@ -18,7 +20,9 @@ use crate::{
     volume,
 };
 
-/// A block device whose methods wait for their result.
+/// A blocking wrapper around a [`BlockDevice`].
+///
+/// # Examples
 ///
 /// ```
 /// use tidewater_client::{MemDevice, blocking::Disk};
@@ -38,88 +42,88 @@ fn runtime() -> io::Result<Arc<Runtime>> {
 }
 
 impl<D: BlockDevice> Disk<D> {
-    /// Wraps a device.
+    /// Wraps `device` for synchronous use.
     ///
     /// # Errors
     ///
-    /// If the operating system has no resources for a runtime.
+    /// Fails if the runtime cannot be created.
     pub fn new(device: D) -> io::Result<Self> {
         Ok(Self { device, runtime: runtime()? })
     }
 
-    /// Size and abilities.
+    /// Returns the device's size and capabilities.
     pub fn info(&self) -> DeviceInfo {
         self.device.info()
     }
 
-    /// See [`read_at`](crate::BlockDeviceExt::read_at).
+    /// Reads `len` bytes at `offset`.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`read_at`](crate::BlockDeviceExt::read_at).
     pub fn read_at(&self, offset: u64, len: u32) -> Result<Bytes, BlockError> {
         self.runtime.block_on(self.device.read_at(offset, len))
     }
 
-    /// See [`read_into`](crate::BlockDeviceExt::read_into).
+    /// Fills `buf` with the data at `offset`, at any alignment.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`read_into`](crate::BlockDeviceExt::read_into).
     pub fn read_into(&self, offset: u64, buf: &mut [u8]) -> Result<(), BlockError> {
         self.runtime.block_on(self.device.read_into(offset, buf))
     }
 
-    /// See [`write_at`](crate::BlockDeviceExt::write_at).
+    /// Writes `data` at `offset`.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`write_at`](crate::BlockDeviceExt::write_at).
     pub fn write_at(&self, offset: u64, data: impl Into<Bytes>) -> Result<(), BlockError> {
         self.runtime.block_on(self.device.write_at(offset, data))
     }
 
-    /// See [`write_at_fua`](crate::BlockDeviceExt::write_at_fua).
+    /// Writes `data` at `offset` and waits until it is durable.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`write_at_fua`](crate::BlockDeviceExt::write_at_fua).
     pub fn write_at_fua(&self, offset: u64, data: impl Into<Bytes>) -> Result<(), BlockError> {
         self.runtime.block_on(self.device.write_at_fua(offset, data))
     }
 
-    /// See [`write_zeroes`](crate::BlockDeviceExt::write_zeroes).
+    /// Fills `range` with zeroes.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`write_zeroes`](crate::BlockDeviceExt::write_zeroes).
     pub fn write_zeroes(&self, range: Range<u64>) -> Result<(), BlockError> {
         self.runtime.block_on(self.device.write_zeroes(range))
     }
 
-    /// See [`discard`](crate::BlockDeviceExt::discard).
+    /// Zeroes `range` and releases its space where possible.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`discard`](crate::BlockDeviceExt::discard).
     pub fn discard(&self, range: Range<u64>) -> Result<(), BlockError> {
         self.runtime.block_on(self.device.discard(range))
     }
 
-    /// See [`flush`](crate::BlockDeviceExt::flush).
+    /// Makes all completed writes durable.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`flush`](crate::BlockDeviceExt::flush).
     pub fn flush(&self) -> Result<(), BlockError> {
         self.runtime.block_on(self.device.flush())
     }
 
-    /// See [`compare_and_write`](crate::BlockDeviceExt::compare_and_write).
+    /// Atomically replaces a 4 KiB block if it equals `expect`. Returns whether the block was written.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`compare_and_write`](crate::BlockDeviceExt::compare_and_write).
     pub fn compare_and_write(
         &self,
         offset: u64,
@@ -129,28 +133,28 @@ impl<D: BlockDevice> Disk<D> {
         self.runtime.block_on(self.device.compare_and_write(offset, expect, data))
     }
 
-    /// See [`extents`](crate::BlockDeviceExt::extents).
+    /// Returns the runs of data and holes in `range`.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`extents`](crate::BlockDeviceExt::extents).
     pub fn extents(&self, range: Range<u64>) -> Result<Vec<Run>, BlockError> {
         self.runtime.block_on(self.device.extents(range))
     }
 }
 
 impl Disk<volume::Volume> {
-    /// See [`Volume::close`](crate::Volume::close).
+    /// Flushes and detaches the volume.
     ///
     /// # Errors
     ///
-    /// As there.
+    /// See [`Volume::close`](crate::Volume::close).
     pub fn close(self) -> Result<(), CloseError> {
         self.runtime.block_on(self.device.close())
     }
 }
 
-/// A cluster whose methods wait for their result.
+/// A blocking version of [`crate::Cluster`].
 #[derive(Clone)]
 pub struct Cluster {
     cluster: cluster::Cluster,
@@ -158,7 +162,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster at these addresses, once a node has answered.
+    /// Connects to a cluster, given the `host:port` addresses of its meta nodes.
     ///
     /// # Errors
     ///
@@ -172,11 +176,11 @@ impl Cluster {
         Ok(Self { cluster, runtime })
     }
 
-    /// Makes a volume.
+    /// Creates a volume.
     ///
     /// # Errors
     ///
-    /// [`MetaError`].
+    /// Fails if the request is invalid, the name is taken or the cluster is unreachable.
     pub fn create_volume(
         &self,
         request: rpc::CreateVolumeRequest,
@@ -188,7 +192,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`OpenError`].
+    /// See [`VolumeRef::open`](crate::VolumeRef::open).
     pub fn open(
         &self,
         volume: impl Into<String>,

@@ -1,4 +1,4 @@
-//! The cluster as seen by programs and by the command line.
+//! The control-plane API: cluster administration and opening volumes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,15 +9,19 @@ use tidewater_proto::{
 
 use crate::{open::Open, session::OpenError, volume::Volume};
 
-/// Time for a call unless told otherwise.
+/// Default timeout for a call, including retries.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for one node to answer, so that a dead one does not use up the whole; at least.
+/// Minimum timeout per attempt. Limiting each attempt keeps a dead node from consuming the entire timeout.
 const PER_TRY: Duration = Duration::from_secs(3);
-/// Of a long time each node gets this part: a change that was made and not answered in time cannot be told from one by
-/// others.
+/// Each attempt gets `1 / TRIES` of a long timeout. Waiting longer is better than retrying early, because a
+/// retry cannot distinguish its own earlier success from another client's change.
 const TRIES: u32 = 4;
 
-/// A cluster. Clones share their connections. Bound to the runtime that first uses it.
+/// A handle for managing a Tidewater cluster and opening its volumes.
+///
+/// Calls follow the metadata leader and retry transient failures until the [timeout](ClusterBuilder::timeout)
+/// expires. Clones share their connections, which are bound to the tokio runtime that first uses them. See
+/// the [crate documentation](crate) for an example.
 #[derive(Clone)]
 pub struct Cluster {
     endpoints: Vec<String>,
@@ -25,7 +29,7 @@ pub struct Cluster {
     patience: Patience,
 }
 
-/// Settings for a [`Cluster`].
+/// Configures a [`Cluster`]. Created by [`Cluster::builder`].
 #[derive(Clone, Debug)]
 pub struct ClusterBuilder {
     endpoints: Vec<String>,
@@ -33,23 +37,23 @@ pub struct ClusterBuilder {
 }
 
 impl ClusterBuilder {
-    /// Addresses of meta nodes, `host:port` each; one that is alive is enough.
+    /// Sets the `host:port` addresses of the meta nodes. One reachable node is enough to find the leader.
     #[must_use]
     pub fn endpoints<S: Into<String>>(self, endpoints: impl IntoIterator<Item = S>) -> Self {
         Self { endpoints: endpoints.into_iter().map(Into::into).collect(), ..self }
     }
 
-    /// Time for each call, following the leader included.
+    /// Sets the timeout for each call, including retries and redirects. The default is 10 seconds.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// The cluster; nothing is connected yet.
+    /// Creates the [`Cluster`]. Connections are established on first use.
     ///
     /// # Errors
     ///
-    /// `Invalid` if no endpoint was given.
+    /// Returns [`Invalid`](crate::MetaCode::Invalid) if there are no endpoints or one is malformed.
     pub fn build(self) -> Result<Cluster, MetaError> {
         let meta = Arc::new(MetaClient::new(&self.endpoints)?);
         let per_try = PER_TRY.max(self.timeout / TRIES).min(self.timeout);
@@ -58,7 +62,7 @@ impl ClusterBuilder {
     }
 }
 
-/// A volume by name, not opened yet.
+/// A reference to a volume by name. Created by [`Cluster::volume`].
 #[derive(Clone, Debug)]
 pub struct VolumeRef {
     endpoints: Vec<String>,
@@ -70,7 +74,7 @@ impl VolumeRef {
     ///
     /// # Errors
     ///
-    /// [`OpenError`]: no such volume, attached by someone else, cluster unreachable.
+    /// Fails if the volume does not exist, has a conflicting attachment, or the cluster is unreachable.
     pub async fn open(self, options: Open) -> Result<Volume, OpenError> {
         Volume::open(self.endpoints, self.name, options).await
     }
@@ -84,8 +88,8 @@ macro_rules! calls {
                 ///
                 /// # Errors
                 ///
-                /// [`MetaError`]: refused by the leader, or no leader within the time. In the latter
-                /// case the call may have taken effect.
+                /// Fails if the leader rejects the request or does not answer in time. An unanswered request
+                /// may still have taken effect.
                 pub async fn $name(&self, request: rpc::$request) -> Result<rpc::$reply, MetaError> {
                     self.meta
                         .$how(self.patience, |mut meta| {
@@ -101,80 +105,80 @@ macro_rules! calls {
 
 calls! {
     call:
-    /// State of the Raft group, as the node that answers sees it.
+    /// Returns the state of the Raft group, as seen by the node that answers.
     status(StatusRequest) -> StatusReply;
-    /// Makes a cluster of fresh meta nodes.
+    /// Initialises a cluster from new meta nodes.
     init_cluster(InitClusterRequest) -> InitClusterReply;
     /// Adds a meta node as a voter, once it has caught up.
     add_meta_node(AddMetaNodeRequest) -> Empty;
-    /// Has a restored cluster go on without chunkservers that are gone for good.
+    /// Finishes a restore without waiting for permanently lost chunkservers.
     finish_restore(FinishRestoreRequest) -> Empty;
-    /// Has another meta node lead.
+    /// Transfers Raft leadership to another meta node.
     transfer_leader(TransferLeaderRequest) -> Empty;
-    /// All chunkservers.
+    /// Lists all chunkservers.
     list_servers(Empty) -> ListServersReply;
     /// Cordons, drains or uncordons a chunkserver.
     set_server(SetServerRequest) -> Empty;
-    /// Makes a volume.
+    /// Creates a volume.
     create_volume(CreateVolumeRequest) -> Volume;
-    /// All volumes, or those in the trash.
+    /// Lists either the live volumes or those in the trash.
     list_volumes(ListVolumesRequest) -> ListVolumesReply;
-    /// One volume with its attachments.
+    /// Returns a volume and its attachments.
     get_volume(GetVolumeRequest) -> Volume;
-    /// Makes a volume larger.
+    /// Grows a volume.
     resize_volume(ResizeVolumeRequest) -> Volume;
     /// Registers a program or instances of it.
     register_program(RegisterProgramRequest) -> Program;
-    /// All programs.
+    /// Lists all registered programs.
     list_programs(Empty) -> ListProgramsReply;
-    /// Places a segment, if it is not.
+    /// Assigns replicas to a segment if it has none yet.
     ensure_segment(SegmentRequest) -> Segment;
-    /// Segments of a volume.
+    /// Lists the placed segments of a volume.
     list_segments(ListSegmentsRequest) -> ListSegmentsReply;
-    /// Has another member lead a segment.
+    /// Moves a segment's primary role to another member.
     move_primary(MovePrimaryRequest) -> Segment;
-    /// Goes on from one copy of a segment whose others are gone.
+    /// Recovers a segment from one surviving replica. Writes held only by other replicas are lost.
     force_segment(ForceSegmentRequest) -> Segment;
-    /// The audit trail.
+    /// Lists events from the audit log.
     list_events(ListEventsRequest) -> ListEventsReply;
 }
 
 calls! {
     call_to_remove:
-    /// Takes a meta node out of the group.
+    /// Removes a meta node from the Raft group.
     remove_meta_node(RemoveMetaNodeRequest) -> Empty;
-    /// Forgets a chunkserver.
+    /// Removes a chunkserver from the cluster.
     remove_server(RemoveServerRequest) -> Empty;
-    /// Gives a volume another name.
+    /// Renames a volume.
     rename_volume(RenameVolumeRequest) -> Volume;
-    /// Puts a volume into the trash.
+    /// Moves a volume to the trash.
     delete_volume(DeleteVolumeRequest) -> Volume;
-    /// Takes a volume out of the trash.
+    /// Restores a volume from the trash.
     restore_volume(RestoreVolumeRequest) -> Volume;
-    /// Deletes a volume in the trash for good.
+    /// Permanently deletes a volume from the trash.
     purge_volume(PurgeVolumeRequest) -> Empty;
     /// Removes a program or one of its instances.
     remove_program(RemoveProgramRequest) -> Empty;
-    /// Ends an attachment; by force, its holder is fenced off.
+    /// Ends an attachment. A forced detach also fences its holder.
     detach(DetachRequest) -> Empty;
 }
 
 impl Cluster {
-    /// Settings.
+    /// Returns a builder with the default settings and no endpoints.
     pub fn builder() -> ClusterBuilder {
         ClusterBuilder { endpoints: Vec::new(), timeout: TIMEOUT }
     }
 
-    /// The addresses that it was given.
+    /// Returns the configured meta node addresses.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
     }
 
-    /// A cluster at these addresses, once a node has answered.
+    /// Connects to a cluster, given the `host:port` addresses of its meta nodes.
     ///
     /// # Errors
     ///
-    /// [`MetaError`] if no node answers in time.
+    /// Fails if the addresses are invalid or no node answers within 10 seconds.
     pub async fn connect<S: Into<String>>(
         endpoints: impl IntoIterator<Item = S>,
     ) -> Result<Self, MetaError> {
@@ -183,7 +187,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// A volume by name.
+    /// Returns a reference to the volume called `name`, without checking that it exists.
     pub fn volume(&self, name: impl Into<String>) -> VolumeRef {
         VolumeRef { endpoints: self.endpoints.clone(), name: name.into() }
     }

@@ -1,88 +1,92 @@
-//! Why an operation on a volume failed, whether it happened, and what to do about it.
+//! Block I/O errors, their outcomes and retry hints.
 
 use std::fmt;
 
-/// Failure of one operation on a block device.
+/// The error returned by a block device operation.
+///
+/// A failed write may still take effect. Check [`outcome`](Self::outcome) before assuming that the old data
+/// is intact, and [`retry`](Self::retry) to decide how to recover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockError {
-    /// What went wrong.
+    /// The cause of the failure.
     pub kind: Kind,
     /// Whether the operation took effect.
     pub outcome: Outcome,
     /// First byte of the operation, or of the part of it that failed.
     pub offset: u64,
-    /// Bytes of it.
+    /// Length of the failed range in bytes.
     pub len: u64,
-    /// Requests that were sent for it.
+    /// Number of attempts made.
     pub tries: u32,
 }
 
-/// What went wrong.
+/// The cause of a [`BlockError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// A newer attachment took the volume over; final for this handle.
+    /// The attachment was taken over or forcibly detached. All further I/O on this handle fails.
     Fenced,
-    /// No answer within the handle's time for an operation.
+    /// The operation exceeded the handle's [I/O timeout](crate::Open::io_timeout).
     TimedOut,
-    /// The queue is full; only from `try_submit`.
+    /// The queue is full. Returned only by [`Volume::try_submit`](crate::Volume::try_submit).
     Busy,
-    /// Others changed the block each time that a part of it was to be replaced; only from gateways.
+    /// A gateway's read-modify-write repeatedly conflicted with other writers of the block.
     Contended,
-    /// No server has room.
+    /// The cluster has no space for the write.
     NoSpace,
     /// Stored or received bytes do not match their checksum (INV-SUM).
     Corrupt,
     /// An acknowledged write was lost before it was flushed (durability `flush` only).
     Lost,
-    /// Offset or length is not a multiple of 512, or a compare is not of one block.
+    /// The offset or length is not a multiple of 512, or a compare-and-write does not cover exactly one
+    /// block.
     Unaligned,
     /// The range is empty or reaches past the end.
     OutOfRange,
     /// The handle is read-only.
     ReadOnly,
-    /// A server called the request malformed.
+    /// A server rejected the request as malformed.
     Refused,
-    /// The servers remember nothing of the operation any more.
+    /// The operation is older than the servers' deduplication window.
     Forgotten,
-    /// The volume does not exist any more.
+    /// The volume no longer exists.
     NoVolume,
     /// The handle was closed.
     Closed,
     /// The file behind a `FileDevice` failed.
     File(std::io::ErrorKind),
-    /// A fault made on purpose by a `FaultyDevice`.
+    /// A [`FaultyDevice`](crate::FaultyDevice) injected the failure.
     Injected,
 }
 
-/// What the caller knows about an operation after an error.
+/// Whether a failed operation took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// It did not and will not take effect. Jepsen: `:fail`.
+    /// The operation did not and will not take effect (`:fail` in Jepsen).
     NotApplied,
-    /// It may take effect, in part or whole, now or later. Jepsen: `:info`.
+    /// The operation may take effect partly or fully, now or later (`:info` in Jepsen).
     Unknown,
-    /// It took effect; what came after it failed.
+    /// The operation took effect, but a later step failed.
     Applied,
 }
 
-/// What to do next.
+/// The recommended response to a [`BlockError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RetryHint {
-    /// The same may succeed after a pause.
+    /// Retry the operation after a delay.
     Later,
-    /// Open the volume again first.
+    /// Reopen the volume before retrying.
     Reopen,
-    /// Give up and report.
+    /// The error is permanent; do not retry.
     Never,
 }
 
 impl BlockError {
-    /// An operation that was refused before anything was sent.
+    /// Creates the error for an operation that was rejected before being sent.
     pub(crate) fn refused(kind: Kind, offset: u64, len: u64) -> Self {
         Self { kind, outcome: Outcome::NotApplied, offset, len, tries: 0 }
     }
 
-    /// What to do next.
+    /// Returns whether and how the operation should be retried.
     pub fn retry(&self) -> RetryHint {
         match self.kind {
             Kind::TimedOut | Kind::Busy | Kind::Contended | Kind::NoSpace | Kind::Lost => {
@@ -100,7 +104,7 @@ impl BlockError {
         }
     }
 
-    /// The error number of Linux that says it best.
+    /// Returns the closest Linux `errno` value.
     pub fn errno(&self) -> i32 {
         const EPERM: i32 = 1;
         const EIO: i32 = 5;
@@ -126,10 +130,10 @@ impl std::error::Error for BlockError {}
 impl fmt::Display for BlockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match self.kind {
-            Kind::Fenced => "the volume was attached by someone else",
-            Kind::TimedOut => "no answer in time",
+            Kind::Fenced => "the attachment was fenced",
+            Kind::TimedOut => "timed out",
             Kind::Busy => "the queue is full",
-            Kind::Contended => "others kept changing the block",
+            Kind::Contended => "too many conflicting writes to the block",
             Kind::NoSpace => "no space left",
             Kind::Corrupt => "data does not match its checksum",
             Kind::Lost => "an acknowledged write was lost before it was flushed",
@@ -137,8 +141,8 @@ impl fmt::Display for BlockError {
             Kind::OutOfRange => "range is empty or reaches past the end",
             Kind::ReadOnly => "the handle is read-only",
             Kind::Refused => "a server refused the request as malformed",
-            Kind::Forgotten => "the servers do not remember the operation",
-            Kind::NoVolume => "the volume does not exist any more",
+            Kind::Forgotten => "the operation is outside the deduplication window",
+            Kind::NoVolume => "the volume no longer exists",
             Kind::Closed => "the handle is closed",
             Kind::File(kind) => return write!(f, "{kind} at {}+{}", self.offset, self.len),
             Kind::Injected => "injected fault",

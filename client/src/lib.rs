@@ -1,21 +1,35 @@
-//! Tidewater's client library and NBD gateway.
+//! An asynchronous client for the Tidewater distributed block store, and an NBD gateway built on it.
 //!
-//! | module | noun |
-//! | --- | --- |
-//! | [`device`] | the narrow waist: [`BlockDevice`], its contract, devices in memory and on a file |
-//! | `cluster` | the control plane: calls that find and follow the leader |
-//! | `open`, `volume` | how a volume is opened, and its handle for any thread |
-//! | `session` | one attachment: segment map, connections, op ids, requests |
-//! | `retry`, `split` | pure: what to do next with a request; how an operation is cut |
-//! | `intake` | pure: room in receive buffers |
-//! | `error` | why an operation failed, and whether it happened |
-//! | [`nbd`] | pure: the NBD session, bytes in, requests and replies out |
-//! | [`gateway`] | serves block devices over NBD |
-//! | [`blocking`] | the same without async |
+//! Connect to a [`Cluster`], open a [`Volume`] with [`Open`], and read and write it through
+//! [`BlockDeviceExt`]. The client routes requests and retries them across failovers.
 //!
-//! Invariants kept here: INV-SUM (every read is checked against its checksums before it is handed
-//! out), INV-BOUND (queues, windows and connections are bounded), and that no failure is told as
-//! `NotApplied` unless no try can have taken effect.
+//! - [`device`] defines the [`BlockDevice`] trait and its ordering and durability contract.
+//! - [`blocking`] provides a synchronous API.
+//! - [`gateway`] serves any block device over NBD.
+//! - [`nbd`], [`retry`] and [`split`] contain the protocol logic, free of I/O.
+//!
+//! # Guarantees
+//!
+//! - Every read is verified against its checksums before it is returned (INV-SUM).
+//! - Queues, operation windows and connections are bounded (INV-BOUND).
+//! - An error reports [`Outcome::NotApplied`] only if no attempt can have taken effect.
+//!
+//! # Examples
+//!
+//! Write to an existing volume:
+//!
+//! ```no_run
+//! use tidewater_client::{BlockDeviceExt, Cluster, Open};
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let cluster = Cluster::connect(["127.0.0.1:7400"]).await?;
+//! let volume = cluster.volume("data").open(Open::exclusive()).await?;
+//! volume.write_at(0, vec![1; 4096]).await?;
+//! volume.close().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! In tests, a [`MemDevice`] can stand in for a volume:
 //!
 //! ```
 //! use tidewater_client::{BlockDeviceExt, MemDevice};
@@ -29,16 +43,16 @@
 //! # }
 //! ```
 
-// The fake cluster of `tests/` is used by the session's own tests, too.
+// Lets the session's unit tests include `tests/fake`, which refers to this crate by name.
 #[cfg(test)]
 extern crate self as tidewater_client;
 
 pub mod blocking;
+mod buffer_sizer;
 mod cluster;
 pub mod device;
 mod error;
 pub mod gateway;
-mod intake;
 pub mod nbd;
 mod open;
 pub mod retry;

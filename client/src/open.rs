@@ -1,33 +1,41 @@
-//! How a volume is opened.
+//! Options for opening a volume.
 
 use std::time::Duration;
 
 use tidewater_proto::rpc;
 use tokio_util::sync::CancellationToken;
 
-/// Operations in flight on a handle unless told otherwise: where block clients stop gaining.
+/// Default queue depth, at which throughput levels off for typical block clients.
 const QUEUE_DEPTH: usize = 128;
-/// Most operations in flight; the servers remember the numbers of all.
+/// Maximum queue depth. Servers keep deduplication state for every in-flight write.
 const QUEUE_DEPTH_MAX: usize = 4096;
-/// Clocks end some time after.
+/// Upper bound on the I/O timeout, which keeps deadline arithmetic from overflowing.
 const IO_TIMEOUT_MAX: Duration = Duration::from_hours(365 * 24);
-/// Time for one operation, with all its retries: longer than any failover.
+/// Default I/O timeout, long enough to outlast a failover.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who else may have the volume open.
+/// The access mode of an attachment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// Nobody; an older exclusive attachment is fenced off. Refused while one exists, unless
-    /// [`Open::take_over`] is asked for.
+    /// Read-write access for a single writer; earlier writers are fenced. Opening fails while another writer
+    /// is attached, unless [`Open::take_over`] is set.
     #[default]
     Exclusive,
-    /// Others who share.
+    /// Read-write access alongside other shared attachments.
     Shared,
-    /// Anyone; this handle cannot write.
+    /// Read-only access, compatible with any other attachment.
     ReadOnly,
 }
 
-/// Options for opening a volume.
+/// Options for opening a volume, passed to [`VolumeRef::open`](crate::VolumeRef::open).
+///
+/// # Examples
+///
+/// ```
+/// use tidewater_client::Open;
+///
+/// let options = Open::exclusive().program("db", "1").take_over_own().queue_depth(32);
+/// ```
 #[derive(Clone, Debug)]
 pub struct Open {
     pub(crate) mode: Mode,
@@ -43,7 +51,7 @@ pub struct Open {
 }
 
 impl Open {
-    /// Opens with this mode.
+    /// Creates default options with the given access mode.
     pub fn with_mode(mode: Mode) -> Self {
         Self {
             mode,
@@ -59,59 +67,63 @@ impl Open {
         }
     }
 
-    /// For this handle alone.
+    /// Creates options for [exclusive](Mode::Exclusive) read-write access.
     pub fn exclusive() -> Self {
         Self::with_mode(Mode::Exclusive)
     }
 
-    /// Together with others who share.
+    /// Creates options for [shared](Mode::Shared) read-write access.
     pub fn shared() -> Self {
         Self::with_mode(Mode::Shared)
     }
 
-    /// To read only.
+    /// Creates options for [read-only](Mode::ReadOnly) access.
     pub fn read_only() -> Self {
         Self::with_mode(Mode::ReadOnly)
     }
 
-    /// Detaches whoever has the volume.
+    /// Detaches and fences conflicting attachments instead of failing.
     #[must_use]
     pub fn take_over(self) -> Self {
         Self { take_over: true, ..self }
     }
 
-    /// Detaches an earlier run of the same instance of the same program on this host, and nobody else: for whoever is
-    /// started again after a crash.
+    /// Takes over only from an earlier run of the same program instance on this host. Use this to reopen a
+    /// volume after a crash.
     #[must_use]
     pub fn take_over_own(self) -> Self {
         Self { take_over_own: true, ..self }
     }
 
-    /// On behalf of this instance of a program.
+    /// Sets the program and instance that own the attachment.
     #[must_use]
     pub fn program(self, program: impl Into<String>, instance: impl Into<String>) -> Self {
         Self { program: program.into(), instance: instance.into(), ..self }
     }
 
-    /// Where this process runs, for proximity.
+    /// Sets this client's location in the cluster topology.
     #[must_use]
     pub fn topology(self, topology: rpc::Topology) -> Self {
         Self { topology, ..self }
     }
 
-    /// Operations in flight, 1 to 4,096; more of them wait.
+    /// Sets the maximum number of in-flight operations. Further operations wait.
+    ///
+    /// The default is 128. The value is clamped to between 1 and 4,096.
     #[must_use]
     pub fn queue_depth(self, queue_depth: usize) -> Self {
         Self { queue_depth: queue_depth.clamp(1, QUEUE_DEPTH_MAX), ..self }
     }
 
-    /// Time for one operation with all its retries, a year at most; after it the operation fails with `TimedOut`.
+    /// Sets how long an operation is retried before it fails with [`TimedOut`](crate::Kind::TimedOut).
+    ///
+    /// The default is 30 seconds. The value is capped at one year.
     #[must_use]
     pub fn io_timeout(self, io_timeout: Duration) -> Self {
         Self { io_timeout: io_timeout.min(IO_TIMEOUT_MAX), ..self }
     }
 
-    /// Until when to wait for the attachment: it is given back if that comes first.
+    /// Sets a token that cancels the attach and releases any attachment already created.
     pub(crate) fn given_up_at(self, given_up: CancellationToken) -> Self {
         Self { given_up, ..self }
     }

@@ -1,8 +1,9 @@
-//! What to do next with one request to one segment, until it succeeds or its outcome is known to be
-//! lost. Pure: no clock, no network; time and randomness come as events and arguments.
+//! The retry state machine for one request to one segment. It performs no I/O; time and randomness arrive as
+//! events and arguments.
 //!
-//! Every send carries the same op id, so that the servers apply the request once. While a late reply may still come from
-//! the server that leads, it is waited for: a server that has too much to do would have more of it by every send.
+//! Every attempt carries the same operation id, so servers apply the request at most once. While the primary
+//! is unchanged, the machine prefers waiting for a late reply, since resending would add load to an
+//! overloaded server.
 //!
 //! ```text
 //!             ┌────────── newer route ───────────┐
@@ -28,21 +29,22 @@ use crate::error::{Kind, Outcome};
 pub(crate) const PAUSE_MIN_MS: u64 = 5;
 /// Longest pause of a backoff.
 pub(crate) const PAUSE_MAX_MS: u64 = 200;
-/// Payloads damaged on their way before the request is given up.
+/// Number of payloads corrupted in transit after which the request fails.
 const DAMAGED_MAX: u32 = 3;
-/// Routes followed without a pause: more of them is a sign of servers that disagree.
+/// Maximum redirects followed without backoff. More suggest that the servers disagree.
 const HOPS_MAX: u32 = 4;
-/// How often the first try may be late, with the same server leading, before the request is sent there again; after
-/// that twice as often each time.
+/// Number of timeouts before resending to the same primary. Doubles after each resend.
 const LATE_MAX: u32 = 4;
-/// Pauses without news after which the leader is asked: any other node may be cut off from it.
+/// Backoffs without a newer route after which lookups go to the meta leader, since a follower may be
+/// partitioned.
 const STALE_MAX: u32 = 3;
-/// Tries without an answer after which it is, once for each route: a server that is only slow is no reason to ask again.
+/// Unanswered attempts that trigger a lookup at the meta leader. This happens once per route, so that a slow
+/// server does not cause repeated leader lookups.
 const UNHEARD: u32 = 2;
-/// A server that has been busy so many times is asked again only after a look at the map: it may lead no more, and not know it.
+/// Number of `Busy` replies between route refreshes. A busy server may not know that it has been replaced.
 const BUSY_MAX: u32 = 4;
 
-/// What kind of request it is, as far as retrying goes.
+/// The category of a request, which determines how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Class {
     /// Reads: no effect, and a segment that does not exist is a hole.
@@ -56,17 +58,17 @@ pub enum Class {
 }
 
 impl Class {
-    /// Whether a second try must not have a second effect. Servers tell it by the operation's number, which holds up later ones
-    /// as long as it is open; the others have none.
+    /// Returns whether the request needs an operation number for deduplication. Reads and flushes have none,
+    /// because an outstanding number can block later operations.
     pub fn is_numbered(self) -> bool {
         matches!(self, Self::Write | Self::Zero)
     }
 }
 
-/// What happened.
+/// An input to [`Retry::step`], usually the result of the previous [`Action`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The server did it, or compared and found other bytes.
+    /// The server completed the request. This includes a compare-and-write mismatch.
     Answered,
     /// The server answered a read with bytes that do not match their checksums.
     Damaged,
@@ -77,9 +79,9 @@ pub enum Event {
         /// Whether the request was handed to the connection.
         sent: bool,
     },
-    /// No answer to this try in time; it may still come.
+    /// The attempt timed out, but its reply may still arrive.
     TryTimedOut,
-    /// A map lookup, or the placement of the segment, gave this.
+    /// A lookup or placement returned this route.
     Routed(Rc<Route>),
     /// A map lookup found no such segment; only final if the lookup had to be fresh.
     Absent,
@@ -95,52 +97,52 @@ pub enum Event {
     TokenRaised,
     /// The session's attachment is gone.
     Detached,
-    /// The time for the whole operation is over.
+    /// The operation's deadline has passed.
     Expired,
 }
 
-/// What the driver does next. Exactly one event answers each, except the last.
+/// The driver's next step. Every action except `Finish` is answered by exactly one [`Event`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Send the request to this server with this epoch and the session's current token.
     Send {
-        /// Where to.
+        /// Destination server.
         server: ServerId,
-        /// Epoch to carry.
+        /// Epoch to put in the request.
         epoch: Epoch,
     },
-    /// Wait on for the answer to the last send.
+    /// Keep waiting for the reply to the last attempt.
     Wait,
-    /// Look the segment up; `fresh`: linearizably.
+    /// Look up the segment's route.
     RefreshMap {
-        /// Whether a stale answer would do harm.
+        /// Whether the lookup must be linearizable.
         fresh: bool,
     },
-    /// Have the segment placed.
+    /// Ask the metadata cluster to place the segment.
     Place,
     /// Find out whether the attachment has been given this token or a newer one.
     CheckToken(Token),
-    /// Wait.
+    /// Back off, then report [`Event::Paused`].
     Pause {
-        /// How long.
+        /// Delay in milliseconds.
         ms: u64,
     },
-    /// The request is over.
+    /// Complete the request with this result.
     Finish(End),
 }
 
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The server's answer stands.
+    /// The server's reply is the result.
     Answered,
-    /// There is no such segment: reads see zeroes, zeroes have nothing to do.
+    /// The segment is not placed, so reads return zeroes and zeroing is a no-op.
     Hole,
-    /// It failed.
+    /// The request failed.
     Failed {
-        /// Why.
+        /// The cause of the failure.
         kind: Kind,
-        /// Whether it happened.
+        /// Whether the request may have taken effect.
         outcome: Outcome,
     },
 }
@@ -163,13 +165,13 @@ enum Next {
     CheckToken(Token),
 }
 
-/// Who of the route's servers was asked last.
+/// The target of the last attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Asked {
     Primary,
-    /// One that leads only if the route is old.
+    /// A secondary, tried in case the cached route is stale.
     Another,
-    /// The same, and it had no news: the primary is next, whose turn it may not be.
+    /// A secondary that knew no newer route. The primary is tried next, regardless of the rotation.
     PrimaryNext,
 }
 
@@ -183,14 +185,14 @@ pub struct Retry {
     tries: u32,
     /// Pauses since the last sign of progress.
     pauses: u32,
-    /// Tries that nobody answered in time, since there was a newer route.
+    /// Unanswered attempts since the route last changed.
     unheard: u32,
     hops: u32,
     damaged: u32,
-    /// Which server of the route is asked while no map lookup succeeds.
+    /// Position in the rotation through the route's servers, used while map lookups fail.
     turn: usize,
     asked: Asked,
-    /// Where a try is out that was late so many times, and how often it may be.
+    /// Target of the outstanding attempt. `late` counts its timeouts; it is resent at `late_max`.
     out: Option<(ServerId, Epoch)>,
     late: u32,
     late_max: u32,
@@ -201,7 +203,7 @@ pub struct Retry {
 }
 
 impl Retry {
-    /// A request that has not been sent, with what is known of its segment.
+    /// Creates the state for a new request from the cached route, if any, and returns the first action.
     pub fn new(class: Class, route: Option<Rc<Route>>) -> (Self, Action) {
         let mut retry = Self {
             class,
@@ -229,8 +231,8 @@ impl Retry {
         self.tries
     }
 
-    /// Takes one event. Total: what does not fit the phase is answered by what the phase waits for.
-    /// `jitter` is any number; it spreads pauses.
+    /// Handles an event and returns the next action. Any event is accepted in any phase. `jitter` is a random
+    /// number that spreads the backoff delays.
     pub fn step(&mut self, event: Event, jitter: u64) -> Action {
         if let Phase::Finished(end) = self.phase {
             return Action::Finish(end);
@@ -278,7 +280,7 @@ impl Retry {
         Action::Finish(end)
     }
 
-    /// Never guesses: without effect only if no try can have had one.
+    /// Fails the request, reporting `NotApplied` only if no attempt can have taken effect.
     fn fail(&mut self, kind: Kind) -> Action {
         let changes = matches!(self.class, Class::Write | Class::Zero);
         let outcome = match (changes && self.maybe_applied, self.class, kind) {
@@ -322,7 +324,7 @@ impl Retry {
         self.pause(Next::Send, jitter)
     }
 
-    /// Rule 10: the refuser names a route, which may be newer than any meta node can tell.
+    /// Follows a redirect (protocol rule 10). Its route may be newer than any reachable meta node's.
     fn on_wrong_epoch(&mut self, route: Rc<Route>, jitter: u64) -> Action {
         self.hops += 1;
         if self.adopt(route) && self.hops <= HOPS_MAX {
@@ -331,8 +333,9 @@ impl Retry {
         self.on_no_news(jitter)
     }
 
-    /// Who was asked does not lead, and knows of nobody newer. One that was asked because meta was silent leaves the
-    /// primary as the only hope: to look for meta again first would take longer than most primaries need to come back.
+    /// Handles a refusal without a newer route. If a secondary was tried because meta was unavailable,
+    /// retries the primary directly: another failing lookup would take longer than most primaries need to
+    /// recover.
     fn on_no_news(&mut self, jitter: u64) -> Action {
         if self.asked == Asked::Another {
             self.asked = Asked::PrimaryNext;
@@ -353,7 +356,7 @@ impl Retry {
 
     fn on_absent(&mut self, jitter: u64) -> Action {
         if self.route.is_some() {
-            // The answer is older than what is known.
+            // The segment is known to exist, so the lookup was stale.
             return self.pause(Next::Send, jitter);
         }
         match self.class {
@@ -393,7 +396,8 @@ impl Retry {
         }
     }
 
-    /// Takes over a route that is newer than the one known. An epoch has one primary, ever.
+    /// Adopts `route` if it is newer, and returns whether it was. An epoch has only one primary, so comparing
+    /// epochs suffices.
     fn adopt(&mut self, route: Rc<Route>) -> bool {
         let newer = self.route.as_ref().is_none_or(|known| route.epoch > known.epoch);
         if newer {

@@ -3,18 +3,18 @@
 
 use tidewater_proto::geometry::{CHUNK_BYTES, Extent, SEGMENT_BYTES, split_by_segment};
 
-/// One request's share of an operation.
+/// The portion of an operation that one request carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
     /// Segment within the volume.
     pub segment: u32,
-    /// Where in the segment.
+    /// Byte range within the segment.
     pub extent: Extent,
-    /// Where in the operation's bytes the part starts.
+    /// Byte offset of the part from the start of the operation.
     pub at: u64,
 }
 
-/// Where operations are cut.
+/// The boundaries at which an operation is split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
     /// At segment and chunk boundaries, so that no payload is longer than a chunk.
@@ -23,11 +23,11 @@ pub enum Cut {
     Segments,
 }
 
-/// The parts of a sector-aligned range, in order.
+/// Splits a sector-aligned range into parts, in ascending order.
 ///
 /// # Panics
 ///
-/// If the range is not aligned to sectors; the device's check comes first.
+/// Panics if the range is not sector-aligned. Validate it first with [`Io::check`](crate::Io::check).
 pub fn parts(offset: u64, len: u64, segment_bytes: u64, cut: Cut) -> impl Iterator<Item = Part> {
     let piece_bytes = match cut {
         Cut::Chunks => CHUNK_BYTES,

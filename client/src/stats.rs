@@ -12,23 +12,23 @@ use hdrhistogram::Histogram;
 
 use crate::device::Io;
 
-/// Longest latency that is told apart; longer ones count as this.
+/// Upper bound of the latency histogram. Longer latencies are clamped.
 const LATENCY_MAX_US: u64 = 120_000_000;
-/// Two digits: a percentile is right to one part in a hundred.
+/// Significant digits of the histogram, giving 1% precision.
 const DIGITS: u8 = 2;
 
-/// Kinds of operation that are counted apart.
+/// The operation categories for which statistics are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Op {
     /// Reads.
     Read,
-    /// Writes, and compares.
+    /// Writes, including compare-and-write.
     Write,
     /// Zeroes and discards.
     Zero,
     /// Flushes.
     Flush,
-    /// Questions for extents.
+    /// Allocation queries.
     Extents,
 }
 
@@ -36,7 +36,7 @@ impl Op {
     /// All kinds.
     pub const ALL: [Self; 5] = [Self::Read, Self::Write, Self::Zero, Self::Flush, Self::Extents];
 
-    /// Name in metrics.
+    /// Returns the value of the `op` metric label.
     pub fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -62,30 +62,30 @@ struct OpStats {
     errors: AtomicU64,
     bytes: AtomicU64,
     micros: AtomicU64,
-    /// A lock, because the histogram is read by whoever serves metrics; held for nanoseconds.
+    /// Shared with the metrics reader. The lock is held only to record or clone.
     latency_us: Mutex<Histogram<u64>>,
 }
 
-/// Counters and latencies of one volume; written by its session, read by anyone.
+/// I/O counters and latency histograms for an open volume, readable from any thread.
 pub struct VolumeStats {
     ops: [OpStats; Op::ALL.len()],
     retries: AtomicU64,
 }
 
-/// Figures of one kind of operation, at one moment.
+/// A snapshot of the cumulative statistics for one operation category.
 #[derive(Clone, Debug)]
 pub struct OpSnapshot {
-    /// Kind.
+    /// The operation category.
     pub op: Op,
     /// Operations that succeeded.
     pub count: u64,
     /// Operations that failed.
     pub errors: u64,
-    /// Bytes of those that succeeded.
+    /// Total bytes of successful operations.
     pub bytes: u64,
-    /// Time that those took, summed, microseconds.
+    /// Total latency of successful operations in microseconds.
     pub micros: u64,
-    /// Latencies in microseconds of those that succeeded.
+    /// Latency distribution of successful operations in microseconds.
     pub latency_us: Histogram<u64>,
 }
 
@@ -104,7 +104,7 @@ impl Default for VolumeStats {
 }
 
 impl VolumeStats {
-    /// An operation ended.
+    /// Records a completed operation.
     pub(crate) fn record(&self, op: Op, bytes: u64, took: Duration, succeeded: bool) {
         let stats = &self.ops[op as usize];
         if !succeeded {
@@ -118,19 +118,19 @@ impl VolumeStats {
         latency.saturating_record(micros);
     }
 
-    /// A request was sent again.
+    /// Adds `times` to the retry counter.
     pub(crate) fn retried(&self, times: u32) {
         if times > 0 {
             self.retries.fetch_add(times.into(), Ordering::Relaxed);
         }
     }
 
-    /// Requests that were sent again so far.
+    /// Returns the total number of request retries.
     pub fn retries(&self) -> u64 {
         self.retries.load(Ordering::Relaxed)
     }
 
-    /// All figures now.
+    /// Returns the current statistics for each operation category.
     pub fn snapshot(&self) -> Vec<OpSnapshot> {
         let snapshot = |op: Op| {
             let stats = &self.ops[op as usize];

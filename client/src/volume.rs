@@ -1,4 +1,4 @@
-//! A volume's handle for any thread and runtime. The session runs on a thread of its own.
+//! A thread-safe volume handle, backed by a session on a dedicated thread.
 
 use std::{
     future::Future,
@@ -23,22 +23,22 @@ use crate::{
     stats::VolumeStats,
 };
 
-/// What a session tells once it is attached.
+/// State that the session thread passes to the handle after attaching.
 struct Opened {
     info: DeviceInfo,
     size_bytes: Arc<AtomicU64>,
-    untold: Arc<AtomicBool>,
+    unreported_loss: Arc<AtomicBool>,
 }
 type IoResult = Result<IoDone, BlockError>;
 type CloseResult = Result<(), CloseError>;
 
 enum Command {
-    Io(Asked),
+    Io(QueuedIo),
     Close { reply: oneshot::Sender<CloseResult> },
 }
 
 /// An operation on its way to the session.
-struct Asked {
+struct QueuedIo {
     io: Io,
     /// When the caller began to wait.
     since: Instant,
@@ -46,35 +46,42 @@ struct Asked {
     reply: oneshot::Sender<IoResult>,
 }
 
-/// The caller's end. Dropped with an answer unread that something is lost, it has that told again.
-struct Answer {
+/// Receives an operation's result. If dropped with an unread `Lost` error, makes the next flush report it.
+struct ResultReceiver {
     result: oneshot::Receiver<IoResult>,
-    untold: Arc<AtomicBool>,
+    unreported_loss: Arc<AtomicBool>,
 }
 
-impl Drop for Answer {
+impl Drop for ResultReceiver {
     fn drop(&mut self) {
         self.result.close();
         if matches!(self.result.try_recv(), Ok(Err(error)) if error.kind == Kind::Lost) {
-            self.untold.store(true, Ordering::Release);
+            self.unreported_loss.store(true, Ordering::Release);
         }
     }
 }
 
-/// An open volume. Clones share it; the last one to go drains, flushes and detaches in the
-/// background, [`close`](Self::close) does so and tells the result.
+/// A handle to an open volume, created by [`VolumeRef::open`](crate::VolumeRef::open).
 ///
-/// Dropping the future of an operation detaches from it: it runs on in the session and may take
-/// effect, block by block.
+/// Use the methods of [`BlockDeviceExt`](crate::BlockDeviceExt) for I/O. The handle is cheap to clone and
+/// works from any thread or runtime; all clones share one attachment.
+///
+/// Dropping the last clone flushes and detaches the volume in the background. Call [`close`](Self::close) to
+/// wait for that and observe errors.
+///
+/// # Cancel safety
+///
+/// Once queued, an operation continues even if its future is dropped, so a dropped write may still modify any
+/// of its blocks.
 #[derive(Clone)]
 pub struct Volume {
     info: DeviceInfo,
-    /// As the session last heard.
+    /// Latest known volume size, updated by the session.
     size_bytes: Arc<AtomicU64>,
     stats: Arc<VolumeStats>,
     slots: Arc<Semaphore>,
-    /// Something is lost and nobody was told.
-    untold: Arc<AtomicBool>,
+    /// Set when a `Lost` error did not reach its caller.
+    unreported_loss: Arc<AtomicBool>,
     commands: mpsc::Sender<Command>,
 }
 
@@ -86,7 +93,7 @@ impl Volume {
     ) -> Result<Self, OpenError> {
         let depth = options.queue_depth;
         let stats = Arc::new(VolumeStats::default());
-        // One more for the command that closes, which needs no slot.
+        // The extra capacity is for `Close`, which holds no permit.
         let (commands, receiver) = mpsc::channel(depth + 1);
         let (opened, result) = oneshot::channel();
         let session_stats = Arc::clone(&stats);
@@ -98,21 +105,22 @@ impl Volume {
                 });
             })
             .map_err(|_| OpenError::Thread)?;
-        let Opened { info, size_bytes, untold } = result.await.map_err(|_| OpenError::Thread)??;
+        let Opened { info, size_bytes, unreported_loss } =
+            result.await.map_err(|_| OpenError::Thread)??;
         let slots = Arc::new(Semaphore::new(depth));
-        Ok(Self { info, size_bytes, stats, slots, untold, commands })
+        Ok(Self { info, size_bytes, stats, slots, unreported_loss, commands })
     }
 
-    /// Counters and latencies.
+    /// Returns the I/O statistics for this attachment.
     pub fn stats(&self) -> &VolumeStats {
         &self.stats
     }
 
-    /// As [`submit`](BlockDevice::submit), but does not wait for room in the queue.
+    /// Queues an operation immediately and returns a future for its result.
     ///
     /// # Errors
     ///
-    /// `Busy` at once if the queue is full; else those of the operation.
+    /// Returns [`Kind::Busy`] if the queue is full, where [`submit`](BlockDevice::submit) would wait.
     pub fn try_submit(
         &self,
         io: Io,
@@ -124,11 +132,13 @@ impl Volume {
         }
     }
 
-    /// Waits for what is in flight, flushes, and gives the attachment back.
+    /// Waits for in-flight operations, flushes and detaches the volume. This closes every clone of the
+    /// handle.
     ///
     /// # Errors
     ///
-    /// [`CloseError`].
+    /// Returns [`CloseError::Flush`] if writes may not be durable, or [`CloseError::Detach`] if only
+    /// detaching failed.
     pub async fn close(self) -> CloseResult {
         let (reply, result) = oneshot::channel();
         let closed = || CloseError::Flush(BlockError::refused(Kind::Closed, 0, 0));
@@ -145,9 +155,11 @@ impl Volume {
     ) -> impl Future<Output = IoResult> + Send + 'static {
         let (offset, len) = io.range().unwrap_or_default();
         let (reply, result) = oneshot::channel();
-        let mut answer = Answer { result, untold: Arc::clone(&self.untold) };
-        // Room is certain: there are as many slots as places.
-        let queued = self.commands.try_send(Command::Io(Asked { io, since, slot, reply })).is_ok();
+        let mut answer =
+            ResultReceiver { result, unreported_loss: Arc::clone(&self.unreported_loss) };
+        // Holding a permit guarantees channel capacity, so failure means that the session is closed.
+        let queued =
+            self.commands.try_send(Command::Io(QueuedIo { io, since, slot, reply })).is_ok();
         async move {
             if !queued {
                 return Err(BlockError::refused(Kind::Closed, offset, len));
@@ -187,7 +199,7 @@ fn session_thread(
         Ok(runtime) => runtime,
         Err(error) => {
             // The opener sees its channel close, which is `OpenError::Thread`.
-            tracing::warn!(%error, "no runtime for a session");
+            tracing::warn!(%error, "cannot create the session runtime");
             return;
         }
     };
@@ -195,14 +207,14 @@ fn session_thread(
         match open.await {
             Err(error) => {
                 if opened.send(Err(error)).is_err() {
-                    tracing::debug!("who opened a volume has gone");
+                    tracing::debug!("open was abandoned by its caller");
                 }
             }
             Ok(volume) => {
-                let (info, untold) = (volume.info(), volume.untold());
-                let told = Opened { info, size_bytes: volume.size_bytes(), untold };
+                let (info, unreported_loss) = (volume.info(), volume.unreported_loss());
+                let told = Opened { info, size_bytes: volume.size_bytes(), unreported_loss };
                 if opened.send(Ok(told)).is_err() {
-                    tracing::debug!("who opened a volume has gone");
+                    tracing::debug!("open was abandoned by its caller");
                 }
                 serve(volume, commands).await;
             }
@@ -236,13 +248,13 @@ async fn serve(volume: LocalVolume, mut commands: mpsc::Receiver<Command>) {
         None => false,
     };
     if !told {
-        tracing::debug!("volume closed with nobody waiting for the result");
+        tracing::debug!("volume closed in the background");
     }
 }
 
-async fn run(volume: &LocalVolume, asked: Asked) {
-    let Asked { io, since, slot, reply } = asked;
-    // What waited behind operations without an answer would have its own time on top of theirs.
+async fn run(volume: &LocalVolume, asked: QueuedIo) {
+    let QueuedIo { io, since, slot, reply } = asked;
+    // Fail an operation that spent its timeout in the queue, instead of starting a second timeout.
     let result = if since.elapsed() < volume.io_timeout() {
         volume.submit(io).await
     } else {
@@ -250,8 +262,8 @@ async fn run(volume: &LocalVolume, asked: Asked) {
         Err(BlockError::refused(Kind::TimedOut, offset, len))
     };
     drop(slot);
-    if let Err(Err(untold)) = reply.send(result)
-        && untold.kind == Kind::Lost
+    if let Err(Err(error)) = reply.send(result)
+        && error.kind == Kind::Lost
     {
         volume.loss_untold();
     }

@@ -32,18 +32,18 @@ const FLUSH: u16 = 3;
 const CACHE: u16 = 5;
 const CAN_MULTI_CONN: u16 = 1 << 8;
 
-/// Holds operations at [`GATED`] back until a permit is given; notes flushes.
+/// A device that blocks operations at offset [`GATED`] until given a permit, and records flushes.
 #[derive(Clone)]
 struct Gated {
     inner: MemDevice,
     gate: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
-    /// What was in the first sector when a flush came.
+    /// Contents of the first sector at the last flush.
     flushed: Arc<Mutex<Vec<u8>>>,
 }
 
 const GATED: u64 = 1 << 20;
-/// Requests of a connection that are served at a time.
+/// The gateway's limit on in-flight requests per connection.
 const REQUESTS_MAX: u64 = 512;
 
 impl Gated {
@@ -91,7 +91,7 @@ async fn start<D: BlockDevice>(device: D, max_connections: usize) -> Gateway {
     start_with(exports, max_connections, GatewayMetrics::default()).await
 }
 
-/// One of several gateways that serve the device.
+/// Starts a gateway that shares `device` with other gateways.
 async fn start_shared<D: BlockDevice>(device: D) -> Gateway {
     let exports = vec![Export::new("disk", "in memory", device).shared()];
     start_with(exports, 32, GatewayMetrics::default()).await
@@ -112,7 +112,7 @@ async fn start_with<D: LocalBlockDevice>(
     Gateway { address, metrics, stop }
 }
 
-/// A gateway on a device that holds some operations back.
+/// Runs `test` against a gateway that exports a [`Gated`] device.
 async fn with_gate(test: impl AsyncFnOnce(Gated, Gateway)) {
     let serve = async {
         let device = Gated::new();
@@ -157,7 +157,7 @@ async fn what_a_client_leaves_in_flight_is_done_and_disturbs_nobody() {
     .await;
 }
 
-/// A client that lost its connection sends again what was not answered, and goes on.
+/// A write from a broken connection must not overwrite one sent after reconnecting.
 #[tokio::test]
 async fn what_a_lost_connection_left_in_flight_comes_before_what_follows_it() {
     with_gate(async |device, gateway| {
@@ -189,14 +189,14 @@ async fn what_was_not_read_yet_of_a_lost_connection_is_not_done() {
         client.write(0, &[8; 512]).await;
         drop(client);
         device.gate.add_permits(REQUESTS_MAX as usize);
-        within("all have gone", gateway.metrics.idle()).await;
+        within("all connections close", gateway.metrics.idle()).await;
         let mut client = Client::connect(gateway.address).await;
         assert_eq!(client.read(0, 512).await, vec![8; 512]);
     })
     .await;
 }
 
-/// What the client's system still has to send hides that the client has gone.
+/// Unsent data in the client's kernel delays the FIN, hiding the disconnect from the gateway.
 #[tokio::test]
 async fn what_did_not_fit_into_a_lost_connection_is_not_done_later() {
     with_gate(async |device, gateway| {
@@ -214,7 +214,7 @@ async fn what_did_not_fit_into_a_lost_connection_is_not_done_later() {
         drop(lost);
         let mut client = Client::connect(gateway.address).await;
         client.write(0, &[8; 512]).await;
-        // Nobody gives up sooner.
+        // Exceed the stall after which the gateway suspects a reconnect.
         sleep(Duration::from_secs(1)).await;
         device.gate.add_permits(REQUESTS_MAX as usize);
         while gateway.metrics.connections() > 1 {
@@ -225,12 +225,12 @@ async fn what_did_not_fit_into_a_lost_connection_is_not_done_later() {
     .await;
 }
 
-/// The network had held it up, and the client sent the same again on a newer connection, and newer data.
+/// A write delayed in the network must not overwrite newer data from a later connection.
 #[tokio::test]
 async fn what_comes_late_of_a_connection_that_its_client_gave_up_is_not_done() {
     with_gate(async |_, gateway| {
         let mut lost = Client::connect(gateway.address).await;
-        // Nobody gives up sooner.
+        // Exceed the stall after which the gateway suspects a reconnect.
         sleep(Duration::from_millis(1_100)).await;
         let mut client = Client::connect(gateway.address).await;
         client.write(0, &[8; 512]).await;
@@ -250,7 +250,7 @@ async fn what_comes_late_of_a_connection_that_its_client_gave_up_is_not_done() {
     .await;
 }
 
-/// It is asked for its answers a moment longer than others, but not for as long as it writes.
+/// Stale-request detection may delay a live client briefly, but not for its entire burst of writes.
 #[tokio::test]
 async fn a_client_that_writes_much_after_a_silence_is_not_held_up() {
     const WRITES: u64 = 256;
@@ -275,8 +275,8 @@ async fn a_client_that_writes_much_after_a_silence_is_not_held_up() {
 
 #[tokio::test]
 async fn a_gateway_that_stops_leaves_the_socket_of_the_next_one() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("nbd");
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("nbd");
     let serve = async |device: &Gated| {
         let exports = vec![Export::new("disk", "", device.clone())];
         let (metrics, stop) = (GatewayMetrics::default(), CancellationToken::new());
@@ -304,13 +304,13 @@ async fn a_gateway_that_stops_leaves_the_socket_of_the_next_one() {
     LocalSet::new().run_until(test).await;
 }
 
-/// It may have sent the same again on another connection, and newer data after that.
+/// A disconnected client may already have written newer data on another connection.
 #[tokio::test]
 async fn what_a_client_sent_that_had_left_when_it_was_read_is_not_done() {
     with_gate(async |_, gateway| {
         let _other = Client::connect(gateway.address).await;
         let mut lost = Client::connect(gateway.address).await;
-        // The socket takes it at once, so that the gateway has its turn when the client has gone.
+        // The send does not yield, so the gateway first runs after the client has disconnected.
         lost.send(WRITE, 1, 0, 512, &[7; 512]).await;
         drop(lost);
         while gateway.metrics.connections() > 1 {
@@ -337,7 +337,7 @@ async fn requests_of_clients_that_have_gone_are_as_many_as_connections_may_have(
         timeout(DEADLINE, refused.read_to_end(&mut said)).await.expect("in time").expect("closed");
         assert!(said.ends_with(b"too many connections"), "{said:?}");
         device.gate.add_permits(8);
-        within("all have gone", gateway.metrics.idle()).await;
+        within("all connections close", gateway.metrics.idle()).await;
         Client::connect(gateway.address).await;
     })
     .await;
@@ -348,7 +348,7 @@ async fn a_flush_on_one_connection_covers_writes_completed_on_another() {
     with_gate(async |device, gateway| {
         let mut writer = Client::connect(gateway.address).await;
         let mut flusher = Client::connect(gateway.address).await;
-        assert_ne!(flusher.flags & CAN_MULTI_CONN, 0, "it is promised");
+        assert_ne!(flusher.flags & CAN_MULTI_CONN, 0, "multi-conn is advertised");
         writer.write(0, &[9; 512]).await;
         flusher.send(FLUSH, 3, 0, 0, &[]).await;
         flusher.reply(0).await;
@@ -357,7 +357,7 @@ async fn a_flush_on_one_connection_covers_writes_completed_on_another() {
     .await;
 }
 
-/// Clients of all gateways change bytes of one sector, and the whole of the next one.
+/// Checks that concurrent single-byte writes to one sector all survive, amid full writes to the next sector.
 async fn check_unaligned_writes(gateways: &[Gateway]) {
     let writers = (0..16_u8).zip(gateways.iter().cycle()).map(|(i, gateway)| async move {
         let mut client = Client::connect(gateway.address).await;
@@ -391,7 +391,7 @@ async fn unaligned_writes_through_two_gateways_are_all_kept() {
             let device = Gated::new();
             let gateways = [start_shared(device.clone()).await, start_shared(device).await];
             check_unaligned_writes(&gateways).await;
-            // Parts of two blocks, and whole ones between them.
+            // Write two partial blocks with complete blocks between them.
             let mut client = Client::connect(gateways[0].address).await;
             client.write(4000, &[0xee; 10_000]).await;
             let back = client.read(3999, 10_002).await;
@@ -401,7 +401,7 @@ async fn unaligned_writes_through_two_gateways_are_all_kept() {
         .await;
 }
 
-/// Its blocks change whenever one is to be replaced.
+/// A device on which every compare-and-write finds a mismatch.
 struct Restless(MemDevice);
 
 impl BlockDevice for Restless {
@@ -506,7 +506,7 @@ async fn sessions_and_requests_are_counted_by_volume_and_program() {
             client.reply(512).await;
             counted(&format!("requests_total{{{db}}}"), 2);
             drop((client, undecided));
-            within("all have gone", metrics.idle()).await;
+            within("all connections close", metrics.idle()).await;
             counted(&format!("sessions{{{db}}}"), 0);
             counted(&format!("failed_total{{{db}}}"), 0);
         })
@@ -562,7 +562,7 @@ async fn a_goodbye_is_taken_once_what_is_in_flight_is_answered() {
         answered.sort_unstable();
         assert_eq!(answered, [4, 5]);
         let rest = timeout(DEADLINE, client.socket.read(&mut [0; 1])).await.expect("in time");
-        assert_eq!(rest.expect("closed in order"), 0, "a goodbye has no answer");
+        assert_eq!(rest.expect("closed in order"), 0, "DISC has no reply");
         within("the connection ends", gateway.metrics.idle()).await;
     })
     .await;
@@ -602,7 +602,7 @@ async fn stopping_answers_what_is_in_flight() {
     .await;
 }
 
-/// A device of which a flush fails once when something is lost, and once more for each client that was not told.
+/// A device whose next flush fails with `Lost` when `lost` is set. `loss_untold` sets it again.
 #[derive(Clone)]
 struct Losing {
     inner: MemDevice,
@@ -643,7 +643,7 @@ async fn a_loss_is_told_again_only_where_its_answer_may_not_have_arrived() {
                 assert_eq!(answer[4..8] == [0; 4], flush > 0, "only the first fails");
             }
             drop(client);
-            within("it has gone", gateway.metrics.idle()).await;
+            within("the connection closes", gateway.metrics.idle()).await;
             assert_eq!(device.lost.get(), is_told_again, "{flushes_after} flushes after it");
         }
     };

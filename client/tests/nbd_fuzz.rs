@@ -85,7 +85,7 @@ fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], random: &mut Random) {
     }
 }
 
-/// Names the input when a check fails.
+/// Prints the seed and input number if dropped during a panic.
 struct Culprit {
     seed: u64,
     input: u64,
@@ -99,7 +99,7 @@ impl Drop for Culprit {
     }
 }
 
-/// Drives one session through one input and checks everything it says.
+/// Drives a session through one input and validates its output.
 struct Check {
     session: Session,
     greeted: bool,
@@ -218,7 +218,7 @@ fn check_command(command: &Command) {
     assert!(len > 0 && offset + len <= 1 << 30, "out of range: {command:?}");
 }
 
-/// One reply, of a header and what it announces; `behind` bytes of data are sent separately.
+/// Validates a reply's framing. `behind` is the length of read data that is sent separately.
 fn check_reply(mut bytes: &[u8], structured: bool, behind: Option<usize>, within: usize) {
     let magic = bytes.get_u32();
     if structured {
@@ -281,5 +281,8 @@ fn no_mutated_stream_makes_the_session_panic_hang_or_answer_nonsense() {
         })
     });
     println!("fuzz: {} reached transmission, {} were closed", totals[0], totals[1]);
-    assert!(totals[0] > inputs / 10 && totals[1] > inputs / 10, "mutations lost their grip");
+    assert!(
+        totals[0] > inputs / 10 && totals[1] > inputs / 10,
+        "too few inputs opened or closed a session"
+    );
 }

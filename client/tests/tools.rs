@@ -17,7 +17,7 @@ use tidewater_client::{
 use tokio::task::LocalSet;
 use tokio_util::sync::CancellationToken;
 
-/// Seconds for one run of a tool.
+/// Timeout for each tool run.
 const TOOL_SECONDS: &str = "60";
 const SIZE: u64 = 64 << 20;
 
@@ -30,7 +30,7 @@ fn has_tool(name: &str) -> bool {
     found
 }
 
-/// Says why a test is skipped; where nothing may be skipped, it fails.
+/// Logs why a test is skipped, or fails if `TIDEWATER_REQUIRE_TOOLS` is set.
 fn skip(why: &str) {
     let required = env::var_os("TIDEWATER_REQUIRE_TOOLS").is_some();
     assert!(!required, "{why}, and TIDEWATER_REQUIRE_TOOLS is set");
@@ -63,7 +63,7 @@ struct Gateway {
 
 impl Gateway {
     fn start() -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let socket = dir.path().join("nbd.sock");
         let stop = CancellationToken::new();
         let stopping = stop.clone();
@@ -100,7 +100,7 @@ impl Drop for Gateway {
     }
 }
 
-/// A file with data, holes and text; its length is no multiple of 4,096.
+/// Writes a 20 MiB pseudorandom image in which every third MiB is zero, and returns its contents.
 fn write_image(path: &Path) -> Vec<u8> {
     let mut image = vec![0; 20 << 20];
     let mut state = 1_u64;

@@ -1,11 +1,11 @@
-//! A volume over a cluster that misbehaves on purpose.
+//! Volume tests against a fake cluster with injected faults.
 
 mod fake;
 mod raw;
 
 use std::{future::Future, net::SocketAddr, time::Duration};
 
-use fake::{A, B, Fake, Mischief, SEGMENT_BYTES, SIZE};
+use fake::{A, B, Fake, Fault, SEGMENT_BYTES, SIZE};
 use raw::{Client, WRITE};
 use tidewater_client::{
     BlockDevice as _, BlockDeviceExt as _, CloseError, Cluster, Io, Kind, Mode, Open, Outcome,
@@ -51,7 +51,7 @@ async fn volume_keeps_the_contract() {
 async fn a_write_whose_reply_is_lost_is_applied_once() {
     with_fake(|fake| async move {
         let volume = fake.open(open()).await;
-        fake.world().mischief = vec![Mischief::LoseReply];
+        fake.world().faults = vec![Fault::LoseReply];
         volume.write_at(0, vec![7; 4096]).await.expect("retried");
         let world = fake.world();
         assert!(world.arrived.len() > 1, "sent again");
@@ -70,7 +70,7 @@ async fn a_segment_that_was_never_written_reads_as_zeroes_and_is_not_placed() {
         let runs = volume.extents(0..SIZE).await.expect("known");
         assert_eq!((runs.len(), runs[0].data), (1, false));
         assert!(fake.world().segments.is_empty());
-        // What another client places and writes is seen by the next read.
+        // The next read must see a segment that another client placed and wrote.
         fake.world().place(3);
         fake.world().segments.get_mut(&3).expect("placed").data.fill(9);
         assert_eq!(volume.read_at(SIZE - 4096, 4096).await.expect("reads"), vec![9; 4096]);
@@ -116,9 +116,9 @@ async fn with_meta_down_placed_segments_go_on_even_when_their_server_dies() {
 async fn a_busy_server_is_asked_again() {
     with_fake(|fake| async move {
         let volume = fake.open(open()).await;
-        fake.world().mischief = vec![Mischief::Busy; 3];
+        fake.world().faults = vec![Fault::Busy; 3];
         volume.write_at(0, vec![1; 512]).await.expect("at last");
-        assert!(fake.world().mischief.is_empty() && volume.stats().retries() >= 3);
+        assert!(fake.world().faults.is_empty() && volume.stats().retries() >= 3);
     })
     .await;
 }
@@ -128,9 +128,9 @@ async fn damaged_bytes_are_never_handed_out() {
     with_fake(|fake| async move {
         let volume = fake.open(open()).await;
         volume.write_at(0, vec![1; 8192]).await.expect("placed");
-        fake.world().mischief = vec![Mischief::Damage];
+        fake.world().faults = vec![Fault::Damage];
         assert_eq!(volume.read_at(0, 8192).await.expect("read again"), vec![1; 8192]);
-        fake.world().mischief = vec![Mischief::Damage; 10];
+        fake.world().faults = vec![Fault::Damage; 10];
         let error = volume.read_at(0, 8192).await.expect_err("given up");
         assert_eq!(error.kind, Kind::Corrupt);
     })
@@ -162,7 +162,7 @@ async fn a_handle_that_stays_attached_takes_the_raised_token() {
         let volume = fake.open(Open::shared()).await;
         volume.write_at(0, vec![1; 512]).await.expect("placed");
         fake.world().token = Token(6);
-        volume.write_at(0, vec![2; 512]).await.expect("goes on");
+        volume.write_at(0, vec![2; 512]).await.expect("the new token is used");
     })
     .await;
 }
@@ -170,10 +170,10 @@ async fn a_handle_that_stays_attached_takes_the_raised_token() {
 #[tokio::test]
 async fn time_over_is_an_error_with_an_open_outcome() {
     with_fake(|fake| async move {
-        // The time is for the write, not for placing its segment.
+        // Place the segment first, so that only the write counts against the timeout.
         fake.world().place(0);
         let volume = fake.open(open().io_timeout(Duration::from_millis(700))).await;
-        fake.world().mischief = vec![Mischief::Ignore; 100];
+        fake.world().faults = vec![Fault::Ignore; 100];
         let error = volume.write_at(0, vec![1; 512]).await.expect_err("never answered");
         assert_eq!((error.kind, error.outcome), (Kind::TimedOut, Outcome::Unknown));
     })
@@ -184,7 +184,7 @@ async fn time_over_is_an_error_with_an_open_outcome() {
 async fn a_server_that_is_silent_once_is_asked_again() {
     with_fake(|fake| async move {
         let volume = fake.open(open()).await;
-        fake.world().mischief = vec![Mischief::Ignore];
+        fake.world().faults = vec![Fault::Ignore];
         volume.write_at(0, vec![1; 512]).await.expect("asked again");
         assert_eq!(fake.world().segments[&0].log.len(), 1);
     })
@@ -210,7 +210,7 @@ async fn a_full_queue_is_busy_for_try_submit_and_makes_submit_wait() {
     with_fake(|fake| async move {
         let volume = fake.open(open().queue_depth(1)).await;
         volume.write_at(0, vec![1; 512]).await.expect("placed");
-        fake.world().mischief = vec![Mischief::Ignore];
+        fake.world().faults = vec![Fault::Ignore];
         let io = Io::Read { offset: 0, len: 512 };
         let slow = volume.try_submit(io.clone()).expect("room");
         let busy = volume.try_submit(io.clone()).err().expect("no room");
@@ -227,11 +227,11 @@ async fn a_flush_tells_once_that_an_acknowledged_write_was_lost() {
         fake.world().durability = rpc::Durability::Flush;
         let volume = fake.open(open()).await;
         volume.write_at(0, vec![1; 512]).await.expect("acknowledged");
-        fake.world().mischief = vec![Mischief::LoseWrite];
+        fake.world().faults = vec![Fault::LoseWrite];
         let error = volume.flush().await.expect_err("lost");
         assert_eq!(error.kind, Kind::Lost);
         volume.flush().await.expect("nothing is left to flush");
-        fake.world().mischief = vec![];
+        fake.world().faults = vec![];
         volume.write_at_fua(0, vec![2; 512]).await.expect("durable");
     })
     .await;
@@ -243,41 +243,41 @@ async fn a_loss_that_nobody_was_told_of_is_told_by_the_next_flush() {
         fake.world().durability = rpc::Durability::Flush;
         let volume = fake.open(open()).await;
         volume.write_at(0, vec![1; 512]).await.expect("acknowledged");
-        fake.world().mischief = vec![Mischief::LoseWrite];
+        fake.world().faults = vec![Fault::LoseWrite];
         drop(volume.try_submit(Io::Flush).expect("room"));
         let has_failed = || volume.stats().snapshot().iter().any(|op| op.errors > 0);
         while !has_failed() {
             tokio::task::yield_now().await;
         }
-        let error = volume.flush().await.expect_err("nobody was told yet");
+        let error = volume.flush().await.expect_err("the loss is unreported");
         assert_eq!(error.kind, Kind::Lost);
-        volume.flush().await.expect("it was told");
+        volume.flush().await.expect("the loss was already reported");
     })
     .await;
 }
 
-/// The answer has come, and is dropped unread.
+/// The flush completes with `Lost`, but its future is dropped without being polled.
 #[tokio::test]
 async fn a_loss_that_was_told_to_a_future_that_is_dropped_is_told_by_the_next_flush() {
     with_fake(|fake| async move {
         fake.world().durability = rpc::Durability::Flush;
         let volume = fake.open(open()).await;
         volume.write_at(0, vec![1; 512]).await.expect("acknowledged");
-        fake.world().mischief = vec![Mischief::LoseWrite];
+        fake.world().faults = vec![Fault::LoseWrite];
         let unread = volume.try_submit(Io::Flush).expect("room");
-        // Another operation through the same session is answered after it.
+        // Wait for the flush to fail. The read that follows ensures that its result was delivered.
         while !volume.stats().snapshot().iter().any(|op| op.errors > 0) {
             tokio::task::yield_now().await;
         }
         volume.read_at(0, 512).await.expect("read");
         drop(unread);
-        assert_eq!(volume.flush().await.expect_err("nobody was told").kind, Kind::Lost);
-        volume.flush().await.expect("it was told");
+        assert_eq!(volume.flush().await.expect_err("the loss is unreported").kind, Kind::Lost);
+        volume.flush().await.expect("the loss was already reported");
     })
     .await;
 }
 
-/// The first has the answer of one segment and waits for another when its caller gives up.
+/// The first flush is abandoned while it still awaits replies.
 #[tokio::test]
 async fn a_flush_beside_one_that_is_given_up_hears_of_the_same_losses() {
     with_fake(|fake| async move {
@@ -287,9 +287,9 @@ async fn a_flush_beside_one_that_is_given_up_hears_of_the_same_losses() {
             volume.write_at(segment * SEGMENT_BYTES, vec![1; 512]).await.expect("acknowledged");
         }
         fake.world().lose_last(0);
-        fake.world().mischief = vec![Mischief::Ignore; 2];
+        fake.world().faults = vec![Fault::Ignore; 2];
         let given_up = volume.try_submit(Io::Flush).expect("room");
-        while !fake.world().mischief.is_empty() {
+        while !fake.world().faults.is_empty() {
             tokio::task::yield_now().await;
         }
         drop(given_up);
@@ -322,7 +322,7 @@ async fn operations_that_wait_behind_others_without_an_answer_fail_with_them() {
         fake.world().place(0);
         let limit = Duration::from_millis(500);
         let volume = fake.open(open().queue_depth(1).io_timeout(limit)).await;
-        fake.world().mischief = vec![Mischief::Ignore; 1_000];
+        fake.world().faults = vec![Fault::Ignore; 1_000];
         let begun = Instant::now();
         let writes = (0..8).map(|block| volume.write_at(block * 512, vec![2; 512]));
         for failed in futures::future::join_all(writes).await {
@@ -344,7 +344,7 @@ async fn a_flush_asks_for_what_was_acknowledged_in_every_epoch_since_the_one_bef
         let error =
             volume.flush().await.expect_err("the first is lost, whatever became of the second");
         assert_eq!(error.kind, Kind::Lost);
-        volume.flush().await.expect("told once");
+        volume.flush().await.expect("a loss is reported once");
         volume.write_at(0, vec![3; 512]).await.expect("acknowledged");
         fake.world().move_primaries(B);
         volume.write_at(512, vec![4; 512]).await.expect("acknowledged in the next epoch");
@@ -440,7 +440,7 @@ async fn a_request_that_no_server_answers_fails_when_the_gateways_time_is_over()
         let gateway = Running::start(&fake).await;
         let mut client = Client::connect(gateway.address).await;
         client.write(0, b"placed").await;
-        fake.world().mischief = vec![Mischief::Ignore; 10_000];
+        fake.world().faults = vec![Fault::Ignore; 10_000];
         let begun = Instant::now();
         client.send(WRITE, 1, 0, 1, b"x").await;
         let mut reply = [0; 16];
@@ -448,7 +448,7 @@ async fn a_request_that_no_server_answers_fails_when_the_gateways_time_is_over()
         assert_eq!(reply[4..8], [0, 0, 0, 5], "EIO");
         let took = begun.elapsed();
         assert!((2..20).contains(&took.as_secs()), "{took:?}");
-        fake.world().mischief.clear();
+        fake.world().faults.clear();
         gateway.stop().await;
     })
     .await;
@@ -471,7 +471,7 @@ async fn a_volume_that_grows_is_larger_for_new_connections_and_as_before_for_old
         old.send(WRITE, 1, SIZE, 1, b"x").await;
         let mut reply = [0; 16];
         old.socket.read_exact(&mut reply).await.expect("a reply");
-        assert_eq!(reply[4..8], [0, 0, 0, 28], "no space past the end that it was told");
+        assert_eq!(reply[4..8], [0, 0, 0, 28], "no space past the negotiated size");
         assert_eq!(new.read(SIZE, 4).await[..], *b"behi");
         gateway.stop().await;
     })

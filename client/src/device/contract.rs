@@ -34,12 +34,12 @@ async fn reads_see_writes(disk: &impl BlockDevice) -> Result<(), BlockError> {
     let data = disk.read_at(3072, 2048).await?;
     assert_eq!(data[..512], [0; 512], "a write changes nothing before it");
     assert_eq!(data[512..1536], [7; 1024], "a read sees a completed write");
-    assert_eq!(data[1536..], [0; 512], "a write changes nothing behind it");
+    assert_eq!(data[1536..], [0; 512], "a write changes nothing after it");
 
     let long: Bytes = (0..3 << 20).map(|i| (i / 512) as u8).collect();
     disk.write_at_fua((1 << 20) - 512, long.clone()).await?;
     let back = disk.read_at((1 << 20) - 512, 3 << 20).await?;
-    assert!(back == long, "a long write reads back whole");
+    assert!(back == long, "a long write reads back intact");
 
     let mut part = [0; 100];
     disk.read_into((1 << 20) + 450, &mut part).await?;
@@ -58,7 +58,7 @@ async fn zeroes_and_extents(disk: &impl BlockDevice) -> Result<(), BlockError> {
     let size = disk.info().size_bytes;
     let runs = disk.extents(0..size).await?;
     assert_eq!(runs.iter().map(|r| r.len).sum::<u64>(), size, "extents cover the range");
-    assert!(runs[0].data, "data is never told to be a hole");
+    assert!(runs[0].data, "data is never reported as a hole");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! One method for each thing people do with a block device.
+//! Convenience methods for block devices.
 
 use std::{future::Future, ops::Range};
 
@@ -8,7 +8,15 @@ use tidewater_proto::geometry::SECTOR_BYTES;
 use super::{BlockDevice, Io, IoDone, Run};
 use crate::error::{BlockError, Kind};
 
-/// Convenience over [`BlockDevice::submit`].
+/// An extension trait that adds read and write methods to every [`BlockDevice`].
+///
+/// Offsets and lengths are in bytes and must be multiples of 512 unless a method says otherwise.
+///
+/// # Cancel safety
+///
+/// Dropping a future does not cancel its operation. A dropped write may still modify any of its blocks.
+///
+/// # Examples
 ///
 /// ```
 /// use tidewater_client::{BlockDeviceExt, MemDevice};
@@ -21,11 +29,11 @@ use crate::error::{BlockError, Kind};
 /// # }
 /// ```
 pub trait BlockDeviceExt: BlockDevice {
-    /// `len` bytes from `offset` on; both multiples of 512.
+    /// Reads `len` bytes at `offset`. Unwritten ranges read as zeroes.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// Fails if the range is unaligned, empty or out of bounds, or if the device cannot read it.
     fn read_at(
         &self,
         offset: u64,
@@ -40,11 +48,11 @@ pub trait BlockDeviceExt: BlockDevice {
         }
     }
 
-    /// Fills `buf` from `offset` on, at any alignment.
+    /// Fills `buf` with the data at `offset`. Neither the offset nor the length needs to be aligned.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// Fails if the range is out of bounds or the device cannot read it.
     fn read_into(
         &self,
         offset: u64,
@@ -62,11 +70,14 @@ pub trait BlockDeviceExt: BlockDevice {
         }
     }
 
-    /// Replaces bytes; offset and length are multiples of 512.
+    /// Writes `data` at `offset`.
+    ///
+    /// The write may not be durable until the next [`flush`](Self::flush).
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// Fails if the range is unaligned, empty or out of bounds, or if the device cannot write it.
+    /// [`BlockError::outcome`] reports whether the write may have taken effect.
     fn write_at(
         &self,
         offset: u64,
@@ -75,11 +86,11 @@ pub trait BlockDeviceExt: BlockDevice {
         done(self.submit(Io::Write { offset, data: data.into(), fua: false }))
     }
 
-    /// As [`write_at`](Self::write_at), durable when it completes.
+    /// Writes `data` at `offset` and waits until it is durable (force unit access).
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`write_at`](Self::write_at).
     fn write_at_fua(
         &self,
         offset: u64,
@@ -88,11 +99,11 @@ pub trait BlockDeviceExt: BlockDevice {
         done(self.submit(Io::Write { offset, data: data.into(), fua: true }))
     }
 
-    /// Replaces a range by zeroes. On a volume, whole chunks of them take no space.
+    /// Fills `range` with zeroes. On a volume, fully zeroed 1 MiB chunks use no space.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`write_at`](Self::write_at).
     fn write_zeroes(
         &self,
         range: Range<u64>,
@@ -100,29 +111,33 @@ pub trait BlockDeviceExt: BlockDevice {
         done(self.submit(zero(&range, false)))
     }
 
-    /// Replaces a range by zeroes and gives its space back.
+    /// Zeroes `range` and releases its space where possible.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// See [`write_at`](Self::write_at).
     fn discard(&self, range: Range<u64>) -> impl Future<Output = Result<(), BlockError>> + Send {
         done(self.submit(zero(&range, true)))
     }
 
-    /// Makes all writes durable that completed before the call.
+    /// Makes all previously completed writes durable.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// Fails if durability cannot be confirmed. [`Kind::Lost`] means that an acknowledged write was lost;
+    /// later flushes can succeed, but do not recover it.
     fn flush(&self) -> impl Future<Output = Result<(), BlockError>> + Send {
         done(self.submit(Io::Flush))
     }
 
-    /// Replaces one 4 KiB block if it holds `expect`; says whether it did.
+    /// Atomically replaces the 4 KiB block at `offset` with `data` if it equals `expect`.
+    ///
+    /// Returns `true` if the block was written, and `false` if its contents differed.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// Returns [`Kind::Unaligned`] unless `offset` is block-aligned and both buffers are 4 KiB. Otherwise
+    /// fails like [`write_at`](Self::write_at).
     fn compare_and_write(
         &self,
         offset: u64,
@@ -133,11 +148,11 @@ pub trait BlockDeviceExt: BlockDevice {
         async move { Ok(io.await? == IoDone::Done) }
     }
 
-    /// The runs of data and holes that make up `range`, neighbours merged.
+    /// Returns the runs of data and holes in `range`, merging adjacent runs of the same kind.
     ///
     /// # Errors
     ///
-    /// [`BlockError`].
+    /// Fails if the range is unaligned or out of bounds, or if the device cannot be queried.
     fn extents(
         &self,
         range: Range<u64>,
@@ -148,7 +163,7 @@ pub trait BlockDeviceExt: BlockDevice {
             while at < range.end {
                 let io = Io::Extents { offset: at, len: range.end - at };
                 let IoDone::Extents(part) = self.submit(io).await? else {
-                    unreachable!("extents give extents");
+                    unreachable!("an extents query returns extents");
                 };
                 for run in part {
                     at += run.len;

@@ -1,4 +1,4 @@
-//! A device whose operations fail on purpose.
+//! Fault injection for block devices.
 
 use std::{
     future::Future,
@@ -11,7 +11,7 @@ use std::{
 use super::{BlockDevice, DeviceInfo, Io, IoDone};
 use crate::error::{BlockError, Kind, Outcome};
 
-/// Passes everything on to `inner`, but fails each `every`-th operation after it took effect.
+/// A device wrapper that periodically reports an error after an operation has taken effect.
 #[derive(Clone, Debug)]
 pub struct FaultyDevice<D> {
     inner: D,
@@ -20,7 +20,7 @@ pub struct FaultyDevice<D> {
 }
 
 impl<D: BlockDevice> FaultyDevice<D> {
-    /// Fails each `every`-th operation; 0 never.
+    /// Wraps `inner` so that one in `every` operations fails. Zero disables the faults.
     pub fn new(inner: D, every: u64) -> Self {
         Self { inner, every, seen: Arc::default() }
     }

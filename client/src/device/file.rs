@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use super::{BlockDevice, DeviceInfo, Io, IoDone, Run};
 use crate::error::{BlockError, Kind, Outcome};
 
-/// Zeroes written at once.
+/// Source buffer for zeroing a range piece by piece.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
 /// A device on a file of fixed size. Operations run on tokio's blocking threads.
@@ -29,11 +29,11 @@ pub struct FileDevice {
 }
 
 impl FileDevice {
-    /// Opens or makes a file and gives it `size_bytes`, a multiple of 512.
+    /// Opens or creates the file at `path` and truncates or extends it to `size_bytes`, a multiple of 512.
     ///
     /// # Errors
     ///
-    /// What the operating system says.
+    /// Fails if the file cannot be opened or resized.
     pub fn create(path: &Path, size_bytes: u64) -> io::Result<Self> {
         let file =
             File::options().read(true).write(true).create(true).truncate(false).open(path)?;
@@ -112,7 +112,7 @@ mod tests {
 
     #[tokio::test]
     async fn file_device_keeps_the_contract() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let disk = FileDevice::create(&dir.path().join("disk"), 8 << 20).expect("a file");
         contract::check(&disk).await.expect("no errors");
     }

@@ -12,26 +12,25 @@ use tidewater_proto::geometry::BLOCK_BYTES;
 use super::{BlockDevice, DeviceInfo, Io, IoDone, Run, ext::push_run};
 use crate::error::BlockError;
 
-/// Bytes allocated together.
+/// Allocation unit of the sparse device.
 const PAGE_BYTES: u64 = 64 << 10;
 
-/// A sparse device in memory. Clones share the same bytes. Every write is durable at once, for as
-/// long as the process lives.
+/// A sparse in-memory block device. Clones share the same data, and flushes have no effect.
 #[derive(Clone, Debug)]
 pub struct MemDevice {
     info: DeviceInfo,
-    /// A lock, because clones are used from many threads at once; never held across an await.
+    /// Allocated pages by index. The lock is never held across an await.
     pages: Arc<Mutex<BTreeMap<u64, Box<[u8]>>>>,
 }
 
 impl MemDevice {
-    /// An empty device of `size_bytes`, a multiple of 512.
+    /// Creates a zero-filled device of `size_bytes`, which must be a multiple of 512.
     pub fn new(size_bytes: u64) -> Self {
         let info = DeviceInfo { size_bytes, read_only: false, fast_zero: true };
         Self { info, pages: Arc::default() }
     }
 
-    /// The same bytes, but everything that changes them is refused.
+    /// Returns a read-only view of the same data.
     #[must_use]
     pub fn read_only(&self) -> Self {
         let info = DeviceInfo { read_only: true, ..self.info };
@@ -70,7 +69,7 @@ impl BlockDevice for MemDevice {
 
 struct Pages<'a>(&'a mut BTreeMap<u64, Box<[u8]>>);
 
-/// The pages of a range: (page, first byte within it, bytes).
+/// Splits a range at page boundaries into `(page, offset in page, length)`.
 fn split(offset: u64, len: u64) -> impl Iterator<Item = (u64, usize, usize)> {
     let end = offset + len;
     (offset / PAGE_BYTES..end.div_ceil(PAGE_BYTES)).map(move |page| {

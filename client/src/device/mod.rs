@@ -1,13 +1,13 @@
-//! The narrow waist: what a block device can do. Everything else is layered on it.
+//! The [`BlockDevice`] trait and its in-memory, file-backed and fault-injecting implementations.
 //!
-//! Contract, checked for every implementation by [`contract::check`]:
+//! Every implementation follows this contract; [`contract::check`] is the conformance test:
 //!
 //! - A read that is submitted after a write completed sees it.
 //! - Overlapping writes in flight together are unordered; a block is never torn.
 //! - Once a flush completes, all writes that completed before it was submitted are durable.
-//! - Bytes never written, zeroed or discarded read as zeroes.
-//! - Dropping a future detaches from the operation: it may or may not take effect, block by block.
-//! - What is out of range, empty or not aligned to 512 bytes is refused before anything happens.
+//! - Unwritten, zeroed and discarded ranges read as zeroes.
+//! - Dropping a future does not cancel the operation: each block may or may not be modified.
+//! - A range that is empty, out of bounds or not 512-byte aligned is rejected without side effects.
 
 pub mod contract;
 mod ext;
@@ -27,33 +27,35 @@ pub use mem::MemDevice;
 
 use crate::error::{BlockError, Kind};
 
-/// A block device that one thread uses. Send it to others as a [`BlockDevice`].
+/// A block device confined to one thread. Every [`BlockDevice`] also implements this trait.
 pub trait LocalBlockDevice: 'static {
-    /// Size and abilities; cached, so cheap.
+    /// Returns the device's size and capabilities without performing I/O.
     fn info(&self) -> DeviceInfo;
 
-    /// Starts one operation; the future gives its result. See the module for the contract.
+    /// Submits an operation. See the [module documentation](self) for ordering and durability.
     ///
     /// # Errors
     ///
-    /// [`BlockError`] says whether the operation happened.
+    /// On failure, [`BlockError::outcome`] reports whether the operation may have taken effect.
     fn submit(&self, io: Io) -> impl Future<Output = Result<IoDone, BlockError>> + 'static;
 
-    /// A flush has failed because something acknowledged is [`Lost`](Kind::Lost), and who asked for it is gone: the next one
-    /// fails, too.
+    /// Records that a [`Lost`](Kind::Lost) error did not reach its caller, so that the next flush reports it
+    /// again.
     fn loss_untold(&self) {}
 }
 
-/// A block device that any thread may use.
+/// An asynchronous block device that can be shared between threads.
+///
+/// Most callers use the methods of [`BlockDeviceExt`] instead of calling [`submit`](Self::submit) directly.
 pub trait BlockDevice: Send + Sync + 'static {
-    /// As [`LocalBlockDevice::info`].
+    /// Returns the device's size and capabilities without performing I/O.
     fn info(&self) -> DeviceInfo;
 
-    /// As [`LocalBlockDevice::submit`].
+    /// Submits an operation. See the [module documentation](self) for ordering and durability.
     ///
     /// # Errors
     ///
-    /// [`BlockError`] says whether the operation happened.
+    /// On failure, [`BlockError::outcome`] reports whether the operation may have taken effect.
     fn submit(&self, io: Io) -> impl Future<Output = Result<IoDone, BlockError>> + Send + 'static;
 }
 
@@ -67,63 +69,63 @@ impl<D: BlockDevice> LocalBlockDevice for D {
     }
 }
 
-/// Size and abilities of a device.
+/// The size and capabilities of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceInfo {
-    /// Bytes; a multiple of 512.
+    /// Device size in bytes, a multiple of 512.
     pub size_bytes: u64,
-    /// Everything that changes data is refused.
+    /// Whether the device rejects modifications.
     pub read_only: bool,
     /// Zeroing costs no more than discarding.
     pub fast_zero: bool,
 }
 
-/// One operation. Offsets and lengths are bytes, multiples of 512.
+/// A block device operation. Offsets and lengths are in bytes and must be multiples of 512.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Io {
-    /// Bytes of a range.
+    /// Reads a range.
     Read {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
     },
-    /// Replace bytes.
+    /// Writes data.
     Write {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// What.
+        /// Data to write.
         data: Bytes,
-        /// Durable when it completes.
+        /// Force unit access: complete only once the write is durable.
         fua: bool,
     },
-    /// Replace by zeroes.
+    /// Fills a range with zeroes.
     WriteZeroes {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
-        /// Space may be given back.
+        /// Whether the device may deallocate the range.
         discard: bool,
-        /// Durable when it completes.
+        /// Force unit access: complete only once the zeroes are durable.
         fua: bool,
     },
-    /// All writes that completed before are durable when it completes.
+    /// Makes all previously completed writes durable.
     Flush,
     /// Replace one 4 KiB block if it holds the expected bytes.
     CompareWrite {
         /// First byte of the block.
         offset: u64,
-        /// What must be there, 4,096 bytes.
+        /// Expected contents, exactly 4,096 bytes.
         expect: Bytes,
-        /// What replaces it, 4,096 bytes.
+        /// New contents, exactly 4,096 bytes.
         data: Bytes,
     },
-    /// Which parts of a range hold data. The answer may cover only its beginning.
+    /// Queries which parts of a range are allocated. The result may cover only a prefix of the range.
     Extents {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
 }
@@ -131,28 +133,28 @@ pub enum Io {
 /// Result of an operation that succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IoDone {
-    /// Of a read. May be part of a larger buffer, which lives as long as this: who keeps small pieces
-    /// for long copies them.
+    /// The data from a read. It may keep a larger buffer alive, so copy small results that you retain for
+    /// long.
     Data(Bytes),
-    /// Of what changes data, and of a flush.
+    /// A modification or flush completed.
     Done,
-    /// Of a compare that found other bytes: nothing was written.
+    /// A compare-and-write found different contents and wrote nothing.
     Differs,
-    /// Runs of bytes from the start of the range on; at least one.
+    /// One or more consecutive runs, starting at the queried offset.
     Extents(Vec<Run>),
 }
 
-/// Bytes that hold data, or a hole, which reads as zeroes.
+/// A contiguous range of data, or a hole that reads as zeroes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// Bytes.
+    /// Length in bytes.
     pub len: u64,
-    /// Whether it holds data.
+    /// `true` for data, `false` for a hole.
     pub data: bool,
 }
 
 impl Io {
-    /// First byte and bytes of the range; nothing for a flush.
+    /// Returns the operation's `(offset, length)`, or `None` for a flush.
     pub fn range(&self) -> Option<(u64, u64)> {
         match self {
             Self::Read { offset, len } => Some((*offset, u64::from(*len))),
@@ -173,11 +175,11 @@ impl Io {
         }
     }
 
-    /// What every device checks before it starts.
+    /// Validates the operation for a device. Implementations call this before starting any I/O.
     ///
     /// # Errors
     ///
-    /// `Unaligned`, `OutOfRange` or `ReadOnly`, never applied.
+    /// Returns [`Kind::Unaligned`], [`Kind::OutOfRange`] or [`Kind::ReadOnly`].
     pub fn check(&self, info: DeviceInfo) -> Result<(), BlockError> {
         let Some((offset, len)) = self.range() else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! What a gateway is told to do.
+//! Gateway configuration.
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::open::Mode;
 pub struct GatewayConfig {
     /// Meta nodes, `host:port` each.
     pub endpoints: Vec<String>,
-    /// Where the gateway runs, for proximity.
+    /// The gateway's location in the cluster topology.
     pub topology: rpc::Topology,
     /// TCP addresses to listen on.
     pub listen: Vec<SocketAddr>,
@@ -19,48 +19,48 @@ pub struct GatewayConfig {
     pub unix: Vec<PathBuf>,
     /// Volumes to export.
     pub exports: Vec<ExportConfig>,
-    /// Connections at once; more are closed when they come.
+    /// Maximum number of concurrent connections. Further clients are rejected.
     pub max_connections: usize,
-    /// Time for one request with all its retries, after which it fails; that of [`Open`](crate::Open) if there is none.
+    /// Timeout per request, including retries. `None` uses the default of [`Open`](crate::Open).
     pub io_timeout: Option<Duration>,
 }
 
 /// One exported volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExportConfig {
-    /// Name for clients; the volume's where empty.
+    /// NBD export name. If empty, the volume's name is used.
     pub name: String,
-    /// Volume.
+    /// Name of the volume to export.
     pub volume: String,
     /// Program on whose behalf the volume is used.
     pub program: String,
-    /// Which instance of it.
+    /// Id of the program instance.
     pub instance: String,
-    /// Who else may have the volume open.
+    /// Access mode of the attachment.
     pub mode: Mode,
-    /// Whom to detach who has the volume.
+    /// Policy for conflicting attachments.
     pub take_over: TakeOver,
 }
 
-/// Whom an attachment fences off, where it would be refused.
+/// Selects which conflicting attachments to fence when opening a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TakeOver {
-    /// Nobody: it is refused.
+    /// Fail if there is a conflicting attachment.
     #[default]
     Never,
-    /// An earlier run of the same instance of the same program on this host.
+    /// Fence only an earlier run of the same program instance on this host.
     Own,
-    /// Whoever has the volume.
+    /// Fence any conflicting attachment.
     Any,
 }
 
 impl ExportConfig {
-    /// A volume exported under its own name.
+    /// Creates a configuration that exports `volume` exclusively under its own name.
     pub fn new(volume: impl Into<String>) -> Self {
         Self { volume: volume.into(), ..Self::default() }
     }
 
-    /// Name for clients.
+    /// Returns the NBD export name, which defaults to the volume's name.
     pub fn name(&self) -> &str {
         if self.name.is_empty() { &self.volume } else { &self.name }
     }

@@ -1,4 +1,8 @@
-//! One client: drives the session, runs its requests together, sends replies as they come.
+//! Serves one NBD connection, running requests concurrently and replying in completion order.
+//!
+//! A client that abandons a connection may resend its requests on another and then write newer data.
+//! Executing the abandoned requests afterwards would overwrite that data, so this module checks for a
+//! disconnect before it starts requests that were delayed.
 
 use std::{future::Future, io, os::fd::AsFd, pin::pin, rc::Rc, time::Duration};
 
@@ -18,37 +22,37 @@ use super::{
     server::Server,
 };
 use crate::{
+    buffer_sizer::BufferSizer,
     device::LocalBlockDevice,
     error::Kind,
-    intake::Intake,
     nbd::{Close, Command, Request, Session, Step, handshake},
 };
 
-/// Replies queued for a client that does not read them before its requests wait.
+/// Queued reply bytes at which the connection stops accepting requests.
 const OUT_BYTES_MAX: usize = 4 << 20;
 
-/// Read at once of what the kernel still holds of a client that sends no more.
+/// Read size for draining a socket that the client has closed.
 const REST_BYTES: usize = 64 << 10;
 
 /// Time for a client to choose an export.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
 
-/// Time for a client that is refused to be told so.
+/// Timeout for sending a rejection to a client.
 const REFUSAL_MAX: Duration = Duration::from_secs(1);
 
-/// Where nothing was answered for so long, a client may have given up, and sent what it waits for on another connection.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// After a stall this long, a client may have given up and resent its requests on a new connection.
+const RECONNECT_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Clients that have more than one connection wait longer before they go on with another.
-const MOVE_PATIENCE: Duration = Duration::from_secs(10);
+/// After silence this long, a multi-connection client may have failed over to another existing connection.
+const FAILOVER_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// Between two lines of the log about requests that failed: a client may go on asking as fast as it is refused.
+/// Minimum interval between failure log lines, since a client may retry in a tight loop.
 const FAILURES_EVERY: Duration = Duration::from_secs(1);
 
-/// Time for a client's system to refuse an answer that nobody takes any more.
-const ECHO: Duration = Duration::from_millis(50);
+/// Time allowed for the client's kernel to signal that its socket is closed.
+const CLOSE_DETECTION_DELAY: Duration = Duration::from_millis(50);
 
-/// Time for a client that is leaving to take its last replies.
+/// Timeout for completing requests and sending their replies when a connection closes.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// Why a connection ended.
@@ -56,19 +60,19 @@ const GRACE: Duration = Duration::from_secs(5);
 pub(crate) enum Ended {
     #[error("client closed the session: {0:?}")]
     Closed(Close),
-    #[error("client left without a goodbye")]
+    #[error("client disconnected without NBD_CMD_DISC")]
     Left,
     #[error("client chose no export within {} s", HANDSHAKE_MAX.as_secs())]
-    Undecided,
+    HandshakeTimeout,
     #[error("gateway is stopping")]
     Stopping,
     #[error("connection failed: {0}")]
     Io(#[from] io::Error),
 }
 
-/// What a client sends.
+/// The read half of a client connection.
 pub(crate) trait Incoming: AsyncRead + Unpin {
-    /// Whether the client sends no more, whatever it sent before.
+    /// Returns whether the client has closed its side, even if unread data remains.
     fn has_left(&self) -> bool;
 }
 
@@ -97,18 +101,18 @@ struct Finished {
     answer: Answer,
 }
 
-/// `F` runs one request: named by nobody, so that it needs no box of its own.
+/// State of a client connection. `F` is the future of one request; it is generic to avoid boxing.
 struct Connection<R, W, D, F> {
     reader: R,
     writer: W,
     server: Rc<Server<D>>,
     session: Session,
-    intake: Intake,
+    sizer: BufferSizer,
     export: Option<(usize, OpenSession)>,
     execute: fn(Rc<Export<D>>, usize, Request) -> F,
     running: FuturesUnordered<F>,
     out: Outbox,
-    /// The client is told that something acknowledged is lost.
+    /// A `Lost` error was queued for the client, which may not have read it yet.
     loss: bool,
     /// When a failure was last logged, and how many there were since.
     failures: (Option<Instant>, u64),
@@ -124,7 +128,7 @@ async fn execute<D: LocalBlockDevice>(
     Finished { export, cookie, cost_bytes, answer }
 }
 
-/// Tells a client, in answer to the first option it sends, that there are too many.
+/// Rejects a client over the connection limit by answering its first option with an error.
 pub(crate) async fn turn_away(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
@@ -135,16 +139,16 @@ pub(crate) async fn turn_away(
         reader.read_exact(&mut option).await?;
         writer.write_all(&handshake::refusal(&option, "too many connections")).await?;
         writer.shutdown().await?;
-        // A connection that is closed with bytes unread is reset, and the answer lost.
+        // Closing with unread input would reset the connection and discard the reply.
         tokio::io::copy(&mut reader, &mut tokio::io::sink()).await
     };
     let told: Result<io::Result<u64>, _> = timeout(REFUSAL_MAX, told).await;
     if !matches!(told, Ok(Ok(_))) {
-        tracing::debug!("a client left before it was refused");
+        tracing::debug!("could not deliver the connection-limit error");
     }
 }
 
-/// Serves one client until it leaves or `stop` is cancelled, and what it left in flight has ended.
+/// Serves a client until it disconnects or `stop` is cancelled, then waits for its in-flight requests.
 pub(crate) async fn serve<R, W, D>(
     reader: R,
     writer: W,
@@ -162,7 +166,7 @@ where
         writer,
         server,
         session,
-        intake: Intake::default(),
+        sizer: BufferSizer::default(),
         export: None,
         execute: execute::<D>,
         running: FuturesUnordered::new(),
@@ -178,8 +182,8 @@ where
         Err(error) => Ended::Io(error),
     };
     if connection.loss && matches!(ended, Ended::Left | Ended::Io(_)) {
-        // The answer may not have arrived. To tell it twice does no harm.
-        connection.tell_again();
+        // The client may have missed the `Lost` error. Reporting it twice is harmless.
+        connection.report_loss_again();
     }
     connection.detach().await;
     ended
@@ -196,29 +200,29 @@ where
         let (mut waited, mut has_read) = (false, false);
         let (mut answered, mut stalled) = (Instant::now(), false);
         let (mut heard, mut known) = (Instant::now(), self.server.metrics().accepted());
-        // Since when a client that may be late has had an answer.
+        // Whether the input may be stale, and when the first reply was sent after that suspicion arose.
         let (mut is_late, mut told) = (false, None::<Instant>);
         let (mut stopped, mut undecided) = (pin!(stop.cancelled()), pin!(sleep(HANDSHAKE_MAX)));
         loop {
-            // What waited here or in the socket meanwhile may be older than what the client has sent since, on another
-            // connection.
+            // Buffered requests may have been superseded by newer ones on another connection.
             let others = self.server.metrics().connections() > 1;
             if waited && others && std::mem::take(&mut stalled) {
-                self.answer_at_once().await?;
+                self.probe_client().await?;
             }
             let was_late = is_late;
             if was_late {
-                // What a system still sends for a client that has gone ends with that news, a moment later.
-                sleep(ECHO).await;
+                // If the client has closed its socket, the close arrives shortly after the delayed data.
+                sleep(CLOSE_DETECTION_DELAY).await;
             }
             if (waited || has_read && (others || was_late))
                 && self.reader.has_left()
-                && !self.says_goodbye().await?
+                && !self.ends_with_disconnect().await?
             {
                 return Ok(Ended::Left);
             }
-            // A client that had gone would have refused the answer by now, even if the network had lost it at first.
-            if told.is_some_and(|at| at.elapsed() >= PATIENCE) && !self.reader.has_left() {
+            // A closed socket would have answered the reply with a reset by now, even after a retransmission.
+            if told.is_some_and(|at| at.elapsed() >= RECONNECT_THRESHOLD) && !self.reader.has_left()
+            {
                 is_late = false;
             }
             let missing = match self.take_requests() {
@@ -226,18 +230,18 @@ where
                 Next::Wait => None,
                 Next::Close(why) => return Ok(Ended::Closed(why)),
             };
-            // The rest of a request that began late is late, too.
+            // Stay suspicious until the partly received request is consumed.
             is_late &= !self.session.input().is_empty();
             told = told.filter(|_| is_late);
             (waited, has_read) = (missing.is_none(), false);
             if let Some(bytes) = missing {
-                self.intake.make_room(self.session.input(), bytes);
+                self.sizer.make_room(self.session.input(), bytes);
             }
             tokio::select! {
                 biased;
                 Some(finished) = self.running.next(), if !self.running.is_empty() => {
                     let before = std::mem::replace(&mut answered, Instant::now());
-                    stalled = answered - before > PATIENCE;
+                    stalled = answered - before > RECONNECT_THRESHOLD;
                     self.queue(finished);
                     self.queue_ready();
                 }
@@ -250,35 +254,37 @@ where
                         return Ok(Ended::Left);
                     }
                     has_read = true;
-                    // The network may have held it up, and the client have sent it again on a newer connection.
+                    // This data may have been delayed in the network and already resent on another
+                    // connection.
                     let accepted = self.server.metrics().accepted();
                     let silent = heard.elapsed();
-                    is_late |= silent > PATIENCE && accepted > known
-                        || silent > MOVE_PATIENCE && self.server.metrics().connections() > 1;
+                    is_late |= silent > RECONNECT_THRESHOLD && accepted > known
+                        || silent > FAILOVER_THRESHOLD && self.server.metrics().connections() > 1;
                     (heard, known) = (Instant::now(), accepted);
                 }
                 () = &mut stopped => return Ok(Ended::Stopping),
-                () = &mut undecided, if self.export.is_none() => return Ok(Ended::Undecided),
+                () = &mut undecided, if self.export.is_none() => return Ok(Ended::HandshakeTimeout),
             }
         }
     }
 
-    /// A client that has left is not seen to while its system still has something of it to send. But that refuses an answer.
-    async fn answer_at_once(&mut self) -> io::Result<()> {
+    /// Sends the queued replies to detect a closed client. Unsent data in the client's kernel delays its FIN,
+    /// but a reply provokes an immediate reset.
+    async fn probe_client(&mut self) -> io::Result<()> {
         let answered = async {
             while self.out.bytes() > 0 {
                 self.out.write_some(&mut self.writer).await?;
             }
             Ok::<_, io::Error>(())
         };
-        timeout(ECHO, answered).await.unwrap_or(Ok(()))?;
-        sleep(ECHO).await;
+        timeout(CLOSE_DETECTION_DELAY, answered).await.unwrap_or(Ok(()))?;
+        sleep(CLOSE_DETECTION_DELAY).await;
         Ok(())
     }
 
-    /// Whether the last that a client has sent that sends no more is a goodbye: then it waits for its answers, and all
-    /// of its requests are done.
-    async fn says_goodbye(&mut self) -> io::Result<bool> {
+    /// Drains a half-closed socket and returns whether the input ends in `NBD_CMD_DISC`. If so, the client is
+    /// disconnecting cleanly and its requests must still be executed.
+    async fn ends_with_disconnect(&mut self) -> io::Result<bool> {
         loop {
             self.session.input().reserve(REST_BYTES);
             if self.reader.read_buf(self.session.input()).await? == 0 {
@@ -287,7 +293,7 @@ where
         }
     }
 
-    /// Starts what the input holds, as far as the bounds allow.
+    /// Starts buffered requests until the input runs out or a limit is reached.
     fn take_requests(&mut self) -> Next {
         while self.out.bytes() < OUT_BYTES_MAX {
             match self.session.step() {
@@ -308,14 +314,14 @@ where
     fn start(&mut self, request: Request) {
         let opened = self.export.as_ref();
         let &(export, _) = opened.expect("a request comes after an export was opened");
-        // Clients have one flush under way: so this one has read how the last one went.
+        // Clients issue one flush at a time, so a new flush shows that the previous result was read.
         self.loss &= !matches!(request.command, Command::Flush) || self.out.bytes() > 0;
         let on = self.server.export(export);
         GatewayMetrics::request_started(on.counters());
         self.running.push((self.execute)(on, export, request));
     }
 
-    /// The answer goes out with the next write.
+    /// Queues the reply to a finished request.
     fn queue(&mut self, finished: Finished) {
         count(&self.server, &finished);
         self.loss |= is_loss(&finished);
@@ -343,14 +349,14 @@ where
         }
     }
 
-    /// What else has finished by now goes out in the same write.
+    /// Queues the replies of all other finished requests, so that they share one write.
     fn queue_ready(&mut self) {
         while let Some(Some(finished)) = self.running.next().now_or_never() {
             self.queue(finished);
         }
     }
 
-    /// An orderly end: what is in flight is answered first.
+    /// Closes gracefully, first replying to in-flight requests unless the client is gone.
     async fn finish(&mut self, ended: Ended) -> Ended {
         if matches!(ended, Ended::Left | Ended::Io(_)) {
             return ended;
@@ -373,14 +379,14 @@ where
         }
     }
 
-    fn tell_again(&self) {
+    fn report_loss_again(&self) {
         if let Some((export, _)) = &self.export {
             self.server.export(*export).loss_untold();
         }
     }
 
-    /// What the client left in flight runs on without it. Its connection counts until then: clients that come and go
-    /// are not to leave more behind than so many can have in flight (INV-BOUND).
+    /// Closes the socket and completes the in-flight requests. The connection counts against the limit until
+    /// then, so that reconnecting clients cannot accumulate unbounded work (INV-BOUND).
     async fn detach(self) {
         let Self { reader, writer, export, session, mut running, server, .. } = self;
         drop((reader, writer, export, session));
@@ -417,7 +423,8 @@ mod tests {
         size_of::<F>()
     }
 
-    /// It is moved when it is made, once for each call it is nested in.
+    /// A request's future is copied at each level of nesting when it is created, so its size affects
+    /// throughput.
     #[test]
     fn the_state_of_a_request_is_small() {
         let bytes = state_bytes(execute::<LocalVolume>);

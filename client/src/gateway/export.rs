@@ -1,4 +1,4 @@
-//! One export: a device, and what an NBD command means on it.
+//! Translates NBD commands into block device operations.
 
 use std::{ops::Range, sync::Arc};
 
@@ -16,13 +16,15 @@ use crate::{
     nbd::{self, Command, Errno, ExportInfo},
 };
 
-/// Tries to change a part of a block; each that fails is one in which another gateway changed it.
+/// Maximum compare-and-write attempts for a partial block that other gateways are also modifying.
 const MERGES_MAX: u32 = 100;
-/// Chunks of zeroes that are written at a time.
+/// Maximum number of concurrent chunk writes when zeroing without deallocating.
 const FILLS_MAX: usize = 8;
 
-/// A device under a name. All connections share it, so a flush of one covers the writes of all. Clients are
-/// told so (`CAN_MULTI_CONN`), unless other gateways serve the same volume: theirs are not covered.
+/// A block device served under an NBD export name.
+///
+/// All connections share the device, so a flush on one covers the writes of all. The export advertises this
+/// as `CAN_MULTI_CONN` unless it is [`shared`](Self::shared) with other gateways.
 pub struct Export<D> {
     name: String,
     description: String,
@@ -34,7 +36,7 @@ pub struct Export<D> {
     shared: bool,
 }
 
-/// What a command led to.
+/// The result of an NBD command.
 pub(crate) enum Answer {
     Data { offset: u64, data: Bytes },
     Done,
@@ -42,14 +44,14 @@ pub(crate) enum Answer {
     Failed(BlockError),
 }
 
-/// A range and the whole sectors around it.
-struct Around {
+/// A byte range rounded outward to sector boundaries. The original range starts `skip` bytes in.
+struct SectorRange {
     start: u64,
     end: u64,
     skip: usize,
 }
 
-impl Around {
+impl SectorRange {
     fn new(offset: u64, len: u64) -> Self {
         let start = offset - offset % SECTOR_BYTES;
         let end = (offset + len).next_multiple_of(SECTOR_BYTES);
@@ -70,14 +72,13 @@ impl<D: LocalBlockDevice> Export<D> {
         Self { name, description, user, device, lock, counters, shared: false }
     }
 
-    /// Other gateways may serve the same device, which is made of whole blocks of 4 KiB.
+    /// Marks the device as shared with other gateways. Its size must be a multiple of 4 KiB.
     #[must_use]
     pub fn shared(self) -> Self {
         Self { shared: true, ..self }
     }
 
-    /// Counts it for this volume and program; unless told, for a volume of the export's name and no
-    /// program.
+    /// Sets the `volume` and `program` metric labels. They default to the export name and an empty string.
     #[must_use]
     pub fn used_by(self, volume: impl Into<String>, program: impl Into<String>) -> Self {
         Self { user: (volume.into(), program.into()), ..self }
@@ -91,12 +92,12 @@ impl<D: LocalBlockDevice> Export<D> {
         metrics.add_export(&self.user.0, &self.user.1, Arc::clone(&self.counters));
     }
 
-    /// Who asked for a flush that failed for a loss is gone.
+    /// Makes the next flush repeat a `Lost` error that a client may have missed.
     pub(super) fn loss_untold(&self) {
         self.device.loss_untold();
     }
 
-    /// As a client that connects now sees it: the device may have grown.
+    /// Describes the export to a new client, using the device's current size.
     pub(super) fn info(&self, sole: bool) -> ExportInfo {
         let of = self.device.info();
         ExportInfo {
@@ -110,12 +111,12 @@ impl<D: LocalBlockDevice> Export<D> {
         }
     }
 
-    /// Name clients ask for.
+    /// Returns the NBD export name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The device.
+    /// Returns the underlying device.
     pub fn device(&self) -> &D {
         &self.device
     }
@@ -128,7 +129,7 @@ impl<D: LocalBlockDevice> Export<D> {
             }
             Command::Write { offset, data, fua } => self.write(offset, data, fua).await,
             Command::Flush => self.device.submit(Io::Flush).await.map(|_| Answer::Done),
-            // What is rare is boxed, so that the state of reads and writes is small.
+            // Box the rare commands to keep the future small for reads and writes.
             Command::Trim { offset, len, fua } => {
                 Box::pin(self.trim(offset, u64::from(len), fua)).await
             }
@@ -141,14 +142,14 @@ impl<D: LocalBlockDevice> Export<D> {
             Command::BlockStatus { offset, len, one } => {
                 Box::pin(self.status(offset, len, one)).await
             }
-            // A hint; there is nothing to warm up yet.
+            // Caching is only a hint, and the gateway has no cache.
             Command::Cache { .. } => Ok(Answer::Done),
         };
         result.unwrap_or_else(Answer::Failed)
     }
 
     async fn read(&self, offset: u64, len: u64) -> Result<Bytes, BlockError> {
-        let around = Around::new(offset, len);
+        let around = SectorRange::new(offset, len);
         let io = Io::Read { offset: around.start, len: (around.end - around.start) as u32 };
         match self.device.submit(io).await? {
             IoDone::Data(data) => Ok(data.slice(around.skip..around.skip + len as usize)),
@@ -160,7 +161,7 @@ impl<D: LocalBlockDevice> Export<D> {
 
     async fn write(&self, offset: u64, data: Bytes, fua: bool) -> Result<Answer, BlockError> {
         let len = data.len() as u64;
-        if Around::new(offset, len).is_whole(offset, len) {
+        if SectorRange::new(offset, len).is_whole(offset, len) {
             let _held = self.lock.hold(offset..offset + len).await;
             return self.device.submit(Io::Write { offset, data, fua }).await.map(|_| Answer::Done);
         }
@@ -168,25 +169,25 @@ impl<D: LocalBlockDevice> Export<D> {
         Box::pin(self.write_parts(offset, data, fua)).await
     }
 
-    /// All bytes that are written where a change is not of whole sectors.
+    /// Returns the aligned range that an unaligned write rewrites.
     fn changed(&self, offset: u64, len: u64) -> Range<u64> {
         let unit = if self.shared { BLOCK_BYTES } else { SECTOR_BYTES };
         offset - offset % unit..(offset + len).next_multiple_of(unit)
     }
 
-    /// Writes what is not whole sectors; [`changed`](Self::changed) is held.
+    /// Performs an unaligned write. The caller must have locked the [`changed`](Self::changed) range.
     async fn write_parts(&self, offset: u64, data: Bytes, fua: bool) -> Result<Answer, BlockError> {
         if self.shared {
             self.write_merged(offset, data, fua).await
         } else {
-            self.write_partial(Around::new(offset, data.len() as u64), &data, fua).await
+            self.write_partial(SectorRange::new(offset, data.len() as u64), &data, fua).await
         }
     }
 
-    /// For clients that never asked for the block size: read the sectors, change them, write them.
+    /// Performs a read-modify-write, for clients that did not negotiate a block size.
     async fn write_partial(
         &self,
-        around: Around,
+        around: SectorRange,
         data: &[u8],
         fua: bool,
     ) -> Result<Answer, BlockError> {
@@ -197,8 +198,8 @@ impl<D: LocalBlockDevice> Export<D> {
         self.device.submit(io).await.map(|_| Answer::Done)
     }
 
-    /// The same beside other gateways, which no lock of this one keeps off: the blocks at both ends are
-    /// replaced only if they still hold what was read.
+    /// Performs an unaligned write on a shared device. The range lock does not exclude other gateways, so the
+    /// partial blocks at both ends use compare-and-write.
     async fn write_merged(
         &self,
         offset: u64,
@@ -216,7 +217,7 @@ impl<D: LocalBlockDevice> Export<D> {
         self.merge(tail, &data).await?;
         if fua && let Err(error) = self.device.submit(Io::Flush).await {
             if error.kind == Why::Lost {
-                // Perhaps of other writes: it is for a flush to tell.
+                // The loss may concern other writes, so the client's next flush must report it too.
                 self.device.loss_untold();
             }
             return Err(error);
@@ -224,7 +225,7 @@ impl<D: LocalBlockDevice> Export<D> {
         Ok(Answer::Done)
     }
 
-    /// Changes a part of one block.
+    /// Updates part of one block with a compare-and-write loop.
     async fn merge(&self, offset: u64, data: &[u8]) -> Result<(), BlockError> {
         if data.is_empty() {
             return Ok(());
@@ -244,7 +245,7 @@ impl<D: LocalBlockDevice> Export<D> {
         Err(BlockError { tries: MERGES_MAX, ..refused })
     }
 
-    /// Zeroes that take space, so that no later write to them can lack it.
+    /// Writes explicit zeroes, keeping the range allocated so that later writes cannot run out of space.
     async fn fill(&self, offset: u64, len: u64, fua: bool) -> Result<Answer, BlockError> {
         let (end, zeroes) = (offset + len, BytesMut::zeroed(CHUNK_BYTES as usize).freeze());
         let chunks = offset / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES);
@@ -258,9 +259,9 @@ impl<D: LocalBlockDevice> Export<D> {
         Ok(Answer::Done)
     }
 
-    /// Zeroes, of which whole chunks give their space back.
+    /// Zeroes a range and frees the chunks that it fully covers.
     async fn zero(&self, offset: u64, len: u64, fua: bool) -> Result<Answer, BlockError> {
-        let around = Around::new(offset, len);
+        let around = SectorRange::new(offset, len);
         if around.is_whole(offset, len) {
             let _held = self.lock.hold(offset..offset + len).await;
             let io = Io::WriteZeroes { offset, len, discard: true, fua };
@@ -284,7 +285,7 @@ impl<D: LocalBlockDevice> Export<D> {
         self.device.submit(io).await.map(|_| Answer::Done)
     }
 
-    /// Sectors that are not whole stay as they are: a trim is a hint.
+    /// Discards the complete sectors of a range. Trim is only a hint, so partial sectors are left unchanged.
     async fn trim(&self, offset: u64, len: u64, fua: bool) -> Result<Answer, BlockError> {
         let start = offset.next_multiple_of(SECTOR_BYTES);
         let end = (offset + len) - (offset + len) % SECTOR_BYTES;
@@ -295,10 +296,10 @@ impl<D: LocalBlockDevice> Export<D> {
     }
 
     async fn status(&self, offset: u64, len: u32, one: bool) -> Result<Answer, BlockError> {
-        let around = Around::new(offset, u64::from(len));
+        let around = SectorRange::new(offset, u64::from(len));
         let io = Io::Extents { offset: around.start, len: around.end - around.start };
         let IoDone::Extents(mut runs) = self.device.submit(io).await? else {
-            unreachable!("extents give extents");
+            unreachable!("an extents query returns extents");
         };
         if let Some(first) = runs.first_mut() {
             first.len -= (around.skip as u64).min(first.len);
@@ -309,7 +310,7 @@ impl<D: LocalBlockDevice> Export<D> {
     }
 }
 
-/// The error number that clients are told.
+/// Maps a device error to an NBD error number.
 pub(crate) fn errno(error: &BlockError) -> Errno {
     match error.kind {
         Why::Fenced | Why::Closed | Why::NoVolume => Errno::Shutdown,

@@ -27,57 +27,57 @@ pub use export::Export;
 pub use metrics::GatewayMetrics;
 pub use server::{ListenError, Listeners, Server};
 
-use self::opening::Openings;
+use self::opening::PendingExports;
 use crate::{
     open::{Mode, Open},
     session::{CloseError, LocalVolume, OpenError},
     stats::VolumeStats,
 };
 
-/// Time for a gateway that is told to stop: what is in flight may wait for servers that are gone.
+/// Timeout for graceful shutdown, since in-flight requests may be waiting for dead servers.
 const STOP_MAX: Duration = Duration::from_secs(30);
-/// Then, to give the volumes back.
+/// Additional time for detaching the volumes after graceful shutdown times out.
 const DETACH_MAX: Duration = Duration::from_secs(5);
 
 /// Why a gateway did not start, or did not stop cleanly.
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
-    /// A socket.
+    /// A listening socket could not be set up.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// A volume.
+    /// A volume could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// Two exports of one name.
-    #[error("two exports are called {name:?}")]
+    /// Two exports have the same name.
+    #[error("duplicate export name {name:?}")]
     SameName {
-        /// The name.
+        /// The duplicate export name.
         name: String,
     },
-    /// A volume that is written under another name already.
-    #[error("the volume of export {name:?} is served under another name")]
+    /// The volume is already exported for writing under another name.
+    #[error("the volume of export {name:?} is already exported under another name")]
     SameVolume {
-        /// The name.
+        /// Name of the rejected export.
         name: String,
     },
     /// There is nothing to export.
     #[error("no export is configured")]
     NoExports,
-    /// It was told to stop, and servers did not answer.
-    #[error("requests were not answered within {} s", STOP_MAX.as_secs())]
+    /// Shutdown timed out waiting for the cluster.
+    #[error("shutdown timed out after {} s waiting for the cluster", STOP_MAX.as_secs())]
     Unanswered,
-    /// A volume could not be flushed at the end.
-    #[error("export {name:?}")]
+    /// A volume could not be flushed during shutdown.
+    #[error("cannot close export {name:?}")]
     Close {
-        /// Export.
+        /// Name of the export.
         name: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: CloseError,
     },
 }
 
-/// A gateway that has been told what to do.
+/// A configured NBD gateway. Call [`run`](Self::run) to start serving.
 pub struct Gateway {
     config: GatewayConfig,
     metrics: GatewayMetrics,
@@ -85,12 +85,13 @@ pub struct Gateway {
     more: Option<mpsc::Receiver<ExportConfig>>,
 }
 
-/// Runs a gateway until `shutdown` resolves. Must be driven by `block_on` of a `current_thread`
-/// runtime, for its future stays on one thread.
+/// Runs a gateway until `shutdown` resolves.
+///
+/// The future is not `Send`; drive it with `block_on` on a `current_thread` runtime.
 ///
 /// # Errors
 ///
-/// [`GatewayError`].
+/// See [`Gateway::new`] and [`Gateway::run`].
 pub async fn run(
     config: GatewayConfig,
     shutdown: impl Future<Output = ()>,
@@ -99,11 +100,11 @@ pub async fn run(
 }
 
 impl Gateway {
-    /// Checks the configuration.
+    /// Creates a gateway without binding sockets or attaching volumes.
     ///
     /// # Errors
     ///
-    /// No exports, or two of one name.
+    /// Fails if there are no exports or two have the same name.
     pub fn new(config: GatewayConfig) -> Result<Self, GatewayError> {
         if config.exports.is_empty() {
             return Err(GatewayError::NoExports);
@@ -117,31 +118,32 @@ impl Gateway {
         Ok(Self { config, metrics, listeners, more })
     }
 
-    /// Exports those volumes too, when they come. One whose name is known is passed over.
+    /// Adds the exports received from `more` while the gateway runs. Duplicate names are ignored.
     #[must_use]
     pub fn add_from(self, more: mpsc::Receiver<ExportConfig>) -> Self {
         Self { more: Some(more), ..self }
     }
 
-    /// Serves on these sockets too.
+    /// Adds already bound sockets to those in the configuration.
     #[must_use]
     pub fn listen_on(mut self, bound: Listeners) -> Self {
         self.listeners.extend(bound);
         self
     }
 
-    /// The gateway's counters, for whoever serves them.
+    /// Returns a handle to the gateway's metrics.
     pub fn metrics(&self) -> GatewayMetrics {
         self.metrics.clone()
     }
 
-    /// Attaches the volumes, listens, tells `ready` the addresses once clients are served, and goes
-    /// on until `shutdown` resolves; then finishes what is in flight and detaches. A volume that cannot be
-    /// attached, or not soon, is tried again while others are served.
+    /// Attaches the volumes and serves clients until `shutdown` resolves, then drains requests and detaches.
+    ///
+    /// Calls `ready` when serving begins. Volumes that fail or are slow to attach are retried in the
+    /// background while the others are served.
     ///
     /// # Errors
     ///
-    /// [`GatewayError`].
+    /// Fails if a socket cannot be bound, no volume can be attached, or shutdown times out or cannot flush.
     pub async fn run(
         self,
         ready: impl FnOnce(&Listeners),
@@ -162,7 +164,7 @@ impl Gateway {
         }
         let (more, stop) = (self.more.take(), CancellationToken::new());
         tokio::pin!(shutdown);
-        let mut opening = Openings::of(&self, &stop);
+        let mut opening = PendingExports::of(&self, &stop);
         let exports = tokio::select! {
             first = opening.first() => first?,
             () = &mut shutdown => {
@@ -183,7 +185,7 @@ impl Gateway {
             stop.cancel();
         };
         let opening = async {
-            opening.go_on(&server, more).await;
+            opening.run(&server, more).await;
             opening.close().await;
         };
         let late = async {
@@ -193,7 +195,7 @@ impl Gateway {
         tokio::select! {
             (ended, (), ()) = async { futures::join!(serving, opening, stopping) } => ended,
             () = late => {
-                // Whoever opens them next fences off what is still under way.
+                // The next attachment fences any requests that are still in flight.
                 let exports = server.exports();
                 let detached = join_all(exports.iter().map(|export| export.device().detach()));
                 drop(timeout(DETACH_MAX, detached).await);
@@ -238,7 +240,11 @@ async fn close_all(exports: &[Rc<Export<LocalVolume>>]) -> Result<(), GatewayErr
         match export.device().close().await {
             Ok(()) => {}
             Err(error @ CloseError::Detach(_)) => {
-                tracing::warn!(export = name, error = &error as &dyn Error, "left attached");
+                tracing::warn!(
+                    export = name,
+                    error = &error as &dyn Error,
+                    "detach failed; the volume remains attached"
+                );
             }
             Err(source @ CloseError::Flush(_)) => {
                 failed = Some(GatewayError::Close { name, source });

@@ -1,4 +1,4 @@
-//! Volumes that are being attached, while others are served.
+//! Attaches volumes in the background while the gateway serves its other exports.
 
 use std::{collections::BTreeSet, error::Error, future::pending, rc::Rc, time::Duration};
 
@@ -16,28 +16,28 @@ use crate::{
 };
 
 /// Pause before a volume that could not be attached is tried again.
-const PAUSE: Duration = Duration::from_secs(5);
-/// Clients are served so long after the start, if there is any volume by then.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long startup waits for all volumes. After this, serving begins as soon as one is attached.
+const STARTUP_WAIT: Duration = Duration::from_secs(5);
 
 type Opened = Result<Export<LocalVolume>, GatewayError>;
 
-/// Exports on their way.
-pub(super) struct Openings<'a> {
+/// Exports whose volumes are still being attached.
+pub(super) struct PendingExports<'a> {
     gateway: &'a Gateway,
     stop: &'a CancellationToken,
     under_way: FuturesUnordered<LocalBoxFuture<'a, (ExportConfig, Opened)>>,
-    /// Names of all that were begun.
+    /// Names of all exports added so far.
     known: BTreeSet<String>,
-    /// Opened at the start, before anything is served.
+    /// Exports attached during startup and not yet passed to the server.
     first: Vec<Export<LocalVolume>>,
     failed: Vec<ExportConfig>,
-    /// Who serves them from then on.
+    /// The server that receives attached exports; `None` during startup.
     server: Option<Rc<Server<LocalVolume>>>,
 }
 
-impl<'a> Openings<'a> {
-    /// Begins with those that the gateway is configured with.
+impl<'a> PendingExports<'a> {
+    /// Starts attaching the gateway's configured exports.
     pub(super) fn of(gateway: &'a Gateway, stop: &'a CancellationToken) -> Self {
         let (under_way, known, first, failed) = Default::default();
         let mut openings = Self { gateway, stop, under_way, known, first, failed, server: None };
@@ -45,7 +45,7 @@ impl<'a> Openings<'a> {
         openings
     }
 
-    /// Begins with an export, unless there is one of its name.
+    /// Starts attaching an export unless its name is already known.
     fn add(&mut self, export: ExportConfig) {
         if self.known.insert(export.name().to_owned()) {
             self.open(export);
@@ -68,21 +68,21 @@ impl<'a> Openings<'a> {
         self.under_way.push(open.boxed_local());
     }
 
-    /// Those that are opened soon, in the order of the configuration.
+    /// Returns the exports that attach during startup, in configuration order.
     ///
     /// # Errors
     ///
-    /// The first, if none can be opened.
+    /// Returns the first error if every export fails.
     pub(super) async fn first(&mut self) -> Result<Vec<Export<LocalVolume>>, GatewayError> {
-        let (late, mut error) = (sleep(PATIENCE), None);
+        let (late, mut error) = (sleep(STARTUP_WAIT), None);
         tokio::pin!(late);
         loop {
             tokio::select! {
                 done = self.under_way.next() => match done {
                     Some((_, Ok(export))) => self.first.push(export),
                     Some((export, Err(failure))) => {
-                        note(&export, &failure);
-                        self.failed.push(again(export, &failure));
+                        log_failure(&export, &failure);
+                        self.failed.push(retry_config(export, &failure));
                         error.get_or_insert(failure);
                     }
                     None => break,
@@ -98,9 +98,9 @@ impl<'a> Openings<'a> {
         Ok(std::mem::take(&mut self.first))
     }
 
-    /// Hands over to `server` what is opened later, tries again what failed, and begins with what comes of `more`; until
-    /// the gateway is to stop.
-    pub(super) async fn go_on(
+    /// Until shutdown, passes newly attached exports to `server`, retries failures and accepts exports from
+    /// `more`.
+    pub(super) async fn run(
         &mut self,
         server: &Rc<Server<LocalVolume>>,
         mut more: Option<mpsc::Receiver<ExportConfig>>,
@@ -108,19 +108,19 @@ impl<'a> Openings<'a> {
         server.plan(self.gateway.config.exports.len());
         self.server = Some(Rc::clone(server));
         loop {
-            // What is handed over once the server has ended would not be closed.
+            // Check for shutdown first: an export added to a stopped server would never be closed.
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return,
                 Some((export, opened)) = self.under_way.next() => match opened {
                     Ok(opened) => server.add(opened),
                     Err(error) => {
-                        tracing::debug!(export = export.name(), %error, "not exported yet");
-                        self.failed.push(again(export, &error));
+                        tracing::debug!(export = export.name(), %error, "attach failed; will retry");
+                        self.failed.push(retry_config(export, &error));
                     }
                 },
                 export = next(&mut more) => self.add(export),
-                () = sleep(PAUSE), if !self.failed.is_empty() => {
+                () = sleep(RETRY_DELAY), if !self.failed.is_empty() => {
                     for export in std::mem::take(&mut self.failed) {
                         self.open(export);
                     }
@@ -129,36 +129,38 @@ impl<'a> Openings<'a> {
         }
     }
 
-    /// Closes what nobody serves, now that the gateway stops.
+    /// Closes the volumes that were attached but never served.
     pub(super) async fn close(mut self) {
         while let Some((_, opened)) = self.under_way.next().await {
             self.first.extend(opened.ok());
         }
         let opened: Vec<_> = self.first.into_iter().map(Rc::new).collect();
-        // Nothing was written to any.
+        // These volumes have no writes to lose, so errors can be ignored.
         drop(close_all(&opened).await);
     }
 }
 
-fn note(export: &ExportConfig, error: &GatewayError) {
+fn log_failure(export: &ExportConfig, error: &GatewayError) {
     let error = error as &dyn Error;
-    tracing::error!(export = export.name(), error, "not exported yet, it is tried again");
+    tracing::error!(export = export.name(), error, "cannot attach the volume; will retry");
 }
 
-/// How a volume is tried again. Whoever has got it since it could not be had is not meant by `take-over=any`.
-fn again(export: ExportConfig, error: &GatewayError) -> ExportConfig {
+/// Returns the configuration for a retry. Unless the cluster was unreachable, `take-over=any` becomes `own`,
+/// so that the retry cannot fence a client that attached in the meantime.
+fn retry_config(export: ExportConfig, error: &GatewayError) -> ExportConfig {
     let unheard = matches!(
         error,
         GatewayError::Open(OpenError::Meta { source, .. }) if source.code == MetaCode::Unreachable
     );
     let take_over = match export.take_over {
         TakeOver::Any if !unheard => TakeOver::Own,
-        as_told => as_told,
+        configured => configured,
     };
     ExportConfig { take_over, ..export }
 }
 
-/// Fails if a volume is written under another name already, as after it was renamed: the gateway would fence itself.
+/// Fails if the volume is already exported for writing, as after a rename. Attaching it again would fence the
+/// gateway's own session.
 async fn check_other(
     server: &Server<LocalVolume>,
     gateway: &Gateway,

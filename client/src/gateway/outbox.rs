@@ -1,19 +1,19 @@
-//! Replies on their way out: small ones run together, payloads are not copied.
+//! The outgoing reply queue. Headers are coalesced, and payloads are sent without copying.
 
 use std::{collections::VecDeque, io, io::IoSlice, pin::Pin, task::Poll};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::AsyncWrite;
 
-/// Slices of one vectored write: two a read.
+/// Maximum number of slices per vectored write. A read reply uses two.
 const SLICES: usize = 128;
-/// Room made for headers at once; one allocation is for many replies.
+/// Allocation size for reply headers. Many replies share one allocation.
 const HEAD_BYTES: usize = 16 << 10;
 
-/// What is queued for one client.
+/// Replies waiting to be written to one client.
 #[derive(Default)]
 pub(crate) struct Outbox {
-    /// Headers not yet cut off into `slices`.
+    /// Encoded headers not yet moved to `slices`.
     head: BytesMut,
     slices: VecDeque<Bytes>,
     bytes: usize,
@@ -48,11 +48,11 @@ impl Outbox {
         }
     }
 
-    /// Writes as much as the socket takes. Safe to drop: what was written is known.
+    /// Writes as much as the socket accepts. Cancel safe: progress is recorded in the same poll as the write.
     ///
     /// # Errors
     ///
-    /// The socket's.
+    /// Returns any socket error.
     pub(crate) async fn write_some(
         &mut self,
         socket: &mut (impl AsyncWrite + Unpin),

@@ -1,7 +1,7 @@
-//! Changes of the same bytes of an export, one after the other in order of arrival.
+//! A FIFO lock on byte ranges that serialises overlapping writes to an export.
 //!
-//! A client whose connection broke sends again what was not answered, and goes on. What it had sent first may still be
-//! under way, here or in a pause before its next try: it must not come after anything that follows.
+//! After reconnecting, a client resends its unanswered writes and continues. The originals may still be in
+//! flight or awaiting a retry, and must not be applied after newer writes.
 
 use std::{
     cell::RefCell,
@@ -28,7 +28,7 @@ struct Waiting {
 struct Table {
     next_id: u64,
     held: Vec<Held>,
-    /// In order of arrival; nobody overtakes one they overlap with.
+    /// Waiters in arrival order. A waiter never overtakes an earlier one with an overlapping range.
     waiting: Vec<Waiting>,
 }
 
@@ -36,7 +36,7 @@ struct Table {
 #[derive(Clone, Default)]
 pub(crate) struct RangeLock(Rc<RefCell<Table>>);
 
-/// A range held; given back when dropped.
+/// A locked range, released on drop.
 pub(crate) struct Guard {
     lock: RangeLock,
     id: u64,
@@ -47,7 +47,7 @@ fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
 }
 
 impl RangeLock {
-    /// Waits until nobody holds, or waited before for, a part of the range.
+    /// Locks `range` once all overlapping holders and earlier waiters have released it.
     pub(crate) fn hold(&self, range: Range<u64>) -> Hold {
         let mut table = self.0.borrow_mut();
         let id = table.next_id;
@@ -93,7 +93,7 @@ impl Table {
     }
 }
 
-/// Waits for a range.
+/// The future returned by [`RangeLock::hold`].
 pub(crate) struct Hold {
     lock: Option<RangeLock>,
     id: u64,
@@ -144,7 +144,7 @@ mod tests {
         let mut second = lock.hold(512..2048);
         assert!((&mut second).now_or_never().is_none());
         let mut third = lock.hold(1024..2048);
-        assert!((&mut third).now_or_never().is_none(), "nobody overtakes");
+        assert!((&mut third).now_or_never().is_none(), "waiters are served in order");
         assert!(lock.hold(2048..4096).now_or_never().is_some(), "elsewhere is free");
         drop(first);
         let second = second.now_or_never().expect("free now");

@@ -29,46 +29,47 @@ use crate::{
     nbd::{Limits, Session},
 };
 
-/// Pause after the operating system refused a connection, as when files run out.
+/// Delay after `accept` fails, for example because file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Clients at once that are told why they are refused; others are closed without a word.
+/// Maximum number of concurrent rejections with an error reply. Further connections are simply closed.
 const SURPLUS_MAX: usize = 64;
 
 /// A socket that could not be listened on.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// TCP.
-    #[error("listen on {address}")]
+    /// Binding a TCP address failed.
+    #[error("cannot listen on {address}")]
     Tcp {
-        /// Address.
+        /// The requested address.
         address: SocketAddr,
-        /// What the operating system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// Unix.
-    #[error("listen on {}", path.display())]
+    /// Binding a Unix socket failed.
+    #[error("cannot listen on {}", path.display())]
     Unix {
         /// Path of the socket.
         path: PathBuf,
-        /// What the operating system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
     /// Neither TCP addresses nor unix sockets were given.
-    #[error("nothing to listen on")]
+    #[error("no TCP address or Unix socket to listen on")]
     Nothing,
 }
 
-/// Sockets on which clients come.
+/// The TCP and Unix sockets on which a gateway accepts clients.
 #[derive(Default)]
 pub struct Listeners {
     tcp: Vec<TcpListener>,
     unix: Vec<(Option<Unlink>, UnixListener)>,
 }
 
-/// Removes a socket's file, just before its listener goes: whoever finds nobody there makes another in its place.
+/// Removes a socket file on drop. Must be dropped before the listener: afterwards, another process may have
+/// replaced the file with its own socket.
 struct Unlink(PathBuf);
 
 impl Drop for Unlink {
@@ -80,11 +81,11 @@ impl Drop for Unlink {
 }
 
 impl Listeners {
-    /// Listens on all.
+    /// Binds all the given TCP addresses and Unix socket paths.
     ///
     /// # Errors
     ///
-    /// [`ListenError`]: the first that failed; nothing is left listening.
+    /// Returns the first failure, after closing any sockets already bound.
     pub async fn bind(tcp: &[SocketAddr], unix: &[PathBuf]) -> Result<Self, ListenError> {
         let mut listeners = Self::default();
         for &address in tcp {
@@ -99,29 +100,37 @@ impl Listeners {
         Ok(listeners)
     }
 
-    /// Listens on one more socket, which somebody else has bound.
+    /// Adds an already bound TCP listener.
     ///
     /// # Errors
     ///
-    /// If it cannot be watched. Panics outside a tokio runtime.
+    /// Fails if the socket cannot be registered with tokio.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside a tokio runtime.
     pub fn add_tcp(&mut self, bound: std::net::TcpListener) -> io::Result<()> {
         bound.set_nonblocking(true)?;
         self.tcp.push(TcpListener::from_std(bound)?);
         Ok(())
     }
 
-    /// The same for a unix socket, whose file stays when the gateway ends.
+    /// Adds an already bound Unix listener. Its socket file is not removed at shutdown.
     ///
     /// # Errors
     ///
-    /// If it cannot be watched. Panics outside a tokio runtime.
+    /// Fails if the socket cannot be registered with tokio.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside a tokio runtime.
     pub fn add_unix(&mut self, bound: std::os::unix::net::UnixListener) -> io::Result<()> {
         bound.set_nonblocking(true)?;
         self.unix.push((None, UnixListener::from_std(bound)?));
         Ok(())
     }
 
-    /// Whether there are none.
+    /// Returns `true` if there are no listeners.
     pub fn is_empty(&self) -> bool {
         self.tcp.is_empty() && self.unix.is_empty()
     }
@@ -131,13 +140,13 @@ impl Listeners {
         self.unix.extend(more.unix);
     }
 
-    /// Where TCP clients can connect; useful when port 0 was asked for.
+    /// Returns the bound TCP addresses, which is useful after binding port 0.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.tcp.iter().filter_map(|l| l.local_addr().ok()).collect()
     }
 }
 
-/// A socket's file outlives its process; one that nobody answers on is replaced.
+/// Binds a Unix socket, replacing a stale socket file left by a dead process.
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_socket());
     if is_socket {
@@ -152,21 +161,21 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     UnixListener::bind(path)
 }
 
-/// Exports and what all connections share. Lives on one thread, in a `LocalSet`.
+/// An NBD server for a set of block devices. Must run in a tokio `LocalSet`.
 pub struct Server<D> {
-    /// Sessions name them by their place: none is ever taken out.
+    /// Append-only, because sessions refer to exports by index.
     exports: RefCell<Vec<Rc<Export<D>>>>,
-    /// How many there are to be at least. Of several none is meant by the empty name: which are there may change, and a
-    /// client that comes back must not find another volume.
+    /// Number of configured exports, attached or not. With more than one there is no default export, since a
+    /// reconnecting client could otherwise be given a different volume.
     planned: Cell<usize>,
     max_connections: usize,
     metrics: GatewayMetrics,
-    /// Shared by connections that are being told that they are too many.
+    /// The reference count tracks how many over-limit connections are being rejected.
     surplus: Rc<()>,
 }
 
 impl<D: LocalBlockDevice> Server<D> {
-    /// A server of these exports, their names distinct.
+    /// Creates a server for `exports`, which must have distinct names.
     pub fn new(exports: Vec<Export<D>>, max_connections: usize, metrics: GatewayMetrics) -> Self {
         let (planned, surplus) = (Cell::new(exports.len()), Rc::default());
         let exports_so_far = RefCell::default();
@@ -177,18 +186,18 @@ impl<D: LocalBlockDevice> Server<D> {
         server
     }
 
-    /// So many exports are to be served, though some may not be there yet.
+    /// Sets the expected number of exports, including those not yet attached.
     pub(super) fn plan(&self, exports: usize) {
         self.planned.set(exports);
     }
 
-    /// Serves one more, to clients that come from now on.
+    /// Adds an export, visible to clients that connect afterwards.
     pub(super) fn add(&self, export: Export<D>) {
         export.show_in(&self.metrics);
         self.exports.borrow_mut().push(Rc::new(export));
     }
 
-    /// The NBD session of a new client, to which the exports stay as they are now.
+    /// Creates an NBD session with a snapshot of the current exports.
     pub(crate) fn session(&self) -> Session {
         let exports = self.exports.borrow();
         let sole = exports.len() == 1 && self.planned.get() <= 1;
@@ -203,12 +212,11 @@ impl<D: LocalBlockDevice> Server<D> {
         &self.metrics
     }
 
-    /// The exports as they are now.
     pub(super) fn exports(&self) -> Vec<Rc<Export<D>>> {
         self.exports.borrow().clone()
     }
 
-    /// Serves clients until `stop` is cancelled; then finishes what is in flight.
+    /// Serves clients until `stop` is cancelled, then waits for in-flight requests.
     pub async fn serve(self: &Rc<Self>, listeners: Listeners, stop: CancellationToken) {
         let mut accepting = JoinSet::new();
         for listener in listeners.tcp {
@@ -230,7 +238,7 @@ impl<D: LocalBlockDevice> Server<D> {
             match accepted {
                 Ok((socket, peer)) => {
                     if let Err(error) = socket::tune(&socket) {
-                        tracing::debug!(%peer, %error, "client left at once");
+                        tracing::debug!(%peer, %error, "cannot configure the client socket");
                         continue;
                     }
                     let (read, write) = socket.into_split();
@@ -266,8 +274,11 @@ impl<D: LocalBlockDevice> Server<D> {
         W: AsyncWrite + Unpin + 'static,
     {
         let Some(open) = self.metrics.connection_opened(self.max_connections) else {
-            tracing::warn!(limit = self.max_connections, "too many connections, one was refused");
-            // One of them is the server's own.
+            tracing::warn!(
+                limit = self.max_connections,
+                "too many connections; rejecting a client"
+            );
+            // The count includes the server's own reference.
             if Rc::strong_count(&self.surplus) <= SURPLUS_MAX {
                 let counted = Rc::clone(&self.surplus);
                 spawn_local(async move {

@@ -3,11 +3,10 @@
 
 use super::wire::NAME_BYTES_MAX;
 
-/// What is left of an option's data.
+/// The unread remainder of a message.
 pub(crate) struct Cursor<'a>(&'a [u8]);
 
 impl<'a> Cursor<'a> {
-    /// Starts at the first byte.
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -18,22 +17,19 @@ impl<'a> Cursor<'a> {
         Some(taken)
     }
 
-    /// Two bytes.
     pub(crate) fn u16(&mut self) -> Option<u16> {
         self.take(2)?.try_into().ok().map(u16::from_be_bytes)
     }
 
-    /// Four bytes.
     pub(crate) fn u32(&mut self) -> Option<u32> {
         self.take(4)?.try_into().ok().map(u32::from_be_bytes)
     }
 
-    /// Eight bytes.
     pub(crate) fn u64(&mut self) -> Option<u64> {
         self.take(8)?.try_into().ok().map(u64::from_be_bytes)
     }
 
-    /// A string behind its length; `None` also if it is too long or not UTF-8.
+    /// Reads a length-prefixed string. Returns `None` if it is truncated, too long or not UTF-8.
     pub(crate) fn string(&mut self) -> Option<&'a str> {
         let len = self.u32()? as usize;
         if len > NAME_BYTES_MAX {

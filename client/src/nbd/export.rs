@@ -1,17 +1,17 @@
-//! What the NBD session knows of an export.
+//! Export properties used during NBD negotiation.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::wire::transmission as flag;
 
-/// One export, as told to clients.
+/// The properties of an export, as advertised to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools)] // each is a flag of its own of the protocol
 pub struct ExportInfo {
-    /// Name clients ask for.
+    /// The NBD export name.
     pub name: String,
-    /// A line for people; may be empty.
+    /// Human-readable description; may be empty.
     pub description: String,
-    /// Bytes.
+    /// Export size in bytes.
     pub size_bytes: u64,
     /// Writes are refused.
     pub read_only: bool,
@@ -19,7 +19,7 @@ pub struct ExportInfo {
     pub fast_zero: bool,
     /// A flush on one connection covers the writes completed on all.
     pub multi_conn: bool,
-    /// The empty name means it, too.
+    /// Whether this is the default export, selected by an empty name.
     pub sole: bool,
 }
 
@@ -42,7 +42,7 @@ impl ExportInfo {
     }
 }
 
-/// The export a name means.
+/// Returns the index of the export that `name` selects.
 pub(crate) fn find(exports: &[ExportInfo], name: &str) -> Option<usize> {
     exports.iter().position(|e| e.name == name || name.is_empty() && e.sole)
 }

@@ -1,4 +1,4 @@
-//! The option phase: one option in, its replies out.
+//! NBD option negotiation.
 //!
 //! ```text
 //! Greeting ─► ClientFlags ─► Options ──GO, EXPORT_NAME──► Transmission
@@ -22,23 +22,23 @@ use super::{
 /// Zeroes that pad the answer to `EXPORT_NAME` for clients that want them.
 const EXPORT_NAME_PADDING_BYTES: usize = 124;
 
-/// What has been agreed on so far.
+/// The options negotiated so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Agreed {
+pub(crate) struct Negotiated {
     /// The client wants no padding.
     pub(crate) no_zeroes: bool,
-    /// Structured replies.
+    /// The client enabled structured replies.
     pub(crate) structured: bool,
     /// Export for which `base:allocation` was selected.
     pub(crate) allocation_of: Option<usize>,
 }
 
-/// What one option led to.
+/// The result of handling an option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Negotiation goes on.
+    /// Negotiation continues.
     Continue,
-    /// Transmission starts on this export; `strict` if the client was told the block sizes.
+    /// Negotiation is complete, and transmission starts.
     Start {
         /// Index of the export.
         export: usize,
@@ -47,11 +47,11 @@ pub(crate) enum Outcome {
     },
     /// The client aborted.
     Aborted,
-    /// `EXPORT_NAME` of an export there is not: the protocol has no other answer than to close.
+    /// `EXPORT_NAME` named an unknown export. That option has no error reply, so the connection must close.
     UnknownExport,
 }
 
-/// The server's first bytes.
+/// Encodes the greeting that opens the handshake.
 pub(crate) fn greeting() -> Bytes {
     let mut out = BytesMut::with_capacity(18);
     out.put_u64(NBD_MAGIC);
@@ -63,8 +63,7 @@ pub(crate) fn greeting() -> Bytes {
 /// The client's flags, and the head of its first option: magic, option, length.
 pub(crate) const FIRST_OPTION_BYTES: usize = 4 + 16;
 
-/// The answer to a client's first option that there is nothing for it here; nothing where the protocol has no answer
-/// but to close.
+/// Encodes a policy error for the client's first option. Empty for `EXPORT_NAME`, which has no error reply.
 pub(crate) fn refusal(first: &[u8; FIRST_OPTION_BYTES], why: &str) -> Bytes {
     let option = u32::from_be_bytes([first[12], first[13], first[14], first[15]]);
     let mut out = BytesMut::new();
@@ -74,7 +73,7 @@ pub(crate) fn refusal(first: &[u8; FIRST_OPTION_BYTES], why: &str) -> Bytes {
     out.freeze()
 }
 
-/// One reply to an option.
+/// Appends an option reply to `out`.
 pub(crate) fn put_reply(out: &mut BytesMut, option: u32, kind: u32, data: &[u8]) {
     out.put_u64(OPTION_REPLY_MAGIC);
     out.put_u32(option);
@@ -85,7 +84,7 @@ pub(crate) fn put_reply(out: &mut BytesMut, option: u32, kind: u32, data: &[u8])
 
 /// Handles one whole option and appends the replies to `out`.
 pub(crate) fn handle(
-    agreed: &mut Agreed,
+    agreed: &mut Negotiated,
     exports: &[ExportInfo],
     option: u32,
     data: &[u8],
@@ -113,7 +112,7 @@ pub(crate) fn handle(
 }
 
 fn export_name(
-    agreed: &Agreed,
+    agreed: &Negotiated,
     exports: &[ExportInfo],
     data: &[u8],
     out: &mut BytesMut,
@@ -154,7 +153,7 @@ fn parse_info(data: &[u8]) -> Option<(&str, Vec<u16>)> {
 }
 
 fn info_or_go(
-    agreed: &mut Agreed,
+    agreed: &mut Negotiated,
     exports: &[ExportInfo],
     option: u32,
     data: &[u8],
@@ -174,7 +173,7 @@ fn info_or_go(
     if option == option::INFO {
         return Outcome::Continue;
     }
-    // Contexts are selected for one export; entering another forgets them.
+    // A metadata context applies only to the export for which it was selected.
     agreed.allocation_of = agreed.allocation_of.filter(|&of| of == index);
     Outcome::Start { export: index, strict }
 }
@@ -224,7 +223,7 @@ fn parse_meta(data: &[u8]) -> Option<(&str, Vec<&str>)> {
 }
 
 fn meta_context(
-    agreed: &mut Agreed,
+    agreed: &mut Negotiated,
     exports: &[ExportInfo],
     option: u32,
     data: &[u8],
@@ -236,14 +235,19 @@ fn meta_context(
         agreed.allocation_of = None;
     }
     let Some((name, queries)) = parse_meta(data).filter(|_| agreed.structured) else {
-        put_reply(out, option, reply::ERR_INVALID, b"malformed, or without structured replies");
+        put_reply(
+            out,
+            option,
+            reply::ERR_INVALID,
+            b"malformed option, or structured replies not negotiated",
+        );
         return;
     };
     let Some(index) = export::find(exports, name) else {
         put_reply(out, option, reply::ERR_UNKNOWN, b"no such export");
         return;
     };
-    // A namespace alone lists its contexts, but selects none.
+    // A bare namespace is a wildcard when listing contexts, but not when selecting them.
     let matches = queries.contains(&ALLOCATION)
         || (!setting && (queries.is_empty() || queries.contains(&"base:")));
     if matches {

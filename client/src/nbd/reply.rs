@@ -10,27 +10,27 @@ use super::wire::{
 
 /// Longest text in an error chunk.
 const TEXT_BYTES_MAX: usize = 512;
-/// Most extents in one answer; a client asks again from where it ends.
+/// Maximum number of extents per block status reply. The client queries again for the rest.
 pub(crate) const EXTENTS_MAX: usize = 8192;
 
-/// How one client wants its replies.
+/// Encodes replies in the format that a client negotiated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replies {
     /// Structured replies were agreed on.
     pub structured: bool,
 }
 
-/// A run of bytes of an export, as `base:allocation` tells it.
+/// An extent in a `base:allocation` block status reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// Bytes.
+    /// Length in bytes.
     pub len: u32,
-    /// Whether it holds data; else it is a hole, which reads as zeroes.
+    /// `true` for data, `false` for a hole that reads as zeroes.
     pub data: bool,
 }
 
 impl Replies {
-    /// What goes before the `len` bytes of a read. The caller sends the bytes behind it.
+    /// Appends the header of a read reply. The caller must send `len` bytes of data next.
     pub fn put_read_header(self, out: &mut BytesMut, cookie: u64, offset: u64, len: u32) {
         if self.structured {
             put_chunk(out, chunk::OFFSET_DATA, cookie, 8 + len);
@@ -40,7 +40,7 @@ impl Replies {
         }
     }
 
-    /// Success without data.
+    /// Appends a success reply without data.
     pub fn put_done(self, out: &mut BytesMut, cookie: u64) {
         if self.structured {
             put_chunk(out, chunk::NONE, cookie, 0);
@@ -49,7 +49,7 @@ impl Replies {
         }
     }
 
-    /// Failure; `text` is for people and only sent in structured replies.
+    /// Appends an error reply. The human-readable `text` is sent only in structured replies.
     pub fn put_error(self, out: &mut BytesMut, cookie: u64, errno: Errno, text: &str) {
         if !self.structured {
             put_simple(out, cookie, errno as u32);
@@ -63,9 +63,8 @@ impl Replies {
         out.put_slice(text);
     }
 
-    /// Answer to a block status of `len` bytes. `runs` cover its beginning; neighbours of one kind
-    /// are merged and what reaches past `len` is cut off. Without any run it is an error, for the
-    /// protocol requires one.
+    /// Appends a block status reply for `len` bytes, merging adjacent runs and truncating at `len`. Appends
+    /// an error if there are no runs, because the protocol requires at least one.
     pub fn put_status(self, out: &mut BytesMut, cookie: u64, len: u32, one: bool, runs: &[Run]) {
         let mut merged = merge(len, runs);
         merged.truncate(if one { 1 } else { EXTENTS_MAX });
@@ -104,7 +103,7 @@ fn put_simple(out: &mut BytesMut, cookie: u64, error: u32) {
     out.put_u64(cookie);
 }
 
-/// Every reply here is one chunk, so each is the last.
+/// Appends a chunk header. Replies always consist of one chunk, so `FLAG_DONE` is always set.
 fn put_chunk(out: &mut BytesMut, kind: u16, cookie: u64, len: u32) {
     out.reserve(CHUNK_HEADER_BYTES + 8);
     out.put_u32(CHUNK_MAGIC);

@@ -1,4 +1,4 @@
-//! A request of the transmission phase: decoded from its header, and checked.
+//! Decoding and validation of NBD transmission requests.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use bytes::Bytes;
@@ -12,70 +12,69 @@ use super::{
 /// A request that passed every check that can be made without the device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The client's name for it; in the reply.
+    /// Client-chosen request id, echoed in the reply.
     pub cookie: u64,
-    /// Bytes it may hold in memory, of payload or reply. Given back with
-    /// [`finish`](super::session::Session::finish).
+    /// Memory reserved for the payload or reply. Release it with [`finish`](super::session::Session::finish).
     pub cost_bytes: u32,
-    /// What to do.
+    /// The command to execute.
     pub command: Command,
 }
 
-/// What a client asks for. Ranges lie within the export and are not empty.
+/// An NBD command. Ranges are non-empty and lie within the export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Bytes of a range.
+    /// Read a range.
     Read {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Bytes, at most [`PAYLOAD_BYTES_MAX`].
+        /// Length in bytes, at most [`PAYLOAD_BYTES_MAX`].
         len: u32,
     },
-    /// Replace bytes.
+    /// Write data.
     Write {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// What, at most [`PAYLOAD_BYTES_MAX`] bytes.
+        /// Data to write, at most [`PAYLOAD_BYTES_MAX`] bytes.
         data: Bytes,
-        /// Durable before the reply.
+        /// Force unit access: make the change durable before replying.
         fua: bool,
     },
     /// Make all completed writes durable.
     Flush,
-    /// The bytes are not needed any more.
+    /// Discard a range that the client no longer needs.
     Trim {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
-        /// Durable before the reply.
+        /// Force unit access: make the change durable before replying.
         fua: bool,
     },
-    /// Replace bytes by zeroes.
+    /// Fill a range with zeroes.
     WriteZeroes {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
         /// Keep the space allocated.
         no_hole: bool,
-        /// Durable before the reply.
+        /// Force unit access: make the change durable before replying.
         fua: bool,
     },
-    /// Which parts hold data.
+    /// Query which parts of a range are allocated.
     BlockStatus {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
         /// Only the first extent is wanted.
         one: bool,
     },
     /// The range will be read soon.
     Cache {
-        /// First byte.
+        /// Start offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
     },
 }
@@ -90,7 +89,7 @@ pub(crate) struct Header {
     pub(crate) len: u32,
 }
 
-/// What was agreed on that decides whether a request is valid.
+/// The negotiated settings against which requests are validated.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms<'a> {
     pub(crate) export: &'a ExportInfo,
@@ -100,7 +99,7 @@ pub(crate) struct Terms<'a> {
 }
 
 impl Header {
-    /// `None` if the magic is wrong: the stream is out of step and cannot be trusted any more.
+    /// Decodes a header. Returns `None` on a bad magic number, which means that framing is lost.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut cursor = Cursor::new(bytes);
         if cursor.u32()? != REQUEST_MAGIC {
@@ -115,7 +114,7 @@ impl Header {
         })
     }
 
-    /// Bytes behind the header.
+    /// Returns the length of the payload that follows the header.
     pub(crate) fn payload_bytes(&self) -> u32 {
         if self.command == command::WRITE { self.len } else { 0 }
     }
@@ -174,7 +173,7 @@ impl Header {
             return Err(Errno::Inval);
         }
         let fast = self.flags & command::FLAG_FAST_ZERO != 0;
-        // Zeroes that may leave no hole are written.
+        // `NO_HOLE` requires writing explicit zeroes, which is never fast.
         let is_fast = terms.export.fast_zero && aligned && self.flags & command::FLAG_NO_HOLE == 0;
         if self.command == command::WRITE_ZEROES && fast && !is_fast {
             return Err(Errno::NotSup);
@@ -182,7 +181,7 @@ impl Header {
         Ok(())
     }
 
-    /// The request, once [`check`](Self::check) passed and the payload is there.
+    /// Builds the request from a header that passed [`check`](Self::check) and its payload.
     pub(crate) fn into_request(self, data: Bytes) -> Request {
         let Self { flags, offset, len, .. } = self;
         let fua = flags & command::FLAG_FUA != 0;

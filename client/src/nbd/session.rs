@@ -1,8 +1,8 @@
-//! One client's connection: bytes in, requests and replies out. No I/O, no clock.
+//! The state machine of an NBD connection. It performs no I/O and reads no clock.
 //!
-//! The driver reads into [`input`](Session::input), calls [`step`](Session::step) until it says
-//! [`Step::Read`], sends what [`Step::Send`] hands out before it steps on, and gives each request
-//! back with [`finish`](Session::finish) once its reply is queued.
+//! The driver appends received bytes to [`input`](Session::input) and calls [`step`](Session::step) until it
+//! returns [`Step::Read`]. It sends each [`Step::Send`] before stepping again, and calls
+//! [`finish`](Session::finish) after queuing a request's reply.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::{
     cursor::Cursor,
     export::ExportInfo,
-    handshake::{self, Agreed, Outcome},
+    handshake::{self, Negotiated, Outcome},
     reply::Replies,
     request::{Header, Request, Terms},
     wire::{
@@ -25,15 +25,15 @@ use super::{
 /// Bounds of one connection (INV-BOUND).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Requests without a reply; over it the connection is not read.
+    /// Maximum number of in-flight requests. Reading pauses at the limit.
     pub requests: usize,
-    /// Bytes of their payloads and replies. One request is always let in.
+    /// Maximum payload and reply bytes in flight. A lone request is always admitted.
     pub bytes: u64,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        // Four times the depth at which block clients stop gaining, and two of the largest payloads.
+        // Four times the queue depth at which throughput levels off, and two maximum-size payloads.
         Self { requests: 512, bytes: 2 * u64::from(PAYLOAD_BYTES_MAX) }
     }
 }
@@ -41,12 +41,12 @@ impl Default for Limits {
 /// What the driver does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Read at least one byte more into the input; `bytes` are missing for the next step.
+    /// Read more input, then step again.
     Read {
-        /// Bytes missing; at most a payload and a header.
+        /// Number of bytes still needed; at most one header and payload.
         bytes: usize,
     },
-    /// Send these bytes, then step on.
+    /// Send these bytes, then step again.
     Send(Bytes),
     /// Negotiation is over: the client uses this export.
     Opened {
@@ -57,22 +57,22 @@ pub enum Step {
     Request(Request),
     /// Too much is in flight: step again after a [`Session::finish`].
     Full,
-    /// Send what is queued, finish what is in flight, close.
+    /// Finish in-flight requests, send the queued replies and close the connection.
     Close(Close),
 }
 
 /// Why a connection ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Close {
-    /// The client said so.
+    /// The client sent `NBD_CMD_DISC`.
     Disconnect,
     /// The client aborted the negotiation.
     Abort,
-    /// An export there is not, asked for in the way that has no error reply.
+    /// The client requested an unknown export with `EXPORT_NAME`, which has no error reply.
     UnknownExport,
-    /// A magic number or flag that no client sends: the stream cannot be trusted.
+    /// The client sent an invalid magic number or handshake flag.
     Garbage,
-    /// More options than any client needs.
+    /// The client exceeded the limit on handshake options.
     TooManyOptions,
 }
 
@@ -98,7 +98,7 @@ struct Skip {
 pub struct Session {
     exports: Arc<[ExportInfo]>,
     limits: Limits,
-    agreed: Agreed,
+    agreed: Negotiated,
     phase: Phase,
     skip: Option<Skip>,
     input: BytesMut,
@@ -107,12 +107,12 @@ pub struct Session {
 }
 
 impl Session {
-    /// A connection that was just accepted.
+    /// Creates the session for a newly accepted connection.
     pub fn new(exports: Arc<[ExportInfo]>, limits: Limits) -> Self {
         Self {
             exports,
             limits,
-            agreed: Agreed::default(),
+            agreed: Negotiated::default(),
             phase: Phase::Greeting,
             skip: None,
             input: BytesMut::new(),
@@ -121,12 +121,12 @@ impl Session {
         }
     }
 
-    /// Where received bytes are appended.
+    /// Returns the buffer to which the driver appends received bytes.
     pub fn input(&mut self) -> &mut BytesMut {
         &mut self.input
     }
 
-    /// Whether the last bytes received are a `DISC`.
+    /// Returns whether the buffered input ends with `NBD_CMD_DISC`.
     pub fn ends_in_goodbye(&self) -> bool {
         let last = self.input.last_chunk::<REQUEST_HEADER_BYTES>();
         last.is_some_and(|header| {
@@ -135,7 +135,7 @@ impl Session {
         })
     }
 
-    /// How this client wants its replies.
+    /// Returns an encoder for the negotiated reply format.
     pub fn replies(&self) -> Replies {
         Replies { structured: self.agreed.structured }
     }
@@ -145,14 +145,15 @@ impl Session {
         self.requests
     }
 
-    /// The reply to a request is queued.
+    /// Releases a request's share of the limits. Call this after queuing its reply.
     pub fn finish(&mut self, cost_bytes: u32) {
         debug_assert!(self.requests > 0 && self.bytes >= u64::from(cost_bytes));
         self.requests = self.requests.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(u64::from(cost_bytes));
     }
 
-    /// Takes one message off the input. Total: any input leads to one of the answers.
+    /// Processes the next message and returns the driver's next action. Accepts arbitrary input without
+    /// panicking.
     pub fn step(&mut self) -> Step {
         if let Some(step) = self.step_skip() {
             return step;
@@ -281,7 +282,7 @@ impl Session {
         let text = match errno {
             Errno::Perm => "export is read-only",
             Errno::NoSpc => "write past the end of the export",
-            Errno::NotSup => "zeroing is not fast here",
+            Errno::NotSup => "fast zeroing is not supported for this request",
             Errno::Inval | Errno::Io | Errno::NoMem | Errno::Shutdown => "invalid request",
         };
         self.replies().put_error(&mut out, header.cookie, errno, text);

@@ -25,7 +25,7 @@ fn export(name: &str, read_only: bool) -> ExportInfo {
     }
 }
 
-/// A client that collects what the session says.
+/// A test client that records the session's output.
 struct Client {
     session: Session,
     sent: BytesMut,

@@ -25,10 +25,10 @@ pub(crate) const CHUNK_HEADER_BYTES: usize = 20;
 
 /// Handshake flags; the client's have the same bits.
 pub(crate) const FLAG_FIXED_NEWSTYLE: u16 = 1;
-/// No 124 zeroes behind the answer to `EXPORT_NAME`.
+/// Omit the 124 bytes of padding after the `EXPORT_NAME` reply.
 pub(crate) const FLAG_NO_ZEROES: u16 = 2;
 
-/// Options.
+/// Handshake option codes (`NBD_OPT_*`).
 pub(crate) mod option {
     pub(crate) const EXPORT_NAME: u32 = 1;
     pub(crate) const ABORT: u32 = 2;
@@ -75,7 +75,7 @@ pub(crate) mod transmission {
     pub(crate) const SEND_FAST_ZERO: u16 = 1 << 11;
 }
 
-/// Commands.
+/// Command codes and flags (`NBD_CMD_*`).
 pub(crate) mod command {
     pub(crate) const READ: u16 = 0;
     pub(crate) const WRITE: u16 = 1;
@@ -86,7 +86,7 @@ pub(crate) mod command {
     pub(crate) const WRITE_ZEROES: u16 = 6;
     pub(crate) const BLOCK_STATUS: u16 = 7;
 
-    /// Commit to durable storage before the reply. Accepted, if without meaning, on every command.
+    /// Make the change durable before replying. Accepted on every command, and ignored where meaningless.
     pub(crate) const FLAG_FUA: u16 = 1;
     /// Do not leave a hole.
     pub(crate) const FLAG_NO_HOLE: u16 = 1 << 1;
@@ -107,14 +107,14 @@ pub(crate) mod chunk {
     pub(crate) const ERROR: u16 = 1 << 15 | 1;
 }
 
-/// States of `base:allocation`.
+/// `base:allocation` flag: the extent is unallocated.
 pub(crate) const STATE_HOLE: u32 = 1;
-/// Reads as zeroes.
+/// `base:allocation` flag: the extent reads as zeroes.
 pub(crate) const STATE_ZERO: u32 = 1 << 1;
 
-/// The one metadata context there is.
+/// The only supported metadata context.
 pub(crate) const ALLOCATION: &str = "base:allocation";
-/// Its id, as told to the client.
+/// Context id assigned to `base:allocation`.
 pub(crate) const ALLOCATION_ID: u32 = 1;
 
 /// Error numbers of the protocol.
@@ -137,15 +137,15 @@ pub enum Errno {
     Shutdown = 108,
 }
 
-/// Smallest block clients are told; smaller requests are served to those who did not ask.
+/// Advertised minimum block size. Enforced only for clients that requested the block sizes.
 pub(crate) const BLOCK_BYTES_MIN: u32 = 512;
-/// Block size that is told to be good.
+/// Advertised preferred block size.
 pub(crate) const BLOCK_BYTES_PREFERRED: u32 = 64 << 10;
 /// Largest payload of a request or reply.
 pub const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
-/// Longest option data that is looked at; names and queries are at most 4,096 bytes each.
+/// Maximum size of an option's data. Names and queries are at most 4,096 bytes each.
 pub(crate) const OPTION_BYTES_MAX: usize = 32 << 10;
 /// Longest name in the protocol.
 pub(crate) const NAME_BYTES_MAX: usize = 4096;
-/// Options a client may send before it must get on; bounds the handshake.
+/// Maximum number of options in one handshake.
 pub(crate) const OPTIONS_MAX: u32 = 512;

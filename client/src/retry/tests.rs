@@ -1,4 +1,4 @@
-//! The table of the retry core, row by row, and what holds for all its histories.
+//! Tests of individual retry transitions, and of invariants over all short event sequences.
 
 use tidewater_proto::ids::{SegmentId, VolumeId};
 
@@ -238,7 +238,7 @@ fn answers(action: &Action, newest: u64) -> Vec<Event> {
 struct History {
     class: Class,
     newest: u64,
-    /// An event after which no later refusal can mean that nothing happened.
+    /// Whether some attempt may have been applied, whatever later attempts return.
     open: bool,
     /// Sends since the last pause, newer epoch or timeout of a try.
     hurried: u32,

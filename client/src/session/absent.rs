@@ -1,16 +1,15 @@
-//! Segments known not to be placed, and until when that may be believed (docs/protocol.md, "Absent
-//! segments").
+//! Leases on the absence of segments, which let reads of unplaced segments skip the metadata lookup. See
+//! docs/internals/protocol.md.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
 
-/// Ranges remembered; over it those go whose time is over, then the lowest.
+/// Maximum number of cached ranges. Expired ranges are evicted first, then the lowest.
 const RANGES_MAX: usize = 1_024;
-/// Share of a lease that the holder counts on: its clock and the granter's may differ in rate by as
-/// much as is left.
+/// Percentage of a lease that the client relies on. The remainder allows for clock drift.
 const HOLDER_PERCENT: u64 = 95;
 
-/// Microseconds of a clock that counts time asleep.
+/// Microseconds on a monotonic clock that includes system suspend.
 pub(crate) type BootTime = u64;
 
 #[derive(Clone, Copy, Debug)]
@@ -19,15 +18,14 @@ struct Range {
     until: BootTime,
 }
 
-/// Ranges of absent segments, by their first.
+/// Leased ranges of absent segments, keyed by their first index.
 #[derive(Debug, Default)]
 pub(crate) struct Absent {
     ranges: BTreeMap<u32, Range>,
 }
 
 impl Absent {
-    /// Asked at `asked`, a meta node said that segments from `first` up to `end` are not placed and stay
-    /// so for `lease_ms`.
+    /// Records that segments `first..end` stay unplaced for `lease_ms` after the request time `asked`.
     pub(crate) fn learn(&mut self, first: u32, end: u32, asked: BootTime, lease_ms: u32) {
         if lease_ms == 0 {
             return;
@@ -67,7 +65,7 @@ mod tests {
             assert_eq!(absent.contains(segment, now), expected, "{segment} at {now}");
         }
         absent.learn(5, 9, 2_000_000, 0);
-        assert!(!absent.contains(5, 2_000_000), "without a lease nothing is believed");
+        assert!(!absent.contains(5, 2_000_000), "absence is not cached without a lease");
     }
 
     #[test]
@@ -79,6 +77,6 @@ mod tests {
         }
         assert_eq!(absent.ranges.len(), RANGES_MAX);
         absent.learn(1, 2, 1_000_000, 500);
-        assert_eq!(absent.ranges.len(), 1, "the others' time is over");
+        assert_eq!(absent.ranges.len(), 1, "expired ranges are evicted");
     }
 }

@@ -1,4 +1,4 @@
-//! Attaching to a volume, keeping the token, detaching.
+//! The session lifecycle: attaching, refreshing the fencing token and detaching.
 
 use std::{
     cell::{Cell, RefCell},
@@ -23,11 +23,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    attempts::Attempts,
     dial::Dial,
+    environment::{Control, Environment},
     links::Links,
     map::Map,
-    outside::{Control, Outside},
-    tries::Tries,
     window::Window,
 };
 use crate::{
@@ -38,14 +38,14 @@ use crate::{
     stats::VolumeStats,
 };
 
-/// How often tries are looked at for being late.
+/// Interval between checks for timed-out attempts.
 const TICK: Duration = Duration::from_millis(50);
-/// An attachment that is given up while it is made is ended this often, for so long.
-const ENDED_AGAIN: Duration = Duration::from_millis(200);
-const ENDED_MAX: Duration = Duration::from_secs(10);
-/// Ticks until a try is late.
+/// Interval between detach requests while cancelling an attach.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Attempt timeout in ticks.
 const TRY_TICKS: u64 = 10;
-/// Ticks from one look for idle connections to the next: a minute.
+/// Ticks between checks for idle connections (one minute).
 const IDLE_TICKS: u64 = 1_200;
 
 /// Why a volume could not be opened.
@@ -54,30 +54,29 @@ pub enum OpenError {
     /// The metadata cluster refused, or did not answer.
     #[error("attach volume {volume}: {source}")]
     Meta {
-        /// Volume.
+        /// Name of the volume.
         volume: String,
-        /// What it said.
+        /// The underlying error.
         #[source]
         source: MetaError,
     },
-    /// An answer that no correct meta node gives.
-    #[error("attach volume {volume}: the answer lacks {what}")]
+    /// The attach response lacks a required field.
+    #[error("attach volume {volume}: the response is missing {what}")]
     Malformed {
-        /// Volume.
+        /// Name of the volume.
         volume: String,
-        /// Field.
+        /// Description of the missing field.
         what: &'static str,
     },
     /// The thread for the session could not be started.
-    #[error("no thread for the session")]
+    #[error("cannot start the session thread")]
     Thread,
 }
 
 /// Why a volume was not closed cleanly.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CloseError {
-    /// What was acknowledged may not be durable (durability `flush` only), or the handle was closed
-    /// already.
+    /// Acknowledged writes may not be durable (durability `flush` only), or the handle was already closed.
     #[error("volume was not flushed")]
     Flush(#[source] BlockError),
     /// Everything is durable, but the attachment stays until someone takes it over.
@@ -94,43 +93,43 @@ pub(crate) struct Session<D: Dial> {
     pub(crate) durability: Durability,
     pub(crate) io_timeout: Duration,
     pub(crate) token: Cell<Token>,
-    /// The attachment is gone: everything fails at once.
+    /// Set once the attachment has ended. All further operations fail immediately.
     pub(crate) fenced: Cell<bool>,
     control: Rc<dyn Control>,
-    /// For pauses before a request is sent again.
+    /// Source of backoff jitter.
     pub(crate) random: RefCell<Box<dyn RngCore>>,
     pub(crate) map: Rc<Map>,
     pub(crate) links: Rc<Links<D>>,
-    pub(crate) tries: Rc<Tries>,
-    /// Of each segment, for servers remember what was applied of a segment: one that does not answer holds up no other.
+    pub(crate) attempts: Rc<Attempts>,
+    /// Operation numbers by segment. Servers deduplicate per segment, so a stalled segment blocks no other.
     pub(crate) windows: RefCell<BTreeMap<u32, Window>>,
     pub(crate) window_moved: Notify,
     pub(crate) slots: Arc<Semaphore>,
     pub(crate) stats: Arc<VolumeStats>,
-    /// Ends with the attachment: the clock of the tries, the watch of the map.
+    /// The timeout ticker and the map watch, both aborted on detach.
     background: [AbortHandle; 2],
 }
 
 impl<D: Dial> Session<D> {
-    /// Attaches. Must run in a `LocalSet`.
+    /// Attaches the volume and starts the background tasks. Must run in a `LocalSet`.
     pub(crate) async fn open(
-        mut outside: Outside<D>,
+        mut environment: Environment<D>,
         volume: &str,
         options: &Open,
         stats: Arc<VolumeStats>,
     ) -> Result<Rc<Self>, OpenError> {
         let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
         let lacks = |what| OpenError::Malformed { volume: volume.to_owned(), what };
-        let status = outside.control.status().await.map_err(failed)?;
-        let request = outside.request_name();
+        let status = environment.control.status().await.map_err(failed)?;
+        let request = environment.request_name();
         let asked = options.attach_request(volume, request.clone());
-        let reply = match attach(&*outside.control, asked, &options.given_up).await {
+        let reply = match attach(&*environment.control, asked, &options.given_up).await {
             Ok(reply) => reply,
             Err(error) => {
                 if error.is_transient() {
-                    // It may have been made and not be ready: nobody would hold it.
+                    // The attachment may exist despite the error. Detach it so that it is not orphaned.
                     let request = rpc::DetachRequest { request, ..rpc::DetachRequest::default() };
-                    drop(outside.control.detach(request).await);
+                    drop(environment.control.detach(request).await);
                 }
                 return Err(failed(error));
             }
@@ -141,17 +140,22 @@ impl<D: Dial> Session<D> {
             return Err(lacks("the size of a segment"));
         }
         let session = SessionId(attachment.session);
-        let Outside { dial, control, random, boot_time } = outside;
+        let Environment { dial, control, random, boot_time } = environment;
         let volume = VolumeId(record.id);
-        let tries = Rc::new(Tries::default());
+        let attempts = Rc::new(Attempts::default());
         let whose = (volume, session);
-        let map =
-            Map::new(whose, Rc::clone(&control), boot_time, record.size_bytes, Rc::clone(&tries));
+        let map = Map::new(
+            whose,
+            Rc::clone(&control),
+            boot_time,
+            record.size_bytes,
+            Rc::clone(&attempts),
+        );
         map.take(&reply.segments, &reply.servers);
         let hello = hello(&attachment, &record, options);
-        let links = Links::new(dial, status.cluster, hello, Rc::clone(&tries));
+        let links = Links::new(dial, status.cluster, hello, Rc::clone(&attempts));
         let (links, map) = (Rc::new(links), Rc::new(map));
-        let ticker = spawn_local(tick(Rc::clone(&tries), Rc::clone(&links))).abort_handle();
+        let ticker = spawn_local(tick(Rc::clone(&attempts), Rc::clone(&links))).abort_handle();
         let follower = spawn_local(Rc::clone(&map).follow()).abort_handle();
         Ok(Rc::new(Self {
             id: session,
@@ -166,7 +170,7 @@ impl<D: Dial> Session<D> {
             random: RefCell::new(random),
             map,
             links,
-            tries,
+            attempts,
             windows: RefCell::default(),
             window_moved: Notify::new(),
             slots: Arc::new(Semaphore::new(options.queue_depth)),
@@ -175,14 +179,14 @@ impl<D: Dial> Session<D> {
         }))
     }
 
-    /// The volume as it is now known.
+    /// Returns the device properties with the latest known volume size.
     pub(crate) fn info(&self) -> DeviceInfo {
         let size_bytes = self.map.size_bytes().load(Ordering::Relaxed);
         DeviceInfo { size_bytes, read_only: self.read_only, fast_zero: true }
     }
 
-    /// A server asked for a newer token: either this session has been given one, as those who stay
-    /// after a forced detach are, or it was detached.
+    /// Handles a server's demand for a newer token. Either this session was detached, or it was issued the
+    /// new token when another session was forcibly detached.
     pub(crate) async fn check_token(&self, wanted: Token) -> Event {
         if self.fenced.get() {
             return Event::Detached;
@@ -197,7 +201,7 @@ impl<D: Dial> Session<D> {
                 Event::TokenRaised
             }
             Err(error) if error.code == MetaCode::NotFound => {
-                tracing::warn!(volume = %self.volume, session = %self.id, "fenced off");
+                tracing::warn!(volume = %self.volume, session = %self.id, "attachment fenced; further I/O will fail");
                 self.fenced.set(true);
                 Event::Detached
             }
@@ -206,7 +210,7 @@ impl<D: Dial> Session<D> {
         }
     }
 
-    /// Gives the attachment back and ends all connections.
+    /// Closes all connections and releases the attachment.
     pub(crate) async fn detach(&self) -> Result<(), MetaError> {
         self.links.close_all();
         self.background.iter().for_each(AbortHandle::abort);
@@ -221,7 +225,8 @@ impl<D: Dial> Session<D> {
     }
 }
 
-/// Asks for an attachment. Once it is `given_up` it is ended, as often as it takes until nobody can make it any more.
+/// Requests an attachment. If `given_up` fires, detaches repeatedly until the attach call returns, because
+/// that call could still create the attachment after a detach.
 async fn attach(
     control: &dyn Control,
     asked: rpc::AttachRequest,
@@ -236,17 +241,17 @@ async fn attach(
     let ended = async {
         loop {
             drop(control.detach(end.clone()).await);
-            if timeout(ENDED_AGAIN, &mut attached).await.is_ok() {
+            if timeout(CANCEL_INTERVAL, &mut attached).await.is_ok() {
                 return;
             }
         }
     };
-    drop(timeout(ENDED_MAX, ended).await);
-    let message = "given up".to_owned();
+    drop(timeout(CANCEL_TIMEOUT, ended).await);
+    let message = "attach was cancelled".to_owned();
     Err(MetaError { code: MetaCode::TimedOut, message })
 }
 
-/// What servers are told of a client when it connects.
+/// Builds the client identity for the data-plane handshake.
 fn hello(attachment: &rpc::Attachment, record: &rpc::Volume, options: &Open) -> rpc::HelloClient {
     rpc::HelloClient {
         session: attachment.session,
@@ -258,12 +263,12 @@ fn hello(attachment: &rpc::Attachment, record: &rpc::Volume, options: &Open) -> 
     }
 }
 
-async fn tick<D: Dial>(tries: Rc<Tries>, links: Rc<Links<D>>) {
+async fn tick<D: Dial>(attempts: Rc<Attempts>, links: Rc<Links<D>>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for tick in 0_u64.. {
         ticks.tick().await;
-        for late in tries.tick(TRY_TICKS) {
+        for late in attempts.tick(TRY_TICKS) {
             links.suspect(late, tick, TRY_TICKS);
         }
         if tick % IDLE_TICKS == 0 {

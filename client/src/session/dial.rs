@@ -1,4 +1,4 @@
-//! How a session reaches the shards: the seam between it and the network.
+//! The data-plane transport traits, which let tests replace sockets with in-memory connections.
 
 use std::{future::Future, net::SocketAddr, rc::Rc};
 
@@ -10,21 +10,20 @@ use tidewater_proto::{
 use tokio::task::spawn_local;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::inlet::Inlet;
+use super::reader::FrameReader;
 
 /// Connects to shards. A connection carries frames in order, each way, until one side ends it.
 pub(crate) trait Dial: 'static {
-    /// Frames of the other side.
+    /// The receiving half of a connection.
     type Reader: FrameSource;
-    /// Frames to the other side.
+    /// The sending half of a connection.
     type Sender: FrameSink;
 
-    /// A connection to who listens at `address`; for how long it may take is up to the caller. Must run in
-    /// a `LocalSet`.
+    /// Connects to `address`. Must run in a `LocalSet`; the caller applies the timeout.
     ///
     /// # Errors
     ///
-    /// [`LinkError`] if nobody does.
+    /// Fails if the connection cannot be established.
     fn dial(
         &self,
         address: SocketAddr,
@@ -33,28 +32,28 @@ pub(crate) trait Dial: 'static {
 
 /// The reading end of a connection.
 pub(crate) trait FrameSource: 'static {
-    /// The next frame; none when the other side ended between two frames.
+    /// Reads the next frame. Returns `None` if the peer closed the connection between frames.
     ///
     /// # Errors
     ///
-    /// [`LinkError`] if the connection fails, ends within a frame, or carries what is no frame.
+    /// Fails on a connection error, or on a truncated or invalid frame.
     fn next(&mut self) -> impl Future<Output = Result<Option<Frame>, LinkError>>;
 }
 
-/// The sending end of a connection; clones are the same. The connection ends with the last of them.
+/// The sending half of a connection. The connection closes when the last clone is dropped.
 pub(crate) trait FrameSink: Clone + 'static {
-    /// Queues a frame. It is dropped if the connection has ended: whoever reads finds out.
+    /// Queues a frame. If the connection is closed, the frame is dropped; the reader reports the failure.
     fn send(&self, frame: &Frame);
 
-    /// Ends the connection; what is queued may be lost.
+    /// Closes the connection, possibly discarding queued frames.
     fn end(&self);
 }
 
-/// Connects by the system's sockets.
+/// The production transport, over TCP or Unix sockets.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sockets;
 
-/// Frames to a socket.
+/// The sending half of a socket, which owns its writer task.
 #[derive(Clone)]
 pub(crate) struct SocketSender(Rc<Sending>);
 
@@ -64,7 +63,7 @@ struct Sending {
 }
 
 impl Dial for Sockets {
-    type Reader = Inlet<ReadHalf>;
+    type Reader = FrameReader<ReadHalf>;
     type Sender = SocketSender;
 
     async fn dial(&self, address: SocketAddr) -> Result<(Self::Reader, SocketSender), LinkError> {
@@ -72,7 +71,7 @@ impl Dial for Sockets {
     }
 }
 
-fn split(socket: Socket) -> Result<(Inlet<ReadHalf>, SocketSender), LinkError> {
+fn split(socket: Socket) -> Result<(FrameReader<ReadHalf>, SocketSender), LinkError> {
     let (read, write) = socket.split()?;
     let (frames, writer) = link::writer(write);
     let writer = spawn_local(async move {
@@ -81,12 +80,12 @@ fn split(socket: Socket) -> Result<(Inlet<ReadHalf>, SocketSender), LinkError> {
         }
     });
     let sending = Sending { frames, writer: AbortOnDropHandle::new(writer) };
-    Ok((Inlet::new(read), SocketSender(Rc::new(sending))))
+    Ok((FrameReader::new(read), SocketSender(Rc::new(sending))))
 }
 
-impl FrameSource for Inlet<ReadHalf> {
+impl FrameSource for FrameReader<ReadHalf> {
     fn next(&mut self) -> impl Future<Output = Result<Option<Frame>, LinkError>> {
-        Inlet::next(self)
+        FrameReader::next(self)
     }
 }
 
@@ -120,7 +119,7 @@ mod tests {
     use super::*;
     use crate::session::sim::SimNet;
 
-    /// Frames of every size: none of them waits for another.
+    /// Returns a mix of small and maximum-size frames.
     fn frames() -> Vec<Frame> {
         let data = |len: u64| {
             let extent = Extent::new(0, len, 1 << 20).expect("valid");
@@ -143,19 +142,20 @@ mod tests {
         received
     }
 
-    /// Whether the connection ends, before long.
+    /// Returns whether the connection closes within ten seconds.
     async fn is_over(from: &mut impl FrameSource) -> bool {
         let end = timeout(Duration::from_secs(10), from.next()).await;
         matches!(end, Ok(Ok(None) | Err(LinkError::Io(_))))
     }
 
-    /// `accept` gives the other ends of what is dialled at `address`; nobody listens at `nobody`.
+    /// Checks the [`Dial`] contract. `accept` yields the server side of connections to `address`; `nobody`
+    /// has no listener.
     async fn check<D: Dial, R: FrameSource, S: FrameSink>(
         dial: D,
         (address, nobody): (SocketAddr, SocketAddr),
         mut accept: impl AsyncFnMut() -> (R, S),
     ) {
-        assert!(dial.dial(nobody).await.is_err(), "nobody listens there");
+        assert!(dial.dial(nobody).await.is_err(), "the address has no listener");
         let (near, far) = futures::join!(dial.dial(address), accept());
         let ((mut near_reader, near), (mut far_reader, far)) = (near.expect("connects"), far);
         let sent = frames();
@@ -173,7 +173,7 @@ mod tests {
         assert!(is_over(&mut far_reader).await, "an end is seen by the other side");
         near.send(&sent[0]);
         drop((far_reader, far));
-        assert!(is_over(&mut near_reader).await, "and its end by this one");
+        assert!(is_over(&mut near_reader).await, "the peer's close is seen locally");
 
         let (near, far) = futures::join!(dial.dial(address), accept());
         let ((near_reader, near), (mut far_reader, _far)) = (near.expect("connects"), far);

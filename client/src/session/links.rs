@@ -1,4 +1,4 @@
-//! Connections to the shards of chunkservers: made on demand, shared by all requests of a session.
+//! A session's pool of connections to chunkserver shards, opened on demand.
 
 use std::{
     cell::{Cell, RefCell},
@@ -16,11 +16,11 @@ use tokio::{
 };
 
 use super::{
+    attempts::{Attempts, LinkId},
     dial::{Dial, FrameSink as _, FrameSource as _},
-    tries::{LinkId, Tries},
 };
 
-/// Time for a connection and the exchange of hellos.
+/// Timeout for connecting and completing the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A shard of a server.
@@ -29,19 +29,19 @@ pub(crate) type ShardKey = (ServerId, usize);
 /// Why a connection could not be used.
 #[derive(Debug, thiserror::Error)]
 enum ConnectError {
-    #[error("no connection in time")]
+    #[error("connection timed out")]
     TimedOut(#[from] tokio::time::error::Elapsed),
     #[error(transparent)]
     Link(#[from] LinkError),
-    #[error("the server closed the connection without a welcome")]
+    #[error("the server closed the connection during the handshake")]
     NoWelcome,
-    #[error("{found} answers there, with its shard {shard}")]
+    #[error("the address belongs to server {found}, shard {shard}")]
     OtherShard { found: ServerId, shard: u32 },
     #[error("the server refused the connection: {reason}")]
     Refused { reason: String },
 }
 
-/// `S` is the sending end.
+/// State of a pooled connection with sending half `S`.
 enum State<S> {
     Down,
     Connecting,
@@ -53,12 +53,12 @@ struct Up<S> {
     id: LinkId,
     sender: S,
     receiving: AbortHandle,
-    /// Frames received, as a sign of life.
-    heard: Rc<Cell<u64>>,
-    /// Frames heard, and the tick, when a try first timed out with nothing heard since.
+    /// Number of frames received, used to detect dead and idle connections.
+    received: Rc<Cell<u64>>,
+    /// The frame count and tick at the first timeout since the last received frame.
     silent_since: Rc<Cell<Option<(u64, u64)>>>,
-    /// Frames heard when it was last looked at whether it is of use.
-    looked_at: Rc<Cell<Option<u64>>>,
+    /// The frame count at the previous idle check.
+    last_idle_check: Rc<Cell<Option<u64>>>,
 }
 
 struct Link<S> {
@@ -70,7 +70,7 @@ struct Link<S> {
 pub(crate) struct Links<D: Dial> {
     dial: D,
     hello: rpc::Hello,
-    tries: Rc<Tries>,
+    attempts: Rc<Attempts>,
     table: RefCell<BTreeMap<ShardKey, Rc<Link<D::Sender>>>>,
     next_id: Cell<LinkId>,
 }
@@ -80,7 +80,7 @@ impl<D: Dial> Links<D> {
         dial: D,
         cluster: String,
         client: rpc::HelloClient,
-        tries: Rc<Tries>,
+        attempts: Rc<Attempts>,
     ) -> Self {
         let hello = rpc::Hello {
             version: VERSION.into(),
@@ -88,15 +88,15 @@ impl<D: Dial> Links<D> {
             cluster,
             who: Some(rpc::hello::Who::Client(client)),
         };
-        Self { dial, hello, tries, table: RefCell::default(), next_id: Cell::new(1) }
+        Self { dial, hello, attempts, table: RefCell::default(), next_id: Cell::new(1) }
     }
 
-    /// The connection to a shard that is up.
+    /// Returns the established connection to a shard, if any.
     pub(crate) fn up(&self, key: ShardKey) -> Option<(LinkId, D::Sender)> {
         self.table.borrow().get(&key)?.up()
     }
 
-    /// A connection to a shard; made, or waited for, if there is none. None if that failed.
+    /// Returns a connection to a shard, connecting if necessary. Returns `None` if connecting fails.
     pub(crate) async fn get(
         self: &Rc<Self>,
         key: ShardKey,
@@ -124,7 +124,7 @@ impl<D: Dial> Links<D> {
             match connected.map_err(ConnectError::from).flatten() {
                 Ok((reader, sender)) => links.run(&link, key, reader, sender),
                 Err(error) => {
-                    tracing::debug!(server = %key.0, shard = key.1, %address, %error, "connect");
+                    tracing::debug!(server = %key.0, shard = key.1, %address, %error, "connect failed");
                     *link.state.borrow_mut() = State::Down;
                 }
             }
@@ -153,7 +153,7 @@ impl<D: Dial> Links<D> {
         Ok((reader, sender))
     }
 
-    /// The connection is up: replies go to their tries until it fails.
+    /// Marks the connection established and spawns the task that dispatches its replies.
     fn run(
         self: &Rc<Self>,
         link: &Rc<Link<D::Sender>>,
@@ -162,36 +162,36 @@ impl<D: Dial> Links<D> {
         sender: D::Sender,
     ) {
         let id = self.next_id.replace(self.next_id.get() + 1);
-        let heard = Rc::new(Cell::new(0));
-        let (links, count) = (Rc::clone(self), Rc::clone(&heard));
+        let received = Rc::new(Cell::new(0));
+        let (links, count) = (Rc::clone(self), Rc::clone(&received));
         let task = spawn_local(async move {
             let result = links.receive(&mut reader, &count).await;
             tracing::debug!(server = %key.0, shard = key.1, ?result, "connection ended");
             links.close(id);
         });
         let receiving = task.abort_handle();
-        let (silent_since, looked_at) = Default::default();
-        let up = Up { id, sender, receiving, heard, silent_since, looked_at };
+        let (silent_since, last_idle_check) = Default::default();
+        let up = Up { id, sender, receiving, received, silent_since, last_idle_check };
         *link.state.borrow_mut() = State::Up(up);
     }
 
-    async fn receive(&self, reader: &mut D::Reader, heard: &Cell<u64>) -> Result<(), LinkError> {
+    async fn receive(&self, reader: &mut D::Reader, received: &Cell<u64>) -> Result<(), LinkError> {
         while let Some(frame) = reader.next().await? {
-            heard.set(heard.get() + 1);
+            received.set(received.get() + 1);
             match frame {
-                Frame::Reply { id, reply } => self.tries.answer(id, reply),
+                Frame::Reply { id, reply } => self.attempts.answer(id, reply),
                 Frame::Hello(_)
                 | Frame::Welcome(_)
                 | Frame::Request { .. }
                 | Frame::Peer(_)
                 | Frame::Leases(_)
-                | Frame::Mend(_) => tracing::warn!("server sent a frame that is no reply"),
+                | Frame::Mend(_) => tracing::warn!("ignoring a non-reply frame from the server"),
             }
         }
         Ok(())
     }
 
-    /// Ends a connection and every try on it.
+    /// Closes a connection and fails its outstanding attempts.
     pub(crate) fn close(&self, id: LinkId) {
         let links: Vec<_> = self.table.borrow().values().cloned().collect();
         for link in links {
@@ -203,13 +203,13 @@ impl<D: Dial> Links<D> {
             *state = State::Down;
             drop(state);
             up.sender.end();
-            self.tries.lose(id);
+            self.attempts.lose(id);
             up.receiving.abort();
         }
     }
 
-    /// A try on this connection timed out at this tick. If nothing at all was heard since one did
-    /// `limit_ticks` ago, the connection is taken for dead, so that a new one is tried.
+    /// Records an attempt timeout. Closes the connection as dead if it has been silent for `limit_ticks`
+    /// since an earlier timeout.
     pub(crate) fn suspect(&self, id: LinkId, tick: u64, limit_ticks: u64) {
         let silent = self.table.borrow().values().any(|link| match &*link.state.borrow() {
             State::Up(up) if up.id == id => up.is_silent(tick, limit_ticks),
@@ -220,11 +220,13 @@ impl<D: Dial> Links<D> {
         }
     }
 
-    /// Ends connections that nothing was heard on since this was called last, and nothing is to be: a shard has only so many.
+    /// Closes connections with no outstanding attempts and no replies since the previous call, because shards
+    /// limit their connections.
     pub(crate) fn close_idle(&self) {
         let is_idle = |up: &Up<D::Sender>| {
-            let heard = up.heard.get();
-            up.looked_at.replace(Some(heard)) == Some(heard) && !self.tries.wait_for(up.id)
+            let received = up.received.get();
+            up.last_idle_check.replace(Some(received)) == Some(received)
+                && !self.attempts.wait_for(up.id)
         };
         let idle = |link: &Rc<Link<D::Sender>>| match &*link.state.borrow() {
             State::Up(up) if is_idle(up) => Some(up.id),
@@ -236,7 +238,6 @@ impl<D: Dial> Links<D> {
         }
     }
 
-    /// Ends every connection.
     pub(crate) fn close_all(&self) {
         let ids: Vec<_> =
             self.table.borrow().values().filter_map(|l| l.up().map(|(id, _)| id)).collect();
@@ -248,11 +249,11 @@ impl<D: Dial> Links<D> {
 
 impl<S> Up<S> {
     fn is_silent(&self, tick: u64, limit_ticks: u64) -> bool {
-        let heard = self.heard.get();
+        let received = self.received.get();
         match self.silent_since.get() {
-            Some((then, since)) if then == heard => tick >= since + limit_ticks,
+            Some((then, since)) if then == received => tick >= since + limit_ticks,
             Some(_) | None => {
-                self.silent_since.set(Some((heard, tick)));
+                self.silent_since.set(Some((received, tick)));
                 false
             }
         }

@@ -1,4 +1,4 @@
-//! What a session knows of the segment map, and how it learns more.
+//! The session's cache of segment routes, and the lookups that fill it.
 
 use std::{
     cell::{Cell, RefCell},
@@ -27,45 +27,45 @@ use tokio::{
 
 use super::{
     absent::{Absent, BootTime},
+    attempts::Attempts,
+    environment::Control,
     links::ShardKey,
-    outside::Control,
-    tries::Tries,
 };
 use crate::retry::Event;
 
-/// A watch that tells nothing for so long is begun again: who tells may have been taken out of the cluster.
+/// A watch is restarted after this much silence, in case its meta node was removed from the cluster.
 const WATCH_QUIET_MAX: Duration = Duration::from_secs(10);
-/// Pause before a watch that ended is begun again.
+/// Delay before restarting a watch.
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
 /// Lookups in flight at once.
 const LOOKUPS_MAX: usize = 8;
 
-/// (segment, fresh).
+/// A segment index, and whether its lookup must be linearizable.
 type LookupKey = (u32, bool);
 
-/// The segment map of one volume, and the volume's size. A watch keeps both fresh; nothing relies on it,
-/// for a server's refusal corrects who is behind.
+/// The cached routes and size of a volume. A watch keeps them current, but correctness does not depend on it,
+/// because servers reject requests with stale routes.
 pub(crate) struct Map {
     volume: VolumeId,
     session: SessionId,
     control: Rc<dyn Control>,
-    /// Counts time asleep.
+    /// The lease clock, which includes system suspend.
     boot_time: Box<dyn Fn() -> BootTime>,
     /// Shared with the volume's handles.
     size_bytes: Arc<AtomicU64>,
     absent: RefCell<Absent>,
     routes: RefCell<BTreeMap<u32, Rc<Route>>>,
     servers: RefCell<BTreeMap<ServerId, ServerAddress>>,
-    /// Requests that wait for a lookup that has not begun: each must begin after they asked, or its
-    /// answer could be older than what they must see.
+    /// Requests waiting for the next lookup. They cannot join one in progress, whose result might predate a
+    /// write that they must see.
     waiting: RefCell<BTreeMap<LookupKey, Vec<oneshot::Sender<Event>>>>,
     looking: Cell<bool>,
-    /// Segments being placed; one call serves all who wait.
+    /// Requests waiting for each segment's placement. They share one call.
     placing: RefCell<BTreeMap<u32, Vec<oneshot::Sender<Event>>>>,
-    /// Segments that this session has asked to place. Others write to them as soon as they are there, whatever this
-    /// session has been told: no lease says any more that they are absent.
+    /// Segments that this session has asked to place. Its absence leases no longer cover them, because other
+    /// sessions can write to them before the placement reply arrives.
     asked: RefCell<BTreeSet<u32>>,
-    tries: Rc<Tries>,
+    attempts: Rc<Attempts>,
 }
 
 impl Map {
@@ -74,7 +74,7 @@ impl Map {
         control: Rc<dyn Control>,
         boot_time: Box<dyn Fn() -> BootTime>,
         size_bytes: u64,
-        tries: Rc<Tries>,
+        attempts: Rc<Attempts>,
     ) -> Self {
         Self {
             volume,
@@ -89,7 +89,7 @@ impl Map {
             looking: Cell::new(false),
             placing: RefCell::default(),
             asked: RefCell::default(),
-            tries,
+            attempts,
         }
     }
 
@@ -98,12 +98,12 @@ impl Map {
         &self.size_bytes
     }
 
-    /// What is known of a segment.
+    /// Returns the cached route of a segment.
     pub(crate) fn route(&self, segment: u32) -> Option<Rc<Route>> {
         self.routes.borrow().get(&segment).cloned()
     }
 
-    /// Keeps a route if it is newer.
+    /// Caches `route` if it is newer, and wakes the segment's outstanding attempts if its primary changed.
     pub(crate) fn learn(&self, route: &Rc<Route>) {
         if route.segment.volume != self.volume {
             return;
@@ -114,12 +114,12 @@ impl Map {
             let moved = route.primary != known.primary;
             *known = Rc::clone(route);
             if moved {
-                self.tries.moved(route.segment.index);
+                self.attempts.moved(route.segment.index);
             }
         }
     }
 
-    /// Keeps what a meta node said about segments and servers; malformed records are skipped.
+    /// Caches segment records and server addresses, skipping malformed ones.
     pub(crate) fn take(&self, segments: &[rpc::Segment], servers: &[rpc::ServerAddress]) {
         for segment in segments {
             match SegmentRecord::try_from(segment) {
@@ -135,7 +135,7 @@ impl Map {
         }
     }
 
-    /// The shard of a server that owns a segment, and where it listens; none if not known.
+    /// Returns the shard of `server` that owns `segment` and its address, or `None` for an unknown server.
     pub(crate) fn shard(
         &self,
         server: ServerId,
@@ -147,7 +147,7 @@ impl Map {
         Some(((server, shard), shards[shard]))
     }
 
-    /// Follows the volume's records and its size until it is dropped.
+    /// Watches the volume's segment records and size until the future is dropped.
     pub(crate) async fn follow(self: Rc<Self>) {
         let mut revision = 0;
         loop {
@@ -159,8 +159,8 @@ impl Map {
         }
     }
 
-    /// Any node begins a watch, also one that was taken out of the cluster and hears of nothing. Calls go to the leader
-    /// from the first one that only it answers.
+    /// Points the meta client at the leader by making a linearizable call. Otherwise the watch could restart
+    /// on a removed node that receives no updates.
     async fn find_leader(&self) {
         let volume = self.volume.0;
         let request = rpc::ListSegmentsRequest { volume, first: 0, limit: 1, linearizable: true };
@@ -172,19 +172,19 @@ impl Map {
     async fn follow_once(&self, revision: &mut u64) -> Result<(), MetaError> {
         let filter = Some(rpc::watch_request::Filter::Volume(self.volume.0));
         let request = rpc::WatchRequest { from_revision: *revision, filter };
-        let mut told = self.control.watch(request).await?;
-        while let Ok(news) = timeout(WATCH_QUIET_MAX, told.try_next()).await {
+        let mut updates = self.control.watch(request).await?;
+        while let Ok(news) = timeout(WATCH_QUIET_MAX, updates.try_next()).await {
             let Some(news) = news? else { break };
             self.take(&news.segments, &news.servers);
-            // A node that lags may tell an older size; a volume only grows.
+            // Volumes only grow, so ignore a smaller size from a lagging node.
             self.size_bytes.fetch_max(news.size_bytes, Ordering::Relaxed);
-            // One part of a larger answer has no revision.
+            // Partial replies carry revision 0.
             *revision = news.revision.max(*revision);
         }
         Ok(())
     }
 
-    /// Looks a segment up, by a call that begins after this one, unless a lease tells that it is absent.
+    /// Looks up a segment with an RPC that starts after this call, unless an absence lease covers it.
     pub(crate) async fn refresh(self: &Rc<Self>, segment: u32, fresh: bool) -> Event {
         if fresh && self.is_absent(segment) {
             return Event::Absent;
@@ -213,7 +213,7 @@ impl Map {
         }
     }
 
-    /// Whether a lease tells that nobody can have written to the segment yet.
+    /// Returns whether an absence lease guarantees that the segment is unwritten.
     fn is_absent(&self, segment: u32) -> bool {
         self.route(segment).is_none()
             && !self.asked.borrow().contains(&segment)
@@ -222,14 +222,14 @@ impl Map {
 
     async fn look_up(&self, segment: u32, fresh: bool) -> Event {
         match fresh {
-            // An answer to a question before this one may have told of many.
+            // An earlier lookup may have returned a lease that covers this segment too.
             true if self.is_absent(segment) => Event::Absent,
             true => self.find(segment).await,
             false => self.list(segment).await,
         }
     }
 
-    /// From any node, perhaps out of date.
+    /// Looks up a segment on any meta node. The result may be stale.
     async fn list(&self, segment: u32) -> Event {
         let request = rpc::ListSegmentsRequest {
             volume: self.volume.0,
@@ -248,7 +248,7 @@ impl Map {
         }
     }
 
-    /// From the leader, linearizably.
+    /// Looks up a segment linearizably on the leader, caching any absence lease.
     async fn find(&self, segment: u32) -> Event {
         let asked = (self.boot_time)();
         let found = match self.control.find_segment(self.request(segment)).await {
@@ -277,7 +277,7 @@ impl Map {
         }
     }
 
-    /// Has a segment placed; returns once its primary is active.
+    /// Requests a segment's placement and waits until its primary is active.
     pub(crate) async fn place(self: &Rc<Self>, segment: u32) -> Event {
         let (sender, receiver) = oneshot::channel();
         let first = {
@@ -320,7 +320,7 @@ impl Map {
 fn answer(waiters: Vec<oneshot::Sender<Event>>, event: &Event) {
     for waiter in waiters {
         if waiter.send(event.clone()).is_err() {
-            tracing::trace!("who asked for a segment has gone");
+            tracing::trace!("segment lookup was abandoned by its caller");
         }
     }
 }

@@ -1,22 +1,22 @@
 //! One attachment of a volume: operations become requests to the segments' primaries.
 //!
-//! A session lives on one thread, in a `LocalSet`. Futures do the waiting; what to do next with a
-//! request is decided by [`crate::retry`]. What it has from outside - connections, the metadata cluster,
-//! randomness, clocks - it is handed (`outside`, `dial`), so that `tests` runs one in memory.
+//! A session runs on one thread in a `LocalSet`, and [`crate::retry`] decides each request's next step. The
+//! network, metadata client, randomness and clock are injected (`environment`, `dial`), so tests can run a
+//! session deterministically in memory.
 
 mod absent;
 mod attach;
+mod attempts;
 mod dial;
-mod inlet;
+mod environment;
 mod links;
 mod map;
-mod outside;
 mod part;
+mod reader;
 #[cfg(test)]
 mod sim;
 #[cfg(test)]
 mod tests;
-mod tries;
 mod unflushed;
 mod volume;
 mod window;

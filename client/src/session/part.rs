@@ -1,4 +1,4 @@
-//! One request to one segment, driven to its end.
+//! Drives the retry state machine for one request to one segment.
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     attach::Session,
+    attempts::{Attempt, AttemptResult},
     dial::{Dial, FrameSink as _},
-    tries::{Try, TryEnd},
     window::Window,
 };
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     retry::{Action, Class, End, Event, Retry},
 };
 
-/// What became of a request.
+/// The successful result of a request.
 #[derive(Debug)]
 pub(crate) enum PartDone {
     /// The server's answer; never a refusal.
@@ -31,7 +31,7 @@ pub(crate) enum PartDone {
     Hole,
 }
 
-/// A number of the session's operations on a segment, open as long as this lives.
+/// A guard that keeps an operation number outstanding until dropped.
 struct Number<'a, D: Dial> {
     session: &'a Session<D>,
     segment: u32,
@@ -58,9 +58,9 @@ impl<D: Dial> Session<D> {
         }
     }
 
-    /// Sends `ask` to the segment's primary, and again, until it is answered or fails for good.
+    /// Sends `ask` to the segment's primary, retrying until it succeeds or fails permanently.
     ///
-    /// What is rare is boxed, so that the state of a request is small: it is moved as it is made.
+    /// Rare branches are boxed to keep the future small and cheap to move.
     pub(crate) async fn run_part(
         self: &Rc<Self>,
         segment: u32,
@@ -78,9 +78,9 @@ impl<D: Dial> Session<D> {
             let event = match &action {
                 Action::Send { server, epoch } => {
                     sent = self.send(*server, *epoch, &mut frame).await;
-                    self.hear(&mut sent, read, &mut answer).await
+                    self.await_reply(&mut sent, read, &mut answer).await
                 }
-                Action::Wait => self.hear(&mut sent, read, &mut answer).await,
+                Action::Wait => self.await_reply(&mut sent, read, &mut answer).await,
                 Action::RefreshMap { fresh } => {
                     Box::pin(self.look_up(segment, *fresh, &mut sent, read, &mut answer)).await
                 }
@@ -105,7 +105,7 @@ impl<D: Dial> Session<D> {
         }
     }
 
-    /// The request as sent; each try fills in what is its own.
+    /// Builds the request frame. Each attempt fills in its id, epoch, token and lowest open number.
     fn frame(&self, segment: u32, number: u64, action: Ask<Payload>) -> Frame {
         let request = Request {
             segment: SegmentId { volume: self.volume, index: segment },
@@ -124,9 +124,9 @@ impl<D: Dial> Session<D> {
         server: ServerId,
         epoch: Epoch,
         frame: &mut Frame,
-    ) -> Option<Try> {
+    ) -> Option<Attempt> {
         let Frame::Request { id, request } = frame else {
-            unreachable!("a request is a request");
+            unreachable!("only request frames are sent");
         };
         let (key, address) = self.map.shard(server, request.segment)?;
         let up = match self.links.up(key) {
@@ -134,7 +134,7 @@ impl<D: Dial> Session<D> {
             None => Box::pin(self.links.get(key, address)).await,
         };
         let (link, sender) = up?;
-        let sent = self.tries.start(link, request.segment.index);
+        let sent = self.attempts.start(link, request.segment.index);
         *id = sent.id();
         request.epoch = epoch;
         request.token = self.token.get();
@@ -145,12 +145,12 @@ impl<D: Dial> Session<D> {
         Some(sent)
     }
 
-    /// Looks the segment up, and listens to a try that is late meanwhile.
+    /// Refreshes the segment's route while still accepting a late reply to the outstanding attempt.
     async fn look_up(
         self: &Rc<Self>,
         segment: u32,
         fresh: bool,
-        sent: &mut Option<Try>,
+        sent: &mut Option<Attempt>,
         read: Option<Extent>,
         answer: &mut Option<Reply>,
     ) -> Event {
@@ -158,7 +158,7 @@ impl<D: Dial> Session<D> {
         while sent.is_some() {
             tokio::select! {
                 biased;
-                event = self.hear(sent, read, answer) => match event {
+                event = self.await_reply(sent, read, answer) => match event {
                     Event::TryTimedOut | Event::ConnectionLost { .. } => {}
                     event => return event,
                 },
@@ -168,23 +168,23 @@ impl<D: Dial> Session<D> {
         found.await
     }
 
-    /// What becomes of the last send; `read` is what it reads.
-    async fn hear(
+    /// Waits for the result of the last attempt. For reads, `read` is the extent to verify.
+    async fn await_reply(
         &self,
-        sent: &mut Option<Try>,
+        sent: &mut Option<Attempt>,
         read: Option<Extent>,
         answer: &mut Option<Reply>,
     ) -> Event {
         let Some(waiting) = sent else { return Event::ConnectionLost { sent: false } };
         let end = waiting.await;
-        if !matches!(end, TryEnd::TimedOut) {
+        if !matches!(end, AttemptResult::TimedOut) {
             *sent = None;
         }
         let reply = match end {
-            TryEnd::Reply(Reply::Refused(refusal)) => return self.refused(refusal),
-            TryEnd::Reply(reply) => reply,
-            TryEnd::Lost => return Event::ConnectionLost { sent: true },
-            TryEnd::TimedOut => return Event::TryTimedOut,
+            AttemptResult::Reply(Reply::Refused(refusal)) => return self.refused(refusal),
+            AttemptResult::Reply(reply) => reply,
+            AttemptResult::Lost => return Event::ConnectionLost { sent: true },
+            AttemptResult::TimedOut => return Event::TryTimedOut,
         };
         let event = judge(&reply, read);
         *answer = Some(reply);
@@ -230,7 +230,7 @@ fn class(ask: &Ask<Payload>) -> Class {
     }
 }
 
-/// INV-SUM: bytes count as an answer only if they match their checksums.
+/// Accepts read data only if its length and checksums match (INV-SUM).
 fn judge(reply: &Reply, read: Option<Extent>) -> Event {
     match (reply, read) {
         (Reply::Data(payload), Some(extent)) => {

@@ -1,4 +1,4 @@
-//! Connections in memory, the simulated side of [`Dial`]. For tests.
+//! An in-memory implementation of [`Dial`] for tests.
 
 use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, rc::Rc};
 
@@ -7,18 +7,18 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::dial::{Dial, FrameSink, FrameSource};
 
-/// Both ends of a connection, for one side of it.
+/// One peer's receiving and sending halves of a connection.
 pub(crate) type SimConnection = (SimReader, SimSender);
 
-/// Who listens where. Clones are the same network.
+/// A simulated network: listeners by address. Clones share the network.
 #[derive(Clone, Default)]
 pub(crate) struct SimNet(Rc<RefCell<BTreeMap<SocketAddr, UnboundedSender<SimConnection>>>>);
 
-/// Unbounded, as the queue of a socket's [`FrameSender`](tidewater_proto::link::FrameSender): what is in
-/// flight is bounded by who sends.
+/// The receiving half. Like a real [`FrameSender`](tidewater_proto::link::FrameSender)'s queue, the channel
+/// is unbounded; senders limit their own in-flight data.
 pub(crate) struct SimReader(UnboundedReceiver<Frame>);
 
-/// None once the connection was ended.
+/// The sending half; holds `None` once closed.
 #[derive(Clone)]
 pub(crate) struct SimSender(Rc<RefCell<Option<UnboundedSender<Frame>>>>);
 
@@ -28,7 +28,7 @@ fn one_way() -> (SimSender, SimReader) {
 }
 
 impl SimNet {
-    /// Connections that are dialled at `address` from now on, for as long as the receiver lives.
+    /// Listens on `address` until the returned receiver is dropped.
     pub(crate) fn listen(&self, address: SocketAddr) -> UnboundedReceiver<SimConnection> {
         let (sender, receiver) = unbounded_channel();
         self.0.borrow_mut().insert(address, sender);
@@ -59,7 +59,7 @@ impl FrameSource for SimReader {
 impl FrameSink for SimSender {
     fn send(&self, frame: &Frame) {
         if let Some(sender) = &*self.0.borrow() {
-            // The other side may be gone: whoever reads finds out.
+            // If the peer has closed the connection, the reader reports it.
             drop(sender.send(frame.clone()));
         }
     }

@@ -1,5 +1,5 @@
-//! A session in memory: connections that are queues, a metadata node that is called directly, seeded
-//! randomness, and a clock that stands until all wait for it.
+//! Deterministic session tests with in-memory connections, a fake meta node, seeded randomness and a paused
+//! clock.
 
 use std::{
     cell::{Cell, RefCell},
@@ -28,7 +28,7 @@ use tonic::Request;
 use super::{
     attach::OpenError,
     dial::{Dial, FrameSink as _, FrameSource as _},
-    outside::{Answer, Control, Outside},
+    environment::{Answer, Control, Environment},
     sim::{SimConnection, SimNet},
     volume::LocalVolume,
 };
@@ -43,7 +43,7 @@ use crate::{
 #[path = "../../tests/fake/mod.rs"]
 mod fake;
 
-use fake::{A, B, Fake, Mischief, SESSION, SIZE, server};
+use fake::{A, B, Fake, Fault, SESSION, SIZE, server};
 
 macro_rules! calls {
     ($($name:ident: $call:ident($request:ident) -> $reply:ident;)*) => {
@@ -82,11 +82,11 @@ impl Control for Fake {
     }
 }
 
-/// What both sides of [`Control`] do, as far as a session relies on it.
+/// Checks the [`Control`] behaviour that a session relies on, for the gRPC and in-memory implementations.
 async fn control_keeps_the_contract(control: &dyn Control, fake: &Fake) {
     assert_eq!(control.status().await.expect("answers").cluster, "fake");
     let attached = control.attach(rpc::AttachRequest::default()).await.expect("attached");
-    assert_eq!(attached.attachment.expect("told").session, SESSION.0);
+    assert_eq!(attached.attachment.expect("an attachment").session, SESSION.0);
     let request = rpc::SegmentRequest { volume: 3, index: 1, session: SESSION.0 };
     fake.world().absent_ms = 70;
     let absent = control.find_segment(request).await.expect("answers");
@@ -98,11 +98,11 @@ async fn control_keeps_the_contract(control: &dyn Control, fake: &Fake) {
     assert_eq!(control.list_segments(list).await.expect("answers").segments.len(), 1);
 
     let mut news = control.watch(rpc::WatchRequest::default()).await.expect("begins");
-    let first = news.next().await.expect("goes on").expect("news");
+    let first = news.next().await.expect("the watch is open").expect("news");
     assert_eq!(first.segments, [placed]);
     fake.world().size *= 2;
     fake.announce();
-    let second = news.next().await.expect("goes on").expect("news");
+    let second = news.next().await.expect("the watch is open").expect("news");
     assert_eq!(second.size_bytes, 2 * first.size_bytes);
 
     let attachment = rpc::AttachmentRequest { session: SESSION.0 };
@@ -111,7 +111,7 @@ async fn control_keeps_the_contract(control: &dyn Control, fake: &Fake) {
     let gone = control.attachment(attachment).await.expect_err("is not there");
     assert_eq!(gone.code, MetaCode::NotFound);
     fake.world().meta_down = true;
-    let unanswered = control.attachment(attachment).await.expect_err("nobody answers");
+    let unanswered = control.attachment(attachment).await.expect_err("meta is down");
     assert_eq!(unanswered.code, MetaCode::Unreachable);
 }
 
@@ -132,40 +132,40 @@ async fn a_meta_node_in_memory_keeps_the_contract() {
     control_keeps_the_contract(&fake, &fake).await;
 }
 
-/// What clock and randomness do: time passes while somebody waits, and no name is given twice.
-async fn time_and_randomness_keep_the_contract(mut outside: Outside<impl Dial>) {
-    let begun = (outside.boot_time)();
+/// Checks that the clock advances during a sleep and that idempotency keys differ.
+async fn time_and_randomness_keep_the_contract(mut environment: Environment<impl Dial>) {
+    let begun = (environment.boot_time)();
     sleep(Duration::from_millis(20)).await;
-    assert!((outside.boot_time)() >= begun + 20_000);
-    assert_ne!(outside.request_name(), outside.request_name());
+    assert!((environment.boot_time)() >= begun + 20_000);
+    assert_ne!(environment.request_name(), environment.request_name());
 }
 
 #[tokio::test]
 async fn the_operating_systems_time_and_randomness_keep_the_contract() {
     time_and_randomness_keep_the_contract(
-        Outside::real(&["127.0.0.1:1".to_owned()]).expect("an address"),
+        Environment::real(&["127.0.0.1:1".to_owned()]).expect("an address"),
     )
     .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn simulated_time_and_randomness_keep_the_contract() {
-    in_memory(|sim| async move { time_and_randomness_keep_the_contract(sim.outside(7)).await })
+    in_memory(|sim| async move { time_and_randomness_keep_the_contract(sim.environment(7)).await })
         .await;
 }
 
-/// A request as a server got it: milliseconds since the start, who, number, epoch.
+/// A received request: `(milliseconds since start, server, operation number, epoch)`.
 type Got = (u64, ServerId, u64, u64);
 
-/// A cluster in memory, and what its servers got.
+/// An in-memory cluster that records the requests it receives.
 struct Sim {
     fake: Fake,
     net: SimNet,
     start: Instant,
     got: Rc<RefCell<Vec<Got>>>,
-    /// Connections that there are.
+    /// Number of open connections.
     open: Rc<Cell<usize>>,
-    /// What a server takes for each request, one after the other.
+    /// Service time per request. Each connection serves requests sequentially.
     work: Rc<Cell<Duration>>,
 }
 
@@ -208,12 +208,12 @@ impl Sim {
 
     async fn try_open(&self, seed: u64, options: Open) -> Result<LocalVolume<SimNet>, OpenError> {
         let stats = Arc::new(VolumeStats::default());
-        LocalVolume::open_in(self.outside(seed), "vol", &options, stats).await
+        LocalVolume::open_in(self.environment(seed), "vol", &options, stats).await
     }
 
-    fn outside(&self, seed: u64) -> Outside<SimNet> {
+    fn environment(&self, seed: u64) -> Environment<SimNet> {
         let start = self.start;
-        Outside {
+        Environment {
             dial: self.net.clone(),
             control: Rc::new(self.fake.clone()),
             random: Box::new(StdRng::seed_from_u64(seed)),
@@ -269,14 +269,14 @@ async fn read(volume: &LocalVolume<SimNet>, offset: u64) -> Bytes {
     }
 }
 
-/// Requests as they came to servers that are busy, silent and gone in turn, by a session of this seed.
+/// Runs a seeded session against busy, silent and disconnecting servers, and returns the requests received.
 async fn history(seed: u64) -> Vec<Got> {
     in_memory(|sim| async move {
         let volume = sim.open(seed, Open::exclusive()).await;
         for round in 0..8_u8 {
-            let mut mischief = vec![Mischief::Busy; 3];
-            mischief.extend([Mischief::LoseReply, Mischief::Busy, Mischief::Ignore]);
-            sim.fake.world().mischief = mischief;
+            let mut faults = vec![Fault::Busy; 3];
+            faults.extend([Fault::LoseReply, Fault::Busy, Fault::Ignore]);
+            sim.fake.world().faults = faults;
             let at = |segment: u64| (segment << 22) + u64::from(round) * 4096;
             let (one, other) =
                 futures::join!(write(&volume, at(0), round), write(&volume, at(1), round));
@@ -304,7 +304,7 @@ async fn a_server_that_stays_silent_is_connected_to_anew_until_the_time_is_over(
     in_memory(|sim| async move {
         let volume = sim.open(3, Open::exclusive().io_timeout(limit)).await;
         write(&volume, 0, 1).await.expect("placed");
-        sim.fake.world().mischief = vec![Mischief::Ignore; 1_000_000];
+        sim.fake.world().faults = vec![Fault::Ignore; 1_000_000];
         let begun = Instant::now();
         let error = write(&volume, 0, 2).await.expect_err("never answered");
         assert_eq!((error.kind, error.outcome), (Kind::TimedOut, Outcome::Unknown));
@@ -315,7 +315,7 @@ async fn a_server_that_stays_silent_is_connected_to_anew_until_the_time_is_over(
     .await;
 }
 
-/// A shard serves so many connections at once, and clients come by many of them.
+/// Shards limit their connections, and a client contacts many shards over time.
 #[tokio::test(start_paused = true)]
 async fn a_connection_without_use_is_closed_and_made_again() {
     in_memory(|sim| async move {
@@ -324,7 +324,7 @@ async fn a_connection_without_use_is_closed_and_made_again() {
             for _ in 0..100 {
                 write(&volume, 0, round).await.expect("written");
                 sleep(Duration::from_secs(2)).await;
-                assert_eq!(sim.open.get(), 1, "it is of use");
+                assert_eq!(sim.open.get(), 1, "an active connection stays open");
             }
             sleep(Duration::from_mins(2)).await;
             assert_eq!(sim.open.get(), 0);
@@ -333,14 +333,14 @@ async fn a_connection_without_use_is_closed_and_made_again() {
     .await;
 }
 
-/// What waits behind operations without an answer fails when its own time is over, not after theirs and its own.
+/// Queued operations must time out without waiting for every stalled operation ahead of them.
 #[tokio::test(start_paused = true)]
 async fn an_operation_that_waits_for_its_turn_waits_no_longer_than_one_may_take() {
     let limit = Duration::from_secs(10);
     in_memory(|sim| async move {
         let volume = sim.open(1, Open::exclusive().queue_depth(1).io_timeout(limit)).await;
         write(&volume, 0, 1).await.expect("placed");
-        sim.fake.world().mischief = vec![Mischief::Ignore; 1_000_000];
+        sim.fake.world().faults = vec![Fault::Ignore; 1_000_000];
         let begun = Instant::now();
         let writes = (0..8).map(|block| write(&volume, block * 4096, 2));
         for failed in futures::future::join_all(writes).await {
@@ -406,7 +406,7 @@ async fn a_dead_server_costs_milliseconds_when_another_one_knows_the_new_primary
         sim.fake.world().meta_down = true;
         let begun = Instant::now();
         write(&volume, 0, 2).await.expect("the other server knows the epoch");
-        // Beside what is waited for an answer of a meta node, which here refuses at once.
+        // A real failover would also wait for the meta lookup, which fails immediately here.
         assert!(begun.elapsed() < Duration::from_millis(50), "{:?}", begun.elapsed());
     })
     .await;
@@ -443,7 +443,7 @@ async fn reads_of_a_hole_ask_meta_once_for_as_long_as_a_lease_lasts() {
         assert_eq!(read(&volume, 4 << 20).await, vec![0; 4096]);
         assert_eq!(sim.fake.world().meta_calls, calls + 1, "one answer is for both segments");
         assert_eq!(read(&volume, 8 << 20).await, vec![7; 4096]);
-        // The own write is seen, whatever was believed before it.
+        // The session sees its own write despite the absence lease.
         write(&volume, 0, 9).await.expect("places segment 0");
         assert_eq!(read(&volume, 0).await, vec![9; 4096]);
     })
@@ -503,12 +503,12 @@ async fn a_resize_is_seen_by_the_handle_and_what_others_place_without_a_refusal(
         write(&volume, SIZE, 1).await.expect("within the volume now");
         let calls = sim.fake.world().meta_calls;
         assert_eq!(read(&volume, 0).await, vec![9; 4096]);
-        assert_eq!(sim.fake.world().meta_calls, calls, "the watch has told where segment 0 is");
+        assert_eq!(sim.fake.world().meta_calls, calls, "the watch supplied the route");
     })
     .await;
 }
 
-/// Longer than a server waits before it says that it is late.
+/// Just over the session's attempt timeout.
 const LATE: Duration = Duration::from_millis(550);
 
 #[tokio::test(start_paused = true)]
@@ -518,7 +518,7 @@ async fn a_segment_that_does_not_answer_holds_up_no_other() {
         for segment in 0..2 {
             write(&volume, segment << 22, 1).await.expect("placed");
         }
-        sim.fake.world().mischief = vec![Mischief::Ignore];
+        sim.fake.world().faults = vec![Fault::Ignore];
         let begun = Instant::now();
         let stuck = write(&volume, 0, 2);
         let others = async {
@@ -534,13 +534,13 @@ async fn a_segment_that_does_not_answer_holds_up_no_other() {
     .await;
 }
 
-/// Its disk may try a sector for long.
+/// A read can stall for a long time while a disk retries a bad sector.
 #[tokio::test(start_paused = true)]
 async fn a_read_without_an_answer_holds_up_nothing_else() {
     in_memory(|sim| async move {
         let volume = sim.open(22, Open::exclusive().io_timeout(Duration::MAX)).await;
         write(&volume, 0, 1).await.expect("placed");
-        sim.fake.world().mischief = vec![Mischief::Ignore];
+        sim.fake.world().faults = vec![Fault::Ignore];
         let begun = Instant::now();
         let others = async {
             for _ in 0..20_000 {
@@ -559,7 +559,7 @@ async fn what_was_asked_of_a_server_that_leads_no_more_is_asked_of_the_next_at_o
     in_memory(|sim| async move {
         let volume = sim.open(21, Open::exclusive()).await;
         write(&volume, 0, 1).await.expect("placed");
-        sim.fake.world().mischief = vec![Mischief::Ignore];
+        sim.fake.world().faults = vec![Fault::Ignore];
         let begun = Instant::now();
         let moves = async {
             sleep(Duration::from_millis(5)).await;

@@ -1,4 +1,4 @@
-//! What a volume of durability `flush` has acknowledged and not flushed.
+//! Tracks acknowledged but unflushed writes on volumes with durability `flush`.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{
@@ -11,23 +11,23 @@ use std::{
 
 use tidewater_proto::ids::{Epoch, Position, Sequence};
 
-/// Epochs of a segment that are told apart.
+/// Maximum number of epochs tracked per segment.
 const EPOCHS_MAX: usize = 64;
-/// No log has it: a flush up to there fails.
+/// A sequence that no log contains, used to force a flush to fail.
 const NEVER: Sequence = Sequence(u64::MAX);
 
-/// The highest sequence acknowledged in each epoch of each segment. All of them are flushed: that an entry of a newer
-/// epoch is in the log says nothing of an older epoch's, for the newer one may have begun below them.
+/// The highest acknowledged sequence for each segment and epoch. A flush must confirm every epoch, because a
+/// newer epoch may have started without the last entries of an older one.
 #[derive(Debug, Default)]
 pub(super) struct Unflushed {
     highest: BTreeMap<(u32, Epoch), Sequence>,
-    /// Something is lost, and nobody was told. Who drops an answer unread says so, on whichever thread.
-    pub(super) untold: Arc<AtomicBool>,
+    /// Set, from any thread, when a `Lost` error did not reach its caller. The next flush reports it again.
+    pub(super) unreported_loss: Arc<AtomicBool>,
 }
 
 impl Unflushed {
     pub(super) fn is_empty(&self) -> bool {
-        self.highest.is_empty() && !self.untold.load(Ordering::Acquire)
+        self.highest.is_empty() && !self.unreported_loss.load(Ordering::Acquire)
     }
 
     pub(super) fn acknowledged(&mut self, segment: u32, at: Position) {
@@ -38,19 +38,19 @@ impl Unflushed {
             return;
         };
         if epochs.count() + 2 > EPOCHS_MAX {
-            // Whether both are kept can be asked no more: they count as lost.
+            // Merge the two oldest epochs. Their writes can no longer be confirmed, so they count as lost.
             self.highest.remove(&oldest);
             self.highest.insert(second, NEVER);
         }
     }
 
-    /// What a flush has to ask for.
+    /// Returns the segment positions that a flush must confirm.
     pub(super) fn owed(&self) -> Vec<(u32, Position)> {
         let position = |(&(segment, epoch), &sequence)| (segment, Position { epoch, sequence });
         self.highest.iter().map(position).collect()
     }
 
-    /// A flush up to `at` has been answered for good.
+    /// Records a final flush result up to `at`. Newer writes remain tracked.
     pub(super) fn settled(&mut self, segment: u32, at: Position) {
         if self.highest.get(&(segment, at.epoch)).is_some_and(|&highest| highest <= at.sequence) {
             self.highest.remove(&(segment, at.epoch));

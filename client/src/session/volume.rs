@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use super::{
     attach::{CloseError, OpenError, Session},
     dial::{Dial, Sockets},
-    outside::Outside,
+    environment::Environment,
     part::PartDone,
     unflushed::Unflushed,
 };
@@ -37,17 +37,18 @@ use crate::{
     stats::{Op, VolumeStats},
 };
 
-/// Requests that one operation has in flight.
+/// Maximum number of concurrent requests per operation.
 const PARTS_MAX: usize = 32;
 
-/// An attached volume. Clones share the session. The futures of [`submit`](LocalBlockDevice::submit)
-/// must be driven to their end for a long operation to take effect as a whole; a [`Volume`] and the gateway
-/// do, and nobody else is given one.
+/// An attached volume. Clones share the session.
+///
+/// Dropping a [`submit`](LocalBlockDevice::submit) future can leave a multi-part operation incomplete. The
+/// only users, [`Volume`] and the gateway, drive these futures to completion.
 ///
 /// [`Volume`]: crate::Volume
 pub(crate) struct LocalVolume<D: Dial = Sockets> {
     session: Rc<Session<D>>,
-    /// Durability `flush` only.
+    /// Writes awaiting a flush. Always empty with durability `sync`.
     unflushed: Rc<RefCell<Unflushed>>,
 }
 
@@ -58,36 +59,28 @@ impl<D: Dial> Clone for LocalVolume<D> {
 }
 
 impl LocalVolume {
-    /// Attaches a volume of the cluster at these addresses. Must run in a `LocalSet` of a `current_thread` runtime.
-    ///
-    /// # Errors
-    ///
-    /// [`OpenError`].
+    /// Attaches a volume over the real network. Must run in a `LocalSet` on a `current_thread` runtime.
     pub(crate) async fn open(
         endpoints: &[String],
         volume: &str,
         options: &Open,
         stats: Arc<VolumeStats>,
     ) -> Result<Self, OpenError> {
-        let outside = Outside::real(endpoints)
+        let environment = Environment::real(endpoints)
             .map_err(|source| OpenError::Meta { volume: volume.to_owned(), source })?;
-        Self::open_in(outside, volume, options, stats).await
+        Self::open_in(environment, volume, options, stats).await
     }
 }
 
 impl<D: Dial> LocalVolume<D> {
-    /// Attaches a volume.
-    ///
-    /// # Errors
-    ///
-    /// [`OpenError`].
+    /// Attaches a volume using the given environment.
     pub(crate) async fn open_in(
-        outside: Outside<D>,
+        environment: Environment<D>,
         volume: &str,
         options: &Open,
         stats: Arc<VolumeStats>,
     ) -> Result<Self, OpenError> {
-        let session = Session::open(outside, volume, options, stats).await?;
+        let session = Session::open(environment, volume, options, stats).await?;
         Ok(Self { session, unflushed: Rc::default() })
     }
 
@@ -100,9 +93,9 @@ impl<D: Dial> LocalVolume<D> {
         Arc::clone(self.session.map.size_bytes())
     }
 
-    /// To be set where somebody is not told that something is lost.
-    pub(crate) fn untold(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.unflushed.borrow().untold)
+    /// Returns the flag to set when a `Lost` error does not reach its caller.
+    pub(crate) fn unreported_loss(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.unflushed.borrow().unreported_loss)
     }
 
     /// Time for one operation with all its retries.
@@ -110,12 +103,7 @@ impl<D: Dial> LocalVolume<D> {
         self.session.io_timeout
     }
 
-    /// Makes everything durable and gives the attachment back. The caller has waited for its
-    /// operations.
-    ///
-    /// # Errors
-    ///
-    /// [`CloseError`].
+    /// Flushes and detaches the volume. The caller must first wait for its in-flight operations.
     pub(crate) async fn close(&self) -> Result<(), CloseError> {
         let flushed = if !self.session.fenced.get() {
             self.flush().await
@@ -129,11 +117,7 @@ impl<D: Dial> LocalVolume<D> {
         detached.map_err(CloseError::Detach)
     }
 
-    /// Gives the attachment back, whatever is under way.
-    ///
-    /// # Errors
-    ///
-    /// [`MetaError`].
+    /// Detaches without flushing or waiting for in-flight operations.
     pub(crate) async fn detach(&self) -> Result<(), MetaError> {
         self.session.detach().await
     }
@@ -145,7 +129,7 @@ impl<D: Dial> LocalVolume<D> {
         let _slot = if let Ok(slot) = self.session.slots.try_acquire() {
             slot
         } else {
-            // Else what waits behind many that get no answer would take many times its time.
+            // Bound the queue wait, or the timeouts of stalled operations ahead would add up.
             let slot = timeout(self.session.io_timeout, self.session.slots.acquire()).await;
             let Ok(slot) = slot else {
                 self.session.stats.record(op, len, started.elapsed(), false);
@@ -162,7 +146,8 @@ impl<D: Dial> LocalVolume<D> {
         result
     }
 
-    /// What is not one request is boxed, so that the state of one that is stays small.
+    /// Dispatches an operation. Uncommon paths are boxed to keep the future small for single-part reads and
+    /// writes.
     async fn start(&self, io: Io) -> Result<IoDone, BlockError> {
         match io {
             Io::Read { offset, len } => match self.only_part(offset, u64::from(len)) {
@@ -189,7 +174,7 @@ impl<D: Dial> LocalVolume<D> {
         parts(offset, len, self.session.segment_bytes, cut)
     }
 
-    /// The range as one request, if it is one.
+    /// Returns the range as a single part, or `None` if it must be split.
     fn only_part(&self, offset: u64, len: u64) -> Option<Part> {
         let first = self.parts(offset, len, Cut::Chunks).next().expect("a range has a part");
         (first.extent.len() == len).then_some(first)
@@ -210,7 +195,7 @@ impl<D: Dial> LocalVolume<D> {
         match self.session.run_part(part.segment, Some(part.extent), ask).await? {
             PartDone::Reply(Reply::Data(payload)) => Ok(payload.data),
             PartDone::Hole => Ok(BytesMut::zeroed(part.extent.len() as usize).freeze()),
-            PartDone::Reply(_) => Err(self.nonsense(part)),
+            PartDone::Reply(_) => Err(self.unexpected_reply(part)),
         }
     }
 
@@ -221,7 +206,7 @@ impl<D: Dial> LocalVolume<D> {
         self.all(parts.map(|part| self.write_part(part, slice(part), fua))).await
     }
 
-    /// Runs every part to its end, whatever becomes of the others; the first error counts.
+    /// Runs every part to completion, even if some fail. Partial success has the outcome `Unknown`.
     async fn all(
         &self,
         parts: impl Iterator<Item = impl Future<Output = Result<(), BlockError>>>,
@@ -264,7 +249,7 @@ impl<D: Dial> LocalVolume<D> {
         match self.session.run_part(part.segment, Some(part.extent), ask).await? {
             PartDone::Reply(Reply::Done(at)) => self.acknowledged(part, at, fua).await,
             PartDone::Hole => Ok(()),
-            PartDone::Reply(_) => Err(self.nonsense(part)),
+            PartDone::Reply(_) => Err(self.unexpected_reply(part)),
         }
     }
 
@@ -283,9 +268,9 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     async fn flush(&self) -> Result<(), BlockError> {
-        let (owed, untold) = {
+        let (owed, unreported_loss) = {
             let unflushed = self.unflushed.borrow();
-            (unflushed.owed(), unflushed.untold.load(Ordering::Acquire))
+            (unflushed.owed(), unflushed.unreported_loss.load(Ordering::Acquire))
         };
         let mut results = stream::iter(owed)
             .map(|(segment, acked)| async move {
@@ -300,15 +285,16 @@ impl<D: Dial> LocalVolume<D> {
                 Err(error) => failed = Some(error),
             }
         }
-        // The writes are gone and no later flush can bring them back: told once. But another flush that began meanwhile
-        // has to hear of them too, for nobody may listen to this one any more.
+        // A loss is permanent, so it is reported once. Settle lost writes only now, so that concurrent
+        // flushes also see them: this flush's caller may have gone away.
         let mut unflushed = self.unflushed.borrow_mut();
-        let untold = unflushed.untold.swap(false, Ordering::AcqRel) || untold;
+        let unreported_loss =
+            unflushed.unreported_loss.swap(false, Ordering::AcqRel) || unreported_loss;
         for (segment, acked) in &lost {
             unflushed.settled(*segment, *acked);
         }
-        if untold || !lost.is_empty() {
-            // Another error must not hide it.
+        if unreported_loss || !lost.is_empty() {
+            // Data loss takes precedence over other errors.
             let refused = BlockError::refused(Kind::Lost, 0, 0);
             failed = Some(BlockError { outcome: Outcome::Unknown, ..refused });
         }
@@ -330,11 +316,11 @@ impl<D: Dial> LocalVolume<D> {
                 self.acknowledged(part, at, false).await.map(|()| IoDone::Done)
             }
             PartDone::Reply(Reply::Differs) => Ok(IoDone::Differs),
-            PartDone::Reply(_) | PartDone::Hole => Err(self.nonsense(part)),
+            PartDone::Reply(_) | PartDone::Hole => Err(self.unexpected_reply(part)),
         }
     }
 
-    /// Of the first segment of the range.
+    /// Returns the extents for the part of the range in its first segment.
     async fn extents(&self, offset: u64, len: u64) -> Result<IoDone, BlockError> {
         let part = self.parts(offset, len, Cut::Segments).next().expect("a range has a part");
         let ask = Ask::Extents { extent: part.extent };
@@ -347,14 +333,14 @@ impl<D: Dial> LocalVolume<D> {
                     runs.into_iter().map(|(len, data)| Run { len: u64::from(len), data }).collect();
                 let covered: u64 = runs.iter().map(|r| r.len).sum();
                 let whole = covered == part.extent.len();
-                if whole { Ok(IoDone::Extents(runs)) } else { Err(self.nonsense(part)) }
+                if whole { Ok(IoDone::Extents(runs)) } else { Err(self.unexpected_reply(part)) }
             }
-            PartDone::Reply(_) => Err(self.nonsense(part)),
+            PartDone::Reply(_) => Err(self.unexpected_reply(part)),
         }
     }
 
-    /// An answer that does not fit the question.
-    fn nonsense(&self, part: Part) -> BlockError {
+    /// Builds the error for a reply that does not match its request.
+    fn unexpected_reply(&self, part: Part) -> BlockError {
         BlockError {
             kind: Kind::Corrupt,
             outcome: Outcome::Unknown,
@@ -365,7 +351,7 @@ impl<D: Dial> LocalVolume<D> {
     }
 }
 
-/// The error of several that tells the caller the least.
+/// Combines two errors, preferring one whose outcome is unknown.
 fn worse(known: Option<BlockError>, new: BlockError) -> BlockError {
     match known {
         Some(known) if known.outcome == Outcome::Unknown => known,
@@ -383,6 +369,6 @@ impl<D: Dial> LocalBlockDevice for LocalVolume<D> {
     }
 
     fn loss_untold(&self) {
-        self.unflushed.borrow().untold.store(true, Ordering::Release);
+        self.unflushed.borrow().unreported_loss.store(true, Ordering::Release);
     }
 }

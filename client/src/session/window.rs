@@ -1,16 +1,16 @@
-//! Numbers of a session's operations, and the lowest that is still open.
+//! A sliding window of operation numbers, used to deduplicate retries.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::VecDeque;
 
-/// Numbers between the lowest open one and the next. Servers remember every applied number of it.
+/// Maximum width of the window, which bounds the servers' deduplication state.
 pub(crate) const SPAN_MAX: usize = 16_384;
 
-/// Allots numbers from 1 on.
+/// Allocates operation numbers starting at 1, and tracks the lowest outstanding one.
 #[derive(Debug)]
 pub struct Window {
     lowest: u64,
-    /// Whether each number from `lowest` on is open; the first one is, if any.
+    /// Whether each number from `lowest` is outstanding. The first element is always `true`.
     open: VecDeque<bool>,
 }
 
@@ -21,12 +21,12 @@ impl Default for Window {
 }
 
 impl Window {
-    /// No number is open.
+    /// Creates an empty window.
     pub fn new() -> Self {
         Self { lowest: 1, open: VecDeque::new() }
     }
 
-    /// A new number; none while the span is full.
+    /// Allocates the next number, or returns `None` if the window is full.
     pub fn open(&mut self) -> Option<u64> {
         if self.open.len() >= SPAN_MAX {
             return None;
@@ -35,12 +35,12 @@ impl Window {
         Some(self.lowest + self.open.len() as u64 - 1)
     }
 
-    /// The lowest number not closed; the next one if all are.
+    /// Returns the lowest outstanding number, or the next to be allocated if there is none.
     pub fn lowest_open(&self) -> u64 {
         self.lowest
     }
 
-    /// Closes a number: no request will carry it again. True if the span was full and is no more.
+    /// Releases a number that will not be sent again. Returns `true` if this made room in a full window.
     pub fn close(&mut self, number: u64) -> bool {
         let was_full = self.open.len() >= SPAN_MAX;
         let slot = number.checked_sub(self.lowest).and_then(|i| self.open.get_mut(i as usize));

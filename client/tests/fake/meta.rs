@@ -1,4 +1,4 @@
-//! The metadata node.
+//! A fake meta node.
 
 use std::{pin::Pin, time::Duration};
 
@@ -201,7 +201,7 @@ meta! {
     ) -> Result<Response<rpc::FindSegmentReply>, Status> {
         let world = self.called()?;
         let rpc::SegmentRequest { index, session, .. } = request.into_inner();
-        assert_eq!(session, SESSION.0, "who asks may hold a lease");
+        assert_eq!(session, SESSION.0, "lookups must identify the lease holder");
         if let Some(segment) = segment(&world, index) {
             let (segment, servers) = (Some(segment), servers(&world));
             let found = rpc::FindSegmentReply { segment, servers, ..Default::default() };

@@ -1,5 +1,4 @@
-//! A cluster in one process: a metadata node and two servers that answer as real ones do, and
-//! misbehave as a test tells them.
+//! An in-process fake cluster with one meta node, two chunkservers and scripted faults.
 
 mod meta;
 pub(crate) mod server;
@@ -26,16 +25,16 @@ pub(crate) const SIZE: u64 = 16 << 20;
 pub(crate) const SESSION: SessionId = SessionId(77);
 pub(crate) const VOLUME: VolumeId = VolumeId(3);
 
-/// How the next request that matches is treated.
+/// A fault to inject into the next valid request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mischief {
+pub(crate) enum Fault {
     /// Applied, but the connection fails before the reply.
     LoseReply,
     /// Never answered and not applied.
     Ignore,
     /// Refused as busy.
     Busy,
-    /// Read bytes are damaged behind the checksum.
+    /// Read data is corrupted after its checksum is computed.
     Damage,
     /// A flush finds the write lost.
     LoseWrite,
@@ -55,21 +54,22 @@ pub(crate) struct World {
     pub(crate) addresses: BTreeMap<ServerId, SocketAddr>,
     pub(crate) token: Token,
     pub(crate) attached: bool,
-    /// The request that made the attachment, whose primaries do not acknowledge the token; none: they do.
+    /// If set, attach fails as though the primaries never acknowledged the token, and stores its idempotency
+    /// key here.
     pub(crate) unready: Option<String>,
     pub(crate) durability: rpc::Durability,
     pub(crate) size: u64,
-    /// How long a reader may believe that a segment is not placed, milliseconds.
+    /// Duration of absence leases in milliseconds.
     pub(crate) absent_ms: u32,
     /// Milliseconds after which a placement is answered.
     pub(crate) placed_ms: u64,
-    /// Treatment of the next requests, in order.
-    pub(crate) mischief: Vec<Mischief>,
+    /// Faults for the next requests, in order.
+    pub(crate) faults: Vec<Fault>,
     pub(crate) meta_down: bool,
     pub(crate) meta_calls: u64,
-    /// Numbers of operations that changed data, as often as they arrived.
+    /// Operation numbers of the modifications received, including retries.
     pub(crate) arrived: Vec<u64>,
-    /// By segment.
+    /// The last `lowest_open` received for each segment.
     pub(crate) lowest_open: BTreeMap<u32, u64>,
     pub(crate) tasks: BTreeMap<ServerId, Vec<AbortHandle>>,
     pub(crate) dead: BTreeSet<ServerId>,
@@ -78,7 +78,7 @@ pub(crate) struct World {
 #[derive(Clone)]
 pub(crate) struct Fake {
     world: Arc<Mutex<World>>,
-    /// Moves when watches have something to tell.
+    /// The revision, incremented to wake watches.
     news: watch::Sender<u64>,
     pub(crate) meta: String,
 }
@@ -87,7 +87,7 @@ pub(crate) const A: ServerId = ServerId(1);
 pub(crate) const B: ServerId = ServerId(2);
 
 impl Fake {
-    /// Without sockets: nobody listens anywhere.
+    /// Creates the cluster state without any listeners.
     pub(crate) fn bare() -> Self {
         let world = Arc::new(Mutex::new(World {
             segments: BTreeMap::new(),
@@ -99,7 +99,7 @@ impl Fake {
             size: SIZE,
             absent_ms: 0,
             placed_ms: 0,
-            mischief: Vec::new(),
+            faults: Vec::new(),
             meta_down: false,
             meta_calls: 0,
             arrived: Vec::new(),
@@ -110,7 +110,7 @@ impl Fake {
         Self { world, news: watch::Sender::new(1), meta: String::new() }
     }
 
-    /// On ports of this machine.
+    /// Starts the cluster on loopback ports.
     pub(crate) async fn start() -> Self {
         let mut fake = Self::bare();
         fake.meta = meta::start(fake.clone()).await;
@@ -124,7 +124,7 @@ impl Fake {
         self.world.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has watches tell what the world is like now.
+    /// Sends the current state to all watches.
     pub(crate) fn announce(&self) {
         self.news.send_modify(|revision| *revision += 1);
     }
@@ -134,12 +134,12 @@ impl Fake {
         cluster.volume("vol").open(options).await.expect("opens")
     }
 
-    /// Notes what a server runs, which ends when it dies.
+    /// Registers a task to abort when `server` is killed.
     pub(crate) fn runs(&self, server: ServerId, task: &JoinHandle<()>) {
         self.world().tasks.entry(server).or_default().push(task.abort_handle());
     }
 
-    /// The server dies: its connections fail and nobody listens.
+    /// Simulates a crash by closing the server's listener and connections.
     pub(crate) fn kill(&self, server: ServerId) {
         let mut world = self.world();
         world.dead.insert(server);
@@ -168,7 +168,7 @@ impl World {
         })
     }
 
-    /// Another server leads every segment, in the next epoch.
+    /// Moves every segment's primary to `to` in a new epoch.
     pub(crate) fn move_primaries(&mut self, to: ServerId) {
         for segment in self.segments.values_mut() {
             segment.epoch = segment.epoch.next();

@@ -16,7 +16,7 @@ use tokio::{
     task::spawn_local,
 };
 
-use super::{Fake, Mischief, Segment, World};
+use super::{Fake, Fault, Segment, World};
 
 pub(super) async fn start(fake: Fake, id: ServerId) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -56,7 +56,7 @@ async fn serve(fake: Fake, id: ServerId, socket: TcpStream) {
     sender.close();
 }
 
-/// What a server does about a request.
+/// The fake server's reaction to a request.
 pub(crate) enum Answer {
     Reply(Reply),
     Nothing,
@@ -78,17 +78,17 @@ pub(crate) fn answer(fake: &Fake, server: ServerId, request: &Request<Payload>) 
     if request.token < world.token {
         return refused(Refusal::Fenced(world.token));
     }
-    let mischief = if world.mischief.is_empty() { None } else { Some(world.mischief.remove(0)) };
-    match mischief {
-        Some(Mischief::Ignore) => return Answer::Nothing,
-        Some(Mischief::Busy) => return refused(Refusal::Busy),
-        Some(Mischief::LoseWrite) => return refused(Refusal::Lost),
-        Some(Mischief::LoseReply | Mischief::Damage) | None => {}
+    let fault = if world.faults.is_empty() { None } else { Some(world.faults.remove(0)) };
+    match fault {
+        Some(Fault::Ignore) => return Answer::Nothing,
+        Some(Fault::Busy) => return refused(Refusal::Busy),
+        Some(Fault::LoseWrite) => return refused(Refusal::Lost),
+        Some(Fault::LoseReply | Fault::Damage) | None => {}
     }
     let reply = apply(&mut world, index, request);
-    match (mischief, reply) {
-        (Some(Mischief::LoseReply), _) => Answer::HangUp,
-        (Some(Mischief::Damage), Reply::Data(payload)) => {
+    match (fault, reply) {
+        (Some(Fault::LoseReply), _) => Answer::HangUp,
+        (Some(Fault::Damage), Reply::Data(payload)) => {
             let mut data = payload.data.to_vec();
             data[0] ^= 1;
             Answer::Reply(Reply::Data(Payload { data: data.into(), ..payload }))

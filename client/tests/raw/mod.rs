@@ -9,15 +9,15 @@ use tokio::{
     time::timeout,
 };
 
-/// Time for one reply.
+/// Timeout for each reply.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(10);
 pub(crate) const READ: u16 = 0;
 pub(crate) const WRITE: u16 = 1;
 
-/// A client after `GO`, without structured replies and ignorant of block sizes.
+/// A client in the transmission phase that negotiated neither structured replies nor block sizes.
 pub(crate) struct Client {
     pub(crate) socket: TcpStream,
-    /// As told at the handshake.
+    /// Export size from the handshake.
     pub(crate) size_bytes: u64,
     /// Transmission flags.
     #[allow(dead_code)] // not every test that speaks raw NBD looks at them
@@ -35,10 +35,10 @@ impl Client {
         out.put_u32(4);
         out.put_slice(b"disk\0\0");
         socket.write_all(&out).await.expect("writes");
-        // Greeting, one information about the export, acknowledgement.
+        // Expect the greeting, one `NBD_INFO_EXPORT` reply and an acknowledgement.
         let mut answer = [0; 18 + 32 + 20];
         socket.read_exact(&mut answer).await.expect("an answer");
-        // The information: a header of 20 bytes, its kind, the size, flags.
+        // The info reply holds a 20-byte header, the info type, the size and the flags.
         let size_bytes = answer[18 + 22..18 + 30].try_into().expect("eight bytes");
         let flags = answer[18 + 30..18 + 32].try_into().expect("two bytes");
         let (size_bytes, flags) = (u64::from_be_bytes(size_bytes), u16::from_be_bytes(flags));

@@ -1,5 +1,5 @@
-//! What a session has from outside: the network, the metadata cluster, randomness, and a clock that counts
-//! time asleep. All other time is tokio's.
+//! A session's injected dependencies: the network, metadata cluster, randomness and lease clock. All other
+//! timing uses tokio's clock.
 
 use std::{rc::Rc, time::Duration};
 
@@ -16,43 +16,43 @@ use super::{
     dial::{Dial, Sockets},
 };
 
-/// Short calls.
+/// Timeouts for status and detach calls.
 const CALL: Patience = Patience { per_try: Duration::from_secs(2), total: Duration::from_secs(10) };
 /// Attaching waits until every primary has acknowledged the token; dead ones are replaced first.
 const ATTACH: Patience =
     Patience { per_try: Duration::from_secs(15), total: Duration::from_mins(1) };
-/// Finding out about a token is repeated by the retry core.
+/// Token checks time out quickly, because the retry state machine repeats them.
 const CHECK: Patience =
     Patience { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
-/// A lookup is short: with meta down, requests go on by the routes they have.
+/// Lookups time out quickly, so that requests fall back to cached routes while meta is down.
 const LOOKUP: Patience =
     Patience { per_try: Duration::from_millis(250), total: Duration::from_millis(600) };
 /// Placing a segment takes a Raft commit, an activation, and maybe the removal of a dead server.
 const PLACE: Patience = Patience { per_try: Duration::from_secs(3), total: Duration::from_secs(5) };
-/// For a watch to begin.
+/// Timeouts for starting a watch.
 const WATCH: Patience = Patience { per_try: Duration::from_secs(2), total: Duration::from_secs(5) };
 
-/// An answer of the metadata cluster. Boxed, as these calls are rare.
+/// The future of a metadata call. These calls are rare enough to box.
 pub(crate) type Answer<'a, T> = LocalBoxFuture<'a, Result<T, MetaError>>;
 
 /// The calls that a session makes to the metadata cluster; as in `proto/proto/tidewater.proto`.
 pub(crate) trait Control {
-    /// Which cluster it is.
+    /// Returns the cluster's status, including its id.
     fn status(&self) -> Answer<'_, rpc::StatusReply>;
     /// Attaches a volume.
     fn attach(&self, request: rpc::AttachRequest) -> Answer<'_, rpc::AttachReply>;
-    /// Gives an attachment back.
+    /// Releases an attachment.
     fn detach(&self, request: rpc::DetachRequest) -> Answer<'_, rpc::Empty>;
-    /// An attachment as it is now.
+    /// Returns the current state of an attachment.
     fn attachment(&self, request: rpc::AttachmentRequest) -> Answer<'_, rpc::Attachment>;
-    /// Segments from any node, perhaps out of date.
+    /// Lists segments. The result may be stale unless the request is linearizable.
     fn list_segments(
         &self,
         request: rpc::ListSegmentsRequest,
     ) -> Answer<'_, rpc::ListSegmentsReply>;
-    /// A segment from the leader, linearizably.
+    /// Looks up a segment linearizably.
     fn find_segment(&self, request: rpc::SegmentRequest) -> Answer<'_, rpc::FindSegmentReply>;
-    /// Has a segment placed.
+    /// Places a segment if necessary.
     fn ensure_segment(&self, request: rpc::SegmentRequest) -> Answer<'_, rpc::Segment>;
     /// Begins a watch.
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News>;
@@ -71,11 +71,13 @@ macro_rules! calls {
 
 impl Control for MetaClient {
     fn status(&self) -> Answer<'_, rpc::StatusReply> {
-        // A node that has just been made answers, and knows nothing yet.
+        // A node that has not joined yet returns an empty cluster id. Try another node.
         let of_a_cluster = |mut meta: rpc::meta_client::MetaClient<_>| async move {
             let status = meta.status(rpc::StatusRequest {}).await?;
             if status.get_ref().cluster.is_empty() {
-                return Err(tonic::Status::unavailable("the meta node is of no cluster yet"));
+                return Err(tonic::Status::unavailable(
+                    "the meta node has not joined a cluster yet",
+                ));
             }
             Ok(status)
         };
@@ -96,20 +98,20 @@ impl Control for MetaClient {
     }
 }
 
-/// What a session has from outside.
-pub(crate) struct Outside<D> {
-    /// Reaches the shards.
+/// The external dependencies of a session.
+pub(crate) struct Environment<D> {
+    /// Transport to the chunkserver shards.
     pub(crate) dial: D,
-    /// Reaches the metadata cluster.
+    /// Client for the metadata cluster.
     pub(crate) control: Rc<dyn Control>,
-    /// For the name of the attach request, and for how long pauses are.
+    /// Source of idempotency keys and backoff jitter.
     pub(crate) random: Box<dyn RngCore>,
-    /// Counts time asleep, for leases.
+    /// The lease clock, which includes system suspend.
     pub(crate) boot_time: Box<dyn Fn() -> BootTime>,
 }
 
-impl Outside<Sockets> {
-    /// Sockets, the operating system's randomness and its clocks.
+impl Environment<Sockets> {
+    /// Creates the production environment, with real sockets, randomness and clock.
     ///
     /// # Errors
     ///
@@ -124,15 +126,15 @@ impl Outside<Sockets> {
     }
 }
 
-impl<D: Dial> Outside<D> {
-    /// A name for the attach request that no other has.
+impl<D: Dial> Environment<D> {
+    /// Generates a random idempotency key for an attach request.
     pub(crate) fn request_name(&mut self) -> String {
         let (high, low) = (self.random.next_u64(), self.random.next_u64());
         format!("{high:016x}{low:016x}")
     }
 }
 
-/// Now, by `CLOCK_BOOTTIME`: a machine that was suspended must not believe in leases that ran out.
+/// Reads `CLOCK_BOOTTIME`, so that leases also expire while the machine is suspended.
 fn boot_time() -> BootTime {
     let now = clock_gettime(ClockId::Boottime);
     now.tv_sec as u64 * 1_000_000 + now.tv_nsec as u64 / 1_000

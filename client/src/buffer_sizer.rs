@@ -1,27 +1,27 @@
-//! Room in a receive buffer. Messages are cut off the buffer without a copy, so what matters is when it
-//! is replaced: many small messages share one, and a large one is given its own before it comes in.
+//! Sizing policy for receive buffers. Messages are split off without copying, so the main cost is replacing a
+//! buffer. Small messages share one buffer, and a large message gets its own before it arrives.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use bytes::BytesMut;
 
-/// Bytes asked of a socket at once; many small messages fit.
+/// Default buffer size, large enough to receive many small messages per read.
 const READ_BYTES: usize = 128 << 10;
-/// Room below which a buffer is replaced, unless it holds more than that of an unfinished message.
+/// A buffer with less spare capacity is replaced, unless that would copy more than this many bytes.
 const SPARE_BYTES: usize = 16 << 10;
-/// Buffers that are as large as the last large message, unless another one comes.
+/// Number of allocations after a large message that use that message's size.
 const LARGE_BUFFERS: u32 = 8;
 
-/// What the room for the next bytes goes by.
+/// Chooses receive buffer sizes from recent message sizes.
 #[derive(Debug, Default)]
-pub(crate) struct Intake {
-    /// Bytes of the last large message: the next one is often as large.
+pub(crate) struct BufferSizer {
+    /// Size of the last large message, which predicts the next.
     large_bytes: usize,
-    /// Buffers that are yet to be made so large.
+    /// Remaining allocations that use `large_bytes`.
     large_left: u32,
 }
 
-impl Intake {
-    /// Makes room in `buffer`, which begins with a message that lacks `missing` bytes, at least.
+impl BufferSizer {
+    /// Reserves space for at least the `missing` bytes of the partial message in `buffer`.
     pub(crate) fn make_room(&mut self, buffer: &mut BytesMut, missing: usize) {
         let whole = buffer.len() + missing;
         let spare = buffer.capacity() - buffer.len();
@@ -45,10 +45,10 @@ mod tests {
 
     const HEADER_BYTES: usize = 28;
 
-    /// Receives messages of `len` bytes, at most `step` at a time, and keeps `kept` of them. Returns how
-    /// many bytes were moved to another place, and how many buffers were made.
+    /// Simulates receiving `count` messages of `len` bytes in reads of up to `step`, retaining the last
+    /// `kept`. Returns the bytes copied and the buffers allocated.
     fn receive(len: usize, step: usize, count: usize, kept: usize) -> (usize, usize) {
-        let (mut buffer, mut intake) = (BytesMut::new(), Intake::default());
+        let (mut buffer, mut sizer) = (BytesMut::new(), BufferSizer::default());
         let mut held: Vec<Bytes> = Vec::new();
         let (mut moved, mut buffers, mut left) = (0, 0, len * count);
         while left > 0 || !buffer.is_empty() {
@@ -63,7 +63,7 @@ mod tests {
                 continue;
             }
             let (before, have) = (buffer.as_ptr(), buffer.len());
-            intake.make_room(&mut buffer, missing);
+            sizer.make_room(&mut buffer, missing);
             if buffer.as_ptr() != before {
                 moved += have;
                 buffers += 1;

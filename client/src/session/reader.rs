@@ -1,5 +1,4 @@
-//! The reading end of a connection to a server. What a frame carries is not copied: it is cut off the
-//! buffer that it was received in.
+//! A zero-copy frame reader: bodies and payloads are slices of the receive buffer.
 
 use std::io;
 
@@ -11,34 +10,34 @@ use tidewater_proto::{
 };
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use crate::intake::Intake;
+use crate::buffer_sizer::BufferSizer;
 
-/// Frames of one socket.
-pub(crate) struct Inlet<R> {
+/// Reads frames from one socket.
+pub(crate) struct FrameReader<R> {
     socket: R,
     buffer: BytesMut,
-    intake: Intake,
-    /// Of a frame whose body or payload is not here yet.
+    sizer: BufferSizer,
+    /// The parsed header of a frame whose body or payload is incomplete.
     header: Option<Header>,
 }
 
-impl<R: AsyncRead + Unpin> Inlet<R> {
+impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub(crate) fn new(socket: R) -> Self {
-        Self { socket, buffer: BytesMut::new(), intake: Intake::default(), header: None }
+        Self { socket, buffer: BytesMut::new(), sizer: BufferSizer::default(), header: None }
     }
 
-    /// The next frame; none when the other side closed between two frames.
+    /// Reads the next frame. Returns `None` if the peer closed the connection between frames.
     ///
     /// # Errors
     ///
-    /// [`LinkError`] if the socket fails, closes within a frame, or carries what is no frame.
+    /// Fails on a socket error, or on a truncated or invalid frame.
     pub(crate) async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
         loop {
             if let Some(frame) = self.cut()? {
                 return Ok(Some(frame));
             }
             let missing = self.missing();
-            self.intake.make_room(&mut self.buffer, missing);
+            self.sizer.make_room(&mut self.buffer, missing);
             if self.socket.read_buf(&mut self.buffer).await? == 0 {
                 let between = self.buffer.is_empty() && self.header.is_none();
                 return if between { Ok(None) } else { Err(closed().into()) };
@@ -46,7 +45,7 @@ impl<R: AsyncRead + Unpin> Inlet<R> {
         }
     }
 
-    /// Cuts a frame off the buffer, if a whole one is there.
+    /// Decodes and removes the next frame if it is fully buffered.
     fn cut(&mut self) -> Result<Option<Frame>, FrameError> {
         let header = if let Some(header) = self.header {
             header
@@ -67,7 +66,7 @@ impl<R: AsyncRead + Unpin> Inlet<R> {
         frame::decode(&header, body, payload).map(Some)
     }
 
-    /// Bytes that the next frame lacks, as far as that is known.
+    /// Returns the bytes needed to complete the header or, once that is parsed, the frame.
     fn missing(&self) -> usize {
         let wanted = self.header.as_ref().map_or(HEADER_BYTES, |header| {
             header.body_len.get() as usize + header.payload_len.get() as usize
@@ -96,7 +95,7 @@ mod tests {
 
     use super::*;
 
-    /// Replies of every shape that a client is sent, and their bytes.
+    /// Returns sample reply frames and their encoding.
     fn replies() -> (Vec<Frame>, Vec<u8>) {
         let data = |len: u64| {
             let extent = Extent::new(0, len, 1 << 20).expect("valid");
@@ -121,9 +120,9 @@ mod tests {
     }
 
     async fn receive(socket: impl AsyncRead + Unpin) -> Result<Vec<Frame>, LinkError> {
-        let mut inlet = Inlet::new(socket);
+        let mut reader = FrameReader::new(socket);
         let mut frames = Vec::new();
-        while let Some(frame) = inlet.next().await? {
+        while let Some(frame) = reader.next().await? {
             frames.push(frame);
         }
         Ok(frames)
@@ -151,7 +150,7 @@ mod tests {
             Frame::Reply { reply: Reply::Data(payload), .. } => payload.data.as_ptr() as usize,
             other => panic!("{other:?}"),
         };
-        // A done, without body, and the header and checksum of the next reply are between the two.
+        // Between the payloads lie a bodiless `Done` frame and the next reply's header and checksum.
         assert_eq!(at(&frames[2]) - at(&frames[0]), 4096 + 2 * HEADER_BYTES + 8);
     }
 
