@@ -1,58 +1,48 @@
-//! Where a shard's copies are kept.
+//! Durable storage for a chunkserver's replicas.
 //!
-//! | file | noun |
+//! | module | responsibility |
 //! | --- | --- |
-//! | [`shard`](ShardStore) | storage of one shard, what the shard's thread calls |
-//! | [`base`](Store) | what the shards of a server share: folder, lock, catalog, devices |
-//! | [`journal`] | ring of files in which a record becomes durable |
-//! | `overlay` | applied changes in memory, two generations (pure) |
-//! | `destage` | overlay to slots and catalog |
-//! | `reader`, `fetch` | blocks from slots, verified: by threads, by a ring of the shard's own |
-//! | `recent` | rows and blocks used last |
-//! | [`catalog`] | where each chunk is, what its blocks sum to, what replicas promised |
-//! | [`slots`], [`device`] | chunk-sized slots of a device's file |
-//! | [`limits`] | IOPS, bandwidth and latency that a device keeps itself (pure) |
-//! | [`disk`] | files, real and simulated |
-//! | `crew` | who does the blocking work |
-//! | `time_slice` | how long one of its threads may run at a time |
-//! | `host_time` | time as devices see it, real and simulated |
-//! | [`verify`] | the folder of a server that does not run, read and compared |
+//! | [`engine`](ShardStore) | per-shard API: admission, journal retention, transfers and recovery |
+//! | [`directory`](Store) | the data directory, catalog and devices that shards share |
+//! | [`journal`] | write-ahead log in a ring of files |
+//! | `overlay` | applied changes held in memory |
+//! | `destage` | writes the overlay to slots and the catalog; repairs blocks |
+//! | `read` | verified slot reads and the read cache |
+//! | [`catalog`] | chunk locations, block checksums and replica state |
+//! | [`device`] | chunk-sized slots, their allocation and rate limits |
+//! | [`disk`] | real and simulated files |
+//! | `executor` | worker pools for blocking I/O |
+//! | [`verify`] | offline check of a data directory |
 //!
-//! A write's way: `append` → journal (durable) → `apply` → overlay → `freeze` → slots → catalog → journal
-//! freed. Each arrow waits for the one before it to be durable; tests take the power at every write.
+//! Write path: `append` → journal → `apply` → overlay → `freeze` → slots → catalog → journal release. Each
+//! disk write is durable before the next step starts. Tests simulate power loss at every write.
 
-mod base;
-mod busy;
 pub mod catalog;
-mod crew;
 mod destage;
 pub mod device;
+mod directory;
 pub mod disk;
-mod fetch;
+mod engine;
+mod executor;
 mod fields;
-mod host_time;
 pub mod journal;
-pub mod limits;
 mod overlay;
-mod reader;
-mod recent;
-mod shard;
-pub mod slots;
+mod read;
 #[cfg(test)]
 mod tests;
 mod time_slice;
 pub mod verify;
 
-pub use base::{
+pub use destage::{Fault, Freeze, Mended, spare_chunks};
+pub use device::host_time::{HostTime, RealTime};
+pub use device::{Device, DeviceError, Tier, limits, slots};
+pub use directory::{
     CACHE_BYTES, DeviceConfig, Ground, Identity, JOURNAL_BYTES, LimitsConfig, OVERLAY_BYTES,
     OpenError, READ_THREADS, Store, StoreConfig,
 };
-pub use crew::Crew;
-pub use destage::{Fault, Freeze, Mended, spare_chunks};
-pub use device::{Device, DeviceError, Tier};
-pub use host_time::{HostTime, RealTime};
-pub use journal::Record;
-pub use shard::{
+pub use engine::{
     ChunkImage, Completion, Failure, ReadError, Ready, Recovered, Rest, ShardStore, Ticket,
     chunk_extent,
 };
+pub use executor::Crew;
+pub use journal::Record;

@@ -20,7 +20,7 @@ const BLOCK: usize = BLOCK_BYTES as usize;
 const SECTOR: usize = SECTOR_BYTES as usize;
 /// Sectors of a block.
 const SECTORS: usize = BLOCK / SECTOR;
-/// Counted for each changed block besides its bytes: the entry in the tree.
+/// Estimated map overhead per changed block.
 const BLOCK_OVERHEAD_BYTES: u64 = 128;
 
 static ZEROES: [u8; SECTOR] = [0; SECTOR];
@@ -28,57 +28,57 @@ static ZEROES: [u8; SECTOR] = [0; SECTOR];
 /// Newest bytes of some sectors of a block.
 pub(crate) type Sectors = Box<[Option<Bytes>; SECTORS]>;
 
-/// What is known of one block.
+/// The pending change to one block.
 #[derive(Clone, Debug)]
 pub(crate) enum BlockOverlay {
-    /// All of it, and its checksum.
+    /// The full block and its checksum.
     Whole(Bytes, u64),
     /// Zeroes.
     Zero,
-    /// Some sectors; the rest is below.
+    /// Changed sectors only. The others come from an older generation or the disk.
     Partial(Sectors),
 }
 
-/// What is known of one chunk.
+/// The pending changes to one chunk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ChunkOverlay {
-    /// Blocks not listed are zeroes, whatever is below.
+    /// The chunk was zeroed: blocks not in `blocks` read as zeroes, whatever older layers hold.
     pub(crate) zeroed: bool,
-    /// Last change.
+    /// Sequence of the last entry that changed the chunk.
     pub(crate) changed: Sequence,
     /// Changed blocks, numbered within the chunk.
     pub(crate) blocks: BTreeMap<u16, BlockOverlay>,
-    /// Where all of it lies already, just as it is here.
+    /// A reserved slot that already holds exactly this content.
     pub(crate) stored: Option<Place>,
 }
 
-/// Changes of one period.
+/// The changes applied between two destage rounds.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Generation {
     replicas: BTreeMap<ReplicaId, BTreeMap<u32, ChunkOverlay>>,
     bytes: u64,
-    /// Something was zeroed, so that a chunk may hold less than what is below.
+    /// Whether any range was zeroed, in which case a stored chunk may now be empty.
     zeroes: bool,
 }
 
-/// What the generations say about a block.
+/// The result of looking up a block in the overlay.
 #[derive(Clone, Debug)]
 pub(crate) enum Look {
-    /// Its bytes, and their checksum where it is at hand.
+    /// The block's data, and its checksum if already computed.
     Known(Bytes, Option<u64>),
     /// Zeroes.
     Zero,
-    /// The disk's bytes, with these sectors over them.
+    /// The block must be read from disk and patched with these sectors.
     Below(Option<Sectors>),
 }
 
 impl Generation {
-    /// Memory held, at most: a payload counts whole, for as long as any part of it may live.
+    /// Upper bound on the memory held. A payload counts in full, because any slice keeps it alive.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Changed blocks, about as many.
+    /// Approximate number of changed blocks.
     pub(crate) fn blocks(&self) -> usize {
         (self.bytes / (BLOCK_BYTES + BLOCK_OVERHEAD_BYTES)) as usize
     }
@@ -104,7 +104,8 @@ impl Generation {
             .flat_map(|(&replica, chunks)| chunks.iter().map(move |(&c, over)| (replica, c, over)))
     }
 
-    /// The change at `changed` is all that a chunk holds, and lies at `place`.
+    /// Records that the full-chunk write `changed` is stored at `place`, if it is still the chunk's last
+    /// change.
     pub(crate) fn store(
         &mut self,
         replica: ReplicaId,
@@ -181,7 +182,7 @@ impl Generation {
 }
 
 impl ChunkOverlay {
-    /// Whether any of it takes space, where nothing lies below.
+    /// Whether these changes alone would need a slot.
     pub(crate) fn has_data(&self) -> bool {
         self.blocks.values().any(|block| match block {
             BlockOverlay::Whole(..) => true,
@@ -230,7 +231,7 @@ impl ChunkOverlay {
         }
     }
 
-    /// Puts sectors over what is known of the block.
+    /// Overwrites sectors of a block, starting at sector `first`.
     fn put(&mut self, block: u16, first: usize, sectors: impl Iterator<Item = Bytes>) {
         let mut all: Sectors = Box::default();
         for (slot, sector) in all[first..].iter_mut().zip(sectors) {
@@ -273,12 +274,12 @@ fn fill(above: &mut Sectors, below: &Sectors) {
     }
 }
 
-/// Whether the sectors that there are hold zeroes only.
+/// Whether every present sector is all zeroes.
 fn are_zeroes(sectors: &Sectors) -> bool {
     sectors.iter().flatten().all(|sector| sector[..] == ZEROES)
 }
 
-/// Sectors over a block, or over zeroes.
+/// Builds a full block by patching `sectors` over `below`, or over zeroes.
 fn merge(sectors: &Sectors, below: Option<&Bytes>) -> BlockOverlay {
     if below.is_none() && are_zeroes(sectors) {
         return BlockOverlay::Zero;
@@ -298,7 +299,7 @@ pub(crate) fn patch(block: &mut [u8], sectors: &Sectors) {
     }
 }
 
-/// What `layers`, newest first, say about a block of their chunk.
+/// Looks up a block in a chunk's overlays, given newest first.
 pub(crate) fn look(layers: [Option<&ChunkOverlay>; 2], block: u16) -> Look {
     let mut above: Option<Sectors> = None;
     for layer in layers.into_iter().flatten() {
@@ -324,7 +325,7 @@ fn known(above: Option<Sectors>, below: Option<&Bytes>, sum: Option<u64>) -> Loo
         (Some(sectors), below) => match merge(&sectors, below) {
             BlockOverlay::Whole(data, sum) => Look::Known(data, Some(sum)),
             BlockOverlay::Zero => Look::Zero,
-            BlockOverlay::Partial(_) => unreachable!("a merge is whole"),
+            BlockOverlay::Partial(_) => unreachable!("merging never yields a partial block"),
         },
     }
 }

@@ -1,16 +1,16 @@
-//! How long a thread may run before another of the same right gets its turn.
+//! Scheduler time slices for background threads.
 
 use std::{io, mem::size_of, time::Duration};
 
-/// Longer than anything that a client waits for takes.
+/// Background time slice, longer than any client-facing work.
 const LONG: Duration = Duration::from_millis(20);
 
-/// Asks the scheduler for long turns of this thread instead of early ones: threads that wake up for something short then
-/// go before it, while its share stays the same (`sched_setattr(2)`). Linux does so since 6.12, and takes no notice before.
+/// Requests a long time slice with `sched_setattr(2)`. Threads with shorter slices then run first on wake-up,
+/// while this thread keeps its CPU share. Ignored before Linux 6.12.
 ///
 /// # Errors
 ///
-/// Where the system forbids it; nothing is changed then.
+/// Fails without effect if the system forbids the call.
 pub(crate) fn lengthen() -> io::Result<()> {
     let attr = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,

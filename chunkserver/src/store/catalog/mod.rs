@@ -1,7 +1,6 @@
-//! The catalog: where each chunk is and what its blocks sum to, and what each replica promised.
+//! The catalog stores chunk locations, block checksums and replica state.
 //!
-//! [`Catalog`] is an ordered map of byte strings with atomic, durable batches; [`rows`] gives the
-//! strings their meaning.
+//! [`Catalog`] is an ordered key-value store with atomic, durable batches. [`rows`] defines the encodings.
 
 mod rocks;
 pub mod rows;
@@ -11,37 +10,37 @@ mod sim;
 use std::{fmt, io, path::PathBuf};
 
 pub use rocks::RocksCatalog;
-pub(crate) use salvage::open_whole;
+pub(crate) use salvage::open_or_salvage;
 pub use sim::SimCatalog;
 
 /// Rows to put (`Some`) and to delete (`None`), in order; done together or not at all.
 pub type Batch = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
-/// What [`Catalog::scan`] calls for each row: key, then value.
+/// Callback that [`Catalog::scan`] invokes with each key and value.
 pub type EachRow<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), rows::BadRow>;
 
-/// The catalog did not do what it was asked. After a failed write it must not be used again.
+/// A failed catalog operation. The catalog must not be used after a failed write.
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogError {
-    /// What RocksDB said.
+    /// RocksDB returned an error.
     #[error("catalog in {path}")]
     Rocks {
-        /// Folder of the database.
+        /// Directory of the database.
         path: PathBuf,
-        /// Its error.
+        /// The RocksDB error.
         #[source]
         source: rocksdb::Error,
     },
-    /// Its files cannot be read or put in place.
+    /// The catalog's files could not be read or renamed.
     #[error("catalog in {path}")]
     Folder {
-        /// Folder of the database.
+        /// Directory of the database.
         path: PathBuf,
         /// The system's error.
         #[source]
         source: io::Error,
     },
-    /// A row is not what this version writes.
+    /// A row is malformed or has an unknown version.
     #[error(transparent)]
     Row(#[from] rows::BadRow),
     /// The simulated server has no power.
@@ -54,13 +53,13 @@ pub enum CatalogError {
 /// Contract, checked for every implementation by `contract`: a batch is visible and durable as a
 /// whole when [`write`](Self::write) returns; a crash before that keeps all or none of it.
 pub trait Catalog: Send + Sync + fmt::Debug {
-    /// One row.
+    /// Returns the value stored under `key`.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, CatalogError>;
 
     /// Calls `each` with the rows whose keys start with `prefix`, in order of keys.
     fn scan(&self, prefix: &[u8], each: EachRow<'_>) -> Result<(), CatalogError>;
 
-    /// Does all of `batch`, durably.
+    /// Applies `batch` atomically and durably.
     fn write(&self, batch: Batch) -> Result<(), CatalogError>;
 }
 
@@ -94,7 +93,7 @@ mod tests {
 
     #[test]
     fn rocks_catalog_keeps_the_contract_and_its_rows() -> Result<(), CatalogError> {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         contract(&RocksCatalog::open(dir.path())?)?;
         assert_eq!(RocksCatalog::open(dir.path())?.get(b"c")?, Some(b"4".to_vec()));
         Ok(())
@@ -102,13 +101,13 @@ mod tests {
 
     #[test]
     fn a_log_that_rocksdb_would_read_for_ever_ends_at_its_rot() -> Result<(), CatalogError> {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let catalog = RocksCatalog::open(dir.path())?;
         for key in [b"a", b"b"] {
             catalog.write(vec![(key.to_vec(), Some(b"1".to_vec()))])?;
         }
         drop(catalog);
-        let files = fs::read_dir(dir.path()).expect("a folder").map(|file| file.expect("there"));
+        let files = fs::read_dir(dir.path()).expect("a directory").map(|file| file.expect("there"));
         let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "log");
         let log = files.map(|file| file.path()).find(is_log).expect("a log");
         let mut bytes = fs::read(&log).expect("read");

@@ -10,20 +10,20 @@ use tidewater_proto::rocks_log;
 
 use super::{Batch, Catalog, CatalogError, EachRow};
 
-/// Memory for rows read, bytes.
+/// Size of RocksDB's block cache.
 const CACHE_BYTES: usize = 32 << 20;
-/// Memory for rows written and not yet in a table, bytes; two such are held.
+/// Size of each of the two memtables.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
-/// Most bytes of tables that are merged at a start.
+/// Largest catalog that is compacted at start-up.
 const MERGED_BYTES_MAX: usize = 64 << 20;
-/// What RocksDB notes of its files is written anew when it is so long: a start reads it.
+/// Size at which the manifest is rewritten, which bounds start-up time.
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
-/// What RocksDB tells of itself is kept in four files of this size.
+/// Size of each of RocksDB's four info logs.
 const LOG_BYTES: usize = 1 << 20;
-/// Bits of the Bloom filter a key: 1 % of looks for a missing chunk read a table.
+/// Bloom filter bits per key, for a false-positive rate of 1%.
 const BLOOM_BITS: f64 = 10.0;
 
-/// Tables kept open: of a large catalog there are thousands, and a process has only so many files.
+/// Limit on open tables. A large catalog has thousands and would exhaust the file descriptors.
 const OPEN_FILES_MAX: i32 = 256;
 
 /// Rows in one RocksDB database.
@@ -34,18 +34,18 @@ pub struct RocksCatalog {
 }
 
 impl RocksCatalog {
-    /// Opens the database in `path`, making it where it is missing.
+    /// Opens the database in `path`, creating it if necessary.
     pub fn open(path: &Path) -> Result<Self, CatalogError> {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&Cache::new_lru_cache(CACHE_BYTES));
         table.set_bloom_filter(BLOOM_BITS, false);
-        // Of a large catalog indexes and filters are large too. In parts, they share the cache with the rows.
+        // Partition indexes and filters so that they share the bounded block cache.
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
         table.set_cache_index_and_filter_blocks(true);
         let mut options = Options::default();
         options.create_if_missing(true);
-        // Most of it is checksums, which do not get shorter.
+        // Rows are mostly checksums, which do not compress.
         options.set_compression_type(DBCompressionType::None);
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_max_write_buffer_number(2);
@@ -64,8 +64,8 @@ impl RocksCatalog {
         }
     }
 
-    /// Opens the database in `path` as it is and writes nothing there. Where the newest rows are damaged it fails, while
-    /// [`open`](Self::open) goes back to those before.
+    /// Opens the database read-only. Fails on a corrupt write-ahead log, whereas [`open`](Self::open) drops
+    /// the records from the corruption onwards.
     pub fn open_read_only(path: &Path) -> Result<Self, CatalogError> {
         let mut options = Options::default();
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
@@ -80,9 +80,8 @@ impl RocksCatalog {
         }
     }
 
-    /// Merges the tables of a catalog that is not large, so that none overlap. Each start adds one, of the few rows that
-    /// were written last. Rows can only be read in order of all tables together: one that rots there would hide all
-    /// before it.
+    /// Compacts a small catalog so that no tables overlap. Each restart adds a small table with a wide key
+    /// range, and corruption there would block iteration over the other tables too.
     pub(super) fn merge(&self) -> Result<(), CatalogError> {
         let tables = self.db.live_files().map_err(|e| self.failed(e))?;
         let is_small = tables.iter().map(|table| table.size).sum::<usize>() <= MERGED_BYTES_MAX;
@@ -92,7 +91,7 @@ impl RocksCatalog {
         Ok(())
     }
 
-    /// All rows, also where some cannot be read.
+    /// Returns a raw iterator that does not fill the cache, for salvage.
     pub(super) fn rows(&self) -> DBRawIterator<'_> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);

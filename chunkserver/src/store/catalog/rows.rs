@@ -13,14 +13,14 @@
 //! A replica row: u8 version, u8 copying (1; 2: damaged), u8 lost, u8 epochs, u32 segment index, u64 volume, u64 promised epoch, u64
 //! promised token, u64 base epoch, u64 base sequence, u64 commit point, u64 copying from, u32 sessions; then for each
 //! session u64 id, u64 token, u64 lowest open, u32 operations, and for each of these u64 number, u64
-//! epoch, u64 sequence; then for each epoch, 64 at most, u64 epoch, u64 sequence of its first entry. Rows of version 2 go on
-//! with u64 first batch of the journal that tells of the copy, u32 ranges of chunks whose rows are lost, and for each u32
+//! epoch, u64 sequence; then for each epoch, 64 at most, u64 epoch, u64 sequence of its first entry. Rows of version 2 continue
+//! with u64 first batch of the journal that applies to the replica, u32 ranges of chunks whose rows are lost, and for each u32
 //! first, u32 last.
 //!
 //! A chunk row: u8 version, u8 has slot, u16 device, u32 slot, u32 references to the slot, 4 bytes 0,
 //! u64 last change, u64 owner, 32 bytes content hash (zeroes: none), 32 bytes bitmap of the blocks
-//! that are written (block i is bit i % 8 of byte i / 8), then one u64 checksum for each of them. Rows of version 2 go on
-//! with u32 blocks away, and for each of these u8 block, u8 block of the slot there, u16 0, u32 slot. A row without such
+//! that are written (block i is bit i % 8 of byte i / 8), then one u64 checksum for each of them. Rows of version 2 continue
+//! with u32 blocks in mixed slots, and for each of these u8 block, u8 block of the slot there, u16 0, u32 slot. A row without such
 //! blocks is of version 1, the only one that format version 1 knew.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -32,28 +32,28 @@ use tidewater_proto::{
 
 use crate::store::fields::{Fields, PutFields};
 
-/// Version of the whole data folder's format.
+/// Version of the whole data directory's format.
 pub const FORMAT_VERSION: u32 = 5;
-/// The oldest version that is read: a folder of it becomes one of this version when it is opened.
+/// Oldest readable version. A directory is upgraded to [`FORMAT_VERSION`] when opened.
 pub const FORMAT_VERSION_MIN: u32 = 1;
 const ROW_VERSION: u8 = 1;
-/// Of a chunk's row that names blocks away.
+/// Version of a chunk row that lists blocks in mixed slots.
 const ROW_VERSION_AWAY: u8 = 2;
-/// Of a replica's row that tells of damage.
+/// Version of a replica row that includes `since` and `lacks`.
 const ROW_VERSION_DAMAGED: u8 = 2;
 /// Bytes of a chunk's row before the checksums.
 const CHUNK_HEAD_BYTES: usize = 64 + CHUNK_BLOCKS / 8;
 
 /// Key of the marker.
 pub const MARKER_KEY: &[u8] = b"m";
-/// What the keys of devices start with.
+/// Key prefix of device rows.
 pub const DEVICE_PREFIX: &[u8] = b"d";
-/// What the keys of replicas start with.
+/// Key prefix of replica rows.
 pub const REPLICA_PREFIX: &[u8] = b"r";
-/// What the keys of chunks start with.
+/// Key prefix of chunk rows.
 pub const CHUNK_PREFIX: &[u8] = b"c";
 
-/// A row or key is not what this version writes.
+/// A row or key is malformed or has an unknown version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("catalog row of kind {kind:?} is malformed or of another version")]
 pub struct BadRow {
@@ -70,51 +70,52 @@ pub enum Owner {
     Snapshot(u64),
 }
 
-/// Who the data folder belongs to.
+/// The row that records a data directory's format and owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Marker {
-    /// Format of everything in the folder.
+    /// Format of everything in the directory.
     pub version: u32,
     /// Shards the replicas are spread over.
     pub shards: u32,
-    /// Drawn at random when the folder was made; journals and devices carry it too.
+    /// Random id assigned at creation. Journals and devices are tagged with it.
     pub store: [u8; 16],
-    /// Server.
+    /// Server id.
     pub server: ServerId,
-    /// Its cluster.
+    /// Cluster id.
     pub cluster: String,
 }
 
-/// What is kept of one replica.
+/// A replica's persistent state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaRow {
-    /// Segment it is a copy of.
+    /// The replica's segment.
     pub segment: SegmentId,
     /// Highest epoch promised, and the token with it.
     pub promised: (Epoch, Token),
-    /// Everything up to here is in the slots.
+    /// Position up to which all entries have been destaged to slots.
     pub base: Position,
-    /// Commit point that the last round of destaging began with, at least. It is durable before the round
-    /// writes in place, so that recovery applies all that a torn write may have damaged.
+    /// A commit point that covers the last destage round. It is durable before the round writes in place, so
+    /// recovery replays every entry that a torn write could have damaged.
     pub commit: Sequence,
-    /// Where the copy that is being filled started.
+    /// Sequence at which the current transfer started, if one is running.
     pub copying: Option<Sequence>,
-    /// Something of it is lost, and it counts as no copy: it waits to be deleted, or to catch up.
+    /// The replica has lost data and is unusable until it catches up or is deleted.
     pub lost: bool,
-    /// Of a lost copy: what it had up to here is in its slots, so it can catch up from there.
+    /// For a lost replica, the sequence up to which its slots are intact and from which it can catch up.
     pub left: Option<Sequence>,
-    /// Chunks whose rows may be lost, by first and last, until a copy from a peer has brought them.
+    /// Inclusive ranges of chunks whose rows may be lost. Cleared when a transfer completes.
     pub lacks: Vec<(u32, u32)>,
-    /// Batches of the journal before this one tell nothing of it: what they had, and have lost, it was sent again.
+    /// First journal batch that applies to this replica. Records and damage in earlier batches are
+    /// superseded.
     pub since: u64,
-    /// What the log has left behind, as of `base`.
+    /// Applied operations and epoch history as of `base`.
     pub applied: Past,
 }
 
 /// A slot of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// Device.
+    /// Device id.
     pub device: u16,
     /// Slot of the device.
     pub slot: u32,
@@ -123,16 +124,16 @@ pub struct Place {
 /// A block of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Spot {
-    /// Slot.
+    /// Slot number.
     pub slot: u32,
-    /// Its number there.
+    /// Block number within the slot.
     pub block: u8,
 }
 
-/// Where one chunk is and what it holds.
+/// A chunk's location, version and block checksums.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkRow {
-    /// Where; a chunk of holes has no slot.
+    /// The chunk's own slot, or `None` if every block is a hole.
     pub place: Option<Place>,
     /// Written blocks that lie in mixed slots of the same device rather than at their place in the chunk's own slot;
     /// ascending.
@@ -162,7 +163,7 @@ impl Owner {
     }
 }
 
-/// Versions in which a read looks for a chunk, first one first. Snapshots will make it longer.
+/// Chunk versions that a read tries, in order.
 pub const OWNER_CHAIN: [Owner; 1] = [Owner::Volume];
 
 /// Key of a device.
@@ -185,7 +186,7 @@ pub fn journal_row(shard: usize, from: u64) -> (Vec<u8>, Option<Vec<u8>>) {
     (journal_key(shard), Some(from.to_le_bytes().to_vec()))
 }
 
-/// The number of that batch, from the row.
+/// Decodes a journal row into the first needed batch number.
 pub fn decode_journal(row: &[u8]) -> Result<u64, BadRow> {
     row.try_into().map(u64::from_le_bytes).map_err(|_| BadRow { kind: 'j' })
 }
@@ -201,7 +202,7 @@ pub fn parse_replica_key(key: &[u8]) -> Result<ReplicaId, BadRow> {
     Ok(ReplicaId(u64::from_be_bytes(number)))
 }
 
-/// What the keys of a replica's chunks start with.
+/// Key prefix of one replica's chunk rows.
 pub fn chunks_prefix(replica: ReplicaId) -> Vec<u8> {
     [CHUNK_PREFIX, &replica.0.to_be_bytes()].concat()
 }
@@ -225,7 +226,7 @@ pub fn parse_chunk_key(key: &[u8]) -> Result<(ReplicaId, u32, Owner), BadRow> {
 }
 
 impl Marker {
-    /// Bytes of the row.
+    /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_u32(self.version);
@@ -236,7 +237,7 @@ impl Marker {
         out
     }
 
-    /// Reads a row; also one of another version, as far as `version`.
+    /// Decodes a marker without checking its version.
     pub fn decode(row: &[u8]) -> Result<Self, BadRow> {
         let mut fields = Fields(row);
         let mut parse = || {
@@ -253,7 +254,7 @@ impl Marker {
 }
 
 impl ReplicaRow {
-    /// The row of a copy just made.
+    /// The row of a new, empty replica.
     pub fn empty(segment: SegmentId) -> Self {
         let promised = (Epoch(0), Token(0));
         let (base, commit) = (Position::default(), Sequence(0));
@@ -262,25 +263,25 @@ impl ReplicaRow {
         Self { segment, promised, base, commit, copying, lost, left, lacks, since, applied }
     }
 
-    /// Up to where the slots hold all that it had, if a copy from a peer was cut off or something of the rest is lost.
+    /// Sequence up to which the slots are complete, even after an interrupted transfer or journal damage.
     pub fn whole_upto(&self) -> Sequence {
         self.copying.map_or(self.base.sequence, |have| have.min(self.base.sequence))
     }
 
-    /// The row once nothing is left of the copy; none if nothing was.
+    /// Marks the replica as entirely lost. Returns `None` if it already was.
     pub fn all_lost(self) -> Option<Self> {
         let had_something = !self.lost || self.left.is_some();
         had_something.then_some(Self { lost: true, left: None, ..self })
     }
 
-    /// Rows of chunks are lost. One that was lost before without anything left stays so.
+    /// Records that the rows of these chunk ranges are lost. An entirely lost replica stays so.
     pub fn lose_rows(&mut self, chunks: Vec<(u32, u32)>) {
         let left = if self.lost { self.left } else { Some(self.whole_upto()) };
         (self.lost, self.left, self.copying) = (true, left, None);
         self.lacks.extend(chunks);
     }
 
-    /// Bytes of the row.
+    /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         let (copying, whole_upto) = match (self.copying, self.left) {
             (_, Some(left)) => (2, left.0),
@@ -326,7 +327,7 @@ impl ReplicaRow {
         out
     }
 
-    /// Reads a row.
+    /// Decodes a row.
     pub fn decode(row: &[u8]) -> Result<Self, BadRow> {
         decode_replica(&mut Fields(row)).ok_or(BadRow { kind: 'r' })
     }
@@ -395,7 +396,7 @@ impl ChunkRow {
         }
     }
 
-    /// Bytes of the row.
+    /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         let bytes = CHUNK_HEAD_BYTES + 8 * (self.sums.len() + self.away.len());
         let mut out = Vec::with_capacity(bytes);
@@ -425,7 +426,7 @@ impl ChunkRow {
         out
     }
 
-    /// Reads a row.
+    /// Decodes a row.
     pub fn decode(row: &[u8]) -> Result<Self, BadRow> {
         decode_chunk(&mut Fields(row)).ok_or(BadRow { kind: 'c' })
     }
@@ -453,7 +454,7 @@ fn decode_chunk(fields: &mut Fields<'_>) -> Option<ChunkRow> {
     sound.then_some(row)
 }
 
-/// Written blocks, ascending.
+/// Decodes the blocks in mixed slots, which must be written and in ascending order.
 fn decode_away(fields: &mut Fields<'_>, sums: &[Option<u64>]) -> Option<Vec<(u8, Spot)>> {
     let mut away: Vec<(u8, Spot)> = Vec::new();
     for _ in 0..fields.u32()? {

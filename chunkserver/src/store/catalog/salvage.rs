@@ -1,9 +1,8 @@
-//! A catalog of which RocksDB cannot read all rows: the others go to a new one, which takes its place.
+//! Salvages a corrupt catalog by copying its readable rows to a new database.
 //!
-//! A table that is damaged in one place would stay so: every compaction that comes by fails, and then every write. So
-//! what can be read is copied. Rows are missing between the last key before the damage and the first behind it; the
-//! copies that may have had chunks there are marked as lost, for a missing row reads as a hole, and with which chunks they
-//! may lack: these are all that they need to be sent.
+//! A corrupt table cannot stay in place: compactions would fail, and then all writes. Because a missing row
+//! reads as a hole, every replica that may have had rows in an unreadable key range is marked as lost. The
+//! affected chunk ranges are recorded so that only those need to be transferred.
 //!
 //! ```text
 //! catalog (damaged) ── copied ──► catalog.partial ── complete ──► catalog.salvaged ── install ──► catalog
@@ -28,16 +27,16 @@ use super::{
 /// Rows written together.
 const ROWS_PER_BATCH: usize = 1_024;
 
-/// Rows that could not be read lie between these two; none: before the first, behind the last that could.
+/// The readable keys on either side of an unreadable range. `None` means the start or end of the catalog.
 #[derive(Clone, Debug)]
 struct Gap {
     after: Option<Vec<u8>>,
     before: Option<Vec<u8>>,
 }
 
-/// Opens the catalog in `path` and has `read` read all of it. One that is damaged is salvaged first; fails with what is
-/// wrong where rows are lost that concern all copies.
-pub(crate) fn open_whole<T>(
+/// Opens the catalog and runs `read`, which must scan every row. On corruption, salvages the catalog and
+/// retries. Fails if the lost rows affect the entire store.
+pub(crate) fn open_or_salvage<T>(
     path: &Path,
     read: impl Fn(&dyn Catalog) -> Result<T, CatalogError>,
 ) -> Result<(RocksCatalog, T), CatalogError> {
@@ -68,12 +67,12 @@ fn salvage(path: &Path) -> Result<(), CatalogError> {
     forget_ownerless(&catalog)?;
     drop(catalog);
     let catalog = path.display();
-    tracing::error!(%catalog, ?lost, "the catalog was damaged: copies that lack rows count as none");
+    tracing::error!(%catalog, ?lost, "salvaged corrupt catalog; marked replicas with missing rows as lost");
     fs::rename(&partial, beside(path, "salvaged")).map_err(failed)?;
     install(path)
 }
 
-/// Puts a salvaged catalog in its place, if there is one: a crash may have come between.
+/// Moves a salvaged catalog into place, if one exists. Safe to repeat after a crash.
 fn install(path: &Path) -> Result<(), CatalogError> {
     let (salvaged, damaged) = (beside(path, "salvaged"), beside(path, "damaged"));
     let exchange = || -> io::Result<()> {
@@ -106,7 +105,7 @@ fn sync_folder_of(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }
 
-/// Copies all rows that can be read; the copies marked as lost.
+/// Copies all readable rows and returns the replicas marked as lost.
 fn copy(from: &RocksCatalog, to: &RocksCatalog) -> Result<Vec<ReplicaId>, CatalogError> {
     let mut rows = from.rows();
     let (mut gaps, mut lost, mut batch) = (Vec::new(), Vec::new(), Batch::new());
@@ -134,7 +133,7 @@ fn copy(from: &RocksCatalog, to: &RocksCatalog) -> Result<Vec<ReplicaId>, Catalo
     Ok(lost)
 }
 
-/// Deletes the chunks of copies whose own rows are missing: nobody will ever ask for that, and their slots stay taken.
+/// Deletes chunk rows whose replica row is missing. Their slots would otherwise leak.
 fn forget_ownerless(catalog: &RocksCatalog) -> Result<(), CatalogError> {
     let mut owners = BTreeSet::new();
     catalog.scan(rows::REPLICA_PREFIX, &mut |key, _| {
@@ -151,7 +150,7 @@ fn forget_ownerless(catalog: &RocksCatalog) -> Result<(), CatalogError> {
     catalog.write(batch)
 }
 
-/// The row as it is copied: that of a copy which may lack chunks says that it is lost.
+/// Returns the value to store, marking a replica row as lost if a gap may contain its chunks.
 fn mark(key: &[u8], row: &[u8], gaps: &[Gap], lost: &mut Vec<ReplicaId>) -> Vec<u8> {
     let is_replica = key.starts_with(rows::REPLICA_PREFIX);
     let replica = rows::parse_replica_key(key).ok().filter(|_| is_replica);
@@ -166,7 +165,7 @@ fn mark(key: &[u8], row: &[u8], gaps: &[Gap], lost: &mut Vec<ReplicaId>) -> Vec<
 }
 
 impl Gap {
-    /// Copies whose chunks may be among the rows that are missing.
+    /// Replicas whose chunks may be among the rows that are missing.
     fn replicas(&self) -> RangeInclusive<ReplicaId> {
         let of = |key: &Option<Vec<u8>>| {
             let chunk = key.as_deref().filter(|key| key.starts_with(rows::CHUNK_PREFIX));
@@ -179,7 +178,7 @@ impl Gap {
         }
     }
 
-    /// The first and the last chunk of a copy whose rows may be missing.
+    /// The first and the last chunk of a replica whose rows may be missing.
     fn chunks_of(&self, replica: ReplicaId) -> Option<(u32, u32)> {
         let chunk = |key: &Option<Vec<u8>>| {
             let (of, chunk, _) = rows::parse_chunk_key(key.as_deref()?).ok()?;
@@ -197,8 +196,8 @@ impl Gap {
     }
 }
 
-/// From the first row behind the damage that follows `last` on. Where a table can be read again only trying tells: it
-/// fails for all keys of the damaged part, so the border is found by steps that double, and then by halves.
+/// Returns an iterator at the first readable row after the corruption that follows `last`. Seeks fail
+/// throughout the corrupt range, so its end is found by exponential and then binary search.
 fn behind_damage<'a>(
     from: &'a RocksCatalog,
     last: Option<&[u8]>,
@@ -225,14 +224,14 @@ fn behind_damage<'a>(
     found
 }
 
-/// Another iterator each time: one that has failed may fail again where nothing is wrong.
+/// Seeks with a new iterator, because a failed one may keep failing on intact data.
 fn rows_from(from: &RocksCatalog, place: u128) -> Result<DBRawIterator<'_>, rocksdb::Error> {
     let mut rows = from.rows();
     rows.seek(place.to_be_bytes());
     rows.status().map(|()| rows)
 }
 
-/// Where a key lies among all: its first 16 bytes as a number. No two chunks have the same.
+/// Maps a key to its first 16 bytes as a number, which preserves order and is unique per chunk.
 fn place(key: &[u8]) -> u128 {
     let mut bytes = [0; 16];
     let len = key.len().min(bytes.len());

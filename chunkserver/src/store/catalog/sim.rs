@@ -1,4 +1,4 @@
-//! The catalog in memory, with the power of a simulated server.
+//! An in-memory catalog that can simulate power loss.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ pub struct SimCatalog {
 #[derive(Clone, Debug, Default)]
 struct State {
     rows: Rows,
-    /// The batch during which the power went.
+    /// The batch interrupted by the power loss.
     unsure: Option<Batch>,
 }
 
@@ -30,7 +30,7 @@ impl SimCatalog {
         Self { clock: clock.clone(), state: Mutex::default() }
     }
 
-    /// The catalog as the next start finds it: the last batch whole, or not at all.
+    /// Returns the catalog after a restart. The interrupted batch is applied fully or not at all.
     #[must_use]
     pub fn after_crash(&self, keep: Keep, clock: &Arc<SimClock>) -> Self {
         let mut state = self.lock().clone();
@@ -43,7 +43,7 @@ impl SimCatalog {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().expect("no holder of this lock panics")
+        self.state.lock().expect("lock is not poisoned")
     }
 }
 

@@ -18,16 +18,16 @@ use tidewater_proto::{
 use super::{
     Changed, Fault, GATHER_BYTES, Put,
     mixed::{self, Mixed},
-    plan::{NVME, Plan, is_strewn, plan, written},
+    plan::{NVME, Plan, is_scattered, plan, written},
     spare_chunks,
 };
 use crate::store::{
-    base::Store,
     catalog::{
         Batch,
         rows::{ChunkRow, Owner, Place, Spot, chunk_key},
     },
     device::{Device, DeviceError},
+    directory::Store,
     journal::format::aligned,
     overlay::{BlockOverlay, ChunkOverlay, Sectors, patch},
 };
@@ -40,7 +40,7 @@ const MIXED_PIECE_BLOCKS: usize = (64 << 10) / BLOCK;
 /// Runs of whole blocks, by their first block.
 type Runs<'a> = Vec<(u16, Vec<&'a Bytes>)>;
 
-/// Notes the new checksums of an overlay without parts of blocks; the blocks that are to be written.
+/// Updates `sums` from an overlay that has no partial blocks, and returns the runs to write.
 fn note_whole<'a>(over: &'a ChunkOverlay, sums: &mut [Option<u64>]) -> Runs<'a> {
     let mut runs = Runs::new();
     for (&block, content) in &over.blocks {
@@ -63,8 +63,8 @@ fn note_whole<'a>(over: &'a ChunkOverlay, sums: &mut [Option<u64>]) -> Runs<'a> 
     runs
 }
 
-/// Puts sectors over a block that `sum` is of; the new checksum, or none if it is a hole now. What was rotten stays
-/// recognisably so: a right one would hide it.
+/// Patches sectors into a block whose expected checksum is `sum`. Returns the new checksum, or `None` for a
+/// hole. A corrupt block gets a deliberately wrong checksum so that the corruption stays detectable.
 fn patched(block: &mut [u8], sum: Option<u64>, sectors: &Sectors) -> Option<u64> {
     let rotten = sum.is_some_and(|sum| checksum::sum(block) != sum);
     patch(block, sectors);
@@ -92,21 +92,21 @@ pub(super) struct Pending<'a> {
     mixed: &'a mut Mixed,
     /// (device, slot, offset in the slot), data.
     writes: Vec<(Place, u64, Vec<Bytes>)>,
-    /// The same of blocks that go to mixed slots, one behind the other.
+    /// Pending writes to mixed slots, in allocation order.
     mixing: Vec<(Place, u64, Bytes)>,
     bytes: usize,
     dirty: BTreeSet<u16>,
     pub(super) batch: Batch,
     freed: Vec<Place>,
-    /// Blocks that rows not yet committed have in mixed slots, and those that they have there no more.
+    /// Mixed-slot references that uncommitted rows add (`entered`) and remove (`left`).
     entered: Vec<(Place, ReplicaId, u32)>,
     left: Vec<(Place, ReplicaId, u32)>,
     /// Slots taken for rows not yet committed.
     taken: Vec<Place>,
-    /// Chunks in it, and how many there may be.
+    /// Chunks since the last commit. Reaching `chunks_max` triggers the next.
     chunks: u64,
     chunks_max: u64,
-    /// No client waits for what is written.
+    /// Write at background priority.
     pub(super) aside: bool,
     pub(super) changed: Vec<Changed>,
 }
@@ -126,14 +126,14 @@ impl<'a> Pending<'a> {
             left: Vec::new(),
             taken: Vec::new(),
             chunks: 0,
-            // Tests want to see every commit.
+            // Tests commit after each chunk to exercise every crash point.
             chunks_max: if cfg!(test) { 1 } else { spare_chunks(store.share_chunks()) },
             aside: false,
             changed: Vec::new(),
         }
     }
 
-    /// Does `work` and commits; what has changed. If a device fails, slots that no row names are free again.
+    /// Runs `work`, commits it and returns the changed chunks. A device error frees the uncommitted slots.
     pub(super) fn fill(
         store: &'a Store,
         mixed: &'a mut Mixed,
@@ -143,7 +143,7 @@ impl<'a> Pending<'a> {
         match work(&mut pending).and_then(|()| pending.commit()) {
             Ok(()) => Ok(pending.changed),
             Err(fault) => {
-                // After a fault of the catalog a row may name them.
+                // After a catalog error the rows may have been committed, so the slots must stay allocated.
                 if matches!(fault, Fault::Device(_)) {
                     pending.taken.drain(..).for_each(|place| store.release(place));
                     for (place, replica, chunk) in std::mem::take(&mut pending.entered) {
@@ -166,10 +166,12 @@ impl<'a> Pending<'a> {
     ) -> Result<(), Fault> {
         match (plan(row.as_ref(), over, NVME), row) {
             (Plan::Remove, row) => self.empty(replica, chunk, row.as_ref(), over.changed),
-            (Plan::InPlace, Some(row)) if is_strewn(over, NVME) => match self.spots(&row, over) {
-                Some(spots) => self.mix(replica, chunk, row, over, spots),
-                None => self.in_place(replica, chunk, row, over),
-            },
+            (Plan::InPlace, Some(row)) if is_scattered(over, NVME) => {
+                match self.spots(&row, over) {
+                    Some(spots) => self.mix(replica, chunk, row, over, spots),
+                    None => self.in_place(replica, chunk, row, over),
+                }
+            }
             (Plan::InPlace, Some(row)) => self.in_place(replica, chunk, row, over),
             (Plan::Merge, Some(row)) => match self.spots(&row, over) {
                 Some(spots) => {
@@ -182,7 +184,9 @@ impl<'a> Pending<'a> {
                 }
                 None => self.fresh(replica, chunk, Some(&row), over)?,
             },
-            (Plan::InPlace | Plan::Merge, None) => unreachable!("there is no place"),
+            (Plan::InPlace | Plan::Merge, None) => {
+                unreachable!("these plans require an existing row")
+            }
             (Plan::Fresh, row) => self.fresh(replica, chunk, row.as_ref(), over)?,
         }
         self.chunks += 1;
@@ -192,7 +196,7 @@ impl<'a> Pending<'a> {
         if self.chunks >= self.chunks_max { self.commit() } else { Ok(()) }
     }
 
-    /// A chunk holds nothing any more, or never has.
+    /// Records that a chunk has no data, removing its row if it has one.
     fn empty(&mut self, replica: ReplicaId, chunk: u32, row: Option<&ChunkRow>, at: Sequence) {
         match row {
             Some(row) => self.remove(replica, chunk, row, at),
@@ -217,12 +221,13 @@ impl<'a> Pending<'a> {
                 *sum = image.sum(i).filter(|_| !is_hole);
             }
         }
-        // Zeroes that were written have a slot, as at the primary: it looks only there whether a write needs new space.
+        // An all-zero image still gets a slot, as on the primary, which decides from its own slots whether a
+        // write needs space.
         if let Some(image) = &put.image {
             let lost: Vec<usize> = (0..CHUNK_BLOCKS).filter(|&b| image.is_lost(b)).collect();
             let data = match (&lost[..], old) {
                 ([], _) | (_, None) => aligned(&image.data),
-                (lost, Some(old)) => self.with_last_right(image, lost, old)?,
+                (lost, Some(old)) => self.fill_lost_blocks(image, lost, old)?,
             };
             self.place(&mut row, old, &data)?;
         }
@@ -230,8 +235,8 @@ impl<'a> Pending<'a> {
         Ok(())
     }
 
-    /// The bytes of an image that lacks blocks, with those that this copy still has right: they may be the last.
-    fn with_last_right(
+    /// Fills an image's lost blocks from intact local blocks, which may be the only ones left.
+    fn fill_lost_blocks(
         &self,
         image: &Payload,
         lost: &[usize],
@@ -244,7 +249,7 @@ impl<'a> Pending<'a> {
             let mut bytes = AlignedBuf::stale(BLOCK);
             let device = self.store.named_device(place.device)?;
             let from = u64::from(spot.block) * BLOCK_BYTES;
-            read_what_can_be(device, spot.slot, from, &mut bytes)?;
+            read_best_effort(device, spot.slot, from, &mut bytes)?;
             if Some(checksum::sum(&bytes)) == image.sum(block) {
                 data[block * BLOCK..(block + 1) * BLOCK].copy_from_slice(&bytes);
             }
@@ -252,7 +257,7 @@ impl<'a> Pending<'a> {
         Ok(data.freeze())
     }
 
-    /// The chunk lies in its new slot already.
+    /// Points a chunk's row at the reserved slot that already holds its data.
     pub(super) fn adopt(
         &mut self,
         replica: ReplicaId,
@@ -279,7 +284,7 @@ impl<'a> Pending<'a> {
         self.put_row(replica, chunk, row);
     }
 
-    /// The row of a changed chunk, whose changed blocks are in mixed slots no more.
+    /// Returns the updated row, without mixed-slot references for the changed blocks.
     fn without_changed(
         &mut self,
         replica: ReplicaId,
@@ -288,14 +293,14 @@ impl<'a> Pending<'a> {
         over: &ChunkOverlay,
     ) -> ChunkRow {
         let mut row = ChunkRow { changed: over.changed, hash: [0; 32], ..old };
-        self.call_home(replica, chunk, &mut row, |block, _| {
+        self.detach_mixed(replica, chunk, &mut row, |block, _| {
             over.blocks.contains_key(&u16::from(block))
         });
         row
     }
 
-    /// Has a row forget which blocks are in mixed slots, of those that `wanted` names. Returns them.
-    fn call_home(
+    /// Removes and returns the row's mixed-slot references that match `wanted`.
+    fn detach_mixed(
         &mut self,
         replica: ReplicaId,
         chunk: u32,
@@ -310,13 +315,13 @@ impl<'a> Pending<'a> {
         called
     }
 
-    /// Room for the changed blocks in mixed slots, if there is any.
+    /// Allocates mixed-slot space for the changed blocks, if available.
     fn spots(&mut self, row: &ChunkRow, over: &ChunkOverlay) -> Option<Vec<Spot>> {
         let device = self.store.device(row.place?.device)?;
         self.mixed.take(device, written(over).count())
     }
 
-    /// The same changes, with parts of blocks merged into what is there.
+    /// Returns `over` with each partial block completed from disk.
     fn merge(&self, old: &ChunkRow, over: &ChunkOverlay) -> Result<ChunkOverlay, DeviceError> {
         let device = self.store.named_device(old.place.expect("planned as a merge").device)?;
         let mut whole = over.clone();
@@ -325,7 +330,7 @@ impl<'a> Pending<'a> {
             let mut bytes = AlignedBuf::zeroed(BLOCK);
             if let Some(spot) = old.spot(block) {
                 let from = u64::from(spot.block) * BLOCK_BYTES;
-                read_what_can_be(device, spot.slot, from, &mut bytes)?;
+                read_best_effort(device, spot.slot, from, &mut bytes)?;
             }
             let sum = patched(&mut bytes, old.sums[usize::from(block)], sectors);
             *content =
@@ -358,8 +363,8 @@ impl<'a> Pending<'a> {
         self.put_row(replica, chunk, row);
     }
 
-    /// Writes the blocks of a chunk that lie in these mixed slots to the chunk's own slot, if they are what the row says.
-    /// Nothing else is at their places there, so a crash leaves them where they were.
+    /// Copies a chunk's intact blocks from these mixed slots to its own slot. The destinations are unused, so
+    /// a crash before the commit loses nothing.
     pub(super) fn bring_home(
         &mut self,
         replica: ReplicaId,
@@ -381,7 +386,7 @@ impl<'a> Pending<'a> {
         if sound.is_empty() {
             return;
         }
-        self.call_home(replica, chunk, &mut row, |block, _| sound.contains_key(&block));
+        self.detach_mixed(replica, chunk, &mut row, |block, _| sound.contains_key(&block));
         for (block, data) in sound {
             self.write(home, u64::from(block) * BLOCK_BYTES, vec![data]);
         }
@@ -463,12 +468,12 @@ impl<'a> Pending<'a> {
         let last = (0..CHUNK_BLOCKS).rfind(|&block| wanted(block) && is_home(block));
         if let (Some(first), Some(last)) = (first, last) {
             let range = first * BLOCK..(last + 1) * BLOCK;
-            read_what_can_be(device, place.slot, range.start as u64, &mut data[range])?;
+            read_best_effort(device, place.slot, range.start as u64, &mut data[range])?;
         }
         for &(block, spot) in old.away.iter().filter(|(block, _)| wanted(usize::from(*block))) {
             let at = usize::from(block) * BLOCK;
             let from = u64::from(spot.block) * BLOCK_BYTES;
-            read_what_can_be(device, spot.slot, from, &mut data[at..at + BLOCK])?;
+            read_best_effort(device, spot.slot, from, &mut data[at..at + BLOCK])?;
         }
         Ok(())
     }
@@ -494,7 +499,7 @@ impl<'a> Pending<'a> {
         let preferred = old.and_then(|old| old.place).map(|place| place.device);
         let place = match self.store.allocate(preferred) {
             Err(DeviceError::NoSpace(_)) => {
-                // Slots that this round has made superfluous become free.
+                // Committing frees the slots that this round has replaced.
                 self.commit()?;
                 self.store.allocate(preferred)?
             }
@@ -518,7 +523,7 @@ impl<'a> Pending<'a> {
         self.changed.push(Changed { replica, chunk, at, data, row: Some(Arc::new(row)) });
     }
 
-    /// Gives what a row has back: its slot, unless another row refers to it, and its blocks in mixed slots.
+    /// Schedules the release of a row's mixed-slot blocks and, unless shared, its slot.
     fn free(&mut self, replica: ReplicaId, chunk: u32, old: &ChunkRow) {
         self.freed.extend(old.place.filter(|_| old.references == 1));
         self.left.extend(mixed::places(old).map(|place| (place, replica, chunk)));
@@ -529,7 +534,7 @@ impl<'a> Pending<'a> {
         self.writes.push((place, offset, pieces));
     }
 
-    /// Writes what is gathered, sorted by place.
+    /// Issues the gathered writes in disk order.
     fn flush(&mut self) -> Result<(), Fault> {
         let mut writes = std::mem::take(&mut self.writes);
         self.bytes = 0;
@@ -539,7 +544,7 @@ impl<'a> Pending<'a> {
             self.dirty.insert(device.id);
             if self.aside {
                 for (place, at, data) in of_device {
-                    device.write_aside(place.slot, *at, data)?;
+                    device.write_background(place.slot, *at, data)?;
                 }
                 continue;
             }
@@ -550,7 +555,7 @@ impl<'a> Pending<'a> {
         self.flush_mixed()
     }
 
-    /// Writes what goes to mixed slots, a piece after the other: several at once would make the journal wait.
+    /// Writes to mixed slots one piece at a time, because concurrent writes would delay the journal.
     fn flush_mixed(&mut self) -> Result<(), Fault> {
         let mixing = std::mem::take(&mut self.mixing);
         let follows = |a: &(Place, u64, Bytes), b: &(Place, u64, Bytes)| {
@@ -590,14 +595,14 @@ impl<'a> Pending<'a> {
     }
 }
 
-/// Reads of a block until it counts as rotten, and the pause between two. An error on the way to the disk passes; the
-/// slot is given up after this, so what could have been read a moment later would be gone.
+/// Read attempts before a block counts as corrupt. The old slot is freed afterwards, so giving up on a
+/// transient error would lose the data.
 const READ_TRIES: u32 = 10;
 const READ_PAUSE: Duration = Duration::from_millis(20);
 
-/// Reads from a slot; where that fails, block by block. One that cannot be read becomes zeroes and so does not match its
-/// checksum.
-pub(in crate::store) fn read_what_can_be(
+/// Reads from a slot, falling back to single blocks on error. Unreadable blocks are zeroed and so fail their
+/// checksums.
+pub(in crate::store) fn read_best_effort(
     device: &Device,
     slot: u32,
     from: u64,
@@ -607,7 +612,7 @@ pub(in crate::store) fn read_what_can_be(
         Err(DeviceError::Unreadable { .. }) => {}
         other => return other,
     }
-    // Those behind one that counts as rotten have one try each: it may be a whole stretch.
+    // After a block exhausts its retries, the following ones get one attempt each: a long range may be bad.
     let mut tries = 1;
     for (block, at) in data.chunks_exact_mut(BLOCK).zip((from..).step_by(BLOCK)) {
         loop {
@@ -621,7 +626,8 @@ pub(in crate::store) fn read_what_can_be(
                     device.pause(READ_PAUSE);
                 }
                 Err(DeviceError::Unreadable { .. }) => {
-                    // One that is gone altogether fails here, and all that it has is not taken for rotten, block by block.
+                    // If the entire device is gone the sync fails, so its blocks are not all treated as
+                    // corrupt.
                     device.sync()?;
                     block.fill(0);
                     break;

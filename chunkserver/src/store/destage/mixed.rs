@@ -1,12 +1,11 @@
-//! Mixed slots: each holds blocks of many chunks, one behind the other.
+//! Mixed slots pack scattered blocks from many chunks.
 //!
-//! Random writes change few blocks of many chunks. Written where their chunks lie they are an operation of the drive
-//! each, and every sync of the journal beside them waits for those under way; in a mixed slot they are one (the log of
-//! Rosenblum and Ousterhout, "The Design and Implementation of a Log-Structured File System", TOCS 1992). A chunk keeps
-//! its own slot all the same, so a block can always go home: no space is needed to empty a mixed slot, and those that
-//! have the fewest blocks left are emptied when there are more than may be.
+//! Random writes change a few blocks in many chunks. Writing them in place costs one I/O each and delays
+//! journal syncs. A mixed slot makes them sequential, as in Rosenblum and Ousterhout, "The Design and
+//! Implementation of a Log-Structured File System" (TOCS 1992). Each chunk keeps its own *home* slot, so
+//! emptying a mixed slot needs no free space. Above the limit, those with the fewest live blocks are emptied.
 //!
-//! What is here is derived from the catalog's rows, which alone say where a block lies.
+//! This state is derived from the catalog rows, which are authoritative.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,15 +13,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidewater_proto::{geometry::CHUNK_BLOCKS, ids::ReplicaId};
 
 use crate::store::{
-    base::Store,
     catalog::rows::{ChunkRow, Place, Spot},
     device::{Device, Tier},
+    directory::Store,
 };
 
-/// Most mixed slots of a shard: who has blocks there takes up to 4 KiB of memory for each.
+/// Maximum mixed slots per shard. Tracking each takes up to 4 KiB of memory.
 pub(super) const MIXED_MAX: usize = 8_192;
-/// Of eight slots of a device so many stay free of mixed ones: more than whole chunks want to be free that go straight
-/// to a slot.
+/// Eighths of a device that mixed slots leave free. This exceeds the free space that direct full-chunk writes
+/// require.
 pub(crate) const SPARED_EIGHTHS: u64 = 3;
 
 /// A chunk with blocks in a mixed slot.
@@ -42,51 +41,51 @@ pub(crate) struct Mixed {
     slots: BTreeMap<Place, Vec<Tenant>>,
     /// By device: the slot that is being filled, and its next block.
     filling: BTreeMap<u16, (u32, usize)>,
-    /// Without blocks at some time.
+    /// Slots that may be empty; `release` checks them.
     emptied: BTreeSet<Place>,
     /// Could not be emptied; tried again after the next round.
     spared: BTreeSet<Place>,
-    /// Most that there may be now.
+    /// Current limit on the number of mixed slots.
     max: usize,
 }
 
 impl Mixed {
-    /// Takes note of a row that the catalog has.
+    /// Registers the mixed-slot blocks of a recovered row.
     pub(crate) fn found(&mut self, replica: ReplicaId, chunk: u32, row: &ChunkRow) {
         for place in places(row) {
             self.enter(place, replica, chunk);
         }
     }
 
-    /// How many there are.
+    /// Number of mixed slots in use.
     pub(crate) fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// How many there may be from now on.
+    /// Sets the mixed-slot limit and allows skipped slots to be retried.
     pub(crate) fn limit(&mut self, max: usize) {
         self.max = max.min(MIXED_MAX);
         self.spared.clear();
     }
 
-    /// Those of these slots that still are there could not be emptied.
+    /// Excludes any of `slots` that could not be emptied from compaction until the next round.
     pub(super) fn spare(&mut self, slots: &BTreeSet<Place>) {
         self.spared.extend(slots.iter().filter(|place| self.slots.contains_key(place)));
     }
 
-    /// So many fewer may be.
+    /// Lowers the mixed-slot limit by `by`.
     pub(super) fn lower_limit(&mut self, by: usize) {
         self.max = self.max.saturating_sub(by);
     }
 
-    /// Takes so many spots on a device, if there is room for them there.
+    /// Allocates `count` blocks in mixed slots on `device`, if there is room.
     pub(super) fn take(&mut self, device: &Device, count: usize) -> Option<Vec<Spot>> {
         let (slot, next) = match self.filling.get(&device.id) {
             Some(&filling) => filling,
             None => (self.begin(device)?, 0),
         };
         let here = count.min(CHUNK_BLOCKS - next);
-        // Nothing is taken before there is room for all.
+        // Obtain the second slot first, so that a failure consumes no blocks.
         let rest = if here < count { Some(self.begin(device)?) } else { None };
         let spots = |slot: u32, blocks: std::ops::Range<usize>| {
             blocks.map(move |block| Spot { slot, block: block as u8 })
@@ -115,7 +114,7 @@ impl Mixed {
         Some(slot)
     }
 
-    /// A block of a chunk is in the slot, or will be with the next commit.
+    /// Counts one block of a chunk in a mixed slot. The row may be uncommitted.
     pub(super) fn enter(&mut self, place: Place, replica: ReplicaId, chunk: u32) {
         let tenants = self.slots.entry(place).or_default();
         match tenants.last_mut() {
@@ -124,7 +123,7 @@ impl Mixed {
         }
     }
 
-    /// No row says any more that a block of the chunk is there.
+    /// Removes one block of a chunk from a mixed slot's count.
     pub(super) fn leave(&mut self, place: Place, replica: ReplicaId, chunk: u32) {
         let Some(tenants) = self.slots.get_mut(&place) else { return };
         let of_chunk = |t: &Tenant| (t.replica, t.chunk) == (replica, chunk);
@@ -138,7 +137,7 @@ impl Mixed {
         }
     }
 
-    /// Gives the slots back that no block is in.
+    /// Frees the empty slots that are no longer being filled.
     pub(super) fn release(&mut self, store: &Store) {
         let filling = &self.filling;
         let filled = |place: &Place| {
@@ -155,8 +154,8 @@ impl Mixed {
         self.filling.retain(|&device, &mut (slot, _)| slots.contains_key(&Place { device, slot }));
     }
 
-    /// Those that must be emptied for want of space, or had better be for `coming` more, `most` at a time, and the chunks
-    /// whose blocks are there.
+    /// Selects up to `most` slots to empty: those over the limit, and at most half-full ones to make room for
+    /// `coming` more.
     pub(super) fn surplus(&mut self, coming: usize, most: usize) -> Emptying {
         let too_many = self.slots.len().saturating_sub(self.max);
         let wanted = (self.slots.len() + coming).saturating_sub(self.max);
@@ -170,13 +169,13 @@ impl Mixed {
         self.close(places)
     }
 
-    /// Those with the fewest blocks, `most` of them.
+    /// Selects up to `most` slots with the fewest live blocks.
     pub(super) fn emptiest(&mut self, most: usize) -> Emptying {
         let places = self.by_blocks().into_iter().take(most).map(|(_, place)| place).collect();
         self.close(places)
     }
 
-    /// Those that can be emptied with the number of blocks there, fewest first.
+    /// Lists compaction candidates by ascending count of live blocks.
     fn by_blocks(&self) -> Vec<(usize, Place)> {
         let blocks = |tenants: &[Tenant]| tenants.iter().map(|t| usize::from(t.blocks)).sum();
         let slots = self.slots.iter().filter(|(place, _)| !self.spared.contains(place));
@@ -186,7 +185,7 @@ impl Mixed {
         all
     }
 
-    /// Nothing more is written there.
+    /// Stops filling `places` and lists the chunks with blocks in them.
     fn close(&mut self, places: BTreeSet<Place>) -> Emptying {
         self.filling.retain(|&device, &mut (slot, _)| !places.contains(&Place { device, slot }));
         self.emptied.extend(&places);
@@ -287,7 +286,7 @@ mod tests {
         for &place in &slots[1][..200] {
             mixed.leave(place, ONE, 1);
         }
-        assert_eq!(mixed.surplus(0, 9), Emptying::default(), "all may be there");
+        assert_eq!(mixed.surplus(0, 9), Emptying::default(), "the slots are within the limit");
         let (places, chunks) = mixed.surplus(2, 9);
         assert!(places.iter().eq([&slots[1][0]]) && chunks.iter().eq([&(ONE, 1)]), "{places:?}");
         mixed.limit(1);

@@ -1,16 +1,14 @@
-//! Brings applied changes from memory to the slots: data first, then the catalog, then what is no
-//! longer needed is freed.
+//! Destaging: writes applied changes to slots, then updates the catalog, then frees obsolete slots.
 //!
-//! Single blocks go to mixed slots ([`mixed`]), longer runs in place.
+//! Scattered blocks go to [`mixed`] slots; longer runs are written in place.
 //!
-//! A whole block may be written in place: the journal holds its entry until the catalog has its new
-//! checksum, and the commit point that covers it is in the journal too, so after a crash the block
-//! is written again. A part of a block may not, because merging it reads what is there: it goes to a mixed
-//! slot, or with its chunk to a fresh one.
+//! Overwriting a full block in place is safe: its entry stays in the journal, under a durable commit point,
+//! until the catalog has the new checksum, so recovery rewrites it. A partial block depends on the old
+//! content, so it goes to a mixed slot or moves with its chunk to a fresh slot.
 
+mod block_repair;
 mod chunk;
-mod loss;
-mod mend;
+mod device_failure;
 mod mixed;
 mod plan;
 
@@ -28,7 +26,6 @@ use tidewater_proto::{
 };
 
 use super::{
-    base::Store,
     catalog::{
         Batch, CatalogError,
         rows::{
@@ -36,63 +33,66 @@ use super::{
             parse_chunk_key, replica_key,
         },
     },
-    crew::Worker,
     device::DeviceError,
+    directory::Store,
+    executor::Worker,
     overlay::Generation,
     slots::NoSpace,
 };
+pub(crate) use block_repair::BlockRepair;
+pub use block_repair::Mended;
 use chunk::Pending;
-pub(super) use chunk::read_what_can_be;
-pub use mend::Mended;
+pub(super) use chunk::read_best_effort;
 use mixed::Emptying;
 pub(crate) use mixed::{Mixed, SPARED_EIGHTHS};
 use plan::{NVME, Plan, plan};
 
-/// Chunks after which a round writes the catalog and frees slots, at most.
+/// Maximum chunks that a round writes between catalog commits.
 const CHUNKS_PER_COMMIT_MAX: u64 = 256;
-/// Part of a shard's share of the devices that so many are at most: chunks move to fresh slots before the old ones are free.
+/// A commit covers at most 1/N of the shard's capacity, because new slots are allocated before old ones are
+/// freed.
 const SPARE_SHARE: u64 = 32;
 /// Bytes of chunk data gathered before they are written, sorted.
 const GATHER_BYTES: usize = 16 << 20;
-/// Chunks from peers that become durable together, if so many wait: a flush of the disk costs as much for one.
+/// Maximum peer chunks that share one device sync.
 const PUTS_MAX: usize = 8;
-/// Mixed slots that are emptied together: so much is read into memory.
+/// Mixed slots read into memory and emptied in one compaction step.
 const EMPTIED_TOGETHER: usize = 16;
-/// How often that is done before a job, at most. The rest has time: where a slot is wanted at once, more are emptied.
+/// Maximum compaction steps before a job, unless the job is short of slots.
 const EMPTIED_BEFORE: usize = 16;
 
-/// Slots that a round may take before it frees any, of a shard with this `share` of all. As many are kept free for it:
-/// other shards may have taken the rest.
+/// Number of slots that a destage round may allocate before freeing any, for a shard with capacity `share`.
+/// This many are kept free, because other shards may use the rest.
 pub fn spare_chunks(share: u64) -> u64 {
     (share / SPARE_SHARE).clamp(1, CHUNKS_PER_COMMIT_MAX)
 }
 
-/// What a replica's log was applied up to when a round began.
+/// A replica's applied state at the start of a destage round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Freeze {
-    /// Copy.
+    /// Replica id.
     pub replica: ReplicaId,
     /// Commit point; everything up to it has been applied.
     pub at: Position,
     /// Operations applied, as of `at`.
     pub applied: Past,
-    /// Entries up to here are committed and durable in the copy's own journal. What a learner has applied may be so
-    /// nowhere here yet, and after a restart others may be in its place.
+    /// Entries up to this sequence are committed and durable in the local journal. A learner may have applied
+    /// later entries that are not, and a restart may find different entries in their place.
     pub committed: Sequence,
 }
 
-/// A copy is whole.
+/// A request to complete a transfer.
 #[derive(Clone, Debug)]
 pub(crate) struct End {
     pub(crate) replica: ReplicaId,
     pub(crate) at: Position,
     pub(crate) applied: Past,
-    /// Chunks that stay; none: all.
+    /// Chunks to keep, or `None` to keep all.
     pub(crate) keep: Option<BTreeSet<u32>>,
     pub(crate) tag: u64,
 }
 
-/// What the destager is given, in the order it is to be done.
+/// Work for the destager, executed in order.
 #[derive(Debug)]
 pub(crate) enum Job {
     Round {
@@ -100,40 +100,34 @@ pub(crate) enum Job {
         points: Vec<Freeze>,
         promises: BTreeMap<ReplicaId, (Epoch, Token)>,
         ends: Vec<End>,
-        /// Mixed slots that there is space for beside what all chunks need.
+        /// Maximum number of mixed slots that the free space allows.
         mixed_max: usize,
     },
     BeginCopy {
         replica: ReplicaId,
         have: Sequence,
         own: Generation,
-        /// Where it stands, as its new base.
+        /// The replica's new base, if it advances.
         point: Option<Freeze>,
     },
     PutChunks(Vec<Put>),
-    /// Blocks of a chunk from `first` on, as another copy has them.
-    Mend {
-        replica: ReplicaId,
-        chunk: u32,
-        first: u16,
-        image: Payload,
-        /// It is of the chunk as it is here, too.
-        same: bool,
+    Repair {
+        repair: BlockRepair,
         tag: u64,
     },
     Delete {
         replica: ReplicaId,
     },
-    /// Empty a mixed slot: there is time.
+    /// Empty one mixed slot while the shard is idle.
     Tidy,
-    /// Have the catalog say that the journal is needed from this pass on, and from its first batch.
+    /// Record in the catalog that recovery starts at batch `from`, the first of `pass`.
     Release {
         pass: u64,
         from: u64,
     },
-    /// A device has failed.
+    /// Abandon the replicas on failed devices.
     GiveUp,
-    /// How far a lost copy was.
+    /// Save the last known state of a lost replica.
     NoteLost {
         replica: ReplicaId,
         promised: (Epoch, Token),
@@ -148,25 +142,24 @@ pub(crate) struct Put {
     pub(crate) chunk: u32,
     pub(crate) changed: Sequence,
     pub(crate) image: Option<Payload>,
-    /// Clients go first.
+    /// Write at background priority.
     pub(crate) aside: bool,
     pub(crate) tag: u64,
 }
 
-/// What became of a chunk.
+/// A chunk's state after a destager job.
 #[derive(Clone, Debug)]
 pub(crate) struct Changed {
     pub(crate) replica: ReplicaId,
     pub(crate) chunk: u32,
-    /// Last change.
+    /// Sequence of the chunk's last change.
     pub(crate) at: Sequence,
-    /// Whether there is data; none: the row is gone.
+    /// Whether the chunk has data, or `None` if its row was deleted.
     pub(crate) data: Option<bool>,
-    /// The row.
     pub(crate) row: Option<Arc<ChunkRow>>,
 }
 
-/// What the destager reports.
+/// The result of a destager job.
 #[derive(Debug)]
 pub(crate) enum Report {
     Round {
@@ -174,10 +167,10 @@ pub(crate) enum Report {
         points: Vec<(ReplicaId, Position)>,
         promises: BTreeMap<ReplicaId, (Epoch, Token)>,
         ended: Vec<(ReplicaId, u64)>,
-        /// Mixed slots that there are now.
+        /// Current number of mixed slots.
         mixed: usize,
     },
-    /// The same after some were emptied; `tidied`: because there was time.
+    /// Mixed slots were emptied. `tidied` is set if a `Tidy` job requested it.
     Emptied {
         changed: Vec<Changed>,
         mixed: usize,
@@ -186,10 +179,10 @@ pub(crate) enum Report {
     CopyBegun {
         replica: ReplicaId,
         changed: Vec<Changed>,
-        /// Where it stands now, if that is new.
+        /// The replica's new base, if it changed.
         base: Option<Position>,
     },
-    /// With their tags.
+    /// Replica, chunk and tag of each image that is now durable.
     ChunksPut(Vec<(ReplicaId, u32, u64)>),
     Mended {
         tag: u64,
@@ -199,40 +192,40 @@ pub(crate) enum Report {
     Deleted {
         replica: ReplicaId,
     },
-    /// Passes of the journal below this one may be written over.
+    /// Passes of the journal below this one may be overwritten.
     Released(u64),
-    /// These copies had chunks on a device that failed.
-    Lost(Vec<loss::Lost>),
+    /// These replicas had chunks on a device that failed.
+    Lost(Vec<device_failure::Lost>),
     LostNoted,
     Failed(Fault),
 }
 
-/// Destaging cannot go on.
+/// A storage failure that interrupts destaging or a read.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
-    /// A device.
+    /// A device operation failed.
     #[error(transparent)]
     Device(#[from] DeviceError),
-    /// The catalog.
+    /// A catalog operation failed.
     #[error(transparent)]
     Catalog(#[from] CatalogError),
 }
 
-/// A chunk that lies in its new slot already, and its old row.
+/// A chunk already written to a reserved slot, with its previous row.
 type Stored = (ReplicaId, u32, Option<ChunkRow>);
 
-/// The one who writes a shard's slots and catalog rows.
+/// The worker that writes a shard's slots and catalog rows.
 #[derive(Debug)]
 pub(crate) struct Destager {
     store: Arc<Store>,
     shard: usize,
     jobs: VecDeque<Job>,
     mixed: Mixed,
-    /// How often mixed slots have been emptied for the next job.
+    /// Compaction steps run so far for the next job.
     emptied: usize,
-    /// A device was full in the middle of the next job, which makes do without mixed slots.
+    /// The next job already ran out of space once and is being retried without mixed slots.
     is_cramped: bool,
-    /// Failed devices whose copies have been given up.
+    /// Failed devices whose replicas have been abandoned.
     given_up: BTreeSet<u16>,
     broken: bool,
 }
@@ -241,7 +234,7 @@ impl Worker for Destager {
     type Job = Job;
     type Report = Report;
 
-    fn can_wait(&self) -> bool {
+    fn is_background(&self) -> bool {
         true
     }
 
@@ -249,8 +242,8 @@ impl Worker for Destager {
         let (Some(Job::PutChunks(puts)), Job::PutChunks(more)) = (self.jobs.back(), next) else {
             return false;
         };
-        // Beside clients, shorter bursts are better than fewer. And an image replaces the one before it, which must be
-        // in the catalog by then.
+        // Background writes favour short bursts, so they are not batched. Nor are two images of one chunk:
+        // the first must be in the catalog before the second replaces it.
         let replaces = |put: &Put| {
             more.iter().any(|next| (next.replica, next.chunk) == (put.replica, put.chunk))
         };
@@ -295,7 +288,7 @@ impl Worker for Destager {
                     self.is_cramped = false;
                     return Some(report);
                 }
-                Err(fault) => match self.go_on_after(fault) {
+                Err(fault) => match self.recover_from(fault) {
                     Ok(lost) => {
                         self.jobs.push_front(job);
                         return Some(Report::Lost(lost));
@@ -332,8 +325,8 @@ impl Destager {
                 let done = puts.iter().map(|put| (put.replica, put.chunk, put.tag));
                 Ok(Report::ChunksPut(done.collect()))
             }
-            Job::Mend { replica, chunk, first, image, same, tag } => {
-                let (outcome, changed) = self.mend((*replica, *chunk), *first, image, *same)?;
+            Job::Repair { repair, tag } => {
+                let (outcome, changed) = self.repair(repair)?;
                 Ok(Report::Mended { tag: *tag, outcome, changed })
             }
             Job::Delete { replica } => {
@@ -356,7 +349,7 @@ impl Destager {
         }
     }
 
-    /// Does `work` and commits; what has changed.
+    /// Runs `work`, commits it and returns the changed chunks.
     fn fill(
         &mut self,
         work: impl FnOnce(&Self, &mut Pending<'_>) -> Result<(), Fault>,
@@ -367,8 +360,8 @@ impl Destager {
         done
     }
 
-    /// Empties some mixed slots if there are more than may be beside a job, or than had better be. Called again until
-    /// there is nothing to report: so no more is held in memory than a few slots and the rows of who had blocks there.
+    /// Empties a few mixed slots if `job` would exceed their limit. Called repeatedly until it returns
+    /// `None`, which bounds the slots and rows held in memory.
     fn make_room(&mut self, job: &Job) -> Result<Option<Report>, Fault> {
         let is_first = self.emptied == 0 && !self.is_cramped;
         let (coming, chunks) = match job {
@@ -396,16 +389,16 @@ impl Destager {
         self.empty(&surplus, false).map(Some)
     }
 
-    /// Whether the devices have no more than so many chunks may take, and what other shards count on: these cannot empty the mixed
-    /// slots of this one.
+    /// Whether free slots cannot cover `chunks` plus every shard's spare. Other shards cannot reclaim our
+    /// mixed slots.
     fn is_short(&self, chunks: usize) -> bool {
         let free: u64 = self.store.in_service().map(|device| u64::from(device.room().0)).sum();
         let slack = spare_chunks(self.store.share_chunks()) * self.store.config.shards as u64;
         free < chunks as u64 + slack
     }
 
-    /// Empties some mixed slots because a device is full. If there are none the job is tried once more, and begins with what
-    /// it gives back.
+    /// Empties mixed slots after a device filled up. If there are none, the job is retried once, removals
+    /// first.
     fn make_any_room(&mut self, full: NoSpace) -> Result<Report, Fault> {
         self.emptied = 0;
         let is_first = !std::mem::replace(&mut self.is_cramped, true);
@@ -419,13 +412,13 @@ impl Destager {
         self.empty(&emptiest, false)
     }
 
-    /// Brings the blocks home that are in these slots. One that cannot be read, or is not what its chunk's row says,
-    /// stays where it is: it may be readable again later, or be put right by another copy.
+    /// Moves the blocks in these mixed slots to their chunks' own slots. Unreadable or corrupt blocks stay,
+    /// because they may become readable or be repaired later.
     fn empty(&mut self, (slots, chunks): &Emptying, tidied: bool) -> Result<Report, Fault> {
         let mut contents = BTreeMap::new();
         for &place in slots {
             let mut data = AlignedBuf::stale(CHUNK_BYTES as usize);
-            read_what_can_be(self.store.named_device(place.device)?, place.slot, 0, &mut data)?;
+            read_best_effort(self.store.named_device(place.device)?, place.slot, 0, &mut data)?;
             contents.insert(place, data.freeze());
         }
         let changed = self.fill(|this, pending| {
@@ -467,15 +460,15 @@ impl Destager {
         Ok(Report::CopyBegun { replica, changed, base })
     }
 
-    /// The row of a copy, unless it is deleted or lost.
+    /// The row of a replica, unless it is deleted or lost.
     fn replica(&self, replica: ReplicaId) -> Result<Option<ReplicaRow>, Fault> {
         let Some(row) = self.store.catalog.get(&replica_key(replica))? else { return Ok(None) };
         let row = ReplicaRow::decode(&row).map_err(CatalogError::from)?;
         Ok((!row.lost).then_some(row))
     }
 
-    /// Makes the commit points durable that a round begins with. They are in the catalog, for the journal
-    /// may be full, and then it is this round that makes room in it.
+    /// Persists a round's commit points. They go to the catalog because the journal may be full until the
+    /// round ends.
     fn note_commits(
         &self,
         commits: impl Iterator<Item = (ReplicaId, Sequence)>,
@@ -507,7 +500,7 @@ impl Destager {
                 this.drop_chunks(end, pending)?;
             }
             for (replica, chunk, row) in &stored {
-                let over = frozen.chunk(*replica, *chunk).expect("it was there before");
+                let over = frozen.chunk(*replica, *chunk).expect("listed from this generation");
                 pending.adopt(*replica, *chunk, row.as_ref(), over);
             }
             moved = this.points(&mut pending.batch, points, promises, ends)?;
@@ -517,8 +510,8 @@ impl Destager {
         Ok((changed, moved, ended))
     }
 
-    /// Writes what has changed, but for chunks that lie in a slot already: these are returned, with their old rows. Their
-    /// new rows must come with the points that pass their entries, for until then recovery looks for these in the slots.
+    /// Writes the changed chunks, except those already in reserved slots, which are returned. Their rows must
+    /// be committed with the base that covers their entries, because until then recovery reads those slots.
     fn destage(
         &self,
         from: &Generation,
@@ -586,13 +579,12 @@ impl Destager {
         Ok(row.map(|row| ChunkRow::decode(&row)).transpose().map_err(CatalogError::from)?)
     }
 
-    /// At the end of a copy: chunks that the primary does not have, and rows of holes that only
-    /// kept a sequence.
+    /// At the end of a transfer, removes the chunks that the primary lacks and the placeholder rows of holes.
     fn drop_chunks(&self, end: &End, pending: &mut Pending<'_>) -> Result<(), Fault> {
         if self.replica(end.replica)?.is_none() {
             return Ok(());
         }
-        // Rows changed by this round must be seen.
+        // Commit first so that the scan sees this round's rows.
         pending.commit()?;
         let mut gone = Vec::new();
         self.store.catalog.scan(&chunks_prefix(end.replica), &mut |key, row| {
@@ -634,7 +626,7 @@ impl Destager {
                     point = Some((end.at, &end.applied));
                 }
             }
-            // Until a copy ends, what is whole is what was there when it began.
+            // The base cannot advance during a transfer, because later data is incomplete.
             if row.copying.is_none()
                 && let Some((at, applied)) = point
                 && at.sequence >= row.base.sequence

@@ -8,7 +8,7 @@ use crate::store::{
     overlay::{BlockOverlay, ChunkOverlay},
 };
 
-/// What an operation and a byte cost on a device, in nanoseconds. Only the ratio counts.
+/// Cost model of a device. Only the ratio of the two costs matters.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cost {
     pub(crate) operation_ns: u64,
@@ -21,17 +21,17 @@ pub(crate) const NVME: Cost = Cost { operation_ns: 16_000, kilobyte_ns: 1_000 };
 /// How a chunk is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Plan {
-    /// Nothing but holes is left of it.
+    /// The chunk contains only holes and is deleted.
     Remove,
-    /// Changed blocks go where the old ones are.
+    /// Changed blocks overwrite the old ones.
     InPlace,
-    /// Few blocks have changed, some in part: these are merged, and must not lie over what they are merged from.
+    /// A few blocks changed, some partially. Merged blocks must not overwrite the data they were merged from.
     Merge,
-    /// All of it goes to a fresh slot.
+    /// The entire chunk is written to a fresh slot.
     Fresh,
 }
 
-/// Chooses. `row` is what is on disk.
+/// Chooses the cheapest safe way to write `over`, given the chunk's current `row`.
 pub(crate) fn plan(row: Option<&ChunkRow>, over: &ChunkOverlay, cost: Cost) -> Plan {
     let stays =
         |block: u16| !over.zeroed && row.is_some_and(|row| row.sums[usize::from(block)].is_some());
@@ -50,11 +50,11 @@ pub(crate) fn plan(row: Option<&ChunkRow>, over: &ChunkOverlay, cost: Cost) -> P
     }
 }
 
-/// Of the blocks in mixed slots, one in so many is written once more, to go home; the others are overwritten before.
+/// The cost model assumes that 1/N of mixed-slot blocks are later moved home; the rest are overwritten first.
 const HOMECOMING_SHARE: u64 = 4;
 
-/// Whether blocks that could go in place are so strewn over the chunk that they cost less in a mixed slot.
-pub(crate) fn is_strewn(over: &ChunkOverlay, cost: Cost) -> bool {
+/// Whether the changed blocks are scattered enough to be cheaper in a mixed slot than in place.
+pub(crate) fn is_scattered(over: &ChunkOverlay, cost: Cost) -> bool {
     let block_ns = BLOCK_BYTES / 1024 * cost.kilobyte_ns + cost.operation_ns / HOMECOMING_SHARE;
     in_place_ns(over, cost) > written(over).count() as u64 * block_ns
 }
@@ -107,9 +107,9 @@ mod tests {
 
     #[test]
     fn single_blocks_are_strewn_and_longer_runs_are_not() {
-        assert!(is_strewn(&whole([3, 9, 10].into_iter()), NVME));
-        assert!(!is_strewn(&whole(8..16), NVME));
-        assert!(!is_strewn(&whole(0..0), NVME), "nothing is to be written");
+        assert!(is_scattered(&whole([3, 9, 10].into_iter()), NVME));
+        assert!(!is_scattered(&whole(8..16), NVME));
+        assert!(!is_scattered(&whole(0..0), NVME), "nothing is to be written");
     }
 
     #[test]

@@ -1,10 +1,9 @@
-//! The one seam between the store and a file system: named files of fixed size, read and written
-//! at block-aligned offsets.
+//! The store's file-system interface: named, preallocated files with block-aligned I/O.
 
-mod read_ring;
 mod real;
-mod ring;
 mod sim;
+mod uring_read;
+mod uring_write;
 
 use std::{
     fmt,
@@ -14,12 +13,12 @@ use std::{
     sync::Arc,
 };
 
-pub(crate) use read_ring::ReadRing;
 pub use real::RealDisk;
 pub(crate) use sim::Tick;
 pub use sim::{Keep, SimClock, SimDisk};
+pub(crate) use uring_read::ReadRing;
 
-/// What a disk was asked when it failed.
+/// The disk operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskOp {
     /// Make a file of zeroes.
@@ -52,14 +51,14 @@ impl fmt::Display for DiskOp {
     }
 }
 
-/// A disk did not do what it was asked. After a failed write, sync or growth the contents of the
-/// range are unknown and the device must not be used again.
+/// A failed disk operation. After a failed write, sync or grow, the range's content is unknown and the device
+/// must not be used again.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// The file system under the folder cannot bypass the page cache.
+    /// The file system under the directory cannot bypass the page cache.
     #[error("{path}: the file system cannot do direct I/O (is it tmpfs?)")]
     NoDirect {
-        /// File that could not be opened so.
+        /// File that could not be opened with `O_DIRECT`.
         path: PathBuf,
     },
     /// No space for a new file or for growth; nothing was changed.
@@ -68,12 +67,12 @@ pub enum DiskError {
         /// File that could not be made or grown.
         path: PathBuf,
     },
-    /// What the operating system said.
+    /// Any other I/O error.
     #[error("{op} {path}")]
     Io {
-        /// What was tried.
+        /// The failed operation.
         op: DiskOp,
-        /// On which file.
+        /// The file involved.
         path: PathBuf,
         /// The system's error.
         #[source]
@@ -90,7 +89,7 @@ pub enum Mode {
     Durable,
 }
 
-/// A folder of files.
+/// A directory of files.
 ///
 /// Contract, checked for every implementation by `contract`:
 ///
@@ -100,7 +99,7 @@ pub enum Mode {
 /// - A write is visible to later reads when it returns, and durable as [`Mode`] says. Until then a
 ///   crash may keep all, none or any 512-byte sectors of it.
 pub trait Disk: Send + Sync + fmt::Debug {
-    /// Makes a file of `bytes` zeroes, written out so that overwriting it needs no allocation.
+    /// Creates a file of `bytes` zeroes, written out so that overwriting it needs no allocation.
     ///
     /// # Errors
     ///
@@ -114,7 +113,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn list(&self) -> Result<Vec<String>, DiskError>;
 }
 
-/// Pieces of memory that are written one behind the other, and where.
+/// A file offset and the buffers to write consecutively from it.
 pub type Part<'a> = (u64, Vec<IoSlice<'a>>);
 
 /// An open file of a [`Disk`].
@@ -122,8 +121,8 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// Fills `buf` from `offset`.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), DiskError>;
 
-    /// Writes the pieces, one behind the other from `offset`; they must end within the file. A crash finds them
-    /// as one write.
+    /// Writes `pieces` consecutively from `offset`, within the file's length. For crash purposes they form
+    /// one write.
     fn write_pieces_at(&self, offset: u64, pieces: &[IoSlice<'_>]) -> Result<(), DiskError>;
 
     /// Writes `data` at `offset`.
@@ -139,13 +138,13 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// Makes all earlier writes durable.
     fn sync(&self) -> Result<(), DiskError>;
 
-    /// Bytes of the file.
+    /// Returns the file's length in bytes.
     fn bytes(&self) -> Result<u64, DiskError>;
 
     /// Makes the file at least `bytes` long, durably. New bytes read as zeroes.
     fn grow(&self, bytes: u64) -> Result<(), DiskError>;
 
-    /// The open file itself, where reads may bypass this trait.
+    /// The file descriptor, if reads may bypass this trait.
     fn direct(&self) -> Option<BorrowedFd<'_>> {
         None
     }
@@ -162,7 +161,7 @@ mod tests {
         buf
     }
 
-    /// The contract of [`Disk`], run against an empty folder.
+    /// The contract of [`Disk`], run against an empty directory.
     fn contract(disk: &dyn Disk) -> Result<(), DiskError> {
         assert!(disk.list()?.is_empty());
         disk.create("a", 16384)?;
@@ -196,7 +195,7 @@ mod tests {
 
     #[test]
     fn real_disk_keeps_the_contract() -> Result<(), DiskError> {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         contract(&RealDisk::open(dir.path().join("disk"))?)
     }
 

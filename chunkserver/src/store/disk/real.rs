@@ -1,4 +1,4 @@
-//! A folder on a file system, read and written past the page cache.
+//! A directory of real files accessed with direct I/O.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -13,17 +13,17 @@ use std::{
 
 use rustix::fs::{FallocateFlags, OFlags};
 
-use super::{Disk, DiskError, DiskFile, DiskOp, Mode, Part, ring};
+use super::{Disk, DiskError, DiskFile, DiskOp, Mode, Part, uring_write};
 use tidewater_proto::aligned::AlignedBuf;
 
 /// Zeroes written at a time when a file is made, bytes.
 const FILL_BYTES: usize = 1 << 20;
-/// Pieces of one system call (`IOV_MAX`).
+/// Maximum buffers per system call (`IOV_MAX`).
 const PIECES_MAX: usize = 1024;
-/// Ending of a file that is not whole yet.
+/// Suffix of a file that is still being created.
 const UNFINISHED: &str = ".new";
 
-/// Files in one folder, opened with `O_DIRECT`.
+/// Files in one directory, opened with `O_DIRECT`.
 #[derive(Debug)]
 pub struct RealDisk {
     dir: PathBuf,
@@ -43,7 +43,7 @@ struct RealFile {
 }
 
 impl RealDisk {
-    /// Takes a folder, making it where it is missing, and removes files a crash left unfinished.
+    /// Opens or creates a directory, and removes files left unfinished by a crash.
     pub fn open(dir: impl Into<PathBuf>) -> Result<Self, DiskError> {
         let dir = dir.into();
         let folder = |e| failed(DiskOp::Folder, &dir, e);
@@ -56,7 +56,7 @@ impl RealDisk {
         Ok(Self { dir, access: Access::ReadWrite })
     }
 
-    /// Takes a folder as it is: nothing in it can be changed.
+    /// Opens a directory read-only.
     pub fn read_only(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into(), access: Access::ReadOnly }
     }
@@ -85,7 +85,7 @@ impl Disk for RealDisk {
         }
         let unfinished = self.dir.join(format!("{name}{UNFINISHED}"));
         if let Err(error) = Self::fill(&unfinished, bytes) {
-            // Best effort: `open` removes what stays.
+            // Best effort: `open` removes any leftover file.
             fs::remove_file(&unfinished).ok();
             return Err(error);
         }
@@ -120,9 +120,9 @@ impl DiskFile for RealFile {
         write_pieces(&self.file, offset, pieces).map_err(|e| failed(DiskOp::Write, &self.path, e))
     }
 
-    /// Many at a time, since one write at a time leaves a drive idle.
+    /// Issues the writes concurrently to keep the drive busy.
     fn write_all_at(&self, parts: &[Part<'_>]) -> Result<(), DiskError> {
-        match ring::write_all(&self.file, parts) {
+        match uring_write::write_all(&self.file, parts) {
             Some(written) => written.map_err(|e| failed(DiskOp::Write, &self.path, e)),
             None => parts.iter().try_for_each(|(at, pieces)| self.write_pieces_at(*at, pieces)),
         }
@@ -197,7 +197,7 @@ fn failed(op: DiskOp, path: &Path, source: io::Error) -> DiskError {
     use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
     let path = path.to_path_buf();
     let makes_room = matches!(op, DiskOp::Create | DiskOp::Grow | DiskOp::Write);
-    // A file system has a largest file, too: of ext4 it is 16 TiB.
+    // Reaching the maximum file size (16 TiB on ext4) also counts as full.
     if makes_room && matches!(source.kind(), StorageFull | FileTooLarge | QuotaExceeded) {
         return DiskError::Full { path };
     }

@@ -1,7 +1,7 @@
 //! A disk in memory that can lose power at any write or sync.
 //!
 //! All disks and catalogs of one simulated server share a [`SimClock`], which numbers their writes
-//! and syncs. At the number chosen with [`SimClock::crash_at`] the power goes: that operation and
+//! and syncs. At the number chosen with [`SimClock::crash_at`] the power fails: that operation and
 //! all later ones fail. [`SimDisk::after_crash`] then is the disk as the next start finds it.
 
 use std::{
@@ -16,12 +16,12 @@ use std::{
 };
 
 use super::{Disk, DiskError, DiskFile, DiskOp, Mode};
-use crate::store::host_time::HostTime;
+use crate::store::device::host_time::HostTime;
 
-/// Smallest piece of a write that a crash keeps whole, bytes.
+/// Unit of atomic writes during a crash, in bytes.
 const SECTOR: usize = 512;
 
-/// How much of what was not durable survives a crash.
+/// How much unsynced data survives a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
     /// Nothing.
@@ -34,7 +34,7 @@ pub enum Keep {
     All,
 }
 
-/// Numbers the writes and syncs of one simulated server, and ends its power. Its time passes only while somebody sleeps.
+/// Counts a simulated server's writes and syncs and injects power loss. Time advances only in `sleep`.
 #[derive(Debug)]
 pub struct SimClock {
     state: Mutex<ClockState>,
@@ -49,11 +49,11 @@ struct ClockState {
     slept: Duration,
 }
 
-/// What becomes of an operation that changes the disk.
+/// The simulated outcome of a write or sync.
 #[derive(Debug)]
 pub(crate) enum Tick {
     Done,
-    /// The power goes during this operation.
+    /// The power fails during this operation.
     Crashing,
     /// The power is gone, or a failure was injected.
     Failed(io::Error),
@@ -72,7 +72,7 @@ impl SimClock {
         self.lock().ops
     }
 
-    /// Ends the power during operation number `op`, counted from 1.
+    /// Cuts the power during operation number `op`, counted from 1.
     pub fn crash_at(&self, op: u64) {
         self.lock().crash_at = Some(op);
     }
@@ -107,7 +107,7 @@ impl SimClock {
     }
 
     fn lock(&self) -> MutexGuard<'_, ClockState> {
-        self.state.lock().expect("no holder of this lock panics")
+        self.state.lock().expect("lock is not poisoned")
     }
 }
 
@@ -133,13 +133,13 @@ struct Image {
 
 type Images = Arc<Mutex<BTreeMap<String, Image>>>;
 
-/// A folder in memory.
+/// A directory in memory.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     clock: Arc<SimClock>,
     label: String,
     images: Images,
-    /// System error number of every write and sync; 0: none fails.
+    /// The errno with which every write and sync fails, or 0 for none.
     broken: Arc<AtomicI32>,
     /// Reads that will fail.
     unreadable: Arc<AtomicU32>,
@@ -153,13 +153,13 @@ struct SimFile {
 }
 
 impl SimDisk {
-    /// An empty folder.
+    /// An empty directory.
     pub fn new(clock: &Arc<SimClock>, label: &str) -> Self {
         let (images, broken, unreadable) = (Arc::default(), Arc::default(), Arc::default());
         Self { clock: clock.clone(), label: label.to_string(), images, broken, unreadable }
     }
 
-    /// Lets the next reads fail, so many.
+    /// Fails the next `count` reads.
     pub fn fail_reads(&self, count: u32) {
         self.unreadable.store(count, Ordering::Relaxed);
     }
@@ -169,10 +169,10 @@ impl SimDisk {
         self.broken.store(errno, Ordering::Relaxed);
     }
 
-    /// The folder as found after the crash, under a new clock.
+    /// The directory as found after the crash, under a new clock.
     #[must_use]
     pub fn after_crash(&self, keep: Keep, clock: &Arc<SimClock>) -> Self {
-        let mut images = self.images.lock().expect("no holder of this lock panics").clone();
+        let mut images = self.images.lock().expect("lock is not poisoned").clone();
         for image in images.values_mut() {
             for (offset, data) in std::mem::take(&mut image.pending) {
                 self.keep(image, offset, &data, keep);
@@ -208,7 +208,7 @@ impl SimDisk {
     }
 
     fn with<R>(&self, name: &str, f: impl FnOnce(&mut Image) -> R) -> R {
-        let mut images = self.images.lock().expect("no holder of this lock panics");
+        let mut images = self.images.lock().expect("lock is not poisoned");
         f(images.entry(name.to_string()).or_default())
     }
 
@@ -216,7 +216,7 @@ impl SimDisk {
         DiskError::Io { op, path: PathBuf::from(format!("{}/{name}", self.label)), source }
     }
 
-    /// Counts an operation; `during` is done also when the power goes in its middle.
+    /// Counts an operation and runs `during`, even if this operation is the one that loses power.
     fn tick(
         &self,
         op: DiskOp,
@@ -256,7 +256,7 @@ impl Disk for SimDisk {
     }
 
     fn open(&self, name: &str, mode: Mode) -> Result<Arc<dyn DiskFile>, DiskError> {
-        let images = self.images.lock().expect("no holder of this lock panics");
+        let images = self.images.lock().expect("lock is not poisoned");
         if !images.contains_key(name) {
             return Err(self.failed(DiskOp::Open, name, io::ErrorKind::NotFound.into()));
         }
@@ -264,7 +264,7 @@ impl Disk for SimDisk {
     }
 
     fn list(&self) -> Result<Vec<String>, DiskError> {
-        let images = self.images.lock().expect("no holder of this lock panics");
+        let images = self.images.lock().expect("lock is not poisoned");
         Ok(images.keys().cloned().collect())
     }
 }

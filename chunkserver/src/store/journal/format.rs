@@ -8,7 +8,7 @@
 //! | 0 | 4 | magic | `TWJB` |
 //! | 4 | 4 | version | 2 |
 //! | 8 | 8 | number | of the batch, from 1, contiguous |
-//! | 16 | 8 | pass | use of the file |
+//! | 16 | 8 | pass | pass number; selects the file |
 //! | 24 | 8 | chain | `sum` of the batch before |
 //! | 32 | 8 | tag | xxh3 of the store's id and the shard's number |
 //! | 40 | 4 | offset | of the batch in the file, in 4096 bytes |
@@ -17,7 +17,7 @@
 //! | 52 | 4 | records | number of records |
 //! | 56 | 8 | sum | xxh3 of the header area without this field |
 //! | 64 | | records | packed |
-//! | | | before | what the batch before held |
+//! | | | before | summary of the previous batch |
 //!
 //! A record: u8 kind (1 entry, 2 promise), u8 change (0 activate, 1 write, 2 zero, 3 zero
 //! and discard), u8 has operation, u8 payload is in a slot, u32 payload bytes here, u64 replica, u64 volume, u32
@@ -25,12 +25,11 @@
 //! offset, u32 length, where the payload is in a slot u32 device and u32 slot, then the checksums, u64 each.
 //! Promise: u64 epoch, token.
 //!
-//! Before: u32 offset of the batch before in its file, in 4096 bytes, u32 replicas, and for each replica that it had
-//! records of u64 replica, its highest sequence, epoch and token promised. So where one batch rots, the next tells what
-//! it costs. Version 1 lacks this part and is read too.
+//! The previous batch's summary: u32 file offset in 4096-byte blocks, u32 replica count, then per replica u64
+//! id, highest sequence, promised epoch and token. If a batch is corrupt, its successor thus identifies the
+//! affected replicas. Version 1 has no summary and is still readable.
 //!
-//! The checksums are the payload's, so a torn payload is found by them. One in a slot was
-//! durable before the batch was written.
+//! Payload checksums detect torn writes. A payload in a slot is durable before its batch is written.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
@@ -59,7 +58,7 @@ pub const BATCH_RECORDS_MAX: usize = 4096;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"TWJB");
 const VERSION: u32 = 2;
-/// The oldest version that is read. It does not repeat what the batch before held.
+/// Oldest readable version. It lacks the summary of the previous batch.
 const VERSION_MIN: u32 = 1;
 const FIXED_BYTES: usize = 64;
 const SUM_AT: usize = 56;
@@ -68,27 +67,27 @@ const ENTRY_BYTES: usize = 64;
 const SLOT_BYTES: usize = 8;
 const SHARE_BYTES: usize = 32;
 
-/// What a batch's header says apart from its records.
+/// The header fields that identify and locate a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
     /// Number of the batch.
     pub number: u64,
-    /// Use of the file.
+    /// Pass number, which selects the journal file.
     pub pass: u64,
-    /// Sum of the batch before.
+    /// Header checksum of the previous batch.
     pub chain: u64,
-    /// Whose journal it is.
+    /// Identifies the store and shard; see [`tag`].
     pub tag: u64,
-    /// Where in the file, bytes.
+    /// Byte offset in the file.
     pub offset: u64,
 }
 
 /// A valid header.
 #[derive(Clone, Debug)]
 pub struct Header {
-    /// Its stamp.
+    /// Identity and location of the batch.
     pub stamp: Stamp,
-    /// Its sum, the next batch's chain.
+    /// Header checksum, which the next batch stores as `chain`.
     pub sum: u64,
     /// Bytes of the whole batch.
     pub bytes: usize,
@@ -97,7 +96,7 @@ pub struct Header {
     records: usize,
 }
 
-/// What a batch holds of one replica.
+/// Summary of one replica's records in a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Share {
     /// Highest sequence of an entry.
@@ -106,26 +105,26 @@ pub struct Share {
     pub promise: (Epoch, Token),
 }
 
-/// What a batch holds, by replica.
+/// Summary of a batch's records by replica.
 pub type Shares = BTreeMap<ReplicaId, Share>;
 
-/// What a batch says of the one before it.
+/// A batch's summary of its predecessor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Before {
-    /// Where in its file, bytes.
+    /// Byte offset of the previous batch in its file.
     pub offset: u64,
-    /// What it held.
+    /// Summary of the previous batch's records.
     pub shares: Shares,
 }
 
 /// The records of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Contents {
-    /// Those that are whole.
+    /// The intact records.
     pub records: Vec<Record>,
-    /// Of those whose payload is torn or rotten.
+    /// Summary of the records with a torn or corrupt payload.
     pub lost: Shares,
-    /// Of the batch before.
+    /// Summary of the previous batch. Absent in version 1.
     pub before: Option<Before>,
 }
 
@@ -139,14 +138,14 @@ impl Share {
         }
     }
 
-    /// Both together.
+    /// Merges two summaries, keeping the higher values.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self { last: self.last.max(other.last), promise: self.promise.max(other.promise) }
     }
 }
 
-/// What records hold of each replica.
+/// Summarises records by replica.
 pub fn shares<'a>(records: impl IntoIterator<Item = &'a Record>) -> Shares {
     let mut shares = Shares::new();
     for record in records {
@@ -156,7 +155,7 @@ pub fn shares<'a>(records: impl IntoIterator<Item = &'a Record>) -> Shares {
 }
 
 impl Before {
-    /// Bytes that it takes in the header area of the next batch.
+    /// Encoded size in the next batch's header area.
     pub fn bytes(&self) -> usize {
         8 + SHARE_BYTES * self.shares.len()
     }
@@ -175,7 +174,7 @@ pub fn record_bytes(record: &Record) -> (usize, usize) {
     }
 }
 
-/// The same of an entry, whose payload may be in a slot.
+/// Header and payload bytes that an entry adds to a batch.
 pub(crate) fn entry_bytes(entry: &Entry<Payload>, in_slot: bool) -> (usize, usize) {
     match payload(entry) {
         Some(p) if in_slot => (RECORD_BYTES + ENTRY_BYTES + SLOT_BYTES + p.sums.len(), 0),
@@ -186,7 +185,7 @@ pub(crate) fn entry_bytes(entry: &Entry<Payload>, in_slot: bool) -> (usize, usiz
     }
 }
 
-/// Bytes of a batch whose records add up to these.
+/// Padded size of a batch, given its records' total header and payload bytes.
 pub fn batch_bytes(header: usize, payload: usize) -> usize {
     (FIXED_BYTES + header).next_multiple_of(BLOCK) + payload
 }
@@ -198,8 +197,8 @@ fn payload(entry: &Entry<Payload>) -> Option<&Payload> {
     }
 }
 
-/// Makes a batch of pieces to be written one behind the other, each aligned for direct I/O; also its sum. Payloads
-/// that lie right in memory are not copied.
+/// Encodes a batch as consecutive buffers aligned for direct I/O, and returns its header checksum. Aligned
+/// payloads are not copied.
 pub fn encode(stamp: &Stamp, before: &Before, records: &[Record]) -> (Vec<Bytes>, u64) {
     let mut head = Vec::with_capacity(BLOCK);
     head.resize(FIXED_BYTES, 0);
@@ -222,13 +221,13 @@ pub fn encode(stamp: &Stamp, before: &Before, records: &[Record]) -> (Vec<Bytes>
     (pieces, sum)
 }
 
-/// The bytes, padded to whole blocks and aligned for direct I/O; not copied if they lie right.
+/// Pads and aligns `data` for direct I/O, copying only if necessary.
 pub(crate) fn aligned(data: &Bytes) -> Bytes {
     let lies_right = data.len().is_multiple_of(BLOCK) && data.as_ptr().addr().is_multiple_of(BLOCK);
     if lies_right { data.clone() } else { padded(data) }
 }
 
-/// A copy in aligned memory, padded with zeroes.
+/// Copies `data` to aligned memory and pads it with zeroes.
 fn padded(data: &[u8]) -> Bytes {
     let mut out = AlignedBuf::stale(data.len().next_multiple_of(BLOCK));
     out[..data.len()].copy_from_slice(data);
@@ -334,7 +333,7 @@ fn put_entry(
     out.extend(sums);
 }
 
-/// Reads the header of the batch at `offset` of a file; `None` if there is no whole one.
+/// Decodes the batch header at `offset`, or returns `None` if it is invalid.
 pub fn decode_header(file: &[u8], offset: usize, tag: u64) -> Option<Header> {
     let mut fields = Fields(file.get(offset..)?);
     let (magic, version) = (fields.u32()?, fields.u32()?);
@@ -357,7 +356,7 @@ pub fn decode_header(file: &[u8], offset: usize, tag: u64) -> Option<Header> {
     Some(Header { stamp, sum, bytes, version, area: header_bytes, records })
 }
 
-/// Number, pass and chain of a header at `offset`, which may be torn or rotten.
+/// Number, pass and chain of a header at `offset`, which may be torn or corrupt.
 pub(crate) fn peek(file: &[u8], offset: usize) -> Option<(u64, u64, u64)> {
     let mut fields = Fields(file.get(offset..)?);
     let ours = fields.u32()? == MAGIC && fields.u32()? <= VERSION;
@@ -365,7 +364,7 @@ pub(crate) fn peek(file: &[u8], offset: usize) -> Option<(u64, u64, u64)> {
     ours.then_some(stamp)
 }
 
-/// Reads the records of a batch; payloads are slices of `file`. None if they are not what this version writes.
+/// Decodes a batch's records, with payloads as slices of `file`. Returns `None` if they are malformed.
 pub fn decode_records(file: &Bytes, header: &Header) -> Option<Contents> {
     let start = header.stamp.offset as usize;
     let mut at = start + header.area;
@@ -496,7 +495,7 @@ mod tests {
         assert_eq!((sum, xxh3_64(&batch)), (GOLDEN_SUM, GOLDEN_BATCH));
     }
 
-    /// As a program of before wrote it.
+    /// Builds the batch exactly as the version 1 encoder did.
     #[test]
     fn a_batch_of_version_1_is_read() {
         let mut head = vec![0; FIXED_BYTES];

@@ -1,14 +1,10 @@
-//! The journal: what is durable before anything else is.
+//! The write-ahead journal.
 //!
-//! A ring of files of equal size. Each use of a file is a *pass*, numbered from 0; pass p is in file
-//! p modulo the number of files. A file is used again once nothing in it is needed, and the batch
-//! numbers tell old content from new.
+//! The journal is a ring of equal-sized files. Each use of a file is a *pass*, numbered from 0; pass p uses
+//! file p modulo the file count. A file is reused once recovery no longer needs it, and batch numbers
+//! distinguish new content from old.
 //!
-//! | file | noun |
-//! | --- | --- |
-//! | [`format`] | bytes of a batch |
-//! | [`recover`] | bytes of the files to batches and a verdict (pure) |
-//! | [`writer`] | the one who writes |
+//! [`mod@format`] encodes batches, `writer` appends them, and [`recover`] reads them back and detects damage.
 
 pub mod format;
 pub mod recover;
@@ -26,37 +22,37 @@ use super::{
     disk::{DiskError, DiskFile},
 };
 
-/// One thing made durable.
+/// A journal record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// An entry of a segment's log. Payload checksums are verified before it comes here.
     Entry {
-        /// Copy whose log it is.
+        /// Replica whose log contains the entry.
         replica: ReplicaId,
-        /// Its segment.
+        /// The replica's segment.
         segment: SegmentId,
         /// The entry.
         entry: Entry<Payload>,
         /// Commit point known when it was appended.
         commit: Sequence,
-        /// Where its payload is, if not in the journal.
+        /// Slot that holds the payload, if it is not in the journal.
         slot: Option<Place>,
     },
     /// A promise to refuse older epochs.
     Promise {
-        /// Copy that promises.
+        /// Replica that makes the promise.
         replica: ReplicaId,
-        /// Its segment.
+        /// The replica's segment.
         segment: SegmentId,
         /// Lowest epoch accepted from now on.
         epoch: Epoch,
-        /// Token that comes with it.
+        /// Fencing token promised with `epoch`.
         token: Token,
     },
 }
 
 impl Record {
-    /// Copy it belongs to.
+    /// The replica that the record belongs to.
     pub fn replica(&self) -> ReplicaId {
         match self {
             Self::Entry { replica, .. } | Self::Promise { replica, .. } => *replica,
@@ -76,16 +72,16 @@ impl Record {
     }
 }
 
-/// Shape of a ring.
+/// Number and size of a journal's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shape {
-    /// Files.
+    /// Number of files.
     pub files: u64,
-    /// Bytes of each, a multiple of 4096.
+    /// Size of each file, a multiple of 4096.
     pub file_bytes: u64,
 }
 
-/// Fewest files of a ring: one being written, one to go on to, one being freed.
+/// Minimum file count: one being written, one ready and one being freed.
 pub const FILES_MIN: u64 = 3;
 /// Usual number of files.
 const FILES: u64 = 8;
@@ -105,26 +101,25 @@ impl Shape {
     }
 }
 
-/// Most blocks of a file that may be unreadable: where there are more, the disk is not well, and says nothing of what it
-/// holds.
+/// Maximum unreadable blocks per file. Beyond this the disk is considered faulty and recovery fails.
 const UNREADABLE_MAX: usize = 256;
-/// Read at a time.
+/// Size of each read during recovery.
 const READ_BYTES: usize = 1 << 20;
 
-/// What could not be read of a file.
+/// The unreadable blocks of a journal file.
 #[derive(Debug)]
 pub struct Unreadable {
-    /// Where the blocks are, bytes.
+    /// Byte offsets of the blocks.
     pub blocks: Vec<u64>,
-    /// What was said of the first.
+    /// The first read error.
     pub error: DiskError,
 }
 
-/// Reads a file of a ring. Blocks that cannot be read are zeroes, as if they had rotted.
+/// Reads a journal file. Unreadable blocks are zeroed, so that recovery treats them as corrupt.
 ///
 /// # Errors
 ///
-/// If more than a few cannot be read.
+/// Fails if more than 256 blocks are unreadable.
 pub fn read_file(file: &dyn DiskFile) -> Result<(Bytes, Option<Unreadable>), DiskError> {
     let mut bytes = AlignedBuf::zeroed(file.bytes()? as usize / format::BLOCK * format::BLOCK);
     let mut unreadable: Option<Unreadable> = None;
@@ -133,7 +128,7 @@ pub fn read_file(file: &dyn DiskFile) -> Result<(Bytes, Option<Unreadable>), Dis
             continue;
         }
         for (block, at) in piece.chunks_mut(format::BLOCK).zip((at..).step_by(format::BLOCK)) {
-            // Twice, for an error on the way to the disk passes.
+            // Retry once, because the error may be transient.
             if let Err(error) = file.read_at(at, block).or_else(|_| file.read_at(at, block)) {
                 let all = unreadable.get_or_insert(Unreadable { blocks: Vec::new(), error });
                 all.blocks.push(at);
@@ -160,7 +155,7 @@ mod tests {
     #[test]
     fn a_block_that_cannot_be_read_is_zeroed_and_a_disk_that_cannot_be_read_an_error() {
         let disk = SimDisk::new(&SimClock::new(1), "journal");
-        disk.create("a", 4 << 20).expect("made");
+        disk.create("a", 4 << 20).expect("created");
         let file = disk.open("a", Mode::Durable).expect("opens");
         let mut data = AlignedBuf::zeroed(4 << 20);
         data.fill(7);

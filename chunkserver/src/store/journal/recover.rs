@@ -1,8 +1,8 @@
-//! What the files of a journal hold: batches in order, and what is missing.
+//! Reconstructs the sequence of batches from the journal files and identifies lost records.
 //!
-//! A batch is written only when the one before is durable. So a bad batch with no valid one after
-//! it is the tail, torn by a crash; a bad one with a valid one after it was durable and has rotted. The one after
-//! it tells which replicas it held records of, and up to where.
+//! A batch is written only after its predecessor is durable. An invalid batch at the end was therefore torn
+//! by a crash, while one followed by a valid batch was durable and is corrupt. The successor's summary
+//! identifies the affected replicas.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
@@ -22,20 +22,20 @@ use crate::store::catalog::rows::ReplicaRow;
 /// A valid batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// Its number.
+    /// Batch number.
     pub number: u64,
-    /// Use of the file it is in.
+    /// Pass in which the batch was written.
     pub pass: u64,
-    /// Its records, as far as they were kept.
+    /// The records accepted by the [`Keep`] filter.
     pub records: Vec<Record>,
 }
 
 /// Records that were durable and are lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Damage {
-    /// Of these replicas, up to there.
+    /// Only these replicas lost records, up to the given positions.
     Some(Shares),
-    /// Any replica's.
+    /// Any replica may have lost records.
     All,
 }
 
@@ -44,13 +44,13 @@ pub enum Damage {
 pub struct Next {
     /// Number of the batch.
     pub number: u64,
-    /// Use of a file.
+    /// Pass number, which selects the journal file.
     pub pass: u64,
     /// Offset in that file, bytes.
     pub offset: u64,
-    /// Sum of the batch before.
+    /// Header checksum of the previous batch.
     pub chain: u64,
-    /// What it says of the batch before.
+    /// Summary of the previous batch.
     pub before: Before,
 }
 
@@ -61,8 +61,7 @@ impl Default for Next {
 }
 
 impl Next {
-    /// Whether the last batch may have been at an offset of a file: of what cannot be read there nobody can tell whether
-    /// it was durable.
+    /// Whether an unreadable block at this location could conceal a further, possibly acknowledged, batch.
     pub fn may_hide(&self, shape: Shape, file: usize, offset: u64) -> bool {
         let is_near = |pass, from| {
             let range = from..from + BATCH_BYTES_MAX as u64;
@@ -75,46 +74,46 @@ impl Next {
 /// Batches that were durable and cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
-    /// Use of the file where the first of them should be.
+    /// Pass that should hold the first missing batch.
     pub pass: u64,
     /// Offset in that file, bytes.
     pub offset: u64,
-    /// Number of the first.
+    /// Number of the first batch.
     pub first: u64,
-    /// Number of the last.
+    /// Number of the last batch.
     pub last: u64,
 }
 
-/// All that the files hold.
+/// The result of reading a journal.
 #[derive(Clone, Debug)]
 pub struct Recovery {
     /// Valid batches, oldest first.
     pub batches: Vec<Batch>,
-    /// What is missing among them.
+    /// The replicas that lost durable records.
     pub damage: Damage,
-    /// Where something is missing.
+    /// Locations of missing or corrupt batches.
     pub gaps: Vec<Gap>,
-    /// What each of them held, with the number of its last batch.
+    /// For each gap, its last batch number and the records lost.
     held: Vec<(u64, Damage)>,
-    /// What comes last was torn by a crash.
+    /// Whether the final batch was torn by a crash.
     pub torn: bool,
-    /// Where to go on.
+    /// Where writing resumes.
     pub next: Next,
 }
 
-/// The first batch of a pass.
+/// Byte offset of the first batch in a file.
 pub const FIRST_OFFSET: u64 = BLOCK as u64;
 
-/// Takes a record that recovery needs, without what the caller does not want of it; payloads are slices of the file.
+/// Filters and optionally trims records during a scan. Payloads are slices of the file buffer.
 pub type Keep<'a> = &'a mut dyn FnMut(Record) -> Option<Record>;
 
-/// One file, read. The default is one that cannot be.
+/// The batches found in one file. The default represents an unreadable file.
 #[derive(Clone, Debug, Default)]
 pub struct Scan {
     found: Vec<Found>,
-    /// Number of the newest batch. Behind it lies what the file held before.
+    /// Number of the newest batch. Data after it is left over from earlier passes.
     newest: u64,
-    /// What stands behind the newest was to be the batch after it.
+    /// Whether a partly written successor follows the newest batch.
     is_begun: bool,
 }
 
@@ -126,9 +125,9 @@ struct Found {
     end: u64,
     chain: u64,
     sum: u64,
-    /// Records that are torn or rotten.
+    /// Records that are torn or corrupt.
     lost: Shares,
-    /// If the batch before is not right before it in the file, or this one is not whole.
+    /// Summary of the previous batch, kept only if that batch is not adjacent or this one is damaged.
     before: Option<Before>,
 }
 
@@ -170,18 +169,18 @@ impl Scan {
 
 impl Found {
     fn follows(&self, last: &Self) -> bool {
-        // Where batches were lost, version 1 began anew with 0.
+        // Version 1 restarted the chain at 0 after lost batches.
         self.batch.number == last.batch.number + 1 && (self.chain == last.sum || self.chain == 0)
     }
 
-    /// What the next batch is to say of this one. Records that recovery did not need will never be missed.
+    /// Summarises this batch for its successor. Records that recovery filtered out can safely be omitted.
     fn told(&self) -> Before {
         Before { offset: self.offset, shares: format::shares(&self.batch.records) }
     }
 }
 
-/// Puts the files of a ring together, given in their order. Batches below `from` are needed no more, and all others are
-/// there unless they have rotted: the writer uses a file again only when the catalog says that it is not needed.
+/// Combines the scans of a journal's files, given in file order, ignoring batches below `from`. Any other
+/// missing batch is corruption, because files are reused only after the catalog releases them.
 pub fn recover(scans: Vec<Scan>, from: Option<u64>) -> Recovery {
     let files = scans.len() as u64;
     let Tail { mut found, begun, torn, mut next } = Tail::of(scans);
@@ -213,8 +212,8 @@ pub fn recover(scans: Vec<Scan>, from: Option<u64>) -> Recovery {
     Recovery { batches, damage, gaps, held, torn, next }
 }
 
-/// Before version 3 the first batch that is needed was not noted. The oldest file may have been begun to be used again:
-/// it counts only if all of it is there.
+/// Infers the first needed batch for directories older than version 3, which did not record it. The oldest
+/// file may be partly overwritten, so it counts only if complete.
 fn first_before_version_3(found: &BTreeMap<u64, Found>, next: &Next, files: u64) -> u64 {
     let Some(kept) = found.values().find(|found| found.batch.pass + files >= next.pass + 2) else {
         return next.number;
@@ -232,7 +231,7 @@ fn first_before_version_3(found: &BTreeMap<u64, Found>, next: &Next, files: u64)
 /// All batches by their numbers, and where the journal ends.
 struct Tail {
     found: BTreeMap<u64, Found>,
-    /// The header of a last one whose payloads were torn. It is written over.
+    /// A final batch with a valid header and torn payloads. The next write overwrites it.
     begun: Option<Found>,
     torn: bool,
     next: Next,
@@ -244,14 +243,14 @@ impl Tail {
         let mut torn = newest.is_some_and(|scan| scan.is_begun);
         let mut found: BTreeMap<u64, Found> = BTreeMap::new();
         for one in scans.into_iter().flat_map(|scan| scan.found) {
-            // What was torn may have been written again in another file, with its number.
+            // A torn batch may have been rewritten in another file under the same number.
             let rank = |found: &Found| (found.lost.is_empty(), found.batch.pass);
             let number = one.batch.number;
             if found.get(&number).is_none_or(|other| rank(other) < rank(&one)) {
                 found.insert(number, one);
             }
         }
-        // One that another came after was durable.
+        // A batch with a successor was durable, so it cannot be the torn tail.
         let last = found.last_entry().filter(|last| !torn && !last.get().lost.is_empty());
         let begun = last.map(|last| Found { lost: Shares::new(), ..last.remove() });
         let mut next = Next::default();
@@ -262,7 +261,7 @@ impl Tail {
         }
         if let Some(Found { batch, offset, chain, before, .. }) = &begun {
             torn = true;
-            // Nowhere else: else there could be two of one number, and the torn one be taken for the newer.
+            // Overwrite the torn batch in place, or a later recovery could prefer it to its replacement.
             next.number = batch.number;
             (next.pass, next.offset, next.chain) = (batch.pass, *offset, *chain);
             next.before = before.clone().unwrap_or(next.before);
@@ -271,7 +270,7 @@ impl Tail {
     }
 }
 
-/// What was durable and cannot be read.
+/// Accumulates the durable records that could not be read.
 struct Missing {
     damage: Damage,
     gaps: Vec<Gap>,
@@ -288,16 +287,16 @@ impl Missing {
         self.held.push((gap.last, held));
     }
 
-    /// Batches between two that are there. If no number is, then the first is not what the second came after: it was torn,
-    /// and written again elsewhere.
+    /// Records the gap between two batches. If their numbers are consecutive, `last` is a torn batch whose
+    /// replacement is missing.
     fn between(&mut self, last: &Found, next: &Found) {
         let end = next.batch.number - 1;
         let first = (last.batch.number + 1).min(end);
         self.batches((first, end), (last.batch.pass, last.end), Some(next));
     }
 
-    /// Batches from `first` to `last` that should be at `place` and further on. If there is only one, the next tells what it
-    /// held, and where it was.
+    /// Records batches `first..=last` as missing. For a single batch, `next` supplies its location and
+    /// summary.
     fn batches(
         &mut self,
         (first, last): (u64, u64),
@@ -314,7 +313,7 @@ impl Missing {
         self.add(Gap { pass, offset: before.offset, ..gap }, Damage::Some(before.shares.clone()));
     }
 
-    /// Records of a batch that is there.
+    /// Notes the corrupt records of a batch with a valid header.
     fn records(&mut self, found: &Found) {
         if !found.lost.is_empty() {
             let Batch { number, pass, .. } = found.batch;
@@ -331,7 +330,7 @@ impl Recovery {
         held.any(|(_, damage)| damage.hurts(replica, row))
     }
 
-    /// What there is of each replica, with the batch that holds it.
+    /// Iterates over the records that apply to the replicas in `rows`, each with its batch and row.
     pub fn records<'a>(
         &'a self,
         rows: &'a BTreeMap<ReplicaId, ReplicaRow>,
@@ -383,7 +382,7 @@ mod tests {
     const TAG: u64 = 5;
     const SHAPE: Shape = Shape { files: 3, file_bytes: 64 << 10 };
 
-    /// A ring as the writer leaves it, and where each batch that is still there lies.
+    /// In-memory journal files and the location of each surviving batch.
     struct Ring {
         files: Vec<Vec<u8>>,
         places: Vec<(usize, usize, usize)>,
@@ -391,7 +390,7 @@ mod tests {
         next: Next,
     }
 
-    /// Of three replicas, by turns.
+    /// Builds a write record, rotating among three replicas.
     fn record(sequence: u64, blocks: u64) -> Record {
         let extent = Extent::new(0, blocks * 4096, 1 << 20).expect("valid");
         let data = Payload::new(extent, vec![sequence as u8; blocks as usize * 4096].into());
@@ -433,7 +432,7 @@ mod tests {
             self.next = Next { number: number + 1, pass, offset, chain: sum, before };
         }
 
-        /// Fills the last batch with something from a byte on. It was never durable.
+        /// Simulates a torn write by filling the last batch with garbage from `at` onwards.
         fn tear(&mut self, at: prop::sample::Index, garbage: u8) {
             let (file, start, len) = self.places.pop().expect("one batch");
             self.files[file][start + at.index(len)..start + len].fill(garbage);
@@ -476,7 +475,7 @@ mod tests {
         assert_eq!(found.damage, Damage::All);
         assert_eq!((found.gaps[0].first, found.gaps[0].last), (2, 3));
         assert_eq!(read_from(&ring, 4).damage, none());
-        // As after a damage of any replica's: nothing is needed, and nothing new is there yet.
+        // The state after `Damage::All`: every old batch is released and no new one is written yet.
         assert_eq!(read_from(&ring, 6).damage, none());
         let found = read_from(&ring, 9);
         assert_eq!(found.damage, Damage::All, "the end is missing");
@@ -508,7 +507,7 @@ mod tests {
         ring.batches.pop();
         assert_ne!(file, 0, "it did not fit behind the second");
         ring.files[file][start + len - 1] ^= 1;
-        // Until version 3 the next one went behind the last that was whole.
+        // Before version 3, writing resumed after the last intact batch.
         ring.next = end;
         ring.append(&[1]);
         let found = read(&ring);
@@ -548,13 +547,13 @@ mod tests {
             prop_assert!(found.gaps.is_empty() && !found.torn);
             prop_assert_eq!(&found.next, &ring.next);
             prop_assert!(found.batches == ring.batches);
-            // Before version 3 nobody noted from where on it is needed.
+            // Directories older than version 3 do not record the first needed batch.
             let found = recover(scans(&ring), None);
             prop_assert!(found.damage == none() && found.batches == ring.batches);
         }
 
-        /// The last batch torn at any byte leaves the batches before it, and no damage. So it does when others have
-        /// been written since, and the last of these is torn too.
+        /// Tearing the last batch at any byte preserves the earlier ones, including after further writes and
+        /// a second tear.
         #[test]
         fn a_torn_tail_gives_a_prefix(
             sizes in prop::collection::vec(1..6_u64, 1..60),
@@ -578,7 +577,7 @@ mod tests {
             }
         }
 
-        /// A bit that rots in any batch but the last costs what that batch held, and nothing else.
+        /// A bit flip in any batch but the last loses only that batch's records.
         #[test]
         fn rot_in_the_middle_costs_what_it_covers(
             sizes in prop::collection::vec(1..6_u64, 2..60),

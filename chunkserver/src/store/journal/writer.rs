@@ -1,4 +1,4 @@
-//! Writes what is queued, one batch after the other.
+//! Groups queued records into batches and writes them in order.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -14,42 +14,42 @@ use super::{
     recover::{FIRST_OFFSET, Next},
 };
 use crate::store::{
-    base::Store,
-    crew::Worker,
     device::DeviceError,
+    directory::Store,
     disk::{DiskError, DiskFile},
+    executor::Worker,
 };
 
-/// Payloads that the shard's own thread writes: a hand-over to the writer's thread and back costs more than to wait, and
-/// what comes meanwhile goes with the next batch. Longer ones would make reads wait.
+/// Maximum queued payload that the shard's thread writes itself. Below this, a thread hand-off costs more
+/// than blocking; above it, blocking would delay reads.
 const LIGHT_BYTES: usize = 128 << 10;
 
-/// Most payloads that go to slots with one batch: the records behind them wait.
+/// Maximum slot payloads per batch, which bounds the delay for later records.
 const SLOTS_MAX: usize = 8;
 
-/// What the writer is given.
+/// Work for the journal writer.
 #[derive(Debug)]
 pub(crate) enum Job {
-    /// To be made durable.
+    /// Make these records durable.
     Append(Vec<Record>),
-    /// Passes below this one are needed no more.
+    /// Passes below this one are no longer needed.
     Release(u64),
-    /// An empty batch, to see how long it takes.
+    /// Write an empty batch to measure latency.
     Probe,
 }
 
 /// A batch is durable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Written {
-    /// Use of the file it went to.
+    /// Pass in which the batch was written.
     pub(crate) pass: u64,
-    /// Its number.
+    /// Batch number.
     pub(crate) number: u64,
     /// How many of the queued records it held.
     pub(crate) records: usize,
 }
 
-/// The one writer of a ring.
+/// The sole writer of a shard's journal.
 #[derive(Debug)]
 pub(crate) struct Writer {
     store: Arc<Store>,
@@ -77,7 +77,7 @@ impl Writer {
         Self { store, files, shape, tag, next, released, queue, probe: false, broken: false }
     }
 
-    /// How many queued records make the next batch, and its bytes.
+    /// Returns the record count and byte size of the next batch.
     fn group(&self) -> (usize, usize) {
         let most = BATCH_BYTES_MAX.min((self.shape.file_bytes - FIRST_OFFSET) as usize);
         let before = self.next.before.bytes();
@@ -94,7 +94,7 @@ impl Writer {
         (self.queue.len(), bytes)
     }
 
-    /// Whether the next batch has a place; moves on to the next file where needed.
+    /// Advances to the next file if the batch does not fit. Returns false if that file is not yet released.
     fn find_place(&mut self, bytes: usize) -> bool {
         if self.next.offset + bytes as u64 > self.shape.file_bytes {
             self.next.pass += 1;
@@ -103,8 +103,8 @@ impl Writer {
         self.next.pass < self.released + self.shape.files
     }
 
-    /// Makes the payloads durable that go to slots; false if one could not be: it goes to the journal then. The
-    /// device that refused it is out of service, so nothing will look for it there.
+    /// Writes and syncs the payloads bound for slots. If a device fails, redirects its payloads to the
+    /// journal and returns false. The device is then out of service, so its slots are never read.
     fn fill_slots(&mut self, count: usize) -> bool {
         let of = |record: &Record| record.in_slot().map(|(place, _)| place.device);
         let devices: BTreeSet<u16> = self.queue.iter().take(count).filter_map(of).collect();

@@ -1,4 +1,4 @@
-//! A copy that is filled from a peer, with and without a crash in its middle.
+//! Transfers from a peer, with and without crashes.
 
 use bytes::Bytes;
 use tidewater_proto::{
@@ -54,7 +54,7 @@ fn completions(store: &mut ShardStore) -> Vec<Completion> {
     out
 }
 
-/// Where all is committed and durable.
+/// A freeze point at which everything is committed and durable.
 fn point(at: u64, applied: Past) -> Freeze {
     Freeze { replica: COPY, at: position(at), applied, committed: Sequence(at) }
 }
@@ -64,10 +64,10 @@ fn freeze(store: &mut ShardStore, at: u64) -> Vec<Completion> {
     completions(store)
 }
 
-/// An empty copy.
+/// An empty replica.
 fn made(world: &World) -> ShardStore {
     let mut store = world.open().expect("opens").0;
-    store.create(COPY, segment(COPY)).expect("made");
+    store.create(COPY, segment(COPY)).expect("created");
     store
 }
 
@@ -83,7 +83,7 @@ fn what_a_beginning_copy_holds_of_its_own_takes_space_all_the_time() {
     assert_eq!(store.free_chunks(), free);
 }
 
-/// A copy with one entry of its own.
+/// A replica with one entry of its own.
 fn with_own(world: &World) -> ShardStore {
     let mut store = made(world);
     let own = entry(1, 0, 4096, 1);
@@ -92,7 +92,7 @@ fn with_own(world: &World) -> ShardStore {
     store
 }
 
-/// The same, then the stream from 11 on.
+/// A replica with one entry of its own, receiving a transfer whose stream starts at entry 11.
 fn begun(world: &World) -> ShardStore {
     let mut store = with_own(world);
     store.begin_copy(COPY, Sequence(1));
@@ -109,17 +109,17 @@ fn put(store: &mut ShardStore, image: ChunkImage) {
     assert!(out.iter().any(|c| matches!(c, Completion::ChunkPut { tag: 9 })), "{out:?}");
 }
 
-/// One that shows all that was applied.
+/// Stores an image that includes every applied change.
 fn put_newer(store: &mut ShardStore, image: ChunkImage) {
     store.expect_chunk(COPY, image.chunk);
     put(store, image);
 }
 
 fn check_whole(store: &mut ShardStore) {
-    // Chunk 0: the image showed 10, so entry 11 lies over it.
+    // Chunk 0: the image is as of entry 10, so entry 11 applies on top.
     assert!(read(store, COPY, 0, 4096).iter().all(|&b| b == 50));
     assert!(read(store, COPY, 4096, 4096).iter().all(|&b| b == 11));
-    // Chunk 1: the image showed 12, so it has all.
+    // Chunk 1: the image is as of entry 12 and already includes it.
     assert!(read(store, COPY, CHUNK_BYTES, 4096).iter().all(|&b| b == 60));
     assert_eq!(read(store, COPY, CHUNK_BYTES + 4096, 512), [13; 512]);
 }
@@ -149,7 +149,7 @@ fn images_go_under_newer_entries_and_over_older_ones() {
 
     let (mut store, found) = world.after_crash(Keep::None, 1).open().expect("opens");
     assert_eq!((found[0].base, found[0].copying, found[0].damaged), (position(13), None, false));
-    assert_eq!(found[0].entries, [next], "the journal goes on behind the copy");
+    assert_eq!(found[0].entries, [next], "the journal continues after the transfer");
     check_whole(&mut store);
     assert_eq!(store.chunk_table(COPY), [(0, Sequence(11)), (1, Sequence(13))]);
 }
@@ -179,7 +179,7 @@ fn a_copy_cut_short_is_found_as_it_was_with_the_chunks_that_came() {
     check_whole(&mut store);
 }
 
-/// Nothing else on the server has rounds begun.
+/// No other activity on the server triggers destage rounds.
 #[test]
 fn the_stream_beside_a_copy_does_not_fill_the_journal_for_good() {
     stream_beside_a_copy(made(&World::new()), Position::default());
@@ -205,7 +205,7 @@ fn stream_beside_a_copy(mut store: ShardStore, at: Position) {
     assert!((3..100).contains(&rounds), "{rounds} rounds");
 }
 
-/// The primary has no chunk 0 any more. The first try to fill the copy had the discard, which goes with it.
+/// The primary discarded chunk 0. Restarting the transfer drops the discard that the first attempt received.
 #[test]
 fn a_discard_beside_a_copy_that_begins_anew_is_not_undone() {
     let world = World::new();
@@ -257,7 +257,7 @@ fn a_read_beside_the_beginning_of_a_copy_leaves_no_old_block_in_the_cache() {
     assert_eq!(read(&mut store, COPY, 0, 4096), [2; 4096]);
 }
 
-/// Else a discard that the copy has missed would not reach it.
+/// Otherwise a discard that the replica missed would never remove the chunk.
 #[test]
 fn what_a_copy_that_begins_is_about_to_store_is_among_the_stored_chunks() {
     let mut store = with_own(&World::new());
@@ -330,7 +330,7 @@ fn chunks_that_the_primary_lacks_are_dropped_at_the_end() {
 fn what_a_copy_begun_anew_finds_older_than_it_was_is_written_again() {
     let world = World::new();
     let mut store = begun(&world);
-    // The next primary knows less of what is committed than the one before had told, and lacks chunk 1.
+    // The next primary has a lower commit point than its predecessor, and lacks chunk 1.
     store.begin_copy(COPY, Sequence(1));
     let hole = ChunkImage { chunk: 1, changed: Sequence(11), image: None };
     put(&mut store, hole);
@@ -351,8 +351,11 @@ fn an_entry_beside_a_copy_waits_until_the_copy_has_begun_for_good() {
     completions(&mut store);
     store.apply(COPY, &own[0]);
     store.begin_copy(COPY, Sequence(1));
-    // Of a later epoch, and next in line behind an entry that was never committed.
-    assert!(!store.takes_entry(COPY), "a restart now would take it for the copy's own");
+    // The next entry would be from a later epoch and directly follow an uncommitted one.
+    assert!(
+        !store.takes_entry(COPY),
+        "a restart now would mistake the entry for the replica's own"
+    );
     completions(&mut store);
     assert!(store.takes_entry(COPY));
 }
@@ -361,7 +364,7 @@ fn an_entry_beside_a_copy_waits_until_the_copy_has_begun_for_good() {
 fn what_lacks_its_image_when_a_copy_begins_anew_is_no_state_of_the_chunk() {
     let world = World::new();
     let mut store = begun(&world);
-    // Of chunk 1 there is only entry 12; the one before it was to be in the image.
+    // Chunk 1 has only entry 12; earlier changes were expected in the image.
     store.begin_copy(COPY, Sequence(1));
     completions(&mut store);
     for late in [entry(11, CHUNK_BYTES, 512, 11), entry(12, CHUNK_BYTES + 512, 512, 12)] {
@@ -446,7 +449,7 @@ fn images_that_wait_together_become_durable_together_and_the_last_of_a_chunk_sta
     assert_eq!(read(&mut store, COPY, CHUNK_BYTES, 512), [60; 512]);
 }
 
-/// A copy with four entries in its journal, of which the third has rotted.
+/// A replica with four entries in its journal, of which the third is corrupt.
 fn with_a_rotten_entry(world: &World) -> ShardStore {
     let mut store = made(world);
     for at in 1..=4 {
@@ -466,7 +469,7 @@ fn with_a_rotten_entry(world: &World) -> ShardStore {
 fn what_is_left_of_the_last_copy_ends_before_what_is_lost() {
     let world = World::new();
     drop(with_a_rotten_entry(&world));
-    // A round had got as far as this chunk, with an entry that is lost.
+    // A round had already destaged this chunk with an entry that is now lost.
     let row = ChunkRow {
         place: None,
         away: Vec::new(),
@@ -485,15 +488,15 @@ fn what_is_left_of_the_last_copy_ends_before_what_is_lost() {
     store.apply(COPY, &entry(3, 0, 4096, 9));
     assert_eq!(read(&mut store, COPY, 0, 4096), [9; 4096], "it is newer than what is lost");
     drop(store);
-    // The power went before what was left in the journal was there again.
+    // Power is lost before the surviving entries are re-appended.
     let (mut store, found) = world.open().expect("opens");
-    assert!(!found[0].damaged && found[0].lacks.is_empty(), "it stays the copy");
+    assert!(!found[0].damaged && found[0].lacks.is_empty(), "the replica stays reinstated");
     assert_eq!((found[0].commit, found[0].entries.len()), (Sequence(0), 0));
     store.apply(COPY, &entry(1, 0, 4096, 7));
     assert_eq!(read(&mut store, COPY, 0, 4096), [7; 4096]);
 }
 
-/// What rotted was never committed, and the others went on without it.
+/// The corrupt entry was never committed, and the other replicas continued without it.
 #[test]
 fn a_damaged_copy_that_has_caught_up_is_whole_whatever_its_old_journal_says() {
     let world = World::new();

@@ -1,4 +1,4 @@
-//! Takes the power at every write and sync of a fixed workload.
+//! Simulates power loss at every write and sync of a fixed workload.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -14,7 +14,7 @@ use super::driver::{Driver, Op, World, table};
 use crate::store::{Recovered, Ticket, disk::Keep};
 
 pub(super) const KEEPS: [Keep; 4] = [Keep::None, Keep::Half, Keep::FirstHalf, Keep::All];
-/// Writes and syncs of the first round after a start, about.
+/// Approximate number of writes and syncs in the first round after a restart.
 const AGAIN: u64 = 24;
 
 /// Every kind of change, replaced tails, lagging commits, and enough of all to go round the ring.
@@ -63,14 +63,14 @@ fn workload() -> Vec<Op> {
     ops
 }
 
-/// A ring that the workload goes round.
+/// A server whose journal is small enough for the workload to wrap around.
 fn world() -> World {
     let mut world = World::new();
     world.shape.file_bytes = 96 << 10;
     world
 }
 
-/// Runs the workload until it ends or the power goes.
+/// Runs the workload until it ends or the power fails.
 fn run(world: &World, ops: &[Op]) -> Option<Driver> {
     let (store, found) = world.open().ok()?;
     assert!(found.is_empty());
@@ -92,7 +92,7 @@ fn check(before: &Driver, world: &World, when: &str) {
     go_on(before, &found, after, when);
 }
 
-/// Opens what a crash has left, which must be all that was durable.
+/// Reopens the store after a crash and checks that all durable data survived.
 fn recover(before: &Driver, world: &World, when: &str) -> (Vec<Recovered>, Driver) {
     let (store, found) = world.open().unwrap_or_else(|e| panic!("{when}: {e:?}"));
     let mut after = Driver::new(store);
@@ -140,7 +140,7 @@ fn check_log(before: &Driver, copy: &Recovered, when: &str) {
     assert_eq!(copy.applied, applied, "{when}");
 }
 
-/// What is recovered can be destaged, and read again after another start.
+/// Checks that recovered data can be destaged and read back.
 fn go_on(before: &Driver, found: &[Recovered], mut after: Driver, when: &str) {
     after.freeze();
     after.poll();
@@ -197,7 +197,7 @@ fn crash_at(point: u64, ops: &[Op]) {
     }
 }
 
-/// The power goes once more while what was recovered is being destaged.
+/// The power fails once more while what was recovered is being destaged.
 fn crash_again(before: &Driver, world: &World, point: u64) {
     let when = format!("crash at {point}, and again");
     let (_, mut after) = recover(before, world, &when);

@@ -1,4 +1,4 @@
-//! A stand-in for the replicas: appends, commits, applies and freezes, and knows what must be there.
+//! Drives a store as replicas would, and tracks the expected content.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,25 +22,25 @@ use crate::store::{
 };
 
 pub(super) const SEGMENT: u64 = 2 * CHUNK_BYTES;
-/// Where the workloads write: small, so that it is cheap to compare, and over a chunk's border.
+/// Ranges that workloads write: small enough to compare cheaply, and crossing a chunk boundary.
 pub(super) const HOT: [(u64, u64); 2] = [(0, 24 << 10), (CHUNK_BYTES - (8 << 10), 24 << 10)];
 
 /// Slots that the workloads have reserved at a time: fewer than an eighth of the device's.
 const SLOTS_MAX: usize = 16;
 
-/// Simulated ground of one server.
+/// The simulated disks and catalog of one server.
 #[derive(Debug)]
 pub(in crate::store) struct World {
     pub(in crate::store) clock: Arc<SimClock>,
     pub(in crate::store) journal: SimDisk,
     pub(in crate::store) device: SimDisk,
-    /// Of a slower tier, if there is a second.
+    /// An optional second device in a slower tier.
     pub(in crate::store) second: Option<SimDisk>,
     pub(in crate::store) catalog: Arc<SimCatalog>,
     pub(in crate::store) shape: Shape,
     pub(in crate::store) capacity_bytes: u64,
     pub(in crate::store) overlay_bytes: u64,
-    /// Devices that it is told to do without.
+    /// Devices configured as permanently lost.
     pub(in crate::store) given_up: Vec<String>,
 }
 
@@ -122,7 +122,7 @@ pub(super) fn segment(replica: ReplicaId) -> SegmentId {
     SegmentId { volume: VolumeId(1), index: replica.0 as u32 }
 }
 
-/// One thing a workload does.
+/// A workload step.
 #[derive(Clone, Debug)]
 pub(super) enum Op {
     /// Appends a write of `byte` at a sector of the hot ranges.
@@ -132,7 +132,7 @@ pub(super) enum Op {
         sectors: u64,
         byte: u8,
     },
-    /// Appends zeroes there.
+    /// Appends an entry that zeroes sectors of the hot ranges.
     Zero {
         replica: u64,
         sector: u64,
@@ -160,13 +160,13 @@ pub(super) enum Op {
     },
     Freeze,
     Poll,
-    /// Sees how long the journal takes, if it is idle.
+    /// Probes the journal if it is idle.
     Probe,
     /// Empties a mixed slot.
     Tidy,
 }
 
-/// What the driver knows of one replica.
+/// The expected state of one replica.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Known {
     /// Its creation was reported durable.
@@ -182,7 +182,7 @@ pub(super) struct Known {
 }
 
 impl Known {
-    /// The same of a copy just made.
+    /// The expected state of a newly created replica.
     pub(super) fn fresh(&self) -> Self {
         let (content, contents) = (vec![0; self.content.len()], vec![self.contents[0].clone()]);
         Self { made: true, content, contents, ..Self::default() }
@@ -204,7 +204,7 @@ impl Driver {
         Self { store, known: BTreeMap::new(), durable, failed: false, destaged: 0 }
     }
 
-    /// Makes replicas 1 to `count`; false if the power went.
+    /// Creates replicas 1 to `count`. Returns false on power loss.
     pub(super) fn create(&mut self, count: u64) -> bool {
         for id in (1..=count).map(ReplicaId) {
             let content = vec![0; SEGMENT as usize];
@@ -218,7 +218,6 @@ impl Driver {
         true
     }
 
-    /// Does one thing.
     pub(super) fn step(&mut self, op: &Op) {
         match *op {
             Op::Write { replica, sector, sectors, byte } => {
@@ -260,7 +259,7 @@ impl Driver {
         }
     }
 
-    /// Appends what another server's primary sends, if it is taken.
+    /// Appends an entry from a remote primary if the store admits it.
     pub(super) fn follow(&mut self, replica: ReplicaId, byte: u8) -> bool {
         let takes = self.store.takes_entry(replica);
         if takes {
@@ -269,7 +268,7 @@ impl Driver {
         takes
     }
 
-    /// Appends a write of so many sectors, whether there is room for it or not.
+    /// Appends a write, bypassing admission control.
     pub(super) fn write_anyway(&mut self, replica: ReplicaId, sectors: u64, byte: u8) {
         let extent = hot_extent(0, sectors);
         let data = Payload::new(extent, Bytes::from(vec![byte; extent.len() as usize]));
@@ -312,7 +311,7 @@ impl Driver {
         self.remember(replica, ticket);
         let known = self.known.get_mut(&replica).expect("made before");
         if known.log.len() as u64 > known.commit {
-            // Two entries give way to one, so that the log gets shorter.
+            // Replace two entries with one, so that the log shrinks.
             known.log.truncate((known.commit as usize).max(known.log.len().saturating_sub(2)));
         }
         self.append(replica, Change::Activate);
@@ -320,7 +319,7 @@ impl Driver {
 
     fn commit(&mut self, replica: ReplicaId, lag: u64) {
         let known = self.known.get_mut(&replica).expect("made before");
-        // What the log was when the last durable record was appended, as far as it still stands.
+        // Find the durable prefix of the current log.
         let durable = known.history.iter().rev().find(|(ticket, ..)| *ticket <= self.durable);
         let positions = durable.map_or(&[][..], |(_, log, _)| log);
         let stands = known.log.iter().zip(positions).take_while(|(e, p)| e.position == **p).count();
@@ -354,7 +353,7 @@ impl Driver {
         self.hear(out);
     }
 
-    /// The journal gets on, and a round of destaging does not.
+    /// Advances the journal while the destager stays stalled.
     pub(super) fn poll_journal(&mut self) {
         let mut out = Vec::new();
         self.store.poll_journal(&mut out);

@@ -1,4 +1,4 @@
-//! Failing disks, full disks, rotten bits and a full journal.
+//! Failing disks, full disks, corrupt bits and a full journal.
 
 mod ring;
 mod rot;
@@ -14,12 +14,12 @@ use super::driver::{Driver, Known, Op, SEGMENT, World, read};
 use crate::store::{
     Completion, DeviceConfig, Failure, Fault, LimitsConfig, OpenError, ReadError, Recovered, Rest,
     ShardStore, Tier,
-    base::check_names,
     catalog::{
         Catalog as _,
         rows::{ChunkRow, Owner, ReplicaRow, chunk_key, replica_key},
     },
     device::{DeviceError, DeviceOpenError},
+    directory::check_names,
     disk::{Keep, SimDisk},
 };
 
@@ -37,7 +37,7 @@ fn start(world: &World) -> Driver {
     driver
 }
 
-/// The same log again, applied as far as it was before.
+/// Reopens the store and applies each log as far as before.
 fn again(world: &World, known: &BTreeMap<ReplicaId, Known>) -> Driver {
     let (store, found) = world.open().expect("opens");
     let mut driver = Driver { known: known.clone(), ..Driver::new(store) };
@@ -77,7 +77,8 @@ fn a_read_that_would_wait_for_a_failed_store_is_refused() {
         driver.step(&op);
     }
     assert_eq!(driver.destaged, 1);
-    // A sector lies over the block as memory knows it; the catalog has a newer one, of which no report has come.
+    // The overlay sector belongs to the indexed version; the catalog has a newer one that is not yet
+    // reported.
     for op in [Op::Write { replica: 1, sector: 0, sectors: 1, byte: 2 }, Op::Poll, COMMIT] {
         driver.step(&op);
     }
@@ -167,7 +168,7 @@ fn a_server_starts_without_the_device_that_failed_once_its_copies_are_given_up()
     assert_eq!(read(&mut store, ReplicaId(2), 0, 512), [2; 512]);
 }
 
-/// A restored metadata cluster asks for it.
+/// A restored metadata cluster needs the lost replica's log position.
 #[test]
 fn how_far_a_lost_copy_was_is_known_when_the_journal_has_forgotten_it() {
     let mut world = World::new();
@@ -213,7 +214,7 @@ fn a_failed_device_takes_its_copies_with_it_and_no_others() {
     let moved = |c: &Completion| matches!(c, Completion::Destaged(points) if points.iter().all(|p| p.0 == ReplicaId(2)));
     assert!(out.iter().any(moved), "the round went on: {out:?}");
 
-    // The other copy reads, writes and survives a restart; the lost one stays lost, though its device works.
+    // The other replica reads, writes and survives a restart; the lost one stays lost, though its device works.
     driver.known.remove(&ReplicaId(1));
     for op in [
         Op::Write { replica: 2, sector: 16, sectors: 8, byte: 9 },
@@ -259,7 +260,7 @@ fn a_device_that_is_gone_at_the_start_takes_its_copies_with_it_only_where_it_is_
     }
 }
 
-/// Its rows would be taken for holes.
+/// The deleted chunk rows would otherwise read as holes.
 #[test]
 fn nothing_is_left_of_a_damaged_copy_whose_device_is_gone() {
     let mut world = World::new();
@@ -273,7 +274,7 @@ fn nothing_is_left_of_a_damaged_copy_whose_device_is_gone() {
     assert_eq!((found[0].damaged, found[0].left), (true, Some(found[0].base.sequence)));
     world.device = SimDisk::new(&world.clock, "new");
     for _ in 0..2 {
-        let (mut store, found) = world.open().expect("no other copy had chunks there");
+        let (mut store, found) = world.open().expect("no other replica had chunks there");
         assert_eq!((found[0].damaged, found[0].left), (true, None));
         assert!(store.take_up(ReplicaId(1), Rest::IsAll).expect("written").is_none());
     }
@@ -291,7 +292,7 @@ fn a_device_that_another_shard_found_failed_takes_the_copies_of_this_one_too() {
     assert_eq!(driver.store.free_chunks(), 15, "what is lost takes no space on the other");
 }
 
-/// The round has to read what is left of the chunk, and must not take silence for it.
+/// The round must read the rest of the chunk, and must not treat a failed read as data.
 #[test]
 fn a_device_that_is_found_failed_before_a_round_reads_from_it_takes_the_copy_with_it() {
     let mut world = World::new();
@@ -394,7 +395,7 @@ fn a_deleted_replica_gives_its_slots_back() {
     assert!(world.open().expect("opens").1.is_empty());
 }
 
-/// No row of a chunk is a hole, and those of a deleted copy go while reads of it may be under way.
+/// A missing row reads as a hole, and deletion removes rows while reads may be in flight.
 #[test]
 fn a_read_of_a_copy_that_is_deleted_meanwhile_finds_no_zeroes() {
     let world = World::new();
@@ -443,7 +444,7 @@ fn what_a_device_holds_can_be_written_over_once_it_has_less_capacity_than_that()
     assert_eq!(start_of(&mut driver, 0), 3);
 }
 
-/// Slots of one would be taken for those of the other.
+/// The catalog would confuse the two devices' slots.
 #[test]
 fn two_devices_of_one_name_are_refused() {
     let device = |name: &str| DeviceConfig {
@@ -462,7 +463,7 @@ fn fill(chunk: u64, byte: u8) -> Op {
     Op::Fill { replica: 1, chunk, byte }
 }
 
-/// What the start of a chunk holds.
+/// Reads the first byte of a chunk.
 fn start_of(driver: &mut Driver, chunk: u64) -> u8 {
     let at = chunk * CHUNK_BYTES;
     read(&mut driver.store, ReplicaId(1), at, BLOCK_BYTES)[0]
@@ -510,7 +511,7 @@ fn slots_of_entries_that_are_overwritten_before_a_round_are_free_after_it() {
     assert_eq!((start_of(&mut driver, 0), start_of(&mut driver, 1)), (4, 3));
 }
 
-/// Whole chunks hardly fill the journal, and a disk may take long for them.
+/// Full-chunk writes barely use the journal, so only the overlay limit bounds them on a slow disk.
 #[test]
 fn what_others_send_waits_while_memory_is_full() {
     let mut world = World::new();

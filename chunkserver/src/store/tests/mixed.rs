@@ -1,4 +1,4 @@
-//! Blocks in mixed slots: read like all others, never in the way of chunks, and back where they belong in the end.
+//! Blocks in mixed slots are readable, yield space to chunks and eventually return to their home slots.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::store::{
 
 const SECTORS: u64 = 8;
 
-/// Writes a block of a copy and brings it to the slots.
+/// Writes a block of a replica and brings it to the slots.
 fn write(driver: &mut Driver, replica: u64, block: u64, byte: u8) {
     for op in [
         Op::Write { replica, sector: block * SECTORS, sectors: SECTORS, byte },
@@ -44,7 +44,7 @@ fn away(world: &World) -> usize {
     blocks
 }
 
-/// Two copies with three blocks each, the last two of each in a mixed slot.
+/// Two replicas with three blocks each, the last two of each in a mixed slot.
 fn strewn(world: &World) -> Driver {
     let mut driver = Driver::new(world.open().expect("opens").0);
     assert!(driver.create(2));
@@ -90,9 +90,9 @@ fn a_block_that_cannot_be_read_or_is_rotten_stays_where_it_is() {
     world.device.fail_reads(1_000);
     tidy(&mut driver);
     world.device.fail_reads(0);
-    assert_eq!(away(&world), 4, "another copy may have them, or the next moment");
+    assert_eq!(away(&world), 4, "unreadable blocks stay for a repair or retry");
     check(&mut driver);
-    // One of them rots; the others go home when it is tried again.
+    // Corrupt one block. The retry moves the others to their home slots.
     let slot = mixed_slot(&world);
     world.device.flip("slots", (u64::from(slot) + 1) * CHUNK_BYTES + 99, 0);
     write(&mut driver, 1, 5, 7);
@@ -102,7 +102,7 @@ fn a_block_that_cannot_be_read_or_is_rotten_stays_where_it_is() {
     assert_eq!(away(&world), 1);
 }
 
-/// The slot that all blocks away are in.
+/// Returns the only mixed slot in use.
 fn mixed_slot(world: &World) -> u32 {
     let mut slots = BTreeSet::new();
     let note = &mut |_: &[u8], row: &[u8]| {
@@ -125,7 +125,7 @@ fn a_restart_knows_whose_blocks_are_in_mixed_slots() {
     driver.known = known;
     assert!(driver.store.is_strewn());
     check(&mut driver);
-    // What is overwritten or deleted leaves nothing behind.
+    // Overwrites and deletions leak no slots.
     driver.store.delete(ReplicaId(1));
     let out = completions(&mut driver.store);
     assert!(matches!(out[..], [Completion::Deleted { .. }]), "{out:?}");
@@ -143,7 +143,7 @@ fn a_device_that_gets_full_has_its_mixed_slots_back_for_chunks() {
     // Six segments of two chunks leave two slots: too few for mixed ones.
     for replica in 3..=8 {
         let id = ReplicaId(replica);
-        driver.store.create(id, super::driver::segment(id)).expect("made");
+        driver.store.create(id, super::driver::segment(id)).expect("created");
         driver.known.insert(id, driver.known[&ReplicaId(1)].fresh());
         write(&mut driver, replica, 0, 9);
         write(&mut driver, replica, 8, 9);

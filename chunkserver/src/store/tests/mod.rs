@@ -1,4 +1,4 @@
-//! The store as a whole, on simulated ground, against models.
+//! Tests of the complete store, mostly on simulated disks against models.
 
 mod copying;
 mod crash;

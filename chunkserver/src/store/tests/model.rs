@@ -12,7 +12,7 @@ use crate::store::disk::Keep;
 #[derive(Clone, Debug)]
 enum Step {
     Op(Op),
-    /// The power goes during the last of so many writes and syncs from now, and comes back.
+    /// Loses power after the given number of writes and syncs, then restarts.
     Restart(Keep, u64),
     Check,
 }
@@ -43,7 +43,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..120)
 }
 
-/// Restarts, and takes what was found as the log from now on.
+/// Restarts the store and adopts the recovered log as the expected one.
 fn restart(world: &World, mut driver: Driver, keep: Keep, at: u64) -> (World, Driver) {
     world.clock.crash_at(world.clock.ops() + at);
     driver.freeze();

@@ -1,4 +1,4 @@
-//! The store on a real folder, with threads.
+//! The store on a real directory, with threads.
 
 use std::{path::Path, time::Duration};
 
@@ -83,7 +83,7 @@ pub(super) async fn durable(store: &mut ShardStore, ticket: Ticket) {
 
 #[tokio::test]
 async fn what_is_written_is_read_before_and_after_destaging_and_a_restart() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let shard = segment().shard(2);
     let entries =
         [entry(1, 0, 4096), entry(2, CHUNK_BYTES - 512, 1024), entry(3, CHUNK_BYTES, CHUNK_BYTES)];
@@ -91,7 +91,7 @@ async fn what_is_written_is_read_before_and_after_destaging_and_a_restart() {
         let store = Store::open(config(dir.path(), 2), &World::identity()).expect("opens");
         let (mut store, found) = ShardStore::open(&store, shard).expect("opens");
         assert!(found.is_empty());
-        store.create(REPLICA, segment()).expect("made");
+        store.create(REPLICA, segment()).expect("created");
         let mut last = Ticket(0);
         for entry in &entries {
             let (replica, segment) = (REPLICA, segment());
@@ -127,7 +127,7 @@ async fn what_is_written_is_read_before_and_after_destaging_and_a_restart() {
 
 #[tokio::test]
 async fn a_probe_of_the_journal_is_written_before_anything_else_is_asked_of_the_store() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let store = Store::open(config(dir.path(), 1), &World::identity()).expect("opens");
     let (mut store, _) = ShardStore::open(&store, 0).expect("opens");
     let ready = store.ready().expect("a descriptor");
@@ -141,7 +141,7 @@ async fn a_probe_of_the_journal_is_written_before_anything_else_is_asked_of_the_
 #[test]
 fn a_journal_of_another_size_is_refused_and_left_as_it_is() {
     const MIB: u64 = 1 << 20;
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let open = |journal_bytes| {
         let config = StoreConfig { journal_bytes, ..config(dir.path(), 1) };
         let store = Store::open(config, &World::identity()).expect("opens");
@@ -157,7 +157,7 @@ fn a_journal_of_another_size_is_refused_and_left_as_it_is() {
 
 #[test]
 fn a_folder_in_use_or_of_another_server_shape_or_version_is_refused() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let open = |shards, identity: &Identity| Store::open(config(dir.path(), shards), identity);
     let mine = World::identity();
     let held = open(1, &mine).expect("opens");

@@ -1,4 +1,4 @@
-//! Damaged rows of the catalog: they cost the copies they belong to, and no others.
+//! Corrupt catalog rows affect only the replicas that they belong to.
 
 use std::{
     fs::{self, OpenOptions},
@@ -50,7 +50,7 @@ fn a_malformed_row_costs_the_copy_it_belongs_to_and_no_other() {
     spoil(&world, replica_key(ReplicaId(2)));
 
     let (mut store, found) = world.after_crash(Keep::None, 1).open().expect("opens");
-    // Nobody knows what the second was a copy of.
+    // The second replica's segment is unknown, so it is not listed.
     assert_eq!(damaged(&found), [(1, true), (3, false)]);
     assert_eq!([1, 2, 3].map(|id| store.has_given_up(ReplicaId(id))), [true, true, false]);
     assert_eq!(store.free_chunks(), free + 1, "the second has its slot until it is deleted");
@@ -80,7 +80,7 @@ fn a_device_that_fails_beside_malformed_rows_costs_no_more_than_without_them() {
 const COPIES: u64 = 12;
 const CHUNKS: u32 = 4;
 
-/// Makes a folder whose catalog names chunks of many copies.
+/// Creates a directory whose catalog names chunks of many replicas.
 fn fill(folder: &Path) {
     let mut batch = Vec::new();
     for replica in (1..=COPIES).map(ReplicaId) {
@@ -90,7 +90,7 @@ fn fill(folder: &Path) {
             let slot = replica.0 as u32 * CHUNKS + chunk;
             let mut row = ChunkRow::hole(Sequence(1));
             (row.place, row.references) = (Some(Place { device: 1, slot }), 1);
-            // Sums as they are: nothing makes them shorter.
+            // Use incompressible checksums, like real ones.
             let sum = |block| u64::from(slot * CHUNK_BLOCKS as u32 + block + 1);
             row.sums = (0..CHUNK_BLOCKS as u32)
                 .map(|block| Some(sum(block).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
@@ -102,9 +102,9 @@ fn fill(folder: &Path) {
     RocksCatalog::open(&folder.join("catalog")).expect("opens").write(batch).expect("written");
 }
 
-/// The table in which a start has put all rows.
+/// The table file to which a restart flushed all rows.
 fn table(folder: &Path) -> PathBuf {
-    let files = fs::read_dir(folder.join("catalog")).expect("a folder");
+    let files = fs::read_dir(folder.join("catalog")).expect("a directory");
     let files = files.map(|file| file.expect("a file").path());
     let mut tables = files.filter(|path| path.extension().is_some_and(|kind| kind == "sst"));
     let table = tables.next().expect("a table");
@@ -117,7 +117,7 @@ fn open(folder: &Path) -> (ShardStore, Vec<Recovered>) {
     ShardStore::open(&store, 0).expect("opens")
 }
 
-/// Turns the byte of a file at `offset` into another.
+/// Corrupts the byte at `offset`.
 fn rot(path: &Path, offset: u64) {
     let file = OpenOptions::new().read(true).write(true).open(path).expect("a file");
     let mut byte = [0];
@@ -127,9 +127,9 @@ fn rot(path: &Path, offset: u64) {
 
 #[tokio::test]
 async fn a_young_row_that_rots_hides_no_others() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     fill(folder.path());
-    // So many that those of the last copies are not beside what concerns all.
+    // Add enough replica rows that the last ones are far from the store-wide rows.
     let row = |replica: u64| {
         let segment = SegmentId { volume: VolumeId(2), index: replica as u32 };
         ReplicaRow::empty(segment).encode()
@@ -153,20 +153,16 @@ async fn a_young_row_that_rots_hides_no_others() {
     let (store, found) = open(folder.path());
     let whole = |id: u64| found.iter().any(|c| c.replica == ReplicaId(id) && !c.damaged);
     for id in 1..=COPIES {
-        assert!(whole(id), "copy {id}");
+        assert!(whole(id), "replica {id}");
         assert_eq!(store.chunk_table(ReplicaId(id)).len(), CHUNKS as usize);
     }
     assert!(!whole(last) && found.len() > 100, "{}", found.len());
-    assert_eq!(
-        store.devices()[0].room(),
-        (64 - taken, 64),
-        "no slot stays with a copy that is gone"
-    );
+    assert_eq!(store.devices()[0].room(), (64 - taken, 64), "a removed replica leaks no slots");
 }
 
 #[tokio::test]
 async fn a_byte_that_rots_in_a_table_costs_the_copies_whose_rows_are_there() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     fill(folder.path());
     let sound = open(folder.path()).1;
     assert_eq!(damaged(&sound), (1..=COPIES).map(|id| (id, false)).collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! What is planted in a data folder is found in it, and nothing else.
+//! Verification reports exactly the faults injected into a data directory.
 
 use std::{collections::BTreeMap, fs, path::Path, sync::Arc, time::SystemTime};
 
@@ -24,7 +24,9 @@ use crate::{
         },
         disk::{Disk, Mode},
         journal::format,
-        verify::{ChunkName, CopySeen, CopyState, Finding, Offline, Report, Still, VerifyError},
+        verify::{
+            ChunkName, CopySeen, CopyState, Finding, Offline, Report, StoreView, VerifyError,
+        },
     },
 };
 
@@ -35,7 +37,7 @@ const CHUNK: ChunkName = ChunkName { replica: ReplicaId(1), chunk: 0 };
 fn look(world: &World) -> Report {
     let row = world.catalog.get(rows::MARKER_KEY).expect("readable").expect("opened before");
     let device: Arc<dyn Disk> = Arc::new(world.device.clone());
-    let still = Still {
+    let still = StoreView {
         marker: Marker::decode(&row).expect("a marker"),
         catalog: world.catalog.clone(),
         journal: Arc::new(world.journal.clone()),
@@ -54,8 +56,8 @@ fn write(replica: u64, block: u64, sectors: u64) -> Op {
     Op::Write { replica, sector: block * SECTORS, sectors, byte: block as u8 + 1 }
 }
 
-/// Two copies with two blocks each in a slot, and a third in the journal: of the first one committed, of the other
-/// not. Each write is a batch.
+/// Two replicas, each with two destaged blocks and a third in the journal, committed only for the first
+/// replica. Each write is one batch.
 fn world() -> World {
     let world = World::new();
     let mut driver = Driver::new(world.open().expect("opens").0);
@@ -136,7 +138,7 @@ fn a_block_that_rots_in_its_slot_is_named() {
     let report = look(&world);
     let slot = slot(&world);
     let text = format!(
-        "BLOCK_CHECKSUM block 1 of chunk 0 of copy c1, in slot {slot} of device d1, does not match its checksum"
+        "BLOCK_CHECKSUM block 1 of chunk 0 of replica c1, in slot {slot} of device d1, does not match its checksum"
     );
     assert_eq!(texts(&report), [text]);
     assert_eq!((report.blocks, report.copies[0].bad_blocks), (3, 1));
@@ -148,7 +150,7 @@ fn a_block_that_the_journal_writes_again_is_no_finding_and_one_it_writes_a_part_
     for (sectors, findings) in [(SECTORS, 0), (SECTORS - 1, 1)] {
         let world = world();
         let (mut store, _) = world.open().expect("opens");
-        // The last one tells that the one before it is committed.
+        // The last entry carries the commit point of its predecessor.
         for entry in [after(4, 0, sectors), after(5, 8 * BLOCK, 1)] {
             let (replica, commit) = (CHUNK.replica, Sequence(entry.position.sequence.0 - 1));
             let segment = driver::segment(replica);
@@ -163,7 +165,7 @@ fn a_block_that_the_journal_writes_again_is_no_finding_and_one_it_writes_a_part_
     }
 }
 
-/// A write that goes on where the log of the driver ended.
+/// A write that continues the driver's log.
 fn after(sequence: u64, at: u64, sectors: u64) -> Entry<Payload> {
     let mut entry = entry(sequence, at, sectors * 512);
     entry.position.epoch = Epoch(0);
@@ -198,7 +200,7 @@ fn a_slot_that_two_rows_name_is_named_with_both() {
         )
     };
     assert_eq!(texts(&look(&world)), [text(CHUNK), text(second)]);
-    // Rows that know of each other may share it.
+    // Rows may share a slot if their reference counts agree.
     for chunk in [CHUNK, second] {
         let shared = ChunkRow { references: 2, ..row(&world, chunk) };
         put(&world, chunk, &shared.encode());
@@ -219,10 +221,10 @@ fn chunks_in_places_that_are_not_there_and_of_copies_that_are_not_there_are_name
     assert_eq!(
         texts(&look(&world)),
         [
-            format!("CHUNK_NO_SLOT chunk 1 of copy c1 is in slot 9999 of device d1, which has {slots}"),
-            "CHUNK_NO_DEVICE chunk 1 of copy c2 is on device number 9, which the catalog does not name"
+            format!("CHUNK_NO_SLOT chunk 1 of replica c1 is in slot 9999 of device d1, which has {slots}"),
+            "CHUNK_NO_DEVICE chunk 1 of replica c2 is on device number 9, which the catalog does not name"
                 .to_string(),
-            "CHUNK_NO_COPY chunk 0 of copy c7 belongs to a copy that the catalog does not have"
+            "CHUNK_NO_COPY chunk 0 of replica c7 belongs to a replica that the catalog does not have"
                 .to_string(),
         ]
     );
@@ -230,14 +232,14 @@ fn chunks_in_places_that_are_not_there_and_of_copies_that_are_not_there_are_name
 
 #[test]
 fn a_batch_that_rots_in_the_middle_of_the_journal_is_named_with_its_place() {
-    // In the records, and in the payload.
+    // Corrupt the record header, then the payload.
     for byte in [200, BLOCK + 9] {
         let world = world();
         let (at, _) = batches(&world)[4];
         world.journal.flip("journal-0-0", at + byte, 0);
         let report = look(&world);
         let gap = format!("JOURNAL_GAP batch 5 is missing, at byte {at} of journal-0-0");
-        let lost = "COPY_INCOMPLETE copy c1 of segment v1.1 may lack entries that were durable";
+        let lost = "COPY_INCOMPLETE replica c1 of segment v1.1 may lack entries that were durable";
         assert_eq!(texts(&report), [gap.as_str(), lost]);
         let states: Vec<_> = report.copies.iter().map(|copy| copy.state).collect();
         assert_eq!(states, [CopyState::Incomplete, CopyState::Whole], "the batch had none of c2");
@@ -269,7 +271,7 @@ fn a_payload_that_rots_in_a_slot_that_only_the_journal_names_is_named() {
     world.device.flip("slots", CHUNK_BYTES + 99, 0);
     let report = look(&world);
     let text =
-        "JOURNAL_PAYLOAD the payload of entry #1 of copy c1 is not in slot 0 of device number 1";
+        "JOURNAL_PAYLOAD the payload of entry #1 of replica c1 is not in slot 0 of device number 1";
     assert_eq!(texts(&report), [text]);
     assert_eq!(report.copies[0].state, CopyState::Incomplete);
 }
@@ -277,7 +279,7 @@ fn a_payload_that_rots_in_a_slot_that_only_the_journal_names_is_named() {
 /// Name, length, time and content of all files below.
 fn contents(dir: &Path) -> BTreeMap<String, (u64, SystemTime, u64)> {
     let mut all = BTreeMap::new();
-    for entry in fs::read_dir(dir).expect("a folder").map(|entry| entry.expect("an entry")) {
+    for entry in fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry")) {
         let (path, meta) = (entry.path(), entry.metadata().expect("readable"));
         if meta.is_dir() {
             all.extend(contents(&path));
@@ -290,9 +292,9 @@ fn contents(dir: &Path) -> BTreeMap<String, (u64, SystemTime, u64)> {
     all
 }
 
-/// Makes the folder of a server, with an entry in a slot and one in the journal.
+/// Creates the directory of a server, with an entry in a slot and one in the journal.
 async fn fill(dir: &Path) {
-    let mut folder = Folder::open(dir, || "store".to_string()).expect("made");
+    let mut folder = Folder::open(dir, || "store".to_string()).expect("created");
     let member = Membership {
         cluster: World::identity().cluster,
         server: World::identity().server,
@@ -301,7 +303,7 @@ async fn fill(dir: &Path) {
     folder.join(member).expect("written");
     let store = Store::open(config(dir, 2), &World::identity()).expect("opens");
     let (mut store, _) = ShardStore::open(&store, segment().shard(2)).expect("opens");
-    store.create(REPLICA, segment()).expect("made");
+    store.create(REPLICA, segment()).expect("created");
     let entries = [entry(1, 0, 4096), entry(2, 8192, 4096)];
     let mut last = Ticket(0);
     for entry in entries.clone() {
@@ -322,7 +324,7 @@ fn verify(dir: &Path) -> Result<Report, VerifyError> {
 
 #[tokio::test]
 async fn a_folder_on_disk_is_read_and_nothing_in_it_is_changed() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     fill(dir.path()).await;
     let before = contents(dir.path());
     let report = verify(dir.path()).expect("read");
@@ -332,8 +334,8 @@ async fn a_folder_on_disk_is_read_and_nothing_in_it_is_changed() {
     assert_eq!((copy.base.sequence, copy.last.sequence), (Sequence(1), Sequence(2)));
     assert_eq!(before, contents(dir.path()), "left as it was, right as it is now");
 
-    // The newest rows are in the catalog's log of writes.
-    let log = fs::read_dir(dir.path().join("catalog")).expect("a folder");
+    // The newest rows are in RocksDB's write-ahead log.
+    let log = fs::read_dir(dir.path().join("catalog")).expect("a directory");
     let log =
         log.map(|e| e.expect("an entry").path()).filter(|p| p.extension() == Some("log".as_ref()));
     let log = log.max_by_key(|path| fs::metadata(path).expect("readable").len()).expect("one");
@@ -354,7 +356,7 @@ async fn a_folder_on_disk_is_read_and_nothing_in_it_is_changed() {
 
 #[tokio::test]
 async fn a_folder_in_use_of_another_version_or_of_no_server_is_not_looked_at() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     assert!(matches!(verify(dir.path()), Err(VerifyError::NotAStore(_))));
     assert!(contents(dir.path()).is_empty());
     fill(dir.path()).await;
@@ -372,7 +374,7 @@ async fn a_folder_in_use_of_another_version_or_of_no_server_is_not_looked_at() {
     assert!(matches!(other, Err(VerifyError::Store(OpenError::Version { .. }))));
 }
 
-/// Changes what the catalog says of whose it is.
+/// Modifies the catalog's marker row.
 fn mark(dir: &Path, change: impl Fn(&mut Marker)) {
     let catalog = RocksCatalog::open(&dir.join("catalog")).expect("opens");
     let row = catalog.get(rows::MARKER_KEY).expect("readable").expect("there");

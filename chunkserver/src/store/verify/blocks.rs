@@ -1,4 +1,4 @@
-//! Stored blocks against their checksums, slot by slot.
+//! Verifies stored blocks against their checksums, slot by slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +11,8 @@ use tidewater_proto::{
 };
 
 use super::{
-    CopyState, Finding, Report, Still,
-    slots::{Holder, SlotTable, SlotsOf},
+    CopyState, Finding, Report, StoreView,
+    slot_table::{Holder, SlotTable, SlotsOf},
     survey::Survey,
 };
 use crate::store::{
@@ -25,10 +25,10 @@ use crate::store::{
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-pub(super) fn verify(still: &Still, survey: &Survey, table: &SlotTable, report: &mut Report) {
+pub(super) fn verify(view: &StoreView, survey: &Survey, table: &SlotTable, report: &mut Report) {
     let copies = report.copies.iter().enumerate().map(|(i, copy)| (copy.replica, i)).collect();
     let mut work =
-        Work { still, survey, report, copies, chunk: AlignedBuf::zeroed(CHUNK_BYTES as usize) };
+        Work { view, survey, report, copies, chunk: AlignedBuf::zeroed(CHUNK_BYTES as usize) };
     for slots in table.devices.values() {
         if let Err(error) = work.device(slots) {
             work.report.findings.add(Finding::Catalog(error));
@@ -39,10 +39,10 @@ pub(super) fn verify(still: &Still, survey: &Survey, table: &SlotTable, report: 
 }
 
 struct Work<'a> {
-    still: &'a Still,
+    view: &'a StoreView,
     survey: &'a Survey,
     report: &'a mut Report,
-    /// Where the report has each copy.
+    /// Index of each replica in `report.copies`.
     copies: BTreeMap<ReplicaId, usize>,
     /// Bytes of one slot.
     chunk: AlignedBuf,
@@ -51,19 +51,19 @@ struct Work<'a> {
 impl Work<'_> {
     fn device(&mut self, slots: &SlotsOf) -> Result<(), CatalogError> {
         for (slot, holder) in (0..).zip(&slots.holders).filter(|(_, holder)| holder.rows > 0) {
-            // What is left of a copy that was given up is looked at by nobody.
+            // Skip the remains of abandoned replicas.
             if self.survey.rows.get(&holder.chunk.replica).is_none_or(|row| row.lost) {
                 continue;
             }
             let key = chunk_key(holder.chunk.replica, holder.chunk.chunk, holder.owner);
-            if let Some(row) = self.still.catalog.get(&key)? {
+            if let Some(row) = self.view.catalog.get(&key)? {
                 self.slot(slots, slot, holder, &ChunkRow::decode(&row)?);
             }
         }
         Ok(())
     }
 
-    /// The blocks of a chunk, most of which lie together in its own slot.
+    /// Verifies one chunk's blocks, in its own slot and in mixed slots.
     fn slot(&mut self, slots: &SlotsOf, own: u32, holder: &Holder, row: &ChunkRow) {
         let chunk = holder.chunk;
         let at_once = slots.file.read(own, 0, &mut self.chunk).is_ok();
@@ -98,7 +98,7 @@ impl Work<'_> {
         }
     }
 
-    /// Payloads of entries in the journal that are in slots: recovery reads them back.
+    /// Verifies the journal payloads stored in slots, which recovery will read.
     fn journaled(&mut self, table: &SlotTable) {
         let mut named = BTreeSet::new();
         for (&replica, found) in &self.survey.found {

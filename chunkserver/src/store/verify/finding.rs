@@ -1,4 +1,4 @@
-//! What can be wrong with a data folder.
+//! Problems that verification can find in a data directory.
 
 use tidewater_proto::ids::{ReplicaId, SegmentId, Sequence};
 
@@ -8,26 +8,26 @@ use crate::store::{
     disk::DiskError,
 };
 
-/// Findings that are kept; the others are counted.
+/// Maximum findings kept in a report. Further ones are only counted.
 pub const FINDINGS_MAX: usize = 100;
 
-/// Something that is not as a server left it.
+/// An inconsistency or corruption in a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum Finding {
-    /// The catalog cannot be read, or not to its end.
+    /// The catalog is partly or entirely unreadable.
     #[error("{}", chain(.0))]
     Catalog(CatalogError),
-    /// The catalog says nothing of whose it is: a server would take the folder for an empty one.
+    /// The marker row is missing, so a server would treat the directory as new.
     #[error("the catalog has no marker")]
     NoMarker,
-    /// A row is not what this version writes.
+    /// A row is malformed or has an unknown version.
     #[error("the row with key {} is malformed", hex(.key))]
     Row {
-        /// Its key.
+        /// The row's key.
         key: Vec<u8>,
     },
-    /// A chunk belongs to no copy.
-    #[error("{chunk} belongs to a copy that the catalog does not have")]
+    /// A chunk belongs to no replica.
+    #[error("{chunk} belongs to a replica that the catalog does not have")]
     NoCopy {
         /// The chunk.
         chunk: ChunkName,
@@ -43,9 +43,9 @@ pub enum Finding {
     /// A device that holds chunks cannot be read.
     #[error("{}", chain(.error))]
     Device {
-        /// Its name.
+        /// Name of the device.
         device: String,
-        /// Why.
+        /// The underlying error.
         error: DeviceOpenError,
     },
     /// A chunk is in a slot that the device does not have.
@@ -60,7 +60,7 @@ pub enum Finding {
         /// Slots of the device.
         slots: u32,
     },
-    /// A chunk's row counts other rows that refer to its slot than there are.
+    /// A chunk's reference count differs from the number of rows that use its slot.
     #[error(
         "{chunk} counts {counted} references to slot {slot} of device {device}, and there are {found}"
     )]
@@ -71,12 +71,12 @@ pub enum Finding {
         device: String,
         /// The slot.
         slot: u32,
-        /// What the row says.
+        /// Reference count stored in the row.
         counted: u32,
         /// Rows that name the slot.
         found: u32,
     },
-    /// A stored block is not the one that the catalog has the checksum of, and the journal does not write it again.
+    /// A block fails its checksum and journal replay will not rewrite it.
     #[error(
         "block {block} of {chunk}, in slot {slot} of device {device}, does not match its checksum"
     )]
@@ -101,21 +101,21 @@ pub enum Finding {
         slot: u32,
         /// The block, numbered within the chunk.
         block: u16,
-        /// Why.
+        /// The underlying error.
         error: DiskError,
     },
     /// A file of a journal is not there.
     #[error("{file} is missing")]
     NoJournal {
-        /// Its name.
+        /// Name of the file.
         file: String,
     },
     /// A file of a journal cannot be read.
     #[error("{}", chain(.error))]
     Journal {
-        /// Its name.
+        /// Name of the file.
         file: String,
-        /// Why.
+        /// The underlying error.
         error: DiskError,
     },
     /// Batches that were durable cannot be read.
@@ -127,41 +127,41 @@ pub enum Finding {
         offset: u64,
         /// Number of the first batch.
         first: u64,
-        /// Number of the last.
+        /// Number of the last batch.
         last: u64,
     },
-    /// The payload of an entry is in a slot, and is not there any more.
-    #[error("the payload of entry {sequence} of copy {replica} is not in {}", slot(*.place))]
+    /// An entry's payload is missing from its slot.
+    #[error("the payload of entry {sequence} of replica {replica} is not in {}", slot(*.place))]
     Payload {
-        /// The copy.
+        /// The replica.
         replica: ReplicaId,
         /// The entry.
         sequence: Sequence,
-        /// Where it should be.
+        /// Slot that should hold the payload.
         place: Place,
     },
-    /// Entries of a copy may be missing though they were durable: it will have to catch up.
-    #[error("copy {replica} of segment {segment} may lack entries that were durable")]
+    /// Entries of a replica may be missing though they were durable: it will have to catch up.
+    #[error("replica {replica} of segment {segment} may lack entries that were durable")]
     Incomplete {
-        /// The copy.
+        /// The replica.
         replica: ReplicaId,
-        /// Its segment.
+        /// The replica's segment.
         segment: SegmentId,
     },
-    /// Something of a copy was lost, with a device or by rot, and its server knows.
-    #[error("copy {replica} of segment {segment} is known to have lost something")]
+    /// The server has already marked the replica as lost, after a device failure or corruption.
+    #[error("replica {replica} of segment {segment} is marked as having lost data")]
     Lost {
-        /// The copy.
+        /// The replica.
         replica: ReplicaId,
-        /// Its segment.
+        /// The replica's segment.
         segment: SegmentId,
     },
 }
 
-/// A chunk of a copy.
+/// A chunk of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChunkName {
-    /// The copy.
+    /// The replica.
     pub replica: ReplicaId,
     /// The chunk, numbered within the segment.
     pub chunk: u32,
@@ -169,12 +169,12 @@ pub struct ChunkName {
 
 impl std::fmt::Display for ChunkName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "chunk {} of copy {}", self.chunk, self.replica)
+        write!(f, "chunk {} of replica {}", self.chunk, self.replica)
     }
 }
 
 impl Finding {
-    /// Its kind, for programs.
+    /// A stable, machine-readable code for the finding.
     pub fn code(&self) -> &'static str {
         match self {
             Self::Catalog(_) => "CATALOG_UNREADABLE",
@@ -220,12 +220,12 @@ impl Findings {
         }
     }
 
-    /// The first of them.
+    /// The first [`FINDINGS_MAX`] findings.
     pub fn first(&self) -> &[Finding] {
         &self.first
     }
 
-    /// How many there are in all.
+    /// Total number of findings.
     pub fn count(&self) -> u64 {
         self.count
     }

@@ -1,19 +1,13 @@
-//! Reads the data folder of a server that does not run, and tells what is there and what is wrong with it. Nothing
-//! in the folder is changed.
+//! Read-only inspection and verification of a stopped server's data directory.
 //!
-//! | file | noun |
-//! | --- | --- |
-//! | [`finding`](Finding) | what can be wrong |
-//! | `survey` | catalog and journals: which copies there are |
-//! | `slots` | who refers to which slot |
-//! | `blocks` | stored blocks against their checksums |
+//! `survey` lists the replicas from the catalog and journals, `slot_table` checks slot references, and
+//! `blocks` verifies checksums in disk order. Each problem becomes a [`Finding`].
 //!
-//! Memory: 32 bytes a slot, one file of the journal, and of each entry that is not in the slots yet what it has
-//! beside its payload. Slots are read in the order in which they lie on their device.
+//! Memory use is 32 bytes per slot, one journal file, and the metadata of entries not yet destaged.
 
 mod blocks;
 mod finding;
-mod slots;
+mod slot_table;
 mod survey;
 
 use std::{
@@ -26,45 +20,45 @@ use std::{
 use tidewater_proto::ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, SessionId, Token};
 
 use super::{
-    base::{self, Identity, OpenError},
     catalog::{
         Catalog, RocksCatalog,
         rows::{self, FORMAT_VERSION, FORMAT_VERSION_MIN, Marker},
     },
+    directory::{self, Identity, OpenError},
     disk::{Disk, RealDisk},
 };
 use crate::identity::{Folder, IdentityError};
 pub use finding::{ChunkName, FINDINGS_MAX, Finding, Findings};
-use slots::SlotTable;
+use slot_table::SlotTable;
 use survey::Survey;
 
-/// The folder is not looked at.
+/// Why a directory cannot be inspected.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
-    /// No chunkserver has ever registered with this folder.
-    #[error("{} is no data folder of a chunkserver", .0.display())]
+    /// No chunkserver has ever registered with this directory.
+    #[error("{} is not a chunkserver data directory", .0.display())]
     NotAStore(PathBuf),
-    /// A server runs on it, or the file that says whose it is cannot be used.
+    /// A server is using the directory, or its identity file is unusable.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// A store is open on it, or of another version, or another server's.
+    /// The store is in use, has an unsupported version or belongs to another server.
     #[error(transparent)]
     Store(#[from] OpenError),
 }
 
-/// A data folder that no server uses for as long as this lives.
+/// A data directory, locked against servers until this value is dropped.
 #[derive(Debug)]
 pub struct Offline {
     identity: Identity,
     store: String,
     segment_bytes: u64,
-    still: Result<Still, Finding>,
+    view: Result<StoreView, Finding>,
     _locks: (Folder, Option<File>),
 }
 
-/// What is looked at; the simulated one is for tests.
+/// Read-only handles to a store's catalog, journal and devices. Tests supply simulated ones.
 #[derive(Debug)]
-pub(crate) struct Still {
+pub(crate) struct StoreView {
     pub(crate) marker: Marker,
     pub(crate) catalog: Arc<dyn Catalog>,
     pub(crate) journal: Arc<dyn Disk>,
@@ -72,27 +66,27 @@ pub(crate) struct Still {
     pub(crate) devices: BTreeMap<String, Arc<dyn Disk>>,
 }
 
-/// What a folder holds.
+/// The contents of a data directory and the problems found.
 #[derive(Debug, Default)]
 pub struct Report {
     /// Devices that the catalog names.
     pub devices: Vec<DeviceSeen>,
-    /// One a shard.
+    /// Each shard's journal.
     pub journals: Vec<JournalSeen>,
-    /// Copies, by id.
+    /// Replicas, by id.
     pub copies: Vec<CopySeen>,
     /// Blocks that match their checksums.
     pub blocks: u64,
-    /// Blocks that do not, but are written again from the journal at the next start.
+    /// Mismatching blocks that journal replay will rewrite at the next start.
     pub blocks_pending: u64,
-    /// What is wrong.
+    /// The problems found.
     pub findings: Findings,
 }
 
 /// A device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceSeen {
-    /// Its name.
+    /// Name of the device.
     pub name: String,
     /// Slots that its file has room for.
     pub slots: u32,
@@ -107,43 +101,43 @@ pub struct JournalSeen {
     pub shard: usize,
     /// Valid batches.
     pub batches: u64,
-    /// Number of the last.
+    /// Number of the last batch.
     pub last: u64,
-    /// Where a batch was being written when the server ended: file, and offset in bytes. It is no finding.
+    /// File and byte offset of a torn final batch. This is normal after a crash.
     pub torn: Option<(String, u64)>,
 }
 
-/// What a copy is good for.
+/// The condition of a replica on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyState {
-    /// It has all entries up to its last.
+    /// The replica has every entry up to its last.
     Whole,
-    /// It is being filled, and has what it had when that began.
+    /// A transfer is unfinished. The replica is complete up to the transfer's start.
     Filling,
     /// Entries may be missing.
     Incomplete,
-    /// Something of it was lost, with a device or by rot.
+    /// Data was lost to a device failure or corruption.
     Lost,
 }
 
-/// One copy.
+/// A replica found on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopySeen {
-    /// Its id.
+    /// Replica id.
     pub replica: ReplicaId,
-    /// Segment it is a copy of.
+    /// The replica's segment.
     pub segment: SegmentId,
     /// Highest epoch promised.
     pub epoch: Epoch,
-    /// Token promised with it.
+    /// Fencing token promised with `epoch`.
     pub token: Token,
-    /// Everything up to here is in the slots.
+    /// Position up to which all entries have been destaged to slots.
     pub base: Position,
-    /// Its last entry.
+    /// Position of the last log entry.
     pub last: Position,
     /// Highest commit point found.
     pub commit: Sequence,
-    /// What it is good for.
+    /// The replica's condition.
     pub state: CopyState,
     /// Highest session that has written to it.
     pub session: SessionId,
@@ -154,33 +148,33 @@ pub struct CopySeen {
 }
 
 impl Offline {
-    /// Takes the folder. Devices whose folders are not below it, by their names, are in `devices`.
+    /// Locks `dir` for inspection. `devices` gives the path of each device that is not at `dir/NAME`.
     ///
     /// # Errors
     ///
-    /// [`VerifyError`]: no server's folder, in use, of another version or of another server than its own identity
-    /// says.
+    /// Fails if the directory is not a chunkserver's, is in use, has an unsupported version, or has a catalog
+    /// that disagrees with its identity file.
     pub fn open(dir: &Path, devices: &BTreeMap<String, PathBuf>) -> Result<Self, VerifyError> {
         let not_a_store = || VerifyError::NotAStore(dir.to_path_buf());
         let folder = Folder::inspect(dir)?.ok_or_else(not_a_store)?;
-        let lock = base::inspect(dir)?;
+        let lock = directory::inspect(dir)?;
         let member = folder.identity.member.clone().ok_or_else(not_a_store)?;
         let identity = Identity { cluster: member.cluster, server: member.server };
-        let still = match RocksCatalog::open_read_only(&dir.join("catalog")) {
-            Ok(catalog) => Still::open(dir, Arc::new(catalog), devices, &identity)?,
+        let view = match RocksCatalog::open_read_only(&dir.join("catalog")) {
+            Ok(catalog) => StoreView::open(dir, Arc::new(catalog), devices, &identity)?,
             Err(error) => Err(Finding::Catalog(error)),
         };
         let store = folder.identity.store.clone();
         let segment_bytes = member.segment_bytes;
-        Ok(Self { identity, store, segment_bytes, still, _locks: (folder, lock) })
+        Ok(Self { identity, store, segment_bytes, view, _locks: (folder, lock) })
     }
 
-    /// Whose folder it is.
+    /// The cluster and server that own the directory.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Id that the folder has registered with.
+    /// Id that the directory has registered with.
     pub fn store(&self) -> &str {
         &self.store
     }
@@ -192,19 +186,19 @@ impl Offline {
 
     /// Reads catalog and journals, but no slots.
     pub fn survey(self) -> Report {
-        self.look(|still, report| drop(Survey::take(still, report)))
+        self.look(|view, report| drop(Survey::take(view, report)))
     }
 
-    /// Reads everything.
+    /// Checks the catalog, the journals and every stored block.
     pub fn verify(self) -> Report {
-        self.look(Still::verify)
+        self.look(StoreView::verify)
     }
 
-    fn look(self, how: impl FnOnce(&Still, &mut Report)) -> Report {
+    fn look(self, how: impl FnOnce(&StoreView, &mut Report)) -> Report {
         let mut report = Report::default();
-        let Self { still, _locks: held, .. } = self;
-        match still {
-            Ok(still) => how(&still, &mut report),
+        let Self { view, _locks: held, .. } = self;
+        match view {
+            Ok(view) => how(&view, &mut report),
             Err(finding) => report.findings.add(finding),
         }
         drop(held);
@@ -212,14 +206,15 @@ impl Offline {
     }
 }
 
-impl Still {
+impl StoreView {
     pub(crate) fn verify(&self, report: &mut Report) {
         let survey = Survey::take(self, report);
         let slots = SlotTable::take(self, &survey, report);
         blocks::verify(self, &survey, &slots, report);
     }
 
-    /// The outer error is a refusal to look, the inner one what keeps from it.
+    /// Opens the store. The outer error rejects the directory; the inner one is damage that prevents
+    /// inspection.
     fn open(
         dir: &Path,
         catalog: Arc<dyn Catalog>,
@@ -242,12 +237,12 @@ impl Still {
             return Err(OpenError::Foreign { found, wanted: identity.clone() });
         }
         let journal = Arc::new(RealDisk::read_only(dir.join("journal")));
-        let mut still = Self { marker, catalog, journal, devices: BTreeMap::new() };
-        // What keeps from reading the names is found when they are read again.
-        for name in still.device_names(&mut Findings::default()).into_values() {
+        let mut view = Self { marker, catalog, journal, devices: BTreeMap::new() };
+        // Discard findings here: the survey reads the names again and reports them.
+        for name in view.device_names(&mut Findings::default()).into_values() {
             let path = elsewhere.get(&name).cloned().unwrap_or_else(|| dir.join(&name));
-            still.devices.insert(name, Arc::new(RealDisk::read_only(path)));
+            view.devices.insert(name, Arc::new(RealDisk::read_only(path)));
         }
-        Ok(Ok(still))
+        Ok(Ok(view))
     }
 }

@@ -1,4 +1,4 @@
-//! Catalog and journals: which copies there are, and what they have beside the slots.
+//! Determines each replica's state from the catalog and journals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,57 +8,57 @@ use tidewater_proto::{
     ids::{ReplicaId, Sequence},
 };
 
-use super::{CopySeen, CopyState, Finding, Findings, JournalSeen, Report, Still};
+use super::{CopySeen, CopyState, Finding, Findings, JournalSeen, Report, StoreView};
 use crate::store::{
     catalog::rows::{self, ReplicaRow},
     disk::{Disk, DiskError, Mode},
+    engine::{ReplayedLog, journal_from},
     journal::{
         Record, Unreadable, file_name,
         format::tag,
         read_file,
         recover::{Recovery, Scan, recover, scan},
     },
-    shard::{Found, journal_from},
 };
 
 /// All 512-byte sectors of a block.
 const WHOLE_BLOCK: u8 = u8::MAX;
 const SECTOR: usize = 512;
 
-/// What is called for each row: key, value, and where findings go.
+/// Row callback that receives the key, the value and the findings list.
 pub(super) type EachRow<'a> = &'a mut dyn FnMut(&[u8], &[u8], &mut Findings);
 
-/// What is known of the copies.
+/// Replica state gathered from the catalog and journals.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     pub(super) device_names: BTreeMap<u16, String>,
     pub(super) rows: BTreeMap<ReplicaId, ReplicaRow>,
-    /// Of copies that have records in a journal; without payloads.
-    pub(super) found: BTreeMap<ReplicaId, Found>,
-    /// Blocks of the segment that the next start writes again, whatever is in the slots.
+    /// Each replica's replayed log, without payloads.
+    pub(super) found: BTreeMap<ReplicaId, ReplayedLog>,
+    /// Per replica and block, a mask of the sectors that journal replay will rewrite.
     again: BTreeMap<ReplicaId, BTreeMap<u32, u8>>,
 }
 
 impl Survey {
-    pub(super) fn take(still: &Still, report: &mut Report) -> Self {
+    pub(super) fn take(view: &StoreView, report: &mut Report) -> Self {
         let findings = &mut report.findings;
-        let (device_names, rows) = (still.device_names(findings), still.replica_rows(findings));
+        let (device_names, rows) = (view.device_names(findings), view.replica_rows(findings));
         let mut survey = Self { device_names, rows, ..Self::default() };
-        for shard in 0..still.marker.shards as usize {
-            survey.shard(still, shard, report);
+        for shard in 0..view.marker.shards as usize {
+            survey.shard(view, shard, report);
         }
         report.copies.sort_by_key(|copy| copy.replica);
         survey
     }
 
-    /// Reads a shard's journal and concludes what its copies are.
-    fn shard(&mut self, still: &Still, shard: usize, report: &mut Report) {
-        let shards = still.marker.shards as usize;
+    /// Reads a shard's journal and classifies its replicas.
+    fn shard(&mut self, view: &StoreView, shard: usize, report: &mut Report) {
+        let shards = view.marker.shards as usize;
         let mut rows = self.rows.clone();
         rows.retain(|_, row| row.segment.shard(shards) == shard);
-        let recovery = still.journal(shard, &rows, &mut report.findings);
-        report.journals.push(seen(still, shard, &recovery));
-        let mut found: BTreeMap<ReplicaId, Found> = BTreeMap::new();
+        let recovery = view.journal(shard, &rows, &mut report.findings);
+        report.journals.push(seen(view, shard, &recovery));
+        let mut found: BTreeMap<ReplicaId, ReplayedLog> = BTreeMap::new();
         for (_, record, row) in recovery.records(&rows) {
             found.entry(record.replica()).or_default().add(record, row);
         }
@@ -89,7 +89,7 @@ impl Survey {
     }
 }
 
-fn conclude(id: ReplicaId, row: &ReplicaRow, found: &Found, journal: &Recovery) -> CopySeen {
+fn conclude(id: ReplicaId, row: &ReplicaRow, found: &ReplayedLog, journal: &Recovery) -> CopySeen {
     let (epoch, token) = row.promised.max(found.promise);
     let state = match row.copying {
         _ if row.lost => CopyState::Lost,
@@ -115,7 +115,7 @@ fn conclude(id: ReplicaId, row: &ReplicaRow, found: &Found, journal: &Recovery) 
 }
 
 /// Sectors that entries up to `limit` write. A round may have been writing their blocks in place.
-fn written_again(found: &Found, limit: Sequence) -> BTreeMap<u32, u8> {
+fn written_again(found: &ReplayedLog, limit: Sequence) -> BTreeMap<u32, u8> {
     let mut blocks: BTreeMap<u32, u8> = BTreeMap::new();
     for (entry, _) in &found.entries {
         let Change::Write { extent, .. } = &entry.change else { continue };
@@ -132,8 +132,8 @@ fn written_again(found: &Found, limit: Sequence) -> BTreeMap<u32, u8> {
     blocks
 }
 
-fn seen(still: &Still, shard: usize, recovery: &Recovery) -> JournalSeen {
-    let file = |pass| still.journal_file(shard, pass);
+fn seen(view: &StoreView, shard: usize, recovery: &Recovery) -> JournalSeen {
+    let file = |pass| view.journal_file(shard, pass);
     let next = &recovery.next;
     JournalSeen {
         shard,
@@ -143,7 +143,7 @@ fn seen(still: &Still, shard: usize, recovery: &Recovery) -> JournalSeen {
     }
 }
 
-impl Still {
+impl StoreView {
     /// Names of the devices by their numbers.
     pub(super) fn device_names(&self, findings: &mut Findings) -> BTreeMap<u16, String> {
         let mut names = BTreeMap::new();
@@ -193,7 +193,7 @@ impl Still {
         });
         let tag = tag(self.marker.store, shard);
         let mut keep =
-            |record: Record| Found::needs(&record, rows).then(|| without_payload(record));
+            |record: Record| ReplayedLog::needs(&record, rows).then(|| without_payload(record));
         let files = self.journal_files(shard, !rows.is_empty(), findings);
         let read = |file: Option<Bytes>| file.map_or(Scan::default(), |f| scan(&f, tag, &mut keep));
         let recovery = recover(files.map(read).collect(), from);
@@ -205,8 +205,8 @@ impl Still {
         recovery
     }
 
-    /// The files of a journal, one after the other; none for one that cannot be read. There must be some if the shard
-    /// has copies.
+    /// Reads each journal file in turn, yielding `None` if it is unreadable. A shard with replicas must have
+    /// at least one.
     fn journal_files<'a>(
         &'a self,
         shard: usize,
@@ -256,7 +256,7 @@ fn read(disk: &dyn Disk, name: &str) -> Result<(Bytes, Option<Unreadable>), Disk
     read_file(&*disk.open(name, Mode::Direct)?)
 }
 
-/// The record without what takes memory; the checksums stay where the payload is in a slot.
+/// Drops a record's payload to save memory, keeping the checksums of a payload stored in a slot.
 fn without_payload(mut record: Record) -> Record {
     if let Record::Entry { entry, slot, .. } = &mut record
         && let Change::Write { data, .. } = &mut entry.change

@@ -23,8 +23,8 @@ fn a_replica_that_never_commits_does_not_stop_the_others() {
     assert_eq!(held.entries, driver.known[&ReplicaId(2)].log, "its entry was carried over");
 }
 
-/// Entries of other primaries could fill the ring while a round takes its time. What is never committed is to be
-/// appended again then, or nothing would ever be free.
+/// Entries from other primaries could fill the ring during a slow round, leaving no room to re-append
+/// uncommitted entries and free a file.
 #[test]
 fn a_ring_that_members_fill_during_a_round_has_room_for_what_is_appended_again() {
     const ENTRIES: u64 = 200;
@@ -34,7 +34,7 @@ fn a_ring_that_members_fill_during_a_round_has_room_for_what_is_appended_again()
     let (member, away) = (ReplicaId(1), ReplicaId(2));
     assert!((0..3).all(|i| driver.follow(away, i)));
     let mut taken = 0;
-    // Each time as much comes as is taken, and what is not taken comes again.
+    // Send entries until one is refused, and resend it in the next iteration.
     for _ in 0..ENTRIES {
         if driver.store.freeze_wanted() {
             driver.freeze();
@@ -53,7 +53,7 @@ fn a_ring_that_members_fill_during_a_round_has_room_for_what_is_appended_again()
     assert_eq!(held.entries, driver.known[&away].log);
 }
 
-/// Each of three servers may have room for one entry more, and take that of another segment than the next one does.
+/// Three servers with room for one more entry could each admit a different segment and deadlock.
 #[test]
 fn the_lowest_segment_that_waits_for_room_gets_on_where_others_do_not() {
     let world = World::new();
@@ -65,14 +65,14 @@ fn the_lowest_segment_that_waits_for_room_gets_on_where_others_do_not() {
     assert!(driver.follow(ReplicaId(1), 1), "all others wait for it");
 }
 
-/// Appending a tail again frees the old copies only when all of the new ones are durable; here the
-/// ring is too full for all of them.
+/// A re-appended tail releases its originals only once fully durable. Here the ring is too full to hold all
+/// of it.
 #[test]
 fn a_tail_that_fills_the_ring_survives_being_carried_over_again_and_again() {
     let mut world = World::new();
     let mut driver = Driver::new(world.open().expect("opens").0);
     assert!(driver.create(2));
-    // Without polling nobody hears that the ring is full.
+    // Without polling, the store does not see the ring fill up.
     for i in 0..60_u64 {
         driver.write_anyway(ReplicaId(1 + i / 4 % 2), 16 + i % 9, i as u8);
     }
@@ -127,7 +127,7 @@ fn a_tail_that_was_appended_again_before_each_crash_does_not_fill_the_ring() {
     for seed in 0..30 {
         let mut driver = again(&world, &known);
         driver.freeze();
-        // Durable again; the destager gets no further.
+        // Make the re-appended entry durable while the destager stays stalled.
         driver.store.poll_journal(&mut Vec::new());
         drop(driver);
         world = world.after_crash(Keep::None, seed);

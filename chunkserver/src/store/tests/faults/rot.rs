@@ -1,4 +1,4 @@
-//! Bytes that rot in slots and in the journal.
+//! Corruption in slots and in the journal.
 
 use tidewater_proto::entry::Payload;
 
@@ -13,7 +13,7 @@ fn a_rotten_block_is_never_returned_and_stays_rotten_when_its_chunk_moves() {
         driver.step(&op);
     }
     assert_eq!(driver.destaged, 1);
-    // Slot 0 lies behind the header's place.
+    // Slot 0 starts one chunk into the file, after the header.
     world.device.flip("slots", CHUNK_BYTES + 100, 3);
     let corrupt = |store: &mut ShardStore, len: u64| {
         let extent = Extent::new(0, len, SEGMENT).expect("valid");
@@ -25,7 +25,7 @@ fn a_rotten_block_is_never_returned_and_stays_rotten_when_its_chunk_moves() {
     let good = read(&mut driver.store, ReplicaId(1), BLOCK_BYTES, BLOCK_BYTES);
     assert!(good.iter().all(|&b| b == 2), "its neighbour is well");
 
-    // A part of the rotten block is overwritten: the chunk moves to a fresh slot.
+    // A part of the corrupt block is overwritten: the chunk moves to a fresh slot.
     for op in [
         Op::Write { replica: 1, sector: 1, sectors: 2, byte: 3 },
         Op::Poll,
@@ -37,7 +37,7 @@ fn a_rotten_block_is_never_returned_and_stays_rotten_when_its_chunk_moves() {
     }
     assert_eq!(driver.destaged, 2);
     assert!(corrupt(&mut driver.store, BLOCK_BYTES), "merging must not hide the rot");
-    // Overwritten whole, it is well again.
+    // Overwriting the full block clears the corruption.
     for op in [write(0, 9), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
         driver.step(&op);
     }
@@ -64,7 +64,7 @@ fn a_rotten_block_is_put_right_with_the_right_bytes_only() {
     }
     world.device.flip("slots", CHUNK_BYTES + 100, 3);
     let block = BLOCK_BYTES as usize;
-    // A newer or older version of both blocks: the one that is well is left alone.
+    // Offer a different version of both blocks. The intact block must not change.
     let outcome = mend(&mut driver.store, 2, &vec![9; 2 * block], None);
     assert_eq!(outcome, Mended { right: 0, wrong: vec![0] });
     let both = [vec![1; block], vec![9; block]].concat();
@@ -74,7 +74,7 @@ fn a_rotten_block_is_put_right_with_the_right_bytes_only() {
         let good = read(&mut driver.store, ReplicaId(1), at, BLOCK_BYTES);
         assert!(good.iter().all(|&b| b == byte));
     }
-    // It is durable: a crash that keeps nothing of what is not synced changes nothing.
+    // The repair survives a crash that drops all unsynced data.
     let (store, _) = world.after_crash(Keep::None, 1).open().expect("opens");
     let mut driver = Driver::new(store);
     let good = read(&mut driver.store, ReplicaId(1), 0, BLOCK_BYTES);
@@ -114,7 +114,7 @@ fn a_block_that_was_rotten_when_it_was_merged_is_put_right_by_a_copy_of_the_same
     assert_eq!(read(&mut driver.store, ReplicaId(1), 0, BLOCK_BYTES), right);
 }
 
-/// A read that is under way has sectors in hand that lie over the block as it was.
+/// An in-flight read holds overlay sectors that belong to the block's old version.
 #[test]
 fn a_block_that_is_put_right_with_a_newer_one_is_not_covered_by_older_sectors() {
     let world = World::new();
@@ -163,8 +163,7 @@ fn the_scrub_comes_by_every_chunk_with_data_once_a_round() {
     assert_eq!(seen, all);
 }
 
-/// Overwrites a part of a block in a slot while the first `count` reads of the slot fail; what the block then is, if
-/// it can be read.
+/// Partially overwrites a stored block while the first `count` reads fail. Returns its content if readable.
 fn moved_while_reads_fail(count: u32) -> Option<u8> {
     let world = World::new();
     let mut driver = start(&world);
@@ -264,7 +263,7 @@ fn an_entry_that_comes_back_through_rot_does_not_take_the_slot_of_another_copy()
     let replaced = batches(&world).len() - 1;
     let known = driver.known.clone();
     drop(driver);
-    // After a restart nobody needs the slot, and the other copy gets it.
+    // After a restart the slot is free, and the other replica allocates it.
     let world = world.after_crash(Keep::None, 1);
     let mut driver = Driver { known, ..Driver::new(world.open().expect("opens").0) };
     for op in [Op::Fill { replica: 2, chunk: 0, byte: 9 }, Op::Poll] {

@@ -1,4 +1,4 @@
-//! Blocks that lie apart from their chunks, in mixed slots.
+//! Schedules the compaction of mixed slots, which hold scattered blocks of many chunks.
 
 use super::ShardStore;
 use crate::store::destage::{Job, SPARED_EIGHTHS};
@@ -6,13 +6,13 @@ use crate::store::destage::{Job, SPARED_EIGHTHS};
 use crate::store::device::Device;
 
 impl ShardStore {
-    /// Slots that chunks will not need soon: mixed ones may take them.
+    /// Maximum number of mixed slots: the free space that chunks are unlikely to need soon.
     pub(super) fn mixed_max(&self) -> usize {
         let spared = self.share_chunks() * SPARED_EIGHTHS / 8;
         self.free_chunks().saturating_sub(spared) as usize
     }
 
-    /// Whether blocks lie apart from their chunks.
+    /// Whether any mixed slots are in use.
     pub fn is_strewn(&self) -> bool {
         self.mixed > 0
     }
@@ -22,16 +22,17 @@ impl ShardStore {
         self.store.devices()
     }
 
-    /// Chunks that have got blocks back by `tidy`.
+    /// Number of chunks updated by `tidy` so far.
     #[cfg(test)]
     pub(crate) fn tidied(&self) -> usize {
         self.tidied
     }
 
-    /// Brings some blocks back to their chunks, unless the destager has other work or a copy is being filled.
+    /// Moves the blocks of one mixed slot back to their chunks, unless a destage round or transfer is
+    /// running.
     pub fn tidy(&mut self) {
         let is_free = !self.tidying && self.round.is_none() && !self.failed;
-        if self.is_strewn() && is_free && self.replicas.values().all(|r| r.copy.is_none()) {
+        if self.is_strewn() && is_free && self.replicas.values().all(|r| !r.transfer.is_active()) {
             self.tidying = true;
             self.destager.give(Job::Tidy);
         }

@@ -1,26 +1,28 @@
-//! Copies that a shard has no more.
+//! Deleting replicas, abandoning damaged ones and reinstating their surviving data.
 
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
     ids::{Epoch, Position, ReplicaId, Sequence, Token},
 };
 
-use super::{Completion, Copy, Mapped, Recovered, Replica, ShardStore, destage};
+use super::{Completion, Mapped, Recovered, Replica, ShardStore, Transfer, destage};
 use crate::store::catalog::{
     Batch, CatalogError,
     rows::{ChunkRow, ReplicaRow, chunks_prefix, replica_key},
 };
 
-/// What becomes of what is left of a damaged copy.
+/// How to use the surviving data of a damaged replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rest {
-    /// No set counts on it: a primary fills it like one of which the filling was cut off.
+    /// No replica set relies on the data. A primary completes it like an interrupted transfer.
     IsFilled,
-    /// It is all there is, and the copy from now on. What the journal still had of it is to be appended again.
+    /// The data is all that exists and becomes authoritative. The caller must re-append the recovered
+    /// entries.
     IsAll,
 }
 
-/// Ends a log before the first entry that is lost; where that is. One of an older epoch is what another had replaced there.
+/// Truncates the log at the first lost entry and returns the last sequence kept. An entry from an older epoch
+/// also marks a loss: its replacement is missing.
 fn end_at_loss(found: &mut Recovered) -> Sequence {
     let mut last = found.base;
     let is_left = |entry: &&Entry<Payload>| {
@@ -35,7 +37,7 @@ fn end_at_loss(found: &mut Recovered) -> Sequence {
     last.sequence
 }
 
-/// Whether the bytes of an entry are with it: those that were in a slot of their own are lost with a copy.
+/// Whether an entry's payload is intact. Payloads in reserved slots are not recovered for damaged replicas.
 fn has_bytes(entry: &Entry<Payload>) -> bool {
     match &entry.change {
         Change::Write { extent, data } => data.verify(*extent).is_ok(),
@@ -44,20 +46,20 @@ fn has_bytes(entry: &Entry<Payload>) -> bool {
 }
 
 impl ShardStore {
-    /// Keeps how far a copy was that is lost with a device: the journal will not know it for long.
+    /// Saves the promise and log position of a replica lost with a device, before the journal is overwritten.
     pub fn note_lost(&mut self, replica: ReplicaId, promised: (Epoch, Token), last: Position) {
         self.destager.give(destage::Job::NoteLost { replica, promised, last });
     }
 
-    /// Whether what the disk has of the copy counts as none.
+    /// Whether the replica was abandoned as damaged and has not been deleted or reinstated.
     pub fn has_given_up(&self, replica: ReplicaId) -> bool {
         self.given_up.contains(&replica)
     }
 
-    /// Deletes a copy, with `Deleted` when that is durable. It is gone from memory at once.
+    /// Removes a replica from memory immediately and reports `Deleted` when the deletion is durable.
     pub fn delete(&mut self, replica: ReplicaId) {
         self.leave(replica);
-        self.tails.forget(replica);
+        self.retention.tails.forget(replica);
         self.given_up.remove(&replica);
         self.left.remove(&replica);
         self.active.remove(replica);
@@ -65,13 +67,13 @@ impl ShardStore {
         self.release_journal();
     }
 
-    /// Whether something is left of a damaged copy that it can catch up from.
+    /// Whether a damaged replica has surviving data from which it can catch up.
     pub fn has_left(&self, replica: ReplicaId) -> bool {
         self.left.contains_key(&replica)
     }
 
-    /// Takes up what is left of a damaged copy; none if nothing is. Durable when it returns, but for entries; waits for the
-    /// catalog.
+    /// Reinstates a damaged replica, or returns `None` if no data survives. Blocks until the catalog update
+    /// is durable. The returned entries are not yet durable.
     pub fn take_up(
         &mut self,
         replica: ReplicaId,
@@ -88,15 +90,16 @@ impl ShardStore {
         let mut batch = Batch::new();
         let taken = match rest {
             Rest::IsFilled => {
-                (state.copy, state.own) = (Some(Copy::default()), before.left);
+                state.transfer = Transfer::recovered(before.left);
                 (found.entries, found.commit) = (Vec::new(), found.base.sequence);
                 ReplicaRow { copying: before.left, ..taken }
             }
             Rest::IsAll => {
-                (state.copy, state.own) = (None, None);
+                state.transfer.finish();
                 let last = end_at_loss(&mut found);
                 (found.commit, found.lacks) = (last, Vec::new());
-                // Its entries are durable only when they have been appended again: a start before that ends at the base.
+                // The entries become durable only when re-appended. A restart before then recovers up to the
+                // base.
                 let commit = taken.base.sequence;
                 self.forget_changes_above(replica, commit, &mut state, &mut batch)?;
                 ReplicaRow { copying: None, lacks: Vec::new(), commit, ..taken }
@@ -105,7 +108,7 @@ impl ShardStore {
         (found.copying, found.damaged, found.left) = (taken.copying, false, None);
         batch.push((key.clone(), Some(taken.encode())));
         self.store.catalog.write(batch)?;
-        // A device that fails from now on takes the copy with it like any other.
+        // Check for device failures that raced with the write. Later failures are handled as for any replica.
         let is_there = |(_, mapped): (u32, Mapped)| {
             mapped.device.is_none_or(|device| self.store.is_in_service(device))
         };
@@ -116,13 +119,14 @@ impl ShardStore {
         }
         self.given_up.remove(&replica);
         self.leaving.remove(&replica);
-        // The same entries may come again, with their bytes elsewhere.
+        // The same entries may be appended again with different slots.
         self.release_slots_of(replica);
         self.replicas.insert(replica, state);
         Ok(Some(found))
     }
 
-    /// What chunks have of entries above `last` stays, but counts as of `last`: those numbers come again.
+    /// Caps each chunk's last-change sequence at `last`, because higher sequences will be reused. Data is
+    /// kept.
     fn forget_changes_above(
         &self,
         replica: ReplicaId,
@@ -146,22 +150,22 @@ impl ShardStore {
         Ok(())
     }
 
-    /// Forgets a copy, but not the slots that it has until it is deleted.
+    /// Removes a replica from memory. Its slots count as used until it is deleted.
     pub(super) fn leave(&mut self, replica: ReplicaId) {
         if let Some(state) = self.replicas.remove(&replica) {
             self.leaving.insert(replica, state.chunks.stored);
         }
     }
 
-    /// `left` of its chunks are on devices in service: those on others take no space that counts.
+    /// Abandons a replica after a device failure. `left` is the number of its chunks on working devices.
     pub(super) fn give_up(&mut self, replica: ReplicaId, left: u64, out: &mut Vec<Completion>) {
         self.leave(replica);
         self.leaving.entry(replica).and_modify(|stored| *stored = left);
-        self.tails.forget(replica);
+        self.retention.tails.forget(replica);
         self.left.remove(&replica);
         self.given_up.insert(replica);
         self.active.remove(replica);
-        // Rows may name them; they are free after a restart.
+        // Catalog rows may refer to the reserved slots, so only a restart can free them.
         self.reserved.forget(replica, |device| self.store.is_in_service(device));
         out.push(Completion::Lost { replica });
     }

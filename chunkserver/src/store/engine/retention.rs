@@ -1,4 +1,4 @@
-//! What the journal's passes hold, and which are still needed.
+//! Journal retention: tracks the contents of each pass and decides when its file can be reused.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,7 +7,7 @@ use tidewater_proto::{
     ids::{Epoch, ReplicaId, Sequence, Token},
 };
 
-use super::{Record, Replica, ShardStore, Tails, Ticket, writer};
+use super::{Record, Replica, Reservations, ShardStore, Tails, Ticket, writer};
 use crate::store::{
     destage,
     journal::{
@@ -16,29 +16,25 @@ use crate::store::{
     },
 };
 
-/// Client writes wait while less than one file in this many is free. What members append for other
-/// primaries, and entries that are not committed yet and are appended again to free the oldest file, need the rest.
+/// Client writes wait while less than 1/N of the files are free. The rest is for entries from other primaries
+/// and for uncommitted entries that are re-appended to free the oldest file.
 const FREE_SHARE: u64 = 2;
-/// Of the ring, one part in this many is kept free beside what may be appended again.
-const KEPT_SHARE: u64 = 4;
-/// Entries of other primaries may fill the overlay by one part in so many more than those of clients.
-const SLACK_SHARE: u64 = 4;
-/// What one copy may have not committed where the journal fills: one part in so many.
-const TAIL_SHARE: u64 = 16;
+/// The journal reserve is 1/N of the ring, in addition to the space needed to re-append tails.
+const RESERVE_SHARE: u64 = 4;
 
-/// What an entry takes in the journal, less what its batch is rounded up by.
+/// Journal space used by an entry, excluding batch padding.
 pub(super) fn entry_bytes(entry: &Entry<Payload>, in_slot: bool) -> u64 {
     let (head, payload) = format::entry_bytes(entry, in_slot);
     (head + payload) as u64
 }
 
-/// The same of any record.
+/// Journal space used by a record, excluding batch padding.
 pub(super) fn record_bytes(record: &Record) -> u64 {
     let (head, payload) = format::record_bytes(record);
     (head + payload) as u64
 }
 
-/// What one pass holds of one replica.
+/// Summary of one replica's records in one pass.
 #[derive(Clone, Copy, Debug, Default)]
 struct Held {
     /// Highest entry.
@@ -52,7 +48,7 @@ struct Held {
 #[derive(Clone, Copy, Debug)]
 enum Summary {
     Entry(ReplicaId, Sequence),
-    /// Appended again; `first` and `last` of all that are, of this replica.
+    /// A re-appended entry of the tail that spans `first..=last`.
     Carried {
         replica: ReplicaId,
         sequence: Sequence,
@@ -62,49 +58,55 @@ enum Summary {
     Promise(ReplicaId, (Epoch, Token)),
 }
 
-/// How much of what is kept free must be left.
+/// How much of the journal reserve must remain free.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Left {
+pub(super) enum Reserve {
     Double,
     All,
     Half,
     Quarter,
 }
 
-/// The passes in use.
+/// Tracks which journal passes recovery still needs.
 #[derive(Debug)]
-pub(super) struct Ring {
+pub(super) struct Retention {
     shape: Shape,
+    /// Unapplied entries, which may have to be re-appended.
+    pub(super) tails: Tails,
+    /// Records not yet passed to the journal writer.
+    queued: Vec<Record>,
     passes: BTreeMap<u64, BTreeMap<ReplicaId, Held>>,
     /// Number of the first batch of each pass in use.
     firsts: BTreeMap<u64, u64>,
-    /// Queued or being written, oldest first, with their bytes.
-    on_the_way: VecDeque<(Summary, u64)>,
-    bytes_on_the_way: u64,
+    /// Records queued or being written, oldest first, with their sizes in bytes.
+    in_flight: VecDeque<(Summary, u64)>,
+    bytes_in_flight: u64,
     last: Ticket,
     durable: Ticket,
     /// The pass being written.
     newest: u64,
     /// The oldest pass needed.
     released: u64,
-    /// Pass of the first entry that was appended again, of replicas whose last is not durable yet.
+    /// For each tail being re-appended, the pass that holds its first re-appended entry.
     carried_from: BTreeMap<ReplicaId, u64>,
-    /// The last record that was appended again. Nothing is carried again before it is durable: else a
-    /// full ring would have the same tail queued over and over.
+    /// The last re-appended record. Further carry-over waits until it is durable; otherwise a full ring would
+    /// queue the same tail repeatedly.
     carried_until: Ticket,
-    /// A tail has become durable a second time.
+    /// Set when a re-appended tail becomes fully durable.
     has_carried: bool,
 }
 
-impl Ring {
-    /// A ring that goes on at `next`.
+impl Retention {
+    /// Creates the tracker for a journal that resumes at `next`.
     pub(super) fn new(shape: Shape, next: &Next) -> Self {
         Self {
             shape,
+            tails: Tails::default(),
+            queued: Vec::new(),
             passes: BTreeMap::new(),
             firsts: BTreeMap::from([(next.pass, next.number)]),
-            on_the_way: VecDeque::new(),
-            bytes_on_the_way: 0,
+            in_flight: VecDeque::new(),
+            bytes_in_flight: 0,
             last: Ticket(0),
             durable: Ticket(0),
             carried_until: Ticket(0),
@@ -115,13 +117,13 @@ impl Ring {
         }
     }
 
-    /// Takes note of what recovery found.
+    /// Registers a batch found by recovery.
     pub(super) fn found(&mut self, batch: &Batch) {
         let first = self.firsts.entry(batch.pass).or_insert(batch.number);
         *first = batch.number.min(*first);
         for record in &batch.records {
             match Summary::of(record) {
-                // Whether it replaces what is there or is there again is not known yet.
+                // The entry may be a duplicate rather than a replacement, so release nothing yet.
                 Summary::Entry(replica, sequence) => self.hold_entry(batch.pass, replica, sequence),
                 other => self.hold(batch.pass, other),
             }
@@ -142,32 +144,71 @@ impl Ring {
         ticket <= self.durable
     }
 
-    pub(super) fn appended(&mut self, record: &Record) -> Ticket {
-        self.queued(Summary::of(record), record_bytes(record))
+    /// Queues a record for the journal writer.
+    pub(super) fn append(&mut self, record: Record) -> Ticket {
+        let ticket = self.track(Summary::of(&record), record_bytes(&record));
+        self.queued.push(record);
+        ticket
     }
 
-    fn queued(&mut self, summary: Summary, bytes: u64) -> Ticket {
+    pub(super) fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    pub(super) fn take_queued(&mut self) -> Vec<Record> {
+        std::mem::take(&mut self.queued)
+    }
+
+    /// Re-appends old uncommitted entries so that the oldest pass can be freed. Otherwise one unreachable
+    /// member would fill the journal that all segments share.
+    pub(super) fn carry_over(
+        &mut self,
+        replicas: &BTreeMap<ReplicaId, Replica>,
+        reserved: &mut Reservations,
+    ) {
+        for replica in self.stragglers(replicas) {
+            let Some(state) = replicas.get(&replica) else { continue };
+            let (segment, commit) = (state.segment, state.applied);
+            let tail: Vec<_> = self.tails.entries(replica).cloned().collect();
+            let (Some(first), Some(last)) = (tail.first(), tail.last()) else {
+                // The entry was in flight when a transfer superseded it.
+                self.forget_above(replica, commit.max(state.transfer.origin().unwrap_or_default()));
+                continue;
+            };
+            let span = (first.position.sequence, last.position.sequence);
+            for entry in tail {
+                let position = entry.position;
+                let slot = reserved.place(replica, position);
+                let again = Record::Entry { replica, segment, entry, commit, slot };
+                self.carried(&again, span);
+                reserved.again(replica, position, self.last());
+                self.queued.push(again);
+            }
+        }
+    }
+
+    fn track(&mut self, summary: Summary, bytes: u64) -> Ticket {
         self.last.0 += 1;
-        self.on_the_way.push_back((summary, bytes));
-        self.bytes_on_the_way += bytes;
+        self.in_flight.push_back((summary, bytes));
+        self.bytes_in_flight += bytes;
         self.last
     }
 
-    /// An entry of a tail from `first` to `last` is appended again.
+    /// Registers a re-appended entry of the tail `first..=last`.
     fn carried(&mut self, record: &Record, (first, last): (Sequence, Sequence)) {
         let Record::Entry { replica, entry, .. } = record else { return };
         let sequence = entry.position.sequence;
         let summary = Summary::Carried { replica: *replica, sequence, first, last };
-        self.carried_until = self.queued(summary, record_bytes(record));
+        self.carried_until = self.track(summary, record_bytes(record));
     }
 
     pub(super) fn written(&mut self, written: writer::Written) -> Ticket {
         self.newest = written.pass;
         self.firsts.entry(written.pass).or_insert(written.number);
         for _ in 0..written.records {
-            let queued = self.on_the_way.pop_front();
+            let queued = self.in_flight.pop_front();
             let (summary, bytes) = queued.expect("only what was queued is written");
-            self.bytes_on_the_way -= bytes;
+            self.bytes_in_flight -= bytes;
             self.hold(written.pass, summary);
         }
         self.durable.0 += written.records as u64;
@@ -177,7 +218,7 @@ impl Ring {
     fn hold(&mut self, pass: u64, summary: Summary) {
         match summary {
             Summary::Entry(replica, sequence) => {
-                // What this entry replaces is needed no more.
+                // The entries that this one replaces are no longer needed.
                 self.forget_above(replica, Sequence(sequence.0.saturating_sub(1)));
                 self.hold_entry(pass, replica, sequence);
             }
@@ -185,10 +226,10 @@ impl Ring {
                 self.hold_entry(pass, replica, sequence);
                 let from = *self.carried_from.entry(replica).or_insert(pass);
                 if sequence == last {
-                    // Only now is all of it durable a second time.
+                    // The originals can be released only once the entire tail is durable again.
                     self.carried_from.remove(&replica);
                     self.has_carried = true;
-                    self.let_go(replica, (from, first));
+                    self.release_duplicates(replica, (from, first));
                 }
             }
             Summary::Promise(replica, promise) => {
@@ -198,8 +239,13 @@ impl Ring {
         }
     }
 
-    /// All entries of a replica from `first` on are durable in this pass and later ones: earlier ones need not keep them.
-    pub(super) fn let_go(&mut self, replica: ReplicaId, (pass, first): (u64, Sequence)) {
+    /// Releases a replica's entries from `first` onwards in passes before `pass`, because later passes
+    /// duplicate them.
+    pub(super) fn release_duplicates(
+        &mut self,
+        replica: ReplicaId,
+        (pass, first): (u64, Sequence),
+    ) {
         let below = Sequence(first.0.saturating_sub(1));
         for (_, pass) in self.passes.range_mut(..pass) {
             pass.entry(replica).and_modify(|held| held.last = held.last.min(below));
@@ -212,7 +258,7 @@ impl Ring {
         held.first = Some(held.first.map_or(sequence, |first| first.min(sequence)));
     }
 
-    /// Entries of a replica above `last` are needed no more.
+    /// Stops retaining a replica's entries above `last`.
     pub(super) fn forget_above(&mut self, replica: ReplicaId, last: Sequence) {
         for held in self.passes.values_mut().filter_map(|pass| pass.get_mut(&replica)) {
             held.last = held.last.min(last);
@@ -227,21 +273,21 @@ impl Ring {
         self.free_files() >= self.shape.files / FREE_SHARE
     }
 
-    /// Whether `tails` could be appended again, with some room left. Twice their bytes, for a batch that does not fit
-    /// at the end of a file leaves a part of it empty.
-    pub(super) fn has_room_again(&self, tails: &Tails, left: Left) -> bool {
+    /// Whether all tails could be re-appended with the given reserve left. Tails count double, because a
+    /// batch that does not fit wastes the end of a file.
+    pub(super) fn can_reappend(&self, left: Reserve) -> bool {
         let file = self.shape.file_bytes;
-        let kept = self.shape.files * file / KEPT_SHARE;
+        let kept = self.shape.files * file / RESERVE_SHARE;
         let left = match left {
-            Left::Double => 2 * kept,
-            Left::All => kept,
-            Left::Half => kept / 2,
-            Left::Quarter => kept / 4,
+            Reserve::Double => 2 * kept,
+            Reserve::All => kept,
+            Reserve::Half => kept / 2,
+            Reserve::Quarter => kept / 4,
         };
-        self.free_files() * file >= self.bytes_on_the_way + 2 * tails.bytes() + left
+        self.free_files() * file >= self.bytes_in_flight + 2 * self.tails.bytes() + left
     }
 
-    /// Whether a tail has become durable a second time since this was asked: the first may be let go of.
+    /// Whether a re-appended tail became durable since the last call, so that its originals can be released.
     pub(super) fn has_carried(&mut self) -> bool {
         std::mem::take(&mut self.has_carried)
     }
@@ -251,7 +297,8 @@ impl Ring {
         self.free_files() < self.shape.files / 2 + 1 && self.released < self.newest
     }
 
-    /// Lets go of the oldest passes that nobody needs; the first that somebody does, and the number of its first batch.
+    /// Releases the oldest unneeded passes. If any were released, returns the first retained pass and its
+    /// first batch number.
     pub(super) fn release(
         &mut self,
         replicas: &BTreeMap<ReplicaId, Replica>,
@@ -273,10 +320,10 @@ impl Ring {
 
     /// Number of the first batch that recovery needs.
     pub(super) fn first_needed(&self) -> u64 {
-        *self.firsts.range(self.released..).next().expect("the newest pass has one").1
+        *self.firsts.range(self.released..).next().expect("the newest pass has a first batch").1
     }
 
-    /// Replicas whose entries in the oldest pass are not even applied, once the ring is filling.
+    /// Replicas whose unapplied entries pin the oldest pass while the ring is filling.
     pub(super) fn stragglers(&self, replicas: &BTreeMap<ReplicaId, Replica>) -> Vec<ReplicaId> {
         if !self.is_filling() || self.durable < self.carried_until {
             return Vec::new();
@@ -291,10 +338,10 @@ impl Ring {
 
 impl Held {
     fn is_needed(&self, replica: &Replica) -> bool {
-        // The own entries of a copy that is being filled, unless the catalog has all of them.
-        let own = replica.own.filter(|own| *own > replica.base.sequence).is_some_and(|own| {
-            self.first.is_some_and(|first| first <= own) && self.last > replica.base.sequence
-        });
+        // During a transfer, retain the replica's own entries until the base covers them.
+        let own = replica.transfer.origin().filter(|own| *own > replica.base.sequence).is_some_and(
+            |own| self.first.is_some_and(|first| first <= own) && self.last > replica.base.sequence,
+        );
         own || self.first.is_some() && self.last > replica.released
             || self.promise.is_some_and(|promise| promise > replica.saved)
     }
@@ -312,79 +359,14 @@ impl Summary {
 }
 
 impl ShardStore {
-    /// Has the catalog say what is needed no more of the journal; only then is it written over.
+    /// Records the new start of the journal in the catalog. Files are reused only after that is durable.
     pub(super) fn release_journal(&mut self) {
-        if let Some((pass, from)) = self.ring.release(&self.replicas) {
+        if let Some((pass, from)) = self.retention.release(&self.replicas) {
             self.destager.give(destage::Job::Release { pass, from });
         }
     }
 
-    /// Whether an entry of another primary may be appended to a copy. If not, it counts as lost on the way and is sent
-    /// again: else such entries could fill the ring, while what must be appended again to free any of it waits behind
-    /// them.
-    ///
-    /// A copy all of whose entries are applied may have one more where others may not. So two servers that are each full
-    /// of what waits for the other get on, if only by an entry at a time.
-    ///
-    /// What comes beside a copy waits until the beginning of that is durable: a restart would take it for the copy's own.
-    pub fn takes_entry(&self, replica: ReplicaId) -> bool {
-        let state = self.replicas.get(&replica);
-        if state.is_some_and(|state| state.beginning > 0) {
-            return false;
-        }
-        // A copy that is being filled keeps what it is sent until the images come, and these come only if it takes the rest.
-        let overlay_bytes = self.store.config.overlay_bytes;
-        let is_full = self.active.bytes() >= overlay_bytes + overlay_bytes / SLACK_SHARE;
-        if is_full && state.is_some_and(|state| state.copy.is_none()) {
-            return false;
-        }
-        let is_first = self.tails.is_empty(replica);
-        let left = if is_first { Left::Half } else { Left::All };
-        if self.ring.has_room_again(&self.tails, left) {
-            return true;
-        }
-        // Three servers could still wait for each other in a circle: the lowest segment that waits gets on at each of them.
-        let segment = |replica| self.replicas.get(&replica).map(|state| state.segment);
-        is_first
-            && self.tails.holders().all(|other| segment(replica) < segment(other))
-            && self.ring.has_room_again(&self.tails, Left::Quarter)
-    }
-
-    /// Whether what a copy has not committed takes more than its share of the journal.
-    pub fn has_more_than_its_share(&self, replica: ReplicaId) -> bool {
-        self.tails.bytes_of(replica)
-            > self.ring.shape.files * self.ring.shape.file_bytes / TAIL_SHARE
-    }
-
-    /// Whether the journal has room also for what may long not be committed.
-    pub fn has_room_to_spare(&self) -> bool {
-        self.ring.has_room_again(&self.tails, Left::Double)
-    }
-
-    /// Appends again what has long been neither committed nor replaced, so that the oldest pass can
-    /// be freed: else one member that is away would fill the journal of all segments.
-    pub(super) fn carry_over(&mut self) {
-        for replica in self.ring.stragglers(&self.replicas) {
-            let Some(state) = self.replicas.get(&replica) else { continue };
-            let (segment, commit) = (state.segment, state.applied);
-            let tail = self.tails.entries(replica);
-            let (Some(first), Some(last)) = (tail.clone().next(), tail.clone().next_back()) else {
-                // On its way to the journal when a copy began that took its place.
-                self.ring.forget_above(replica, commit.max(state.own.unwrap_or_default()));
-                continue;
-            };
-            let span = (first.position.sequence, last.position.sequence);
-            for entry in tail {
-                let slot = self.reserved.place(replica, entry.position);
-                let again = Record::Entry { replica, segment, entry: entry.clone(), commit, slot };
-                self.ring.carried(&again, span);
-                self.reserved.again(replica, entry.position, self.ring.last());
-                self.queued.push(again);
-            }
-        }
-    }
-
-    /// Promises that the catalog lacks.
+    /// Promises not yet saved in the catalog.
     pub(super) fn promises_to_save(&self) -> BTreeMap<ReplicaId, (Epoch, Token)> {
         self.replicas
             .iter()

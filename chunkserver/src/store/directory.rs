@@ -1,4 +1,4 @@
-//! What the shards of one chunkserver share: the data folder, its lock, the catalog, the devices.
+//! The data directory, lock, catalog and devices that all shards of a chunkserver share.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,47 +18,47 @@ use super::{
         self, Batch, Catalog, CatalogError,
         rows::{self, ChunkRow, FORMAT_VERSION, FORMAT_VERSION_MIN, Marker, ReplicaRow},
     },
-    crew::Crew,
+    device::host_time::{HostTime, RealTime},
+    device::limits::Limits,
     device::{Device, DeviceError, DeviceOpenError, DeviceSpec, Tier, is_there},
     disk::{Disk, DiskError, RealDisk},
-    host_time::{HostTime, RealTime},
+    executor::Crew,
     journal::Shape,
-    limits::Limits,
 };
 
 /// Default size of a shard's journal, bytes.
 pub const JOURNAL_BYTES: u64 = 512 << 20;
 /// Default memory for one generation of a shard's overlay, bytes.
 pub const OVERLAY_BYTES: u64 = 128 << 20;
-/// Default threads that read from devices, a shard.
+/// Default number of reader threads per shard.
 pub const READ_THREADS: usize = 4;
-/// Default memory for blocks read last, a shard, bytes.
+/// Default size of each shard's block cache, in bytes.
 pub const CACHE_BYTES: u64 = 64 << 20;
 
 /// One device of a chunkserver.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct DeviceConfig {
-    /// Name, unique in the server; the catalog knows the device by it.
+    /// Name that identifies the device in the catalog. Unique within the server.
     pub name: String,
-    /// Folder.
+    /// Directory that holds the slot file.
     pub path: PathBuf,
-    /// How fast it is.
+    /// Speed class of the device.
     pub tier: Tier,
-    /// Bytes it may use.
+    /// Maximum space used for chunks.
     pub capacity_bytes: u64,
-    /// Limits it keeps itself.
+    /// Rate limits enforced in software.
     #[serde(default)]
     pub limits: LimitsConfig,
 }
 
-/// Limits of a device, in configuration.
+/// Configured rate limits of a device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct LimitsConfig {
-    /// Operations a second.
+    /// Maximum operations per second.
     pub iops: Option<u64>,
-    /// Bytes a second.
+    /// Maximum throughput.
     pub bytes_per_second: Option<u64>,
     /// Microseconds added to each operation.
     pub latency_us: u64,
@@ -77,7 +77,7 @@ impl From<LimitsConfig> for Limits {
 /// Configuration of a chunkserver's storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreConfig {
-    /// Data folder: lock, catalog, journals.
+    /// Data directory: lock, catalog, journals.
     pub dir: PathBuf,
     /// Devices; at least one.
     pub devices: Vec<DeviceConfig>,
@@ -85,14 +85,14 @@ pub struct StoreConfig {
     pub journal_bytes: u64,
     /// Memory of one generation of a shard's overlay, bytes. There are two.
     pub overlay_bytes: u64,
-    /// Shards.
+    /// Number of shards. Fixed when the directory is created.
     pub shards: usize,
-    /// Threads that read, a shard.
+    /// Reader threads per shard.
     pub read_threads: usize,
-    /// Memory of a shard for blocks read last, bytes.
+    /// Size of each shard's block cache.
     pub cache_bytes: u64,
-    /// Devices that will not be there again: copies with chunks on them are lost, and the others go on without them. Nothing
-    /// happens to one that is there.
+    /// Names of permanently lost devices. Replicas with chunks on them are marked as lost so that the store
+    /// can open. Ignored for a device that is present.
     pub given_up: Vec<String>,
 }
 
@@ -112,110 +112,112 @@ impl StoreConfig {
     }
 }
 
-/// Whose data folder it is.
+/// The owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Cluster.
+    /// Cluster id.
     pub cluster: String,
-    /// Server.
+    /// Server id.
     pub server: ServerId,
 }
 
-/// The data folder cannot be used. Nothing was changed in it.
+/// The data directory cannot be used. Nothing was changed in it.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process uses the folder.
+    /// Another process uses the directory.
     #[error("{dir} is in use by another server")]
     InUse {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
-    /// The folder itself failed.
+    /// The directory could not be created or locked.
     #[error("{dir}")]
     Folder {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
         /// The system's error.
         #[source]
         source: io::Error,
     },
-    /// Written by another version.
-    #[error("data folder has format version {found}, this program knows {FORMAT_VERSION}")]
+    /// The directory has an unsupported format version.
+    #[error(
+        "data directory has format version {found}, but this build supports up to {FORMAT_VERSION}"
+    )]
     Version {
         /// Version on disk.
         found: u32,
     },
-    /// Of another cluster or server.
-    #[error("data folder belongs to server {} of cluster {}, not to {} of {}",
+    /// The directory belongs to another cluster or server.
+    #[error("data directory belongs to server {} of cluster {}, not to {} of {}",
         .found.server, .found.cluster, .wanted.server, .wanted.cluster)]
     Foreign {
-        /// On disk.
+        /// Owner recorded on disk.
         found: Identity,
-        /// Asked for.
+        /// Owner that the caller expected.
         wanted: Identity,
     },
     /// The number of shards cannot be changed.
-    #[error("data folder was made with {found} shards, the configuration says {wanted}")]
+    #[error("data directory was created with {found} shards, but the configuration has {wanted}")]
     Shards {
-        /// On disk.
+        /// Shard count recorded on disk.
         found: u32,
-        /// In the configuration.
+        /// Configured shard count.
         wanted: u32,
     },
-    /// A journal keeps the size it was made with.
+    /// The journal size cannot be changed after creation.
     #[error(
-        "the journal of shard {shard} was made with another size than the configuration now says"
+        "the journal of shard {shard} was created with a different size than is now configured"
     )]
     JournalSize {
         /// The shard.
         shard: usize,
     },
-    /// A device is known by its name.
-    #[error("two devices are called {device}")]
+    /// Two devices have the same name.
+    #[error("two devices are named {device}")]
     SameName {
-        /// The name.
+        /// The duplicate name.
         device: String,
     },
     /// The catalog names a device that the configuration lacks.
-    #[error("device {device} is in use and missing in the configuration")]
+    #[error("device {device} holds chunks but is missing from the configuration")]
     DeviceMissing {
         /// Name of the device.
         device: String,
     },
-    /// A device.
+    /// A device could not be opened.
     #[error(transparent)]
     Device(#[from] DeviceOpenError),
-    /// The catalog.
+    /// The catalog could not be read or written.
     #[error(transparent)]
     Catalog(#[from] CatalogError),
-    /// The journal's disk.
+    /// A journal file or device directory could not be accessed.
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// No thread could be started.
-    #[error("start a thread")]
+    #[error("failed to start a storage thread")]
     Thread(#[source] io::Error),
 }
 
-/// What the store stands on; the simulated one is for tests.
+/// The I/O backends of a store. Tests supply simulated ones.
 #[derive(Debug)]
 pub struct Ground {
-    /// Where the journals are.
+    /// Disk that holds the journals.
     pub journal: Arc<dyn Disk>,
     /// One disk for each configured device.
     pub devices: Vec<Arc<dyn Disk>>,
     /// The catalog.
     pub catalog: Arc<dyn Catalog>,
-    /// Who does the work.
+    /// Whether blocking work runs on threads or inline.
     pub crew: Crew,
-    /// What devices go by.
+    /// Clock for device rate limits and busy time.
     pub time: Arc<dyn HostTime>,
-    /// Id of a store made now.
+    /// Id to assign if the store is new.
     pub new_store: [u8; 16],
     /// Size and number of journal files.
     pub shape: Shape,
 }
 
-/// The opened data folder of a chunkserver, shared by its shards.
+/// The opened data directory of a chunkserver, shared by its shards.
 #[derive(Debug)]
 pub struct Store {
     pub(crate) config: StoreConfig,
@@ -231,7 +233,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the folder, making it where it is missing.
+    /// Opens the data directory, creating it if necessary.
     pub fn open(config: StoreConfig, identity: &Identity) -> Result<Arc<Self>, OpenError> {
         let lock = lock(&config.dir)?;
         let devices = config
@@ -239,7 +241,7 @@ impl Store {
             .iter()
             .map(|device| Ok(Arc::new(RealDisk::open(&device.path)?) as Arc<dyn Disk>))
             .collect::<Result<_, DiskError>>()?;
-        let (catalog, used) = catalog::open_whole(&config.dir.join("catalog"), slots_in_use)?;
+        let (catalog, used) = catalog::open_or_salvage(&config.dir.join("catalog"), slots_in_use)?;
         let ground = Ground {
             journal: Arc::new(RealDisk::open(config.dir.join("journal"))?),
             devices,
@@ -252,7 +254,7 @@ impl Store {
         Self::assemble(config, identity, ground, &used, Some(lock))
     }
 
-    /// Opens a store on the given ground.
+    /// Opens a store on the given backends.
     pub fn open_on(
         config: StoreConfig,
         identity: &Identity,
@@ -291,7 +293,7 @@ impl Store {
         &self.devices
     }
 
-    /// Those that have not failed.
+    /// Devices that have not failed.
     pub(crate) fn in_service(&self) -> impl Iterator<Item = &Device> {
         self.devices.iter().filter(|device| !device.has_failed())
     }
@@ -300,18 +302,18 @@ impl Store {
         self.device(id).is_some_and(|device| !device.has_failed())
     }
 
-    /// Chunks that a shard may have on the devices in service: its share of what they hold in all.
+    /// Each shard's equal share of the working devices' capacity, in chunks.
     pub(crate) fn share_chunks(&self) -> u64 {
         let all: u64 = self.in_service().map(|d| u64::from(d.room().1)).sum();
         all / self.config.shards.max(1) as u64
     }
 
-    /// Whether how long reads take says how well the devices are: they keep no limits, and have no heads to move.
+    /// Whether read latency reflects device health: no device is rate-limited or rotational.
     pub(crate) fn is_quick(&self) -> bool {
         self.devices.iter().all(|device| device.is_unlimited() && device.tier() != Tier::Hdd)
     }
 
-    /// Whether reads may go past the devices' own queues: none keeps limits.
+    /// Whether reads may bypass the reader threads, which requires that no device is rate-limited.
     pub(crate) fn is_fast(&self) -> bool {
         self.crew == Crew::Threads && self.devices.iter().all(Device::is_unlimited)
     }
@@ -320,7 +322,7 @@ impl Store {
         self.devices.iter().find(|device| device.id == id)
     }
 
-    /// The device that a row or a record names.
+    /// Looks up a device by id. An unknown id is reported as a failed device.
     pub(crate) fn named_device(&self, id: u16) -> Result<&Device, DeviceError> {
         let missing = || DeviceError::Failed { device: format!("number {id}"), source: None };
         self.device(id).ok_or_else(missing)
@@ -342,8 +344,8 @@ impl Store {
                 Err(error) => return Err(error),
             }
         }
-        // What is written over takes a slot before it gives its own back, also where devices were made smaller than what
-        // they hold.
+        // An overwrite allocates before it frees, and must succeed even if the capacity was reduced below
+        // current usage.
         let beyond = |device: &Device| Some((device.id, device.allocate_beyond()?));
         if let Some((device, slot)) = full.and_then(|_| self.in_service().find_map(beyond)) {
             return Ok(rows::Place { device, slot });
@@ -361,7 +363,7 @@ impl Store {
     }
 }
 
-/// The catalog knows devices by their names.
+/// Rejects duplicate device names, because the catalog identifies devices by name.
 pub(crate) fn check_names(devices: &[DeviceConfig]) -> Result<(), OpenError> {
     let mut names = BTreeSet::new();
     match devices.iter().find(|device| !names.insert(&device.name)) {
@@ -381,7 +383,7 @@ fn lock(dir: &PathBuf) -> Result<File, OpenError> {
     }
 }
 
-/// Keeps servers off the folder while it is looked at, and changes nothing; none if it has never been opened.
+/// Takes a shared lock that keeps servers out during inspection. Returns `None` if there is no lock file.
 pub(crate) fn inspect(dir: &Path) -> Result<Option<File>, OpenError> {
     let folder = |source| OpenError::Folder { dir: dir.to_path_buf(), source };
     let file = match File::open(dir.join("lock")) {
@@ -396,7 +398,7 @@ pub(crate) fn inspect(dir: &Path) -> Result<Option<File>, OpenError> {
     }
 }
 
-/// Random by way of the standard library's hash seeds, 128 bits of the system's generator.
+/// Generates a random id from the standard library's OS-seeded hasher.
 fn new_store_id() -> [u8; 16] {
     use std::hash::{BuildHasher, RandomState};
     let mut id = [0; 16];
@@ -436,7 +438,7 @@ fn check_marker(
         return Err(OpenError::Shards { found: marker.shards, wanted: shards });
     }
     if marker.version < FORMAT_VERSION {
-        // Before anything is written that the older version would take for damage.
+        // Upgrade the marker before writing anything that an older version would mistake for corruption.
         marker.version = FORMAT_VERSION;
         catalog.write(vec![(rows::MARKER_KEY.to_vec(), Some(marker.encode()))])?;
     }
@@ -446,8 +448,8 @@ fn check_marker(
 /// Slots that rows refer to, by device.
 type SlotsInUse = BTreeMap<u16, BTreeSet<u32>>;
 
-/// Reads all of the catalog, so that damage is found before anything relies on it. The slot of a row that is malformed
-/// is free: its copy is not taken up.
+/// Collects the slots in use. Scans the entire catalog to find corruption early. A malformed row's slot
+/// counts as free, because its replica is abandoned.
 fn slots_in_use(catalog: &dyn Catalog) -> Result<SlotsInUse, CatalogError> {
     let mut used = SlotsInUse::new();
     catalog.scan(&[], &mut |key, row| {
@@ -463,8 +465,8 @@ fn slots_in_use(catalog: &dyn Catalog) -> Result<SlotsInUse, CatalogError> {
     Ok(used)
 }
 
-/// Takes copies for lost that have chunks on these devices.
-fn lose_copies_on(catalog: &dyn Catalog, devices: &BTreeSet<u16>) -> Result<(), CatalogError> {
+/// Marks every replica with chunks on `devices` as lost.
+fn mark_replicas_lost(catalog: &dyn Catalog, devices: &BTreeSet<u16>) -> Result<(), CatalogError> {
     let (mut lost, mut batch) = (BTreeSet::new(), Batch::new());
     catalog.scan(rows::CHUNK_PREFIX, &mut |key, row| {
         let place = ChunkRow::decode(row).ok().and_then(|row| row.place);
@@ -482,11 +484,11 @@ fn lose_copies_on(catalog: &dyn Catalog, devices: &BTreeSet<u16>) -> Result<(), 
         }
         Ok(())
     })?;
-    tracing::warn!(copies = batch.len(), "copies are lost with a device that is given up");
+    tracing::warn!(copies = batch.len(), "marked replicas on abandoned devices as lost");
     if batch.is_empty() { Ok(()) } else { catalog.write(batch) }
 }
 
-/// Forgets what lost copies had on devices that are gone: no other copy has to do without the server for their sake.
+/// Deletes lost replicas' chunk rows on missing devices, so that they do not prevent the store from opening.
 fn write_off(catalog: &dyn Catalog, gone: &BTreeSet<u16>) -> Result<(), CatalogError> {
     let (mut lost, mut batch) = (BTreeMap::new(), Batch::new());
     catalog.scan(rows::REPLICA_PREFIX, &mut |key, row| {
@@ -533,7 +535,7 @@ fn open_devices(
         let is_given_up = |id: &&u16| config.given_up.contains(&names[*id]);
         let given_up: BTreeSet<u16> = gone.iter().filter(is_given_up).copied().collect();
         if !given_up.is_empty() {
-            lose_copies_on(catalog, &given_up)?;
+            mark_replicas_lost(catalog, &given_up)?;
         }
         write_off(catalog, &gone)?;
         left = slots_in_use(catalog)?;
@@ -565,7 +567,7 @@ fn open_devices(
     Ok(devices)
 }
 
-/// Numbers of all devices the catalog knows; new ones are given one.
+/// Returns device names by id, assigning ids to new devices.
 fn name_devices(
     catalog: &dyn Catalog,
     config: &StoreConfig,

@@ -10,31 +10,31 @@ use tidewater_proto::{
     ids::{ReplicaId, Sequence},
 };
 
-use super::{
-    base::Store,
+use crate::store::{
     catalog::{
         CatalogError,
         rows::{ChunkRow, OWNER_CHAIN, chunk_key},
     },
-    crew::Worker,
-    destage::{Fault, read_what_can_be},
+    destage::{Fault, read_best_effort},
     device::{Device, DeviceError},
+    directory::Store,
+    executor::Worker,
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// Blocks wanted of one chunk.
+/// A request for blocks of one chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct Job {
-    /// Read that it is a part of.
+    /// Id of the read that this job belongs to.
     pub(crate) id: u64,
     pub(crate) replica: ReplicaId,
     pub(crate) chunk: u32,
-    /// Ascending, numbered within the chunk. None: a block of each device, to see how long that takes.
+    /// Ascending block numbers within the chunk. An empty list requests a latency probe of every device.
     pub(crate) blocks: Vec<u16>,
-    /// The version that the caller will put newer sectors over; none: any will do.
+    /// The chunk version required, if the caller will patch overlay sectors over the result.
     pub(crate) exactly: Option<Sequence>,
-    /// Blocks that are wrong are left out, and do not fail the others.
+    /// Mark corrupt blocks as lost instead of failing the job.
     pub(crate) lossy: bool,
 }
 
@@ -46,16 +46,16 @@ pub(crate) struct Run {
     pub(crate) data: Bytes,
     /// Checksum of each block; they match, unless the run is lost.
     pub(crate) sums: Vec<u64>,
-    /// The stored bytes are wrong: these are zeroes, with the checksums of the right ones.
+    /// The stored data is corrupt. `data` is zeroed and `sums` holds the expected checksums.
     pub(crate) lost: bool,
 }
 
-/// What a job found.
+/// The outcome of a read job.
 #[derive(Debug)]
 pub(crate) enum Found {
     /// All of the blocks.
     Blocks(Vec<Run>),
-    /// Another version than the one wanted.
+    /// The chunk's version differs from `Job::exactly`.
     Moved,
     /// Bytes that do not match this version's checksums.
     Mismatch,
@@ -63,21 +63,21 @@ pub(crate) enum Found {
     Failed(Fault),
 }
 
-/// What became of a job.
+/// A finished job and its outcome.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) job: Job,
     pub(crate) found: Found,
-    /// The row by which it was read.
+    /// The catalog row used for the read.
     pub(crate) row: Option<Arc<ChunkRow>>,
 }
 
-/// Does one job at a time.
+/// A worker that performs blocking reads, one job at a time.
 #[derive(Debug)]
 pub(crate) struct Reader {
     store: Arc<Store>,
     jobs: VecDeque<Job>,
-    /// Clients go first.
+    /// Whether reads run at background priority.
     aside: bool,
 }
 
@@ -85,7 +85,7 @@ impl Worker for Reader {
     type Job = Job;
     type Report = Report;
 
-    fn can_wait(&self) -> bool {
+    fn is_background(&self) -> bool {
         self.aside
     }
 
@@ -104,12 +104,12 @@ impl Reader {
         Self { store, jobs: VecDeque::new(), aside: false }
     }
 
-    /// One that gets in the way of clients as little as may be.
+    /// Creates a low-priority reader for scrub and rebuild.
     pub(crate) fn aside(store: Arc<Store>) -> Self {
         Self { aside: true, ..Self::new(store) }
     }
 
-    /// Does one job at once.
+    /// Runs a job on the calling thread.
     pub(crate) fn report(&self, job: Job) -> Report {
         let (found, row) = self.read(&job).unwrap_or_else(|fault| (Found::Failed(fault), None));
         Report { job, found, row }
@@ -130,7 +130,7 @@ impl Reader {
             for blocks in runs(&row, &job.blocks) {
                 self.blocks_or_losses(&row, blocks, &mut found)?;
             }
-            // What has moved meanwhile was not wrong, but something else.
+            // If the row changed during the read, a mismatch may mean relocation rather than corruption.
             let is_same = resolve(&self.store, job.replica, job.chunk)?.as_ref() == Some(&*row);
             return Ok(if is_same {
                 (Found::Blocks(found), Some(row))
@@ -145,7 +145,7 @@ impl Reader {
         Ok((Found::Blocks(found), Some(row)))
     }
 
-    /// Neighbouring blocks that are all holes or lie side by side; none if they do not match.
+    /// Reads one run of blocks. Returns `None` on a checksum mismatch.
     fn run(&self, row: &ChunkRow, blocks: &[u16]) -> Result<Option<Run>, DeviceError> {
         let (Some(place), Some(spot)) = (row.place, row.spot(blocks[0])) else {
             return Ok(Some(hole(blocks)));
@@ -154,14 +154,14 @@ impl Reader {
         let device = self.store.named_device(place.device)?;
         let offset = u64::from(spot.block) * BLOCK_BYTES;
         if self.aside {
-            device.read_aside(spot.slot, offset, &mut data)?;
+            device.read_background(spot.slot, offset, &mut data)?;
         } else {
             device.read(spot.slot, offset, &mut data)?;
         }
         Ok(verified(row, blocks, data))
     }
 
-    /// Neighbouring blocks that are all holes or lie side by side, one by one.
+    /// Reads one run and appends each block to `found`, marking corrupt blocks as lost.
     fn blocks_or_losses(
         &self,
         row: &ChunkRow,
@@ -174,7 +174,7 @@ impl Reader {
         };
         let mut data = AlignedBuf::stale(blocks.len() * BLOCK);
         let device = self.store.named_device(place.device)?;
-        read_what_can_be(device, spot.slot, u64::from(spot.block) * BLOCK_BYTES, &mut data)?;
+        read_best_effort(device, spot.slot, u64::from(spot.block) * BLOCK_BYTES, &mut data)?;
         let sums = blocks.iter().filter_map(|&block| row.sums[usize::from(block)]);
         let mut lost = Vec::new();
         for (sum, block) in sums.clone().zip(data.chunks_exact_mut(BLOCK)) {
@@ -192,7 +192,7 @@ impl Reader {
     }
 }
 
-/// Neighbouring blocks that are all holes or lie side by side.
+/// Splits `blocks` into runs that are either all holes or contiguous on disk.
 pub(crate) fn runs<'a>(row: &'a ChunkRow, blocks: &'a [u16]) -> impl Iterator<Item = &'a [u16]> {
     blocks.chunk_by(|a, b| {
         let side_by_side = match (row.spot(*a), row.spot(*b)) {
@@ -210,7 +210,7 @@ pub(crate) fn hole(blocks: &[u16]) -> Run {
     Run { first: blocks[0], data, sums, lost: false }
 }
 
-/// A run of written blocks, if the bytes are those that the row's checksums are of (INV-SUM).
+/// Returns the run if `data` matches the row's checksums (INV-SUM).
 pub(crate) fn verified(row: &ChunkRow, blocks: &[u16], data: AlignedBuf) -> Option<Run> {
     let sums: Vec<u64> = blocks.iter().filter_map(|&b| row.sums[usize::from(b)]).collect();
     let matches = data.chunks_exact(BLOCK).zip(&sums).all(|(d, sum)| checksum::sum(d) == *sum);

@@ -1,5 +1,9 @@
-//! One device: a file of slots, its limits, and whether it still works.
+//! A storage device: its slot file, allocator, rate limits and failure state.
 
+mod busy_time;
+pub(super) mod host_time;
+pub mod limits;
+pub mod slots;
 use std::{
     collections::BTreeSet,
     io::{self, IoSlice},
@@ -19,13 +23,11 @@ use tidewater_proto::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
-    busy::BusyTime,
-    disk::{Disk, DiskError, DiskFile, DiskOp, Mode, Part},
-    host_time::HostTime,
-    limits::{Bucket, Limits},
-    slots::{NoSpace, Slots},
-};
+use super::disk::{Disk, DiskError, DiskFile, DiskOp, Mode, Part};
+use busy_time::BusyTime;
+use host_time::HostTime;
+use limits::{Bucket, Limits};
+use slots::{NoSpace, Slots};
 
 /// How fast a device is, fastest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -39,25 +41,25 @@ pub enum Tier {
     Hdd,
 }
 
-/// Name of the file of slots in a device's folder.
+/// Name of the slot file in a device's directory.
 const SLOTS_FILE: &str = "slots";
 const MAGIC: &[u8; 8] = b"TWSLOTS1";
-/// Most bytes that work in the background moves with one operation: while a drive is at a longer one, small synced
-/// writes of clients wait, and each operation costs CPU (docs/results.md).
+/// Maximum size of one background I/O. Larger ones delay clients' synchronous writes; smaller ones cost more
+/// CPU.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// A device did not take or give a chunk.
+/// A failed device operation.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     /// No free slot; nothing was changed.
     #[error(transparent)]
     NoSpace(#[from] NoSpace),
-    /// It could not read; other places of it may be well.
-    #[error("device {device} cannot read")]
+    /// A read failed. Other locations on the device may still be readable.
+    #[error("read from device {device} failed")]
     Unreadable {
-        /// Its name.
+        /// Name of the device.
         device: String,
-        /// What the disk said.
+        /// The underlying disk error.
         #[source]
         source: DiskError,
     },
@@ -65,28 +67,28 @@ pub enum DeviceError {
 
     #[error("device {device} failed")]
     Failed {
-        /// Its name.
+        /// Name of the device.
         device: String,
-        /// What the disk said; none if it failed before.
+        /// The disk error, or `None` if the device had already failed.
         #[source]
         source: Option<DiskError>,
     },
 }
 
-/// The folder holds no file of slots of this store and device.
+/// Why a device's slot file could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceOpenError {
     /// The disk failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The file belongs to another store or device.
-    #[error("device {device}: its file of slots belongs to another store or device")]
+    #[error("device {device}: slot file belongs to another store or device")]
     Foreign {
         /// Name in the configuration.
         device: String,
     },
-    /// The catalog knows the device, and its file is not there.
-    #[error("device {device}: its file of slots is missing")]
+    /// The catalog refers to the device, but its slot file is missing.
+    #[error("device {device}: slot file is missing")]
     Missing {
         /// Name in the configuration.
         device: String,
@@ -98,12 +100,12 @@ pub enum DeviceOpenError {
 pub struct Device {
     pub(crate) name: String,
     pub(crate) tier: Tier,
-    /// Its number in the catalog.
+    /// Device id in the catalog.
     pub(crate) id: u16,
     file: Arc<dyn DiskFile>,
     /// Shared by the destagers of all shards, one short step at a time.
     slots: Mutex<Slots>,
-    /// Held by who makes the file longer.
+    /// Held while the slot file is being extended.
     growing: Mutex<()>,
     limits: Limits,
     bucket: Mutex<Bucket>,
@@ -158,32 +160,32 @@ impl Device {
         })
     }
 
-    /// Its name.
+    /// Name of the device.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// How fast it is.
+    /// The device's speed class.
     pub fn tier(&self) -> Tier {
         self.tier
     }
 
-    /// Takes a free slot. Waits until the file is longer, where it has none left.
+    /// Allocates a slot, blocking to extend the file if necessary.
     pub(crate) fn allocate(&self) -> Result<u32, DeviceError> {
         loop {
             if let Some(slot) = self.slots().allocate() {
                 return Ok(slot);
             }
-            self.grow(&self.growing.lock().expect("no holder of this lock panics"))?;
+            self.grow(&self.growing.lock().expect("lock is not poisoned"))?;
         }
     }
 
-    /// Takes a slot behind the device's end, if its file has one.
+    /// Allocates a slot beyond the configured capacity, if the file has one.
     pub(crate) fn allocate_beyond(&self) -> Option<u32> {
         self.slots().allocate_beyond()
     }
 
-    /// Takes a free slot, unless it would have to wait for somebody who makes the file longer.
+    /// Allocates a slot, unless that means waiting for another thread to extend the file.
     pub(crate) fn try_allocate(&self) -> Option<u32> {
         if let Some(slot) = self.slots().allocate() {
             return Some(slot);
@@ -192,7 +194,7 @@ impl Device {
         self.slots().allocate()
     }
 
-    /// Makes the file longer, if no slot is free. That takes long, so slots can be taken and given back meanwhile.
+    /// Extends the file if no slot is free. The allocator stays unlocked during this slow operation.
     fn grow(&self, _growing: &MutexGuard<'_, ()>) -> Result<(), DeviceError> {
         let (free, grown, next) = {
             let slots = self.slots();
@@ -215,51 +217,51 @@ impl Device {
         self.slots().take(slot)
     }
 
-    /// Gives a slot back.
+    /// Frees a slot.
     pub(crate) fn release(&self, slot: u32) {
         self.slots().release(slot);
     }
 
-    /// Slots that can still be allocated, and slots in all.
+    /// Returns the available and total slot counts.
     pub fn room(&self) -> (u32, u32) {
         let slots = self.slots();
         (slots.available(), slots.capacity())
     }
 
-    /// Time in which an operation was under way, since it was opened.
+    /// Total time with an operation in flight since the device was opened.
     pub fn busy(&self) -> Duration {
         self.busy.total()
     }
 
-    /// Whether it keeps no limits.
+    /// Whether the device has no rate limits.
     pub(crate) fn is_unlimited(&self) -> bool {
         self.limits.is_unlimited()
     }
 
-    /// Whether it is out of service.
+    /// Whether a failed write or sync has taken the device out of service.
     pub fn has_failed(&self) -> bool {
         self.failed.load(Ordering::Acquire)
     }
 
-    /// The file of slots, for reads that do not come through here. None if it keeps limits or has failed.
+    /// The slot file's descriptor for `io_uring` reads. `None` if the device is rate-limited or failed.
     pub(crate) fn direct(&self) -> Option<RawFd> {
         let usable = self.limits.is_unlimited() && !self.has_failed();
         let file = self.file.direct().filter(|_| usable)?;
         Some(file.as_raw_fd())
     }
 
-    /// A read that did not come through here failed.
+    /// Wraps the error of an `io_uring` read.
     pub(crate) fn unreadable(&self, source: io::Error) -> DeviceError {
         let source = DiskError::Io { op: DiskOp::Read, path: SLOTS_FILE.into(), source };
         DeviceError::Unreadable { device: self.name.clone(), source }
     }
 
-    /// A read that does not come through here begins.
+    /// Starts counting an `io_uring` read as busy time.
     pub(crate) fn read_begun(&self) {
         self.busy.enter();
     }
 
-    /// One that began has ended.
+    /// Stops counting an `io_uring` read as busy time.
     pub(crate) fn read_ended(&self) {
         self.busy.leave();
     }
@@ -269,7 +271,7 @@ impl Device {
         self.read_by(usize::MAX, slot, offset, buf)
     }
 
-    /// Reads a block that is always there.
+    /// Reads the header block as a latency probe.
     pub(crate) fn probe(&self) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
         let mut header = AlignedBuf::stale(ALIGN_BYTES);
@@ -277,8 +279,8 @@ impl Device {
         read.map_err(|source| DeviceError::Unreadable { device: self.name.clone(), source })
     }
 
-    /// Reads from a slot for somebody who can wait: piece by piece, which lets clients between them.
-    pub(crate) fn read_aside(
+    /// Reads from a slot in small pieces, so that client I/O can interleave.
+    pub(crate) fn read_background(
         &self,
         slot: u32,
         offset: u64,
@@ -305,8 +307,8 @@ impl Device {
         Ok(())
     }
 
-    /// Writes to a slot for somebody who can wait, as [`read_aside`](Self::read_aside) reads.
-    pub(crate) fn write_aside(
+    /// Writes to a slot in small pieces, so that client I/O can interleave.
+    pub(crate) fn write_background(
         &self,
         slot: u32,
         offset: u64,
@@ -322,7 +324,8 @@ impl Device {
         Ok(())
     }
 
-    /// A disk with heads would seek for each piece, and limits count operations.
+    /// Size of a background I/O. Chunks are not split where each piece would cost a seek or count against a
+    /// limit.
     fn piece_bytes(&self) -> usize {
         let whole = self.tier == Tier::Hdd || !self.is_unlimited();
         if whole { CHUNK_BYTES as usize } else { PIECE_BYTES }
@@ -355,7 +358,7 @@ impl Device {
             return Err(DeviceError::Failed { device: self.name.clone(), source: None });
         }
         if !self.limits.is_unlimited() {
-            let mut bucket = self.bucket.lock().expect("no holder of this lock panics");
+            let mut bucket = self.bucket.lock().expect("lock is not poisoned");
             let wait = bucket.take(&self.limits, self.time.now(), bytes as u64);
             drop(bucket);
             if wait > Duration::ZERO {
@@ -365,7 +368,7 @@ impl Device {
         Ok(())
     }
 
-    /// Leaves it alone for so long.
+    /// Sleeps on the device's clock.
     pub(crate) fn pause(&self, duration: Duration) {
         self.time.sleep(duration);
     }
@@ -376,11 +379,11 @@ impl Device {
     }
 
     fn slots(&self) -> MutexGuard<'_, Slots> {
-        self.slots.lock().expect("no holder of this lock panics")
+        self.slots.lock().expect("lock is not poisoned")
     }
 }
 
-/// A device's file of slots as it is, read without its server.
+/// A slot file opened read-only for offline verification.
 #[derive(Debug)]
 pub(crate) struct SlotFile {
     file: Arc<dyn DiskFile>,
@@ -407,7 +410,7 @@ impl SlotFile {
         let want = header(store, id);
         let mut found = AlignedBuf::zeroed(ALIGN_BYTES);
         file.read_at(0, &mut found)?;
-        if found[..want.len()] != want && !has_rotted(&found, &want) {
+        if found[..want.len()] != want && !is_corrupt_header(&found, &want) {
             return Err(DeviceOpenError::Foreign { device: name.to_string() });
         }
         let slots = ((file.bytes()? / CHUNK_BYTES).saturating_sub(1)) as u32;
@@ -420,7 +423,7 @@ impl SlotFile {
     }
 }
 
-/// Where a slot lies in the file. The first slot's place belongs to the header.
+/// Byte offset of a slot. The first chunk of the file is reserved for the header.
 pub(crate) fn slot_offset(slot: u32) -> u64 {
     (u64::from(slot) + 1) * CHUNK_BYTES
 }
@@ -432,17 +435,18 @@ fn header(store: [u8; 16], device: u16) -> Vec<u8> {
     header
 }
 
-/// Bytes of a header that may be wrong.
-const ROTTEN_BYTES_MAX: usize = 8;
+/// Maximum differing bytes for a header to count as corrupt rather than foreign.
+const CORRUPT_BYTES_MAX: usize = 8;
 
-/// Whether a header is the one wanted but for a few bytes. That of another store or device has a sum that fits.
-fn has_rotted(found: &[u8], want: &[u8]) -> bool {
+/// Whether `found` is a slightly corrupted `want`. Another device's header would have a valid checksum.
+fn is_corrupt_header(found: &[u8], want: &[u8]) -> bool {
     let (told, sum) = found[..want.len()].split_at(want.len() - size_of::<u64>());
     let wrong = found.iter().zip(want).filter(|(found, want)| found != want).count();
-    sum != xxh3_64(told).to_le_bytes() && wrong <= ROTTEN_BYTES_MAX
+    sum != xxh3_64(told).to_le_bytes() && wrong <= CORRUPT_BYTES_MAX
 }
 
-/// Compares the header. An empty one is written, and so is one that has rotted: what slots hold has sums of its own.
+/// Validates the header, and rewrites it if empty or corrupt. That is safe because blocks have their own
+/// checksums.
 fn check_header(file: &dyn DiskFile, spec: &DeviceSpec<'_>) -> Result<(), DeviceOpenError> {
     let want = header(spec.store, spec.id);
     let mut found = AlignedBuf::zeroed(ALIGN_BYTES);
@@ -450,8 +454,8 @@ fn check_header(file: &dyn DiskFile, spec: &DeviceSpec<'_>) -> Result<(), Device
     if found[..want.len()] == want {
         return Ok(());
     }
-    if has_rotted(&found, &want) {
-        tracing::warn!(device = %spec.name, "the header of its slots had rotted");
+    if is_corrupt_header(&found, &want) {
+        tracing::warn!(device = %spec.name, "rewriting corrupt slot file header");
     } else if found.starts_with(MAGIC) || !spec.used.is_empty() {
         // A crash before the first write of the header would have left zeroes, and no slot used.
         return Err(DeviceOpenError::Foreign { device: spec.name.to_string() });
@@ -468,13 +472,13 @@ mod tests {
 
     use super::*;
     use crate::store::{
+        RealTime,
         disk::{SimClock, SimDisk},
-        host_time::RealTime,
     };
 
     const PIECE: usize = 64 << 10;
     const MIB: u64 = 1 << 20;
-    /// What an idle device may save up, and the rounding of one operation.
+    /// The burst allowance of an idle device, plus rounding.
     const SAVED: Duration = Duration::from_millis(51);
 
     fn device(limits: Limits) -> Device {
@@ -533,7 +537,7 @@ mod tests {
         assert!(back.iter().all(|byte| *byte == 7));
     }
 
-    /// How long `operations` of each kind take, by as many threads as there are kinds.
+    /// Times `operations` reads, writes and syncs, each kind on its own thread.
     fn took(limits: Limits, operations: usize) -> Duration {
         let device = device(limits);
         let [slot, other] = [0; 2].map(|_| device.allocate().expect("room"));
@@ -547,7 +551,7 @@ mod tests {
         begun.elapsed()
     }
 
-    /// Files that grow while somebody looks on: at the barrier before, and at the barrier after.
+    /// Wraps a disk or file so that `grow` waits at a barrier before and after growing.
     #[derive(Clone, Debug)]
     struct Watched<T>(T, Arc<Barrier>);
 
@@ -598,7 +602,7 @@ mod tests {
         thread::scope(|scope| {
             let grower = scope.spawn(|| device.allocate().expect("room"));
             barrier.wait();
-            // It cannot go on before the second wait: whoever waited for it here would wait for ever.
+            // The grower is blocked until the second wait, so a call that waited for it would deadlock.
             assert_eq!(device.room(), (8, 8));
             assert_eq!(device.try_allocate(), None);
             barrier.wait();
@@ -623,15 +627,15 @@ mod tests {
             chunk.chunks_mut(PIECE).zip(1..).for_each(|(piece, n)| piece.fill(n));
             let chunk = chunk.freeze();
             let before = clock.ops();
-            device.write_aside(slot, 0, std::slice::from_ref(&chunk)).expect("written");
+            device.write_background(slot, 0, std::slice::from_ref(&chunk)).expect("written");
             assert_eq!(clock.ops() - before, writes, "{tier:?}, {limits:?}");
             let mut back = AlignedBuf::zeroed(CHUNK_BYTES as usize);
-            device.read_aside(slot, 0, &mut back).expect("read");
+            device.read_background(slot, 0, &mut back).expect("read");
             assert!(back[..] == chunk[..], "{tier:?}");
         }
     }
 
-    // Bounds from below alone: a machine may be as slow as it likes.
+    // These tests assert only lower bounds on time, so a slow machine cannot fail them.
 
     #[test]
     fn reads_writes_and_syncs_together_are_no_more_than_the_operations_it_may_do() {

@@ -1,4 +1,4 @@
-//! Finding blocks whose stored bytes have gone wrong, and putting them right.
+//! Scrub iteration and requests to repair corrupt blocks.
 
 use std::ops::Bound;
 
@@ -9,10 +9,10 @@ use tidewater_proto::{
 };
 
 use super::ShardStore;
-use crate::store::destage::Job;
+use crate::store::destage::{BlockRepair, Job};
 
 impl ShardStore {
-    /// The chunk that follows in the order of scrubbing: by copy, then by number. None behind the last.
+    /// Returns the next chunk to scrub, ordered by replica and chunk number, or `None` at the end.
     pub fn chunk_after(&self, last: Option<(ReplicaId, u32)>) -> Option<(ReplicaId, u32)> {
         let start = last.map_or(Bound::Unbounded, |(replica, _)| Bound::Included(replica));
         self.replicas.range((start, Bound::Unbounded)).find_map(|(&replica, state)| {
@@ -23,7 +23,7 @@ impl ShardStore {
         })
     }
 
-    /// The last change of a chunk, by what is applied.
+    /// Sequence of the last applied entry that changed a chunk.
     pub fn last_change(&self, replica: ReplicaId, chunk: u32) -> Option<Sequence> {
         let mapped = self.replicas.get(&replica)?.chunks.get(chunk).map(|mapped| mapped.changed);
         self.layers()
@@ -33,16 +33,16 @@ impl ShardStore {
             .max()
     }
 
-    /// Whether a chunk of a copy that is here has no data, by what is applied, and no row that tells its last change.
+    /// Whether the replica exists and has neither a row nor an applied change for the chunk.
     pub fn is_hole(&self, replica: ReplicaId, chunk: u32) -> bool {
         self.replicas.contains_key(&replica) && self.last_change(replica, chunk).is_none()
     }
 
-    /// Puts stored blocks right that do not match their checksums, with those bytes of `image` that do, or with any
-    /// if the chunk's last change is the same as that `of` the image; `Mended` tells what became of them. `extent`
-    /// lies in one chunk and has whole blocks; the image matches its own checksums.
+    /// Repairs corrupt blocks from a peer's `image` and reports `Mended`. `extent` must consist of full
+    /// blocks within one chunk, and the image must match its own checksums.
     ///
-    /// The last change may be in memory yet, above what is stored. Who reads finds it there, whatever lies below.
+    /// A block of the image is used if it matches the stored checksum, or if `of`, the image's last change,
+    /// equals the local chunk's. That change may still be in the overlay, which takes precedence for reads.
     pub fn mend(
         &mut self,
         replica: ReplicaId,
@@ -55,10 +55,11 @@ impl ShardStore {
         let (chunk, first) = (block / CHUNK_BLOCKS as u32, (block % CHUNK_BLOCKS as u32) as u16);
         let same = of.is_some() && of == self.last_change(replica, chunk);
         if same {
-            // The image may have changes that came after them, and what they lay over the block is older.
-            self.look_again(replica, chunk);
+            // In-flight reads could otherwise patch older overlay sectors over the newer, repaired block.
+            self.retry_reads(replica, chunk);
         }
-        self.destager.give(Job::Mend { replica, chunk, first, image, same, tag });
+        let repair = BlockRepair { replica, chunk, first, image, same };
+        self.destager.give(Job::Repair { repair, tag });
         self.destager.turn(&self.inbox);
     }
 }

@@ -1,4 +1,4 @@
-//! What a shard knows of the chunks that a copy has in its slots.
+//! Compact in-memory index of a replica's destaged chunks.
 
 use tidewater_proto::{
     geometry::{CHUNK_BYTES, SEGMENT_BYTES},
@@ -8,29 +8,29 @@ use tidewater_proto::{
 /// Chunks of a segment.
 pub(super) const CHUNKS: u32 = (SEGMENT_BYTES / CHUNK_BYTES) as u32;
 
-/// Room is made for so many more entries at least, or for an eighth more.
+/// Minimum number of entries by which the index grows. Larger indexes grow by an eighth.
 const GROWTH_MIN: usize = 4;
 
-/// Marks of an entry, above the number of its device.
+/// Flag bits of `Entry::rest`: the chunk has data, and its device is known.
 const DATA: u32 = 1 << 31;
 const PLACED: u32 = 1 << 30;
 
-/// What is kept in memory of a chunk in the slots.
+/// In-memory summary of a destaged chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mapped {
     pub(super) changed: Sequence,
-    /// Not all holes.
+    /// Whether the chunk has any written block.
     pub(super) data: bool,
-    /// Where it lies, where that is known.
+    /// Device that holds the chunk, if known.
     pub(super) device: Option<u16>,
 }
 
-/// The same in 12 bytes: a server has a million of them for each TiB.
+/// A chunk number and its [`Mapped`], packed into 12 bytes because each TiB needs a million entries.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, packed(4))]
 struct Entry {
     changed: u64,
-    /// Marks, the number of the chunk (14 bits), the device.
+    /// From the top: 2 flag bits, 14 bits of chunk number, 16 bits of device id.
     rest: u32,
 }
 
@@ -54,16 +54,16 @@ impl Entry {
     }
 }
 
-/// The chunks of a copy, by what is in its slots.
+/// Index of one replica's destaged chunks.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Chunks {
-    /// By number.
+pub(super) struct ChunkIndex {
+    /// Sorted by chunk number.
     all: Vec<Entry>,
-    /// How many have data.
+    /// Number of chunks that hold data.
     pub(super) stored: u64,
 }
 
-impl Chunks {
+impl ChunkIndex {
     pub(super) fn insert(&mut self, chunk: u32, mapped: Mapped) {
         let entry = Entry::new(chunk, mapped);
         self.stored += u64::from(mapped.data);
@@ -95,13 +95,13 @@ impl Chunks {
         self.starting_at(0)
     }
 
-    /// Those from `chunk` on.
+    /// Iterates over the chunks numbered `chunk` or higher.
     pub(super) fn starting_at(&self, chunk: u32) -> impl Iterator<Item = (u32, Mapped)> + '_ {
         let at = self.find(chunk).unwrap_or_else(|at| at);
         self.all[at..].iter().map(|entry| (entry.chunk(), entry.mapped()))
     }
 
-    /// Where it is, or would be.
+    /// Returns the index of `chunk`, or its insertion point.
     fn find(&self, chunk: u32) -> Result<usize, usize> {
         self.all.binary_search_by_key(&chunk, |entry| entry.chunk())
     }
@@ -123,7 +123,7 @@ mod tests {
     proptest! {
         #[test]
         fn chunks_are_a_map(changes in vec((0..CHUNKS, proptest::option::of(mapped())), 0..200)) {
-            let (mut chunks, mut model) = (Chunks::default(), BTreeMap::new());
+            let (mut chunks, mut model) = (ChunkIndex::default(), BTreeMap::new());
             for (chunk, change) in changes {
                 if let Some(mapped) = change {
                     chunks.insert(chunk, mapped);

@@ -6,14 +6,13 @@ use io_uring::{IoUring, opcode, types};
 
 use super::Part;
 
-/// Writes on their way at a time. More make the journal's writes beside them wait longer than they
-/// shorten the round (docs/results.md).
+/// Maximum writes in flight. A deeper queue delays journal writes more than it speeds up destaging.
 const DEPTH: usize = 16;
-/// Writes that end before others are begun: each begin and each wait costs as much for many as for one.
+/// Completions to await before submitting more, which amortises the system call.
 const GROUP: usize = 8;
 
 thread_local! {
-    /// One ring a thread, made at its first use; none where the kernel refuses.
+    /// Per-thread ring, created on first use. `None` if `io_uring` is unavailable.
     static RING: RefCell<Option<IoUring>> = RefCell::new(IoUring::new(DEPTH as u32).ok());
 }
 
@@ -25,26 +24,26 @@ pub(super) fn write_all(file: &impl AsRawFd, parts: &[Part<'_>]) -> Option<io::R
 fn run(ring: &mut IoUring, file: &impl AsRawFd, parts: &[Part<'_>]) -> io::Result<()> {
     let fd = types::Fd(file.as_raw_fd());
     let mut result = Ok(());
-    let (mut next, mut under_way) = (0, 0);
-    while next < parts.len() || under_way > 0 {
-        while under_way < DEPTH && next < parts.len() && result.is_ok() {
+    let (mut next, mut in_flight) = (0, 0);
+    while next < parts.len() || in_flight > 0 {
+        while in_flight < DEPTH && next < parts.len() && result.is_ok() {
             let (offset, pieces) = &parts[next];
-            // An `IoSlice` is an `iovec`, says its documentation.
+            // `IoSlice` is guaranteed to be ABI-compatible with `iovec`.
             let (start, count) = (pieces.as_ptr().cast(), pieces.len() as u32);
             let write = opcode::Writev::new(fd, start, count).offset(*offset);
-            // SAFETY: the pieces outlive the write, for this function returns only when none is under way;
+            // SAFETY: the pieces outlive the write, for this function returns only when none is in flight;
             // at most DEPTH entries are in the queue.
             unsafe { ring.submission().push(&write.build().user_data(next as u64)) }
                 .map_err(|_| io::ErrorKind::WouldBlock)?;
             next += 1;
-            under_way += 1;
+            in_flight += 1;
         }
-        if under_way == 0 {
+        if in_flight == 0 {
             break;
         }
-        wait(ring, GROUP.min(under_way));
+        wait(ring, GROUP.min(in_flight));
         for done in ring.completion() {
-            under_way -= 1;
+            in_flight -= 1;
             let want: usize = parts[done.user_data() as usize].1.iter().map(|p| p.len()).sum();
             let ended = match done.result() {
                 n if n < 0 => Err(io::Error::from_raw_os_error(-n)),
@@ -61,13 +60,12 @@ fn run(ring: &mut IoUring, file: &impl AsRawFd, parts: &[Part<'_>]) -> io::Resul
 /// to the kernel until every write has ended.
 fn wait(ring: &mut IoUring, want: usize) {
     while let Err(error) = ring.submit_and_wait(want) {
-        assert!(is_passing(&error), "io_uring failed with writes under way: {error}");
+        assert!(is_transient(&error), "io_uring failed with writes under way: {error}");
     }
 }
 
-/// Whether the kernel is to be asked again: it was interrupted, or has no memory or place for more at the moment
-/// (`io_uring_enter(2)`).
-pub(super) fn is_passing(error: &io::Error) -> bool {
+/// Whether `io_uring_enter(2)` should be retried: it was interrupted or briefly lacked resources.
+pub(super) fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::{Interrupted, ResourceBusy, WouldBlock};
     matches!(error.kind(), Interrupted | ResourceBusy | WouldBlock)
 }

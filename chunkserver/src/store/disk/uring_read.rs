@@ -1,5 +1,5 @@
-//! Reads through `io_uring` by the thread that waits for them among other things: what is asked for in one
-//! turn begins with one system call, and an event tells when something has ended.
+//! Asynchronous `io_uring` reads for an event loop. Submissions are batched, and an eventfd signals
+//! completions.
 
 use std::{
     io,
@@ -10,17 +10,17 @@ use io_uring::{IoUring, opcode, types};
 use rustix::event::EventfdFlags;
 use tidewater_proto::aligned::AlignedBuf;
 
-use super::ring::is_passing;
+use super::uring_write::is_transient;
 
-/// Reads on their way at a time.
+/// Maximum reads in flight.
 const DEPTH: usize = 256;
-/// So many reads are begun together.
+/// Number of queued reads that triggers a submission.
 const GROUP: usize = 4;
 
-/// One thread's reads. It is made, used and dropped by that thread.
+/// A read ring that must be created, used and dropped on one thread.
 pub(crate) struct ReadRing {
     ring: IoUring,
-    /// Reads under way, by the place that the kernel is given as their name.
+    /// In-flight reads, indexed by their `user_data`.
     flights: Vec<Option<Flight>>,
     free: Vec<u32>,
     queued: usize,
@@ -35,12 +35,12 @@ struct Flight {
 
 impl std::fmt::Debug for ReadRing {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ReadRing({} under way)", self.under_way())
+        write!(f, "ReadRing({} under way)", self.in_flight())
     }
 }
 
 impl ReadRing {
-    /// An event that rings signal.
+    /// Creates the eventfd for completion signals.
     pub(crate) fn event() -> io::Result<OwnedFd> {
         Ok(rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?)
     }
@@ -58,17 +58,17 @@ impl ReadRing {
         Ok(Self { ring, flights, free: (0..DEPTH as u32).collect(), queued: 0, event })
     }
 
-    /// Reads that can still be begun.
+    /// Number of further reads that can be queued.
     pub(crate) fn room(&self) -> usize {
         self.free.len()
     }
 
     /// Reads begun and not yet taken.
-    pub(crate) fn under_way(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         DEPTH - self.free.len()
     }
 
-    /// What is signalled when a read has ended.
+    /// The eventfd that signals completed reads.
     pub(crate) fn signal(&self) -> BorrowedFd<'_> {
         self.event.as_fd()
     }
@@ -80,18 +80,18 @@ impl ReadRing {
         let flight = self.flights[index as usize].insert(Flight { tag, buf });
         let (start, len) = (flight.buf.as_mut_ptr(), flight.buf.len() as u32);
         let read = opcode::Read::new(types::Fd(file), start, len).offset(offset);
-        // SAFETY: the buffer's memory stays in `flights` until the kernel has named the read as ended; `drop`
-        // waits for that too. There are as many entries as places.
+        // SAFETY: the buffer stays in `flights` until the kernel completes the read, which `drop` also waits
+        // for. The submission queue has an entry for each element of `flights`.
         unsafe { self.ring.submission().push(&read.build().user_data(index.into())) }
-            .expect("as many entries as places");
+            .expect("the submission queue has room for every read");
         self.queued += 1;
-        // Not later, however much is being taken in: the device works on these meanwhile.
+        // Submit early so that the device works while more requests are processed.
         if self.queued >= GROUP {
             self.enter(0);
         }
     }
 
-    /// Begins what is queued; with `wait`, returns once a read has ended.
+    /// Submits queued reads. With `wait`, blocks until one completes.
     pub(crate) fn submit(&mut self, wait: bool) {
         if self.queued > 0 || wait {
             self.enter(usize::from(wait));
@@ -104,21 +104,22 @@ impl ReadRing {
                 Ok(_) if self.ring.submission().is_empty() => break,
                 Ok(_) => {}
                 Err(error) => {
-                    assert!(is_passing(&error), "io_uring failed with reads under way: {error}");
+                    assert!(is_transient(&error), "io_uring failed with reads under way: {error}");
                 }
             }
         }
         self.queued = 0;
     }
 
-    /// The next read that has ended: its tag, and its bytes or why there are none.
+    /// Returns the tag and result of the next completed read.
     pub(crate) fn take(&mut self) -> Option<(u64, io::Result<AlignedBuf>)> {
         if self.ring.submission().taskrun() {
             self.enter(0);
         }
         let done = self.ring.completion().next()?;
         let index = done.user_data() as u32;
-        let Flight { tag, buf } = self.flights[index as usize].take().expect("begun");
+        let Flight { tag, buf } =
+            self.flights[index as usize].take().expect("the read was submitted");
         self.free.push(index);
         let read = match done.result() {
             n if n < 0 => Err(io::Error::from_raw_os_error(-n)),
@@ -131,7 +132,7 @@ impl ReadRing {
 
 impl Drop for ReadRing {
     fn drop(&mut self) {
-        while self.under_way() > 0 {
+        while self.in_flight() > 0 {
             if self.take().is_none() {
                 self.enter(1);
             }
@@ -168,7 +169,7 @@ mod tests {
             }
             ring.push(file.as_raw_fd(), tag * 512, AlignedBuf::stale(512), tag);
         }
-        while ring.under_way() > 0 {
+        while ring.in_flight() > 0 {
             ring.submit(true);
             seen += check(&mut ring);
         }

@@ -20,7 +20,7 @@ pub struct NoSpace {
 #[derive(Clone, Debug)]
 pub struct Slots {
     free: BTreeSet<u32>,
-    /// Slots behind the device's end, from when it was larger, that no row names. The journal may.
+    /// Slots beyond a reduced capacity that no catalog row uses. Journal records may still refer to them.
     beyond: BTreeSet<u32>,
     /// Slots that the file has room for.
     grown: u32,
@@ -42,16 +42,16 @@ impl Slots {
         self.free.pop_first()
     }
 
-    /// Takes one behind the device's end.
+    /// Allocates a slot beyond the configured capacity.
     pub fn allocate_beyond(&mut self) -> Option<u32> {
         self.beyond.pop_first()
     }
 
-    /// Slots that the file should have room for next.
+    /// Returns the file's next size in slots.
     ///
     /// # Errors
     ///
-    /// If it has room for all of the device.
+    /// Fails if the file has reached the device's capacity.
     pub fn next_growth(&self) -> Result<u32, NoSpace> {
         if self.grown >= self.capacity {
             return Err(NoSpace { capacity: self.capacity });
@@ -59,7 +59,7 @@ impl Slots {
         Ok((self.grown + GROW_SLOTS).min(self.capacity))
     }
 
-    /// The file has room for so many now.
+    /// Records that the file now holds `to` slots.
     pub fn grow(&mut self, to: u32) {
         self.free.extend(self.grown..to);
         self.grown = to;
@@ -70,7 +70,7 @@ impl Slots {
         self.free.remove(&slot) || self.beyond.remove(&slot)
     }
 
-    /// Gives a slot back.
+    /// Frees a slot.
     pub fn release(&mut self, slot: u32) {
         let to = if slot < self.capacity { &mut self.free } else { &mut self.beyond };
         let new = to.insert(slot);
@@ -82,7 +82,7 @@ impl Slots {
         self.grown
     }
 
-    /// Whether a slot is free that the file has room for.
+    /// Whether a slot can be allocated without growing the file.
     pub fn has_free(&self) -> bool {
         !self.free.is_empty()
     }

@@ -1,21 +1,24 @@
-//! Storage of one shard, owned by the shard's thread.
+//! The storage engine of one shard, owned by the shard's thread.
 //!
-//! Nothing here waits for a disk, except [`ShardStore::open`] and [`ShardStore::create`]. A record goes to the journal
-//! ([`append`](ShardStore::append)); once committed, an entry is [`apply`](ShardStore::apply)-ed to the
-//! overlay in memory; [`freeze`](ShardStore::freeze) has the overlay brought to the slots in the
-//! background, after which its part of the journal is free.
+//! [`append`](ShardStore::append) queues a record for the journal. [`apply`](ShardStore::apply) adds a
+//! committed entry to the in-memory overlay. [`freeze`](ShardStore::freeze) starts a background *destage
+//! round*, which writes the overlay to slots and frees journal space.
+//!
+//! I/O results arrive through [`poll`](ShardStore::poll). Only `open`, `create`, `take_up` and very short
+//! reads and journal writes block the calling thread.
 
-mod chunks;
-mod copying;
-mod direct;
-mod loss;
-mod mending;
-mod mixed;
-mod reading;
+mod admission;
+mod capacity;
+mod chunk_index;
+mod compaction;
+mod integrity;
+mod read_path;
 mod recovery;
-mod ring;
-mod space;
+mod removal;
+mod reservations;
+mod retention;
 mod tails;
+mod transfer;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,131 +40,133 @@ use tokio::{
 };
 
 use super::{
-    base::Store,
     catalog::{
         CatalogError,
         rows::{ChunkRow, ReplicaRow, replica_key},
     },
-    crew::{Inbox, Station},
-    destage::{self, Destager, End, Fault, Freeze, Mended},
+    destage::{self, Destager, Fault, Freeze, Mended},
     device::DeviceError,
+    directory::Store,
     disk::DiskError,
-    fetch::Fetcher,
+    executor::{Inbox, WorkerPool},
     journal::{
         Record,
         writer::{self, Writer},
     },
     overlay::Generation,
-    reader::{self, Reader},
-    recent::Recent,
+    read::cache::Cache,
+    read::fetcher::Fetcher,
+    read::reader::{self, Reader},
 };
-use chunks::{Chunks, Mapped};
-pub use copying::ChunkImage;
-use direct::Reservations;
-pub use loss::Rest;
-use reading::Reading;
-pub(super) use recovery::{Found, journal_from};
-use ring::{Left, Ring};
+use admission::Admission;
+use chunk_index::{ChunkIndex, Mapped};
+use read_path::PendingRead;
+pub(super) use recovery::{ReplayedLog, journal_from};
+pub use removal::Rest;
+use reservations::Reservations;
+use retention::Retention;
 use tails::Tails;
+pub use transfer::ChunkImage;
+use transfer::{PendingImages, Transfer};
 
-/// Number of a record in the order of appending.
+/// Position of a journal record in append order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// One copy as found on disk.
+/// A replica's state as recovered from disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// Copy.
+    /// Replica id.
     pub replica: ReplicaId,
-    /// Segment it is a copy of.
+    /// The replica's segment.
     pub segment: SegmentId,
     /// Highest epoch promised.
     pub epoch: Epoch,
-    /// Token promised with it.
+    /// Fencing token promised with `epoch`.
     pub token: Token,
-    /// Everything up to here is in the slots.
+    /// Position up to which all entries have been destaged to slots.
     pub base: Position,
     /// Operations applied, as of `base`.
     pub applied: Past,
-    /// Journal above `base`, contiguous. The caller applies those up to `commit`.
+    /// Contiguous log entries after `base`. The caller applies those up to `commit`.
     pub entries: Vec<Entry<Payload>>,
     /// Highest commit point found, at least `base`; it may lie above the last entry.
     pub commit: Sequence,
-    /// Where an unfinished copy started. Then `entries` end there too.
+    /// Sequence at which an unfinished transfer started. If set, `entries` ends there too.
     pub copying: Option<Sequence>,
-    /// Chunks that may be missing although they have not changed since then, by first and last.
+    /// Inclusive ranges of chunks that may be missing even though they are unchanged since `copying`.
     pub lacks: Vec<(u32, u32)>,
-    /// Records of this copy may be missing though they were durable, its rows in the catalog are damaged, or a device
-    /// that held chunks of it has failed. It counts as no copy.
+    /// The replica is unusable: durable records may be missing, its catalog rows are corrupt, or a device
+    /// holding its chunks has failed.
     pub damaged: bool,
-    /// Of a damaged copy: what it had up to here is there. [`ShardStore::take_up`] goes on from that; else the store has
-    /// nothing of it but what is deleted with it.
+    /// For a damaged replica, the sequence up to which its data survives. [`ShardStore::take_up`] resumes
+    /// from there. If `None`, a damaged replica can only be deleted.
     pub left: Option<Sequence>,
 }
 
-/// What has happened.
+/// An event returned by [`ShardStore::poll`].
 #[derive(Debug)]
 pub enum Completion {
     /// All records up to this ticket are durable.
     Durable(Ticket),
-    /// The empty batch that was asked for is durable.
+    /// The empty batch requested by `probe_journal` is durable.
     Probed,
-    /// A read that went to a device.
+    /// A device read finished.
     Read {
-        /// As given.
+        /// The tag passed with the request.
         tag: u64,
-        /// The bytes.
+        /// The verified data, or the reason the read failed.
         result: Result<Payload, ReadError>,
     },
     /// A chunk from a peer is durable.
     ChunkPut {
-        /// As given.
+        /// The tag passed with the request.
         tag: u64,
     },
-    /// Blocks were to be put right.
+    /// A block repair finished.
     Mended {
-        /// As given.
+        /// The tag passed with the request.
         tag: u64,
-        /// What became of them.
+        /// Which blocks were repaired.
         outcome: Mended,
     },
-    /// The end of a copy is durable.
+    /// The end of a transfer is durable.
     CopyEnded {
-        /// As given.
+        /// The tag passed with the request.
         tag: u64,
     },
-    /// A copy is deleted.
+    /// A replica's deletion is durable.
     Deleted {
-        /// Which.
+        /// Replica id.
         replica: ReplicaId,
     },
-    /// A copy had chunks on a device that failed, or the catalog cannot say where: it is gone from memory, and its id
-    /// can only be retired.
+    /// A replica's chunks are on a failed device or cannot be located. The replica has been removed from
+    /// memory and its id must be retired.
     Lost {
-        /// Which.
+        /// Replica id.
         replica: ReplicaId,
     },
-    /// Everything up to these positions is in the slots.
+    /// All entries up to these positions have been destaged.
     Destaged(Vec<(ReplicaId, Position)>),
     /// A device, the catalog or the journal is out of service; nothing more becomes durable.
     DeviceFailed(Failure),
 }
 
-/// What is out of service.
+/// The failure that took the store out of service.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The journal.
+    /// A journal write failed.
     #[error("journal failed")]
     Journal(#[source] DiskError),
-    /// The catalog, for a read.
+    /// A catalog lookup failed during a read.
     #[error("catalog failed")]
     Catalog(#[source] CatalogError),
-    /// A device or the catalog, while destaging.
+    /// A device or the catalog failed during destaging.
     #[error("destaging failed")]
     Destage(#[source] Fault),
 }
 
-/// A read found no good bytes.
+/// Why a read failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The bytes do not match their checksums.
@@ -170,16 +175,16 @@ pub enum ReadError {
     /// The device or the catalog failed.
     #[error(transparent)]
     Failed(Fault),
-    /// The copy was deleted meanwhile.
-    #[error("the copy was deleted")]
+    /// The replica was deleted, or began a transfer, during the read.
+    #[error("the replica was deleted")]
     Gone,
-    /// The store has failed before, while destaging.
+    /// An earlier failure took the store out of service.
     #[error("storage is out of service")]
     OutOfService,
 }
 
 impl ReadError {
-    /// Whether it says nothing of other bytes of the device: another copy's may be put in their place.
+    /// Whether the error is confined to the blocks read, so that they can be repaired from another replica.
     pub(crate) fn is_of_these_bytes(&self) -> bool {
         matches!(self, Self::Corrupt | Self::Failed(Fault::Device(DeviceError::Unreadable { .. })))
     }
@@ -210,38 +215,26 @@ impl From<reader::Report> for Report {
     }
 }
 
-#[derive(Debug, Default)]
-struct Copy {
-    /// Chunks that came from the primary since the copy began.
-    put: BTreeSet<u32>,
-    end: Option<End>,
-}
-
 #[derive(Debug)]
 struct Replica {
     segment: SegmentId,
-    chunks: Chunks,
+    chunks: ChunkIndex,
     base: Position,
     /// Last entry applied.
     applied: Sequence,
-    /// Entries up to here need the journal no more.
+    /// Entries up to this sequence no longer need to be retained in the journal.
     released: Sequence,
-    /// Promise in the catalog, and the last one appended.
+    /// The promise saved in the catalog. `promised` is the latest one appended to the journal.
     saved: (Epoch, Token),
     promised: (Epoch, Token),
-    copy: Option<Copy>,
-    /// Beginnings of copies that are not durable yet, and chunks with data of its own that wait for them.
-    beginning: u32,
-    waiting: BTreeSet<u32>,
-    /// While a copy is filled: entries up to here are its own, and needed above `base`.
-    own: Option<Sequence>,
+    transfer: Transfer,
 }
 
-/// A round on its way.
+/// A destage round in progress.
 #[derive(Debug)]
 struct Round {
     frozen: Arc<Generation>,
-    /// What the journal is freed up to, afterwards.
+    /// Per replica, the sequence up to which the journal can be released after the round.
     points: Vec<(ReplicaId, Sequence)>,
 }
 
@@ -250,44 +243,44 @@ struct Round {
 pub struct ShardStore {
     store: Arc<Store>,
     replicas: BTreeMap<ReplicaId, Replica>,
-    /// Copies of which the disk has something that counts as no copy, until they are deleted or taken up.
+    /// Damaged replicas that remain on disk until they are deleted or reinstated.
     given_up: BTreeSet<ReplicaId>,
-    /// Those of them that can catch up, with the entries that the journal still had: no more than it holds.
+    /// Damaged replicas that can catch up, with their recovered entries. Bounded by the journal size.
     left: BTreeMap<ReplicaId, (Replica, Recovered)>,
-    /// Batches of the journal before this one are of an earlier run, and tell nothing more of a copy that is taken up.
+    /// First journal batch of this run. Earlier batches are ignored for a reinstated replica.
     opened_at: u64,
-    /// Slots that copies which are no more still have.
+    /// Number of slots still held by each removed replica.
     leaving: BTreeMap<ReplicaId, u64>,
     active: Generation,
     round: Option<Round>,
-    /// Images of chunks in the destager's hands, with their tags.
-    arriving: BTreeSet<(ReplicaId, u32, u64)>,
-    ring: Ring,
-    tails: Tails,
+    arriving: PendingImages,
+    retention: Retention,
+    admission: Admission,
     reserved: Reservations,
-    queued: Vec<Record>,
-    reads: BTreeMap<u64, Reading>,
+
+    reads: BTreeMap<u64, PendingRead>,
     next_read: u64,
-    journal: Station<Writer>,
-    destager: Station<Destager>,
-    reader: Station<Reader>,
-    /// For what clients go before.
-    aside: Station<Reader>,
-    /// For reads that the shard's thread does itself: of chunks whose rows are at hand, and of others.
+    journal: WorkerPool<Writer>,
+    destager: WorkerPool<Destager>,
+    reader: WorkerPool<Reader>,
+    /// Low-priority reader for scrub and rebuild.
+    aside: WorkerPool<Reader>,
+    /// Reads on the shard's thread when the chunk row is cached. `inline` does so when it is not.
     fetcher: Fetcher,
     inline: Reader,
-    /// Rows of chunks read or written last.
-    rows: Recent<(ReplicaId, u32), Arc<ChunkRow>>,
-    /// Blocks read last, by number within the segment, with their checksums; none that has been written since.
-    blocks: Recent<(ReplicaId, u32), (Bytes, u64)>,
-    /// Mixed slots, when the destager last said, and whether it is emptying one.
+    /// Cache of recently used chunk rows.
+    rows: Cache<(ReplicaId, u32), Arc<ChunkRow>>,
+    /// Cache of recently read blocks and checksums, by block number in the segment. Writes invalidate
+    /// entries.
+    blocks: Cache<(ReplicaId, u32), (Bytes, u64)>,
+    /// Number of mixed slots at the destager's last report.
     mixed: usize,
     tidying: bool,
     #[cfg(test)]
     tidied: usize,
     inbox: Arc<Inbox<Report>>,
     failed_devices: usize,
-    /// Nothing becomes durable any more; the first failure is reported once.
+    /// Set at the first fatal failure, after which nothing becomes durable.
     failed: bool,
 }
 
@@ -298,109 +291,68 @@ impl std::fmt::Debug for Inbox<Report> {
 }
 
 impl ShardStore {
-    /// Queues a record for the next group commit. Call [`submit`](Self::submit) once a turn.
+    /// Queues a record for the next group commit. Call [`submit`](Self::submit) once per event-loop
+    /// iteration.
     ///
-    /// An entry with the sequence of an earlier one replaces that and all after it.
+    /// An entry that reuses a sequence replaces the earlier entry and all entries after it.
     pub fn append(&mut self, mut record: Record) -> Ticket {
         self.reserve(&mut record);
         let id = record.replica();
         if let Some(replica) = self.replicas.get_mut(&id) {
             match &record {
                 Record::Entry { entry, .. } => {
-                    self.tails.push(id, entry.clone(), ring::record_bytes(&record));
+                    self.retention.tails.push(id, entry.clone(), retention::record_bytes(&record));
                 }
                 Record::Promise { epoch, token, .. } => {
                     replica.promised = replica.promised.max((*epoch, *token));
                 }
             }
         }
-        self.queue(record)
-    }
-
-    fn queue(&mut self, record: Record) -> Ticket {
-        let ticket = self.ring.appended(&record);
-        self.queued.push(record);
-        ticket
+        self.retention.append(record)
     }
 
     /// Whether records wait for the next [`submit`](Self::submit).
     pub fn has_queued(&self) -> bool {
-        !self.queued.is_empty()
+        self.retention.has_queued()
     }
 
-    /// Hands what is queued to the writer, and begins the reads.
+    /// Passes queued records to the journal writer and submits queued reads.
     pub fn submit(&mut self) {
         self.fetcher.submit(false);
-        if !self.queued.is_empty() {
-            self.journal.give(writer::Job::Append(std::mem::take(&mut self.queued)));
+        if self.retention.has_queued() {
+            self.journal.give(writer::Job::Append(self.retention.take_queued()));
             self.journal.turn(&self.inbox);
         }
     }
 
-    /// Begins the reads; if there is only one, waits for it: so short a wait costs less than to come back.
+    /// Submits queued reads. Waits for a lone read, which is cheaper than a trip through the event loop.
     pub fn submit_read(&mut self) {
         self.fetcher.submit(true);
     }
 
-    /// Writes an empty batch to the journal if nothing else is on its way there; `Probed` comes when it is durable.
+    /// Measures journal latency with an empty batch and reports `Probed`. Returns false if the journal is
+    /// busy or failed.
     pub fn probe_journal(&mut self) -> bool {
-        let idle = self.queued.is_empty() && self.ring.is_durable(self.ring.last()) && !self.failed;
+        let idle = !self.retention.has_queued()
+            && self.retention.is_durable(self.retention.last())
+            && !self.failed;
         if idle {
             self.release_journal();
             self.journal.give(writer::Job::Probe);
-            // At once: until the next turn is no time of the journal's.
+            // Start now, so that event-loop delay is not measured as journal latency.
             self.journal.turn(&self.inbox);
         }
         idle
     }
 
-    /// Whether how long reads take says how well the devices are.
+    /// Whether read latency reflects device health: no device is rate-limited or rotational.
     pub fn is_quick(&self) -> bool {
         self.store.is_quick()
     }
 
-    /// Whether there is room for client writes. If not, there will be after a `Destaged`.
-    pub fn room(&self) -> bool {
-        self.active.bytes() < self.store.config.overlay_bytes
-            && self.ring.has_room()
-            && self.ring.has_room_again(&self.tails, Left::All)
-            && !self.failed
-    }
-
-    /// Chunks that the shard could store if there were none.
-    pub fn share_chunks(&self) -> u64 {
-        self.store.share_chunks()
-    }
-
-    /// What lies in memory over the slots, the older first.
+    /// The overlay generations, oldest first.
     fn layers(&self) -> impl Iterator<Item = &Generation> {
         self.round.as_ref().map(|round| &*round.frozen).into_iter().chain([&self.active])
-    }
-
-    /// Chunks that can still be stored: this shard's share of the devices, less the chunks that have data
-    /// in a slot or in memory, and the slots that entries have reserved besides. Slots that a round has taken and not
-    /// yet given back do not count: it gives them back before it fails for want of them.
-    pub fn free_chunks(&self) -> u64 {
-        let share = self.share_chunks();
-        let leaving: u64 = self.leaving.values().sum();
-        let stored: u64 = self.replicas.values().map(|r| r.chunks.stored).sum();
-        let changed = self.layers().flat_map(Generation::iter);
-        let is_stored = |replica: ReplicaId, chunk: u32| {
-            let mapped = self.replicas.get(&replica).and_then(|r| r.chunks.get(chunk));
-            mapped.is_some_and(|mapped| mapped.data)
-        };
-        // One that lies in a reserved slot needs no other.
-        let mut new: BTreeSet<(ReplicaId, u32)> = changed
-            .filter(|&(replica, chunk, over)| {
-                over.stored.is_none() && over.has_data() && !is_stored(replica, chunk)
-            })
-            .map(|(replica, chunk, _)| (replica, chunk))
-            .collect();
-        // What a beginning copy has of its own is with the destager.
-        let waiting =
-            self.replicas.iter().flat_map(|(&id, r)| r.waiting.iter().map(move |&c| (id, c)));
-        new.extend(waiting.filter(|&(replica, chunk)| !is_stored(replica, chunk)));
-        share.saturating_sub(stored + leaving + new.len() as u64 + self.reserved.slots() as u64)
     }
 
     /// Applies a committed entry; entries of a replica come in order. An entry that a chunk already
@@ -408,7 +360,7 @@ impl ShardStore {
     pub fn apply(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
         let Some(state) = self.replicas.get_mut(&replica) else { return };
         let sequence = entry.position.sequence;
-        self.tails.applied(replica, sequence);
+        self.retention.tails.applied(replica, sequence);
         state.applied = state.applied.max(sequence);
         forget_blocks(&mut self.blocks, replica, entry);
         let chunks = &state.chunks;
@@ -418,7 +370,7 @@ impl ShardStore {
         self.note_stored(replica, entry);
     }
 
-    /// Makes a copy, empty. Durable when it returns; waits for the catalog.
+    /// Creates an empty replica. Blocks until its catalog row is durable.
     pub fn create(&mut self, replica: ReplicaId, segment: SegmentId) -> Result<(), CatalogError> {
         if self.replicas.contains_key(&replica) {
             return Ok(());
@@ -429,7 +381,7 @@ impl ShardStore {
         Ok(())
     }
 
-    /// Runs of (bytes, may hold data) that cover `extent`, by chunks.
+    /// Splits `extent` into `(length in bytes, may hold data)` runs at chunk granularity.
     pub fn extents(&self, replica: ReplicaId, extent: Extent) -> Vec<(u32, bool)> {
         let live: BTreeSet<u32> =
             self.chunk_table(replica).into_iter().map(|(chunk, _)| chunk).collect();
@@ -448,44 +400,48 @@ impl ShardStore {
 
     /// Whether it is time to [`freeze`](Self::freeze).
     pub fn freeze_wanted(&self) -> bool {
-        let ending =
-            || self.replicas.values().any(|r| r.copy.as_ref().is_some_and(Copy::is_ending));
+        let ending = || self.replicas.values().any(|r| r.transfer.is_ending());
         let full = self.active.bytes() >= self.store.config.overlay_bytes / 2;
-        let filling = || self.ring.is_filling() && self.can_free();
+        let filling = || self.retention.is_filling() && self.can_free();
         let stranded = || self.failed_devices > 0 && self.has_stranded_slots();
         self.round.is_none() && !self.failed && (full || filling() || ending() || stranded())
     }
 
-    /// Whether a round would let go of some of the journal: else it would be begun again and again.
+    /// Whether a destage round would free journal space. Prevents a loop of useless rounds.
     fn can_free(&self) -> bool {
         self.replicas.values().any(|r| r.applied > r.released || r.promised > r.saved)
-            || !self.ring.stragglers(&self.replicas).is_empty()
+            || !self.retention.stragglers(&self.replicas).is_empty()
     }
 
-    /// Whether a round that begins with a copy there has something to save.
+    /// Whether `at` is past the replica's last destaged point.
     pub fn has_moved(&self, replica: ReplicaId, at: Position) -> bool {
         self.replicas.get(&replica).is_some_and(|state| at.sequence > state.released)
     }
 
-    /// Starts a round that brings all that is applied to the slots, unless one is on its way.
-    /// `points` are those of all replicas that [have moved](Self::has_moved).
+    /// Starts a destage round for all applied changes, unless one is running. `points` must cover every
+    /// replica that [has moved](Self::has_moved).
     ///
-    /// A point above what was applied is left out: destaging it would lose the entries between.
+    /// A point beyond the applied sequence is ignored, because destaging it would lose the entries in
+    /// between.
     pub fn freeze(&mut self, mut points: Vec<Freeze>) {
         if self.round.is_some() || self.failed {
             return;
         }
         points.retain(|point| self.replicas.get(&point.replica).is_some_and(|r| r.moves(point)));
         let mixed_max = self.mixed_max();
-        self.carry_over();
+        self.retention.carry_over(&self.replicas, &mut self.reserved);
         let mut frozen = std::mem::take(&mut self.active);
         let mut ends = Vec::new();
         for (&id, replica) in &mut self.replicas {
-            let applied = replica.applied;
-            let Some(copy) = &mut replica.copy else { continue };
-            match copy.end.take_if(|end| end.at.sequence <= applied) {
+            if !replica.transfer.is_active() {
+                continue;
+            }
+            match replica.transfer.take_end(replica.applied) {
                 Some(end) => ends.push(end),
-                None => frozen.split(id, &mut self.active, |chunk| !copy.put.contains(&chunk)),
+                None => {
+                    let stays = |chunk| !replica.transfer.is_complete(chunk);
+                    frozen.split(id, &mut self.active, stays);
+                }
             }
         }
         let promises = self.promises_to_save();
@@ -499,7 +455,7 @@ impl ShardStore {
         self.submit();
     }
 
-    /// Collects what has happened.
+    /// Submits queued work and appends completions to `out`.
     pub fn poll(&mut self, out: &mut Vec<Completion>) {
         self.submit();
         self.look_at_devices();
@@ -523,11 +479,11 @@ impl ShardStore {
         }
     }
 
-    /// What tells that [`poll`](Self::poll) has something.
+    /// Returns a handle that wakes when [`poll`](Self::poll) has work. Panics outside a tokio runtime.
     ///
     /// # Errors
     ///
-    /// If the system has no descriptor left. Panics outside a tokio runtime.
+    /// Fails if no file descriptor is available.
     pub fn ready(&self) -> io::Result<Ready> {
         let fetched = self.fetcher.signal()?;
         let fetched =
@@ -537,25 +493,25 @@ impl ShardStore {
         Ok(Ready { reports: self.inbox.notifier(), fetched })
     }
 
-    /// What another shard would do: finds out that the fastest device does not work.
+    /// Syncs the fastest device to detect an injected failure, as another shard might.
     #[cfg(test)]
     pub(crate) fn fail_a_device(&self) -> bool {
         self.store.devices()[0].sync().is_err()
     }
 
-    /// What [`poll`](Self::poll) finds while the destager is at work.
+    /// Polls only the journal, simulating a busy destager.
     #[cfg(test)]
     pub(crate) fn poll_journal(&mut self, out: &mut Vec<Completion>) {
         self.submit();
         self.journal.turn(&self.inbox);
         for report in self.inbox.drain() {
-            let Report::Journal(written) = report else { unreachable!("nobody else was asked") };
+            let Report::Journal(written) = report else { unreachable!("no other worker has run") };
             self.written(written, out);
         }
     }
 
-    /// Has the copies given up that had chunks on a device which failed, whoever noticed. Where it was the last one, the
-    /// store fails.
+    /// Abandons the replicas on newly failed devices, whichever shard saw the failure. The store fails if no
+    /// device remains.
     fn look_at_devices(&mut self) {
         let failed = self.store.devices().iter().filter(|d| d.has_failed()).count();
         if failed > self.failed_devices && !self.failed {
@@ -568,9 +524,9 @@ impl ShardStore {
         match written {
             Ok(written) => {
                 let probe = written.records == 0;
-                let durable = self.ring.written(written);
+                let durable = self.retention.written(written);
                 self.free_slots();
-                if self.ring.has_carried() {
+                if self.retention.has_carried() {
                     self.release_journal();
                 }
                 out.push(if probe { Completion::Probed } else { Completion::Durable(durable) });
@@ -584,7 +540,7 @@ impl ShardStore {
             out.push(Completion::DeviceFailed(failure));
         }
         self.failed = true;
-        self.fail_parked(out);
+        self.retry_parked(out);
     }
 
     fn destaged(&mut self, report: destage::Report, out: &mut Vec<Completion>) {
@@ -611,7 +567,7 @@ impl ShardStore {
                 self.finish_round(&points);
                 for (replica, tag) in ended {
                     if let Some(state) = self.replicas.get_mut(&replica) {
-                        (state.copy, state.own) = (None, None);
+                        state.transfer.finish();
                     }
                     out.push(Completion::CopyEnded { tag });
                 }
@@ -620,10 +576,7 @@ impl ShardStore {
             destage::Report::CopyBegun { replica, changed, base } => {
                 self.remap(&changed);
                 if let Some(state) = self.replicas.get_mut(&replica) {
-                    state.beginning = state.beginning.saturating_sub(1);
-                    if state.beginning == 0 {
-                        state.waiting.clear();
-                    }
+                    state.transfer.start_persisted();
                     if let Some(base) = base {
                         state.base = base;
                         self.release_journal();
@@ -633,7 +586,7 @@ impl ShardStore {
             }
             destage::Report::ChunksPut(done) => {
                 for (replica, chunk, tag) in done {
-                    self.arriving.remove(&(replica, chunk, tag));
+                    self.arriving.remove(replica, chunk, tag);
                     out.push(Completion::ChunkPut { tag });
                 }
             }
@@ -666,10 +619,9 @@ impl ShardStore {
                 self.reserved.adopted(change.replica, change.at, place);
             }
             let Some(state) = self.replicas.get_mut(&change.replica) else { continue };
-            // An image from a peer that follows in the same queue takes its place. It may be older, where a copy began anew.
-            let (first, last) =
-                ((change.replica, change.chunk, 0), (change.replica, change.chunk, u64::MAX));
-            if self.arriving.range(first..=last).next().is_some() {
+            // A queued peer image supersedes this change, even if the image is older because the transfer
+            // restarted.
+            if self.arriving.contains(change.replica, change.chunk) {
                 continue;
             }
             match change.data {
@@ -706,16 +658,16 @@ impl ShardStore {
     }
 }
 
-/// Tells when a store has something to be polled for.
+/// Signals when a store should be polled.
 #[derive(Debug)]
 pub struct Ready {
     reports: Arc<Notify>,
-    /// Signalled by the ring. It is never read: each signal is an edge.
+    /// The `io_uring` eventfd. It is edge-triggered and never read.
     fetched: Option<AsyncFd<OwnedFd>>,
 }
 
 impl Ready {
-    /// Returns when there is something. Two events may be told as one.
+    /// Waits until there is work to poll. Wake-ups may be coalesced.
     pub async fn wait(&self) {
         let Some(fetched) = &self.fetched else { return self.reports.notified().await };
         tokio::select! {
@@ -728,9 +680,9 @@ impl Ready {
     }
 }
 
-/// Blocks that an entry changes are read again when they are wanted again.
+/// Invalidates the cached blocks that an entry changes.
 fn forget_blocks(
-    blocks: &mut Recent<(ReplicaId, u32), (Bytes, u64)>,
+    blocks: &mut Cache<(ReplicaId, u32), (Bytes, u64)>,
     replica: ReplicaId,
     entry: &Entry<Payload>,
 ) {
@@ -747,41 +699,31 @@ fn forget_blocks(
 
 impl Replica {
     fn new(row: &ReplicaRow) -> Self {
-        let copy = row.copying.map(|_| Copy::default());
         Self {
             segment: row.segment,
-            chunks: Chunks::default(),
+            chunks: ChunkIndex::default(),
             base: row.base,
             applied: row.base.sequence,
             released: row.base.sequence,
             saved: row.promised,
             promised: row.promised,
-            copy,
-            beginning: 0,
-            waiting: BTreeSet::new(),
-            own: row.copying,
+            transfer: Transfer::recovered(row.copying),
         }
     }
 
-    /// Whether a round at this point changes what is known of the replica.
+    /// Whether destaging at `point` is valid and advances the replica.
     fn moves(&self, point: &Freeze) -> bool {
         let at = point.at.sequence;
-        let sound = at <= self.applied || self.copy.is_some();
+        let sound = at <= self.applied || self.transfer.is_active();
         debug_assert!(sound, "{point:?} lies above {}", self.applied);
         if !sound {
-            tracing::error!(replica = %point.replica, %at, applied = %self.applied, "cannot destage");
+            tracing::error!(replica = %point.replica, %at, applied = %self.applied, "ignoring a destage point beyond the applied sequence");
         }
         sound && at > self.released
     }
 }
 
-impl Copy {
-    fn is_ending(&self) -> bool {
-        self.end.is_some()
-    }
-}
-
-/// The extent of a whole chunk, of which the segment has `segment_bytes`.
+/// Returns a chunk's extent, clipped to a segment of `segment_bytes`.
 pub fn chunk_extent(chunk: u32, segment_bytes: u64) -> Result<Extent, BadExtent> {
     let start = u64::from(chunk) * CHUNK_BYTES;
     Extent::new(start, CHUNK_BYTES.min(segment_bytes.saturating_sub(start)), segment_bytes)

@@ -1,23 +1,23 @@
-//! Who refers to which slot.
+//! Checks the catalog's references to slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::ids::ReplicaId;
 
-use super::{ChunkName, DeviceSeen, Finding, Findings, Report, Still, survey::Survey};
+use super::{ChunkName, DeviceSeen, Finding, Findings, Report, StoreView, survey::Survey};
 use crate::store::{
     catalog::rows::{self, ChunkRow, Owner, Place},
     device::{DeviceOpenError, SlotFile},
 };
 
-/// A row that names a slot, and how many do.
+/// The first chunk that refers to a slot, and the slot's reference count.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Holder {
     pub(super) chunk: ChunkName,
     pub(super) owner: Owner,
-    /// Rows that name the slot as their chunk's; 0: none.
+    /// Number of rows that use this as their own slot.
     pub(super) rows: u32,
-    /// Chunks have blocks there beside those of their own slots.
+    /// Whether the slot is used as a mixed slot.
     pub(super) mixed: bool,
 }
 
@@ -50,25 +50,25 @@ pub(super) struct SlotTable {
 }
 
 impl SlotTable {
-    /// Counts who refers to what, and compares that with what the rows say.
-    pub(super) fn take(still: &Still, survey: &Survey, report: &mut Report) -> Self {
+    /// Counts the references to each slot and compares them with the stored counts.
+    pub(super) fn take(view: &StoreView, survey: &Survey, report: &mut Report) -> Self {
         let mut table = Self::default();
         let mut unreadable = BTreeMap::new();
         for (&id, name) in &survey.device_names {
-            match SlotsOf::open(still, id, name) {
+            match SlotsOf::open(view, id, name) {
                 Ok(slots) => drop(table.devices.insert(id, slots)),
                 Err(error) => drop(unreadable.insert(id, error)),
             }
         }
-        let wanted = table.count(still, survey, report);
+        let wanted = table.count(view, survey, report);
         for (device, error) in unreadable {
-            // One that was never used may have been taken away.
+            // A device without chunks may legitimately have been removed.
             if wanted.contains(&device) {
                 let device = survey.device_names[&device].clone();
                 report.findings.add(Finding::Device { device, error });
             }
         }
-        table.compare(still, &mut report.findings);
+        table.compare(view, &mut report.findings);
         report.devices = table.seen(survey);
         table
     }
@@ -79,12 +79,12 @@ impl SlotTable {
     }
 
     /// Counts the rows that name each slot. Returns the devices that are named and cannot be read.
-    fn count(&mut self, still: &Still, survey: &Survey, report: &mut Report) -> BTreeSet<u16> {
+    fn count(&mut self, view: &StoreView, survey: &Survey, report: &mut Report) -> BTreeSet<u16> {
         let mut wanted = BTreeSet::new();
         let copies: BTreeMap<_, _> =
             report.copies.iter().enumerate().map(|(i, copy)| (copy.replica, i)).collect();
         let copy_reports = &mut report.copies;
-        chunks(still, &mut report.findings, true, &mut |chunk, owner, row, findings| {
+        chunks(view, &mut report.findings, true, &mut |chunk, owner, row, findings| {
             match copies.get(&chunk.replica) {
                 Some(&i) => copy_reports[i].chunks += u64::from(row.place.is_some()),
                 None => findings.add(Finding::NoCopy { chunk }),
@@ -113,8 +113,8 @@ impl SlotTable {
         wanted
     }
 
-    fn compare(&self, still: &Still, findings: &mut Findings) {
-        chunks(still, findings, false, &mut |chunk, _, row, findings| {
+    fn compare(&self, view: &StoreView, findings: &mut Findings) {
+        chunks(view, findings, false, &mut |chunk, _, row, findings| {
             let Some(place) = row.place else { return };
             let Some(holder) = self.holder(place) else { return };
             if holder.rows != row.references {
@@ -140,10 +140,10 @@ impl SlotsOf {
         Finding::NoSlot { chunk, device: self.name.clone(), slot, slots: self.file.slots }
     }
 
-    fn open(still: &Still, id: u16, name: &str) -> Result<Self, DeviceOpenError> {
+    fn open(view: &StoreView, id: u16, name: &str) -> Result<Self, DeviceOpenError> {
         let missing = || DeviceOpenError::Missing { device: name.to_string() };
-        let disk = still.devices.get(name).ok_or_else(missing)?;
-        let file = SlotFile::open(&**disk, name, id, still.marker.store)?;
+        let disk = view.devices.get(name).ok_or_else(missing)?;
+        let file = SlotFile::open(&**disk, name, id, view.marker.store)?;
         let holders = vec![NOBODY; file.slots as usize];
         Ok(Self { name: name.to_string(), file, holders })
     }
@@ -152,8 +152,8 @@ impl SlotsOf {
 type EachChunk<'a> = &'a mut dyn FnMut(ChunkName, Owner, ChunkRow, &mut Findings);
 
 /// Calls `each` with the rows of chunks; malformed ones are a finding if `tells`.
-fn chunks(still: &Still, findings: &mut Findings, tells: bool, each: EachChunk<'_>) {
-    still.scan(rows::CHUNK_PREFIX, findings, &mut |key, row, findings| match (
+fn chunks(view: &StoreView, findings: &mut Findings, tells: bool, each: EachChunk<'_>) {
+    view.scan(rows::CHUNK_PREFIX, findings, &mut |key, row, findings| match (
         rows::parse_chunk_key(key),
         ChunkRow::decode(row),
     ) {

@@ -1,8 +1,9 @@
-//! Whole chunks go straight to fresh slots: the journal has only their records, and a round only their rows.
+//! Full-chunk writes go directly to fresh slots, and the journal records only their location.
 //!
-//! A slot is reserved when the entry is appended. A round adopts a slot whose entry is durable here and the last change
-//! of its chunk: its row comes with the base that passes the entry, for until then recovery looks for the payload there.
-//! Any other slot is free when the base has passed the entry and no record on its way to the journal goes there.
+//! The slot is reserved when the entry is appended. A destage round adopts it if the entry is locally durable
+//! and is the chunk's last change. The chunk row is committed together with the base that covers the entry,
+//! because until then recovery reads the payload from the slot. A slot that is not adopted is freed once the
+//! base covers its entry and no in-flight journal record refers to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +14,14 @@ use tidewater_proto::{
 };
 
 use super::{Record, ShardStore, Ticket};
-use crate::store::{base::Store, catalog::rows::Place, device::Device};
+use crate::store::{catalog::rows::Place, device::Device, directory::Store};
 
-/// Most slots that a shard has reserved.
+/// Maximum number of reserved slots per shard.
 const RESERVED_MAX: usize = 256;
-/// Of a device's slots, one in so many may be reserved by a shard; twice as many are left free.
+/// A shard may reserve 1/N of a device's slots, provided that more than 2/N are free.
 const DEVICE_SHARE: u32 = 8;
 
-/// A slot that is not the catalog's yet.
+/// A reserved slot that no catalog row refers to yet.
 #[derive(Clone, Copy, Debug)]
 struct Reserved {
     place: Place,
@@ -31,9 +32,9 @@ struct Reserved {
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
     by_entry: BTreeMap<(ReplicaId, Sequence, Epoch), Reserved>,
-    /// Nobody needs them, but until the record is durable its payload may still be written there.
+    /// Obsolete slots. Each is held until its record is durable, because the writer may still write to it.
     leaving: BTreeSet<(Ticket, Place)>,
-    /// Slots that stay taken until a restart.
+    /// Number of slots that stay allocated until a restart.
     forgotten: usize,
     #[cfg(test)]
     adopted: u64,
@@ -44,7 +45,7 @@ impl Reservations {
         self.by_entry.len() + self.leaving.len()
     }
 
-    /// Slots that are taken for no row.
+    /// Number of allocated slots that no catalog row accounts for.
     pub(super) fn slots(&self) -> usize {
         self.len() + self.forgotten
     }
@@ -53,7 +54,7 @@ impl Reservations {
         self.by_entry.insert((replica, at.sequence, at.epoch), Reserved { place, ticket });
     }
 
-    /// The entry is appended again, and its payload written again to the same slot.
+    /// Updates the ticket of a re-appended entry, whose payload is rewritten to the same slot.
     pub(super) fn again(&mut self, replica: ReplicaId, at: Position, ticket: Ticket) {
         if let Some(reserved) = self.by_entry.get_mut(&(replica, at.sequence, at.epoch)) {
             reserved.ticket = ticket;
@@ -64,12 +65,13 @@ impl Reservations {
         self.by_entry.get(&(replica, at.sequence, at.epoch))
     }
 
-    /// The slot of an entry. Its bytes may be written there again: they are the same.
+    /// Returns an entry's slot. Rewriting the payload there is safe because the bytes are identical.
     pub(super) fn place(&self, replica: ReplicaId, at: Position) -> Option<Place> {
         self.find(replica, at).map(|reserved| reserved.place)
     }
 
-    /// A row names the slot as of this change. An older row may have named it before it was reserved.
+    /// Ends a reservation now that the row for change `changed` refers to `place`. Rows older than the
+    /// reservation refer to a previous use of the slot and are ignored.
     pub(super) fn adopted(&mut self, replica: ReplicaId, changed: Sequence, place: Place) {
         let adopted = self.take(replica, changed, |reserved| reserved.place == place).count();
         #[cfg(test)]
@@ -79,7 +81,7 @@ impl Reservations {
         debug_assert!(adopted < 2, "a slot is reserved once");
     }
 
-    /// Takes out those of a replica up to an entry.
+    /// Removes the replica's reservations up to `last` that match `which`.
     fn take(
         &mut self,
         replica: ReplicaId,
@@ -90,29 +92,30 @@ impl Reservations {
         self.by_entry.extract_if(range, move |_, reserved| which(reserved)).map(|(_, r)| r)
     }
 
-    /// Those of a replica up to an entry are needed no more.
+    /// Marks the replica's reservations up to `last` as obsolete.
     fn leave(&mut self, replica: ReplicaId, last: Sequence) {
         let left: Vec<Reserved> = self.take(replica, last, |_| true).collect();
         self.leaving.extend(left.into_iter().map(|reserved| (reserved.ticket, reserved.place)));
     }
 
-    /// Forgets those of a replica, which stay in use; those on devices in service take space.
+    /// Drops a replica's reservations without freeing their slots. Slots on working devices still count as
+    /// used.
     pub(super) fn forget(&mut self, replica: ReplicaId, is_in_service: impl Fn(u16) -> bool) {
         let taken = self.take(replica, Sequence(u64::MAX), |_| true);
         self.forgotten += taken.filter(|reserved| is_in_service(reserved.place.device)).count();
     }
 }
 
-/// The chunk that an entry writes all of.
+/// Returns the chunk number if the entry writes exactly one full chunk.
 pub(super) fn whole_chunk(entry: &Entry<Payload>) -> Option<u32> {
     let Change::Write { extent, .. } = &entry.change else { return None };
     let whole = extent.len() == CHUNK_BYTES && extent.offset().is_multiple_of(CHUNK_BYTES);
     whole.then(|| extent.chunks().start)
 }
 
-/// Takes a slot where there is plenty: where the chunk is, or on the fastest device. Not on one with limits, for
-/// the journal would have to wait for it.
-fn plenty(store: &Store, preferred: Option<u16>, reserved: usize) -> Option<Place> {
+/// Allocates a slot on the preferred (or else the fastest) device if it has ample free space. Rate-limited
+/// devices are excluded because they would stall the journal.
+fn allocate_if_ample(store: &Store, preferred: Option<u16>, reserved: usize) -> Option<Place> {
     let device = match preferred {
         Some(id) => store.device(id),
         None => store.in_service().next(),
@@ -129,27 +132,27 @@ fn plenty(store: &Store, preferred: Option<u16>, reserved: usize) -> Option<Plac
 }
 
 impl ShardStore {
-    /// Slots reserved now.
     #[cfg(test)]
     pub(crate) fn reserved_slots(&self) -> usize {
         self.reserved.len()
     }
 
-    /// Slots that have become the catalog's.
+    /// Number of reserved slots adopted by catalog rows so far.
     #[cfg(test)]
     pub(crate) fn adopted_slots(&self) -> u64 {
         self.reserved.adopted
     }
 
-    /// Has the payload go to a slot, if the record writes a whole chunk.
+    /// Directs the record's payload to a reserved slot if it writes a full chunk.
     pub(super) fn reserve(&mut self, record: &mut Record) {
         let Record::Entry { replica, entry, slot, .. } = record else { return };
         let (Some(chunk), Some(state)) = (whole_chunk(entry), self.replicas.get(replica)) else {
             return;
         };
         let known = self.reserved.find(*replica, entry.position).is_some();
-        // What is there is changed while a copy is filled, and recovery needs its entries all the same.
-        if known || state.copy.is_some() || state.own.is_some() {
+        // A transfer may modify slots while recovery still needs the entries, so keep payloads in the
+        // journal.
+        if known || state.transfer.is_active() || state.transfer.origin().is_some() {
             return;
         }
         let reserved = self.reserved.len();
@@ -161,39 +164,40 @@ impl ShardStore {
         if mapped.is_some_and(|mapped| mapped.data) && preferred.is_none() {
             return;
         }
-        *slot = plenty(&self.store, preferred, reserved);
+        *slot = allocate_if_ample(&self.store, preferred, reserved);
         if let Some(place) = *slot {
-            let ticket = self.ring.next();
+            let ticket = self.retention.next();
             self.reserved.add(*replica, entry.position, place, ticket);
         }
     }
 
-    /// An entry that is applied and durable in its slot can stay there.
+    /// Notes in the overlay that an applied entry is durable in its slot, so destaging can adopt the slot.
     pub(super) fn note_stored(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
         let Some(reserved) = self.reserved.find(replica, entry.position) else { return };
-        if self.ring.is_durable(reserved.ticket)
+        if self.retention.is_durable(reserved.ticket)
             && let Some(chunk) = whole_chunk(entry)
         {
             self.active.store(replica, chunk, entry.position.sequence, reserved.place);
         }
     }
 
-    /// Whether a round would free slots, or make them those of rows.
+    /// Whether a destage round would free or adopt any reserved slot.
     pub fn has_slots_to_settle(&self) -> bool {
         let settles = |(replica, sequence, _): &(ReplicaId, Sequence, Epoch)| {
             let state = self.replicas.get(replica);
-            state.is_some_and(|state| state.copy.is_none() && *sequence <= state.applied)
+            state.is_some_and(|state| !state.transfer.is_active() && *sequence <= state.applied)
         };
         self.reserved.by_entry.keys().any(settles)
     }
 
-    /// Whether the payload of an applied entry lies on a device that has failed: a round writes it elsewhere.
+    /// Whether an applied entry's payload is on a failed device. A destage round rewrites it elsewhere.
     pub(super) fn has_stranded_slots(&self) -> bool {
         let failed = self.store.failed_devices();
         let is_stranded = |(&(replica, sequence, _), reserved): (&(_, _, _), &Reserved)| {
             let state = self.replicas.get(&replica);
             failed.contains(&reserved.place.device)
-                && state.is_some_and(|state| state.copy.is_none() && sequence <= state.applied)
+                && state
+                    .is_some_and(|state| !state.transfer.is_active() && sequence <= state.applied)
         };
         self.reserved.by_entry.iter().any(is_stranded)
     }
@@ -207,16 +211,16 @@ impl ShardStore {
         self.free_slots();
     }
 
-    /// A copy is deleted, and its rows with it.
+    /// Releases all of a replica's reserved slots.
     pub(super) fn release_slots_of(&mut self, replica: ReplicaId) {
         self.reserved.leave(replica, Sequence(u64::MAX));
         self.free_slots();
     }
 
-    /// Gives the slots back that no record on its way goes to.
+    /// Frees the obsolete slots that no in-flight journal record refers to.
     pub(super) fn free_slots(&mut self) {
         while let Some(&(ticket, place)) = self.reserved.leaving.first()
-            && self.ring.is_durable(ticket)
+            && self.retention.is_durable(ticket)
         {
             self.reserved.leaving.pop_first();
             self.store.release(place);
@@ -254,7 +258,7 @@ mod tests {
     fn a_slot_is_free_only_when_nothing_on_its_way_is_written_there() {
         let store = World::new().store().expect("opens");
         let (mut shard, _) = ShardStore::open(&store, 0).expect("opens");
-        shard.create(ONE, SegmentId::default()).expect("made");
+        shard.create(ONE, SegmentId::default()).expect("created");
         let free = store.devices()[0].room().0;
         append(&mut shard, whole_chunk());
         shard.release_slots_of(ONE);
@@ -268,12 +272,12 @@ mod tests {
         let world = World::new();
         let store = world.store().expect("opens");
         let (mut shard, _) = ShardStore::open(&store, 0).expect("opens");
-        shard.create(ONE, SegmentId::default()).expect("made");
+        shard.create(ONE, SegmentId::default()).expect("created");
         append(&mut shard, whole_chunk());
         shard.poll(&mut Vec::new());
         world.device.fail(5);
         assert!(shard.fail_a_device());
-        assert!(!shard.has_stranded_slots(), "nobody has the entry from here yet");
+        assert!(!shard.has_stranded_slots(), "the entry is not applied yet");
         shard.apply(ONE, &whole_chunk());
         assert!(shard.has_stranded_slots());
     }

@@ -1,4 +1,4 @@
-//! Limits a device keeps itself: an honest slow tier on a fast disk.
+//! Software rate limits, which let a fast disk emulate a slow tier.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::time::Duration;
@@ -6,28 +6,28 @@ use std::time::Duration;
 /// Longest burst that an idle device may save up.
 const BURST: Duration = Duration::from_millis(50);
 
-/// What a device may do.
+/// A device's rate limits and added latency.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Operations a second; none: unlimited.
+    /// Operations per second, or `None` for unlimited.
     pub iops: Option<u64>,
-    /// Bytes a second; none: unlimited.
+    /// Bytes per second, or `None` for unlimited.
     pub bytes_per_second: Option<u64>,
     /// Added to every operation.
     pub latency: Duration,
 }
 
 impl Limits {
-    /// Whether there is nothing to keep.
+    /// Whether no limit or added latency is set.
     pub fn is_unlimited(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// When the next operation of a device may start. Time is measured from any fixed start.
+/// A token bucket that paces a device's operations. Times are relative to any fixed origin.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Bucket {
-    /// When the operations so far will have been paid for.
+    /// Time at which the operations admitted so far would finish at the configured rate.
     paid: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! Who does the blocking work: threads in production, the caller itself in tests.
+//! Runs blocking work: on worker threads in production, and inline in deterministic tests.
 
 use std::{
     collections::VecDeque,
@@ -11,24 +11,22 @@ use tokio::sync::Notify;
 
 use super::time_slice;
 
-/// Does jobs that block.
+/// Executes blocking jobs.
 pub(crate) trait Worker: Send + 'static {
-    /// What it is given.
     type Job: Send + 'static;
-    /// What it reports.
     type Report: Send + 'static;
 
-    /// Whether no client waits for it: threads that clients wait for go first.
-    fn can_wait(&self) -> bool {
+    /// Whether the worker's thread should give way to threads that serve clients.
+    fn is_background(&self) -> bool {
         false
     }
 
-    /// Whether the next piece of work is so short that whoever gives it may as well do it.
+    /// Whether the next step is short enough to run on the caller's thread.
     fn is_light(&self) -> bool {
         false
     }
 
-    /// Whether it would do this one together with the last that it accepted.
+    /// Whether the job can be batched with the last one accepted.
     fn joins(&self, _next: &Self::Job) -> bool {
         false
     }
@@ -36,21 +34,20 @@ pub(crate) trait Worker: Send + 'static {
     /// Accepts a job; does not block.
     fn take(&mut self, job: Self::Job);
 
-    /// Does a piece of work; `None` if there is none until the next job.
+    /// Runs one step, or returns `None` if idle.
     fn step(&mut self) -> Option<Self::Report>;
 }
 
 /// Whether jobs are done by threads or by the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crew {
-    /// By threads of their own.
+    /// Jobs run on dedicated threads.
     Threads,
-    /// By the caller, within `submit` and `poll`: every run is the same.
+    /// Jobs run deterministically on the caller's thread, within `submit` and `poll`.
     Inline,
 }
 
-/// Reports on their way back. The lock is held for a push or a swap, by threads that do nothing
-/// else meanwhile.
+/// Carries reports from workers to the shard. The lock is held only for a push or a swap.
 pub(crate) struct Inbox<R> {
     reports: Mutex<VecDeque<R>>,
     notify: Arc<Notify>,
@@ -66,12 +63,12 @@ impl<R> Inbox<R> {
     }
 
     pub(crate) fn push(&self, report: R) {
-        self.reports.lock().expect("no holder of this lock panics").push_back(report);
+        self.reports.lock().expect("lock is not poisoned").push_back(report);
         self.notify.notify_one();
     }
 
     pub(crate) fn drain(&self) -> VecDeque<R> {
-        std::mem::take(&mut *self.reports.lock().expect("no holder of this lock panics"))
+        std::mem::take(&mut *self.reports.lock().expect("lock is not poisoned"))
     }
 }
 
@@ -82,7 +79,7 @@ pub(crate) struct Queue<J> {
 
 struct QueueState<J> {
     jobs: VecDeque<J>,
-    /// The worker has work beside the jobs here.
+    /// The worker has already accepted jobs that its thread must finish.
     loaded: bool,
     closed: bool,
 }
@@ -94,7 +91,7 @@ impl<J> Queue<J> {
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState<J>> {
-        self.state.lock().expect("no holder of this lock panics")
+        self.state.lock().expect("lock is not poisoned")
     }
 
     fn push(&self, job: J) {
@@ -104,22 +101,20 @@ impl<J> Queue<J> {
 
     fn wait(&self) -> Option<J> {
         let waiting = |state: &mut QueueState<J>| state.jobs.is_empty() && !state.closed;
-        let mut state =
-            self.ready.wait_while(self.lock(), waiting).expect("no holder of this lock panics");
+        let mut state = self.ready.wait_while(self.lock(), waiting).expect("lock is not poisoned");
         state.jobs.pop_front()
     }
 
-    /// The next job, if it is one of these.
+    /// Pops the next job if it satisfies `wanted`.
     fn next_if(&self, wanted: impl FnOnce(&J) -> bool) -> Option<J> {
         let mut state = self.lock();
         if state.jobs.front().is_some_and(wanted) { state.jobs.pop_front() } else { None }
     }
 
-    /// Waits for work; what there is of jobs, or none once closed.
+    /// Waits for work and returns all queued jobs, or `None` once closed and drained.
     fn wait_all(&self) -> Option<VecDeque<J>> {
         let idle = |s: &mut QueueState<J>| s.jobs.is_empty() && !s.loaded && !s.closed;
-        let mut state =
-            self.ready.wait_while(self.lock(), idle).expect("no holder of this lock panics");
+        let mut state = self.ready.wait_while(self.lock(), idle).expect("lock is not poisoned");
         let stop = state.closed && state.jobs.is_empty() && !state.loaded;
         state.loaded = false;
         (!stop).then(|| std::mem::take(&mut state.jobs))
@@ -131,15 +126,15 @@ impl<J> Queue<J> {
     }
 }
 
-/// Workers of one kind, and the way to give them jobs.
-pub(crate) enum Station<W: Worker> {
+/// Workers of one type and their job queue.
+pub(crate) enum WorkerPool<W: Worker> {
     Inline(W),
     Threads {
         queue: Arc<Queue<W::Job>>,
         threads: Vec<JoinHandle<()>>,
     },
-    /// One worker that the caller runs for light work and a thread for the rest. The lock is what makes
-    /// them take turns.
+    /// A single worker, run by the caller for light work and by a thread otherwise. The mutex serialises the
+    /// two.
     Shared {
         worker: Arc<Mutex<W>>,
         queue: Arc<Queue<W::Job>>,
@@ -147,18 +142,18 @@ pub(crate) enum Station<W: Worker> {
     },
 }
 
-impl<W: Worker> fmt::Debug for Station<W> {
+impl<W: Worker> fmt::Debug for WorkerPool<W> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Inline(_) => "Station::Inline",
-            Self::Threads { .. } => "Station::Threads",
-            Self::Shared { .. } => "Station::Shared",
+            Self::Inline(_) => "WorkerPool::Inline",
+            Self::Threads { .. } => "WorkerPool::Threads",
+            Self::Shared { .. } => "WorkerPool::Shared",
         })
     }
 }
 
-impl<W: Worker> Station<W> {
-    /// Starts one thread a worker, or keeps the first worker for the caller.
+impl<W: Worker> WorkerPool<W> {
+    /// Starts one thread per worker. In inline mode, keeps only the first worker.
     pub(crate) fn start<R: From<W::Report> + Send + 'static>(
         crew: Crew,
         name: &str,
@@ -193,7 +188,7 @@ impl<W: Worker> Station<W> {
         let thread = thread::Builder::new().name(name.to_string()).spawn(move || {
             let (worker, queue, inbox) = theirs;
             while let Some(jobs) = queue.wait_all() {
-                let mut worker = worker.lock().expect("no holder of this lock panics");
+                let mut worker = worker.lock().expect("lock is not poisoned");
                 for job in jobs {
                     worker.take(job);
                 }
@@ -218,7 +213,7 @@ impl<W: Worker> Station<W> {
         }
     }
 
-    /// Does what there is to do, if the caller is the worker.
+    /// Runs the pending work that belongs on the caller's thread.
     pub(crate) fn turn<R: From<W::Report>>(&mut self, inbox: &Inbox<R>) {
         match self {
             Self::Inline(worker) => {
@@ -228,7 +223,7 @@ impl<W: Worker> Station<W> {
             }
             Self::Threads { .. } => {}
             Self::Shared { worker, queue, .. } => {
-                // The thread is at work: it takes what waits before it sleeps.
+                // If the thread holds the worker, it drains the queue before sleeping.
                 let Ok(mut worker) = worker.try_lock() else {
                     queue.ready.notify_one();
                     return;
@@ -248,7 +243,7 @@ impl<W: Worker> Station<W> {
     }
 }
 
-impl<W: Worker> Drop for Station<W> {
+impl<W: Worker> Drop for WorkerPool<W> {
     fn drop(&mut self) {
         let (queue, threads) = match self {
             Self::Inline(_) => return,
@@ -257,17 +252,17 @@ impl<W: Worker> Drop for Station<W> {
         };
         queue.close();
         for thread in threads {
-            // A worker that panicked has said so already; dropping must not panic again.
+            // A worker's panic has already been printed, and `drop` must not panic again.
             thread.join().ok();
         }
     }
 }
 
 fn run<W: Worker, R: From<W::Report>>(mut worker: W, queue: &Queue<W::Job>, inbox: &Inbox<R>) {
-    if worker.can_wait()
+    if worker.is_background()
         && let Err(error) = time_slice::lengthen()
     {
-        tracing::debug!(%error, "a thread keeps its short turns");
+        tracing::debug!(%error, "failed to lengthen a background thread's time slice");
     }
     while let Some(job) = queue.wait() {
         worker.take(job);

@@ -1,4 +1,4 @@
-//! What is appended and not yet applied, by copy: it may have to be appended again, so there must be room for it.
+//! Each replica's *tail*: entries appended but not yet applied. The journal keeps room to re-append them.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -8,17 +8,17 @@ use tidewater_proto::{
     ids::{ReplicaId, Sequence},
 };
 
-/// A tail without entries keeps room for so many.
+/// Capacity, in entries, that an empty tail retains.
 const KEPT: usize = 64;
 
-/// An entry, and what it takes in the journal.
+/// An entry and its size in the journal.
 #[derive(Debug)]
 struct Appended {
     entry: Entry<Payload>,
     bytes: u64,
 }
 
-/// The tails of all copies.
+/// The tails of all replicas.
 #[derive(Debug, Default)]
 pub(super) struct Tails {
     of: BTreeMap<ReplicaId, VecDeque<Appended>>,
@@ -26,7 +26,7 @@ pub(super) struct Tails {
 }
 
 impl Tails {
-    /// What all of them take in the journal.
+    /// Total journal space used by all tails.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -35,17 +35,17 @@ impl Tails {
         self.of.get(&replica).is_none_or(VecDeque::is_empty)
     }
 
-    /// What that of one copy takes.
+    /// Journal space used by one replica's tail.
     pub(super) fn bytes_of(&self, replica: ReplicaId) -> u64 {
         self.of.get(&replica).into_iter().flatten().map(|appended| appended.bytes).sum()
     }
 
-    /// Copies that have one.
+    /// Replicas with a non-empty tail.
     pub(super) fn holders(&self) -> impl Iterator<Item = ReplicaId> {
         self.of.iter().filter(|(_, tail)| !tail.is_empty()).map(|(&replica, _)| replica)
     }
 
-    /// The entries of a copy, oldest first.
+    /// The entries of a replica, oldest first.
     pub(super) fn entries(
         &self,
         replica: ReplicaId,
@@ -53,7 +53,7 @@ impl Tails {
         self.of.get(&replica).into_iter().flatten().map(|appended| &appended.entry)
     }
 
-    /// Puts an entry in its place. What was there, and all behind it, is replaced.
+    /// Appends an entry, replacing any entries with the same or a higher sequence.
     pub(super) fn push(&mut self, replica: ReplicaId, entry: Entry<Payload>, bytes: u64) {
         let tail = self.of.entry(replica).or_default();
         let from = entry.position.sequence;
@@ -64,7 +64,7 @@ impl Tails {
         tail.push_back(Appended { entry, bytes });
     }
 
-    /// Entries up to there are applied.
+    /// Removes the entries up to and including `upto`.
     pub(super) fn applied(&mut self, replica: ReplicaId, upto: Sequence) {
         let Some(tail) = self.of.get_mut(&replica) else { return };
         while let Some(first) = tail.pop_front_if(|first| first.entry.position.sequence <= upto) {
@@ -75,7 +75,7 @@ impl Tails {
         }
     }
 
-    /// Nothing of a copy's tail is wanted any more.
+    /// Discards a replica's tail.
     pub(super) fn forget(&mut self, replica: ReplicaId) {
         self.applied(replica, Sequence(u64::MAX));
         self.of.remove(&replica);

@@ -1,18 +1,17 @@
-//! What was used last, bounded.
+//! A bounded cache that approximates LRU eviction.
 
 use std::{collections::HashMap, hash::Hash};
 
-/// A map of at most `capacity` entries, in two generations: what is looked at moves to the young one, and when
-/// that is half of the capacity, what is left in the old one goes. Nearly as good as least recently used, and a
-/// look costs no more than a map's.
+/// A two-generation cache of at most `capacity` entries. A hit moves the entry to the young generation. When
+/// that reaches half the capacity it replaces the old one, so lookups need no recency list.
 #[derive(Debug)]
-pub(crate) struct Recent<K, V> {
+pub(crate) struct Cache<K, V> {
     young: HashMap<K, V>,
     old: HashMap<K, V>,
     half: usize,
 }
 
-impl<K: Hash + Eq + Copy, V> Recent<K, V> {
+impl<K: Hash + Eq + Copy, V> Cache<K, V> {
     pub(crate) fn new(capacity: usize) -> Self {
         Self { young: HashMap::new(), old: HashMap::new(), half: capacity.div_ceil(2) }
     }
@@ -57,7 +56,7 @@ mod tests {
 
     #[test]
     fn what_is_looked_at_stays_and_the_rest_goes() {
-        let mut recent = Recent::new(8);
+        let mut recent = Cache::new(8);
         for n in 0..100 {
             recent.insert(n, n);
             assert_eq!(recent.get(0), Some(&0), "after {n}");
@@ -73,7 +72,7 @@ mod tests {
 
     #[test]
     fn without_capacity_nothing_is_kept() {
-        let mut recent = Recent::new(0);
+        let mut recent = Cache::new(0);
         recent.insert(1, 1);
         assert_eq!(recent.get(1), None);
     }

@@ -1,17 +1,16 @@
-//! Time as devices see it: for the limits they keep, the pauses they make, and how busy they are.
+//! The clock behind device rate limits, retry pauses and busy time.
 
 use std::{
     fmt, thread,
     time::{Duration, Instant},
 };
 
-/// A clock and a way to wait. Contract, checked for every implementation by `contract`: time never goes back, and has
-/// moved on by what was slept.
+/// A monotonic clock. `sleep` advances it by at least the given duration.
 pub trait HostTime: Send + Sync + fmt::Debug {
-    /// Since any fixed start.
+    /// Time since an arbitrary fixed origin.
     fn now(&self) -> Duration;
 
-    /// Returns after so long.
+    /// Blocks for `duration`.
     fn sleep(&self, duration: Duration);
 }
 

@@ -1,23 +1,23 @@
-//! Reads blocks of chunks whose rows are in memory, through a ring of the shard's own thread: no other thread, and
-//! no system call a read.
+//! Reads chunks with cached rows through the shard thread's `io_uring`, avoiding a thread hand-off and a
+//! system call per read.
 
 use std::{collections::BTreeMap, io, os::fd::OwnedFd, sync::Arc};
 
 use tidewater_proto::{aligned::AlignedBuf, geometry::BLOCK_BYTES};
 
-use super::{
-    base::Store,
+use crate::store::{
     catalog::rows::ChunkRow,
     device::{DeviceError, slot_offset},
+    directory::Store,
     disk::ReadRing,
-    reader::{Found, Job, Report, Run, hole, runs, verified},
+    read::reader::{Found, Job, Report, Run, hole, runs, verified},
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
-/// A job's runs are numbered below this in a tag.
+/// Maximum runs per job. A read's tag is `job * RUNS_MAX + run`.
 const RUNS_MAX: u64 = 256;
 
-/// Reads on their way.
+/// A shard's in-flight `io_uring` reads.
 #[derive(Debug)]
 pub(crate) struct Fetcher {
     store: Arc<Store>,
@@ -28,14 +28,14 @@ pub(crate) struct Fetcher {
 
 #[derive(Debug)]
 enum Ring {
-    /// Made at the first use, by the thread that uses it.
+    /// Not created yet: the ring must be created by the thread that uses it.
     Later(OwnedFd),
     Here(Box<ReadRing>),
-    /// The kernel refuses, or reads are to be done in line.
+    /// `io_uring` is unavailable or unsuitable for this store.
     Never,
 }
 
-/// A job, and what it has of its blocks.
+/// An in-flight job and the runs read so far.
 #[derive(Debug)]
 struct Fetch {
     job: Job,
@@ -43,7 +43,7 @@ struct Fetch {
     device: u16,
     runs: Vec<Run>,
     waiting: usize,
-    /// What went wrong.
+    /// Set if any run failed or had a checksum mismatch.
     bad: Option<Found>,
 }
 
@@ -56,7 +56,7 @@ impl Fetcher {
         Self { store, ring, fetches: BTreeMap::new(), next: 0 }
     }
 
-    /// A descriptor that becomes readable when reads have ended; none if none ever will.
+    /// A descriptor that becomes readable when reads complete, or `None` without `io_uring`.
     pub(crate) fn signal(&self) -> io::Result<Option<OwnedFd>> {
         match &self.ring {
             Ring::Later(event) => event.try_clone().map(Some),
@@ -71,7 +71,7 @@ impl Fetcher {
             self.ring = match made {
                 Ok(ring) => Ring::Here(Box::new(ring)),
                 Err(error) => {
-                    tracing::info!(%error, "no io_uring: threads read");
+                    tracing::info!(%error, "io_uring is unavailable; using reader threads");
                     Ring::Never
                 }
             };
@@ -82,7 +82,7 @@ impl Fetcher {
         }
     }
 
-    /// Begins a job for blocks of the chunk as `row` has it; gives it back if it cannot.
+    /// Starts reading at the locations in `row`, or returns the job if the ring cannot serve it.
     pub(crate) fn begin(&mut self, job: Job, row: Arc<ChunkRow>) -> Result<(), Job> {
         let store = Arc::clone(&self.store);
         let Some(place) = row.place else { return Err(job) };
@@ -114,22 +114,22 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Begins what was queued. With `wait` and only one read under way, returns when that has ended: so short
-    /// a wait costs less than to come back. Not where it may be for the heads of a disk.
+    /// Submits queued reads. With `wait`, blocks for a lone read on flash, which is cheaper than polling
+    /// later.
     pub(crate) fn submit(&mut self, wait: bool) {
         if let Ring::Here(ring) = &mut self.ring {
-            let is_short = ring.under_way() == 1 && self.store.is_quick();
+            let is_short = ring.in_flight() == 1 && self.store.is_quick();
             ring.submit(wait && is_short);
         }
     }
 
-    /// Jobs that have ended.
+    /// Passes the report of each completed job to `out`.
     pub(crate) fn take(&mut self, mut out: impl FnMut(Report)) {
         let Ring::Here(ring) = &mut self.ring else { return };
         while let Some((tag, read)) = ring.take() {
             let id = tag / RUNS_MAX;
             let Some(fetch) = self.fetches.get_mut(&id) else { continue };
-            let device = self.store.device(fetch.device).expect("begun on it");
+            let device = self.store.device(fetch.device).expect("the read started on this device");
             fetch.fill((tag % RUNS_MAX) as usize, read.map_err(|e| device.unreadable(e)));
             if fetch.waiting == 0
                 && let Some(fetch) = self.fetches.remove(&id)
@@ -144,7 +144,7 @@ impl Fetcher {
 impl Fetch {
     fn fill(&mut self, index: usize, read: Result<AlignedBuf, DeviceError>) {
         self.waiting -= 1;
-        let blocks = runs(&self.row, &self.job.blocks).nth(index).expect("begun");
+        let blocks = runs(&self.row, &self.job.blocks).nth(index).expect("the read was submitted");
         match read.map(|data| verified(&self.row, blocks, data)) {
             Ok(Some(run)) => self.runs.push(run),
             Ok(None) => {

@@ -1,4 +1,4 @@
-//! How long a device was busy: time in which at least one operation was under way.
+//! Measures the time during which a device has at least one operation in flight.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -7,7 +7,7 @@ use std::{
 
 use super::host_time::HostTime;
 
-/// A lock, because threads of all shards use the device; held for a few instructions.
+/// A device's busy-time counter, shared by all shards under a briefly held lock.
 #[derive(Debug)]
 pub(crate) struct BusyTime {
     state: Mutex<State>,
@@ -16,12 +16,12 @@ pub(crate) struct BusyTime {
 
 #[derive(Debug, Default)]
 struct State {
-    under_way: u32,
+    in_flight: u32,
     since: Option<Duration>,
     total: Duration,
 }
 
-/// An operation under way for as long as this lives.
+/// Guard that counts as an in-flight operation until dropped.
 pub(crate) struct Operation<'a>(&'a BusyTime);
 
 impl BusyTime {
@@ -34,26 +34,26 @@ impl BusyTime {
         Operation(self)
     }
 
-    /// An operation is under way until [`leave`](Self::leave).
+    /// An operation is in flight until [`leave`](Self::leave).
     pub(crate) fn enter(&self) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.under_way += 1;
-        if state.under_way == 1 {
+        state.in_flight += 1;
+        if state.in_flight == 1 {
             state.since = Some(self.time.now());
         }
     }
 
-    /// One that entered has ended.
+    /// Ends an operation started with [`enter`](Self::enter).
     pub(crate) fn leave(&self) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.under_way -= 1;
-        if state.under_way == 0 {
+        state.in_flight -= 1;
+        if state.in_flight == 0 {
             let since = state.since.take();
             state.total += self.passed(since);
         }
     }
 
-    /// In all, the present operation included.
+    /// Total busy time, including operations still in flight.
     pub(crate) fn total(&self) -> Duration {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.total + self.passed(state.since)

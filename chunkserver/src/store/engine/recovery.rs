@@ -1,4 +1,4 @@
-//! Opening a shard: catalog rows and journal to replicas.
+//! Rebuilds a shard's replicas from the catalog and the journal.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,19 +14,18 @@ use tidewater_proto::{
 };
 
 use super::{
-    Mapped, Recovered, Replica, Ring, ShardStore, Tails, Ticket, chunks::CHUNKS,
-    direct::Reservations, ring,
+    Admission, Mapped, PendingImages, Recovered, Replica, Retention, ShardStore, Ticket,
+    chunk_index::CHUNKS, reservations::Reservations, retention,
 };
 use crate::store::{
-    base::{OpenError, Store},
     catalog::{
         Batch, Catalog, CatalogError,
         rows::{self, ChunkRow, Place, ReplicaRow},
     },
-    crew::{Inbox, Station},
     destage::{Destager, Mixed},
+    directory::{OpenError, Store},
     disk::{DiskFile, Mode},
-    fetch::Fetcher,
+    executor::{Inbox, WorkerPool},
     journal::{
         Record, Shape, Unreadable, file_name,
         format::tag,
@@ -35,28 +34,29 @@ use crate::store::{
         writer::Writer,
     },
     overlay::Generation,
-    reader::Reader,
-    recent::Recent,
+    read::cache::Cache,
+    read::fetcher::Fetcher,
+    read::reader::Reader,
 };
 
-/// Rows of chunks kept in memory, a shard; one takes up to 4 KiB.
+/// Capacity of each shard's chunk-row cache. A row takes up to 4 KiB.
 const ROWS_MAX: usize = 8_192;
 
-/// What the journal says of one replica.
+/// One replica's log as replayed from the journal.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Found {
-    /// With the slots of payloads that are not in the journal.
+pub(in crate::store) struct ReplayedLog {
+    /// Entries above the base, each with its slot if the payload is outside the journal.
     pub(in crate::store) entries: Vec<(Entry<Payload>, Option<Place>)>,
     commit: Sequence,
     pub(in crate::store) promise: (Epoch, Token),
-    /// Where an entry would belong that came without those before it.
+    /// Index of the first entry found without its predecessors.
     orphan: Option<usize>,
-    /// The last entries that were appended one behind the other: the pass of the first, and which.
+    /// The latest run of consecutive entries: starting pass, first sequence and last sequence.
     run: Option<(u64, Sequence, Sequence)>,
 }
 
 impl ShardStore {
-    /// Opens a shard's storage and tells what it holds.
+    /// Opens a shard's storage and returns the recovered replicas.
     pub fn open(store: &Arc<Store>, shard: usize) -> Result<(Self, Vec<Recovered>), OpenError> {
         let (rows, mut given_up) = replica_rows(store, shard)?;
         let files = journal_files(store, shard)?;
@@ -64,12 +64,12 @@ impl ShardStore {
         let noted = journal_from(&*store.catalog, shard)?;
         let journal = read_journal(&files, store.shape, tag, &rows, noted)?;
 
-        let mut ring = Ring::new(store.shape, &journal.next);
-        let mut found: BTreeMap<ReplicaId, Found> = BTreeMap::new();
+        let mut retention = Retention::new(store.shape, &journal.next);
+        let mut found: BTreeMap<ReplicaId, ReplayedLog> = BTreeMap::new();
         for batch in &journal.batches {
-            // Where nobody knows whose records are lost, the journal begins anew.
+            // If the damage could affect any replica, nothing in the journal is retained.
             if journal.damage != Damage::All {
-                ring.found(batch);
+                retention.found(batch);
             }
         }
         for (batch, record, row) in journal.records(&rows) {
@@ -78,7 +78,7 @@ impl ShardStore {
             found.follow(record, batch.pass);
         }
         let mut replicas = BTreeMap::new();
-        let (mut tails, mut reserved) = (Tails::default(), Reservations::default());
+        let mut reserved = Reservations::default();
         let mut left = BTreeMap::new();
         let mut mixed = Mixed::default();
         let mut recovered = Vec::with_capacity(rows.len());
@@ -91,12 +91,12 @@ impl ShardStore {
                 revive(store, id, row, found, damaged, (&mut reserved, &mut mixed))?;
             let last = copy.entries.last().filter(|_| !copy.damaged);
             let last = last.map_or(copy.base, |entry| entry.position);
-            ring.forget_above(id, last.sequence);
-            // What was appended again is not needed twice, or each start would have it appended once more.
+            retention.forget_above(id, last.sequence);
+            // Release the originals of re-appended entries, or every restart would append them once more.
             if let Some((pass, first, _)) = run.filter(|(.., end)| *end == last.sequence) {
-                ring.let_go(id, (pass, first));
+                retention.release_duplicates(id, (pass, first));
             }
-            // One that is given up must not hold the journal until it is deleted.
+            // An abandoned replica must not pin journal space while it awaits deletion.
             if copy.damaged {
                 given_up.insert(id);
                 if copy.left.is_some() {
@@ -106,12 +106,13 @@ impl ShardStore {
                 replicas.insert(id, replica);
                 for entry in &copy.entries {
                     let in_slot = reserved.place(id, entry.position).is_some();
-                    tails.push(id, entry.clone(), ring::entry_bytes(entry, in_slot));
+                    retention.tails.push(id, entry.clone(), retention::entry_bytes(entry, in_slot));
                 }
             }
             recovered.push(copy);
         }
-        let (released, from) = ring.release(&replicas).unwrap_or((0, ring.first_needed()));
+        let (released, from) =
+            retention.release(&replicas).unwrap_or((0, retention.first_needed()));
         let news = (noted != Some(from)).then(|| rows::journal_row(shard, from));
         let leaving = given_up.iter().map(|&id| Ok((id, stored_chunks(store, id)?)));
         let leaving = leaving.collect::<Result<_, CatalogError>>()?;
@@ -120,11 +121,11 @@ impl ShardStore {
         let writer =
             Writer::new(Arc::clone(store), files, store.shape, tag, journal.next, released);
         let strewn = mixed.len();
-        // Until a round says how many there may be.
+        // The first destage round sets the real limit.
         mixed.limit(usize::MAX);
         let destager = Destager::new(Arc::clone(store), shard, mixed);
-        let mut shard = Self::start(store, shard, replicas, ring, (writer, destager))?;
-        (shard.tails, shard.reserved, shard.given_up) = (tails, reserved, given_up);
+        let mut shard = Self::start(store, shard, replicas, retention, (writer, destager))?;
+        (shard.reserved, shard.given_up) = (reserved, given_up);
         (shard.mixed, shard.leaving, shard.left) = (strewn, leaving, left);
         shard.opened_at = opened_at;
         Ok((shard, recovered))
@@ -134,7 +135,7 @@ impl ShardStore {
         store: &Arc<Store>,
         shard: usize,
         replicas: BTreeMap<ReplicaId, Replica>,
-        ring: Ring,
+        retention: Retention,
         (writer, destager): (Writer, Destager),
     ) -> Result<Self, OpenError> {
         let inbox = Inbox::new();
@@ -152,24 +153,24 @@ impl ShardStore {
             leaving: BTreeMap::new(),
             active: Generation::default(),
             round: None,
-            arriving: BTreeSet::new(),
-            ring,
-            tails: Tails::default(),
+            arriving: PendingImages::default(),
+            retention,
+            admission: Admission::new(store.config.overlay_bytes, store.shape),
             reserved: Reservations::default(),
-            queued: Vec::new(),
+
             reads: BTreeMap::new(),
             next_read: 0,
-            journal: Station::share(crew, &name("journal"), writer, &inbox)
+            journal: WorkerPool::share(crew, &name("journal"), writer, &inbox)
                 .map_err(OpenError::Thread)?,
-            destager: Station::start(crew, &name("destage"), vec![destager], &inbox)
+            destager: WorkerPool::start(crew, &name("destage"), vec![destager], &inbox)
                 .map_err(OpenError::Thread)?,
             inline: Reader::new(store.clone()),
             fetcher: Fetcher::new(store.clone()),
-            rows: Recent::new(ROWS_MAX),
-            blocks: Recent::new((store.config.cache_bytes / BLOCK_BYTES) as usize),
-            reader: Station::start(crew, &name("read"), readers, &inbox)
+            rows: Cache::new(ROWS_MAX),
+            blocks: Cache::new((store.config.cache_bytes / BLOCK_BYTES) as usize),
+            reader: WorkerPool::start(crew, &name("read"), readers, &inbox)
                 .map_err(OpenError::Thread)?,
-            aside: Station::start(crew, &name("aside"), aside, &inbox)
+            aside: WorkerPool::start(crew, &name("aside"), aside, &inbox)
                 .map_err(OpenError::Thread)?,
             mixed: 0,
             tidying: false,
@@ -182,12 +183,12 @@ impl ShardStore {
     }
 }
 
-impl Found {
+impl ReplayedLog {
     /// Whether recovery needs the record.
     pub(in crate::store) fn needs(record: &Record, rows: &BTreeMap<ReplicaId, ReplicaRow>) -> bool {
         match record {
             Record::Entry { replica, segment, entry, .. } => {
-                // One above the base of an epoch before was replaced, with what the base counts.
+                // An entry above the base but from an older epoch has been superseded.
                 rows.get(replica).is_some_and(|row| {
                     let (at, base) = (entry.position, row.base);
                     let above = at.sequence > base.sequence && at.epoch >= base.epoch;
@@ -200,12 +201,13 @@ impl Found {
         }
     }
 
-    /// Whether entries were durable that are not there. What comes while a copy is filled begins behind what it had.
+    /// Whether durable entries are missing. A gap is normal during a transfer, whose stream starts further
+    /// ahead.
     pub(in crate::store) fn misses_some(&self, row: &ReplicaRow) -> bool {
         self.orphan.is_some() && row.copying.is_none()
     }
 
-    /// While a copy is filled, only entries up to where it began are its own.
+    /// Drops the entries received after an unfinished transfer started.
     pub(in crate::store) fn keep_own(&mut self, row: &ReplicaRow) {
         if let Some(have) = row.copying {
             self.entries.retain(|(entry, _)| entry.position.sequence <= have);
@@ -230,7 +232,7 @@ impl Found {
         }
     }
 
-    /// Takes note of entries that come one behind the other.
+    /// Extends or restarts the current run of consecutive entries.
     fn follow(&mut self, record: &Record, pass: u64) {
         let Record::Entry { entry, .. } = record else { return };
         let at = entry.position.sequence;
@@ -240,9 +242,9 @@ impl Found {
         };
     }
 
-    /// Puts an entry behind the one before it, in place of what is there, unless it is there
-    /// already: entries are appended again to free the oldest file. Where that file has been used again, the
-    /// rest of the first appending comes without its beginning; then a later record begins anew, at or below it.
+    /// Adds an entry, truncating any conflicting suffix. Duplicates are ignored; they arise when entries are
+    /// re-appended to free the oldest file. Once that file is reused, the remaining originals appear as
+    /// orphans until a later record restarts the log at or below them.
     fn add_entry(&mut self, entry: &Entry<Payload>, slot: Option<Place>, row: &ReplicaRow) {
         let sequence = entry.position.sequence;
         let Some(index) = sequence.0.checked_sub(row.base.sequence.0 + 1) else { return };
@@ -264,7 +266,7 @@ fn revive(
     store: &Store,
     id: ReplicaId,
     row: ReplicaRow,
-    found: Found,
+    found: ReplayedLog,
     damaged: bool,
     (reserved, mixed): (&mut Reservations, &mut Mixed),
 ) -> Result<(Replica, Recovered), CatalogError> {
@@ -289,12 +291,12 @@ fn revive(
     let mut entries = Vec::with_capacity(found.entries.len());
     let gone = damaged || row.lost || malformed;
     let is_there = !malformed && places.iter().all(|place| store.is_in_service(place.device));
-    // In place of what the journal has lost the primary sends all chunks that have changed since.
+    // The primary replaces lost journal entries by sending every chunk changed after this sequence.
     let left = if row.lost { row.left } else { Some(row.whole_upto()) }.filter(|_| is_there);
     let mut rotten = false;
     let commit = found.commit_point(&row);
     for (mut entry, slot) in found.entries {
-        // The slots of a copy that is given up may be another's by now.
+        // An abandoned replica's reserved slots may have been reallocated.
         if let Some(place) = slot.filter(|_| !gone) {
             let free = !places.contains(&place);
             if free && store.device(place.device).is_some_and(|device| device.take(place.slot)) {
@@ -323,20 +325,20 @@ fn revive(
     Ok((replica, recovered))
 }
 
-/// Reads an entry's payload from its slot, where it was durable before the entry was; false if it is not there.
+/// Loads an entry's payload from its slot. Returns false if the payload is unreadable or corrupt.
 fn fetch(store: &Store, place: Place, entry: &mut Entry<Payload>) -> bool {
     let Change::Write { extent, data } = &mut entry.change else { return false };
     let Some(device) = store.device(place.device) else { return false };
     let mut bytes = AlignedBuf::zeroed(CHUNK_BYTES as usize);
     if let Err(error) = device.read(place.slot, 0, &mut bytes) {
-        tracing::error!(?place, %error, "cannot read what the journal refers to");
+        tracing::error!(?place, %error, "failed to read a journal payload from its slot");
         return false;
     }
     data.data = bytes.freeze();
     data.verify(*extent).is_ok()
 }
 
-/// Chunks that a copy has in slots of devices in service.
+/// Counts a replica's chunks on working devices.
 fn stored_chunks(store: &Store, replica: ReplicaId) -> Result<u64, CatalogError> {
     let in_service = |place: rows::Place| store.is_in_service(place.device);
     let mut stored = 0;
@@ -348,7 +350,7 @@ fn stored_chunks(store: &Store, replica: ReplicaId) -> Result<u64, CatalogError>
     Ok(stored)
 }
 
-/// The copies of a shard, and those of any shard whose rows are malformed: nobody knows whose they are.
+/// Returns the shard's replica rows, and the ids of all malformed rows, whose shard cannot be determined.
 fn replica_rows(
     store: &Store,
     shard: usize,
@@ -361,7 +363,7 @@ fn replica_rows(
                 replicas.insert(replica, row);
             }
         } else {
-            tracing::error!(%replica, "its row in the catalog is malformed: the copy is given up");
+            tracing::error!(%replica, "abandoning replica with a malformed catalog row");
             malformed.insert(replica);
         }
         Ok(())
@@ -369,7 +371,8 @@ fn replica_rows(
     Ok((replicas, malformed))
 }
 
-/// The files of a shard's ring, made where it is new: the last one first, so that a ring with its first file is whole.
+/// Opens a shard's journal files. Missing files are created in reverse order, so file 0 implies a complete
+/// retention.
 fn journal_files(store: &Store, shard: usize) -> Result<Vec<Arc<dyn DiskFile>>, OpenError> {
     let Shape { files, file_bytes } = store.shape;
     let names = store.journal.list()?;
@@ -398,7 +401,8 @@ pub(in crate::store) fn journal_from(
     Ok(row.map(|row| rows::decode_journal(&row)).transpose()?)
 }
 
-/// Makes rows durable, and which copies are lost, with how far they were: what tells it in the journal will be written over.
+/// Commits `batch` along with the state of damaged replicas, before the evidence in the journal is
+/// overwritten.
 fn note_opened(store: &Store, copies: &[Recovered], mut batch: Batch) -> Result<(), CatalogError> {
     for copy in copies.iter().filter(|copy| copy.damaged) {
         let key = rows::replica_key(copy.replica);
@@ -415,7 +419,7 @@ fn note_opened(store: &Store, copies: &[Recovered], mut batch: Batch) -> Result<
     if batch.is_empty() { Ok(()) } else { store.catalog.write(batch) }
 }
 
-/// Reads a journal. Where its end cannot be read, that is an error: what was there may have been acknowledged.
+/// Reads a journal. An unreadable tail is an error, because it may hold acknowledged writes.
 fn read_journal(
     files: &[Arc<dyn DiskFile>],
     shape: Shape,
@@ -423,7 +427,7 @@ fn read_journal(
     rows: &BTreeMap<ReplicaId, ReplicaRow>,
     from: Option<u64>,
 ) -> Result<Recovery, OpenError> {
-    let mut keep = |record: Record| Found::needs(&record, rows).then(|| detach(record));
+    let mut keep = |record: Record| ReplayedLog::needs(&record, rows).then(|| detach(record));
     let (mut scans, mut unreadable) = (Vec::with_capacity(files.len()), Vec::new());
     for (index, file) in files.iter().enumerate() {
         let (bytes, blocks) = read_file(&**file)?;
@@ -440,7 +444,7 @@ fn read_journal(
     }
 }
 
-/// The record without the file's memory.
+/// Copies the payload so that the record does not keep the file's buffer alive.
 fn detach(mut record: Record) -> Record {
     if let Record::Entry { entry, .. } = &mut record
         && let Change::Write { data, .. } = &mut entry.change

@@ -1,4 +1,4 @@
-//! What a failed device takes with it: the copies that have chunks there. The others go on without it.
+//! Abandons the replicas with chunks on a failed device, so that the others can continue.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use super::{
 };
 use crate::store::catalog::rows::CHUNK_PREFIX;
 
-/// A copy that is given up, and how many chunks it has on devices in service.
+/// An abandoned replica and its number of chunks on working devices.
 pub(crate) type Lost = (ReplicaId, u64);
 
-/// Where the chunks of a copy are.
+/// Whether a replica has chunks on failed devices, and how many it has on working ones.
 #[derive(Default)]
 struct Chunks {
     gone: bool,
@@ -21,9 +21,9 @@ struct Chunks {
 }
 
 impl Destager {
-    /// After a fault of a device, the copies that are given up so that the others can go on; the fault, if
-    /// they cannot.
-    pub(super) fn go_on_after(&mut self, fault: Fault) -> Result<Vec<Lost>, Fault> {
+    /// Abandons the replicas on a newly failed device. Returns `fault` for other errors or if no device
+    /// remains.
+    pub(super) fn recover_from(&mut self, fault: Fault) -> Result<Vec<Lost>, Fault> {
         let failed = self.store.failed_devices();
         let new = failed.iter().any(|device| !self.given_up.contains(device));
         let left = failed.len() < self.store.devices().len();
@@ -33,8 +33,8 @@ impl Destager {
         }
     }
 
-    /// Marks the copies of this shard that have chunks on devices out of service. What is there is unknown, for a
-    /// write or sync has failed; it must not count as a copy even if the device works again.
+    /// Marks this shard's replicas on failed devices as lost. After a failed write or sync their content is
+    /// unknown, even if the device recovers.
     pub(super) fn give_up(&mut self) -> Result<Vec<Lost>, Fault> {
         let failed = self.store.failed_devices();
         if let [.., last] = self.store.devices()
@@ -58,7 +58,7 @@ impl Destager {
         let mut lost = Vec::new();
         let mut batch = Batch::new();
         for (replica, Chunks { left, .. }) in copies.into_iter().filter(|(_, chunks)| chunks.gone) {
-            // A malformed row was given up when the store was opened.
+            // A malformed row was abandoned when the store was opened.
             let row = self.store.catalog.get(&replica_key(replica))?;
             let row = row.and_then(|row| ReplicaRow::decode(&row).ok());
             let Some(row) = row.and_then(ReplicaRow::all_lost) else { continue };
@@ -84,7 +84,7 @@ impl Destager {
         let key = replica_key(replica);
         let Some(row) = self.store.catalog.get(&key)? else { return Ok(()) };
         let row = ReplicaRow::decode(&row).map_err(CatalogError::from)?;
-        // Nothing else is made of its base any more.
+        // A lost replica's base has no other use, so it stores the last log position.
         let (base, commit) = (row.base.max(last), row.commit.max(last.sequence));
         let row = ReplicaRow { promised: row.promised.max(promised), base, commit, ..row };
         Ok(self.store.catalog.write(vec![(key, Some(row.encode()))])?)

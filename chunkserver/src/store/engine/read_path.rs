@@ -1,8 +1,8 @@
-//! Reads: what is in memory, and the rest from the slots.
+//! Assembles reads from the overlay, the block cache and the slots.
 //!
-//! A read sees everything applied before it was issued. Blocks from the disk may be newer; but
-//! where newer sectors lie over a disk block, the block must be the very version they were laid over:
-//! else an older sector could cover a newer one.
+//! A read sees everything applied before it was issued, and blocks from disk may be newer. However, overlay
+//! sectors may only be patched over the block version they were written against; otherwise an older sector
+//! could hide a newer one.
 
 use std::{ops::Range, sync::Arc};
 
@@ -19,41 +19,41 @@ use crate::store::{
     catalog::rows::ChunkRow,
     destage::Fault,
     overlay::{ChunkOverlay, Generation, Look, Sectors, look, patch},
-    reader::{Found, Job, Report, Run},
+    read::reader::{Found, Job, Report, Run},
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
-/// A read that found wrong bytes looks again this often: the block may just have been moved.
+/// Attempts before a checksum mismatch counts as corruption. Destaging may have just moved the block.
 const ATTEMPTS_MAX: u32 = 4;
-/// A read of at most this many blocks is short: with no other under way, the shard's own thread waits for it, and
-/// its blocks are kept, for they may well be wanted again.
+/// Maximum blocks in a short read. Short reads are cached, and run on the shard's thread if no other is in
+/// flight.
 const SHORT_BLOCKS_MAX: usize = 4;
 
-/// A read on its way.
+/// A read in flight.
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(super) struct PendingRead {
     replica: ReplicaId,
     extent: Extent,
     tag: u64,
-    manner: Manner,
+    mode: ReadMode,
     attempts: u32,
     /// All blocks of the extent, in order.
     blocks: Vec<Block>,
-    /// All of them as they came, if they came together.
+    /// Data and checksums of all blocks, if a single run supplied them. Avoids a copy.
     together: Option<(Bytes, Vec<u64>)>,
     waiting: usize,
     again: bool,
-    /// Waits until the destager reports.
+    /// The read will be retried after the destager's next report.
     parked: bool,
     failed: Option<ReadError>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Manner {
+enum ReadMode {
     Plain,
-    /// Clients go first.
-    Aside,
-    /// They do, and blocks that are wrong are left out.
+    /// Lower priority than client reads.
+    Background,
+    /// Low priority, and corrupt blocks are marked as lost instead of failing the read.
     Lossy,
 }
 
@@ -65,8 +65,8 @@ enum Block {
 }
 
 impl ShardStore {
-    /// Reads `extent`. Some: it was all in memory or holes; none: a completion will carry `tag`. With `aside` it gets in
-    /// the way of clients as little as may be.
+    /// Reads `extent`. Returns the data if no I/O is needed; otherwise a completion with `tag` follows.
+    /// `aside` selects background priority.
     pub fn read(
         &mut self,
         replica: ReplicaId,
@@ -74,19 +74,20 @@ impl ShardStore {
         aside: bool,
         tag: u64,
     ) -> Option<Payload> {
-        let manner = if aside { Manner::Aside } else { Manner::Plain };
-        self.begin_read(Reading::new(replica, extent, manner, tag))
+        let mode = if aside { ReadMode::Background } else { ReadMode::Plain };
+        self.begin_read(PendingRead::new(replica, extent, mode, tag))
     }
 
-    /// Reads whole blocks, and leaves out those whose stored bytes are wrong: what [`Payload::is_lost`] says of them.
+    /// Reads full blocks, marking corrupt ones as [lost](Payload::is_lost) instead of failing.
     pub fn read_lossy(&mut self, replica: ReplicaId, extent: Extent, tag: u64) -> Option<Payload> {
-        self.begin_read(Reading::new(replica, extent, Manner::Lossy, tag))
+        self.begin_read(PendingRead::new(replica, extent, ReadMode::Lossy, tag))
     }
 
-    /// Reads the first block of each device, to see how long that takes. The completion says that there is no such copy.
+    /// Reads the first block of each device to measure latency. On success the completion carries
+    /// [`ReadError::Gone`].
     pub fn probe_devices(&mut self, tag: u64) {
         let extent = Extent::new(0, BLOCK_BYTES, BLOCK_BYTES).expect("a block");
-        let reading = Reading::new(ReplicaId::default(), extent, Manner::Aside, tag);
+        let reading = PendingRead::new(ReplicaId::default(), extent, ReadMode::Background, tag);
         let nothing = Job {
             id: 0,
             replica: ReplicaId::default(),
@@ -98,12 +99,12 @@ impl ShardStore {
         self.issue(reading, vec![nothing]);
     }
 
-    /// What the reads under way have to read at most.
+    /// Total length of the reads in flight.
     pub fn bytes_being_read(&self) -> u64 {
         self.reads.values().map(|reading| reading.extent.len()).sum()
     }
 
-    fn begin_read(&mut self, mut reading: Reading) -> Option<Payload> {
+    fn begin_read(&mut self, mut reading: PendingRead) -> Option<Payload> {
         let jobs = self.look_up(&mut reading);
         if jobs.is_empty() {
             return Some(reading.assemble());
@@ -112,10 +113,10 @@ impl ShardStore {
         None
     }
 
-    fn issue(&mut self, mut reading: Reading, jobs: Vec<Job>) {
+    fn issue(&mut self, mut reading: PendingRead, jobs: Vec<Job>) {
         self.next_read += 1;
         reading.waiting = jobs.len();
-        let (alone, aside) = (self.reads.is_empty(), reading.manner != Manner::Plain);
+        let (alone, aside) = (self.reads.is_empty(), reading.mode != ReadMode::Plain);
         self.reads.insert(self.next_read, reading);
         for job in jobs {
             let job = Job { id: self.next_read, ..job };
@@ -130,7 +131,7 @@ impl ShardStore {
             let Err(job) = begun else { continue };
             let is_short = job.blocks.len() <= SHORT_BLOCKS_MAX && self.store.is_quick();
             if alone && is_short && self.store.is_fast() {
-                // As for the journal: waiting costs less than handing over.
+                // Blocking briefly is cheaper than a thread hand-off.
                 let report = self.inline.report(job);
                 self.inbox.push(report.into());
             } else {
@@ -139,21 +140,21 @@ impl ShardStore {
         }
     }
 
-    /// The row of a chunk as it is now, if it is in memory.
+    /// Returns the cached row of a chunk if it is current.
     fn row(&mut self, replica: ReplicaId, chunk: u32) -> Option<Arc<ChunkRow>> {
         let changed = self.changed(replica, chunk)?;
         let row = self.rows.get((replica, chunk))?;
         (row.changed == changed).then(|| Arc::clone(row))
     }
 
-    /// Finds the blocks in memory; returns what is to be read for the others.
-    fn look_up(&mut self, reading: &mut Reading) -> Vec<Job> {
+    /// Resolves blocks from memory and returns read jobs for the rest.
+    fn look_up(&mut self, reading: &mut PendingRead) -> Vec<Job> {
         let (replica, extent) = (reading.replica, reading.extent);
         let mut jobs = Vec::new();
         for chunk in extent.chunks() {
             let layers = layers(&self.active, self.round.as_ref(), (replica, chunk));
             let mapped = self.replicas.get(&replica).and_then(|state| state.chunks.get(chunk));
-            let lossy = reading.manner == Manner::Lossy;
+            let lossy = reading.mode == ReadMode::Lossy;
             let mut job = Job { id: 0, replica, chunk, blocks: Vec::new(), exactly: None, lossy };
             for block in blocks_in(extent, chunk) {
                 let within = (block % CHUNK_BLOCKS as u32) as u16;
@@ -192,7 +193,7 @@ impl ShardStore {
         let changed = self.changed(job.replica, job.chunk);
         let is_current = row.as_ref().is_some_and(|row| changed == Some(row.changed));
         let found = match found {
-            // A block that is being written differs from its row for a moment.
+            // A block being destaged briefly differs from its row, so retry before reporting it lost.
             Found::Blocks(runs) if job.lossy && !(is_current && self.are_below(&job, &runs)) => {
                 Found::Mismatch
             }
@@ -213,21 +214,21 @@ impl ShardStore {
             Found::Blocks(runs) => reading.fill(job.chunk, runs),
             Found::Moved => {
                 reading.again = true;
-                // A newer row is in the catalog; unless its report has come already, it will.
+                // The catalog has a newer row. Wait for the destager's report unless it has already arrived.
                 reading.parked |= changed == job.exactly;
             }
             Found::Mismatch => {
                 reading.again = true;
                 reading.attempts += 1;
             }
-            // What is damaged is found by the next start, which goes on without the copies concerned.
+            // Fail the store. The next start finds the catalog damage and abandons the affected replicas.
             Found::Failed(Fault::Catalog(error)) => {
                 reading.failed = Some(ReadError::OutOfService);
                 failure = Some(Failure::Catalog(error));
             }
             Found::Failed(fault) => reading.failed = Some(ReadError::Failed(fault)),
         }
-        // A store that has failed reports nothing more.
+        // Never park on a failed store: no destager report would wake the read.
         let is_parked = reading.again && reading.parked && reading.failed.is_none() && !self.failed;
         if reading.waiting == 0 && !is_parked {
             self.conclude(job.id, out);
@@ -237,11 +238,11 @@ impl ShardStore {
         }
     }
 
-    /// Keeps the blocks of a short read, if they are what a read issued now would find on the disk: the chunk has
-    /// not been destaged since, and nothing lies over them.
+    /// Caches the blocks of a short read that have no overlay changes. The caller checks that the row is
+    /// current.
     fn keep(&mut self, job: &Job, runs: &[Run]) {
         let is_short = job.blocks.len() <= SHORT_BLOCKS_MAX && !job.lossy;
-        if !is_short || !self.is_at_hand(job.replica) {
+        if !is_short || !self.is_readable(job.replica) {
             return;
         }
         let layers = layers(&self.active, self.round.as_ref(), (job.replica, job.chunk));
@@ -253,7 +254,7 @@ impl ShardStore {
                 }
                 let data = run.data.slice(usize::from(i) * BLOCK..(usize::from(i) + 1) * BLOCK);
                 let alone = run.sums.len() == 1;
-                // A slice would keep all of the run.
+                // Copy, because a slice would keep the entire run's buffer alive.
                 let data = if alone { data } else { Bytes::copy_from_slice(&data) };
                 let block = job.chunk * CHUNK_BLOCKS as u32 + u32::from(within);
                 self.blocks.insert((job.replica, block), (data, *sum));
@@ -261,7 +262,7 @@ impl ShardStore {
         }
     }
 
-    /// Whether nothing in memory takes the place of what is wrong on the disk.
+    /// Whether the overlay replaces none of the corrupt blocks in `runs`.
     fn are_below(&self, job: &Job, runs: &[Run]) -> bool {
         let layers = layers(&self.active, self.round.as_ref(), (job.replica, job.chunk));
         let mut lost = runs.iter().filter(|run| run.lost);
@@ -272,10 +273,10 @@ impl ShardStore {
         self.replicas.get(&replica)?.chunks.get(chunk).map(|mapped| mapped.changed)
     }
 
-    /// Whether memory and slots have all of a copy. While one begins to be filled, its own changes are on their way between
-    /// them.
-    fn is_at_hand(&self, replica: ReplicaId) -> bool {
-        self.replicas.get(&replica).is_some_and(|state| state.beginning == 0)
+    /// Whether the overlay and slots together hold the replica. At the start of a transfer its changes are in
+    /// neither.
+    fn is_readable(&self, replica: ReplicaId) -> bool {
+        self.replicas.get(&replica).is_some_and(|state| !state.transfer.is_starting())
     }
 
     fn conclude(&mut self, id: u64, out: &mut Vec<Completion>) {
@@ -283,8 +284,8 @@ impl ShardStore {
         let tag = reading.tag;
         let result = match reading.failed.take() {
             Some(error) => Err(error),
-            // Its rows may have gone before they were looked up, and no row is a hole.
-            None if !self.is_at_hand(reading.replica) => Err(ReadError::Gone),
+            // The rows may have been deleted before the lookup, and missing rows would read as zeroes.
+            None if !self.is_readable(reading.replica) => Err(ReadError::Gone),
             None if !reading.again => Ok(reading.assemble()),
             None if reading.attempts >= ATTEMPTS_MAX => Err(ReadError::Corrupt),
             None if self.failed && reading.parked => Err(ReadError::OutOfService),
@@ -303,25 +304,27 @@ impl ShardStore {
         out.push(Completion::Read { tag, result });
     }
 
-    /// Does the reads that are to get in nobody's way, while the destager has yet to begin.
+    /// Completes background reads without running the destager.
     #[cfg(test)]
     pub(crate) fn finish_reads(&mut self) {
         self.aside.turn(&self.inbox);
         for report in self.inbox.drain() {
-            let super::Report::Read(report) = report else { unreachable!("nobody else was asked") };
+            let super::Report::Read(report) = report else {
+                unreachable!("no other worker has run")
+            };
             self.read_done(report, &mut Vec::new());
         }
     }
 
-    /// Has reads of a chunk look again that are under way.
-    pub(super) fn look_again(&mut self, replica: ReplicaId, chunk: u32) {
+    /// Forces in-flight reads of a chunk to retry.
+    pub(super) fn retry_reads(&mut self, replica: ReplicaId, chunk: u32) {
         let reads = self.reads.values_mut().filter(|reading| reading.replica == replica);
         for reading in reads.filter(|reading| reading.extent.chunks().contains(&chunk)) {
             reading.again = true;
         }
     }
 
-    /// Looks again for the reads that found a version newer than memory knew.
+    /// Retries the reads that found a newer chunk version than the in-memory index had.
     pub(super) fn retry_parked(&mut self, out: &mut Vec<Completion>) {
         let parked: Vec<u64> = self
             .reads
@@ -333,19 +336,15 @@ impl ShardStore {
             self.conclude(id, out);
         }
     }
-
-    pub(super) fn fail_parked(&mut self, out: &mut Vec<Completion>) {
-        self.retry_parked(out);
-    }
 }
 
-impl Reading {
-    fn new(replica: ReplicaId, extent: Extent, manner: Manner, tag: u64) -> Self {
+impl PendingRead {
+    fn new(replica: ReplicaId, extent: Extent, mode: ReadMode, tag: u64) -> Self {
         Self {
             replica,
             extent,
             tag,
-            manner,
+            mode,
             attempts: 0,
             blocks: Vec::new(),
             together: None,
@@ -372,7 +371,8 @@ impl Reading {
             for ((at, sum), block) in (0..).step_by(BLOCK).zip(run.sums).zip(blocks) {
                 let data = run.data.slice(at..at + BLOCK);
                 *block = match std::mem::replace(block, Block::Zero) {
-                    // Nothing has the checksum of the lost bytes with these over them.
+                    // The merged block's true checksum is unknown. Use one that cannot match, marking it as
+                    // lost.
                     Block::Below(Some(_)) if run.lost => {
                         Block::Known(data, Some(!checksum::zero_block_sum()))
                     }
@@ -389,7 +389,7 @@ impl Reading {
         }
     }
 
-    /// The bytes of the extent, and their sums: those stored for whole blocks, others anew.
+    /// Builds the result, reusing stored checksums for full blocks and computing the others.
     fn assemble(&self) -> Payload {
         if let Some((data, sums)) = &self.together {
             return self.cut(data, sums);
@@ -417,7 +417,7 @@ impl Reading {
         Payload { data: only.unwrap_or_else(|| data.freeze()), sums: sums.into() }
     }
 
-    /// The extent out of the blocks that it lies in.
+    /// Slices the requested extent out of the blocks that contain it.
     fn cut(&self, blocks: &Bytes, sums: &[u64]) -> Payload {
         let start = (self.extent.offset() % BLOCK_BYTES) as usize;
         let data = blocks.slice(start..start + self.extent.len() as usize);
@@ -431,7 +431,7 @@ impl Reading {
     }
 }
 
-/// What memory has of a chunk, the newest first.
+/// Returns a chunk's overlays, newest first.
 fn layers<'a>(
     active: &'a Generation,
     round: Option<&'a Round>,

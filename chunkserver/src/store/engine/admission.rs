@@ -1,0 +1,97 @@
+//! Admission control: bounds overlay memory and keeps the journal from filling up.
+
+use std::collections::BTreeMap;
+
+use tidewater_proto::ids::ReplicaId;
+
+use super::{
+    Replica, ShardStore,
+    retention::{Reserve, Retention},
+};
+use crate::store::journal::Shape;
+
+/// Entries from other primaries may exceed the overlay limit by 1/N.
+const SLACK_SHARE: u64 = 4;
+/// One replica's uncommitted entries may use 1/N of the journal when space is short.
+const TAIL_SHARE: u64 = 16;
+
+/// The limits that decide whether a shard accepts another entry.
+#[derive(Debug)]
+pub(super) struct Admission {
+    /// Overlay size in bytes at which client writes wait.
+    client_limit: u64,
+    /// Overlay size in bytes at which entries from other primaries are refused.
+    peer_limit: u64,
+    /// One replica's fair share of the journal, in bytes.
+    tail_share: u64,
+}
+
+impl Admission {
+    pub(super) fn new(overlay_bytes: u64, journal: Shape) -> Self {
+        Self {
+            client_limit: overlay_bytes,
+            peer_limit: overlay_bytes.saturating_add(overlay_bytes / SLACK_SHARE),
+            tail_share: journal.files * journal.file_bytes / TAIL_SHARE,
+        }
+    }
+
+    fn admits_client(&self, overlay_bytes: u64, journal: &Retention) -> bool {
+        overlay_bytes < self.client_limit
+            && journal.has_room()
+            && journal.can_reappend(Reserve::All)
+    }
+
+    fn admits_peer(
+        &self,
+        replica: ReplicaId,
+        replicas: &BTreeMap<ReplicaId, Replica>,
+        overlay_bytes: u64,
+        journal: &Retention,
+    ) -> bool {
+        let state = replicas.get(&replica);
+        // Until a transfer's start is durable, recovery would mistake its entries for the replica's own.
+        if state.is_some_and(|state| state.transfer.is_starting()) {
+            return false;
+        }
+        // Transfers are exempt: their overlay drains only as images arrive, and refusing entries stops the images.
+        if overlay_bytes >= self.peer_limit
+            && state.is_some_and(|state| !state.transfer.is_active())
+        {
+            return false;
+        }
+        // A replica with an empty tail may use part of the reserve, so two full servers that wait for each
+        // other still advance by one entry at a time.
+        let is_first = journal.tails.is_empty(replica);
+        if journal.can_reappend(if is_first { Reserve::Half } else { Reserve::All }) {
+            return true;
+        }
+        // Three servers could still deadlock in a cycle, so each gives priority to the lowest waiting segment.
+        let segment = |replica| replicas.get(&replica).map(|state| state.segment);
+        is_first
+            && journal.tails.holders().all(|other| segment(replica) < segment(other))
+            && journal.can_reappend(Reserve::Quarter)
+    }
+}
+
+impl ShardStore {
+    /// Whether client writes can be admitted. If not, retry after the next `Destaged`.
+    pub fn room(&self) -> bool {
+        self.admission.admits_client(self.active.bytes(), &self.retention) && !self.failed
+    }
+
+    /// Whether an entry from another primary may be appended. A refused entry is dropped and later resent.
+    /// Without this limit, such entries could use the space needed to re-append tails and free the journal.
+    pub fn takes_entry(&self, replica: ReplicaId) -> bool {
+        self.admission.admits_peer(replica, &self.replicas, self.active.bytes(), &self.retention)
+    }
+
+    /// Whether a replica's uncommitted entries exceed its share of the journal.
+    pub fn has_more_than_its_share(&self, replica: ReplicaId) -> bool {
+        self.retention.tails.bytes_of(replica) > self.admission.tail_share
+    }
+
+    /// Whether the journal can also take entries that may stay uncommitted for a long time.
+    pub fn has_room_to_spare(&self) -> bool {
+        self.retention.can_reappend(Reserve::Double)
+    }
+}
