@@ -45,6 +45,7 @@ fuse3 fusermount3
 iproute2 ip
 nftables nft
 faketime /usr/lib/*/faketime/libfaketimeMT.so.1
+prometheus promtool
 python3 python3
 git git
 '

@@ -1,18 +1,18 @@
-//! The command tree: global flags, the nouns, and the way from a command line to an exit code.
+//! Command-line parsing, dispatch and error reporting.
 
-use std::{io::IsTerminal, process::ExitCode, time::Duration};
+use std::{io::IsTerminal, process::ExitCode};
 
 use clap::{CommandFactory, Parser, Subcommand};
 use tidewater_client::Cluster;
 
 use crate::{
-    cluster,
     commands::{
-        attach, cluster as cluster_verbs, debug, event, health, node, program, segment, status,
-        volume,
+        Context, attach, cluster as cluster_verbs, debug, event, health, node, program, segment,
+        status, volume,
     },
     demo,
     failure::{Code, Failure},
+    harness,
     output::{Format, Output},
     server,
     units::Span,
@@ -21,7 +21,7 @@ use crate::{
 /// Default port of a meta node, on this machine.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
-/// A distributed block store. `tidewater demo` shows it at work.
+/// A distributed block store. Run `tidewater demo` to try it.
 #[derive(Debug, Parser)]
 #[command(name = "tidewater", version, disable_version_flag = true, max_term_width = 100)]
 pub(crate) struct Args {
@@ -34,7 +34,7 @@ pub(crate) struct Args {
 /// Flags that every command understands.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Global {
-    /// Meta nodes, host:port, separated by commas
+    /// Comma-separated meta node addresses (host:port)
     #[arg(
         long,
         global = true,
@@ -43,143 +43,76 @@ pub(crate) struct Global {
         default_value = DEFAULT_ENDPOINT
     )]
     endpoint: Vec<String>,
-    /// How results are printed
+    /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
     output: Format,
-    /// Tables without a heading line
+    /// Omit table headers
     #[arg(long, global = true)]
     no_headers: bool,
-    /// Sizes in tables as exact bytes
+    /// Print sizes in tables as exact byte counts
     #[arg(long, global = true)]
     bytes: bool,
     /// How long to wait for the cluster
     #[arg(long, global = true, default_value = "10s")]
     timeout: Span,
-    /// Answer yes to every question
+    /// Skip yes/no prompts (commands that destroy data need --confirm instead)
     #[arg(short, long, global = true)]
     yes: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Noun {
-    /// Run a temporary cluster: under load and faults, or with --serve for you to use
+    /// Run a temporary cluster under load and faults, or export a volume with --serve
     Demo(demo::DemoArgs),
-    /// Meta nodes
+    /// Run or restore a meta node
     #[command(subcommand)]
     Meta(server::MetaVerb),
-    /// Chunkservers
+    /// Run a chunkserver
     #[command(subcommand)]
     Chunkserver(server::ChunkserverVerb),
-    /// NBD gateways
+    /// Run an NBD gateway
     #[command(subcommand)]
     Gateway(server::GatewayVerb),
-    /// The metadata cluster and its members
+    /// Manage the metadata cluster and its members
     #[command(subcommand)]
     Cluster(cluster_verbs::Verb),
-    /// Chunkservers as the cluster sees them
+    /// List, cordon, drain and remove chunkservers
     #[command(subcommand)]
     Node(node::Verb),
-    /// Volumes and the trash
+    /// Manage volumes and the trash
     #[command(subcommand)]
     Volume(volume::Verb),
-    /// Programs that use volumes, and their instances
+    /// Manage the programs that use volumes
     #[command(subcommand)]
     Program(program::Verb),
-    /// Segments of volumes and where they are
+    /// Inspect segments, move primaries and force recovery
     #[command(subcommand)]
     Segment(segment::Verb),
-    /// Who has volumes open
+    /// List and detach the clients of volumes
     #[command(subcommand)]
     Attach(attach::Verb),
-    /// The audit trail
+    /// Read the audit log
     #[command(subcommand)]
     Event(event::Verb),
-    /// Show the whole cluster at a look
+    /// Show a summary of the cluster
     Status,
-    /// Check the cluster; exit code 6 if anything is not as it should be
+    /// Check cluster health; exit with code 6 if there are problems
     Health,
-    /// Folders of servers that do not run
+    /// Inspect the data directory of a stopped server
     #[command(subcommand)]
     Debug(debug::Verb),
     /// Print a completion script
     Completion {
-        /// Which shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
     /// Print the version
     Version,
 }
 
-/// What a command works with.
-pub(crate) struct Context {
-    /// The metadata cluster.
-    pub(crate) cluster: Cluster,
-    /// Where results go.
-    pub(crate) output: Output,
-    /// For what is asked of the cluster.
-    pub(crate) timeout: Duration,
-    yes: bool,
-}
-
-/// What a command that destroys data takes besides.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Destroys {
-    /// Name of the volume, as a confirmation where there is no terminal to ask at
-    #[arg(long, value_name = "NAME")]
-    confirm: Option<String>,
-}
-
-impl Destroys {
-    /// Asks for the name of the volume whose data will be gone. Without a terminal only `--confirm NAME` counts.
-    pub(crate) fn confirm(&self, question: &str, volume: &str) -> Result<(), Failure> {
-        let hint = format!("--confirm {volume} confirms without a terminal; --yes is not enough");
-        let named = match &self.confirm {
-            Some(name) => Some(name.clone()),
-            None => ask(&format!("{question} Type its name: "))?,
-        };
-        match named {
-            Some(name) if name == volume => Ok(()),
-            Some(_) => {
-                Err(declined(question, &format!("the volume is {volume}; nothing was changed")))
-            }
-            None => Err(declined(question, &hint)),
-        }
-    }
-}
-
-impl Context {
-    /// Asks before something that cannot be taken back easily. Without a terminal only `--yes` counts.
-    pub(crate) fn confirm(&self, question: &str) -> Result<(), Failure> {
-        if self.yes {
-            return Ok(());
-        }
-        let hint = "--yes confirms without a terminal";
-        match ask(&format!("{question} [y/N] "))?.as_deref() {
-            Some("y" | "Y" | "yes") => Ok(()),
-            Some(_) => Err(declined(question, "nothing was changed")),
-            None => Err(declined(question, hint)),
-        }
-    }
-}
-
-fn declined(question: &str, hint: &str) -> Failure {
-    Failure::new(Code::Other, format!("not confirmed: {question}")).hint(hint)
-}
-
-/// The answer of who sits at the terminal; none without one.
-fn ask(question: &str) -> Result<Option<String>, Failure> {
-    if !std::io::stdin().is_terminal() {
-        return Ok(None);
-    }
-    eprint!("{question}");
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).map_err(anyhow::Error::from)?;
-    Ok(Some(answer.trim().to_owned()))
-}
-
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    cluster::follow_parent();
+    harness::follow_parent();
     let args = match Args::try_parse() {
         Ok(args) => args,
         Err(error) => return report_usage(&error),
@@ -205,7 +138,7 @@ fn report(failure: &Failure, format: Format) {
     }
 }
 
-/// Help and usage errors; the latter as JSON where the command line asks for it.
+/// Prints help or a usage error. Parsing failed, so the raw arguments are searched for `-o json`.
 fn report_usage(error: &clap::Error) -> ExitCode {
     if error.exit_code() == 0 {
         print!("{}", error.render().ansi_if(std::io::stdout().is_terminal()));
@@ -270,7 +203,7 @@ fn check_endpoint(endpoint: &str) -> Result<(), Failure> {
     let parts = endpoint.rsplit_once(':');
     match parts.map(|(host, port)| (host.is_empty(), port.parse::<u16>())) {
         Some((false, Ok(_))) => Ok(()),
-        _ => Err(Failure::new(Code::Usage, format!("bad endpoint {endpoint:?}"))
+        _ => Err(Failure::new(Code::Usage, format!("invalid endpoint {endpoint:?}"))
             .hint("an endpoint is host:port; several are separated by commas")),
     }
 }

@@ -1,24 +1,24 @@
-//! What a command ends with: an exit code, a message and what to do about it.
+//! Command errors, each with an exit code, a message and an optional hint.
 
 use serde::Serialize;
 use tidewater_client::{BlockError, Kind, MetaCode, MetaError, OpenError, gateway::GatewayError};
 
-use crate::cluster::ClusterError;
+use crate::harness::ClusterError;
 
-/// Kind of an ending; scripts go by its exit code, JSON by its name.
+/// Error category, which determines the exit code and the `code` field in JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum Code {
     /// Anything not named below.
     Other,
     /// The command line or the configuration is wrong.
     Usage,
-    /// There is no such thing.
+    /// The named object does not exist.
     NotFound,
-    /// A precondition does not hold: it exists already, is attached, or has changed.
+    /// A precondition failed: the object already exists, is attached, or has changed.
     Conflict,
     /// No meta node answered, or none leads.
     Unreachable,
-    /// The cluster works with less than it should, or not at all.
+    /// A health or integrity check found problems.
     Unhealthy,
     /// No answer in time; the operation may still take effect.
     TimedOut,
@@ -42,34 +42,34 @@ impl Code {
     }
 }
 
-/// What to do where an address cannot be listened on.
-pub(crate) const FREE_ADDRESS: &str =
-    "name an address of this machine, and a port or socket that is free";
+/// Hint for a failure to bind a listen address.
+pub(crate) const FREE_ADDRESS: &str = "use a local address and a port or socket that is free";
 
 /// Why a command did not succeed.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
-    /// Kind.
+    /// Error category.
     pub code: Code,
-    /// What happened.
+    /// Description of the failure.
     pub message: String,
-    /// What to do.
+    /// Suggested next step.
     pub hint: Option<String>,
 }
 
 impl Failure {
-    /// A failure without advice.
+    /// Creates a failure without a hint.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), hint: None }
     }
 
-    /// A configuration that cannot work.
+    /// Creates a usage error for an invalid configuration.
     pub(crate) fn config(message: impl Into<String>) -> Self {
-        Self::new(Code::Usage, message).hint("docs/operations.md lists the keys and their values")
+        Self::new(Code::Usage, message)
+            .hint("see docs/reference/configuration.md for valid settings")
     }
 
-    /// Adds what to do.
+    /// Adds a suggested next step.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
@@ -105,25 +105,25 @@ impl From<MetaError> for Failure {
         let failure = Self::new(code, error.to_string());
         match error.code {
             MetaCode::Unreachable => failure.hint(
-                "check --endpoint (or TIDEWATER_ENDPOINT) and that a majority of meta nodes runs",
+                "check --endpoint (or TIDEWATER_ENDPOINT) and that a majority of meta nodes is running",
             ),
             MetaCode::TimedOut => {
-                failure.hint("look at what is there before you try again; --timeout waits longer")
+                failure.hint("check whether the operation took effect, then retry with a longer --timeout")
             }
             MetaCode::Unknown => {
-                failure.hint("look at what is there before you try again, or use another name")
+                failure.hint("the operation may have taken effect; check before retrying")
             }
-            MetaCode::NoRoom => failure.hint("`tidewater node list` shows which servers have room"),
-            MetaCode::Unsupported => failure.hint("the meta nodes run an older version"),
+            MetaCode::NoRoom => failure.hint("`tidewater node list` shows which servers have free space"),
+            MetaCode::Unsupported => failure.hint("upgrade the meta nodes to use this command"),
             MetaCode::NotFound => failure.hint(
-                "`tidewater volume list`, `node list`, `program list` and `attach list` show what is there",
+                "check the name with `tidewater volume list`, `node list`, `program list` or `attach list`",
             ),
-            MetaCode::Exists => failure.hint("use what is there, or take another name"),
+            MetaCode::Exists => failure.hint("use the existing object or choose another name"),
             MetaCode::Conflict => failure.hint(
-                "look at it as it is now (`show` or `list` of the same noun, `attach list`), and try again",
+                "check the current state with `show`, `list` or `attach list`, then retry",
             ),
-            MetaCode::Invalid => failure.hint("`--help` after the command says what it takes"),
-            MetaCode::Internal => failure.hint("the log of the meta node that leads says more"),
+            MetaCode::Invalid => failure.hint("run the command with --help to see valid arguments"),
+            MetaCode::Internal => failure.hint("see the meta leader's log for details"),
         }
     }
 }
@@ -132,7 +132,7 @@ impl From<BlockError> for Failure {
     fn from(error: BlockError) -> Self {
         let unanswered = matches!(error.kind, Kind::TimedOut | Kind::Busy);
         let code = if unanswered { Code::Unreachable } else { Code::Other };
-        Self::new(code, error.to_string()).hint("`tidewater health` shows what is wrong")
+        Self::new(code, error.to_string()).hint("run `tidewater health` to find the cause")
     }
 }
 
@@ -144,18 +144,18 @@ impl From<GatewayError> for Failure {
                 let mut failure = Self::from(source);
                 if attached {
                     failure = failure.hint(
-                        "`tidewater attach list` shows who has it; --take-over fences the holder off",
+                        "`tidewater attach list` shows the current holder; --take-over fences it",
                     );
                 }
                 Self { message: format!("attach volume {volume}: {failure}"), ..failure }
             }
             GatewayError::SameName { .. } | GatewayError::NoExports => {
                 Self::new(Code::Usage, error.to_string())
-                    .hint("a gateway exports at least one volume, and each of them once")
+                    .hint("export at least one volume, and list each volume only once")
             }
             GatewayError::SameVolume { .. } => Self::new(Code::Conflict, error.to_string()),
             GatewayError::Unanswered => Self::new(Code::TimedOut, error.to_string())
-                .hint("`tidewater health` shows what is wrong"),
+                .hint("run `tidewater health` to find the cause"),
             GatewayError::Listen(error) => {
                 let message = format!("{:#}", anyhow::Error::from(error));
                 Self::new(Code::Usage, message).hint(FREE_ADDRESS)

@@ -1,4 +1,4 @@
-//! What a folder is on: the nearest folder that is there already, and whether its files are in memory only.
+//! Checks that data directories are on persistent file systems.
 
 use std::{
     io,
@@ -11,21 +11,16 @@ use crate::failure::{Code, Failure};
 /// `O_DIRECT` on new kernels, and yet nothing written to them is durable.
 const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
-/// Why a server does not keep its data in a folder.
+/// Reason a directory cannot hold server data.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoDisk {
-    /// What is acknowledged would be gone with the machine.
+    /// Acknowledged writes would be lost on reboot.
     #[error("{} is on a file system in memory (tmpfs or ramfs)", folder.display())]
-    InMemory {
-        /// The folder.
-        folder: PathBuf,
-    },
-    /// The operating system does not tell.
+    InMemory { folder: PathBuf },
+    /// The file system type could not be determined.
     #[error("{}: {source}", folder.display())]
     Unknown {
-        /// The folder.
         folder: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
@@ -35,19 +30,21 @@ impl From<NoDisk> for Failure {
     fn from(error: NoDisk) -> Self {
         let failure = Self::new(Code::Usage, error.to_string());
         match error {
-            NoDisk::InMemory { .. } => failure.hint("what is acknowledged must be on a disk"),
+            NoDisk::InMemory { .. } => {
+                failure.hint("choose a directory on a disk, so that writes survive a reboot")
+            }
             NoDisk::Unknown { .. } => failure,
         }
     }
 }
 
-/// The folder, or the nearest above it that is there: it will be made on the same disk.
+/// Returns `folder` or its nearest existing ancestor, which determines the file system it will be created on.
 ///
 /// # Errors
 ///
-/// `NotFound` where none is.
+/// `NotFound` if no ancestor exists.
 pub(crate) fn existing(folder: &Path) -> io::Result<&Path> {
-    // What is above a relative path is the current folder.
+    // The last ancestor of a relative path is empty and means the current directory.
     let mut above = folder
         .ancestors()
         .map(|path| if path.as_os_str().is_empty() { Path::new(".") } else { path });
@@ -55,17 +52,17 @@ pub(crate) fn existing(folder: &Path) -> io::Result<&Path> {
     found.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
 }
 
-/// Whether files in `folder`, which is there, are in memory only.
+/// Whether the existing directory `folder` is on tmpfs or ramfs.
 ///
 /// # Errors
 ///
-/// Where the file system does not answer.
+/// Fails if statfs(2) fails.
 pub(crate) fn is_in_memory(folder: &Path) -> io::Result<bool> {
     let kind = rustix::fs::statfs(folder)?.f_type;
     Ok(MEMORY_FILE_SYSTEMS.contains(&(kind as u32)))
 }
 
-/// Refuses a folder, there already or to be made, whose files would be in memory only.
+/// Rejects a directory on an in-memory file system. The directory need not exist yet.
 ///
 /// # Errors
 ///
@@ -84,7 +81,7 @@ mod tests {
 
     #[test]
     fn a_folder_in_memory_is_refused_and_one_on_a_disk_is_not_made_already_or_not() {
-        let disk = tempfile::tempdir().expect("a folder");
+        let disk = tempfile::tempdir().expect("a directory");
         check_on_disk(disk.path()).expect("on a disk");
         check_on_disk(&disk.path().join("a/b")).expect("will be on a disk");
         check_on_disk(Path::new("not-there/b")).expect("will be below the current folder");
@@ -93,7 +90,7 @@ mod tests {
             eprintln!("skipped: no /dev/shm here");
             return;
         }
-        let memory = tempfile::tempdir_in("/dev/shm").expect("a folder");
+        let memory = tempfile::tempdir_in("/dev/shm").expect("a directory");
         for folder in [memory.path().to_path_buf(), memory.path().join("a/b")] {
             let refused = check_on_disk(&folder);
             assert!(matches!(refused, Err(NoDisk::InMemory { .. })), "{folder:?}: {refused:?}");

@@ -1,21 +1,20 @@
 //! Tidewater's one binary, and the harness that runs clusters of it.
 //!
-//! | module | noun |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`cluster`] | a cluster of real processes: start, await, kill, pause, restart |
-//! | [`nbd_client`] | a blocking NBD client, for the demo and for tests |
-//! | [`units`] | sizes and durations as people write them |
-//! | `args`, `commands` | the command tree and what each verb does |
-//! | `output`, [`failure`] | tables, JSON, exit codes |
-//! | `config` | one TOML file a server |
-//! | `file_system` | which folders are on a disk |
-//! | `metrics` | Prometheus text over HTTP |
-//! | `demo` | a cluster under load and faults that proves itself |
+//! | [`harness`] | starts, kills, pauses and restarts local clusters |
+//! | [`nbd_client`] | blocking NBD client for the demo and tests |
+//! | [`units`] | human-readable sizes and durations |
+//! | `args`, `commands` | argument parsing and administrative commands |
+//! | `output`, [`failure`] | tables, JSON and exit codes |
+//! | `config`, `server` | server configuration and start-up |
+//! | `file_system` | rejects data directories on in-memory file systems |
+//! | `metrics` | Prometheus endpoint |
+//! | `demo` | verified workload with fault injection |
 //!
 //! Data goes to standard output; progress, prompts and errors to standard error.
 
 mod args;
-pub mod cluster;
 mod commands;
 mod config;
 mod demo;
@@ -23,6 +22,7 @@ mod demo;
 mod documented;
 pub mod failure;
 mod file_system;
+pub mod harness;
 mod metrics;
 pub mod nbd_client;
 mod output;
@@ -30,3 +30,5 @@ mod server;
 pub mod units;
 
 pub use args::main;
+/// Alias of [`harness`], kept for compatibility.
+pub use harness as cluster;

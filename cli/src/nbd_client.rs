@@ -40,15 +40,15 @@ enum Command {
 /// Why an NBD operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NbdError {
-    /// The connection failed; whether the operation took effect is open.
+    /// The connection failed; the operation may or may not have taken effect.
     #[error("NBD connection: {0}")]
     Io(#[from] io::Error),
     /// The server does not speak the protocol.
-    #[error("NBD server sent {got:#x} where {want:#x} belongs")]
+    #[error("NBD server sent {got:#x}, expected {want:#x}")]
     Protocol {
-        /// What the protocol requires.
+        /// Expected value.
         want: u64,
-        /// What came.
+        /// Received value.
         got: u64,
     },
     /// The server refused the export.
@@ -56,13 +56,13 @@ pub enum NbdError {
     Refused {
         /// The reply's type.
         reply: u32,
-        /// What the server says for people.
+        /// The server's error message.
         text: String,
     },
     /// The server answered the request with an error.
     #[error("NBD request failed with error {errno}")]
     Failed {
-        /// As in errno.h.
+        /// Error number, as in errno.h.
         errno: u32,
     },
 }
@@ -113,7 +113,7 @@ impl NbdClient {
         self.flags
     }
 
-    /// Fills `into` from `offset`, bytes.
+    /// Fills `into` with the data at byte `offset`.
     ///
     /// # Errors
     ///
@@ -124,7 +124,7 @@ impl NbdClient {
         Ok(())
     }
 
-    /// Writes `data` at `offset`, bytes; with `fua`, durable when this returns.
+    /// Writes `data` at byte `offset`. With `fua`, the data is durable on return.
     ///
     /// # Errors
     ///
@@ -143,7 +143,7 @@ impl NbdClient {
         self.request(Command::Flush, 0, 0, 0, &[])
     }
 
-    /// Gives up the content of `len` bytes at `offset`.
+    /// Discards `len` bytes at `offset`.
     ///
     /// # Errors
     ///
@@ -152,7 +152,7 @@ impl NbdClient {
         self.request(Command::Trim, 0, offset, len, &[])
     }
 
-    /// Says goodbye.
+    /// Sends a disconnect request and closes the connection.
     ///
     /// # Errors
     ///

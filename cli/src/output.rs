@@ -11,16 +11,16 @@ use crate::{failure::Failure, units::ByteSize};
 /// Version of the JSON contract: within it fields are only added.
 const API_VERSION: &str = "tidewater/v1";
 
-/// Form of a result.
+/// Value of `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     /// Aligned columns
     Table,
     /// One JSON document
     Json,
-    /// One JSON object a line
+    /// One JSON object per line
     Jsonl,
-    /// Names alone, one a line
+    /// One name per line
     Name,
 }
 
@@ -31,15 +31,15 @@ impl Format {
     }
 }
 
-/// Something a command prints.
+/// A command result that can be printed in every output format.
 pub(crate) trait Item: Serialize {
-    /// Its kind in JSON; a list's is this and "List".
+    /// The JSON `kind` field. Lists append "List".
     const KIND: &'static str;
     /// Headings of its table.
     const COLUMNS: &'static [&'static str];
-    /// What identifies it to other commands.
+    /// Identifier printed by `-o name`.
     fn name(&self) -> String;
-    /// One text a column.
+    /// Table cells, in the order of `COLUMNS`.
     fn cells(&self, sizes: Sizes) -> Vec<String>;
 }
 
@@ -55,7 +55,7 @@ impl Sizes {
     }
 }
 
-/// Where results go, and in which form.
+/// Prints results to standard output in the selected format.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Output {
     pub(crate) format: Format,
@@ -101,7 +101,7 @@ impl Output {
         }
     }
 
-    /// Prints one item, in a table as one line a field.
+    /// Prints one item. The table format uses one line per field.
     pub(crate) fn one<T: Item>(self, item: &T) -> Result<(), Failure> {
         match self.format {
             Format::Table => {
@@ -124,7 +124,7 @@ impl Output {
         }
     }
 
-    /// Tells that a command is done that has nothing else to tell; only JSON says so.
+    /// Reports success for a command with no result. Only the JSON formats print anything.
     pub(crate) fn done(self) -> Result<(), Failure> {
         match self.format {
             Format::Table | Format::Name => Ok(()),
@@ -176,7 +176,7 @@ pub(crate) fn time(unix_ms: u64) -> String {
     shown.map_or_else(|| "-".to_owned(), |time| time.to_string())
 }
 
-/// What `tidewater version` prints.
+/// Output of `tidewater version`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Version {

@@ -15,22 +15,22 @@ pub struct ByteSize(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span(pub Duration);
 
-/// Why a text is no [`ByteSize`] or [`Span`].
+/// Error from parsing a [`ByteSize`] or [`Span`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadUnit {
-    /// It does not start with a number.
+    /// The text does not start with a number.
     #[error("expected a number with a unit, such as {example}")]
     NoNumber {
-        /// A valid text.
+        /// Example of valid input.
         example: &'static str,
     },
     /// The unit is not one of the known ones.
     #[error("unknown unit: use one of {known}")]
     Unknown {
-        /// The units there are.
+        /// The accepted units.
         known: &'static str,
     },
-    /// More than 64 bits hold, or a fraction of a byte.
+    /// The value overflows 64 bits or is a fraction of the smallest unit.
     #[error("the value is out of range or not a whole number of its smallest unit")]
     Range,
 }
@@ -46,7 +46,7 @@ const SPANS_US: [(&str, u64); 6] = [
     ("d", 86_400_000_000),
 ];
 
-/// Digits after the point that are read; enough for any size in GiB that people write.
+/// Maximum number of decimal places accepted.
 const FRACTION_DIGITS_MAX: usize = 6;
 
 /// Splits "1.5GiB" into (15, 10, "GiB"): the number is 15 tenths.
@@ -96,7 +96,7 @@ impl FromStr for Span {
     }
 }
 
-/// Shortest exact text: the largest unit that divides the value, else one decimal, rounded down.
+/// Uses the largest unit that fits, with one decimal (rounded down) if there is a remainder.
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fitting = SIZES[..4].iter().find(|(_, unit)| self.0 >= *unit);

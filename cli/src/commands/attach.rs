@@ -1,4 +1,4 @@
-//! `tidewater attach`: who has volumes open.
+//! `tidewater attach`: list and detach the clients of volumes.
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -6,7 +6,7 @@ use tidewater_proto::{meta_client::MetaCode, rpc};
 
 use super::{node::TopologyView, volume};
 use crate::{
-    args::Context,
+    commands::Context,
     failure::Failure,
     output::{Item, Sizes, time},
 };
@@ -15,12 +15,12 @@ use crate::{
 pub(crate) enum Verb {
     /// List the attachments of all volumes, or of one
     List {
-        /// A volume's name
+        /// Only list attachments of this volume
         volume: Option<String>,
     },
-    /// End an attachment whose holder is gone; the holder is fenced first
+    /// Fence a client and remove its attachment, for example after it crashed
     Detach {
-        /// Its session, as `attach list` shows it
+        /// Session id, from `attach list`
         session: u64,
     },
 }
@@ -41,9 +41,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             context.confirm(&format!("Fence session {session} and end its attachment?"))?;
             let request = rpc::DetachRequest { session, force: true, ..Default::default() };
             context.cluster.detach(request).await.map_err(|error| match error.code {
-                MetaCode::Unknown => Failure::from(error).hint(
-                    "who had it may still write, until the volume is attached for writing again",
-                ),
+                MetaCode::Unknown => Failure::from(error)
+                    .hint("the previous holder may still write until another writer attaches"),
                 _ => error.into(),
             })?;
             context.output.done()
@@ -51,7 +50,6 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     }
 }
 
-/// One attachment.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct AttachmentView {
@@ -88,12 +86,11 @@ impl AttachmentView {
         }
     }
 
-    /// Where the holder runs, "r1/z1/k1/h1"; "-" where it does not say.
+    /// The holder's location, such as "r1/z1/k1/h1", or "-" if unknown.
     pub(crate) fn location(&self) -> String {
         self.topology.text()
     }
 
-    /// Name of the volume.
     pub(crate) fn volume(&self) -> &str {
         &self.volume
     }

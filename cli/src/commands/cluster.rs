@@ -12,13 +12,13 @@ use tidewater_proto::{
 
 use super::ServerArg;
 use crate::{
-    args::Context,
+    commands::Context,
     failure::{Code, Failure},
     output::{Item, Sizes},
     units::ByteSize,
 };
 
-/// For one node to say how the cluster is.
+/// Timeout for a status request to a single meta node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node as `ID=HOST:PORT`.
@@ -44,12 +44,12 @@ impl std::str::FromStr for NodeArg {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Make a new cluster of meta nodes that have just been started
+    /// Initialise a cluster from newly started meta nodes
     Init {
-        /// A voter, as ID=HOST:PORT; once for each
+        /// Voting member as ID=HOST:PORT (repeatable)
         #[arg(long = "node", required = true)]
         nodes: Vec<NodeArg>,
-        /// Size of a segment; fixed for the cluster's life
+        /// Segment size; cannot be changed later
         #[arg(long, default_value = "1GiB")]
         segment_size: ByteSize,
     },
@@ -57,23 +57,23 @@ pub(crate) enum Verb {
     Info,
     /// List the meta nodes
     Members,
-    /// Add a meta node: it follows first, then votes
+    /// Add a meta node as a learner, then promote it to voter
     AddMember {
-        /// As ID=HOST:PORT
+        /// New member as ID=HOST:PORT
         node: NodeArg,
     },
-    /// Take a meta node out
+    /// Remove a meta node from the cluster
     RemoveMember {
-        /// Its id
+        /// Meta node id
         id: u64,
     },
-    /// Have a restored cluster go on without chunkservers that are gone for good
+    /// Finish a restore without waiting for permanently lost chunkservers
     FinishRestore {
-        /// Server that is gone and stays off: what only it holds is lost; once for each
+        /// Lost chunkserver, which must stay offline; data stored only there is lost (repeatable)
         #[arg(long = "without", required = true)]
         without: Vec<ServerArg>,
     },
-    /// Hand the leadership over
+    /// Transfer leadership to another meta node
     TransferLeader {
         /// Id of the node that should lead
         to: u64,
@@ -106,7 +106,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::FinishRestore { without } => {
             let names: Vec<_> = without.iter().map(|ServerArg(id)| format!("s{id}")).collect();
             context.confirm(&format!(
-                "Go on without {}? What only they hold is lost.",
+                "Finish the restore without {}? Data stored only there will be lost.",
                 names.join(", ")
             ))?;
             let without = without.into_iter().map(|ServerArg(id)| id).collect();
@@ -128,9 +128,9 @@ async fn init(context: &Context, nodes: &[NodeArg], segment_bytes: u64) -> Resul
     {
         return Err(Failure::new(
             Code::Usage,
-            format!("segment size {} does not fit", ByteSize(segment_bytes)),
+            format!("invalid segment size {}", ByteSize(segment_bytes)),
         )
-        .hint("it is a multiple of 1MiB, at most 1GiB"));
+        .hint("the size must be a multiple of 1MiB, at most 1GiB"));
     }
     let nodes = nodes.iter().map(|n| rpc::MetaNode {
         id: n.id,
@@ -141,13 +141,13 @@ async fn init(context: &Context, nodes: &[NodeArg], segment_bytes: u64) -> Resul
     });
     let request = rpc::InitClusterRequest { nodes: nodes.collect(), segment_bytes };
     let reply = context.cluster.init_cluster(request).await?;
-    context.output.one(&Made { cluster: reply.cluster, segment_bytes })
+    context.output.one(&InitView { cluster: reply.cluster, segment_bytes })
 }
 
-/// The leader's view of the cluster, or where none answers, that of another node: it may be behind, or a member no more.
+/// Fetches the leader's status. Falls back to another node, which may be stale or no longer a member.
 pub(crate) async fn status(context: &Context) -> Result<rpc::StatusReply, Failure> {
     let mut status = context.cluster.status(rpc::StatusRequest {}).await?;
-    // A node that is no member knows nobody.
+    // A non-member knows no leader, so try the other endpoints.
     for endpoint in context.cluster.endpoints() {
         if status.leader.is_some() {
             break;
@@ -164,7 +164,7 @@ pub(crate) async fn status(context: &Context) -> Result<rpc::StatusReply, Failur
     Ok(status_of(&status.leader_address).await.unwrap_or(status))
 }
 
-/// The view of the node at this address, and no other.
+/// Fetches the local status of the node at `address`.
 pub(crate) async fn status_of(address: &str) -> Result<rpc::StatusReply, MetaError> {
     let node = Cluster::builder().endpoints([address]).timeout(NODE_TIMEOUT).build()?;
     node.status(rpc::StatusRequest {}).await
@@ -172,12 +172,12 @@ pub(crate) async fn status_of(address: &str) -> Result<rpc::StatusReply, MetaErr
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Made {
+struct InitView {
     cluster: String,
     segment_bytes: u64,
 }
 
-impl Item for Made {
+impl Item for InitView {
     const KIND: &'static str = "Cluster";
     const COLUMNS: &'static [&'static str] = &["CLUSTER", "SEGMENT"];
 
@@ -216,8 +216,11 @@ struct Restore {
 impl Restore {
     fn text(&self) -> String {
         let awaited: Vec<_> = self.awaited.iter().map(|id| format!("s{id}")).collect();
-        let waits =
-            if awaited.is_empty() { String::new() } else { format!(", no {}", awaited.join(" ")) };
+        let waits = if awaited.is_empty() {
+            String::new()
+        } else {
+            format!(", waiting for {}", awaited.join(" "))
+        };
         format!("{} of {}{waits}", self.reported.len(), self.servers)
     }
 }
@@ -309,7 +312,7 @@ impl Item for MemberView {
             format!("m{}", self.id),
             self.address.clone(),
             role.to_owned(),
-            // Only the leader knows of others.
+            // Only the leader tracks replication progress.
             if self.matched == 0 { "-".to_owned() } else { self.matched.to_string() },
         ]
     }

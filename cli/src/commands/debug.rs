@@ -1,4 +1,4 @@
-//! `tidewater debug`: what is left to look at when servers do not run.
+//! `tidewater debug`: offline inspection of data directories.
 
 use std::{
     collections::BTreeMap,
@@ -18,44 +18,43 @@ use crate::{
     output::{Format, Item, Output, Sizes, line},
 };
 
-/// What `tidewater debug` does.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Read the data folder of a chunkserver that does not run; exit code 6 if anything in it is wrong
+    /// Verify the data directory of a stopped chunkserver; exit with code 6 if it is damaged
     VerifyStore {
-        /// Its data folder; nothing in it is changed
+        /// Data directory (not modified)
         dir: PathBuf,
         #[command(flatten)]
         devices: Devices,
     },
-    /// Read the data folder of a meta node that does not run; exit code 6 if anything in it is wrong
+    /// Verify the data directory of a stopped meta node; exit with code 6 if it is damaged
     VerifyMeta {
-        /// Its data folder; nothing in it is changed
+        /// Data directory (not modified)
         dir: PathBuf,
     },
-    /// Make a backup of the metadata from the data folders of chunkservers that do not run, where there is no other
+    /// Reconstruct a metadata backup from stopped chunkservers when no backup exists
     RebuildTable {
-        /// Folder to be made, for `tidewater meta restore --backup`
+        /// Directory to create; pass it to `tidewater meta restore --backup`
         #[arg(long)]
         out: PathBuf,
-        /// Copies that segments are to have; by default as many as most segments of a volume have, at least 3
+        /// Replicas per segment (default: each volume's most common count, at least 3)
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=5))]
         replicas: Option<u8>,
-        /// Data folders, of all chunkservers there are; nothing in them is changed
+        /// Data directories of all chunkservers (not modified)
         #[arg(required = true, value_name = "DIR")]
         dirs: Vec<PathBuf>,
     },
 }
 
-/// Where devices are.
+/// Overrides for device paths.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Devices {
-    /// Folder of a device that is not in the data folder under its name; once for each
-    #[arg(long = "device", value_name = "NAME=FOLDER")]
+    /// Directory of a device that is not at DIR/NAME (repeatable)
+    #[arg(long = "device", value_name = "NAME=DIR")]
     devices: Vec<DeviceArg>,
 }
 
-/// NAME=FOLDER
+/// A `--device NAME=DIR` argument.
 #[derive(Clone, Debug)]
 struct DeviceArg {
     name: String,
@@ -70,7 +69,7 @@ impl std::str::FromStr for DeviceArg {
             Some((name, folder)) if !name.is_empty() && !folder.is_empty() => {
                 Ok(Self { name: name.to_owned(), folder: folder.into() })
             }
-            _ => Err("expected NAME=FOLDER"),
+            _ => Err("expected NAME=DIR"),
         }
     }
 }
@@ -101,7 +100,7 @@ fn verify_store(output: Output, dir: &Path, devices: Devices) -> Result<(), Fail
     }
 }
 
-/// One more table, if there is anything in it.
+/// Prints a blank line and a table, unless `items` is empty.
 pub(super) fn table<T: Item>(output: Output, items: &[T]) -> Result<(), Failure> {
     if items.is_empty() {
         return Ok(());
@@ -119,14 +118,14 @@ impl From<VerifyError> for Failure {
     fn from(error: VerifyError) -> Self {
         match error {
             VerifyError::NotAStore(_) => Self::new(Code::NotFound, error.to_string())
-                .hint("name the folder that `data-dir` of a chunkserver names"),
+                .hint("pass the chunkserver's `data-dir`"),
             VerifyError::Identity(error) => error.into(),
             VerifyError::Store(error) => error.into(),
         }
     }
 }
 
-/// What `verify-store` prints.
+/// Output of `verify-store`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct StoreReport {
@@ -136,13 +135,13 @@ struct StoreReport {
     cluster: String,
     devices: Vec<Device>,
     journals: Vec<Journal>,
-    copies: Vec<Copy>,
+    copies: Vec<ReplicaView>,
     /// Stored blocks that match their checksums.
     blocks: u64,
-    /// Stored blocks that the next start writes again.
+    /// Stored blocks that journal replay will rewrite at the next start.
     blocks_pending: u64,
     findings: u64,
-    first_findings: Vec<Found>,
+    first_findings: Vec<FindingView>,
 }
 
 #[derive(Debug, Serialize)]
@@ -167,29 +166,29 @@ struct Torn {
 }
 
 #[derive(Debug, Serialize)]
-struct At {
+struct PositionView {
     epoch: u64,
     sequence: u64,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Copy {
+struct ReplicaView {
     replica: u64,
     volume: u64,
     segment: u32,
     state: &'static str,
     epoch: u64,
     token: u64,
-    base: At,
+    base: PositionView,
     commit: u64,
-    last: At,
+    last: PositionView,
     chunks: u64,
     bad_blocks: u64,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Found {
+pub(super) struct FindingView {
     pub(super) code: &'static str,
     pub(super) message: String,
 }
@@ -203,11 +202,11 @@ impl StoreReport {
             cluster,
             devices: report.devices.iter().map(Device::from).collect(),
             journals: report.journals.iter().map(Journal::from).collect(),
-            copies: report.copies.iter().map(Copy::from).collect(),
+            copies: report.copies.iter().map(ReplicaView::from).collect(),
             blocks: report.blocks,
             blocks_pending: report.blocks_pending,
             findings: report.findings.count(),
-            first_findings: report.findings.first().iter().map(Found::from).collect(),
+            first_findings: report.findings.first().iter().map(FindingView::from).collect(),
         }
     }
 }
@@ -225,13 +224,13 @@ impl From<&JournalSeen> for Journal {
     }
 }
 
-impl From<Position> for At {
+impl From<Position> for PositionView {
     fn from(at: Position) -> Self {
         Self { epoch: at.epoch.0, sequence: at.sequence.0 }
     }
 }
 
-impl From<&CopySeen> for Copy {
+impl From<&CopySeen> for ReplicaView {
     fn from(seen: &CopySeen) -> Self {
         Self {
             replica: seen.replica.0,
@@ -254,13 +253,13 @@ impl From<&CopySeen> for Copy {
     }
 }
 
-impl From<&Finding> for Found {
+impl From<&Finding> for FindingView {
     fn from(finding: &Finding) -> Self {
         Self { code: finding.code(), message: finding.to_string() }
     }
 }
 
-impl std::fmt::Display for At {
+impl std::fmt::Display for PositionView {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "e{}#{}", self.epoch, self.sequence)
     }
@@ -305,7 +304,7 @@ impl std::fmt::Display for Journal {
     }
 }
 
-impl Item for Copy {
+impl Item for ReplicaView {
     const KIND: &'static str = "Copy";
     const COLUMNS: &'static [&'static str] =
         &["COPY", "SEGMENT", "STATE", "EPOCH", "TOKEN", "BASE", "COMMIT", "LAST", "CHUNKS", "BAD"];
@@ -330,7 +329,7 @@ impl Item for Copy {
     }
 }
 
-impl Item for Found {
+impl Item for FindingView {
     const KIND: &'static str = "Finding";
     const COLUMNS: &'static [&'static str] = &["CODE", "MESSAGE"];
 

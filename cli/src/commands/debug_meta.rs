@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::Serialize;
 use tidewater_meta::{NodeFinding, NodeSeen, verify_node};
 
-use super::debug::{Found, table};
+use super::debug::{FindingView, table};
 use crate::{
     failure::{Code, Failure},
     output::{Format, Item, Output, Sizes},
@@ -13,8 +13,8 @@ use crate::{
 
 pub(super) fn run(output: Output, dir: &Path) -> Result<(), Failure> {
     if !dir.join("db").is_dir() {
-        let text = format!("{} is no data folder of a meta node", dir.display());
-        let hint = "name the folder that `data-dir` of a meta node names";
+        let text = format!("{} is not a meta node's data directory", dir.display());
+        let hint = "pass the meta node's `data-dir`";
         return Err(Failure::new(Code::NotFound, text).hint(hint));
     }
     let shown = NodeReport::new(dir, &verify_node(dir)?);
@@ -28,7 +28,7 @@ pub(super) fn run(output: Output, dir: &Path) -> Result<(), Failure> {
     }
 }
 
-/// What it prints.
+/// Output of `verify-meta`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct NodeReport {
@@ -42,13 +42,15 @@ struct NodeReport {
     rows: u64,
     state_hash: String,
     findings: usize,
-    first_findings: Vec<Found>,
+    first_findings: Vec<FindingView>,
 }
 
 impl NodeReport {
     fn new(dir: &Path, seen: &NodeSeen) -> Self {
-        let found =
-            |finding: &NodeFinding| Found { code: finding.code(), message: finding.to_string() };
+        let found = |finding: &NodeFinding| FindingView {
+            code: finding.code(),
+            message: finding.to_string(),
+        };
         Self {
             folder: dir.display().to_string(),
             role: "meta",

@@ -1,4 +1,4 @@
-//! `tidewater debug rebuild-table`: a backup of the metadata made from the data folders of chunkservers.
+//! `tidewater debug rebuild-table`: a backup of the metadata made from the data directories of chunkservers.
 
 use std::{
     collections::BTreeMap,
@@ -11,15 +11,15 @@ use tidewater_chunkserver::store::verify::{CopySeen, CopyState, FINDINGS_MAX, Of
 use tidewater_meta::{CopyLeft, ImageError, Remains, VolumeLeft, write_image};
 use tidewater_proto::{ids::ServerId, record::Durability};
 
-use super::debug::{Found, table};
+use super::debug::{FindingView, table};
 use crate::{
     failure::{Code, Failure},
     output::{Format, Item, Output, Sizes},
 };
 
-/// What is said of what is not on chunkservers.
-const NOTE: &str = "not kept by chunkservers, so chosen: names (of the ids), durability `sync`, and as many replicas \
-                    as most segments have copies, at least 3 where there are as many servers, unless --replicas says so";
+/// Explains the defaults used for settings that chunkservers do not store.
+const NOTE: &str = "chunkservers do not store volume settings: names are derived from ids, durability is `sync`, and \
+                    without --replicas each volume gets its most common replica count (at least 3, given enough servers)";
 
 pub(super) fn run(
     output: Output,
@@ -35,7 +35,7 @@ pub(super) fn run(
     let Gathered { remains, servers, mut findings } = gathered;
     let volumes = write_image(out, &remains)?;
     for segment in volumes.iter().flat_map(|volume| &volume.lost) {
-        findings.add("SEGMENT_LOST", format!("segment {segment} has no whole copy"));
+        findings.add("SEGMENT_LOST", format!("segment {segment} has no complete replica"));
     }
     let rebuilt = Rebuilt {
         backup: out.display().to_string(),
@@ -57,11 +57,11 @@ pub(super) fn run(
     match rebuilt.findings {
         0 => Ok(()),
         count => Err(Failure::new(Code::Unhealthy, format!("{count} findings"))
-            .hint("the backup is written; `tidewater debug verify-store` says more of a folder")),
+            .hint("the backup was written; run `tidewater debug verify-store DIR` for details")),
     }
 }
 
-/// What the folders hold.
+/// Replicas and findings collected from the data directories.
 #[derive(Default)]
 struct Gathered {
     remains: Remains,
@@ -71,7 +71,7 @@ struct Gathered {
 
 #[derive(Default)]
 struct Findings {
-    first: Vec<Found>,
+    first: Vec<FindingView>,
     count: u64,
 }
 
@@ -79,7 +79,7 @@ impl Findings {
     fn add(&mut self, code: &'static str, message: String) {
         self.count += 1;
         if self.first.len() < FINDINGS_MAX {
-            self.first.push(Found { code, message });
+            self.first.push(FindingView { code, message });
         }
     }
 }
@@ -96,7 +96,7 @@ impl Gathered {
         }
         if (&remains.cluster, remains.segment_bytes) != (&identity.cluster, segment_bytes) {
             let message = format!(
-                "{} is of cluster {}, those before it of {}",
+                "{} belongs to cluster {}, but the preceding directories belong to {}",
                 dir.display(),
                 identity.cluster,
                 remains.cluster
@@ -104,7 +104,11 @@ impl Gathered {
             return Err(Failure::new(Code::Conflict, message));
         }
         if remains.servers.insert(identity.server, store.store().to_owned()).is_some() {
-            let message = format!("{} is of {}, named before", dir.display(), identity.server);
+            let message = format!(
+                "{} belongs to {}, which was already listed",
+                dir.display(),
+                identity.server
+            );
             return Err(Failure::new(Code::Usage, message));
         }
         let report = store.survey();
@@ -149,7 +153,7 @@ impl From<ImageError> for Failure {
     }
 }
 
-/// What `rebuild-table` prints.
+/// Output of `rebuild-table`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Rebuilt {
@@ -159,7 +163,7 @@ struct Rebuilt {
     servers: Vec<Source>,
     volumes: Vec<Volume>,
     findings: u64,
-    first_findings: Vec<Found>,
+    first_findings: Vec<FindingView>,
 }
 
 #[derive(Debug, Serialize)]
@@ -177,9 +181,9 @@ struct Volume {
     size_bytes: u64,
     replicas: u8,
     durability: &'static str,
-    /// Segments of which there is a whole copy.
+    /// Segments with at least one complete replica.
     segments: u32,
-    /// Segments of which there are only copies that are not whole.
+    /// Segments with no complete replica.
     lost: u32,
 }
 
@@ -210,7 +214,7 @@ impl Item for Rebuilt {
     }
 
     fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let server = |s: &Source| format!("s{}: {} copies", s.server, s.copies);
+        let server = |s: &Source| format!("s{}: {} replicas", s.server, s.copies);
         vec![
             self.backup.clone(),
             self.cluster.clone(),

@@ -7,44 +7,44 @@ use serde::Serialize;
 use tidewater_proto::rpc;
 
 use crate::{
-    args::Context,
+    commands::Context,
     failure::Failure,
     output::{Format, Item, Output, Sizes, time},
     units::Span,
 };
 
-/// How often `--watch` asks for what is new.
+/// Polling interval of `--watch`.
 const WATCH_PERIOD: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// List events, oldest first
     List {
-        /// The first ones after this revision, rather than the newest
+        /// Start after this revision instead of showing the newest events
         #[arg(long)]
         after: Option<u64>,
-        /// Only those of this last time, such as 1h
+        /// Only show events newer than this duration, such as 1h
         #[arg(long)]
         since: Option<Span>,
-        /// Only those of this kind, such as member-removed
+        /// Only show events of this kind, such as member-removed
         #[arg(long)]
         kind: Option<String>,
-        /// At most this many
+        /// Maximum number of events
         #[arg(long, default_value_t = 1000)]
         limit: usize,
-        /// Go on printing new ones until interrupted
+        /// Keep printing new events until interrupted
         #[arg(short, long)]
         watch: bool,
     },
 }
 
-/// Which events are wanted.
-struct Wanted {
+/// The `--since` and `--kind` filters.
+struct EventFilter {
     from_ms: u64,
     kind: Option<String>,
 }
 
-impl Wanted {
+impl EventFilter {
     fn has(&self, event: &rpc::Event) -> bool {
         event.time_ms >= self.from_ms && self.kind.as_ref().is_none_or(|kind| *kind == event.kind)
     }
@@ -54,20 +54,20 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     let Verb::List { after: first, since, kind, limit, watch } = verb;
     let now_ms = jiff::Timestamp::now().as_millisecond() as u64;
     let from_ms = since.map_or(0, |Span(since)| now_ms.saturating_sub(since.as_millis() as u64));
-    let wanted = Wanted { from_ms, kind };
+    let wanted = EventFilter { from_ms, kind };
     let mut after = first.unwrap_or_default();
     let mut events = all_after(context, &mut after, &wanted).await?;
     if first.is_none() {
         events.drain(..events.len().saturating_sub(limit));
     }
     if !watch {
-        // What one change has written stays together: the next page begins after it.
+        // Never split a revision: the next `--after` page would skip its remaining events.
         let last = events.get(limit.saturating_sub(1)).map_or(0, |event| event.revision);
         let more = events.iter().skip(limit).take_while(|event| event.revision == last).count();
         events.truncate(limit + more);
         return context.output.list(&events);
     }
-    // A list that never ends has no closing bracket: one object a line.
+    // An endless stream cannot be one JSON document, so use JSON Lines.
     let format = match context.output.format {
         Format::Json => Format::Jsonl,
         other => other,
@@ -83,11 +83,12 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     }
 }
 
-/// What there is after a revision, page by page, and moves that on. The trail is bounded.
+/// Fetches all matching events after revision `after` and advances it. The audit log is bounded, so they fit
+/// in memory.
 async fn all_after(
     context: &Context,
     after: &mut u64,
-    wanted: &Wanted,
+    wanted: &EventFilter,
 ) -> Result<Vec<EventView>, Failure> {
     let mut all = Vec::new();
     loop {

@@ -1,4 +1,4 @@
-//! `tidewater health`: everything that is not as it should be, one line each.
+//! `tidewater health`: reports each problem in the cluster on one line.
 
 use std::collections::BTreeSet;
 
@@ -8,22 +8,22 @@ use tidewater_proto::rpc;
 
 use super::{cluster, node, segment, volume};
 use crate::{
-    args::Context,
+    commands::Context,
     failure::{Code, Failure},
     output::{Format, Item, Output, Sizes},
 };
 
-/// How bad a finding is.
+/// Impact of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Severity {
-    /// Redundancy is below what was asked for.
+    /// Redundancy is reduced or at risk.
     Warning,
-    /// Some I/O waits.
+    /// Some operations are blocked or failing.
     Error,
 }
 
-/// Something that is not as it should be.
+/// A problem detected by a health check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Finding {
     code: &'static str,
@@ -32,59 +32,59 @@ pub(crate) struct Finding {
     message: String,
 }
 
-/// What a look at the whole cluster found.
-pub(crate) struct Found {
+/// Findings, with the number of volumes and segments checked.
+pub(crate) struct HealthReport {
     pub(crate) findings: Vec<Finding>,
     pub(crate) volumes: usize,
     pub(crate) segments: usize,
 }
 
-impl Found {
+impl HealthReport {
     /// How many findings have this code.
     pub(crate) fn count(&self, code: &str) -> usize {
         self.findings.iter().filter(|finding| finding.code == code).count()
     }
 }
 
-/// Looks at everything.
-pub(crate) async fn look(
+/// Checks meta nodes, chunkservers and segments.
+pub(crate) async fn check(
     context: &Context,
     status: &rpc::StatusReply,
     servers: &[rpc::Server],
-) -> Result<Found, Failure> {
-    let mut findings = of_metas(&status.nodes).await;
-    findings.extend(of_servers(servers));
+) -> Result<HealthReport, Failure> {
+    let mut findings = check_metas(&status.nodes).await;
+    findings.extend(check_servers(servers));
     let (volumes, mut placed) = (volume::list(context, false).await?, 0);
     if let Some(restore) = &status.restore {
         findings.push(restoring(restore));
-        return Ok(Found { findings, volumes: volumes.len(), segments: placed });
+        return Ok(HealthReport { findings, volumes: volumes.len(), segments: placed });
     }
     let down: BTreeSet<_> = servers.iter().filter(|s| !s.alive).map(node::id_of).collect();
     for volume in &volumes {
         let segments = segment::all(context, volume.id).await?;
-        findings.extend(of_segments(&volume.name, &segments, &down));
+        findings.extend(check_segments(&volume.name, &segments, &down));
         placed += segments.len();
     }
-    // They may be taken out, and their names are others' by now.
+    // Trashed volumes can be restored, so check them too. Use ids, since their names may have been reused.
     for volume in volume::list(context, true).await? {
         let segments = segment::all(context, volume.id).await?;
-        let trashed = of_segments(&format!("v{}", volume.id), &segments, &down);
+        let trashed = check_segments(&format!("v{}", volume.id), &segments, &down);
         findings.extend(trashed.into_iter().map(|finding| {
             let message = format!("{}; its volume is in the trash", finding.message);
             Finding { message, ..finding }
         }));
         placed += segments.len();
     }
-    Ok(Found { findings, volumes: volumes.len(), segments: placed })
+    Ok(HealthReport { findings, volumes: volumes.len(), segments: placed })
 }
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let status = cluster::status(context).await?;
     let findings = match node::list(context).await {
-        Ok(servers) => look(context, &status, &servers).await?.findings,
-        // Only a leader knows of them. One that has lost its quorum is still called so.
+        Ok(servers) => check(context, &status, &servers).await?.findings,
+        // Listing servers needs a quorum, whereas `status` may still name a leader that has lost it.
         Err(failure) if matches!(failure.code, Code::Unreachable | Code::TimedOut) => {
-            [vec![no_leader()], of_metas(&status.nodes).await].concat()
+            [vec![no_leader()], check_metas(&status.nodes).await].concat()
         }
         Err(failure) => return Err(failure),
     };
@@ -104,28 +104,31 @@ fn no_leader() -> Finding {
         code: "META_NO_LEADER",
         severity: Severity::Error,
         subject: "cluster".to_owned(),
-        message: "no meta node leads; attached volumes go on, nothing can be changed".to_owned(),
+        message: "no meta leader; attached volumes keep working, but metadata cannot change"
+            .to_owned(),
     }
 }
 
-/// Segments are told once it is known what is left of them.
+/// Replaces the segment findings during a restore, when segment state is not yet known.
 fn restoring(restore: &rpc::RestoreStatus) -> Finding {
     let (heard, all) = (restore.reported.len(), restore.servers);
     Finding {
         code: "CLUSTER_RESTORING",
         severity: Severity::Error,
         subject: "cluster".to_owned(),
-        message: format!("{heard} of {all} chunkservers have told what they hold; I/O waits"),
+        message: format!(
+            "{heard} of {all} chunkservers have reported their replicas; I/O is blocked"
+        ),
     }
 }
 
-/// Asks each meta node.
-async fn of_metas(nodes: &[rpc::MetaNode]) -> Vec<Finding> {
+/// Probes each meta node and reports those that are unreachable or have the wrong id.
+async fn check_metas(nodes: &[rpc::MetaNode]) -> Vec<Finding> {
     let silent = nodes.iter().map(|node| async move {
         let why = match cluster::status_of(&node.address).await {
             Ok(status) if status.node == node.id => return None,
-            Ok(status) => format!("meta node {} answers", status.node),
-            Err(error) => format!("no answer: {error}"),
+            Ok(status) => format!("a different meta node (m{}) responded", status.node),
+            Err(error) => format!("no response: {error}"),
         };
         Some(Finding {
             code: "META_NODE_DOWN",
@@ -137,7 +140,7 @@ async fn of_metas(nodes: &[rpc::MetaNode]) -> Vec<Finding> {
     join_all(silent).await.into_iter().flatten().collect()
 }
 
-fn of_servers(servers: &[rpc::Server]) -> Vec<Finding> {
+fn check_servers(servers: &[rpc::Server]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for server in servers {
         let subject = format!("s{}", node::id_of(server));
@@ -146,7 +149,7 @@ fn of_servers(servers: &[rpc::Server]) -> Vec<Finding> {
                 code: "NODE_DOWN",
                 severity: Severity::Warning,
                 subject: subject.clone(),
-                message: "the server has not been heard from".to_owned(),
+                message: "the server is not sending heartbeats".to_owned(),
             });
         }
         if server.slow {
@@ -155,7 +158,7 @@ fn of_servers(servers: &[rpc::Server]) -> Vec<Finding> {
                 severity: Severity::Warning,
                 subject: subject.clone(),
                 message:
-                    "the server is far slower than its peers: others lead and hold what it held"
+                    "the server is much slower than its peers; its work moves to other servers"
                         .to_owned(),
             });
         }
@@ -164,7 +167,8 @@ fn of_servers(servers: &[rpc::Server]) -> Vec<Finding> {
                 code: "NODE_FULL",
                 severity: Severity::Error,
                 subject: subject.clone(),
-                message: "writes to chunks without data fail where it holds a copy".to_owned(),
+                message: "the server is low on space; writes that need a new chunk on it fail"
+                    .to_owned(),
             });
         }
         for device in server.devices.iter().filter(|d| d.failed) {
@@ -179,20 +183,20 @@ fn of_servers(servers: &[rpc::Server]) -> Vec<Finding> {
     findings
 }
 
-fn of_segments(volume: &str, segments: &[rpc::Segment], down: &BTreeSet<u64>) -> Vec<Finding> {
+fn check_segments(volume: &str, segments: &[rpc::Segment], down: &BTreeSet<u64>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for segment in segments {
         let subject = format!("{volume}#{}", segment.index);
         let members = segment.members.len();
-        // A set at its floor does without nobody.
+        // A replica set at its minimum size cannot drop a failed member, so I/O blocks.
         let at_floor = members <= segment.floor as usize;
         let awaited = segment.members.iter().find(|m| at_floor && down.contains(&m.server));
         let why = if segment.active_epoch == Some(segment.epoch) {
             awaited.map(|member| {
-                format!("s{} is down and has a copy that I/O waits for", member.server)
+                format!("s{} is down and holds a required replica; I/O is blocked", member.server)
             })
         } else {
-            Some(format!("no primary has activated epoch {}; I/O waits", segment.epoch))
+            Some(format!("no primary has activated epoch {}; I/O is blocked", segment.epoch))
         };
         findings.extend(why.map(|message| Finding {
             code: "SEGMENT_INACTIVE",
@@ -205,7 +209,7 @@ fn of_segments(volume: &str, segments: &[rpc::Segment], down: &BTreeSet<u64>) ->
                 code: "SEGMENT_DEGRADED",
                 severity: Severity::Warning,
                 subject,
-                message: format!("{members} of {} copies", segment.replicas),
+                message: format!("{members} of {} replicas", segment.replicas),
             });
         }
     }
@@ -247,22 +251,22 @@ mod tests {
 
     #[test]
     fn a_segment_with_all_copies_and_an_active_primary_is_healthy() {
-        assert_eq!(of_segments("v", &[segment(3, Some(5))], &BTreeSet::new()), []);
+        assert_eq!(check_segments("v", &[segment(3, Some(5))], &BTreeSet::new()), []);
     }
 
     #[test]
     fn missing_copies_warn_and_a_stale_active_epoch_is_an_error() {
         let codes_with = |s, down: &[u64]| {
-            let found = of_segments("v", &[s], &down.iter().copied().collect());
+            let found = check_segments("v", &[s], &down.iter().copied().collect());
             found.iter().map(|f| f.code).collect::<Vec<_>>()
         };
         let codes = |s| codes_with(s, &[]);
         assert_eq!(codes(segment(2, Some(5))), ["SEGMENT_DEGRADED"]);
         assert_eq!(codes(segment(3, Some(4))), ["SEGMENT_INACTIVE"]);
         assert_eq!(codes(segment(2, None)), ["SEGMENT_INACTIVE", "SEGMENT_DEGRADED"]);
-        assert_eq!(codes_with(segment(3, Some(5)), &[3]), [""; 0], "it goes on without one");
+        assert_eq!(codes_with(segment(3, Some(5)), &[3]), [""; 0], "one failure is tolerated");
         let waits = ["SEGMENT_INACTIVE", "SEGMENT_DEGRADED"];
-        assert_eq!(codes_with(segment(2, Some(5)), &[2]), waits, "but not without two");
+        assert_eq!(codes_with(segment(2, Some(5)), &[2]), waits, "two failures block I/O");
     }
 
     #[test]
@@ -270,7 +274,7 @@ mod tests {
         let device = rpc::Device { name: "d0".into(), failed: true, ..Default::default() };
         let server =
             rpc::Server { low_on_space: true, devices: vec![device], ..Default::default() };
-        let codes: Vec<_> = of_servers(&[server]).iter().map(|f| f.code).collect();
+        let codes: Vec<_> = check_servers(&[server]).iter().map(|f| f.code).collect();
         assert_eq!(codes, ["NODE_DOWN", "NODE_FULL", "DEVICE_FAILED"]);
     }
 }

@@ -1,7 +1,8 @@
-//! One file a noun: its verbs, what they ask of the cluster and how the answers are shown.
+//! Administrative commands, with one module per top-level subcommand.
 
 pub(crate) mod attach;
 pub(crate) mod cluster;
+mod context;
 pub(crate) mod debug;
 mod debug_meta;
 mod debug_rebuild;
@@ -12,6 +13,8 @@ pub(crate) mod program;
 pub(crate) mod segment;
 pub(crate) mod status;
 pub(crate) mod volume;
+
+pub(crate) use context::{ConfirmArgs, Context};
 
 /// A server's id on the command line, "3" or "s3".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use tidewater_proto::rpc;
 
 use super::ServerArg;
 use crate::{
-    args::Context,
+    commands::Context,
     failure::{Code, Failure},
     output::{Item, Sizes},
 };
@@ -15,29 +15,29 @@ use crate::{
 pub(crate) enum Verb {
     /// List all chunkservers
     List,
-    /// Show one with its devices
+    /// Show a chunkserver and its devices
     Show {
-        /// Its id
+        /// Chunkserver id, such as s3
         node: ServerArg,
     },
-    /// Place no new copies on it
+    /// Stop placing new replicas on a chunkserver
     Cordon {
-        /// Its id
+        /// Chunkserver id, such as s3
         node: ServerArg,
     },
-    /// Move its copies to other servers, and place no new ones on it
+    /// Move all replicas off a chunkserver and stop placing new ones there
     Drain {
-        /// Its id
+        /// Chunkserver id, such as s3
         node: ServerArg,
     },
-    /// Place new copies on it again; ends a drain
+    /// Allow new replicas on a chunkserver again, cancelling any drain
     Uncordon {
-        /// Its id
+        /// Chunkserver id, such as s3
         node: ServerArg,
     },
-    /// Forget a server that is gone for good; refused while it holds copies
+    /// Permanently remove a chunkserver that holds no replicas
     Remove {
-        /// Its id
+        /// Chunkserver id, such as s3
         node: ServerArg,
     },
 }
@@ -52,8 +52,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             let servers = list(context).await?;
             let server = servers.iter().find(|s| id_of(s) == id);
             let server = server.ok_or_else(|| {
-                Failure::new(Code::NotFound, format!("no server s{id}"))
-                    .hint("`tidewater node list` shows them all")
+                Failure::new(Code::NotFound, format!("chunkserver s{id} not found"))
+                    .hint("`tidewater node list` shows the registered chunkservers")
             })?;
             context.output.one(&NodeView::from(server))
         }
@@ -61,7 +61,9 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Drain { node } => set(context, node, None, Some(true)).await,
         Verb::Uncordon { node } => set(context, node, Some(false), None).await,
         Verb::Remove { node: ServerArg(server) } => {
-            context.confirm(&format!("Forget server s{server}? It must hold no copies, and its data folder is not taken back."))?;
+            context.confirm(&format!(
+                "Remove chunkserver s{server}? Its data directory can never rejoin the cluster."
+            ))?;
             let request = rpc::RemoveServerRequest { server };
             context.cluster.remove_server(request).await?;
             context.output.done()
@@ -85,17 +87,14 @@ pub(crate) async fn list(context: &Context) -> Result<Vec<rpc::Server>, Failure>
     Ok(context.cluster.list_servers(rpc::Empty {}).await?.servers)
 }
 
-/// Id of a server; 0 where the reply lacks it.
+/// Id of a server; 0 if the reply lacks it.
 pub(crate) fn id_of(server: &rpc::Server) -> u64 {
     server.address.as_ref().map_or(0, |a| a.server)
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "what programs read, each with a name of its own"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "each flag is a field of the JSON output")]
 struct NodeView {
     id: u64,
     state: &'static str,
@@ -111,7 +110,7 @@ struct NodeView {
     devices: Vec<DeviceView>,
 }
 
-/// Where something is.
+/// Location of a server or client.
 #[derive(Serialize)]
 pub(crate) struct TopologyView {
     region: String,
@@ -128,7 +127,7 @@ impl From<Option<&rpc::Topology>> for TopologyView {
 }
 
 impl TopologyView {
-    /// As in tables.
+    /// The location as a table cell, or "-" if unknown.
     pub(crate) fn text(&self) -> String {
         let shown = self.to_string();
         if shown.is_empty() { "-".to_owned() } else { shown }

@@ -6,7 +6,7 @@ use tidewater_proto::rpc;
 
 use super::{attach::AttachmentView, node::TopologyView, volume};
 use crate::{
-    args::Context,
+    commands::Context,
     failure::{Code, Failure},
     output::{Item, Sizes, time},
 };
@@ -15,21 +15,21 @@ use crate::{
 pub(crate) enum Verb {
     /// Register a program, or an instance of one
     Register {
-        /// The program's name
+        /// Program name
         name: String,
         /// An instance to add or to change
         #[arg(long)]
         instance: Option<String>,
-        /// Where the instance runs
+        /// Host of the instance
         #[arg(long, default_value = "", requires = "instance")]
         host: String,
-        /// Its region
+        /// Region of the instance
         #[arg(long, default_value = "", requires = "instance")]
         region: String,
-        /// Its zone
+        /// Zone of the instance
         #[arg(long, default_value = "", requires = "instance")]
         zone: String,
-        /// Its rack
+        /// Rack of the instance
         #[arg(long, default_value = "", requires = "instance")]
         rack: String,
     },
@@ -37,14 +37,14 @@ pub(crate) enum Verb {
     List,
     /// Show one program
     Show {
-        /// Its name
+        /// Program name
         name: String,
     },
     /// Remove a program with all its instances, or one instance
     Remove {
-        /// Its name
+        /// Program name
         name: String,
-        /// Only this instance
+        /// Remove only this instance
         #[arg(long, value_parser = NonEmptyStringValueParser::new())]
         instance: Option<String>,
     },
@@ -70,8 +70,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             let programs = list(context).await?;
             let found = programs.iter().find(|p| p.name == name);
             let program = found.ok_or_else(|| {
-                Failure::new(Code::NotFound, format!("no program {name}"))
-                    .hint("`tidewater program list` shows them all")
+                Failure::new(Code::NotFound, format!("program {name} not found"))
+                    .hint("`tidewater program list` shows the registered programs")
             })?;
             let volumes = volume::list(context, false).await?;
             context.output.one(&ProgramView::new(program, &volumes))
@@ -99,7 +99,7 @@ struct ProgramView {
     name: String,
     created: String,
     instances: Vec<InstanceView>,
-    /// Volumes that its instances have open, and from where.
+    /// Attachments held by the program's instances.
     attachments: Vec<AttachmentView>,
 }
 
@@ -144,7 +144,7 @@ impl Item for ProgramView {
     }
 }
 
-/// "1@r1/z1/k1/h1"; without the place where it is not known.
+/// Formats "1@r1/z1/k1/h1", omitting an unknown location.
 fn at(what: &str, place: &str) -> String {
     if matches!(place, "" | "-") { what.to_owned() } else { format!("{what}@{place}") }
 }

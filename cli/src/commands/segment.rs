@@ -1,4 +1,4 @@
-//! `tidewater segment`: placed segments, their replicas and who leads them.
+//! `tidewater segment`: placed segments, their replicas and their primaries.
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -6,7 +6,7 @@ use tidewater_proto::rpc;
 
 use super::{ServerArg, volume};
 use crate::{
-    args::{Context, Destroys},
+    commands::{ConfirmArgs, Context},
     failure::Failure,
     output::{Item, Sizes},
     server::host_name,
@@ -16,41 +16,42 @@ use crate::{
 pub(crate) enum Verb {
     /// List the placed segments of a volume
     List {
-        /// The volume's name
+        /// Volume name
         volume: String,
     },
-    /// Let another member lead a segment, without losing or failing any I/O
+    /// Move a segment's primary to another replica without failing I/O
     MovePrimary {
-        /// The volume's name
+        /// Volume name
         volume: String,
-        /// The segment's index
+        /// Segment index
         index: u32,
-        /// The member that should lead
+        /// Chunkserver of the new primary, such as s3
         #[arg(long)]
         to: ServerArg,
     },
-    /// Go on from one copy of a segment whose others are gone for good
+    /// Recover a segment from one replica after the others are permanently lost
     ///
-    /// What only the others had is lost, even if their servers come back. The copy is then copied to other servers.
+    /// Writes held only by the other replicas are lost, even if their servers return. The kept replica is
+    /// then copied to other servers.
     Force {
-        /// The volume's name
+        /// Volume name
         volume: String,
-        /// The segment's index
+        /// Segment index
         index: u32,
-        /// The server whose copy is kept
+        /// Chunkserver whose replica is kept, such as s3
         #[arg(long)]
         keep: ServerArg,
-        /// Why, for the audit trail
+        /// Reason to record in the audit log
         #[arg(long)]
         reason: String,
-        /// What only the other copies have may be lost
+        /// Accept the loss of writes held only by the other replicas
         #[arg(long, required = true)]
         accept_data_loss: bool,
-        /// Also where a part of that copy is lost and no other is a member any more
+        /// Allow keeping a partly lost replica if no other member remains
         #[arg(long)]
         damaged: bool,
         #[command(flatten)]
-        destroys: Destroys,
+        confirmation: ConfirmArgs,
     },
 }
 
@@ -74,14 +75,14 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             reason,
             accept_data_loss: _,
             damaged,
-            destroys,
+            confirmation,
         } => {
             let volume = volume::get(context, &name).await?.id;
             let question = format!(
-                "Give up all copies of segment {index} of {name} but that on s{}, and what only they have?",
+                "Keep only the replica of {name} segment {index} on s{}? Writes it lacks will be lost.",
                 keep.0
             );
-            destroys.confirm(&question, &name)?;
+            confirmation.confirm(&question, &name)?;
             let (keep_server, actor) = (keep.0, actor());
             let request =
                 rpc::ForceSegmentRequest { volume, index, keep_server, actor, reason, damaged };
@@ -91,7 +92,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     }
 }
 
-/// Who the audit trail names for changes made with this command: USER@HOST, as far as that is known.
+/// The actor recorded in the audit log, as USER@HOST.
 fn actor() -> String {
     let user = std::env::var("USER").unwrap_or_else(|_| "operator".to_owned());
     format!("{user}@{}", host_name())
@@ -124,16 +125,16 @@ struct SegmentView {
     epoch: u64,
     token: u64,
     primary: u64,
-    members: Vec<CopyView>,
-    learners: Vec<CopyView>,
-    former: Vec<CopyView>,
+    members: Vec<ReplicaView>,
+    learners: Vec<ReplicaView>,
+    former: Vec<ReplicaView>,
     replicas: u32,
     floor: u32,
     active: bool,
 }
 
 #[derive(Serialize)]
-struct CopyView {
+struct ReplicaView {
     replica: u64,
     server: u64,
 }
@@ -141,7 +142,7 @@ struct CopyView {
 impl From<&rpc::Segment> for SegmentView {
     fn from(s: &rpc::Segment) -> Self {
         let views = |copies: &[rpc::Member]| {
-            copies.iter().map(|m| CopyView { replica: m.replica, server: m.server }).collect()
+            copies.iter().map(|m| ReplicaView { replica: m.replica, server: m.server }).collect()
         };
         let primary = s.members.iter().find(|m| m.replica == s.primary).map_or(0, |m| m.server);
         Self {
@@ -170,7 +171,7 @@ impl Item for SegmentView {
     }
 
     fn cells(&self, _: Sizes) -> Vec<String> {
-        let servers = |copies: &[CopyView]| {
+        let servers = |copies: &[ReplicaView]| {
             let names: Vec<_> = copies.iter().map(|c| format!("s{}", c.server)).collect();
             if names.is_empty() { "-".to_owned() } else { names.join(",") }
         };

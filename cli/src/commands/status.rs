@@ -1,11 +1,11 @@
-//! `tidewater status`: the whole cluster at a look.
+//! `tidewater status`: a summary of the cluster.
 
 use serde::Serialize;
 use tidewater_proto::rpc;
 
 use super::{cluster, health, node};
 use crate::{
-    args::Context,
+    commands::Context,
     failure::Failure,
     output::{Item, Sizes},
 };
@@ -13,7 +13,7 @@ use crate::{
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let status = cluster::status(context).await?;
     let servers = node::list(context).await?;
-    let found = health::look(context, &status, &servers).await?;
+    let found = health::check(context, &status, &servers).await?;
     context.output.one(&Status::new(&status, &servers, &found))
 }
 
@@ -21,7 +21,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
 #[serde(rename_all = "camelCase")]
 struct Status {
     cluster: String,
-    /// As `tidewater health` has them.
+    /// Number of problems that `tidewater health` reports.
     findings: usize,
     leader: Option<u64>,
     meta_nodes: usize,
@@ -43,7 +43,11 @@ struct TierView {
 }
 
 impl Status {
-    fn new(status: &rpc::StatusReply, servers: &[rpc::Server], found: &health::Found) -> Self {
+    fn new(
+        status: &rpc::StatusReply,
+        servers: &[rpc::Server],
+        found: &health::HealthReport,
+    ) -> Self {
         Self {
             cluster: status.cluster.clone(),
             findings: found.findings.len(),

@@ -11,8 +11,7 @@ use tidewater_proto::{
 };
 
 use crate::{
-    args::{Context, Destroys},
-    commands::{attach::AttachmentView, segment},
+    commands::{ConfirmArgs, Context, attach::AttachmentView, segment},
     failure::{Code, Failure},
     output::{Item, Sizes, time},
     server::stop_signal,
@@ -22,71 +21,71 @@ use crate::{
 /// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum DurabilityArg {
-    /// Once it is durable on every member
+    /// Acknowledge a write once it is durable on every replica
     Sync,
-    /// Once every member has it in memory; a flush makes it durable
+    /// Acknowledge a write once every replica has it in memory; a flush makes it durable
     Flush,
 }
 
-/// Shortest stay in the trash that can be asked for: less is as good as none, and needs another confirmation.
+/// Minimum trash retention. A shorter time would amount to a purge, which needs `--confirm`.
 const KEEP_MIN: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Make a volume; space is taken when it is written to
+    /// Create a thin-provisioned volume
     Create {
-        /// Its name; may contain "/"
+        /// Volume name; may contain "/"
         name: String,
-        /// Its size, a multiple of 4KiB, at most 64TiB
+        /// Volume size: a multiple of 4KiB, at most 64TiB
         #[arg(long)]
         size: ByteSize,
-        /// How many copies of each segment
+        /// Replicas per segment
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=5))]
         replicas: u32,
-        /// What an acknowledged write promises
+        /// When writes are acknowledged
         #[arg(long, value_enum, default_value_t = DurabilityArg::Sync)]
         durability: DurabilityArg,
     },
     /// List the volumes
     List,
-    /// Show one volume and who has it open
+    /// Show a volume and its attachments
     Show {
-        /// Its name
+        /// Volume name
         name: String,
     },
-    /// Make a volume larger
+    /// Grow a volume
     Resize {
-        /// Its name
+        /// Volume name
         name: String,
-        /// Its new size, not below the present one
+        /// New size; volumes cannot shrink
         size: ByteSize,
     },
-    /// Give a volume another name
+    /// Rename a volume
     Rename {
-        /// Its name
+        /// Volume name
         name: String,
-        /// Its new name
+        /// New name
         to: String,
     },
     /// Move a volume to the trash
     Delete {
-        /// Its name
+        /// Volume name
         name: String,
-        /// How long it can be restored
+        /// How long the volume stays restorable
         #[arg(long, default_value = "24h")]
         keep: Span,
     },
-    /// Show how much space a volume's data take
+    /// Show a volume's space usage
     Du {
-        /// Its name
+        /// Volume name
         name: String,
     },
-    /// Show where each placed segment of a volume is
+    /// Show the placement of a volume's segments
     Map {
-        /// Its name
+        /// Volume name
         name: String,
     },
-    /// Deleted volumes that can still be restored
+    /// List, restore and purge deleted volumes
     #[command(subcommand)]
     Trash(TrashVerb),
 }
@@ -95,20 +94,20 @@ pub(crate) enum Verb {
 pub(crate) enum TrashVerb {
     /// List the trash
     List,
-    /// Take a volume out of the trash
+    /// Restore a deleted volume
     Restore {
-        /// Its id, as `trash list` shows it
+        /// Volume id, from `trash list`
         id: VolumeArg,
-        /// The name it gets; its old one if left out
+        /// Name of the restored volume (default: its previous name)
         #[arg(long)]
         name: Option<String>,
     },
-    /// Destroy a volume in the trash now
+    /// Permanently destroy a volume in the trash
     Purge {
-        /// Its id, as `trash list` shows it
+        /// Volume id, from `trash list`
         id: VolumeArg,
         #[command(flatten)]
-        destroys: Destroys,
+        confirmation: ConfirmArgs,
     },
 }
 
@@ -162,10 +161,9 @@ fn show(context: &Context, volume: &rpc::Volume) -> Result<(), Failure> {
 
 fn check_size(bytes: u64) -> Result<(), Failure> {
     if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES) || bytes > VOLUME_BYTES_MAX {
-        let message = format!("size of {bytes} bytes does not fit a volume");
-        return Err(
-            Failure::new(Code::Usage, message).hint("it is a multiple of 4KiB, from 4KiB to 64TiB")
-        );
+        let message = format!("invalid volume size of {bytes} bytes");
+        return Err(Failure::new(Code::Usage, message)
+            .hint("the size must be a multiple of 4KiB, from 4KiB to 64TiB"));
     }
     Ok(())
 }
@@ -195,8 +193,8 @@ async fn resize(context: &Context, name: String, size_bytes: u64) -> Result<(), 
 
 async fn delete(context: &Context, name: String, keep: Span) -> Result<(), Failure> {
     if keep.0 < KEEP_MIN {
-        return Err(Failure::new(Code::Usage, format!("{keep} in the trash is too short")).hint(
-            "`tidewater volume trash purge ID --confirm NAME` destroys at once what is there",
+        return Err(Failure::new(Code::Usage, format!("--keep {keep} is below the 1m minimum")).hint(
+            "`tidewater volume trash purge ID --confirm NAME` destroys a deleted volume immediately",
         ));
     }
     let volume = get(context, &name).await?;
@@ -223,15 +221,15 @@ async fn trash(context: &Context, verb: TrashVerb) -> Result<(), Failure> {
             let request = rpc::RestoreVolumeRequest { id, name };
             show(context, &context.cluster.restore_volume(request).await?)
         }
-        TrashVerb::Purge { id: VolumeArg(id), destroys } => {
+        TrashVerb::Purge { id: VolumeArg(id), confirmation } => {
             let volume = in_trash(context, id).await?;
             let question = format!(
-                "Destroy volume {} (v{id}, {}, {} placed segments) for good?",
+                "Destroy volume {} (v{id}, {}, {} placed segments) permanently?",
                 volume.name,
                 ByteSize(volume.size_bytes),
                 volume.segments
             );
-            destroys.confirm(&question, &volume.name)?;
+            confirmation.confirm(&question, &volume.name)?;
             let request = rpc::PurgeVolumeRequest { id };
             context.cluster.purge_volume(request).await?;
             context.output.done()
@@ -239,7 +237,7 @@ async fn trash(context: &Context, verb: TrashVerb) -> Result<(), Failure> {
     }
 }
 
-/// Adds up the chunks that hold data, as the segments' primaries tell; whoever has the volume open goes on.
+/// Sums the allocated chunks reported by the primaries. Attaches read-only, so other clients are unaffected.
 async fn used(context: &Context, name: String) -> Result<UsedView, Failure> {
     let volume = get(context, &name).await?;
     let segments = segment::all(context, volume.id).await?;
@@ -263,7 +261,7 @@ async fn used(context: &Context, name: String) -> Result<UsedView, Failure> {
         used = add_up => used,
         () = stop => Err(Failure::new(Code::Interrupted, "interrupted")),
     };
-    // Whatever came of it: an attachment that stays would keep the volume from being deleted.
+    // Close even after an error: a leaked attachment would block deletion of the volume.
     let closed = open.close().await;
     let used = used?;
     closed.map_err(anyhow::Error::from)?;
@@ -274,7 +272,7 @@ async fn in_trash(context: &Context, id: u64) -> Result<rpc::Volume, Failure> {
     let found = list(context, true).await?.into_iter().find(|v| v.id == id);
     found.ok_or_else(|| {
         Failure::new(Code::NotFound, format!("no volume v{id} in the trash"))
-            .hint("`tidewater volume trash list` shows what is there")
+            .hint("`tidewater volume trash list` shows the deleted volumes")
     })
 }
 
@@ -284,20 +282,20 @@ pub(crate) async fn list(context: &Context, trash: bool) -> Result<Vec<rpc::Volu
     Ok(context.cluster.list_volumes(request).await?.volumes)
 }
 
-/// The volume of that name.
+/// Looks up a volume by name.
 pub(crate) async fn get(context: &Context, name: &str) -> Result<rpc::Volume, Failure> {
     let request = rpc::GetVolumeRequest { name: name.to_owned() };
     Ok(context.cluster.get_volume(request).await?)
 }
 
-/// What a volume's data take, in whole chunks of 1 MiB.
+/// Space used by a volume, counted in 1 MiB chunks.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct UsedView {
     name: String,
     size_bytes: u64,
     data_bytes: u64,
-    /// On all members together.
+    /// Total across all replicas.
     stored_bytes: u64,
 }
 

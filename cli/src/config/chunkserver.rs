@@ -14,44 +14,44 @@ use crate::units::{ByteSize, Span};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub(crate) struct ChunkserverFile {
-    /// Folder for journal, catalog and, by default, the one device
+    /// Directory for the journal, the catalog and the default device
     #[arg(long)]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Meta nodes, host:port
+    /// Comma-separated meta node addresses (host:port)
     #[arg(long, value_delimiter = ',')]
     pub(crate) meta: Vec<String>,
     /// Control address (default 127.0.0.1:7410)
     #[arg(long)]
     pub(crate) listen: Option<SocketAddr>,
-    /// Data-plane addresses, one a shard (default 127.0.0.1:7411)
+    /// Data-plane addresses, one per shard (default 127.0.0.1:7411)
     #[arg(long, value_delimiter = ',')]
     pub(crate) shard_listen: Vec<SocketAddr>,
-    /// IP address at which others reach the server, on the same ports, if not where it listens
+    /// IP address to advertise instead of the listen address; ports stay the same
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) advertise: Option<IpAddr>,
-    /// Serve Prometheus metrics here (default 127.0.0.1:7491, unless that is taken)
+    /// Prometheus metrics address (default 127.0.0.1:7491, or a fallback port if in use)
     #[arg(long)]
     pub(crate) metrics_listen: Option<SocketAddr>,
-    /// Rate at which a copy is made up for while clients are idle, a shard, a second (default 400MiB)
+    /// Rebuild rate per shard while clients are idle (default 400MiB)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rebuild_bytes_per_second: Option<ByteSize>,
-    /// The same however busy clients are (default 20MiB)
+    /// Rebuild rate per shard guaranteed under client load (default 20MiB)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rebuild_bytes_per_second_min: Option<ByteSize>,
-    /// Rate at which stored bytes are read to see whether they are still right, a shard, a second (default 8MiB; 0: never)
+    /// Rate per shard of background checksum verification; 0 disables it (default 8MiB)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) scrub_bytes_per_second: Option<ByteSize>,
-    /// Where the server is; copies of a segment are spread over these
+    /// Location of the server, used to spread replicas across failure domains
     #[command(flatten)]
     pub(crate) topology: TopologyFile,
     /// Journal of each shard.
     #[arg(skip)]
     pub(crate) journal: JournalFile,
-    /// Where chunks are kept.
+    /// Devices that store chunks.
     #[arg(skip)]
     pub(crate) device: Vec<DeviceFile>,
 }
@@ -60,16 +60,16 @@ pub(crate) struct ChunkserverFile {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub(crate) struct TopologyFile {
-    /// Region
+    /// Region this process runs in
     #[arg(long, default_value = "")]
     pub(crate) region: String,
-    /// Zone
+    /// Zone this process runs in
     #[arg(long, default_value = "")]
     pub(crate) zone: String,
-    /// Rack
+    /// Rack this process runs in
     #[arg(long, default_value = "")]
     pub(crate) rack: String,
-    /// Host
+    /// Host this process runs on
     #[arg(long, default_value = "")]
     pub(crate) host: String,
 }
@@ -78,7 +78,7 @@ pub(crate) struct TopologyFile {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub(crate) struct JournalFile {
-    /// Space it takes, once and for all, for each shard.
+    /// Journal size per shard, fixed when the data directory is created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) size: Option<ByteSize>,
 }
@@ -87,12 +87,12 @@ pub(crate) struct JournalFile {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum TierName {
-    /// Fastest
+    /// Fastest tier
     #[default]
     Nvme,
-    /// Between
+    /// Middle tier
     Ssd,
-    /// Slowest
+    /// Slowest tier
     Hdd,
 }
 
@@ -100,17 +100,17 @@ pub(crate) enum TierName {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub(crate) struct DeviceFile {
-    /// Name in `node show`; "d" and its position where left out.
+    /// Device name. Defaults to "d0", "d1" and so on, by position.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
-    /// Folder, below the data folder unless absolute.
+    /// Device directory. A relative path starts at the data directory.
     pub(crate) path: PathBuf,
     /// Speed class.
     pub(crate) tier: TierName,
-    /// Space it may take; all that is free where left out.
+    /// Maximum space to use. Defaults to all free space.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) capacity: Option<ByteSize>,
-    /// Limits the server keeps by itself.
+    /// Throttling that the chunkserver applies to the device.
     #[serde(skip_serializing_if = "LimitsFile::is_none")]
     pub(crate) limits: LimitsFile,
 }
@@ -119,13 +119,13 @@ pub(crate) struct DeviceFile {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub(crate) struct LimitsFile {
-    /// Operations a second.
+    /// Maximum operations per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) iops: Option<u32>,
-    /// Bytes a second.
+    /// Maximum throughput.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) bytes_per_second: Option<ByteSize>,
-    /// Added to each operation.
+    /// Delay added to each operation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) added_latency: Option<Span>,
 }
@@ -137,7 +137,7 @@ impl LimitsFile {
 }
 
 impl ChunkserverFile {
-    /// `flags` where given, else `self`.
+    /// Overrides the file's settings with those given in `flags`.
     pub(crate) fn overridden(self, flags: Self) -> Self {
         let list = |flags: Vec<_>, file| if flags.is_empty() { file } else { flags };
         Self {
@@ -173,7 +173,7 @@ impl From<TopologyFile> for rpc::Topology {
 }
 
 impl TopologyFile {
-    /// `flags` where given, else `self`.
+    /// Overrides the file's settings with those given in `flags`.
     pub(super) fn overridden(self, flags: Self) -> Self {
         let text = |flag: String, file| if flag.is_empty() { file } else { flag };
         Self {

@@ -11,7 +11,7 @@ use crate::units::Span;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub(crate) struct GatewayFile {
-    /// Meta nodes, host:port; --endpoint where left out.
+    /// Meta node addresses (host:port). Defaults to `--endpoint`.
     #[arg(skip)]
     pub(crate) meta: Vec<String>,
     /// TCP address for NBD clients (default 127.0.0.1:10809 unless --unix is given)
@@ -20,13 +20,13 @@ pub(crate) struct GatewayFile {
     /// Unix socket for NBD clients
     #[arg(long)]
     pub(crate) unix: Option<PathBuf>,
-    /// Serve Prometheus metrics here (default 127.0.0.1:7492, unless that is taken)
+    /// Prometheus metrics address (default 127.0.0.1:7492, or a fallback port if in use)
     #[arg(long)]
     pub(crate) metrics_listen: Option<SocketAddr>,
-    /// How long a request waits for servers that are away before it fails with EIO (default 10m)
+    /// How long a request waits for unavailable servers before failing with EIO (default 10m)
     #[arg(long)]
     pub(crate) io_timeout: Option<Span>,
-    /// Where the gateway is; shown with its attachments
+    /// Location of the gateway, shown with its attachments
     #[command(flatten)]
     pub(crate) topology: TopologyFile,
     /// Volumes to export.
@@ -38,16 +38,16 @@ pub(crate) struct GatewayFile {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum ModeName {
-    /// This gateway alone
+    /// This gateway is the only writer
     #[default]
     Exclusive,
-    /// Together with others; each write is atomic a block
+    /// Allow several writers; writes are atomic per block
     Shared,
-    /// Nothing is written
+    /// Reject writes
     ReadOnly,
 }
 
-/// Whom an export fences off, where it would be refused.
+/// Policy for fencing a client whose attachment conflicts with an export.
 #[derive(
     Clone,
     Copy,
@@ -63,12 +63,12 @@ pub(crate) enum ModeName {
 )]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum TakeOverName {
-    /// Nobody
+    /// Never fence another client
     #[default]
     Never,
-    /// An earlier run of the same instance of the same program on this host
+    /// Fence an earlier run of the same program instance on this host
     Own,
-    /// Whoever has the volume open
+    /// Fence any conflicting client
     Any,
 }
 
@@ -78,20 +78,20 @@ pub(crate) enum TakeOverName {
 pub(crate) struct ExportFile {
     /// The volume; also the export's name.
     pub(crate) volume: String,
-    /// How it is opened.
+    /// Attachment mode.
     #[serde(default)]
     pub(crate) mode: ModeName,
-    /// Fence whoever has it open exclusively.
+    /// Policy for fencing an existing exclusive holder.
     #[serde(default)]
     pub(crate) take_over: TakeOverName,
-    /// Program it is opened for.
+    /// Program that owns the attachment.
     pub(crate) program: String,
     /// Instance of the program.
     pub(crate) instance: String,
 }
 
 impl GatewayFile {
-    /// `flags` where given, else `self`.
+    /// Overrides the file's settings with those given in `flags`.
     pub(crate) fn overridden(self, flags: Self) -> Self {
         Self {
             meta: self.meta,

@@ -8,7 +8,6 @@ use tidewater_meta::MetaConfig;
 use super::required;
 use crate::{failure::Failure, units::Span};
 
-/// Where a node listens unless told otherwise.
 const DEFAULT_LISTEN: ([u8; 4], u16) = ([127, 0, 0, 1], 7400);
 
 /// `tidewater meta run --config FILE`; flags override keys.
@@ -19,11 +18,11 @@ pub(crate) struct MetaFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) id: Option<u64>,
-    /// Folder for log and state
+    /// Directory for the Raft log and state
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Cluster that the data folder must belong to, if it belongs to one
+    /// Expected cluster id; refuse a data directory from another cluster
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cluster: Option<String>,
@@ -31,32 +30,33 @@ pub(crate) struct MetaFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) listen: Option<SocketAddr>,
-    /// Address under which others reach this node, if another than `listen`
+    /// Address to advertise instead of the listen address
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) advertise: Option<String>,
-    /// Serve Prometheus metrics here (default 127.0.0.1:7490, unless that is taken)
+    /// Prometheus metrics address (default 127.0.0.1:7490, or a fallback port if in use)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) metrics_listen: Option<SocketAddr>,
-    /// Silence after which a chunkserver counts as dead (default 1s)
+    /// Time without a heartbeat before a chunkserver is declared dead (default 1s)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) server_dead_after: Option<Span>,
-    /// How long a copy may be missing before a spare server gets one (default 30s)
+    /// Delay before a missing replica is rebuilt on another server (default 30s)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) repair_delay: Option<Span>,
-    /// How long a chunkserver may be ten times slower than its peers before others take its place (default 1500ms); 0s:
-    /// for ever
+    /// Mark a chunkserver slow after it is ten times slower than its peers for this long; 0s disables
+    /// (default 1500ms)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) slow_after: Option<Span>,
-    /// However fast its peers are, one that takes no longer than this is not slow (default 5ms)
+    /// Latency up to which a chunkserver is never marked slow (default 5ms)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) slow_floor: Option<Span>,
-    /// How long it must be fast again before it gets copies; twice as long each time (default 30s)
+    /// How long a slow chunkserver must perform normally before it receives replicas; doubles on each relapse
+    /// (default 30s)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) slow_hold: Option<Span>,
@@ -71,7 +71,7 @@ pub(crate) struct MetaFile {
 }
 
 impl MetaFile {
-    /// `flags` where given, else `self`.
+    /// Overrides the file's settings with those given in `flags`.
     pub(crate) fn overridden(self, flags: Self) -> Self {
         Self {
             id: flags.id.or(self.id),
@@ -90,11 +90,11 @@ impl MetaFile {
         }
     }
 
-    /// The library's form.
+    /// Converts to a [`MetaConfig`], filling in defaults.
     ///
     /// # Errors
     ///
-    /// `Usage` where a key is missing.
+    /// `Usage` if a key is missing.
     pub(crate) fn config(self) -> Result<MetaConfig, Failure> {
         let node = required(self.id, "id")?;
         let dir = required(self.data_dir, "data-dir")?;

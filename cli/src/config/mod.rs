@@ -1,6 +1,6 @@
-//! One TOML file a server: kebab-case keys, unknown keys refused, values with units.
+//! Server configuration files: TOML with kebab-case keys and values with units. Unknown keys are rejected.
 //!
-//! Here is the form on disk; each server's library has its own plain struct, made from this once.
+//! At start-up these types are converted to the configuration structs of the server crates.
 
 mod chunkserver;
 mod gateway;
@@ -30,7 +30,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
         .map_err(|e| Failure::config(format!("{shown}: {}", e.to_string().trim_end())))
 }
 
-/// A key without which a server cannot start.
+/// Unwraps a mandatory setting, or returns a usage error that names `key`.
 pub(crate) fn required<T>(value: Option<T>, key: &str) -> Result<T, Failure> {
     value.ok_or_else(|| {
         Failure::new(Code::Usage, format!("{key} is not set"))

@@ -1,5 +1,4 @@
-//! The demo ends in time, whatever happens: waits are cut to what is left, and what cannot be cut is ended
-//! with the process.
+//! Bounds the demo's run time. A deadline caps each wait, and a watchdog catches any other hang.
 
 use std::{
     io,
@@ -8,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A moment by which something is over.
+/// A time limit shared by several waits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deadline(Instant);
 
@@ -18,18 +17,18 @@ impl Deadline {
         Self(Instant::now() + limit)
     }
 
-    /// Time left; none when it has passed.
+    /// Remaining time, or zero after the deadline.
     pub(super) fn left(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
 
-    /// `limit`, or what is left if that is less.
+    /// Caps `limit` at the remaining time.
     pub(super) fn within(self, limit: Duration) -> Duration {
         limit.min(self.left())
     }
 }
 
-/// Does something unless it is dropped in time.
+/// Runs a callback unless dropped before its timeout.
 pub(super) struct Watchdog {
     _held: mpsc::Sender<()>,
 }
@@ -39,7 +38,7 @@ impl Watchdog {
     ///
     /// # Errors
     ///
-    /// Where there is no thread.
+    /// Fails if the thread cannot be spawned.
     pub(super) fn start(
         limit: Duration,
         overdue: impl FnOnce() + Send + 'static,
@@ -79,7 +78,7 @@ mod tests {
             tell.send("overdue").expect("the test waits");
         });
         drop(in_time);
-        // The thread has ended without a word, and with it the last sender.
+        // The thread exited without running the callback, which dropped the last sender.
         assert_eq!(told.recv_timeout(Duration::from_secs(20)), Err(RecvTimeoutError::Disconnected));
     }
 }

@@ -1,38 +1,38 @@
-//! What is done to the cluster while the load runs: kills, and waiting until all is well again.
+//! Kills processes under load and waits for the cluster to recover.
 
 use std::time::{Duration, Instant};
 
 use super::{deadline::Deadline, load::Load, report::Screen};
 use crate::{
-    cluster::{Cluster, Seat},
     failure::{Code, Failure},
+    harness::{Cluster, Seat},
 };
 
-/// Load before the first fault and after each one.
+/// Undisturbed time before the first fault and after each recovery.
 const QUIET: Duration = Duration::from_secs(3);
-/// All I/O must be served again so soon after a kill, or the demo has failed: three times what it takes on two cores.
+/// The demo fails if I/O takes longer to resume after a kill. Three times the usual time on two cores.
 pub(super) const RESUME_LIMIT: Duration = Duration::from_secs(5);
-/// How long it is waited for all the same, to say how long it took.
-const RESUME_PATIENCE: Duration = Duration::from_secs(20);
-/// Every copy must be whole again by then, on a busy machine.
+/// Timeout for I/O to resume. Exceeds [`RESUME_LIMIT`] so that a late recovery can still be measured.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for regaining full redundancy, sized for a busy machine.
 const HEAL_LIMIT: Duration = Duration::from_secs(40);
-/// A fault takes less, as a rule: with less time left none is begun.
+/// Minimum remaining time needed to start another fault.
 const FAULT_TIME: Duration = Duration::from_secs(25);
 /// Operations that must complete before I/O counts as resumed: several for each worker.
 const RESUMED_OPERATIONS: u64 = 200;
 
-/// A fault and what came of it.
+/// An injected fault and its recovery times.
 #[derive(Clone, Debug)]
 pub(super) struct Fault {
     pub(super) what: String,
-    /// Longest time any operation went on after the kill.
-    pub(super) felt: Duration,
-    /// From the restart to full redundancy, or to a voter again.
+    /// Longest I/O stall after the kill.
+    pub(super) stall: Duration,
+    /// Time from the restart until redundancy was restored or the meta node caught up.
     pub(super) healed: Duration,
 }
 
-/// What faults are done to, and by when they must have healed.
-pub(super) struct Stage<'a> {
+/// Injects faults into a cluster under load, within a deadline.
+pub(super) struct FaultInjector<'a> {
     pub(super) cluster: &'a mut Cluster,
     pub(super) volume: u64,
     pub(super) load: &'a Load,
@@ -40,9 +40,9 @@ pub(super) struct Stage<'a> {
     pub(super) deadline: Deadline,
 }
 
-impl Stage<'_> {
-    /// Kills a chunkserver that leads segments, then the meta leader, then a chunkserver again, until the
-    /// time is over; each is restarted and awaited. What was done is in `faults` also after a failure.
+impl FaultInjector<'_> {
+    /// Kills a primary, the meta leader, then more primaries until `at_least` has passed, waiting for
+    /// recovery each time. Completed faults remain in `faults` on error.
     pub(super) fn run(
         &mut self,
         at_least: Duration,
@@ -90,21 +90,21 @@ impl Stage<'_> {
         self.ended(victim, "meta leader", killed, restarted)
     }
 
-    /// SIGKILL, then until every worker's operations complete again.
+    /// Kills `victim` and waits until every worker makes progress again.
     fn kill(&mut self, victim: Seat) -> Result<Instant, Failure> {
         self.screen.say(&format!("kill -9    {victim}"));
         let load = self.load;
         let before = load.tally();
         let killed = Instant::now();
         self.cluster.kill(victim)?;
-        let limit = self.deadline.within(RESUME_PATIENCE);
-        self.cluster.await_condition("I/O to go on", limit, |_| {
+        let limit = self.deadline.within(RESUME_TIMEOUT);
+        self.cluster.await_condition("I/O to resume", limit, |_| {
             let now = load.tally();
             let done = now.reads + now.writes - before.reads - before.writes;
             if now.wrong.is_some() || load.stalled() == 0 && done >= RESUMED_OPERATIONS {
                 return Ok(());
             }
-            Err(format!("{done} operations since, {} workers wait", load.stalled()))
+            Err(format!("{done} operations since the kill, {} workers stalled", load.stalled()))
         })?;
         check(load)?;
         Ok(killed)
@@ -127,12 +127,12 @@ impl Stage<'_> {
         check(self.load)?;
         let fault = Fault {
             what: format!("{victim} ({role})"),
-            felt: self.load.felt(killed, RESUME_LIMIT),
+            stall: self.load.stall(killed, RESUME_LIMIT),
             healed: restarted.elapsed(),
         };
         self.screen.say(&format!(
-            "healed     {victim}: I/O resumed after {:.0} ms, whole again {:.1} s after its restart",
-            fault.felt.as_secs_f64() * 1e3,
+            "healed     {victim}: I/O resumed after {:.0} ms, recovered {:.1} s after its restart",
+            fault.stall.as_secs_f64() * 1e3,
             fault.healed.as_secs_f64()
         ));
         Ok(fault)
@@ -141,6 +141,6 @@ impl Stage<'_> {
 
 fn check(load: &Load) -> Result<(), Failure> {
     load.tally().wrong.map_or(Ok(()), |wrong| {
-        Err(Failure::new(Code::Unhealthy, format!("the load met something wrong: {wrong}")))
+        Err(Failure::new(Code::Unhealthy, format!("the workload failed: {wrong}")))
     })
 }

@@ -25,26 +25,26 @@ const WORKERS: u64 = 8;
 const BLOCKS_PER_WORKER: u64 = 2_048;
 /// Share of writes.
 const WRITE_RATIO: f64 = 0.5;
-/// An operation may take this long: longer than any failover, shorter than the demo.
+/// I/O timeout: longer than any failover, shorter than the demo.
 const IO_LIMIT: Duration = Duration::from_secs(30);
-/// Operations slower than this are kept with their times, to say how long a fault was felt.
+/// Slower operations are recorded in order to measure the stall caused by a fault.
 const SLOW: Duration = Duration::from_millis(5);
-/// Slow operations kept; a demo has some thousands.
+/// Maximum slow operations recorded. A typical demo has a few thousand.
 const SLOW_MAX: usize = 200_000;
 
 /// An operation open for longer than this makes its worker count as stalled.
 const STALL_MS: u64 = 100;
-/// Stands for "no operation is open".
+/// Sentinel for a worker with no operation in flight.
 const IDLE: u64 = u64::MAX;
 
-/// One operation that took long.
+/// Start and end of an operation slower than [`SLOW`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slow {
     pub(super) begun: Instant,
     pub(super) ended: Instant,
 }
 
-/// What all workers did so far.
+/// Statistics and stop flag shared by all workers.
 #[derive(Debug)]
 struct Shared {
     stop: AtomicBool,
@@ -54,11 +54,11 @@ struct Shared {
     reads: AtomicU64,
     writes: AtomicU64,
     bytes_verified: AtomicU64,
-    /// Of the operations that ended since somebody asked.
+    /// Highest latency since the last call to [`Load::slowest`].
     slowest_us: AtomicU64,
-    /// Locked by a worker after a slow operation only, and by whoever reports.
+    /// Rarely contended: locked only after a slow operation and for reports.
     slow: Mutex<Vec<Slow>>,
-    /// The first thing that went wrong.
+    /// First I/O error or data mismatch.
     wrong: Mutex<Option<String>>,
 }
 
@@ -78,7 +78,7 @@ impl Shared {
     }
 }
 
-/// Counts at one moment.
+/// Snapshot of the workload's counters.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tally {
     pub(super) reads: u64,
@@ -95,7 +95,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Connects the workers and lets them go.
+    /// Connects and starts the workers.
     pub(super) fn start(
         server: SocketAddr,
         export: &str,
@@ -107,7 +107,7 @@ impl Load {
         let stride = blocks / (WORKERS * BLOCKS_PER_WORKER);
         if stride == 0 {
             return Err(Failure::new(Code::Usage, "the volume is too small for the load")
-                .hint("--size 64MiB is the smallest"));
+                .hint("--size 64MiB is the minimum"));
         }
         let mut workers = Vec::new();
         for id in 0..WORKERS {
@@ -135,19 +135,18 @@ impl Load {
             reads: reads.load(Ordering::Relaxed),
             writes: writes.load(Ordering::Relaxed),
             bytes_verified: bytes_verified.load(Ordering::Relaxed),
-            wrong: wrong.lock().expect("no panic while held").clone(),
+            wrong: wrong.lock().expect("lock is not poisoned").clone(),
         }
     }
 
-    /// How long the slowest operation that was open at `moment`, or begun within `after`, went on
-    /// past `moment`: how long a fault at that moment was felt.
-    pub(super) fn felt(&self, moment: Instant, after: Duration) -> Duration {
-        let slow = self.shared.slow.lock().expect("no panic while held");
+    /// Longest stall after `moment`, among operations in flight then or started within `after`.
+    pub(super) fn stall(&self, moment: Instant, after: Duration) -> Duration {
+        let slow = self.shared.slow.lock().expect("lock is not poisoned");
         let touched = slow.iter().filter(|s| s.ended > moment && s.begun < moment + after);
         touched.map(|s| s.ended - s.begun.max(moment)).max().unwrap_or(SLOW)
     }
 
-    /// Workers whose operation has been open for long.
+    /// Number of workers whose current operation is older than [`STALL_MS`].
     pub(super) fn stalled(&self) -> usize {
         self.open_ms().filter(|&open| open > STALL_MS).count()
     }
@@ -158,7 +157,7 @@ impl Load {
         ended.max(Duration::from_millis(self.open_ms().max().unwrap_or(0)))
     }
 
-    /// How long each open operation has been.
+    /// Age of each in-flight operation.
     fn open_ms(&self) -> impl Iterator<Item = u64> {
         let now = self.shared.epoch.elapsed().as_millis() as u64;
         let open = self.shared.open_since_ms.iter().map(|since| since.load(Ordering::Relaxed));
@@ -179,7 +178,7 @@ impl Load {
 }
 
 fn note(shared: &Shared, what: impl FnOnce() -> String) {
-    shared.wrong.lock().expect("no panic while held").get_or_insert_with(what);
+    shared.wrong.lock().expect("lock is not poisoned").get_or_insert_with(what);
 }
 
 struct Worker {
@@ -212,12 +211,12 @@ impl Worker {
             }
         }
         for slot in 0..self.versions.len() {
-            // Another worker has met something wrong: that is the result.
-            if self.shared.wrong.lock().expect("no panic while held").is_some() {
+            // Skip the final verification once another worker has failed.
+            if self.shared.wrong.lock().expect("lock is not poisoned").is_some() {
                 return;
             }
             if let Err(wrong) = self.read(slot) {
-                note(&self.shared, || format!("at the end: {wrong}"));
+                note(&self.shared, || format!("final verification: {wrong}"));
                 return;
             }
         }
@@ -270,7 +269,7 @@ impl Worker {
         let micros = (ended - begun).as_micros() as u64;
         self.shared.slowest_us.fetch_max(micros, Ordering::Relaxed);
         if ended - begun >= SLOW {
-            let mut slow = self.shared.slow.lock().expect("no panic while held");
+            let mut slow = self.shared.slow.lock().expect("lock is not poisoned");
             if slow.len() < SLOW_MAX {
                 slow.push(Slow { begun, ended });
             }

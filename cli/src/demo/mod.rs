@@ -1,5 +1,5 @@
-//! `tidewater demo`: a cluster of real processes on this machine, under load and faults, that checks
-//! every byte; with `--serve`, the cluster alone, for the reader's own programs.
+//! `tidewater demo`: runs a local cluster under load and faults and verifies every read. With `--serve` it
+//! only exports a volume.
 
 mod deadline;
 mod faults;
@@ -18,8 +18,8 @@ use std::{
 use tidewater_proto::rpc;
 
 use crate::{
-    cluster::{self, Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat},
     failure::{Code, Failure},
+    harness::{self, Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat},
     output::line,
     server::stop_signal,
     units::{ByteSize, Span},
@@ -29,40 +29,39 @@ use report::Screen;
 
 /// Name of the volume, and so of the export.
 const VOLUME: &str = "demo";
-/// Copies of each segment.
+/// Replicas of each segment.
 const REPLICAS: u32 = 3;
-/// Size where none is asked for: many segments for the load, room for a file system to serve.
+/// Default volume sizes: enough for many segments under load, or for a file system with `--serve`.
 const LOAD_BYTES: u64 = 1 << 30;
 const SERVE_BYTES: u64 = 8 << 30;
 /// Segment size of a demo: a 1 GiB volume then has 16, spread over all servers.
 const SEGMENT_BYTES: u64 = 64 << 20;
-/// A server that was slow for a moment takes part again after this time: by default it would be left out for longer than
-/// a fault may take to heal.
+/// Readmits a briefly slow server quickly. The default hold could outlast the recovery timeout.
 const SLOW_HOLD: Duration = Duration::from_secs(3);
-/// Longest time that the load can be told to run.
+/// Upper bound on `--seconds`.
 const SECONDS_MAX: Duration = Duration::from_mins(1);
-/// The last fault has healed by then, or the demo has failed: what comes after takes some seconds.
+/// Deadline for the last recovery, leaving time for the final verification.
 const FAULTS_LIMIT: Duration = Duration::from_secs(85);
 /// The demo ends within two minutes whatever happens.
 const DEMO_LIMIT: Duration = Duration::from_secs(115);
-/// Between two lines about the load.
+/// Interval between progress lines.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DemoArgs {
-    /// No load and no faults: print the NBD URI and serve until interrupted
+    /// Print an NBD URI and serve until interrupted, without load or faults
     #[arg(long)]
     serve: bool,
     /// Size of the volume (default 1GiB, with --serve 8GiB)
     #[arg(long)]
     size: Option<ByteSize>,
-    /// Folder below which the data go (default TMPDIR); it must be on a disk
+    /// Parent directory for the data; must be on a disk (default TMPDIR)
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// How long the load runs at least, up to 60s; the faults may take longer
+    /// Minimum duration of the workload, up to 60s; recovery may take longer
     #[arg(long, default_value = "30s", conflicts_with = "serve")]
     seconds: Span,
-    /// Seed of the load
+    /// Random seed for the workload
     #[arg(long, conflicts_with = "serve")]
     seed: Option<u64>,
 }
@@ -70,7 +69,7 @@ pub(crate) struct DemoArgs {
 pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
     let default = if args.serve { SERVE_BYTES } else { LOAD_BYTES };
     let size = args.size.map_or(default, |size| size.0);
-    if args.serve { serve(args, size) } else { prove(args, size) }
+    if args.serve { serve(args, size) } else { run_with_faults(args, size) }
 }
 
 fn start(
@@ -99,19 +98,19 @@ fn start(
     Ok((cluster, volume.id, gateway))
 }
 
-/// The cluster alone. Its URI is the only line on standard output.
+/// Runs `demo --serve`. The NBD URI is the only line on standard output.
 fn serve(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(anyhow::Error::from)?;
-    // From here on a signal is remembered, not obeyed: whatever was started is stopped in order.
+    // Install the handlers first, so that a signal during start-up still leads to a clean shutdown.
     let stop = {
         let _entered = runtime.enter();
         stop_signal()?
     };
     let screen = Screen::messages();
-    screen.say("tidewater demo: a temporary cluster; its data go when it stops");
+    screen.say("tidewater demo: a temporary cluster; its data is deleted on exit");
     let (mut cluster, _, gateway) = start(args, size_bytes, &screen)?;
-    screen.say(&format!("folder     {}", cluster.folder().display()));
+    screen.say(&format!("directory  {}", cluster.folder().display()));
     line(&cluster.nbd_uri(gateway, VOLUME))?;
     let ended = runtime.block_on(async {
         tokio::select! {
@@ -133,18 +132,18 @@ async fn watch(cluster: &mut Cluster) -> Result<(), Failure> {
     }
 }
 
-/// The cluster under load and faults.
-fn prove(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
+/// Runs the workload, injects faults and prints the verdict.
+fn run_with_faults(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     let seed = args.seed.unwrap_or_else(rand::random);
-    cluster::stop_at_signal()?;
+    harness::stop_at_signal()?;
     let screen = Screen::lines();
     let deadline = Deadline::after(FAULTS_LIMIT);
     let _watchdog = Watchdog::start(DEMO_LIMIT, overdue).map_err(anyhow::Error::from)?;
     screen.say("tidewater demo: a temporary cluster under load and faults; every read is checked");
     let (mut cluster, volume, gateway) = start(args, size_bytes, &screen)?;
-    screen.say(&format!("folder     {}", cluster.folder().display()));
+    screen.say(&format!("directory  {}", cluster.folder().display()));
     screen.say(&format!(
-        "volume     {} {}, {REPLICAS} copies of each segment, at {}   seed {seed}",
+        "volume     {} {}, {REPLICAS} replicas per segment, at {}   seed {seed}",
         VOLUME,
         ByteSize(size_bytes),
         cluster.nbd_uri(gateway, VOLUME)
@@ -153,7 +152,7 @@ fn prove(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     let mut faults = Vec::new();
     let result = reporting(&load, &screen, || {
         let (cluster, load, screen) = (&mut cluster, &load, &screen);
-        let mut stage = faults::Stage { cluster, volume, load, screen, deadline };
+        let mut stage = faults::FaultInjector { cluster, volume, load, screen, deadline };
         stage.run(args.seconds.0.min(SECONDS_MAX), &mut faults)
     });
     let tally = load.finish();
@@ -173,7 +172,7 @@ fn prove(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
         .hint(format!("logs of every process are in {}", cluster.folder().display())))
 }
 
-/// Says how the load does, whatever `work` waits for.
+/// Runs `work` while another thread prints the workload's progress.
 fn reporting<T>(load: &load::Load, screen: &Screen, work: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
         let (working, done) = mpsc::channel::<()>();
@@ -188,7 +187,7 @@ fn reporting<T>(load: &load::Load, screen: &Screen, work: impl FnOnce() -> T) ->
     })
 }
 
-/// Something hangs that has no limit of its own. The kernel ends the cluster's processes with this one.
+/// Exits a hung demo. The kernel then kills the child processes.
 fn overdue() {
     eprintln!("error: the demo did not end within {} s", DEMO_LIMIT.as_secs());
     process::exit(Code::TimedOut.exit().into());

@@ -1,5 +1,5 @@
-//! What a block must hold: a function of seed, block and version, so that nothing needs to be kept
-//! but a version a block.
+//! Derives block contents from seed, block number and version, so the verifier stores only a version per
+//! block.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 /// Bytes of a block.

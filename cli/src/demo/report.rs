@@ -1,4 +1,4 @@
-//! What the demo says: lines as things happen, a status line on a terminal, and the summary.
+//! Demo output: events, a live status line and the summary.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -12,12 +12,12 @@ use super::{
 };
 use crate::units::ByteSize;
 
-/// Where the demo's lines go.
+/// Writes timestamped lines to stdout or stderr.
 pub(super) struct Screen {
     begun: Instant,
     to_stdout: bool,
     terminal: bool,
-    /// What the status line showed last, for rates. A lock because lines are said through `&self`.
+    /// Time and operation count of the last progress line, used to compute the rate.
     last: Mutex<(Instant, u64)>,
 }
 
@@ -27,7 +27,7 @@ impl Screen {
         Self::to(true, io::stdout().is_terminal())
     }
 
-    /// Messages beside an output that programs read: on standard error.
+    /// Writes to standard error, leaving standard output for machine-readable data.
     pub(super) fn messages() -> Self {
         Self::to(false, false)
     }
@@ -37,19 +37,18 @@ impl Screen {
         Self { begun: now, to_stdout, terminal, last: Mutex::new((now, 0)) }
     }
 
-    /// Says a line for good.
+    /// Prints a permanent line, replacing any status line.
     pub(super) fn say(&self, text: &str) {
         let clear = if self.terminal { "\r\x1b[K" } else { "" };
         self.write(&format!("{clear}{:5.1}  {text}\n", self.begun.elapsed().as_secs_f64()));
     }
 
-    /// Shows how the load does, and its slowest operation since the last time: over the last status on a
-    /// terminal, else as a line.
+    /// Prints throughput and peak latency. On a terminal this overwrites the previous status line.
     pub(super) fn progress(&self, tally: &Tally, slowest: Duration) {
         let operations = tally.reads + tally.writes;
         let now = Instant::now();
         let rate = {
-            let mut last = self.last.lock().expect("no panic while held");
+            let mut last = self.last.lock().expect("lock is not poisoned");
             let seconds = (now - last.0).as_secs_f64().max(1e-3);
             let rate = (operations - last.1) as f64 / seconds;
             *last = (now, operations);
@@ -78,12 +77,12 @@ impl Screen {
         } else {
             io::stderr().lock().write_all(text.as_bytes())
         };
-        // Nobody listens: the demo goes on, its exit code says the rest.
+        // A closed pipe must not stop the demo; the exit code still reports the result.
         drop(written);
     }
 }
 
-/// What the demo proved.
+/// Results that decide whether the demo passed.
 #[derive(Debug)]
 pub(super) struct Summary {
     faults: Vec<Fault>,
@@ -97,17 +96,17 @@ impl Summary {
         Self { faults, tally, is_complete }
     }
 
-    /// The first thing that is wrong, if anything is.
+    /// Returns the first failed check as an error.
     pub(super) fn verdict(&self) -> Result<(), String> {
-        let late = self.faults.iter().find(|fault| fault.felt > RESUME_LIMIT);
+        let late = self.faults.iter().find(|fault| fault.stall > RESUME_LIMIT);
         match (&self.tally.wrong, late) {
             (Some(wrong), _) => Err(wrong.clone()),
-            (None, Some(Fault { what, felt, .. })) => Err(format!(
+            (None, Some(Fault { what, stall, .. })) => Err(format!(
                 "I/O resumed {:.1} s after the kill of {what}, later than {} s",
-                felt.as_secs_f64(),
+                stall.as_secs_f64(),
                 RESUME_LIMIT.as_secs()
             )),
-            (None, None) if !self.is_complete => Err("the demo did not get to its end".to_owned()),
+            (None, None) if !self.is_complete => Err("the demo did not complete".to_owned()),
             (None, None) if self.tally.bytes_verified == 0 => {
                 Err("nothing was verified".to_owned())
             }
@@ -119,9 +118,9 @@ impl Summary {
         screen.say("summary");
         for fault in &self.faults {
             screen.say(&format!(
-                "  killed {:28} I/O resumed after {:6.0} ms   whole again after {:5.1} s",
+                "  killed {:28} I/O resumed after {:6.0} ms   recovered after {:5.1} s",
                 fault.what,
-                fault.felt.as_secs_f64() * 1e3,
+                fault.stall.as_secs_f64() * 1e3,
                 fault.healed.as_secs_f64()
             ));
         }
@@ -144,14 +143,14 @@ mod tests {
         let read = Tally { reads: 1, bytes_verified: 4096, ..Tally::default() };
         let wrong = Tally { wrong: Some("block 1".to_owned()), ..read.clone() };
         let second = Duration::from_secs(1);
-        for (tally, is_complete, felt, passed) in [
+        for (tally, is_complete, stall, passed) in [
             (read.clone(), true, second, true),
             (read.clone(), true, RESUME_LIMIT + second, false),
             (read, false, second, false),
             (Tally::default(), true, second, false),
             (wrong, true, second, false),
         ] {
-            let fault = Fault { what: "chunkserver-1".to_owned(), felt, healed: second };
+            let fault = Fault { what: "chunkserver-1".to_owned(), stall, healed: second };
             let summary = Summary::new(vec![fault], tally, is_complete);
             assert_eq!(summary.verdict().is_ok(), passed, "{summary:?}");
         }

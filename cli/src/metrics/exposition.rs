@@ -1,63 +1,93 @@
-//! The Prometheus text format, version 0.0.4.
+//! Collects a snapshot of a server's statistics for `prometheus-client` to encode.
+//!
+//! The output is the Prometheus text format 0.0.4. The `OpenMetrics` format omits `_total` from a counter's
+//! `HELP` line, so text-format parsers such as `promtool` would see counters without help.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::fmt::Write;
+use std::{fmt, mem};
 
-/// Why writing into the text cannot fail.
-const INFALLIBLE: &str = "a String takes everything";
+use prometheus_client::{
+    collector::Collector,
+    encoding::{
+        DescriptorEncoder, EncodeCounterValue, EncodeGaugeValue, MetricEncoder, NoLabelSet,
+        prometheus_text,
+    },
+    metrics::MetricType,
+    registry::Registry,
+};
 
-/// How a metric's values relate over time.
+/// Type of a metric with one value per series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Only rises; its name ends in `_total`.
+    /// Never decreases. The name must end in `_total`.
     Counter,
-    /// Goes up and down.
+    /// May increase or decrease.
     Gauge,
 }
 
-/// Metrics being written.
+/// The metric families of one scrape.
 #[derive(Debug, Default)]
 pub(crate) struct Exposition {
-    text: String,
+    families: Vec<Family>,
 }
 
 impl Exposition {
-    /// Starts a metric; its samples follow before the next is started.
-    pub(crate) fn family(&mut self, name: &str, kind: Kind, help: &str) -> Family<'_> {
+    /// Adds a counter or gauge, to be filled with [`Family::sample`].
+    pub(crate) fn family(&mut self, name: &str, kind: Kind, help: &str) -> &mut Family {
         debug_assert_eq!(kind == Kind::Counter, name.ends_with("_total"), "{name}");
-        let kind = match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-        };
-        write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n").expect(INFALLIBLE);
-        Family { name: name.to_owned(), text: &mut self.text }
+        match kind {
+            // The encoder appends the suffix itself.
+            Kind::Counter => self.add(name.trim_end_matches("_total"), MetricType::Counter, help),
+            Kind::Gauge => self.add(name, MetricType::Gauge, help),
+        }
     }
 
-    /// Starts a metric that says how values are distributed.
-    pub(crate) fn histogram(&mut self, name: &str, help: &str) -> Family<'_> {
-        write!(self.text, "# HELP {name} {help}\n# TYPE {name} histogram\n").expect(INFALLIBLE);
-        Family { name: name.to_owned(), text: &mut self.text }
+    /// Adds a histogram, to be filled with [`Family::distribution`].
+    pub(crate) fn histogram(&mut self, name: &str, help: &str) -> &mut Family {
+        self.add(name, MetricType::Histogram, help)
     }
 
-    /// A metric with one sample and no labels.
+    /// Adds a metric with one sample and no labels.
     pub(crate) fn single(&mut self, name: &str, kind: Kind, help: &str, value: f64) {
         self.family(name, kind, help).sample(&[], value);
     }
 
-    /// The text.
+    /// Encodes the families in the order they were added.
     pub(crate) fn finish(self) -> String {
-        self.text
+        let mut registry = Registry::default();
+        for family in self.families {
+            registry.register_collector(Box::new(family));
+        }
+        let mut text = String::new();
+        prometheus_text::encode(&mut text, &registry).expect("writing to a String cannot fail");
+        // `le` is part of a series' identity, so the 50 µs bucket keeps its published spelling.
+        text.replace("le=\"5e-05\"", "le=\"0.00005\"")
+    }
+
+    fn add(&mut self, name: &str, kind: MetricType, help: &str) -> &mut Family {
+        let (name, help) = (name.to_owned(), help.to_owned());
+        self.families.push(Family { name, help, kind, series: Vec::new() });
+        self.families.last_mut().expect("just pushed")
     }
 }
 
-/// One metric's samples.
-pub(crate) struct Family<'a> {
+/// All series that share a metric name.
+#[derive(Debug)]
+pub(crate) struct Family {
     name: String,
-    text: &'a mut String,
+    help: String,
+    kind: MetricType,
+    series: Vec<(Vec<(String, String)>, Value)>,
 }
 
-impl Family<'_> {
-    /// Adds the samples of a distribution: how many values are at most each bound, and their count and sum.
+#[derive(Debug)]
+enum Value {
+    Scalar(f64),
+    Histogram { sum: f64, count: u64, buckets: Vec<(f64, u64)> },
+}
+
+impl Family {
+    /// Adds a histogram series. `within` pairs ascending upper bounds with cumulative counts.
     pub(crate) fn distribution(
         &mut self,
         labels: &[(&str, &str)],
@@ -65,38 +95,55 @@ impl Family<'_> {
         count: u64,
         sum: f64,
     ) {
-        let with = |bound: &str, value: u64, family: &mut Self| {
-            let labels = [labels, &[("le", bound)]].concat();
-            family.suffixed("_bucket", &labels, value as f64);
-        };
-        for (bound, value) in within {
-            with(&bound.to_string(), value, self);
-        }
-        with("+Inf", count, self);
-        self.suffixed("_sum", labels, sum);
-        self.suffixed("_count", labels, count as f64);
+        let mut below = 0;
+        let buckets = within
+            .into_iter()
+            .map(|(bound, total)| (bound, total.saturating_sub(mem::replace(&mut below, total))))
+            .collect();
+        self.push(labels, Value::Histogram { sum, count, buckets });
     }
 
-    /// Adds a sample. Label names are constants; values may be any text.
+    /// Adds a sample. Label values may be any text; the encoder escapes them.
     pub(crate) fn sample(&mut self, labels: &[(&str, &str)], value: f64) -> &mut Self {
-        self.suffixed("", labels, value);
+        self.push(labels, Value::Scalar(value));
         self
     }
 
-    fn suffixed(&mut self, suffix: &str, labels: &[(&str, &str)], value: f64) {
-        self.text.push_str(&self.name);
-        self.text.push_str(suffix);
-        if !labels.is_empty() {
-            let pairs: Vec<_> =
-                labels.iter().map(|(name, text)| format!("{name}=\"{}\"", escape(text))).collect();
-            write!(self.text, "{{{}}}", pairs.join(",")).expect(INFALLIBLE);
+    fn push(&mut self, labels: &[(&str, &str)], value: Value) {
+        let labels = labels.iter().map(|&(name, text)| (name.to_owned(), text.to_owned()));
+        self.series.push((labels.collect(), value));
+    }
+
+    fn encode_scalar(
+        &self,
+        mut out: MetricEncoder<'_>,
+        value: &(impl EncodeCounterValue + EncodeGaugeValue),
+    ) -> fmt::Result {
+        if matches!(self.kind, MetricType::Counter) {
+            out.encode_counter::<NoLabelSet, _, u64>(value, None)
+        } else {
+            out.encode_gauge(value)
         }
-        writeln!(self.text, " {value}").expect(INFALLIBLE);
     }
 }
 
-fn escape(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+impl Collector for Family {
+    fn encode(&self, mut out: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut family = out.encode_descriptor(&self.name, &self.help, None, self.kind)?;
+        self.series.iter().try_for_each(|(labels, value)| {
+            let mut series = family.encode_family(labels)?;
+            match value {
+                // Print integers without ".0", for scripts that parse them as integers.
+                Value::Scalar(v) if v.fract() == 0.0 && (0.0..i64::MAX as f64).contains(v) => {
+                    self.encode_scalar(series, &(*v as u64))
+                }
+                Value::Scalar(v) => self.encode_scalar(series, v),
+                Value::Histogram { sum, count, buckets } => {
+                    series.encode_histogram::<NoLabelSet>(*sum, *count, buckets, None)
+                }
+            }
+        })
+    }
 }
 
 #[cfg(test)]

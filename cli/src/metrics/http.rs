@@ -1,67 +1,105 @@
-//! The smallest HTTP server that Prometheus accepts: `GET /metrics`, one answer a connection.
+//! The `GET /metrics` endpoint. Each connection serves one request.
 
-use std::{convert::Infallible, io, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use axum::{
+    Router,
+    http::{HeaderValue, StatusCode, header},
+    middleware::map_response,
+    response::Response,
+    routing::get,
+    serve::Listener,
+};
+use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
+    io::{self, AsyncReadExt as _, DuplexStream},
+    net::TcpListener,
     sync::Semaphore,
 };
 
-/// A request's head must fit; scrapers send a few hundred bytes.
-const HEAD_BYTES_MAX: usize = 8 << 10;
-/// Scrapes served at once; more wait to be accepted.
+/// Maximum request size. Scrapers send a few hundred bytes.
+const REQUEST_BYTES_MAX: u64 = 8 << 10;
+/// Maximum concurrent connections. Further clients wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 8;
-/// A client that is slower than this is dropped.
+/// Maximum lifetime of a connection, so that stalled clients cannot block scrapes.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Buffer between a socket and axum, in each direction.
+const PIPE_BYTES: usize = 64 << 10;
 
-/// Serves `render()` at `/metrics` until the task is dropped.
-pub(crate) async fn serve<F>(listener: TcpListener, render: F) -> Infallible
+/// Serves `render()` at `/metrics` until the future is dropped.
+pub(crate) async fn serve<F>(listener: TcpListener, render: F) -> io::Result<()>
 where
     F: Fn() -> String + Send + Sync + 'static,
 {
     let render = Arc::new(render);
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    loop {
-        let place = Arc::clone(&places).acquire_owned().await.expect("never closed");
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                tracing::warn!(%error, "metrics: cannot accept");
-                tokio::time::sleep(CLIENT_TIMEOUT).await;
-                continue;
-            }
-        };
-        let render = Arc::clone(&render);
+    let metrics = move || async move { ([(header::CONTENT_TYPE, CONTENT_TYPE)], render()) };
+    let router = Router::new()
+        .route("/metrics", get(metrics))
+        .fallback(|| async { (StatusCode::NOT_FOUND, "see /metrics\n") })
+        .layer(map_response(|mut response: Response| async move {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            response
+        }));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    axum::serve(LimitedListener { listener, permits }, router).await
+}
+
+/// Enforces the connection, size and time limits, for which `axum::serve` has no settings.
+///
+/// A task owns each socket and relays it to axum through a pipe, so it can close the socket at the deadline.
+struct LimitedListener {
+    listener: TcpListener,
+    permits: Arc<Semaphore>,
+}
+
+impl Listener for LimitedListener {
+    type Io = DuplexStream;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (DuplexStream, SocketAddr) {
+        let permit = Arc::clone(&self.permits).acquire_owned().await.expect("never closed");
+        let (mut socket, peer) = Listener::accept(&mut self.listener).await;
+        let (connection, mut pipe) = io::duplex(PIPE_BYTES);
         tokio::spawn(async move {
-            let answered = tokio::time::timeout(CLIENT_TIMEOUT, answer(stream, &*render)).await;
-            if !matches!(answered, Ok(Ok(()))) {
-                tracing::debug!("metrics: a client left early");
+            let (reader, writer) = socket.split();
+            let mut limited = io::join(reader.take(REQUEST_BYTES_MAX), writer);
+            let relay = io::copy_bidirectional(&mut limited, &mut pipe);
+            if !matches!(tokio::time::timeout(CLIENT_TIMEOUT, relay).await, Ok(Ok(_))) {
+                tracing::debug!(%peer, "metrics client disconnected or timed out");
             }
-            drop(place);
+            drop(permit);
         });
+        (connection, peer)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
     }
 }
 
-async fn answer<F: Fn() -> String>(mut stream: TcpStream, render: &F) -> io::Result<()> {
-    let mut head = Vec::new();
-    while !head.windows(4).any(|w| w == b"\r\n\r\n") {
-        if head.len() > HEAD_BYTES_MAX || stream.read_buf(&mut head).await? == 0 {
-            return Ok(());
+#[cfg(test)]
+mod tests {
+    use tokio::{io::AsyncWriteExt as _, net::TcpStream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn stalled_clients_are_disconnected_and_a_waiting_scrape_succeeds() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("bound");
+        let body = "tide 1\n".repeat(PIPE_BYTES);
+        let served = body.clone();
+        tokio::spawn(serve(listener, move || served.clone()));
+        let mut clients = Vec::new();
+        for _ in 0..=CONNECTIONS_MAX {
+            clients.push(TcpStream::connect(address).await.expect("connects"));
         }
+        clients[CONNECTIONS_MAX].write_all(b"GET /metrics HTTP/1.1\r\n\r\n").await.expect("sent");
+        let mut text = String::new();
+        for client in &mut clients {
+            let read = tokio::time::timeout(12 * CLIENT_TIMEOUT, client.read_to_string(&mut text));
+            read.await.expect("the server closes the connection").expect("readable");
+        }
+        assert!(text.starts_with("HTTP/1.1 200 ") && text.ends_with(&body), "{text:.200}");
     }
-    let (status, body) = match &head {
-        h if h.starts_with(b"GET /metrics ") || h.starts_with(b"GET /metrics?") => {
-            ("200 OK", render())
-        }
-        h if h.starts_with(b"GET ") => ("404 Not Found", "see /metrics\n".to_owned()),
-        _ => ("405 Method Not Allowed", "GET only\n".to_owned()),
-    };
-    let length = body.len();
-    let response = format!(
-        "HTTP/1.1 {status}\r\ncontent-type: text/plain; version=0.0.4\r\n\
-         content-length: {length}\r\nconnection: close\r\n\r\n{body}"
-    );
-    stream.write_all(response.as_bytes()).await?;
-    stream.shutdown().await
 }

@@ -10,14 +10,15 @@ use tokio::net::TcpListener;
 
 use crate::failure::{Code, FREE_ADDRESS, Failure};
 
-/// From a port that is taken to the next to try. Each of the roles has its own last digit.
+/// Distance between fallback ports. A step of ten preserves the last digit, which identifies the role.
 const PORT_STEP: u16 = 10;
 /// Ports tried for one role on one machine.
 const PORTS: u16 = 16;
 
-/// Serves metrics where asked to, or at the role's default, for as long as the future is polled;
-/// resolves only on failure. Where the default is taken, as by another process of the role on this machine, it
-/// is the next such port that is free; where there is none, the process goes on without.
+/// Serves metrics at `asked`, or else at the role's default address. Resolves only on failure.
+///
+/// If the default port is in use, fallback ports are tried. If none is free, the process runs without
+/// metrics.
 pub(crate) async fn serve<F>(
     asked: Option<SocketAddr>,
     default: impl Into<SocketAddr>,
@@ -37,14 +38,15 @@ where
                 .hint(FREE_ADDRESS);
         }
         (Err(error), None) => {
-            tracing::warn!(%error, "metrics are not served; metrics-listen sets an address");
+            tracing::warn!(%error, "metrics disabled: cannot bind a default port; set metrics-listen");
             return std::future::pending().await;
         }
     };
     if let Ok(listen) = listener.local_addr() {
         tracing::info!(%listen, "metrics");
     }
-    match http::serve(listener, render).await {}
+    let result = http::serve(listener, render).await;
+    Failure::new(Code::Other, format!("the metrics server stopped unexpectedly: {result:?}"))
 }
 
 /// Listens at `default`, or at the next port of the role that is free.
@@ -78,7 +80,7 @@ mod tests {
 
     use super::*;
 
-    /// Of this process alone, so that the port is nobody else's.
+    /// A loopback address derived from the pid, to avoid collisions with concurrent tests.
     fn own_loopback() -> SocketAddr {
         let [.., high, low] = process::id().to_be_bytes();
         (Ipv4Addr::new(127, 84, high, low.clamp(1, 254)), 7490).into()

@@ -1,4 +1,4 @@
-//! How much of a disk a device may take that was not given a capacity.
+//! Default capacity of a device.
 
 use std::{
     fs, io,
@@ -8,23 +8,23 @@ use std::{
 
 use crate::file_system::existing;
 
-/// A file's `blocks` are counted in these, whatever the file system's block is. stat(2).
+/// Unit of `st_blocks` in stat(2), regardless of the file system's block size.
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// Files that will be as large as they are told to be, from the first start on.
+/// Space set aside for preallocated files, such as the journals.
 pub(super) struct Reserved {
-    /// Their folder.
+    /// Directory that holds the files.
     pub(super) folder: PathBuf,
-    /// Their size, all together.
+    /// Total size once fully allocated.
     pub(super) bytes: u64,
 }
 
-/// What a device in `folder` may take: what is free there and what its own files take already, less
-/// what is reserved on the same disk and not taken yet. So it does not change as the device fills.
+/// Free space plus the device's current usage, minus outstanding reservations on the same disk. The result
+/// stays constant as the device fills.
 ///
 /// # Errors
 ///
-/// Where the file system does not answer.
+/// Fails if the file system cannot be queried.
 pub(super) fn default_bytes(folder: &Path, reserved: &Reserved) -> io::Result<u64> {
     let there = existing(folder)?;
     let found = rustix::fs::statvfs(there)?;
@@ -42,7 +42,7 @@ fn sum(free: u64, taken: u64, missing: u64) -> u64 {
     free.saturating_add(taken).saturating_sub(missing)
 }
 
-/// Bytes on the disk that the files in `folder` take; 0 where there is no such folder.
+/// Bytes on the disk that the files in `folder` take; 0 if there is no such directory.
 fn taken_bytes(folder: &Path) -> io::Result<u64> {
     let entries = match fs::read_dir(folder) {
         Ok(entries) => entries,
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn only_what_is_on_the_disk_counts_as_taken() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let device = folder.path().join("d0");
         assert_eq!(taken_bytes(&device).expect("answers"), 0, "not made yet");
         assert_eq!(existing(&device).expect("found"), folder.path());

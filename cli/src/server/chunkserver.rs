@@ -15,9 +15,9 @@ use tidewater_chunkserver::{
 use tidewater_proto::rpc;
 
 use super::{
-    ChunkserverVerb,
+    ChunkserverVerb, abort_on_panic,
     capacity::{self, Reserved},
-    end_at_panic, file_or_default, host_name, set_up_process, stop_signal,
+    file_or_default, host_name, set_up_process, stop_signal,
 };
 use crate::{
     config::{ChunkserverFile, DeviceFile, TierName, required},
@@ -26,12 +26,10 @@ use crate::{
     metrics::{self, Exposition, Kind},
 };
 
-/// Default control port, and the first of the shards'.
+/// Default addresses of the control plane and the first shard.
 const DEFAULT_LISTEN: ([u8; 4], u16) = ([127, 0, 0, 1], 7410);
 const DEFAULT_SHARD: ([u8; 4], u16) = ([127, 0, 0, 1], 7411);
-/// Where metrics are unless told otherwise.
 const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7491);
-/// Where the cluster is if not told.
 const DEFAULT_META: &str = "127.0.0.1:7400";
 
 pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
@@ -41,7 +39,7 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     let mut config = library_config(file)?;
     config.store.given_up = give_up_device;
     set_up_process();
-    end_at_panic();
+    abort_on_panic();
     // Shards have threads of their own; this one talks to the metadata cluster.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(anyhow::Error::from)?.block_on(serve(config, metrics_listen))
@@ -107,7 +105,7 @@ fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {
 
 fn unusable(what: &str, path: &Path, error: &std::io::Error) -> Failure {
     Failure::new(Code::Usage, format!("{what} {}: {error}", path.display()))
-        .hint("name a folder on a disk that this user may write to")
+        .hint("choose a writable directory on a disk")
 }
 
 fn library_device(
@@ -150,13 +148,12 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
     let sum = |value: fn(&Counters) -> u64| -> f64 {
         metrics.shards.iter().map(|shard| value(shard)).sum::<u64>() as f64
     };
-    let mut ops =
-        out.family("tidewater_shard_ops_total", Kind::Counter, "Requests of clients answered.");
+    let ops = out.family("tidewater_shard_ops_total", Kind::Counter, "Client requests completed.");
     ops.sample(&[("op", "read")], sum(|s| s.reads.load(Ordering::Relaxed)));
     ops.sample(&[("op", "write")], sum(|s| s.writes.load(Ordering::Relaxed)));
     ops.sample(&[("op", "flush")], sum(|s| s.flushes.load(Ordering::Relaxed)));
     ops.sample(&[("op", "refused")], sum(|s| s.refused.load(Ordering::Relaxed)));
-    let mut replicas = out.family("tidewater_replicas", Kind::Gauge, "Copies held, by role.");
+    let replicas = out.family("tidewater_replicas", Kind::Gauge, "Replicas held, by role.");
     let (held, led) =
         (sum(|s| s.replicas.load(Ordering::Relaxed)), sum(|s| s.primaries.load(Ordering::Relaxed)));
     replicas.sample(&[("role", "primary")], led).sample(&[("role", "secondary")], held - led);
@@ -165,55 +162,55 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
     out.single(
         "tidewater_shard_busy_seconds_total",
         Kind::Counter,
-        "Time that the shards' threads were not waiting for something to do.",
+        "Time that shard threads spent working.",
         sum(|s| s.busy_us.load(Ordering::Relaxed)) / 1e6,
     );
     out.single(
         "tidewater_rebuild_bytes_total",
         Kind::Counter,
-        "Chunk bytes sent to copies that catch up.",
+        "Chunk bytes sent to replicas that are catching up.",
         sum(|s| s.copied_bytes.load(Ordering::Relaxed)),
     );
     out.single(
         "tidewater_rebuild_rate_bytes_per_second",
         Kind::Gauge,
-        "Rate at which copies that catch up may be sent what they lack now.",
+        "Current rebuild rate limit, summed over shards.",
         sum(|s| s.rebuild_rate.load(Ordering::Relaxed)),
     );
     out.single(
         "tidewater_scrub_bytes_total",
         Kind::Counter,
-        "Stored bytes read to see whether they are still right.",
+        "Stored bytes verified by the scrub.",
         sum(|s| s.scrubbed_bytes.load(Ordering::Relaxed)),
     );
     out.single(
         "tidewater_scrub_rounds_total",
         Kind::Counter,
-        "Times that a shard's scrub has been through all chunks.",
+        "Completed scrub passes, summed over shards.",
         sum(|s| s.scrub_rounds.load(Ordering::Relaxed)),
     );
     out.single(
         "tidewater_rotten_reads_total",
         Kind::Counter,
-        "Reads that found stored bytes which did not match their checksums.",
+        "Reads that found a checksum mismatch in stored data.",
         sum(|s| s.rotten_reads.load(Ordering::Relaxed)),
     );
     out.single(
         "tidewater_mended_blocks_total",
         Kind::Counter,
-        "Blocks put right with the bytes of another copy.",
+        "Corrupt blocks repaired from another replica.",
         sum(|s| s.mended_blocks.load(Ordering::Relaxed)),
     );
     out.single(
         "tidewater_rotten_given_up_total",
         Kind::Counter,
-        "Times that no copy had the right bytes.",
+        "Block repairs abandoned because no replica had intact data.",
         sum(|s| s.rotten_given_up.load(Ordering::Relaxed)),
     );
     out.single(
         "tidewater_shards_low_on_space",
         Kind::Gauge,
-        "Shards that take no new chunks for want of space.",
+        "Shards that reject new chunks because space is low.",
         sum(|s| s.low_on_space.load(Ordering::Relaxed)),
     );
     out.finish()
@@ -222,8 +219,8 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
 fn devices_text(out: &mut Exposition, devices: &[rpc::Device]) {
     let tier = |device: &rpc::Device| device.tier().as_str_name().to_lowercase();
     let tiers: Vec<_> = devices.iter().map(|device| (device, tier(device))).collect();
-    let help = "Space of a device in whole chunks, and what of it is taken.";
-    let mut family = out.family("tidewater_device_bytes", Kind::Gauge, help);
+    let help = "Capacity and usage of a device, rounded to chunks.";
+    let family = out.family("tidewater_device_bytes", Kind::Gauge, help);
     for (device, tier) in &tiers {
         for (kind, bytes) in [("capacity", device.capacity_bytes), ("used", device.used_bytes)] {
             let labels = [("device", &*device.name), ("tier", tier), ("kind", kind)];
@@ -231,14 +228,14 @@ fn devices_text(out: &mut Exposition, devices: &[rpc::Device]) {
         }
     }
     let help = "Whether the device has failed a write and is out of service.";
-    let mut family = out.family("tidewater_device_failed", Kind::Gauge, help);
+    let family = out.family("tidewater_device_failed", Kind::Gauge, help);
     for (device, tier) in &tiers {
         let labels = [("device", &*device.name), ("tier", tier)];
         family.sample(&labels, f64::from(u8::from(device.failed)));
     }
 }
 
-/// What each program does on each volume.
+/// Adds I/O metrics per program and volume.
 fn usage_text(out: &mut Exposition, metrics: &ServerMetrics) {
     let counts = metrics.usage.counts();
     let samples: Vec<_> = counts
@@ -249,7 +246,7 @@ fn usage_text(out: &mut Exposition, metrics: &ServerMetrics) {
         })
         .collect();
     let help = "Requests answered, by program and volume.";
-    let mut family = out.family("tidewater_program_ops_total", Kind::Counter, help);
+    let family = out.family("tidewater_program_ops_total", Kind::Counter, help);
     for (program, volume, op, counts) in &samples {
         let labels = [("program", *program), ("volume", volume.as_str()), ("op", *op)];
         family.sample(&labels, counts.ops as f64);
@@ -261,13 +258,13 @@ fn usage_text(out: &mut Exposition, metrics: &ServerMetrics) {
         family.sample(&labels, counts.refused as f64);
     }
     let help = "Bytes read and written, by program and volume.";
-    let mut family = out.family("tidewater_program_bytes_total", Kind::Counter, help);
+    let family = out.family("tidewater_program_bytes_total", Kind::Counter, help);
     for (program, volume, op, counts) in &samples {
         let labels = [("program", *program), ("volume", volume.as_str()), ("op", *op)];
         family.sample(&labels, counts.bytes as f64);
     }
     let help = "Time from the arrival of a request to its answer.";
-    let mut family = out.histogram("tidewater_program_io_duration_seconds", help);
+    let family = out.histogram("tidewater_program_io_duration_seconds", help);
     for (program, volume, op, counts) in &samples {
         let labels = [("program", *program), ("volume", volume.as_str()), ("op", *op)];
         let bounds = LATENCY_BOUNDS_US.map(|micros| micros as f64 / 1e6);

@@ -1,4 +1,4 @@
-//! One `--export` of a gateway: a volume, and for whom and how it is opened.
+//! Parser for the gateway's `--export` argument.
 
 use clap::ValueEnum as _;
 
@@ -15,30 +15,23 @@ pub(crate) struct ExportArg {
     pub(crate) take_over: Option<TakeOverName>,
 }
 
-/// Why an `--export` is not understood.
+/// Syntax error in an `--export` argument.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BadExport {
-    /// It begins with a comma, or is empty.
-    #[error("the volume comes first")]
+    /// The argument is empty or starts with a comma.
+    #[error("the export must start with a volume name")]
     NoVolume,
-    /// A word after a comma is not known.
-    #[error("{word:?} is none of program=NAME, instance=ID, mode=MODE, take-over, take-over=WHOM")]
-    Unknown {
-        /// The word.
-        word: String,
-    },
+    /// Unknown option after a comma.
+    #[error(
+        "{word:?} is not one of program=NAME, instance=ID, mode=MODE, take-over, take-over=WHOM"
+    )]
+    Unknown { word: String },
     /// A mode is not known.
-    #[error("{mode:?} is none of exclusive, shared, read-only")]
-    Mode {
-        /// The mode.
-        mode: String,
-    },
-    /// Whom to fence off is not known.
-    #[error("{whom:?} is none of never, own, any")]
-    TakeOver {
-        /// Who.
-        whom: String,
-    },
+    #[error("{mode:?} is not one of exclusive, shared, read-only")]
+    Mode { mode: String },
+    /// Unknown take-over policy.
+    #[error("{whom:?} is not one of never, own, any")]
+    TakeOver { whom: String },
 }
 
 impl std::str::FromStr for ExportArg {

@@ -21,12 +21,11 @@ use crate::{
 
 /// The port that NBD clients expect.
 const DEFAULT_LISTEN: ([u8; 4], u16) = ([127, 0, 0, 1], 10_809);
-/// Where metrics are unless told otherwise.
 const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7492);
-/// Time for a request where no other is given: a machine has started again by then. Of a disk that fails, file systems can only
-/// be read.
+/// Default request timeout. It outlasts a server reboot, because file systems turn read-only after an I/O
+/// error.
 const IO_TIMEOUT: Duration = Duration::from_mins(10);
-/// Exports that are read again and not taken up yet.
+/// Capacity of the queue of reloaded exports waiting to be opened.
 const ADDED_MAX: usize = 64;
 /// Connections at once; more are refused.
 const CONNECTIONS_MAX: usize = 256;
@@ -79,12 +78,13 @@ async fn serve(
     tokio::select! {
         ended = gateway.run(ready, stop) => Ok(ended?),
         error = exported => Err(error),
-        error = read_again(path, take_over, add) => Err(error),
+        error = reload_on_sighup(path, take_over, add) => Err(error),
     }
 }
 
-/// At each SIGHUP the gateway is told what the file names, and exports what is new. Without a file the signal ends it.
-async fn read_again(
+/// Reloads the configuration file on SIGHUP and adds new exports. Without a file, SIGHUP terminates the
+/// process.
+async fn reload_on_sighup(
     path: Option<PathBuf>,
     take_over: TakeOverName,
     add: mpsc::Sender<ExportConfig>,
@@ -97,22 +97,23 @@ async fn read_again(
     while hangups.recv().await.is_some() {
         match crate::config::read::<GatewayFile>(&path) {
             Ok(file) => {
-                tracing::info!(exports = file.export.len(), "read again");
+                tracing::info!(exports = file.export.len(), "reloaded the configuration");
                 for mut export in file.export {
-                    // `--take-over=any` is for those who were there when the gateway started.
+                    // `--take-over=any` applies only at start-up; it must not fence clients that attached
+                    // later.
                     export.take_over = export.take_over.max(take_over.min(TakeOverName::Own));
                     if add.send(library_export(export)).await.is_err() {
                         return pending().await;
                     }
                 }
             }
-            Err(error) => tracing::error!(%error, "the exports stay as they are"),
+            Err(error) => tracing::error!(%error, "reload failed; exports are unchanged"),
         }
     }
     pending().await
 }
 
-/// Sockets that whoever started this process has bound for it: `sd_listen_fds(3)`.
+/// Listeners inherited through socket activation (`sd_listen_fds(3)`).
 fn inherited() -> std::io::Result<Listeners> {
     let (mut listeners, mut sockets) = (Listeners::default(), ListenFd::from_env());
     for place in 0..sockets.len() {
@@ -125,7 +126,8 @@ fn inherited() -> std::io::Result<Listeners> {
     Ok(listeners)
 }
 
-/// `listens`: on other sockets.
+/// Builds the gateway's configuration. `listens` means sockets were inherited, so no default address is
+/// needed.
 fn library_config(file: GatewayFile, listens: bool) -> GatewayConfig {
     let listen = match (file.listen, &file.unix) {
         (Some(address), _) => vec![address],

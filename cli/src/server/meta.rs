@@ -4,7 +4,7 @@ use std::path::Path;
 
 use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError};
 
-use super::{MetaVerb, end_at_panic, file_or_default, set_up_process, stop_signal};
+use super::{MetaVerb, abort_on_panic, file_or_default, set_up_process, stop_signal};
 use crate::{
     config::MetaFile,
     failure::{Code, Failure},
@@ -12,7 +12,7 @@ use crate::{
     metrics::{self, Exposition, Kind},
 };
 
-/// Where metrics are unless told otherwise; the other roles have the next ports.
+/// Default metrics address. Chunkservers and gateways use the next two ports.
 const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7490);
 
 pub(crate) fn run(verb: MetaVerb) -> Result<(), Failure> {
@@ -33,15 +33,15 @@ fn restore(file: MetaFile, backup: &Path, servers: u32) -> Result<(), Failure> {
             RestoreError::Config(error) => Failure::config(error.to_string()),
             RestoreError::Store(error) => error.into(),
             RestoreError::KnownNode { .. } => Failure::new(Code::Conflict, error.to_string())
-                .hint("take an id that no node of the cluster has ever had"),
+                .hint("choose a node id that this cluster has never used"),
             RestoreError::Exists { .. } => {
-                Failure::new(Code::Conflict, error.to_string()).hint("name an empty data-dir")
+                Failure::new(Code::Conflict, error.to_string()).hint("choose an empty data-dir")
             }
             RestoreError::Backup { .. } => Failure::new(Code::Other, error.to_string())
-                .hint("--backup is a whole copy of a meta node's folder snapshots/N"),
+                .hint("--backup must be a complete copy of a meta node's snapshots/N directory"),
         })?;
     eprintln!(
-        "restored cluster {}: {} volumes, {} segments, {} chunkservers then; run the node, and it waits \
+        "restored cluster {}: {} volumes, {} segments, {} chunkservers; once started, the node will wait \
          for {servers} chunkservers",
         restored.cluster, restored.volumes, restored.segments, restored.servers
     );
@@ -54,7 +54,7 @@ fn run_node(file: MetaFile) -> Result<(), Failure> {
     config.validate().map_err(|e| Failure::config(e.to_string()))?;
     check_on_disk(&config.dir)?;
     set_up_process();
-    end_at_panic();
+    abort_on_panic();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.map_err(anyhow::Error::from)?.block_on(serve(config, metrics_listen))
 }
@@ -83,24 +83,24 @@ fn text(m: &MetaMetrics) -> String {
         ("tidewater_raft_term", "Raft term.", m.term),
         ("tidewater_raft_commit_index", "Last entry known to be committed.", m.committed),
         ("tidewater_raft_applied_index", "Last entry applied.", m.applied),
-        ("tidewater_raft_snapshot_index", "Entry the snapshot reaches to.", m.snapshot),
+        ("tidewater_raft_snapshot_index", "Last entry in the snapshot.", m.snapshot),
         ("tidewater_raft_is_leader", "Whether this node leads.", m.is_leader.into()),
         ("tidewater_attachments", "Attachments of volumes.", m.attachments),
-        ("tidewater_learners", "Copies that catch up.", m.learners),
-        ("tidewater_copies_retired", "Copies yet to be deleted.", m.copies_retired),
+        ("tidewater_learners", "Replicas that are catching up.", m.learners),
+        ("tidewater_copies_retired", "Retired replicas awaiting deletion.", m.copies_retired),
     ];
     for (name, help, value) in gauges {
         out.single(name, Kind::Gauge, help, value as f64);
     }
-    let mut volumes = out.family("tidewater_volumes", Kind::Gauge, "Volumes by state.");
+    let volumes = out.family("tidewater_volumes", Kind::Gauge, "Volumes by state.");
     volumes.sample(&[("state", "present")], m.volumes as f64);
     volumes.sample(&[("state", "trash")], m.volumes_trashed as f64);
-    let mut servers = out.family("tidewater_servers", Kind::Gauge, "Chunkservers by state.");
+    let servers = out.family("tidewater_servers", Kind::Gauge, "Chunkservers by state.");
     servers.sample(&[("state", "registered")], m.servers as f64);
     if let Some(alive) = m.servers_alive {
         servers.sample(&[("state", "alive")], alive as f64);
     }
-    let mut segments = out.family("tidewater_segments", Kind::Gauge, "Placed segments by state.");
+    let segments = out.family("tidewater_segments", Kind::Gauge, "Placed segments by state.");
     segments.sample(&[("state", "placed")], m.segments as f64);
     segments.sample(&[("state", "degraded")], m.segments_degraded as f64);
     segments.sample(&[("state", "inactive")], m.segments_inactive as f64);

@@ -3,10 +3,10 @@
 
 mod capacity;
 mod chunkserver;
+mod errors;
 mod export_arg;
 mod gateway;
 mod meta;
-mod refusal;
 
 use std::path::{Path, PathBuf};
 
@@ -15,9 +15,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
-    cluster::DEFAULT_LOG_FILTER,
     config::{self, ChunkserverFile, GatewayFile, MetaFile, ModeName, TakeOverName},
     failure::Failure,
+    harness::DEFAULT_LOG_FILTER,
 };
 
 pub(crate) use chunkserver::run as run_chunkserver;
@@ -29,18 +29,18 @@ pub(crate) use meta::run as run_meta;
 pub(crate) enum MetaVerb {
     /// Run a meta node
     Run {
-        /// TOML file; flags override its keys
+        /// TOML configuration file; flags take precedence
         #[arg(short, long)]
         config: Option<PathBuf>,
         #[command(flatten)]
         flags: MetaFile,
     },
-    /// Make the data folder of a new one-node cluster from a backup; then run it
+    /// Restore a backup into a new single-node cluster; start it afterwards with `meta run`
     Restore {
-        /// Copy of a meta node's folder snapshots/N
+        /// Copy of a meta node's snapshots/N directory
         #[arg(long)]
         backup: PathBuf,
-        /// Chunkservers that the cluster has; nothing is served before as many have told what they hold
+        /// Number of chunkservers that must report their replicas before the cluster serves requests
         #[arg(long)]
         servers: u32,
         /// TOML file of the new node; flags override its keys
@@ -55,12 +55,12 @@ pub(crate) enum MetaVerb {
 pub(crate) enum ChunkserverVerb {
     /// Run a chunkserver
     Run {
-        /// TOML file; flags override its keys
+        /// TOML configuration file; flags take precedence
         #[arg(short, long)]
         config: Option<PathBuf>,
         #[command(flatten)]
         flags: ChunkserverFile,
-        /// Do without this device, if it is not there: copies with chunks on it are lost and made anew
+        /// Start without this device if it is missing; replicas that used it are lost and rebuilt
         #[arg(long, value_name = "NAME")]
         give_up_device: Vec<String>,
     },
@@ -70,24 +70,25 @@ pub(crate) enum ChunkserverVerb {
 pub(crate) enum GatewayVerb {
     /// Export volumes over NBD
     Run {
-        /// TOML file; flags override its keys
+        /// TOML configuration file; flags take precedence
         #[arg(short, long)]
         config: Option<PathBuf>,
         #[command(flatten)]
         flags: GatewayFile,
-        /// Volume to export, as VOLUME[,program=NAME][,instance=ID][,mode=MODE][,take-over[=WHOM]]; once for each
+        /// Volume to export, as VOLUME[,program=NAME][,instance=ID][,mode=MODE][,take-over[=WHOM]]
+        /// (repeatable)
         #[arg(long = "export")]
         exports: Vec<ExportArg>,
-        /// Program of each --export that names none
+        /// Default program name for --export
         #[arg(long, default_value = "nbd")]
         program: String,
-        /// Instance of each --export that names none
+        /// Default instance id for --export
         #[arg(long, default_value = "1")]
         instance: String,
-        /// How each --export is opened that does not say
+        /// Default attachment mode for --export
         #[arg(long, value_enum, default_value_t)]
         mode: ModeName,
-        /// Fence whom, who has any --export open exclusively; any without a value
+        /// Fence an existing exclusive holder of an exported volume; without a value, means `any`
         #[arg(long, value_enum, value_name = "WHOM", num_args = 0..=1, require_equals = true)]
         #[arg(default_value_t, default_missing_value = "any")]
         take_over: TakeOverName,
@@ -100,16 +101,16 @@ fn file_or_default<T: serde::de::DeserializeOwned + Default>(
     path.map_or_else(|| Ok(T::default()), config::read)
 }
 
-/// Has the process open as many files as it may: each client has a socket at each shard, and many systems
-/// begin with 1,024.
+/// Raises the open-file limit to its maximum. Each client needs a socket per shard, and the default is often
+/// 1,024.
 fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, ?limit, "the limit of open files stays as it is");
+        tracing::warn!(%error, ?limit, "cannot raise the open-file limit");
     }
 }
 
-/// Logs to standard error; what and how much is up to `RUST_LOG`.
+/// Logs to standard error, filtered by `RUST_LOG`.
 fn log() {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(DEFAULT_LOG_FILTER));
@@ -121,9 +122,9 @@ fn log() {
         .init();
 }
 
-/// A thread that panics would leave a server that says that it is alive and does not do its work. Others take over from one
-/// that is gone.
-fn end_at_panic() {
+/// Aborts the process when any thread panics. Otherwise a broken server could keep sending heartbeats and
+/// prevent failover.
+fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
@@ -131,7 +132,7 @@ fn end_at_panic() {
     }));
 }
 
-/// What each server does first.
+/// Start-up steps common to all server roles.
 fn set_up_process() {
     log();
     raise_open_files();
@@ -146,7 +147,7 @@ pub(crate) fn host_name() -> String {
 ///
 /// # Errors
 ///
-/// Where the signals cannot be caught.
+/// Fails if the signal handlers cannot be installed.
 pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send, Failure> {
     let mut interrupt = signal(SignalKind::interrupt()).map_err(anyhow::Error::from)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
@@ -168,7 +169,7 @@ mod tests {
     fn a_panic_of_any_thread_ends_the_process() {
         const CHILD: &str = "TIDEWATER_TEST_PANICS";
         if env::var_os(CHILD).is_some() {
-            end_at_panic();
+            abort_on_panic();
             drop(thread::spawn(|| panic!("on purpose")).join());
             return;
         }

@@ -1,4 +1,4 @@
-//! Runs the binary and looks at what came out.
+//! Runs the binary and captures its output.
 
 use std::process::{Command, Output, Stdio};
 

@@ -1,4 +1,4 @@
-//! Without a cluster: usage, configuration and what is said when nobody answers.
+//! Usage, configuration and connection errors, tested without a cluster.
 
 use std::{fs, net::TcpListener, time::Instant};
 
@@ -33,7 +33,7 @@ fn when_nobody_answers_the_exit_code_is_5_and_the_hint_says_what_to_check() {
     let error = tidewater(&json).expect_code(5).error();
     assert_eq!(error["code"], "Unreachable");
     assert!(error["message"].is_string() && error["hint"].is_string(), "{error}");
-    // Either would wait for ten seconds by itself.
+    // Without --timeout, each of the two commands would wait ten seconds.
     assert!(begun.elapsed().as_secs() < 20, "--timeout bounds the wait");
 }
 
@@ -53,14 +53,14 @@ fn values_are_checked_before_anybody_is_asked() {
         &["volume", "list", "--endpoint", "nonsense"],
         &["volume", "list", "--timeout", "10"],
     ] {
-        // Who had asked first would have found nobody, which is another code.
+        // Contacting the cluster before validating would give exit code 5 instead.
         tidewater(args).expect_code(2);
     }
 }
 
 #[test]
 fn a_server_names_the_key_that_is_missing_unknown_or_wrong() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let path = folder.path().join("tidewater.toml");
     let path = path.to_str().expect("UTF-8");
     for (server, text, named) in [
@@ -88,7 +88,7 @@ fn a_server_names_the_key_that_is_missing_unknown_or_wrong() {
 fn metrics_that_were_asked_for_and_cannot_be_served_are_an_error() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let taken = taken.local_addr().expect("bound").to_string();
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");
     let data = data.to_str().expect("UTF-8");
     for server in [
@@ -151,8 +151,8 @@ fn a_chunkserver_refuses_to_keep_its_journal_or_a_device_in_memory() {
     if !has_memory_file_system() {
         return;
     }
-    let memory = tempfile::tempdir_in("/dev/shm").expect("a folder");
-    let disk = tempfile::tempdir().expect("a folder");
+    let memory = tempfile::tempdir_in("/dev/shm").expect("a directory");
+    let disk = tempfile::tempdir().expect("a directory");
     let config = disk.path().join("c.toml");
     for (data, device) in [(&memory, &disk), (&disk, &memory)] {
         let (data, device) = (data.path().join("data"), device.path().join("device"));

@@ -1,4 +1,4 @@
-//! With a cluster of one meta node and no chunkservers: what can be done without placing anything.
+//! Commands that need only a meta node and no chunkservers.
 
 use std::{
     fs,
@@ -12,7 +12,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tidewater_cli::cluster::{Cluster, ClusterSpec, PARENT_VARIABLE, wait_until};
+use tidewater_cli::harness::{Cluster, ClusterSpec, PARENT_VARIABLE, wait_until};
 
 use crate::run::{Ran, tidewater};
 
@@ -118,7 +118,7 @@ impl Gateway {
         Self::on(admin, &[&["--listen", "127.0.0.1:0"], args].concat())
     }
 
-    /// On the sockets that `args` name.
+    /// Starts a gateway that listens only on the sockets named in `args`.
     fn on(admin: &Admin, args: &[&str]) -> Self {
         let child = Command::new(env!("CARGO_BIN_EXE_tidewater"))
             .args(["gateway", "run", "--metrics-listen", "127.0.0.1:0"])
@@ -130,10 +130,14 @@ impl Gateway {
         Self(child.expect("the binary runs"))
     }
 
-    /// The attachments, once there are so many.
+    /// Waits until `count` attachments are ready and returns them.
     fn attached(&mut self, admin: &Admin, count: usize) -> Vec<Value> {
         let found = wait_until("the gateway to attach", LIMIT, || {
-            assert_eq!(self.0.try_wait().expect("it can be asked"), None, "the gateway ended");
+            assert_eq!(
+                self.0.try_wait().expect("child status is available"),
+                None,
+                "the gateway ended"
+            );
             let list = admin.json(&["attach", "list"])["items"].clone();
             let list = list.as_array().cloned().unwrap_or_default();
             let ready = list.iter().filter(|a| a["ready"] == true).count();
@@ -156,7 +160,7 @@ fn cluster_a_gateway_tells_where_it_is_with_its_attachments() {
     admin.run(&["volume", "create", "v", "--size", "1GiB"]).expect_code(0);
     admin.run(&["program", "register", "db"]).expect_code(0);
     let config = admin.cluster.folder().join("gateway.toml");
-    // A flag counts for more than the file.
+    // Flags override the file.
     let text = "[topology]\nregion = \"north\"\nzone = \"z0\"\nrack = \"k1\"\n\
                 [[export]]\nvolume = \"v\"\nprogram = \"db\"\ninstance = \"7\"\n";
     fs::write(&config, text).expect("written");
@@ -247,7 +251,7 @@ fn cluster_a_gateway_serves_on_a_unix_socket_and_takes_it_away_at_its_end() {
     assert!(!path.exists(), "the socket's file is left behind");
 }
 
-/// Hands what clients say to a server, and drops what it answers.
+/// Starts a proxy that forwards requests but never returns responses.
 fn deaf_proxy(server: &str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
@@ -271,7 +275,7 @@ fn cluster_a_name_that_an_unanswered_try_may_have_taken_is_exit_code_9() {
     let error = tidewater(&args).expect_code(9).error();
     assert_eq!(error["code"], "TimedOut");
     assert!(error["hint"].is_string(), "{error}");
-    // The hint is right: it was this very command.
+    // The request whose response was lost did create the volume.
     assert_eq!(admin.json(&["volume", "show", "v"])["sizeBytes"], 1_u64 << 30);
 }
 
@@ -314,7 +318,7 @@ fn cluster_info_members_and_health_describe_the_meta_node() {
 fn cluster_commands_go_on_after_the_meta_node_was_killed_and_restarted() {
     let mut admin = Admin::start();
     admin.run(&["volume", "create", "kept", "--size", "1GiB"]).expect_code(0);
-    let meta = tidewater_cli::cluster::Seat::Meta(0);
+    let meta = tidewater_cli::harness::Seat::Meta(0);
     admin.cluster.kill(meta).expect("killed");
     admin.run(&["volume", "list", "--timeout", "500ms"]).expect_code(5);
     admin.cluster.restart(meta).expect("restarted");

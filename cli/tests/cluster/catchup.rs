@@ -1,9 +1,9 @@
-//! A member that was away for a while is sent what it missed, and no more.
+//! A returning replica receives only the data it missed.
 
 use std::time::Duration;
 
 use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, Seat},
+    harness::{Cluster, ClusterSpec, Seat},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc;
@@ -17,13 +17,13 @@ const VOLUME_BYTES: u64 = 128 << 20;
 const SEGMENT_BYTES: u64 = 32 << 20;
 const SEGMENTS: u64 = VOLUME_BYTES / SEGMENT_BYTES;
 const CHUNK_BYTES: u64 = 1 << 20;
-/// Small, so that it does not reach back to when the member left: then whole chunks are compared.
+/// Too small to cover the outage, which forces catch-up by comparing chunks.
 const JOURNAL_BYTES: u64 = 32 << 20;
-/// What a log may hold that is not destaged: half an overlay, for whole chunks hardly fill the journal.
+/// Upper bound on data not yet destaged: half an overlay, since full-chunk writes barely use the journal.
 const LOG_BYTES: u64 = 64 << 20;
-/// What is written meanwhile, to one chunk of each segment: more than the journals hold.
+/// Rounds of writes during the outage, enough to exceed the journal size.
 const ROUNDS: u64 = 16;
-/// What may be sent beside the chunks that changed: those that were under way when the member left.
+/// Allowance for chunks that were in flight when the member failed.
 const SLACK_CHUNKS: u64 = 16;
 
 fn chunk(number: u64, round: u64) -> Vec<u8> {
@@ -38,7 +38,7 @@ fn write_some(nbd: &mut NbdClient, round: u64) {
     }
 }
 
-/// All chunks are of round 0, but for the first of each segment.
+/// Expects data from `round` in each segment's first chunk, and from round 0 elsewhere.
 fn check(nbd: &mut NbdClient, round: u64) {
     for number in 0..VOLUME_BYTES / CHUNK_BYTES {
         let first = (number * CHUNK_BYTES).is_multiple_of(SEGMENT_BYTES);
@@ -55,7 +55,7 @@ fn sent(cluster: &Cluster, but: Seat) -> u64 {
     servers.map(|seat| metric(cluster, seat, "tidewater_rebuild_bytes_total") as u64).sum()
 }
 
-/// A volume full of data, of which all copies are there.
+/// Starts a cluster with a filled, fully replicated volume.
 fn full(spec: ClusterSpec) -> (Scene, NbdClient) {
     let spec = ClusterSpec { metas: 1, journal_bytes: JOURNAL_BYTES, ..spec };
     let mut scene = Scene::start(spec, VOLUME_BYTES);
@@ -84,7 +84,7 @@ fn a_member_that_comes_back_catches_up_by_what_it_missed_only() {
     println!("{sent} bytes of chunks sent; {missed} changed of {VOLUME_BYTES}");
     assert!(sent <= missed + SLACK_CHUNKS * CHUNK_BYTES, "{sent} bytes sent for {missed}");
 
-    // It has all of it: it leads every segment, and answers.
+    // Make the returned server primary everywhere, so that reads verify its replicas.
     let server = scene.cluster.server_run(away).expect("up").server;
     for index in 0..SEGMENTS as u32 {
         move_primary(&scene.cluster, scene.volume, index, server);
@@ -94,7 +94,7 @@ fn a_member_that_comes_back_catches_up_by_what_it_missed_only() {
     check(&mut nbd, ROUNDS);
 }
 
-/// What the counter shows where everything is sent: the test above would not notice one that stands still.
+/// Control for the previous test, which would also pass if the rebuild counter never moved.
 #[test]
 fn a_spare_is_sent_everything() {
     let repair_delay = Duration::from_secs(1);
@@ -119,7 +119,7 @@ fn a_spare_is_sent_everything() {
         .expect("replaced");
     let (sent, lost) = (sent(&scene.cluster, gone) - before, held as u64 * SEGMENT_BYTES);
     println!("{sent} bytes of chunks sent for {lost} lost");
-    // What the primary has not destaged yet is sent as entries.
+    // Data not yet destaged is sent as log entries, which the counter excludes.
     assert!(sent + LOG_BYTES >= lost, "only {sent} of {lost} bytes sent");
     check(&mut nbd, 1);
 }

@@ -1,5 +1,5 @@
-//! The whole cluster is killed with SIGKILL in the middle of writes, again and again: every
-//! acknowledged write is there, and a write that was not acknowledged is there whole or not at all.
+//! Repeatedly kills the entire cluster during writes. Acknowledged writes must survive, and unacknowledged
+//! writes must be atomic.
 
 use std::{
     net::SocketAddr,
@@ -12,7 +12,7 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tidewater_cli::{
-    cluster::{ClusterSpec, wait_until},
+    harness::{ClusterSpec, wait_until},
     nbd_client::{NbdClient, NbdError},
 };
 
@@ -24,12 +24,12 @@ const BLOCKS_PER_WRITER: u64 = 64;
 const BLOCK_BYTES: usize = 4096;
 const VOLUME_BYTES: u64 = 64 << 20;
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// Of each server.
+/// Shards per chunkserver.
 const SHARDS: usize = 2;
-/// Acknowledged writes before the kill: the kill falls into the middle of more.
+/// Writes to acknowledge before each kill. Writers keep running during the kill.
 const WRITES_PER_ROUND: u64 = 300;
 
-/// What one writer knows of its blocks.
+/// A writer and the expected versions of its blocks.
 #[derive(Clone)]
 struct Writer {
     id: u64,

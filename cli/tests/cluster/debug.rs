@@ -1,4 +1,4 @@
-//! Folders of servers that do not run: what is wrong with them, by the commands of docs/operations.md.
+//! Offline verification and metadata reconstruction, using the commands from the manual.
 
 use std::{
     collections::BTreeSet,
@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::Value;
 use tidewater_cli::{
-    cluster::{ExportSpec, Seat, wait_until},
+    harness::{ExportSpec, Seat, wait_until},
     nbd_client::NbdClient,
 };
 
@@ -38,13 +38,13 @@ fn folder(scene: &Scene, seat: Seat) -> PathBuf {
     scene.cluster.folder().join(seat.to_string())
 }
 
-/// What `verify-store` says of a folder.
+/// Runs `verify-store`, checks the exit code and returns the report.
 fn verify(folder: &Path, code: i32) -> Value {
     let folder = folder.to_str().expect("UTF-8");
     tidewater(&["debug", "verify-store", folder, "-o", "json"]).expect_code(code).json()
 }
 
-/// What `verify-meta` says of a folder.
+/// Runs `verify-meta`, checks the exit code and returns the report.
 fn verify_meta(folder: &Path, code: i32) -> Value {
     let folder = folder.to_str().expect("UTF-8");
     tidewater(&["debug", "verify-meta", folder, "-o", "json"]).expect_code(code).json()
@@ -62,7 +62,7 @@ fn newest_log(folder: &Path) -> PathBuf {
     logs.max().expect("a write-ahead log")
 }
 
-/// The commands of a section of the page, for a cluster's folder.
+/// The commands of a section of the page, for a cluster's directory.
 fn shown(title: &str, scene: &Scene) -> Vec<String> {
     let section = sections(&page("docs/operations.md")).into_iter().find(|s| s.title == title);
     let commands = section.expect("on the page").commands.into_iter().map(|shown| shown.text);
@@ -70,14 +70,14 @@ fn shown(title: &str, scene: &Scene) -> Vec<String> {
     commands.map(|text| ours(&text, &folder)).collect()
 }
 
-/// A command with the folders of a cluster instead of those of the page.
+/// A command with the directories of a cluster instead of those of the page.
 fn ours(text: &str, folder: &str) -> String {
     text.replace("/var/lib/tidewater/c", &format!("{folder}/chunkserver-"))
         .replace("/var/lib/tidewater/m", &format!("{folder}/m"))
         .replace("/backup/", &format!("{folder}/"))
 }
 
-/// Compares all that was written.
+/// Verifies every chunk of the volume.
 fn check(nbd: &mut NbdClient) {
     let mut back = vec![0; MIB as usize];
     for number in 0..VOLUME_BYTES / MIB {
@@ -86,14 +86,13 @@ fn check(nbd: &mut NbdClient) {
     }
 }
 
-/// Bytes of a chunk, other ones for each.
+/// Test data unique to chunk `number`.
 fn chunk(number: u64) -> Vec<u8> {
     let words = (0..MIB / 8).map(|word| (number << 32 | word).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     words.flat_map(u64::to_le_bytes).collect()
 }
 
-/// A cluster with a volume that is full and has all its copies: all chunks were written, and every other one once
-/// more in pieces.
+/// Fills a fully replicated volume, then rewrites part of every second chunk with small writes.
 fn full() -> (Scene, NbdClient) {
     let mut scene = Scene::start(three_servers(SEGMENT_BYTES), VOLUME_BYTES);
     let mut nbd = scene.nbd();
@@ -144,7 +143,7 @@ fn the_folders_of_a_cluster_that_was_killed_are_clean_and_a_byte_that_rots_is_fo
         tidewater(&words).expect_code(0);
     }
 
-    // Started and stopped, all is in the slots or in the journal still.
+    // After a restart and another kill, all data must still be in slots or in the journal.
     scene.cluster.start_all().expect("started");
     scene.await_full_redundancy();
     let server = Seat::Chunkserver(1);
@@ -159,7 +158,7 @@ fn the_folders_of_a_cluster_that_was_killed_are_clean_and_a_byte_that_rots_is_fo
     let before = verify(&folder(&scene, server), 0);
     assert!(before["blocks"].as_u64() > Some(0), "{before:#}");
 
-    // Every slot in turn until one is hit that the catalog names.
+    // Corrupt slots one by one until reaching a slot that the catalog references.
     let file = OpenOptions::new().read(true).write(true).open(&slots).expect("a file");
     let found = (1..stored() / MIB).find_map(|place| {
         let at = place * MIB + 99;

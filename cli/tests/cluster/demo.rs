@@ -9,20 +9,20 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use tidewater_cli::{cluster::wait_until, nbd_client::NbdClient};
+use tidewater_cli::{harness::wait_until, nbd_client::NbdClient};
 
 use crate::tool::finish;
 
 const START_LIMIT: Duration = Duration::from_mins(1);
 /// Generous: a killed process ends only when the disk has taken what was on the way to it.
 const STOP_LIMIT: Duration = Duration::from_mins(1);
-/// It ends by then, whatever it is told.
+/// Upper bound on the demo's run time, regardless of its flags.
 const DEMO_LIMIT: Duration = Duration::from_mins(2);
 
-/// How the line begins that tells of the load once all is up.
+/// Marks a progress line, which appears once the cluster is up.
 const LOAD: &str = " load  ";
 
-/// A demo that serves; killed when dropped.
+/// A running `demo --serve`, killed on drop.
 pub(crate) struct Served {
     child: Child,
     pub(crate) uri: String,
@@ -30,7 +30,7 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    /// Has it stop and remove everything.
+    /// Sends SIGTERM and expects a clean exit.
     pub(crate) fn stop(mut self) {
         signal(&self.child, Signal::TERM);
         let status = finish(&mut self.child, "the demo to stop", STOP_LIMIT);
@@ -41,13 +41,13 @@ impl Served {
 impl Drop for Served {
     fn drop(&mut self) {
         if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
-            eprintln!("cannot end the demo: {error}");
+            eprintln!("cannot stop the demo: {error}");
         }
     }
 }
 
 pub(crate) fn serve(size: &str) -> Served {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let mut child = Command::new(env!("CARGO_BIN_EXE_tidewater"))
         .args(["demo", "--serve", "--size", size, "--dir"])
         .arg(folder.path())
@@ -90,7 +90,7 @@ fn serve_prints_a_uri_that_accepts_io_and_a_signal_removes_everything() {
         nbd.write(1 << 30, &[7; 4096], true).expect("written");
         nbd.read(1 << 30, &mut back).expect("read");
         assert_eq!(back, [7; 4096]);
-        nbd.disconnect().expect("said goodbye");
+        nbd.disconnect().expect("disconnected");
 
         signal(&served.child, stop);
         let status = finish(&mut served.child, "the demo to stop", STOP_LIMIT);
@@ -123,7 +123,7 @@ struct Proving {
 
 impl Proving {
     fn start() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let mut child = Command::new(env!("CARGO_BIN_EXE_tidewater"))
             .args(["demo", "--seconds", "10s", "--dir"])
             .arg(folder.path())
@@ -145,7 +145,7 @@ impl Proving {
 impl Drop for Proving {
     fn drop(&mut self) {
         if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
-            eprintln!("cannot end the demo: {error}");
+            eprintln!("cannot stop the demo: {error}");
         }
     }
 }
@@ -158,7 +158,7 @@ fn the_demo_fails_when_it_reads_a_wrong_byte() {
     let uri = line.split_whitespace().find(|word| word.starts_with("nbd://")).expect("an URI");
     let mut behind_its_back = client(uri);
     demo.line(LOAD);
-    // It may find the first wrong byte and end before the last is written.
+    // The demo may detect the corruption and exit before all these writes complete.
     let written = (0..64_u64)
         .take_while(|piece| {
             behind_its_back.write(piece * MIB as u64, &vec![0xa5; MIB], false).is_ok()
@@ -215,7 +215,7 @@ fn chunkservers_of(parent: u32) -> Vec<Pid> {
 
 #[test]
 fn the_demo_passes_its_checks_within_two_minutes() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let begun = Instant::now();
     let output = Command::new(env!("CARGO_BIN_EXE_tidewater"))
         .args(["demo", "--seconds", "10s", "--dir"])

@@ -1,8 +1,8 @@
-//! A leader of the metadata that stood still while another was elected does not tell what is past.
+//! A meta leader that was deposed while paused must not serve stale reads.
 
 use std::time::Duration;
 
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Seat};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Seat};
 use tidewater_client::Cluster as Control;
 use tidewater_proto::rpc::{self, Durability, meta_client::MetaClient};
 use tokio::{runtime::Runtime, task::JoinSet};
@@ -13,19 +13,19 @@ use tonic::{
 
 use crate::scene::HEAL_LIMIT;
 
-/// Times that a leader is deposed: when it wakes, what it hears first is open.
+/// Repetitions, because a resumed node processes queued messages in no fixed order.
 const ROUNDS: u32 = 4;
-/// Questions that wait for a node when it wakes, of each kind.
+/// Requests of each kind queued at the paused node.
 const QUESTIONS: usize = 16;
-/// While it stands still it answers nothing; a moment in which that is looked at.
+/// How long to check that the paused node does not respond.
 const MOMENT: Duration = Duration::from_millis(300);
-/// A node that has been woken answers by then.
+/// Timeout for responses after the node resumes.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 
-/// What a node said of a volume's name: whether the volume is there under it.
+/// Pending lookups, each yielding the RPC name and whether the volume was found.
 type Answers = JoinSet<(&'static str, Result<bool, Status>)>;
 
-/// Asks one node, and nobody else, many times whether there is a volume of this name.
+/// Sends concurrent lookups of a volume to one node, without following redirects.
 fn ask(channel: &Channel, name: &str) -> Answers {
     let mut answers = Answers::new();
     for _ in 0..QUESTIONS {
@@ -50,7 +50,7 @@ fn ask(channel: &Channel, name: &str) -> Answers {
     answers
 }
 
-/// The node that leads, with a channel to it; it has told that there is a volume of this name.
+/// Waits for a leader that confirms the volume exists, and returns a channel to it.
 fn await_answering_leader(cluster: &mut Cluster, runtime: &Runtime, name: &str) -> (Seat, Channel) {
     let found = cluster.await_condition("a leader that answers", HEAL_LIMIT, |cluster| {
         let leader = cluster.leader().ok_or("nobody leads")?;
@@ -61,7 +61,7 @@ fn await_answering_leader(cluster: &mut Cluster, runtime: &Runtime, name: &str) 
             let mut answers = ask(&channel, name);
             while let Some(answer) = answers.join_next().await {
                 let (question, there) = answer.expect("asked");
-                // One that no longer leads by now refuses.
+                // The node may have lost leadership meanwhile; retry in that case.
                 let there = there.map_err(|status| status.to_string())?;
                 assert!(there, "{question}: {name} is not there");
             }
@@ -71,8 +71,7 @@ fn await_answering_leader(cluster: &mut Cluster, runtime: &Runtime, name: &str) 
     found.expect("one leads")
 }
 
-/// The metadata cluster by way of the node that leads in the place of `old`, which stands still: nobody waits for
-/// its answer.
+/// Waits for a new leader and returns a client that avoids the paused node `old`.
 fn await_successor(cluster: &mut Cluster, old: Seat) -> Control {
     let others = (0..cluster.spec().metas).filter(|&index| Seat::Meta(index) != old);
     let others: Vec<_> = others.collect();
@@ -92,7 +91,7 @@ fn a_leader_that_was_deposed_while_it_stood_still_refuses_or_tells_the_newer_sta
     let spec = ClusterSpec { chunkservers: 0, ..ClusterSpec::default() };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let runtime = Runtime::new().expect("a runtime");
-    cluster.create_volume("v0", 4096, 1, Durability::Sync).expect("made");
+    cluster.create_volume("v0", 4096, 1, Durability::Sync).expect("created");
     let (mut refused, mut newer) = (0, 0);
     for round in 0..ROUNDS {
         let (old, new) = (format!("v{round}"), format!("v{}", round + 1));
@@ -101,11 +100,11 @@ fn a_leader_that_was_deposed_while_it_stood_still_refuses_or_tells_the_newer_sta
         let control = await_successor(&mut cluster, leader);
         let rename = rpc::RenameVolumeRequest { name: old.clone(), to: new };
         cluster.block_on(control.rename_volume(rename)).expect("renamed");
-        // The questions wait for it when it wakes, before it has heard that it does not lead.
+        // Queue requests so that the node sees them before it learns of the new leader.
         let mut answers = runtime.block_on(async {
             let mut answers = ask(&channel, &old);
             let early = tokio::time::timeout(MOMENT, answers.join_next()).await;
-            assert!(early.is_err(), "a node that stands still answers: {early:?}");
+            assert!(early.is_err(), "a paused node responded: {early:?}");
             answers
         });
         cluster.resume(leader).expect("resumed");
@@ -113,7 +112,7 @@ fn a_leader_that_was_deposed_while_it_stood_still_refuses_or_tells_the_newer_sta
             let all = async {
                 while let Some(answer) = answers.join_next().await {
                     match answer.expect("asked") {
-                        (question, Ok(true)) => panic!("{question} tells what is past: {old}"),
+                        (question, Ok(true)) => panic!("{question} returned a stale name: {old}"),
                         (_, Ok(false)) => newer += 1,
                         (_, Err(_)) => refused += 1,
                     }

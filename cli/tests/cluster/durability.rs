@@ -1,6 +1,7 @@
-//! A volume of durability `flush`: what was flushed, or written with FUA, outlives everything, and the rest a member.
+//! With `flush` durability, flushed and FUA writes survive a cluster crash. Other writes survive the loss of
+//! one replica.
 
-use tidewater_cli::{cluster::Seat, nbd_client::NbdClient};
+use tidewater_cli::{harness::Seat, nbd_client::NbdClient};
 use tidewater_proto::rpc;
 
 use crate::scene::{Scene, three_servers};
@@ -9,7 +10,7 @@ const SEGMENT_BYTES: u64 = 16 << 20;
 const VOLUME_BYTES: u64 = 4 * SEGMENT_BYTES;
 /// Blocks written, spread over all segments.
 const BLOCKS: u64 = 64;
-/// Longer writes, one behind each of as many blocks.
+/// Number of large writes, each placed just after one of the blocks.
 const BULK: u64 = 32;
 const BULK_BYTES: usize = 512 << 10;
 
@@ -32,7 +33,7 @@ fn what_was_flushed_on_a_flush_volume_survives_a_kill_of_the_whole_cluster() {
         nbd.write(offset(block), &[block as u8 + 1; 4096], false).expect("written");
         assert_eq!(read(&mut nbd, block)[0], block as u8 + 1, "acknowledged, so readable");
     }
-    // The journals have much to do when it is asked for, and nothing comes after it.
+    // Build a journal backlog, so that a flush that returned early would lose data in the kill.
     let bulk = |piece| (offset(piece) + 4096, vec![piece as u8 + 101; BULK_BYTES]);
     for (at, data) in (0..BULK).map(bulk) {
         nbd.write(at, &data, false).expect("written");
@@ -67,7 +68,7 @@ fn what_was_acknowledged_on_a_flush_volume_survives_a_kill_of_a_member_and_of_wh
     for block in 0..BLOCKS {
         nbd.write(offset(block), &[block as u8 + 1; 4096], false).expect("written");
     }
-    // Nobody is left who could write it again.
+    // Kill the gateway too, so that no client can replay the writes.
     let gateway = scene.gateway;
     scene.cluster.kill_together(&[gateway, Seat::Chunkserver(0)]).expect("killed");
     scene.cluster.restart(gateway).expect("starts");

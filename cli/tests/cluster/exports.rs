@@ -1,4 +1,4 @@
-//! Exports that a gateway cannot open yet, or is told of later, and one whose gateway was killed.
+//! Export retries, configuration reloads and take-over after a gateway crash.
 
 use std::{
     fs,
@@ -7,7 +7,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use tidewater_cli::{
-    cluster::{Cluster, ExportSpec, Seat, wait_until},
+    harness::{Cluster, ExportSpec, Seat, wait_until},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::Durability;
@@ -24,7 +24,7 @@ const LATER: Duration = Duration::from_secs(30);
 const TRIED_AGAIN: Duration = Duration::from_secs(7);
 
 fn create(cluster: &Cluster, volume: &str) {
-    cluster.create_volume(volume, SIZE, 3, Durability::Sync).expect("made");
+    cluster.create_volume(volume, SIZE, 3, Durability::Sync).expect("created");
 }
 
 fn await_export(cluster: &Cluster, gateway: Seat, export: &str) {
@@ -52,12 +52,12 @@ fn a_gateway_serves_what_it_can_and_takes_up_other_volumes_without_a_restart() {
     let gateway = cluster.add_gateway(&exports).expect("one of them is there");
     await_export(&cluster, gateway, "early");
     let nameless = NbdClient::connect(cluster.address(gateway), "", IO_LIMIT);
-    assert!(nameless.is_err(), "after a restart it might mean the other one");
+    assert!(nameless.is_err(), "the default export would be ambiguous");
     create(&cluster, "late");
     await_export(&cluster, gateway, "late");
 
     create(&cluster, "added");
-    // Whoever is killed has its volumes back when it starts again.
+    // Also set `take-over = "own"`, so that the gateway can reattach after being killed.
     read_again(&cluster, gateway, |text| {
         let last = text.rfind("[[export]]").expect("there are exports");
         let added = text[last..].replace("\"early\"", "\"added\"");
@@ -72,7 +72,7 @@ fn a_gateway_serves_what_it_can_and_takes_up_other_volumes_without_a_restart() {
     }
 }
 
-/// What a gateway is told to take over when it starts is not what others have got since, nor what it serves itself.
+/// Take-over applies at start-up only, not to later holders or to the gateway's own attachments.
 #[test]
 fn a_gateway_fences_neither_who_came_later_nor_itself() {
     let mut cluster = Cluster::start(three_servers(SIZE)).expect("starts");

@@ -1,9 +1,9 @@
-//! Every replication factor: written, read back with as many members dead as may be, and whole again.
+//! Each replication factor tolerates its maximum number of failures and then recovers.
 
 use std::time::Duration;
 
 use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, ExportSpec, Seat},
+    harness::{Cluster, ClusterSpec, ExportSpec, Seat},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::Durability;
@@ -12,11 +12,10 @@ use crate::scene::{HEAL_LIMIT, IO_LIMIT, four_servers};
 
 const SEGMENT_BYTES: u64 = 16 << 20;
 const FACTORS_MAX: u32 = 5;
-/// So many blocks are written, all over the one segment.
+/// Number of blocks written, spread across the single segment.
 const BLOCKS: u64 = 64;
 
-/// Members that may fail at once with service going on: a set does not shrink below two members, if it
-/// should have three or more.
+/// Simultaneous failures tolerated. With three or more replicas, a set never shrinks below two members.
 fn may_fail(replicas: u32) -> usize {
     match replicas {
         1 => 0,
@@ -55,7 +54,7 @@ fn members(cluster: &Cluster, volume: u64) -> Vec<Seat> {
 
 #[test]
 fn volumes_of_one_to_five_copies_outlive_as_many_members_as_may_fail() {
-    // Nobody takes the place of a dead member: it comes back.
+    // Disable repair, so that killed members rejoin instead of being replaced.
     let repair_delay = Duration::from_hours(1);
     let (metas, chunkservers) = (1, FACTORS_MAX as usize);
     let spec = ClusterSpec { metas, chunkservers, repair_delay, ..four_servers(SEGMENT_BYTES) };
@@ -63,16 +62,16 @@ fn volumes_of_one_to_five_copies_outlive_as_many_members_as_may_fail() {
     for replicas in 1..=FACTORS_MAX {
         let name = format!("v{replicas}");
         let made = cluster.create_volume(&name, SEGMENT_BYTES, replicas, Durability::Sync);
-        let volume = made.expect("made").id;
+        let volume = made.expect("created").id;
         let gateway = cluster.add_gateway(&[ExportSpec::exclusive(&name)]).expect("a gateway");
         let address = cluster.address(gateway);
         let mut nbd = NbdClient::connect(address, &name, IO_LIMIT).expect("accepts");
         write(&mut nbd, 1);
-        cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("whole");
+        cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("fully replicated");
         let before = members(&cluster, volume);
         assert_eq!(before.len(), replicas as usize, "{before:?}");
 
-        // The primary first, all at once.
+        // Kill the primary and as many secondaries as can be tolerated, together.
         let dead = &before[..may_fail(replicas)];
         cluster.kill_together(dead).expect("killed");
         let what = format!("{replicas} copies, {} dead", dead.len());
@@ -86,13 +85,13 @@ fn volumes_of_one_to_five_copies_outlive_as_many_members_as_may_fail() {
         found.sort();
         assert_eq!(found, expected, "{what}");
 
-        // With all of them dead and back nothing is lost either.
+        // Data must also survive a crash of the remaining members.
         cluster.kill_together(&left).expect("killed");
         for &seat in &before {
             cluster.restart(seat).expect("restarted");
         }
         check(&mut nbd, 2, &what);
-        cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("whole again");
+        cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("redundancy is restored");
         check(&mut nbd, 2, &what);
         cluster.stop(gateway).expect("stopped");
     }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use tidewater_cli::{
-    cluster::wait_until,
+    harness::wait_until,
     nbd_client::{NbdClient, NbdError},
 };
 
@@ -18,12 +18,12 @@ use crate::scene::{IO_LIMIT, Scene, VOLUME, export, three_servers};
 
 const SEGMENT_BYTES: u64 = 16 << 20;
 const SEGMENTS: usize = 4;
-/// Acknowledged writes before the take-over: it falls into the middle of more.
+/// Writes to acknowledge before the take-over. The writer keeps running during it.
 const WRITES_BEFORE: u64 = 50;
-/// As in errno.h: the gateway's handle is no longer the volume's.
+/// The errno that a fenced gateway returns.
 const ESHUTDOWN: u32 = 108;
 
-/// What the fenced writer knows.
+/// State of the writer when it was fenced.
 struct Fenced {
     nbd: NbdClient,
     /// Version acknowledged, by segment.

@@ -1,11 +1,11 @@
-//! Disks that are full: of a whole cluster's devices, under a meta node, under a chunkserver. What was
-//! acknowledged stays, what was refused did not happen, and room makes it work again.
+//! Full devices and file systems. Acknowledged writes survive, rejected writes have no effect, and freeing
+//! space restores service.
 
 use std::{collections::BTreeSet, thread};
 
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, DeviceSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, DeviceSpec, Seat, wait_until},
     nbd_client::{NbdClient, NbdError},
 };
 use tidewater_proto::rpc;
@@ -34,7 +34,7 @@ fn chunk(seed: u64, index: u64) -> Vec<u8> {
     data
 }
 
-/// What one writer was told.
+/// Chunk indices of a writer's acknowledged writes and of its rejected write.
 struct Told {
     acknowledged: BTreeSet<u64>,
     refused: u64,
@@ -78,7 +78,7 @@ fn full_devices_refuse_writes_keep_what_they_acknowledged_and_take_more_when_the
     };
     let mut scene = Scene::start(spec, VOLUME_BYTES);
     let mut nbd = scene.nbd();
-    // Every segment is placed while there is room: what is refused later is refused by the servers.
+    // Place all segments first, so that later errors come from chunkservers and not from placement.
     for segment in 0..VOLUME_BYTES / SEGMENT_BYTES {
         nbd.write(segment * SEGMENT_BYTES, &[1; 4096], false).expect("placed");
         nbd.trim(segment * SEGMENT_BYTES, CHUNK_BYTES as u32).expect("trimmed");
@@ -98,7 +98,7 @@ fn full_devices_refuse_writes_keep_what_they_acknowledged_and_take_more_when_the
         check(&mut nbd, seed, told);
     }
 
-    // Room for what was refused, and more.
+    // Free more space than the rejected write needs.
     for index in &told[0].acknowledged {
         nbd.trim(index * CHUNK_BYTES, CHUNK_BYTES as u32).expect("trimmed");
     }
@@ -121,12 +121,12 @@ fn full_devices_refuse_writes_keep_what_they_acknowledged_and_take_more_when_the
 
 // ---------- a full file system ----------
 
-/// What a meta node needs to start, and a little more.
+/// Slightly more free space than a meta node needs to start.
 const META_BYTES_LEFT: u64 = 12 << 20;
-/// Written in all, four times the journal.
+/// Chunks written in total: four times the journal size.
 const CHUNKS: u64 = 128;
 
-/// Does something again and again until the process has ended by itself; how it ended.
+/// Repeats `load` until the process exits. Returns its exit status and log tail.
 fn await_end(cluster: &mut Cluster, seat: Seat, mut load: impl FnMut(&Cluster)) -> String {
     let ended = wait_until(&format!("{seat} to stop"), HEAL_LIMIT, || {
         load(cluster);
@@ -169,7 +169,7 @@ fn a_meta_node_on_a_full_disk_stops_and_the_others_go_on() {
         let registered = cluster.control().register_program(large_program(made));
         cluster.block_on(registered).expect("the others take it");
     });
-    assert!(said.to_lowercase().contains("space"), "it says why: {said}");
+    assert!(said.to_lowercase().contains("space"), "the log must name the cause: {said}");
 
     scene.cluster.await_leader().expect("the others go on");
     let mut nbd = scene.nbd();
@@ -177,7 +177,7 @@ fn a_meta_node_on_a_full_disk_stops_and_the_others_go_on() {
     disk.make_room();
     scene.cluster.restart(hurt).expect("it runs again");
     scene.cluster.await_caught_up(hurt, HEAL_LIMIT).expect("and follows");
-    // Its folder can only go when the disk has.
+    // Unmount the disk before the cluster removes its directory.
     scene.cluster.kill_all().expect("killed");
     drop(disk);
 }
@@ -204,7 +204,7 @@ fn a_chunkserver_on_a_full_disk_stops_and_io_goes_on() {
         nbd.write(index * CHUNK_BYTES, &chunk(seed, index), false).expect("taken by the others");
     }
     let said = await_end(&mut scene.cluster, hurt, |_| ());
-    assert!(said.to_lowercase().contains("space"), "it says why: {said}");
+    assert!(said.to_lowercase().contains("space"), "the log must name the cause: {said}");
     let mut data = vec![0; CHUNK_BYTES as usize];
     for index in 0..CHUNKS {
         nbd.read(index * CHUNK_BYTES, &mut data).expect("readable");
@@ -213,7 +213,7 @@ fn a_chunkserver_on_a_full_disk_stops_and_io_goes_on() {
     disk.make_room();
     scene.cluster.restart(hurt).expect("it runs again");
     scene.await_full_redundancy();
-    // Its folder can only go when the disk has.
+    // Unmount the disk before the cluster removes its directory.
     scene.cluster.kill_all().expect("killed");
     drop(disk);
 }

@@ -1,5 +1,5 @@
-//! What each command prints with `-o json`: the names and kinds of its fields, as `cli/tests/golden/` has
-//! them. Within v1 fields are only added: programs rely on those that are there.
+//! Compares the field names and types of each command's JSON output with `cli/tests/golden/`. Within v1,
+//! fields may only be added.
 
 use std::{
     collections::BTreeSet,
@@ -11,7 +11,7 @@ use std::{
 
 use serde_json::{Map, Value};
 use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, ExportSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, ExportSpec, Seat, wait_until},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::Durability;
@@ -22,11 +22,11 @@ use crate::{
     shell::Shell,
 };
 
-/// Set to anything, the files are written as the commands are now.
+/// Set this environment variable to regenerate the golden files.
 const WRITE_VARIABLE: &str = "TIDEWATER_WRITE_GOLDEN";
-/// Its result is that of every command that only says it is done; it needs a cluster made from a backup.
+/// Skipped because it needs a restored cluster. It prints the common `Done` document.
 const NOT_RUN: &str = "cluster-finish-restore";
-/// A meta node that was asked to lead does so by then, or does not know of it.
+/// Time to wait before repeating a leadership transfer.
 const ELECTION_LIMIT: Duration = Duration::from_secs(5);
 
 fn folder() -> PathBuf {
@@ -54,7 +54,7 @@ struct Commands {
 }
 
 impl Commands {
-    /// Runs a command and compares what it prints; returns it.
+    /// Runs a command, compares its output with the golden file and returns the output.
     fn check(&mut self, noun_and_verb: &str, args: &[&str]) -> Value {
         self.check_at(&self.cluster.endpoints().join(","), noun_and_verb, args, 0)
     }
@@ -140,19 +140,21 @@ impl Commands {
             let alive = servers.iter().find(is_it).is_some_and(|s| s.alive);
             if alive { Err("alive".to_owned()) } else { Ok(()) }
         };
-        self.cluster.await_condition("the server to be silent", IO_LIMIT, silent).expect("it is");
+        self.cluster
+            .await_condition("the server to be silent", IO_LIMIT, silent)
+            .expect("condition holds before the timeout");
     }
 
     fn folders(&mut self) {
         let seats = [Seat::Chunkserver(0), Seat::Chunkserver(1)];
         let [server, _] = seats;
         let [gone, kept] = seats.map(|seat| self.cluster.server_run(seat).expect("up").server);
-        // Together, or the one that is left would go on by itself.
+        // Kill both together, or the survivor would continue alone.
         self.cluster.kill_together(&seats).expect("killed");
         self.await_silent(gone);
         let kept = format!("s{kept}");
         let sure = ["--confirm", "v", "--accept-data-loss", "--reason", "the others burnt"];
-        // Also when it is repeated, as a client does that had no answer.
+        // The command must be idempotent, since clients retry after a lost response.
         for _ in 0..2 {
             self.check("segment force", &[&["v", "0", "--keep", &kept], &sure[..]].concat());
         }
@@ -167,8 +169,8 @@ impl Commands {
         self.check("debug verify-meta", &[folder.to_str().expect("UTF-8")]);
     }
 
-    /// Until this meta node leads, which was asked to. One that lacks entries just then does nothing about it,
-    /// and is asked again. While the leader changes there may be none, so what is printed is not compared.
+    /// Waits for a leadership transfer, repeating it because a lagging node ignores the request. Output is
+    /// not compared, as there may briefly be no leader.
     fn await_leader(&self, node: u64) {
         let endpoints = self.cluster.endpoints().join(",");
         let ask = |args: &[&str]| {
@@ -184,7 +186,7 @@ impl Commands {
                 format!("{error}; asked again: {}", again.stderr)
             })
         })
-        .expect("it does");
+        .expect("the meta node is ready");
     }
 
     fn members(&mut self) {
@@ -200,7 +202,7 @@ impl Commands {
         let _running = [start(7, joins), start(1, alone)];
         for port in [joins, alone] {
             let listens = || TcpStream::connect(("127.0.0.1", port)).map_err(|e| e.to_string());
-            wait_until("a meta node to listen", IO_LIMIT, listens).expect("it does");
+            wait_until("a meta node to listen", IO_LIMIT, listens).expect("the meta node is ready");
         }
         let address = format!("127.0.0.1:{alone}");
         self.check_at(&address, "cluster init", &["--node", &format!("1={address}")], 0);
@@ -220,13 +222,13 @@ impl Commands {
 fn every_command_prints_the_fields_that_programs_rely_on() {
     let spec = ClusterSpec { metas: 1, chunkservers: 3, ..four_servers(64 << 20) };
     let cluster = Cluster::start(spec).expect("the cluster starts");
-    // Without copies, so that it can be removed.
+    // Keep one server free of replicas, so that it can be removed.
     let spare = cluster.server_run(Seat::Chunkserver(2)).expect("up").server;
     let spare = format!("s{spare}");
     let mut commands = Commands { cluster, run: BTreeSet::new() };
     commands.check("node cordon", &[&spare]);
     let cluster = &mut commands.cluster;
-    let volume = cluster.create_volume("v", 1 << 30, 2, Durability::Sync).expect("made").id;
+    let volume = cluster.create_volume("v", 1 << 30, 2, Durability::Sync).expect("created").id;
     let gateway = cluster.add_gateway(&[ExportSpec::exclusive("v")]).expect("a gateway");
     let mut nbd = NbdClient::connect(cluster.address(gateway), "v", IO_LIMIT).expect("accepts");
     nbd.write(0, &[1; 4096], true).expect("written");

@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Stdio, time::Duration};
 
-use tidewater_cli::cluster::wait_until;
+use tidewater_cli::harness::wait_until;
 
 use crate::{
     scene::{Scene, four_servers},
@@ -10,7 +10,7 @@ use crate::{
 };
 
 const IMAGE_BYTES: u64 = 384 << 20;
-/// Files in the image: at least so much, and not much more.
+/// Lower and upper bounds on the total size of the files in the image.
 const TREE_BYTES: u64 = 200 << 20;
 const TREE_BYTES_MAX: u64 = 260 << 20;
 /// Copying the image takes seconds; failovers on the way some more.
@@ -31,16 +31,16 @@ fn make_image(folder: &Path) -> String {
 fn copy_under_kills(scene: &mut Scene, program: &str, args: &[&str]) {
     let mut copy = command(program, args).stdout(Stdio::null()).spawn().expect("the copy starts");
     let victims = wait_until("a primary and a leader to kill", COPY_LIMIT, || {
-        let ended = copy.try_wait().expect("it can be asked");
+        let ended = copy.try_wait().expect("child status is available");
         assert!(ended.is_none(), "{program} ended: {ended:?}");
         let busiest = scene.cluster.busiest(scene.volume).map_err(|e| e.to_string())?;
         let busiest = busiest.ok_or("no segment is placed")?;
         Ok([busiest, scene.cluster.leader().ok_or("no leader")?])
     })
     .expect("the copy writes");
-    // Both at once: after one, the copy might end before the other.
+    // Kill both together, or the transfer might finish between the kills.
     scene.cluster.kill_together(&victims).expect("killed");
-    let ended = copy.try_wait().expect("it can be asked");
+    let ended = copy.try_wait().expect("child status is available");
     assert!(ended.is_none(), "{program} had ended when {victims:?} were killed: {ended:?}");
     scene.cluster.await_leader().expect("another leader");
     for seat in victims {

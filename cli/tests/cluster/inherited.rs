@@ -1,4 +1,4 @@
-//! A gateway on a socket that somebody else has bound, as systemd does and libnbd's tools do.
+//! Socket activation of a gateway, as used by systemd and the libnbd tools.
 
 use crate::{
     binary,

@@ -1,9 +1,9 @@
-//! Limits that a running cluster keeps: operations a second of a device, bytes a second of a copy that is made.
+//! Device IOPS limits and rebuild rate limits in a running cluster.
 
 use std::time::{Duration, Instant};
 
 use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat},
+    harness::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::{Durability, SetServerRequest, Tier};
@@ -19,11 +19,11 @@ const CHUNKS: u64 = 192;
 const JOURNAL_BYTES: u64 = 32 << 20;
 const BLOCK: usize = 4096;
 const IOPS: u32 = 100;
-/// Read from the device in one round; each is in a chunk of its own, so it takes an operation of its own.
+/// Reads per round. Each hits a different chunk and so costs one device operation.
 const READS: u64 = 64;
-/// What a device or a rebuild may save up while it is idle.
+/// Burst allowance that an idle rate limiter accumulates.
 const BURST: Duration = Duration::from_millis(50);
-/// Chunks of the segment that is copied, and how many a second may be.
+/// Size of the rebuilt segment and the rebuild rate, in chunks.
 const COPIED: u64 = 24;
 const COPIED_PER_SECOND: u64 = 8;
 
@@ -31,7 +31,7 @@ fn byte(chunk: u64) -> u8 {
     chunk as u8 + 1
 }
 
-/// Reads a block that was not read before of each of the oldest chunks; how long that took.
+/// Times reading one previously unread block from each of the oldest chunks.
 fn read_round(nbd: &mut NbdClient, round: u64) -> Duration {
     let begun = Instant::now();
     for chunk in 0..READS {
@@ -56,7 +56,7 @@ fn reads_from_a_limited_device_come_no_faster_than_it_may() {
     };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let size_bytes = CHUNKS * CHUNK_BYTES;
-    cluster.create_volume(VOLUME, size_bytes, 1, Durability::Sync).expect("made");
+    cluster.create_volume(VOLUME, size_bytes, 1, Durability::Sync).expect("created");
     let gateway = cluster.add_gateway(&[ExportSpec::exclusive(VOLUME)]).expect("a gateway");
     let address = cluster.address(gateway);
     let mut nbd = NbdClient::connect(address, VOLUME, IO_LIMIT).expect("accepts");
@@ -64,10 +64,10 @@ fn reads_from_a_limited_device_come_no_faster_than_it_may() {
         let data = vec![byte(chunk); CHUNK_BYTES as usize];
         nbd.write(chunk * CHUNK_BYTES, &data, false).expect("written");
     }
-    // What is in memory does not come from the device.
+    // Restart to empty the caches, so that reads reach the device.
     cluster.restart(Seat::Chunkserver(0)).expect("restarted");
     let least = (Duration::from_secs(1) * READS as u32 / IOPS).saturating_sub(BURST);
-    // The first read waits until the server leads again; that is not the device's time.
+    // Discard the first round, which includes waiting for the primary to activate.
     read_round(&mut nbd, 0);
     let mut round = 0;
     let took = cluster.await_condition("reads at the device's pace", HEAL_LIMIT, |_| {
@@ -90,7 +90,7 @@ fn a_copy_is_made_no_faster_than_a_rebuild_may_be() {
     };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let made = cluster.create_volume(VOLUME, COPIED * CHUNK_BYTES, 1, Durability::Sync);
-    let volume = made.expect("made").id;
+    let volume = made.expect("created").id;
     let gateway = cluster.add_gateway(&[ExportSpec::exclusive(VOLUME)]).expect("a gateway");
     let address = cluster.address(gateway);
     let mut nbd = NbdClient::connect(address, VOLUME, IO_LIMIT).expect("accepts");
@@ -98,7 +98,7 @@ fn a_copy_is_made_no_faster_than_a_rebuild_may_be() {
         let data = vec![byte(chunk); CHUNK_BYTES as usize];
         nbd.write(chunk * CHUNK_BYTES, &data, false).expect("written");
     }
-    // A log that is short enough is sent at once. Twice through the journal, and it begins behind the chunks.
+    // A short log is sent unthrottled. Wrap the journal twice to force a chunk transfer.
     let half = vec![byte(0); CHUNK_BYTES as usize / 2];
     for _ in 0..2 * JOURNAL_BYTES / half.len() as u64 {
         nbd.write(0, &half, false).expect("written");

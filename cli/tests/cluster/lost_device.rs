@@ -1,9 +1,9 @@
-//! One device of several is lost: the copies on it are made again elsewhere, and its server goes on with the others.
+//! When a device fails, its replicas are rebuilt elsewhere and the server keeps using its other devices.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, DeviceSpec, Seat},
+    harness::{Cluster, ClusterSpec, DeviceSpec, Seat},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::{self, Tier};
@@ -16,9 +16,9 @@ use crate::{
 const CHUNK_BYTES: u64 = 1 << 20;
 const SEGMENT_BYTES: u64 = 16 << 20;
 const SEGMENTS: u64 = 3;
-/// Twice as much is written to a segment, so that chunks have to go to their slots.
+/// Half of the data written to a segment, which forces destaging.
 const JOURNAL_BYTES: u64 = 16 << 20;
-/// The device that is lost, the faster one. It has room for a part of the first segment: all other chunks are elsewhere.
+/// The device that fails. It is the faster tier and fits only part of the first segment.
 const LOST: &str = "lost";
 const LOST_BYTES: u64 = 4 << 20;
 
@@ -44,14 +44,14 @@ fn check(nbd: &mut NbdClient, segment: u64, round: u64) {
     }
 }
 
-/// The server's copy of each segment.
+/// The server's replica of each segment.
 fn copies(cluster: &Cluster, volume: u64, server: u64) -> Vec<Option<u64>> {
     let segments = cluster.segments(volume).expect("listed").into_iter();
     let copy = |s: rpc::Segment| s.members.iter().find(|m| m.server == server).map(|m| m.replica);
     segments.map(copy).collect()
 }
 
-/// Whether the spare may be given copies.
+/// Cordons or uncordons the spare server.
 fn cordon(cluster: &Cluster, cordoned: bool) {
     let server = cluster.server_run(SPARE).expect("up").server;
     let request = rpc::SetServerRequest { server, cordoned: Some(cordoned), draining: None };
@@ -79,7 +79,7 @@ fn copies_on_a_lost_device_are_made_again_on_others_and_the_rest_of_its_server_s
     let spec = ClusterSpec {
         metas: 1,
         journal_bytes: JOURNAL_BYTES,
-        // Copies whose server is only away are waited for.
+        // A long delay ensures that only the device failure triggers a repair.
         repair_delay: Duration::from_hours(1),
         devices_of: BTreeMap::from([(
             0,
@@ -107,7 +107,7 @@ fn copies_on_a_lost_device_are_made_again_on_others_and_the_rest_of_its_server_s
     let spare = scene.cluster.server_run(SPARE).expect("up").server;
     let volume = scene.volume;
     let is_replaced = |cluster: &Cluster| {
-        // The server finds out when it brings changes to the device.
+        // The server detects the failure when it destages to the device.
         write(&mut nbd, 0, 2);
         let [there, here] = [run.server, spare].map(|server| copies(cluster, volume, server)[0]);
         if there != before[0] && here.is_some() {
@@ -120,7 +120,7 @@ fn copies_on_a_lost_device_are_made_again_on_others_and_the_rest_of_its_server_s
     scene.await_full_redundancy();
     check(&mut nbd, 0, 2);
 
-    // It is the same process, and leads what it has kept.
+    // The server has not restarted and can be primary for its remaining replicas.
     assert_eq!(scene.cluster.server_run(HURT).expect("up"), run);
     let after = copies(&scene.cluster, scene.volume, run.server);
     let kept = (1..SEGMENTS).filter(|&s| after[s as usize] == before[s as usize]);
@@ -132,7 +132,7 @@ fn copies_on_a_lost_device_are_made_again_on_others_and_the_rest_of_its_server_s
         write(&mut nbd, segment, 2);
         check(&mut nbd, segment, 2);
     }
-    // Its folder can only go when the disk has.
+    // Unmount the disk before the cluster removes its directory.
     scene.cluster.kill_all().expect("killed");
     drop(disk);
 }

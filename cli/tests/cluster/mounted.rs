@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tidewater_cli::cluster::{Seat, wait_until};
+use tidewater_cli::harness::{Seat, wait_until};
 
 use crate::{
     scene::{Scene, VOLUME, four_servers},
@@ -86,13 +86,13 @@ fn a_mounted_ext4_keeps_an_untarred_tree_through_delete_trim_remount_and_a_kill(
     mounted.mount();
     let point = mounted.point.clone();
     let tree = small_source_tree();
-    let name = tree.file_name().expect("a folder").to_str().expect("UTF-8");
+    let name = tree.file_name().expect("a directory").to_str().expect("UTF-8");
     let archive = file(cluster.folder(), "tree.tar");
-    let above = tree.parent().expect("a folder").to_str().expect("UTF-8");
+    let above = tree.parent().expect("a directory").to_str().expect("UTF-8");
     run("tar", &["-C", above, "-cf", &archive, name]);
     let (kept, gone) = (file(&point, "kept"), file(&point, "gone"));
     for folder in [&kept, &gone] {
-        fs::create_dir(folder).expect("made");
+        fs::create_dir(folder).expect("created");
         run("tar", &["-C", folder, "-xf", &archive]);
     }
     cluster.kill(Seat::Chunkserver(0)).expect("killed");
@@ -103,7 +103,7 @@ fn a_mounted_ext4_keeps_an_untarred_tree_through_delete_trim_remount_and_a_kill(
 
     run("e2fsck", &["-fn", &file(cluster.folder(), "nbd")]);
     mounted.mount();
-    // Contents, and what else the archive has of each file: size, mode, owner, time.
+    // Compare contents, then size, mode, owner and modification time.
     run("diff", &["-r", tree.to_str().expect("UTF-8"), &file(Path::new(&kept), name)]);
     run("tar", &["-C", &kept, "--compare", "-f", &archive]);
     assert!(!Path::new(&gone).exists(), "what was deleted is back");

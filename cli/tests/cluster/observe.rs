@@ -1,16 +1,18 @@
-//! What an operator sees of a working cluster: metrics of every process, and a hand-over under I/O.
+//! Metrics of every role, and primary handover under I/O.
 
 use std::{
     io::{Read, Write},
     net::{SocketAddr, TcpStream},
+    process::Stdio,
     time::Duration,
 };
 
-use tidewater_cli::cluster::{Cluster, Seat, wait_until};
+use tidewater_cli::harness::{Cluster, Seat, wait_until};
 
 use crate::{
     binary::tidewater,
     scene::{Scene, four_servers, move_primary},
+    tool::{command, have},
 };
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
@@ -24,15 +26,15 @@ fn get(address: SocketAddr, path: &str) -> String {
     text
 }
 
-/// The figure of this name and labels in what a process shows.
+/// Finds the value of a series. `name` includes the labels.
 fn figure(text: &str, name: &str) -> Option<f64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.and_then(|value| value.trim().parse().ok())
 }
 
-/// A figure as a process of the cluster shows it.
+/// Scrapes a process until the series appears, and returns its value.
 pub(crate) fn metric(cluster: &Cluster, seat: Seat, name: &str) -> f64 {
-    // The port answers before the process serves, with less.
+    // Some series are missing until start-up completes.
     let shown = wait_until(name, ANSWER_LIMIT, || {
         let text = get(cluster.metrics_address(seat), "/metrics");
         figure(&text, name).ok_or(text)
@@ -44,7 +46,7 @@ fn start() -> Scene {
     Scene::start(four_servers(64 << 20), 64 << 20)
 }
 
-/// Writes of the gateway that a chunkserver has answered, and what else it counts of them.
+/// Returns a chunkserver's write count after checking that the related series agree.
 fn answered(text: &str) -> f64 {
     let of_writes = |name: &str| {
         let labels = "program=\"nbd\",volume=\"v1\",op=\"write\"";
@@ -71,7 +73,7 @@ fn every_process_serves_its_metrics() {
                 "tidewater_volume_ops_total{volume=\"v\",program=\"nbd\",op=\"write\"} 1"
             }
         };
-        // The port answers before the process serves, with less.
+        // Some series are missing until start-up completes.
         let told = wait_until(named, ANSWER_LIMIT, || {
             let text = get(cluster.metrics_address(seat), "/metrics");
             assert!(text.starts_with("HTTP/1.1 200 "), "{seat}: {text}");
@@ -82,7 +84,7 @@ fn every_process_serves_its_metrics() {
             writes += answered(&text);
         }
     }
-    // What is not answered in time is sent again, and counts again.
+    // A retried write is counted more than once.
     assert!(writes >= 1.0, "no chunkserver has counted the write");
     assert!(get(cluster.metrics_address(gateway), "/").starts_with("HTTP/1.1 404 "));
 }
@@ -129,19 +131,21 @@ fn a_primary_moves_where_it_is_told_and_io_goes_on() {
     nbd.write(4096, &[2; 4096], false).expect("written");
 }
 
-/// Before it ends, others lead what it led, and no commit waits for it any more.
+/// A graceful shutdown hands over primaries and leaves all replica sets before exiting.
 #[test]
 fn a_chunkserver_that_is_told_to_stop_lets_others_take_over_first() {
     let mut scene = start();
     let mut nbd = scene.nbd();
-    let record = |scene: &Scene| scene.cluster.segments(scene.volume).expect("told").remove(0);
+    let record = |scene: &Scene| {
+        scene.cluster.segments(scene.volume).expect("metadata query succeeds").remove(0)
+    };
     for (block, leads) in [(0, true), (1, false)] {
         nbd.write(block * 4096, &[7; 4096], false).expect("written");
         scene.await_full_redundancy();
         let before = record(&scene);
         let stops = before.members.iter().find(|m| (m.replica == before.primary) == leads);
         let server = stops.expect("one of three").server;
-        let seat = scene.cluster.seat_of(server).expect("told").expect("runs");
+        let seat = scene.cluster.seat_of(server).expect("metadata query succeeds").expect("runs");
         scene.cluster.stop(seat).expect("stopped");
         let after = record(&scene);
         assert_eq!(after.members.len(), 2, "{after:?}");
@@ -153,4 +157,42 @@ fn a_chunkserver_that_is_told_to_stop_lets_others_take_over_first() {
     let mut back = [0; 8192];
     nbd.read(0, &mut back).expect("read");
     assert_eq!(back, [8; 8192]);
+}
+
+#[test]
+fn promtool_accepts_the_metrics_of_every_role() {
+    if !have(&["promtool"]) {
+        return;
+    }
+    let scene = start();
+    scene.nbd().write(0, &[1; 4096], false).expect("written");
+    let mut with_histogram = Vec::new();
+    for seat in scene.cluster.seats() {
+        // Wait until the process exports more than its build information.
+        let series = match seat {
+            Seat::Meta(_) => "tidewater_raft_term",
+            Seat::Chunkserver(_) => "tidewater_scrub_bytes_total",
+            Seat::Gateway(_) => "tidewater_gateway_accepted_total",
+        };
+        metric(&scene.cluster, seat, series);
+        let response = get(scene.cluster.metrics_address(seat), "/metrics");
+        let (head, body) = response.split_once("\r\n\r\n").expect("an HTTP response");
+        assert!(head.contains("text/plain; version=0.0.4"), "{seat}: {head}");
+        let mut promtool = command("promtool", &["check", "metrics"])
+            .stdin(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("promtool starts");
+        promtool.stdin.take().expect("piped").write_all(body.as_bytes()).expect("sent");
+        let output = promtool.wait_with_output().expect("promtool exits");
+        let problems = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{seat}: {problems}\n{body}");
+        if body.contains("op=\"write\",le=\"0.00005\"}") {
+            with_histogram.push(seat);
+        }
+    }
+    assert!(
+        matches!(with_histogram[..], [Seat::Chunkserver(_), .., Seat::Gateway(_)]),
+        "the primary and the gateway must export latency buckets: {with_histogram:?}"
+    );
 }

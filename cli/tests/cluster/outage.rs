@@ -1,17 +1,17 @@
-//! All meta nodes dead at once: what is placed goes on.
+//! I/O to placed segments continues while all meta nodes are down.
 
 use std::time::{Duration, Instant};
 
-use tidewater_cli::{cluster::Seat, nbd_client::NbdClient};
+use tidewater_cli::{harness::Seat, nbd_client::NbdClient};
 
 use crate::scene::{IO_LIMIT, Scene, VOLUME, median, three_servers};
 
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Segments placed before the outage; the volume has one more.
 const PLACED: u64 = 4;
-/// Longer than every lease, heartbeat and verdict on a silent server.
+/// Longer than every lease, heartbeat and failure detection timeout.
 const OUTAGE: Duration = Duration::from_secs(6);
-/// Half of the writes and reads take less, as if nothing were missing.
+/// Upper bound on the median latency during the outage.
 const USUAL: Duration = Duration::from_secs(1);
 
 fn block(segment: u64, round: u64) -> Vec<u8> {

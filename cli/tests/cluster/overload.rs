@@ -1,9 +1,9 @@
-//! Too many requests and too many clients: bounded, told, and no harm to the others.
+//! Excess requests and connections are limited without harming other clients.
 
 use std::{fs, io::Read as _, net::TcpStream, time::Duration};
 
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
-use tidewater_cli::{cluster::wait_until, nbd_client::NbdClient};
+use tidewater_cli::{harness::wait_until, nbd_client::NbdClient};
 
 use crate::{
     scene::{IO_LIMIT, Scene, VOLUME, three_servers},
@@ -13,7 +13,7 @@ use crate::{
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Connections that a gateway serves at once.
 const CONNECTIONS_MAX: usize = 256;
-/// Requests that one client of the gateway may have open; it is not read from while it has more.
+/// In-flight requests per connection at which the gateway stops reading.
 const REQUESTS_MAX: usize = 512;
 const GREETED_LIMIT: Duration = Duration::from_secs(10);
 
@@ -33,8 +33,8 @@ fn connections_above_the_limit_are_refused_and_those_below_go_on() {
         assert_eq!(back, data, "client {i}");
     }
     let last = clients.pop().expect("there are many");
-    last.disconnect().expect("said goodbye");
-    let mut nbd = wait_until("a place", IO_LIMIT, || {
+    last.disconnect().expect("disconnected");
+    let mut nbd = wait_until("a free connection slot", IO_LIMIT, || {
         NbdClient::connect(scene.server(), VOLUME, GREETED_LIMIT).map_err(|e| e.to_string())
     })
     .expect("the place that became free");
@@ -66,7 +66,7 @@ fn a_client_with_more_requests_than_are_let_in_is_served_in_full() {
     );
     let mut back = vec![0; 4096];
     beside.read(0, &mut back).expect("others are served");
-    scene.cluster.check_alive().expect("nothing ended");
+    scene.cluster.check_alive().expect("no process exited");
 }
 
 #[test]
@@ -76,14 +76,14 @@ fn clients_that_connect_and_say_nothing_do_not_keep_others_out_for_good() {
         .map(|_| TcpStream::connect(scene.server()).expect("accepted"))
         .collect();
     drop(silent);
-    let mut nbd = wait_until("a place", IO_LIMIT, || {
+    let mut nbd = wait_until("a free connection slot", IO_LIMIT, || {
         NbdClient::connect(scene.server(), VOLUME, GREETED_LIMIT).map_err(|e| e.to_string())
     })
     .expect("those who left made room");
     nbd.write(0, &[1; 4096], true).expect("served");
 }
 
-/// The number that the next file that a process opens would get.
+/// The lowest unused file descriptor of a process.
 fn next_file(pid: u32) -> u64 {
     let open = |number: &u64| fs::exists(format!("/proc/{pid}/fd/{number}")).expect("readable");
     (0..u64::MAX).find(|number| !open(number)).expect("it has few")
@@ -101,17 +101,17 @@ fn processes_that_can_open_no_more_files_serve_who_is_there_and_others_later() {
         .map(|pid| {
             let (id, current) = (Pid::from_raw(pid.cast_signed()), Some(next_file(pid)));
             let limit = Rlimit { current, ..getrlimit(Resource::Nofile) };
-            (id, prlimit(id, Resource::Nofile, limit).expect("a child's"))
+            (id, prlimit(id, Resource::Nofile, limit).expect("the child's limit is set"))
         })
         .collect();
     let mut early = TcpStream::connect(scene.server()).expect("the kernel accepts");
     early.set_read_timeout(Some(Duration::from_millis(500))).expect("a socket");
-    early.read(&mut [0; 8]).expect_err("nobody can take it");
+    early.read(&mut [0; 8]).expect_err("the gateway has no free descriptor");
     for block in 0..256 {
         nbd.write(block * 4096, &[block as u8 | 1; 4096], true).expect("served");
     }
     for (id, before) in limited {
-        prlimit(id, Resource::Nofile, before).expect("a child's");
+        prlimit(id, Resource::Nofile, before).expect("the child's limit is set");
     }
     let mut other = scene.nbd();
     let mut back = vec![0; 4096];
@@ -119,5 +119,5 @@ fn processes_that_can_open_no_more_files_serve_who_is_there_and_others_later() {
     assert_eq!(back, [255; 4096]);
     early.set_read_timeout(Some(IO_LIMIT)).expect("a socket");
     assert!(early.read(&mut [0; 8]).is_ok_and(|got| got > 0), "whoever came early is served, too");
-    scene.cluster.check_alive().expect("nothing ended");
+    scene.cluster.check_alive().expect("no process exited");
 }

@@ -1,15 +1,14 @@
-//! What is refused end to end, with the exit code and the words of docs/operations.md; nothing is
-//! changed by the refusal.
+//! Invalid starts and requests fail with the documented exit code and message, and change nothing.
 
 use std::{fs, net::TcpListener, path::PathBuf, process::Stdio, time::Duration};
 
-use tidewater_cli::cluster::{Cluster, ClusterSpec, ExportSpec, Seat, binary};
+use tidewater_cli::harness::{Cluster, ClusterSpec, ExportSpec, Seat, binary};
 use tidewater_client::MetaCode;
 use tidewater_proto::rpc;
 
 use crate::tool::finish;
 
-/// A server that is going to refuse its start has done so by then.
+/// Timeout for a misconfigured server to exit.
 const REFUSE_LIMIT: Duration = Duration::from_secs(30);
 const SERVER: Seat = Seat::Chunkserver(0);
 
@@ -23,7 +22,7 @@ fn config(cluster: &Cluster, seat: Seat) -> String {
     path.to_str().expect("UTF-8").to_owned()
 }
 
-/// Runs `tidewater` with `args`, which is refused with this exit code; returns what it said.
+/// Runs `tidewater`, expects exit code `code` and returns standard error.
 fn refused(code: i32, args: &[&str]) -> String {
     let mut child = std::process::Command::new(binary().expect("built"))
         .args(args)
@@ -52,7 +51,7 @@ fn a_second_server_on_a_data_folder_is_refused_and_the_first_goes_on() {
         let said =
             refused(4, &[[server, "run", "--config", &second].as_slice(), &metrics].concat());
         assert_says(&said, "in use by another process");
-        assert_says(&said, "stop what uses it");
+        assert_says(&said, "stop the server or `tidewater debug`");
     }
     cluster.check_alive().expect("both first ones run");
     assert!(cluster.server(SERVER).expect("registered").alive);
@@ -68,7 +67,7 @@ fn a_chunkserver_of_another_cluster_is_refused_and_still_welcome_at_home() {
     let said =
         refused(4, &["chunkserver", "run", "--config", &config(&home, SERVER), "--meta", meta]);
     assert_says(&said, "belongs to cluster");
-    assert_says(&said, "name the cluster of this data folder");
+    assert_says(&said, "cluster that owns this data directory");
     assert_eq!(other.servers().expect("listed").len(), 1, "it is not registered there");
     home.restart(SERVER).expect("nothing in its folder has changed");
     assert_eq!(home.server_run(SERVER).expect("registered").server, before);
@@ -115,7 +114,7 @@ fn a_configuration_that_does_not_fit_the_data_folder_is_refused_and_what_to_chan
 
 #[test]
 fn a_server_whose_port_is_taken_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let folder = folder.path().to_str().expect("UTF-8");
     let other = TcpListener::bind("127.0.0.1:0").expect("a port");
     let taken = &*other.local_addr().expect("bound").to_string();
@@ -146,7 +145,7 @@ fn an_unknown_key_in_the_file_of_a_working_server_is_refused_by_name() {
 #[test]
 fn an_unknown_or_attached_volume_is_not_exported() {
     let mut cluster = start();
-    cluster.create_volume("v", 64 << 20, 1, rpc::Durability::Sync).expect("made");
+    cluster.create_volume("v", 64 << 20, 1, rpc::Durability::Sync).expect("created");
     cluster.add_gateway(&[ExportSpec::exclusive("v")]).expect("a gateway");
     let meta = cluster.endpoints()[0].clone();
     let export = |code, volume| {

@@ -1,9 +1,9 @@
-//! A member that is gone for long is replaced by a spare; one that comes back first only catches up.
+//! A replica missing beyond the repair delay is replaced. A replica that returns sooner catches up.
 
 use std::time::{Duration, Instant};
 
 use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Seat, wait_until},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc;
@@ -20,7 +20,7 @@ const SEGMENT_BYTES: u64 = 16 << 20;
 /// How long a server must serve without a break: many leases.
 const SERVED: Duration = Duration::from_secs(5);
 
-/// A cluster of which each segment has been written to, and has all its copies.
+/// Starts a cluster in which every segment is written and fully replicated.
 fn start(spec: ClusterSpec) -> (Cluster, u64, NbdClient) {
     let mut scene = Scene::start(spec, VOLUME_BYTES);
     let mut nbd = scene.nbd();
@@ -33,7 +33,7 @@ fn with_a_spare(repair_delay: Duration) -> ClusterSpec {
     ClusterSpec { repair_delay, ..four_servers(SEGMENT_BYTES) }
 }
 
-/// What a segment begins with after each round of writes.
+/// Expected first block of a segment after `round`.
 fn block(segment: u64, round: u8) -> [u8; 4096] {
     [16 * round + segment as u8; 4096]
 }
@@ -52,7 +52,7 @@ fn check(nbd: &mut NbdClient, round: u8) {
     }
 }
 
-/// The copies of one server have it all: it leads, and answers.
+/// Verifies a server's replicas by making them primary and reading from them.
 fn check_copies(cluster: &Cluster, volume: u64, server: u64, nbd: &mut NbdClient, round: u8) {
     for segment in cluster.segments(volume).expect("listed") {
         if segment.members.iter().any(|member| member.server == server) {
@@ -89,7 +89,10 @@ fn new_segments_are_written_while_one_of_three_servers_is_away() {
         let row = servers.iter().find(|s| s.address.as_ref().is_some_and(|a| a.server == server));
         if row.is_some_and(|row| !row.alive) { Ok(()) } else { Err(format!("{row:?}")) }
     };
-    scene.cluster.await_condition("it is given up", HEAL_LIMIT, given_up).expect("so it is");
+    scene
+        .cluster
+        .await_condition("it is given up", HEAL_LIMIT, given_up)
+        .expect("condition holds before the timeout");
     write(&mut nbd, 1);
     check(&mut nbd, 1);
     scene.cluster.restart(away).expect("starts");
@@ -97,7 +100,7 @@ fn new_segments_are_written_while_one_of_three_servers_is_away() {
     check(&mut nbd, 1);
 }
 
-/// By the commands of docs/operations.md.
+/// Uses the commands from the disaster recovery guide.
 #[test]
 fn a_segment_whose_other_copies_are_gone_goes_on_from_one_by_force() {
     let (mut cluster, volume, mut nbd) = start(three_servers(SEGMENT_BYTES));
@@ -109,7 +112,7 @@ fn a_segment_whose_other_copies_are_gone_goes_on_from_one_by_force() {
         let ours = commands.replace("prod/db-01 0", &format!("prod/db-01 {index}"));
         shell.code_of(&ours.replace("prod/db-01", VOLUME).replace("s2", &format!("s{kept}")))
     };
-    assert_ne!(force(0), Some(0), "nobody is dead");
+    assert_ne!(force(0), Some(0), "force must fail while all replicas are alive");
     let gone = [Seat::Chunkserver(0), Seat::Chunkserver(2)];
     cluster.kill_together(&gone).expect("killed");
     for index in 0..VOLUME_BYTES / SEGMENT_BYTES {
@@ -124,7 +127,7 @@ fn a_segment_whose_other_copies_are_gone_goes_on_from_one_by_force() {
     for seat in gone {
         cluster.restart(seat).expect("starts");
     }
-    cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("whole again");
+    cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("redundancy is restored");
     check(&mut nbd, 2);
 }
 
@@ -144,7 +147,7 @@ fn a_drained_server_gives_its_copies_away_while_clients_write() {
     };
     write(&mut nbd);
     scene.await_full_redundancy();
-    // Two at once, one of them the primary of the first segment: the three that are left have to hold everything.
+    // Drain two servers, including the first segment's primary. The other three must take all replicas.
     let first = scene.cluster.segments(scene.volume).expect("listed").remove(0);
     let drained: Vec<u64> = first.members.iter().map(|member| member.server).take(2).collect();
     for &server in &drained {
@@ -180,7 +183,7 @@ fn a_member_gone_for_longer_than_the_delay_is_replaced_by_a_spare() {
     let server = cluster.server_run(lost).expect("registered").server;
     cluster.kill(lost).expect("killed");
     check(&mut nbd, 1);
-    // Every segment had the server among its three of four at most; all get three others.
+    // Every segment must end up on the three surviving servers.
     cluster
         .await_condition("spares to take over", HEAL_LIMIT, |cluster| {
             let held = holders(cluster, volume);
@@ -200,7 +203,7 @@ fn a_member_that_comes_back_before_the_delay_is_a_member_again() {
     cluster.kill(away).expect("killed");
     write(&mut nbd, 2);
     cluster.restart(away).expect("restarted");
-    cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("whole again");
+    cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("redundancy is restored");
     assert_eq!(holders(&cluster, volume), before, "the same copies");
     let server = cluster.server_run(away).expect("up").server;
     check_copies(&cluster, volume, server, &mut nbd, 2);
@@ -216,7 +219,7 @@ fn a_server_with_an_empty_folder_at_the_address_of_one_that_is_gone_serves() {
     cluster.kill(seat).expect("killed");
     let folder = cluster.folder().join(seat.to_string());
     std::fs::remove_dir_all(&folder).expect("removed");
-    std::fs::create_dir(&folder).expect("made");
+    std::fs::create_dir(&folder).expect("created");
     cluster.launch(seat).expect("launched");
     let is_new = |cluster: &Cluster| match cluster.server_run(seat) {
         Ok(run) if run.server != gone => Ok(run.server),
@@ -229,13 +232,13 @@ fn a_server_with_an_empty_folder_at_the_address_of_one_that_is_gone_serves() {
         if all { Ok(()) } else { Err(format!("{held:?}")) }
     };
     cluster.await_condition("it to hold copies", HEAL_LIMIT, holds).expect("filled");
-    cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("whole");
+    cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("fully replicated");
     for segment in cluster.segments(volume).expect("listed") {
         move_primary(&cluster, volume, segment.index, server);
     }
     cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("active");
-    // The others still look for the server that had this address. Their leases must reach this one all the same:
-    // reads would wait for each.
+    // Peers still try to reach the old server at this address. That must not delay leases for the new server,
+    // or reads would stall.
     check(&mut nbd, 1);
     let (until, mut rounds) = (Instant::now() + SERVED, Vec::new());
     while Instant::now() < until {
@@ -261,14 +264,14 @@ fn a_paused_secondary_and_a_paused_leader_do_not_stop_io() {
             let told = health.contains("META_NODE_DOWN") && !health.contains("META_NO_LEADER");
             if told { Ok(()) } else { Err(health) }
         })
-        .expect("the silent node is told");
+        .expect("health reports the paused node");
     cluster.resume(leader).expect("resumed");
     let silent = Seat::Chunkserver(3);
     cluster.pause(silent).expect("paused");
     write(&mut nbd, 2);
     check(&mut nbd, 2);
     cluster.resume(silent).expect("resumed");
-    cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("whole again");
+    cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("redundancy is restored");
     let server = cluster.server_run(silent).expect("up").server;
     check_copies(&cluster, volume, server, &mut nbd, 2);
 }

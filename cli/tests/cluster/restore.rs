@@ -1,4 +1,4 @@
-//! The metadata is lost for good and made again from a backup, by the commands of docs/operations.md.
+//! Restores lost metadata from a backup, using the commands from the disaster recovery guide.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +8,7 @@ use std::{
 };
 
 use tidewater_cli::{
-    cluster::{Cluster, Seat, wait_until},
+    harness::{Cluster, Seat, wait_until},
     nbd_client::NbdClient,
 };
 
@@ -30,7 +30,7 @@ const PAGE_BACKUP: &str = "/backup/meta";
 const PAGE_FOLDER: &str = "/var/lib/tidewater";
 const PAGE_ADDRESSES: [&str; 2] = ["127.0.0.1:7401", "127.0.0.1:7402"];
 
-/// What was acknowledged: the last round, by segment.
+/// Last acknowledged round of each segment.
 type Acked = BTreeMap<u64, u64>;
 
 fn block(segment: u64, round: u64) -> Vec<u8> {
@@ -52,13 +52,13 @@ fn check(nbd: &mut NbdClient, acked: &Acked) {
     }
 }
 
-/// Whole snapshots of a meta node.
+/// Completed snapshots of a meta node.
 fn snapshots(folder: &Path) -> BTreeSet<PathBuf> {
     let entries = fs::read_dir(folder.join("snapshots")).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).filter(|path| path.join("meta.json").exists()).collect()
 }
 
-/// Has the first meta node make a snapshot that shows all there is now. Returns its folder.
+/// Makes the first meta node snapshot the current state. Returns the node's data directory.
 fn make_snapshot(cluster: &mut Cluster) -> PathBuf {
     let node = Seat::Meta(0);
     let config = cluster.folder().join(format!("{node}.toml"));
@@ -72,14 +72,14 @@ fn make_snapshot(cluster: &mut Cluster) -> PathBuf {
             let made = metric(cluster, node, "tidewater_raft_snapshot_index");
             if made >= applied { Ok(()) } else { Err(format!("{made} of {applied}")) }
         })
-        .expect("made");
+        .expect("created");
     cluster.folder().join(node.to_string())
 }
 
-/// The commands of the page, with this cluster's folders and addresses.
+/// The commands of the page, with this cluster's directories and addresses.
 struct Restore {
     shell: Shell,
-    /// Folder of the meta node that is backed up.
+    /// Directory of the meta node that is backed up.
     node: PathBuf,
     folder: String,
     addresses: Vec<String>,
@@ -87,7 +87,7 @@ struct Restore {
 }
 
 impl Restore {
-    /// Copies a snapshot. One that goes while it is copied is no backup, so the next one is taken.
+    /// Copies a snapshot, retrying if the node deletes it during the copy.
     fn back_up(&mut self, text: &str) {
         let backup = Path::new(&self.folder).join("backup");
         wait_until("a whole copy", LIMIT, || {
@@ -102,7 +102,7 @@ impl Restore {
     }
 
     fn ours(&self, text: &str) -> String {
-        // The one before goes when there is another.
+        // Use the newest snapshot, since older ones are deleted.
         let snapshot = snapshots(&self.node).pop_last().unwrap_or_default();
         let text = text
             .replace(PAGE_SNAPSHOT, snapshot.to_str().expect("UTF-8"))
@@ -117,7 +117,7 @@ impl Restore {
             self.running.push(self.shell.start(&self.ours(text)));
             return;
         }
-        // What it needs has just been started.
+        // Retry, because the servers that the command needs may still be starting.
         wait_until(text, LIMIT, || match self.shell.code_of(&self.ours(text)) {
             Some(0) => Ok(()),
             other => Err(format!("exit code {other:?}")),
@@ -145,7 +145,7 @@ fn a_cluster_restored_from_a_backup_goes_on_with_all_that_was_acknowledged_since
     let mut restore = Restore { shell, node, folder, addresses, running: Vec::new() };
     restore.back_up(&commands.next().expect("the copy"));
 
-    // What the backup does not know: newer data, segments, epochs, sets and tokens.
+    // Make the backup stale: change data, segments, epochs, replica sets and tokens.
     write(&mut nbd, &mut acked, 0..PLACED + 1, 2);
     let away = Seat::Chunkserver(1);
     scene.cluster.kill(away).expect("killed");
@@ -157,7 +157,7 @@ fn a_cluster_restored_from_a_backup_goes_on_with_all_that_was_acknowledged_since
     write(&mut nbd, &mut acked, PLACED..SEGMENTS, 4);
     let known = scene.cluster.segments(scene.volume).expect("listed");
 
-    // The metadata is gone; what is open goes on.
+    // Destroy the metadata. Attached volumes keep working.
     for meta in (0..scene.cluster.spec().metas).map(Seat::Meta) {
         scene.cluster.kill(meta).expect("killed");
         fs::remove_dir_all(scene.cluster.folder().join(meta.to_string())).expect("removed");
@@ -165,7 +165,7 @@ fn a_cluster_restored_from_a_backup_goes_on_with_all_that_was_acknowledged_since
     write(&mut nbd, &mut acked, 0..SEGMENTS, 5);
     for text in commands {
         if text.contains("finish-restore") {
-            // All servers tell what they hold, so nobody needs to be given up.
+            // All servers report their replicas, so the restore finishes without abandoning any.
             scene.await_full_redundancy();
             let now = scene.cluster.segments(scene.volume).expect("listed");
             assert_eq!(now.len(), SEGMENTS as usize, "segments placed later are taken over");

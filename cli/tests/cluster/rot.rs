@@ -1,5 +1,4 @@
-//! Stored bytes that go wrong behind a chunkserver's back are never handed out, and are put right from another copy:
-//! when they are read, and when nobody reads them, by the scrub.
+//! Corrupt blocks are never returned to clients. Reads and the scrub repair them from another replica.
 
 use std::{
     fs::OpenOptions,
@@ -10,7 +9,7 @@ use std::{
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Seat, wait_until},
     nbd_client::NbdClient,
 };
 
@@ -25,7 +24,7 @@ const SERVERS: usize = 3;
 const BLOCK: usize = 4096;
 /// The block of each chunk that is damaged.
 const DAMAGED_AT: u64 = 7 * BLOCK as u64;
-/// Chunks that are damaged; what is behind them takes more than half an overlay, so that they are destaged.
+/// Number of chunks to corrupt. Later writes exceed half an overlay, so these chunks get destaged.
 const DAMAGED_CHUNKS: u64 = 12;
 
 /// A volume full of random bytes.
@@ -50,7 +49,7 @@ fn servers() -> impl Iterator<Item = Seat> {
     (0..SERVERS).map(Seat::Chunkserver)
 }
 
-/// The files with a server's slots, one a device.
+/// A server's slot files, one per device.
 fn slots(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut all = Vec::new();
     for entry in folder.read_dir()? {
@@ -64,10 +63,10 @@ fn slots(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(all)
 }
 
-/// Where a server keeps a block.
+/// Finds the file and offset at which a server stores `block`.
 fn find(cluster: &Cluster, server: Seat, block: &[u8]) -> (PathBuf, u64) {
     let folder = cluster.folder().join(server.to_string());
-    for path in slots(&folder).expect("a folder") {
+    for path in slots(&folder).expect("a directory") {
         let Ok(file) = OpenOptions::new().read(true).open(&path) else { continue };
         let mut buffer = vec![0; MIB as usize];
         let mut at = 0;
@@ -82,7 +81,7 @@ fn find(cluster: &Cluster, server: Seat, block: &[u8]) -> (PathBuf, u64) {
     panic!("{server} does not have the block");
 }
 
-/// Flips a bit of a block in a server's files; where.
+/// Corrupts one byte of a stored block and returns the block's file and offset.
 fn damage(cluster: &Cluster, server: Seat, block: &[u8]) -> (PathBuf, u64) {
     let (path, at) = find(cluster, server, block);
     let file = OpenOptions::new().write(true).open(&path).expect("a file");
@@ -108,7 +107,7 @@ fn check(nbd: &mut NbdClient, data: &[u8], chunk: u64) {
 #[test]
 fn wrong_bytes_are_put_right_when_they_are_read() {
     let (scene, mut nbd, data) = full(0);
-    // Two copies of three, so that many a primary has wrong bytes, and is answered with wrong ones too.
+    // Corrupt two of three replicas, so that some repairs first ask a peer that is also corrupt.
     for chunk in 0..DAMAGED_CHUNKS {
         for i in [0, 1] {
             let server = Seat::Chunkserver((chunk as usize + i) % SERVERS);
@@ -116,7 +115,7 @@ fn wrong_bytes_are_put_right_when_they_are_read() {
         }
     }
     // Until destaged, chunks are read from memory.
-    wait_until("wrong bytes have been read and put right", HEAL_LIMIT, || {
+    wait_until("a read to repair a corrupt block", HEAL_LIMIT, || {
         for chunk in 0..DAMAGED_CHUNKS {
             check(&mut nbd, &data, chunk);
         }
@@ -125,10 +124,10 @@ fn wrong_bytes_are_put_right_when_they_are_read() {
             _ => Ok(()),
         }
     })
-    .expect("put right");
+    .expect("repaired");
     let given_up = |server| metric(&scene.cluster, server, "tidewater_rotten_given_up_total");
     assert!(servers().all(|server| given_up(server) == 0.0), "one copy always had the right bytes");
-    nbd.disconnect().expect("said goodbye");
+    nbd.disconnect().expect("disconnected");
 }
 
 #[test]
@@ -140,7 +139,7 @@ fn the_scrub_puts_wrong_bytes_right_that_nobody_reads() {
             (chunk, damage(&scene.cluster, server, damaged_block(&data, chunk)))
         })
         .collect();
-    wait_until("all is right on the disks", HEAL_LIMIT, || {
+    wait_until("the scrub to repair all blocks", HEAL_LIMIT, || {
         for (chunk, (path, at)) in &places {
             let mut stored = vec![0; BLOCK];
             let file = OpenOptions::new().read(true).open(path).map_err(|e| e.to_string())?;
@@ -154,9 +153,9 @@ fn the_scrub_puts_wrong_bytes_right_that_nobody_reads() {
             blocks => Err(format!("only {blocks} have been counted")),
         }
     })
-    .expect("put right, and counted");
+    .expect("repaired, and counted");
     for chunk in 0..DAMAGED_CHUNKS {
         check(&mut nbd, &data, chunk);
     }
-    nbd.disconnect().expect("said goodbye");
+    nbd.disconnect().expect("disconnected");
 }

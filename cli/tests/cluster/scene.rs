@@ -1,25 +1,24 @@
-//! What most tests begin with: a cluster, a volume with three copies of each segment, and a gateway
-//! that exports it.
+//! Common test fixture: a cluster, a volume with three replicas and a gateway that exports it.
 
 use std::{net::SocketAddr, time::Duration};
 
 use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, ExportSpec, Seat},
+    harness::{Cluster, ClusterSpec, ExportSpec, Seat},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::{self, Durability};
 
 /// Name of the volume and of the export.
 pub(crate) const VOLUME: &str = "v";
-/// An operation of a block client takes no longer, whatever is killed meanwhile.
+/// Timeout for one block operation, including any failover.
 pub(crate) const IO_LIMIT: Duration = Duration::from_mins(1);
-/// Redundancy is back some seconds after a restart.
+/// Timeout for regaining full redundancy, which normally takes seconds.
 pub(crate) const HEAL_LIMIT: Duration = Duration::from_mins(1);
-/// For a disk that stalls a server may be taken for slow, and is then left out for so long; by default that
-/// would be half of the time to heal, and all of it the second time.
+/// A disk stall can mark a server slow. The default hold would use half of `HEAL_LIMIT`, and all of it after
+/// a second stall.
 const SLOW_HOLD: Duration = Duration::from_secs(3);
 const REPLICAS: u32 = 3;
-/// Of each server's journal, which is written in full at its first start.
+/// Kept small because each server writes its entire journal at first start.
 const JOURNAL_BYTES: u64 = 64 << 20;
 
 pub(crate) struct Scene {
@@ -29,12 +28,12 @@ pub(crate) struct Scene {
     pub(crate) volume: u64,
 }
 
-/// No spare: each of three chunkservers has a copy of each segment.
+/// No spare: each of three chunkservers has a replica of each segment.
 pub(crate) fn three_servers(segment_bytes: u64) -> ClusterSpec {
     ClusterSpec { chunkservers: 3, ..four_servers(segment_bytes) }
 }
 
-/// A spare for each segment.
+/// Four chunkservers, which leaves a spare for each segment.
 pub(crate) fn four_servers(segment_bytes: u64) -> ClusterSpec {
     let journal_bytes = JOURNAL_BYTES;
     ClusterSpec {
@@ -45,26 +44,26 @@ pub(crate) fn four_servers(segment_bytes: u64) -> ClusterSpec {
     }
 }
 
-/// Has a server that holds a copy of the segment lead it.
+/// Makes server `to` the segment's primary.
 pub(crate) fn move_primary(cluster: &Cluster, volume: u64, index: u32, to: u64) -> rpc::Segment {
     let request =
         rpc::MovePrimaryRequest { volume, index, to_server: to, actor: "test".to_owned() };
     cluster.block_on(cluster.control().move_primary(request)).expect("moved")
 }
 
-/// The middle one of several times: what else the machine does may make some of them long.
+/// The median, which ignores outliers caused by other load on the machine.
 pub(crate) fn median(mut times: Vec<Duration>) -> Duration {
     times.sort_unstable();
     times[times.len() / 2]
 }
 
-/// The volume for a gateway that may come back after a kill.
+/// An export with take-over enabled, so that a killed gateway can reattach.
 pub(crate) fn export() -> ExportSpec {
     ExportSpec { take_over: true, ..ExportSpec::exclusive(VOLUME) }
 }
 
 impl Scene {
-    /// A write is durable when it is acknowledged.
+    /// Starts the fixture with `sync` durability.
     pub(crate) fn start(spec: ClusterSpec, size_bytes: u64) -> Self {
         Self::with_durability(spec, size_bytes, Durability::Sync)
     }
@@ -95,6 +94,8 @@ impl Scene {
     }
 
     pub(crate) fn await_full_redundancy(&mut self) {
-        self.cluster.await_full_redundancy(self.volume, HEAL_LIMIT).expect("whole again");
+        self.cluster
+            .await_full_redundancy(self.volume, HEAL_LIMIT)
+            .expect("redundancy is restored");
     }
 }

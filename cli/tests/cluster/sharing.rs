@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 use tidewater_cli::{
-    cluster::{Cluster as Servers, ClusterSpec, binary},
+    harness::{Cluster as Servers, ClusterSpec, binary},
     nbd_client::NbdClient,
 };
 use tidewater_client::{
@@ -32,7 +32,7 @@ fn open(servers: &Servers, options: Open) -> Result<Disk<Volume>, OpenError> {
     Cluster::connect(servers.endpoints()).expect("a meta node").open("v", options)
 }
 
-/// Counts in a block that others count in, too.
+/// Increments a shared counter `ROUNDS` times with compare-and-write.
 fn count(disk: &Disk<Volume>) {
     for _ in 0..ROUNDS {
         loop {
@@ -50,7 +50,7 @@ fn count(disk: &Disk<Volume>) {
 #[test]
 fn shared_handles_see_each_others_writes_and_a_read_only_one_sees_all_and_writes_nothing() {
     let servers = start();
-    servers.create_volume("v", 256 << 20, 3, Durability::Sync).expect("made");
+    servers.create_volume("v", 256 << 20, 3, Durability::Sync).expect("created");
     let first = open(&servers, Open::shared()).expect("shared");
     let second = open(&servers, Open::shared()).expect("shared by two");
     let reader = open(&servers, Open::read_only()).expect("and read by one more");
@@ -78,9 +78,9 @@ fn shared_handles_see_each_others_writes_and_a_read_only_one_sees_all_and_writes
     assert_eq!((error.kind, error.outcome), (Kind::ReadOnly, Outcome::NotApplied));
     assert!(reader.info().read_only && !first.info().read_only);
     for disk in [first, second, reader] {
-        disk.close().expect("given back");
+        disk.close().expect("closed");
     }
-    open(&servers, Open::exclusive()).expect("alone now").close().expect("given back");
+    open(&servers, Open::exclusive()).expect("alone now").close().expect("closed");
 }
 
 /// One of `client/examples`, which `cargo test` builds with the rest of the workspace.

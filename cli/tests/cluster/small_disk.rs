@@ -1,4 +1,4 @@
-//! A small file system in the place of a folder, which can be filled up, or fail. Needs root.
+//! Mounts a small file system that tests can fill or fail. Needs root.
 
 use std::{
     fs::{self, File},
@@ -12,21 +12,21 @@ use crate::tool::{can_mount, command, have, run};
 
 /// `EXT4_IOC_SHUTDOWN` of Linux: from then on every operation on the file system fails, as if its disk were gone.
 const SHUTDOWN: rustix::ioctl::Opcode = opcode::read::<u32>(b'X', 125);
-/// At once: what is in memory is not written before.
+/// Shutdown flag that discards unwritten data.
 const WITHOUT_FLUSH: u32 = 2;
 
-/// A file system of its own; undone when dropped.
+/// A loop-mounted ext4 file system, unmounted on drop.
 pub(crate) struct SmallDisk {
     point: PathBuf,
 }
 
 impl SmallDisk {
-    /// Whether there can be one here.
+    /// Whether the required privileges and tools are available.
     pub(crate) fn can_be_had() -> bool {
         can_mount() && have(&["truncate", "mkfs.ext4", "cp", "mount", "umount", "sync"])
     }
 
-    /// Puts a file system of this size under a folder that nobody uses now, with what is in it.
+    /// Mounts a file system of `size` over an idle directory, preserving the contents.
     pub(crate) fn under(point: PathBuf, size: &str) -> Self {
         let beside = |extension| text(&point.with_extension(extension)).to_owned();
         let (image, moved) = (beside("img"), beside("moved"));
@@ -38,9 +38,9 @@ impl SmallDisk {
         Self { point }
     }
 
-    /// Takes all the room that is left.
+    /// Consumes all free space with a filler file.
     pub(crate) fn fill(&self) {
-        let mut filler = File::create(self.filler()).expect("made");
+        let mut filler = File::create(self.filler()).expect("created");
         let zeros = vec![0; 64 << 10];
         let full = (0..).find_map(|_| filler.write_all(&zeros).and_then(|()| filler.flush()).err());
         let error = full.expect("it is finite");
@@ -48,22 +48,22 @@ impl SmallDisk {
         run("sync", &["-f", text(&self.point)]);
     }
 
-    /// Gives some of it back.
+    /// Frees `bytes` by shrinking the filler file.
     pub(crate) fn leave(&self, bytes: u64) {
         let filler = File::options().write(true).open(self.filler()).expect("there");
         let taken = filler.metadata().expect("readable").len();
         filler.set_len(taken - bytes).expect("shortened");
     }
 
-    /// Gives all of it back.
+    /// Removes the filler file.
     pub(crate) fn make_room(&self) {
         fs::remove_file(self.filler()).expect("removed");
     }
 
-    /// Has every read and write fail from now on.
+    /// Makes all further reads and writes fail.
     pub(crate) fn fail(&self) {
         let folder = File::open(&self.point).expect("there");
-        // SAFETY: the system reads one `u32` there.
+        // SAFETY: this ioctl reads exactly one `u32` from its argument.
         let failed = unsafe { ioctl(&folder, Setter::<SHUTDOWN, u32>::new(WITHOUT_FLUSH)) };
         failed.expect("ext4 can be shut down");
     }

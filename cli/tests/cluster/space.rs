@@ -1,11 +1,11 @@
-//! A volume's life by the command line, and the space it gives back at its end.
+//! The volume life cycle through the CLI, and space reclamation.
 
 use std::collections::BTreeMap;
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat, wait_until},
     nbd_client::{NbdClient, NbdError},
 };
 use tidewater_proto::rpc;
@@ -16,7 +16,7 @@ use crate::{
 };
 
 const CHUNK_BYTES: usize = 1 << 20;
-/// Twice the journal: what is written reaches the slots.
+/// Twice the journal size, which forces destaging to slots.
 const WRITTEN_BYTES: usize = 32 << 20;
 const JOURNAL_BYTES: u64 = 16 << 20;
 
@@ -47,7 +47,7 @@ impl Admin {
             bytes if is_so(bytes) => Ok(()),
             bytes => Err(format!("{bytes} bytes used")),
         })
-        .expect("so it is");
+        .expect("condition holds before the timeout");
     }
 
     /// Exports the volume for as long as `work` takes.
@@ -56,7 +56,7 @@ impl Admin {
         let server = self.cluster.address(gateway);
         let mut nbd = NbdClient::connect(server, volume, IO_LIMIT).expect("accepts");
         work(self, &mut nbd);
-        nbd.disconnect().expect("said goodbye");
+        nbd.disconnect().expect("disconnected");
         self.cluster.stop(gateway).expect("it detaches");
     }
 }
@@ -114,12 +114,12 @@ fn a_volume_keeps_its_data_through_resize_rename_and_trash_and_purge_frees_the_s
 }
 
 const ENOSPC: u32 = 28;
-/// Of the server that has least.
+/// Device capacity of the smaller server.
 const SMALL_BYTES: u64 = 96 << 20;
 const SEGMENT_BYTES: usize = 16 << 20;
 const SEGMENTS: usize = 8;
 
-/// A chunk that says which it is and how often it was written.
+/// Test data that encodes the chunk's index and version.
 fn chunk(index: usize, version: u8) -> Vec<u8> {
     let mut data = vec![version; CHUNK_BYTES];
     data[..8].copy_from_slice(&(index as u64).to_le_bytes());
@@ -139,7 +139,7 @@ impl Filled {
         Ok(())
     }
 
-    /// Writes new chunks until there is no space for more; how many.
+    /// Writes new chunks until ENOSPC and returns the number written.
     fn fill(&mut self) -> usize {
         let new: Vec<_> = (0..SEGMENTS * SEGMENT_BYTES / CHUNK_BYTES)
             .filter(|index| !self.chunks.contains_key(index))
@@ -175,11 +175,11 @@ fn a_secondary_that_fills_up_refuses_new_chunks_and_nothing_else_and_recovers() 
     };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let size = (SEGMENTS * SEGMENT_BYTES) as u64;
-    let volume = cluster.create_volume("v", size, 2, rpc::Durability::Sync).expect("made").id;
+    let volume = cluster.create_volume("v", size, 2, rpc::Durability::Sync).expect("created").id;
     let gateway = cluster.add_gateway(&[ExportSpec::exclusive("v")]).expect("a gateway");
     let nbd = NbdClient::connect(cluster.address(gateway), "v", IO_LIMIT).expect("accepts");
     let mut filled = Filled { nbd, chunks: BTreeMap::new() };
-    // Segments are placed while there is space for them, and led by the server that has it.
+    // Place segments while there is space, then move their primaries to the larger server.
     for segment in 0..SEGMENTS {
         filled.write(segment * SEGMENT_BYTES / CHUNK_BYTES, 1).expect("placed");
     }
@@ -201,7 +201,7 @@ fn a_secondary_that_fills_up_refuses_new_chunks_and_nothing_else_and_recovers() 
     }
     filled.check();
 
-    // A restart finds the same, and what is given back can be used again.
+    // The data survives a restart, and trimmed space can be reused.
     cluster.restart(Seat::Chunkserver(1)).expect("it starts on its full device");
     cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("a member again");
     filled.check();
@@ -217,8 +217,8 @@ fn a_secondary_that_fills_up_refuses_new_chunks_and_nothing_else_and_recovers() 
             Err(NbdError::Failed { errno: ENOSPC }) => Err("still full".to_owned()),
             Err(error) => panic!("chunk {index}: {error}"),
         })
-        .expect("it is");
+        .expect("condition holds before the timeout");
     }
     filled.check();
-    cluster.check_alive().expect("nobody ended");
+    cluster.check_alive().expect("no process exited");
 }

@@ -1,5 +1,4 @@
-//! Programs that tests drive. One that is missing skips its test, except where the environment says
-//! that all must be there.
+//! External tools used by tests. A missing tool skips the test unless `TIDEWATER_REQUIRE_TOOLS` is set.
 
 use std::{
     fs,
@@ -8,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tidewater_cli::cluster::wait_until;
+use tidewater_cli::harness::wait_until;
 
 /// Whether all of `programs` are installed; a missing one is reported.
 pub(crate) fn have(programs: &[&str]) -> bool {
@@ -20,7 +19,7 @@ pub(crate) fn have(programs: &[&str]) -> bool {
     false
 }
 
-/// Says why a test is skipped; where nothing may be skipped, it fails.
+/// Logs why a test is skipped, or panics if `TIDEWATER_REQUIRE_TOOLS` is set.
 pub(crate) fn skip(why: &str) {
     let required = std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_some();
     assert!(!required, "{why}, and TIDEWATER_REQUIRE_TOOLS is set");
@@ -76,8 +75,8 @@ pub(crate) fn finish(child: &mut Child, what: &str, limit: Duration) -> ExitStat
     })
 }
 
-/// Copies files of the sources that the build has fetched to `into`, until they have at least `bytes`
-/// bytes together; where there are fewer, they are copied again. Returns how many bytes there are.
+/// Copies dependency sources to `into`, repeatedly if needed, until they total at least `bytes`. Returns the
+/// total.
 pub(crate) fn gather_sources(into: &Path, bytes: u64) -> u64 {
     let tree = source_tree();
     let mut total = 0;
@@ -121,7 +120,7 @@ fn source_tree() -> PathBuf {
     tree
 }
 
-/// A part of the above, some 40 MiB: RocksDB.
+/// The RocksDB sources, about 40 MiB.
 pub(crate) fn small_source_tree() -> PathBuf {
     let registries = fs::read_dir(source_tree()).expect("readable").flatten();
     let crates = registries.filter_map(|r| fs::read_dir(r.path()).ok()).flatten().flatten();

@@ -1,13 +1,19 @@
-//! Counters of a gateway, and their text for Prometheus.
+//! Gateway counters and their Prometheus collector.
 
 use std::{
-    fmt::Write as _,
+    fmt,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
 
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, NoLabelSet, prometheus_text},
+    metrics::MetricType,
+    registry::Registry,
+};
 use tokio::sync::Notify;
 
 use crate::stats::{OpSnapshot, VolumeStats};
@@ -18,25 +24,25 @@ const BUCKETS_US: [u64; 14] = [
     5_000_000,
 ];
 
-/// A metric's name, and its value for one kind of operation.
-type Family = (&'static str, fn(&OpSnapshot) -> u64);
+/// Name, help text and accessor of a per-operation counter. The encoder appends `_total` to the name.
+type Family = (&'static str, &'static str, fn(&OpSnapshot) -> u64);
 
-/// A metric's name, kind, and its value for one export.
-type ExportFamily = (&'static str, &'static str, fn(&ExportCounters) -> u64);
+/// The `volume` and `program` labels.
+type Labels = [(&'static str, String); 2];
 
 #[derive(Default)]
 struct Counters {
     connections: AtomicUsize,
     accepted: AtomicU64,
     rejected: AtomicU64,
-    /// Somebody finished; [`GatewayMetrics::idle`] looks again.
+    /// Wakes [`GatewayMetrics::idle`] when a connection closes or an export's last request completes.
     finished: Notify,
-    /// Locks, because whoever serves metrics reads them; written at start only.
+    /// Read by the metrics endpoint, possibly on another thread; written only when an export is added.
     exports: Mutex<Vec<ExportEntry>>,
     volumes: Mutex<Vec<VolumeEntry>>,
 }
 
-/// What is counted of one export.
+/// Session and request counters of one export.
 #[derive(Debug, Default)]
 pub(crate) struct ExportCounters {
     sessions: AtomicUsize,
@@ -47,21 +53,21 @@ pub(crate) struct ExportCounters {
 
 #[derive(Clone)]
 struct ExportEntry {
-    labels: String,
+    labels: Labels,
     counters: Arc<ExportCounters>,
 }
 
 #[derive(Clone)]
 struct VolumeEntry {
-    labels: String,
+    labels: Labels,
     stats: Arc<VolumeStats>,
 }
 
-/// Counters of a gateway. Clones are the same counters; any thread may read them.
+/// Thread-safe gateway counters. Clones share the same counters.
 #[derive(Clone, Default)]
 pub struct GatewayMetrics(Arc<Counters>);
 
-/// A session on an export that counts as open while this lives.
+/// Guard that counts a session as open until dropped.
 #[derive(Debug)]
 pub(crate) struct OpenSession(Arc<ExportCounters>);
 
@@ -78,7 +84,7 @@ impl Drop for OpenSession {
     }
 }
 
-/// A connection that counts as open while this lives.
+/// Guard that counts a connection as open until dropped.
 pub(crate) struct OpenConnection(GatewayMetrics);
 
 impl Drop for OpenConnection {
@@ -95,7 +101,7 @@ impl GatewayMetrics {
         volumes.push(VolumeEntry { labels, stats });
     }
 
-    /// Shows what is counted of an export.
+    /// Includes an export's counters in the metrics.
     pub(crate) fn add_export(&self, volume: &str, program: &str, counters: Arc<ExportCounters>) {
         let entry = ExportEntry { labels: labels(volume, program), counters };
         self.0.exports.lock().unwrap_or_else(PoisonError::into_inner).push(entry);
@@ -137,7 +143,7 @@ impl GatewayMetrics {
         self.0.accepted.load(Ordering::Relaxed)
     }
 
-    /// Requests in flight now, those whose client has left included.
+    /// Requests in flight, including those of disconnected clients.
     pub fn in_flight(&self) -> usize {
         self.exports().iter().map(|e| e.counters.in_flight.load(Ordering::Relaxed)).sum()
     }
@@ -155,98 +161,133 @@ impl GatewayMetrics {
 
     /// All counters in Prometheus' text format.
     pub fn prometheus_text(&self) -> String {
-        let c = &self.0;
-        let mut out = String::new();
-        for (name, value) in [
-            ("tidewater_gateway_accepted_total", c.accepted.load(Ordering::Relaxed)),
-            ("tidewater_gateway_rejected_total", c.rejected.load(Ordering::Relaxed)),
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(GatewayCollector(self.clone())));
+        let mut text = String::new();
+        prometheus_text::encode(&mut text, &registry).expect("writing to a String cannot fail");
+        // `le` is part of a series' identity, so the 50 µs bucket keeps its published spelling.
+        text.replace("le=\"5e-05\"", "le=\"0.00005\"")
+    }
+}
+
+/// Reads the gateway's counters at scrape time.
+struct GatewayCollector(GatewayMetrics);
+
+impl fmt::Debug for GatewayCollector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GatewayCollector").finish_non_exhaustive()
+    }
+}
+
+impl Collector for GatewayCollector {
+    fn encode(&self, mut out: DescriptorEncoder<'_>) -> fmt::Result {
+        let Self(metrics) = self;
+        let Counters { accepted, rejected, volumes, .. } = &*metrics.0;
+        for (name, help, value) in [
+            ("tidewater_gateway_accepted", "NBD connections accepted.", accepted),
+            ("tidewater_gateway_rejected", "NBD connections rejected at the limit.", rejected),
         ] {
-            line(&mut out, format_args!("# TYPE {name} counter\n{name} {value}"));
+            out.encode_descriptor(name, help, None, MetricType::Counter)?
+                .encode_counter::<NoLabelSet, _, u64>(&value.load(Ordering::Relaxed), None)?;
         }
-        self.exports_text(&mut out);
-        self.volumes_text(&mut out);
-        out
-    }
-
-    /// Connections that have not chosen an export yet are of no volume and no program.
-    fn exports_text(&self, out: &mut String) {
-        let exports = self.exports();
-        let families: [ExportFamily; 4] = [
-            ("tidewater_gateway_sessions", "gauge", |c| c.sessions.load(Ordering::Relaxed) as u64),
-            ("tidewater_gateway_inflight_requests", "gauge", |c| {
-                c.in_flight.load(Ordering::Relaxed) as u64
-            }),
-            ("tidewater_gateway_requests_total", "counter", |c| c.requests.load(Ordering::Relaxed)),
-            ("tidewater_gateway_failed_total", "counter", |c| c.failed.load(Ordering::Relaxed)),
-        ];
-        for (name, kind, value) in families {
-            line(out, format_args!("# TYPE {name} {kind}"));
-            for ExportEntry { labels, counters } in &exports {
-                line(out, format_args!("{name}{{{labels}}} {}", value(counters)));
-            }
-            if name == "tidewater_gateway_sessions" {
-                let chosen: usize =
-                    exports.iter().map(|e| e.counters.sessions.load(Ordering::Relaxed)).sum();
-                let (labels, others) = (labels("", ""), self.connections().saturating_sub(chosen));
-                line(out, format_args!("{name}{{{labels}}} {others}"));
-            }
-        }
-    }
-
-    fn volumes_text(&self, out: &mut String) {
-        let volumes = self.0.volumes.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let all: Vec<_> = volumes
-            .iter()
-            .flat_map(|v| v.stats.snapshot().into_iter().map(move |s| (&v.labels, s)))
-            .collect();
-        let families: [Family; 3] = [
-            ("tidewater_volume_ops_total", |s| s.count),
-            ("tidewater_volume_bytes_total", |s| s.bytes),
-            ("tidewater_volume_errors_total", |s| s.errors),
-        ];
-        for (name, value) in families {
-            line(out, format_args!("# TYPE {name} counter"));
-            for (labels, s) in &all {
-                let (op, value) = (s.op.name(), value(s));
-                line(out, format_args!("{name}{{{labels},op=\"{op}\"}} {value}"));
-            }
-        }
-        line(out, format_args!("# TYPE tidewater_volume_retries_total counter"));
-        for volume in &volumes {
-            let (labels, retries) = (&volume.labels, volume.stats.retries());
-            line(out, format_args!("tidewater_volume_retries_total{{{labels}}} {retries}"));
-        }
-        line(out, format_args!("# TYPE tidewater_io_duration_seconds histogram"));
-        for (labels, s) in &all {
-            latency_text(out, &format!("role=\"client\",{labels},op=\"{}\"", s.op.name()), s);
-        }
+        encode_exports(&mut out, &metrics.exports(), metrics.connections())?;
+        let volumes = volumes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        encode_volumes(&mut out, &volumes)
     }
 }
 
-fn latency_text(out: &mut String, labels: &str, s: &OpSnapshot) {
-    const NAME: &str = "tidewater_io_duration_seconds";
-    for bucket_us in BUCKETS_US {
-        let count = s.latency_us.count_between(0, bucket_us);
-        let le = bucket_us as f64 / 1e6;
-        line(out, format_args!("{NAME}_bucket{{{labels},le=\"{le}\"}} {count}"));
+fn encode_exports(
+    out: &mut DescriptorEncoder<'_>,
+    exports: &[ExportEntry],
+    connections: usize,
+) -> fmt::Result {
+    let each = |value: fn(&ExportCounters) -> u64| {
+        exports.iter().map(move |export| (&export.labels[..], value(&export.counters)))
+    };
+    let sessions = each(|c| c.sessions.load(Ordering::Relaxed) as u64);
+    let negotiating = (connections as u64).saturating_sub(sessions.clone().map(|(_, n)| n).sum());
+    let no_export = labels("", "");
+    gauge(
+        out,
+        "tidewater_gateway_sessions",
+        "Open NBD connections. Labels are empty until the client selects an export.",
+        sessions.chain([(&no_export[..], negotiating)]),
+    )?;
+    let in_flight = each(|c| c.in_flight.load(Ordering::Relaxed) as u64);
+    gauge(out, "tidewater_gateway_inflight_requests", "NBD requests in flight.", in_flight)?;
+    let requests = each(|c| c.requests.load(Ordering::Relaxed));
+    counter(out, "tidewater_gateway_requests", "NBD requests completed.", requests)?;
+    let failed = each(|c| c.failed.load(Ordering::Relaxed));
+    counter(out, "tidewater_gateway_failed", "NBD requests that failed.", failed)
+}
+
+fn encode_volumes(out: &mut DescriptorEncoder<'_>, volumes: &[VolumeEntry]) -> fmt::Result {
+    let mut ops = Vec::new();
+    for volume in volumes {
+        for snapshot in volume.stats.snapshot() {
+            let op = [("op", snapshot.op.name().to_owned())];
+            ops.push(([&volume.labels[..], &op].concat(), snapshot));
+        }
     }
-    let sum = s.micros as f64 / 1e6;
-    line(out, format_args!("{NAME}_bucket{{{labels},le=\"+Inf\"}} {}", s.count));
-    line(out, format_args!("{NAME}_sum{{{labels}}} {sum}"));
-    line(out, format_args!("{NAME}_count{{{labels}}} {}", s.count));
+    let families: [Family; 3] = [
+        ("tidewater_volume_ops", "Volume operations that succeeded.", |s| s.count),
+        ("tidewater_volume_bytes", "Bytes covered by successful operations.", |s| s.bytes),
+        ("tidewater_volume_errors", "Volume operations that failed.", |s| s.errors),
+    ];
+    for (name, help, value) in families {
+        counter(out, name, help, ops.iter().map(|(labels, s)| (&labels[..], value(s))))?;
+    }
+    let retries = volumes.iter().map(|v| (&v.labels[..], v.stats.retries()));
+    counter(out, "tidewater_volume_retries", "Requests to chunkservers retried.", retries)?;
+
+    let (name, help) = ("tidewater_io_duration_seconds", "Latency of volume operations.");
+    let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
+    for (labels, snapshot) in ops {
+        // The encoder takes per-bucket counts, not cumulative ones.
+        let mut below = 0;
+        let buckets = BUCKETS_US.map(|bound_us| {
+            let cumulative = snapshot.latency_us.count_between(0, bound_us);
+            (bound_us as f64 / 1e6, cumulative - std::mem::replace(&mut below, cumulative))
+        });
+        let sum = snapshot.micros as f64 / 1e6;
+        family.encode_family(&([("role", "client")], labels))?.encode_histogram::<NoLabelSet>(
+            sum,
+            snapshot.count,
+            &buckets,
+            None,
+        )?;
+    }
+    Ok(())
 }
 
-fn line(out: &mut String, text: std::fmt::Arguments<'_>) {
-    out.write_fmt(text).expect("a string takes any text");
-    out.push('\n');
+/// Labels and value of one series.
+type Sample<'a> = (&'a [(&'static str, String)], u64);
+
+/// Encodes a counter family, appending `_total` to `name`.
+fn counter<'a>(
+    out: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    mut samples: impl Iterator<Item = Sample<'a>>,
+) -> fmt::Result {
+    let mut family = out.encode_descriptor(name, help, None, MetricType::Counter)?;
+    samples.try_for_each(|(labels, value)| {
+        family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&value, None)
+    })
 }
 
-fn labels(volume: &str, program: &str) -> String {
-    format!("volume=\"{}\",program=\"{}\"", escape(volume), escape(program))
+fn gauge<'a>(
+    out: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    mut samples: impl Iterator<Item = Sample<'a>>,
+) -> fmt::Result {
+    let mut family = out.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    samples.try_for_each(|(labels, value)| family.encode_family(&labels)?.encode_gauge(&value))
 }
 
-fn escape(label: &str) -> String {
-    label.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+fn labels(volume: &str, program: &str) -> Labels {
+    [("volume", volume.to_owned()), ("program", program.to_owned())]
 }
 
 #[cfg(test)]
@@ -272,6 +313,7 @@ mod tests {
             format!(
                 "tidewater_io_duration_seconds_bucket{{role=\"client\",{labels},le=\"0.0001\"}} 1"
             ),
+            format!("tidewater_io_duration_seconds_bucket{{role=\"client\",{labels},le=\"5\"}} 1"),
         ] {
             assert!(text.lines().any(|l| l == line), "{line}\nis not in\n{text}");
         }

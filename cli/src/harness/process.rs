@@ -1,4 +1,4 @@
-//! One child process: started with its log in a file, signalled, awaited, never left behind.
+//! A child process that logs to a file and never outlives the harness.
 
 use std::{
     env,
@@ -16,11 +16,11 @@ use rustix::process::{Pid, Signal};
 
 use super::{ClusterError, Seat, wait_until};
 
-/// Carries the harness's process id to the children, who die with the thread that started them.
+/// Environment variable that passes the harness's pid to its children; see [`follow_parent`].
 pub const PARENT_VARIABLE: &str = "TIDEWATER_PARENT";
-/// Names the binary where it does not lie beside the running program.
+/// Environment variable that overrides the path of the `tidewater` binary.
 const BINARY_VARIABLE: &str = "TIDEWATER_BIN";
-/// How much of a log an error shows.
+/// Number of log lines included in an error.
 const LOG_TAIL_LINES: usize = 30;
 
 /// In a child of the harness: asks the kernel for SIGKILL when the harness ends, however it ends.
@@ -33,7 +33,7 @@ pub fn follow_parent() {
     // The harness may have ended before the request.
     let alive = rustix::process::getppid().map(Pid::as_raw_nonzero).map(std::num::NonZero::get);
     if asked.is_err() || alive != Some(parent) {
-        eprintln!("the process that started this one is gone");
+        eprintln!("exiting because the parent process has exited");
         std::process::exit(1);
     }
 }
@@ -51,7 +51,7 @@ pub fn binary() -> Result<PathBuf, ClusterError> {
     if own.file_name().is_some_and(|name| name == "tidewater") {
         return Ok(own);
     }
-    // Tests, benches and examples run from a folder below the one with the binaries.
+    // Tests, benches and examples run from a directory below the one with the binaries.
     let mut looked = own.clone();
     for folder in own.ancestors().skip(1).take(2) {
         looked = folder.join("tidewater");
@@ -62,7 +62,7 @@ pub fn binary() -> Result<PathBuf, ClusterError> {
     Err(ClusterError::NoBinary { looked })
 }
 
-/// The `tidewater` binary; `nsenter` becomes it, so the process keeps its id and its parent.
+/// Builds a `tidewater` command. `nsenter` execs the binary, which preserves the pid and parent.
 fn command(namespace: Option<&Path>) -> Result<Command, ClusterError> {
     let binary = binary()?;
     let Some(namespace) = namespace else { return Ok(Command::new(binary)) };
@@ -144,7 +144,7 @@ impl Process {
         sent.map_err(ClusterError::process(self.seat))
     }
 
-    /// An error if the process has ended.
+    /// Fails if the process has exited.
     pub(crate) fn check(&mut self) -> Result<(), ClusterError> {
         match self.child.try_wait().map_err(ClusterError::process(self.seat))? {
             None => Ok(()),
@@ -152,17 +152,17 @@ impl Process {
         }
     }
 
-    /// SIGKILL, without waiting; nothing where it has ended by itself.
+    /// Sends SIGKILL without waiting. Does nothing if the process has exited.
     pub(crate) fn begin_kill(&mut self) -> Result<(), ClusterError> {
         self.child.kill().map_err(ClusterError::process(self.seat))
     }
 
-    /// SIGKILL, and waits until the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(mut self) -> Result<(), ClusterError> {
         self.end()
     }
 
-    /// SIGTERM, and waits for a clean end.
+    /// Sends SIGTERM and waits up to `limit` for the process to exit.
     pub(crate) fn stop(mut self, limit: Duration) -> Result<ExitStatus, ClusterError> {
         self.signal(Signal::TERM)?;
         let what = format!("{} to stop", self.seat);
@@ -191,7 +191,7 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if let Err(error) = self.end() {
-            eprintln!("cannot end a child: {error}");
+            eprintln!("cannot kill a child process: {error}");
         }
     }
 }

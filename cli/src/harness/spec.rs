@@ -1,4 +1,4 @@
-//! What a cluster is made of.
+//! Specifications of a local cluster, its devices and its exports.
 
 use std::{
     collections::BTreeMap,
@@ -12,15 +12,15 @@ use std::{
 use crate::config::{DeviceFile, LimitsFile, TierName};
 use crate::units::{ByteSize, Span};
 
-/// What the processes of a cluster log, as in `RUST_LOG`; to look into a failing test.
+/// Environment variable that sets `RUST_LOG` for child processes.
 const LOG_VARIABLE: &str = "TIDEWATER_LOG";
-/// openraft warns of everything that an election or a killed peer brings about.
+/// Hides openraft's warnings, which are routine during elections and peer failures.
 pub(crate) const DEFAULT_LOG_FILTER: &str = "info,openraft=error";
 
-/// One process of a cluster, by kind and position from 0.
+/// Identifies a process by role and zero-based index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Seat {
-    /// A meta node; its id is the position and one, until it is replaced.
+    /// A meta node. Its id is the index plus one, unless it has been renumbered.
     Meta(usize),
     /// A chunkserver; its id is allotted when it registers.
     Chunkserver(usize),
@@ -38,24 +38,24 @@ impl fmt::Display for Seat {
     }
 }
 
-/// Where a process runs, as far as the network goes.
+/// Network location of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
-    /// The address at which others reach it; the harness must, too.
+    /// Advertised address, which must also be reachable from the harness.
     pub address: IpAddr,
-    /// The one it listens on, where it is reached through a [`Relay`].
+    /// Bind address, if the process is behind a [`Relay`].
     pub listens: Option<IpAddr>,
-    /// File of the network namespace it is started in, by `nsenter`.
+    /// Network namespace file to pass to `nsenter`.
     pub namespace: Option<PathBuf>,
 }
 
-/// Stands between processes: carries what comes to an address on to another.
+/// A TCP proxy between the processes of a cluster.
 pub trait Relay: fmt::Debug + Send + Sync {
     /// Listens at `from` and carries connections to `to`, until the relay is dropped.
     ///
     /// # Errors
     ///
-    /// Where it cannot listen there.
+    /// Fails if `from` cannot be bound.
     fn open(&self, from: SocketAddr, to: SocketAddr) -> io::Result<()>;
 }
 
@@ -70,32 +70,32 @@ pub struct ClusterSpec {
     pub shards: usize,
     /// Size of a segment; small ones make many segments out of little data.
     pub segment_bytes: u64,
-    /// Journal of each shard.
+    /// Journal size per shard.
     pub journal_bytes: u64,
     /// Devices of each chunkserver.
     pub devices: Vec<DeviceSpec>,
-    /// Those of single chunkservers, by position, that have others.
+    /// Overrides `devices` for individual chunkservers, by index.
     pub devices_of: BTreeMap<usize, Vec<DeviceSpec>>,
-    /// How long a copy may be missing before a spare server gets one.
+    /// Delay before a missing replica is rebuilt on another server.
     pub repair_delay: Duration,
-    /// How long a server that was slow must be fast, where it is not the default.
+    /// Overrides how long a slow server must perform normally before it receives replicas again.
     pub slow_hold: Option<Duration>,
-    /// Rate of each shard's scrub, where it is not the default.
+    /// Overrides the scrub rate per shard.
     pub scrub_bytes_per_second: Option<u64>,
-    /// Rate at which each shard fills learners while clients are idle, where it is not the default.
+    /// Overrides the maximum rebuild rate per shard.
     pub rebuild_bytes_per_second: Option<u64>,
-    /// Folder below which the cluster's own is made; `TMPDIR` where left out.
+    /// Parent of the cluster's directory. Defaults to `TMPDIR`.
     pub parent: Option<PathBuf>,
-    /// Where processes run that are not simply on the loopback address.
+    /// Network locations of processes that do not use the loopback address.
     pub hosts: BTreeMap<Seat, Host>,
-    /// What processes are reached through whose host listens at another address.
+    /// Proxy for processes whose bind and advertised addresses differ.
     pub relay: Option<Arc<dyn Relay>>,
-    /// Data folders of processes whose data is not in the cluster's folder.
+    /// Overrides the data directory of individual processes.
     pub folders: BTreeMap<Seat, PathBuf>,
     /// Environment variables of single processes.
     pub variables: BTreeMap<Seat, Vec<(String, String)>>,
-    /// What the processes log, as in `RUST_LOG`. The default is that of the servers, or what the
-    /// variable `TIDEWATER_LOG` says.
+    /// `RUST_LOG` filter for the processes. Defaults to `TIDEWATER_LOG` if set, otherwise to the servers'
+    /// default.
     pub log_filter: String,
 }
 
@@ -124,18 +124,18 @@ impl Default for ClusterSpec {
     }
 }
 
-/// One device of a chunkserver: a folder in the cluster's.
+/// A chunkserver device, backed by a subdirectory of the data directory.
 #[derive(Clone, Debug)]
 pub struct DeviceSpec {
-    /// Its name; also its folder's.
+    /// Name of the device and of its directory.
     pub name: String,
     /// Speed class.
     pub tier: tidewater_proto::rpc::Tier,
-    /// Space it may take.
+    /// Maximum space the device may use.
     pub capacity_bytes: u64,
-    /// Operations a second it is limited to.
+    /// Limit on operations per second.
     pub iops: Option<u32>,
-    /// Bytes a second it is limited to.
+    /// Throughput limit.
     pub bytes_per_second: Option<u64>,
     /// Time added to each operation.
     pub added_latency: Option<Duration>,
@@ -178,12 +178,12 @@ impl DeviceSpec {
 /// How a gateway opens a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ExportMode {
-    /// Alone.
+    /// As the only writer.
     #[default]
     Exclusive,
-    /// With others.
+    /// As one of several writers.
     Shared,
-    /// Without writing.
+    /// For reading only.
     ReadOnly,
 }
 
@@ -192,18 +192,18 @@ pub enum ExportMode {
 pub struct ExportSpec {
     /// The volume.
     pub volume: String,
-    /// How it is opened.
+    /// Attachment mode.
     pub mode: ExportMode,
     /// Fence an earlier exclusive holder.
     pub take_over: bool,
-    /// Program it is opened for.
+    /// Program that owns the attachment.
     pub program: String,
     /// Instance of the program.
     pub instance: String,
 }
 
 impl ExportSpec {
-    /// The volume, alone, for a program named as the gateway.
+    /// An exclusive export for instance `1` of the program `nbd`.
     pub fn exclusive(volume: &str) -> Self {
         Self {
             volume: volume.to_owned(),

@@ -1,4 +1,4 @@
-//! The metadata cluster as the harness sees it: leaders, servers, volumes and who leads their segments.
+//! Harness queries for leaders, servers, volumes and segment primaries.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,23 +7,23 @@ use tidewater_proto::rpc;
 
 use super::{
     Cluster, ClusterError, Seat,
-    harness::{START_LIMIT, ServerRun},
+    cluster::{START_LIMIT, ServerRun},
 };
 
 impl Cluster {
-    /// The meta node that leads now.
+    /// Waits for a meta leader and returns it.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::Timeout`] where none does for long.
+    /// [`ClusterError::Timeout`] if no leader is elected.
     pub fn await_leader(&mut self) -> Result<Seat, ClusterError> {
         self.await_condition("a meta leader", START_LIMIT, |cluster| {
             cluster.servers().map_err(|e| e.to_string())?;
-            cluster.leader().ok_or_else(|| "no node says it leads".to_owned())
+            cluster.leader().ok_or_else(|| "no node claims leadership".to_owned())
         })
     }
 
-    /// The running meta node that says it leads, in the highest term.
+    /// The running meta node that claims leadership in the highest term.
     pub fn leader(&self) -> Option<Seat> {
         let metas = (0..self.spec().metas).map(Seat::Meta).filter(|&seat| self.is_running(seat));
         let claims = metas.filter_map(|seat| {
@@ -46,7 +46,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`ClusterError::NotRunning`] where it never registered.
+    /// [`ClusterError::NotRunning`] if it never registered.
     pub fn server(&self, seat: Seat) -> Result<rpc::Server, ClusterError> {
         let place = self.places.get(&seat).ok_or(ClusterError::NotRunning { seat })?;
         let control = place.address.to_string();
@@ -70,14 +70,14 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`MetaError`]; `None` where the id is not of this cluster.
+    /// [`MetaError`]; `None` if the id is not of this cluster.
     pub fn seat_of(&self, server: u64) -> Result<Option<Seat>, MetaError> {
         let known = self.servers()?;
         let address = known.iter().filter_map(|s| s.address.as_ref()).find(|a| a.server == server);
         Ok(address.and_then(|a| self.seat_at(&a.control)))
     }
 
-    /// Makes a volume.
+    /// Creates a volume.
     ///
     /// # Errors
     ///
@@ -108,11 +108,11 @@ impl Cluster {
         Ok(self.block_on(self.control().list_segments(request))?.segments)
     }
 
-    /// Until every placed segment of the volume has all its copies and an active primary.
+    /// Waits until every placed segment of the volume is fully replicated and has an active primary.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::Timeout`] with those that do not.
+    /// [`ClusterError::Timeout`], listing the degraded or inactive segments.
     pub fn await_full_redundancy(
         &mut self,
         volume: u64,
@@ -132,7 +132,7 @@ impl Cluster {
         })
     }
 
-    /// Which segments of the volume each chunkserver leads; those that lead none are there too.
+    /// Maps every chunkserver to the segments of the volume for which it is primary, if any.
     ///
     /// # Errors
     ///
@@ -152,7 +152,7 @@ impl Cluster {
         Ok(led)
     }
 
-    /// The chunkserver that leads most segments of the volume; none where no segment is placed.
+    /// The chunkserver that leads most segments of the volume; `None` if no segment is placed.
     ///
     /// # Errors
     ///
@@ -167,7 +167,7 @@ impl Cluster {
         found.map(|(seat, _)| *seat)
     }
 
-    /// Until a meta node has applied what the leader has.
+    /// Waits until a meta node reaches the leader's applied index.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! The folder of a cluster: made under `TMPDIR` or where asked, checked for `O_DIRECT`, removed when
-//! the cluster is dropped, kept when a test fails.
+//! A cluster's temporary directory. It must support `O_DIRECT`, and is removed on drop unless the thread is
+//! panicking.
 
 use std::{
     env, fs,
@@ -16,7 +16,7 @@ use crate::file_system::is_in_memory;
 /// Alignment that every disk accepts.
 const DIRECT_BYTES: usize = 4096;
 
-/// A temporary folder on a disk.
+/// A temporary directory on a disk.
 #[derive(Debug)]
 pub struct Folder {
     path: PathBuf,
@@ -24,7 +24,7 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// Makes a fresh folder below `parent`, or below `TMPDIR`.
+    /// Creates a new directory under `parent`, or under `TMPDIR`.
     ///
     /// # Errors
     ///
@@ -39,12 +39,12 @@ impl Folder {
         Ok(Self { path, keep: false })
     }
 
-    /// Where it is; absolute.
+    /// Absolute path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Leaves the folder behind when dropped.
+    /// Leaves the directory behind when dropped.
     pub fn keep(&mut self) {
         self.keep = true;
     }
@@ -60,11 +60,11 @@ impl Drop for Folder {
     }
 }
 
-/// Whether files in `folder` can be written past the page cache, to a disk.
+/// Checks that `folder` is on a disk and supports `O_DIRECT` writes.
 ///
 /// # Errors
 ///
-/// [`ClusterError::NoDirectIo`] where they cannot.
+/// [`ClusterError::NoDirectIo`] if either check fails.
 pub fn check_direct_io(folder: &Path) -> Result<(), ClusterError> {
     let refused = || ClusterError::NoDirectIo { folder: folder.to_path_buf() };
     if is_in_memory(folder).map_err(ClusterError::file(folder))? {
@@ -101,7 +101,7 @@ mod tests {
         assert!(matches!(check_direct_io(shm), Err(ClusterError::NoDirectIo { .. })));
     }
 
-    /// The tests of one process start clusters side by side.
+    /// Tests in one process start clusters concurrently.
     #[test]
     fn folders_can_be_made_at_the_same_time() {
         let make = || (0..20).try_for_each(|_| Folder::make(None).map(drop));

@@ -1,4 +1,4 @@
-//! The cluster: its processes by seat, and what can be done to them.
+//! Starts, stops, pauses and restarts the processes of a local cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,50 +25,50 @@ use crate::{
     units::{ByteSize, Span},
 };
 
-/// A process that is not ready by then will not be. Generous: machines that run tests are busy.
+/// Start-up timeout, generous because test machines are busy.
 pub(super) const START_LIMIT: Duration = Duration::from_mins(1);
-/// A process told to stop drains its work within this time.
+/// Timeout for a graceful shutdown.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
-/// Bounds each call to the metadata cluster; an election takes a part of it, or a disk that stalls.
+/// Timeout for metadata calls, long enough for an election or a disk stall.
 const CALL_LIMIT: Duration = Duration::from_secs(20);
-/// A meta node that is up says so within this time.
+/// Timeout for one readiness probe.
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-/// Bytes of a Unix socket's path, with the zero at its end (unix(7)).
+/// Maximum length of a Unix socket path, including the trailing NUL (unix(7)).
 const SOCKET_PATH_MAX: usize = 108;
 
-/// Where a process's files are and where it listens.
+/// Paths and addresses of one process.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct ProcessLayout {
     folder: PathBuf,
     config: PathBuf,
     log: PathBuf,
-    /// Where others reach it: gRPC of meta nodes and chunkservers, NBD of gateways.
+    /// Advertised address: gRPC for meta nodes and chunkservers, NBD for gateways.
     pub(super) address: SocketAddr,
-    /// Where it listens for that.
+    /// Bind address. Differs from `address` when the process is behind a relay.
     listen: SocketAddr,
     metrics: SocketAddr,
-    /// Where a gateway speaks NBD besides; none where the path would be too long (unix(7)).
+    /// A gateway's Unix socket, or `None` if the path would be too long.
     socket: Option<PathBuf>,
 }
 
-/// One run of a chunkserver process, as the cluster knows it.
+/// Identifies one incarnation of a chunkserver process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerRun {
-    /// Its id, allotted when it first registered.
+    /// Server id, assigned at first registration.
     pub server: u64,
-    /// Drawn at the start of the process.
+    /// Random id chosen at process start.
     pub run: u64,
 }
 
 /// A cluster of real processes.
 ///
-/// Fields are dropped in order: first the processes, then the folder.
+/// Fields are dropped in order: first the processes, then the directory.
 pub struct Cluster {
     processes: BTreeMap<Seat, Process>,
-    pub(super) places: BTreeMap<Seat, Place>,
+    pub(super) places: BTreeMap<Seat, ProcessLayout>,
     /// The run of each chunkserver that was last seen up.
     runs: BTreeMap<Seat, ServerRun>,
-    /// Chunkservers whose present run that is.
+    /// Chunkservers whose entry in `runs` describes the current process.
     up: BTreeSet<Seat>,
     /// Ids of the meta nodes.
     metas: Vec<u64>,
@@ -81,11 +81,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts every process, makes them one cluster and waits until all are up.
+    /// Starts every process, initialises the cluster and waits until all are ready.
     ///
     /// # Errors
     ///
-    /// [`ClusterError`]; everything started is ended.
+    /// [`ClusterError`]. Processes that had already started are killed.
     pub fn start(spec: ClusterSpec) -> Result<Self, ClusterError> {
         let folder = Folder::make(spec.parent.as_deref())?;
         let mut ports = Ports::claim()?;
@@ -195,17 +195,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// The folder with every process's configuration, log and data.
+    /// The directory with every process's configuration, log and data.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Leaves the folder behind when the cluster is dropped.
+    /// Leaves the directory behind when the cluster is dropped.
     pub fn keep_folder(&mut self) {
         self.folder.keep();
     }
 
-    /// What the cluster was made of.
+    /// The specification the cluster was started with.
     pub fn spec(&self) -> &ClusterSpec {
         &self.spec
     }
@@ -220,7 +220,7 @@ impl Cluster {
         self.places.keys().copied()
     }
 
-    /// The metadata cluster; its calls follow the leader.
+    /// A metadata client that follows the leader.
     pub fn control(&self) -> &Control {
         &self.control
     }
@@ -230,7 +230,8 @@ impl Cluster {
         self.metas[index]
     }
 
-    /// Gives a stopped meta node an id that was never used: one that begins anew on an empty disk must not keep its old one.
+    /// Assigns an unused id to a stopped meta node. A node that restarts on an empty disk must not reuse its
+    /// id.
     ///
     /// # Errors
     ///
@@ -247,11 +248,11 @@ impl Cluster {
         self.runtime.block_on(future)
     }
 
-    /// What one meta node says of itself, leader or not.
+    /// Fetches the local status of one meta node, which need not be the leader.
     ///
     /// # Errors
     ///
-    /// [`MetaError`] where it does not answer at once.
+    /// [`MetaError`] if the node does not respond within a second.
     pub fn status_of(&self, meta: Seat) -> Result<rpc::StatusReply, MetaError> {
         let endpoint = self.places[&meta].address.to_string();
         let one = Control::builder().endpoints([endpoint]).timeout(ANSWER_LIMIT).build()?;
@@ -287,12 +288,12 @@ impl Cluster {
         self.processes.get(&seat).ok_or(ClusterError::NotRunning { seat })
     }
 
-    /// Whether the process was started and not ended by the harness.
+    /// Whether the harness has started the process and not yet stopped it.
     pub fn is_running(&self, seat: Seat) -> bool {
         self.processes.contains_key(&seat)
     }
 
-    /// Its process id.
+    /// The operating system's id for the process.
     ///
     /// # Errors
     ///
@@ -301,17 +302,17 @@ impl Cluster {
         self.running(seat).map(Process::pid)
     }
 
-    /// Every process that runs, by its id.
+    /// Running processes, keyed by pid.
     pub fn running_by_pid(&self) -> BTreeMap<u32, Seat> {
         self.processes.iter().map(|(seat, process)| (process.pid(), *seat)).collect()
     }
 
-    /// Process ids of all that run.
+    /// Pids of all running processes.
     pub fn pids(&self) -> Vec<u32> {
         self.processes.values().map(Process::pid).collect()
     }
 
-    /// SIGKILL; returns when the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Errors
     ///
@@ -320,11 +321,11 @@ impl Cluster {
         self.take(seat)?.kill()
     }
 
-    /// SIGTERM; returns when the process has ended cleanly.
+    /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::Ended`] where it ended with another code than 0.
+    /// [`ClusterError::Ended`] if the exit status is not zero.
     pub fn stop(&mut self, seat: Seat) -> Result<(), ClusterError> {
         let log = self.places[&seat].log.clone();
         let status = self.take(seat)?.stop(STOP_LIMIT)?;
@@ -335,7 +336,7 @@ impl Cluster {
         Err(ClusterError::Ended { seat, status, log })
     }
 
-    /// SIGSTOP: the process keeps its connections and says nothing.
+    /// Sends SIGSTOP. The process keeps its connections open but stops responding.
     ///
     /// # Errors
     ///
@@ -344,7 +345,7 @@ impl Cluster {
         self.running(seat)?.signal(Signal::STOP)
     }
 
-    /// SIGCONT.
+    /// Resumes a paused process with SIGCONT.
     ///
     /// # Errors
     ///
@@ -353,7 +354,7 @@ impl Cluster {
         self.running(seat)?.signal(Signal::CONT)
     }
 
-    /// Whether a process that was started has ended by itself.
+    /// Whether the process has exited without being stopped by the harness.
     pub fn has_ended(&mut self, seat: Seat) -> bool {
         self.processes.get_mut(&seat).is_some_and(|process| process.check().is_err())
     }
@@ -370,7 +371,7 @@ impl Cluster {
         self.spawn(seat)
     }
 
-    /// Starts a process again on its data, and waits until it takes part.
+    /// Restarts a process on its existing data and waits until it is ready.
     ///
     /// # Errors
     ///
@@ -380,7 +381,7 @@ impl Cluster {
         self.await_up(seat)
     }
 
-    /// Waits until a process that was launched takes part.
+    /// Waits until a launched process is ready.
     ///
     /// # Errors
     ///
@@ -392,7 +393,7 @@ impl Cluster {
         }
     }
 
-    /// SIGKILL to those of these processes that run, one right after the other, without waiting until they are gone.
+    /// Sends SIGKILL to each running process in `seats` without waiting for it to exit.
     ///
     /// # Errors
     ///
@@ -402,8 +403,7 @@ impl Cluster {
         running.map(|(_, process)| process).try_for_each(Process::begin_kill)
     }
 
-    /// SIGKILL to these processes, one right after the other; returns when all are gone. That may take as
-    /// long as the disk does for what is on the way to it.
+    /// Sends SIGKILL to all of `seats`, then waits for them to exit. In-flight disk writes can delay an exit.
     ///
     /// # Errors
     ///
@@ -413,7 +413,7 @@ impl Cluster {
         seats.iter().try_for_each(|&seat| self.kill(seat))
     }
 
-    /// As [`kill_together`](Self::kill_together), every process.
+    /// Calls [`kill_together`](Self::kill_together) on every running process.
     ///
     /// # Errors
     ///
@@ -423,7 +423,7 @@ impl Cluster {
         self.kill_together(&running)
     }
 
-    /// Starts every process that does not run, and waits until all take part.
+    /// Starts every stopped process and waits until all are ready.
     ///
     /// # Errors
     ///
@@ -436,7 +436,7 @@ impl Cluster {
         down.into_iter().try_for_each(|seat| self.await_up(seat))
     }
 
-    /// An error if any process has ended by itself.
+    /// Checks that no process has exited unexpectedly.
     ///
     /// # Errors
     ///
@@ -445,7 +445,7 @@ impl Cluster {
         self.processes.values_mut().try_for_each(Process::check)
     }
 
-    /// Waits for a condition, but no longer than all processes live.
+    /// Waits for a condition, failing early if any process exits.
     ///
     /// # Errors
     ///
@@ -462,7 +462,7 @@ impl Cluster {
         })?
     }
 
-    /// Until the process accepts on its control address (a meta node also answers).
+    /// Waits for a meta node's status reply or a gateway's NBD greeting.
     fn await_answer(&mut self, seat: Seat) -> Result<(), ClusterError> {
         let address = self.places[&seat].address;
         self.await_condition(&format!("{seat} to answer"), START_LIMIT, |cluster| match seat {
@@ -471,7 +471,7 @@ impl Cluster {
         })
     }
 
-    /// Until another run of the server than the last is up; at once if the present one was seen up already.
+    /// Waits until the leader reports the chunkserver's current incarnation as alive.
     fn await_registered(&mut self, seat: Seat) -> Result<(), ClusterError> {
         if self.up.contains(&seat) {
             return self.check_alive();
@@ -517,7 +517,7 @@ impl Cluster {
         Ok(seat)
     }
 
-    /// Where a process is reached: gRPC of meta nodes and chunkservers, NBD of gateways.
+    /// Advertised address: gRPC for meta nodes and chunkservers, NBD for gateways.
     pub fn address(&self, seat: Seat) -> SocketAddr {
         self.places[&seat].address
     }
@@ -527,7 +527,7 @@ impl Cluster {
         self.places[&seat].metrics
     }
 
-    /// URI of a gateway's export on its Unix socket; none where the cluster's folder has too long a path.
+    /// URI of an export on the gateway's Unix socket, or `None` if the socket path would be too long.
     pub fn nbd_unix_uri(&self, gateway: Seat, export: &str) -> Option<String> {
         let socket = self.places[&gateway].socket.as_ref()?;
         let path = socket.as_os_str().as_encoded_bytes().iter().map(|&byte| match byte {
@@ -545,15 +545,15 @@ impl Cluster {
 }
 
 impl Drop for Cluster {
-    /// All at once: the end of one may take seconds while its writes are on the way to the disk.
+    /// Kills the processes together, because each can take seconds to finish in-flight disk writes.
     fn drop(&mut self) {
         if let Err(error) = self.kill_all() {
-            eprintln!("cannot end the cluster: {error}");
+            eprintln!("cannot stop the cluster: {error}");
         }
     }
 }
 
-/// Until an NBD server says hello: it listens before its volumes are open.
+/// Waits for the NBD greeting. Connecting is not enough: a gateway listens before its volumes are open.
 fn greet(address: SocketAddr) -> io::Result<()> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(ANSWER_LIMIT))?;
@@ -565,7 +565,7 @@ fn place(
     spec: &ClusterSpec,
     parent: &Path,
     ports: &mut Ports,
-) -> Result<Place, ClusterError> {
+) -> Result<ProcessLayout, ClusterError> {
     let own = || parent.join(seat.to_string());
     let folder = spec.folders.get(&seat).cloned().unwrap_or_else(own);
     fs::create_dir_all(&folder).map_err(ClusterError::file(&folder))?;
@@ -574,7 +574,7 @@ fn place(
     let listens = host.and_then(|host| host.listens).unwrap_or(reached);
     let (address, listen) = open(spec, reached, listens, ports)?;
     let socket = parent.join(format!("{seat}.sock"));
-    Ok(Place {
+    Ok(ProcessLayout {
         config: parent.join(format!("{seat}.toml")),
         log: parent.join(format!("{seat}.log")),
         socket: (socket.as_os_str().len() < SOCKET_PATH_MAX).then_some(socket),
@@ -585,7 +585,7 @@ fn place(
     })
 }
 
-/// Allots a port: where a process is reached on it, and where it listens. Between the two, if they differ, is the relay.
+/// Allocates a port and returns the advertised and bind addresses, with a relay between them if they differ.
 fn open(
     spec: &ClusterSpec,
     reached: IpAddr,

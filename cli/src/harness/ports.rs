@@ -1,8 +1,8 @@
-//! Ports for a cluster: a block of numbers that no other cluster on this machine uses.
+//! Reserves a block of ports for each cluster on this machine.
 //!
-//! The blocks lie below the range from which the kernel takes ports for outgoing connections, so
-//! that nobody takes a killed server's port before it is back. A block is owned by listening on an abstract Unix
-//! socket (`unix(7)`), whose name is known wherever the ports are, to every user; it goes with its owner.
+//! Blocks lie below the ephemeral range, so an outgoing connection cannot take the port of a restarting
+//! server. An abstract Unix socket (`unix(7)`) locks each block: it is visible to all users of the network
+//! namespace and is released when its owner exits.
 
 use std::{
     io,
@@ -30,11 +30,11 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Takes a free block. Different processes start looking at different ones.
+    /// Reserves a free block. The search starts at an offset derived from the pid.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::NoPorts`] where others have them all.
+    /// [`ClusterError::NoPorts`] if all blocks are reserved.
     pub fn claim() -> Result<Self, ClusterError> {
         let start = std::process::id() as u16 % BLOCKS;
         for block in (start..BLOCKS).chain(0..start) {
@@ -56,7 +56,7 @@ impl Ports {
     ///
     /// # Errors
     ///
-    /// [`ClusterError::NoPorts`] after the last one.
+    /// [`ClusterError::NoPorts`] if the block is exhausted.
     pub fn take(&mut self) -> Result<u16, ClusterError> {
         while self.next < self.end {
             let port = self.next;

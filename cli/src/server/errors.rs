@@ -1,4 +1,4 @@
-//! Why a server does not start, or a data folder is not looked at, as an exit code and what to do about it.
+//! Maps server start-up and data directory errors to exit codes and hints.
 
 use tidewater_chunkserver::{
     IdentityError, ServerError,
@@ -8,20 +8,19 @@ use tidewater_meta::{MetaError, StoreError};
 
 use crate::failure::{Code, FREE_ADDRESS, Failure};
 
-/// Said of data folders of chunkservers and of meta nodes.
+/// Hint for a locked chunkserver or meta data directory.
 const IN_USE: (Code, &str) =
-    (Code::Conflict, "stop what uses it: a server, or `tidewater debug` that looks at it");
+    (Code::Conflict, "stop the server or `tidewater debug` command that is using the directory");
 const OTHER_VERSION: (Code, &str) =
-    (Code::Conflict, "use the program of the version that wrote it");
+    (Code::Conflict, "open the data directory with the version that wrote it");
 const UNUSABLE: (Code, &str) =
-    (Code::Other, "see that its disk is well and has room, and that this user may write there");
-const NO_THREAD: (Code, &str) =
-    (Code::Other, "see how many threads this user may have (ulimit -u)");
-/// Of servers that had started.
-const FAILED: (Code, &str) = (Code::Other, "the lines before this one say more");
-/// By the metadata cluster.
-const NOT_WELCOME: &str = "name the cluster of this data folder in `meta`, once it is initialised; \
-                           a server that was removed comes back with an empty folder";
+    (Code::Other, "check the disk's health, free space and write permissions");
+const NO_THREAD: (Code, &str) = (Code::Other, "check this user's thread limit (ulimit -u)");
+/// Hint for a server that failed after start-up.
+const FAILED: (Code, &str) = (Code::Other, "see the preceding log lines for the cause");
+/// Hint for a registration that the metadata cluster rejected.
+const REGISTRATION_REJECTED: &str = "point `meta` at the initialised cluster that owns this data directory; \
+                           a removed server can rejoin only with an empty directory";
 
 fn refused(error: impl Into<anyhow::Error>, (code, hint): (Code, &str)) -> Failure {
     Failure::new(code, format!("{:#}", error.into())).hint(hint)
@@ -36,10 +35,14 @@ impl From<ServerError> for Failure {
                 let failure = Self::from(error);
                 let message = format!("registration refused: {failure}");
                 let failure = Self { message, ..failure };
-                if failure.code == Code::Conflict { failure.hint(NOT_WELCOME) } else { failure }
+                if failure.code == Code::Conflict {
+                    failure.hint(REGISTRATION_REJECTED)
+                } else {
+                    failure
+                }
             }
             ServerError::Listen { .. } => refused(error, (Code::Usage, FREE_ADDRESS)),
-            ServerError::Nothing => refused(error, (Code::Usage, "configure one of each")),
+            ServerError::Nothing => refused(error, (Code::Usage, "configure at least one of each")),
             ServerError::NoAdvertise { .. } => {
                 refused(error, (Code::Usage, "set `advertise` to this machine's address"))
             }
@@ -66,32 +69,32 @@ impl From<OpenError> for Failure {
             OpenError::InUse { .. } => IN_USE,
             OpenError::Version { .. } => OTHER_VERSION,
             OpenError::Foreign { .. } => {
-                (Code::Conflict, "identity.json and the catalog are not of one server")
+                (Code::Conflict, "identity.json and the catalog belong to different servers")
             }
             OpenError::Shards { .. } => {
-                (Code::Usage, "name as many addresses in `shard-listen` as it was made with")
+                (Code::Usage, "list one `shard-listen` address for each of the original shards")
             }
             OpenError::JournalSize { .. } => {
-                (Code::Usage, "set `size` of [journal] to what it was when the folder was made")
+                (Code::Usage, "set `size` in [journal] back to its original value")
             }
             OpenError::SameName { .. } => {
-                (Code::Usage, "give each [[device]] a `name` of its own, and keep it")
+                (Code::Usage, "give each [[device]] a unique, permanent `name`")
             }
             OpenError::DeviceMissing { .. } => (
                 Code::Usage,
-                "give it its [[device]] again, with the same `name`, or --give-up-device if it is gone for good",
+                "restore the [[device]] entry with the same `name`, or use --give-up-device if the disk is lost",
             ),
             OpenError::Device(DeviceOpenError::Missing { .. }) => (
                 Code::Conflict,
-                "see that its disk is mounted and its `path` as it was; if it is gone for good, --give-up-device",
+                "check that the disk is mounted and `path` is unchanged, or use --give-up-device if it is lost",
             ),
             OpenError::Device(DeviceOpenError::Foreign { .. }) => (
                 Code::Conflict,
-                "see that its `path` is as it was; a new server needs a folder without the `slots` of another one",
+                "check the device's `path`; a new server cannot reuse another server's `slots` file",
             ),
             OpenError::Disk(DiskError::NoDirect { .. })
             | OpenError::Device(DeviceOpenError::Disk(DiskError::NoDirect { .. })) => {
-                (Code::Usage, "name a folder on a disk")
+                (Code::Usage, "choose a directory on a disk that supports O_DIRECT")
             }
             OpenError::Thread(_) => NO_THREAD,
             OpenError::Folder { .. }
@@ -111,7 +114,7 @@ impl From<MetaError> for Failure {
             MetaError::Listen { .. } => (Code::Usage, FREE_ADDRESS),
             MetaError::Raft { .. } | MetaError::Server(_) | MetaError::ServerGone => FAILED,
         };
-        // Its words have those of its source.
+        // The message already includes the source error.
         Self::new(code, error.to_string()).hint(hint)
     }
 }
@@ -122,10 +125,10 @@ impl From<StoreError> for Failure {
             StoreError::InUse { .. } => IN_USE,
             StoreError::Format { .. } => OTHER_VERSION,
             StoreError::OtherNode { .. } => {
-                (Code::Conflict, "`id` and `data-dir` must be of one node")
+                (Code::Conflict, "`id` and `data-dir` must belong to the same node")
             }
             StoreError::OtherCluster { .. } => {
-                (Code::Conflict, "`cluster` and `data-dir` must be of one cluster")
+                (Code::Conflict, "`cluster` and `data-dir` must belong to the same cluster")
             }
             StoreError::Io { .. } => UNUSABLE,
             StoreError::RolledBack { .. }
@@ -133,10 +136,10 @@ impl From<StoreError> for Failure {
             | StoreError::Rotten(_)
             | StoreError::Db(_) => (
                 Code::Other,
-                "check its disk; a node with another id and an empty folder replaces this one",
+                "check the disk, then replace this node using a new id and an empty directory",
             ),
         };
-        // Its words have those of its source.
+        // The message already includes the source error.
         Self::new(code, error.to_string()).hint(hint)
     }
 }

@@ -1,4 +1,4 @@
-//! What can go wrong with a cluster under test.
+//! Errors of the cluster harness.
 
 use std::{io, net::SocketAddr, path::PathBuf, process::ExitStatus, time::Duration};
 
@@ -9,56 +9,56 @@ use super::spec::Seat;
 /// Failure of the harness, or of a process it runs.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// The data folder is on a file system that keeps files in memory only, or refuses `O_DIRECT`.
+    /// The data directory is on a file system that keeps files in memory only, or refuses `O_DIRECT`.
     #[error(
-        "{} cannot do O_DIRECT (a tmpfs?); name a folder on a disk with --dir or TMPDIR", .folder.display()
+        "{} is in memory or does not support O_DIRECT; choose a directory on a disk with --dir or TMPDIR", .folder.display()
     )]
     NoDirectIo {
-        /// Where.
+        /// The rejected directory.
         folder: PathBuf,
     },
-    /// A file or folder of the harness.
+    /// A file system operation failed.
     #[error("{}: {source}", .path.display())]
     File {
-        /// Which.
+        /// The affected path.
         path: PathBuf,
-        /// Why.
+        /// Underlying error.
         #[source]
         source: io::Error,
     },
     /// The `tidewater` binary was not found beside the running program.
     #[error("no tidewater binary at {}; build it, or set TIDEWATER_BIN", .looked.display())]
     NoBinary {
-        /// Last place tried.
+        /// Last path tried.
         looked: PathBuf,
     },
     /// All port ranges are taken by other clusters.
     #[error("no free range of ports on 127.0.0.1")]
     NoPorts,
-    /// What others are to reach a process through.
-    #[error("a relay at {at}")]
+    /// A relay could not listen on its address.
+    #[error("cannot start a relay at {at}")]
     Relay {
-        /// Its address.
+        /// The relay's listen address.
         at: SocketAddr,
-        /// Why.
+        /// Underlying error.
         #[source]
         source: io::Error,
     },
     /// A process could not be started, signalled or waited for.
     #[error("{seat}: {source}")]
     Process {
-        /// Which.
+        /// The affected process.
         seat: Seat,
-        /// Why.
+        /// Underlying error.
         #[source]
         source: io::Error,
     },
-    /// A process ended by itself.
-    #[error("{seat} ended with {status}; the end of its log:\n{log}")]
+    /// A process exited unexpectedly.
+    #[error("{seat} exited with {status}; last log lines:\n{log}")]
     Ended {
-        /// Which.
+        /// The process that exited.
         seat: Seat,
-        /// How.
+        /// Exit code or signal.
         status: ExitStatus,
         /// Last lines of its log.
         log: String,
@@ -66,20 +66,20 @@ pub enum ClusterError {
     /// There is no such process in the cluster, or it is not running.
     #[error("{seat} is not running")]
     NotRunning {
-        /// Which.
+        /// The requested process.
         seat: Seat,
     },
     /// A condition did not come true in time.
-    #[error("waited {waited:?} for {what}; last seen: {last}")]
+    #[error("timed out after {waited:?} waiting for {what}; last seen: {last}")]
     Timeout {
         /// The condition.
         what: String,
-        /// How long.
+        /// The timeout that expired.
         waited: Duration,
-        /// What was seen instead.
+        /// Last observed state.
         last: String,
     },
-    /// Whoever runs this process wants it to end.
+    /// SIGINT or SIGTERM interrupted a wait.
     #[error("interrupted")]
     Interrupted,
     /// The metadata cluster did not answer or refused.

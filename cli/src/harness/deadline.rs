@@ -1,4 +1,4 @@
-//! Waiting for what other processes do: a condition, asked again and again, and a deadline.
+//! Polling with a timeout, interruptible by signals.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -9,18 +9,17 @@ use std::{
 use super::ClusterError;
 use crate::{failure::Failure, server::stop_signal};
 
-/// Pause between two looks at another process. Nothing tells us when its state changes.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// Polling interval. Child processes do not notify the harness of state changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Whoever runs this process wants it to end.
+/// Set once SIGINT or SIGTERM arrives.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// From here on SIGINT and SIGTERM end every wait of this process with [`ClusterError::Interrupted`]: whatever was started
-/// is then stopped in order.
+/// Makes SIGINT and SIGTERM fail every wait with [`ClusterError::Interrupted`], so that callers can clean up.
 ///
 /// # Errors
 ///
-/// Where the signals cannot be caught.
+/// Fails if the signal handlers cannot be installed.
 pub fn stop_at_signal() -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(anyhow::Error::from)?;
@@ -36,16 +35,16 @@ pub fn stop_at_signal() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether there was such a signal, for who waits otherwise.
+/// Whether SIGINT or SIGTERM has arrived since [`stop_at_signal`].
 pub fn is_interrupted() -> bool {
     INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// Asks `look` until it says `Ok`; `Err` is what was seen instead, for the report.
+/// Polls `look` until it returns `Ok`. An `Err` describes the current state.
 ///
 /// # Errors
 ///
-/// [`ClusterError::Timeout`] with the last thing seen.
+/// [`ClusterError::Timeout`] with the last observed state.
 pub fn wait_until<T>(
     what: &str,
     limit: Duration,
@@ -63,7 +62,7 @@ pub fn wait_until<T>(
         if is_interrupted() {
             return Err(ClusterError::Interrupted);
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
