@@ -436,12 +436,10 @@ impl ShardStore {
             if !replica.transfer.is_active() {
                 continue;
             }
-            match replica.transfer.take_end(replica.applied) {
-                Some(end) => ends.push(end),
-                None => {
-                    let stays = |chunk| !replica.transfer.is_complete(chunk);
-                    frozen.split(id, &mut self.active, stays);
-                }
+            if let Some(end) = replica.transfer.take_end(replica.applied) {
+                ends.push(end);
+            } else {
+                frozen.split(id, &mut self.active, |chunk| !replica.transfer.is_complete(chunk));
             }
         }
         let promises = self.promises_to_save();
