@@ -7,8 +7,8 @@ use tidewater_client::Cluster;
 
 use crate::{
     commands::{
-        Context, attach, cluster as cluster_verbs, debug, event, health, node, program, segment,
-        status, volume,
+        Context, attach, cluster as cluster_verbs, debug, event, failover, health, migration, node,
+        predict, program, segment, status, telemetry, tiering, volume,
     },
     demo,
     failure::{Code, Failure},
@@ -82,6 +82,17 @@ enum Noun {
     /// Manage volumes and the trash
     #[command(subcommand)]
     Volume(volume::Verb),
+    /// Inspect, pause and roll back volume migrations
+    #[command(subcommand)]
+    Migration(migration::Verb),
+    #[command(flatten)]
+    Telemetry(telemetry::Noun),
+    #[command(flatten)]
+    Predict(predict::Noun),
+    #[command(flatten)]
+    Tiering(tiering::Noun),
+    #[command(flatten)]
+    Failover(failover::Noun),
     /// Manage the programs that use volumes
     #[command(subcommand)]
     Program(program::Verb),
@@ -225,6 +236,11 @@ fn run_verb(global: &Global, noun: Noun) -> Result<(), Failure> {
             Noun::Segment(verb) => segment::run(&context, verb).await,
             Noun::Attach(verb) => attach::run(&context, verb).await,
             Noun::Event(verb) => event::run(&context, verb).await,
+            Noun::Migration(verb) => migration::run(&context, verb).await,
+            Noun::Telemetry(noun) => telemetry::run(&context, noun).await,
+            Noun::Predict(noun) => predict::run(&context, noun).await,
+            Noun::Tiering(noun) => tiering::run(&context, noun).await,
+            Noun::Failover(noun) => failover::run(&context, noun).await,
             Noun::Status => status::run(&context).await,
             Noun::Health => health::run(&context).await,
             Noun::Demo(_)

@@ -1,5 +1,13 @@
 //! The control-plane API: cluster administration and opening volumes.
 
+mod failover;
+mod maintenance;
+mod migration;
+mod predict;
+mod telemetry;
+mod tiering;
+mod upgrade;
+
 use std::{sync::Arc, time::Duration};
 
 use tidewater_proto::{
@@ -79,6 +87,35 @@ impl VolumeRef {
         Volume::open(self.endpoints, self.name, options).await
     }
 }
+
+/// Adds methods to [`Cluster`] for one of the gRPC services other than `Meta`.
+macro_rules! service_calls {
+    ($module:ident::$client:ident: $($(#[$doc:meta])* $name:ident($request:ident) -> $reply:ident;)*) => {
+        impl $crate::Cluster {
+            $(
+                $(#[$doc])*
+                ///
+                /// # Errors
+                ///
+                /// Fails if the leader rejects the request or does not answer in time. An unanswered request
+                /// may still have taken effect.
+                pub async fn $name(
+                    &self,
+                    request: $crate::rpc::$request,
+                ) -> Result<$crate::rpc::$reply, $crate::MetaError> {
+                    let call = |channel| {
+                        let mut client = $crate::rpc::$module::$client::new(channel)
+                            .max_decoding_message_size(tidewater_proto::meta_client::RESPONSE_BYTES_MAX);
+                        let request = request.clone();
+                        async move { client.$name(request).await }
+                    };
+                    self.meta.call_service(self.patience, call).await
+                }
+            )*
+        }
+    };
+}
+use service_calls;
 
 macro_rules! calls {
     ($how:ident: $($(#[$doc:meta])* $name:ident($request:ident) -> $reply:ident;)*) => {

@@ -18,6 +18,7 @@ mod schedule;
 mod service;
 pub mod sim;
 mod state;
+mod telemetry;
 #[cfg(test)]
 mod testing;
 

@@ -172,7 +172,7 @@ impl SimMeta {
             timeouts: Timeouts::from(waits),
         };
         let uuid = cluster.to_owned();
-        meta.apply(now, &Command(Entry::InitCluster { uuid, segment_bytes })).expect("the first");
+        meta.apply(now, &Command(Entry::init(uuid, segment_bytes))).expect("the first");
         meta
     }
 
@@ -199,7 +199,7 @@ impl SimMeta {
             Applied::Server(server) => Done::Server(server),
             Applied::Volume(volume) => Done::Volume(volume),
             Applied::Session(session) => Done::Session(session),
-            Applied::Done | Applied::Unchanged => Done::Other,
+            Applied::Done | Applied::Id(_) | Applied::Unchanged => Done::Other,
         })
     }
 
@@ -240,7 +240,7 @@ impl SimMeta {
     /// Builds a segment's initial placement, or returns `None` if too few servers are available.
     pub fn place(&self, segment: SegmentId, now: Millis) -> Option<Command> {
         let volume = self.state.volumes.get(&segment.volume)?;
-        let placed = fleet::place(&self.state, &self.detector, now, volume.replicas, false);
+        let placed = fleet::place_for(&self.state, &self.detector, now, volume, false);
         let servers = placed.ok()?;
         Some(Command(Entry::CreateSegment(CreateSegment { segment, servers })))
     }

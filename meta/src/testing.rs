@@ -84,7 +84,7 @@ impl World {
     /// An initialised cluster with 1 MiB segments and servers 1 to `servers`.
     pub(crate) fn new(servers: u64) -> Self {
         let mut world = Self { state: State::default(), revision: 0 };
-        let init = Command::InitCluster { uuid: "test".to_owned(), segment_bytes: MIB };
+        let init = Command::init("test".to_owned(), MIB);
         world.run(init).expect("init");
         for id in 1..=servers {
             world.run(Command::RegisterServer(register(id, id))).expect("register");

@@ -16,6 +16,7 @@
 pub mod aligned;
 pub mod checksum;
 pub mod entry;
+pub mod feature_level;
 pub mod geometry;
 pub mod ids;
 pub mod net;

@@ -44,6 +44,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 struct Peers {
     hash: u64,
     servers: Vec<rpc::ServerAddress>,
+    /// The feature level that all shards have received; `None` while some have not.
+    feature_level: Option<u32>,
 }
 
 /// State of the server's control thread.
@@ -117,7 +119,8 @@ impl ControlLoop {
     async fn heartbeats(&self, leaving: &CancellationToken) {
         let mut interval = interval(HEARTBEAT);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut known, mut load) = (Peers::default(), LoadMeter::default());
+        let (mut known, mut load) =
+            (Peers { feature_level: Some(0), ..Peers::default() }, LoadMeter::default());
         let mut answered = Instant::now();
         loop {
             let told = leaving.is_cancelled();
@@ -131,6 +134,7 @@ impl ControlLoop {
                 run: self.environment.run.0,
                 leaving,
                 servers_hash: known.hash,
+                supported_level: self.registration.supported_level,
                 ..self.stats.read(self.id, self.environment.clock.now(), &mut load)
             };
             match self.control().heartbeat(beat).await {
@@ -153,6 +157,11 @@ impl ControlLoop {
         if reply.probe {
             self.probe();
         }
+        let level = reply.feature_level;
+        if !reply.register && known.feature_level != Some(level) {
+            let send = |shard: &Commands| shard.try_send(ShardCommand::FeatureLevel(level));
+            known.feature_level = self.shards.iter().try_for_each(send).ok().map(|()| level);
+        }
         if reply.register {
             if let Err(error) = self.register_again(&known.servers).await {
                 tracing::warn!(%error, "re-registration failed");
@@ -161,7 +170,7 @@ impl ControlLoop {
             let rpc::HeartbeatReply { servers, servers_hash: hash, .. } = reply;
             // Heartbeats must not block on a shard. If a channel is full, retry after the next heartbeat.
             if servers == known.servers || self.send_addresses(&servers).is_ok() {
-                *known = Peers { hash, servers };
+                (known.hash, known.servers) = (hash, servers);
             }
         }
     }

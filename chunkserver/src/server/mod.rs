@@ -279,5 +279,6 @@ fn registration(
         shards: listeners.iter().map(|bound| reached(bound.address())).collect(),
         devices: config.store.devices.iter().map(heartbeat::configured).collect(),
         store: directory.identity.store.clone(),
+        supported_level: tidewater_proto::feature_level::SUPPORTED,
     }
 }

@@ -86,6 +86,8 @@ pub enum ShardCommand {
     TellCopies(oneshot::Sender<Vec<CopyReport>>),
     /// Measures journal and read latency with probe I/O.
     Probe,
+    /// Sets the [feature level](tidewater_proto::feature_level) that the shard may use.
+    FeatureLevel(u32),
 }
 
 /// A report from a shard to the control loop.
@@ -212,6 +214,8 @@ pub struct Shard {
     run: RunId,
     timing: Timing,
     segment_bytes: u64,
+    /// Limits the frames and formats in use. It is 0 until a heartbeat reply raises it.
+    feature_level: u32,
     clock: Box<dyn Clock>,
     store: ShardStore,
     owned: BTreeMap<ReplicaId, Owned>,
@@ -387,6 +391,7 @@ impl Shard {
             repair: BlockRepair::default(),
             scrub: Scrub::new(parts.scrub),
             ticks: 0,
+            feature_level: 0,
             ticked_at,
             stalled_at: Time::default(),
         };

@@ -10,7 +10,7 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::ServerArg;
+use super::{ServerArg, upgrade};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
@@ -55,6 +55,9 @@ pub(crate) enum Verb {
     },
     /// Show the cluster's identity, leader and progress
     Info,
+    /// Check and finalize a rolling upgrade
+    #[command(subcommand)]
+    Upgrade(upgrade::Verb),
     /// List the meta nodes
     Members,
     /// Add a meta node as a learner, then promote it to voter
@@ -83,6 +86,7 @@ pub(crate) enum Verb {
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Init { nodes, segment_size } => init(context, &nodes, segment_size.0).await,
+        Verb::Upgrade(verb) => upgrade::run(context, verb).await,
         Verb::Info => {
             let status = status(context).await?;
             context.output.one(&Info::from(&status))

@@ -26,7 +26,7 @@ pub(crate) enum Severity {
 /// A problem detected by a health check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Finding {
-    code: &'static str,
+    code: String,
     severity: Severity,
     subject: String,
     message: String,
@@ -54,6 +54,7 @@ pub(crate) async fn check(
 ) -> Result<HealthReport, Failure> {
     let mut findings = check_metas(&status.nodes).await;
     findings.extend(check_servers(servers));
+    findings.extend(leader_warnings(context).await?);
     let (volumes, mut placed) = (volume::list(context, false).await?, 0);
     if let Some(restore) = &status.restore {
         findings.push(restoring(restore));
@@ -101,7 +102,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
 
 fn no_leader() -> Finding {
     Finding {
-        code: "META_NO_LEADER",
+        code: "META_NO_LEADER".to_owned(),
         severity: Severity::Error,
         subject: "cluster".to_owned(),
         message: "no meta leader; attached volumes keep working, but metadata cannot change"
@@ -113,7 +114,7 @@ fn no_leader() -> Finding {
 fn restoring(restore: &rpc::RestoreStatus) -> Finding {
     let (heard, all) = (restore.reported.len(), restore.servers);
     Finding {
-        code: "CLUSTER_RESTORING",
+        code: "CLUSTER_RESTORING".to_owned(),
         severity: Severity::Error,
         subject: "cluster".to_owned(),
         message: format!(
@@ -131,7 +132,7 @@ async fn check_metas(nodes: &[rpc::MetaNode]) -> Vec<Finding> {
             Err(error) => format!("no response: {error}"),
         };
         Some(Finding {
-            code: "META_NODE_DOWN",
+            code: "META_NODE_DOWN".to_owned(),
             severity: Severity::Warning,
             subject: format!("m{}", node.id),
             message: format!("at {}: {why}", node.address),
@@ -146,7 +147,7 @@ fn check_servers(servers: &[rpc::Server]) -> Vec<Finding> {
         let subject = format!("s{}", node::id_of(server));
         if !server.alive {
             findings.push(Finding {
-                code: "NODE_DOWN",
+                code: "NODE_DOWN".to_owned(),
                 severity: Severity::Warning,
                 subject: subject.clone(),
                 message: "the server is not sending heartbeats".to_owned(),
@@ -154,7 +155,7 @@ fn check_servers(servers: &[rpc::Server]) -> Vec<Finding> {
         }
         if server.slow {
             findings.push(Finding {
-                code: "NODE_SLOW",
+                code: "NODE_SLOW".to_owned(),
                 severity: Severity::Warning,
                 subject: subject.clone(),
                 message:
@@ -164,7 +165,7 @@ fn check_servers(servers: &[rpc::Server]) -> Vec<Finding> {
         }
         if server.low_on_space {
             findings.push(Finding {
-                code: "NODE_FULL",
+                code: "NODE_FULL".to_owned(),
                 severity: Severity::Error,
                 subject: subject.clone(),
                 message: "the server is low on space; writes that need a new chunk on it fail"
@@ -173,7 +174,7 @@ fn check_servers(servers: &[rpc::Server]) -> Vec<Finding> {
         }
         for device in server.devices.iter().filter(|d| d.failed) {
             findings.push(Finding {
-                code: "DEVICE_FAILED",
+                code: "DEVICE_FAILED".to_owned(),
                 severity: Severity::Warning,
                 subject: format!("{subject}/{}", device.name),
                 message: "the device failed a write and is out of service".to_owned(),
@@ -199,14 +200,14 @@ fn check_segments(volume: &str, segments: &[rpc::Segment], down: &BTreeSet<u64>)
             Some(format!("no primary has activated epoch {}; I/O is blocked", segment.epoch))
         };
         findings.extend(why.map(|message| Finding {
-            code: "SEGMENT_INACTIVE",
+            code: "SEGMENT_INACTIVE".to_owned(),
             severity: Severity::Error,
             subject: subject.clone(),
             message,
         }));
         if members < segment.replicas as usize {
             findings.push(Finding {
-                code: "SEGMENT_DEGRADED",
+                code: "SEGMENT_DEGRADED".to_owned(),
                 severity: Severity::Warning,
                 subject,
                 message: format!("{members} of {} replicas", segment.replicas),
@@ -221,7 +222,7 @@ impl Item for Finding {
     const COLUMNS: &'static [&'static str] = &["CODE", "SEVERITY", "SUBJECT", "MESSAGE"];
 
     fn name(&self) -> String {
-        self.code.to_owned()
+        self.code.clone()
     }
 
     fn cells(&self, _: Sizes) -> Vec<String> {
@@ -229,8 +230,23 @@ impl Item for Finding {
             Severity::Warning => "warning",
             Severity::Error => "error",
         };
-        vec![self.code.to_owned(), severity.to_owned(), self.subject.clone(), self.message.clone()]
+        vec![self.code.clone(), severity.to_owned(), self.subject.clone(), self.message.clone()]
     }
+}
+
+/// Problems that only the leader can see. A leader of the first release reports none.
+async fn leader_warnings(context: &Context) -> Result<Vec<Finding>, Failure> {
+    let warnings = match context.cluster.list_warnings(rpc::Empty {}).await {
+        Err(error) if error.code == tidewater_client::MetaCode::Unsupported => Vec::new(),
+        reply => reply?.warnings,
+    };
+    let finding = |rpc::Warning { code, subject, message }| Finding {
+        code,
+        severity: Severity::Warning,
+        subject,
+        message,
+    };
+    Ok(warnings.into_iter().map(finding).collect())
 }
 
 #[cfg(test)]
@@ -258,7 +274,7 @@ mod tests {
     fn missing_copies_warn_and_a_stale_active_epoch_is_an_error() {
         let codes_with = |s, down: &[u64]| {
             let found = check_segments("v", &[s], &down.iter().copied().collect());
-            found.iter().map(|f| f.code).collect::<Vec<_>>()
+            found.iter().map(|f| f.code.clone()).collect::<Vec<_>>()
         };
         let codes = |s| codes_with(s, &[]);
         assert_eq!(codes(segment(2, Some(5))), ["SEGMENT_DEGRADED"]);
@@ -274,7 +290,7 @@ mod tests {
         let device = rpc::Device { name: "d0".into(), failed: true, ..Default::default() };
         let server =
             rpc::Server { low_on_space: true, devices: vec![device], ..Default::default() };
-        let codes: Vec<_> = check_servers(&[server]).iter().map(|f| f.code).collect();
+        let codes: Vec<_> = check_servers(&[server]).iter().map(|f| f.code.clone()).collect();
         assert_eq!(codes, ["NODE_DOWN", "NODE_FULL", "DEVICE_FAILED"]);
     }
 }

@@ -7,11 +7,17 @@ pub(crate) mod debug;
 mod debug_meta;
 mod debug_rebuild;
 pub(crate) mod event;
+pub(crate) mod failover;
 pub(crate) mod health;
+pub(crate) mod migration;
 pub(crate) mod node;
+pub(crate) mod predict;
 pub(crate) mod program;
 pub(crate) mod segment;
 pub(crate) mod status;
+pub(crate) mod telemetry;
+pub(crate) mod tiering;
+mod upgrade;
 pub(crate) mod volume;
 
 pub(crate) use context::{ConfirmArgs, Context};

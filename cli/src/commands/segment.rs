@@ -93,7 +93,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 }
 
 /// The actor recorded in the audit log, as USER@HOST.
-fn actor() -> String {
+pub(crate) fn actor() -> String {
     let user = std::env::var("USER").unwrap_or_else(|_| "operator".to_owned());
     format!("{user}@{}", host_name())
 }

@@ -60,6 +60,16 @@ pub(crate) enum Verb {
         /// New size; volumes cannot shrink
         size: ByteSize,
     },
+    /// Change a volume's settings
+    Set {
+        /// Volume name
+        name: String,
+        /// Replicas per segment; they are added or removed in the background
+        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=5))]
+        replicas: u32,
+    },
+    /// Move a volume to other servers while it stays in use
+    Migrate(super::migration::MigrateArgs),
     /// Rename a volume
     Rename {
         /// Volume name
@@ -129,6 +139,12 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Create { name, size, replicas, durability } => {
             create(context, name, size.0, replicas, durability).await
         }
+        Verb::Set { name, replicas } => {
+            let request = rpc::SetReplicasRequest { volume: name.clone(), replicas };
+            context.cluster.set_replicas(request).await?;
+            context.output.one(&VolumeView::from(&get(context, &name).await?))
+        }
+        Verb::Migrate(args) => super::migration::migrate(context, args).await,
         Verb::List => {
             let volumes = list(context, false).await?;
             context.output.list(&volumes.iter().map(VolumeView::from).collect::<Vec<_>>())

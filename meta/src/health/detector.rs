@@ -47,6 +47,8 @@ pub(crate) struct Heartbeat {
     pub(crate) low: bool,
     /// The server is shutting down.
     pub(crate) leaving: bool,
+    /// The server runs a release that supports only feature level 0.
+    pub(crate) outdated: bool,
     /// Latencies observed since the previous heartbeat, in microseconds, by observed server.
     pub(crate) latencies: Vec<(ServerId, u64)>,
 }
@@ -68,6 +70,8 @@ pub(crate) struct Detector {
     seen: BTreeMap<ServerId, Seen>,
     /// New servers that have an id but have not yet created their data directory.
     joining: BTreeSet<ServerId>,
+    /// Servers whose last heartbeat was [outdated](Heartbeat::outdated).
+    outdated: BTreeSet<ServerId>,
     /// Latest latency sample per (observer, subject): its arrival time and its value in microseconds.
     latencies: BTreeMap<(ServerId, ServerId), (Millis, u64)>,
 }
@@ -82,6 +86,7 @@ impl Detector {
             term: 0,
             seen: BTreeMap::new(),
             joining: BTreeSet::new(),
+            outdated: BTreeSet::new(),
             latencies: BTreeMap::new(),
         }
     }
@@ -95,6 +100,7 @@ impl Detector {
             self.last_tick = now;
             self.seen.clear();
             self.joining.clear();
+            self.outdated.clear();
             self.latencies.clear();
         }
     }
@@ -120,11 +126,21 @@ impl Detector {
         for &(subject, micros) in &beat.latencies {
             self.latencies.insert((server, subject), (now, micros));
         }
+        if beat.outdated {
+            self.outdated.insert(server);
+        } else {
+            self.outdated.remove(&server);
+        }
         self.seen.insert(server, Seen { at: now, beat });
+    }
+
+    pub(crate) fn outdated(&self) -> impl Iterator<Item = ServerId> {
+        self.outdated.iter().copied()
     }
 
     pub(crate) fn forget(&mut self, server: ServerId) {
         self.seen.remove(&server);
+        self.outdated.remove(&server);
         self.joining.remove(&server);
     }
 

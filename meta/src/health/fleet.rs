@@ -17,7 +17,8 @@ use crate::{
     state::{
         State,
         apply::sets::floor,
-        rows::{Device, ServerRow},
+        migration::Home,
+        rows::{Device, ServerRow, VolumeRow},
     },
 };
 
@@ -48,6 +49,7 @@ pub(crate) fn candidates(state: &State, detector: &Detector, now: Millis) -> Vec
 fn among(state: &State, detector: &Detector, is_up: impl Fn(ServerId) -> bool) -> Vec<Candidate> {
     let rows = state.servers.iter().map(|(_, row)| row);
     let fit = rows.filter(|row| !row.cordoned && is_up(row.id));
+    let reserved = state.reserved_bytes();
     fit.map(|row| {
         let sum = |of: fn(&Device) -> u64| {
             let working = devices(row, detector).iter().filter(|device| !device.failed);
@@ -58,7 +60,8 @@ fn among(state: &State, detector: &Detector, is_up: impl Fn(ServerId) -> bool) -
         Candidate {
             server: row.id,
             topology: row.topology.clone(),
-            free_bytes: sum(|d| d.capacity_bytes.saturating_sub(d.used_bytes)),
+            free_bytes: sum(|d| d.capacity_bytes.saturating_sub(d.used_bytes))
+                .saturating_sub(reserved.get(&row.id).copied().unwrap_or_default()),
             used_percent: (used as f64 / capacity.max(1) as f64 * 100.0) as u32,
             copies: state.index.load(row.id),
             load_percent: (load.clamp(0.0, 1.0) * 100.0) as u32,
@@ -147,6 +150,27 @@ pub(crate) fn judge(
         detector.beat(server).filter(|_| alive).map(|beat| &beat.hears)
     };
     partition::judge(record, silent, hears, are_dead)
+}
+
+/// Like [`place`], but a new segment follows its volume's last migration if that destination can take it.
+pub(crate) fn place_for(
+    state: &State,
+    detector: &Detector,
+    now: Millis,
+    volume: &VolumeRow,
+    full: bool,
+) -> Result<Vec<ServerId>, Unplaced> {
+    let at_home = state.migrations.home(volume.id).and_then(|home| {
+        let is_home = |server| match home {
+            Home::Servers(servers) => servers.contains(&server),
+            Home::Tier(tier) => state.servers.get(&server).and_then(ServerRow::tier) == Some(*tier),
+            Home::Anywhere => false,
+        };
+        let mut usable = candidates(state, detector, now);
+        usable.retain(|candidate| is_home(candidate.server) && !candidate.low && !candidate.slow);
+        placement::pick(&usable, volume.replicas.into(), Needs::of(state)).ok()
+    });
+    at_home.map_or_else(|| place(state, detector, now, volume.replicas, full), Ok)
 }
 
 #[cfg(test)]

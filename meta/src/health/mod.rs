@@ -5,3 +5,4 @@ pub(crate) mod fleet;
 pub(crate) mod lost;
 pub(crate) mod partition;
 pub(crate) mod slowness;
+pub(crate) mod warnings;

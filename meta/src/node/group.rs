@@ -118,7 +118,7 @@ mod tests {
     /// order before `propose_all` returns.
     async fn contract(group: &impl Group, live: &Live, elect: impl Future<Output = ()>) {
         let proposal = |command| Proposal { now_ms: 1, command };
-        let init = || proposal(Command::InitCluster { uuid: "c".to_owned(), segment_bytes: MIB });
+        let init = || proposal(Command::init("c".to_owned(), MIB));
         let create = |name| proposal(Command::CreateVolume(volume(name, 1)));
         assert_eq!(group.led_term(), None);
         assert_eq!(group.propose_all(vec![init()]).await, []);

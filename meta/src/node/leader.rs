@@ -110,7 +110,7 @@ mod tests {
             let trashed = || live.read().state.index.trashed.len();
             let led = lead(&live, 1, first);
             let commands = vec![
-                Command::InitCluster { uuid: "c".to_owned(), segment_bytes: MIB },
+                Command::init("c".to_owned(), MIB),
                 Command::CreateVolume(volume("v", 1)),
                 Command::DeleteVolume { name: "v".to_owned(), keep_ms: 3_600_000 },
             ];

@@ -2,11 +2,15 @@
 
 pub(crate) mod config;
 pub(crate) mod environment;
+pub(crate) mod failover;
 pub(crate) mod feed;
 pub(crate) mod group;
 mod leader;
 pub(crate) mod live;
 pub(crate) mod metrics;
+mod placement;
+pub(crate) mod predictor;
+pub(crate) mod tiering;
 
 use std::{
     future::Future,
@@ -35,6 +39,7 @@ use crate::{
     health::{
         detector::{Detector, Heartbeat, Millis},
         lost::LostReplicas,
+        warnings::Warnings,
     },
     raft::{
         Raft,
@@ -45,7 +50,8 @@ use crate::{
         service::RaftService,
         store::{Store, StoreError},
     },
-    service::{MetaService, absence::AbsenceLeases},
+    service::{self, MetaService, absence::AbsenceLeases},
+    telemetry,
 };
 
 /// Grace period for in-flight requests at shutdown, and the interval between slow-shutdown warnings.
@@ -94,6 +100,11 @@ pub(crate) struct Node<G = Raft> {
     pub(crate) live: Arc<Live>,
     /// Cancelled at shutdown, which interrupts every wait.
     pub(crate) closing: CancellationToken,
+    pub(crate) warnings: Warnings,
+    pub(crate) telemetry: telemetry::Telemetry,
+    pub(crate) predictor: predictor::Predictor,
+    pub(crate) tiering: tiering::Tiering,
+    pub(crate) failover: failover::Failover,
     // Shared between request tasks and the leader loop. These locks are never held across an await.
     detector: Mutex<Detector>,
     absence: Mutex<AbsenceLeases>,
@@ -115,6 +126,11 @@ impl<G> Node<G> {
             raft,
             live,
             closing: CancellationToken::new(),
+            warnings: Warnings::default(),
+            telemetry: telemetry::Telemetry::default(),
+            predictor: predictor::Predictor::default(),
+            tiering: tiering::Tiering::default(),
+            failover: failover::Failover::default(),
             absence: Mutex::default(),
             lost: Mutex::default(),
             environment: Box::new(environment),
@@ -163,9 +179,8 @@ pub struct MetaNode {
     address: SocketAddr,
     /// `None` after [`Self::failed`] has reported the server's exit.
     server: Option<JoinHandle<Result<(), tonic::transport::Error>>>,
-    leader_loop: JoinHandle<()>,
-    backup: JoinHandle<()>,
-    closer: JoinHandle<()>,
+    /// Named background tasks. Each returns once the node is closing.
+    tasks: Vec<(JoinHandle<()>, &'static str)>,
     closed: CancellationToken,
     _closing: DropGuard,
 }
@@ -206,12 +221,19 @@ impl MetaNode {
         let raft = node.raft.clone();
         let raft_service = RaftService { node: node.id, origin, raft, snapshots };
         let server = Some(tokio::spawn(serve(Arc::clone(&node), raft_service, listener)));
-        let leader_loop = tokio::spawn(leader::run(Arc::clone(&node)));
-        let backup = tokio::spawn(make_snapshots(Arc::clone(&node)));
-        let closer = tokio::spawn(close(Arc::clone(&node)));
+        let tasks = vec![
+            (tokio::spawn(leader::run(Arc::clone(&node))), "leader loop"),
+            (tokio::spawn(make_snapshots(Arc::clone(&node))), "snapshots"),
+            (tokio::spawn(placement::run(Arc::clone(&node))), "placement"),
+            (tokio::spawn(telemetry::run(Arc::clone(&node))), "telemetry"),
+            (tokio::spawn(predictor::run(Arc::clone(&node))), "predictor"),
+            (tokio::spawn(tiering::run(Arc::clone(&node))), "tiering"),
+            (tokio::spawn(failover::run(Arc::clone(&node))), "failover"),
+            (tokio::spawn(close(Arc::clone(&node))), "shutdown"),
+        ];
         tracing::info!(node = node.id, %address, "meta node started");
         let guard = node.closing.clone().drop_guard();
-        Ok(Self { node, address, server, leader_loop, backup, closer, closed, _closing: guard })
+        Ok(Self { node, address, server, tasks, closed, _closing: guard })
     }
 
     /// The bound listen address.
@@ -253,9 +275,7 @@ impl MetaNode {
         {
             server.abort();
         }
-        let tasks =
-            [(self.leader_loop, "leader loop"), (self.backup, "backup"), (self.closer, "closer")];
-        for (task, name) in tasks {
+        for (task, name) in self.tasks {
             if let Err(error) = task.await {
                 tracing::warn!(%error, "{name} failed");
             }
@@ -328,6 +348,7 @@ async fn serve(
     Server::builder()
         .tcp_nodelay(true)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .add_routes(service::feature_routes(&node))
         .add_service(MetaServer::new(MetaService { node }))
         .add_service(raft)
         .serve_with_incoming_shutdown(TcpListenerStream::new(listener), closing.cancelled_owned())

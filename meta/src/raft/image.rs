@@ -202,6 +202,7 @@ fn table(remains: &Remains) -> (State, Vec<VolumeLeft>) {
 fn counters(remains: &Remains) -> Counters {
     let highest = |id: fn(&CopyLeft) -> u64| remains.copies.iter().map(id).max().unwrap_or(0);
     Counters {
+        migration: 0,
         server: remains.servers.keys().map(|server| server.0).max().unwrap_or(0),
         volume: highest(|copy| copy.segment.volume.0),
         replica: highest(|copy| copy.replica.0),

@@ -7,7 +7,10 @@ use openraft::{EntryPayload, entry::RaftEntry as _};
 use tonic::{Status, metadata::MetadataMap};
 
 use super::{Entry, log::LogReader, store::StoreError};
-use crate::{node::live::Live, state::command::Command};
+use crate::{
+    node::live::Live,
+    state::command::{Command, InitCluster},
+};
 
 /// Metadata key for the sender's cluster id. Absent before initialisation.
 const CLUSTER: &str = "tidewater-cluster";
@@ -36,7 +39,7 @@ impl Logged {
     /// Records the cluster id if the appended entry is `InitCluster`.
     pub(super) fn note(&self, entry: &Entry) {
         if let EntryPayload::Normal(proposal) = &entry.payload
-            && let Command::InitCluster { uuid, .. } = &proposal.command
+            && let Command::InitCluster(InitCluster { uuid, .. }) = &proposal.command
         {
             // Only the first `InitCluster` counts; `apply` rejects later ones.
             self.lock().get_or_insert_with(|| (entry.log_id().index, uuid.clone()));

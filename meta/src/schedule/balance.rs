@@ -41,7 +41,10 @@ impl Balance {
         let state = world.state;
         let unsettled = &state.index.unsettled;
         // Segments that only await activation (after placement or an attach) do not block balancing.
-        let is_troubled = |segment| state.segment(segment).is_some_and(|r| lacks_copies(r));
+        let is_troubled = |segment| {
+            !state.migrations.intents.contains(&segment)
+                && state.segment(segment).is_some_and(|r| lacks_copies(r))
+        };
         let is_calm = !unsettled.iter().copied().any(is_troubled)
             && world.servers.values().all(|l| matches!(l, Liveness::Alive | Liveness::Dead { .. }));
         let since = *self.calm_since.get_or_insert(world.now);
@@ -87,7 +90,8 @@ fn unequal(world: &World<'_>) -> Option<(SegmentId, Command)> {
     for server in servers.iter().copied().take_while(|server| is_less(least, leads(*server))) {
         for segment in world.state.index.on_server(server) {
             let record = world.state.segment(segment)?;
-            if record.primary_member().server != server || !record.is_active() {
+            let is_pinned = world.state.migrations.pins(segment.volume);
+            if is_pinned || record.primary_member().server != server || !record.is_active() {
                 continue;
             }
             let successors = record.members.iter().filter(|m| is_there(&m.server));

@@ -6,6 +6,7 @@
 //! restore the only command planned is `FinishRestore`, once every server has reported its replicas.
 
 mod balance;
+pub(crate) mod migration;
 pub(crate) mod placement;
 pub(crate) mod plan;
 pub(crate) mod repair;
@@ -14,19 +15,22 @@ mod tests;
 mod trash;
 mod world;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use tidewater_proto::{
     ids::ServerId,
     record::{SegmentRecord, SetChange},
 };
 
 pub(crate) use self::world::{Timeouts, World};
-use self::{balance::Balance, repair::Repair, trash::TrashExpiry};
+use self::{balance::Balance, migration::Reconciler, repair::Repair, trash::TrashExpiry};
 use crate::{
     health::slowness::Slowness,
     state::{
         State,
         apply::{attachments::is_fenced, restore::missing},
         command::{AddLearner, ChangeSet, Command, LearnerSource, REPAIR, UpdateServer},
+        rows::Tier,
     },
 };
 
@@ -38,8 +42,9 @@ const TRASH_COMMANDS_MAX: usize = 64;
 /// The leader's scheduling jobs. Their state is not replicated: a new leader only restarts their timers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Planner {
-    slowness: Slowness,
+    slowness: BTreeMap<Option<Tier>, Slowness>,
     repair: Repair,
+    migrations: Reconciler,
     trash: TrashExpiry,
     balance: Balance,
 }
@@ -57,19 +62,36 @@ impl Planner {
         let mut commands = ready_attachments(world.state);
         commands.extend(self.slowness(world));
         self.repair.plan(world, &mut commands);
+        let migrations = self.migrations.plan(world, &commands);
+        commands.extend(migrations);
         commands.truncate(COMMANDS_MAX);
         commands.extend(self.trash.plan(world).into_iter().take(TRASH_COMMANDS_MAX));
         commands.extend(self.balance.plan(world));
         commands
     }
 
-    /// Sets and clears the slow mark on servers.
+    /// Sets and clears the slow mark on servers. Only servers of one tier are compared, so that an HDD server
+    /// does not look like a faulty NVMe server.
     fn slowness(&mut self, world: &World<'_>) -> Vec<Command> {
-        let alive = world.servers.iter().filter(|(_, liveness)| !liveness.is_dead());
-        let alive = alive.map(|(&server, _)| server).collect();
-        let marked = slow(world.state).collect();
-        let changes =
-            self.slowness.judge(world.now, &world.timeouts.slow, world.edges, &alive, &marked);
+        let mut tiers = BTreeMap::<_, BTreeSet<ServerId>>::new();
+        for (&id, row) in world.state.servers.iter() {
+            tiers.entry(row.tier()).or_default().insert(id);
+        }
+        let mut changes = Vec::new();
+        for (tier, peers) in tiers {
+            let alive = peers.iter().copied().filter(|&id| !world.is_dead(id)).collect();
+            let marked = peers.iter().copied().filter(|&id| world.is_slow(id)).collect();
+            let mut edges = world.edges.to_vec();
+            edges.retain(|edge| peers.contains(&edge.observer) && peers.contains(&edge.subject));
+            let slowness = self.slowness.entry(tier).or_default();
+            changes.extend(slowness.judge(
+                world.now,
+                &world.timeouts.slow,
+                &edges,
+                &alive,
+                &marked,
+            ));
+        }
         let update = |(server, slow)| {
             Command::UpdateServer(UpdateServer { slow: Some(slow), ..UpdateServer::of(server) })
         };
@@ -84,10 +106,6 @@ fn ready_attachments(state: &State) -> Vec<Command> {
         .filter(|a| is_fenced(state, a.volume, a.token))
         .map(|a| Command::AttachReady { session: a.session, token: a.token })
         .collect()
-}
-
-fn slow(state: &State) -> impl Iterator<Item = ServerId> + '_ {
-    state.servers.iter().filter(|(_, row)| row.slow).map(|(&id, _)| id)
 }
 
 fn change_set(record: &SegmentRecord, change: SetChange, reason: &str) -> Command {

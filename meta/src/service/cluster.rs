@@ -8,6 +8,7 @@ use openraft::{
     errors::{InitializeError, RaftError},
 };
 use tidewater_proto::{
+    feature_level::SUPPORTED,
     geometry::SEGMENT_BYTES,
     ids::ServerId,
     meta_client::{MetaClient, Patience, endpoint},
@@ -15,12 +16,16 @@ use tidewater_proto::{
 };
 use tokio::time::Instant;
 
-use super::failure::Failure;
+use super::{failure::Failure, upgrade};
 use crate::{
     node::Node,
     raft::TypeConfig,
     state::{
-        State, apply::restore::awaited, command::Command, outcome::Rejected, rows::RestoreRow,
+        State,
+        apply::restore::awaited,
+        command::{Command, InitCluster},
+        outcome::Rejected,
+        rows::RestoreRow,
     },
 };
 
@@ -71,6 +76,7 @@ pub(super) fn status(node: &Node) -> rpc::StatusReply {
         term: metrics.current_term,
         applied: view.revision().0,
         nodes: nodes.collect(),
+        supported_level: SUPPORTED,
         state_hash: format!("{:016x}", view.state.hash()),
         restore: view.state.restoring().map(|row| restore_status(&view.state, row)),
     }
@@ -117,8 +123,9 @@ pub(super) async fn init(
     }
     // Check every address first, including this node's: correcting one later requires a leader, which a wrong
     // address may prevent.
+    let mut level = SUPPORTED;
     for voter in &request.nodes {
-        check_new(voter).await?;
+        level = level.min(check_new(voter).await?.supported_level);
     }
     match node.commit(node.raft.initialize(voters)).await? {
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
@@ -131,7 +138,8 @@ pub(super) async fn init(
     let segment_bytes =
         if request.segment_bytes == 0 { SEGMENT_BYTES } else { request.segment_bytes };
     let uuid = node.unique_name();
-    node.propose(Command::InitCluster { uuid: uuid.clone(), segment_bytes }).await?;
+    node.propose(Command::InitCluster(InitCluster { uuid: uuid.clone(), segment_bytes, level }))
+        .await?;
     Ok(rpc::InitClusterReply { cluster: uuid })
 }
 
@@ -141,7 +149,7 @@ fn check_address(address: &str) -> Result<(), Failure> {
 }
 
 /// Checks that the node at this address has the expected id and belongs to no cluster.
-async fn check_new(node: &rpc::MetaNode) -> Result<(), Failure> {
+async fn check_new(node: &rpc::MetaNode) -> Result<rpc::StatusReply, Failure> {
     let unfit =
         |why: String| Failure::NoNewNode { id: node.id, address: node.address.clone(), why };
     let client = MetaClient::new(std::slice::from_ref(&node.address));
@@ -156,7 +164,7 @@ async fn check_new(node: &rpc::MetaNode) -> Result<(), Failure> {
     if status.node != node.id {
         return Err(unfit(format!("it is node {}", status.node)));
     }
-    Ok(())
+    Ok(status)
 }
 
 async fn wait_for_leader(node: &Node) -> Result<(), Failure> {
@@ -194,6 +202,11 @@ pub(super) async fn add_node(
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([request.id]));
         let remove = || node.raft.change_membership(change.clone(), false);
         node.reconfigure(JOIN_TIMEOUT, remove).await?;
+    }
+    let level = node.live.read().state.feature_level();
+    if upgrade::level_of(&request.address).await.is_some_and(|supported| supported < level) {
+        let message = format!("meta node {} does not support feature level {level}", request.id);
+        return Err(Rejected::conflict(message).into());
     }
     let basic = BasicNode { addr: request.address };
     let add = || node.raft.add_learner(request.id, basic.clone(), false);

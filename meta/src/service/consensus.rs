@@ -70,6 +70,11 @@ impl Node {
 
     /// Commits the command and applies it.
     pub(crate) async fn propose(&self, command: Command) -> Result<Applied, Failure> {
+        if command.needs_upgrade() && self.live.read().state.check_upgraded().is_err() {
+            // The local state may be stale, so only a confirmed leader refuses.
+            self.linearized().await?;
+            self.live.read().state.check_upgraded()?;
+        }
         let proposal = Proposal { now_ms: self.wall_ms(), command };
         let written = self.commit(async {
             loop {

@@ -5,7 +5,7 @@ use tonic::{Code, Status, metadata::MetadataValue};
 
 use crate::{
     health::fleet::Unplaced,
-    state::outcome::{Applied, Rejected},
+    state::outcome::{Applied, RefusalKind, Rejected},
 };
 
 /// Metadata key set when a follower rejects a request without effect. Holds the leader's address, or is empty
@@ -102,6 +102,11 @@ impl Failure {
 
 fn code_of(rejected: &Rejected) -> Code {
     match rejected {
+        Rejected::Other { kind, .. } => match kind {
+            RefusalKind::Invalid => Code::InvalidArgument,
+            RefusalKind::NotFound => Code::NotFound,
+            RefusalKind::Conflict => Code::FailedPrecondition,
+        },
         Rejected::UnknownServer { .. }
         | Rejected::UnknownVolume { .. }
         | Rejected::UnknownVolumeId { .. }

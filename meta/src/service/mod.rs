@@ -4,17 +4,25 @@ pub(crate) mod absence;
 mod attachments;
 mod cluster;
 mod consensus;
-mod failure;
+mod failover;
+pub(crate) mod failure;
+mod maintenance;
+pub(crate) mod migration;
+mod predict;
 mod segments;
 mod servers;
+mod telemetry;
+mod tiering;
+mod upgrade;
 mod volumes;
+mod warnings;
 mod watch;
 mod wire;
 
 use std::sync::Arc;
 
 use tidewater_proto::rpc::{self, meta_server::Meta};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, service::Routes};
 
 use self::failure::Failure;
 use crate::node::Node;
@@ -267,3 +275,43 @@ impl Meta for MetaService {
         answer(cluster::events(&self.node, request.into_inner()).await)
     }
 }
+
+/// The gRPC services other than `Meta` and `Raft`. Each feature has its own, so the released `Meta` trait is stable.
+pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
+    let mut routes = Routes::builder();
+    failover::register(node, &mut routes);
+    maintenance::register(node, &mut routes);
+    migration::register(node, &mut routes);
+    predict::register(node, &mut routes);
+    telemetry::register(node, &mut routes);
+    tiering::register(node, &mut routes);
+    upgrade::register(node, &mut routes);
+    warnings::register(node, &mut routes);
+    routes.routes()
+}
+
+/// Implements a service of unary methods and defines `register` for it. Each method calls the function of the same
+/// name in the invoking module, an `async fn(&Node, Request) -> Result<Reply, Failure>`.
+macro_rules! unary_service {
+    ($service:path, $server:ty; $($method:ident($request:ident) -> $reply:ident;)+) => {
+        struct Service(std::sync::Arc<$crate::node::Node>);
+
+        #[tonic::async_trait]
+        impl $service for Service {
+            $(async fn $method(
+                &self,
+                request: tonic::Request<tidewater_proto::rpc::$request>,
+            ) -> Result<tonic::Response<tidewater_proto::rpc::$reply>, tonic::Status> {
+                Ok(tonic::Response::new($method(&self.0, request.into_inner()).await?))
+            })+
+        }
+
+        pub(super) fn register(
+            node: &std::sync::Arc<$crate::node::Node>,
+            routes: &mut tonic::service::RoutesBuilder,
+        ) {
+            routes.add_service(<$server>::new(Service(std::sync::Arc::clone(node))));
+        }
+    };
+}
+use unary_service;

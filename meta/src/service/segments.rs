@@ -149,7 +149,7 @@ fn place(node: &Node, segment: SegmentId, full: bool) -> Result<Vec<ServerId>, F
     let view = node.live.read();
     let volume = view.state.volumes.get(&segment.volume);
     let volume = volume.ok_or(Rejected::UnknownVolumeId { id: segment.volume })?;
-    Ok(fleet::place(&view.state, &node.detector(), node.now(), volume.replicas, full)?)
+    Ok(fleet::place_for(&view.state, &node.detector(), node.now(), volume, full)?)
 }
 
 async fn active(node: &Node, segment: SegmentId) -> Result<rpc::Segment, Failure> {

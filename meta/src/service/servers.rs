@@ -1,6 +1,7 @@
 //! Handlers for chunkserver registration, heartbeats and administration.
 
 use tidewater_proto::{
+    feature_level::BASE,
     ids::{RunId, ServerId},
     record::{CopyReport, ServerAddress},
     rpc,
@@ -13,6 +14,7 @@ use crate::{
         fleet,
     },
     node::Node,
+    schedule::migration::verification,
     state::{
         apply::restore::is_awaited,
         command::{Command, RegisterServer, ReportCopies, UpdateServer},
@@ -55,7 +57,8 @@ pub(super) async fn register(
     if request.server == 0 {
         node.detector().joining(server);
     } else {
-        node.heard(term, server, Heartbeat { run, devices, ..Heartbeat::default() });
+        let outdated = request.supported_level == BASE;
+        node.heard(term, server, Heartbeat { run, devices, outdated, ..Heartbeat::default() });
     }
     let (cluster, segment_bytes) = (cluster.uuid, cluster.segment_bytes);
     let report_copies = is_awaited(&node.live.read().state, server, run);
@@ -80,6 +83,7 @@ pub(super) async fn heartbeat(
         load: request.load,
         low: request.low_on_space,
         leaving: request.leaving,
+        outdated: request.supported_level == BASE,
         latencies: Vec::new(),
     };
     let latencies = request.latencies.iter().map(|l| (ServerId(l.server), l.micros.into()));
@@ -111,7 +115,32 @@ pub(super) async fn heartbeat(
         let update = UpdateServer { devices: changed, ..UpdateServer::of(server) };
         node.propose(Command::UpdateServer(update)).await?;
     }
-    Ok(rpc::HeartbeatReply { register: false, servers, servers_hash, probe, may_leave })
+    commit_certificates(node, server, &request.verified).await;
+    let state = &node.live.read().state;
+    let is_mixed = node.detector().outdated().next().is_some();
+    let (feature_level, verify) = if is_mixed {
+        (BASE, Vec::new())
+    } else {
+        (state.feature_level(), verification::orders(state, server))
+    };
+    Ok(rpc::HeartbeatReply {
+        register: false,
+        servers,
+        servers_hash,
+        probe,
+        may_leave,
+        feature_level,
+        verify,
+    })
+}
+
+/// Commits new verification results. The server repeats any result that fails to commit.
+async fn commit_certificates(node: &Node, server: ServerId, results: &[rpc::VerifyResult]) {
+    let certify = |result| verification::certify(&node.live.read().state, server, result);
+    let proposals: Vec<_> = results.iter().filter_map(certify).map(|c| node.propose(c)).collect();
+    for error in futures::future::join_all(proposals).await.into_iter().filter_map(Result::err) {
+        tracing::debug!(%error, %server, "verification result was not committed");
+    }
 }
 
 /// Records a server's replica inventory during a restore.

@@ -10,7 +10,11 @@ use tidewater_proto::{
     record::{CopyReport, Durability, SetChange},
 };
 
-use super::rows::{AttachMode, Device, Holder, Instance, Topology};
+use super::{
+    failover, migration, predict,
+    rows::{AttachMode, Device, Holder, Instance, Topology, is_default},
+    slo, tiering,
+};
 
 /// The audit trail's actor name for changes initiated by the leader.
 pub(crate) const REPAIR: &str = "repair";
@@ -27,7 +31,7 @@ pub(crate) struct Proposal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Command {
-    InitCluster { uuid: String, segment_bytes: u64 },
+    InitCluster(InitCluster),
     RegisterServer(RegisterServer),
     UpdateServer(UpdateServer),
     RemoveServer { server: ServerId },
@@ -51,6 +55,23 @@ pub(crate) enum Command {
     ReportDeleted { server: ServerId, copies: Vec<(SegmentId, ReplicaId)> },
     ReportCopies(ReportCopies),
     FinishRestore { without: Vec<ServerId> },
+    RaiseFeatureLevel { level: u32 },
+    SetReplicas { name: String, replicas: u8 },
+    Migration(migration::Op),
+    Slo(slo::Op),
+    Predict(predict::Op),
+    Tiering(tiering::Op),
+    Failover(failover::Op),
+}
+
+/// Creates the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct InitCluster {
+    pub(crate) uuid: String,
+    pub(crate) segment_bytes: u64,
+    /// The highest feature level that all initial meta nodes support.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) level: u32,
 }
 
 /// Registers a chunkserver at start-up. Safe to repeat.
@@ -174,6 +195,25 @@ pub(crate) struct ReportCopies {
 }
 
 impl Command {
+    /// Creates a cluster at the highest feature level.
+    pub(crate) fn init(uuid: String, segment_bytes: u64) -> Self {
+        let level = tidewater_proto::feature_level::SUPPORTED;
+        Self::InitCluster(InitCluster { uuid, segment_bytes, level })
+    }
+
+    /// Whether the command must stay out of the log at feature level 0, where a meta node may be unable to read it.
+    pub(crate) fn needs_upgrade(&self) -> bool {
+        matches!(
+            self,
+            Self::SetReplicas { .. }
+                | Self::Migration(_)
+                | Self::Slo(_)
+                | Self::Predict(_)
+                | Self::Tiering(_)
+                | Self::Failover(_)
+        )
+    }
+
     /// Whether the command is allowed while a restore is collecting reports.
     pub(crate) fn collects(&self) -> bool {
         matches!(
@@ -211,6 +251,13 @@ impl Command {
             Self::ReportDeleted { .. } => "report-deleted",
             Self::ReportCopies(_) => "report-copies",
             Self::FinishRestore { .. } => "finish-restore",
+            Self::RaiseFeatureLevel { .. } => "raise-feature-level",
+            Self::SetReplicas { .. } => "set-replicas",
+            Self::Migration(_) => "migration",
+            Self::Slo(_) => "slo",
+            Self::Predict(_) => "predict",
+            Self::Tiering(_) => "tiering",
+            Self::Failover(_) => "failover",
         }
     }
 }

@@ -4,10 +4,15 @@
 
 pub(crate) mod apply;
 pub(crate) mod command;
+pub(crate) mod failover;
 pub(crate) mod index;
+pub(crate) mod migration;
 pub(crate) mod outcome;
+pub(crate) mod predict;
 pub(crate) mod rows;
+pub(crate) mod slo;
 pub(crate) mod table;
+pub(crate) mod tiering;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,14 +20,16 @@ use std::{
 };
 
 use tidewater_proto::{
+    feature_level,
     ids::{ReplicaId, SegmentId, ServerId, SessionId, VolumeId},
     record::SegmentRecord,
 };
 
 use self::{
     index::Index,
+    outcome::Rejected,
     rows::{
-        AttachState, AttachmentRow, ClusterRow, CopyRow, Counters, EventRow, ProgramRow,
+        AttachState, AttachmentRow, ClusterRow, CopyRow, Counters, EventRow, LevelRow, ProgramRow,
         RestoreRow, RetiredRow, ServerRow, VolumeRow,
     },
     table::{Change, RetiredKey, Single, Table},
@@ -39,6 +46,7 @@ const PROGRAMS: u8 = 8;
 const EVENTS: u8 = 9;
 const RESTORE: u8 = 10;
 const COPIES: u8 = 11;
+const LEVEL: u8 = 12;
 
 /// Segments changed by a command, each with the servers in its record before or after the change.
 pub(crate) type Touched = BTreeMap<SegmentId, BTreeSet<ServerId>>;
@@ -59,6 +67,13 @@ pub(crate) struct State {
     /// Restore progress. Empty unless a restore is collecting reports.
     pub(crate) restore: Table<Single, RestoreRow>,
     pub(crate) copies: Table<ReplicaId, CopyRow>,
+    /// Empty at level 0. A separate table, so that the first release refuses to open an upgraded state.
+    pub(crate) level: Table<Single, LevelRow>,
+    pub(crate) migrations: migration::Tables,
+    pub(crate) slo: slo::Tables,
+    pub(crate) predict: predict::Tables,
+    pub(crate) tiering: tiering::Tables,
+    pub(crate) failover: failover::Tables,
     pub(crate) index: Index,
     touched: Touched,
     hash: u64,
@@ -86,6 +101,12 @@ impl Default for State {
             events: Table::new(EVENTS),
             restore: Table::new(RESTORE),
             copies: Table::new(COPIES),
+            level: Table::new(LEVEL),
+            migrations: migration::Tables::default(),
+            slo: slo::Tables::default(),
+            predict: predict::Tables::default(),
+            tiering: tiering::Tables::default(),
+            failover: failover::Tables::default(),
             index: Index::default(),
             touched: Touched::new(),
             hash: 0,
@@ -124,7 +145,14 @@ impl State {
             EVENTS => self.events.load(stored, key, value, hash),
             RESTORE => self.restore.load(stored, key, value, hash),
             COPIES => self.copies.load(stored, key, value, hash),
-            _ => false,
+            LEVEL => self.level.load(stored, key, value, hash),
+            _ => {
+                self.migrations.load(stored, value, hash)
+                    || self.slo.load(stored, value, hash)
+                    || self.predict.load(stored, value, hash)
+                    || self.tiering.load(stored, value, hash)
+                    || self.failover.load(stored, value, hash)
+            }
         }
     }
 
@@ -175,6 +203,12 @@ impl State {
         self.events.drain(&mut changes, hash);
         self.restore.drain(&mut changes, hash);
         self.copies.drain(&mut changes, hash);
+        self.level.drain(&mut changes, hash);
+        self.migrations.drain(&mut changes, hash);
+        self.slo.drain(&mut changes, hash);
+        self.predict.drain(&mut changes, hash);
+        self.tiering.drain(&mut changes, hash);
+        self.failover.drain(&mut changes, hash);
         changes
     }
 
@@ -204,6 +238,21 @@ impl State {
 
     pub(crate) fn cluster(&self) -> Option<&ClusterRow> {
         self.cluster.get(&Single)
+    }
+
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.level.get(&Single).map_or(feature_level::BASE, |row| row.level)
+    }
+
+    /// Fails until the cluster has left feature level 0.
+    pub(crate) fn check_upgraded(&self) -> Result<(), Rejected> {
+        if self.feature_level() > feature_level::BASE {
+            return Ok(());
+        }
+        Err(Rejected::conflict(
+            "this feature needs feature level 1; upgrade every server, then run \
+             `tidewater cluster upgrade finalize`",
+        ))
     }
 
     /// The progress of the current restore, if any.
@@ -249,6 +298,7 @@ impl State {
             self.index.subtract(before);
         }
         self.index.add(&record);
+        self.migrations.void_certificates(&record);
         self.segments.insert(segment, Arc::new(record));
         self.touch(segment);
     }

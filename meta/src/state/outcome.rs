@@ -17,6 +17,8 @@ pub(crate) enum Applied {
     Server(ServerId),
     Volume(VolumeId),
     Session(SessionId),
+    /// The id of a new row, such as a migration.
+    Id(u64),
 }
 
 /// The reason for rejecting a command. The state is unchanged.
@@ -102,6 +104,33 @@ pub(crate) enum Rejected {
     WrongRole { replica: ReplicaId },
     #[error("{server} already holds a replica of the segment")]
     ServerTaken { server: ServerId },
+
+    /// A refusal that callers distinguish only by its kind.
+    #[error("{message}")]
+    Other { kind: RefusalKind, message: String },
+}
+
+/// Selects the gRPC status of [`Rejected::Other`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum RefusalKind {
+    Invalid,
+    NotFound,
+    Conflict,
+}
+
+impl Rejected {
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::Other { kind: RefusalKind::Invalid, message: message.into() }
+    }
+
+    pub(crate) fn not_found(message: impl Into<String>) -> Self {
+        Self::Other { kind: RefusalKind::NotFound, message: message.into() }
+    }
+
+    pub(crate) fn conflict(message: impl Into<String>) -> Self {
+        Self::Other { kind: RefusalKind::Conflict, message: message.into() }
+    }
 }
 
 /// A resource with a fixed maximum count.

@@ -25,6 +25,8 @@ pub(crate) struct Counters {
     pub(crate) replica: u64,
     pub(crate) session: u64,
     pub(crate) event: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) migration: u64,
 }
 
 /// Location labels of a server or client. Unknown labels are empty.
@@ -37,7 +39,7 @@ pub(crate) struct Topology {
 }
 
 /// Speed class of a device.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Tier {
     Nvme,
@@ -76,6 +78,11 @@ pub(crate) struct ServerRow {
 }
 
 impl ServerRow {
+    /// The tier of the server's fastest working device.
+    pub(crate) fn tier(&self) -> Option<Tier> {
+        self.devices.iter().filter(|device| !device.failed).map(|device| device.tier).min()
+    }
+
     /// Whether the server's replicas should be moved elsewhere.
     pub(crate) fn gives_away(&self) -> bool {
         self.slow || self.draining
@@ -241,6 +248,14 @@ pub(crate) enum EventKind {
     SetForced,
     LearnerAdded,
     CopyRetired,
+    FeatureLevelRaised,
+    ReplicasChanged,
+    MigrationChanged,
+    SloChanged,
+    PredictChanged,
+    DecisionChanged,
+    TierPolicyChanged,
+    ProgramChanged,
 }
 
 /// One line of the audit trail.
@@ -289,6 +304,28 @@ impl EventKind {
             Self::SetForced => "set-forced",
             Self::LearnerAdded => "learner-added",
             Self::CopyRetired => "copy-retired",
+            Self::FeatureLevelRaised => "feature-level-raised",
+            Self::ReplicasChanged => "replicas-changed",
+            Self::MigrationChanged => "migration-changed",
+            Self::SloChanged => "slo-changed",
+            Self::PredictChanged => "predict-changed",
+            Self::DecisionChanged => "decision-changed",
+            Self::TierPolicyChanged => "tier-policy-changed",
+            Self::ProgramChanged => "program-changed",
         }
     }
+}
+
+/// The cluster's [feature level](tidewater_proto::feature_level).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LevelRow {
+    pub(crate) level: u32,
+    /// The cluster was created at a lower level. Upgraded clusters get more cautious defaults.
+    pub(crate) upgraded: bool,
+}
+
+/// For `skip_serializing_if`. Omitting an unused new field keeps rows, and so state hashes, equal to those of an
+/// older release during a rolling upgrade.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }

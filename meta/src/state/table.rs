@@ -212,6 +212,42 @@ fn hash_row(stored: &[u8], value: &[u8]) -> u64 {
     xxh3_64(&bytes)
 }
 
+/// Declares `Tables`, the group of tables that belongs to one feature, as `name: Key => Row = tag`. A tag is
+/// the first byte of each stored key: it must be unique in the state and may never change.
+macro_rules! tables {
+    ($($(#[$doc:meta])* $name:ident: $key:ty => $row:ty = $tag:literal,)+) => {
+        #[derive(Clone, Debug)]
+        pub(crate) struct Tables {
+            $($(#[$doc])* pub(crate) $name: $crate::state::table::Table<$key, $row>,)+
+        }
+
+        impl Default for Tables {
+            fn default() -> Self {
+                Self { $($name: $crate::state::table::Table::new($tag),)+ }
+            }
+        }
+
+        impl Tables {
+            /// Loads a stored row. Returns false if it is malformed or belongs to another group.
+            pub(crate) fn load(&mut self, stored: &[u8], value: &[u8], hash: &mut u64) -> bool {
+                match stored {
+                    $([$tag, key @ ..] => self.$name.load(stored, key, value, hash),)+
+                    _ => false,
+                }
+            }
+
+            pub(crate) fn drain(
+                &mut self,
+                changes: &mut Vec<$crate::state::table::Change>,
+                hash: &mut u64,
+            ) {
+                $(self.$name.drain(changes, hash);)+
+            }
+        }
+    };
+}
+pub(crate) use tables;
+
 #[cfg(test)]
 mod tests {
     use super::*;

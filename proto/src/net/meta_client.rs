@@ -32,7 +32,7 @@ const WATCH_MAX: Duration = Duration::from_mins(1);
 /// Pause after each endpoint failed once, so that a cluster without a leader is not hammered.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum response size, enough for the segment records of a 64 TiB volume.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
+pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Limit on the number of addresses learned from redirects and membership lists.
 const ADDRESSES_MAX: usize = 64;
 
@@ -175,7 +175,7 @@ pub fn endpoint(address: &str) -> Result<Endpoint, MetaError> {
 }
 
 impl Nodes {
-    fn client(&mut self) -> Result<(usize, Grpc<Channel>), MetaError> {
+    fn channel(&mut self) -> Result<(usize, Channel), MetaError> {
         let address = self.addresses[self.current].clone();
         let channel = if let Some(channel) = self.channels.get(&address) {
             channel.clone()
@@ -184,8 +184,7 @@ impl Nodes {
             self.channels.insert(address, channel.clone());
             channel
         };
-        let client = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        Ok((self.current, client))
+        Ok((self.current, channel))
     }
 
     /// Switches from the `failed` node to the hinted leader, or else to the next node, unless a concurrent
@@ -291,6 +290,15 @@ impl MetaClient {
         F: FnMut(Grpc<Channel>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
+        self.run(patience, &[MetaCode::Exists], on_meta(call)).await
+    }
+
+    /// Like [`call`](Self::call), for the other gRPC services of a meta node: `call` builds its own client.
+    pub async fn call_service<R, F, Fut>(&self, patience: Patience, call: F) -> Result<R, MetaError>
+    where
+        F: FnMut(Channel) -> Fut,
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
         self.run(patience, &[MetaCode::Exists], call).await
     }
 
@@ -308,7 +316,7 @@ impl MetaClient {
         F: FnMut(Grpc<Channel>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.run(patience, &[MetaCode::Exists, MetaCode::NotFound], call).await
+        self.run(patience, &[MetaCode::Exists, MetaCode::NotFound], on_meta(call)).await
     }
 
     /// The retry loop. `own` lists errors that an earlier, unanswered attempt could have caused by
@@ -320,7 +328,7 @@ impl MetaClient {
         mut call: F,
     ) -> Result<R, MetaError>
     where
-        F: FnMut(Grpc<Channel>) -> Fut,
+        F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let deadline = Instant::now() + patience.total;
@@ -328,9 +336,9 @@ impl MetaClient {
         let (mut unanswered, mut tries) = (false, 0);
         loop {
             tries += 1;
-            let (node, client) = self.nodes().client()?;
+            let (node, channel) = self.nodes().channel()?;
             let left = deadline.saturating_duration_since(Instant::now());
-            let status = match timeout(patience.per_try.min(left), call(client)).await {
+            let status = match timeout(patience.per_try.min(left), call(channel)).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded("timed out waiting for the metadata cluster"),
@@ -374,6 +382,11 @@ fn had_no_effect(status: &Status) -> bool {
 /// Returns whether `node` redirected to itself, which happens briefly during a leadership change.
 fn redirects_to_self(node: usize, nodes: &Nodes) -> bool {
     nodes.current == node
+}
+
+/// Adapts a call on the `Meta` service to a bare channel.
+fn on_meta<Fut>(mut call: impl FnMut(Grpc<Channel>) -> Fut) -> impl FnMut(Channel) -> Fut {
+    move |channel| call(Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
 #[cfg(test)]

@@ -73,6 +73,7 @@ impl<'a> MemberPlanner<'a> {
             let others = || record.members.iter().filter(|m| m.replica != record.primary);
             let leaves = others()
                 .find(|m| self.world.is_draining(m.server))
+                .or_else(|| others().find(|m| self.world.is_dead(m.server)))
                 .or_else(|| others().next_back());
             SetChange::Remove { replica: leaves?.replica }
         };

@@ -131,6 +131,11 @@ impl Round<'_> {
         if !record.is_served() {
             return Vec::new();
         }
+        // A migration owns the extra replicas of its segments. Repair only restores lost redundancy.
+        let is_migrating = self.world.state.migrations.intent(record.segment).is_some();
+        if is_migrating && record.members.len() >= usize::from(record.replicas) {
+            return Vec::new();
+        }
         if let Some(change) = self.members.remove_extra(record) {
             return vec![change];
         }

@@ -53,6 +53,14 @@ fn tells_of_sets(kind: EventKind) -> bool {
         | K::LearnerAdded
         | K::CopyRetired => true,
         K::ClusterCreated
+        | K::FeatureLevelRaised
+        | K::ReplicasChanged
+        | K::MigrationChanged
+        | K::SloChanged
+        | K::PredictChanged
+        | K::DecisionChanged
+        | K::TierPolicyChanged
+        | K::ProgramChanged
         | K::ServerRegistered
         | K::ServerCordoned
         | K::ServerUncordoned

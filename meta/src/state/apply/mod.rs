@@ -5,11 +5,16 @@
 pub(crate) mod attachments;
 mod cluster;
 mod events;
+pub(crate) mod failover;
+pub(crate) mod migration;
+pub(crate) mod predict;
 mod programs;
 pub(crate) mod restore;
 pub(crate) mod segments;
 pub(crate) mod servers;
 pub(crate) mod sets;
+pub(crate) mod slo;
+pub(crate) mod tiering;
 mod volumes;
 
 #[cfg(test)]
@@ -59,8 +64,11 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
     if step.state.restoring().is_some() && !proposal.command.collects() {
         return Err(Rejected::Restoring);
     }
+    if proposal.command.needs_upgrade() {
+        step.state.check_upgraded()?;
+    }
     match &proposal.command {
-        Command::InitCluster { uuid, segment_bytes } => cluster::init(step, uuid, *segment_bytes),
+        Command::InitCluster(args) => cluster::init(step, args),
         Command::RegisterServer(args) => servers::register(step, args),
         Command::UpdateServer(args) => servers::update(step, args),
         Command::RemoveServer { server } => servers::remove(step, *server),
@@ -94,5 +102,12 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         }
         Command::ReportCopies(args) => restore::report(step, args),
         Command::FinishRestore { without } => restore::finish(step, without),
+        Command::RaiseFeatureLevel { level } => Ok(cluster::raise_level(step, *level)),
+        Command::SetReplicas { name, replicas } => volumes::set_replicas(step, name, *replicas),
+        Command::Migration(op) => migration::apply(step, op),
+        Command::Slo(op) => slo::apply(step, op),
+        Command::Predict(op) => predict::apply(step, op),
+        Command::Tiering(op) => tiering::apply(step, op),
+        Command::Failover(op) => failover::apply(step, op),
     }
 }

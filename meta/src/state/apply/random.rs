@@ -228,7 +228,7 @@ impl History {
 
 /// Commands that initialise the cluster and register all servers.
 fn initial() -> Vec<Command> {
-    let init = Command::InitCluster { uuid: "u".to_owned(), segment_bytes: MIB };
+    let init = Command::init("u".to_owned(), MIB);
     let servers = (1..=SERVERS).map(|id| Command::RegisterServer(register(id, 1)));
     std::iter::once(init).chain(servers).collect()
 }

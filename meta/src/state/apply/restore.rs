@@ -29,7 +29,7 @@ use tidewater_proto::{
     record::{CopyReport, Member, SegmentRecord},
 };
 
-use super::{Step, events::Note, segments::segments_of, servers::run_of, sets::floor};
+use super::{Step, events::Note, migration, segments::segments_of, servers::run_of, sets::floor};
 use crate::state::{
     State,
     command::ReportCopies,
@@ -164,6 +164,7 @@ pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
     let volumes: Vec<_> = step.state.volumes.iter().map(|(&id, _)| id).collect();
     let mut raised = 0;
     for volume in volumes {
+        migration::cancel(step, volume, "the metadata was restored from a backup");
         raised += restore_volume(step, volume, &told, &row);
     }
     let strangers = told.keys().filter(|s| !step.state.volumes.contains(&s.volume)).count();

@@ -8,7 +8,7 @@ use tidewater_proto::{
     record::{Member, SegmentRecord, SetChange},
 };
 
-use super::{Step, events::Note, servers::run_of, sets};
+use super::{Step, events::Note, migration, servers::run_of, sets};
 use crate::state::{
     State,
     command::{Active, AddLearner, ChangeSet, CreateSegment, LearnerSource},
@@ -30,7 +30,7 @@ fn record(state: &State, segment: SegmentId) -> Result<&Arc<SegmentRecord>, Reje
 }
 
 /// The record, if it is still at the epoch that the proposer saw.
-fn record_at(
+pub(super) fn record_at(
     state: &State,
     segment: SegmentId,
     expected: Epoch,
@@ -119,7 +119,11 @@ pub(super) fn change_set(step: &mut Step<'_>, args: &ChangeSet) -> Outcome {
     }
     let index = &step.state.index;
     let successor = |m: &Member| (index.load(m.server).primaries, m.server);
-    let mut record = sets::change(&before, args.change, successor)?;
+    let incoming = step.state.migrations.intent(args.segment).map_or(0, |i| i.incoming().count());
+    let mut record = sets::change(&before, args.change, incoming, successor)?;
+    if matches!(args.change, SetChange::Force { .. }) {
+        migration::cancel(step, args.segment.volume, "a segment was recovered by force");
+    }
     record.primary_run = run_of(step.state, record.primary_member().server);
     record.revision = step.revision;
     let detail = servers_of(&record);
@@ -171,6 +175,10 @@ pub(super) fn retire(
     reason: &str,
 ) -> Outcome {
     let mut record = record_at(step.state, segment, expected_epoch)?;
+    if step.state.migrations.intent(segment).is_some() {
+        // INV-MIG: a rollback may still need the replica.
+        return Err(Rejected::conflict(format!("segment {segment} is migrating")));
+    }
     let copy = sets::take(&mut record.former, replica)
         .or_else(|_| sets::take(&mut record.learners, replica))?;
     record.revision = step.revision;

@@ -42,9 +42,11 @@ pub(super) fn kind(change: SetChange) -> EventKind {
 
 /// Returns the record after `change`, with the next epoch. The caller sets the run and revision. If the
 /// primary's replica is lost, the member with the lowest `successor` rank takes over.
+/// `incoming` is the number of replicas that a running migration adds.
 pub(super) fn change<S: Ord>(
     record: &SegmentRecord,
     change: SetChange,
+    incoming: usize,
     successor: impl Fn(&Member) -> S,
 ) -> Result<SegmentRecord, Rejected> {
     let mut next = record.clone();
@@ -79,12 +81,13 @@ pub(super) fn change<S: Ord>(
             }
         }
         SetChange::Promote { replica } => {
-            // A migration's set has one member more than it will keep.
-            if next.members.len() > usize::from(next.replicas) {
+            // A replacement joins before the member that it replaces leaves.
+            if next.members.len() > usize::from(next.replicas) + incoming {
                 return Err(Rejected::SetFull { members: next.members.len() });
             }
             let learner = take(&mut next.learners, replica)?;
             next.members.push(Member { fresh: false, ..learner });
+            adjust_floor(&mut next);
         }
         SetChange::Withdraw => {}
         SetChange::Handover { to } => lead(&mut next, to)?,
@@ -149,4 +152,9 @@ fn remove(record: &mut SegmentRecord, replica: ReplicaId) -> Result<(), Rejected
     let left = take(&mut record.members, replica)?;
     record.former.push(left);
     Ok(())
+}
+
+/// Moves the floor to that of the replication factor. It rises only as members join, so writes do not wait for them.
+pub(super) fn adjust_floor(record: &mut SegmentRecord) {
+    record.floor = floor(record.replicas).min(record.floor.max(record.members.len() as u8));
 }

@@ -101,7 +101,7 @@ fn a_repeated_attach_is_the_same_attachment_though_the_volume_was_renamed() {
 #[test]
 fn nothing_is_applied_before_the_cluster_is_made_and_it_is_made_once() {
     let mut world = World::new(0);
-    let again = Command::InitCluster { uuid: "other".to_owned(), segment_bytes: 1 << 20 };
+    let again = Command::init("other".to_owned(), 1 << 20);
     assert_eq!(world.run(again), Err(Rejected::ClusterExists { uuid: "test".to_owned() }));
     let mut empty = World { state: crate::state::State::default(), revision: 0 };
     let early = empty.run(Command::CreateVolume(volume("v", 1)));

@@ -6,7 +6,7 @@ use tidewater_proto::{
     ids::{Revision, Token, VolumeId},
 };
 
-use super::{Step, events::Note};
+use super::{Step, events::Note, failover, migration, predict, sets, slo, tiering};
 use crate::state::{
     State,
     command::{CreateVolume, REPAIR},
@@ -189,6 +189,12 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
         }
         None => (trashed(step.state, id)?, "operator", "asked to purge"),
     };
+    migration::cancel(step, id, "the volume was purged");
+    step.state.migrations.homes.remove(&id);
+    slo::forget_volume(step, id);
+    predict::forget_volume(step, id);
+    tiering::forget_volume(step, id);
+    failover::forget_volume(step, id);
     let segments: Vec<_> = step.state.segments_of(id, 0).map(|r| r.segment).collect();
     for &segment in &segments {
         let Some(record) = step.state.remove_segment(segment) else { continue };
@@ -201,5 +207,28 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     step.event(EventKind::VolumePurged, Note { actor, reason, ..note(&volume, detail) });
     step.state.index.trashed.remove(&id);
     step.state.volumes.remove(&id);
+    Ok(Applied::Done)
+}
+
+/// Changes the replication factor. Repair then grows or shrinks each replica set.
+pub(super) fn set_replicas(step: &mut Step<'_>, name: &str, replicas: u8) -> Outcome {
+    let volume = named(step.state, name)?;
+    if !(1..=REPLICAS_MAX).contains(&replicas) {
+        return Err(Rejected::BadReplicas { replicas });
+    }
+    if replicas == volume.replicas {
+        return Ok(Applied::Unchanged);
+    }
+    migration::check_idle(step.state, volume.id)?;
+    let records: Vec<_> =
+        step.state.segments_of(volume.id, 0).map(|r| r.as_ref().clone()).collect();
+    for mut record in records {
+        (record.replicas, record.revision) = (replicas, step.revision);
+        sets::adjust_floor(&mut record);
+        step.state.put_segment(record);
+    }
+    let detail = format!("from {} to {replicas} replicas", volume.replicas);
+    step.event(EventKind::ReplicasChanged, note(&volume, detail));
+    step.state.volumes.insert(volume.id, VolumeRow { replicas, ..volume });
     Ok(Applied::Done)
 }

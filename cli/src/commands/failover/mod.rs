@@ -1,0 +1,11 @@
+//! Placeholder for the top-level failover commands.
+#![allow(clippy::unused_async)]
+
+use crate::{commands::Context, failure::Failure};
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Noun {}
+
+pub(crate) async fn run(_context: &Context, noun: Noun) -> Result<(), Failure> {
+    match noun {}
+}

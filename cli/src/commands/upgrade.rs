@@ -1,0 +1,72 @@
+//! `tidewater cluster upgrade`: the cluster's feature level.
+
+use clap::Subcommand;
+use serde::Serialize;
+use tidewater_proto::rpc;
+
+use crate::{
+    commands::Context,
+    failure::Failure,
+    output::{Item, Sizes},
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Show the cluster's feature level and the level that each server supports
+    Status,
+    /// Enable the features of this release once every server runs it. This rules out a downgrade
+    Finalize,
+}
+
+pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
+    let status = match verb {
+        Verb::Status => context.cluster.get_upgrade_status(rpc::Empty {}).await?,
+        Verb::Finalize => context.cluster.finalize_upgrade(rpc::Empty {}).await?,
+    };
+    let rpc::UpgradeStatus { level, supported_level, processes } = status;
+    let state = if level >= supported_level {
+        "finalized"
+    } else if processes.iter().all(|process| process.supported_level >= Some(supported_level)) {
+        "ready"
+    } else {
+        "waiting"
+    };
+    let view =
+        |p: rpc::ProcessLevel| ServerView { name: p.name, supported_level: p.supported_level };
+    let servers = processes.into_iter().map(view).collect();
+    context.output.one(&UpgradeView { state, level, supported_level, servers })
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct UpgradeView {
+    state: &'static str,
+    level: u32,
+    supported_level: u32,
+    servers: Vec<ServerView>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ServerView {
+    name: String,
+    supported_level: Option<u32>,
+}
+
+impl Item for UpgradeView {
+    const KIND: &'static str = "Upgrade";
+    const COLUMNS: &'static [&'static str] = &["STATE", "LEVEL", "SUPPORTED", "SERVERS"];
+
+    fn name(&self) -> String {
+        self.state.to_owned()
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        let server = |server: &ServerView| match server.supported_level {
+            Some(level) => format!("{}: {level}", server.name),
+            None => format!("{}: no answer", server.name),
+        };
+        let servers = self.servers.iter().map(server).collect::<Vec<_>>().join(", ");
+        vec![self.name(), self.level.to_string(), self.supported_level.to_string(), servers]
+    }
+}

@@ -1,0 +1,15 @@
+//! Placeholder for the failover task.
+#![allow(clippy::unused_self)]
+
+use std::sync::Arc;
+
+use crate::node::Node;
+
+#[derive(Default)]
+pub(crate) struct Failover {}
+
+/// Runs on every meta node until it stops.
+pub(crate) async fn run(node: Arc<Node>) {
+    let _ = &node.failover;
+    node.closing.cancelled().await;
+}

@@ -1,0 +1,7 @@
+//! Placeholder for the maintenance gRPC service.
+
+use std::sync::Arc;
+
+use crate::node::Node;
+
+pub(super) fn register(_node: &Arc<Node>, _routes: &mut tonic::service::RoutesBuilder) {}

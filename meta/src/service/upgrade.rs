@@ -1,0 +1,77 @@
+//! The `Upgrades` gRPC service, which reports and raises the cluster's feature level.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver;
+use tidewater_proto::{
+    feature_level::{BASE, SUPPORTED},
+    ids::MetaId,
+    meta_client::{MetaClient, Patience},
+    rpc::{self, upgrades_server},
+};
+
+use super::{failure::Failure, migration::await_heartbeats, unary_service};
+use crate::{
+    node::Node,
+    state::{command::Command, outcome::Rejected},
+};
+
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+unary_service! {
+    upgrades_server::Upgrades, upgrades_server::UpgradesServer<Service>;
+    get_upgrade_status(Empty) -> UpgradeStatus;
+    finalize_upgrade(Empty) -> UpgradeStatus;
+}
+
+/// The highest level that the meta node at `address` supports, or `None` if it does not answer.
+pub(super) async fn level_of(address: &str) -> Option<u32> {
+    let client = MetaClient::new(&[address.to_owned()]).ok()?;
+    let timeouts = Patience { per_try: STATUS_TIMEOUT, total: STATUS_TIMEOUT };
+    let status =
+        client.call(timeouts, |mut meta| async move { meta.status(rpc::StatusRequest {}).await });
+    Some(status.await.ok()?.supported_level)
+}
+
+async fn get_upgrade_status(node: &Node, _: rpc::Empty) -> Result<rpc::UpgradeStatus, Failure> {
+    node.linearized().await?;
+    let membership = node.raft.metrics().borrow_watched().membership_config.clone();
+    let mut queries = Vec::new();
+    for (&id, member) in membership.membership().nodes() {
+        queries.push(async move {
+            let supported_level = level_of(&member.addr).await;
+            rpc::ProcessLevel { name: MetaId(id).to_string(), supported_level }
+        });
+    }
+    let (mut processes, ()) = tokio::join!(join_all(queries), await_heartbeats(node));
+    let (view, now) = (node.live.read(), node.now());
+    let detector = node.detector();
+    for (&id, _) in view.state.servers.iter() {
+        let beat = detector.beat(id).filter(|_| !detector.judge(id, now).is_dead());
+        let supported_level = beat.map(|beat| if beat.outdated { BASE } else { SUPPORTED });
+        processes.push(rpc::ProcessLevel { name: id.to_string(), supported_level });
+    }
+    let level = view.state.feature_level();
+    Ok(rpc::UpgradeStatus { level, supported_level: SUPPORTED, processes })
+}
+
+async fn finalize_upgrade(node: &Node, request: rpc::Empty) -> Result<rpc::UpgradeStatus, Failure> {
+    let status = get_upgrade_status(node, request).await?;
+    if status.level >= SUPPORTED {
+        return Ok(status);
+    }
+    let blocker = |process: &rpc::ProcessLevel| match process.supported_level {
+        Some(SUPPORTED..) => None,
+        Some(_) => Some(format!("{} runs an older release", process.name)),
+        None => Some(format!("{} does not answer", process.name)),
+    };
+    let blockers: Vec<_> = status.processes.iter().filter_map(blocker).collect();
+    if !blockers.is_empty() {
+        let blockers = blockers.join(", ");
+        let message = format!("cannot finalize: {blockers}; upgrade or remove each server first");
+        return Err(Rejected::conflict(message).into());
+    }
+    node.propose(Command::RaiseFeatureLevel { level: SUPPORTED }).await?;
+    Ok(rpc::UpgradeStatus { level: SUPPORTED, ..status })
+}

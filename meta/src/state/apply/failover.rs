@@ -1,0 +1,14 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Placeholder for applying failover commands.
+
+use tidewater_proto::ids::VolumeId;
+
+use super::Step;
+use crate::state::{failover::Op, outcome::Outcome};
+
+pub(super) fn apply(_step: &mut Step<'_>, op: &Op) -> Outcome {
+    match *op {}
+}
+
+/// Drops the rows that refer to a purged volume.
+pub(super) fn forget_volume(_step: &mut Step<'_>, _volume: VolumeId) {}
