@@ -5,7 +5,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .ONESHELL:
 .SILENT:
-.PHONY: help demo test lint build bench jepsen mutants deps-build deps-test deps-lint
+.PHONY: help demo test lint build bench jepsen mutants upgrade-test deps-build deps-test deps-lint
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
 
@@ -27,6 +27,7 @@ help:
 	echo "make build   release build"
 	echo "make jepsen  the standard fault tests, some 30 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
+	echo "make upgrade-test  rolling upgrade from the last release, under load"
 	echo "make bench   the tables of docs/results.md, about an hour; all of it short: make bench ARGS=--quick"
 
 deps-build:
@@ -83,6 +84,10 @@ bench: build
 jepsen: build
 	scripts/deps.sh build test
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
+
+upgrade-test: build
+	scripts/deps.sh build test
+	exec scripts/upgrade-test.sh "$(CARGO_TARGET_DIR)/release/tidewater"
 
 mutants: deps-test
 	$(rocksdb)

@@ -42,7 +42,7 @@ const SLOW_HOLD: Duration = Duration::from_secs(3);
 const SECONDS_MAX: Duration = Duration::from_mins(1);
 /// Deadline for the last recovery, leaving time for the final verification.
 const FAULTS_LIMIT: Duration = Duration::from_secs(85);
-/// The demo ends within two minutes whatever happens.
+/// The fault scenario reaches its verdict within two minutes.
 const DEMO_LIMIT: Duration = Duration::from_secs(115);
 /// Interval between progress lines.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
@@ -52,6 +52,9 @@ pub(crate) struct DemoArgs {
     /// Print an NBD URI and serve until interrupted, without load or faults
     #[arg(long)]
     serve: bool,
+    /// What to demonstrate [default: predict, or faults with --size or --seconds]
+    #[arg(long, value_enum, conflicts_with = "serve")]
+    scenario: Option<Scenario>,
     /// Size of the volume (default 1GiB, with --serve 8GiB)
     #[arg(long)]
     size: Option<ByteSize>,
@@ -66,10 +69,21 @@ pub(crate) struct DemoArgs {
     seed: Option<u64>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Scenario {
+    /// Kill and pause servers under load, and check every read
+    Faults,
+}
+
 pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
     let default = if args.serve { SERVE_BYTES } else { LOAD_BYTES };
     let size = args.size.map_or(default, |size| size.0);
-    if args.serve { serve(args, size) } else { run_with_faults(args, size) }
+    if args.serve {
+        return serve(args, size);
+    }
+    match args.scenario.unwrap_or(Scenario::Faults) {
+        Scenario::Faults => run_with_faults(args, size),
+    }
 }
 
 fn start(
@@ -138,7 +152,7 @@ fn run_with_faults(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     harness::stop_at_signal()?;
     let screen = Screen::lines();
     let deadline = Deadline::after(FAULTS_LIMIT);
-    let _watchdog = Watchdog::start(DEMO_LIMIT, overdue).map_err(anyhow::Error::from)?;
+    let watchdog = Watchdog::start(DEMO_LIMIT, overdue).map_err(anyhow::Error::from)?;
     screen.say("tidewater demo: a temporary cluster under load and faults; every read is checked");
     let (mut cluster, volume, gateway) = start(args, size_bytes, &screen)?;
     screen.say(&format!("directory  {}", cluster.folder().display()));
@@ -156,6 +170,8 @@ fn run_with_faults(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
         stage.run(args.seconds.0.min(SECONDS_MAX), &mut faults)
     });
     let tally = load.finish();
+    // The verdict is known. Deleting the data can be slow, and must not fail the demo.
+    drop(watchdog);
     let interrupted = |failure: &Failure| failure.code == Code::Interrupted;
     if result.as_ref().is_err_and(interrupted) && tally.wrong.is_none() {
         screen.say("stopping");

@@ -82,7 +82,7 @@ fn find(cluster: &Cluster, server: Seat, block: &[u8]) -> (PathBuf, u64) {
 }
 
 /// Corrupts one byte of a stored block and returns the block's file and offset.
-fn damage(cluster: &Cluster, server: Seat, block: &[u8]) -> (PathBuf, u64) {
+pub(crate) fn damage(cluster: &Cluster, server: Seat, block: &[u8]) -> (PathBuf, u64) {
     let (path, at) = find(cluster, server, block);
     let file = OpenOptions::new().write(true).open(&path).expect("a file");
     file.write_all_at(&[!block[99]], at + 99).expect("damaged");

@@ -1,1 +1,72 @@
-//! Placeholder for the upgrade tests.
+//! Data directories written by commit a992f4f open intact. `scripts/write-fixture.sh` created the archive.
+
+use std::{fs, process::Command};
+
+use tidewater_cli::{
+    harness::{Cluster, ClusterSpec},
+    nbd_client::NbdClient,
+};
+
+use crate::{
+    migration::run,
+    scene::{HEAL_LIMIT, IO_LIMIT, VOLUME, export, four_servers},
+};
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+
+/// The writes of `scripts/write-fixture.sh`.
+fn stored() -> Vec<u8> {
+    let mut data = vec![0; 32 * MIB];
+    let mut write = |byte, offset: usize, length| data[offset..][..length].fill(byte);
+    for chunk in 0..12 {
+        write(chunk as u8 + 1, chunk * MIB, MIB);
+        write(chunk as u8 + 101, chunk * MIB + 8 * KIB, 4 * KIB);
+    }
+    write(0, 3 * MIB, MIB);
+    write(9, 31 * MIB, 512 * KIB);
+    write(201, 512, 512);
+    write(202, 20 * MIB, 64 * KIB);
+    write(203, 5 * MIB, MIB);
+    data
+}
+
+#[test]
+fn released_data_opens_and_new_features_wait_for_finalize() {
+    let spec = ClusterSpec { metas: 1, chunkservers: 3, ..four_servers(8 << 20) };
+    let mut cluster = Cluster::start(spec).unwrap();
+    cluster.kill_all().unwrap();
+    for seat in cluster.seats() {
+        fs::remove_dir_all(cluster.folder().join(seat.to_string())).unwrap();
+    }
+    // The archive has two chunkservers. The third joins as a new server.
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/a992f4f.tar.gz");
+    let tar = Command::new("tar").args(["-xzf", archive, "-C"]).arg(cluster.folder()).status();
+    assert!(tar.unwrap().success());
+    cluster.start_all().unwrap();
+    let gateway = cluster.add_gateway(&[export()]).unwrap();
+    let check_data = |cluster: &mut Cluster| {
+        cluster.await_full_redundancy(1, HEAL_LIMIT).unwrap();
+        let mut nbd = NbdClient::connect(cluster.address(gateway), VOLUME, IO_LIMIT).unwrap();
+        let mut found = vec![0; MIB];
+        for (index, expected) in stored().chunks(MIB).enumerate() {
+            nbd.read((index * MIB) as u64, &mut found).unwrap();
+            assert!(found == expected, "chunk {index} differs");
+        }
+    };
+    check_data(&mut cluster);
+    assert_eq!(run(&cluster, "volume trash list").json()["items"][0]["name"], "trashed");
+    run(&cluster, "program show database").expect_code(0);
+
+    let migrate = "volume migrate v --to s2,s3 --probation 0s --wait";
+    for command in [migrate, "volume set v --replicas 3"] {
+        assert!(run(&cluster, command).expect_code(4).stderr.contains("cluster upgrade finalize"));
+    }
+    let status = run(&cluster, "cluster upgrade status").json();
+    assert_eq!((&status["level"], &status["state"]), (&0.into(), &"ready".into()), "{status}");
+    assert_eq!(run(&cluster, "cluster upgrade finalize").expect_code(0).json()["level"], 1);
+    run(&cluster, migrate).expect_code(0);
+    cluster.kill_all().unwrap();
+    cluster.start_all().unwrap();
+    check_data(&mut cluster);
+}

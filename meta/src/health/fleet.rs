@@ -47,8 +47,11 @@ pub(crate) fn candidates(state: &State, detector: &Detector, now: Millis) -> Vec
 
 /// Builds a candidate for each uncordoned server that satisfies `is_up`. Failed devices add no capacity.
 fn among(state: &State, detector: &Detector, is_up: impl Fn(ServerId) -> bool) -> Vec<Candidate> {
-    let rows = state.servers.iter().map(|(_, row)| row);
-    let fit = rows.filter(|row| !row.cordoned && is_up(row.id));
+    select(state, detector, |row| !row.cordoned && is_up(row.id))
+}
+
+fn select(state: &State, detector: &Detector, keep: impl Fn(&ServerRow) -> bool) -> Vec<Candidate> {
+    let fit = state.servers.iter().map(|(_, row)| row).filter(|row| keep(row));
     let reserved = state.reserved_bytes();
     fit.map(|row| {
         let sum = |of: fn(&Device) -> u64| {
@@ -170,7 +173,28 @@ pub(crate) fn place_for(
         usable.retain(|candidate| is_home(candidate.server) && !candidate.low && !candidate.slow);
         placement::pick(&usable, volume.replicas.into(), Needs::of(state)).ok()
     });
-    at_home.map_or_else(|| place(state, detector, now, volume.replicas, full), Ok)
+    let preferred = at_home.or_else(|| place_despite_drain(state, detector, now, volume.replicas));
+    preferred.map_or_else(|| place(state, detector, now, volume.replicas, full), Ok)
+}
+
+/// A full replica set that includes draining servers, if the cluster is too small for one without them. Redundancy
+/// matters more than a drain that cannot finish anyway.
+fn place_despite_drain(
+    state: &State,
+    detector: &Detector,
+    now: Millis,
+    replicas: u8,
+) -> Option<Vec<ServerId>> {
+    let is_up = |id| detector.beat(id).is_some() && !detector.judge(id, now).is_dead();
+    let draining = select(state, detector, |row| row.draining && is_up(row.id));
+    let pick = |among: &[_]| placement::pick(among, replicas.into(), Needs::of(state)).ok();
+    if draining.is_empty() || pick(&among(state, detector, |_| true)).is_some() {
+        return None;
+    }
+    let mut usable = candidates(state, detector, now);
+    // Placement ranks slow servers last.
+    usable.extend(draining.into_iter().map(|server| Candidate { slow: true, ..server }));
+    pick(&usable)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod balance;
 pub(crate) mod migration;
 pub(crate) mod placement;
 pub(crate) mod plan;
+pub(crate) mod rebalance;
 pub(crate) mod repair;
 #[cfg(test)]
 mod tests;

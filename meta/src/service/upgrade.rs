@@ -40,7 +40,8 @@ async fn get_upgrade_status(node: &Node, _: rpc::Empty) -> Result<rpc::UpgradeSt
     let mut queries = Vec::new();
     for (&id, member) in membership.membership().nodes() {
         queries.push(async move {
-            let supported_level = level_of(&member.addr).await;
+            let supported_level =
+                if id == node.id { Some(SUPPORTED) } else { level_of(&member.addr).await };
             rpc::ProcessLevel { name: MetaId(id).to_string(), supported_level }
         });
     }

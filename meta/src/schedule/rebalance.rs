@@ -1,0 +1,285 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Finds poorly placed replicas and plans the migrations that fix them.
+//!
+//! Replicas that share a host are separated first. Then replica counts are evened out, in proportion to capacity,
+//! among the servers of each tier.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidewater_proto::{
+    ids::{ServerId, VolumeId},
+    record::SegmentRecord,
+};
+
+use super::{
+    migration::request::{Destination, Request, usable_bytes},
+    placement::{Candidate, Needs, pick_one},
+};
+use crate::{
+    health::{
+        detector::{Detector, Millis},
+        fleet,
+    },
+    state::{
+        State,
+        migration::{Reason, Spec, placement_of},
+        rows::{ServerRow, Topology},
+    },
+};
+
+/// Segments per migration. A small batch does not keep other migrations of the volume waiting for long.
+const BATCH: usize = 16;
+/// A replica moves only from a server that holds this many times more per byte of capacity than the destination.
+const IMBALANCE: f64 = 1.2;
+/// The number of least loaded servers that are considered as the destination of each replica.
+const CHOICES: usize = 16;
+
+/// Which problems a round may fix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Goal {
+    SeparateHosts,
+    EvenOut,
+}
+
+struct Server<'a> {
+    row: &'a ServerRow,
+    replicas: f64,
+    capacity: f64,
+    free_bytes: u64,
+}
+
+impl Server<'_> {
+    fn load(&self, change: f64) -> f64 {
+        (self.replicas + change) / self.capacity
+    }
+}
+
+/// The locations of the members other than the one on `server`.
+fn peers<'a>(state: &'a State, record: &SegmentRecord, server: ServerId) -> Vec<&'a Topology> {
+    let others = record.members.iter().filter(|member| member.server != server);
+    others.filter_map(|member| state.servers.get(&member.server)).map(|row| &row.topology).collect()
+}
+
+fn shares_host(at: &Topology, peers: &[&Topology]) -> bool {
+    !at.host.is_empty() && peers.iter().any(|peer| peer.host == at.host)
+}
+
+/// How many peers share the region, the zone and the rack of `at`.
+fn shared_domains(at: &Topology, peers: &[&Topology]) -> [usize; 3] {
+    fn path(topology: &Topology) -> [&str; 3] {
+        [&topology.region, &topology.zone, &topology.rack]
+    }
+    [1, 2, 3].map(|n| peers.iter().filter(|peer| path(peer)[..n] == path(at)[..n]).count())
+}
+
+/// The next rebalancing migration, if one would help.
+pub(crate) fn plan(state: &State, detector: &Detector, now: Millis, goal: Goal) -> Option<Request> {
+    let segment_bytes = state.cluster()?.segment_bytes;
+    let own_host = Needs::of(state).own_host;
+    let eligible = fleet::candidates(state, detector, now).into_iter().filter(|c| !c.slow);
+    let mut servers = BTreeMap::new();
+    for candidate in eligible {
+        let row = state.servers.get(&candidate.server)?;
+        let working = row.devices.iter().filter(|device| !device.failed);
+        let capacity = working.map(|device| device.capacity_bytes as f64).sum::<f64>().max(1.0);
+        let free_bytes = if candidate.low { 0 } else { usable_bytes(row, detector) };
+        let replicas = candidate.copies.copies.into();
+        servers.insert(row.id, Server { row, replicas, capacity, free_bytes });
+    }
+    let mut round = Round { state, goal, own_host, segment_bytes, servers, by_load: Vec::new() };
+    round.sort();
+    let mut volumes = state.volumes.iter().filter(|&(&id, volume)| {
+        volume.trashed.is_none() && (goal == Goal::SeparateHosts || !state.migrations.pins(id))
+    });
+    volumes.find_map(|(&volume, _)| round.volume(volume))
+}
+
+struct Round<'a> {
+    state: &'a State,
+    goal: Goal,
+    /// The cluster has several hosts, so replicas must not share one.
+    own_host: bool,
+    segment_bytes: u64,
+    servers: BTreeMap<ServerId, Server<'a>>,
+    /// The servers with room for a segment, least loaded first.
+    by_load: Vec<ServerId>,
+}
+
+impl Round<'_> {
+    fn sort(&mut self) {
+        let servers = &self.servers;
+        let roomy = servers.values().filter(|server| server.free_bytes >= self.segment_bytes);
+        self.by_load = roomy.map(|server| server.row.id).collect();
+        self.by_load.sort_by(|a, b| servers[a].load(1.0).total_cmp(&servers[b].load(1.0)));
+    }
+
+    fn volume(&mut self, volume: VolumeId) -> Option<Request> {
+        let records = self.state.segments_of(volume, 0);
+        let targets =
+            records.filter_map(|record| Some((record.segment.index, self.segment(record)?)));
+        let targets: BTreeMap<_, _> = targets.take(BATCH).collect();
+        let reason = Reason::Rebalance;
+        (!targets.is_empty()).then(|| Request {
+            spec: Spec { volume, reason, decision: None, probation_ms: 0, request: 0 },
+            actor: reason.name().to_owned(),
+            destination: Destination::Exact(targets),
+            segments: None,
+            primary: None,
+        })
+    }
+
+    /// Replaces one replica of the segment and returns the new set.
+    fn segment(&mut self, record: &SegmentRecord) -> Option<Vec<ServerId>> {
+        let mut target = placement_of(record);
+        let members = target.iter().map(|id| self.servers.get(id));
+        let mut members = members.collect::<Option<Vec<_>>>()?;
+        members.sort_by(|a, b| b.load(0.0).total_cmp(&a.load(0.0)));
+        let (from, to) =
+            members.iter().find_map(|from| Some((from.row.id, self.destination(record, from)?)))?;
+        *target.iter_mut().find(|server| **server == from)? = to;
+        self.servers.get_mut(&from)?.replicas -= 1.0;
+        let receiver = self.servers.get_mut(&to)?;
+        receiver.replicas += 1.0;
+        receiver.free_bytes -= self.segment_bytes;
+        self.sort();
+        Some(target)
+    }
+
+    fn destination(&self, record: &SegmentRecord, from: &Server<'_>) -> Option<ServerId> {
+        let peers = peers(self.state, record, from.row.id);
+        let collides = |at: &Server<'_>| self.own_host && shares_host(&at.row.topology, &peers);
+        let domains = |at: &Server<'_>| shared_domains(&at.row.topology, &peers);
+        let is_free =
+            |to: &&Server<'_>| !collides(to) && record.copies().all(|c| c.server != to.row.id);
+        let servers = self.by_load.iter().map(|id| &self.servers[id]);
+        let found = match self.goal {
+            Goal::SeparateHosts if !collides(from) => None,
+            Goal::SeparateHosts => servers
+                .filter(is_free)
+                .min_by_key(|to| (to.row.tier() != from.row.tier(), domains(to))),
+            // Stopping before the loads cross over keeps a replica from moving back.
+            Goal::EvenOut => servers
+                .take_while(|to| to.load(1.0) <= from.load(-1.0))
+                .filter(|to| to.row.tier() == from.row.tier())
+                .take(CHOICES)
+                .filter(is_free)
+                .find(|to| {
+                    from.load(0.0) > IMBALANCE * to.load(0.0) && domains(to) <= domains(from)
+                }),
+        };
+        found.map(|server| server.row.id)
+    }
+}
+
+/// A volume name and a message for each volume with two replicas on one host, in a cluster of several hosts.
+pub(crate) fn shared_hosts(state: &State) -> Vec<(String, String)> {
+    let hosts: BTreeSet<_> = state.servers.iter().map(|(_, row)| &row.topology.host).collect();
+    if hosts.len() == state.servers.len() || !Needs::of(state).own_host {
+        return Vec::new();
+    }
+    let is_exposed = |record: &SegmentRecord| {
+        let mut rows = record.members.iter().filter_map(|member| state.servers.get(&member.server));
+        // A replica and its replacement may share a host while the set is oversized.
+        record.members.len() <= record.replicas.into()
+            && rows.any(|row| shares_host(&row.topology, &peers(state, record, row.id)))
+    };
+    let mut found = Vec::new();
+    for (name, &id) in &state.index.names {
+        if let count @ 1.. = state.segments_of(id, 0).filter(|record| is_exposed(record)).count() {
+            let message = format!(
+                "{count} segments have several replicas on one host; they move apart when other \
+                 hosts have room"
+            );
+            found.push((name.clone(), message));
+        }
+    }
+    found
+}
+
+/// A server name and a message for each draining server with replicas that no server can take.
+pub(crate) fn blocked_drains(state: &State, candidates: &[Candidate]) -> Vec<(String, String)> {
+    let needs = Needs::of(state);
+    let is_blocked = |record: &SegmentRecord| {
+        let replicas = record.members.iter().chain(&record.learners);
+        let rows = replicas.filter_map(|replica| state.servers.get(&replica.server));
+        let staying: Vec<_> = rows.filter(|row| !row.draining).collect();
+        let taken: Vec<_> = staying.iter().map(|row| &row.topology).collect();
+        let fits = |spare: &Candidate| {
+            !(spare.slow || spare.low || staying.iter().any(|row| row.id == spare.server))
+                && pick_one(std::slice::from_ref(spare), &taken, needs).is_some()
+        };
+        staying.len() < record.replicas.into() && !candidates.iter().any(fits)
+    };
+    let mut found = Vec::new();
+    for (&id, _) in state.servers.iter().filter(|(_, row)| row.draining) {
+        let records = state.index.on_server(id).filter_map(|segment| state.segment(segment));
+        if let count @ 1.. = records.filter(|r| r.copy_on(id).is_some() && is_blocked(r)).count() {
+            let message = format!(
+                "the drain cannot finish: no other host has room for {count} replicas; add a \
+                 chunkserver, or cancel the drain with `tidewater node uncordon {id}`"
+            );
+            found.push((id.to_string(), message));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        schedule::migration::{request, tests::Model},
+        state::{
+            command::Command,
+            migration::{Home, Op},
+            rows::Tier,
+        },
+    };
+
+    /// Rebalances until nothing is left to do, and returns the replica count of each server.
+    fn settle(model: &mut Model, goal: Goal) -> Vec<u32> {
+        for _ in 0..10 {
+            let (state, detector, now) = (&model.log.state, &model.detector, model.now);
+            let Some(request) = plan(state, detector, now, goal) else {
+                return state.servers.iter().map(|(&id, _)| state.index.load(id).copies).collect();
+            };
+            let start = request::plan(state, detector, now, &request, &|_| None).unwrap();
+            model.log.run(Command::Migration(Op::Start(start))).unwrap();
+            (0..25).for_each(|_| model.tick());
+        }
+        panic!("rebalancing does not converge");
+    }
+
+    fn server(model: &mut Model, id: u64) -> &mut ServerRow {
+        model.log.state.servers.get_mut(&ServerId(id)).unwrap()
+    }
+
+    #[test]
+    fn new_servers_of_the_same_tier_get_replicas_in_proportion_to_capacity() {
+        let mut model = Model::new(6, 6);
+        server(&mut model, 5).devices[0].capacity_bytes *= 2;
+        server(&mut model, 6).devices[0].tier = Tier::Hdd;
+        assert_eq!(settle(&mut model, Goal::EvenOut), [3, 3, 3, 3, 6, 0]);
+    }
+
+    #[test]
+    fn evening_out_respects_zones_and_deliberate_placement() {
+        let mut model = Model::new(4, 6);
+        for (id, zone) in (1..).zip(["a", "b", "c", "c"]) {
+            server(&mut model, id).topology.zone = zone.to_owned();
+        }
+        model.log.state.migrations.homes.insert(VolumeId(1), Home::Anywhere);
+        assert_eq!(settle(&mut model, Goal::EvenOut), [6, 6, 6, 0]);
+        model.log.state.migrations.homes.remove(&VolumeId(1));
+        assert_eq!(settle(&mut model, Goal::EvenOut), [6, 6, 3, 3]);
+    }
+
+    #[test]
+    fn replicas_on_one_host_are_reported_and_separated() {
+        let mut model = Model::new(5, 3);
+        (1..=3).for_each(|id| server(&mut model, id).topology.host = "first".to_owned());
+        assert!(shared_hosts(&model.log.state)[0].1.starts_with("3 segments"));
+        assert_eq!(settle(&mut model, Goal::SeparateHosts)[3..], [3, 3]);
+        assert_eq!(shared_hosts(&model.log.state), []);
+    }
+}
