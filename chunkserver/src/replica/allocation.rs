@@ -2,6 +2,9 @@
 //! acknowledgement states how many new chunks may be in flight. The primary queues writes beyond that
 //! allowance, and refuses them while any member's allowance is zero.
 //!
+//! A set with more members than its replication factor is about to shrink, and a migration to a full server
+//! is rolled back. Such a set therefore holds the writes for a limited time before it refuses them.
+//!
 //! A learner's allowance is ignored until its promotion begins. A learner without space falls behind.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -24,11 +27,21 @@ pub(super) struct NewChunks<P> {
     under_way: BTreeMap<u32, Sequence>,
     /// Writes waiting for an allowance, oldest first.
     crowded: VecDeque<PendingWrite<P>>,
+    shortage: Shortage,
+}
+
+/// How long an oversized set has had a member without space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Shortage {
+    None,
+    Since(Time),
+    /// The set did not shrink in time, so writes to new chunks are refused.
+    Lasting,
 }
 
 impl<P> Default for NewChunks<P> {
     fn default() -> Self {
-        Self { under_way: BTreeMap::new(), crowded: VecDeque::new() }
+        Self { under_way: BTreeMap::new(), crowded: VecDeque::new(), shortage: Shortage::None }
     }
 }
 
@@ -37,7 +50,7 @@ impl<P> Default for NewChunks<P> {
 enum Verdict {
     /// Every member has room.
     Go,
-    /// Wait until a member acknowledges earlier allocations.
+    /// Wait until a member acknowledges earlier allocations, or an oversized set shrinks.
     Wait,
     /// A member is out of space.
     Refuse,
@@ -67,6 +80,40 @@ impl<P> NewChunks<P> {
 }
 
 impl<P: Clone> Replica<P> {
+    fn has_full_member(&self) -> bool {
+        let Role::Serving(s) = &self.role else { return false };
+        self.room == Room::NONE || s.required().any(|(_, p)| p.room == Room::NONE)
+    }
+
+    /// Whether commits require more replicas than the replication factor.
+    fn is_oversized(&self) -> bool {
+        let Role::Serving(s) = &self.role else { return false };
+        self.record.as_ref().is_some_and(|record| 1 + s.required().count() > record.replicas)
+    }
+
+    /// Whether writes are waiting for space, or the shortage timer needs a tick.
+    pub(super) fn awaits_room(&self) -> bool {
+        let Role::Serving(s) = &self.role else { return false };
+        let is_short = self.has_full_member() && self.is_oversized();
+        let steady = if is_short { Shortage::Lasting } else { Shortage::None };
+        !s.new_chunks.crowded.is_empty() || s.new_chunks.shortage != steady
+    }
+
+    /// Advances the shortage timer, and refuses the waiting writes when it expires.
+    pub(super) fn time_shortage(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
+        let is_short = self.has_full_member() && self.is_oversized();
+        let Role::Serving(s) = &mut self.role else { return };
+        s.new_chunks.shortage = match s.new_chunks.shortage {
+            _ if !is_short => Shortage::None,
+            Shortage::None => Shortage::Since(now),
+            Shortage::Since(at) if now.since(at) < self.timing.shortage_hold() => {
+                Shortage::Since(at)
+            }
+            Shortage::Since(_) | Shortage::Lasting => Shortage::Lasting,
+        };
+        self.resume_allocations(now, out);
+    }
+
     fn room_for(&self, fresh: &[u32]) -> Verdict {
         let Role::Serving(s) = &self.role else { return Verdict::Go };
         let known = &s.new_chunks.under_way;
@@ -74,8 +121,9 @@ impl<P: Clone> Replica<P> {
         if new == 0 {
             return Verdict::Go;
         }
-        if self.room == Room::NONE || s.required().any(|(_, p)| p.room == Room::NONE) {
-            return Verdict::Refuse;
+        if self.has_full_member() {
+            let may_pass = self.is_oversized() && s.new_chunks.shortage != Shortage::Lasting;
+            return if may_pass { Verdict::Wait } else { Verdict::Refuse };
         }
         let crowds = |room: Room, under_way: usize| {
             under_way > 0 && under_way + new > usize::try_from(room.0).unwrap_or(usize::MAX)

@@ -187,6 +187,14 @@ impl<P: Clone> Replica<P> {
         }
     }
 
+    /// Bytes that `learner`'s next turn would send, if it is catching up from the log.
+    pub fn turn_bytes(&self, learner: ReplicaId) -> Option<u64> {
+        let Role::Serving(s) = &self.role else { return None };
+        let peer = s.peers.get(&learner).filter(|peer| matches!(peer.part, Part::Follows))?;
+        let add = |sum, entry| Some(sum + weight(entry)).filter(|&sum| sum < TURN_BYTES);
+        Some(self.log.above(peer.sent).try_fold(0, add).unwrap_or(TURN_BYTES))
+    }
+
     /// Uses a turn from the rate limiter to send a learner more entries or its next chunk.
     pub(super) fn turn(&mut self, now: Time, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
         let Role::Serving(s) = &mut self.role else { return };
@@ -209,7 +217,7 @@ impl<P: Clone> Replica<P> {
     pub(super) fn probe(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let (end, commit) = (self.log.last(), self.commit);
         let Role::Serving(s) = &mut self.role else { return };
-        s.probed_at = now;
+        (s.probed_at, s.announced) = (now, commit);
         let mut beyond = Vec::new();
         let mut probes: Vec<(ReplicaId, Position, Sequence, CopyId)> = Vec::new();
         for (&peer, known) in &mut s.peers {

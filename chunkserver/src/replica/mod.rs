@@ -17,11 +17,13 @@ mod activation;
 mod allocation;
 mod applied;
 mod catchup;
+mod early;
 mod event;
 mod flow;
 mod following;
 mod lease;
 mod log;
+mod quiescence;
 mod requests;
 mod serving;
 mod time;
@@ -38,7 +40,10 @@ use tidewater_proto::{
     record::{CopyReport, Durability, SegmentRecord},
 };
 
-use self::{activation::Activation, applied::Applied, lease::Granter, log::Log, serving::Serving};
+use self::{
+    activation::Activation, applied::Applied, early::EarlyRequest, lease::Granter, log::Log,
+    serving::Serving,
+};
 pub use self::{
     event::{Effect, Event, FreezePoint, Persist, Reason, RequestId},
     time::{Time, Timing},
@@ -175,6 +180,8 @@ pub struct Replica<P> {
     awaited: BTreeSet<u32>,
     role: Role<P>,
     waiters: VecDeque<Waiter>,
+    /// Requests waiting for their epoch to become active, oldest first.
+    early: Vec<EarlyRequest<P>>,
     persists: u64,
     pending: VecDeque<(u64, Pending)>,
     lease_numbers: u64,
@@ -194,6 +201,7 @@ struct RecordView {
     /// Learners on slow servers, which commits never wait for.
     aside: Vec<ReplicaId>,
     floor: usize,
+    replicas: usize,
     durability: Durability,
     active: Option<(Epoch, Token)>,
     route: tidewater_proto::record::Route,
@@ -211,6 +219,7 @@ impl From<&SegmentRecord> for RecordView {
             learners: r.learners.iter().map(|m| m.replica).collect(),
             aside: r.aside.clone(),
             floor: r.floor.into(),
+            replicas: r.replicas.into(),
             durability: r.durability,
             active: r.active,
             route: r.into(),
@@ -256,6 +265,7 @@ impl<P: Clone> Replica<P> {
             awaited: BTreeSet::new(),
             role: Role::Idle,
             waiters: VecDeque::new(),
+            early: Vec::new(),
             persists: 0,
             pending: VecDeque::new(),
             lease_numbers: 0,
@@ -280,7 +290,9 @@ impl<P: Clone> Replica<P> {
             Event::Configure(record) => self.configure(now, &record, out),
             Event::Message(envelope) => self.receive(now, envelope, out),
             Event::Persisted(count) => self.persisted(now, count, out),
-            Event::Request { id, request, fresh } => self.request(now, id, request, fresh, out),
+            Event::Request { id, request, fresh } => {
+                self.hold_or_serve(EarlyRequest { id, request, fresh, arrived: now }, out);
+            }
             Event::Room(room) => self.take_room(now, room, out),
             Event::Compared { id, equal } => self.compared(now, id, equal, out),
             Event::Connected(peer) => self.connected(now, peer, out),
@@ -299,6 +311,7 @@ impl<P: Clone> Replica<P> {
             Event::ChunkTaken { copy, chunk } => self.chunk_taken(copy, chunk, out),
             Event::CopyEnded(at) => self.copy_ended(at, out),
         }
+        self.release_early(now, out);
     }
 
     /// The replica's id.
@@ -535,6 +548,7 @@ impl<P: Clone> Replica<P> {
         let mut out = Vec::new();
         self.step_down(&mut out);
         self.fail_waiters(Sequence(0), &mut out);
+        self.refuse_early(&mut out);
         out
     }
 

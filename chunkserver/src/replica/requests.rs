@@ -168,6 +168,7 @@ impl<P: Clone> Replica<P> {
         out: &mut Vec<Effect<P>>,
     ) {
         let after = self.last_overlapping(extent);
+        self.renew_leases(now, out);
         self.park(now, ParkedRead { id, after, kind }, out);
     }
 
@@ -313,6 +314,7 @@ impl<P: Clone> Replica<P> {
         }
         let Role::Serving(serving) = &mut self.role else { return };
         serving.holds.push(hold);
+        self.renew_leases(now, out);
         self.serve_reads(now, out);
     }
 

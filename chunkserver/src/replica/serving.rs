@@ -41,7 +41,7 @@ pub(super) struct Peer {
     /// Time of the oldest unanswered request. Timeouts start here, because an idle peer has no reason to
     /// send.
     pub(super) asked: Option<Time>,
-    refused_since: Option<Time>,
+    pub(super) refused_since: Option<Time>,
     /// End of the log when this learner stalled during promotion. It must reach this sequence before another
     /// attempt.
     stuck_at: Option<Sequence>,
@@ -100,9 +100,11 @@ pub(super) struct Serving<P> {
     progress: (Sequence, Time),
     /// The promotion has been proposed, so `adding` may become a member at any moment.
     offered: bool,
-    proposed_at: Option<Time>,
+    pub(super) proposed_at: Option<Time>,
     reported_at: Option<Time>,
     pub(super) probed_at: Time,
+    /// The commit point sent with the latest probe.
+    pub(super) announced: Sequence,
     pub(super) reads: Vec<ParkedRead>,
     pub(super) holds: Vec<PendingCompare<P>>,
     pub(super) held: Vec<PendingWrite<P>>,
@@ -134,6 +136,7 @@ impl<P> Serving<P> {
             proposed_at: None,
             reported_at: None,
             probed_at: Time::default(),
+            announced: Sequence(0),
             reads: Vec::new(),
             holds: Vec::new(),
             held: Vec::new(),
@@ -519,17 +522,15 @@ impl<P: Clone> Replica<P> {
         let timing = self.timing;
         let last = self.log.last().sequence;
         let Role::Serving(s) = &self.role else { return };
-        let renew = s.leases.last_asked().is_none_or(|at| now.since(at) >= timing.renew);
         let behind = s.peers.values().any(|p| p.durable < last && !p.aside);
         let wait = if behind { timing.repeat } else { timing.renew };
         let probe = now.since(s.probed_at) >= wait;
-        if renew {
-            self.ask_leases(now, out);
-        }
+        self.renew_leases(now, out);
         if probe {
             self.probe(now, out);
         }
         self.propose_removal(now, out);
+        self.time_shortage(now, out);
         self.mark_near_learners();
         self.serving_progress(now, out);
     }

@@ -72,6 +72,16 @@ impl Timing {
         self.silence * 100
     }
 
+    /// How long a request may wait for its epoch to become active. Shorter than a client's attempt timeout.
+    pub(super) fn early_hold(&self) -> Duration {
+        self.repeat * 4
+    }
+
+    /// How long writes to new chunks wait for an oversized set to drop a member that is out of space.
+    pub(super) fn shortage_hold(&self) -> Duration {
+        self.lease * 5
+    }
+
     /// How long a primary may rely on a lease, counted from before it sent the request.
     #[must_use]
     pub fn holder_lease(&self) -> Duration {

@@ -3,6 +3,7 @@
 mod attachments;
 mod catchup;
 mod document;
+mod early;
 mod histories;
 mod model;
 mod retries;

@@ -626,7 +626,8 @@ fn rule_7_nothing_is_served_before_the_first_entry_of_the_epoch_is_everywhere() 
     world.configure_all();
     world.settle_until(|w| matches!(w.replica(A).role, Role::Serving(_)));
     world.write(A, 1, 1);
-    assert_eq!(world.answer(1), Some(&Answer::Refused(Refused::Busy)));
+    assert_eq!(world.answer(1), None);
+    assert_eq!(world.replica(A).uncommitted().count(), 1, "the write is not sequenced");
     assert_eq!(world.serves(A), None);
 }
 

@@ -140,6 +140,7 @@ fn space_a_learner_has_no_say_until_it_is_proposed_as_a_member() {
     let epoch = world.record().epoch;
     assert!(world.proposals.contains(&(epoch, SetChange::Promote { replica: D })));
     write(&mut world, 2, 2);
+    world.run_for(timing().shortage_hold() + timing().renew);
     assert_eq!(world.answer(2), REFUSED, "the learner may already be a member");
     assert!(world.node(D).disk.has(world.replica(A).last()));
 }
@@ -207,4 +208,43 @@ fn space_of_a_member_that_may_be_another_process_is_taken_to_be_short() {
     assert_eq!(world.replica(A).uncommitted().count(), 1, "one at a time until C has answered");
     world.settle();
     assert!(is_done(&world, 1) && is_done(&world, 2));
+}
+
+/// Four members for a replication factor of three, with a write waiting because D is full.
+fn oversized_and_full() -> World {
+    let mut world = World::serving(&[A, B, C, D]);
+    world.commit(|r| r.replicas = 3);
+    world.configure_all();
+    told(&mut world, D, Room::NONE);
+    write(&mut world, 1, 1);
+    world.run_for(timing().lease * 2);
+    assert_eq!(world.answer(1), None);
+    world
+}
+
+#[test]
+fn space_a_write_waits_for_an_oversized_set_to_drop_its_full_member() {
+    for leaves in [C, D] {
+        let mut world = oversized_and_full();
+        world.decide(world.record().epoch, SetChange::Remove { replica: leaves });
+        world.configure_all();
+        assert_eq!(world.answer(1), Some(&Answer::Refused(Refused::WrongEpoch)));
+        write(&mut world, 1, 1);
+        world.settle();
+        assert_eq!(is_done(&world, 1), leaves == D);
+        assert_eq!(world.answer(1) == REFUSED, leaves == C);
+    }
+}
+
+#[test]
+fn space_an_oversized_set_that_stays_full_refuses_new_chunks() {
+    let mut world = oversized_and_full();
+    world.run_for(timing().shortage_hold());
+    write(&mut world, 2, 2);
+    assert_eq!([world.answer(1), world.answer(2)], [REFUSED; 2]);
+    told(&mut world, D, Room::ANY);
+    world.run_for(timing().renew);
+    told(&mut world, D, Room::NONE);
+    write(&mut world, 3, 3);
+    assert_eq!(world.answer(3), None, "a new shortage starts a new wait");
 }

@@ -1,0 +1,58 @@
+//! Decides when a replica needs no timer, so that an idle segment costs no CPU and no messages.
+//!
+//! Quiescence is not a protocol state, and peers are not told of it. The driver merely stops sending
+//! [`Event::Tick`](super::Event::Tick), so the leases lapse. Writes need no lease, and a read requests one
+//! from the members. Neither involves the metadata cluster.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use super::{
+    Effect, Replica, Role, Time,
+    serving::{Part, Peer, Serving},
+};
+
+impl<P: Clone> Replica<P> {
+    /// Whether the driver may withhold ticks until the next event. A quiescent replica has no uncommitted
+    /// entries. Ticking a quiescent primary makes it check its members.
+    pub fn is_quiescent(&self, now: Time) -> bool {
+        if self.commit < self.log.last().sequence || !self.early.is_empty() {
+            return false;
+        }
+        match &self.role {
+            Role::Idle => true,
+            Role::Following(following) => following.asked.is_none() && !following.queried,
+            Role::Activating(_) => false,
+            Role::Serving(serving) => self.is_primary_quiescent(serving, now),
+        }
+    }
+
+    fn is_primary_quiescent(&self, s: &Serving<P>, now: Time) -> bool {
+        let is_settled = |peer: &Peer| match peer.part {
+            Part::Member => {
+                peer.asked.is_none() && peer.refused_since.is_none() && peer.refused.is_none()
+            }
+            // Passive learners have no timeouts and are not promoted.
+            Part::Probed => peer.aside,
+            Part::Follows => peer.aside && peer.durable >= self.commit,
+            Part::Copies(_) => false,
+        };
+        // Followers cannot destage an entry until they learn that it is committed.
+        s.announced == self.commit
+            && s.reads.is_empty()
+            && s.holds.is_empty()
+            && s.adding.is_none()
+            && s.peers.values().all(is_settled)
+            && !self.awaits_room()
+            // Reports and proposals can be lost, and only ticks repeat them.
+            && self.record.as_ref().is_some_and(|r| r.active == Some((s.epoch, s.token)))
+            && s.proposed_at.is_none_or(|at| now.since(at) >= self.timing.lease)
+    }
+
+    /// Requests leases unless a request is recent. Reads renew well before expiry, so only the first read
+    /// after a pause waits for the members.
+    pub(super) fn renew_leases(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
+        let Role::Serving(s) = &self.role else { return };
+        if s.leases.last_asked().is_none_or(|at| now.since(at) >= self.timing.renew) {
+            self.ask_leases(now, out);
+        }
+    }
+}
