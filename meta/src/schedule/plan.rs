@@ -9,7 +9,7 @@ use crate::{
         fleet,
     },
     schedule::{Planner, Timeouts, World},
-    state::{State, command::Command},
+    state::{State, apply::batch, command::Command},
 };
 
 /// Returns the commands to propose now. Releases the detector before planning, so that heartbeats are not
@@ -35,7 +35,8 @@ pub(crate) fn plan(
     let low = servers_of.filter(|&id| detector.beat(id).is_some_and(|beat| beat.low)).collect();
     drop(detector);
     let (servers, spares, edges) = (&servers, spares.as_slice(), edges.as_slice());
-    planner.plan(&World { state, servers, spares, now, timeouts, edges, low: &low })
+    let world = World { state, servers, spares, now, timeouts, edges, low: &low };
+    batch::pack(state, planner.plan(&world))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 mod convergence;
 mod marked;
+mod scale;
 mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};

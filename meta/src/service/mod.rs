@@ -9,6 +9,7 @@ pub(crate) mod failure;
 mod maintenance;
 pub(crate) mod migration;
 mod predict;
+mod replica_sets;
 mod segments;
 mod servers;
 mod telemetry;
@@ -126,7 +127,7 @@ impl Meta for MetaService {
         &self,
         request: Request<rpc::ChangeSetRequest>,
     ) -> Answer<rpc::ChangeSetReply> {
-        answer(segments::change_set(&self.node, request.into_inner()).await)
+        answer(replica_sets::change_set(&self.node, request.into_inner()).await)
     }
 
     async fn report_active(
@@ -283,6 +284,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     maintenance::register(node, &mut routes);
     migration::register(node, &mut routes);
     predict::register(node, &mut routes);
+    replica_sets::register(node, &mut routes);
     telemetry::register(node, &mut routes);
     tiering::register(node, &mut routes);
     upgrade::register(node, &mut routes);

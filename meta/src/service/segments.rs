@@ -37,7 +37,7 @@ fn id(volume: u64, index: u32) -> SegmentId {
     SegmentId { volume: VolumeId(volume), index }
 }
 
-fn record(view: &View, segment: SegmentId) -> Result<Arc<SegmentRecord>, Failure> {
+pub(super) fn record(view: &View, segment: SegmentId) -> Result<Arc<SegmentRecord>, Failure> {
     let found = view.state.segment(segment).cloned();
     found.ok_or(Failure::Rejected(Rejected::UnknownSegment { segment }))
 }
@@ -181,74 +181,6 @@ pub(super) async fn list(
         servers: wire::addresses_of(&view.state, records.iter().map(AsRef::as_ref)),
         segments: records.into_iter().map(|record| record.as_ref().into()).collect(),
     })
-}
-
-/// Handles a primary's request to change its replica set. The reply contains the current record, even if the
-/// change was rejected or another was made instead.
-pub(super) async fn change_set(
-    node: &Node,
-    request: rpc::ChangeSetRequest,
-) -> Result<rpc::ChangeSetReply, Failure> {
-    use rpc::change_set_request::Change;
-    node.linearized().await?;
-    node.check_decides()?;
-    let segment = id(request.volume, request.index);
-    let current = record(&node.live.read(), segment)?;
-    if request.reason.is_empty() {
-        return Err(Failure::Invalid { field: "reason", reason: "a value is required" });
-    }
-    let asked = match request.change {
-        Some(Change::Remove(replica)) => SetChange::Remove { replica: ReplicaId(replica) },
-        Some(Change::Lost(replica)) => SetChange::Lost { replica: ReplicaId(replica) },
-        Some(Change::Damaged(replica)) => SetChange::Damaged { replica: ReplicaId(replica) },
-        Some(Change::Promote(replica)) => SetChange::Promote { replica: ReplicaId(replica) },
-        Some(Change::Withdraw(_)) => SetChange::Withdraw,
-        None => return Err(Failure::Invalid { field: "change", reason: "a value is required" }),
-    };
-    if let (SetChange::Lost { replica } | SetChange::Damaged { replica }, [last]) =
-        (asked, &current.members[..])
-        && last.replica == replica
-    {
-        node.lost().note(segment, replica, node.now());
-        if !current.is_active() && current.learners.is_empty() {
-            // The server repeats this report every second. It changes nothing, so keep it out of the log.
-            let segment = Some(current.as_ref().into());
-            return Ok(rpc::ChangeSetReply { segment, changed: false });
-        }
-    }
-    let judged = match asked {
-        SetChange::Remove { replica } => judge(node, &current, replica),
-        other => Some(other),
-    };
-    let Some(change) = judged else {
-        let segment = Some(current.as_ref().into());
-        return Ok(rpc::ChangeSetReply { segment, changed: false });
-    };
-    let by_meta = change != asked;
-    let args = ChangeSet {
-        segment,
-        expected_epoch: Epoch(request.expected_epoch),
-        change,
-        proposer: Some(ServerId(request.proposer)),
-        actor: if by_meta { "meta".to_owned() } else { ServerId(request.proposer).to_string() },
-        reason: request.reason,
-    };
-    let outcome = node.propose(Command::ChangeSet(args)).await;
-    let changed = match outcome {
-        Ok(_) => !by_meta,
-        Err(Failure::Rejected(rejected)) => {
-            tracing::debug!(%segment, %rejected, "set change refused");
-            false
-        }
-        Err(other) => return Err(other),
-    };
-    let now = record(&node.live.read(), segment)?;
-    Ok(rpc::ChangeSetReply { segment: Some(now.as_ref().into()), changed })
-}
-
-fn judge(node: &Node, record: &SegmentRecord, silent: ReplicaId) -> Option<SetChange> {
-    let view = node.live.read();
-    fleet::judge(&view.state, &node.detector(), node.now(), record, silent)
 }
 
 pub(super) async fn report_active(

@@ -57,6 +57,7 @@ pub(crate) enum Command {
     FinishRestore { without: Vec<ServerId> },
     RaiseFeatureLevel { level: u32 },
     SetReplicas { name: String, replicas: u8 },
+    Batch(Vec<Command>),
     Migration(migration::Op),
     Slo(slo::Op),
     Predict(predict::Op),
@@ -206,6 +207,7 @@ impl Command {
         matches!(
             self,
             Self::SetReplicas { .. }
+                | Self::Batch(_)
                 | Self::Migration(_)
                 | Self::Slo(_)
                 | Self::Predict(_)
@@ -253,6 +255,7 @@ impl Command {
             Self::FinishRestore { .. } => "finish-restore",
             Self::RaiseFeatureLevel { .. } => "raise-feature-level",
             Self::SetReplicas { .. } => "set-replicas",
+            Self::Batch(_) => "batch",
             Self::Migration(_) => "migration",
             Self::Slo(_) => "slo",
             Self::Predict(_) => "predict",

@@ -64,7 +64,15 @@ impl Index {
 
     /// Segments with a replica on `server`, including retired replicas.
     pub(crate) fn on_server(&self, server: ServerId) -> impl Iterator<Item = SegmentId> {
-        let first = SegmentId::default();
+        self.on_server_from(server, SegmentId::default())
+    }
+
+    /// Like [`Self::on_server`], starting at `first`.
+    pub(crate) fn on_server_from(
+        &self,
+        server: ServerId,
+        first: SegmentId,
+    ) -> impl Iterator<Item = SegmentId> {
         let last = SegmentId { volume: VolumeId(u64::MAX), index: u32::MAX };
         self.copies.range((server, first)..=(server, last)).map(|&(_, segment)| segment)
     }

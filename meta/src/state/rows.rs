@@ -268,6 +268,9 @@ pub(crate) struct EventRow {
     pub(crate) reason: String,
     pub(crate) subject: String,
     pub(crate) detail: String,
+    /// Number of segment changes that this event summarises, or 0 for an ordinary event.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) summarised: u64,
 }
 
 impl EventKind {

@@ -41,14 +41,17 @@ enum Away {
 pub(super) struct LearnerHistory {
     rejoins: RejoinBackoff,
     low_space: LowSpaceSince,
+    /// The previous pass's timers. Only those of learners still low on space are carried over.
+    low_space_before: LowSpaceSince,
     replaced: Replaced,
 }
 
 impl LearnerHistory {
-    /// Drops expired backoffs, and the history of segments that no longer need repair.
+    /// Drops expired backoffs, and the history of segments that no longer need repair. Call once per pass.
     pub(super) fn prune(&mut self, segments: &BTreeSet<SegmentId>, now: Millis) {
         self.replaced.retain(|(segment, _), _| segments.contains(segment));
         self.rejoins.forget(now);
+        self.low_space_before = std::mem::take(&mut self.low_space);
     }
 }
 
@@ -57,8 +60,6 @@ pub(super) struct LearnerPlanner<'a> {
     world: &'a World<'a>,
     spares: SparePool<'a>,
     history: &'a mut LearnerHistory,
-    /// The previous round's timers. Only those of learners still low on space are carried over.
-    low_space_before: LowSpaceSince,
     /// Servers on which this round has abandoned a learner.
     vacated: BTreeSet<ServerId>,
 }
@@ -69,8 +70,7 @@ impl<'a> LearnerPlanner<'a> {
         spares: SparePool<'a>,
         history: &'a mut LearnerHistory,
     ) -> Self {
-        let low_space_before = std::mem::take(&mut history.low_space);
-        Self { world, spares, history, low_space_before, vacated: BTreeSet::new() }
+        Self { world, spares, history, vacated: BTreeSet::new() }
     }
 
     pub(super) fn spares(&self) -> &SparePool<'a> {
@@ -141,7 +141,7 @@ impl<'a> LearnerPlanner<'a> {
         let crowded = record.joining().filter(|m| self.world.low.contains(&m.server));
         let mut given_up = None;
         for learner in crowded {
-            let since = self.low_space_before.get(&learner.replica).copied().unwrap_or(now);
+            let since = self.history.low_space_before.get(&learner.replica).copied().unwrap_or(now);
             self.history.low_space.insert(learner.replica, since);
             if self.is_given_up(record, learner.server, now.saturating_sub(since)) {
                 given_up = Some(learner);

@@ -40,6 +40,8 @@ use self::{
 use super::{COMMANDS_MAX, World};
 use crate::{health::detector::Liveness, state::command::Command};
 
+/// Maximum segments examined per plan, which holds the state lock. The next plan continues the pass.
+pub(super) const SCAN_MAX: usize = 2_048;
 /// Members that must remain after removing a slow one, capped by the replication factor.
 const WITHOUT_SLOW_MIN: usize = 2;
 
@@ -49,22 +51,34 @@ pub(super) struct Repair {
     activation: ActivationTimers,
     learners: LearnerHistory,
     spare_backoff: SpareBackoff,
+    /// The next segment of an unfinished pass.
+    resume_at: Option<SegmentId>,
+    /// Segments examined in the current pass.
+    examined: Vec<SegmentId>,
 }
 
 impl Repair {
+    /// Drops the history of segments that the previous pass did not meet. Returns where a pass starts.
+    fn begin_pass(&mut self, world: &World<'_>) -> SegmentId {
+        let examined: BTreeSet<_> = self.examined.drain(..).collect();
+        self.activation.retain(&examined);
+        self.learners.prune(&examined, world.now);
+        self.spare_backoff.forget(world.now);
+        SegmentId::default()
+    }
+
     /// Appends repairs to `commands`, stopping once it holds at least [`COMMANDS_MAX`].
     pub(super) fn plan(&mut self, world: &World<'_>, commands: &mut Vec<Command>) {
-        let segments = suspects(world);
-        self.activation.retain(&segments);
-        self.learners.prune(&segments, world.now);
-        self.spare_backoff.forget(world.now);
+        let first = self.resume_at.take().unwrap_or_else(|| self.begin_pass(world));
         let spares = SparePool::new(world, &mut self.spare_backoff);
         let learners = LearnerPlanner::new(world, spares, &mut self.learners);
         let mut round = Round { world, members: MemberPlanner::new(world), learners };
-        for segment in segments {
-            if commands.len() >= COMMANDS_MAX {
+        for (scanned, segment) in suspects(world, first).into_iter().enumerate() {
+            if commands.len() >= COMMANDS_MAX || scanned == SCAN_MAX {
+                self.resume_at = Some(segment);
                 break;
             }
+            self.examined.push(segment);
             if let Some(record) = world.state.segment(segment) {
                 let stuck = self.activation.is_stuck(record, world);
                 let planned = round.segment(record, stuck);
@@ -76,27 +90,29 @@ impl Repair {
 
     #[cfg(test)]
     pub(super) fn start_activation_timer(&mut self, record: &SegmentRecord, world: &World<'_>) {
+        self.examined.push(record.segment);
         self.activation.is_stuck(record, world);
     }
 }
 
 /// Segments that may need repair: unsettled ones, and those with a replica on a dead, slow or draining
-/// server.
-pub(super) fn suspects(world: &World<'_>) -> BTreeSet<SegmentId> {
-    let mut segments = world.state.index.unsettled.clone();
-    for (&server, liveness) in world.servers {
-        // Skip servers with only retired replicas, which stay listed if the server never returns.
-        if liveness.is_dead() && world.state.index.load(server).copies > 0 {
-            segments.extend(world.state.index.on_server(server));
-        }
+/// server. Returns them in order from `first`, up to one more than [`SCAN_MAX`].
+pub(super) fn suspects(world: &World<'_>, first: SegmentId) -> Vec<SegmentId> {
+    let (index, limit) = (&world.state.index, SCAN_MAX + 1);
+    // Skip servers with only retired replicas, which stay listed if the server never returns.
+    let dead = world.servers.keys().filter(|&&id| world.is_dead(id) && index.load(id).copies > 0);
+    let leaving = world.state.servers.iter().filter(|(_, row)| row.gives_away()).map(|(id, _)| id);
+    let mut segments: Vec<_> = index.unsettled.range(first..).take(limit).copied().collect();
+    for &server in dead.chain(leaving) {
+        segments.extend(index.on_server_from(server, first).take(limit));
     }
-    for (&server, _) in world.state.servers.iter().filter(|(_, row)| row.gives_away()) {
-        segments.extend(world.state.index.on_server(server));
-    }
+    segments.sort();
+    segments.dedup();
+    segments.truncate(limit);
     segments
 }
 
-/// One pass over the segments that may need repair.
+/// One plan's share of the segments that may need repair.
 struct Round<'a> {
     world: &'a World<'a>,
     members: MemberPlanner<'a>,

@@ -88,7 +88,7 @@ fn repair_ends_with_a_full_active_set_whichever_server_dies_and_whether_it_retur
             } else {
                 settle(&mut log, &[(killed, 30_000)]);
                 let servers = servers(&[(killed, 30_000)]);
-                let suspects = suspects(&world(&log.state, &servers, &[], NOW));
+                let suspects = suspects(&world(&log.state, &servers, &[], NOW), segment(0));
                 assert!(suspects.is_empty(), "retired replicas must not trigger repair");
             }
             let record = log.record(0);

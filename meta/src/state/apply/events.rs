@@ -8,6 +8,11 @@ use crate::state::rows::{EventKind, EventRow};
 pub(crate) const EVENTS_MAX: usize = 10_000;
 /// Maximum length of each text field of an event.
 const TEXT_BYTES_MAX: usize = 1024;
+/// Segment events of one kind and reason that are recorded singly within [`BURST_MS`].
+const BURST_EVENTS: usize = 64;
+const BURST_MS: u64 = 60_000;
+/// Number of recent events searched for a burst.
+const BURST_LOOKBACK: usize = 1_024;
 
 /// The text fields of an event. They are part of the state hash, so rewording a text produced by `apply`
 /// makes the hash differ between versions that apply the same entry (INV-META).
@@ -20,6 +25,37 @@ pub(super) struct Note<'a> {
 
 impl Step<'_> {
     pub(super) fn event(&mut self, kind: EventKind, note: Note<'_>) {
+        self.append_event(kind, note, 0);
+    }
+
+    /// Records a change to one segment. From feature level 1, a summary event counts the rest of a burst, so
+    /// that one server failure cannot displace the whole trail. Forced recoveries are never summarised.
+    pub(super) fn segment_event(&mut self, kind: EventKind, note: Note<'_>) {
+        if kind == EventKind::SetForced || self.state.check_upgraded().is_err() {
+            return self.event(kind, note);
+        }
+        let recent = self.state.events.iter().rev().take(BURST_LOOKBACK);
+        let burst = recent
+            .take_while(|(_, row)| row.time_ms.abs_diff(self.now_ms) < BURST_MS)
+            .filter(|(_, row)| row.kind == kind && row.reason == note.reason)
+            .enumerate()
+            .find(|(seen, (_, row))| row.summarised > 0 || seen + 1 == BURST_EVENTS)
+            .map(|(_, (&number, row))| (number, row.clone()));
+        let Some((number, mut row)) = burst else { return self.event(kind, note) };
+        let detail = format!("summary of a burst; latest {}: {}", note.subject, note.detail);
+        if row.summarised == 0 {
+            return self.append_event(kind, Note { detail, ..note }, 1);
+        }
+        row.summarised += 1;
+        row.subject = format!("{} segments", row.summarised);
+        row.detail = bounded(detail);
+        if row.actor != note.actor {
+            "several".clone_into(&mut row.actor);
+        }
+        self.state.events.insert(number, row);
+    }
+
+    fn append_event(&mut self, kind: EventKind, note: Note<'_>, summarised: u64) {
         let number = self.draw(|c| &mut c.event);
         let row = EventRow {
             revision: self.revision.0,
@@ -29,6 +65,7 @@ impl Step<'_> {
             reason: bounded(note.reason.to_owned()),
             subject: bounded(note.subject),
             detail: bounded(note.detail),
+            summarised,
         };
         self.state.events.insert(number, row);
         while self.state.events.len() > EVENTS_MAX {

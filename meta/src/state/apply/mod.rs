@@ -3,6 +3,7 @@
 //! nothing.
 
 pub(crate) mod attachments;
+pub(crate) mod batch;
 mod cluster;
 mod events;
 pub(crate) mod failover;
@@ -104,6 +105,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::FinishRestore { without } => restore::finish(step, without),
         Command::RaiseFeatureLevel { level } => Ok(cluster::raise_level(step, *level)),
         Command::SetReplicas { name, replicas } => volumes::set_replicas(step, name, *replicas),
+        Command::Batch(commands) => batch::run(step, commands),
         Command::Migration(op) => migration::apply(step, op),
         Command::Slo(op) => slo::apply(step, op),
         Command::Predict(op) => predict::apply(step, op),

@@ -102,7 +102,7 @@ fn note(
     reason: &str,
     detail: String,
 ) {
-    step.event(kind, Note { actor, reason, subject: record.segment.to_string(), detail });
+    step.segment_event(kind, Note { actor, reason, subject: record.segment.to_string(), detail });
 }
 
 /// Commits a set change if the record is still at the epoch that the proposer saw (INV-EPOCH).
