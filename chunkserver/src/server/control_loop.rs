@@ -1,11 +1,12 @@
 //! The control loop between the metadata cluster and the shards: registration, heartbeats, segment records
 //! and reports. Failed calls are repeated by the next heartbeat, the watch or the shards.
 
-use std::time::Duration;
+use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
 use futures::StreamExt as _;
 use tidewater_proto::{
     convert::Malformed,
+    feature_level::BASE,
     ids::{SegmentId, ServerId, VolumeId},
     meta_client::{MetaCode, MetaError},
     record::{CopyReport, ServerAddress},
@@ -38,6 +39,8 @@ const ELECTION_MAX: Duration = Duration::from_secs(3);
 const LEAVE_MAX: Duration = Duration::from_secs(5);
 /// Pause before a registration or a watch is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum changes per `ChangeSets` call.
+const CHANGES_PER_CALL: usize = 256;
 
 /// The server addresses last sent to the shards.
 #[derive(Default)]
@@ -97,6 +100,7 @@ impl ControlLoop {
         stop: impl Future<Output = ()>,
     ) -> Result<(), ServerError> {
         let leaving = CancellationToken::new();
+        let level = Cell::new(BASE);
         let leave = async {
             stop.await;
             leaving.cancel();
@@ -104,9 +108,9 @@ impl ControlLoop {
             tracing::warn!("handover timed out; stopping while segments still need this server");
         };
         tokio::select! {
-            () = self.heartbeats(&leaving) => Ok(()),
+            () = self.heartbeats(&leaving, &level) => Ok(()),
             () = self.follow() => Ok(()),
-            result = self.carry_reports(reports) => result,
+            result = self.carry_reports(reports, &level) => result,
             () = leave => Ok(()),
         }
     }
@@ -116,7 +120,7 @@ impl ControlLoop {
     }
 
     /// Sends heartbeats until the server is `leaving` and the cluster either lets it stop or is unreachable.
-    async fn heartbeats(&self, leaving: &CancellationToken) {
+    async fn heartbeats(&self, leaving: &CancellationToken, level: &Cell<u32>) {
         let mut interval = interval(HEARTBEAT);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut known, mut load) =
@@ -141,6 +145,7 @@ impl ControlLoop {
                 Ok(reply) if leaving && reply.may_leave => return,
                 Ok(reply) => {
                     answered = Instant::now();
+                    level.set(reply.feature_level);
                     self.handle_heartbeat_reply(reply, &mut known).await;
                 }
                 Err(error) if leaving && answered.elapsed() >= ELECTION_MAX => {
@@ -260,6 +265,7 @@ impl ControlLoop {
     async fn carry_reports(
         &self,
         reports: &mut mpsc::Receiver<ShardReport>,
+        level: &Cell<u32>,
     ) -> Result<(), ServerError> {
         let (mut together, mut deleted) = (Vec::new(), Vec::new());
         loop {
@@ -283,7 +289,7 @@ impl ControlLoop {
             ((), told, ()) = tokio::join!(
                 self.report_active(batch.active),
                 self.report_deleted(&deleted),
-                self.propose(batch.proposals)
+                self.propose(batch.proposals, level.get())
             );
             if told {
                 deleted.clear();
@@ -316,7 +322,31 @@ impl ControlLoop {
         }
     }
 
-    async fn propose(&self, proposals: Vec<rpc::ChangeSetRequest>) {
+    async fn propose(&self, proposals: Vec<rpc::ChangeSetRequest>, level: u32) {
+        if level == BASE || proposals.len() == 1 {
+            return self.propose_each(proposals).await;
+        }
+        let calls = proposals.chunks(CHANGES_PER_CALL).map(|changes| self.propose_batch(changes));
+        futures::future::join_all(calls).await;
+    }
+
+    async fn propose_batch(&self, changes: &[rpc::ChangeSetRequest]) {
+        let request = rpc::ChangeSetsRequest { changes: changes.to_vec() };
+        let reply = match self.control().change_sets(request).await {
+            Ok(reply) => reply,
+            Err(error) => return tracing::info!(%error, "replica set changes failed"),
+        };
+        for (id, command) in reply.segments.iter().filter_map(watch::record) {
+            self.send(id, command).await;
+        }
+        let found: BTreeSet<_> = reply.segments.iter().map(|s| (s.volume, s.index)).collect();
+        for gone in changes.iter().filter(|c| !found.contains(&(c.volume, c.index))) {
+            let segment = SegmentId { volume: VolumeId(gone.volume), index: gone.index };
+            self.send(segment, ShardCommand::Gone(segment)).await;
+        }
+    }
+
+    async fn propose_each(&self, proposals: Vec<rpc::ChangeSetRequest>) {
         let calls = proposals.into_iter().map(|proposal| async move {
             let segment = SegmentId { volume: VolumeId(proposal.volume), index: proposal.index };
             match self.control().change_set(proposal).await {

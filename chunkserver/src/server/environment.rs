@@ -36,6 +36,8 @@ pub(super) trait Control {
     fn report_deleted(&self, request: rpc::ReportDeletedRequest) -> Answer<'_, rpc::Empty>;
     /// Proposes a replica set change.
     fn change_set(&self, request: rpc::ChangeSetRequest) -> Answer<'_, rpc::ChangeSetReply>;
+    /// Proposes several replica set changes. Requires feature level 1.
+    fn change_sets(&self, request: rpc::ChangeSetsRequest) -> Answer<'_, rpc::ChangeSetsReply>;
     /// Opens a stream of segment record updates.
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News>;
 }
@@ -59,6 +61,14 @@ impl Control for MetaClient {
         report_active: report_active(ReportActiveRequest) -> Empty within CALL;
         report_deleted: report_deleted(ReportDeletedRequest) -> Empty within CALL;
         change_set: change_set(ChangeSetRequest) -> ChangeSetReply within CALL;
+    }
+
+    fn change_sets(&self, request: rpc::ChangeSetsRequest) -> Answer<'_, rpc::ChangeSetsReply> {
+        Box::pin(self.call_service(CALL, move |channel| {
+            let mut client = rpc::replica_sets_client::ReplicaSetsClient::new(channel);
+            let request = request.clone();
+            async move { client.change_sets(request).await }
+        }))
     }
 
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News> {

@@ -1,6 +1,8 @@
 //! Converts shard reports to metadata RPC requests.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+use std::collections::BTreeSet;
+
 use tidewater_proto::{
     ids::{Epoch, SegmentId, ServerId},
     record::{CopyReport, SetChange},
@@ -25,10 +27,14 @@ pub(super) struct Batch {
 impl Batch {
     pub(super) fn of(server: ServerId, reports: impl Iterator<Item = ShardReport>) -> Self {
         let mut batch = Self::default();
+        let mut proposed = BTreeSet::new();
         for report in reports {
             match report {
                 ShardReport::Propose { segment, epoch, change, reason } => {
-                    batch.proposals.extend(proposal(server, segment, epoch, change, reason));
+                    // Primaries repeat their proposals while an earlier call is in progress.
+                    if proposed.insert((segment, epoch, reason)) {
+                        batch.proposals.extend(proposal(server, segment, epoch, change, reason));
+                    }
                 }
                 ShardReport::Active { segment, epoch, token } => {
                     batch.active.push(rpc::ActiveReport {

@@ -28,7 +28,9 @@ impl Shard {
         let now = self.now();
         let Some(owned) = self.owned.get_mut(&id) else { return };
         let mut effects = Vec::new();
+        let led = owned.replica.leads();
         owned.replica.step(now, event, &mut effects);
+        self.activity.observe(&owned.replica, led, now);
         self.perform(id, effects);
     }
 

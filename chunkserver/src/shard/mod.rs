@@ -9,6 +9,7 @@
 //! | `runtime` | the shard's thread and tasks |
 //! | `channels` | commands from and reports to the control loop |
 //! | `replicas` | creating, configuring and deleting replicas |
+//! | `activity` | timer ticks for the replicas that are not quiescent |
 //! | `effects` | executing replica effects and store completions |
 //! | `admission` | journal backpressure on client writes |
 //! | `capacity` | free-space accounting |
@@ -17,6 +18,7 @@
 //! | `stats` | latency samples and usage counters |
 //! | `inspect` | state access for the simulator |
 
+mod activity;
 mod admission;
 mod background;
 mod capacity;
@@ -31,7 +33,7 @@ mod stats;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     io,
     rc::Rc,
     sync::Arc,
@@ -51,6 +53,7 @@ use crate::{
     replica::{Effect, Reason, Replica, RequestId, Time, Timing},
     store::{Ready, Recovered, ShardStore, Ticket},
 };
+use activity::Activity;
 use admission::Admission;
 use background::{pace::Pace, repair::BlockRepair, scrub::Scrub, transfer::Transfers};
 use capacity::Space;
@@ -219,6 +222,7 @@ pub struct Shard {
     clock: Box<dyn Clock>,
     store: ShardStore,
     owned: BTreeMap<ReplicaId, Owned>,
+    activity: Activity,
     /// Effects postponed by [`Self::perform`] because they may step a replica again.
     deferred: VecDeque<(ReplicaId, Effect<Payload>)>,
     running_deferred: bool,
@@ -237,6 +241,8 @@ pub struct Shard {
     retired: BTreeMap<ReplicaId, SegmentId>,
     /// Last known state of each lost replica, kept until its id is retired.
     lost: BTreeMap<ReplicaId, CopyReport>,
+    /// Segments whose local member may have lost its data.
+    missing: BTreeSet<SegmentId>,
     jobs: Jobs,
     pace: Pace,
     reports: Reports,
@@ -363,6 +369,7 @@ impl Shard {
             clock,
             store: parts.store,
             owned: BTreeMap::new(),
+            activity: Activity::default(),
             deferred: VecDeque::new(),
             running_deferred: false,
             journaled: VecDeque::new(),
@@ -375,6 +382,7 @@ impl Shard {
             deleting: None,
             retired: BTreeMap::new(),
             lost: BTreeMap::new(),
+            missing: BTreeSet::new(),
             jobs: Jobs::default(),
             pace: Pace::new(parts.rebuild),
             reports: Reports::new(parts.reports),

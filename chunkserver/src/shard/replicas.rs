@@ -6,7 +6,7 @@ use tidewater_proto::{
     entry::{Change, Payload},
     geometry::CHUNK_BYTES,
     ids::{Position, ReplicaId, SegmentId},
-    peer::Room,
+    peer::{Room, ToPrimary, Wire},
     record::{CopyReport, Member, SegmentRecord},
 };
 
@@ -18,7 +18,7 @@ use crate::{
 
 /// Ticks between free-space checks.
 const TICKS_PER_SPACE_CHECK: u64 = 8;
-/// Ticks between reports of lost primaries.
+/// Ticks between reports of lost members.
 const TICKS_PER_LOSS_REPORT: u64 = 40;
 /// Ticks between journal latency probes under a read-only workload.
 const TICKS_PER_PROBE: u64 = 20;
@@ -94,7 +94,10 @@ impl Shard {
         self.delete_retired(&record);
         self.take_up(&record);
         self.create_fresh(&record);
-        self.connect_to(&record);
+        self.peers.connect_to(&record, self.server);
+        if self.lost_member(segment).is_some() {
+            self.missing.insert(segment);
+        }
         if let Some(&id) = self.by_segment.get(&segment) {
             self.step(id, Event::Configure(record));
         }
@@ -183,12 +186,13 @@ impl Shard {
         }
         let Some(segment) = self.disown(id) else { return };
         tracing::error!(replica = %id, %segment, "replica lost in a device failure");
-        self.report_lost();
+        self.report_lost(segment);
     }
 
     /// Stops a replica and fails its pending requests.
     fn disown(&mut self, id: ReplicaId) -> Option<SegmentId> {
         let Owned { replica, .. } = self.owned.remove(&id)?;
+        self.activity.primaries -= u64::from(replica.leads());
         self.transfers.forget(id);
         self.admission.forget(id);
         let segment = replica.segment();
@@ -199,15 +203,30 @@ impl Shard {
         Some(segment)
     }
 
-    /// Proposes replacing each lost local primary. Followers do not poll their primary, so no other server
-    /// would notice the loss.
-    fn report_lost(&mut self) {
-        let primaries = self.records.values().map(|r| (r.segment, r.primary, r.epoch));
-        let lost: Vec<_> = primaries.filter(|&(s, replica, _)| self.has_lost(s, replica)).collect();
-        for (segment, replica, epoch) in lost {
-            let reason = Reason::of_loss(self.store.has_left(replica));
+    /// The segment's member on this server, if its data is missing.
+    fn lost_member(&self, segment: SegmentId) -> Option<ReplicaId> {
+        let member =
+            self.records.get(&segment)?.members.iter().find(|m| m.server == self.server)?;
+        self.has_lost(segment, member.replica).then_some(member.replica)
+    }
+
+    /// Reports a lost primary to the metadata cluster, and any other lost member to its primary. Followers do
+    /// not poll their primary, and a quiescent primary rarely polls its members.
+    fn report_lost(&mut self, segment: SegmentId) {
+        let Some(replica) = self.lost_member(segment) else {
+            self.missing.remove(&segment);
+            return;
+        };
+        self.missing.insert(segment);
+        let SegmentRecord { primary, epoch, .. } = self.records[&segment];
+        let partly = self.store.has_left(replica);
+        if replica == primary {
+            let reason = Reason::of_loss(partly);
             let change = reason.change(replica);
             self.report(ShardReport::Propose { segment, epoch, change, reason });
+        } else {
+            let message = ToPrimary::Lost { partly }.into();
+            self.send_peer(Wire { segment, from: replica, to: primary, epoch, message });
         }
     }
 
@@ -230,7 +249,7 @@ impl Shard {
             return;
         }
         self.stalled_at = now;
-        let ids: Vec<_> = self.owned.keys().copied().collect();
+        let ids: Vec<_> = self.activity.awake().collect();
         for id in ids {
             self.step(id, Event::StoodStill);
         }
@@ -242,7 +261,9 @@ impl Shard {
             self.users.sweep(self.now());
         }
         if self.ticks.is_multiple_of(TICKS_PER_LOSS_REPORT) {
-            self.report_lost();
+            for segment in self.missing.clone() {
+                self.report_lost(segment);
+            }
         }
         self.ticks += 1;
         self.reports.retry();
@@ -257,22 +278,18 @@ impl Shard {
             self.store.tidy();
         }
         self.counters.rebuild_rate.store(self.pace.rate(), Relaxed);
-        let ids: Vec<_> = self.owned.keys().copied().collect();
-        for &id in &ids {
-            // Skip retired replicas: their peers may already be deleted, which is not a failure.
-            if !self.retired.contains_key(&id) {
-                self.step(id, Event::Tick);
-            }
-        }
-        let primaries = self.owned.values().filter(|o| o.replica.leads()).count();
-        self.counters.replicas.store(ids.len() as u64, Relaxed);
-        self.counters.primaries.store(primaries as u64, Relaxed);
+        self.tick_awake();
+        self.patrol();
+        self.peers.send_keepalives(self.now());
+        self.counters.replicas.store(self.owned.len() as u64, Relaxed);
+        self.counters.primaries.store(self.activity.primaries, Relaxed);
     }
 
     /// Recomputes free space, less the chunks that uncommitted entries will allocate.
     pub(super) fn refresh_space(&mut self) {
         let mut claimed = BTreeSet::new();
-        for (&id, owned) in &self.owned {
+        for id in self.activity.awake() {
+            let Some(owned) = self.owned.get(&id) else { continue };
             for entry in owned.replica.uncommitted() {
                 claimed.extend(self.unallocated(id, &entry.change).map(|chunk| (id, chunk)));
             }

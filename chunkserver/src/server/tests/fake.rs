@@ -243,6 +243,10 @@ macro_rules! calls {
 
 /// Calls the fake directly, bypassing gRPC.
 impl Control for Fake {
+    fn change_sets(&self, _: rpc::ChangeSetsRequest) -> Answer<'_, rpc::ChangeSetsReply> {
+        panic!("a meta node at feature level 0 was sent a batch")
+    }
+
     calls! {
         register: register_server(RegisterServerRequest) -> RegisterServerReply;
         heartbeat: heartbeat(HeartbeatRequest) -> HeartbeatReply;

@@ -183,6 +183,16 @@ impl Pace {
         self.queue.push_back(wanted);
     }
 
+    /// Lowers the cost of the turn just taken to `bytes`. A returning server may have missed only a few
+    /// entries in each of thousands of segments.
+    pub(in crate::shard) fn charge_only(&mut self, bytes: u64) {
+        let unused = CHUNK_BYTES.saturating_sub(bytes + REQUEST_BYTES);
+        self.paid = Time(self.paid.0.saturating_sub(unused * 1_000_000 / self.rate));
+        if let Some((_, sent)) = &mut self.sent {
+            *sent = sent.saturating_sub(unused);
+        }
+    }
+
     /// Returns the next waiting learner if the rate allows another chunk.
     pub(in crate::shard) fn take(&mut self, now: Time) -> Option<Wanted> {
         if now < self.paid {

@@ -162,6 +162,11 @@ impl Shard {
     pub(in crate::shard) fn give_turns(&mut self) {
         let now = self.now();
         while let Some(Wanted { replica, learner }) = self.pace.take(now) {
+            if let Some(bytes) =
+                self.owned.get(&replica).and_then(|o| o.replica.turn_bytes(learner))
+            {
+                self.pace.charge_only(bytes);
+            }
             self.step(replica, Event::Turn { learner });
         }
     }

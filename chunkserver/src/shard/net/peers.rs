@@ -24,6 +24,10 @@ use crate::{
 
 /// A link is closed when its send queue exceeds this size, because the peer is not reading.
 const QUEUED_BYTES_MAX: usize = 512 << 20;
+/// Lease messages per frame, well below the frame size limit.
+const LEASES_PER_FRAME: usize = 4_096;
+/// Interval between keepalive frames on each link.
+const KEEPALIVE: Duration = Duration::from_millis(250);
 
 /// A shard of another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,9 +57,36 @@ pub(in crate::shard) struct Peers {
     /// Newest incoming connection for each peer and lane. Frames from older connections are rejected.
     incoming: BTreeMap<(PeerShard, Lane), u64>,
     connections: u64,
+    keepalive_due: Time,
 }
 
 impl Peers {
+    /// Requests a link to the shard of every replica in `record` that is not on the `local` server.
+    pub(in crate::shard) fn connect_to(&mut self, record: &SegmentRecord, local: ServerId) {
+        let replicas = record.members.iter().chain(&record.learners).chain(&record.former);
+        for server in replicas.map(|m| m.server).filter(|server| *server != local) {
+            let Some(addresses) = self.addresses.get(&server) else { continue };
+            let peer = PeerShard { server, shard: record.segment.shard(addresses.len()) };
+            self.links.entry(peer).or_insert_with(|| {
+                self.wanted.push(peer);
+                Link::default()
+            });
+        }
+    }
+
+    /// Keeps the peers' [`Hearing`] current while all shared segments are quiescent. Otherwise the metadata
+    /// cluster would take an idle primary for an isolated one. Every version accepts an empty lease frame.
+    pub(in crate::shard) fn send_keepalives(&mut self, now: Time) {
+        if now < self.keepalive_due {
+            return;
+        }
+        self.keepalive_due = now.after(KEEPALIVE);
+        let senders = self.links.values().filter_map(|link| link.sender.as_ref());
+        for sender in senders.filter(|sender| sender.queued_bytes() == 0) {
+            sender.send(&Frame::Leases(Vec::new()));
+        }
+    }
+
     /// Sends a block repair message. Drops it if the link is down or congested; the requester then tries
     /// another replica.
     pub(in crate::shard) fn send_repair(&self, record: &SegmentRecord, mend: Mend) {
@@ -84,6 +115,8 @@ struct Link {
     by_bulk: BTreeSet<ReplicaId>,
     /// Lease messages of this turn, sent as one frame.
     leases: Vec<Wire>,
+    /// The peer has refused a connection since the link was last up.
+    refused: bool,
 }
 
 /// Time of the last data-plane frame from each server. Written by the shard threads and read by the
@@ -144,7 +177,9 @@ impl Shard {
             }
             let leases = std::mem::take(&mut link.leases);
             if let Some(sender) = &link.sender {
-                sender.send(&Frame::Leases(leases));
+                for frame in leases.chunks(LEASES_PER_FRAME) {
+                    sender.send(&Frame::Leases(frame.to_vec()));
+                }
             }
         }
     }
@@ -153,30 +188,8 @@ impl Shard {
     pub(in crate::shard) fn learn_servers(&mut self, servers: Vec<ServerAddress>) {
         let addresses = servers.into_iter().map(|server| (server.server, server.shards));
         self.peers.addresses = addresses.collect();
-        let records: Vec<_> = self.records.values().cloned().collect();
-        for record in records {
-            self.connect_to(&record);
-        }
-    }
-
-    /// Requests a link to the shard of every other replica in `record`.
-    pub(in crate::shard) fn connect_to(&mut self, record: &SegmentRecord) {
-        let others: BTreeSet<ServerId> = record
-            .members
-            .iter()
-            .chain(&record.learners)
-            .chain(&record.former)
-            .map(|m| m.server)
-            .filter(|s| *s != self.server)
-            .collect();
-        for server in others {
-            let Some(addresses) = self.peers.addresses.get(&server) else { continue };
-            let peer = PeerShard { server, shard: record.segment.shard(addresses.len()) };
-            if self.peers.links.contains_key(&peer) {
-                continue;
-            }
-            self.peers.links.insert(peer, Link::default());
-            self.peers.wanted.push(peer);
+        for record in self.records.values() {
+            self.peers.connect_to(record, self.server);
         }
     }
 
@@ -187,14 +200,24 @@ impl Shard {
 
     /// Returns (local, remote) replica ids for the segments shared with `peer`.
     fn copies_at(&self, peer: PeerShard) -> Vec<(ReplicaId, ReplicaId)> {
+        self.records.values().filter_map(|record| self.shared_with(peer, record)).collect()
+    }
+
+    /// Like [`Self::copies_at`], for the replicas that are awake.
+    fn awake_at(&self, peer: PeerShard) -> Vec<(ReplicaId, ReplicaId)> {
+        let record = |id| self.records.get(&self.owned.get(&id)?.replica.segment());
+        self.activity.awake().filter_map(|id| self.shared_with(peer, record(id)?)).collect()
+    }
+
+    fn shared_with(
+        &self,
+        peer: PeerShard,
+        record: &SegmentRecord,
+    ) -> Option<(ReplicaId, ReplicaId)> {
+        let theirs = record.copy_on(peer.server)?.replica;
         let shards = self.peers.addresses.get(&peer.server).map_or(1, Vec::len);
-        self.records
-            .values()
-            .filter(|r| r.segment.shard(shards) == peer.shard)
-            .filter_map(|r| {
-                Some((*self.by_segment.get(&r.segment)?, r.copy_on(peer.server)?.replica))
-            })
-            .collect()
+        let ours = *self.by_segment.get(&record.segment)?;
+        (record.segment.shard(shards) == peer.shard).then_some((ours, theirs))
     }
 
     /// Takes the peers newly needed since the last call. The driver must connect to each, and reconnect after
@@ -228,7 +251,7 @@ impl Shard {
             link.bulk = None;
             link.by_bulk.clear();
         }
-        for (ours, theirs) in self.copies_at(peer) {
+        for (ours, theirs) in self.awake_at(peer) {
             if self.owned[&ours].replica.leads() {
                 self.step(ours, Event::Connected(theirs));
             }
@@ -239,11 +262,15 @@ impl Shard {
     /// address.
     pub fn link_down(&mut self, peer: PeerShard, refused: bool) {
         self.watches.disconnected(peer.server);
+        let mut repeated = false;
         if let Some(link) = self.peers.links.get_mut(&peer) {
-            *link = Link::default();
+            repeated = link.refused;
+            *link = Link { refused: refused || repeated, ..Link::default() };
         }
         if refused {
-            for (ours, theirs) in self.copies_at(peer) {
+            // The first refusal wakes every primary that needs the peer, and those stay awake.
+            let affected = if repeated { self.awake_at(peer) } else { self.copies_at(peer) };
+            for (ours, theirs) in affected {
                 self.step(ours, Event::Refused(theirs));
             }
         }

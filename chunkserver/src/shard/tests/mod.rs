@@ -3,6 +3,7 @@
 mod cluster;
 mod hello;
 mod net;
+mod quiescence;
 mod repair;
 mod replicas;
 mod usage;

@@ -1,0 +1,97 @@
+//! Delivers timer ticks only to replicas with work in progress, so that a tick's cost does not depend on the
+//! number of replicas stored.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    ops::Bound,
+    time::Duration,
+};
+
+use tidewater_proto::{entry::Payload, ids::ReplicaId};
+
+use super::Shard;
+use crate::replica::{Event, Replica, Time};
+
+/// Work allowed per tick, in follower ticks. When a server failure wakes thousands of replicas, they take
+/// turns instead of starving client I/O.
+const TICK_BUDGET: usize = 2_048;
+/// Relative cost of ticking a primary, which sends messages.
+const PRIMARY_COST: usize = 8;
+/// Replicas that the patrol visits per tick.
+const PATROL_STEP: usize = 2;
+/// Pause between two patrols.
+const PATROL_PAUSE: Duration = Duration::from_secs(2);
+
+/// Tracks which replicas are awake, that is, not [quiescent](Replica::is_quiescent).
+#[derive(Default)]
+pub(super) struct Activity {
+    awake: BTreeSet<ReplicaId>,
+    /// The members of `awake` in the order of their next tick.
+    queue: VecDeque<ReplicaId>,
+    /// The last replica that the current patrol visited.
+    patrolled: Option<ReplicaId>,
+    patrol_due: Time,
+    /// Number of primaries, awake or not.
+    pub(super) primaries: u64,
+}
+
+impl Activity {
+    /// Must follow every change to a replica. `led` is whether it was a primary before the change.
+    pub(super) fn observe(&mut self, replica: &Replica<Payload>, led: bool, now: Time) {
+        self.primaries = self.primaries + u64::from(replica.leads()) - u64::from(led);
+        if !replica.is_quiescent(now) && self.awake.insert(replica.id()) {
+            self.queue.push_back(replica.id());
+        }
+    }
+
+    /// Every awake replica, and any that became quiescent or was deleted since its last turn.
+    pub(super) fn awake(&self) -> impl Iterator<Item = ReplicaId> {
+        self.awake.iter().copied()
+    }
+}
+
+impl Shard {
+    pub(super) fn tick_awake(&mut self) {
+        let (now, mut spent) = (self.now(), 0);
+        for _ in 0..self.activity.queue.len() {
+            let Some(id) = self.activity.queue.pop_front() else { break };
+            let Some(owned) = self.owned.get(&id).filter(|o| !o.replica.is_quiescent(now)) else {
+                self.activity.awake.remove(&id);
+                continue;
+            };
+            spent += if owned.replica.leads() { PRIMARY_COST } else { 1 };
+            self.activity.queue.push_back(id);
+            self.tick_replica(id);
+            if spent >= TICK_BUDGET {
+                break;
+            }
+        }
+    }
+
+    /// Ticks quiescent replicas in turn at a fixed rate. This finds faults that no event announces, such as a
+    /// partition between two servers that both reach the metadata cluster.
+    pub(super) fn patrol(&mut self) {
+        let now = self.now();
+        if now < self.activity.patrol_due {
+            return;
+        }
+        for _ in 0..PATROL_STEP {
+            let after = self.activity.patrolled.map_or(Bound::Unbounded, Bound::Excluded);
+            let next = self.owned.range((after, Bound::Unbounded)).next();
+            self.activity.patrolled = next.map(|(&id, _)| id);
+            let Some(id) = self.activity.patrolled else {
+                self.activity.patrol_due = now.after(PATROL_PAUSE);
+                return;
+            };
+            self.tick_replica(id);
+        }
+    }
+
+    fn tick_replica(&mut self, id: ReplicaId) {
+        // Skip retired replicas: their peers may already be deleted, which is not a failure.
+        if !self.retired.contains_key(&id) {
+            self.step(id, Event::Tick);
+        }
+    }
+}
