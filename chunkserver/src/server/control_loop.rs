@@ -25,6 +25,7 @@ use super::{
     identity::Membership,
     load::LoadMeter,
     reports::{self, Batch},
+    verification::VerificationRelay,
     watch::{self, WatchState},
 };
 use crate::shard::{Commands, Full, REPORTS_MAX, ShardCommand, ShardReport};
@@ -59,6 +60,7 @@ pub(super) struct ControlLoop {
     pub(super) registration: rpc::RegisterServerRequest,
     pub(super) stats: HeartbeatStats,
     pub(super) shards: Vec<Commands>,
+    pub(super) verification: VerificationRelay,
 }
 
 /// The result of a registration.
@@ -138,6 +140,7 @@ impl ControlLoop {
                 run: self.environment.run.0,
                 leaving,
                 servers_hash: known.hash,
+                verified: self.verification.take_results(),
                 supported_level: self.registration.supported_level,
                 ..self.stats.read(self.id, self.environment.clock.now(), &mut load)
             };
@@ -159,6 +162,7 @@ impl ControlLoop {
 
     /// Acts on a heartbeat reply.
     async fn handle_heartbeat_reply(&self, reply: rpc::HeartbeatReply, known: &mut Peers) {
+        self.verification.order(&reply.verify, &self.shards);
         if reply.probe {
             self.probe();
         }
@@ -285,6 +289,7 @@ impl ControlLoop {
                 return Err(ServerError::Failed);
             }
             deleted.extend(batch.deleted);
+            self.verification.record(batch.verified);
             let told;
             ((), told, ()) = tokio::join!(
                 self.report_active(batch.active),

@@ -19,6 +19,7 @@ mod load;
 mod reports;
 #[cfg(test)]
 mod tests;
+mod verification;
 mod watch;
 
 use std::{future::Future, io, net::SocketAddr, sync::Arc, thread::JoinHandle};
@@ -187,7 +188,9 @@ async fn start(
     }
     let Starting { member, environment, stats, .. } = starting;
     register(&*environment.control, &registration).await?;
-    let control_loop = ControlLoop { id: member.server, environment, registration, stats, shards };
+    let verification = verification::VerificationRelay::default();
+    let control_loop =
+        ControlLoop { id: member.server, environment, registration, stats, shards, verification };
     Ok((control_loop, reports))
 }
 

@@ -20,6 +20,7 @@ pub(super) struct Batch {
     pub(super) active: Vec<rpc::ActiveReport>,
     pub(super) deleted: Vec<rpc::DeletedReport>,
     pub(super) proposals: Vec<rpc::ChangeSetRequest>,
+    pub(super) verified: Vec<rpc::VerifyResult>,
     /// Storage has failed permanently.
     pub(super) failed: bool,
 }
@@ -51,6 +52,7 @@ impl Batch {
                         replica: replica.0,
                     });
                 }
+                ShardReport::Verified(result) => batch.verified.push(result),
                 ShardReport::Failed => batch.failed = true,
             }
         }

@@ -65,7 +65,9 @@ impl Reports {
         match self.to_server.try_send(report) {
             Ok(()) => {}
             Err(TrySendError::Full(report)) => match report {
-                ShardReport::Propose { .. } | ShardReport::Active { .. } => {}
+                ShardReport::Propose { .. }
+                | ShardReport::Active { .. }
+                | ShardReport::Verified(_) => {}
                 ShardReport::Deleted { .. } | ShardReport::Failed => self.kept.push_back(report),
             },
             // The receiver closes only at shutdown.

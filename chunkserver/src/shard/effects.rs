@@ -60,6 +60,7 @@ impl Shard {
             Effect::Apply(entry) => {
                 self.zeroed |= matches!(entry.change, Change::Zero { .. });
                 self.transfers.mark_complete(&mut self.store, id, &entry);
+                self.verifier.applied(id, &entry);
                 self.store.apply(id, &entry);
             }
             Effect::Reply(request, reply) => self.reply(request, reply),
@@ -199,7 +200,8 @@ impl Shard {
         let (replica, extent) = (read.replica, read.extent);
         // Transfer and scrub reads yield to clients. Repair reads do not, because a remote client may be
         // waiting.
-        let can_wait = matches!(read.purpose, Purpose::Learner { .. } | Purpose::Scrub);
+        let can_wait =
+            matches!(read.purpose, Purpose::Learner { .. } | Purpose::Scrub | Purpose::Verify(_));
         let aside = can_wait && self.pace.has_clients(self.now());
         let lossy = read.lossy;
         let tag = self.jobs.start(Job::Read(read));
@@ -248,6 +250,7 @@ impl Shard {
             Purpose::Repair { back, changed } => {
                 self.with_repair(|repair| repair.answer(*back, changed, Some(found)));
             }
+            Purpose::Verify(request) => self.verify_read(*request, Ok(&found)),
             Purpose::Scrub => self.scrub.finish(&self.counters),
             Purpose::Probe => {}
         }
@@ -274,6 +277,7 @@ impl Shard {
             Purpose::Repair { back, changed } => {
                 self.with_repair(|repair| repair.answer(*back, changed, None));
             }
+            Purpose::Verify(request) => self.verify_read(*request, Err(error)),
             Purpose::Scrub => {
                 self.scrub.fail(self.now());
                 self.scrub.finish(&self.counters);

@@ -14,7 +14,7 @@
 //! | `admission` | journal backpressure on client writes |
 //! | `capacity` | free-space accounting |
 //! | `net` | client and peer connections |
-//! | `background` | block repair, scrub, chunk transfer and pacing |
+//! | `background` | block repair, scrub, chunk transfer, migration verification and pacing |
 //! | `stats` | latency samples and usage counters |
 //! | `inspect` | state access for the simulator |
 
@@ -45,6 +45,7 @@ use tidewater_proto::{
     ids::{CopyId, Epoch, ReplicaId, RunId, SegmentId, ServerId, Token},
     peer::{Mend, Room},
     record::{CopyReport, SegmentRecord, ServerAddress, SetChange},
+    rpc,
 };
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -55,7 +56,9 @@ use crate::{
 };
 use activity::Activity;
 use admission::Admission;
-use background::{pace::Pace, repair::BlockRepair, scrub::Scrub, transfer::Transfers};
+use background::{
+    pace::Pace, repair::BlockRepair, scrub::Scrub, transfer::Transfers, verify::Verifier,
+};
 use capacity::Space;
 use channels::Reports;
 use net::{clients::OpenRequests, peers::Peers};
@@ -91,6 +94,8 @@ pub enum ShardCommand {
     Probe,
     /// Sets the [feature level](tidewater_proto::feature_level) that the shard may use.
     FeatureLevel(u32),
+    /// The migration verifications that this server should be running. Any other one is cancelled.
+    Verify(Vec<rpc::VerifyOrder>),
 }
 
 /// A report from a shard to the control loop.
@@ -123,6 +128,8 @@ pub enum ShardReport {
         /// The deleted replica.
         replica: ReplicaId,
     },
+    /// A migration verification has finished. Repeated each time its order is repeated.
+    Verified(rpc::VerifyResult),
     /// Storage or the shard's thread failed permanently.
     Failed,
 }
@@ -261,6 +268,7 @@ pub struct Shard {
     transfers: Transfers,
     repair: BlockRepair,
     scrub: Scrub,
+    verifier: Verifier,
     ticks: u64,
     ticked_at: Time,
     /// Time of the last detected event-loop stall.
@@ -302,6 +310,8 @@ enum Purpose {
     },
     /// Background checksum verification.
     Scrub,
+    /// A migration verification request.
+    Verify(Box<rpc::VerifyBody>),
     /// A latency measurement.
     Probe,
 }
@@ -398,6 +408,7 @@ impl Shard {
             transfers: Transfers::default(),
             repair: BlockRepair::default(),
             scrub: Scrub::new(parts.scrub),
+            verifier: Verifier::default(),
             ticks: 0,
             feature_level: 0,
             ticked_at,
@@ -423,6 +434,7 @@ impl Shard {
     pub fn end_turn(&mut self) {
         self.announce_room();
         self.give_turns();
+        self.advance_verifications();
         self.send_leases();
         self.store.submit();
         if self.open.len() == 1 {

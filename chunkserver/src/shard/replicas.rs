@@ -59,6 +59,7 @@ impl Shard {
             ShardCommand::Retired(segment, replica) => self.delete(segment, replica),
             ShardCommand::Servers(servers) => self.learn_servers(servers),
             ShardCommand::FeatureLevel(level) => self.feature_level = level,
+            ShardCommand::Verify(orders) => self.order_verifications(orders),
             ShardCommand::Probe => {
                 self.probe_journal();
                 self.probe_reads();

@@ -184,21 +184,18 @@ fn a_volume_rolls_back_after_the_switch_and_moves_across_a_leader_change() {
 fn a_byte_flipped_on_the_destination_after_the_copy_is_found() {
     // The low rate leaves time to pause before the copy ends.
     let rebuild_bytes_per_second = Some(1 << 20);
-    let mut f = Fixture::start(ClusterSpec { rebuild_bytes_per_second, ..spec(1, &[ssd()]) });
-    // Verification destages the source, so that the second migration copies chunks to slots instead of the log.
-    f.ok(&f.migrate_to(&[0, 1, 3], "--segments 0 --probation 1h"));
-    f.await_state(1, "probation");
-    f.ok("migration rollback 1 --wait");
-    f.data[..BLOCK].reverse();
-    f.scene.nbd().write(0, &f.data[..MIB], true).unwrap();
-
+    let mut f = Fixture::start(ClusterSpec {
+        rebuild_bytes_per_second,
+        scrub_bytes_per_second: Some(0),
+        ..spec(1, &[ssd()])
+    });
     f.ok(&f.migrate_to(&[0, 1, 3], "--segments 0 --probation 0s"));
     f.await_output("segment list v", |list| list["items"][0]["learners"][0].is_object());
-    assert_eq!(f.ok("migration pause 2")["state"], "copying");
+    assert_eq!(f.ok("migration pause 1")["state"], "copying");
     f.await_output("segment list v", |list| list["items"][0]["members"][3].is_object());
     damage(&f.scene.cluster, Seat::Chunkserver(3), &f.data[..BLOCK]);
-    f.ok("migration resume 2");
-    let detail = f.await_state(2, "rolled-back");
+    f.ok("migration resume 1");
+    let detail = f.await_state(1, "rolled-back");
     assert!(detail.contains("verification of segment v1"), "{detail}");
     f.await_members(&[0, 1, 2]);
     f.load().check();

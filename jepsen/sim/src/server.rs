@@ -387,6 +387,7 @@ impl World {
                 running.expect("alive").deleted.insert((segment, replica));
                 Call::Deleted { server: id, segment, replica }
             }
+            ShardReport::Verified(_) => return,
             ShardReport::Failed => {
                 // The process ends; whether it comes back depends on what failed.
                 self.tally.failed_stores += 1;

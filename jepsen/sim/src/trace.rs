@@ -62,6 +62,7 @@ pub(crate) fn describe(frame: &Frame) -> String {
             let (from, to) = (mend.from, mend.to);
             format!("{from} to {to} {}", name(&mend.message))
         }
+        Frame::Verify(body) => format!("c{} to c{} verify {:?}", body.from, body.to, body.kind()),
         Frame::Leases(wires) => format!("{} lease messages", wires.len()),
     };
     format!("{what} {:016x}", hash.digest())

@@ -81,6 +81,8 @@ pub enum Frame {
     Leases(Vec<Wire>),
     /// A block repair message between replicas of a segment.
     Mend(Mend),
+    /// A migration verification message between replicas of a segment. Requires feature level 1.
+    Verify(Box<rpc::VerifyBody>),
 }
 
 macro_rules! kinds {
@@ -99,6 +101,7 @@ kinds! {
     COPY_ENDED = 48,
     LEASES = 50,
     MEND_ASK = 60, MEND_BLOCKS = 61, MEND_NOTHING = 62, MEND_HOLE = 63,
+    VERIFY = 70,
 }
 
 const CHANGE_ACTIVATE: u32 = 0;

@@ -146,8 +146,14 @@ impl Scene {
         let registration =
             rpc::RegisterServerRequest { run: RUN, ..rpc::RegisterServerRequest::default() };
         let id = ServerId(1);
-        let control_loop =
-            ControlLoop { id, environment, registration, stats, shards: vec![shard] };
+        let control_loop = ControlLoop {
+            id,
+            environment,
+            registration,
+            stats,
+            shards: vec![shard],
+            verification: super::verification::VerificationRelay::default(),
+        };
         let (to_server, reports) = mpsc::channel(REPORTS_MAX);
         Self { fake, control_loop, commands, to_server, reports }
     }

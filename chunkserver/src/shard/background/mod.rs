@@ -4,3 +4,4 @@ pub(super) mod pace;
 pub(super) mod repair;
 pub(super) mod scrub;
 pub(super) mod transfer;
+pub(super) mod verify;

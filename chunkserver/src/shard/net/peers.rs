@@ -90,10 +90,15 @@ impl Peers {
     /// Sends a block repair message. Drops it if the link is down or congested; the requester then tries
     /// another replica.
     pub(in crate::shard) fn send_repair(&self, record: &SegmentRecord, mend: Mend) {
-        let Some(peer) = self.shard_of(record, mend.to) else { return };
+        self.send_to(record, mend.to, &Frame::Mend(mend));
+    }
+
+    /// Sends a frame to the shard of a replica, unless the link is down or congested.
+    pub(in crate::shard) fn send_to(&self, record: &SegmentRecord, to: ReplicaId, frame: &Frame) {
+        let Some(peer) = self.shard_of(record, to) else { return };
         let link = self.links.get(&peer).and_then(|link| link.sender.as_ref());
         if let Some(sender) = link.filter(|sender| sender.queued_bytes() <= QUEUED_BYTES_MAX) {
-            sender.send(&Frame::Mend(mend));
+            sender.send(frame);
         }
     }
 
@@ -307,6 +312,10 @@ impl Shard {
                 for wire in wires {
                     self.peer_message(wire);
                 }
+                true
+            }
+            Frame::Verify(body) => {
+                self.receive_verify(*body);
                 true
             }
             Frame::Mend(mend) => {

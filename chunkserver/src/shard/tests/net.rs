@@ -465,6 +465,7 @@ impl Net {
                     ShardReport::Deleted { segment, replica } => {
                         self.deleted.push((segment, replica));
                     }
+                    ShardReport::Verified(_) => panic!("no verification was ordered"),
                     ShardReport::Failed => panic!("a store failed"),
                 }
             }

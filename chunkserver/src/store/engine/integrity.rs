@@ -23,6 +23,18 @@ impl ShardStore {
         })
     }
 
+    /// Whether every entry of the replica up to `sequence` has left the overlay for the device.
+    pub fn is_destaged(&self, replica: ReplicaId, sequence: Sequence) -> bool {
+        self.replicas.get(&replica).is_some_and(|state| state.released >= sequence)
+    }
+
+    /// Drops the cached blocks of `extent`, so that the next read goes to the device.
+    pub fn evict(&mut self, replica: ReplicaId, extent: Extent) {
+        for block in extent.blocks() {
+            self.blocks.remove((replica, block));
+        }
+    }
+
     /// Sequence of the last applied entry that changed a chunk.
     pub fn last_change(&self, replica: ReplicaId, chunk: u32) -> Option<Sequence> {
         let mapped = self.replicas.get(&replica)?.chunks.get(chunk).map(|mapped| mapped.changed);

@@ -31,6 +31,7 @@ pub fn encode(frame: &Frame, head: &mut BytesMut) -> Option<Bytes> {
         Frame::Peer(wire) => out.peer(wire),
         Frame::Leases(wires) => out.leases(wires),
         Frame::Mend(mend) => out.mend(mend),
+        Frame::Verify(body) => out.message(kind::VERIFY, body.as_ref()),
     }
     out.finish(head)
 }

@@ -1,0 +1,149 @@
+//! Measures migrations: the client pause at the switch, the rate against a rebuild, and client latency meanwhile.
+
+use std::{
+    thread,
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::{Context, ensure};
+use clap::Parser;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use tidewater_benches::{gaps::Done, load::Load};
+use tidewater_cli::harness::{Cluster, ClusterSpec};
+use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_proto::rpc;
+
+const MIB: u64 = 1 << 20;
+const SEGMENT_BYTES: u64 = 64 * MIB;
+const LIMIT: Duration = Duration::from_mins(10);
+const SIDES: [[u64; 3]; 2] = [[1, 2, 3], [4, 5, 6]];
+
+#[derive(Parser)]
+struct Args {
+    /// Moves over which the pause at the switch is measured
+    #[arg(long, default_value_t = 50)]
+    moves: usize,
+    /// Size of the volume whose rate is measured, in segments of 64 MiB
+    #[arg(long, default_value_t = 8)]
+    segments: u32,
+}
+
+fn main() -> anyhow::Result<()> {
+    let args = Args::parse();
+    let spec = ClusterSpec { chunkservers: 6, segment_bytes: SEGMENT_BYTES, ..Default::default() };
+    let mut cluster = Cluster::start(spec)?;
+    println!("| measurement | result |\n| --- | --: |");
+    switch_pause(&mut cluster, args.moves)?;
+    rates(&mut cluster, args.segments)
+}
+
+fn migrate(cluster: &mut Cluster, volume: &str, side: usize) -> anyhow::Result<rpc::Migration> {
+    let request = rpc::StartMigrationRequest {
+        volume: volume.to_owned(),
+        servers: SIDES[side % 2].into(),
+        probation_ms: Some(0),
+        ..Default::default()
+    };
+    let id = cluster.block_on(cluster.control().start_migration(request))?.id;
+    let ended = cluster.await_condition("the migration to end", LIMIT, |cluster| {
+        let request = rpc::MigrationRequest { id, ..Default::default() };
+        let shown = cluster.block_on(cluster.control().get_migration(request));
+        shown.ok().filter(|migration| migration.ended_ms.is_some()).ok_or_else(String::new)
+    })?;
+    ensure!(ended.state == "done", "migration {id} ended as {}: {}", ended.state, ended.detail);
+    Ok(ended)
+}
+
+/// Creates a volume whose segments will be placed on the first side.
+fn create(cluster: &mut Cluster, name: &str, bytes: u64) -> anyhow::Result<u64> {
+    let id = cluster.create_volume(name, bytes, 3, rpc::Durability::Sync)?.id;
+    migrate(cluster, name, 0)?;
+    Ok(id)
+}
+
+fn latency_us(done: &Done) -> u64 {
+    done.ended_us - done.issued_us
+}
+
+fn percentile_ms(mut samples_us: Vec<u64>, percent: usize) -> f64 {
+    samples_us.sort_unstable();
+    let rank = (samples_us.len() * percent).div_ceil(100).saturating_sub(1);
+    samples_us.get(rank).map_or(f64::NAN, |&us| us as f64 / 1e3)
+}
+
+fn entered_us(migration: &rpc::Migration, state: &str) -> anyhow::Result<u64> {
+    let transition = migration.transitions.iter().find(|transition| transition.state == state);
+    Ok(transition.context("the migration skipped a state")?.time_ms * 1_000)
+}
+
+/// The pause of one move is the slowest request that overlaps its `switching` state.
+fn switch_pause(cluster: &mut Cluster, moves: usize) -> anyhow::Result<()> {
+    create(cluster, "small", 4 * MIB)?;
+    let load = Load::start(cluster.endpoints(), "small", 1, 4 * MIB)?;
+    let origin_us = SystemTime::UNIX_EPOCH.elapsed()?.as_micros() as u64 - load.now_us();
+    let mut switches = Vec::new();
+    for side in 1..=moves {
+        let migration = migrate(cluster, "small", side)?;
+        switches.push((entered_us(&migration, "switching")?, entered_us(&migration, "retiring")?));
+    }
+    thread::sleep(Duration::from_secs(1));
+    let requests = load.take()?;
+    let pause = |&(from, to): &(u64, u64)| {
+        let overlaps = |r: &&Done| r.issued_us + origin_us <= to && r.ended_us + origin_us >= from;
+        requests.iter().filter(overlaps).map(latency_us).max()
+    };
+    let pauses: Vec<_> = switches.iter().filter_map(pause).collect();
+    let [median, p99] = [50, 99].map(|percent| percentile_ms(pauses.clone(), percent));
+    println!(
+        "| pause at the switch, {} moves | median {median:.0} ms, p99 {p99:.0} ms |",
+        pauses.len()
+    );
+    load.finish()
+}
+
+fn rates(cluster: &mut Cluster, segments: u32) -> anyhow::Result<()> {
+    let bytes = u64::from(segments) * SEGMENT_BYTES;
+    let id = create(cluster, "large", bytes)?;
+    cluster.block_on(async {
+        let volume = cluster.control().volume("large").open(Open::exclusive()).await?;
+        let (mut random, mut chunk) = (StdRng::seed_from_u64(1), vec![0; MIB as usize]);
+        for offset in (0..bytes).step_by(chunk.len()) {
+            random.fill(&mut chunk[..]);
+            volume.write_at(offset, chunk.clone()).await?;
+        }
+        anyhow::Ok(volume.close().await?)
+    })?;
+    let rate = |replicas: u64, began: Instant| {
+        (replicas * bytes / MIB) as f64 / began.elapsed().as_secs_f64()
+    };
+
+    let began = Instant::now();
+    migrate(cluster, "large", 1)?;
+    let migration = rate(3, began);
+
+    let load = Load::start(cluster.endpoints(), "large", segments, SEGMENT_BYTES)?;
+    let p99 = || anyhow::Ok(percentile_ms(load.take()?.iter().map(latency_us).collect(), 99));
+    thread::sleep(Duration::from_secs(2));
+    load.take()?;
+    thread::sleep(Duration::from_secs(8));
+    let normal = p99()?;
+    migrate(cluster, "large", 0)?;
+    let during = p99()?;
+    load.finish()?;
+
+    // Repair fills an added replica exactly as it replaces a lost one, without the failure timeout.
+    thread::sleep(Duration::from_secs(3));
+    let began = Instant::now();
+    let request = rpc::SetReplicasRequest { volume: "large".to_owned(), replicas: 4 };
+    cluster.block_on(cluster.control().set_replicas(request))?;
+    cluster.await_full_redundancy(id, LIMIT)?;
+    let rebuild = rate(1, began);
+
+    let (share, factor) = (100.0 * migration / rebuild, during / normal);
+    println!("| idle migration, with verification | {migration:.0} MiB/s |");
+    println!("| idle rebuild | {rebuild:.0} MiB/s (migration: {share:.0} %) |");
+    println!(
+        "| client p99, normal and migrating | {normal:.1} and {during:.1} ms ({factor:.1}x) |"
+    );
+    Ok(())
+}
