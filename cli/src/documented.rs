@@ -1,4 +1,4 @@
-//! The documentation shows command lines that this program takes.
+//! Checks the manual against the command-line and configuration parsers.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -6,19 +6,23 @@ use clap::{Command, CommandFactory as _, Parser as _};
 
 use crate::{args::Args, config::ChunkserverFile};
 
-#[expect(dead_code, reason = "the tests of clusters use the rest")]
+mod cli_reference;
+#[expect(dead_code, reason = "the cluster tests use the rest")]
 #[path = "../tests/cluster/markdown.rs"]
 mod markdown;
 
 #[test]
 fn every_command_of_the_pages_is_understood() {
-    for name in ["README.md", "docs/operations.md", "docs/testing.md"] {
-        let page = markdown::page(name);
+    for name in markdown::pages() {
+        let page = markdown::page(&name);
         let shown = markdown::commands(&page).into_iter().map(|shown| shown.text);
         let ours: Vec<_> = shown.filter(|text| text.starts_with("tidewater ")).collect();
-        assert!(!ours.is_empty() || name == "docs/testing.md", "{name} shows some");
+        assert!(!ours.is_empty() || !name.starts_with(markdown::GUIDES), "{name} has no commands");
         for text in ours {
-            assert!(!text.contains(['"', '\'', '\\']), "{name}: quotes are not understood: {text}");
+            assert!(
+                !text.contains(['"', '\'', '\\']),
+                "{name}: this test cannot parse quotes: {text}"
+            );
             if let Err(error) = Args::try_parse_from(text.split_whitespace()) {
                 panic!("{name}: {text}\n{error}");
             }
@@ -32,20 +36,18 @@ fn the_readme_is_at_most_250_lines_and_keeps_its_order() {
     assert!(page.lines().count() <= 250, "{} lines", page.lines().count());
     let titles: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("## ")).collect();
     let order = [
-        "What you see",
         "Quick start",
-        "What it is, and what it is not",
-        "Use it",
-        "How it works",
-        "Results",
-        "How it is tested",
-        "Operate it",
-        "Repository",
+        "The demo",
+        "Limits",
+        "Performance",
+        "Compatibility",
+        "Documentation",
+        "Licence",
     ];
     assert_eq!(titles, order);
 }
 
-/// Full names of the commands that have no commands below them.
+/// Collects the hyphenated names of all leaf commands.
 fn leaves(command: &Command, name: &str, found: &mut BTreeSet<String>) {
     let below: Vec<_> = command.get_subcommands().filter(|c| c.get_name() != "help").collect();
     if below.is_empty() {
@@ -59,20 +61,20 @@ fn leaves(command: &Command, name: &str, found: &mut BTreeSet<String>) {
 
 #[test]
 fn the_fields_of_every_command_are_pinned() {
-    // Servers print nothing, the demo lines for people, and a completion script is no data.
+    // These commands have no JSON output.
     const WITHOUT: [&str; 6] =
         ["demo", "meta-run", "meta-restore", "chunkserver-run", "gateway-run", "completion"];
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let pinned = fs::read_dir(folder).expect("readable").flatten().map(|entry| entry.path());
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+    let pinned = fs::read_dir(directory).expect("readable").flatten().map(|entry| entry.path());
     let pinned: BTreeSet<_> =
         pinned.map(|p| p.file_stem().expect("a name").to_string_lossy().into_owned()).collect();
     let mut commands = BTreeSet::new();
     leaves(&Args::command(), "", &mut commands);
     commands.retain(|name| !WITHOUT.contains(&&**name));
-    assert_eq!(pinned, commands, "left what is pinned, right what there is");
+    assert_eq!(pinned, commands, "left: golden files, right: commands");
 }
 
-/// The lines of all blocks of a language, block by block.
+/// Contents of each fenced code block in the `wanted` language.
 fn blocks(page: &str, wanted: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut open: Option<(bool, String)> = None;
@@ -93,9 +95,9 @@ fn blocks(page: &str, wanted: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_configuration_of_the_operations_page_is_that_of_a_chunkserver() {
-    let shown = blocks(&markdown::page("docs/operations.md"), "toml");
-    assert!(!shown.is_empty(), "the page shows one");
+fn the_example_chunkserver_configuration_parses() {
+    let shown = blocks(&markdown::page("docs/reference/configuration.md"), "toml");
+    assert!(!shown.is_empty(), "the page has no TOML example");
     for text in shown {
         let file = toml::from_str::<ChunkserverFile>(&text);
         let file = file.unwrap_or_else(|error| panic!("{error}\n{text}"));

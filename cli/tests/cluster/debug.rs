@@ -15,7 +15,7 @@ use tidewater_cli::{
 
 use crate::{
     binary::tidewater,
-    markdown::{page, sections},
+    operations::{CHECK, REBUILD, section},
     scene::{HEAL_LIMIT, IO_LIMIT, Scene, three_servers},
     shell::Shell,
     tool::have,
@@ -64,10 +64,8 @@ fn newest_log(folder: &Path) -> PathBuf {
 
 /// The commands of a section of the page, for a cluster's directory.
 fn shown(title: &str, scene: &Scene) -> Vec<String> {
-    let section = sections(&page("docs/operations.md")).into_iter().find(|s| s.title == title);
-    let commands = section.expect("on the page").commands.into_iter().map(|shown| shown.text);
     let folder = scene.cluster.folder().to_str().expect("UTF-8").to_owned();
-    commands.map(|text| ours(&text, &folder)).collect()
+    section(title).iter().map(|text| ours(text, &folder)).collect()
 }
 
 /// A command with the directories of a cluster instead of those of the page.
@@ -137,7 +135,7 @@ fn the_folders_of_a_cluster_that_was_killed_are_clean_and_a_byte_that_rots_is_fo
         assert_eq!(copies.len() as u64, VOLUME_BYTES / SEGMENT_BYTES, "{report:#}");
         assert!(copies.iter().all(|copy| copy["state"] == "whole"), "{report:#}");
     }
-    for text in shown("Checking a data folder", &scene) {
+    for text in shown(CHECK, &scene) {
         let text = text.replace("/m1", "/meta-1");
         let words: Vec<_> = text.split_whitespace().skip(1).collect();
         tidewater(&words).expect_code(0);
@@ -210,7 +208,7 @@ fn a_cluster_without_metadata_and_backup_is_rebuilt_from_its_chunkservers_folder
     let mut shell = Shell::new(scene.cluster.folder());
     let addresses = scene.cluster.endpoints().to_vec();
     shell.set("TIDEWATER_ENDPOINT", addresses.join(","));
-    let commands = shown("Metadata without a backup", &scene);
+    let commands = shown(REBUILD, &scene);
     let mut commands = commands.iter().map(|text| text.replace("127.0.0.1:7401", &addresses[0]));
     for _ in 0..2 {
         shell.run(&commands.next().expect("rebuild-table, then restore"));

@@ -1,29 +1,65 @@
-//! The commands that a page of documentation shows.
+//! Finds the pages of the manual and extracts their shell commands.
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
-/// One command of a page.
+pub(crate) const GUIDES: &str = "docs/guides/";
+
+/// A command shown on a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shown {
-    /// Behind a `#` prompt.
+    /// The command follows a `#` prompt.
     pub(crate) needs_root: bool,
     pub(crate) text: String,
 }
 
-/// A file of the project, by its path from the top.
+/// The repository root.
+pub(crate) fn root() -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+/// All files with `extension` below `directory`, sorted.
+pub(crate) fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
+    let entries =
+        fs::read_dir(directory).unwrap_or_else(|e| panic!("{}: {e}", directory.display()));
+    let mut found = Vec::new();
+    for entry in entries.flatten() {
+        let path = entry.path();
+        if path.is_dir() {
+            found.extend(files(&path, extension));
+        } else if path.extension().is_some_and(|e| e == extension) {
+            found.push(path);
+        }
+    }
+    found.sort();
+    found
+}
+
+/// Paths of all pages, relative to the repository root.
+pub(crate) fn pages() -> Vec<String> {
+    let docs = files(&root().join("docs"), "md").into_iter();
+    let docs = docs.map(|path| {
+        path.strip_prefix(root()).expect("inside the repository").display().to_string()
+    });
+    docs.chain(["README.md", "CONTRIBUTING.md"].map(str::to_owned)).collect()
+}
+
+/// Reads a file by its path relative to the repository root.
 pub(crate) fn page(path: &str) -> String {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..").join(path);
+    let path = root().join(path);
     fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// A part of a page under a heading of the second level.
+/// The commands under one second-level heading.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Section {
     pub(crate) title: String,
     pub(crate) commands: Vec<Shown>,
 }
 
-/// The parts of a page, in order; what stands before the first heading has an empty title.
+/// Splits a page into sections. Text before the first heading gets an empty title.
 pub(crate) fn sections(page: &str) -> Vec<Section> {
     let parts = format!("\n{page}");
     let parts = parts.split("\n## ").enumerate().map(|(i, part)| {

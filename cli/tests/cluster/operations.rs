@@ -1,66 +1,75 @@
-//! Every command of docs/operations.md is run, section by section in the order of the page: those about
-//! servers on a cluster that the page's own commands start, the others on clusters of the harness.
+//! Runs the commands in docs/guides, section by section. Server procedures run on a cluster that the
+//! guides' own commands start; the rest run on harness clusters.
 
 use std::path::Path;
 
-use tidewater_cli::cluster::{Cluster, ClusterSpec, ExportSpec, wait_until};
+use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_proto::rpc;
 
 use crate::{
-    markdown::{Section, page, sections},
-    shell::{Background, LIMIT, Shell},
+    markdown::{GUIDES, Section, Shown, page, pages, sections},
+    shell::{Background, Shell},
     tool::have,
 };
 
-const PAGE: &str = "docs/operations.md";
-/// As in the page.
+/// The volume name used in the guides.
 const VOLUME: &str = "prod/db-01";
-/// `tidewater health` has found something.
+/// Exit code of `tidewater health` when it has findings.
 const UNHEALTHY: i32 = 6;
-/// Where the page puts data, and the ports that it takes: instead of these, those of the test.
-const PAGE_FOLDER: &str = "/var/lib/tidewater";
+/// The directory and ports used in the guides, which tests replace with their own.
+const PAGE_DIRECTORY: &str = "/var/lib/tidewater";
 const PAGE_PORTS: [u16; 11] = [7401, 7402, 7403, 7404, 7411, 7412, 7421, 7422, 7431, 7432, 7400];
 
-/// Sections that start servers by hand.
-const START: &str = "Starting a cluster by hand";
+const START: &str = "Starting a cluster";
 const REPLACE: &str = "Replacing a meta node";
-/// Run on a cluster that has lost its metadata, in `restore`.
-const RESTORE: &str = "Backup and restore of the metadata";
+/// Run by `restore.rs`.
+pub(crate) const RESTORE: &str = "Backing up and restoring metadata";
 const REMOVE: &str = "Removing a chunkserver";
-/// Run on the folders of a cluster that was killed, in `debug`.
-const CHECK: &str = "Checking a data folder";
-/// Run on a cluster that has lost its metadata and every backup, in `debug`.
-const REBUILD: &str = "Metadata without a backup";
-/// Run where the others are gone, in `repair`.
-const FORCE: &str = "A segment with one copy left";
-/// Sections for which any cluster will do.
-const ON_ANY: [&str; 4] =
-    ["Volumes and the trash", "Attachments and take-over", "Programs", "Events"];
+/// Run by `debug.rs`.
+pub(crate) const CHECK: &str = "Checking a data directory";
+/// Run by `debug.rs`.
+pub(crate) const REBUILD: &str = "Rebuilding metadata without a backup";
+/// Run by `repair.rs`.
+pub(crate) const FORCE: &str = "Recovering from one replica";
+/// Run by `readme.rs`.
+pub(crate) const NBD_CLIENTS: &str = "NBD clients";
+const ATTACH: &str = "Attachments and take-over";
+const INSPECT: &str = "Inspecting a cluster";
+/// Sections that each run on a fresh, healthy cluster.
+const ON_ANY: [&str; 5] = ["Managing volumes", INSPECT, ATTACH, "Programs", "Events"];
 
-/// The sections of the page that show commands.
+/// All guide sections that contain commands.
 fn shown() -> Vec<Section> {
-    sections(&page(PAGE)).into_iter().filter(|section| !section.commands.is_empty()).collect()
+    let guides = pages().into_iter().filter(|name| name.starts_with(GUIDES));
+    let all = guides.flat_map(|name| sections(&page(&name)));
+    all.filter(|section| !section.commands.is_empty()).collect()
 }
 
+/// The commands of the one guide section with this title.
+pub(crate) fn section_commands(title: &str) -> Vec<Shown> {
+    let mut found: Vec<_> = shown().into_iter().filter(|section| section.title == title).collect();
+    assert_eq!(found.len(), 1, "guide sections titled {title:?} that contain commands");
+    found.remove(0).commands
+}
+
+/// Like [`section_commands`], but returns only the command lines.
 pub(crate) fn section(title: &str) -> Vec<String> {
-    let found = shown().into_iter().find(|section| section.title == title);
-    let commands = found.unwrap_or_else(|| panic!("{PAGE} has no commands in {title:?}")).commands;
-    commands.into_iter().map(|shown| shown.text).collect()
+    section_commands(title).into_iter().map(|shown| shown.text).collect()
 }
 
 #[test]
-fn every_section_of_the_operations_page_with_commands_is_run() {
+fn every_guide_section_with_commands_is_run() {
     for Section { title, .. } in shown() {
-        let by_hand = [START, REPLACE, RESTORE, REMOVE, CHECK, REBUILD, FORCE];
+        let by_hand = [START, REPLACE, RESTORE, REMOVE, CHECK, REBUILD, FORCE, NBD_CLIENTS];
         let is_run = by_hand.contains(&title.as_str()) || ON_ANY.contains(&title.as_str());
         assert!(is_run, "no test runs the commands of {title:?}");
     }
 }
 
-/// A cluster that grows by the page's commands.
+/// A cluster started by the guides' commands.
 struct ByHand {
     shell: Shell,
-    folder: String,
+    directory: String,
     ports: Vec<(u16, u16)>,
     /// Servers and the commands that started them.
     running: Vec<(String, Background)>,
@@ -68,20 +77,20 @@ struct ByHand {
 }
 
 impl ByHand {
-    fn new(folder: &Path) -> Self {
-        let mut shell = Shell::new(folder);
+    fn new(directory: &Path) -> Self {
+        let mut shell = Shell::new(directory);
         Self {
             ports: PAGE_PORTS.map(|port| (port, shell.port())).into(),
             shell,
-            folder: folder.to_str().expect("UTF-8").to_owned(),
+            directory: directory.to_str().expect("UTF-8").to_owned(),
             running: Vec::new(),
             chunkservers: 0,
         }
     }
 
-    /// The command with the test's folder and ports.
+    /// Substitutes the test's directory and ports into a command.
     fn ours(&self, text: &str) -> String {
-        let moved = text.replace(PAGE_FOLDER, &self.folder);
+        let moved = text.replace(PAGE_DIRECTORY, &self.directory);
         let place = |text: String, (theirs, ours): &(u16, u16)| {
             text.replace(&format!("127.0.0.1:{theirs}"), &format!("127.0.0.1:{ours}"))
         };
@@ -105,17 +114,17 @@ impl ByHand {
             self.running.push((ours, server));
             self.await_new_server(text);
         } else if ours == "tidewater health" {
-            self.await_code(&ours, UNHEALTHY);
+            self.shell.await_code(&ours, UNHEALTHY);
         } else if ours.contains(" remove-member ") {
-            // A first try that was not answered may have done it.
-            self.await_code(&format!("{ours} || test $? = 3"), 0);
+            // An earlier attempt that timed out may already have removed the member.
+            self.shell.await_code(&format!("{ours} || test $? = 3"), 0);
         } else {
-            // What it needs has just been started.
-            self.await_code(&ours, 0);
+            // Retry, because the servers may still be starting.
+            self.shell.await_code(&ours, 0);
         }
     }
 
-    /// Chunkservers get their ids in the order in which they come.
+    /// Waits for a new chunkserver to register, because ids are assigned in registration order.
     fn await_new_server(&mut self, text: &str) {
         if text.contains(" chunkserver run ") {
             self.chunkservers += 1;
@@ -123,25 +132,17 @@ impl ByHand {
         }
     }
 
-    /// Ends the servers whose commands have this in them.
+    /// Kills the servers whose command line contains `part`.
     fn stop(&mut self, part: &str) {
         let before = self.running.len();
         self.running.retain(|(text, _)| !text.contains(part));
         assert!(self.running.len() < before, "{part} runs");
     }
 
-    fn await_code(&self, text: &str, wanted: i32) {
-        wait_until(text, LIMIT, || match self.shell.code_of(text) {
-            Some(code) if code == wanted => Ok(()),
-            other => Err(format!("exit code {other:?}")),
-        })
-        .unwrap_or_else(|error| panic!("{error}\n{}", self.shell.printed()));
-    }
-
-    /// Until so many chunkservers are alive.
+    /// Waits until exactly `count` chunkservers are alive.
     fn await_servers(&self, count: usize) {
         let list = "tidewater node list -o jsonl | grep -c '\"alive\":true'";
-        self.await_code(&format!("test $({list}) = {count}"), 0);
+        self.shell.await_code(&format!("test $({list}) = {count}"), 0);
     }
 }
 
@@ -150,15 +151,15 @@ fn the_commands_for_servers_start_a_cluster_and_replace_its_parts() {
     if !have(&["bash", "grep"]) {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut cluster = ByHand::new(folder.path());
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut cluster = ByHand::new(directory.path());
     cluster.run(START);
     cluster.run(REPLACE);
     // The server that is going to be removed.
     let meta = "--meta 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
     let (control, shard) = (cluster.shell.port(), cluster.shell.port());
     cluster.one(&format!(
-        "tidewater chunkserver run --data-dir {PAGE_FOLDER}/c4 {meta} \
+        "tidewater chunkserver run --data-dir {PAGE_DIRECTORY}/c4 {meta} \
          --listen 127.0.0.1:{control} --shard-listen 127.0.0.1:{shard} --host d"
     ));
     for text in section(REMOVE) {
@@ -178,19 +179,21 @@ fn the_commands_for_a_working_cluster_run() {
     }
     for title in ON_ANY {
         let spec = ClusterSpec { metas: 1, chunkservers: 3, ..ClusterSpec::default() };
-        let mut cluster = Cluster::start(spec).expect("the cluster starts");
+        let cluster = Cluster::start(spec).expect("the cluster starts");
         let mut shell = Shell::new(cluster.folder());
         shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
-        if title == "Attachments and take-over" {
-            cluster.create_volume(VOLUME, 1 << 30, 3, rpc::Durability::Sync).expect("made");
-            cluster.add_gateway(&[ExportSpec::exclusive(VOLUME)]).expect("a gateway");
-        }
         let mut running = Vec::new();
+        if [ATTACH, INSPECT].contains(&title) {
+            cluster.create_volume(VOLUME, 1 << 30, 3, rpc::Durability::Sync).expect("created");
+            running.push(shell.serve(&format!("tidewater gateway run --export {VOLUME}"), VOLUME));
+        }
         for text in section(title) {
             if text.contains(" gateway run ") {
                 running.push(shell.serve(&text, VOLUME));
             } else if text.contains(" --watch") {
                 shell.watch(&text);
+            } else if text == "tidewater health" {
+                shell.await_code(&text, 0);
             } else {
                 shell.run(&text);
             }

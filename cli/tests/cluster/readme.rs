@@ -1,22 +1,19 @@
-//! Every command of the README is run as it stands there. Each belongs to one of the tests below, and
-//! one that belongs to none fails them.
+//! Runs the commands of the README and the NBD client examples of the volumes guide.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::Path};
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
-use tidewater_cli::cluster::{Cluster, ClusterSpec, wait_until};
+use tidewater_cli::harness::wait_until;
 
 use crate::{
     demo,
-    markdown::{Shown, commands, page},
+    markdown::{Shown, commands, page, root},
+    operations::{NBD_CLIENTS, section_commands},
     shell::{LIMIT, Shell},
     tool::{can_mount, command, have, run},
 };
 
-/// A virtual machine. There is none here: what it opens is opened by another program of its authors.
+/// Tests boot no virtual machine; qemu-io opens its block device instead.
 const MACHINE: &str = "qemu-system-x86_64";
 const IMAGE_BYTES: usize = 16 << 20;
 const VOLUME_BYTES: u64 = 8 << 30;
@@ -24,15 +21,13 @@ const VOLUME_BYTES: u64 = 8 << 30;
 /// How a command is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
-    /// As a dry run: the build is running this test.
+    /// As a dry run, because make may be running this test.
     Make,
-    /// Against a cluster of the harness.
-    Operator,
-    /// It starts the cluster that block clients use.
+    /// Starts the demo cluster that block clients use.
     Serve,
-    /// By a shell that has `$URI`.
+    /// In a shell with `$URI` set.
     BlockClient,
-    /// Its block device alone.
+    /// Only the block device is opened.
     Machine,
 }
 
@@ -40,16 +35,15 @@ fn way(text: &str) -> Way {
     match text.split_whitespace().next().expect("a command") {
         "make" => Way::Make,
         "tidewater" if text.contains(" demo --serve ") => Way::Serve,
-        "tidewater" => Way::Operator,
         MACHINE => Way::Machine,
         _ => Way::BlockClient,
     }
 }
 
 fn shown(wanted: Way) -> Vec<Shown> {
-    let found: Vec<_> =
-        commands(&page("README.md")).into_iter().filter(|c| way(&c.text) == wanted).collect();
-    assert!(!found.is_empty(), "the README shows some");
+    let all = commands(&page("README.md")).into_iter().chain(section_commands(NBD_CLIENTS));
+    let found: Vec<_> = all.filter(|c| way(&c.text) == wanted).collect();
+    assert!(!found.is_empty(), "no {wanted:?} command is documented");
     found
 }
 
@@ -58,45 +52,25 @@ fn the_make_targets_of_the_pages_are_there() {
     if !have(&["bash", "make"]) {
         return;
     }
-    let top = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..");
     let results = commands(&page("docs/results.md"));
     assert!(!results.is_empty() && results.iter().all(|c| way(&c.text) == Way::Make));
     for Shown { text, .. } in shown(Way::Make).into_iter().chain(results) {
         let text = text.replacen("make ", "make --dry-run ", 1);
-        let dry = command("bash", &["-c", &text]).current_dir(&top).output().expect("make runs");
+        let dry = command("bash", &["-c", &text]).current_dir(root()).output().expect("make runs");
         assert!(dry.status.success(), "{text}: {}", String::from_utf8_lossy(&dry.stderr));
     }
 }
 
 #[test]
-fn the_program_of_the_readme_is_the_example() {
+fn the_volumes_guide_quotes_the_example_program() {
     let example = page("client/examples/hello.rs");
-    assert!(page("README.md").contains(&example), "the README shows client/examples/hello.rs");
+    assert!(
+        page("docs/guides/volumes.md").contains(&example),
+        "the guide differs from client/examples/hello.rs"
+    );
 }
 
-#[test]
-fn the_readme_commands_for_operators_run() {
-    if !have(&["bash"]) {
-        return;
-    }
-    let spec = ClusterSpec { chunkservers: 3, ..ClusterSpec::default() };
-    let cluster = Cluster::start(spec).expect("the cluster starts");
-    let mut shell = Shell::new(cluster.folder());
-    shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
-    let mut running = Vec::new();
-    for Shown { text, .. } in shown(Way::Operator) {
-        if text.contains(" gateway run ") {
-            running.push(shell.serve(&text, "prod/db-01"));
-        } else if text.ends_with("--watch") {
-            shell.watch(&text);
-        } else {
-            shell.run(&text);
-        }
-    }
-}
-
-/// Opens the command's `-blockdev` with qemu-io, and reads. The page names a gateway and volume of its
-/// own: these are replaced.
+/// Reads from the command's `-blockdev` with qemu-io, substituting the gateway and export of `uri`.
 fn open_as_the_machine_does(text: &str, uri: &str) {
     let (_, rest) = text.split_once(" -blockdev ").expect("a block device");
     let options = rest.split_whitespace().next().expect("with options");
@@ -118,7 +92,7 @@ fn open_as_the_machine_does(text: &str, uri: &str) {
     run("qemu-io", &["--image-opts", &ours.join(","), "-c", "read 0 4k"]);
 }
 
-/// Undoes what the commands mount, also when one fails.
+/// Unmounts the examples' mount points on drop, even after a failure.
 struct Mounts<'a>(&'a Path);
 
 impl Drop for Mounts<'_> {
@@ -150,12 +124,12 @@ fn the_readme_commands_for_block_clients_run() {
     let serve = shown(Way::Serve);
     assert_eq!(serve[0].text, "tidewater demo --serve --size 8GiB");
     let served = demo::serve("8GiB");
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let mut image = vec![0; IMAGE_BYTES];
     StdRng::seed_from_u64(5).fill_bytes(&mut image);
-    fs::write(folder.path().join("disk.img"), &image).expect("written");
-    let undo = Mounts(folder.path());
-    let mut shell = Shell::new(folder.path());
+    fs::write(directory.path().join("disk.img"), &image).expect("written");
+    let undo = Mounts(directory.path());
+    let mut shell = Shell::new(directory.path());
     shell.set("URI", &*served.uri);
     for Shown { needs_root, text } in shown(Way::BlockClient) {
         if needs_root && !mounts {
@@ -163,7 +137,7 @@ fn the_readme_commands_for_block_clients_run() {
         }
         shell.run(&text);
         if text.ends_with('&') {
-            wait_until(&text, LIMIT, || match fs::metadata(folder.path().join("disk")) {
+            wait_until(&text, LIMIT, || match fs::metadata(directory.path().join("disk")) {
                 Ok(data) if data.len() == VOLUME_BYTES => Ok(()),
                 other => Err(format!("{:?}", other.map(|d| d.len()))),
             })

@@ -84,7 +84,7 @@ fn a_data_folder_of_another_format_is_refused_and_left_as_it_is() {
     fs::write(&path, &theirs).expect("writable");
     let said = refused(4, &["chunkserver", "run", "--config", &config(&cluster, SERVER)]);
     assert_says(&said, "identity.json");
-    assert_says(&said, "format 1");
+    assert_says(&said, "format version 1");
     assert_says(&said, "the version that wrote it");
     assert_eq!(fs::read_to_string(&path).expect("readable"), theirs, "left as it was");
     fs::write(&path, &ours).expect("writable");
@@ -98,7 +98,7 @@ fn a_configuration_that_does_not_fit_the_data_folder_is_refused_and_what_to_chan
     let path = config(&cluster, SERVER);
     let two = "127.0.0.1:0,127.0.0.1:0";
     let said = refused(2, &["chunkserver", "run", "--config", &path, "--shard-listen", two]);
-    assert_says(&said, "made with 1 shards");
+    assert_says(&said, "created with 1 shards");
     assert_says(&said, "`shard-listen`");
 
     let good = fs::read_to_string(&path).expect("readable");
@@ -106,7 +106,7 @@ fn a_configuration_that_does_not_fit_the_data_folder_is_refused_and_what_to_chan
     assert_ne!(good, other, "the journal's size is in the file");
     fs::write(&path, other).expect("writable");
     let said = refused(2, &["chunkserver", "run", "--config", &path]);
-    assert_says(&said, "made with another size");
+    assert_says(&said, "created with a different size");
     assert_says(&said, "[journal]");
     fs::write(&path, good).expect("writable");
     cluster.restart(SERVER).expect("the data were not touched");

@@ -10,7 +10,7 @@ use tidewater_proto::rpc;
 
 use crate::{
     binary::tidewater,
-    operations::section,
+    operations::{FORCE, section},
     scene::{HEAL_LIMIT, Scene, VOLUME, four_servers, median, move_primary, three_servers},
     shell::Shell,
 };
@@ -107,7 +107,7 @@ fn a_segment_whose_other_copies_are_gone_goes_on_from_one_by_force() {
     let mut shell = Shell::new(cluster.folder());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
     let kept = cluster.server_run(Seat::Chunkserver(1)).expect("up").server;
-    let commands = section("A segment with one copy left").join("\n");
+    let commands = section(FORCE).join("\n");
     let force = |index: u64| {
         let ours = commands.replace("prod/db-01 0", &format!("prod/db-01 {index}"));
         shell.code_of(&ours.replace("prod/db-01", VOLUME).replace("s2", &format!("s{kept}")))

@@ -13,8 +13,8 @@ use tidewater_cli::{
 };
 
 use crate::{
-    markdown::{page, sections},
     observe::metric,
+    operations::{RESTORE, section},
     scene::{HEAL_LIMIT, Scene, three_servers},
     shell::{Background, LIMIT, Shell},
     tool::have,
@@ -135,9 +135,7 @@ fn a_cluster_restored_from_a_backup_goes_on_with_all_that_was_acknowledged_since
     let (mut nbd, mut acked) = (scene.nbd(), Acked::new());
     write(&mut nbd, &mut acked, 0..PLACED, 1);
     let node = make_snapshot(&mut scene.cluster);
-    let title = "Backup and restore of the metadata";
-    let section = sections(&page("docs/operations.md")).into_iter().find(|s| s.title == title);
-    let mut commands = section.expect("on the page").commands.into_iter().map(|shown| shown.text);
+    let mut commands = section(RESTORE).into_iter();
     let folder = scene.cluster.folder().to_str().expect("UTF-8").to_owned();
     let mut shell = Shell::new(scene.cluster.folder());
     let addresses = scene.cluster.endpoints().to_vec();

@@ -110,9 +110,9 @@ fn the_examples_run() {
         return;
     };
     let said = printed(&hello.output().expect("it runs"));
-    assert!(said.contains("made volume hello") && said.contains("hello, tidewater"), "{said}");
+    assert!(said.contains("created volume hello") && said.contains("hello, tidewater"), "{said}");
     let again = printed(&hello.output().expect("it runs"));
-    assert!(again.contains("is there already"), "{again}");
+    assert!(again.contains("already exists"), "{again}");
 
     let mut other = example("counter", servers.endpoints()).expect("as before");
     let counts: Vec<_> = thread::scope(|scope| {

@@ -1,4 +1,4 @@
-//! Commands of the documentation's pages in a shell, as a reader types them.
+//! Runs commands from the manual in bash.
 
 use std::{
     fs::{self, File},
@@ -17,14 +17,14 @@ use crate::tool::{command, finish};
 
 pub(crate) const LIMIT: Duration = Duration::from_mins(2);
 
-/// A folder to be in, variables, and ports for what is started.
+/// The working directory, environment and reserved ports shared by a series of commands.
 pub(crate) struct Shell {
-    folder: PathBuf,
+    directory: PathBuf,
     variables: Vec<(&'static str, String)>,
     ports: Ports,
 }
 
-/// A child that does not outlive the test.
+/// A child process that is killed on drop.
 pub(crate) struct Background(Child);
 
 impl Drop for Background {
@@ -35,12 +35,12 @@ impl Drop for Background {
 }
 
 impl Shell {
-    pub(crate) fn new(folder: &Path) -> Self {
+    pub(crate) fn new(directory: &Path) -> Self {
         let ports = Ports::claim().expect("a block of ports");
-        Self { folder: folder.to_path_buf(), variables: Vec::new(), ports }
+        Self { directory: directory.to_path_buf(), variables: Vec::new(), ports }
     }
 
-    /// One that nobody takes before a command of this shell listens on it, or while it is restarted.
+    /// Reserves a port that other tests will not use, even while its server restarts.
     pub(crate) fn port(&mut self) -> u16 {
         self.ports.take().expect("a port")
     }
@@ -49,57 +49,67 @@ impl Shell {
         self.variables.push((variable, value.into()));
     }
 
-    /// A shell that finds `tidewater`, and leaves what it prints in a file.
+    /// Builds a bash command that has `tidewater` on its `PATH` and appends its output to the log.
     fn command(&self, text: &str) -> Command {
         let own = binary().expect("built");
-        let own = own.parent().expect("in a folder").to_str().expect("UTF-8").to_owned();
+        let own = own.parent().expect("in a directory").to_str().expect("UTF-8").to_owned();
         let path = std::env::var("PATH").unwrap_or_default();
-        let said = File::options().create(true).append(true).open(self.said()).expect("made");
+        let log =
+            File::options().create(true).append(true).open(self.log()).expect("log file opens");
         let mut shell = command("bash", &["-euo", "pipefail", "-c", text]);
-        shell.env("PATH", format!("{own}:{path}:/usr/sbin:/sbin")).current_dir(&self.folder);
+        shell.env("PATH", format!("{own}:{path}:/usr/sbin:/sbin")).current_dir(&self.directory);
         shell.envs(self.variables.iter().map(|(name, value)| (name, value)));
-        shell.stdout(said.try_clone().expect("copied")).stderr(said);
+        shell.stdout(log.try_clone().expect("copied")).stderr(log);
         shell
     }
 
-    fn said(&self) -> PathBuf {
-        self.folder.join("said")
+    fn log(&self) -> PathBuf {
+        self.directory.join("log")
     }
 
-    /// What all commands printed so far.
+    /// Combined output of all commands so far.
     pub(crate) fn printed(&self) -> String {
-        fs::read_to_string(self.said()).expect("readable")
+        fs::read_to_string(self.log()).expect("readable")
     }
 
-    /// Runs a command to its end; returns its exit code.
+    /// Runs a command and returns its exit code.
     pub(crate) fn code_of(&self, text: &str) -> Option<i32> {
         finish(&mut self.command(text).spawn().expect("starts"), text, LIMIT).code()
     }
 
-    /// Runs a command, which ends well.
+    /// Runs a command and asserts that it succeeds.
     pub(crate) fn run(&self, text: &str) {
         let code = self.code_of(text);
         assert_eq!(code, Some(0), "{text}\n{}", self.printed());
     }
 
-    /// Starts a server.
+    /// Repeats a command until it exits with the `wanted` code.
+    pub(crate) fn await_code(&self, text: &str, wanted: i32) {
+        wait_until(text, LIMIT, || match self.code_of(text) {
+            Some(code) if code == wanted => Ok(()),
+            other => Err(format!("exit code {other:?}")),
+        })
+        .unwrap_or_else(|error| panic!("{error}\n{}", self.printed()));
+    }
+
+    /// Starts a server in the background.
     pub(crate) fn start(&self, text: &str) -> Background {
         let mut command = self.command(&format!("exec {text}"));
         command.env(PARENT_VARIABLE, std::process::id().to_string());
         Background(command.spawn().expect("starts"))
     }
 
-    /// Starts a command that goes on, and waits for its first line.
+    /// Runs a streaming command until it prints its first line.
     pub(crate) fn watch(&self, text: &str) {
         let mut command = self.command(&format!("exec {text}"));
         let mut child = Background(command.stdout(Stdio::piped()).spawn().expect("starts"));
         let mut first = String::new();
         let out = child.0.stdout.take().expect("piped");
         BufReader::new(out).read_line(&mut first).expect("a line");
-        assert!(!first.is_empty(), "{text} prints what was there");
+        assert!(!first.is_empty(), "{text} printed nothing");
     }
 
-    /// Runs a gateway on a port of its own, and writes through it: that places the first segment.
+    /// Starts a gateway on a reserved port and writes one block, which places the first segment.
     pub(crate) fn serve(&mut self, text: &str, volume: &str) -> Background {
         let port = self.port();
         let child = self.start(&format!("{text} --listen 127.0.0.1:{port}"));
@@ -107,7 +117,7 @@ impl Shell {
             let server = ([127, 0, 0, 1], port).into();
             NbdClient::connect(server, volume, LIMIT).map_err(|e| e.to_string())
         })
-        .expect("it serves");
+        .expect("the gateway accepts connections");
         nbd.write(0, &[1; 4096], true).expect("written");
         child
     }

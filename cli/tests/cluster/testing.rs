@@ -1,5 +1,4 @@
-//! Pages name tests, docs/testing.md files and packages, too: all of them are there, and its command runs. No
-//! other page shows commands than those that some test runs.
+//! Checks that the tests, paths and links cited in the manual exist, and that every command is tested.
 
 use std::{
     collections::BTreeSet,
@@ -8,38 +7,17 @@ use std::{
 };
 
 use crate::{
-    markdown::{Shown, commands, page, sections},
+    markdown::{GUIDES, commands, files, page, pages, root},
     shell::Shell,
     tool::have,
 };
 
-const PAGE: &str = "docs/testing.md";
-/// Pages whose commands are run: by the tests of `readme.rs`, of `operations.rs` and of this file.
-const RUN: [&str; 4] = ["README.md", "docs/operations.md", "docs/results.md", PAGE];
+/// Pages outside the guides whose commands are run, here or in `readme.rs`.
+const RUN: [&str; 3] = ["README.md", "CONTRIBUTING.md", "docs/results.md"];
 
-fn top() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..")
-}
-
-/// Every file below a folder, sorted.
-fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
-    let mut found = Vec::new();
-    for entry in entries.flatten() {
-        let path = entry.path();
-        if path.is_dir() {
-            found.extend(files(&path, extension));
-        } else if path.extension().is_some_and(|e| e == extension) {
-            found.push(path);
-        }
-    }
-    found.sort();
-    found
-}
-
-/// The packages of the workspace.
+/// Top-level package directories.
 fn packages() -> Vec<PathBuf> {
-    let entries = fs::read_dir(top()).expect("readable").flatten().map(|entry| entry.path());
+    let entries = fs::read_dir(root()).expect("readable").flatten().map(|entry| entry.path());
     entries.filter(|path| path.join("Cargo.toml").is_file()).collect()
 }
 
@@ -47,7 +25,7 @@ fn sources() -> Vec<PathBuf> {
     packages().iter().flat_map(|package| files(package, "rs")).collect()
 }
 
-/// Names of all functions in the sources, tests among them.
+/// Names of all functions in the workspace, including tests.
 fn functions() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for path in sources() {
@@ -60,9 +38,9 @@ fn functions() -> BTreeSet<String> {
     found
 }
 
-/// What stands between backticks in the tables under a heading of the page.
-fn quoted(title: &str) -> Vec<String> {
-    let page = page(PAGE);
+/// Code spans in the tables of one section of a page.
+fn quoted(name: &str, title: &str) -> Vec<String> {
+    let page = page(name);
     let (_, rest) = page.split_once(&format!("## {title}\n")).expect("the heading is there");
     let part = rest.split("\n## ").next().expect("a part");
     let rows = part.lines().filter(|line| line.starts_with('|'));
@@ -74,14 +52,14 @@ fn quoted(title: &str) -> Vec<String> {
 fn every_test_that_the_fault_table_names_is_there() {
     let functions = functions();
     let is_test = |name: &&String| name.contains('_') && !name.contains(['/', '.', ' ', '=']);
-    let named = quoted("Faults");
+    let named = quoted("docs/internals/fault-coverage.md", "Faults");
     let missing: Vec<_> =
         named.iter().filter(is_test).filter(|name| !functions.contains(*name)).collect();
-    assert!(named.len() > 40, "the table is read");
-    assert!(missing.is_empty(), "{PAGE} names tests that are not there: {missing:?}");
+    assert!(named.len() > 40, "too few table rows were parsed");
+    assert!(missing.is_empty(), "the fault tables name missing tests: {missing:?}");
 }
 
-/// Longer names than code has are those of tests.
+/// Treats any snake-case identifier of five or more words as a test name.
 #[test]
 fn every_test_that_a_page_names_is_there() {
     let is_name = |word: &&str| {
@@ -96,7 +74,7 @@ fn every_test_that_a_page_names_is_there() {
     let there: BTreeSet<_> =
         texts.iter().flat_map(|text| text.split(part_of_none)).filter(is_name).collect();
     let mut named = 0;
-    for path in files(&top().join("docs"), "md") {
+    for path in files(&root().join("docs"), "md") {
         let page = fs::read_to_string(&path).expect("UTF-8");
         for name in page.split('`').skip(1).step_by(2).filter(is_name) {
             named += 1;
@@ -106,7 +84,7 @@ fn every_test_that_a_page_names_is_there() {
     assert!(named > 200, "{named}");
 }
 
-/// Words set as code in the first column of the table whose head begins so.
+/// Code spans in the first column of the table whose first header cell is `head`.
 fn first_column(page: &str, head: &str) -> BTreeSet<String> {
     let (_, table) = page.split_once(&format!("\n| {head} |")).expect("the table is there");
     let rows = table.lines().skip(2).take_while(|line| line.starts_with('|'));
@@ -114,9 +92,9 @@ fn first_column(page: &str, head: &str) -> BTreeSet<String> {
     cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).map(str::to_owned).collect()
 }
 
-/// Variants of an enum, as they stand in its source.
+/// Variant names of an enum, parsed from its source file.
 fn variants(source: &str, name: &str) -> BTreeSet<String> {
-    let text = fs::read_to_string(top().join(source)).expect("UTF-8");
+    let text = fs::read_to_string(root().join(source)).expect("UTF-8");
     let (_, rest) = text.split_once(&format!("enum {name} {{\n")).expect("the enum is there");
     let lines = rest.lines().take_while(|line| *line != "}");
     let names = lines.filter_map(|line| line.strip_prefix("    "));
@@ -126,11 +104,11 @@ fn variants(source: &str, name: &str) -> BTreeSet<String> {
 
 #[test]
 fn tables_of_states_have_the_rows_of_the_code() {
-    let page = page("docs/protocol.md");
+    let page = page("docs/internals/protocol.md");
     for (head, source, name) in [
         ("request", "client/src/retry.rs", "Event"),
         ("attachment", "meta/src/state/rows.rs", "AttachState"),
-        ("server", "meta/src/detector.rs", "Liveness"),
+        ("server", "meta/src/health/detector.rs", "Liveness"),
     ] {
         let there = variants(source, name);
         assert!(there.len() > 1, "{source}: {there:?}");
@@ -144,14 +122,14 @@ fn every_selection_of_tests_that_the_page_shows_selects_some() {
     let modules: Vec<_> =
         sources().iter().map(|path| path.to_string_lossy().replace('/', "::")).collect();
     let mut selections = 0;
-    for text in quoted("Kinds of tests") {
+    for text in quoted("docs/internals/testing.md", "Kinds of tests") {
         let Some(arguments) = text.strip_prefix("cargo nextest run") else { continue };
         selections += 1;
         let mut words = arguments.split_whitespace();
         let mut package = None;
         while let Some(word) = words.next() {
             match word {
-                "-p" => package = words.next().map(|name| folder_of(name, &text)),
+                "-p" => package = words.next().map(|name| directory_of(name, &text)),
                 "--test" => {
                     let name = words.next().expect("a test's name");
                     let tests = package.as_ref().expect("-p comes first").join("tests");
@@ -168,51 +146,89 @@ fn every_selection_of_tests_that_the_page_shows_selects_some() {
             }
         }
     }
-    assert!(selections > 5, "the table is read");
+    assert!(selections > 5, "too few table rows were parsed");
 }
 
-fn folder_of(package: &str, text: &str) -> PathBuf {
+fn directory_of(package: &str, text: &str) -> PathBuf {
     let name = package.strip_prefix("tidewater-").unwrap_or(package);
-    let mut folders = [top().join(name), top().join("jepsen").join(name)].into_iter();
-    let found = folders.find(|folder| folder.join("Cargo.toml").is_file());
+    let mut directories = [root().join(name), root().join("jepsen").join(name)].into_iter();
+    let found = directories.find(|directory| directory.join("Cargo.toml").is_file());
     found.unwrap_or_else(|| panic!("{text}: no package {package}"))
 }
 
 #[test]
-fn the_command_of_the_testing_page_prints_where_rocksdb_is() {
+fn the_contributing_page_command_locates_rocksdb() {
     if !have(&["bash"]) {
         return;
     }
-    // Without it this test would compile RocksDB.
-    let Some(built) = std::env::var_os("ROCKSDB_LIB_DIR") else {
+    // Without a cached library, the script would compile RocksDB.
+    let Some(built) =
+        std::env::var("ROCKSDB_LIB_DIR").ok().filter(|path| path.contains("/rocksdb-"))
+    else {
         eprintln!("skipped: this build did not use the cached RocksDB");
         return;
     };
-    let shown = commands(&page(PAGE));
+    let shown = commands(&page("CONTRIBUTING.md"));
     assert_eq!(shown.len(), 1, "{shown:?}");
-    let folder = tempfile::tempdir().expect("a folder");
-    let shell = Shell::new(folder.path());
-    let there = top().canonicalize().expect("there");
-    let text = format!(
-        "cd {} && unset ROCKSDB_LIB_DIR && {}\ntest -f \"$ROCKSDB_LIB_DIR/librocksdb.a\"",
+    let directory = tempfile::tempdir().expect("a directory");
+    let shell = Shell::new(directory.path());
+    let there = root().canonicalize().expect("there");
+    let find = |library: &&str| Path::new(&built).join(library).is_file();
+    let library =
+        ["librocksdb.so", "librocksdb.a"].into_iter().find(find).expect("a RocksDB library");
+    shell.run(&format!(
+        "cd {} && unset ROCKSDB_LIB_DIR && {}\ntest -f \"$ROCKSDB_LIB_DIR/{library}\"",
         there.display(),
         shown[0].text
-    );
-    if Path::new(&built).join("librocksdb.a").is_file() {
-        shell.run(&text);
-    }
+    ));
 }
 
 #[test]
 fn no_page_shows_commands_that_no_test_runs() {
-    let docs = files(&top().join("docs"), "md");
-    let names = docs.iter().map(|path| {
-        let path = path.strip_prefix(top()).expect("below");
-        path.to_str().expect("UTF-8").to_owned()
-    });
-    for name in names.chain(["README.md".to_owned()]) {
-        let shown: Vec<Shown> =
-            sections(&page(&name)).into_iter().flat_map(|section| section.commands).collect();
-        assert!(shown.is_empty() || RUN.contains(&&*name), "{name}: {shown:?}");
+    for name in pages().iter().filter(|name| !name.starts_with(GUIDES)) {
+        let shown = commands(&page(name));
+        assert!(shown.is_empty() || RUN.contains(&name.as_str()), "{name}: {shown:?}");
+    }
+}
+
+/// The link anchor that GitHub derives from a heading line.
+fn anchor(heading: &str) -> String {
+    let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    title.replace(|c: char| !c.is_alphanumeric() && c != '-' && c != '_', "")
+}
+
+#[test]
+fn every_relative_link_resolves() {
+    for name in pages() {
+        let text = page(&name);
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, fragment) = link.split_once('#').unwrap_or((link, ""));
+            let source = root().join(&name);
+            let target = if file.is_empty() { source } else { source.with_file_name(file) };
+            assert!(target.exists(), "{name}: no file for {link}");
+            if !fragment.is_empty() {
+                let target = fs::read_to_string(target).expect("UTF-8");
+                let mut headings = target.lines().filter(|line| line.starts_with('#'));
+                assert!(
+                    headings.any(|line| anchor(line) == fragment),
+                    "{name}: no heading for {link}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn every_cited_source_path_exists() {
+    let mut directories = packages();
+    directories.extend(["docs", "scripts"].map(|name| root().join(name)));
+    for name in pages() {
+        let text = page(&name);
+        for span in text.split('`').skip(1).step_by(2).filter(|span| !span.contains([' ', '*'])) {
+            let path = root().join(span);
+            let is_source = directories.iter().any(|directory| path.starts_with(directory));
+            assert!(!is_source || path.exists(), "{name}: {span} does not exist");
+        }
     }
 }

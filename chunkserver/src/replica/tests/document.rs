@@ -1,17 +1,16 @@
-//! The state table of docs/protocol.md has a row for every event.
+//! The state table of docs/internals/protocol.md has a row for every event.
 
 use std::collections::BTreeSet;
 
-const DOCUMENT: &str = include_str!("../../../../docs/protocol.md");
+const DOCUMENT: &str = include_str!("../../../../docs/internals/protocol.md");
 const EVENTS: &str = include_str!("../event.rs");
 
-/// What lies between two pieces of a text.
 fn between<'a>(text: &'a str, begin: &str, end: &str) -> &'a str {
-    let (_, rest) = text.split_once(begin).expect("the beginning is there");
-    rest.split_once(end).expect("the end is there").0
+    let (_, rest) = text.split_once(begin).expect("start marker");
+    rest.split_once(end).expect("end marker").0
 }
 
-/// First words of what is set as code in the first column.
+/// Event names in the first column of the state table.
 fn in_the_table() -> BTreeSet<&'static str> {
     let rows = between(DOCUMENT, "| event | Idle |", "\n\n").lines().skip(2);
     let events = rows.filter_map(|row| row.split('|').nth(1));
