@@ -65,6 +65,7 @@ impl Listener for LimitedListener {
             let mut limited = io::join(reader.take(REQUEST_BYTES_MAX), writer);
             let relay = io::copy_bidirectional(&mut limited, &mut pipe);
             if !matches!(tokio::time::timeout(CLIENT_TIMEOUT, relay).await, Ok(Ok(_))) {
+                // The clock probe in jepsen/src/nemesis/clocks.rs matches this message and its target.
                 tracing::debug!(%peer, "metrics client disconnected or timed out");
             }
             drop(permit);

@@ -25,7 +25,7 @@ const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
 /// clock.
 pub(crate) const CLOCK_PROBE_FILTER: &str = "tidewater_cli::metrics::http=debug";
 /// Text of the log line for an aborted metrics request.
-const LEFT_EARLY: &str = "a client left early";
+const PROBE_MESSAGE: &str = "metrics client disconnected";
 /// Time allowed for the log line to appear.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Seconds of a day.
@@ -138,7 +138,7 @@ fn line_of_now(metrics: SocketAddr, log: &Path) -> io::Result<String> {
     let mut said = String::new();
     let told = wait_until("a timestamped log line", PROBE_TIMEOUT, || {
         log.read_to_string(&mut said).map_err(|error| error.to_string())?;
-        let line = said.lines().find(|line| line.contains(LEFT_EARLY));
+        let line = said.lines().find(|line| line.contains(PROBE_MESSAGE));
         line.map(str::to_owned).ok_or_else(|| said.clone())
     });
     told.map_err(io::Error::other)
