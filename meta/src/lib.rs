@@ -6,6 +6,7 @@
 //! | `state` | tables, commands and `apply` (INV-META, INV-EPOCH, INV-FENCE) | no |
 //! | `health` | failure and slowness detection | no |
 //! | `schedule` | placement, repair, primary balancing and trash expiry | no |
+//! | [`predict`] | forecasts, the migration planner and trace replay | no |
 //! | `raft` | storage and network for openraft, backup and restore | yes |
 //! | `service` | the gRPC service | yes |
 //! | `node` | start-up ([`MetaNode`], [`run`]), configuration, the leader loop and metrics | yes |
@@ -13,6 +14,7 @@
 
 mod health;
 mod node;
+pub mod predict;
 mod raft;
 mod schedule;
 mod service;

@@ -1,0 +1,395 @@
+//! Runs all models on all series, and schedules their training.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Accuracy, Context, Forecaster, INDICATORS, Model, Quantiles, Regimes,
+    baseline::{LastValue, Smoothing},
+    drift::Drift,
+    gate::{Entries, Gate},
+    hmm::Hmm,
+    lstm::{self, Memory, Network},
+    ridge::Ridge,
+    seasonal::{Season, Seasonal},
+    signal::Signal,
+};
+
+const SAMPLES_MIN: usize = 8;
+/// Steps between scheduled fits of a mature series. A young series is fitted more often.
+const REFIT_STEPS: usize = 72;
+
+/// Identifies a series. The caller chooses the numbering.
+pub type SeriesKey = u64;
+
+/// The shape and limits of an [`Engine`].
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The horizons that are trained and backtested, in steps: ascending, positive, at least one.
+    pub horizons: Vec<usize>,
+    /// Steps per day, if the history can hold two days.
+    pub day: Option<usize>,
+    /// Samples kept per series.
+    pub history: usize,
+    /// The memory for all series. Further series are refused.
+    pub memory_bytes: usize,
+    /// Optimiser steps per LSTM training round.
+    pub lstm_updates: usize,
+    /// The seed of the LSTM's weights and batches.
+    pub seed: u64,
+}
+
+impl Config {
+    /// Returns the production configuration for samples `step` apart.
+    pub fn new(step: Duration) -> Self {
+        let day = (86_400.0 / step.as_secs_f64().max(1e-3)).round() as usize;
+        let day = (2..=1440).contains(&day).then_some(day);
+        Self {
+            horizons: vec![1, 3, 6, 12],
+            day,
+            history: day.map_or(2048, |day| (3 * day).max(2048)),
+            memory_bytes: 160 << 20,
+            lstm_updates: 40,
+            seed: 1,
+        }
+    }
+
+    /// Estimates the memory of one series.
+    pub fn series_bytes(&self) -> usize {
+        let gate = |horizon| size_of::<Gate>() + horizon * size_of::<Entries>() + 256;
+        let fixed = 2 * (size_of::<Models>() + size_of::<Signal>());
+        fixed + self.history * size_of::<f32>() + self.horizons.iter().map(gate).sum::<usize>()
+    }
+
+    pub(super) fn hour(&self) -> Option<usize> {
+        self.day.map(|day| day / 24).filter(|&hour| hour > 1)
+    }
+
+    /// Returns the index of the trained horizon nearest to `horizon`.
+    pub(super) fn nearest(&self, horizon: usize) -> usize {
+        (0..self.horizons.len()).min_by_key(|&i| self.horizons[i].abs_diff(horizon)).unwrap_or(0)
+    }
+}
+
+/// Training activity since the engine was created.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrainingCounts {
+    /// Fits of one series' models.
+    pub fits: u64,
+    /// Optimiser steps of the LSTM.
+    pub lstm_updates: u64,
+    /// Drift alarms.
+    pub drifts: u64,
+    /// Requests to retrain everything.
+    pub requests: u64,
+}
+
+#[derive(Default)]
+struct Models {
+    indicators: [Option<SeriesKey>; INDICATORS],
+    smoothing: Smoothing,
+    ridge: Ridge,
+    hmm: Hmm,
+    lstm: Memory,
+    gates: Vec<Gate>,
+    drift: Drift,
+    /// The step at which the next fit is due.
+    due: usize,
+}
+
+impl Models {
+    fn context<'a>(
+        &self,
+        key: SeriesKey,
+        signals: &'a BTreeMap<SeriesKey, Signal>,
+        config: &'a Config,
+    ) -> Context<'a> {
+        let indicators = self.indicators.map(|key| signals.get(&key?));
+        Context { signal: &signals[&key], indicators, config }
+    }
+
+    fn trainable(&mut self) -> [&mut dyn Forecaster; 3] {
+        [&mut self.smoothing, &mut self.ridge, &mut self.hmm]
+    }
+
+    fn entries(&self, context: &Context<'_>, horizon: usize) -> Entries {
+        let raw = Model::ALL.map(|model| {
+            let forecaster: &dyn Forecaster = match model {
+                Model::Last => &LastValue,
+                Model::Smoothing => &self.smoothing,
+                Model::Seasonal => &Seasonal,
+                Model::Ridge => &self.ridge,
+                Model::Hmm => &self.hmm,
+                Model::Lstm => &self.lstm,
+                Model::Blend => return None,
+            };
+            forecaster.forecast(context, horizon)
+        });
+        self.gates[context.config.nearest(horizon)].complete(context.signal, &raw)
+    }
+}
+
+/// Forecasts a set of series. At each step, call [`observe`](Self::observe), then
+/// [`train`](Self::train), then [`forecast`](Self::forecast). Loading old history needs only the first.
+pub struct Engine {
+    config: Config,
+    signals: BTreeMap<SeriesKey, Signal>,
+    models: BTreeMap<SeriesKey, Models>,
+    network: Option<Network>,
+    lstm_due: usize,
+    lstm_backlog: usize,
+    step: usize,
+    counts: TrainingCounts,
+}
+
+impl Engine {
+    /// Creates an engine without series.
+    pub fn new(config: Config) -> Self {
+        assert!(config.horizons.first().is_some_and(|&first| first > 0) && config.history > 0);
+        Self {
+            config,
+            signals: BTreeMap::new(),
+            models: BTreeMap::new(),
+            network: None,
+            lstm_due: 2 * lstm::WINDOW,
+            lstm_backlog: 0,
+            step: 0,
+            counts: TrainingCounts::default(),
+        }
+    }
+
+    /// Adds a series or updates its leading indicators. Returns false at the memory limit.
+    pub fn track(&mut self, key: SeriesKey, indicators: [Option<SeriesKey>; INDICATORS]) -> bool {
+        if let Some(models) = self.models.get_mut(&key) {
+            if std::mem::replace(&mut models.indicators, indicators) != indicators {
+                models.due = models.due.min(self.step);
+            }
+            return true;
+        }
+        if self.memory_bytes() + self.config.series_bytes() > self.config.memory_bytes {
+            return false;
+        }
+        let gates = self.config.horizons.iter().map(|&horizon| Gate::new(horizon)).collect();
+        self.models.insert(key, Models { indicators, gates, due: self.step, ..Models::default() });
+        self.signals.insert(key, Signal::new(self.config.history));
+        true
+    }
+
+    /// Removes a series.
+    pub fn forget(&mut self, key: SeriesKey) {
+        self.signals.remove(&key);
+        self.models.remove(&key);
+    }
+
+    /// Advances every series by one step. `sample` returns `None` for a gap.
+    pub fn observe(&mut self, sample: &dyn Fn(SeriesKey) -> Option<f32>) {
+        self.step += usize::from(!self.signals.is_empty());
+        for ((&key, signal), models) in self.signals.iter_mut().zip(self.models.values_mut()) {
+            signal.push(sample(key));
+            // A change shows most clearly at the longest horizon, which is scored last.
+            let error = models.gates.iter_mut().fold(None, |_, gate| gate.score(signal));
+            if let Some(age) = error.and_then(|error| models.drift.observe(error)) {
+                signal.regime_age = age;
+                models.due = models.due.min(self.step);
+                models.gates.iter_mut().for_each(Gate::discount);
+                self.lstm_backlog = self.lstm_backlog.max(self.config.lstm_updates.min(1));
+                self.counts.drifts += 1;
+            }
+        }
+        for (&key, models) in &mut self.models {
+            let context = models.context(key, &self.signals, &self.config);
+            for model in models.trainable() {
+                model.observe(&context);
+            }
+        }
+    }
+
+    /// Runs the training jobs that are due, longest overdue first, while `allowed` returns true.
+    /// A job takes milliseconds. The remaining jobs stay due.
+    pub fn train(&mut self, allowed: &mut dyn FnMut() -> bool) {
+        let mut due: Vec<_> = self.due().collect();
+        due.sort_unstable();
+        for (_, key) in due {
+            if !allowed() {
+                return;
+            }
+            self.fit(key);
+        }
+        if self.step >= self.lstm_due {
+            self.lstm_backlog = self.config.lstm_updates;
+            self.lstm_due = self.step + (self.step / 4).clamp(lstm::WINDOW, 24 * REFIT_STEPS);
+        }
+        if let Err(error) = self.train_lstm(allowed) {
+            self.reset_lstm(&error);
+        }
+    }
+
+    fn due(&self) -> impl Iterator<Item = (usize, SeriesKey)> {
+        let all = self.models.iter().map(|(&key, models)| (models.due, key));
+        all.filter(|(due, key)| *due <= self.step && self.signals[key].len() >= SAMPLES_MIN)
+    }
+
+    fn fit(&mut self, key: SeriesKey) {
+        let (Some(signal), Some(models)) = (self.signals.get_mut(&key), self.models.get_mut(&key))
+        else {
+            return;
+        };
+        signal.rescale();
+        signal.season = Season::detect(signal, self.config.day);
+        models.due = self.step + (signal.regime_age / 8).clamp(SAMPLES_MIN, REFIT_STEPS);
+        let context = models.context(key, &self.signals, &self.config);
+        for model in models.trainable() {
+            model.fit(&context);
+        }
+        self.counts.fits += 1;
+    }
+
+    fn train_lstm(&mut self, allowed: &mut dyn FnMut() -> bool) -> candle_core::Result<()> {
+        if self.lstm_backlog == 0 {
+            return Ok(());
+        }
+        let contexts =
+            self.models.iter().map(|(&key, m)| m.context(key, &self.signals, &self.config));
+        let pool: Vec<_> = contexts
+            .filter(|c| c.signal.len() > lstm::WINDOW && c.signal.ceiling() > 0.0)
+            .collect();
+        while self.lstm_backlog > 0 && !pool.is_empty() && allowed() {
+            let network = match &mut self.network {
+                Some(network) => network,
+                None => self.network.insert(Network::new(&self.config)?),
+            };
+            network.train(&pool)?;
+            self.lstm_backlog -= 1;
+            self.counts.lstm_updates += 1;
+        }
+        Ok(())
+    }
+
+    fn reset_lstm(&mut self, error: &candle_core::Error) {
+        tracing::warn!(%error, "the LSTM failed and will be trained from scratch");
+        (self.network, self.lstm_backlog) = (None, 0);
+        for models in self.models.values_mut() {
+            models.lstm = Memory::default();
+        }
+    }
+
+    /// Makes this step's forecasts and enters them in the backtest.
+    pub fn forecast(&mut self) {
+        if let Some(network) = &self.network {
+            let mut all: Vec<_> = (self.models.iter_mut())
+                .map(|(&key, m)| (m.context(key, &self.signals, &self.config), &mut m.lstm))
+                .collect();
+            let mut batches = all.chunks_mut(lstm::INFERENCE_BATCH);
+            if let Err(error) = batches.try_for_each(|batch| network.advance(batch)) {
+                self.reset_lstm(&error);
+            }
+        }
+        for (&key, models) in &mut self.models {
+            let context = models.context(key, &self.signals, &self.config);
+            if context.signal.len() == 0 {
+                continue;
+            }
+            for (index, &horizon) in self.config.horizons.iter().enumerate() {
+                let entries = models.entries(&context, horizon);
+                models.gates[index].submit(&entries);
+            }
+        }
+    }
+
+    /// Makes every model due for training. The current parameters serve until then.
+    pub fn retrain(&mut self) {
+        for models in self.models.values_mut() {
+            models.due = models.due.min(self.step);
+        }
+        self.lstm_due = self.step;
+        self.counts.requests += 1;
+    }
+
+    /// Returns the forecasts of a series that has at least one sample.
+    pub fn view(&self, key: SeriesKey) -> Option<View<'_>> {
+        let models = self.models.get(&key)?;
+        let context = models.context(key, &self.signals, &self.config);
+        (context.signal.len() > 0).then_some(View { models, context })
+    }
+
+    /// Returns the configuration.
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Estimates the memory held by all series.
+    pub fn memory_bytes(&self) -> usize {
+        self.signals.len() * self.config.series_bytes()
+    }
+
+    /// Returns the number of series that are waiting for a fit.
+    pub fn backlog(&self) -> usize {
+        self.due().count()
+    }
+
+    /// Returns the training counters.
+    pub fn counts(&self) -> TrainingCounts {
+        self.counts
+    }
+}
+
+/// Read access to one series. Horizons are in steps after the newest sample.
+pub struct View<'a> {
+    models: &'a Models,
+    context: Context<'a>,
+}
+
+impl View<'_> {
+    fn gate(&self, horizon: usize) -> &Gate {
+        &self.models.gates[self.context.config.nearest(horizon)]
+    }
+
+    /// Returns one model's calibrated forecast, or `None` if the model has none.
+    pub fn forecast_of(&self, model: Model, horizon: usize) -> Option<Quantiles> {
+        let submitted = self.gate(horizon).submitted(horizon);
+        submitted.unwrap_or_else(|| self.models.entries(&self.context, horizon))[model as usize]
+    }
+
+    /// Returns the leading model's forecast.
+    pub fn forecast(&self, horizon: usize) -> Quantiles {
+        let last = Quantiles::point(self.context.signal.filled(0));
+        self.forecast_of(self.leader(horizon), horizon).unwrap_or(last)
+    }
+
+    /// Returns the model that leads the backtest: [`Model::Last`] if the gate abstains.
+    pub fn leader(&self, horizon: usize) -> Model {
+        self.gate(horizon).leader()
+    }
+
+    /// Returns the highest confidence of any horizon, from 0 (the gate abstains) to 1.
+    pub fn confidence(&self) -> f32 {
+        self.models.gates.iter().map(Gate::confidence).fold(0.0, f32::max)
+    }
+
+    /// Returns a model's backtest result, once enough of its forecasts have been scored.
+    pub fn accuracy(&self, model: Model, horizon: usize) -> Option<Accuracy> {
+        self.gate(horizon).accuracy(model)
+    }
+
+    /// Returns the number of consecutive samples that exceeded their forecast 90th percentile.
+    pub fn misses(&self, horizon: usize) -> usize {
+        self.gate(horizon).misses
+    }
+
+    /// Returns the HMM's regime probabilities.
+    pub fn regimes(&self, horizon: usize) -> Option<Regimes> {
+        self.models.hmm.regimes(horizon)
+    }
+
+    /// Returns the detected period in steps.
+    pub fn period(&self) -> Option<usize> {
+        self.context.signal.season.map(|season| season.period)
+    }
+
+    /// Returns up to `count` recent samples, oldest first.
+    pub fn history(&self, count: usize) -> Vec<Option<f32>> {
+        let signal = self.context.signal;
+        (0..count.min(signal.len())).rev().map(|age| signal.get(age)).collect()
+    }
+}

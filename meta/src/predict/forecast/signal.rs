@@ -1,0 +1,115 @@
+//! The bounded history of one series, and the inputs that models derive from it.
+//!
+//! Samples are addressed by age: 0 is the newest.
+
+use std::collections::VecDeque;
+
+use super::{Config, INDICATORS, seasonal::Season};
+use crate::predict::{RATE_MAX, mean, quantile};
+
+/// The number of recent samples that the per-series models are fitted to.
+pub(super) const FIT_WINDOW: usize = 576;
+const SCALED_MAX: f32 = 9.0;
+
+/// A transform that is linear near the median and logarithmic in the tails. It keeps bursts from
+/// dominating a fit, and because it is increasing, quantiles map back exactly.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Scale {
+    centre: f32,
+    spread: f32,
+}
+
+impl Scale {
+    pub(super) fn apply(self, value: f32) -> f32 {
+        ((value - self.centre) / self.spread).asinh().clamp(-SCALED_MAX, SCALED_MAX)
+    }
+
+    pub(super) fn invert(self, scaled: f32) -> f32 {
+        self.centre + scaled.clamp(-SCALED_MAX, SCALED_MAX).sinh() * self.spread
+    }
+}
+
+pub(super) struct Signal {
+    /// Newest first. A gap repeats the preceding value with its sign bit set.
+    samples: VecDeque<f32>,
+    limit: usize,
+    peak: f32,
+    pub(super) scale: Scale,
+    pub(super) season: Option<Season>,
+    /// Steps since the last detected drift, or since the first sample.
+    pub(super) regime_age: usize,
+}
+
+impl Signal {
+    pub(super) fn new(limit: usize) -> Self {
+        let scale = Scale { centre: 0.0, spread: 1.0 };
+        let samples = VecDeque::with_capacity(limit);
+        Self { samples, limit, peak: 0.0, scale, season: None, regime_age: 0 }
+    }
+
+    /// Appends a sample. An invalid value is a gap, and gaps before the first value are dropped.
+    pub(super) fn push(&mut self, value: Option<f32>) {
+        let sample = match value.filter(|value| (0.0..=RATE_MAX).contains(value)) {
+            Some(value) => value.abs(),
+            None if self.samples.is_empty() => return,
+            None => -self.filled(0),
+        };
+        self.samples.truncate(self.limit - 1);
+        self.samples.push_front(sample);
+        self.peak = self.peak.max(sample);
+        self.regime_age += 1;
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.samples.len()
+    }
+
+    /// Returns a measured value, or `None` for a gap.
+    pub(super) fn get(&self, age: usize) -> Option<f32> {
+        self.samples.get(age).copied().filter(|sample| sample.is_sign_positive())
+    }
+
+    /// Returns the last value known at `age`. This is a model input, never a training target.
+    pub(super) fn filled(&self, age: usize) -> f32 {
+        self.samples.get(age).or(self.samples.back()).map_or(0.0, |sample| sample.abs())
+    }
+
+    pub(super) fn scaled(&self, age: usize) -> f32 {
+        self.scale.apply(self.filled(age))
+    }
+
+    /// Returns up to `count` recent scaled samples, oldest first.
+    pub(super) fn window(&self, count: usize) -> Vec<Option<f32>> {
+        let ages = (0..count.min(self.len())).rev();
+        ages.map(|age| self.get(age).map(|value| self.scale.apply(value))).collect()
+    }
+
+    /// Returns the limit on forecasts, which contains a model that diverges.
+    pub(super) fn ceiling(&self) -> f32 {
+        1.5 * self.peak
+    }
+
+    pub(super) fn rescale(&mut self) {
+        self.peak = self.samples.iter().fold(0.0, |peak, sample| sample.abs().max(peak));
+        let mut values: Vec<_> =
+            (0..self.len()).filter_map(|age| self.get(age)).take(FIT_WINDOW).collect();
+        let Some(centre) = quantile(&mut values, 0.5) else { return };
+        let deviation = mean(values.iter().map(|value| (value - centre).abs()));
+        self.scale = Scale { centre, spread: (0.5 * deviation).max(self.peak * 3e-4).max(1e-9) };
+    }
+}
+
+/// Everything a model may read.
+pub(super) struct Context<'a> {
+    pub(super) signal: &'a Signal,
+    pub(super) indicators: [Option<&'a Signal>; INDICATORS],
+    pub(super) config: &'a Config,
+}
+
+impl Context<'_> {
+    /// Returns the scaled seasonal forecast made at `age`, or the series median if there is none.
+    pub(super) fn seasonal(&self, season: Option<Season>, age: usize, horizon: usize) -> f32 {
+        let value = season.and_then(|season| season.forecast(self.signal, age, horizon));
+        value.map_or(0.0, |value| self.signal.scale.apply(value))
+    }
+}

@@ -1,0 +1,37 @@
+//! Load forecasting, and the planner that moves volumes ahead of their load.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`forecast`] | the models, the backtest gate and retraining |
+//! | [`affinity`] | the Data Affinity Score |
+//! | [`planner`] | turns forecasts, SLOs and resources into explained proposals |
+//! | [`replay`] | evaluates the forecasters and the planner on a recorded trace |
+//!
+//! These modules are deterministic and independent of the replicated state.
+
+pub mod affinity;
+pub mod forecast;
+pub mod planner;
+pub mod replay;
+
+/// The largest rate accepted from telemetry or a model. Sums of squares of it fit in an `f64`.
+const RATE_MAX: f32 = 1e24;
+
+/// Returns the nearest-rank quantile `q` of `values`, which it reorders.
+fn quantile(values: &mut [f32], q: f32) -> Option<f32> {
+    let rank = (values.len().checked_sub(1)? as f32 * q).round() as usize;
+    Some(*values.select_nth_unstable_by(rank, f32::total_cmp).1)
+}
+
+/// Returns the median of `values`, which it sorts.
+fn median(values: &mut [f32]) -> Option<f32> {
+    let lower = values.len().checked_sub(1)? / 2;
+    values.sort_unstable_by(f32::total_cmp);
+    Some(f32::midpoint(values[lower], values[values.len() / 2]))
+}
+
+/// Returns the mean of `values`, or zero if there are none.
+fn mean(values: impl IntoIterator<Item = f32>) -> f32 {
+    let (sum, count) = values.into_iter().fold((0.0, 0), |(s, n), v| (s + f64::from(v), n + 1));
+    (sum / f64::from(count.max(1))) as f32
+}

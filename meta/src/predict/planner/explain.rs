@@ -1,0 +1,148 @@
+//! Proposals and the evidence for them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::predict::{affinity::Affinity, forecast::Quantiles};
+
+/// Why a volume is moved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Reason {
+    /// An overload is forecast.
+    Predicted,
+    /// An overload has begun and is expected to last.
+    Reactive,
+    /// The volume is quiet and another volume needs its place.
+    MakeRoom,
+}
+
+/// A move that the planner recommends.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Proposal {
+    /// The volume's index.
+    pub volume: usize,
+    /// The destination servers, primary first.
+    pub targets: Vec<usize>,
+    /// The bytes to copy. Zero if only the primary moves.
+    pub bytes: u64,
+    /// The cause.
+    pub reason: Reason,
+    /// The evidence.
+    pub explanation: Explanation,
+}
+
+/// The inputs and intermediate results of a proposal. Steps count from the time of the decision.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Explanation {
+    /// The terms of the volume's affinity score.
+    pub affinity: Affinity,
+    /// The volume that needs the room, for a move that makes room.
+    pub room_for: Option<String>,
+    /// The length of a step.
+    pub step_seconds: f64,
+    /// The first step of the overload.
+    pub peak_step: usize,
+    /// The expected duration of the migration.
+    pub duration_steps: usize,
+    /// The first step over which the gain is counted.
+    pub first_step: usize,
+    /// The volume's load at the time of the decision.
+    pub current_load: f32,
+    /// The volume's forecast load from `first_step` on.
+    pub forecast: Vec<Quantiles>,
+    /// The latency target.
+    pub slo_p99_seconds: Option<f64>,
+    /// The forecast utilisation of the busiest source without the move.
+    pub source_utilisation: f64,
+    /// The overload that the move is expected to prevent, weighted by its depth.
+    pub promised_gain_seconds: f64,
+    /// The chosen servers and the closest alternatives.
+    pub destinations: Vec<Destination>,
+    /// The number of further servers, all of which ranked lower.
+    pub destinations_omitted: usize,
+}
+
+/// One server's assessment as a destination.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Destination {
+    /// The server's name.
+    pub server: String,
+    /// Peak utilisation with the volume, at the 90th percentile of the forecast.
+    pub utilisation: f64,
+    /// The result.
+    pub verdict: Verdict,
+}
+
+/// Why a server was or was not chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "`describe` documents the variants")]
+pub enum Verdict {
+    Primary,
+    Secondary,
+    Unavailable,
+    Migrating,
+    Vacating,
+    NoSpace,
+    NoHeadroom,
+    SameHost,
+    LessHeadroom,
+    SharedDomain,
+    Farther,
+    NeedsCopy,
+    Tied,
+}
+
+impl Verdict {
+    /// Returns the verdict in words.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Primary => "chosen as primary",
+            Self::Secondary => "chosen as secondary",
+            Self::Unavailable => "down, cordoned or draining",
+            Self::Migrating => "busy with other migrations",
+            Self::Vacating => "needed for the busier volume",
+            Self::NoSpace => "not enough free space",
+            Self::NoHeadroom => "would be overloaded or miss the latency target",
+            Self::SameHost => "shares a host with a chosen server",
+            Self::LessHeadroom => "less forecast headroom",
+            Self::SharedDomain => "shares a failure domain with a chosen server",
+            Self::Farther => "farther from the program",
+            Self::NeedsCopy => "would need more data copied",
+            Self::Tied => "no better than the chosen servers",
+        }
+    }
+}
+
+/// Why a volume at risk of overload stays where it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "`describe` documents the variants")]
+pub enum Hold {
+    Cooldown,
+    Budget,
+    TooEarly,
+    NoDestination,
+    NoPayback,
+    AwaitingRoom,
+    Queued,
+}
+
+impl Hold {
+    /// Returns the cause in words.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Cooldown => "in cooldown",
+            Self::Budget => "the byte budget does not cover the move",
+            Self::TooEarly => "the move can wait",
+            Self::NoDestination => "no destination has both space and headroom",
+            Self::NoPayback => "the move would gain too little",
+            Self::AwaitingRoom => "waiting for a quiet volume to make room",
+            Self::Queued => "waiting for other migrations",
+        }
+    }
+}
