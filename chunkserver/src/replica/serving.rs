@@ -254,6 +254,8 @@ impl<P: Clone> Replica<P> {
         // limited.
         if record_epoch > s.epoch {
             (s.adding, s.offered, s.proposed_at) = (None, false, None);
+            // The next step of a repair or migration waits for this epoch's report.
+            s.reported_at = None;
             // Restart transfers. If the learner saw the new epoch first, both sides have dropped messages
             // that are never resent.
             for peer in s.peers.values_mut().filter(|p| matches!(p.part, Part::Copies(_))) {
