@@ -1,14 +1,16 @@
-//! Model checking of the replication protocol. `stateright` explores every history of three replicas within
-//! the budgets below and checks the invariants in each state. Each replica runs the production
+//! Model checking of the replication protocol. `stateright` explores every history of three or four replicas
+//! within the budgets below and checks the invariants in each state. Each replica runs the production
 //! [`Replica::step`](tidewater_chunkserver::replica::Replica::step).
 
+mod migration;
+mod quiescence;
 mod state;
 
 use std::time::Instant;
 
 use state::{A, ALL, B, Broken, Budget, C, Late, Link, State};
 use stateright::{Checker as _, HasDiscoveries, Model, Property};
-use tidewater_chunkserver::replica::Replica;
+use tidewater_chunkserver::replica::{Event, Replica};
 use tidewater_proto::ids::{Epoch, ReplicaId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -25,6 +27,9 @@ enum Step {
     Crash(ReplicaId),
     Restart(ReplicaId),
     Lapse,
+    Read(ReplicaId),
+    Tick(ReplicaId),
+    Migrate,
 }
 
 /// The model: a replica set and a budget of operations and faults.
@@ -34,6 +39,8 @@ struct Histories {
     budget: Budget,
     late: Late,
     broken: Option<Broken>,
+    /// If set, only these links delay messages, which bounds the state space.
+    slow: Option<&'static [Link]>,
 }
 
 impl Model for Histories {
@@ -46,7 +53,7 @@ impl Model for Histories {
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
         let budget = &state.budget;
-        for id in ALL.into_iter().filter(|id| state.runs(*id)) {
+        for id in state.ids().filter(|id| state.runs(*id)) {
             if state.has_queued(id) {
                 steps.push(Step::Persist(id));
             }
@@ -56,8 +63,18 @@ impl Model for Histories {
             if budget.crashes > 0 && self.late.crash.contains(&id) {
                 steps.push(Step::Crash(id));
             }
-            if budget.writes > 0 && state.node(id).and_then(Replica::serves).is_some() {
+            let leads = state.node(id).is_some_and(Replica::leads);
+            // Histories with reads also send requests to a primary that is still activating.
+            let is_asked = state.node(id).and_then(Replica::serves).is_some()
+                || leads && self.budget.reads > 0;
+            if budget.writes > 0 && is_asked {
                 steps.push(Step::Write(id));
+            }
+            if budget.reads > 0 && is_asked {
+                steps.push(Step::Read(id));
+            }
+            if budget.ticks > 0 && leads {
+                steps.push(Step::Tick(id));
             }
         }
         for &link in state.links.keys() {
@@ -77,7 +94,10 @@ impl Model for Histories {
             steps.push(Step::AddLearner);
         }
         if budget.restarts > 0 {
-            steps.extend(ALL.into_iter().filter(|id| !state.runs(*id)).map(Step::Restart));
+            steps.extend(state.ids().filter(|id| !state.runs(*id)).map(Step::Restart));
+        }
+        if budget.moves.first().is_some_and(|next| next.is_allowed(state)) {
+            steps.push(Step::Migrate);
         }
         if budget.lapses > 0 {
             steps.push(Step::Lapse);
@@ -121,20 +141,36 @@ impl Model for Histories {
                 budget.restarts -= 1;
                 state.restart(id);
             }
+            Step::Read(id) => {
+                // Numbered above every write.
+                let number = u64::from(self.budget.writes + budget.reads);
+                budget.reads -= 1;
+                state.read(id, number);
+            }
+            Step::Tick(id) => {
+                budget.ticks -= 1;
+                state.step(id, Event::Tick);
+            }
+            Step::Migrate => budget.moves.split_off_first()?.commit(&mut state),
             Step::Lapse => {
                 budget.lapses -= 1;
                 state.lapse();
             }
         }
         state.settle(&self.late);
+        let is_prompt = |link: &Link| self.slow.is_some_and(|slow| !slow.contains(link));
+        while let Some(link) = state.links.keys().copied().find(is_prompt) {
+            state.deliver(link);
+            state.settle(&self.late);
+        }
         Some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![
+        let mut properties = vec![
             Property::always("INV-LIN", |_, state| reads_see_every_acknowledged_write(state)),
             Property::always("INV-EPOCH", |_, state: &State| {
-                let readers = ALL.into_iter().filter(|id| state.answers_a_read(*id)).count();
+                let readers = state.ids().filter(|id| state.answers_a_read(*id)).count();
                 readers <= 1 && !state.served_twice
             }),
             Property::always("INV-LOG", |_, state| logs_agree_and_members_keep(state)),
@@ -145,19 +181,21 @@ impl Model for Histories {
             Property::sometimes("a write is acknowledged", |_, state: &State| {
                 !state.acked.is_empty()
             }),
-        ]
+        ];
+        if self.budget.idle {
+            properties.extend(quiescence::properties());
+        }
+        if !self.budget.moves.is_empty() {
+            properties.extend(migration::properties());
+        }
+        properties
     }
 }
 
 /// Any replica that answers reads has applied every acknowledged write.
 fn reads_see_every_acknowledged_write(state: &State) -> bool {
-    let sees = |id: &ReplicaId| {
-        let applied = &state.nodes[id].applied;
-        state.acked.iter().all(|(number, at)| {
-            applied.iter().any(|(p, _, value)| p == at && *value == Some(*number as u8))
-        })
-    };
-    ALL.iter().filter(|id| state.answers_a_read(**id)).all(sees)
+    let mut readers = state.ids().filter(|id| state.answers_a_read(*id));
+    !state.read_stale && readers.all(|id| state.is_current(id))
 }
 
 /// Applied logs agree on their common prefix, and acknowledged writes are durable on every member.
@@ -168,7 +206,7 @@ fn logs_agree_and_members_keep(state: &State) -> bool {
     };
     let members = state.record.0.members.iter().map(|m| m.replica);
     let keep = |id: ReplicaId| state.acked.iter().all(|(_, at)| state.keeps(id, *at));
-    agree(A, B) && agree(A, C) && agree(B, C) && members.into_iter().all(keep)
+    state.ids().all(|x| state.ids().all(|y| x >= y || agree(x, y))) && members.into_iter().all(keep)
 }
 
 /// No write that was sent with an older token, after a newer one was active, is acknowledged or applied.
@@ -180,7 +218,7 @@ fn no_late_write_lands(state: &State) -> bool {
 }
 
 fn histories(members: &[ReplicaId], budget: Budget, late: Late) -> Histories {
-    Histories { members: members.to_vec(), budget, late, broken: None }
+    Histories { members: members.to_vec(), budget, late, broken: None, slow: None }
 }
 
 /// Explores all histories, asserts the properties and returns the number of states.
@@ -208,6 +246,10 @@ const NONE: Budget = Budget {
     tokens: 0,
     additions: 0,
     lost: 0,
+    reads: 0,
+    ticks: 0,
+    idle: false,
+    moves: &[],
 };
 
 /// Any replica may persist late, receive records late, or crash.
@@ -296,7 +338,7 @@ fn a_raised_token_fences_off_what_was_sent_with_the_old_one() {
 
 /// Asserts that the checker finds a violation of `property` with a broken driver.
 fn refutes(broken: Broken, property: &'static str, budget: Budget, late: Late) {
-    let histories = Histories { members: ALL.to_vec(), budget, late, broken: Some(broken) };
+    let histories = Histories { broken: Some(broken), ..three(budget, late) };
     let found = HasDiscoveries::AnyOf([property].into());
     let checker = histories.checker().threads(2).finish_when(found).spawn_bfs().join();
     let path = checker.assert_any_discovery(property);

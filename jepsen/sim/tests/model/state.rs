@@ -19,9 +19,13 @@ use tidewater_proto::{
     record::{Durability, Member, SegmentRecord, SetChange},
 };
 
+use crate::migration::Move;
+
 pub(crate) const A: ReplicaId = ReplicaId(1);
 pub(crate) const B: ReplicaId = ReplicaId(2);
 pub(crate) const C: ReplicaId = ReplicaId(3);
+/// Exists only in migrations.
+pub(crate) const D: ReplicaId = ReplicaId(4);
 pub(crate) const ALL: [ReplicaId; 3] = [A, B, C];
 
 /// The value written to the model's only block.
@@ -54,6 +58,12 @@ pub(crate) struct Budget {
     pub(crate) tokens: u8,
     pub(crate) additions: u8,
     pub(crate) lost: u8,
+    pub(crate) reads: u8,
+    /// Ticks of a primary, quiescent or not.
+    pub(crate) ticks: u8,
+    /// The history begins with a quiescent segment.
+    pub(crate) idle: bool,
+    pub(crate) moves: &'static [Move],
 }
 
 /// Selects the replicas with arbitrary timing. The others act immediately, which bounds the state space.
@@ -95,6 +105,7 @@ impl Hash for Record {
 
 /// The complete state of the model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[expect(clippy::struct_excessive_bools, reason = "each property has its own flag")]
 pub(crate) struct State {
     pub(crate) now: Time,
     pub(crate) nodes: BTreeMap<ReplicaId, Node>,
@@ -106,6 +117,14 @@ pub(crate) struct State {
     broken: Option<Broken>,
     /// Acknowledged writes.
     pub(crate) acked: Vec<(u64, Position)>,
+    /// Unanswered requests and the replicas that hold them.
+    pub(crate) open: BTreeMap<RequestId, ReplicaId>,
+    /// A request was refused.
+    pub(crate) refused: bool,
+    /// A read was served from a state that includes a write.
+    pub(crate) read_a_write: bool,
+    /// A read was served from a state that lacks an acknowledged write.
+    pub(crate) read_stale: bool,
     /// The highest token that an attachment may rely on.
     fenced: Token,
     /// Writes sent with a token that was already fenced.
@@ -161,6 +180,10 @@ impl State {
             budget,
             broken: None,
             acked: Vec::new(),
+            open: BTreeMap::new(),
+            refused: false,
+            read_a_write: false,
+            read_stale: false,
             fenced: Token(0),
             late: BTreeSet::new(),
             served: BTreeMap::new(),
@@ -169,10 +192,11 @@ impl State {
             beyond: false,
         };
         state.nodes.extend(ALL.map(|id| (id, Node::new(id))));
-        for id in ALL {
+        state.nodes.extend((!budget.moves.is_empty()).then(|| (D, Node::new(D))));
+        for id in state.ids() {
             state.start(id);
         }
-        for id in ALL {
+        for id in state.ids() {
             state.tell(id);
         }
         while state.settle_once() {}
@@ -180,8 +204,31 @@ impl State {
         state.step(members[0], Event::Tick);
         while state.settle_once() {}
         assert!(state.node(members[0]).is_some_and(|r| r.serves() == Some(Epoch(1))));
+        if budget.idle {
+            // The record now confirms the activation.
+            state.tell(members[0]);
+            while state.settle_once() {}
+            state.lapse();
+            assert!(state.ids().all(|id| state.is_quiescent(id) && !state.answers_a_read(id)));
+        }
         state.broken = broken;
         state
+    }
+
+    pub(crate) fn ids(&self) -> impl Iterator<Item = ReplicaId> + use<> {
+        (1..=self.nodes.len() as u64).map(ReplicaId)
+    }
+
+    pub(crate) fn is_quiescent(&self, id: ReplicaId) -> bool {
+        self.node(id).is_some_and(|replica| replica.is_quiescent(self.now))
+    }
+
+    /// Whether the replica has applied every acknowledged write.
+    pub(crate) fn is_current(&self, id: ReplicaId) -> bool {
+        let applied = &self.nodes[&id].applied;
+        self.acked.iter().all(|(number, at)| {
+            applied.iter().any(|(p, _, value)| p == at && *value == Some(*number as u8))
+        })
     }
 
     fn settle_once(&mut self) -> bool {
@@ -190,7 +237,7 @@ impl State {
         for link in links {
             self.deliver(link);
         }
-        for id in ALL {
+        for id in self.ids() {
             if self.has_queued(id) {
                 self.persist(id);
                 busy = true;
@@ -213,7 +260,7 @@ impl State {
     }
 
     fn node_mut(&mut self, id: ReplicaId) -> &mut Node {
-        self.nodes.get_mut(&id).expect("one of three")
+        self.nodes.get_mut(&id).expect("a known replica")
     }
 
     fn start(&mut self, id: ReplicaId) {
@@ -241,6 +288,7 @@ impl State {
         node.queued.clear();
         self.links.retain(|(from, to), _| *from != id && *to != id);
         self.told.remove(&id);
+        self.open.retain(|_, holder| *holder != id);
     }
 
     pub(crate) fn restart(&mut self, id: ReplicaId) {
@@ -248,12 +296,12 @@ impl State {
             self.node_mut(id).run.0 += 1;
         }
         self.start(id);
-        for other in ALL {
+        for other in self.ids() {
             self.step(other, Event::Connected(id));
         }
     }
 
-    fn step(&mut self, id: ReplicaId, event: Event<Value>) {
+    pub(crate) fn step(&mut self, id: ReplicaId, event: Event<Value>) {
         let still = self.broken == Some(Broken::StillClock) && id == A;
         let mut now = self.now;
         let node = self.node_mut(id);
@@ -301,7 +349,19 @@ impl State {
                 };
                 self.node_mut(id).applied.push((entry.position, entry.token, value));
             }
-            Effect::Reply(request, Reply::Done(at)) => self.acked.push((request.0, at)),
+            Effect::Reply(request, reply) => {
+                self.open.remove(&request);
+                match reply {
+                    Reply::Done(at) => self.acked.push((request.0, at)),
+                    _ => self.refused |= self.budget.idle,
+                }
+            }
+            Effect::Read(request, _) => {
+                self.open.remove(&request);
+                self.read_stale |= !self.is_current(id);
+                self.read_a_write |=
+                    self.nodes[&id].applied.iter().any(|(.., value)| value.is_some());
+            }
             Effect::Propose { epoch, change, .. } => {
                 if !self.proposals.contains(&(epoch, change)) {
                     self.proposals.push((epoch, change));
@@ -309,7 +369,7 @@ impl State {
             }
             Effect::Active { epoch, token } => self.activate(id, epoch, token),
             Effect::AwaitTurn { learner } => self.step(id, Event::Turn { learner }),
-            Effect::Send(_) | Effect::Reply(..) | Effect::Read(..) | Effect::Extents(..) => {}
+            Effect::Send(_) | Effect::Extents(..) => {}
             Effect::Compare { .. }
             | Effect::PlanCopy { .. }
             | Effect::ReadChunk { .. }
@@ -378,8 +438,8 @@ impl State {
     /// Every lease granted so far runs out, unseen by primaries.
     pub(crate) fn lapse(&mut self) {
         self.now = self.now.after(Timing::default().lease);
-        for id in ALL {
-            if self.node(id).is_some_and(|r| !r.leads()) {
+        for id in self.ids() {
+            if self.node(id).is_some_and(|r| !r.leads()) && !self.is_quiescent(id) {
                 self.step(id, Event::Tick);
             }
         }
@@ -391,14 +451,22 @@ impl State {
         if token < self.fenced {
             self.late.insert(number);
         }
+        self.request(to, number, token, Ask::Write { extent: block(), data: number as Value });
+    }
+
+    pub(crate) fn read(&mut self, to: ReplicaId, number: u64) {
+        self.request(to, number, self.record.0.token, Ask::Read { extent: block() });
+    }
+
+    fn request(&mut self, to: ReplicaId, number: u64, token: Token, action: Ask<Value>) {
+        self.open.insert(RequestId(number), to);
         let epoch = self.node(to).map_or(Epoch(0), Replica::promised);
         let op = OpId { session: SessionId(7), number };
-        let action = Ask::Write { extent: block(), data: number as Value };
         let request = Request { segment: segment(), epoch, token, op, lowest_open: 1, action };
         self.step(to, Event::Request { id: RequestId(number), request, fresh: Vec::new() });
     }
 
-    fn commit(&mut self, change: impl FnOnce(&mut SegmentRecord)) {
+    pub(crate) fn commit(&mut self, change: impl FnOnce(&mut SegmentRecord)) {
         let record = &mut self.record.0;
         record.revision.0 += 1;
         change(record);
@@ -460,7 +528,7 @@ impl State {
 
     /// Performs the record updates and disk writes that `late` does not allow to be delayed.
     pub(crate) fn settle(&mut self, late: &Late) {
-        for id in ALL {
+        for id in self.ids() {
             if self.runs(id) && !late.told.contains(&id) && !self.told.contains(&id) {
                 self.tell(id);
             }
