@@ -1,0 +1,193 @@
+//! Measures how idle CPU, write rate, failover and healing depend on the number of segments per server.
+
+use std::{
+    path::PathBuf,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use clap::Parser;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use tidewater_benches::{
+    idle,
+    machine::{Probe, memory_mib},
+};
+use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, Seat, stop_at_signal};
+use tidewater_client::{BlockDeviceExt, Open, Volume};
+use tidewater_proto::{
+    geometry::{BLOCK_BYTES, CHUNK_BYTES, SEGMENT_BYTES},
+    rpc::{self, Durability},
+};
+use tokio::{runtime::Runtime, task::JoinSet};
+
+const VOLUME: &str = "scale";
+const SERVERS: usize = 3;
+const VICTIM: Seat = Seat::Chunkserver(0);
+/// Random writes stay within this many bytes of the first segment.
+const HOT_BYTES: u64 = 256 << 20;
+const RATE_DEPTH: u64 = 16;
+const TOUCH_DEPTH: usize = 32;
+const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+const HEAL_LIMIT: Duration = Duration::from_mins(5);
+/// Listing every segment loads the meta leader, so poll slowly.
+const HEAL_POLL: Duration = Duration::from_millis(500);
+static BLOCK: [u8; BLOCK_BYTES as usize] = [0x5a; BLOCK_BYTES as usize];
+
+/// Measures three chunkservers that each hold every segment of a large volume
+#[derive(Parser)]
+struct Args {
+    /// Segments per server; each count gets a new cluster
+    #[arg(long, value_delimiter = ',', default_value = "1000,10000")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=65_536))]
+    segments: Vec<u64>,
+    /// Keep the written block in every Nth segment and discard it in the others. A kept block takes 1 MiB on
+    /// each server
+    #[arg(long, value_name = "N", default_value_t = 16)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    keep_every: u64,
+    /// Duration of each CPU and IOPS measurement
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    seconds: u64,
+    /// Parent directory of the cluster's data
+    #[arg(long)]
+    dir: Option<PathBuf>,
+}
+
+fn main() -> anyhow::Result<()> {
+    let args = Args::parse();
+    stop_at_signal()?;
+    let runtime = Runtime::new()?;
+    println!(
+        "| segments per server | idle CPU, busiest chunkserver | idle CPU, busiest meta node \
+         | memory per chunkserver | 4 KiB write IOPS, before -> after \
+         | all written after a kill | healthy after the restart |"
+    );
+    println!("| --: | --: | --: | --: | --: | --: | --: |");
+    println!("| target at 10,000 | 5 % | | | 80 % | 10 s | 60 s |");
+    for &segments in &args.segments {
+        let row = measure(&args, &runtime, segments);
+        println!("{}", row.with_context(|| format!("measuring {segments} segments"))?);
+    }
+    Ok(())
+}
+
+fn measure(args: &Args, runtime: &Runtime, segments: u64) -> anyhow::Result<String> {
+    let capacity_bytes = (8 << 30) + 3 * segments * CHUNK_BYTES;
+    let mut cluster = Cluster::start(ClusterSpec {
+        chunkservers: SERVERS,
+        segment_bytes: SEGMENT_BYTES,
+        journal_bytes: 512 << 20,
+        devices: vec![DeviceSpec { capacity_bytes, ..DeviceSpec::default() }],
+        parent: args.dir.clone(),
+        ..ClusterSpec::default()
+    })?;
+    let size_bytes = segments * SEGMENT_BYTES;
+    let id = cluster.create_volume(VOLUME, size_bytes, SERVERS as u32, Durability::Sync)?.id;
+    let client = runtime.block_on(tidewater_client::Cluster::connect(cluster.endpoints()))?;
+    let volume = Arc::new(runtime.block_on(client.volume(VOLUME).open(Open::exclusive()))?);
+    let time = Duration::from_secs(args.seconds);
+    let touch = || runtime.block_on(touch_all(&volume, segments, args.keep_every));
+
+    // Warm up, so that the baseline does not pay for placement and allocation.
+    runtime.block_on(write_rate(&volume, time / 2))?;
+    let before = runtime.block_on(write_rate(&volume, time))?;
+    eprintln!("placed {segments} segments in {:.1?}", touch()?);
+    await_health(&mut cluster, id)?;
+    idle::settle(&mut cluster, SETTLE_LIMIT)?;
+    let idle = idle_cost(&cluster, time)?;
+    let after = runtime.block_on(write_rate(&volume, time))?;
+
+    cluster.kill(VICTIM)?;
+    let failover = touch()?.as_secs_f64();
+    eprintln!("wrote every segment within {failover:.1} s of the kill");
+    let restarted = Instant::now();
+    cluster.restart(VICTIM)?;
+    await_health(&mut cluster, id)?;
+    let (healed, kept) = (restarted.elapsed().as_secs_f64(), 100.0 * after / before);
+    Ok(format!(
+        "| {segments} | {idle} | {before:.0} -> {after:.0} ({kept:.0} %) | {failover:.1} s | {healed:.1} s |"
+    ))
+}
+
+/// The table's cells for idle CPU and memory.
+fn idle_cost(cluster: &Cluster, time: Duration) -> anyhow::Result<String> {
+    let seats = cluster.running_by_pid();
+    let (chunkservers, metas): (Vec<u32>, Vec<u32>) =
+        seats.keys().partition(|pid| matches!(seats[pid], Seat::Chunkserver(_)));
+    let probe = Probe::now(&cluster.pids())?;
+    thread::sleep(time);
+    let used = probe.used()?;
+    let [chunkserver, meta] = [&chunkservers, &metas].map(|pids| {
+        let seconds =
+            used.servers.iter().filter(|(pid, _)| pids.contains(pid)).map(|(_, cpu)| *cpu);
+        100.0 * seconds.fold(0.0, f64::max) / used.time.as_secs_f64()
+    });
+    let memory = memory_mib(&chunkservers)? / SERVERS as f64;
+    Ok(format!("{chunkserver:.1} % | {meta:.1} % | {memory:.0} MiB"))
+}
+
+async fn write_rate(volume: &Arc<Volume>, time: Duration) -> anyhow::Result<f64> {
+    let (begun, mut writers) = (Instant::now(), JoinSet::new());
+    for seed in 0..RATE_DEPTH {
+        let volume = Arc::clone(volume);
+        writers.spawn(async move {
+            let (mut random, mut writes) = (StdRng::seed_from_u64(seed), 0_u32);
+            while begun.elapsed() < time {
+                let offset = random.random_range(0..HOT_BYTES / BLOCK_BYTES) * BLOCK_BYTES;
+                volume.write_at(offset, &BLOCK[..]).await?;
+                writes += 1;
+            }
+            anyhow::Ok(writes)
+        });
+    }
+    let writes = writers.join_all().await.into_iter().sum::<anyhow::Result<u32>>()?;
+    Ok(f64::from(writes) / begun.elapsed().as_secs_f64())
+}
+
+/// Writes one block to every segment. Returns the time taken, including the discards.
+async fn touch_all(
+    volume: &Arc<Volume>,
+    segments: u64,
+    keep_every: u64,
+) -> anyhow::Result<Duration> {
+    let (begun, mut writers) = (Instant::now(), JoinSet::new());
+    for index in 0..segments {
+        if writers.len() == TOUCH_DEPTH
+            && let Some(written) = writers.join_next().await
+        {
+            written??;
+        }
+        let (volume, offset) = (Arc::clone(volume), index * SEGMENT_BYTES);
+        writers.spawn(async move {
+            volume.write_at(offset, &BLOCK[..]).await?;
+            if !index.is_multiple_of(keep_every) {
+                volume.discard(offset..offset + CHUNK_BYTES).await?;
+            }
+            anyhow::Ok(())
+        });
+    }
+    writers.join_all().await.into_iter().collect::<anyhow::Result<()>>()?;
+    Ok(begun.elapsed())
+}
+
+/// Waits until every segment is active and fully replicated.
+fn await_health(cluster: &mut Cluster, volume: u64) -> anyhow::Result<()> {
+    let is_degraded =
+        |s: &&rpc::Segment| s.members.len() < SERVERS || s.active_epoch != Some(s.epoch);
+    Ok(cluster.await_condition("full redundancy", HEAL_LIMIT, |cluster| {
+        let mut first = 0;
+        loop {
+            let request = rpc::ListSegmentsRequest { volume, first, limit: 0, linearizable: true };
+            let page = cluster.block_on(cluster.control().list_segments(request));
+            let page = page.map_err(|error| error.to_string())?.segments;
+            let Some(last) = page.last() else { return Ok(()) };
+            if let Some(segment) = page.iter().find(is_degraded) {
+                thread::sleep(HEAL_POLL);
+                return Err(format!("segment {} is degraded", segment.index));
+            }
+            first = last.index + 1;
+        }
+    })?)
+}
