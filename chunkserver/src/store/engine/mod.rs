@@ -280,6 +280,8 @@ pub struct ShardStore {
     tidied: usize,
     inbox: Arc<Inbox<Report>>,
     failed_devices: usize,
+    /// Includes every replica whose transfer is ending, so that a poll need not scan all replicas.
+    ending: Vec<ReplicaId>,
     /// Set at the first fatal failure, after which nothing becomes durable.
     failed: bool,
 }
@@ -400,7 +402,12 @@ impl ShardStore {
 
     /// Whether it is time to [`freeze`](Self::freeze).
     pub fn freeze_wanted(&self) -> bool {
-        let ending = || self.replicas.values().any(|r| r.transfer.is_ending());
+        let ending = || {
+            self.ending
+                .iter()
+                .filter_map(|id| self.replicas.get(id))
+                .any(|r| r.transfer.is_ending())
+        };
         let full = self.active.bytes() >= self.store.config.overlay_bytes / 2;
         let filling = || self.retention.is_filling() && self.can_free();
         let stranded = || self.failed_devices > 0 && self.has_stranded_slots();
@@ -442,6 +449,7 @@ impl ShardStore {
                 frozen.split(id, &mut self.active, |chunk| !replica.transfer.is_complete(chunk));
             }
         }
+        self.ending.retain(|id| self.replicas.get(id).is_some_and(|r| r.transfer.is_ending()));
         let promises = self.promises_to_save();
         let mut done: Vec<_> = points.iter().map(|p| (p.replica, p.at.sequence)).collect();
         done.extend(ends.iter().map(|end| (end.replica, end.at.sequence)));

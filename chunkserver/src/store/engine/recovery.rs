@@ -178,6 +178,7 @@ impl ShardStore {
             tidied: 0,
             inbox,
             failed_devices: 0,
+            ending: Vec::new(),
             failed: false,
         })
     }

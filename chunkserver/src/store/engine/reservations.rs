@@ -204,7 +204,9 @@ impl ShardStore {
 
     /// Frees slots that neither a row nor recovery needs.
     pub(super) fn release_slots(&mut self) {
-        let bases: Vec<_> = self.replicas.iter().map(|(&id, r)| (id, r.base.sequence)).collect();
+        let holders = self.reserved.by_entry.keys().map(|&(id, ..)| id);
+        let bases: BTreeMap<_, _> =
+            holders.filter_map(|id| Some((id, self.replicas.get(&id)?.base.sequence))).collect();
         for (replica, base) in bases {
             self.reserved.leave(replica, base);
         }

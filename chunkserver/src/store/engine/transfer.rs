@@ -242,5 +242,6 @@ impl ShardStore {
 
         state.applied = state.applied.max(at.sequence);
         state.transfer.request_end(End { replica, at, applied, keep, tag });
+        self.ending.push(replica);
     }
 }
