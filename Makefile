@@ -79,6 +79,7 @@ lint: deps-lint
 
 bench: build
 	scripts/deps.sh build test
+	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench-scale")
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $(ARGS)
 
 jepsen: build

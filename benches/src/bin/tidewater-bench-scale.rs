@@ -29,7 +29,7 @@ const VICTIM: Seat = Seat::Chunkserver(0);
 const HOT_BYTES: u64 = 256 << 20;
 const RATE_DEPTH: u64 = 16;
 const TOUCH_DEPTH: usize = 32;
-const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+const SETTLE_LIMIT: Duration = Duration::from_mins(1);
 const HEAL_LIMIT: Duration = Duration::from_mins(5);
 /// Listing every segment loads the meta leader, so poll slowly.
 const HEAL_POLL: Duration = Duration::from_millis(500);
