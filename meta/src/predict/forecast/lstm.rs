@@ -17,6 +17,9 @@ const BATCH: usize = 24;
 /// Keeps matrix products below the size at which candle spreads them over all cores.
 pub(super) const INFERENCE_BATCH: usize = 256;
 const LEVELS: [f32; 3] = [0.2, 0.5, 0.9];
+/// Rounds the corner of the pinball loss. Otherwise the many nearly exact forecasts of an idle series
+/// have full-size gradients, which drown those of its rare bursts.
+const ROUNDING: f64 = 0.15;
 /// Optimiser steps before the network's output enters the backtest.
 const UPDATES_MIN: usize = 30;
 
@@ -117,8 +120,9 @@ impl Network {
         let outputs =
             Tensor::cat(&features, 0)?.matmul(&self.head)?.reshape((rows, LEVELS.len()))?;
         let errors = column(targets)?.broadcast_sub(&outputs)?.broadcast_mul(&column(known)?)?;
-        let levels = Tensor::new(&LEVELS, &Device::Cpu)?;
-        let pinball = (errors.broadcast_mul(&levels)? + errors.neg()?.relu()?)?;
+        let tilts = Tensor::new(&LEVELS.map(|level| 2.0 * level - 1.0), &Device::Cpu)?;
+        let pinball =
+            (errors.broadcast_mul(&tilts)? + (errors.sqr()? + ROUNDING.powi(2))?.sqrt()?)?;
         self.optimiser.set_learning_rate((0.03 / (1.0 + self.updates as f64 / 80.0)).max(0.004));
         self.updates += 1;
         self.optimiser.backward_step(&pinball.mean_all()?)

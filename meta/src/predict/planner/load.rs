@@ -36,10 +36,11 @@ impl Load {
         self.median + self.spread.sqrt()
     }
 
-    /// Returns the probability of exceeding `limit`, from a logistic curve through both quantiles.
+    /// Returns the probability of exceeding `limit`, from a log-logistic curve through both quantiles.
     fn risk(self, limit: f64) -> f64 {
-        let band = self.spread.sqrt().max(0.02 * limit);
-        1.0 / (1.0 + (2.2 * (limit - self.median) / band).exp())
+        let median = self.median.max(0.01 * limit);
+        let band = (self.p90() / median).max(1.02).ln();
+        1.0 / (1.0 + (limit / median).powf(2.2 / band))
     }
 
     /// Adds the depth of an overload to its risk, so that partial relief counts too.

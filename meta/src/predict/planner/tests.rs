@@ -177,7 +177,8 @@ fn two_rhythms_take_turns_on_the_fast_servers() {
     let violations = |react_only| {
         let mut cluster = cluster(vec![volume(&SLOW, 0), volume(&SLOW, 0)]);
         let (mut running, mut violations) = (None::<(usize, Proposal)>, 0);
-        for (step, demands) in demands.iter().enumerate().skip(3 * 34) {
+        // Planning starts in the first lull after three periods.
+        for (step, demands) in demands.iter().enumerate().skip(3 * 34 + 4) {
             if let Some((_, done)) = running.take_if(|(end, _)| *end == step) {
                 cluster.volumes[done.volume].shares = Share::whole(&done.targets);
             }
