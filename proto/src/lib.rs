@@ -19,6 +19,7 @@ pub mod entry;
 pub mod feature_level;
 pub mod geometry;
 pub mod ids;
+pub mod lineage;
 pub mod net;
 pub mod record;
 pub mod rocks_log;

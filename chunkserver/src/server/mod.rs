@@ -282,6 +282,7 @@ fn registration(
         shards: listeners.iter().map(|bound| reached(bound.address())).collect(),
         devices: config.store.devices.iter().map(heartbeat::configured).collect(),
         store: directory.identity.store.clone(),
+        recorded_runs: Vec::new(),
         supported_level: tidewater_proto::feature_level::SUPPORTED,
     }
 }

@@ -106,6 +106,7 @@ impl MetaError {
 impl From<&Status> for MetaError {
     fn from(status: &Status) -> Self {
         let code = match status.code() {
+            _ if is_transport_failure(status) => MetaCode::Unreachable,
             Code::NotFound => MetaCode::NotFound,
             Code::AlreadyExists => MetaCode::Exists,
             Code::FailedPrecondition => MetaCode::Conflict,
@@ -124,6 +125,17 @@ impl From<&Status> for MetaError {
         };
         Self { code, message: status.message().to_owned() }
     }
+}
+
+/// Returns whether tonic produced `status` for a broken connection or stream. Its code then says nothing about the
+/// request: HTTP/2's `ENHANCE_YOUR_CALM`, for example, becomes `ResourceExhausted`.
+///
+/// A status sent by a meta node of any release has no source error. Neither have tonic's statuses for a truncated
+/// stream or for a failure on the server's side of the connection, so those are recognised by their text.
+fn is_transport_failure(status: &Status) -> bool {
+    const PREFIXES: [&str; 3] =
+        ["h2 protocol error", "Unexpected EOF decoding stream", "Missing response message"];
+    status.source().is_some() || PREFIXES.iter().any(|text| status.message().starts_with(text))
 }
 
 /// Timeouts for a call to the metadata cluster.
@@ -235,7 +247,7 @@ impl MetaClient {
         }
         let addresses: Vec<_> = endpoints
             .iter()
-            .map(|e| e.trim_start_matches("http://").trim_end_matches('/').to_owned())
+            .map(|e| e.trim().trim_start_matches("http://").trim_end_matches('/').to_owned())
             .collect();
         for address in &addresses {
             endpoint(address)?;
@@ -482,6 +494,40 @@ mod tests {
             });
             assert_eq!(error.await.expect_err("refused").code, code);
         }
+    }
+
+    /// Serves HTTP/2 just far enough to reset every request with the error code `reason`.
+    async fn reset_requests(mut socket: tokio::net::TcpStream, reason: u8) -> std::io::Result<()> {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        const HEADERS: u8 = 1;
+        const RST_STREAM: u8 = 3;
+        const SETTINGS: u8 = 4;
+        let (mut preface, mut header) = ([0; 24], [0; 9]);
+        socket.read_exact(&mut preface).await?;
+        socket.write_all(&[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0]).await?;
+        loop {
+            socket.read_exact(&mut header).await?;
+            let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
+            socket.read_exact(&mut vec![0; length as usize]).await?;
+            if header[3] == HEADERS {
+                let reset = [&[0, 0, 4, RST_STREAM, 0], &header[5..], &[0, 0, 0, reason]];
+                socket.write_all(&reset.concat()).await?;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn no_http2_error_is_taken_for_a_refusal() {
+        for reason in 0..=13 {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+            let address = listener.local_addr().expect("bound").to_string();
+            tokio::spawn(async move { reset_requests(listener.accept().await?.0, reason).await });
+            let mut meta = Grpc::new(endpoint(&address).expect("valid").connect_lazy());
+            let status = meta.status(rpc::StatusRequest {}).await.expect_err("reset");
+            assert_eq!(MetaError::from(&status).code, MetaCode::Unreachable, "{status:?}");
+        }
+        let full = Status::resource_exhausted("no server has room");
+        assert_eq!(MetaError::from(&full).code, MetaCode::NoRoom);
     }
 
     #[test]

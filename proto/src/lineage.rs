@@ -1,0 +1,27 @@
+//! Conventions by which meta and chunkservers recognise a stale or duplicated data directory.
+
+use crate::{
+    ids::RunId,
+    meta_client::{MetaCode, MetaError},
+};
+
+/// The first release took run ids from version 4 UUIDs, so it never set this bit.
+const RECORDED: u64 = 1 << 15;
+
+/// Start of the message with which meta refuses a directory. It is part of the protocol.
+pub const REFUSAL: &str = "stale or duplicate data directory";
+
+/// Builds the id of a run that records itself in its data directory before it registers.
+pub fn recorded_run(random: u64) -> RunId {
+    RunId(random | RECORDED)
+}
+
+/// Whether the directory that `run` used must have a record of it.
+pub fn is_recorded(run: RunId) -> bool {
+    run.0 & RECORDED != 0
+}
+
+/// Whether meta refused a registration because the directory is stale or duplicated.
+pub fn is_refusal(error: &MetaError) -> bool {
+    error.code == MetaCode::Conflict && error.message.starts_with(REFUSAL)
+}
