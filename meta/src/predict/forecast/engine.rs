@@ -292,7 +292,7 @@ impl Engine {
             }
             for (index, &horizon) in self.config.horizons.iter().enumerate() {
                 let entries = models.entries(&context, horizon);
-                models.gates[index].submit(&entries);
+                models.gates[index].submit(context.signal, &entries);
             }
         }
     }
@@ -360,11 +360,6 @@ impl View<'_> {
     /// Returns the model that leads the backtest: [`Model::Last`] if the gate abstains.
     pub fn leader(&self, horizon: usize) -> Model {
         self.gate(horizon).leader()
-    }
-
-    /// Returns the highest confidence of any horizon, from 0 (the gate abstains) to 1.
-    pub fn confidence(&self) -> f32 {
-        self.models.gates.iter().map(Gate::confidence).fold(0.0, f32::max)
     }
 
     /// Returns a model's backtest result, once enough of its forecasts have been scored.

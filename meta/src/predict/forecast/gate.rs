@@ -17,7 +17,7 @@ const BLEND_SHARPNESS: i32 = 12;
 /// The backtest remembers about this many steps, or two periods if that is more.
 const MEMORY: usize = 72;
 /// The number of steps in the short backtest, which removes a model that has stopped working.
-const SHORT_MEMORY: f32 = 6.0;
+const SHORT_MEMORY: f32 = 24.0;
 const CALIBRATION_RATE: f32 = 0.3;
 
 /// One forecast per model, indexed by [`Model`].
@@ -53,6 +53,7 @@ impl Loss {
 struct Record {
     evaluations: u32,
     long: Loss,
+    /// Sums the square roots of the errors, so that one burst does not decide it.
     short: Loss,
     coverage: f32,
     /// Recent absolute error on the scaled series: the unit of the two corrections.
@@ -85,8 +86,8 @@ impl Record {
     fn rank(&self) -> Option<f32> {
         // A share of the long loss keeps a quiet spell from deciding the short backtest.
         let mut recent = self.short;
-        recent.add(1.0, 0.02 * self.long.model, 0.02 * self.long.last);
-        let rank = 0.75 * self.long.ratio() + 0.25 * recent.ratio();
+        recent.add(1.0, (0.02 * self.long.model).sqrt(), (0.02 * self.long.last).sqrt());
+        let rank = f32::midpoint(self.long.ratio(), recent.ratio());
         (self.evaluations >= EVALUATIONS_MIN).then_some(rank)
     }
 }
@@ -128,7 +129,7 @@ impl Gate {
             let error = (forecast.p50 - actual).abs();
             record.evaluations = record.evaluations.saturating_add(1);
             record.long.add(1.0 - 1.0 / memory as f32, error, last_error);
-            record.short.add(1.0 - 1.0 / SHORT_MEMORY, error, last_error);
+            record.short.add(1.0 - 1.0 / SHORT_MEMORY, error.sqrt(), last_error.sqrt());
             record.track_band(forecast, actual, scaled_error(forecast));
         }
         let led = entries[self.leader as usize]?;
@@ -137,8 +138,12 @@ impl Gate {
     }
 
     /// Records this step's forecasts and picks the leader among the models that made one.
-    pub(super) fn submit(&mut self, entries: &Entries) {
+    pub(super) fn submit(&mut self, signal: &Signal, entries: &Entries) {
         self.pending[self.horizon - 1] = *entries;
+        if signal.is_unprecedented() {
+            self.leader = Model::Last;
+            return;
+        }
         let contenders = Model::ALL.into_iter().filter_map(|model| {
             entries[model as usize]?;
             let rank = self.records[model as usize].rank().filter(|&rank| rank < MARGIN)?;
@@ -181,13 +186,6 @@ impl Gate {
 
     pub(super) fn leader(&self) -> Model {
         self.leader
-    }
-
-    /// Returns 0 while abstaining, and 1 once the leader has long had 30 % less error.
-    pub(super) fn confidence(&self) -> f32 {
-        let record = &self.records[self.leader as usize];
-        let skill = ((1.0 - record.long.ratio()) / 0.3).clamp(0.0, 1.0);
-        skill * (record.evaluations as f32 / 24.0).min(1.0)
     }
 
     pub(super) fn accuracy(&self, model: Model) -> Option<Accuracy> {

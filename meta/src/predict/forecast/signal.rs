@@ -34,6 +34,8 @@ pub(super) struct Signal {
     samples: VecDeque<f32>,
     limit: usize,
     peak: f32,
+    /// The peak at the time of the last fit.
+    fitted_peak: f32,
     pub(super) scale: Scale,
     pub(super) season: Option<Season>,
     /// Steps since the last detected drift, or since the first sample.
@@ -44,7 +46,7 @@ impl Signal {
     pub(super) fn new(limit: usize) -> Self {
         let scale = Scale { centre: 0.0, spread: 1.0 };
         let samples = VecDeque::with_capacity(limit);
-        Self { samples, limit, peak: 0.0, scale, season: None, regime_age: 0 }
+        Self { samples, limit, peak: 0.0, fitted_peak: 0.0, scale, season: None, regime_age: 0 }
     }
 
     /// Appends a sample. An invalid value is a gap, and gaps before the first value are dropped.
@@ -89,8 +91,15 @@ impl Signal {
         1.5 * self.peak
     }
 
+    /// Whether the newest value is well above all that the models were fitted to. Their record says
+    /// nothing about such a load.
+    pub(super) fn is_unprecedented(&self) -> bool {
+        self.filled(0) > 1.25 * self.fitted_peak
+    }
+
     pub(super) fn rescale(&mut self) {
         self.peak = self.samples.iter().fold(0.0, |peak, sample| sample.abs().max(peak));
+        self.fitted_peak = self.peak;
         let mut values: Vec<_> =
             (0..self.len()).filter_map(|age| self.get(age)).take(FIT_WINDOW).collect();
         let Some(centre) = quantile(&mut values, 0.5) else { return };

@@ -68,6 +68,16 @@ fn abstains_when_nothing_beats_the_last_value() {
 }
 
 #[test]
+fn abstains_from_an_unprecedented_load() {
+    let mut engine = Engine::new(config());
+    feed(&mut engine, rhythm(30, 90, 11));
+    assert_ne!(engine.view(0).unwrap().leader(6), Model::Last);
+    engine.observe(&|_| Some(900.0));
+    engine.forecast();
+    assert_eq!(engine.view(0).unwrap().leader(6), Model::Last);
+}
+
+#[test]
 fn the_upper_quantile_is_calibrated() {
     let (mut engine, mut random) = (Engine::new(config()), random(4));
     feed(&mut engine, (0..400).map(|_| random.random_range(0.0..3.0_f32).exp()));

@@ -91,7 +91,8 @@ impl Search<'_> {
         let weight = volume.weight(&share);
         let utilisation = self.loads.utilisation(volume, index, weight, self.window);
         // A load that saturates any server still gains from one that is much faster.
-        let limit = self.loads.limit_with(volume, index, weight).max(source_utilisation / 2.0);
+        let relief = if source_utilisation > 1.0 { source_utilisation / 2.0 } else { 0.0 };
+        let limit = self.loads.limit_with(volume, index, weight).max(relief);
         let missing = volume.missing_bytes(index);
         let peers = || chosen.iter().map(|&peer| &self.servers[peer]);
         let alone = || {

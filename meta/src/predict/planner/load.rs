@@ -12,6 +12,9 @@ const RISK_MIN: f64 = 0.25;
 /// An SLO that is met now is assumed to hold up to this multiple of the present load.
 const PROVEN_GROWTH: f64 = 1.25;
 
+/// The request rate that is tolerated on a server too slow for the SLO, so that quiet volumes can rest there.
+const TRICKLE: f64 = 20.0;
+
 pub(super) type Window = RangeInclusive<usize>;
 
 /// A server's utilisation at one step. Volumes are assumed to err independently.
@@ -99,8 +102,10 @@ impl<'a> Loads<'a> {
     /// latency to grow as `1 / (1 - utilisation)`.
     fn limit(&self, volume: &Volume, server: usize) -> f64 {
         let target = volume.objective.and_then(|objective| objective.p99);
-        let limit = target.map(|p99| 1.0 - self.cluster.servers[server].latency / p99);
-        limit.filter(|limit| !limit.is_nan()).unwrap_or(1.0).clamp(0.1, UTILISATION_MAX)
+        let server = &self.cluster.servers[server];
+        let limit = target.map(|p99| 1.0 - server.latency / p99);
+        let floor = (TRICKLE / server.capacity.max(10.0 * TRICKLE)).max(1e-9);
+        limit.filter(|limit| !limit.is_nan()).unwrap_or(1.0).clamp(floor, UTILISATION_MAX)
     }
 
     /// Returns the limit on `server` while it receives `weight` of the volume's requests.

@@ -20,7 +20,7 @@ pub use load::UTILISATION_MAX;
 use load::{Loads, Window, highest};
 
 /// A move must prevent overload in this share of the payback period.
-const GAIN_MIN: f64 = 0.2;
+const GAIN_MIN: f64 = 0.1;
 /// Moving only the primary is enough if it achieves this share of the best possible gain.
 const ENOUGH: f64 = 0.8;
 /// A volume is quiet if its load stays below this share of the load that needs its place.

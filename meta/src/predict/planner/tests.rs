@@ -88,6 +88,17 @@ fn reacts_to_sustained_overload_only() {
 }
 
 #[test]
+fn leaves_an_unsaturated_server_that_is_too_slow_for_the_slo() {
+    let mut cluster = cluster(vec![volume(&SLOW, 4)]);
+    for server in &mut cluster.servers[..3] {
+        (server.capacity, server.latency) = (50_000.0, 0.02);
+    }
+    assert_eq!(moves(&cluster), []);
+    cluster.volumes[0].objective = Some(Objective { p99: Some(0.005), met: false });
+    assert_eq!(moves(&cluster), [(0, FAST.into(), Reason::Predicted)]);
+}
+
+#[test]
 fn moves_only_the_primary_when_that_is_enough() {
     let reader = Volume { write_fraction: 0.05, ..volume(&[0, 1, 4], 2) };
     let proposal = &plan(&cluster(vec![reader]), &policy()).proposals[0];

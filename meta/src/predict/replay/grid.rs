@@ -6,6 +6,8 @@ use super::reader::{ReadError, SAMPLES_MAX, invalid};
 use crate::predict::mean;
 
 const STEPS_MAX: i64 = 1_000_000;
+/// Spreadsheet day numbers from 1995 to 2064, when mistaken for seconds.
+const SERIAL_DATES_MS: std::ops::Range<i64> = 35_000_000..60_000_000;
 /// The shortest series that is scored.
 pub(super) const SAMPLES_MIN: usize = 20;
 
@@ -88,6 +90,10 @@ impl Trace {
         let step = intervals[intervals.len() / 2];
         let steps = |ms: i64| (ms + step / 2) / step;
         let origin = all.values().map(|samples| samples[0].ms).min().unwrap_or(0);
+        if step < 250 && SERIAL_DATES_MS.contains(&origin) {
+            let cause = "the times look like spreadsheet day numbers; use RFC 3339 or epoch times";
+            return Err(invalid(header_line + 1, cause));
+        }
         let last = |samples: &[Sample]| samples[samples.len() - 1].ms;
         if all.values().any(|samples| steps(last(samples) - origin) > STEPS_MAX)
             || all.values().map(|s| steps(last(s) - s[0].ms) as usize).sum::<usize>()

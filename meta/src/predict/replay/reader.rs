@@ -47,7 +47,8 @@ pub(super) fn invalid(line: u64, cause: impl Into<String>) -> ReadError {
 /// Reads a trace. The order of rows and columns does not affect the result.
 pub fn read(input: &mut dyn Read) -> Result<Trace, ReadError> {
     let text = text(input)?;
-    let (header, body) = Header::find(&text)?;
+    let (mut header, body) = Header::find(&text)?;
+    header.skip_text_columns(body);
     let (mut numbers, mut count) = (Numbers::default(), 0);
     let mut series: BTreeMap<_, Vec<Sample>> = BTreeMap::new();
     for record in records(body, header.separator) {
@@ -187,6 +188,9 @@ impl Header {
         if let Some(column) = named().find(|&column| !seen.insert(names[column].to_lowercase())) {
             return Err(format!("column {} appears twice; rename one", quoted(&names[column])));
         }
+        if seen.len() > SERIES_MAX + 1 {
+            return Err(format!("more than {SERIES_MAX} series; split the file"));
+        }
         let times: Vec<_> = named().filter_map(|c| Some((c, time_unit(&names[c])?))).collect();
         let [(time, unit)] = times[..] else {
             return Err("more than one column could be the time; keep only one".into());
@@ -201,6 +205,21 @@ impl Header {
         };
         let unit_ms = (unit > 0.0).then_some(unit);
         Ok(Self { line, separator, names, time, unit_ms, values, owners, metric })
+    }
+
+    /// Drops the columns of a wide file that never contain a digit, such as notes.
+    fn skip_text_columns(&mut self, body: &str) {
+        let (mut textual, mut rows) =
+            (self.values.clone(), records(body, self.separator).flatten());
+        while !textual.is_empty()
+            && let Some(row) = rows.next()
+        {
+            let has_digit = |cell: &str| cell.contains(char::is_numeric);
+            textual.retain(|&column| !row.get(column).is_some_and(has_digit));
+        }
+        if textual.len() < self.values.len() {
+            self.values.retain(|column| textual.binary_search(column).is_err());
+        }
     }
 
     /// A short row may lack only trailing values, and a long row may add only empty cells.

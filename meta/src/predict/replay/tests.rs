@@ -37,6 +37,7 @@ fn variants_of_a_file_give_the_same_trace() {
         format!("{}1700000900,db,ops,NaN\n", clean()),
         file("Value | METRIC | Time | Program", |t, v| format!("{v} | ops | {} | db", date(t))),
         file("sep=,\n\"Time\",\"db ops\"", |t, v| format!("{},{v}", date(t).strftime("%F %T"))),
+        file("time,db/ops,note", |t, v| format!("{t},{v},checked")),
         file("db/ops,time", |t, v| format!("{v},{t}000")),
     ];
     for variant in variants {
@@ -67,6 +68,8 @@ fn errors_name_the_line_and_the_cause() {
         let error = parse(format!("{}\n{row}\n", clean())).unwrap_err();
         assert!(error.starts_with("line 32: ") && error.contains(cause), "{error}");
     }
+    let serial = file("time,ops", |t, v| format!("{},{v}", 25_569.0 + t as f64 / 86_400.0));
+    assert!(parse(serial).unwrap_err().contains("spreadsheet day numbers"));
     let headers = [
         ("", "no header"),
         ("date,time,a", "more than one"),
