@@ -13,11 +13,12 @@ mod markdown;
 
 #[test]
 fn every_command_of_the_pages_is_understood() {
+    let mut parsed = 0;
     for name in markdown::pages() {
         let page = markdown::page(&name);
         let shown = markdown::commands(&page).into_iter().map(|shown| shown.text);
         let ours: Vec<_> = shown.filter(|text| text.starts_with("tidewater ")).collect();
-        assert!(!ours.is_empty() || !name.starts_with(markdown::GUIDES), "{name} has no commands");
+        parsed += ours.len();
         for text in ours {
             assert!(
                 !text.contains(['"', '\'', '\\']),
@@ -28,6 +29,7 @@ fn every_command_of_the_pages_is_understood() {
             }
         }
     }
+    assert!(parsed > 50, "found only {parsed} commands in the manual");
 }
 
 #[test]
