@@ -27,10 +27,35 @@ const STUCK_AFTER: Duration = Duration::from_millis(250);
 #[derive(Default)]
 pub(super) struct Admission {
     /// Writes waiting for room in the store, oldest first.
-    queue: VecDeque<(RequestId, Request<Payload>)>,
-    queued_bytes: usize,
+    queue: Queue,
+    /// Writes waiting for a slow device. Writes to other devices overtake them.
+    slow: Queue,
     /// Each replica's oldest uncommitted entry and when it was first seen. Updated only while the journal is filling.
     oldest_uncommitted: BTreeMap<ReplicaId, (Sequence, Time)>,
+}
+
+#[derive(Default)]
+struct Queue {
+    writes: VecDeque<(RequestId, Request<Payload>)>,
+    bytes: usize,
+}
+
+impl Queue {
+    fn push(&mut self, id: RequestId, request: Request<Payload>) -> Result<(), Refusal> {
+        let bytes = payload_bytes(&request);
+        if self.bytes + bytes > QUEUED_BYTES_MAX || self.writes.len() >= QUEUED_MAX {
+            return Err(Refusal::Busy);
+        }
+        self.bytes += bytes;
+        self.writes.push_back((id, request));
+        Ok(())
+    }
+
+    fn pop_if(&mut self, ready: impl FnOnce() -> bool) -> Option<(RequestId, Request<Payload>)> {
+        let (id, request) = self.writes.pop_front_if(|_| ready())?;
+        self.bytes -= payload_bytes(&request);
+        Some((id, request))
+    }
 }
 
 impl Admission {
@@ -56,7 +81,7 @@ impl Admission {
 
     /// Whether a new write must wait, either for room or behind earlier writes.
     pub(super) fn must_queue(&self, store: &ShardStore) -> bool {
-        !store.room() || !self.queue.is_empty()
+        !store.room() || !self.queue.writes.is_empty()
     }
 
     /// Queues a write, or refuses it as busy if the queue is full.
@@ -64,24 +89,16 @@ impl Admission {
         &mut self,
         id: RequestId,
         request: Request<Payload>,
+        is_slow: bool,
     ) -> Result<(), Refusal> {
-        let bytes = payload_bytes(&request);
-        if self.queued_bytes + bytes > QUEUED_BYTES_MAX || self.queue.len() >= QUEUED_MAX {
-            return Err(Refusal::Busy);
-        }
-        self.queued_bytes += bytes;
-        self.queue.push_back((id, request));
-        Ok(())
+        let queue = if is_slow { &mut self.slow } else { &mut self.queue };
+        queue.push(id, request)
     }
 
     /// Takes the oldest queued write if the store has room.
     pub(super) fn dequeue(&mut self, store: &ShardStore) -> Option<(RequestId, Request<Payload>)> {
-        if self.queue.is_empty() || !store.room() {
-            return None;
-        }
-        let (id, request) = self.queue.pop_front()?;
-        self.queued_bytes -= payload_bytes(&request);
-        Some((id, request))
+        let slow = self.slow.pop_if(|| store.room() && !store.has_slow_backlog());
+        slow.or_else(|| self.queue.pop_if(|| store.room()))
     }
 
     /// Stops tracking a replica that the shard no longer runs.

@@ -25,6 +25,9 @@ const TICKS_PER_PROBE: u64 = 20;
 /// Ticks between compactions of one mixed slot while clients are idle: 20 slots, or up to 5,120 blocks, per
 /// second.
 const TICKS_PER_TIDYING: u64 = 2;
+/// Trimmed ranges are destaged, which frees their slots, every 2 s while idle and every 30 s under load.
+const TICKS_PER_IDLE_TRIM: u64 = 80;
+const TICKS_PER_BUSY_TRIM: u64 = 1_200;
 
 impl Shard {
     /// Loads a replica found on disk. A damaged replica is reported as lost until it is due to be rebuilt.
@@ -58,7 +61,10 @@ impl Shard {
             }
             ShardCommand::Retired(segment, replica) => self.delete(segment, replica),
             ShardCommand::Servers(servers) => self.learn_servers(servers),
-            ShardCommand::FeatureLevel(level) => self.feature_level = level,
+            ShardCommand::FeatureLevel(level) => {
+                self.feature_level = level;
+                self.store.set_feature_level(level);
+            }
             ShardCommand::Verify(orders) => self.order_verifications(orders),
             ShardCommand::Probe => {
                 self.probe_journal();
@@ -131,11 +137,7 @@ impl Shard {
         let missing =
             |id: &ReplicaId| !self.owned.contains_key(id) && !self.store.has_given_up(*id);
         let Some(id) = fresh.filter(missing) else { return };
-        if let Err(error) = self.store.create(id, record.segment) {
-            // The catalog accepts no more writes after a failure.
-            tracing::error!(replica = %id, segment = %record.segment, %error, "cannot create replica");
-            return self.report(ShardReport::Failed);
-        }
+        self.store.create_deferred(id, record.segment);
         self.own(Restored::empty(id, record.segment));
     }
 
@@ -260,6 +262,7 @@ impl Shard {
         if self.ticks.is_multiple_of(TICKS_PER_SPACE_CHECK) {
             self.refresh_space();
             self.users.sweep(self.now());
+            self.return_space();
         }
         if self.ticks.is_multiple_of(TICKS_PER_LOSS_REPORT) {
             for segment in self.missing.clone() {
@@ -284,6 +287,16 @@ impl Shard {
         self.peers.send_keepalives(self.now());
         self.counters.replicas.store(self.owned.len() as u64, Relaxed);
         self.counters.primaries.store(self.activity.primaries, Relaxed);
+    }
+
+    /// Frees the slots of trimmed chunks, and returns free slots to the host.
+    fn return_space(&mut self) {
+        let idle = !self.pace.has_clients(self.now());
+        let period = if idle { TICKS_PER_IDLE_TRIM } else { TICKS_PER_BUSY_TRIM };
+        if self.zeroed && self.ticks.is_multiple_of(period) && !self.store.is_destaging() {
+            self.freeze();
+        }
+        self.store.reclaim(idle);
     }
 
     /// Recomputes free space, less the chunks that uncommitted entries will allocate.

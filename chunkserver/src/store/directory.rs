@@ -15,15 +15,21 @@ use tidewater_proto::ids::ServerId;
 
 use super::{
     catalog::{
-        self, Batch, Catalog, CatalogError,
-        rows::{self, ChunkRow, FORMAT_VERSION, FORMAT_VERSION_MIN, Marker, ReplicaRow},
+        self, Batch, Catalog, CatalogError, Indexed,
+        index::{self, SlotsInUse, Survey},
+        rows::{
+            self, ChunkRow, FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_MIN, Marker,
+            ReplicaRow,
+        },
     },
+    destage::Staging,
     device::host_time::{HostTime, RealTime},
     device::limits::Limits,
     device::{Device, DeviceError, DeviceOpenError, DeviceSpec, Tier, is_there},
     disk::{Disk, DiskError, RealDisk},
     executor::Crew,
     journal::Shape,
+    placement::HomeTiers,
 };
 
 /// Default size of a shard's journal, bytes.
@@ -228,6 +234,8 @@ pub struct Store {
     pub(crate) journal: Arc<dyn Disk>,
     pub(crate) shape: Shape,
     pub(crate) crew: Crew,
+    pub(crate) homes: HomeTiers,
+    pub(crate) staging: Staging,
     /// Held for as long as the store is open.
     _lock: Option<File>,
 }
@@ -241,7 +249,8 @@ impl Store {
             .iter()
             .map(|device| Ok(Arc::new(RealDisk::open(&device.path)?) as Arc<dyn Disk>))
             .collect::<Result<_, DiskError>>()?;
-        let (catalog, used) = catalog::open_or_salvage(&config.dir.join("catalog"), slots_in_use)?;
+        let (catalog, survey) =
+            catalog::open_or_salvage(&config.dir.join("catalog"), index::survey)?;
         let ground = Ground {
             journal: Arc::new(RealDisk::open(config.dir.join("journal"))?),
             devices,
@@ -251,7 +260,7 @@ impl Store {
             new_store: new_store_id(),
             shape: Shape::of(config.journal_bytes),
         };
-        Self::assemble(config, identity, ground, &used, Some(lock))
+        Self::assemble(config, identity, ground, &survey, Some(lock))
     }
 
     /// Opens a store on the given backends.
@@ -260,22 +269,26 @@ impl Store {
         identity: &Identity,
         ground: Ground,
     ) -> Result<Arc<Self>, OpenError> {
-        let used = slots_in_use(&*ground.catalog)?;
-        Self::assemble(config, identity, ground, &used, None)
+        let survey = index::survey(&*ground.catalog)?;
+        Self::assemble(config, identity, ground, &survey, None)
     }
 
     fn assemble(
         config: StoreConfig,
         identity: &Identity,
         ground: Ground,
-        used: &SlotsInUse,
+        survey: &Survey,
         lock: Option<File>,
     ) -> Result<Arc<Self>, OpenError> {
         check_names(&config.devices)?;
-        let catalog = ground.catalog;
+        let catalog: Arc<dyn Catalog> = Arc::new(Indexed(ground.catalog));
         let marker = check_marker(&*catalog, &config, identity, ground.new_store)?;
+        if survey.is_stale {
+            index::rebuild(&*catalog)?;
+        }
+        catalog.set_suspect(false)?;
         let on = (&ground.devices[..], &ground.time);
-        let devices = open_devices(&*catalog, &config, on, &marker, used)?;
+        let devices = open_devices(&*catalog, &config, on, &marker, &survey.used)?;
         Ok(Arc::new(Self {
             config,
             marker,
@@ -284,6 +297,8 @@ impl Store {
             journal: ground.journal,
             shape: ground.shape,
             crew: ground.crew,
+            homes: HomeTiers::default(),
+            staging: Staging::default(),
             _lock: lock,
         }))
     }
@@ -310,12 +325,12 @@ impl Store {
 
     /// Whether read latency reflects device health: no device is rate-limited or rotational.
     pub(crate) fn is_quick(&self) -> bool {
-        self.devices.iter().all(|device| device.is_unlimited() && device.tier() != Tier::Hdd)
+        self.devices.iter().all(Device::is_quick)
     }
 
-    /// Whether reads may bypass the reader threads, which requires that no device is rate-limited.
+    /// Whether reads may bypass the reader threads, which requires a device without rate limits.
     pub(crate) fn is_fast(&self) -> bool {
-        self.crew == Crew::Threads && self.devices.iter().all(Device::is_unlimited)
+        self.crew == Crew::Threads && self.devices.iter().any(Device::is_unlimited)
     }
 
     pub(crate) fn device(&self, id: u16) -> Option<&Device> {
@@ -331,29 +346,6 @@ impl Store {
     /// Numbers of the devices that are out of service.
     pub(crate) fn failed_devices(&self) -> BTreeSet<u16> {
         self.devices.iter().filter(|d| d.has_failed()).map(|d| d.id).collect()
-    }
-
-    /// Takes a slot on `preferred` if that has room, else on the fastest device that has.
-    pub(crate) fn allocate(&self, preferred: Option<u16>) -> Result<rows::Place, DeviceError> {
-        let first = preferred.and_then(|id| self.device(id));
-        let mut full = None;
-        for device in first.into_iter().chain(&self.devices).filter(|d| !d.has_failed()) {
-            match device.allocate() {
-                Ok(slot) => return Ok(rows::Place { device: device.id, slot }),
-                Err(DeviceError::NoSpace(none)) => full = Some(none),
-                Err(error) => return Err(error),
-            }
-        }
-        // An overwrite allocates before it frees, and must succeed even if the capacity was reduced below
-        // current usage.
-        let beyond = |device: &Device| Some((device.id, device.allocate_beyond()?));
-        if let Some((device, slot)) = full.and_then(|_| self.in_service().find_map(beyond)) {
-            return Ok(rows::Place { device, slot });
-        }
-        match full {
-            Some(none) => Err(none.into()),
-            None => Err(DeviceError::Failed { device: "every device".to_string(), source: None }),
-        }
     }
 
     pub(crate) fn release(&self, place: rows::Place) {
@@ -417,7 +409,7 @@ fn check_marker(
     let shards = config.shards as u32;
     let Some(row) = catalog.get(rows::MARKER_KEY)? else {
         let marker = Marker {
-            version: FORMAT_VERSION,
+            version: FORMAT_VERSION_BASE,
             shards,
             store: new_store,
             server: wanted.server,
@@ -437,32 +429,12 @@ fn check_marker(
     if marker.shards != shards {
         return Err(OpenError::Shards { found: marker.shards, wanted: shards });
     }
-    if marker.version < FORMAT_VERSION {
+    if marker.version < FORMAT_VERSION_BASE {
         // Upgrade the marker before writing anything that an older version would mistake for corruption.
-        marker.version = FORMAT_VERSION;
+        marker.version = FORMAT_VERSION_BASE;
         catalog.write(vec![(rows::MARKER_KEY.to_vec(), Some(marker.encode()))])?;
     }
     Ok(marker)
-}
-
-/// Slots that rows refer to, by device.
-type SlotsInUse = BTreeMap<u16, BTreeSet<u32>>;
-
-/// Collects the slots in use. Scans the entire catalog to find corruption early. A malformed row's slot
-/// counts as free, because its replica is abandoned.
-fn slots_in_use(catalog: &dyn Catalog) -> Result<SlotsInUse, CatalogError> {
-    let mut used = SlotsInUse::new();
-    catalog.scan(&[], &mut |key, row| {
-        let chunk = Some(row).filter(|_| key.starts_with(rows::CHUNK_PREFIX));
-        let row = chunk.and_then(|row| ChunkRow::decode(row).ok());
-        if let Some((row, place)) = row.and_then(|row| row.place.map(|place| (row, place))) {
-            let used = used.entry(place.device).or_default();
-            used.insert(place.slot);
-            used.extend(row.away.iter().map(|(_, spot)| spot.slot));
-        }
-        Ok(())
-    })?;
-    Ok(used)
 }
 
 /// Marks every replica with chunks on `devices` as lost.
@@ -538,7 +510,7 @@ fn open_devices(
             mark_replicas_lost(catalog, &given_up)?;
         }
         write_off(catalog, &gone)?;
-        left = slots_in_use(catalog)?;
+        left = index::survey(catalog)?.used;
         &left
     };
     for (id, name) in &names {

@@ -6,7 +6,8 @@
 //! | [`directory`](Store) | the data directory, catalog and devices that shards share |
 //! | [`journal`] | write-ahead log in a ring of files |
 //! | `overlay` | applied changes held in memory |
-//! | `destage` | writes the overlay to slots and the catalog; repairs blocks |
+//! | `destage` | writes the overlay to slots and the catalog; repairs blocks; moves chunks between devices |
+//! | `placement` | chooses devices for new slots and sizes their reserves |
 //! | `read` | verified slot reads and the read cache |
 //! | [`catalog`] | chunk locations, block checksums and replica state |
 //! | [`device`] | chunk-sized slots, their allocation and rate limits |
@@ -27,6 +28,7 @@ mod executor;
 mod fields;
 pub mod journal;
 mod overlay;
+mod placement;
 mod read;
 #[cfg(test)]
 mod tests;
@@ -41,8 +43,8 @@ pub use directory::{
     OpenError, READ_THREADS, Store, StoreConfig,
 };
 pub use engine::{
-    ChunkImage, Completion, Failure, ReadError, Ready, Recovered, Rest, ShardStore, Ticket,
-    chunk_extent,
+    ChunkImage, Completion, Failure, MOVES_MAX, ReadError, Ready, Recovered, Rest, ShardStore,
+    Ticket, chunk_extent,
 };
 pub use executor::Crew;
 pub use journal::Record;

@@ -155,12 +155,18 @@ impl Shard {
     /// Serves, queues or refuses a write, depending on journal space.
     fn admit_write(&mut self, id: RequestId, request: Request<Payload>) {
         let owned = self.by_segment.get(&request.segment).and_then(|id| self.owned.get(id));
+        let is_slow = match (&request.action, owned) {
+            (Action::Write { extent, .. } | Action::Compare { extent, .. }, Some(owned)) => {
+                self.store.delays_write(owned.replica.id(), *extent)
+            }
+            _ => false,
+        };
         if owned.is_some_and(|o| self.admission.is_throttled(&o.replica, &self.store, &*self.clock))
         {
             self.reply(id, Reply::Refused(Refusal::Busy));
-        } else if !self.admission.must_queue(&self.store) {
+        } else if !is_slow && !self.admission.must_queue(&self.store) {
             self.serve(id, request);
-        } else if let Err(refusal) = self.admission.enqueue(id, request) {
+        } else if let Err(refusal) = self.admission.enqueue(id, request, is_slow) {
             self.reply(id, Reply::Refused(refusal));
         }
     }

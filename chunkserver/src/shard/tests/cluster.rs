@@ -392,3 +392,19 @@ fn a_member_with_a_small_device_stops_new_chunks_and_takes_all_else() {
     assert!(written + 5 < SEGMENT_BYTES / CHUNK_BYTES);
     assert_eq!(net.read(extent(5 * CHUNK_BYTES, 1024))[512..], [2; 512]);
 }
+
+#[test]
+fn a_chunk_trimmed_in_pieces_is_freed_while_the_cluster_is_idle() {
+    let mut net = Net::new(&[LARGE, LARGE], 0);
+    assert!(done(&net.write(extent(0, 8192), 1)));
+    net.run_for(Duration::from_secs(1));
+    net.destage(1);
+    net.destage(2);
+    let free = |net: &mut Net| [1, 2].map(|id| net.shard(id).store.devices()[0].room().0);
+    assert_eq!(free(&mut net), [255; 2]);
+    for at in [0, 4096] {
+        assert!(done(&net.ask(Action::Zero { extent: extent(at, 4096), discard: true })));
+    }
+    net.run_for(Duration::from_secs(10));
+    assert_eq!(free(&mut net), [256; 2]);
+}

@@ -2,6 +2,8 @@
 //!
 //! [`Catalog`] is an ordered key-value store with atomic, durable batches. [`rows`] defines the encodings.
 
+mod deferred;
+pub(crate) mod index;
 mod rocks;
 pub mod rows;
 mod salvage;
@@ -9,6 +11,8 @@ mod sim;
 
 use std::{fmt, io, path::PathBuf};
 
+pub(crate) use deferred::Deferred;
+pub use index::Indexed;
 pub use rocks::RocksCatalog;
 pub(crate) use salvage::open_or_salvage;
 pub use sim::SimCatalog;
@@ -61,6 +65,16 @@ pub trait Catalog: Send + Sync + fmt::Debug {
 
     /// Applies `batch` atomically and durably.
     fn write(&self, batch: Batch) -> Result<(), CatalogError>;
+
+    /// Whether start-up should read every row, because the catalog is small or suspect.
+    fn needs_audit(&self) -> bool {
+        true
+    }
+
+    /// Records, outside the rows, whether the next start-up must read every row.
+    fn set_suspect(&self, _suspect: bool) -> Result<(), CatalogError> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]

@@ -1,20 +1,24 @@
 //! The catalog on RocksDB.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+};
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, DBRawIterator,
-    DBRecoveryMode, IteratorMode, Options, ReadOptions, WriteBatch, WriteOptions,
+    DBRecoveryMode, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions,
 };
 use tidewater_proto::rocks_log;
 
-use super::{Batch, Catalog, CatalogError, EachRow};
+use super::{Batch, Catalog, CatalogError, EachRow, salvage::sync_folder_of};
 
 /// Size of RocksDB's block cache.
 const CACHE_BYTES: usize = 32 << 20;
 /// Size of each of the two memtables.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
-/// Largest catalog that is compacted at start-up.
+/// Largest catalog that is read in full and compacted at start-up.
 const MERGED_BYTES_MAX: usize = 64 << 20;
 /// Size at which the manifest is rewritten, which bounds start-up time.
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
@@ -31,6 +35,7 @@ const OPEN_FILES_MAX: i32 = 256;
 pub struct RocksCatalog {
     db: DB,
     path: PathBuf,
+    is_writable: bool,
 }
 
 impl RocksCatalog {
@@ -59,7 +64,7 @@ impl RocksCatalog {
             return Err(CatalogError::Folder { path, source });
         }
         match DB::open(&options, &path) {
-            Ok(db) => Ok(Self { db, path }),
+            Ok(db) => Ok(Self { db, path, is_writable: true }),
             Err(source) => Err(CatalogError::Rocks { path, source }),
         }
     }
@@ -75,7 +80,7 @@ impl RocksCatalog {
             return Err(CatalogError::Folder { path, source });
         }
         match DB::open_for_read_only(&options, &path, false) {
-            Ok(db) => Ok(Self { db, path }),
+            Ok(db) => Ok(Self { db, path, is_writable: false }),
             Err(source) => Err(CatalogError::Rocks { path, source }),
         }
     }
@@ -98,7 +103,18 @@ impl RocksCatalog {
         self.db.raw_iterator_opt(options)
     }
 
+    /// The file that marks the catalog as suspect. A corrupt database may accept no writes, so it is not a row.
+    fn suspect_file(&self) -> PathBuf {
+        self.path.with_extension("suspect")
+    }
+
     pub(super) fn failed(&self, source: rocksdb::Error) -> CatalogError {
+        if self.is_writable
+            && source.kind() == ErrorKind::Corruption
+            && let Err(error) = self.set_suspect(true)
+        {
+            tracing::error!(?error, "cannot mark the corrupt catalog for salvage");
+        }
         CatalogError::Rocks { path: self.path.clone(), source }
     }
 }
@@ -109,15 +125,32 @@ impl Catalog for RocksCatalog {
     }
 
     fn scan(&self, prefix: &[u8], each: EachRow<'_>) -> Result<(), CatalogError> {
-        let start = IteratorMode::From(prefix, rocksdb::Direction::Forward);
-        for row in self.db.iterator(start) {
-            let (key, value) = row.map_err(|e| self.failed(e))?;
-            if !key.starts_with(prefix) {
-                break;
-            }
-            each(&key, &value)?;
+        let mut rows = self.db.raw_iterator();
+        rows.seek(prefix);
+        while let Some((key, value)) = rows.item().filter(|(key, _)| key.starts_with(prefix)) {
+            each(key, value)?;
+            rows.next();
         }
-        Ok(())
+        rows.status().map_err(|e| self.failed(e))
+    }
+
+    fn needs_audit(&self) -> bool {
+        let bytes: usize = self.db.live_files().iter().flatten().map(|table| table.size).sum();
+        bytes <= MERGED_BYTES_MAX || self.suspect_file().try_exists().unwrap_or(true)
+    }
+
+    fn set_suspect(&self, suspect: bool) -> Result<(), CatalogError> {
+        let path = self.suspect_file();
+        let update = || -> io::Result<()> {
+            if suspect {
+                File::create(&path)?.sync_all()?;
+                sync_folder_of(&path)?;
+            } else if path.try_exists()? {
+                fs::remove_file(&path)?;
+            }
+            Ok(())
+        };
+        update().map_err(|source| CatalogError::Folder { path: self.path.clone(), source })
     }
 
     fn write(&self, batch: Batch) -> Result<(), CatalogError> {

@@ -1,4 +1,4 @@
-//! Keys and rows of the catalog, format version 5.
+//! Keys and rows of the catalog, format version 6.
 //!
 //! Numbers in keys are big-endian, so that rows sort by them; numbers in rows are little-endian.
 //!
@@ -9,6 +9,8 @@
 //! | `j`, u16 shard | u64 number of the first batch of its journal that recovery needs |
 //! | `r`, u64 replica | [`ReplicaRow`] |
 //! | `c`, u64 replica, u32 chunk, u64 owner | [`ChunkRow`] |
+//! | `t`, u64 replica | heat summary, opaque to the store |
+//! | `x`, then as for `c` | start-up index: u8 version, u8 has slot, u16 device, u32 slot, u64 last change, u32 slot per block in a mixed slot |
 //!
 //! A replica row: u8 version, u8 copying (1; 2: damaged), u8 lost, u8 epochs, u32 segment index, u64 volume, u64 promised epoch, u64
 //! promised token, u64 base epoch, u64 base sequence, u64 commit point, u64 copying from, u32 sessions; then for each
@@ -33,8 +35,10 @@ use tidewater_proto::{
 use crate::store::fields::{Fields, PutFields};
 
 /// Version of the whole data directory's format.
-pub const FORMAT_VERSION: u32 = 5;
-/// Oldest readable version. A directory is upgraded to [`FORMAT_VERSION`] when opened.
+pub const FORMAT_VERSION: u32 = 6;
+/// Version of a directory while the cluster is at feature level 0.
+pub const FORMAT_VERSION_BASE: u32 = 5;
+/// Oldest readable version. A directory is upgraded to [`FORMAT_VERSION_BASE`] when opened.
 pub const FORMAT_VERSION_MIN: u32 = 1;
 const ROW_VERSION: u8 = 1;
 /// Version of a chunk row that lists blocks in mixed slots.
@@ -52,6 +56,8 @@ pub const DEVICE_PREFIX: &[u8] = b"d";
 pub const REPLICA_PREFIX: &[u8] = b"r";
 /// Key prefix of chunk rows.
 pub const CHUNK_PREFIX: &[u8] = b"c";
+/// Key prefix of start-up index rows.
+pub const INDEX_PREFIX: &[u8] = b"x";
 
 /// A row or key is malformed or has an unknown version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -194,6 +200,11 @@ pub fn decode_journal(row: &[u8]) -> Result<u64, BadRow> {
 /// Key of a replica.
 pub fn replica_key(replica: ReplicaId) -> Vec<u8> {
     [REPLICA_PREFIX, &replica.0.to_be_bytes()].concat()
+}
+
+/// Key of a replica's heat summary.
+pub fn heat_key(replica: ReplicaId) -> Vec<u8> {
+    [b"t", &replica.0.to_be_bytes()[..]].concat()
 }
 
 /// Replica of a key.

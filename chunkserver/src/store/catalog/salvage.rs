@@ -34,7 +34,7 @@ struct Gap {
     before: Option<Vec<u8>>,
 }
 
-/// Opens the catalog and runs `read`, which must scan every row. On corruption, salvages the catalog and
+/// Opens the catalog and runs `read`, which must scan the rows needed to start. On corruption, salvages the catalog and
 /// retries. Fails if the lost rows affect the entire store.
 pub(crate) fn open_or_salvage<T>(
     path: &Path,
@@ -44,6 +44,8 @@ pub(crate) fn open_or_salvage<T>(
     let catalog = RocksCatalog::open(path)?;
     match read(&catalog) {
         Err(CatalogError::Rocks { source, .. }) if source.kind() == ErrorKind::Corruption => {
+            // Salvage may drop index rows or chunk rows, so the two must be compared afterwards.
+            catalog.set_suspect(true)?;
             drop(catalog);
             salvage(path)?;
             let catalog = RocksCatalog::open(path)?;
@@ -101,7 +103,7 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-fn sync_folder_of(path: &Path) -> io::Result<()> {
+pub(super) fn sync_folder_of(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }
 

@@ -18,7 +18,7 @@ use tidewater_proto::{
 use super::{
     Changed, Fault, GATHER_BYTES, Put,
     mixed::{self, Mixed},
-    plan::{NVME, Plan, is_scattered, plan, written},
+    plan::{HDD, NVME, Plan, is_scattered, plan, written},
     spare_chunks,
 };
 use crate::store::{
@@ -26,7 +26,7 @@ use crate::store::{
         Batch,
         rows::{ChunkRow, Owner, Place, Spot, chunk_key},
     },
-    device::{Device, DeviceError},
+    device::{Device, DeviceError, Tier},
     directory::Store,
     journal::format::aligned,
     overlay::{BlockOverlay, ChunkOverlay, Sectors, patch},
@@ -164,7 +164,9 @@ impl<'a> Pending<'a> {
         row: Option<ChunkRow>,
         over: &ChunkOverlay,
     ) -> Result<(), Fault> {
-        match (plan(row.as_ref(), over, NVME), row) {
+        let device = row.as_ref().and_then(|row| self.store.device(row.place?.device));
+        let cost = if device.is_some_and(|device| device.tier == Tier::Hdd) { HDD } else { NVME };
+        match (plan(row.as_ref(), over, cost), row) {
             (Plan::Remove, row) => self.empty(replica, chunk, row.as_ref(), over.changed),
             (Plan::InPlace, Some(row)) if is_scattered(over, NVME) => {
                 match self.spots(&row, over) {
@@ -229,7 +231,7 @@ impl<'a> Pending<'a> {
                 ([], _) | (_, None) => aligned(&image.data),
                 (lost, Some(old)) => self.fill_lost_blocks(image, lost, old)?,
             };
-            self.place(&mut row, old, &data)?;
+            self.place(put.replica, &mut row, old, &data)?;
         }
         self.settle(put.replica, put.chunk, row, old);
         Ok(())
@@ -269,6 +271,12 @@ impl<'a> Pending<'a> {
         note_whole(over, &mut row.sums);
         (row.place, row.references) = (over.stored, 1);
         self.settle(replica, chunk, row, old);
+    }
+
+    /// Points a chunk's row at a slot that durably holds all of its blocks.
+    pub(super) fn relocate(&mut self, replica: ReplicaId, chunk: u32, old: &ChunkRow, to: Place) {
+        let row = ChunkRow { place: Some(to), away: Vec::new(), references: 1, ..old.clone() };
+        self.settle(replica, chunk, row, Some(old));
     }
 
     fn in_place(&mut self, replica: ReplicaId, chunk: u32, old: ChunkRow, over: &ChunkOverlay) {
@@ -318,7 +326,7 @@ impl<'a> Pending<'a> {
     /// Allocates mixed-slot space for the changed blocks, if available.
     fn spots(&mut self, row: &ChunkRow, over: &ChunkOverlay) -> Option<Vec<Spot>> {
         let device = self.store.device(row.place?.device)?;
-        self.mixed.take(device, written(over).count())
+        self.mixed.take(self.store, device, written(over).count())
     }
 
     /// Returns `over` with each partial block completed from disk.
@@ -403,14 +411,11 @@ impl<'a> Pending<'a> {
         let mut row = ChunkRow::hole(over.changed);
         if is_all_new(old, over) {
             let runs = note_whole(over, &mut row.sums);
-            let place = self.allocate(&mut row, old)?;
-            for (first, run) in runs {
-                self.write(
-                    place,
-                    u64::from(first) * BLOCK_BYTES,
-                    run.into_iter().map(aligned).collect(),
-                );
-            }
+            let place = self.allocate(replica, &mut row, old)?;
+            let runs = runs.into_iter().map(|(first, run)| {
+                (usize::from(first) * BLOCK, run.into_iter().map(aligned).collect())
+            });
+            self.write_fresh(place, runs);
             self.settle(replica, chunk, row, old);
             return Ok(());
         }
@@ -442,7 +447,7 @@ impl<'a> Pending<'a> {
             self.empty(replica, chunk, old, over.changed);
             return Ok(());
         }
-        self.place(&mut row, old, &data.freeze())?;
+        self.place(replica, &mut row, old, &data.freeze())?;
         self.settle(replica, chunk, row, old);
         Ok(())
     }
@@ -481,27 +486,49 @@ impl<'a> Pending<'a> {
     /// Takes a slot for the chunk and gathers its written blocks.
     fn place(
         &mut self,
+        replica: ReplicaId,
         row: &mut ChunkRow,
         old: Option<&ChunkRow>,
         data: &Bytes,
     ) -> Result<(), Fault> {
-        let place = self.allocate(row, old)?;
+        let place = self.allocate(replica, row, old)?;
         let written: Vec<usize> = (0..CHUNK_BLOCKS).filter(|&b| row.sums[b].is_some()).collect();
-        for run in written.chunk_by(|a, b| a + 1 == *b) {
+        let runs = written.chunk_by(|a, b| a + 1 == *b).map(|run| {
             let range = run[0] * BLOCK..(run[0] + run.len()) * BLOCK;
-            self.write(place, range.start as u64, vec![data.slice(range)]);
-        }
+            (range.start, vec![data.slice(range)])
+        });
+        self.write_fresh(place, runs);
         Ok(())
     }
 
+    /// Gathers runs for a fresh slot, by ascending offset. On a rotating disk, zeroes join them into one write.
+    fn write_fresh(&mut self, place: Place, mut runs: impl Iterator<Item = (usize, Vec<Bytes>)>) {
+        let joins = self.store.device(place.device).is_some_and(|device| device.tier == Tier::Hdd);
+        let len = |pieces: &[Bytes]| pieces.iter().map(Bytes::len).sum::<usize>();
+        while let Some((start, mut pieces)) = runs.next() {
+            let mut end = start + len(&pieces);
+            while joins && let Some((at, run)) = runs.next() {
+                pieces.push(AlignedBuf::zeroed(at - end).freeze());
+                end = at + len(&run);
+                pieces.extend(run);
+            }
+            self.write(place, start as u64, pieces);
+        }
+    }
+
     /// Takes a slot for the chunk.
-    fn allocate(&mut self, row: &mut ChunkRow, old: Option<&ChunkRow>) -> Result<Place, Fault> {
+    fn allocate(
+        &mut self,
+        replica: ReplicaId,
+        row: &mut ChunkRow,
+        old: Option<&ChunkRow>,
+    ) -> Result<Place, Fault> {
         let preferred = old.and_then(|old| old.place).map(|place| place.device);
-        let place = match self.store.allocate(preferred) {
+        let place = match self.store.allocate(replica, preferred) {
             Err(DeviceError::NoSpace(_)) => {
                 // Committing frees the slots that this round has replaced.
                 self.commit()?;
-                self.store.allocate(preferred)?
+                self.store.allocate(replica, preferred)?
             }
             other => other?,
         };

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use tidewater_proto::ids::{Epoch, Position, ReplicaId, Token};
 
 use super::{
-    Batch, CatalogError, ChunkRow, Destager, DeviceError, Fault, ReplicaRow, parse_chunk_key,
-    replica_key,
+    Batch, CatalogError, Destager, DeviceError, Fault, ReplicaRow, parse_chunk_key, replica_key,
 };
-use crate::store::catalog::rows::CHUNK_PREFIX;
+use crate::store::catalog::{index::Mapping, rows::INDEX_PREFIX};
 
 /// An abandoned replica and its number of chunks on working devices.
 pub(crate) type Lost = (ReplicaId, u64);
@@ -44,9 +43,9 @@ impl Destager {
             return Err(DeviceError::Failed { device, source: None }.into());
         }
         let mut copies: BTreeMap<ReplicaId, Chunks> = BTreeMap::new();
-        self.store.catalog.scan(CHUNK_PREFIX, &mut |key, row| {
+        self.store.catalog.scan(INDEX_PREFIX, &mut |key, row| {
             let (replica, ..) = parse_chunk_key(key)?;
-            let place = ChunkRow::decode(row).ok().and_then(|row| row.place);
+            let place = Mapping::decode(row).and_then(|row| row.place);
             if let Some(place) = place {
                 let chunks = copies.entry(replica).or_default();
                 let gone = failed.contains(&place.device);

@@ -13,15 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidewater_proto::{geometry::CHUNK_BLOCKS, ids::ReplicaId};
 
 use crate::store::{
+    catalog::index::Mapping,
     catalog::rows::{ChunkRow, Place, Spot},
     device::{Device, Tier},
     directory::Store,
+    placement::MIXED_UNITS,
 };
 
 /// Maximum mixed slots per shard. Tracking each takes up to 4 KiB of memory.
 pub(super) const MIXED_MAX: usize = 8_192;
-/// Eighths of a device that mixed slots leave free. This exceeds the free space that direct full-chunk writes
-/// require.
+/// Eighths of a shard's total capacity that mixed slots leave free.
 pub(crate) const SPARED_EIGHTHS: u64 = 3;
 
 /// A chunk with blocks in a mixed slot.
@@ -51,8 +52,8 @@ pub(crate) struct Mixed {
 
 impl Mixed {
     /// Registers the mixed-slot blocks of a recovered row.
-    pub(crate) fn found(&mut self, replica: ReplicaId, chunk: u32, row: &ChunkRow) {
-        for place in places(row) {
+    pub(crate) fn found(&mut self, replica: ReplicaId, chunk: u32, row: &Mapping) {
+        for place in row.mixed() {
             self.enter(place, replica, chunk);
         }
     }
@@ -79,14 +80,22 @@ impl Mixed {
     }
 
     /// Allocates `count` blocks in mixed slots on `device`, if there is room.
-    pub(super) fn take(&mut self, device: &Device, count: usize) -> Option<Vec<Spot>> {
+    pub(super) fn take(
+        &mut self,
+        store: &Store,
+        device: &Device,
+        count: usize,
+    ) -> Option<Vec<Spot>> {
+        if device.is_draining() {
+            return None;
+        }
         let (slot, next) = match self.filling.get(&device.id) {
             Some(&filling) => filling,
-            None => (self.begin(device)?, 0),
+            None => (self.begin(store, device)?, 0),
         };
         let here = count.min(CHUNK_BLOCKS - next);
         // Obtain the second slot first, so that a failure consumes no blocks.
-        let rest = if here < count { Some(self.begin(device)?) } else { None };
+        let rest = if here < count { Some(self.begin(store, device)?) } else { None };
         let spots = |slot: u32, blocks: std::ops::Range<usize>| {
             blocks.map(move |block| Spot { slot, block: block as u8 })
         };
@@ -100,10 +109,14 @@ impl Mixed {
         Some(taken)
     }
 
-    fn begin(&mut self, device: &Device) -> Option<u32> {
-        let (free, slots) = device.room();
-        let spared = u64::from(slots) * SPARED_EIGHTHS / 8;
-        let fits = self.slots.len() < self.max && u64::from(free) > spared;
+    /// Stops filling slots on draining devices, so that those slots are freed with their last block.
+    pub(super) fn stop_filling_drained(&mut self, store: &Store) {
+        self.filling.retain(|&id, _| !store.device(id).is_some_and(Device::is_draining));
+    }
+
+    fn begin(&mut self, store: &Store, device: &Device) -> Option<u32> {
+        let spared = MIXED_UNITS * store.reserve_unit(device);
+        let fits = self.slots.len() < self.max && device.room().0 > spared;
         if !fits || device.tier() == Tier::Hdd || device.has_failed() {
             return None;
         }
@@ -232,7 +245,7 @@ mod tests {
     /// Takes spots for a chunk, and puts its blocks there.
     fn fill(mixed: &mut Mixed, store: &Store, chunk: u32, count: usize) -> Vec<Place> {
         let device = &store.devices()[0];
-        let spots = mixed.take(device, count).expect("room");
+        let spots = mixed.take(store, device, count).expect("room");
         let place = |spot: &Spot| Place { device: device.id, slot: spot.slot };
         let places: Vec<Place> = spots.iter().map(place).collect();
         for &place in &places {
@@ -269,12 +282,12 @@ mod tests {
     fn there_are_no_more_than_may_be_and_chunks_have_their_share() {
         let (store, mut mixed) = (store(), Mixed::default());
         let device = &store.devices()[0];
-        assert_eq!(mixed.take(device, 1), None, "none is allowed");
+        assert_eq!(mixed.take(&store, device, 1), None, "none is allowed");
         mixed.limit(usize::MAX);
         for chunk in 0..10 {
             fill(&mut mixed, &store, chunk, CHUNK_BLOCKS);
         }
-        assert_eq!(mixed.take(device, 1), None, "six of sixteen stay free");
+        assert_eq!(mixed.take(&store, device, 1), None, "six of sixteen stay free");
         assert_eq!(free(&store), 6);
     }
 

@@ -10,6 +10,7 @@ mod block_repair;
 mod chunk;
 mod device_failure;
 mod mixed;
+mod moves;
 mod plan;
 
 use std::{
@@ -27,13 +28,13 @@ use tidewater_proto::{
 
 use super::{
     catalog::{
-        Batch, CatalogError,
+        Batch, CatalogError, Deferred,
         rows::{
-            ChunkRow, Owner, Place, ReplicaRow, chunk_key, chunks_prefix, journal_row,
+            ChunkRow, Owner, Place, ReplicaRow, chunk_key, chunks_prefix, heat_key, journal_row,
             parse_chunk_key, replica_key,
         },
     },
-    device::DeviceError,
+    device::{DeviceError, Reclaim},
     directory::Store,
     executor::Worker,
     overlay::Generation,
@@ -45,6 +46,7 @@ use chunk::Pending;
 pub(super) use chunk::read_best_effort;
 use mixed::Emptying;
 pub(crate) use mixed::{Mixed, SPARED_EIGHTHS};
+pub(crate) use moves::{Move, Mover, Staged, Staging};
 use plan::{NVME, Plan, plan};
 
 /// Maximum chunks that a round writes between catalog commits.
@@ -56,6 +58,8 @@ const SPARE_SHARE: u64 = 32;
 const GATHER_BYTES: usize = 16 << 20;
 /// Maximum peer chunks that share one device sync.
 const PUTS_MAX: usize = 8;
+/// Maximum rows that consecutive `Write` jobs combine into one batch.
+const WRITES_MAX: usize = 256;
 /// Mixed slots read into memory and emptied in one compaction step.
 const EMPTIED_TOGETHER: usize = 16;
 /// Maximum compaction steps before a job, unless the job is short of slots.
@@ -120,6 +124,12 @@ pub(crate) enum Job {
     },
     /// Empty one mixed slot while the shard is idle.
     Tidy,
+    /// Complete tier moves.
+    Switch(Vec<Staged>),
+    /// Return free space to the host.
+    Reclaim(Reclaim),
+    /// Write the deferred rows and these.
+    Write(Batch),
     /// Record in the catalog that recovery starts at batch `from`, the first of `pass`.
     Release {
         pass: u64,
@@ -182,8 +192,21 @@ pub(crate) enum Report {
         /// The replica's new base, if it changed.
         base: Option<Position>,
     },
-    /// Replica, chunk and tag of each image that is now durable.
-    ChunksPut(Vec<(ReplicaId, u32, u64)>),
+    /// Replica, chunk and tag of each image that is now durable, and the new rows.
+    ChunksPut(Vec<(ReplicaId, u32, u64)>, Vec<Changed>),
+    /// A mover has copied a chunk.
+    Staged(Staged),
+    /// A mover has abandoned a move.
+    NotMoved {
+        tag: u64,
+    },
+    /// Tier moves have ended. `outcomes` holds each tag and whether the chunk moved.
+    Switched {
+        outcomes: Vec<(u64, bool)>,
+        changed: Vec<Changed>,
+        mixed: usize,
+    },
+    Reclaimed,
     Mended {
         tag: u64,
         outcome: Mended,
@@ -196,7 +219,7 @@ pub(crate) enum Report {
     Released(u64),
     /// These replicas had chunks on a device that failed.
     Lost(Vec<device_failure::Lost>),
-    LostNoted,
+    Written,
     Failed(Fault),
 }
 
@@ -218,6 +241,7 @@ type Stored = (ReplicaId, u32, Option<ChunkRow>);
 #[derive(Debug)]
 pub(crate) struct Destager {
     store: Arc<Store>,
+    deferred: Arc<Deferred>,
     shard: usize,
     jobs: VecDeque<Job>,
     mixed: Mixed,
@@ -239,8 +263,11 @@ impl Worker for Destager {
     }
 
     fn joins(&self, next: &Job) -> bool {
-        let (Some(Job::PutChunks(puts)), Job::PutChunks(more)) = (self.jobs.back(), next) else {
-            return false;
+        let (puts, more) = match (self.jobs.back(), next) {
+            (Some(Job::PutChunks(puts)), Job::PutChunks(more)) => (puts, more),
+            (Some(Job::Switch(_)), Job::Switch(_)) => return true,
+            (Some(Job::Write(rows)), Job::Write(_)) => return rows.len() < WRITES_MAX,
+            _ => return false,
         };
         // Background writes favour short bursts, so they are not batched. Nor are two images of one chunk:
         // the first must be in the catalog before the second replaces it.
@@ -256,6 +283,8 @@ impl Worker for Destager {
         let joins = self.joins(&job);
         match (self.jobs.back_mut(), job) {
             (Some(Job::PutChunks(puts)), Job::PutChunks(more)) if joins => puts.extend(more),
+            (Some(Job::Switch(copies)), Job::Switch(more)) => copies.extend(more),
+            (Some(Job::Write(rows)), Job::Write(more)) if joins => rows.extend(more),
             (_, job) => self.jobs.push_back(job),
         }
     }
@@ -305,12 +334,28 @@ impl Worker for Destager {
 }
 
 impl Destager {
-    pub(crate) fn new(store: Arc<Store>, shard: usize, mixed: Mixed) -> Self {
+    pub(crate) fn new(
+        store: Arc<Store>,
+        shard: usize,
+        mixed: Mixed,
+        deferred: Arc<Deferred>,
+    ) -> Self {
         let (jobs, given_up) = (VecDeque::new(), BTreeSet::new());
-        Self { store, shard, jobs, mixed, emptied: 0, is_cramped: false, given_up, broken: false }
+        Self {
+            store,
+            deferred,
+            shard,
+            jobs,
+            mixed,
+            emptied: 0,
+            is_cramped: false,
+            given_up,
+            broken: false,
+        }
     }
 
     fn run(&mut self, job: &Job) -> Result<Report, Fault> {
+        self.deferred.flush(&*self.store.catalog)?;
         match job {
             Job::Round { frozen, points, promises, ends, .. } => {
                 let (changed, points, ended) = self.round(frozen, points, promises, ends)?;
@@ -321,9 +366,9 @@ impl Destager {
                 self.begin_copy(*replica, *have, own, point.as_ref())
             }
             Job::PutChunks(puts) => {
-                self.put_chunks(puts)?;
+                let changed = self.put_chunks(puts)?;
                 let done = puts.iter().map(|put| (put.replica, put.chunk, put.tag));
-                Ok(Report::ChunksPut(done.collect()))
+                Ok(Report::ChunksPut(done.collect(), changed))
             }
             Job::Repair { repair, tag } => {
                 let (outcome, changed) = self.repair(repair)?;
@@ -332,6 +377,17 @@ impl Destager {
             Job::Delete { replica } => {
                 self.delete(*replica)?;
                 Ok(Report::Deleted { replica: *replica })
+            }
+            Job::Switch(copies) => self.switch(copies),
+            Job::Reclaim(step) => {
+                self.store.in_service().for_each(|device| device.reclaim(*step));
+                Ok(Report::Reclaimed)
+            }
+            Job::Write(rows) => {
+                if !rows.is_empty() {
+                    self.store.catalog.write(rows.clone())?;
+                }
+                Ok(Report::Written)
             }
             Job::Tidy => {
                 let emptiest = self.mixed.emptiest(1);
@@ -344,7 +400,7 @@ impl Destager {
             Job::GiveUp => Ok(Report::Lost(self.give_up()?)),
             Job::NoteLost { replica, promised, last } => {
                 self.note_lost(*replica, *promised, *last)?;
-                Ok(Report::LostNoted)
+                Ok(Report::Written)
             }
         }
     }
@@ -533,8 +589,9 @@ impl Destager {
             }
             pending.commit()?;
         }
+        let points: BTreeMap<_, _> = points.iter().map(|point| (point.replica, point)).collect();
         for (replica, is_filled, chunks) in all {
-            let point = points.iter().find(|point| point.replica == replica && !is_filled);
+            let point = points.get(&replica).filter(|_| !is_filled);
             for (chunk, row) in chunks {
                 let over = from.chunk(replica, chunk).expect("listed from this generation");
                 if over.stored.is_some_and(|place| self.store.is_in_service(place.device))
@@ -639,7 +696,7 @@ impl Destager {
         Ok(moved)
     }
 
-    fn put_chunks(&mut self, puts: &[Put]) -> Result<(), Fault> {
+    fn put_chunks(&mut self, puts: &[Put]) -> Result<Vec<Changed>, Fault> {
         self.fill(|this, pending| {
             pending.aside = puts.iter().any(|put| put.aside);
             for put in puts {
@@ -649,12 +706,11 @@ impl Destager {
                 }
             }
             Ok(())
-        })?;
-        Ok(())
+        })
     }
 
     fn delete(&mut self, replica: ReplicaId) -> Result<(), Fault> {
-        let mut batch = vec![(replica_key(replica), None)];
+        let mut batch = vec![(replica_key(replica), None), (heat_key(replica), None)];
         let (mut slots, mut left): (Vec<Place>, Vec<(Place, u32)>) = (Vec::new(), Vec::new());
         self.store.catalog.scan(&chunks_prefix(replica), &mut |key, row| {
             batch.push((key.to_vec(), None));

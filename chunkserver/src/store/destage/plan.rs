@@ -18,6 +18,9 @@ pub(crate) struct Cost {
 /// A sorted 4 KiB write in a queue takes about 16 us of an NVMe drive that moves 1 GB/s.
 pub(crate) const NVME: Cost = Cost { operation_ns: 16_000, kilobyte_ns: 1_000 };
 
+/// A sorted write costs a short seek and half a rotation on a disk that moves 170 MB/s.
+pub(crate) const HDD: Cost = Cost { operation_ns: 5_000_000, kilobyte_ns: 6_000 };
+
 /// How a chunk is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Plan {
@@ -103,6 +106,12 @@ mod tests {
         assert_eq!(plan(Some(&row()), &whole((0..200).step_by(2)), NVME), Plan::InPlace);
         assert_eq!(plan(Some(&row()), &whole((0..256).step_by(2)), NVME), Plan::Fresh);
         assert_eq!(plan(Some(&row()), &whole(0..256), NVME), Plan::InPlace, "one run, no read");
+    }
+
+    #[test]
+    fn a_rotating_disk_rewrites_the_chunk_to_save_seeks() {
+        assert_eq!(plan(Some(&row()), &whole((0..8).step_by(2)), HDD), Plan::InPlace);
+        assert_eq!(plan(Some(&row()), &whole((0..10).step_by(2)), HDD), Plan::Fresh);
     }
 
     #[test]

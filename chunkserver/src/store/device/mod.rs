@@ -3,6 +3,7 @@
 mod busy_time;
 pub(super) mod host_time;
 pub mod limits;
+mod reclaim;
 pub mod slots;
 use std::{
     collections::BTreeSet,
@@ -27,6 +28,7 @@ use super::disk::{Disk, DiskError, DiskFile, DiskOp, Mode, Part};
 use busy_time::BusyTime;
 use host_time::HostTime;
 use limits::{Bucket, Limits};
+pub(crate) use reclaim::Reclaim;
 use slots::{NoSpace, Slots};
 
 /// How fast a device is, fastest first.
@@ -105,12 +107,15 @@ pub struct Device {
     file: Arc<dyn DiskFile>,
     /// Shared by the destagers of all shards, one short step at a time.
     slots: Mutex<Slots>,
-    /// Held while the slot file is being extended.
+    /// Held while the slot file is being extended, or a hole is being punched or filled.
     growing: Mutex<()>,
     limits: Limits,
     bucket: Mutex<Bucket>,
     time: Arc<dyn HostTime>,
     failed: AtomicBool,
+    draining: AtomicBool,
+    /// Cleared once the file system has refused to punch a hole.
+    punches: AtomicBool,
     busy: BusyTime,
 }
 
@@ -145,17 +150,24 @@ impl Device {
         let file = disk.open(SLOTS_FILE, Mode::Direct)?;
         check_header(&*file, spec)?;
         let grown = ((file.bytes()? / CHUNK_BYTES).saturating_sub(1)) as u32;
+        file.check_host()?;
+        let mut slots = Slots::new(spec.capacity_bytes, grown, spec.used);
+        if file.is_sparse() {
+            slots.retire_all();
+        }
         Ok(Self {
             name: spec.name.to_string(),
             tier: spec.tier,
             id: spec.id,
             file,
-            slots: Mutex::new(Slots::new(spec.capacity_bytes, grown, spec.used)),
+            slots: Mutex::new(slots),
             growing: Mutex::default(),
             limits: spec.limits,
             bucket: Mutex::default(),
             time: Arc::clone(spec.time),
             failed: AtomicBool::new(false),
+            draining: AtomicBool::new(false),
+            punches: AtomicBool::new(true),
             busy: BusyTime::new(Arc::clone(spec.time)),
         })
     }
@@ -168,6 +180,21 @@ impl Device {
     /// The device's speed class.
     pub fn tier(&self) -> Tier {
         self.tier
+    }
+
+    /// Starts or stops a drain, until the next restart. A draining device receives chunks only if all others are full.
+    pub fn set_draining(&self, draining: bool) {
+        self.draining.store(draining, Ordering::Relaxed);
+    }
+
+    /// Whether the device is being drained.
+    pub fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::Relaxed)
+    }
+
+    /// Whether the device is neither rotational nor rate-limited.
+    pub(crate) fn is_quick(&self) -> bool {
+        self.is_unlimited() && self.tier != Tier::Hdd
     }
 
     /// Allocates a slot, blocking to extend the file if necessary.
@@ -194,7 +221,7 @@ impl Device {
         self.slots().allocate()
     }
 
-    /// Extends the file if no slot is free. The allocator stays unlocked during this slow operation.
+    /// Fills a hole or extends the file if no slot is free. The allocator stays unlocked during this slow operation.
     fn grow(&self, _growing: &MutexGuard<'_, ()>) -> Result<(), DeviceError> {
         let (free, grown, next) = {
             let slots = self.slots();
@@ -202,6 +229,10 @@ impl Device {
         };
         if free {
             return Ok(());
+        }
+        let retired = self.slots().next_retired();
+        if let Some(slots) = retired {
+            return self.restore(slots);
         }
         let to = next?;
         match self.file.grow(slot_offset(to)) {

@@ -1,7 +1,7 @@
 //! Which slots of a device are free. A slot holds one chunk.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 use tidewater_proto::geometry::CHUNK_BYTES;
 
@@ -20,6 +20,10 @@ pub struct NoSpace {
 #[derive(Clone, Debug)]
 pub struct Slots {
     free: BTreeSet<u32>,
+    /// Unused slots whose space may have been returned to the file system.
+    retired: BTreeSet<u32>,
+    /// Retired slots below this one date from before the last start, and may still occupy space.
+    unchecked: u32,
     /// Slots beyond a reduced capacity that no catalog row uses. Journal records may still refer to them.
     beyond: BTreeSet<u32>,
     /// Slots that the file has room for.
@@ -31,10 +35,10 @@ impl Slots {
     /// A device whose file has room for `grown` slots, with these in use.
     pub fn new(capacity_bytes: u64, grown: u32, used: &BTreeSet<u32>) -> Self {
         let capacity = (capacity_bytes / CHUNK_BYTES).min(u64::from(u32::MAX)) as u32;
-        let unused = |slots: std::ops::Range<u32>| slots.filter(|slot| !used.contains(slot));
+        let unused = |slots: Range<u32>| slots.filter(|slot| !used.contains(slot));
         let within = grown.min(capacity);
         let (free, beyond) = (unused(0..within).collect(), unused(within..grown).collect());
-        Self { free, beyond, grown, capacity }
+        Self { free, retired: BTreeSet::new(), unchecked: 0, beyond, grown, capacity }
     }
 
     /// Takes the lowest free slot that the file has room for.
@@ -65,9 +69,42 @@ impl Slots {
         self.grown = to;
     }
 
+    /// Retires all free slots, because it is unknown which of them are holes.
+    pub(super) fn retire_all(&mut self) {
+        self.retired.append(&mut self.free);
+        self.unchecked = self.grown;
+    }
+
+    /// Whether [`retire`](Self::retire) has work.
+    pub(super) fn has_surplus(&self, keep: usize) -> bool {
+        self.free.len() > keep || self.retired.first().is_some_and(|&slot| slot < self.unchecked)
+    }
+
+    /// Retires the highest run of unused slots that may occupy space, leaving `keep` slots free.
+    pub(super) fn retire(&mut self, keep: usize) -> Option<Range<u32>> {
+        let surplus = self.free.len().saturating_sub(keep);
+        if let Some(slots) = first_run(self.free.iter().rev().take(surplus)) {
+            self.retired.extend(self.free.split_off(&slots.start));
+            return Some(slots);
+        }
+        let slots = first_run(self.retired.range(..self.unchecked).rev());
+        self.unchecked = slots.as_ref().map_or(0, |slots| slots.start);
+        slots
+    }
+
+    /// The lowest run of retired slots.
+    pub(super) fn next_retired(&self) -> Option<Range<u32>> {
+        first_run(self.retired.iter())
+    }
+
+    /// Records that these retired slots have space again.
+    pub(super) fn restore(&mut self, slots: Range<u32>) {
+        self.free.extend(self.retired.extract_if(slots, |_| true));
+    }
+
     /// Takes this slot; false if it is not free.
     pub fn take(&mut self, slot: u32) -> bool {
-        self.free.remove(&slot) || self.beyond.remove(&slot)
+        self.free.remove(&slot) || self.retired.remove(&slot) || self.beyond.remove(&slot)
     }
 
     /// Frees a slot.
@@ -89,7 +126,7 @@ impl Slots {
 
     /// Slots that can still be allocated.
     pub fn available(&self) -> u32 {
-        self.free.len() as u32 + self.capacity.saturating_sub(self.grown)
+        (self.free.len() + self.retired.len()) as u32 + self.capacity.saturating_sub(self.grown)
     }
 
     /// Slots of the device.
@@ -98,9 +135,46 @@ impl Slots {
     }
 }
 
+/// Returns up to [`GROW_SLOTS`] adjacent slots from the front of an ascending or descending list.
+fn first_run<'a>(mut slots: impl Iterator<Item = &'a u32>) -> Option<Range<u32>> {
+    let first = *slots.next()?;
+    let adjacent = slots.zip(1..GROW_SLOTS).take_while(|(slot, n)| slot.abs_diff(first) == *n);
+    let last = adjacent.last().map_or(first, |(slot, _)| *slot);
+    Some(first.min(last)..first.max(last) + 1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn used_slots_are_never_punched_and_holes_are_never_allocated(
+            steps in proptest::collection::vec((0..5_u8, 0..100_u32), 0..300),
+        ) {
+            let mut used: BTreeSet<u32> = (0..100).step_by(7).collect();
+            let (mut slots, mut holes) = (Slots::new(100 << 20, 100, &used), BTreeSet::new());
+            for (step, n) in steps {
+                match step {
+                    0 => assert!(slots.allocate().is_none_or(|slot| used.insert(slot))),
+                    1 if used.remove(&n) => slots.release(n),
+                    2 => holes.extend(slots.retire(n as usize).unwrap_or_default()),
+                    3 if n < 10 => slots.retire_all(),
+                    _ => {
+                        let run = slots.next_retired().unwrap_or_default();
+                        holes.retain(|slot| !run.contains(slot));
+                        slots.restore(run);
+                    }
+                }
+                assert!(used.is_disjoint(&holes));
+                assert_eq!(slots.available() as usize, 100 - used.len());
+            }
+            while slots.has_surplus(0) {
+                holes.extend(slots.retire(0).expect("a surplus"));
+            }
+            assert_eq!(holes.len() + used.len(), 100);
+        }
+    }
 
     #[test]
     fn slots_are_given_once_until_the_device_is_full() {

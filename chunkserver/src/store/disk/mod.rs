@@ -1,5 +1,6 @@
 //! The store's file-system interface: named, preallocated files with block-aligned I/O.
 
+mod host;
 mod real;
 mod sim;
 mod uring_read;
@@ -8,6 +9,7 @@ mod uring_write;
 use std::{
     fmt,
     io::{self, IoSlice},
+    ops::Range,
     os::fd::BorrowedFd,
     path::PathBuf,
     sync::Arc,
@@ -143,6 +145,26 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
 
     /// Makes the file at least `bytes` long, durably. New bytes read as zeroes.
     fn grow(&self, bytes: u64) -> Result<(), DiskError>;
+
+    /// Gives the space of a range back to the file system, if supported. The range's content becomes undefined.
+    fn punch(&self, _range: Range<u64>) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// Allocates space for any holes in a range within the file, without changing the content.
+    fn reserve(&self, _range: Range<u64>) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// Whether the file may have holes.
+    fn is_sparse(&self) -> bool {
+        false
+    }
+
+    /// Fails if the file system lacks a feature that a slot file needs.
+    fn check_host(&self) -> Result<(), DiskError> {
+        Ok(())
+    }
 
     /// The file descriptor, if reads may bypass this trait.
     fn direct(&self) -> Option<BorrowedFd<'_>> {

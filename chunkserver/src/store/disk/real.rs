@@ -3,9 +3,10 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, IoSlice},
+    ops::Range,
     os::{
         fd::{AsFd, BorrowedFd},
-        unix::fs::{FileExt, OpenOptionsExt},
+        unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     },
     path::{Path, PathBuf},
     sync::Arc,
@@ -13,7 +14,7 @@ use std::{
 
 use rustix::fs::{FallocateFlags, OFlags};
 
-use super::{Disk, DiskError, DiskFile, DiskOp, Mode, Part, uring_write};
+use super::{Disk, DiskError, DiskFile, DiskOp, Mode, Part, host, uring_write};
 use tidewater_proto::aligned::AlignedBuf;
 
 /// Zeroes written at a time when a file is made, bytes.
@@ -66,6 +67,7 @@ impl RealDisk {
         options.read(true).write(true).create(true).truncate(true);
         let file =
             RealFile { file: direct(path, OFlags::empty(), options)?, path: path.to_path_buf() };
+        host::disable_copy_on_write(&file.file).map_err(|e| failed(DiskOp::Create, path, e))?;
         let zeroes = AlignedBuf::zeroed(FILL_BYTES);
         let mut at = 0;
         while at < bytes {
@@ -142,10 +144,32 @@ impl DiskFile for RealFile {
         if bytes <= now {
             return Ok(());
         }
-        let grow = |e: io::Error| failed(DiskOp::Grow, &self.path, e);
-        rustix::fs::fallocate(&self.file, FallocateFlags::empty(), now, bytes - now)
-            .map_err(|e| grow(e.into()))?;
-        self.file.sync_all().map_err(grow)
+        self.reserve(now..bytes)?;
+        self.file.sync_all().map_err(|e| failed(DiskOp::Grow, &self.path, e))
+    }
+
+    fn punch(&self, range: Range<u64>) -> Result<(), DiskError> {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        rustix::fs::fallocate(&self.file, flags, range.start, range.end - range.start)
+            .map_err(|e| failed(DiskOp::Write, &self.path, e.into()))
+    }
+
+    fn reserve(&self, range: Range<u64>) -> Result<(), DiskError> {
+        rustix::fs::fallocate(
+            &self.file,
+            FallocateFlags::empty(),
+            range.start,
+            range.end - range.start,
+        )
+        .map_err(|e| failed(DiskOp::Grow, &self.path, e.into()))
+    }
+
+    fn is_sparse(&self) -> bool {
+        !self.file.metadata().is_ok_and(|meta| meta.blocks() * 512 >= meta.len())
+    }
+
+    fn check_host(&self) -> Result<(), DiskError> {
+        host::check(&self.file, &self.path).map_err(|e| failed(DiskOp::Open, &self.path, e))
     }
 
     fn direct(&self) -> Option<BorrowedFd<'_>> {

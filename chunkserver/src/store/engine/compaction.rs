@@ -1,15 +1,15 @@
-//! Schedules the compaction of mixed slots, which hold scattered blocks of many chunks.
+//! Schedules the compaction of mixed slots, which hold scattered blocks of many chunks, and the return of
+//! free space to the host.
 
 use super::ShardStore;
 use crate::store::destage::{Job, SPARED_EIGHTHS};
-#[cfg(test)]
-use crate::store::device::Device;
+use crate::store::device::Reclaim;
 
 impl ShardStore {
     /// Maximum number of mixed slots: the free space that chunks are unlikely to need soon.
     pub(super) fn mixed_max(&self) -> usize {
         let spared = self.share_chunks() * SPARED_EIGHTHS / 8;
-        self.free_chunks().saturating_sub(spared) as usize
+        self.free_chunks().saturating_sub(spared).min(self.store.mixed_share()) as usize
     }
 
     /// Whether any mixed slots are in use.
@@ -17,9 +17,17 @@ impl ShardStore {
         self.mixed > 0
     }
 
-    #[cfg(test)]
-    pub(crate) fn devices(&self) -> &[Device] {
-        self.store.devices()
+    /// Returns some free space to the host in the background, and more of it if `idle`. Call this only once all
+    /// shards are open: until then, a slot that a journal refers to may appear free.
+    pub fn reclaim(&mut self, idle: bool) {
+        let step = if idle { Reclaim::IDLE } else { Reclaim::BUSY };
+        if !self.reclaiming
+            && !self.failed
+            && self.devices().iter().any(|device| device.can_reclaim(step))
+        {
+            self.reclaiming = true;
+            self.destager.give(Job::Reclaim(step));
+        }
     }
 
     /// Number of chunks updated by `tidy` so far.

@@ -18,6 +18,7 @@ mod removal;
 mod reservations;
 mod retention;
 mod tails;
+mod tiers;
 mod transfer;
 
 use std::{
@@ -29,7 +30,7 @@ use std::{
 
 use bytes::Bytes;
 use tidewater_proto::{
-    entry::{Entry, Payload},
+    entry::{Change, Entry, Payload},
     geometry::{BadExtent, CHUNK_BYTES, Extent},
     ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, Token},
     peer::Past,
@@ -41,8 +42,8 @@ use tokio::{
 
 use super::{
     catalog::{
-        CatalogError,
-        rows::{ChunkRow, ReplicaRow, replica_key},
+        CatalogError, Deferred,
+        rows::{ChunkRow, FORMAT_VERSION, MARKER_KEY, Marker, ReplicaRow, replica_key},
     },
     destage::{self, Destager, Fault, Freeze, Mended},
     device::DeviceError,
@@ -66,6 +67,8 @@ pub use removal::Rest;
 use reservations::Reservations;
 use retention::Retention;
 use tails::Tails;
+pub use tiers::MOVES_MAX;
+use tiers::Tiers;
 pub use transfer::ChunkImage;
 use transfer::{PendingImages, Transfer};
 
@@ -276,6 +279,11 @@ pub struct ShardStore {
     /// Number of mixed slots at the destager's last report.
     mixed: usize,
     tidying: bool,
+    reclaiming: bool,
+    tiers: Tiers,
+    deferred: Arc<Deferred>,
+    /// Format version of the directory, including a queued upgrade.
+    version: u32,
     #[cfg(test)]
     tidied: usize,
     inbox: Arc<Inbox<Report>>,
@@ -370,6 +378,11 @@ impl ShardStore {
             chunks.get(chunk).is_none_or(|mapped| mapped.changed < sequence)
         });
         self.note_stored(replica, entry);
+        if let Change::Write { extent, .. } = entry.change
+            && self.is_on_slow_device(replica, extent)
+        {
+            self.tiers.slow_writes += 1;
+        }
     }
 
     /// Creates an empty replica. Blocks until its catalog row is durable.
@@ -381,6 +394,28 @@ impl ShardStore {
         self.store.catalog.write(vec![(replica_key(replica), Some(row.encode()))])?;
         self.replicas.insert(replica, Replica::new(&row));
         Ok(())
+    }
+
+    /// Creates an empty replica without blocking. Its catalog row becomes durable before any of its records or chunks.
+    pub fn create_deferred(&mut self, replica: ReplicaId, segment: SegmentId) {
+        if self.replicas.contains_key(&replica) {
+            return;
+        }
+        let row = ReplicaRow::empty(segment);
+        self.deferred.push(replica_key(replica), row.encode());
+        self.replicas.insert(replica, Replica::new(&row));
+        self.destager.give(destage::Job::Write(Vec::new()));
+    }
+
+    /// Raises the directory's format version if the cluster's feature level allows it. Start-up then trusts the
+    /// catalog's index, and binaries that do not maintain the index refuse the directory.
+    pub fn set_feature_level(&mut self, level: u32) {
+        if level > 0 && self.version < FORMAT_VERSION {
+            self.version = FORMAT_VERSION;
+            let marker = Marker { version: self.version, ..self.store.marker.clone() };
+            self.destager
+                .give(destage::Job::Write(vec![(MARKER_KEY.to_vec(), Some(marker.encode()))]));
+        }
     }
 
     /// Splits `extent` into `(length in bytes, may hold data)` runs at chunk granularity.
@@ -408,7 +443,8 @@ impl ShardStore {
                 .filter_map(|id| self.replicas.get(id))
                 .any(|r| r.transfer.is_ending())
         };
-        let full = self.active.bytes() >= self.store.config.overlay_bytes / 2;
+        let full =
+            self.active.bytes() >= self.store.config.overlay_bytes / 2 || self.has_slow_backlog();
         let filling = || self.retention.is_filling() && self.can_free();
         let stranded = || self.failed_devices > 0 && self.has_stranded_slots();
         self.round.is_none() && !self.failed && (full || filling() || ending() || stranded())
@@ -438,6 +474,7 @@ impl ShardStore {
         let mixed_max = self.mixed_max();
         self.retention.carry_over(&self.replicas, &mut self.reserved);
         let mut frozen = std::mem::take(&mut self.active);
+        self.tiers.slow_writes = 0;
         let mut ends = Vec::new();
         for (&id, replica) in &mut self.replicas {
             if !replica.transfer.is_active() {
@@ -470,6 +507,7 @@ impl ShardStore {
             self.destager.turn(&self.inbox);
             self.reader.turn(&self.inbox);
             self.aside.turn(&self.inbox);
+            self.tiers.turn(&self.inbox);
             let mut reports = self.inbox.drain();
             self.fetcher.take(|report| reports.push_back(report.into()));
             if reports.is_empty() {
@@ -542,6 +580,12 @@ impl ShardStore {
     }
 
     fn fail(&mut self, failure: Failure, out: &mut Vec<Completion>) {
+        if matches!(failure, Failure::Catalog(_) | Failure::Destage(Fault::Catalog(_)))
+            && let Err(error) = self.store.catalog.set_suspect(true)
+        {
+            tracing::error!(?error, "cannot mark the catalog for a check at the next start");
+        }
+        self.tiers.abandon();
         if !self.failed {
             out.push(Completion::DeviceFailed(failure));
         }
@@ -590,12 +634,23 @@ impl ShardStore {
                     }
                 }
             }
-            destage::Report::ChunksPut(done) => {
+            destage::Report::ChunksPut(done, changed) => {
                 for (replica, chunk, tag) in done {
                     self.arriving.remove(replica, chunk, tag);
                     out.push(Completion::ChunkPut { tag });
                 }
+                self.note_devices(&changed);
             }
+            destage::Report::Staged(copy) => self.destager.give(destage::Job::Switch(vec![copy])),
+            destage::Report::NotMoved { tag } => self.tiers.finish(tag, false),
+            destage::Report::Switched { outcomes, changed, mixed } => {
+                self.mixed = mixed;
+                self.remap(&changed);
+                for (tag, moved) in outcomes {
+                    self.tiers.finish(tag, moved);
+                }
+            }
+            destage::Report::Reclaimed => self.reclaiming = false,
             destage::Report::Mended { tag, outcome, changed } => {
                 self.remap(&changed);
                 out.push(Completion::Mended { tag, outcome });
@@ -611,7 +666,7 @@ impl ShardStore {
                 self.release_slots_of(replica);
                 out.push(Completion::Deleted { replica });
             }
-            destage::Report::LostNoted => {}
+            destage::Report::Written => {}
             destage::Report::Released(pass) => self.journal.give(writer::Job::Release(pass)),
             destage::Report::Failed(fault) => self.fail(Failure::Destage(fault), out),
         }

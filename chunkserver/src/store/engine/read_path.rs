@@ -18,6 +18,7 @@ use super::{Completion, Failure, ReadError, Round, ShardStore};
 use crate::store::{
     catalog::rows::ChunkRow,
     destage::Fault,
+    device::Device,
     overlay::{ChunkOverlay, Generation, Look, Sectors, look, patch},
     read::reader::{Found, Job, Report, Run},
 };
@@ -124,12 +125,19 @@ impl ShardStore {
                 self.aside.give(job);
                 continue;
             }
+            let device = self.device_id(job.replica, job.chunk);
+            if let Some(readers) = device.and_then(|id| self.tiers.slow_readers.get_mut(&id)) {
+                readers.give(job);
+                continue;
+            }
             let begun = match self.row(job.replica, job.chunk) {
                 Some(row) => self.fetcher.begin(job, row),
                 None => Err(job),
             };
             let Err(job) = begun else { continue };
-            let is_short = job.blocks.len() <= SHORT_BLOCKS_MAX && self.store.is_quick();
+            let is_quick =
+                device.and_then(|id| self.store.device(id)).is_some_and(Device::is_quick);
+            let is_short = job.blocks.len() <= SHORT_BLOCKS_MAX && is_quick;
             if alone && is_short && self.store.is_fast() {
                 // Blocking briefly is cheaper than a thread hand-off.
                 let report = self.inline.report(job);
@@ -142,9 +150,11 @@ impl ShardStore {
 
     /// Returns the cached row of a chunk if it is current.
     fn row(&mut self, replica: ReplicaId, chunk: u32) -> Option<Arc<ChunkRow>> {
-        let changed = self.changed(replica, chunk)?;
+        let mapped = self.replicas.get(&replica)?.chunks.get(chunk)?;
         let row = self.rows.get((replica, chunk))?;
-        (row.changed == changed).then(|| Arc::clone(row))
+        // A tier move changes the device but not the sequence.
+        (row.changed == mapped.changed && row.place.map(|place| place.device) == mapped.device)
+            .then(|| Arc::clone(row))
     }
 
     /// Resolves blocks from memory and returns read jobs for the rest.

@@ -15,12 +15,13 @@ use tidewater_proto::{
 
 use super::{
     Admission, Mapped, PendingImages, Recovered, Replica, Retention, ShardStore, Ticket,
-    chunk_index::CHUNKS, reservations::Reservations, retention,
+    chunk_index::CHUNKS, reservations::Reservations, retention, tiers::Tiers,
 };
 use crate::store::{
     catalog::{
-        Batch, Catalog, CatalogError,
-        rows::{self, ChunkRow, Place, ReplicaRow},
+        Batch, Catalog, CatalogError, Deferred,
+        index::{self, Mapping},
+        rows::{self, Place, ReplicaRow},
     },
     destage::{Destager, Mixed},
     directory::{OpenError, Store},
@@ -118,13 +119,22 @@ impl ShardStore {
         let leaving = leaving.collect::<Result<_, CatalogError>>()?;
         note_opened(store, &recovered, news.into_iter().collect())?;
         let opened_at = journal.next.number;
-        let writer =
-            Writer::new(Arc::clone(store), files, store.shape, tag, journal.next, released);
+        let deferred = Arc::<Deferred>::default();
+        let writer = Writer::new(
+            Arc::clone(store),
+            files,
+            store.shape,
+            tag,
+            journal.next,
+            released,
+            deferred.clone(),
+        );
         let strewn = mixed.len();
         // The first destage round sets the real limit.
         mixed.limit(usize::MAX);
-        let destager = Destager::new(Arc::clone(store), shard, mixed);
-        let mut shard = Self::start(store, shard, replicas, retention, (writer, destager))?;
+        let destager = Destager::new(Arc::clone(store), shard, mixed, deferred.clone());
+        let mut shard =
+            Self::start(store, shard, replicas, retention, (writer, destager), deferred)?;
         (shard.reserved, shard.given_up) = (reserved, given_up);
         (shard.mixed, shard.leaving, shard.left) = (strewn, leaving, left);
         shard.opened_at = opened_at;
@@ -137,6 +147,7 @@ impl ShardStore {
         replicas: BTreeMap<ReplicaId, Replica>,
         retention: Retention,
         (writer, destager): (Writer, Destager),
+        deferred: Arc<Deferred>,
     ) -> Result<Self, OpenError> {
         let inbox = Inbox::new();
         let name = |work: &str| format!("{work}-{shard}");
@@ -172,6 +183,10 @@ impl ShardStore {
                 .map_err(OpenError::Thread)?,
             aside: WorkerPool::start(crew, &name("aside"), aside, &inbox)
                 .map_err(OpenError::Thread)?,
+            tiers: Tiers::start(store, shard, &inbox).map_err(OpenError::Thread)?,
+            deferred,
+            version: store.marker.version,
+            reclaiming: false,
             mixed: 0,
             tidying: false,
             #[cfg(test)]
@@ -272,10 +287,10 @@ fn revive(
     (reserved, mixed): (&mut Reservations, &mut Mixed),
 ) -> Result<(Replica, Recovered), CatalogError> {
     let mut replica = Replica::new(&row);
-    let (mut places, mut malformed) = (BTreeSet::new(), false);
-    store.catalog.scan(&rows::chunks_prefix(id), &mut |key, row| {
-        let (Ok((_, chunk @ 0..CHUNKS, _)), Ok(row)) =
-            (rows::parse_chunk_key(key), ChunkRow::decode(row))
+    let (mut places, mut malformed) = (Vec::new(), false);
+    store.catalog.scan(&index::prefix(id), &mut |key, row| {
+        let (Ok((_, chunk @ 0..CHUNKS, _)), Some(row)) =
+            (rows::parse_chunk_key(key), Mapping::decode(row))
         else {
             tracing::error!(replica = %id, ?key, "a row of the catalog is malformed");
             malformed = true;
@@ -343,8 +358,8 @@ fn fetch(store: &Store, place: Place, entry: &mut Entry<Payload>) -> bool {
 fn stored_chunks(store: &Store, replica: ReplicaId) -> Result<u64, CatalogError> {
     let in_service = |place: rows::Place| store.is_in_service(place.device);
     let mut stored = 0;
-    store.catalog.scan(&rows::chunks_prefix(replica), &mut |_, row| {
-        let place = ChunkRow::decode(row).ok().and_then(|row| row.place);
+    store.catalog.scan(&index::prefix(replica), &mut |_, row| {
+        let place = Mapping::decode(row).and_then(|row| row.place);
         stored += u64::from(place.is_some_and(in_service));
         Ok(())
     })?;

@@ -152,6 +152,7 @@ impl ShardStore {
 
     /// Removes a replica from memory. Its slots count as used until it is deleted.
     pub(super) fn leave(&mut self, replica: ReplicaId) {
+        self.store.homes.set(replica, None);
         if let Some(state) = self.replicas.remove(&replica) {
             self.leaving.insert(replica, state.chunks.stored);
         }

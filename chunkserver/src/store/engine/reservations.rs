@@ -14,11 +14,13 @@ use tidewater_proto::{
 };
 
 use super::{Record, ShardStore, Ticket};
-use crate::store::{catalog::rows::Place, device::Device, directory::Store};
+use crate::store::{
+    catalog::rows::Place, device::Device, directory::Store, placement::DIRECT_UNITS,
+};
 
 /// Maximum number of reserved slots per shard.
 const RESERVED_MAX: usize = 256;
-/// A shard may reserve 1/N of a device's slots, provided that more than 2/N are free.
+/// A shard may reserve 1/N of a device's slots.
 const DEVICE_SHARE: u32 = 8;
 
 /// A reserved slot that no catalog row refers to yet.
@@ -113,19 +115,21 @@ pub(super) fn whole_chunk(entry: &Entry<Payload>) -> Option<u32> {
     whole.then(|| extent.chunks().start)
 }
 
-/// Allocates a slot on the preferred (or else the fastest) device if it has ample free space. Rate-limited
-/// devices are excluded because they would stall the journal.
-fn allocate_if_ample(store: &Store, preferred: Option<u16>, reserved: usize) -> Option<Place> {
-    let device = match preferred {
-        Some(id) => store.device(id),
-        None => store.in_service().next(),
-    };
+/// Allocates a slot on the chunk's preferred device if it has ample free space. Slow devices are excluded because
+/// they would stall the journal.
+fn allocate_if_ample(
+    store: &Store,
+    replica: ReplicaId,
+    current: Option<u16>,
+    reserved: usize,
+) -> Option<Place> {
+    let device = store.candidates(replica, current).first().copied();
     let fits = |device: &&Device| {
         let (free, slots) = device.room();
-        let share = slots / DEVICE_SHARE;
-        reserved < share as usize && free > 2 * share
+        reserved < (slots / DEVICE_SHARE) as usize
+            && free > DIRECT_UNITS * store.reserve_unit(device)
     };
-    let usable = |device: &&Device| device.is_unlimited() && !device.has_failed();
+    let usable = |device: &&Device| device.is_unlimited() && !store.is_slow(device);
     let device = device.filter(usable).filter(fits)?;
     let slot = device.try_allocate()?;
     Some(Place { device: device.id, slot })
@@ -164,7 +168,7 @@ impl ShardStore {
         if mapped.is_some_and(|mapped| mapped.data) && preferred.is_none() {
             return;
         }
-        *slot = allocate_if_ample(&self.store, preferred, reserved);
+        *slot = allocate_if_ample(&self.store, *replica, preferred, reserved);
         if let Some(place) = *slot {
             let ticket = self.retention.next();
             self.reserved.add(*replica, entry.position, place, ticket);

@@ -15,7 +15,7 @@ use tidewater_proto::{
 
 use super::{Mapped, ShardStore};
 use crate::store::{
-    destage::{End, Freeze, Job, Put},
+    destage::{Changed, End, Freeze, Job, Put},
     overlay::Generation,
 };
 
@@ -215,6 +215,18 @@ impl ShardStore {
         state.transfer.mark_complete(chunk);
         let put = Put { replica, chunk, changed, image, aside, tag };
         self.destager.give(Job::PutChunks(vec![put]));
+    }
+
+    /// Records the devices that received chunk images.
+    pub(super) fn note_devices(&mut self, images: &[Changed]) {
+        for image in images.iter().filter(|c| !self.arriving.contains(c.replica, c.chunk)) {
+            if let Some(state) = self.replicas.get_mut(&image.replica)
+                && let Some(mapped) = state.chunks.get(image.chunk)
+            {
+                let device = image.row.as_ref().and_then(|row| Some(row.place?.device));
+                state.chunks.insert(image.chunk, Mapped { device, ..mapped });
+            }
+        }
     }
 
     /// Marks a chunk as complete without an image, so that its changes can be destaged during the transfer.

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    io::IoSlice,
+    io::{self, IoSlice},
     sync::Arc,
 };
 
@@ -14,9 +14,10 @@ use super::{
     recover::{FIRST_OFFSET, Next},
 };
 use crate::store::{
+    catalog::Deferred,
     device::DeviceError,
     directory::Store,
-    disk::{DiskError, DiskFile},
+    disk::{DiskError, DiskFile, DiskOp},
     executor::Worker,
 };
 
@@ -52,6 +53,7 @@ pub(crate) struct Written {
 /// The sole writer of a shard's journal.
 #[derive(Debug)]
 pub(crate) struct Writer {
+    deferred: Arc<Deferred>,
     store: Arc<Store>,
     files: Vec<Arc<dyn DiskFile>>,
     shape: Shape,
@@ -72,9 +74,21 @@ impl Writer {
         tag: u64,
         next: Next,
         released: u64,
+        deferred: Arc<Deferred>,
     ) -> Self {
         let queue = VecDeque::new();
-        Self { store, files, shape, tag, next, released, queue, probe: false, broken: false }
+        Self {
+            deferred,
+            store,
+            files,
+            shape,
+            tag,
+            next,
+            released,
+            queue,
+            probe: false,
+            broken: false,
+        }
     }
 
     /// Returns the record count and byte size of the next batch.
@@ -136,6 +150,11 @@ impl Writer {
     }
 
     fn write(&mut self, count: usize) -> Result<Written, DiskError> {
+        self.deferred.flush(&*self.store.catalog).map_err(|error| DiskError::Io {
+            op: DiskOp::Write,
+            path: "catalog".into(),
+            source: io::Error::other(error),
+        })?;
         let Next { number, pass, offset, chain, .. } = self.next;
         let records: Vec<Record> = self.queue.drain(..count).collect();
         let stamp = Stamp { number, pass, chain, tag: self.tag, offset };
@@ -154,6 +173,9 @@ impl Worker for Writer {
     type Report = Result<Written, DiskError>;
 
     fn is_light(&self) -> bool {
+        if !self.deferred.is_empty() {
+            return false;
+        }
         let bytes: usize = self.queue.iter().map(|record| record_bytes(record).1).sum();
         let to_slots = self.queue.iter().any(|record| record.in_slot().is_some());
         !self.probe && !to_slots && bytes <= LIGHT_BYTES

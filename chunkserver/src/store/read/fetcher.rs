@@ -7,7 +7,7 @@ use tidewater_proto::{aligned::AlignedBuf, geometry::BLOCK_BYTES};
 
 use crate::store::{
     catalog::rows::ChunkRow,
-    device::{DeviceError, slot_offset},
+    device::{Device, DeviceError, slot_offset},
     directory::Store,
     disk::ReadRing,
     read::reader::{Found, Job, Report, Run, hole, runs, verified},
@@ -118,7 +118,9 @@ impl Fetcher {
     /// later.
     pub(crate) fn submit(&mut self, wait: bool) {
         if let Ring::Here(ring) = &mut self.ring {
-            let is_short = ring.in_flight() == 1 && self.store.is_quick();
+            let is_quick =
+                |fetch: &Fetch| self.store.device(fetch.device).is_some_and(Device::is_quick);
+            let is_short = ring.in_flight() == 1 && self.fetches.values().all(is_quick);
             ring.submit(wait && is_short);
         }
     }

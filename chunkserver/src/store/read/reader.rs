@@ -218,7 +218,7 @@ pub(crate) fn verified(row: &ChunkRow, blocks: &[u16], data: AlignedBuf) -> Opti
 }
 
 /// The version of a chunk that a read of the volume sees.
-fn resolve(
+pub(crate) fn resolve(
     store: &Store,
     replica: ReplicaId,
     chunk: u32,

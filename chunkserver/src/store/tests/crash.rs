@@ -11,7 +11,10 @@ use tidewater_proto::{
 };
 
 use super::driver::{Driver, Op, World, table};
-use crate::store::{Recovered, Ticket, disk::Keep};
+use crate::store::{
+    Recovered, Ticket, Tier,
+    disk::{Keep, SimDisk},
+};
 
 pub(super) const KEEPS: [Keep; 4] = [Keep::None, Keep::Half, Keep::FirstHalf, Keep::All];
 /// Approximate number of writes and syncs in the first round after a restart.
@@ -168,7 +171,7 @@ fn nothing_durable_is_lost_and_nothing_uncommitted_is_applied_at_any_crash() {
     let next = AtomicU64::new(1);
     let lane = || {
         while let Some(point) = Some(next.fetch_add(1, Relaxed)).filter(|&point| point <= points) {
-            crash_at(point, &ops);
+            crash_at(&self::world(), point, &ops);
         }
     };
     thread::scope(|scope| {
@@ -179,10 +182,41 @@ fn nothing_durable_is_lost_and_nothing_uncommitted_is_applied_at_any_crash() {
     });
 }
 
-fn crash_at(point: u64, ops: &[Op]) {
-    let world = world();
+#[test]
+fn tier_moves_lose_nothing_at_any_crash() {
+    let world = || {
+        let mut world = world();
+        world.second = Some(SimDisk::new(&world.clock, "second"));
+        world
+    };
+    let mut ops = vec![Op::Fill { replica: 1, chunk: 1, byte: 99 }];
+    for i in 0..9 {
+        for (sector, sectors) in [(i * 16 % 48, 8), (56 + i * 3, 11)] {
+            ops.push(Op::Write { replica: 1, sector, sectors, byte: i as u8 + 1 });
+        }
+        ops.extend([Op::Poll, Op::Commit { replica: 1, lag: i % 2 }]);
+        // Some moves happen while the journal still holds changes to the chunk.
+        if i % 4 != 3 {
+            ops.push(Op::Freeze);
+        }
+        if i % 2 == 1 {
+            let to = if i % 4 == 1 { Tier::Hdd } else { Tier::Nvme };
+            ops.extend([0, 1].map(|chunk| Op::Move { replica: 1, chunk, to }));
+        }
+        ops.push(Op::Poll);
+    }
+    let whole = world();
+    let moves = run(&whole, &ops).expect("opens").store.take_moved();
+    assert_eq!(moves.iter().filter(|(_, moved)| *moved).count(), 8);
+    println!("{} crash points", whole.clock.ops());
+    for point in 1..=whole.clock.ops() {
+        crash_at(&world(), point, &ops);
+    }
+}
+
+fn crash_at(world: &World, point: u64, ops: &[Op]) {
     world.clock.crash_at(point);
-    let driver = run(&world, ops);
+    let driver = run(world, ops);
     for keep in KEEPS {
         let when = format!("crash at {point} keeping {keep:?}");
         let found = world.after_crash(keep, point);

@@ -80,6 +80,11 @@ impl World {
     }
 
     pub(in crate::store) fn store(&self) -> Result<Arc<Store>, OpenError> {
+        let (config, ground) = self.backends();
+        Store::open_on(config, &Self::identity(), ground)
+    }
+
+    pub(super) fn backends(&self) -> (StoreConfig, Ground) {
         let mut config = StoreConfig::new("unused", 1);
         config.overlay_bytes = self.overlay_bytes;
         config.given_up.clone_from(&self.given_up);
@@ -110,7 +115,7 @@ impl World {
             new_store: [7; 16],
             shape: self.shape,
         };
-        Store::open_on(config, &Self::identity(), ground)
+        (config, ground)
     }
 
     pub(super) fn open(&self) -> Result<(ShardStore, Vec<Recovered>), OpenError> {
@@ -164,6 +169,12 @@ pub(super) enum Op {
     Probe,
     /// Empties a mixed slot.
     Tidy,
+    /// Starts moving a chunk to another tier.
+    Move {
+        replica: u64,
+        chunk: u32,
+        to: Tier,
+    },
 }
 
 /// The expected state of one replica.
@@ -240,6 +251,14 @@ impl Driver {
             Op::Freeze => self.freeze(),
             Op::Poll => self.poll(),
             Op::Probe => drop(self.store.probe_journal()),
+            Op::Move { replica, chunk, to } => {
+                self.store.move_chunk(
+                    ReplicaId(replica),
+                    chunk,
+                    to,
+                    replica << 32 | u64::from(chunk),
+                );
+            }
             Op::Tidy => self.store.tidy(),
         }
     }

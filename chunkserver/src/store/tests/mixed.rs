@@ -12,7 +12,7 @@ use crate::store::{
     Completion,
     catalog::{
         Catalog as _,
-        rows::{CHUNK_PREFIX, ChunkRow, FORMAT_VERSION, MARKER_KEY, Marker},
+        rows::{CHUNK_PREFIX, ChunkRow, FORMAT_VERSION_BASE, MARKER_KEY, Marker},
     },
     disk::Keep,
 };
@@ -165,7 +165,7 @@ fn a_folder_of_the_version_before_is_taken_over() {
     let row = world.catalog.get(MARKER_KEY).expect("readable").expect("still there");
     assert_eq!(
         Marker::decode(&row).expect("a marker").version,
-        FORMAT_VERSION,
+        FORMAT_VERSION_BASE,
         "no older program takes it now"
     );
 }

@@ -8,6 +8,8 @@ mod mixed;
 mod model;
 mod real;
 mod rows;
+mod startup;
+mod tiers;
 mod verify;
 
 pub(super) use driver::World;

@@ -190,3 +190,20 @@ async fn a_byte_that_rots_in_a_table_costs_the_copies_whose_rows_are_there() {
         }
     }
 }
+
+#[test]
+fn corruption_in_a_large_catalog_is_salvaged_at_the_start_after_it_is_read() {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    fill(folder.path());
+    open(folder.path()).0.set_feature_level(1);
+    open(folder.path());
+    let (table, path) = (table(folder.path()), folder.path().join("catalog"));
+    let padding = (0..65).map(|n| (vec![b'z', n], Some(vec![0; 1 << 20]))).collect();
+    RocksCatalog::open(&path).expect("opens").write(padding).expect("written");
+    rot(&table, fs::metadata(&table).expect("a file").len() / 2);
+    let lost = || open(folder.path()).1.iter().filter(|copy| copy.damaged).count();
+    assert_eq!(lost(), 0, "start-up reads no block checksums");
+    assert!(RocksCatalog::open(&path).expect("opens").scan(b"c", &mut |_, _| Ok(())).is_err());
+    assert!((1..=3).contains(&lost()));
+    assert!(!RocksCatalog::open(&path).expect("opens").needs_audit());
+}

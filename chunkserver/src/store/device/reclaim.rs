@@ -1,0 +1,56 @@
+//! Returns the space of free slots to the host file system, and allocates it again before the slots are reused.
+
+use std::{ops::Range, sync::atomic::Ordering};
+
+use super::{Device, DeviceError, DiskError, NoSpace, slot_offset};
+
+/// How much space one step returns.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reclaim {
+    /// Free slots that stay allocated, because they are faster to write than new ones.
+    keep: usize,
+    /// Most holes punched. Each blocks I/O on the file briefly.
+    holes: usize,
+}
+
+impl Reclaim {
+    pub(crate) const IDLE: Self = Self { keep: 64, holes: 16 };
+    pub(crate) const BUSY: Self = Self { keep: 1_024, holes: 1 };
+}
+
+fn bytes(slots: &Range<u32>) -> Range<u64> {
+    slot_offset(slots.start)..slot_offset(slots.end)
+}
+
+impl Device {
+    pub(crate) fn can_reclaim(&self, step: Reclaim) -> bool {
+        self.punches.load(Ordering::Relaxed)
+            && !self.has_failed()
+            && self.slots().has_surplus(step.keep)
+    }
+
+    /// Punches holes over surplus free slots. All shards must have recovered their reserved slots.
+    pub(crate) fn reclaim(&self, step: Reclaim) {
+        for _ in (0..step.holes).take_while(|_| self.can_reclaim(step)) {
+            // Reuse needs this lock too, so no slot is written before its hole is complete.
+            let _growing = self.growing.lock().expect("lock is not poisoned");
+            let Some(slots) = self.slots().retire(step.keep) else { return };
+            if let Err(error) = self.file.punch(bytes(&slots)) {
+                tracing::warn!(device = %self.name, ?error, "cannot return free space to the file system");
+                self.punches.store(false, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Allocates file system space for retired slots, so that writing them cannot fail for lack of it.
+    pub(super) fn restore(&self, slots: Range<u32>) -> Result<(), DeviceError> {
+        match self.file.reserve(bytes(&slots)) {
+            Ok(()) => self.slots().restore(slots),
+            Err(DiskError::Full { .. }) => {
+                return Err(NoSpace { capacity: self.slots().grown() }.into());
+            }
+            Err(error) => return Err(self.fail(error)),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,250 @@
+//! Tier moves, spilling, draining and the isolation of slow devices.
+
+use std::{
+    sync::{Arc, RwLock},
+    time::Duration,
+};
+
+use tidewater_proto::{
+    geometry::{CHUNK_BYTES, Extent},
+    ids::{ReplicaId, Sequence},
+};
+
+use super::{
+    driver::{Driver, Op, SEGMENT, World},
+    real::{durable, entry, wait},
+};
+use crate::store::{
+    ChunkImage, Completion, Crew, Freeze, HostTime, Record, ShardStore, Store, Tier,
+    disk::{Keep, SimDisk},
+};
+
+const ONE: ReplicaId = ReplicaId(1);
+const TWO: ReplicaId = ReplicaId(2);
+
+fn two_tiers(fast_slots: u64) -> (World, Driver) {
+    let mut world = World::new();
+    world.capacity_bytes = fast_slots * CHUNK_BYTES;
+    world.second = Some(SimDisk::new(&world.clock, "second"));
+    let mut driver = Driver::new(world.open().expect("opens").0);
+    assert!(driver.create(2));
+    write(&mut driver, 1, 1);
+    (world, driver)
+}
+
+/// Writes one block of a replica's first chunk and queues a destage round.
+fn freeze_write(driver: &mut Driver, replica: u64, byte: u8) {
+    let write = Op::Write { replica, sector: u64::from(byte) * 8, sectors: 8, byte };
+    for op in [write, Op::Poll, Op::Commit { replica, lag: 0 }, Op::Freeze] {
+        driver.step(&op);
+    }
+}
+
+fn write(driver: &mut Driver, replica: u64, byte: u8) {
+    freeze_write(driver, replica, byte);
+    driver.poll();
+}
+
+fn finish(driver: &mut Driver) -> bool {
+    driver.poll();
+    let [(7, moved)] = driver.store.take_moved()[..] else { panic!("expected one outcome") };
+    moved
+}
+
+fn move_to(driver: &mut Driver, tier: Tier) -> bool {
+    assert!(driver.store.move_chunk(ONE, 0, tier, 7));
+    finish(driver)
+}
+
+fn used(driver: &Driver) -> Vec<u32> {
+    driver.store.devices().iter().map(|device| device.room().1 - device.room().0).collect()
+}
+
+fn assert_intact(driver: &mut Driver) {
+    driver.store.evict(ONE, Extent::new(0, SEGMENT, SEGMENT).expect("valid"));
+    assert!(Some(&driver.read_hot(ONE)) == driver.known[&ONE].contents.last());
+}
+
+#[test]
+fn a_move_keeps_content_and_sequence_and_a_rewrite_keeps_the_tier() {
+    let (world, mut driver) = two_tiers(16);
+    let table = driver.store.chunk_table(ONE);
+    assert!(!driver.store.move_chunk(ONE, 1, Tier::Hdd, 7), "a hole");
+    assert!(!driver.store.move_chunk(ONE, 0, Tier::Ssd, 7), "no such tier");
+    assert!(move_to(&mut driver, Tier::Hdd));
+    assert_eq!((driver.store.chunk_table(ONE), used(&driver)), (table, vec![0, 1]));
+    write(&mut driver, 1, 3);
+    assert_intact(&mut driver);
+    let (reopened, _) = world.after_crash(Keep::None, 1).open().expect("opens");
+    assert!(reopened.chunk_devices(ONE, 0).eq([(0, 1)]));
+    assert!(move_to(&mut driver, Tier::Nvme));
+    assert_eq!(used(&driver), [1, 0]);
+    assert_intact(&mut driver);
+}
+
+#[test]
+fn a_write_or_a_deletion_during_the_copy_cancels_the_move() {
+    let (_world, mut driver) = two_tiers(16);
+    freeze_write(&mut driver, 1, 2);
+    assert!(driver.store.move_chunk(ONE, 0, Tier::Hdd, 7));
+    assert!(!driver.store.move_chunk(ONE, 0, Tier::Hdd, 8), "already moving");
+    driver.store.stage_moves();
+    assert_eq!(used(&driver)[1], 1);
+    assert!(!finish(&mut driver));
+    assert_intact(&mut driver);
+    assert!(driver.store.move_chunk(ONE, 0, Tier::Hdd, 7));
+    driver.store.stage_moves();
+    driver.store.delete(ONE);
+    assert!(!finish(&mut driver));
+    assert_eq!(used(&driver)[1], 0);
+}
+
+#[test]
+fn corruption_or_a_failed_target_leaves_the_chunk_in_place() {
+    let (world, mut driver) = two_tiers(16);
+    world.device.flip("slots", CHUNK_BYTES + 4096, 0);
+    assert!(!move_to(&mut driver, Tier::Hdd));
+    world.device.flip("slots", CHUNK_BYTES + 4096, 0);
+    world.second.as_ref().expect("two devices").fail(5);
+    assert!(!move_to(&mut driver, Tier::Hdd));
+    assert_intact(&mut driver);
+    assert!(!driver.failed);
+}
+
+#[test]
+fn destaging_takes_the_last_slot_back_from_a_move() {
+    let (_world, mut driver) = two_tiers(1);
+    for _ in 0..15 {
+        driver.store.devices()[1].allocate().expect("room");
+    }
+    freeze_write(&mut driver, 2, 2);
+    assert!(driver.store.move_chunk(ONE, 0, Tier::Hdd, 7));
+    driver.store.stage_moves();
+    assert_eq!(used(&driver), [1, 16]);
+    assert!(!finish(&mut driver) && !driver.failed);
+    assert_eq!(driver.store.device_of(TWO, 0), Some(1), "spilled to the next tier");
+    assert_intact(&mut driver);
+}
+
+#[test]
+fn a_drain_empties_a_device_including_its_mixed_slots() {
+    let (_world, mut driver) = two_tiers(16);
+    write(&mut driver, 1, 3);
+    assert!(driver.store.is_strewn());
+    driver.store.devices()[0].set_draining(true);
+    write(&mut driver, 2, 2);
+    assert!(!driver.store.move_chunk(TWO, 0, Tier::Nvme, 7));
+    assert!(move_to(&mut driver, Tier::Hdd));
+    assert_eq!(used(&driver), [0, 2]);
+    assert_intact(&mut driver);
+}
+
+#[test]
+fn a_nearly_full_fast_tier_still_uses_mixed_slots() {
+    let (_world, mut driver) = two_tiers(32);
+    while driver.store.devices()[0].room().0 > driver.store.reserve_slots(0) {
+        driver.store.devices()[0].allocate().expect("room");
+    }
+    assert_eq!(used(&driver)[0], 28);
+    write(&mut driver, 1, 3);
+    assert!(driver.store.is_strewn());
+}
+
+#[test]
+fn written_and_transferred_chunks_start_at_the_home_tier() {
+    let (_world, mut driver) = two_tiers(16);
+    driver.store.set_home_tier(TWO, Some(Tier::Hdd));
+    write(&mut driver, 2, 2);
+    let extent = Extent::new(CHUNK_BYTES, CHUNK_BYTES, SEGMENT).expect("valid");
+    let image = driver.store.read(ONE, extent, false, 0);
+    driver.store.begin_copy(TWO, Sequence(1));
+    driver.store.put_chunk(TWO, ChunkImage { chunk: 1, changed: Sequence(2), image }, false, 0);
+    driver.poll();
+    assert!(driver.store.chunk_devices(TWO, 0).eq([(0, 1), (1, 1)]));
+}
+
+#[test]
+fn heat_survives_a_restart_and_is_deleted_with_the_replica() {
+    let (world, mut driver) = two_tiers(16);
+    driver.store.save_heat(ONE, vec![1, 2]);
+    driver.poll();
+    let (mut store, _) = world.after_crash(Keep::None, 1).open().expect("opens");
+    assert_eq!(store.load_heat(ONE), Some(vec![1, 2]));
+    store.delete(ONE);
+    store.poll(&mut Vec::new());
+    assert_eq!(store.load_heat(ONE), None);
+}
+
+/// A clock on which rate-limited devices hang while the lock is held.
+#[derive(Debug, Default)]
+struct Gate(RwLock<()>);
+
+impl HostTime for Gate {
+    fn now(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn sleep(&self, _: Duration) {
+        drop(self.0.read());
+    }
+}
+
+#[tokio::test]
+async fn reads_and_moves_on_a_hung_hdd_do_not_stall_the_fast_tier() {
+    let (world, mut driver) = two_tiers(16);
+    assert!(move_to(&mut driver, Tier::Hdd));
+    let (mut config, mut ground) = world.backends();
+    let gate = Arc::new(Gate::default());
+    config.devices[1].limits.latency_us = 1;
+    (ground.crew, ground.time) = (Crew::Threads, gate.clone());
+    let store = Store::open_on(config, &World::identity(), ground).expect("opens");
+    let (mut store, _) = ShardStore::open(&store, 0).expect("opens");
+    let hung = gate.0.write();
+    let extent = Extent::new(0, 32 << 10, SEGMENT).expect("valid");
+    for tag in 0..16 {
+        assert!(store.read(ONE, extent, false, tag).is_none());
+    }
+    assert!(store.move_chunk(ONE, 0, Tier::Nvme, 7));
+
+    let (entry, segment) = (entry(1, 0, 4096), super::driver::segment(TWO));
+    let record = Record::Entry {
+        replica: TWO,
+        segment,
+        entry: entry.clone(),
+        commit: Sequence(0),
+        slot: None,
+    };
+    let ticket = store.append(record);
+    durable(&mut store, ticket).await;
+    store.apply(TWO, &entry);
+    let applied = super::driver::table(&[]);
+    store.freeze(vec![Freeze {
+        replica: TWO,
+        at: entry.position,
+        applied,
+        committed: Sequence(1),
+    }]);
+    wait(&mut store, |c| matches!(c, Completion::Destaged(_)).then_some(())).await;
+    assert!(store.read(TWO, extent, false, 99).is_none());
+    wait(&mut store, |c| matches!(c, Completion::Read { tag: 99, result: Ok(_) }).then_some(()))
+        .await;
+    assert!(store.take_moved().is_empty());
+    drop(hung);
+    wait(&mut store, |c| matches!(c, Completion::Read { tag: 15, result: Ok(_) }).then_some(()))
+        .await;
+}
+
+#[test]
+fn a_backlog_on_the_hdd_delays_only_writes_to_the_hdd() {
+    let (_world, mut driver) = two_tiers(16);
+    assert!(move_to(&mut driver, Tier::Hdd));
+    let (store, extent) = (&mut driver.store, Extent::new(0, 512, SEGMENT).expect("valid"));
+    for sequence in 2..258 {
+        assert!(!store.delays_write(ONE, extent) && !store.freeze_wanted());
+        store.apply(ONE, &entry(sequence, 0, 512));
+    }
+    assert!(store.delays_write(ONE, extent) && store.freeze_wanted());
+    assert!(store.room() && !store.delays_write(TWO, extent));
+    store.freeze(Vec::new());
+    assert!(!store.delays_write(ONE, extent));
+}
