@@ -101,11 +101,11 @@ async fn run(start: ShardStart) -> io::Result<()> {
 }
 
 /// Submits each event-loop iteration's journal batch. Yields first, so that replication to other members does
-/// not wait for the local journal write.
+/// not wait for the local journal write, and requests do not wait for a whole chunk to be hashed.
 async fn turns(shard: &Rc<RefCell<Shard>>, turn: &Notify) {
     loop {
         turn.notified().await;
-        if shard.borrow().store.has_queued() {
+        if shard.borrow().store.has_queued() || shard.borrow().verifier.is_hashing() {
             tokio::task::yield_now().await;
         }
         shard.borrow_mut().end_turn();

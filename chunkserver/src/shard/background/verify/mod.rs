@@ -7,8 +7,9 @@
 
 mod comparison;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use bytes::Bytes;
 use tidewater_proto::{
     entry::{Entry, Payload},
     frame::Frame,
@@ -28,6 +29,8 @@ use crate::{
 const WINDOW: usize = 4;
 /// Chunks that a shard reads at a time for all primaries together.
 const READS_MAX: usize = 16;
+/// Bytes hashed per event-loop turn. Hashing a chunk at once would stall every client request on the shard.
+const SLICE_BYTES: usize = 64 << 10;
 /// Unused rate accumulates for one tick, in microseconds.
 const BURST_US: u64 = 25_000;
 
@@ -38,10 +41,35 @@ pub(in crate::shard) struct Verifier {
     comparisons: BTreeMap<ReplicaId, Comparison>,
     /// The earliest start of the next chunk at the rebuild rate.
     due: Time,
+    /// Chunks that are being read or hashed.
     reading: BTreeSet<(ReplicaId, u32)>,
+    hashing: VecDeque<Hashing>,
+}
+
+/// A chunk that has been read and is partly hashed.
+struct Hashing {
+    request: rpc::VerifyBody,
+    rest: Bytes,
+    hashes: Vec<u8>,
 }
 
 impl Verifier {
+    pub(in crate::shard) fn is_hashing(&self) -> bool {
+        !self.hashing.is_empty()
+    }
+
+    /// Hashes one slice. After a chunk's last slice, returns its request with the hashes filled in.
+    fn hash_slice(&mut self) -> Option<rpc::VerifyBody> {
+        let Hashing { rest, hashes, .. } = self.hashing.front_mut()?;
+        hashes.extend_from_slice(&block_hashes(&rest.split_to(SLICE_BYTES.min(rest.len()))));
+        if !rest.is_empty() {
+            return None;
+        }
+        let Hashing { request, hashes, .. } = self.hashing.pop_front()?;
+        self.reading.remove(&(ReplicaId(request.to), request.chunk()));
+        Some(rpc::VerifyBody { hashes: hashes.into(), ..request })
+    }
+
     /// Must see every entry that a local replica applies.
     pub(in crate::shard) fn applied(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
         if let Some(comparison) = self.comparisons.get_mut(&replica)
@@ -89,6 +117,12 @@ impl Shard {
     }
 
     pub(in crate::shard) fn advance_verifications(&mut self) {
+        if let Some(hashed) = self.verifier.hash_slice() {
+            self.answer_verify(Kind::Found, hashed);
+        }
+        if self.verifier.is_hashing() {
+            self.turn.notify_one();
+        }
         if !self.verifier.comparisons.is_empty() {
             for request in self.verifier.requests(self.now(), self.pace.rate()) {
                 self.send_verify(request);
@@ -162,22 +196,23 @@ impl Shard {
 
     pub(in crate::shard) fn verify_read(
         &mut self,
-        mut request: rpc::VerifyBody,
+        request: rpc::VerifyBody,
         result: Result<&Payload, &ReadFailure>,
     ) {
-        self.verifier.reading.remove(&(ReplicaId(request.to), request.chunk()));
         let is_member = request.from != request.to;
         let kind = match result {
             _ if !self.can_verify(&request) => Kind::Retry,
             Ok(found) => {
-                request.hashes = block_hashes(&found.data);
-                Kind::Found
+                let (rest, hashes) = (found.data.clone(), Vec::new());
+                self.verifier.hashing.push_back(Hashing { request, rest, hashes });
+                return self.turn.notify_one();
             }
             Err(ReadFailure::Store(error)) if is_member && error.is_of_these_bytes() => {
                 Kind::Corrupt
             }
             Err(_) => Kind::Retry,
         };
+        self.verifier.reading.remove(&(ReplicaId(request.to), request.chunk()));
         self.answer_verify(kind, request);
     }
 
