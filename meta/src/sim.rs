@@ -3,6 +3,8 @@
 //! Only [`SimMeta::apply`] changes the replicated state, in the order that the simulator chooses. Other
 //! methods query the state, build a [`Command`] or update leader-local state.
 
+mod migration;
+
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use tidewater_proto::{
@@ -10,6 +12,7 @@ use tidewater_proto::{
     record::{Durability, SegmentRecord, ServerAddress, SetChange},
 };
 
+pub use self::migration::MigrationStatus;
 use crate::{
     health::{
         detector::{Detector, Heartbeat, Millis},

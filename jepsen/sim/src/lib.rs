@@ -14,6 +14,7 @@
 //! | `server`, `meta`, `client` | drivers for the production code of each role |
 //! | `application` | the client workload |
 //! | `nemesis` | random faults |
+//! | `migration` | migrations, faults aimed at their states, and the INV-MIG checker |
 //! | `check` | invariant checks |
 //! | `history`, `content` | operation history for the checkers, register encoding |
 //! | `mutant` | deliberate bugs that the checks must detect |
@@ -35,6 +36,7 @@ mod content;
 mod disk;
 mod history;
 mod meta;
+mod migration;
 mod mutant;
 mod nemesis;
 mod net;
@@ -53,6 +55,7 @@ use std::{
 };
 
 pub use content::Layout;
+pub use migration::Coverage;
 pub use mutant::Mutant;
 pub use settings::Settings;
 pub use trace::Trace;

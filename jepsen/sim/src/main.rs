@@ -65,8 +65,10 @@ fn run_seed(plan: &Plan, trace: Option<&Path>) -> anyhow::Result<Sum> {
     } else {
         format!("\n  FAILED {why}\n  again: {}", plan.command())
     };
-    let seed = plan.seed;
-    println!("seed {seed}: {hours:.3} h in {took:.1?}\n  {world:?}\n  {tally}{verdict}");
+    let (seed, coverage) = (plan.seed, world.coverage());
+    println!(
+        "seed {seed}: {hours:.3} h in {took:.1?}\n  {world:?}\n  {tally}\n  {coverage}{verdict}"
+    );
     Ok(Sum { hours, operations: tally.operations, faults: tally.faults, failed })
 }
 

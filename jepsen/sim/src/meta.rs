@@ -12,12 +12,14 @@ use tidewater_meta::sim::{Command, Done, Registration, SimMeta, Waits};
 use tidewater_proto::{
     ids::{Epoch, ReplicaId, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{Route, SegmentRecord, ServerAddress, SetChange},
+    rpc,
 };
 
 use crate::{
     CLUSTER, NOWHERE,
     client::Answer,
     content::{SEGMENT_BYTES, SEGMENTS},
+    mutant::Mutant,
     net::Site,
     queue::{MS, Micros, SECOND},
     world::{Event, World},
@@ -57,6 +59,7 @@ pub(crate) enum Call {
         leaving: bool,
         hears: BTreeSet<ServerId>,
         latencies: Vec<(ServerId, u64)>,
+        verified: Vec<rpc::VerifyResult>,
     },
     ChangeSet {
         server: ServerId,
@@ -133,7 +136,7 @@ pub(crate) enum Waiter {
 pub(crate) struct Meta {
     pub(crate) core: SimMeta,
     /// Incremented on every leader change.
-    term: u64,
+    pub(crate) term: u64,
     pub(crate) down_until: Micros,
     last_commit: Micros,
     waiters: Vec<Waiter>,
@@ -217,11 +220,12 @@ impl World {
                 let command = Command::register(&registration);
                 self.propose(command, Then::Registered { server, life, run });
             }
-            Call::Heartbeat { server, life, run, leaving, hears, latencies } => {
+            Call::Heartbeat { server, life, run, leaving, hears, latencies, verified } => {
                 if core.heartbeat(server, (run, leaving), hears, latencies, now) {
                     if core.is_slow(server) {
                         self.probe_journal(server, life);
                     }
+                    self.exchange_verifications(server, life, verified);
                     self.catch_up(server);
                 } else if !self.net.is_cut(Site::Meta, Site::Server(server)) {
                     self.register_again(server, life);
@@ -278,7 +282,7 @@ impl World {
         }
     }
 
-    fn propose(&mut self, command: Command, then: Then) {
+    pub(crate) fn propose(&mut self, command: Command, then: Then) {
         let took = self.random.within(COMMIT);
         let at = (self.queue.now() + took).max(self.meta.last_commit);
         self.meta.last_commit = at;
@@ -298,6 +302,7 @@ impl World {
         self.meta.commits += 1;
         self.trace.line(self.queue.now(), || format!("commit {command:?}: {outcome:?}"));
         if outcome.is_ok() {
+            self.observe_migration(command);
             self.publish();
         }
         if stale {
@@ -433,7 +438,13 @@ impl World {
             return;
         }
         let now = self.ms();
-        for command in self.meta.core.plan(now) {
+        let mut commands = self.meta.core.plan(now);
+        if self.mutant == Some(Mutant::ForgottenMigration)
+            && self.migrations.predates(self.meta.term)
+        {
+            commands.retain(|command| !command.is_migration());
+        }
+        for command in commands {
             self.propose(command, Then::Nothing);
         }
     }

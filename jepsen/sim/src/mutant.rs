@@ -25,11 +25,17 @@ pub enum Mutant {
     UncheckedSums,
     /// Clients use a new operation number for each retry, which defeats deduplication.
     NumberPerTry,
+    /// The leader certifies a migration's new replicas although no primary has compared them.
+    ForgedCertificate,
+    /// A new leader does not resume a running migration.
+    ForgottenMigration,
+    /// The network changes a chunk that a migration copies, checksums and all.
+    AlteredCopy,
 }
 
 impl Mutant {
     /// Every mutant.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 13] = [
         Self::LyingDisks,
         Self::ForgedLease,
         Self::AlteredEntry,
@@ -40,5 +46,13 @@ impl Mutant {
         Self::EndAtRot,
         Self::UncheckedSums,
         Self::NumberPerTry,
+        Self::ForgedCertificate,
+        Self::ForgottenMigration,
+        Self::AlteredCopy,
     ];
+
+    /// Whether the bug shows only in a migration. Runs with any other bug start none.
+    pub(crate) fn needs_migrations(self) -> bool {
+        matches!(self, Self::ForgedCertificate | Self::ForgottenMigration | Self::AlteredCopy)
+    }
 }

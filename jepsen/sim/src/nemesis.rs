@@ -43,7 +43,7 @@ impl World {
         self.random.pick(&ids).expect("there are servers")
     }
 
-    fn note_fault(&mut self, what: &str) {
+    pub(crate) fn note_fault(&mut self, what: &str) {
         let now = self.queue.now();
         self.tally.faults += 1;
         self.history.fault(now, what);
@@ -77,7 +77,7 @@ impl World {
         }
     }
 
-    fn kill(&mut self, id: ServerId) {
+    pub(crate) fn kill(&mut self, id: ServerId) {
         self.note_fault(&format!("{id} is killed"));
         if self.servers[&id].is_up() {
             self.end(id, End::Killed);
@@ -177,7 +177,7 @@ impl World {
         self.queue.put(lasts, Event::Ends(Ending::Fast(site)));
     }
 
-    fn depose(&mut self) {
+    pub(crate) fn depose(&mut self) {
         self.note_fault("the metadata leader is gone");
         let elected = self.random.within(200 * MS..6 * SECOND);
         self.lose_leader(elected);

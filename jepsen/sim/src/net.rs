@@ -7,7 +7,9 @@ use std::{
 
 use tidewater_chunkserver::shard::{Client, Lane, Outlet, PeerShard, SimOutlet};
 use tidewater_proto::{
+    entry::Payload,
     frame::Frame,
+    geometry::{CHUNK_BYTES, Extent},
     ids::{Position, ServerId},
     peer::{FromPrimary, PeerMessage, ToPrimary},
     rpc,
@@ -151,7 +153,7 @@ fn ends((site, server): LinkKey, forward: bool) -> (Site, Site) {
 /// Flips one payload bit without updating the checksums.
 fn damage(mut frame: Frame, place: u64) -> Frame {
     use tidewater_proto::{
-        entry::{Change, Payload},
+        entry::Change,
         peer::{Action, Reply},
     };
     let carried: Option<&mut Payload> = match &mut frame {
@@ -208,6 +210,7 @@ impl World {
         let frame = match self.mutant {
             Some(Mutant::ForgedLease) => self.forge_lease(key, frame),
             Some(Mutant::AlteredEntry) => self.alter_entry(frame),
+            Some(Mutant::AlteredCopy) if self.migrations.running().is_some() => alter_copy(frame),
             Some(Mutant::SkippedTail) => shorten_answer(frame),
             _ => frame,
         };
@@ -252,7 +255,7 @@ impl World {
 
     /// Mutant: replaces the data of 0.3% of appended entries, with matching checksums.
     fn alter_entry(&mut self, mut frame: Frame) -> Frame {
-        use tidewater_proto::entry::{Change, Payload};
+        use tidewater_proto::entry::Change;
         if let Frame::Peer(wire) = &mut frame
             && let PeerMessage::Primary(FromPrimary::Append { entry, .. }) = &mut wire.message
             && let Change::Write { extent, data } = &mut entry.change
@@ -562,4 +565,18 @@ impl World {
             }
         }
     }
+}
+
+/// Mutant: changes a byte of a chunk image outside every register, where only verification can notice it.
+fn alter_copy(mut frame: Frame) -> Frame {
+    if let Frame::Peer(wire) = &mut frame
+        && let PeerMessage::Primary(FromPrimary::CopyChunk { image: Some(image), .. }) =
+            &mut wire.message
+    {
+        let mut data = image.data.to_vec();
+        data[CHUNK_BYTES as usize / 2] ^= 1;
+        let chunk = Extent::new(0, CHUNK_BYTES, CHUNK_BYTES).expect("a chunk is an extent");
+        *image = Payload::new(chunk, data.into());
+    }
+    frame
 }

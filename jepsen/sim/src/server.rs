@@ -22,6 +22,7 @@ use tidewater_meta::sim::Registration;
 use tidewater_proto::{
     ids::{ReplicaId, Revision, RunId, SegmentId, Sequence, ServerId},
     record::SegmentRecord,
+    rpc,
 };
 use tokio::sync::{Notify, mpsc};
 
@@ -73,6 +74,8 @@ struct Running {
     told: BTreeMap<SegmentId, Revision>,
     /// Deleted replicas. The shard reports each once; the server repeats it until the metadata reflects it.
     deleted: BTreeSet<(SegmentId, ReplicaId)>,
+    /// Verification results for the next heartbeat, by segment index.
+    verified: BTreeMap<u32, rpc::VerifyResult>,
 }
 
 pub(crate) struct Server {
@@ -285,6 +288,7 @@ impl World {
             leaving: false,
             told: BTreeMap::new(),
             deleted: BTreeSet::new(),
+            verified: BTreeMap::new(),
         }));
         let life = server.life;
         self.trace.line(self.queue.now(), || format!("{id} starts, life {life}"));
@@ -387,7 +391,12 @@ impl World {
                 running.expect("alive").deleted.insert((segment, replica));
                 Call::Deleted { server: id, segment, replica }
             }
-            ShardReport::Verified(_) => return,
+            ShardReport::Verified(result) => {
+                self.observe_verification(&result);
+                let running = self.servers.get_mut(&id).and_then(|s| s.running.as_mut());
+                running.expect("alive").verified.insert(result.index, result);
+                return;
+            }
             ShardReport::Failed => {
                 // The process ends; whether it comes back depends on what failed.
                 self.tally.failed_stores += 1;
@@ -474,20 +483,37 @@ impl World {
             return;
         }
         self.queue.put(HEARTBEAT, Event::Heartbeat(id, life));
-        let server = &self.servers[&id];
-        let Some(running) = &server.running else { return };
+        let server = self.servers.get_mut(&id).expect("known");
+        let Some(running) = &mut server.running else { return };
+        let verified = std::mem::take(&mut running.verified).into_values().collect();
         let hears: BTreeSet<_> =
             running.hearing.since(server.clock.now(), HEARS).into_iter().collect();
         let latencies = running.latencies.take(id, server.clock.now()).into_iter();
         let latencies = latencies.map(|l| (l.server, l.median.as_micros() as u64)).collect();
         let (run, leaving) = (server.run, running.leaving);
-        let beat = Call::Heartbeat { server: id, life, run, leaving, hears, latencies };
+        let beat = Call::Heartbeat { server: id, life, run, leaving, hears, latencies, verified };
         let records = self.meta.records();
         let retired = records.iter().flat_map(|r| r.retired.iter().map(|m| (r.segment, m.replica)));
         let again: Vec<_> = retired.filter(|copy| running.deleted.contains(copy)).collect();
         self.call(Site::Server(id), beat);
         for (segment, replica) in again {
             self.call(Site::Server(id), Call::Deleted { server: id, segment, replica });
+        }
+    }
+
+    /// Passes the feature level and verification orders of a heartbeat reply to the shard.
+    pub(crate) fn heartbeat_reply(
+        &mut self,
+        id: ServerId,
+        life: u64,
+        level: u32,
+        orders: Vec<rpc::VerifyOrder>,
+    ) {
+        if self.servers[&id].is_life(life) && self.paused_until(id).is_none() {
+            let shard = self.servers.get_mut(&id).and_then(Server::shard).expect("alive");
+            shard.command(ShardCommand::FeatureLevel(level));
+            shard.command(ShardCommand::Verify(orders));
+            self.after(id);
         }
     }
 

@@ -11,6 +11,7 @@ use tidewater_proto::{
     frame::Frame,
     ids::{ServerId, SessionId},
     record::{Route, SegmentRecord},
+    rpc,
 };
 
 use crate::{
@@ -21,6 +22,7 @@ use crate::{
     clock::DriftingClock,
     history::History,
     meta::{Call, Meta, Then},
+    migration::{Coverage, Migrations, Step},
     mutant::Mutant,
     nemesis::Ending,
     net::{LinkKey, Net},
@@ -49,6 +51,7 @@ pub(crate) enum Event {
     Start(ServerId),
     Register(ServerId, u64),
     Heartbeat(ServerId, u64),
+    HeartbeatReply { server: ServerId, life: u64, level: u32, orders: Vec<rpc::VerifyOrder> },
     Record { server: ServerId, life: u64, record: Arc<SegmentRecord>, watched: bool },
     Frame { key: LinkKey, generation: u64, forward: bool, frame: Frame },
     Connect { from: ServerId, life: u64, to: ServerId },
@@ -69,6 +72,7 @@ pub(crate) enum Event {
     TryTimedOut { client: u32, id: u64 },
     AskTimedOut { client: u32, ask: u64 },
     InjectFault,
+    Migration(Step),
     Ends(Ending),
     CheckLogs,
 }
@@ -82,6 +86,7 @@ pub struct World {
     pub(crate) net: Net,
     pub(crate) servers: BTreeMap<ServerId, Server>,
     pub(crate) meta: Meta,
+    pub(crate) migrations: Migrations,
     pub(crate) clients: Vec<Client>,
     pub(crate) history: History,
     pub(crate) trace: Trace,
@@ -107,7 +112,13 @@ impl World {
     /// Builds the cluster for `seed`, optionally with a deliberate bug and with tracing.
     pub fn new(seed: u64, mutant: Option<Mutant>, traces: bool) -> Self {
         let mut random = Random::new(seed);
-        let settings = Settings::draw(&mut random);
+        let mut settings = Settings::draw(&mut random);
+        let migrates = mutant.is_none_or(Mutant::needs_migrations);
+        if migrates && random.chance(400) {
+            // With six servers, a migration can replace all three replicas.
+            settings.servers = 6;
+            settings.drift_ppm.resize(6, 0);
+        }
         let queue = Queue::default();
         let mut servers = BTreeMap::new();
         for (id, &drift) in (1..).map(ServerId).zip(&settings.drift_ppm) {
@@ -135,6 +146,7 @@ impl World {
             net: Net::default(),
             servers,
             meta,
+            migrations: Migrations::new(seed),
             clients,
             history,
             trace: Trace::new(traces),
@@ -146,6 +158,9 @@ impl World {
             failure: None,
         };
         world.switch_on();
+        if migrates {
+            world.queue.put(10 * SECOND, Event::Migration(Step::Start));
+        }
         world
     }
 
@@ -169,6 +184,11 @@ impl World {
     /// Statistics so far.
     pub fn tally(&self) -> Tally {
         Tally { epochs: self.served.len() as u64, ..self.tally.clone() }
+    }
+
+    /// The migration scenarios exercised so far.
+    pub fn coverage(&self) -> &Coverage {
+        &self.migrations.coverage
     }
 
     /// The event trace so far.
@@ -221,6 +241,9 @@ impl World {
             Event::Start(id) => self.start(id),
             Event::Register(id, life) => self.register(id, life),
             Event::Heartbeat(id, life) => self.heartbeat(id, life),
+            Event::HeartbeatReply { server, life, level, orders } => {
+                self.heartbeat_reply(server, life, level, orders);
+            }
             Event::Record { server, life, record, watched } => {
                 self.told(server, life, &record, watched);
             }
@@ -250,6 +273,7 @@ impl World {
             Event::ClientUnconnected { client, server } => self.client_unconnected(client, server),
             Event::TryTimedOut { client, id } => self.try_timed_out(client, id),
             Event::AskTimedOut { client, ask } => self.ask_timed_out(client, ask),
+            Event::Migration(step) => self.migration_step(step),
             Event::InjectFault => self.inject_fault(),
             Event::Ends(ending) => self.ends(ending),
             Event::CheckLogs => self.check_logs(),
@@ -297,9 +321,14 @@ impl World {
         self.heal();
         self.history.stage(self.queue.now(), Stage::Healed);
         let attached = |world: &Self| world.clients.iter().any(Client::is_attached);
-        let whole = |world: &Self| world.is_healthy() && attached(world);
+        let whole = |world: &Self| {
+            world.is_healthy() && attached(world) && world.migrations.running().is_none()
+        };
         if !self.run_until_reached(RECOVERY_TIMEOUT, whole)? {
             let records = self.meta.records();
+            if let Some(status) = self.migrations.running() {
+                self.fail(format!("INV-MIG: the migration does not end: {status:?}, {records:#?}"));
+            }
             self.fail(format!(
                 "not fully replicated after {} s: {records:#?}",
                 RECOVERY_TIMEOUT / SECOND

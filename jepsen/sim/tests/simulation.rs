@@ -2,21 +2,23 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tidewater_sim::{Mutant, Plan, World, run, run_world};
+use tidewater_sim::{Coverage, Mutant, Plan, World, run, run_world};
 
 fn minutes(minutes: u64) -> Duration {
     Duration::from_mins(minutes)
 }
 
-fn must_pass(seed: u64, simulated: Duration) {
+fn must_pass(seed: u64, simulated: Duration) -> Coverage {
     let plan = Plan { seed, simulated, mutant: None };
-    match run(&plan) {
+    let mut world = World::new(seed, None, false);
+    match run_world(&mut world, simulated) {
         Ok(tally) => {
             println!("seed {seed}: {tally}");
             let seconds = simulated.as_secs();
             assert!(tally.operations > 3 * seconds, "seed {seed}: too few operations");
             assert!(tally.faults * 100 > seconds, "seed {seed}: too few faults");
             assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+            world.coverage().clone()
         }
         Err(failure) => panic!("{failure}\nagain: {}", plan.command()),
     }
@@ -43,9 +45,13 @@ fn a_seed_gives_the_same_trace_twice_byte_for_byte() {
 
 #[test]
 fn fixed_seeds_keep_every_promise() {
+    let mut coverage = Coverage::default();
     for seed in 1..=8 {
-        must_pass(seed, minutes(15));
+        coverage.merge(&must_pass(seed, minutes(15)));
     }
+    println!("{coverage}");
+    assert!(coverage.done >= 16 && coverage.rolled_back >= 16, "{coverage}");
+    assert!(coverage.missing().is_empty(), "not exercised: {:?}", coverage.missing());
 }
 
 #[test]
@@ -96,4 +102,7 @@ planted!(
     a_recovery_that_ends_at_a_rotten_entry_is_found: EndAtRot, 2, "INV-ACK: ";
     bytes_whose_checksums_nobody_checks_are_found: UncheckedSums, 1, "linearizable: ";
     an_operation_with_a_number_per_try_is_found: NumberPerTry, 6, "linearizable: ";
+    a_source_retired_without_verification_is_found: ForgedCertificate, 1, "is unverified";
+    a_migration_that_no_leader_resumes_is_found: ForgottenMigration, 1, "migration does not end";
+    verification_finds_a_chunk_altered_during_the_copy: AlteredCopy, 1, "block 128 of chunk";
 );
