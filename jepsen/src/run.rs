@@ -19,7 +19,7 @@ use crate::{
     memory, meta_load,
     nemesis::{
         Bite, CLOCK_PROBE_FILTER, Clocks, Disks, FaultLayers, Injector, Nemesis, Network, Reach,
-        Users, bites, plan, unfelt,
+        Users, bites, migrate, plan, unfelt,
     },
     net::{Net, Place, Proxies, can_cut},
     primary_history,
@@ -311,6 +311,8 @@ fn work(
             // Start ignoring syncs only now, so that a power cut rolls back to a valid but stale state.
             injector.lie();
         }
+        let operator = || migrate(recorder, &endpoints, spec.seed, &stop);
+        let operator = spec.nemesis.migrates().then(|| scope.spawn(operator));
         let now = || Duration::from_nanos(recorder.now());
         let until = now() + spec.length;
         let rest = || (until + overtime).saturating_sub(now());
@@ -332,7 +334,7 @@ fn work(
         let worked = load.join();
         let whole = injector.await_healthy(if lies { LOST_LIMIT } else { RECOVERY_TIMEOUT });
         settled.store(true, Ordering::Relaxed);
-        for observer in observers {
+        for observer in observers.into_iter().chain(operator) {
             let seen = observer.join().map_err(|_| anyhow::anyhow!("an observer panicked"))?;
             trouble.extend(seen.err().map(|error| format!("observer failed: {error:#}")));
         }

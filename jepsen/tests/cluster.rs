@@ -6,7 +6,7 @@ use tidewater_cli::cluster::Folder;
 use tidewater_jepsen::{
     checker::{Rank, Verdict},
     disk::can_mount,
-    history::{Event, Op, read_json},
+    history::{Event, Op, Value, read_json},
     nemesis::{Bite, Nemesis, can_jump},
     report,
     run::{Outcome, RunSpec, run_until},
@@ -89,6 +89,24 @@ fn registers_are_linearizable_while_chunkservers_are_killed() {
     let judged: BTreeSet<_> = outcome.verdicts.iter().map(|(checker, _)| *checker).collect();
     let of_servers = ["agreed", "alike", "bounded", "led", "logged", "stored"];
     assert!(of_servers.iter().all(|checker| judged.contains(checker)), "{judged:?}");
+}
+
+#[test]
+fn registers_are_linearizable_through_migrations_and_rollbacks_under_faults() {
+    let has_both: Goal = |events| {
+        let heals = || events.iter().filter(|event| event.op == Op::Heal);
+        let ended =
+            |state| heals().any(|e| matches!(&e.value, Value::Text(text) if text.contains(state)));
+        ended("> done") && ended("> rolled-back")
+    };
+    let (outcome, _folder) =
+        valid_until(Workload::Registers, Nemesis::Migrations, 10, Some(has_both));
+    assert!(has_both(&outcome.events), "{:?}", outcome.bites);
+    let (moves, faults): (Vec<_>, Vec<_>) =
+        outcome.bites.iter().partition(|bite| bite.kind() == "migrate");
+    let overlaps =
+        |fault: &&Bite| moves.iter().any(|m| m.from < fault.until && fault.from < m.until);
+    assert!(faults.iter().any(overlaps), "no fault hit a migration: {:?}", outcome.bites);
 }
 
 #[test]

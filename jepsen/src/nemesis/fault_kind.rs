@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 
 use rustix::io::Errno;
 
-use super::clocks::Clock;
+use super::{clocks::Clock, migrations};
 use crate::{
     disk::{Access, Class, Effect, Keep, Rule},
     net::Wire,
@@ -122,7 +122,7 @@ const WRONG_READS: u32 = 10;
 const WRONG_WRITES: u32 = 10;
 
 /// Names of the fault kinds. A fault's description starts with its name.
-pub(crate) const KINDS: [&str; 35] = [
+pub(crate) const KINDS: [&str; 36] = [
     "kill",
     "pause",
     "cut in two",
@@ -158,6 +158,7 @@ pub(crate) const KINDS: [&str; 35] = [
     "replace the disk",
     "drain",
     "restart",
+    migrations::KIND,
 ];
 
 /// The kind of a fault, by its text.
@@ -171,6 +172,7 @@ pub(crate) fn component(text: &str) -> &'static str {
     let is = |part: &str| whom.contains(part);
     match () {
         () if is("everything") => "everything",
+        () if whom.starts_with(migrations::KIND) => "several",
         () if is("(meta leader)") => "meta leader",
         () if is(", ") && is("meta-") && is("chunkserver-") => "several",
         () if is("chunkserver-") => "chunkserver",

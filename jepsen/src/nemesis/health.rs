@@ -44,6 +44,14 @@ impl Injector<'_, '_> {
         })
     }
 
+    /// INV-MIG: every migration ends once the faults have stopped.
+    fn migrations_ended(&self) -> Result<(), String> {
+        let list = self.cluster.block_on(self.cluster.control().list_migrations(rpc::Empty {}));
+        let migrations = list.map_err(|error| error.to_string())?.migrations;
+        let running = migrations.iter().find(|migration| migration.ended_ms.is_none());
+        running.map_or(Ok(()), |m| Err(format!("migration {} is still {}", m.id, m.state)))
+    }
+
     /// Waits for full recovery. A server with a damaged disk may still exit and is restarted; any other exit
     /// is an error.
     pub(crate) fn await_healthy(&mut self, limit: Duration) -> Result<(), InjectError> {
@@ -55,7 +63,7 @@ impl Injector<'_, '_> {
                 return Ok(self.cluster.check_alive().map_err(InjectError::from));
             }
             match self.restart_exited() {
-                Ok(()) => self.whole().map(Ok),
+                Ok(()) => self.migrations_ended().and_then(|()| self.whole()).map(Ok),
                 Err(InjectError::Cluster(ClusterError::Meta(error)) | InjectError::Meta(error)) => {
                     Err(error.to_string())
                 }

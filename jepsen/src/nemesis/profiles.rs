@@ -3,7 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use super::fault_kind::{DiskHarm, Harm, On, kind};
+use super::{
+    fault_kind::{DiskHarm, Harm, On, kind},
+    migrations,
+};
 use crate::disk::{Class, Keep};
 
 /// A named set of faults.
@@ -83,8 +86,10 @@ pub enum Nemesis {
     Disks,
     /// Kills, pauses, cuts, loss and slow links in turn, of servers, gateways and clients
     Mixed,
-    /// Everything in turn, and at the same time pauses and faults of the network
+    /// Everything in turn, and at the same time pauses, network faults and migrations
     Everything,
+    /// Migrations and rollbacks while chunkservers and the meta leader are killed or paused
+    Migrations,
 }
 
 type Menu = &'static [(Harm, On)];
@@ -425,6 +430,9 @@ impl Nemesis {
                 (Disk(DiskHarm::Slow), Leader),
                 (Disk(DiskHarm::Hung), Leader),
             ],
+            Self::Migrations => {
+                &[(Kill, Chunkserver), (Kill, Leader), (Pause, Chunkserver), (Pause, Leader)]
+            }
             Self::Members => MEMBERS,
             Self::Rolling => &[(Harm::Restart, On::Next)],
             Self::Disks => DISKS,
@@ -443,7 +451,7 @@ impl Nemesis {
     /// The fault kinds that this profile can inject with `reach`.
     pub(crate) fn kinds(self, reach: Reach) -> BTreeSet<&'static str> {
         let texts = self.within(reach).into_iter().flatten().map(|(harm, _)| harm.to_string());
-        texts.map(|text| kind(&text)).collect()
+        texts.map(|text| kind(&text)).chain(self.migrates().then_some(migrations::KIND)).collect()
     }
 
     /// Whether this profile is usable with `reach`.
@@ -453,6 +461,11 @@ impl Nemesis {
 
     fn has(self, is: impl Fn(&(Harm, On)) -> bool) -> bool {
         self.menus().into_iter().flatten().any(is)
+    }
+
+    /// Whether the volume is migrated during the faults.
+    pub(crate) fn migrates(self) -> bool {
+        matches!(self, Self::Everything | Self::Migrations)
     }
 
     /// Whether this profile includes network faults.
