@@ -103,6 +103,6 @@ planted!(
     bytes_whose_checksums_nobody_checks_are_found: UncheckedSums, 1, "linearizable: ";
     an_operation_with_a_number_per_try_is_found: NumberPerTry, 6, "linearizable: ";
     a_source_retired_without_verification_is_found: ForgedCertificate, 1, "is unverified";
-    a_migration_that_no_leader_resumes_is_found: ForgottenMigration, 1, "migration does not end";
+    a_migration_that_no_leader_resumes_is_found: ForgottenMigration, 3, "migration does not end";
     verification_finds_a_chunk_altered_during_the_copy: AlteredCopy, 1, "block 128 of chunk";
 );
