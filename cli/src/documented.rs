@@ -64,10 +64,12 @@ fn leaves(command: &Command, name: &str, found: &mut BTreeSet<String>) {
 #[test]
 fn the_fields_of_every_command_are_pinned() {
     // These commands have no JSON output.
-    const WITHOUT: [&str; 6] =
-        ["demo", "meta-run", "meta-restore", "chunkserver-run", "gateway-run", "completion"];
+    const WITHOUT: &[&str] =
+        &["chunkserver-run", "completion", "demo", "gateway-run", "meta-restore", "meta-run"];
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let pinned = fs::read_dir(directory).expect("readable").flatten().map(|entry| entry.path());
+    let list = |path: &Path| fs::read_dir(path).expect("readable").flatten().map(|e| e.path());
+    let pinned = list(&directory)
+        .flat_map(|path| if path.is_dir() { list(&path).collect() } else { vec![path] });
     let pinned: BTreeSet<_> =
         pinned.map(|p| p.file_stem().expect("a name").to_string_lossy().into_owned()).collect();
     let mut commands = BTreeSet::new();

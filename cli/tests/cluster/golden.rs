@@ -48,6 +48,24 @@ fn shape(value: &Value) -> Value {
     }
 }
 
+/// Compares the shape of a command's JSON output with its golden file in the subdirectory `group`.
+pub(crate) fn pin(group: &str, noun_and_verb: &str, printed: &Value) {
+    let name = noun_and_verb.replace(' ', "-");
+    let directory = folder().join(group);
+    let path = directory.join(format!("{name}.json"));
+    let mut now = shape(printed);
+    for pinned in ["apiVersion", "kind"] {
+        now[pinned] = printed[pinned].clone();
+    }
+    let now = serde_json::to_string_pretty(&now).expect("serializes") + "\n";
+    if std::env::var_os(WRITE_VARIABLE).is_some() {
+        fs::create_dir_all(&directory).expect("writable");
+        fs::write(&path, &now).expect("writable");
+    }
+    let pinned = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{name}: {e}:\n{now}"));
+    assert_eq!(now, pinned, "{name}: {printed:#}");
+}
+
 struct Commands {
     cluster: Cluster,
     run: BTreeSet<String>,
@@ -65,19 +83,8 @@ impl Commands {
         let printed = tidewater(&[words.as_slice(), args, flags.as_slice()].concat())
             .expect_code(code)
             .json();
-        let name = words.join("-");
-        let path = folder().join(format!("{name}.json"));
-        let mut now = shape(&printed);
-        for pinned in ["apiVersion", "kind"] {
-            now[pinned] = printed[pinned].clone();
-        }
-        let now = serde_json::to_string_pretty(&now).expect("serializes") + "\n";
-        if std::env::var_os(WRITE_VARIABLE).is_some() {
-            fs::write(&path, &now).expect("writable");
-        }
-        let pinned = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{name}: {e}:\n{now}"));
-        assert_eq!(now, pinned, "{name}: {printed:#}");
-        self.run.insert(name);
+        pin("", noun_and_verb, &printed);
+        self.run.insert(words.join("-"));
         printed
     }
 
@@ -241,6 +248,8 @@ fn every_command_prints_the_fields_that_programs_rely_on() {
     commands.folders();
 
     let files = fs::read_dir(folder()).expect("readable").flatten().map(|entry| entry.path());
+    // Each subdirectory belongs to the tests of one feature.
+    let files = files.filter(|path| path.is_file());
     let names = files.map(|path| path.file_stem().expect("a name").to_string_lossy().into_owned());
     let mut unused: Vec<_> = names.filter(|name| !commands.run.contains(name)).collect();
     unused.retain(|name| name != NOT_RUN);
