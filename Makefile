@@ -5,7 +5,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .ONESHELL:
 .SILENT:
-.PHONY: help demo test lint build bench jepsen mutants upgrade-test deps-build deps-test deps-lint
+.PHONY: help demo test lint build bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
 
@@ -29,6 +29,7 @@ help:
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
 	echo "make upgrade-test  rolling upgrade from the last release, under load"
 	echo "make bench   the tables of docs/results.md, about an hour; all of it short: make bench ARGS=--quick"
+	echo "make eval    forecast accuracy on the traces in TRACES, as Markdown; one trace: make eval ARGS=--quick"
 
 deps-build:
 	scripts/deps.sh build
@@ -81,6 +82,10 @@ bench: build
 	scripts/deps.sh build test
 	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench-scale")
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $(ARGS)
+
+TRACES ?= ../shared/traces
+eval: build
+	exec scripts/eval.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(TRACES)" $(ARGS)
 
 jepsen: build
 	scripts/deps.sh build test

@@ -26,6 +26,7 @@ pub mod harness;
 mod metrics;
 pub mod nbd_client;
 mod output;
+mod progress;
 mod server;
 pub mod units;
 

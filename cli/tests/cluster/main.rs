@@ -31,6 +31,7 @@ mod predict;
 mod readme;
 mod refusal;
 mod repair;
+mod replay;
 mod restore;
 mod rot;
 mod scale;

@@ -1,11 +1,26 @@
-//! Placeholder for the top-level predict commands.
-#![allow(clippy::unused_async)]
+//! The `predict` commands.
+
+mod replay;
+mod replay_html;
 
 use crate::{commands::Context, failure::Failure};
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Noun {}
+pub(crate) enum Noun {
+    /// Inspect and evaluate load prediction
+    #[command(subcommand)]
+    Predict(Verb),
+}
 
-pub(crate) async fn run(_context: &Context, noun: Noun) -> Result<(), Failure> {
-    match noun {}
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Verb {
+    /// Evaluate the forecasters and the planner on a recorded trace, without a cluster
+    Replay(replay::Args),
+}
+
+#[allow(clippy::unused_async)]
+pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
+    match noun {
+        Noun::Predict(Verb::Replay(args)) => replay::run(context.output, &args),
+    }
 }

@@ -1,0 +1,164 @@
+//! `predict replay`: evaluates the forecasters and the planner on a trace file.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read, Write},
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use tidewater_meta::predict::replay::{self, DemandRow, PolicyRow, ReadError, Report};
+
+use super::replay_html;
+use crate::{
+    failure::{Code, Failure},
+    output::{Format, Item, Output, Sizes, line},
+    progress::Progress,
+};
+
+pub(super) const DEMAND_NOTE: &str = "Forecast error on the last 40% of each series. \
+    A MASE below 1 beats the last value's error on the first 60%.";
+pub(super) const MIGRATION_NOTE: &str =
+    "Simulated servers that carry this load, with one volume per program.";
+pub(super) const NO_MIGRATION_NOTE: &str =
+    "No migration was simulated: that needs two programs whose series overlap in time.";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// CSV file, plain or gzipped, or - for standard input. Its columns are either
+    /// `timestamp_s,program,metric,value`, or a time and one column per series
+    file: PathBuf,
+    /// Also write a self-contained report with plots
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+    /// Seed of the LSTM's initial weights
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+}
+
+pub(crate) fn run(output: Output, args: &Args) -> Result<(), Failure> {
+    let name = args.file.display().to_string();
+    let trace = replay::read(&mut open(&args.file)?).map_err(|error| match error {
+        ReadError::Io(error) => Failure::new(Code::Other, format!("read {name}: {error}")),
+        error => Failure::new(Code::Usage, format!("{name}: {error}"))
+            .hint("docs/guides/replay.md describes the accepted formats"),
+    })?;
+    // Open the page first, so that a wrong path fails before the long part.
+    let page = args.html.as_deref().map(|path| create_page(path, &args.file)).transpose()?;
+    let progress = Progress::start("replaying");
+    let report = replay::replay(&trace, args.seed, &mut |done| progress.set(done));
+    drop(progress);
+    if let Some(mut page) = page {
+        let html = replay_html::page(&name, &report);
+        page.write_all(html.as_bytes()).context("write the --html file")?;
+    }
+    if output.format != Format::Table {
+        return output.one(&report);
+    }
+    let note = |text: &str| if output.headers { line(text) } else { Ok(()) };
+    note(&summary(&report))?;
+    if !report.demand.is_empty() {
+        note(&format!("\n{DEMAND_NOTE}\n"))?;
+        output.list(&report.demand)?;
+    }
+    if report.migration.is_empty() {
+        return note(&format!("\n{NO_MIGRATION_NOTE}"));
+    }
+    note(&format!("\n{MIGRATION_NOTE}\n"))?;
+    output.list(&report.migration)
+}
+
+fn open(path: &Path) -> Result<Box<dyn Read>, Failure> {
+    if path == Path::new("-") {
+        return Ok(Box::new(io::stdin().lock()));
+    }
+    let file = File::open(path).map_err(|error| {
+        let missing = error.kind() == io::ErrorKind::NotFound;
+        let code = if missing { Code::NotFound } else { Code::Other };
+        Failure::new(code, format!("open {}: {error}", path.display()))
+    })?;
+    Ok(Box::new(file))
+}
+
+fn create_page(path: &Path, trace: &Path) -> Result<File, Failure> {
+    let inode = |path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    if inode(path).is_some() && inode(path) == inode(trace) {
+        return Err(Failure::new(Code::Usage, "--html names the trace file")
+            .hint("choose another file for the report"));
+    }
+    Ok(File::create(path).with_context(|| format!("create {}", path.display()))?)
+}
+
+pub(super) fn summary(report: &Report) -> String {
+    let Report { series, series_scored, step_seconds, .. } = report;
+    let unscored = match series - series_scored {
+        0 => String::new(),
+        count => format!("; {count} too short or constant to be scored"),
+    };
+    format!("{series} series, sampled every {}{unscored}.", duration(step_seconds))
+}
+
+pub(super) fn duration(seconds: &serde_json::Number) -> String {
+    match seconds.as_u64() {
+        Some(seconds) if seconds.is_multiple_of(3600) => format!("{}h", seconds / 3600),
+        Some(seconds) if seconds.is_multiple_of(60) => format!("{}m", seconds / 60),
+        _ => format!("{seconds}s"),
+    }
+}
+
+pub(super) fn demand_cells(row: &DemandRow) -> Vec<String> {
+    let figures = [row.mase_median, row.mase_mean, row.worst_ratio, row.coverage90];
+    let names = [duration(&row.horizon_seconds), row.model.to_owned()];
+    names.into_iter().chain(figures.map(|figure| format!("{figure:.3}"))).collect()
+}
+
+pub(super) fn policy_cells(row: &PolicyRow) -> Vec<String> {
+    vec![
+        row.policy.to_owned(),
+        format!("{:.0}", row.violation_minutes_per_day),
+        format!("{:.1}", row.moves_per_day),
+        format!("{:.0}%", 100.0 * row.wins_over_reactive),
+    ]
+}
+
+impl Item for Report {
+    const KIND: &'static str = "Replay";
+    const COLUMNS: &'static [&'static str] = &["SERIES"];
+
+    fn name(&self) -> String {
+        summary(self)
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        vec![summary(self)]
+    }
+}
+
+impl Item for DemandRow {
+    const KIND: &'static str = "ReplayDemand";
+    const COLUMNS: &'static [&'static str] =
+        &["HORIZON", "MODEL", "MASE MEDIAN", "MASE MEAN", "WORST RATIO", "P90 COVERAGE"];
+
+    fn name(&self) -> String {
+        self.model.to_owned()
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        demand_cells(self)
+    }
+}
+
+impl Item for PolicyRow {
+    const KIND: &'static str = "ReplayPolicy";
+    const COLUMNS: &'static [&'static str] =
+        &["POLICY", "VIOLATION MIN/DAY", "MOVES/DAY", "BEATS REACTIVE"];
+
+    fn name(&self) -> String {
+        self.policy.to_owned()
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        policy_cells(self)
+    }
+}

@@ -1,0 +1,99 @@
+//! `predict replay` on files as users export them.
+
+use std::{fs, path::Path};
+
+use serde_json::Value;
+
+use crate::{
+    binary::{Ran, tidewater},
+    golden, markdown,
+    operations::{REPLAY, section},
+    shell::Shell,
+    tool::{file, have, run},
+};
+
+const PROGRAMS: [&str; 2] = ["<b>db", "web"];
+
+/// Epoch seconds and the load of both programs, which peak in turn. One row is missing.
+fn samples() -> impl Iterator<Item = (i64, [f32; 2])> {
+    let load = |step: i64| if step % 6 < 2 { 900.5 } else { 10.5 + (step % 5) as f32 };
+    let steps = (0..48).filter(|&step| step != 7);
+    steps.map(move |step| (1_767_225_600 + 1800 * step, [load(step), load(step + 3)]))
+}
+
+fn long() -> String {
+    let rows = samples().flat_map(|(time, loads)| {
+        [0, 1].map(|i| format!("{time},{},ops,{}\n", PROGRAMS[i], loads[i]))
+    });
+    format!("timestamp_s,program,metric,value\n{}", rows.collect::<String>())
+}
+
+fn replay(directory: &Path, content: &str, args: &[&str]) -> Ran {
+    let path = file(directory, "load.csv");
+    fs::write(&path, content).expect("writable");
+    tidewater(&[&["predict", "replay", &path], args].concat())
+}
+
+#[test]
+fn replay_reports_the_same_for_a_long_and_a_wide_export() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let json =
+        |content: &str| replay(directory.path(), content, &["-o", "json"]).expect_code(0).json();
+    let report = json(&long());
+    golden::pin("replay", "predict replay", &report);
+    let mase = |model: &str| {
+        let rows = report["demand"].as_array().expect("a list");
+        let wanted = |row: &&Value| row["model"] == model && row["horizon_seconds"] == 3600;
+        rows.iter().find(wanted).expect("a row")["mase_median"].as_f64().expect("a number")
+    };
+    assert!(mase("gated") < mase("last"), "{report:#}");
+    let policies = report["migration"].as_array().expect("a list");
+    let policies: Vec<_> = policies.iter().map(|row| &row["policy"]).collect();
+    assert_eq!(policies, ["none", "reactive", "predictive", "oracle"]);
+
+    let rows = samples().map(|(time, [db, web])| {
+        let time = jiff::Timestamp::from_second(time).expect("in range");
+        format!("{web};{time};{db}\r\n").replace('.', ",")
+    });
+    let rows: String = rows.collect::<Vec<_>>().into_iter().rev().collect();
+    assert_eq!(json(&format!("\u{feff}Load\r\n\r\nWEB/ops;TIME;<b>db/ops\r\n{rows}")), report);
+}
+
+#[test]
+fn replay_names_bad_input_and_keeps_the_trace() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let ambiguous = format!("{}01/02/2026,web,ops,1\n", long());
+    let error = replay(directory.path(), &ambiguous, &[]).expect_code(2).stderr;
+    assert!(error.contains("load.csv: line 96: ") && error.contains("ambiguous"), "{error}");
+    let trace = file(directory.path(), "load.csv");
+    replay(directory.path(), &long(), &["--html", &trace]).expect_code(2);
+    assert_eq!(fs::read_to_string(trace).expect("readable"), long());
+    tidewater(&["predict", "replay", &file(directory.path(), "absent")]).expect_code(3);
+}
+
+#[test]
+fn the_replay_guide_and_the_evaluation_script_run() {
+    if !have(&["bash", "awk"]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let series = directory.path().join("series");
+    fs::create_dir(&series).expect("writable");
+    fs::write(series.join("load.csv"), long()).expect("writable");
+    let shell = Shell::new(&series);
+    for command in section(REPLAY) {
+        shell.run(&command);
+    }
+    let page = fs::read_to_string(series.join("report.html")).expect("written");
+    assert_eq!(page.matches("<svg").count(), 2, "{page}");
+    assert!(page.contains("&lt;b&gt;db ops") && !page.contains("<b>db"), "{page}");
+
+    let script = file(&markdown::root(), "scripts/eval.sh");
+    let traces = file(directory.path(), "");
+    let tables = run("bash", &[&script, env!("CARGO_BIN_EXE_tidewater"), &traces]);
+    for expected in
+        ["### load\n", "| horizon | model | mase median |", "| 1h | lstm | ", "| oracle | "]
+    {
+        assert!(tables.contains(expected), "{expected}:\n{tables}");
+    }
+}
