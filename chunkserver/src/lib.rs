@@ -24,4 +24,4 @@ pub use clock::{BootClock, Clock, SimClock};
 pub use config::ChunkserverConfig;
 use server::identity;
 pub use server::identity::IdentityError;
-pub use server::{ServerError, ServerMetrics, run};
+pub use server::{ServerError, ServerMetrics, accept_stale_directory, run};

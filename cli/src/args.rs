@@ -1,6 +1,9 @@
 //! Command-line parsing, dispatch and error reporting.
 
-use std::{io::IsTerminal, process::ExitCode};
+use std::{
+    io::{IsTerminal, Write as _},
+    process::ExitCode,
+};
 
 use clap::{CommandFactory, Parser, Subcommand};
 use tidewater_client::Cluster;
@@ -12,7 +15,7 @@ use crate::{
     },
     demo,
     failure::{Code, Failure},
-    harness,
+    harness, lenient,
     output::{Format, Output},
     server,
     units::Span,
@@ -23,7 +26,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
 /// A distributed block store. Run `tidewater demo` to try it.
 #[derive(Debug, Parser)]
-#[command(name = "tidewater", version, disable_version_flag = true, max_term_width = 100)]
+#[command(name = "tidewater", version, max_term_width = 100)]
 pub(crate) struct Args {
     #[command(flatten)]
     global: Global,
@@ -40,6 +43,7 @@ pub(crate) struct Global {
         global = true,
         env = "TIDEWATER_ENDPOINT",
         value_delimiter = ',',
+        value_parser = trimmed,
         default_value = DEFAULT_ENDPOINT
     )]
     endpoint: Vec<String>,
@@ -58,6 +62,12 @@ pub(crate) struct Global {
     /// Skip yes/no prompts (commands that destroy data need --confirm instead)
     #[arg(short, long, global = true)]
     yes: bool,
+}
+
+/// Allows spaces after the commas in an environment variable.
+#[expect(clippy::unnecessary_wraps, reason = "the signature of a clap value parser")]
+fn trimmed(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(text.trim().to_owned())
 }
 
 #[derive(Debug, Subcommand)]
@@ -124,7 +134,7 @@ enum Noun {
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     harness::follow_parent();
-    let args = match Args::try_parse() {
+    let args = match lenient::parse::<Args>(std::env::args_os()) {
         Ok(args) => args,
         Err(error) => return report_usage(&error),
     };
@@ -139,14 +149,13 @@ pub fn main() -> ExitCode {
 }
 
 fn report(failure: &Failure, format: Format) {
-    if format.is_json() {
-        eprintln!("{}", failure.json());
-        return;
-    }
-    eprintln!("error: {failure}");
-    if let Some(hint) = &failure.hint {
-        eprintln!("  {hint}");
-    }
+    let text = match &failure.hint {
+        _ if format.is_json() => failure.json().to_string(),
+        Some(hint) => format!("error: {failure}\n  {hint}"),
+        None => format!("error: {failure}"),
+    };
+    // The exit code must be the failure's even if standard error cannot be written.
+    drop(writeln!(std::io::stderr(), "{text}"));
 }
 
 /// Prints help or a usage error. Parsing failed, so the raw arguments are searched for `-o json`.
@@ -155,7 +164,8 @@ fn report_usage(error: &clap::Error) -> ExitCode {
         print!("{}", error.render().ansi_if(std::io::stdout().is_terminal()));
         return ExitCode::SUCCESS;
     }
-    let words: Vec<_> = std::env::args().collect();
+    let words: Vec<_> =
+        std::env::args_os().map(|word| word.to_string_lossy().to_lowercase()).collect();
     let json = words.iter().any(|w| w.starts_with("-ojson") || w.starts_with("--output=json"))
         || words
             .windows(2)

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use clap::{Command, CommandFactory as _, Parser as _};
+use clap::{Command, CommandFactory as _};
 
 use crate::{args::Args, config::ChunkserverFile};
 
@@ -24,7 +24,7 @@ fn every_command_of_the_pages_is_understood() {
                 !text.contains(['"', '\'', '\\']),
                 "{name}: this test cannot parse quotes: {text}"
             );
-            if let Err(error) = Args::try_parse_from(text.split_whitespace()) {
+            if let Err(error) = crate::lenient::parse::<Args>(text.split_whitespace()) {
                 panic!("{name}: {text}\n{error}");
             }
         }

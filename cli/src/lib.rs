@@ -5,7 +5,7 @@
 //! | [`harness`] | starts, kills, pauses and restarts local clusters |
 //! | [`nbd_client`] | blocking NBD client for the demo and tests |
 //! | [`units`] | human-readable sizes and durations |
-//! | `args`, `commands` | argument parsing and administrative commands |
+//! | `args`, `lenient`, `commands` | argument parsing and administrative commands |
 //! | `output`, [`failure`] | tables, JSON and exit codes |
 //! | `config`, `server` | server configuration and start-up |
 //! | `file_system` | rejects data directories on in-memory file systems |
@@ -23,6 +23,7 @@ mod documented;
 pub mod failure;
 mod file_system;
 pub mod harness;
+mod lenient;
 mod metrics;
 pub mod nbd_client;
 mod output;

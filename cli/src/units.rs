@@ -4,10 +4,11 @@
 use std::{fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Deserializer, de};
+use tidewater_proto::geometry::BLOCK_BYTES;
 
-/// A number of bytes, read from "4096", "512B", "64MiB" or "1.5GiB".
+/// A number of bytes, read from "4096", "512B", "64MiB" or "1.5GiB", in any letter case.
 ///
-/// Only binary units: a block device is never a round number of anything else.
+/// "10G" and "10Gi" are binary, as in qemu-img. "10GB" is decimal, and is rounded up to a whole block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub u64);
 
@@ -37,6 +38,8 @@ pub enum BadUnit {
 
 const SIZES: [(&str, u64); 6] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1), ("", 1)];
+const DECIMAL_SIZES: [(&str, u64); 4] =
+    [("TB", 1_000_000_000_000), ("GB", 1_000_000_000), ("MB", 1_000_000), ("KB", 1_000)];
 const SPANS_US: [(&str, u64); 6] = [
     ("us", 1),
     ("ms", 1_000),
@@ -79,8 +82,21 @@ impl FromStr for ByteSize {
 
     fn from_str(text: &str) -> Result<Self, BadUnit> {
         let (value, divisor, unit) = split(text, "64MiB")?;
-        let known = SIZES.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit));
-        let &(_, bytes) = known.ok_or(BadUnit::Unknown { known: "B, KiB, MiB, GiB, TiB" })?;
+        if let Some(&(_, bytes)) =
+            DECIMAL_SIZES.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))
+        {
+            let product = value.checked_mul(bytes.into()).ok_or(BadUnit::Range)?;
+            return scale(product.div_ceil(divisor * u128::from(BLOCK_BYTES)), 1, BLOCK_BYTES)
+                .map(Self);
+        }
+        // "G" and "Gi" abbreviate "GiB".
+        let is_meant = |name: &str| {
+            let start = name.get(..unit.len()).filter(|_| !unit.is_empty()).unwrap_or(name);
+            start.eq_ignore_ascii_case(unit)
+        };
+        let known = SIZES.iter().find(|(name, _)| is_meant(name));
+        let names = "B, KiB, MiB, GiB, TiB (or K, M, G, T), KB, MB, GB, TB";
+        let &(_, bytes) = known.ok_or(BadUnit::Unknown { known: names })?;
         scale(value, divisor, bytes).map(Self)
     }
 }
@@ -123,7 +139,7 @@ macro_rules! text_serde {
     ($name:ident) => {
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                let text = <std::borrow::Cow<'de, str>>::deserialize(from)?;
+                let text = crate::config::lenient::text(from)?;
                 text.parse().map_err(de::Error::custom)
             }
         }
@@ -156,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_in_binary_units_and_fractions_must_be_whole_bytes() {
+    fn sizes_are_binary_unless_they_end_like_gb_and_fractions_must_be_whole_bytes() {
         for (text, bytes) in [
             ("0", 0),
             ("4096", 4096),
@@ -165,10 +181,30 @@ mod tests {
             ("1.5GiB", 3 << 29),
             ("8 GiB", 8 << 30),
             ("64tib", 64 << 40),
+            ("10G", 10 << 30),
+            ("10g", 10 << 30),
+            ("10Gi", 10 << 30),
+            ("1T", 1 << 40),
+            ("4k", 4096),
+            ("10GB", 10_000_003_072),
+            ("4.096kb", 4096),
+            ("0MB", 0),
         ] {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
         }
-        for text in ["", "GiB", "1.1B", "8GB", "-1", "1.2.3MiB", "99999999TiB", "1e3"] {
+        for text in [
+            "",
+            "GiB",
+            "1.1B",
+            "8GiBs",
+            "8iB",
+            "8é",
+            "99999999TB",
+            "-1",
+            "1.2.3MiB",
+            "99999999TiB",
+            "1e3",
+        ] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
     }

@@ -11,6 +11,9 @@ const RECORDED: u64 = 1 << 15;
 /// Start of the message with which meta refuses a directory. It is part of the protocol.
 pub const REFUSAL: &str = "stale or duplicate data directory";
 
+/// Follows [`REFUSAL`] and a colon if the original of the directory is in use. It is part of the protocol.
+pub const DUPLICATE: &str = "another copy of it is running";
+
 /// Builds the id of a run that records itself in its data directory before it registers.
 pub fn recorded_run(random: u64) -> RunId {
     RunId(random | RECORDED)
@@ -24,4 +27,9 @@ pub fn is_recorded(run: RunId) -> bool {
 /// Whether meta refused a registration because the directory is stale or duplicated.
 pub fn is_refusal(error: &MetaError) -> bool {
     error.code == MetaCode::Conflict && error.message.starts_with(REFUSAL)
+}
+
+/// Whether meta refused a registration because the original of the directory is in use.
+pub fn is_duplicate(error: &MetaError) -> bool {
+    is_refusal(error) && error.message.starts_with(&format!("{REFUSAL}: {DUPLICATE}"))
 }

@@ -8,6 +8,7 @@ use tidewater_proto::{
     convert::Malformed,
     feature_level::BASE,
     ids::{SegmentId, ServerId, VolumeId},
+    lineage,
     meta_client::{MetaCode, MetaError},
     record::{CopyReport, ServerAddress},
     rpc,
@@ -110,7 +111,7 @@ impl ControlLoop {
             tracing::warn!("handover timed out; stopping while segments still need this server");
         };
         tokio::select! {
-            () = self.heartbeats(&leaving, &level) => Ok(()),
+            result = self.heartbeats(&leaving, &level) => result,
             () = self.follow() => Ok(()),
             result = self.carry_reports(reports, &level) => result,
             () = leave => Ok(()),
@@ -122,7 +123,12 @@ impl ControlLoop {
     }
 
     /// Sends heartbeats until the server is `leaving` and the cluster either lets it stop or is unreachable.
-    async fn heartbeats(&self, leaving: &CancellationToken, level: &Cell<u32>) {
+    /// Fails if another copy of the data directory has taken this server's place.
+    async fn heartbeats(
+        &self,
+        leaving: &CancellationToken,
+        level: &Cell<u32>,
+    ) -> Result<(), ServerError> {
         let mut interval = interval(HEARTBEAT);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut known, mut load) =
@@ -145,15 +151,15 @@ impl ControlLoop {
                 ..self.stats.read(self.id, self.environment.clock.now(), &mut load)
             };
             match self.control().heartbeat(beat).await {
-                Ok(reply) if leaving && reply.may_leave => return,
+                Ok(reply) if leaving && reply.may_leave => return Ok(()),
                 Ok(reply) => {
                     answered = Instant::now();
                     level.set(reply.feature_level);
-                    self.handle_heartbeat_reply(reply, &mut known).await;
+                    self.handle_heartbeat_reply(reply, &mut known).await?;
                 }
                 Err(error) if leaving && answered.elapsed() >= ELECTION_MAX => {
                     tracing::warn!(%error, "metadata cluster unreachable; stopping without handover");
-                    return;
+                    return Ok(());
                 }
                 Err(error) => tracing::debug!(%error, "heartbeat not answered"),
             }
@@ -161,7 +167,11 @@ impl ControlLoop {
     }
 
     /// Acts on a heartbeat reply.
-    async fn handle_heartbeat_reply(&self, reply: rpc::HeartbeatReply, known: &mut Peers) {
+    async fn handle_heartbeat_reply(
+        &self,
+        reply: rpc::HeartbeatReply,
+        known: &mut Peers,
+    ) -> Result<(), ServerError> {
         self.verification.order(&reply.verify, &self.shards);
         if reply.probe {
             self.probe();
@@ -172,8 +182,12 @@ impl ControlLoop {
             known.feature_level = self.shards.iter().try_for_each(send).ok().map(|()| level);
         }
         if reply.register {
-            if let Err(error) = self.register_again(&known.servers).await {
-                tracing::warn!(%error, "re-registration failed");
+            match self.register_again(&known.servers).await {
+                Err(ServerError::Register(error)) if lineage::is_refusal(&error) => {
+                    return Err(ServerError::Register(error));
+                }
+                Err(error) => tracing::warn!(%error, "re-registration failed"),
+                Ok(()) => {}
             }
         } else if !reply.servers.is_empty() {
             let rpc::HeartbeatReply { servers, servers_hash: hash, .. } = reply;
@@ -182,6 +196,7 @@ impl ControlLoop {
                 (known.hash, known.servers) = (hash, servers);
             }
         }
+        Ok(())
     }
 
     /// Has every shard measure its latency. A server marked slow gets no writes, so only probes can show that

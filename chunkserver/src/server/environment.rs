@@ -6,6 +6,7 @@ use std::{rc::Rc, time::Duration};
 use futures::future::LocalBoxFuture;
 use tidewater_proto::{
     ids::RunId,
+    lineage::recorded_run,
     meta_client::{MetaClient, MetaError, News, Patience},
     rpc,
 };
@@ -97,7 +98,7 @@ impl Environment {
         Ok(Self {
             control: Rc::new(MetaClient::new(endpoints)?),
             clock: Rc::new(BootClock),
-            run: RunId(uuid::Uuid::new_v4().as_u64_pair().0),
+            run: recorded_run(uuid::Uuid::new_v4().as_u64_pair().0),
         })
     }
 }

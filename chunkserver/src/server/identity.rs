@@ -4,12 +4,16 @@
 //! lock the directory before it registers.
 
 use std::{
+    collections::BTreeSet,
     fs::{File, OpenOptions},
     io::{self, Write as _},
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{FlockOperation, flock};
+use rustix::{
+    fs::{FlockOperation, flock},
+    io::Errno,
+};
 use serde::{Deserialize, Serialize};
 use tidewater_proto::ids::ServerId;
 
@@ -115,17 +119,44 @@ impl Folder {
     }
 
     fn save(&self) -> Result<(), IdentityError> {
-        let path = self.dir.join(FILE);
-        let temporary = self.dir.join("identity.json.new");
-        let write = || -> io::Result<()> {
-            let mut file = File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec_pretty(&self.identity)?)?;
-            file.sync_all()?;
-            std::fs::rename(&temporary, &path)?;
-            File::open(&self.dir)?.sync_all()
-        };
-        write().map_err(|source| IdentityError::Io { path: path.clone(), source })
+        replace_file(&self.dir, FILE, &self.identity)
     }
+}
+
+/// Atomically and durably replaces the JSON file `name` in `dir`.
+pub(super) fn replace_file(
+    dir: &Path,
+    name: &str,
+    value: &impl Serialize,
+) -> Result<(), IdentityError> {
+    let (path, temporary) = (dir.join(name), dir.join(format!("{name}.new")));
+    let write = || -> io::Result<()> {
+        let mut file = File::create(&temporary)?;
+        file.write_all(&serde_json::to_vec_pretty(value)?)?;
+        file.sync_all()?;
+        std::fs::rename(&temporary, &path)?;
+        File::open(dir)?.sync_all()
+    };
+    write().map_err(|source| IdentityError::Io { path: path.clone(), source })
+}
+
+/// Locks device directories. A copied data directory may name its original's devices, and recovery would
+/// write to them before meta can refuse the copy.
+pub(super) fn lock_devices<'a>(
+    paths: impl Iterator<Item = &'a Path>,
+) -> Result<Vec<File>, IdentityError> {
+    // Opening the store reports a path that cannot be used.
+    let create =
+        |path: &Path| std::fs::create_dir_all(path).and_then(|()| path.canonicalize()).ok();
+    let mut locks = Vec::new();
+    for path in paths.filter_map(create).collect::<BTreeSet<_>>() {
+        let Ok(lock) = File::open(&path) else { continue };
+        if flock(&lock, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+            return Err(IdentityError::InUse(path));
+        }
+        locks.push(lock);
+    }
+    Ok(locks)
 }
 
 fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {

@@ -4,6 +4,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `identity` | the data directory's identity file and lock |
+//! | `runs` | the list of runs, which exposes an older copy of the directory |
 //! | `control_loop` | relaying between the metadata cluster and the shards |
 //! | `environment` | metadata RPCs, clock and run id, replaceable in tests |
 //! | `heartbeat` | statistics sent in heartbeats |
@@ -17,6 +18,7 @@ mod heartbeat;
 pub(crate) mod identity;
 mod load;
 mod reports;
+mod runs;
 #[cfg(test)]
 mod tests;
 mod verification;
@@ -24,7 +26,7 @@ mod watch;
 
 use std::{future::Future, io, net::SocketAddr, sync::Arc, thread::JoinHandle};
 
-use tidewater_proto::{meta_client::MetaError, rpc, socket::Bound};
+use tidewater_proto::{lineage, meta_client::MetaError, rpc, socket::Bound};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -43,6 +45,7 @@ use identity::{Folder, IdentityError, Membership};
 
 pub use control_loop::HEARTBEAT;
 pub use heartbeat::HEARS;
+pub use runs::accept_stale_directory;
 
 /// An error that prevents the server from starting or continuing.
 #[derive(Debug, thiserror::Error)]
@@ -117,6 +120,7 @@ pub async fn run(
     check_addresses(&config)?;
     // The directory must stay locked until the shard threads have exited.
     let mut directory = Folder::open(&config.store.dir, || uuid::Uuid::new_v4().to_string())?;
+    let _devices = identity::lock_devices(config.store.devices.iter().map(|d| d.path.as_path()))?;
     let environment = Environment::real(&config.meta).map_err(ServerError::Register)?;
     let (cancel, mut threads) = (CancellationToken::new(), Vec::new());
     tokio::pin!(shutdown);
@@ -156,7 +160,9 @@ async fn start(
     let mut registration = registration(&config, directory, &environment, &listeners);
     // Only a new server registers before opening the store, to get its id. Others register last, when they
     // are ready to serve.
+    let (dir, run) = (config.store.dir.clone(), environment.run);
     if directory.identity.member.is_none() {
+        runs::record(&dir, run)?;
         let joined = register(&*environment.control, &registration).await?;
         directory.join(joined.member)?;
     }
@@ -187,7 +193,15 @@ async fn start(
         threads.push(thread);
     }
     let Starting { member, environment, stats, .. } = starting;
-    register(&*environment.control, &registration).await?;
+    registration.recorded_runs = runs::record(&dir, run)?;
+    let joined = register(&*environment.control, &registration).await;
+    if matches!(&joined, Err(ServerError::Register(error)) if lineage::is_duplicate(error)) {
+        runs::disown(&dir)?;
+    }
+    joined?;
+    if registration.recorded_runs.is_empty() {
+        registration.recorded_runs = runs::registered(&dir, run)?;
+    }
     let verification = verification::VerificationRelay::default();
     let control_loop =
         ControlLoop { id: member.server, environment, registration, stats, shards, verification };

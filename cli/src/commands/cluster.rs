@@ -1,6 +1,6 @@
 //! `tidewater cluster`: the Raft group of meta nodes.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -10,7 +10,7 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{ServerArg, upgrade};
+use super::{ServerArg, maintenance, upgrade};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
@@ -70,6 +70,17 @@ pub(crate) enum Verb {
         /// Meta node id
         id: u64,
     },
+    /// Record the new addresses of meta nodes that have moved; works without a leader
+    SetAddresses {
+        /// A running member and its new address, as ID=HOST:PORT (repeatable)
+        #[arg(long = "node", required = true)]
+        nodes: Vec<NodeArg>,
+    },
+    /// Save the current metadata to a file, for `meta restore`; it contains no volume data
+    Backup {
+        /// File to create
+        file: PathBuf,
+    },
     /// Finish a restore without waiting for permanently lost chunkservers
     FinishRestore {
         /// Lost chunkserver, which must stay offline; data stored only there is lost (repeatable)
@@ -107,6 +118,12 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             context.cluster.remove_meta_node(request).await?;
             context.output.done()
         }
+        Verb::SetAddresses { nodes } => {
+            let node =
+                |NodeArg { id, address }| rpc::MetaNode { id, address, ..Default::default() };
+            maintenance::set_addresses(context, nodes.into_iter().map(node).collect()).await
+        }
+        Verb::Backup { file } => maintenance::back_up(context, &file).await,
         Verb::FinishRestore { without } => {
             let names: Vec<_> = without.iter().map(|ServerArg(id)| format!("s{id}")).collect();
             context.confirm(&format!(

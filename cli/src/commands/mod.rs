@@ -9,6 +9,7 @@ mod debug_rebuild;
 pub(crate) mod event;
 pub(crate) mod failover;
 pub(crate) mod health;
+mod maintenance;
 pub(crate) mod migration;
 pub(crate) mod node;
 pub(crate) mod predict;
@@ -30,7 +31,7 @@ impl std::str::FromStr for ServerArg {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let digits = text.strip_prefix('s').unwrap_or(text);
+        let digits = text.strip_prefix(['s', 'S']).unwrap_or(text);
         digits.parse().map(Self).map_err(|_| "expected a server's id, such as s3")
     }
 }

@@ -1,6 +1,6 @@
 //! `tidewater volume`: volumes, their map and the trash.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
@@ -11,7 +11,7 @@ use tidewater_proto::{
 };
 
 use crate::{
-    commands::{ConfirmArgs, Context, attach::AttachmentView, segment},
+    commands::{ConfirmArgs, Context, attach::AttachmentView, node, segment},
     failure::{Code, Failure},
     output::{Item, Sizes, time},
     server::stop_signal,
@@ -129,7 +129,7 @@ impl std::str::FromStr for VolumeArg {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let digits = text.strip_prefix('v').unwrap_or(text);
+        let digits = text.strip_prefix(['v', 'V']).unwrap_or(text);
         digits.parse().map(Self).map_err(|_| "expected a volume's id, such as v7")
     }
 }
@@ -142,6 +142,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Set { name, replicas } => {
             let request = rpc::SetReplicasRequest { volume: name.clone(), replicas };
             context.cluster.set_replicas(request).await?;
+            warn_of_few_hosts(context, replicas).await;
             context.output.one(&VolumeView::from(&get(context, &name).await?))
         }
         Verb::Migrate(args) => super::migration::migrate(context, args).await,
@@ -198,7 +199,27 @@ async fn create(
     };
     let request =
         rpc::CreateVolumeRequest { name, size_bytes, replicas, durability: durability.into() };
-    show(context, &context.cluster.create_volume(request).await?)
+    let volume = context.cluster.create_volume(request).await?;
+    warn_of_few_hosts(context, replicas).await;
+    show(context, &volume)
+}
+
+/// Warns if the replicas cannot each have a host of their own. The volume is valid, since hosts may join later.
+async fn warn_of_few_hosts(context: &Context, replicas: u32) {
+    let Ok(servers) = node::list(context).await else { return };
+    // Servers without a host label share none.
+    let host = |server: &rpc::Server| {
+        let name = server.topology.as_ref().map(|topology| topology.host.clone());
+        name.filter(|name| !name.is_empty()).ok_or_else(|| node::id_of(server))
+    };
+    let usable = servers.iter().filter(|server| server.alive && !server.cordoned);
+    let hosts = usable.map(host).collect::<BTreeSet<_>>().len();
+    if hosts < replicas as usize {
+        eprintln!(
+            "warning: --replicas {replicas} exceeds the number of available hosts ({hosts}); until more \
+             join, replicas share a host or are missing, and writes fail if too few can be placed"
+        );
+    }
 }
 
 async fn resize(context: &Context, name: String, size_bytes: u64) -> Result<(), Failure> {

@@ -62,15 +62,19 @@ pub(crate) struct ChunkserverFile {
 pub(crate) struct TopologyFile {
     /// Region this process runs in
     #[arg(long, default_value = "")]
+    #[serde(deserialize_with = "super::lenient::text")]
     pub(crate) region: String,
     /// Zone this process runs in
     #[arg(long, default_value = "")]
+    #[serde(deserialize_with = "super::lenient::text")]
     pub(crate) zone: String,
     /// Rack this process runs in
     #[arg(long, default_value = "")]
+    #[serde(deserialize_with = "super::lenient::text")]
     pub(crate) rack: String,
     /// Host this process runs on
     #[arg(long, default_value = "")]
+    #[serde(deserialize_with = "super::lenient::text")]
     pub(crate) host: String,
 }
 
@@ -106,6 +110,7 @@ pub(crate) struct DeviceFile {
     /// Device directory. A relative path starts at the data directory.
     pub(crate) path: PathBuf,
     /// Speed class.
+    #[serde(deserialize_with = "super::lenient::any_case")]
     pub(crate) tier: TierName,
     /// Maximum space to use. Defaults to all free space.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -79,14 +79,15 @@ pub(crate) struct ExportFile {
     /// The volume; also the export's name.
     pub(crate) volume: String,
     /// Attachment mode.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "super::lenient::any_case")]
     pub(crate) mode: ModeName,
     /// Policy for fencing an existing exclusive holder.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "super::lenient::any_case")]
     pub(crate) take_over: TakeOverName,
     /// Program that owns the attachment.
     pub(crate) program: String,
     /// Instance of the program.
+    #[serde(deserialize_with = "super::lenient::text")]
     pub(crate) instance: String,
 }
 

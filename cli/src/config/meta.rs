@@ -38,6 +38,18 @@ pub(crate) struct MetaFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) metrics_listen: Option<SocketAddr>,
+    /// Interval between Raft heartbeats; must exceed the round trip between meta nodes (default 200ms)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) heartbeat_interval: Option<Span>,
+    /// Shortest Raft election timeout (default 400ms)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) election_timeout_min: Option<Span>,
+    /// Longest Raft election timeout, and the length of the leader lease (default 700ms)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) election_timeout_max: Option<Span>,
     /// Time without a heartbeat before a chunkserver is declared dead (default 1s)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -80,6 +92,9 @@ impl MetaFile {
             listen: flags.listen.or(self.listen),
             advertise: flags.advertise.or(self.advertise),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
+            heartbeat_interval: flags.heartbeat_interval.or(self.heartbeat_interval),
+            election_timeout_min: flags.election_timeout_min.or(self.election_timeout_min),
+            election_timeout_max: flags.election_timeout_max.or(self.election_timeout_max),
             server_dead_after: flags.server_dead_after.or(self.server_dead_after),
             repair_delay: flags.repair_delay.or(self.repair_delay),
             slow_after: flags.slow_after.or(self.slow_after),
@@ -103,6 +118,9 @@ impl MetaFile {
         config.advertise = self.advertise;
         config.cluster = self.cluster;
         let ms = |span: Span| span.0.as_millis() as u64;
+        config.heartbeat_ms = self.heartbeat_interval.map_or(config.heartbeat_ms, ms);
+        config.election_min_ms = self.election_timeout_min.map_or(config.election_min_ms, ms);
+        config.election_max_ms = self.election_timeout_max.map_or(config.election_max_ms, ms);
         if let Some(span) = self.server_dead_after {
             config.server_dead_after_ms = ms(span);
         }

@@ -4,6 +4,7 @@
 
 mod chunkserver;
 mod gateway;
+pub(crate) mod lenient;
 mod meta;
 
 use std::path::Path;
@@ -52,6 +53,18 @@ mod tests {
         assert!(error.contains("data-dri"), "{error}");
         let error = parse::<ChunkserverFile>("[[device]]\npath = \"d\"\nspeed = 3\n");
         assert!(error.expect_err("unknown").contains("speed"));
+    }
+
+    #[test]
+    fn numbers_and_any_letter_case_are_accepted() {
+        let export = |rest| parse::<ExportFile>(&format!("volume = 'v'\nprogram = 'p'\n{rest}"));
+        let documented = export("instance = '1'\nmode = 'read-only'\ntake-over = 'own'").unwrap();
+        assert_eq!(export("instance = 1\nmode = 'Read-Only'\ntake-over = 'OWN'"), Ok(documented));
+        assert!(export("instance = 1\nmode = 'alone'").unwrap_err().contains("exclusive"));
+        assert!(export("instance = true").is_err());
+        let typed = "topology.rack = 7\n[[device]]\ntier = 'NVMe'\ncapacity = 4096";
+        let documented = "topology.rack = '7'\n[[device]]\ntier = 'nvme'\ncapacity = '4KiB'";
+        assert_eq!(parse::<ChunkserverFile>(typed).unwrap(), parse(documented).unwrap());
     }
 
     #[test]

@@ -33,12 +33,15 @@ const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7491);
 const DEFAULT_META: &str = "127.0.0.1:7400";
 
 pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
-    let ChunkserverVerb::Run { config, flags, give_up_device } = verb;
+    let ChunkserverVerb::Run { config, flags, give_up_device, accept_stale_directory } = verb;
     let file = file_or_default::<ChunkserverFile>(config.as_deref())?.overridden(flags);
     let metrics_listen = file.metrics_listen;
     let mut config = library_config(file)?;
     config.store.given_up = give_up_device;
     set_up_process();
+    if accept_stale_directory {
+        tidewater_chunkserver::accept_stale_directory(&config.store.dir)?;
+    }
     abort_on_panic();
     // Shards have threads of their own; this one talks to the metadata cluster.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -5,6 +5,7 @@ use tidewater_chunkserver::{
     store::{OpenError, device::DeviceOpenError, disk::DiskError},
 };
 use tidewater_meta::{MetaError, StoreError};
+use tidewater_proto::lineage;
 
 use crate::failure::{Code, FREE_ADDRESS, Failure};
 
@@ -22,6 +23,9 @@ const FAILED: (Code, &str) = (Code::Other, "see the preceding log lines for the 
 const REGISTRATION_REJECTED: &str = "point `meta` at the initialised cluster that owns this data directory; \
                            a removed server can rejoin only with an empty directory";
 
+const STALE_DIRECTORY: &str = "use the server's latest directory, or start as a new server with empty data and \
+                               device directories; if this copy is all that is left, see --accept-stale-directory";
+
 fn refused(error: impl Into<anyhow::Error>, (code, hint): (Code, &str)) -> Failure {
     Failure::new(code, format!("{:#}", error.into())).hint(hint)
 }
@@ -31,6 +35,9 @@ impl From<ServerError> for Failure {
         match error {
             ServerError::Identity(error) => error.into(),
             ServerError::Store(error) => error.into(),
+            ServerError::Register(error) if lineage::is_refusal(&error) => {
+                refused(error, (Code::Conflict, STALE_DIRECTORY))
+            }
             ServerError::Register(error) => {
                 let failure = Self::from(error);
                 let message = format!("registration refused: {failure}");
@@ -131,10 +138,12 @@ impl From<StoreError> for Failure {
                 (Code::Conflict, "`cluster` and `data-dir` must belong to the same cluster")
             }
             StoreError::Io { .. } => UNUSABLE,
-            StoreError::RolledBack { .. }
-            | StoreError::Malformed { .. }
-            | StoreError::Rotten(_)
-            | StoreError::Db(_) => (
+            StoreError::RolledBack { .. } => (
+                Code::Other,
+                "check that the right disk is mounted and healthy; otherwise replace this node using a new id \
+                 and an empty directory",
+            ),
+            StoreError::Malformed { .. } | StoreError::Rotten(_) | StoreError::Db(_) => (
                 Code::Other,
                 "check the disk, then replace this node using a new id and an empty directory",
             ),

@@ -41,17 +41,17 @@ impl std::str::FromStr for ExportArg {
         let mut words = text.split(',');
         let volume = words.next().filter(|volume| !volume.is_empty()).ok_or(BadExport::NoVolume)?;
         let mut export = Self { volume: volume.to_owned(), ..Self::default() };
-        for word in words {
+        for word in words.map(str::trim) {
             match word.split_once('=') {
                 Some(("program", name)) => export.program = Some(name.to_owned()),
                 Some(("instance", id)) => export.instance = Some(id.to_owned()),
                 Some(("mode", mode)) => {
-                    let known = ModeName::from_str(mode, false);
+                    let known = ModeName::from_str(mode, true);
                     let unknown = |_| BadExport::Mode { mode: mode.to_owned() };
                     export.mode = Some(known.map_err(unknown)?);
                 }
                 Some(("take-over", whom)) => {
-                    let known = TakeOverName::from_str(whom, false);
+                    let known = TakeOverName::from_str(whom, true);
                     let unknown = |_| BadExport::TakeOver { whom: whom.to_owned() };
                     export.take_over = Some(known.map_err(unknown)?);
                 }

@@ -1,11 +1,16 @@
 //! An NBD gateway and its metrics.
 
-use std::{future::pending, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeSet,
+    future::pending,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use listenfd::ListenFd;
 use tidewater_client::{
     Mode,
-    gateway::{ExportConfig, Gateway, GatewayConfig, Listeners, TakeOver},
+    gateway::{ExportConfig, Gateway, GatewayConfig, GatewayError, Listeners, TakeOver},
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -25,8 +30,6 @@ const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7492);
 /// Default request timeout. It outlasts a server reboot, because file systems turn read-only after an I/O
 /// error.
 const IO_TIMEOUT: Duration = Duration::from_mins(10);
-/// Capacity of the queue of reloaded exports waiting to be opened.
-const ADDED_MAX: usize = 64;
 /// Connections at once; more are refused.
 const CONNECTIONS_MAX: usize = 256;
 
@@ -36,13 +39,15 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     for export in &mut file.export {
         export.take_over = export.take_over.max(take_over);
     }
-    file.export.extend(exports.into_iter().map(|export| ExportFile {
+    let flagged = exports.into_iter().map(|export| ExportFile {
         volume: export.volume,
         mode: export.mode.unwrap_or(mode),
         take_over: export.take_over.unwrap_or(take_over),
         program: export.program.unwrap_or_else(|| program.clone()),
         instance: export.instance.unwrap_or_else(|| instance.clone()),
-    }));
+    });
+    let reload = Reload { path: config, take_over, flagged: flagged.collect() };
+    file.export.extend(reload.flagged.iter().cloned());
     if file.meta.is_empty() {
         file.meta = endpoints.to_vec();
     }
@@ -53,19 +58,23 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     set_up_process();
     // The gateway's future stays on one thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(anyhow::Error::from)?.block_on(serve(file, config, take_over))
+    runtime.map_err(anyhow::Error::from)?.block_on(serve(file, reload))
 }
 
-async fn serve(
-    file: GatewayFile,
+/// What a reload needs from the command line.
+struct Reload {
     path: Option<PathBuf>,
     take_over: TakeOverName,
-) -> Result<(), Failure> {
+    /// Exports given with `--export`, which every reload keeps.
+    flagged: Vec<ExportFile>,
+}
+
+async fn serve(file: GatewayFile, reload: Reload) -> Result<(), Failure> {
     let (stop, metrics_listen) = (stop_signal()?, file.metrics_listen);
     let inherited = inherited().map_err(anyhow::Error::from)?;
     let config = library_config(file, !inherited.is_empty());
-    let (add, added) = mpsc::channel(ADDED_MAX);
-    let gateway = Gateway::new(config)?.listen_on(inherited).add_from(added);
+    let (lists, reloads) = mpsc::channel(1);
+    let gateway = Gateway::new(config)?.listen_on(inherited).reload_from(reloads);
     let figures = gateway.metrics();
     let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, move || {
         let mut out = Exposition::default();
@@ -78,39 +87,47 @@ async fn serve(
     tokio::select! {
         ended = gateway.run(ready, stop) => Ok(ended?),
         error = exported => Err(error),
-        error = reload_on_sighup(path, take_over, add) => Err(error),
+        error = reload_on_sighup(reload, lists) => Err(error),
     }
 }
 
-/// Reloads the configuration file on SIGHUP and adds new exports. Without a file, SIGHUP terminates the
-/// process.
-async fn reload_on_sighup(
-    path: Option<PathBuf>,
-    take_over: TakeOverName,
-    add: mpsc::Sender<ExportConfig>,
-) -> Failure {
-    let Some(path) = path else { return pending().await };
+/// Reloads the exports from the configuration file on SIGHUP. Without a file, SIGHUP terminates the process.
+async fn reload_on_sighup(reload: Reload, lists: mpsc::Sender<Vec<ExportConfig>>) -> Failure {
+    let Some(path) = &reload.path else { return pending().await };
     let mut hangups = match signal(SignalKind::hangup()) {
         Ok(hangups) => hangups,
         Err(error) => return anyhow::Error::from(error).into(),
     };
     while hangups.recv().await.is_some() {
-        match crate::config::read::<GatewayFile>(&path) {
-            Ok(file) => {
-                tracing::info!(exports = file.export.len(), "reloaded the configuration");
-                for mut export in file.export {
-                    // `--take-over=any` applies only at start-up; it must not fence clients that attached
-                    // later.
-                    export.take_over = export.take_over.max(take_over.min(TakeOverName::Own));
-                    if add.send(library_export(export)).await.is_err() {
-                        return pending().await;
-                    }
+        match reload.exports(path) {
+            Ok(exports) => {
+                tracing::info!(exports = exports.len(), "reloaded the configuration");
+                if lists.send(exports).await.is_err() {
+                    break;
                 }
             }
             Err(error) => tracing::error!(%error, "reload failed; exports are unchanged"),
         }
     }
     pending().await
+}
+
+impl Reload {
+    fn exports(&self, path: &Path) -> Result<Vec<ExportConfig>, Failure> {
+        // Flags that say `any` apply only at start-up; they must not fence clients that attached later.
+        let own = |take_over: TakeOverName| take_over.min(TakeOverName::Own);
+        let listed = crate::config::read::<GatewayFile>(path)?.export.into_iter();
+        let listed =
+            listed.map(|e| ExportFile { take_over: e.take_over.max(own(self.take_over)), ..e });
+        let flagged =
+            self.flagged.iter().map(|e| ExportFile { take_over: own(e.take_over), ..e.clone() });
+        let exports: Vec<_> = listed.chain(flagged).map(library_export).collect();
+        let mut names = BTreeSet::new();
+        if let Some(twice) = exports.iter().find(|export| !names.insert(export.name())) {
+            return Err(GatewayError::SameName { name: twice.name().to_owned() }.into());
+        }
+        Ok(exports)
+    }
 }
 
 /// Listeners inherited through socket activation (`sd_listen_fds(3)`).

@@ -38,7 +38,7 @@ fn restore(file: MetaFile, backup: &Path, servers: u32) -> Result<(), Failure> {
                 Failure::new(Code::Conflict, error.to_string()).hint("choose an empty data-dir")
             }
             RestoreError::Backup { .. } => Failure::new(Code::Other, error.to_string())
-                .hint("--backup must be a complete copy of a meta node's snapshots/N directory"),
+                .hint("--backup must be a file from `cluster backup`, or a complete copy of a meta node's snapshots/N directory"),
         })?;
     eprintln!(
         "restored cluster {}: {} volumes, {} segments, {} chunkservers; once started, the node will wait \

@@ -6,6 +6,7 @@ mod chunkserver;
 mod errors;
 mod export_arg;
 mod gateway;
+mod log;
 mod meta;
 
 use std::path::{Path, PathBuf};
@@ -17,7 +18,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::{
     config::{self, ChunkserverFile, GatewayFile, MetaFile, ModeName, TakeOverName},
     failure::Failure,
-    harness::DEFAULT_LOG_FILTER,
 };
 
 pub(crate) use chunkserver::run as run_chunkserver;
@@ -37,7 +37,7 @@ pub(crate) enum MetaVerb {
     },
     /// Restore a backup into a new single-node cluster; start it afterwards with `meta run`
     Restore {
-        /// Copy of a meta node's snapshots/N directory
+        /// File from `cluster backup`, or a copy of a meta node's snapshots/N directory
         #[arg(long)]
         backup: PathBuf,
         /// Number of chunkservers that must report their replicas before the cluster serves requests
@@ -63,6 +63,9 @@ pub(crate) enum ChunkserverVerb {
         /// Start without this device if it is missing; replicas that used it are lost and rebuilt
         #[arg(long, value_name = "NAME")]
         give_up_device: Vec<String>,
+        /// Start from an older copy of the data directory; writes that only the newer one held are lost
+        #[arg(long)]
+        accept_stale_directory: bool,
     },
 }
 
@@ -110,18 +113,6 @@ fn raise_open_files() {
     }
 }
 
-/// Logs to standard error, filtered by `RUST_LOG`.
-fn log() {
-    let filter = tracing_subscriber::EnvFilter::try_from_default_env()
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(DEFAULT_LOG_FILTER));
-    let ansi = std::io::IsTerminal::is_terminal(&std::io::stderr());
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_ansi(ansi)
-        .with_writer(std::io::stderr)
-        .init();
-}
-
 /// Aborts the process when any thread panics. Otherwise a broken server could keep sending heartbeats and
 /// prevent failover.
 fn abort_on_panic() {
@@ -134,7 +125,7 @@ fn abort_on_panic() {
 
 /// Start-up steps common to all server roles.
 fn set_up_process() {
-    log();
+    log::start();
     raise_open_files();
 }
 

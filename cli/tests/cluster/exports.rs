@@ -7,13 +7,14 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use tidewater_cli::{
-    harness::{Cluster, ExportSpec, Seat, wait_until},
-    nbd_client::NbdClient,
+    harness::{Cluster, ClusterSpec, ExportSpec, Seat, wait_until},
+    nbd_client::{NbdClient, NbdError},
 };
 use tidewater_proto::rpc::Durability;
 
 use crate::{
     binary::tidewater,
+    migration::run,
     scene::{IO_LIMIT, three_servers},
 };
 
@@ -97,4 +98,70 @@ fn a_gateway_fences_neither_who_came_later_nor_itself() {
             client.write(0, &[2; 4096], true).expect("nobody is fenced");
         }
     }
+}
+
+fn await_withdrawn(cluster: &Cluster, gateway: Seat, export: &str) {
+    wait_until("the export to be withdrawn", LATER, || {
+        match NbdClient::connect(cluster.address(gateway), export, IO_LIMIT) {
+            Err(NbdError::Refused { .. }) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .expect(export);
+}
+
+#[test]
+fn a_reload_removes_and_replaces_exports_and_leaves_the_others_alone() {
+    let spec = ClusterSpec { metas: 1, chunkservers: 1, ..three_servers(SIZE) };
+    let mut cluster = Cluster::start(spec).expect("starts");
+    let create =
+        |cluster: &Cluster, name, size| cluster.create_volume(name, size, 1, Durability::Sync);
+    for name in ["other", "v"] {
+        create(&cluster, name, SIZE).unwrap();
+    }
+    let gateway = cluster.add_gateway(&["other", "v"].map(ExportSpec::exclusive)).unwrap();
+    let cluster = &cluster;
+    let connect = |export| {
+        let connect = || NbdClient::connect(cluster.address(gateway), export, IO_LIMIT);
+        wait_until(export, LATER, || connect().map_err(|e| e.to_string())).unwrap()
+    };
+    let attachments = || run(cluster, "attach list v").json()["items"].as_array().unwrap().clone();
+    let (mut other, mut client) = (connect("other"), connect("v"));
+
+    // A removed export serves its connected client, and is detached when that client leaves.
+    let mut both = String::new();
+    read_again(cluster, gateway, |text| {
+        both.clone_from(&text);
+        text[..text.rfind("[[export]]").unwrap()].to_owned()
+    });
+    await_withdrawn(cluster, gateway, "v");
+    await_withdrawn(cluster, gateway, "");
+    client.write(0, &[1; 4096], true).expect("the client is undisturbed");
+    drop(client);
+    let detached = || if attachments().is_empty() { Ok(()) } else { Err("attached".to_owned()) };
+    wait_until("the volume to be detached", LATER, detached).unwrap();
+
+    // The name returns for another volume.
+    run(cluster, "volume rm v --yes").expect_code(0);
+    create(cluster, "v", 2 * SIZE).unwrap();
+    read_again(cluster, gateway, |_| both.clone());
+    assert_eq!(connect("v").size_bytes(), 2 * SIZE);
+
+    // An idle export that is fenced is withdrawn, and returns only on a reload.
+    run(cluster, &format!("attach detach {} --yes", attachments()[0]["session"])).expect_code(0);
+    await_withdrawn(cluster, gateway, "v");
+    read_again(cluster, gateway, |text| text);
+    connect("v").write(0, &[2; 4096], true).unwrap();
+
+    // Changed settings replace the attachment.
+    read_again(cluster, gateway, |text| {
+        let (first, last) = text.split_at(text.rfind("[[export]]").unwrap());
+        first.to_owned() + &last.replace("exclusive", "read-only")
+    });
+    wait_until("a read-only export", LATER, || match connect("v").write(0, &[2; 4096], true) {
+        Err(NbdError::Failed { errno: 1 }) => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .unwrap();
+    other.write(0, &[3; 4096], true).expect("the other export was never interrupted");
 }

@@ -69,7 +69,8 @@ fn versions(nbd: &mut NbdClient) -> [u64; SEGMENTS] {
 fn take_over_fences_the_old_gateway_in_the_middle_of_its_writes() {
     let mut scene = Scene::start(three_servers(SEGMENT_BYTES), SEGMENT_BYTES * SEGMENTS as u64);
     let count = Arc::new(AtomicU64::new(0));
-    let writer = write_until_fenced(scene.server(), Arc::clone(&count));
+    let old = scene.server();
+    let writer = write_until_fenced(old, Arc::clone(&count));
     wait_until("writes", IO_LIMIT, || match count.load(Ordering::Relaxed) {
         enough if enough >= WRITES_BEFORE => Ok(()),
         some => Err(some.to_string()),
@@ -92,6 +93,8 @@ fn take_over_fences_the_old_gateway_in_the_middle_of_its_writes() {
         );
     }
 
+    let is_closed = |error: &NbdError| matches!(error, NbdError::Io(_));
+    let is_fenced = |error: &NbdError| is_fenced(error) || is_closed(error);
     for segment in 0..SEGMENTS as u64 {
         let (offset, mut data) = (segment * SEGMENT_BYTES, vec![0; 4096]);
         let error = fenced.nbd.write(offset, &content(u64::MAX), true).expect_err("fenced");
@@ -99,6 +102,14 @@ fn take_over_fences_the_old_gateway_in_the_middle_of_its_writes() {
         let error = fenced.nbd.read(offset, &mut data).expect_err("fenced");
         assert!(is_fenced(&error), "{error}");
     }
+    wait_until("the old gateway to disconnect its client", IO_LIMIT, || {
+        Some(fenced.nbd.write(0, &content(u64::MAX), true).expect_err("fenced"))
+            .filter(is_closed)
+            .ok_or_else(|| "still connected".to_owned())
+    })
+    .expect("the connection is closed");
+    let again = NbdClient::connect(old, VOLUME, IO_LIMIT);
+    assert!(matches!(again, Err(NbdError::Refused { .. })), "the export is withdrawn: {again:?}");
     assert_eq!(versions(&mut nbd), seen, "nothing of the old gateway lands any more");
     nbd.write(0, &content(7), true).expect("the new one writes");
     assert_eq!(versions(&mut nbd)[0], 7);

@@ -24,6 +24,8 @@ const START: &str = "Starting a cluster";
 const REPLACE: &str = "Replacing a meta node";
 /// Run by `restore.rs`.
 pub(crate) const RESTORE: &str = "Backing up and restoring metadata";
+/// Run by `maintenance.rs`.
+pub(crate) const MOVE_METAS: &str = "Changing the addresses of meta nodes";
 const REMOVE: &str = "Removing a chunkserver";
 /// Run by `debug.rs`.
 pub(crate) const CHECK: &str = "Checking a data directory";
@@ -38,7 +40,7 @@ pub(crate) const REPLAY: &str = "Replaying a trace";
 const ATTACH: &str = "Attachments and take-over";
 const INSPECT: &str = "Inspecting a cluster";
 /// Sections that each run on a fresh, healthy cluster.
-const ON_ANY: [&str; 5] = ["Managing volumes", INSPECT, ATTACH, "Programs", "Events"];
+const ON_ANY: [&str; 6] = ["Managing volumes", INSPECT, ATTACH, "Programs", "Events", "Upgrading"];
 
 /// All guide sections that contain commands.
 fn shown() -> Vec<Section> {
@@ -67,6 +69,7 @@ fn every_guide_section_with_commands_is_run() {
             continue;
         }
         let is_run = by_hand.contains(&title.as_str()) || ON_ANY.contains(&title.as_str());
+        let is_run = is_run || title == MOVE_METAS;
         assert!(is_run, "no test runs the commands of {title:?}");
     }
 }

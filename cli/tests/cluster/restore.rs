@@ -1,21 +1,15 @@
 //! Restores lost metadata from a backup, using the commands from the disaster recovery guide.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    io::Write as _,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, fs};
 
 use tidewater_cli::{
-    harness::{Cluster, Seat, wait_until},
+    harness::{Seat, wait_until},
     nbd_client::NbdClient,
 };
 
 use crate::{
-    observe::metric,
     operations::{RESTORE, section},
-    scene::{HEAL_LIMIT, Scene, three_servers},
+    scene::{Scene, three_servers},
     shell::{Background, LIMIT, Shell},
     tool::have,
 };
@@ -25,7 +19,6 @@ const SEGMENTS: u64 = 6;
 /// Placed before the backup; the others after it.
 const PLACED: u64 = 3;
 /// Where the page puts data, and the first two addresses that it takes.
-const PAGE_SNAPSHOT: &str = "/var/lib/tidewater/m1/snapshots/00000000000000000007";
 const PAGE_BACKUP: &str = "/backup/meta";
 const PAGE_FOLDER: &str = "/var/lib/tidewater";
 const PAGE_ADDRESSES: [&str; 2] = ["127.0.0.1:7401", "127.0.0.1:7402"];
@@ -52,60 +45,17 @@ fn check(nbd: &mut NbdClient, acked: &Acked) {
     }
 }
 
-/// Completed snapshots of a meta node.
-fn snapshots(folder: &Path) -> BTreeSet<PathBuf> {
-    let entries = fs::read_dir(folder.join("snapshots")).into_iter().flatten().flatten();
-    entries.map(|entry| entry.path()).filter(|path| path.join("meta.json").exists()).collect()
-}
-
-/// Makes the first meta node snapshot the current state. Returns the node's data directory.
-fn make_snapshot(cluster: &mut Cluster) -> PathBuf {
-    let node = Seat::Meta(0);
-    let config = cluster.folder().join(format!("{node}.toml"));
-    let mut file = fs::File::options().append(true).open(config).expect("its configuration");
-    writeln!(file, "snapshot-interval = \"200ms\"").expect("written");
-    cluster.restart(node).expect("restarted");
-    let leader = cluster.await_leader().expect("a leader");
-    let applied = metric(cluster, leader, "tidewater_raft_applied_index");
-    cluster
-        .await_condition("a snapshot", HEAL_LIMIT, |cluster| {
-            let made = metric(cluster, node, "tidewater_raft_snapshot_index");
-            if made >= applied { Ok(()) } else { Err(format!("{made} of {applied}")) }
-        })
-        .expect("created");
-    cluster.folder().join(node.to_string())
-}
-
 /// The commands of the page, with this cluster's directories and addresses.
 struct Restore {
     shell: Shell,
-    /// Directory of the meta node that is backed up.
-    node: PathBuf,
     folder: String,
     addresses: Vec<String>,
     running: Vec<Background>,
 }
 
 impl Restore {
-    /// Copies a snapshot, retrying if the node deletes it during the copy.
-    fn back_up(&mut self, text: &str) {
-        let backup = Path::new(&self.folder).join("backup");
-        wait_until("a whole copy", LIMIT, || {
-            if backup.exists() {
-                fs::remove_dir_all(&backup).expect("removed");
-            }
-            let code = self.shell.code_of(&self.ours(text));
-            let whole = code == Some(0) && backup.join("meta.json").exists();
-            if whole { Ok(()) } else { Err(format!("exit code {code:?}")) }
-        })
-        .unwrap_or_else(|error| panic!("{error}\n{}", self.shell.printed()));
-    }
-
     fn ours(&self, text: &str) -> String {
-        // Use the newest snapshot, since older ones are deleted.
-        let snapshot = snapshots(&self.node).pop_last().unwrap_or_default();
         let text = text
-            .replace(PAGE_SNAPSHOT, snapshot.to_str().expect("UTF-8"))
             .replace(PAGE_BACKUP, &format!("{}/backup", self.folder))
             .replace(PAGE_FOLDER, &self.folder);
         let place = |text: String, (theirs, ours): (&&str, &String)| text.replace(*theirs, ours);
@@ -128,20 +78,19 @@ impl Restore {
 
 #[test]
 fn a_cluster_restored_from_a_backup_goes_on_with_all_that_was_acknowledged_since() {
-    if !have(&["bash", "cp"]) {
+    if !have(&["bash"]) {
         return;
     }
     let mut scene = Scene::start(three_servers(SEGMENT_BYTES), SEGMENTS * SEGMENT_BYTES);
     let (mut nbd, mut acked) = (scene.nbd(), Acked::new());
     write(&mut nbd, &mut acked, 0..PLACED, 1);
-    let node = make_snapshot(&mut scene.cluster);
     let mut commands = section(RESTORE).into_iter();
     let folder = scene.cluster.folder().to_str().expect("UTF-8").to_owned();
     let mut shell = Shell::new(scene.cluster.folder());
     let addresses = scene.cluster.endpoints().to_vec();
     shell.set("TIDEWATER_ENDPOINT", addresses.join(","));
-    let mut restore = Restore { shell, node, folder, addresses, running: Vec::new() };
-    restore.back_up(&commands.next().expect("the copy"));
+    let mut restore = Restore { shell, folder, addresses, running: Vec::new() };
+    restore.run(&commands.next().expect("the backup"));
 
     // Make the backup stale: change data, segments, epochs, replica sets and tokens.
     write(&mut nbd, &mut acked, 0..PLACED + 1, 2);

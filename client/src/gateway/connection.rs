@@ -6,7 +6,11 @@
 
 use std::{future::Future, io, os::fd::AsFd, pin::pin, rc::Rc, time::Duration};
 
-use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use futures::{
+    FutureExt as _, StreamExt as _,
+    future::{Fuse, FusedFuture as _},
+    stream::FuturesUnordered,
+};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -64,6 +68,8 @@ pub(crate) enum Ended {
     Left,
     #[error("client chose no export within {} s", HANDSHAKE_MAX.as_secs())]
     HandshakeTimeout,
+    #[error("the export was withdrawn")]
+    Withdrawn,
     #[error("gateway is stopping")]
     Stopping,
     #[error("connection failed: {0}")]
@@ -95,7 +101,6 @@ fn is_closed(socket: &impl AsFd) -> bool {
 }
 
 struct Finished {
-    export: usize,
     cookie: u64,
     cost_bytes: u32,
     answer: Answer,
@@ -108,8 +113,10 @@ struct Connection<R, W, D, F> {
     server: Rc<Server<D>>,
     session: Session,
     sizer: BufferSizer,
-    export: Option<(usize, OpenSession)>,
-    execute: fn(Rc<Export<D>>, usize, Request) -> F,
+    /// The exports offered in the handshake. Emptied once the client has chosen.
+    offered: Vec<Rc<Export<D>>>,
+    export: Option<(Rc<Export<D>>, OpenSession)>,
+    execute: fn(Rc<Export<D>>, Request) -> F,
     running: FuturesUnordered<F>,
     out: Outbox,
     /// A `Lost` error was queued for the client, which may not have read it yet.
@@ -118,14 +125,10 @@ struct Connection<R, W, D, F> {
     failures: (Option<Instant>, u64),
 }
 
-async fn execute<D: LocalBlockDevice>(
-    on: Rc<Export<D>>,
-    export: usize,
-    request: Request,
-) -> Finished {
+async fn execute<D: LocalBlockDevice>(on: Rc<Export<D>>, request: Request) -> Finished {
     let Request { cookie, cost_bytes, command } = request;
     let answer = on.run(command).await;
-    Finished { export, cookie, cost_bytes, answer }
+    Finished { cookie, cost_bytes, answer }
 }
 
 /// Rejects a client over the connection limit by answering its first option with an error.
@@ -160,13 +163,14 @@ where
     W: AsyncWrite + Unpin,
     D: LocalBlockDevice,
 {
-    let session = server.session();
+    let (session, offered) = server.session();
     let mut connection = Connection {
         reader,
         writer,
         server,
         session,
         sizer: BufferSizer::default(),
+        offered,
         export: None,
         execute: execute::<D>,
         running: FuturesUnordered::new(),
@@ -203,6 +207,7 @@ where
         // Whether the input may be stale, and when the first reply was sent after that suspicion arose.
         let (mut is_late, mut told) = (false, None::<Instant>);
         let (mut stopped, mut undecided) = (pin!(stop.cancelled()), pin!(sleep(HANDSHAKE_MAX)));
+        let mut withdrawn = pin!(Fuse::terminated());
         loop {
             // Buffered requests may have been superseded by newer ones on another connection.
             let others = self.server.metrics().connections() > 1;
@@ -229,7 +234,11 @@ where
                 Next::Read(bytes) => Some(bytes),
                 Next::Wait => None,
                 Next::Close(why) => return Ok(Ended::Closed(why)),
+                Next::Withdrawn => return Ok(Ended::Withdrawn),
             };
+            if let Some((export, _)) = self.export.as_ref().filter(|_| withdrawn.is_terminated()) {
+                withdrawn.set(export.disconnected().clone().cancelled_owned().fuse());
+            }
             // Stay suspicious until the partly received request is consumed.
             is_late &= !self.session.input().is_empty();
             told = told.filter(|_| is_late);
@@ -263,6 +272,7 @@ where
                     (heard, known) = (Instant::now(), accepted);
                 }
                 () = &mut stopped => return Ok(Ended::Stopping),
+                () = &mut withdrawn => return Ok(Ended::Withdrawn),
                 () = &mut undecided, if self.export.is_none() => return Ok(Ended::HandshakeTimeout),
             }
         }
@@ -300,7 +310,11 @@ where
                 Step::Read { bytes } => return Next::Read(bytes),
                 Step::Send(bytes) => self.out.push(bytes),
                 Step::Opened { export } => {
-                    let session = OpenSession::new(self.server.export(export).counters());
+                    let export = std::mem::take(&mut self.offered).swap_remove(export);
+                    if export.disconnected().is_cancelled() {
+                        return Next::Withdrawn;
+                    }
+                    let session = OpenSession::new(export.counters());
                     self.export = Some((export, session));
                 }
                 Step::Request(request) => self.start(request),
@@ -313,19 +327,20 @@ where
 
     fn start(&mut self, request: Request) {
         let opened = self.export.as_ref();
-        let &(export, _) = opened.expect("a request comes after an export was opened");
+        let on = Rc::clone(&opened.expect("a request comes after an export was opened").0);
         // Clients issue one flush at a time, so a new flush shows that the previous result was read.
         self.loss &= !matches!(request.command, Command::Flush) || self.out.bytes() > 0;
-        let on = self.server.export(export);
         GatewayMetrics::request_started(on.counters());
-        self.running.push((self.execute)(on, export, request));
+        self.running.push((self.execute)(on, request));
     }
 
     /// Queues the reply to a finished request.
     fn queue(&mut self, finished: Finished) {
-        count(&self.server, &finished);
+        if let Some((export, _)) = &self.export {
+            count(&self.server, export, &finished);
+        }
         self.loss |= is_loss(&finished);
-        let Finished { cookie, cost_bytes, answer, .. } = finished;
+        let Finished { cookie, cost_bytes, answer } = finished;
         self.session.finish(cost_bytes);
         let (replies, out) = (self.session.replies(), &mut self.out);
         match answer {
@@ -381,7 +396,7 @@ where
 
     fn report_loss_again(&self) {
         if let Some((export, _)) = &self.export {
-            self.server.export(*export).loss_untold();
+            export.loss_untold();
         }
     }
 
@@ -389,11 +404,13 @@ where
     /// then, so that reconnecting clients cannot accumulate unbounded work (INV-BOUND).
     async fn detach(self) {
         let Self { reader, writer, export, session, mut running, server, .. } = self;
-        drop((reader, writer, export, session));
+        drop((reader, writer, session));
+        let Some((export, open)) = export else { return };
+        drop(open);
         while let Some(finished) = running.next().await {
-            count(&server, &finished);
+            count(&server, &export, &finished);
             if is_loss(&finished) {
-                server.export(finished.export).loss_untold();
+                export.loss_untold();
             }
         }
     }
@@ -403,15 +420,16 @@ enum Next {
     Read(usize),
     Wait,
     Close(Close),
+    Withdrawn,
 }
 
 fn is_loss(finished: &Finished) -> bool {
     matches!(&finished.answer, Answer::Failed(error) if error.kind == Kind::Lost)
 }
 
-fn count<D: LocalBlockDevice>(server: &Server<D>, finished: &Finished) {
+fn count<D: LocalBlockDevice>(server: &Server<D>, export: &Export<D>, finished: &Finished) {
     let failed = matches!(finished.answer, Answer::Failed(_));
-    server.metrics().request_finished(server.export(finished.export).counters(), failed);
+    server.metrics().request_finished(export.counters(), failed);
 }
 
 #[cfg(test)]
@@ -419,7 +437,7 @@ mod tests {
     use super::*;
     use crate::session::LocalVolume;
 
-    fn state_bytes<D, F>(_: fn(Rc<Export<D>>, usize, Request) -> F) -> usize {
+    fn state_bytes<D, F>(_: fn(Rc<Export<D>>, Request) -> F) -> usize {
         size_of::<F>()
     }
 

@@ -5,6 +5,7 @@ use std::{ops::Range, sync::Arc};
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     metrics::{ExportCounters, GatewayMetrics},
@@ -34,6 +35,7 @@ pub struct Export<D> {
     lock: RangeLock,
     counters: Arc<ExportCounters>,
     shared: bool,
+    disconnect: CancellationToken,
 }
 
 /// The result of an NBD command.
@@ -68,8 +70,8 @@ impl<D: LocalBlockDevice> Export<D> {
     pub fn new(name: impl Into<String>, description: impl Into<String>, device: D) -> Self {
         let (name, description) = (name.into(), description.into());
         let user = (name.clone(), String::new());
-        let (lock, counters) = Default::default();
-        Self { name, description, user, device, lock, counters, shared: false }
+        let (lock, counters, disconnect) = Default::default();
+        Self { name, description, user, device, lock, counters, shared: false, disconnect }
     }
 
     /// Marks the device as shared with other gateways. Its size must be a multiple of 4 KiB.
@@ -86,6 +88,15 @@ impl<D: LocalBlockDevice> Export<D> {
 
     pub(crate) fn counters(&self) -> &Arc<ExportCounters> {
         &self.counters
+    }
+
+    /// Closes the export's connections once their requests are answered, and any that select it later.
+    pub(super) fn disconnect(&self) {
+        self.disconnect.cancel();
+    }
+
+    pub(super) fn disconnected(&self) -> &CancellationToken {
+        &self.disconnect
     }
 
     pub(crate) fn show_in(&self, metrics: &GatewayMetrics) {

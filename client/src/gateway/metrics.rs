@@ -37,7 +37,7 @@ struct Counters {
     rejected: AtomicU64,
     /// Wakes [`GatewayMetrics::idle`] when a connection closes or an export's last request completes.
     finished: Notify,
-    /// Read by the metrics endpoint, possibly on another thread; written only when an export is added.
+    /// Read by the metrics endpoint, possibly on another thread; written only when the exports change.
     exports: Mutex<Vec<ExportEntry>>,
     volumes: Mutex<Vec<VolumeEntry>>,
 }
@@ -49,6 +49,13 @@ pub(crate) struct ExportCounters {
     in_flight: AtomicUsize,
     requests: AtomicU64,
     failed: AtomicU64,
+}
+
+impl ExportCounters {
+    /// Whether the export has neither clients nor requests in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.sessions.load(Ordering::Relaxed) == 0 && self.in_flight.load(Ordering::Relaxed) == 0
+    }
 }
 
 #[derive(Clone)]
@@ -105,6 +112,14 @@ impl GatewayMetrics {
     pub(crate) fn add_export(&self, volume: &str, program: &str, counters: Arc<ExportCounters>) {
         let entry = ExportEntry { labels: labels(volume, program), counters };
         self.0.exports.lock().unwrap_or_else(PoisonError::into_inner).push(entry);
+    }
+
+    /// Drops the series of a closed export.
+    pub(crate) fn remove(&self, counters: &Arc<ExportCounters>, stats: &Arc<VolumeStats>) {
+        let mut exports = self.0.exports.lock().unwrap_or_else(PoisonError::into_inner);
+        exports.retain(|entry| !Arc::ptr_eq(&entry.counters, counters));
+        let mut volumes = self.0.volumes.lock().unwrap_or_else(PoisonError::into_inner);
+        volumes.retain(|entry| !Arc::ptr_eq(&entry.stats, stats));
     }
 
     fn exports(&self) -> Vec<ExportEntry> {

@@ -27,7 +27,7 @@ pub use export::Export;
 pub use metrics::GatewayMetrics;
 pub use server::{ListenError, Listeners, Server};
 
-use self::opening::PendingExports;
+use self::opening::Exports;
 use crate::{
     open::{Mode, Open},
     session::{CloseError, LocalVolume, OpenError},
@@ -83,6 +83,7 @@ pub struct Gateway {
     metrics: GatewayMetrics,
     listeners: Listeners,
     more: Option<mpsc::Receiver<ExportConfig>>,
+    reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
 }
 
 /// Runs a gateway until `shutdown` resolves.
@@ -114,14 +115,24 @@ impl Gateway {
                 return Err(GatewayError::SameName { name: export.name().to_owned() });
             }
         }
-        let (metrics, listeners, more) = Default::default();
-        Ok(Self { config, metrics, listeners, more })
+        let (metrics, listeners, more, reloads) = Default::default();
+        Ok(Self { config, metrics, listeners, more, reloads })
     }
 
     /// Adds the exports received from `more` while the gateway runs. Duplicate names are ignored.
     #[must_use]
     pub fn add_from(self, more: mpsc::Receiver<ExportConfig>) -> Self {
         Self { more: Some(more), ..self }
+    }
+
+    /// Replaces the configured exports with each list received from `reloads`.
+    ///
+    /// An export that is no longer listed, or whose settings or volume have changed, accepts no new clients. It
+    /// is detached, and replaced if necessary, when its last client disconnects. A listed export that was fenced
+    /// is attached again if its volume is free. Exports from [`add_from`](Self::add_from) are not removed.
+    #[must_use]
+    pub fn reload_from(self, reloads: mpsc::Receiver<Vec<ExportConfig>>) -> Self {
+        Self { reloads: Some(reloads), ..self }
     }
 
     /// Adds already bound sockets to those in the configuration.
@@ -139,7 +150,8 @@ impl Gateway {
     /// Attaches the volumes and serves clients until `shutdown` resolves, then drains requests and detaches.
     ///
     /// Calls `ready` when serving begins. Volumes that fail or are slow to attach are retried in the
-    /// background while the others are served.
+    /// background while the others are served. An export that is fenced is withdrawn, and its clients are
+    /// disconnected.
     ///
     /// # Errors
     ///
@@ -162,46 +174,47 @@ impl Gateway {
         if listeners.is_empty() {
             return Err(ListenError::Nothing.into());
         }
-        let (more, stop) = (self.more.take(), CancellationToken::new());
+        let (more, reloads) = (self.more.take(), self.reloads.take());
+        let stop = CancellationToken::new();
+        let server = Server::new(Vec::new(), self.config.max_connections, self.metrics.clone());
+        let server = Rc::new(server);
         tokio::pin!(shutdown);
-        let mut opening = PendingExports::of(&self, &stop);
-        let exports = tokio::select! {
-            first = opening.first() => first?,
+        let mut exports = Exports::of(&self, &server, &stop);
+        tokio::select! {
+            first = exports.first() => first?,
             () = &mut shutdown => {
                 stop.cancel();
-                opening.close().await;
+                // These volumes have no writes to lose, so errors can be ignored.
+                drop(exports.close().await);
                 return Ok(());
             }
-        };
+        }
         ready(&listeners);
-        let server =
-            Rc::new(Server::new(exports, self.config.max_connections, self.metrics.clone()));
         let serving = async {
-            server.serve(listeners, stop.clone()).await;
-            close_all(&server.exports()).await
-        };
-        let stopping = async {
-            shutdown.await;
-            stop.cancel();
-        };
-        let opening = async {
-            opening.run(&server, more).await;
-            opening.close().await;
+            let stopping = async {
+                shutdown.await;
+                stop.cancel();
+            };
+            futures::join!(
+                server.serve(listeners, stop.clone()),
+                exports.run(more, reloads),
+                stopping
+            );
+            exports.close().await
         };
         let late = async {
             stop.cancelled().await;
             sleep(STOP_MAX).await;
         };
         tokio::select! {
-            (ended, (), ()) = async { futures::join!(serving, opening, stopping) } => ended,
-            () = late => {
-                // The next attachment fences any requests that are still in flight.
-                let exports = server.exports();
-                let detached = join_all(exports.iter().map(|export| export.device().detach()));
-                drop(timeout(DETACH_MAX, detached).await);
-                Err(GatewayError::Unanswered)
-            }
+            ended = serving => return ended,
+            () = late => {}
         }
+        // The next attachment fences any requests that are still in flight.
+        let attached = exports.attached();
+        let detached = join_all(attached.iter().map(|export| export.device().detach()));
+        drop(timeout(DETACH_MAX, detached).await);
+        Err(GatewayError::Unanswered)
     }
 
     /// Attaches the volume of an export, unless `stop` comes first.

@@ -1,10 +1,30 @@
-//! Attaches volumes in the background while the gateway serves its other exports.
+//! The life cycle of a gateway's exports: attaching in the background, reloads and withdrawal.
+//!
+//! ```text
+//! wanted ── attach ──► offered ── removed, changed or fenced ──► withdrawn ── last client gone ──► closing
+//!    ▲ retry                ▲──────────────── listed again ──────────┘
+//! ```
+//!
+//! A name has at most one attachment, so a replacement is attached only after its predecessor has closed.
 
-use std::{collections::BTreeSet, error::Error, future::pending, rc::Rc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    future::pending,
+    rc::Rc,
+    time::Duration,
+};
 
-use futures::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
+use futures::{
+    FutureExt as _, StreamExt as _,
+    future::{LocalBoxFuture, join_all},
+    stream::FuturesUnordered,
+};
 use tidewater_proto::{ids::VolumeId, meta_client::MetaCode, rpc};
-use tokio::{sync::mpsc, time::sleep};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{Export, ExportConfig, Gateway, GatewayError, Server, TakeOver, close_all};
@@ -19,125 +39,352 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long startup waits for all volumes. After this, serving begins as soon as one is attached.
 const STARTUP_WAIT: Duration = Duration::from_secs(5);
+const TICK: Duration = Duration::from_millis(200);
+/// Interval at which meta is asked whether the attachments still exist, and the timeout for asking.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for the clients of a fenced export to receive `ESHUTDOWN` before their connections are closed.
+const FENCED_GRACE: Duration = Duration::from_secs(2);
 
-type Opened = Result<Export<LocalVolume>, GatewayError>;
+type Shared = Rc<Export<LocalVolume>>;
 
-/// Exports whose volumes are still being attached.
-pub(super) struct PendingExports<'a> {
-    gateway: &'a Gateway,
-    stop: &'a CancellationToken,
-    under_way: FuturesUnordered<LocalBoxFuture<'a, (ExportConfig, Opened)>>,
-    /// Names of all exports added so far.
-    known: BTreeSet<String>,
-    /// Exports attached during startup and not yet passed to the server.
-    first: Vec<Export<LocalVolume>>,
-    failed: Vec<ExportConfig>,
-    /// The server that receives attached exports; `None` during startup.
-    server: Option<Rc<Server<LocalVolume>>>,
+/// An export that should be offered.
+struct Wanted {
+    config: ExportConfig,
+    /// The time of the next attempt to attach it. `None` after it was fenced.
+    due: Option<Instant>,
+    /// It was fenced, so it gets one attempt per reload. Retries would seize the volume as soon as its new
+    /// holder let go.
+    was_fenced: bool,
 }
 
-impl<'a> PendingExports<'a> {
+/// An export whose volume is attached.
+struct Attached {
+    config: ExportConfig,
+    export: Shared,
+    is_offered: bool,
+    /// The volume's name now refers to another volume.
+    is_superseded: bool,
+    fenced_at: Option<Instant>,
+}
+
+/// The result of background work.
+enum Done {
+    Opened(ExportConfig, Result<Shared, GatewayError>),
+    Closed(String, Result<(), GatewayError>),
+    Checked,
+    /// A reloaded list, and the attached exports whose volume names have been reused.
+    Reloaded(Vec<ExportConfig>, Vec<Shared>),
+}
+
+/// All exports of a gateway, by name.
+pub(super) struct Exports<'a> {
+    gateway: &'a Gateway,
+    server: &'a Server<LocalVolume>,
+    stop: &'a CancellationToken,
+    wanted: BTreeMap<String, Wanted>,
+    /// Names in the configuration or its latest reload.
+    listed: BTreeSet<String>,
+    attached: BTreeMap<String, Attached>,
+    /// Names that are being attached or closed.
+    busy: BTreeSet<String>,
+    under_way: FuturesUnordered<LocalBoxFuture<'a, Done>>,
+    /// The first failure to flush a withdrawn export.
+    lost: Option<GatewayError>,
+}
+
+/// Whether an attachment made with `a` satisfies `b`. The take-over policy matters only while attaching.
+fn is_same(a: &ExportConfig, b: &ExportConfig) -> bool {
+    (&a.volume, &a.program, &a.instance, a.mode) == (&b.volume, &b.program, &b.instance, b.mode)
+}
+
+impl<'a> Exports<'a> {
     /// Starts attaching the gateway's configured exports.
-    pub(super) fn of(gateway: &'a Gateway, stop: &'a CancellationToken) -> Self {
-        let (under_way, known, first, failed) = Default::default();
-        let mut openings = Self { gateway, stop, under_way, known, first, failed, server: None };
-        gateway.config.exports.iter().for_each(|export| openings.add(export.clone()));
-        openings
+    pub(super) fn of(
+        gateway: &'a Gateway,
+        server: &'a Server<LocalVolume>,
+        stop: &'a CancellationToken,
+    ) -> Self {
+        let (wanted, listed, attached, busy, under_way, lost) = Default::default();
+        let mut exports =
+            Self { gateway, server, stop, wanted, listed, attached, busy, under_way, lost };
+        exports.list(gateway.config.exports.clone());
+        exports.reconcile();
+        exports
     }
 
-    /// Starts attaching an export unless its name is already known.
-    fn add(&mut self, export: ExportConfig) {
-        if self.known.insert(export.name().to_owned()) {
-            self.open(export);
-        }
-    }
-
-    fn open(&self, export: ExportConfig) {
-        let (gateway, stop, server) = (self.gateway, self.stop, self.server.clone());
-        let open = async move {
-            let free = match &server {
-                Some(server) => check_other(server, gateway, &export).await,
-                None => Ok(()),
-            };
-            let opened = match free {
-                Ok(()) => gateway.open(&export, stop).await,
-                Err(error) => Err(error),
-            };
-            (export, opened)
-        };
-        self.under_way.push(open.boxed_local());
-    }
-
-    /// Returns the exports that attach during startup, in configuration order.
+    /// Waits for the exports that attach during startup, and offers them in configuration order.
     ///
     /// # Errors
     ///
     /// Returns the first error if every export fails.
-    pub(super) async fn first(&mut self) -> Result<Vec<Export<LocalVolume>>, GatewayError> {
+    pub(super) async fn first(&mut self) -> Result<(), GatewayError> {
         let (late, mut error) = (sleep(STARTUP_WAIT), None);
         tokio::pin!(late);
         loop {
             tokio::select! {
                 done = self.under_way.next() => match done {
-                    Some((_, Ok(export))) => self.first.push(export),
-                    Some((export, Err(failure))) => {
-                        log_failure(&export, &failure);
-                        self.failed.push(retry_config(export, &failure));
+                    Some(Done::Opened(config, Err(failure))) => {
+                        log_failure(&config, &failure);
+                        self.failed(config, &failure);
                         error.get_or_insert(failure);
                     }
+                    Some(done) => self.finish(done),
                     None => break,
                 },
-                () = &mut late, if !self.first.is_empty() => break,
+                () = &mut late, if !self.attached.is_empty() => break,
             }
         }
-        if let Some(error) = error.filter(|_| self.first.is_empty()) {
+        if let Some(error) = error.filter(|_| self.attached.is_empty()) {
             return Err(error);
         }
-        let all = &self.gateway.config.exports;
-        self.first.sort_by_key(|export| all.iter().position(|e| e.name() == export.name()));
-        Ok(std::mem::take(&mut self.first))
+        for config in &self.gateway.config.exports {
+            if let Some(attached) = self.attached.get_mut(config.name()) {
+                attached.is_offered = true;
+                self.server.add(Rc::clone(&attached.export));
+            }
+        }
+        Ok(())
     }
 
-    /// Until shutdown, passes newly attached exports to `server`, retries failures and accepts exports from
-    /// `more`.
+    /// Until shutdown, keeps the server's exports in line with `more`, `reloads` and the cluster.
     pub(super) async fn run(
         &mut self,
-        server: &Rc<Server<LocalVolume>>,
         mut more: Option<mpsc::Receiver<ExportConfig>>,
+        mut reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
     ) {
-        server.plan(self.gateway.config.exports.len());
-        self.server = Some(Rc::clone(server));
+        let (mut tick, mut check) = (interval(TICK), interval(CHECK_INTERVAL));
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // Reloads take effect in order.
+        let mut is_reloading = false;
         loop {
-            // Check for shutdown first: an export added to a stopped server would never be closed.
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return,
-                Some((export, opened)) = self.under_way.next() => match opened {
-                    Ok(opened) => server.add(opened),
-                    Err(error) => {
-                        tracing::debug!(export = export.name(), %error, "attach failed; will retry");
-                        self.failed.push(retry_config(export, &error));
+                Some(done) = self.under_way.next() => {
+                    is_reloading &= !matches!(done, Done::Reloaded(..));
+                    self.finish(done);
+                }
+                config = next(&mut more) => {
+                    if !self.wanted.contains_key(config.name()) {
+                        self.want(config);
                     }
-                },
-                export = next(&mut more) => self.add(export),
-                () = sleep(RETRY_DELAY), if !self.failed.is_empty() => {
-                    for export in std::mem::take(&mut self.failed) {
-                        self.open(export);
+                }
+                list = next(&mut reloads), if !is_reloading => {
+                    is_reloading = true;
+                    self.check(Some(list));
+                }
+                _ = check.tick() => self.check(None),
+                _ = tick.tick() => {}
+            }
+            self.reconcile();
+        }
+    }
+
+    /// Every export whose volume is attached.
+    pub(super) fn attached(&self) -> Vec<Shared> {
+        self.attached.values().map(|attached| Rc::clone(&attached.export)).collect()
+    }
+
+    /// Flushes and detaches all volumes. Call it once the server has stopped.
+    pub(super) async fn close(&mut self) -> Result<(), GatewayError> {
+        while let Some(done) = self.under_way.next().await {
+            self.finish(done);
+        }
+        close_all(&self.attached()).await?;
+        self.lost.take().map_or(Ok(()), Err)
+    }
+
+    fn want(&mut self, mut config: ExportConfig) {
+        // A client that reconnects to the default export must not be given another volume.
+        let is_first = self.gateway.config.exports[0].name() == config.name();
+        self.server.plan(if is_first { 1 } else { 2 });
+        let was_fenced = self.wanted.get(config.name()).is_some_and(|wanted| wanted.was_fenced);
+        if was_fenced {
+            config.take_over = TakeOver::Never;
+        }
+        let wanted = Wanted { config, due: Some(Instant::now()), was_fenced };
+        self.wanted.insert(wanted.config.name().to_owned(), wanted);
+    }
+
+    /// Makes `configs` the configured exports.
+    fn list(&mut self, configs: Vec<ExportConfig>) {
+        let names: BTreeSet<_> = configs.iter().map(|config| config.name().to_owned()).collect();
+        for removed in self.listed.difference(&names) {
+            self.wanted.remove(removed);
+        }
+        self.listed = names;
+        for mut config in configs {
+            // A pending export keeps the policy that `retry_config` has left it.
+            if let Some(known) = self.wanted.get(config.name())
+                && config.take_over == TakeOver::Any
+                && known.config.take_over == TakeOver::Own
+            {
+                config.take_over = TakeOver::Own;
+            }
+            self.want(config);
+        }
+    }
+
+    /// Asks meta which attachments have ended, and for a reload which volume names have been reused.
+    fn check(&mut self, reload: Option<Vec<ExportConfig>>) {
+        let (gateway, stop, is_reload) = (self.gateway, self.stop, reload.is_some());
+        let checks = self.attached.values().map(|Attached { config, export, .. }| {
+            let (volume, export) = (config.volume.clone(), Rc::clone(export));
+            timeout(CHECK_INTERVAL, async move {
+                export.device().check_attachment().await;
+                let named = if is_reload { volume_id(gateway, &volume).await.ok() } else { None };
+                named.is_some_and(|id| id != export.device().id()).then_some(export)
+            })
+        });
+        let checks = join_all(checks.collect::<Vec<_>>());
+        let checked = async move {
+            let superseded = stop.run_until_cancelled(checks).await.unwrap_or_default();
+            let superseded = superseded.into_iter().flatten().flatten().collect();
+            reload.map_or(Done::Checked, |list| Done::Reloaded(list, superseded))
+        };
+        self.under_way.push(checked.boxed_local());
+    }
+
+    fn finish(&mut self, done: Done) {
+        match done {
+            Done::Opened(config, Ok(export)) => {
+                let name = config.name().to_owned();
+                self.busy.remove(&name);
+                if let Some(wanted) = self.wanted.get_mut(&name) {
+                    wanted.was_fenced = false;
+                    // A later attachment under this name must not fence a client that came in between.
+                    if wanted.config.take_over == TakeOver::Any {
+                        wanted.config.take_over = TakeOver::Own;
+                    }
+                }
+                export.show_in(&self.gateway.metrics);
+                let (is_offered, is_superseded, fenced_at) = Default::default();
+                self.attached.insert(
+                    name,
+                    Attached { config, export, is_offered, is_superseded, fenced_at },
+                );
+            }
+            Done::Opened(config, Err(error)) => {
+                tracing::debug!(export = config.name(), %error, "attach failed");
+                self.failed(config, &error);
+            }
+            Done::Closed(name, closed) => {
+                self.busy.remove(&name);
+                self.attached.remove(&name);
+                if let Err(error) = closed {
+                    tracing::error!(error = &error as &dyn Error, "unflushed writes may be lost");
+                    self.lost.get_or_insert(error);
+                }
+            }
+            Done::Checked => {}
+            Done::Reloaded(list, superseded) => {
+                for attached in self.attached.values_mut() {
+                    attached.is_superseded =
+                        superseded.iter().any(|e| Rc::ptr_eq(e, &attached.export));
+                }
+                self.note_fences();
+                self.list(list);
+            }
+        }
+    }
+
+    fn failed(&mut self, config: ExportConfig, error: &GatewayError) {
+        self.busy.remove(config.name());
+        let Some(wanted) = self.wanted.get_mut(config.name()) else { return };
+        if wanted.was_fenced {
+            let error = error as &dyn Error;
+            tracing::warn!(export = config.name(), error, "the fenced export stays withdrawn");
+            wanted.due = None;
+        } else if wanted.config == config {
+            wanted.config = retry_config(config, error);
+            wanted.due = Some(Instant::now() + RETRY_DELAY);
+        }
+    }
+
+    fn note_fences(&mut self) {
+        for (name, attached) in &mut self.attached {
+            // Closing a volume also marks it as fenced.
+            let is_new = attached.fenced_at.is_none() && !self.busy.contains(name);
+            if is_new && attached.export.device().is_fenced() {
+                tracing::warn!(
+                    export = name,
+                    "fenced; withdrawing the export and disconnecting its clients"
+                );
+                attached.fenced_at = Some(Instant::now());
+                if let Some(wanted) = self.wanted.get_mut(name) {
+                    // If the export was already being replaced, the replacement proceeds.
+                    wanted.config.take_over = TakeOver::Never;
+                    if attached.is_offered {
+                        (wanted.was_fenced, wanted.due) = (true, None);
                     }
                 }
             }
         }
     }
 
-    /// Closes the volumes that were attached but never served.
-    pub(super) async fn close(mut self) {
-        while let Some((_, opened)) = self.under_way.next().await {
-            self.first.extend(opened.ok());
+    /// Offers, withdraws, closes and attaches exports as needed.
+    fn reconcile(&mut self) {
+        self.note_fences();
+        let now = Instant::now();
+        for (name, attached) in &mut self.attached {
+            if self.busy.contains(name) {
+                continue;
+            }
+            let export = Rc::clone(&attached.export);
+            let is_wanted =
+                self.wanted.get(name).is_some_and(|w| is_same(&attached.config, &w.config));
+            let offer = is_wanted && !attached.is_superseded && attached.fenced_at.is_none();
+            match (std::mem::replace(&mut attached.is_offered, offer), offer) {
+                (false, true) => self.server.add(Rc::clone(&export)),
+                (true, false) => {
+                    tracing::info!(
+                        export = name,
+                        "export withdrawn; it closes with its last client"
+                    );
+                    self.server.withdraw(&export);
+                }
+                _ => {}
+            }
+            if attached.fenced_at.is_some_and(|at| now >= at + FENCED_GRACE) {
+                export.disconnect();
+            }
+            if !offer && export.counters().is_idle() {
+                // A client that is still in its handshake must not start using the export.
+                export.disconnect();
+                self.busy.insert(name.clone());
+                self.under_way.push(close(self.gateway, export).boxed_local());
+            }
         }
-        let opened: Vec<_> = self.first.into_iter().map(Rc::new).collect();
-        // These volumes have no writes to lose, so errors can be ignored.
-        drop(close_all(&opened).await);
+        for (name, wanted) in &self.wanted {
+            let is_due = wanted.due.is_some_and(|due| due <= now);
+            if is_due && !self.attached.contains_key(name) && self.busy.insert(name.clone()) {
+                let open = open(self.gateway, wanted.config.clone(), self.attached(), self.stop);
+                self.under_way.push(open.boxed_local());
+            }
+        }
     }
+}
+
+async fn open(
+    gateway: &Gateway,
+    config: ExportConfig,
+    others: Vec<Shared>,
+    stop: &CancellationToken,
+) -> Done {
+    let opened = async {
+        check_other(&others, gateway, &config).await?;
+        gateway.open(&config, stop).await.map(Rc::new)
+    };
+    let opened = opened.await;
+    Done::Opened(config, opened)
+}
+
+async fn close(gateway: &Gateway, export: Shared) -> Done {
+    let closed = close_all(std::slice::from_ref(&export)).await;
+    gateway.metrics.remove(export.counters(), export.device().stats());
+    tracing::info!(export = export.name(), "export closed");
+    Done::Closed(export.name().to_owned(), closed)
 }
 
 fn log_failure(export: &ExportConfig, error: &GatewayError) {
@@ -162,32 +409,34 @@ fn retry_config(export: ExportConfig, error: &GatewayError) -> ExportConfig {
 /// Fails if the volume is already exported for writing, as after a rename. Attaching it again would fence the
 /// gateway's own session.
 async fn check_other(
-    server: &Server<LocalVolume>,
+    others: &[Shared],
     gateway: &Gateway,
     export: &ExportConfig,
 ) -> Result<(), GatewayError> {
-    if export.mode == Mode::ReadOnly {
+    if export.mode == Mode::ReadOnly || others.is_empty() {
         return Ok(());
     }
-    let failed = |source| OpenError::Meta { volume: export.volume.clone(), source };
-    let cluster = Cluster::builder().endpoints(gateway.config.endpoints.iter());
-    let cluster = cluster.build().map_err(failed)?;
-    let request = rpc::GetVolumeRequest { name: export.volume.clone() };
-    let id = VolumeId(cluster.get_volume(request).await.map_err(failed)?.id);
-    let writes = |served: &Rc<Export<LocalVolume>>| {
-        served.device().id() == id && !served.device().info().read_only
-    };
-    if server.exports().iter().any(writes) {
+    let id = volume_id(gateway, &export.volume).await?;
+    let writes = |other: &Shared| other.device().id() == id && !other.device().info().read_only;
+    if others.iter().any(writes) {
         return Err(GatewayError::SameVolume { name: export.name().to_owned() });
     }
     Ok(())
 }
 
-async fn next(more: &mut Option<mpsc::Receiver<ExportConfig>>) -> ExportConfig {
-    if let Some(more) = more
-        && let Some(export) = more.recv().await
+async fn volume_id(gateway: &Gateway, volume: &str) -> Result<VolumeId, OpenError> {
+    let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
+    let cluster = Cluster::builder().endpoints(gateway.config.endpoints.iter());
+    let cluster = cluster.build().map_err(failed)?;
+    let request = rpc::GetVolumeRequest { name: volume.to_owned() };
+    Ok(VolumeId(cluster.get_volume(request).await.map_err(failed)?.id))
+}
+
+async fn next<T>(from: &mut Option<mpsc::Receiver<T>>) -> T {
+    if let Some(from) = from
+        && let Some(item) = from.recv().await
     {
-        return export;
+        return item;
     }
     pending().await
 }

@@ -163,7 +163,7 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
 
 /// An NBD server for a set of block devices. Must run in a tokio `LocalSet`.
 pub struct Server<D> {
-    /// Append-only, because sessions refer to exports by index.
+    /// The exports offered to new clients.
     exports: RefCell<Vec<Rc<Export<D>>>>,
     /// Number of configured exports, attached or not. With more than one there is no default export, since a
     /// reconnecting client could otherwise be given a different volume.
@@ -181,38 +181,40 @@ impl<D: LocalBlockDevice> Server<D> {
         let exports_so_far = RefCell::default();
         let server = Self { exports: exports_so_far, planned, max_connections, metrics, surplus };
         for export in exports {
-            server.add(export);
+            export.show_in(&server.metrics);
+            server.add(Rc::new(export));
         }
         server
     }
 
-    /// Sets the expected number of exports, including those not yet attached.
+    /// Raises the expected number of exports, including those not yet attached.
     pub(super) fn plan(&self, exports: usize) {
-        self.planned.set(exports);
+        self.planned.set(exports.max(self.planned.get()));
     }
 
     /// Adds an export, visible to clients that connect afterwards.
-    pub(super) fn add(&self, export: Export<D>) {
-        export.show_in(&self.metrics);
-        self.exports.borrow_mut().push(Rc::new(export));
+    pub(super) fn add(&self, export: Rc<Export<D>>) {
+        self.exports.borrow_mut().push(export);
     }
 
-    /// Creates an NBD session with a snapshot of the current exports.
-    pub(crate) fn session(&self) -> Session {
-        let exports = self.exports.borrow();
+    /// Stops offering an export. Its connected clients are unaffected.
+    pub(super) fn withdraw(&self, export: &Rc<Export<D>>) {
+        self.exports.borrow_mut().retain(|offered| !Rc::ptr_eq(offered, export));
+    }
+
+    /// Creates an NBD session, and returns the exports to which its indices refer.
+    pub(crate) fn session(&self) -> (Session, Vec<Rc<Export<D>>>) {
+        let exports = self.exports();
         let sole = exports.len() == 1 && self.planned.get() <= 1;
-        Session::new(exports.iter().map(|export| export.info(sole)).collect(), Limits::default())
-    }
-
-    pub(crate) fn export(&self, index: usize) -> Rc<Export<D>> {
-        Rc::clone(&self.exports.borrow()[index])
+        let offered = exports.iter().map(|export| export.info(sole)).collect();
+        (Session::new(offered, Limits::default()), exports)
     }
 
     pub(crate) fn metrics(&self) -> &GatewayMetrics {
         &self.metrics
     }
 
-    pub(super) fn exports(&self) -> Vec<Rc<Export<D>>> {
+    fn exports(&self) -> Vec<Rc<Export<D>>> {
         self.exports.borrow().clone()
     }
 

@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream};
 use tidewater_proto::{
     entry::Payload,
-    ids::{Position, VolumeId},
+    ids::{Position, Token, VolumeId},
     meta_client::MetaError,
     peer::{Action as Ask, Reply},
     record::Durability,
@@ -86,6 +86,20 @@ impl<D: Dial> LocalVolume<D> {
 
     pub(crate) fn id(&self) -> VolumeId {
         self.session.volume
+    }
+
+    pub(crate) fn stats(&self) -> &Arc<VolumeStats> {
+        &self.session.stats
+    }
+
+    /// Whether the attachment is known to have ended.
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.session.fenced.get()
+    }
+
+    /// Asks meta whether the attachment has ended, which an idle session would not notice.
+    pub(crate) async fn check_attachment(&self) {
+        self.session.check_token(Token(u64::MAX)).await;
     }
 
     /// The volume's size, which grows when the volume is resized.

@@ -174,6 +174,12 @@ impl Detector {
         }
     }
 
+    /// When the server was last heard in this term, and for how long this process has listened in vain.
+    pub(crate) fn last_heard(&self, server: ServerId, now: Millis) -> (Option<Millis>, Millis) {
+        let heard = self.seen.get(&server).map(|seen| seen.at);
+        (heard, now.saturating_sub(heard.unwrap_or(0).max(self.grace_from)))
+    }
+
     /// The server's latest heartbeat in this term, if any.
     pub(crate) fn beat(&self, server: ServerId) -> Option<&Heartbeat> {
         self.seen.get(&server).map(|seen| &seen.beat)

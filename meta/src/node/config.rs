@@ -22,7 +22,7 @@ pub struct MetaConfig {
     /// Expected cluster id. A data directory from another cluster is rejected.
     #[serde(default)]
     pub cluster: Option<String>,
-    /// Interval between Raft heartbeats.
+    /// Interval between Raft heartbeats, and the time within which a peer must answer one.
     #[serde(default = "defaults::heartbeat_ms")]
     pub heartbeat_ms: u64,
     /// Minimum Raft election timeout.
@@ -72,7 +72,7 @@ pub struct MetaConfig {
 
 pub(crate) mod defaults {
     pub(super) fn heartbeat_ms() -> u64 {
-        150
+        200
     }
     pub(super) fn election_min_ms() -> u64 {
         400
@@ -198,6 +198,11 @@ impl MetaConfig {
 
     pub(crate) fn attach_timeout(&self) -> Duration {
         Duration::from_millis(self.attach_timeout_ms)
+    }
+
+    /// Time for a follower to receive and sync a batch of entries. Keepalives detect a dead peer much sooner.
+    pub(crate) fn append_timeout(&self) -> Duration {
+        Duration::from_millis(self.election_max_ms.saturating_mul(10))
     }
 
     /// The timeouts used by the planner.

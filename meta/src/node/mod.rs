@@ -1,5 +1,7 @@
 //! A meta node: shared state, start-up and shutdown.
 
+mod accept;
+mod change_log;
 pub(crate) mod config;
 pub(crate) mod environment;
 pub(crate) mod failover;
@@ -7,6 +9,7 @@ pub(crate) mod feed;
 pub(crate) mod group;
 mod leader;
 pub(crate) mod live;
+mod membership;
 pub(crate) mod metrics;
 mod placement;
 pub(crate) mod predictor;
@@ -22,10 +25,9 @@ use std::{
 use openraft::async_runtime::watch::WatchReceiver;
 use tidewater_proto::{
     ids::ServerId,
-    rpc::{meta_server::MetaServer, raft_server::RaftServer},
+    rpc::{self, meta_server::MetaServer, raft_server::RaftServer},
 };
 use tokio::{net::TcpListener, task::JoinHandle};
-use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Server;
 
@@ -38,15 +40,17 @@ use self::{
 use crate::{
     health::{
         detector::{Detector, Heartbeat, Millis},
+        lineage::Registrations,
         lost::LostReplicas,
         warnings::Warnings,
     },
     raft::{
-        Raft,
+        Raft, acknowledged, backup,
         log::LogStore,
         machine::Machine,
         network::{Factory, MESSAGE_BYTES_MAX},
         origin::Origin,
+        peers::Peers,
         service::RaftService,
         store::{Store, StoreError},
     },
@@ -56,6 +60,9 @@ use crate::{
 
 /// Grace period for in-flight requests at shutdown, and the interval between slow-shutdown warnings.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time allowed for the snapshot at an orderly stop.
+const LAST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between HTTP/2 keepalive pings to clients.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -101,6 +108,7 @@ pub(crate) struct Node<G = Raft> {
     /// Cancelled at shutdown, which interrupts every wait.
     pub(crate) closing: CancellationToken,
     pub(crate) warnings: Warnings,
+    pub(crate) peers: Arc<Peers>,
     pub(crate) telemetry: telemetry::Telemetry,
     pub(crate) predictor: predictor::Predictor,
     pub(crate) tiering: tiering::Tiering,
@@ -109,6 +117,7 @@ pub(crate) struct Node<G = Raft> {
     detector: Mutex<Detector>,
     absence: Mutex<AbsenceLeases>,
     lost: Mutex<LostReplicas>,
+    registrations: Mutex<Registrations>,
     environment: Box<dyn Environment>,
 }
 
@@ -127,12 +136,14 @@ impl<G> Node<G> {
             live,
             closing: CancellationToken::new(),
             warnings: Warnings::default(),
+            peers: Arc::default(),
             telemetry: telemetry::Telemetry::default(),
             predictor: predictor::Predictor::default(),
             tiering: tiering::Tiering::default(),
             failover: failover::Failover::default(),
             absence: Mutex::default(),
             lost: Mutex::default(),
+            registrations: Mutex::default(),
             environment: Box::new(environment),
         }
     }
@@ -158,6 +169,16 @@ impl<G> Node<G> {
 
     pub(crate) fn lost(&self) -> MutexGuard<'_, LostReplicas> {
         self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn registrations(&self) -> MutexGuard<'_, Registrations> {
+        self.registrations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The health warnings that this node has raised.
+    pub(crate) fn current_warnings(&self) -> Vec<rpc::Warning> {
+        self.warnings.set("DIRECTORY_REFUSED", self.registrations().refusals(self.now()));
+        self.warnings.list()
     }
 
     /// Records a heartbeat received as leader in `term`, which the leader loop may not have observed yet.
@@ -201,8 +222,10 @@ impl MetaNode {
 
     async fn start_on(config: MetaConfig, store: Store) -> Result<Self, MetaError> {
         let closed = store.closed();
+        let peers = Arc::new(Peers::default());
+        peers.acknowledged.load(&store)?;
         let log = LogStore::new(store.clone())?;
-        let (machine, live) = Machine::open(store)?;
+        let (machine, live) = Machine::open(store.clone())?;
         check_cluster(&config, &live)?;
         let origin = Origin { live: Arc::clone(&live), logged: log.logged() };
         let listener = TcpListener::bind(config.listen)
@@ -213,17 +236,26 @@ impl MetaNode {
             .map_err(|source| MetaError::Listen { address: config.listen, source })?;
         let snapshots = machine.snapshots();
         let raft_config = Arc::new(config.raft().map_err(ConfigError::from)?);
-        let network = Factory { from: config.node, origin: origin.clone() };
+        let network = Factory {
+            from: config.node,
+            origin: origin.clone(),
+            peers: Arc::clone(&peers),
+            append_timeout: config.append_timeout(),
+        };
         let raft = Raft::new(config.node, raft_config, network, log, machine)
             .await
             .map_err(|fatal| MetaError::Raft { reason: fatal.to_string() })?;
-        let node = Arc::new(Node::new(config, raft, live, System::new()));
-        let raft = node.raft.clone();
-        let raft_service = RaftService { node: node.id, origin, raft, snapshots };
+        let node = Node::new(config, raft, live, System::new());
+        let node = Arc::new(Node { peers: Arc::clone(&peers), ..node });
+        let (raft, dir, is_stale) = (node.raft.clone(), node.config.dir.clone(), false.into());
+        let raft_service =
+            RaftService { node: node.id, origin, raft, peers, dir, is_stale, snapshots };
         let server = Some(tokio::spawn(serve(Arc::clone(&node), raft_service, listener)));
         let tasks = vec![
             (tokio::spawn(leader::run(Arc::clone(&node))), "leader loop"),
             (tokio::spawn(make_snapshots(Arc::clone(&node))), "snapshots"),
+            (tokio::spawn(membership::run(Arc::clone(&node), store)), "membership"),
+            (tokio::spawn(change_log::run(Arc::clone(&node))), "change log"),
             (tokio::spawn(placement::run(Arc::clone(&node))), "placement"),
             (tokio::spawn(telemetry::run(Arc::clone(&node))), "telemetry"),
             (tokio::spawn(predictor::run(Arc::clone(&node))), "predictor"),
@@ -254,7 +286,7 @@ impl MetaNode {
 
     /// Waits for a fatal error and returns it.
     pub async fn failed(&mut self) -> MetaError {
-        let raft = raft_failed(&self.node.raft);
+        let raft = raft_failed(&self.node);
         let Some(server) = &mut self.server else { return raft.await };
         let ended = tokio::select! {
             error = raft => return error,
@@ -267,8 +299,14 @@ impl MetaNode {
         }
     }
 
-    /// Stops serving and waits for the database to close. Exiting with RocksDB open aborts the process.
+    /// Takes a snapshot, stops serving and waits for the database to close. Exiting with RocksDB open aborts
+    /// the process.
     pub async fn stop(self) {
+        // The snapshot is a current backup of a stopped cluster. A failed node cannot take one.
+        let snapshot = backup::snapshot_now(&self.node.raft);
+        if tokio::time::timeout(LAST_SNAPSHOT_TIMEOUT, snapshot).await.is_err() {
+            tracing::warn!("timed out taking a snapshot; stopping without it");
+        }
         self.node.closing.cancel();
         if let Some(mut server) = self.server
             && tokio::time::timeout(STOP_TIMEOUT, &mut server).await.is_err()
@@ -314,10 +352,15 @@ async fn make_snapshots(node: Arc<Node>) {
     }
 }
 
-async fn raft_failed(raft: &Raft) -> MetaError {
+async fn raft_failed(node: &Node) -> MetaError {
+    let raft = &node.raft;
     // This is the least frequently updated Raft channel, and it closes when the core exits.
     let mut role = raft.server_metrics();
     while role.changed().await.is_ok() {}
+    if let Err(stale @ StoreError::RolledBack { .. }) = acknowledged::check_marker(&node.config.dir)
+    {
+        return stale.into();
+    }
     let ended = raft.metrics().borrow_watched().running_state.clone();
     let reason =
         ended.map_or_else(|fatal| fatal.to_string(), |()| "the Raft core exited".to_owned());
@@ -346,12 +389,11 @@ async fn serve(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     Server::builder()
-        .tcp_nodelay(true)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .add_routes(service::feature_routes(&node))
         .add_service(MetaServer::new(MetaService { node }))
         .add_service(raft)
-        .serve_with_incoming_shutdown(TcpListenerStream::new(listener), closing.cancelled_owned())
+        .serve_with_incoming_shutdown(accept::incoming(listener), closing.cancelled_owned())
         .await
 }
 

@@ -68,6 +68,7 @@ impl LogStore {
             .spawn(move || flush(&store, queue))
             .map_err(|source| StoreError::Io { path, source })?;
         let logged = Logged::read(&reader)?;
+        logged.reached(reader.last()?.map_or(0, |last| last.index));
         Ok(Self { reader, logged, flusher, _thread: Joined(Some(thread)) })
     }
 
@@ -150,7 +151,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         Ok(self.range(first, last, usize::MAX)?)
     }
 
-    /// Reads one replication batch. The size is limited because the follower has about 100 ms to accept it.
+    /// Reads one replication batch. The size is limited because heartbeats wait for the follower's sync.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         Ok(self.range(start, end.saturating_sub(1), SENT_BYTES_MAX)?)
     }

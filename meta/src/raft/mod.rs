@@ -1,10 +1,13 @@
 //! Raft integration: openraft storage on RocksDB and transport over tonic.
 
+pub(crate) mod acknowledged;
+pub(crate) mod backup;
 pub(crate) mod image;
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod network;
 pub(crate) mod origin;
+pub(crate) mod peers;
 pub(crate) mod restore;
 pub(crate) mod service;
 pub(crate) mod snapshot;

@@ -5,6 +5,7 @@ use std::{future::Future, io, sync::Arc, time::Duration};
 use futures::FutureExt;
 use openraft::{
     BasicNode, OptionalSend, RaftNetworkFactory,
+    entry::RaftEntry as _,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
     network::{RPCOption, RPCTypes, v2::RaftNetworkV2},
     raft::{
@@ -13,19 +14,21 @@ use openraft::{
     },
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tidewater_proto::{
-    meta_client::endpoint,
-    rpc::{RaftBytes, SnapshotPart, raft_client::RaftClient},
-};
+use tidewater_proto::rpc::{RaftBytes, SnapshotPart};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
     Request, Response, Status,
     metadata::{Ascii, MetadataValue},
-    transport::Channel,
 };
 
-use super::{Snapshot, SnapshotMeta, TypeConfig, Vote, origin::Origin, snapshot::SnapshotData};
+use super::{
+    Snapshot, SnapshotMeta, TypeConfig, Vote,
+    acknowledged::REFUSAL,
+    origin::Origin,
+    peers::{Client, Peers, connect},
+    snapshot::SnapshotData,
+};
 
 /// Metadata key for the target node id, so that another node at a reused address rejects the message.
 pub(crate) const TO_NODE: &str = "tidewater-to";
@@ -45,31 +48,32 @@ pub(crate) struct SnapshotHeader {
 }
 
 /// Connects to nodes.
+#[derive(Clone)]
 pub(crate) struct Factory {
     pub(crate) from: u64,
     pub(crate) origin: Origin,
+    pub(crate) peers: Arc<Peers>,
+    /// Replaces openraft's suggestion of one heartbeat interval, which a slow disk or network exceeds.
+    pub(crate) append_timeout: Duration,
 }
 
 /// The connection to one node.
 pub(crate) struct Connection {
-    from: u64,
-    origin: Origin,
+    local: Factory,
     target: u64,
     to: MetadataValue<Ascii>,
-    client: Option<RaftClient<Channel>>,
+    /// The target's address in the membership.
+    listed: String,
+    /// The address in use and its client.
+    client: (String, Option<Client>),
 }
 
 impl RaftNetworkFactory<TypeConfig> for Factory {
     type Network = Connection;
 
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> Connection {
-        let client = endpoint(&node.addr).ok().map(|endpoint| {
-            RaftClient::new(endpoint.keep_alive_while_idle(true).connect_lazy())
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX)
-        });
-        let (from, origin) = (self.from, self.origin.clone());
-        Connection { from, origin, target, to: MetadataValue::from(target), client }
+        let (to, listed) = (MetadataValue::from(target), node.addr.clone());
+        Connection { local: self.clone(), target, to, listed, client: Default::default() }
     }
 }
 
@@ -81,31 +85,43 @@ fn malformed(error: &(impl std::error::Error + 'static)) -> RPCError<TypeConfig>
     RPCError::Network(NetworkError::new(error))
 }
 
+fn bad_address() -> RPCError<TypeConfig> {
+    unreachable(&Status::invalid_argument("invalid meta node address"))
+}
+
 impl Connection {
-    fn client(&self) -> Result<RaftClient<Channel>, RPCError<TypeConfig>> {
-        let bad = || unreachable(&Status::invalid_argument("invalid meta node address"));
-        self.client.clone().ok_or_else(bad)
+    fn client(&mut self) -> Result<Client, RPCError<TypeConfig>> {
+        let address = self.local.peers.address(self.target, &self.listed);
+        if self.client.0 != address {
+            self.client = (address.clone(), connect(&address));
+        }
+        self.client.1.clone().ok_or_else(bad_address)
     }
 
-    /// Wraps a message with the target node id and the sender's cluster id.
+    fn ballot_client(&self) -> Result<Client, RPCError<TypeConfig>> {
+        self.local.peers.ballot_client(self.target, &self.listed).ok_or_else(bad_address)
+    }
+
+    /// Wraps a message with the target node id, the sender's cluster id and the known floors.
     fn address<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert(TO_NODE, self.to.clone());
-        self.origin.sign(request.metadata_mut());
+        self.local.origin.sign(request.metadata_mut());
+        self.local.peers.acknowledged.sign(request.metadata_mut());
         request
     }
 
     fn timeout(&self, action: RPCTypes, after: Duration) -> Timeout<TypeConfig> {
-        Timeout { action, id: self.from, target: self.target, timeout: after }
+        Timeout { action, id: self.local.from, target: self.target, timeout: after }
     }
 
-    /// Performs one RPC within the timeout set by openraft.
+    /// Performs one RPC within `limit`.
     async fn call<Q, A, F>(
         &self,
         action: RPCTypes,
-        option: &RPCOption,
+        limit: Duration,
         message: &Q,
-        send: impl FnOnce(RaftClient<Channel>, Request<RaftBytes>) -> F,
+        send: impl FnOnce(Request<RaftBytes>) -> F,
     ) -> Result<A, RPCError<TypeConfig>>
     where
         Q: Serialize,
@@ -114,11 +130,14 @@ impl Connection {
     {
         let data = serde_json::to_vec(message).map_err(|error| malformed(&error))?;
         let request = self.address(RaftBytes { data: data.into() });
-        let limit = option.soft_ttl();
-        let answer = tokio::time::timeout(limit, send(self.client()?, request)).await;
-        let response = answer
-            .map_err(|_| RPCError::Timeout(self.timeout(action, limit)))?
-            .map_err(|status| unreachable(&status))?;
+        let answer = tokio::time::timeout(limit, send(request)).await;
+        let answer = answer.map_err(|_| RPCError::Timeout(self.timeout(action, limit)))?;
+        let response = answer.map_err(|status| {
+            if status.message() == REFUSAL {
+                self.local.peers.acknowledged.mark_stale(self.target);
+            }
+            unreachable(&status)
+        })?;
         serde_json::from_slice(&response.into_inner().data).map_err(|error| malformed(&error))
     }
 }
@@ -129,11 +148,32 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let send =
-            |mut client: RaftClient<Channel>, request| async move { client.append(request).await };
-        self.call(RPCTypes::AppendEntries, &option, &rpc, send).await
+        let mut client = self.client()?;
+        let Factory { peers, append_timeout, .. } = &self.local;
+        let (known, term) = (&peers.acknowledged, rpc.vote.leader_id.term);
+        if let Some(commit) = rpc.leader_commit {
+            known.committed(term, commit.index);
+        }
+        let previous = rpc.prev_log_id.map(|log_id| log_id.index);
+        // Read before sending: a reply may be overtaken by later acknowledgements on another connection.
+        let must_match = previous.is_some_and(|index| known.has_matched(self.target, term, index));
+        let send = |request| async move { client.append(request).await };
+        let response = self.call(RPCTypes::AppendEntries, *append_timeout, &rpc, send).await?;
+        match response {
+            AppendEntriesResponse::Success => {
+                let last = rpc.entries.last().map(|entry| entry.log_id().index).or(previous);
+                known.matched(self.target, term, last.unwrap_or(0));
+            }
+            // openraft cannot handle a follower whose log has shrunk: it never replicates to it again.
+            AppendEntriesResponse::Conflict if must_match => {
+                known.mark_stale(self.target);
+                return Err(unreachable(&Status::failed_precondition(REFUSAL)));
+            }
+            _ => {}
+        }
+        Ok(response)
     }
 
     async fn vote(
@@ -141,9 +181,11 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let send =
-            |mut client: RaftClient<Channel>, request| async move { client.vote(request).await };
-        self.call(RPCTypes::Vote, &option, &rpc, send).await
+        let mut client = self.ballot_client()?;
+        self.call(RPCTypes::Vote, option.hard_ttl(), &rpc, |request| async move {
+            client.vote(request).await
+        })
+        .await
     }
 
     async fn pre_vote(
@@ -151,10 +193,11 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let send = |mut client: RaftClient<Channel>, request| async move {
+        let mut client = self.ballot_client()?;
+        self.call(RPCTypes::Vote, option.hard_ttl(), &rpc, |request| async move {
             client.pre_vote(request).await
-        };
-        self.call(RPCTypes::Vote, &option, &rpc, send).await
+        })
+        .await
     }
 
     async fn transfer_leader(
@@ -162,10 +205,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let send = |mut client: RaftClient<Channel>, request| async move {
-            client.transfer_leader(request).await
-        };
-        self.call(RPCTypes::TransferLeader, &option, &rpc, send).await
+        let mut client = self.client()?;
+        let send = |request| async move { client.transfer_leader(request).await };
+        self.call(RPCTypes::TransferLeader, option.hard_ttl(), &rpc, send).await
     }
 
     async fn full_snapshot(

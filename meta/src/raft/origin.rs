@@ -1,7 +1,10 @@
 //! Tags Raft messages with the cluster id and checks it on receipt. Clusters reuse node ids, so a mistyped
 //! address could otherwise mix two clusters.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{
+    Arc, Mutex, MutexGuard, PoisonError,
+    atomic::{AtomicU64, Ordering},
+};
 
 use openraft::{EntryPayload, entry::RaftEntry as _};
 use tonic::{Status, metadata::MetadataMap};
@@ -24,7 +27,11 @@ const READ_BYTES_MAX: usize = 1 << 20;
 /// Index and cluster id of the log's `InitCluster` entry. A node needs the id before applying the entry, or
 /// peers that have applied it would reject its messages.
 #[derive(Clone, Default)]
-pub(crate) struct Logged(Arc<Mutex<Option<(u64, String)>>>);
+pub(crate) struct Logged {
+    init: Arc<Mutex<Option<(u64, String)>>>,
+    /// The highest index that the log has held since start-up.
+    reached: Arc<AtomicU64>,
+}
 
 impl Logged {
     /// Scans the start of the log for the cluster id.
@@ -38,6 +45,7 @@ impl Logged {
 
     /// Records the cluster id if the appended entry is `InitCluster`.
     pub(super) fn note(&self, entry: &Entry) {
+        self.reached(entry.log_id().index);
         if let EntryPayload::Normal(proposal) = &entry.payload
             && let Command::InitCluster(InitCluster { uuid, .. }) = &proposal.command
         {
@@ -46,13 +54,17 @@ impl Logged {
         }
     }
 
+    pub(super) fn reached(&self, index: u64) {
+        self.reached.fetch_max(index, Ordering::AcqRel);
+    }
+
     /// Clears the cluster id if truncating the log at `from` removes its entry.
     pub(super) fn truncated(&self, from: u64) {
         self.lock().take_if(|(index, _)| *index >= from);
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(u64, String)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.init.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -66,6 +78,11 @@ pub(crate) struct Origin {
 impl Origin {
     fn applied(&self) -> Option<String> {
         self.live.read().state.cluster().map(|cluster| cluster.uuid.clone())
+    }
+
+    /// The highest index that the log or the state has held since start-up.
+    pub(super) fn reached(&self) -> u64 {
+        self.logged.reached.load(Ordering::Acquire).max(self.live.read().revision().0)
     }
 
     /// Adds this node's cluster id to an outgoing message.

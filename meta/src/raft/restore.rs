@@ -1,8 +1,8 @@
-//! Restores a backup (a copied snapshot directory) into the data directory of a new single-node cluster.
+//! Restores a backup (a backup file or a copied snapshot directory) into the data directory of a new single-node cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -10,7 +10,7 @@ use openraft::{BasicNode, Membership};
 use rocksdb::WriteBatch;
 
 use super::{
-    LogId, StoredMembership, Vote, log, machine, snapshot,
+    LogId, StoredMembership, Vote, backup, log, machine, snapshot,
     store::{Store, StoreError, read_checkpoint},
 };
 use crate::{
@@ -37,7 +37,7 @@ pub enum RestoreError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The path is not a snapshot directory, or the snapshot is from an uninitialised node.
+    /// The path is not a backup file or snapshot directory, or the snapshot is from an uninitialised node.
     #[error("backup {}: {source}", path.display())]
     Backup {
         /// The backup path.
@@ -75,7 +75,8 @@ pub struct Restored {
     pub servers: u64,
 }
 
-/// Restores `backup`, a copied `snapshots/<n>` directory, into `config.dir` as a single-node cluster. Once
+/// Restores `backup`, a backup file or a copied `snapshots/<n>` directory, into `config.dir` as a single-node
+/// cluster. Once
 /// started, the node waits for `servers` chunkservers to report their replicas, raises every epoch and token
 /// above the reported values, and then serves requests.
 ///
@@ -85,13 +86,16 @@ pub struct Restored {
 pub fn restore(config: &MetaConfig, backup: &Path, servers: u32) -> Result<Restored, RestoreError> {
     config.validate()?;
     let damaged = |source| RestoreError::Backup { path: backup.to_owned(), source };
-    let meta = snapshot::read_meta(backup).map_err(damaged)?;
+    let (meta, rows) = if backup.is_dir() {
+        (snapshot::read_meta(backup).map_err(damaged)?, read_checkpoint(backup)?)
+    } else {
+        fs::read(backup).and_then(|file| backup::decode(&file)).map_err(damaged)?
+    };
     let nothing = || damaged(io::Error::other("the snapshot is from an uninitialised node"));
     let last = meta.last_log_id.ok_or_else(nothing)?;
     if meta.last_membership.membership().get_node(&config.node).is_some() {
         return Err(RestoreError::KnownNode { node: config.node });
     }
-    let rows = read_checkpoint(backup)?;
     let loaded = State::load(rows.iter().map(|(key, row)| (key, row)));
     let mut state = loaded.map_err(|bad| StoreError::Malformed { key: bad.key })?;
     let restored = describe(&state).ok_or_else(nothing)?;

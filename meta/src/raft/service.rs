@@ -3,19 +3,24 @@
 use std::{
     fs, io,
     io::Write,
-    path::Path,
-    sync::{Arc, Mutex, PoisonError},
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
-use openraft::raft::VoteRequest;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::{Serialize, de::DeserializeOwned};
 use tidewater_proto::rpc::{RaftBytes, SnapshotPart, raft_server};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     Raft, Snapshot, TypeConfig,
+    acknowledged::{self, Floors, REFUSAL},
     network::{SnapshotHeader, TO_NODE},
     origin::Origin,
+    peers::Peers,
     snapshot::{SnapshotData, SnapshotDir, Snapshots},
 };
 
@@ -24,18 +29,48 @@ pub(crate) struct RaftService {
     pub(crate) node: u64,
     pub(crate) origin: Origin,
     pub(crate) raft: Raft,
+    pub(crate) peers: Arc<Peers>,
+    /// The data directory.
+    pub(crate) dir: PathBuf,
+    pub(crate) is_stale: AtomicBool,
     pub(crate) snapshots: Arc<Mutex<Snapshots>>,
 }
 
 type Answer = Result<Response<RaftBytes>, Status>;
 
 impl RaftService {
-    fn check_target<T>(&self, request: &Request<T>) -> Result<(), Status> {
+    /// Checks that the message is for this node, and that this node is fit to handle it. Returns the
+    /// sender's floors.
+    fn check_target<T>(&self, request: &Request<T>) -> Result<Floors, Status> {
         let target = request.metadata().get(TO_NODE).and_then(|to| to.to_str().ok());
         if target.and_then(|to| to.parse().ok()) != Some(self.node) {
             return Err(Status::failed_precondition(format!("this is meta node {}", self.node)));
         }
-        self.origin.check(request.metadata())
+        self.origin.check(request.metadata())?;
+        let floors = acknowledged::floors_of(request.metadata());
+        match floors.get(&self.node) {
+            Some(&floor) if self.origin.reached() < floor => Err(self.give_up(floor)),
+            _ if self.is_stale.load(Ordering::Acquire) => Err(Status::failed_precondition(REFUSAL)),
+            _ => Ok(floors),
+        }
+    }
+
+    /// Stops this node for good, because its log lacks the acknowledged entry `floor`.
+    fn give_up(&self, floor: u64) -> Status {
+        if !self.is_stale.swap(true, Ordering::AcqRel) {
+            let found = self.origin.reached();
+            tracing::error!(
+                acknowledged = floor,
+                found,
+                "the data directory is empty or an older copy; stopping, because this node may have forgotten a vote"
+            );
+            if let Err(error) = acknowledged::write_marker(&self.dir, floor, found) {
+                tracing::error!(%error, "cannot mark the data directory as stale");
+            }
+            let raft = self.raft.clone();
+            tokio::spawn(async move { raft.shutdown().await });
+        }
+        Status::failed_precondition(REFUSAL)
     }
 
     fn decode<T: DeserializeOwned>(&self, request: &Request<RaftBytes>) -> Result<T, Status> {
@@ -47,6 +82,10 @@ impl RaftService {
         let message: VoteRequest<TypeConfig> = self.decode(request)?;
         let last = message.last_log_id.as_ref().map_or(0, |last| last.index);
         self.origin.check_may_vote(request.metadata(), last)?;
+        let candidate = message.vote.leader_id.voted_for;
+        if self.peers.acknowledged.floors().get(&candidate).is_some_and(|&floor| last < floor) {
+            return Err(Status::failed_precondition("the candidate has lost acknowledged entries"));
+        }
         Ok(message)
     }
 
@@ -109,8 +148,17 @@ fn answer<T: Serialize>(value: &T) -> Answer {
 #[tonic::async_trait]
 impl raft_server::Raft for RaftService {
     async fn append(&self, request: Request<RaftBytes>) -> Answer {
-        let message = self.decode(&request)?;
-        answer(&self.raft.append_entries(message).await.map_err(|error| failed(&error))?)
+        let floors = self.check_target(&request)?;
+        let message: AppendEntriesRequest<TypeConfig> = parse(&request.get_ref().data)?;
+        // An older copy can be long enough, but end in entries that were never committed.
+        let previous = message.prev_log_id.map(|log_id| log_id.index);
+        let floor = floors.get(&self.node).filter(|&&floor| previous.is_some_and(|p| p <= floor));
+        let response = self.raft.append_entries(message).await.map_err(|error| failed(&error))?;
+        if let Some(&floor) = floor.filter(|_| response.is_conflict()) {
+            return Err(self.give_up(floor));
+        }
+        self.peers.acknowledged.merge(&floors);
+        answer(&response)
     }
 
     async fn vote(&self, request: Request<RaftBytes>) -> Answer {
@@ -131,6 +179,7 @@ impl raft_server::Raft for RaftService {
     async fn snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> Answer {
         self.check_target(&request)?;
         let (header, data) = self.receive(request.into_inner()).await?;
+        self.origin.logged.reached(header.meta.last_log_id.map_or(0, |log_id| log_id.index));
         let snapshot = Snapshot { meta: header.meta, snapshot: data };
         let installed = self.raft.install_full_snapshot(header.vote, snapshot).await;
         answer(&installed.map_err(|error| failed(&error))?)

@@ -3,6 +3,7 @@
 //! ```text
 //! lock                held by the process that serves the directory
 //! durable             how far db is durable
+//! stale               present if a peer has shown that the directory is an older copy
 //! db/                 column families: log (index -> entry), meta, state (tag + key -> row)
 //! snapshots/<n>/      checkpoint of db, and meta.json; the highest n is the current one
 //! ```
@@ -60,15 +61,15 @@ pub enum StoreError {
     /// Synced writes are missing. They may include votes or acknowledged entries, so the node must not
     /// rejoin.
     #[error(
-        "data directory {} has lost durable writes: write {durable} was synced, but the database ends at {found}; replace this node",
+        "data directory {} has lost durable writes: it once reached position {durable}, but now ends at {found}",
         dir.display()
     )]
     RolledBack {
         /// The directory.
         dir: PathBuf,
-        /// Sequence number of the last synced write.
+        /// The database sequence number or log index that was reached.
         durable: u64,
-        /// Sequence number of the last write present.
+        /// The corresponding position now.
         found: u64,
     },
     /// Belongs to another node of the cluster.

@@ -38,8 +38,7 @@ const ELECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for a leadership transfer. Shorter than the client's RPC timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeouts for checking a node's identity during initialisation.
-const CHECK: Patience =
-    Patience { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
+const CHECK: Patience = Patience { per_try: Duration::from_secs(1), total: Duration::from_secs(1) };
 const EVENTS_DEFAULT: u32 = 1_000;
 
 /// The last log index replicated to node `id`. Known only on the leader.
@@ -143,7 +142,7 @@ pub(super) async fn init(
     Ok(rpc::InitClusterReply { cluster: uuid })
 }
 
-fn check_address(address: &str) -> Result<(), Failure> {
+pub(super) fn check_address(address: &str) -> Result<(), Failure> {
     let invalid = Failure::Invalid { field: "address", reason: "must be HOST:PORT" };
     endpoint(address).map(|_| ()).map_err(|_| invalid)
 }
@@ -208,6 +207,7 @@ pub(super) async fn add_node(
         let message = format!("meta node {} does not support feature level {level}", request.id);
         return Err(Rejected::conflict(message).into());
     }
+    node.forget_removed_peers();
     let basic = BasicNode { addr: request.address };
     let add = || node.raft.add_learner(request.id, basic.clone(), false);
     node.reconfigure(JOIN_TIMEOUT, add).await?;

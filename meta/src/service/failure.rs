@@ -32,7 +32,7 @@ pub(crate) enum Failure {
     #[error("server belongs to cluster {claimed}, this is {actual}")]
     OtherCluster { claimed: String, actual: String },
     #[error(
-        "meta node {id} is already a voter at another address; remove it first, and use a new id for the new node"
+        "meta node {id} is already a voter at another address; use `cluster set-addresses` if it has moved, or a new id for a new node"
     )]
     OtherAddress { id: u64 },
     #[error("cannot use {address} as new meta node {id}: {why}")]

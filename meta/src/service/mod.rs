@@ -6,6 +6,7 @@ mod cluster;
 mod consensus;
 mod failover;
 pub(crate) mod failure;
+mod lineage;
 mod maintenance;
 pub(crate) mod migration;
 mod predict;

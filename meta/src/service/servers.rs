@@ -7,7 +7,7 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{failure::Failure, wire};
+use super::{failure::Failure, lineage, wire};
 use crate::{
     health::{
         detector::{Heartbeat, Liveness},
@@ -51,6 +51,7 @@ pub(super) async fn register(
         devices: wire::devices(request.devices)?,
     };
     let (run, devices) = (args.run, args.devices.clone());
+    let _admitted = lineage::admit(node, &args, &request.recorded_runs).await?;
     let applied = node.propose(Command::RegisterServer(args)).await?;
     let Applied::Server(server) = applied else { return Err(Failure::Unexpected { applied }) };
     // A new server must first create its data directory. It registers again once it is serving.
@@ -205,5 +206,6 @@ pub(super) async fn remove(
     let server = ServerId(request.server);
     node.propose(Command::RemoveServer { server }).await?;
     node.detector().forget(server);
+    node.registrations().forget(server);
     Ok(rpc::Empty {})
 }

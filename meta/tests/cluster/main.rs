@@ -457,6 +457,16 @@ async fn a_node_of_one_cluster_is_not_drawn_into_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_default_timings_work_with_a_round_trip_of_120_ms() {
+    let round_trip = std::time::Duration::from_millis(120);
+    let mut cluster = Cluster::start_distant(3, round_trip, |_, _| {}).await;
+    make(&cluster.anybody(), "before", MIB).await;
+    cluster.stop(cluster.leader().await).await;
+    make(&cluster.anybody(), "after", MIB).await;
+    cluster.assert_equal_states().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn leadership_moves_on_request() {
     let cluster = Cluster::start_with(3, |_, config| calm(config)).await;
     let to = (cluster.leader().await + 1) % 3;

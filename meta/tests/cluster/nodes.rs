@@ -15,9 +15,9 @@ use tidewater_proto::{
     rpc::{self, meta_client::MetaClient as Grpc},
 };
 use tokio::{
-    io::copy_bidirectional,
-    net::{TcpListener, TcpStream},
-    sync::watch,
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream, tcp},
+    sync::{mpsc, watch},
 };
 use tonic::{Status, transport::Channel};
 
@@ -85,17 +85,24 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    async fn to(node: SocketAddr) -> Self {
+    async fn to(node: SocketAddr, delay: Duration) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
         let (open, is_open) = watch::channel(true);
         tokio::spawn(async move {
-            while let Ok((mut from, _)) = listener.accept().await {
+            while let Ok((from, _)) = listener.accept().await {
                 let mut is_open = is_open.clone();
                 tokio::spawn(async move {
-                    let Ok(mut to) = TcpStream::connect(node).await else { return };
+                    // A connection costs one round trip.
+                    tokio::time::sleep(2 * delay).await;
+                    let Ok(to) = TcpStream::connect(node).await else { return };
+                    drop((from.set_nodelay(true), to.set_nodelay(true)));
+                    let (from, to) = (from.into_split(), to.into_split());
+                    let both = async {
+                        tokio::join!(relay(from.0, to.1, delay), relay(to.0, from.1, delay))
+                    };
                     tokio::select! {
-                        ended = copy_bidirectional(&mut from, &mut to) => drop(ended),
+                        ((), ()) = both => {}
                         cut = is_open.wait_for(|open| !open) => drop(cut),
                     }
                 });
@@ -103,6 +110,25 @@ impl Gate {
         });
         Self { address, open }
     }
+}
+
+/// Forwards bytes after `delay`, without limiting the throughput.
+async fn relay(mut from: tcp::OwnedReadHalf, mut to: tcp::OwnedWriteHalf, delay: Duration) {
+    let (sender, mut queue) = mpsc::channel(1024);
+    let read = async move {
+        loop {
+            let mut bytes = Vec::with_capacity(64 << 10);
+            let Ok(1..) = from.read_buf(&mut bytes).await else { return };
+            let Ok(()) = sender.send((Instant::now() + delay, bytes)).await else { return };
+        }
+    };
+    let write = async move {
+        while let Some((due, bytes)) = queue.recv().await {
+            tokio::time::sleep_until(Instant::into(due)).await;
+            let Ok(()) = to.write_all(&bytes).await else { return };
+        }
+    };
+    tokio::join!(read, write);
 }
 
 impl Cluster {
@@ -118,10 +144,19 @@ impl Cluster {
 
     /// Like [`Self::start_with`], with each node behind a [`Gate`].
     pub(crate) async fn start_gated(voters: usize, configure: Configure) -> Self {
+        Self::start_distant(voters, Duration::ZERO, configure).await
+    }
+
+    /// Like [`Self::start_gated`], with a delay between the nodes.
+    pub(crate) async fn start_distant(
+        voters: usize,
+        round_trip: Duration,
+        configure: Configure,
+    ) -> Self {
         let listen = addresses(voters + 1);
         let mut gates = BTreeMap::new();
         for (index, &node) in listen.iter().enumerate() {
-            gates.insert(index, Gate::to(node).await);
+            gates.insert(index, Gate::to(node, round_trip / 2).await);
         }
         Self::form(voters, listen, gates, configure).await
     }

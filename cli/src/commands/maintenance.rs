@@ -1,0 +1,115 @@
+//! `tidewater cluster backup` and `tidewater cluster set-addresses`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::{self, Write as _},
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use futures::future::join_all;
+use serde::Serialize;
+use tidewater_client::{Cluster, MetaError};
+use tidewater_proto::rpc;
+
+use super::{Context, cluster::status_of};
+use crate::{
+    failure::{Code, Failure},
+    output::{Item, Sizes},
+};
+
+/// Timeout for a call to one meta node.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Writes a backup to `path`, which appears only once it is complete and durable.
+pub(super) async fn back_up(context: &Context, path: &Path) -> Result<(), Failure> {
+    let failed = |error: io::Error| {
+        let message = format!("cannot write {}: {error}", path.display());
+        if error.kind() == io::ErrorKind::AlreadyExists {
+            Failure::new(Code::Conflict, message)
+                .hint("choose a new name; backups are never overwritten")
+        } else {
+            Failure::new(Code::Other, message)
+        }
+    };
+    let directory = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(".".as_ref());
+    let mut file = tempfile::NamedTempFile::new_in(directory).map_err(failed)?;
+    let backup = context.cluster.back_up_metadata().await?;
+    file.write_all(&backup).and_then(|()| file.as_file().sync_all()).map_err(failed)?;
+    file.persist_noclobber(path).map_err(|error| failed(error.error))?;
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+    context
+        .output
+        .one(&BackupView { file: path.display().to_string(), size_bytes: backup.len() as u64 })
+}
+
+/// Tells every member the new addresses, until one of them leads and commits the change.
+pub(super) async fn set_addresses(
+    context: &Context,
+    nodes: Vec<rpc::MetaNode>,
+) -> Result<(), Failure> {
+    if nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>().len() < nodes.len() {
+        return Err(Failure::new(Code::Usage, "a meta node is listed twice"));
+    }
+    let (mut cluster, mut members) = (None, BTreeMap::new());
+    for rpc::MetaNode { id, address, .. } in &nodes {
+        let status = status_of(address).await.map_err(|error| {
+            Failure::from(error).hint(format!("start meta node {id} at {address} first"))
+        })?;
+        let is_member = status.nodes.iter().any(|member| member.id == *id);
+        if status.node != *id
+            || !is_member
+            || *cluster.get_or_insert(status.cluster.clone()) != status.cluster
+        {
+            let message = format!("the node at {address} is not member {id} of this cluster");
+            return Err(Failure::new(Code::Conflict, message).hint("nothing was changed"));
+        }
+        members.extend(status.nodes.into_iter().map(|member| (member.id, member.address)));
+    }
+    members.extend(nodes.iter().map(|node| (node.id, node.address.clone())));
+    let request = rpc::SetMetaAddressesRequest { cluster: cluster.unwrap_or_default(), nodes };
+    let began = Instant::now();
+    loop {
+        let replies =
+            join_all(members.values().map(|address| tell(address, request.clone()))).await;
+        if replies.contains(&Ok(true)) {
+            return context.output.done();
+        }
+        if began.elapsed() >= context.timeout {
+            let errors = replies.into_iter().filter_map(Result::err);
+            return Err(match errors.into_iter().find(|error| !error.is_transient()) {
+                Some(refusal) => refusal.into(),
+                None => Failure::new(Code::TimedOut, "no leader has committed the new addresses")
+                    .hint("list every node that has moved, and check that a majority is running"),
+            });
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn tell(address: &str, request: rpc::SetMetaAddressesRequest) -> Result<bool, MetaError> {
+    let node = Cluster::builder().endpoints([address]).timeout(NODE_TIMEOUT).build()?;
+    Ok(node.set_meta_addresses(request).await?.committed)
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct BackupView {
+    file: String,
+    size_bytes: u64,
+}
+
+impl Item for BackupView {
+    const KIND: &'static str = "MetadataBackup";
+    const COLUMNS: &'static [&'static str] = &["FILE", "SIZE"];
+
+    fn name(&self) -> String {
+        self.file.clone()
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        vec![self.name(), sizes.show(self.size_bytes)]
+    }
+}

@@ -1,0 +1,52 @@
+//! The metadata cluster works with its default timings on disks that take 150 ms to sync.
+
+use std::time::Duration;
+
+use tidewater_cli::harness::{Cluster, ClusterSpec, Folder, Seat};
+use tidewater_client::rpc::Durability;
+use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, can_mount};
+
+const SYNC_TIME: Duration = Duration::from_millis(150);
+
+#[test]
+fn volumes_are_created_while_every_sync_takes_150_ms() {
+    if let Err(why) = can_mount() {
+        assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
+        eprintln!("skipped: {why}");
+        return;
+    }
+    let folder = Folder::make(None).unwrap();
+    let seats = [0, 1, 2].map(Seat::Meta);
+    let disks = seats.map(|seat| FaultyDisk::mount_below(folder.path(), seat, 1).unwrap());
+    let folders = seats.into_iter().zip(disks.iter().map(|disk| disk.path().to_owned())).collect();
+    let spec = ClusterSpec { chunkservers: 0, folders, ..ClusterSpec::default() };
+    let mut cluster = Cluster::start(spec).unwrap();
+    for disk in &disks {
+        disk.add(Rule {
+            access: Access::Sync,
+            class: None,
+            effect: Effect::Delay(SYNC_TIME),
+            one_in: 1,
+        });
+    }
+    let create = |cluster: &Cluster, round: &str| {
+        let request = |number| tidewater_client::rpc::CreateVolumeRequest {
+            name: format!("{round}-{number}"),
+            size_bytes: 4096,
+            replicas: 1,
+            durability: Durability::Sync.into(),
+        };
+        // Concurrent clients keep a sync in progress at all times.
+        let client = |client: u32| async move {
+            for number in 0..5 {
+                cluster.control().create_volume(request(client * 5 + number)).await.unwrap();
+            }
+        };
+        cluster.block_on(async { tokio::join!(client(0), client(1), client(2), client(3)) });
+    };
+    create(&cluster, "before");
+    let leader = cluster.await_leader().unwrap();
+    cluster.kill(leader).unwrap();
+    cluster.await_leader().unwrap();
+    create(&cluster, "after");
+}

@@ -1,0 +1,176 @@
+//! Logs changes of the cluster's state. The leader compares the state with what it last logged, so the number
+//! of lines is bounded however fast the state changes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use tidewater_proto::ids::ServerId;
+
+use super::{Node, metrics::MetaMetrics};
+use crate::{
+    health::{detector::Liveness, fleet},
+    state::rows::EventRow,
+};
+
+const TICK: Duration = Duration::from_secs(1);
+/// Ticks between two lines about segment health.
+const SEGMENTS_EVERY: u32 = 5;
+/// Lines per tick for one kind of change. One more line counts the rest.
+const LINES_MAX: usize = 3;
+
+/// What has been logged so far.
+#[derive(Default)]
+struct Logged {
+    leader: Option<u64>,
+    /// Number of the last audit event.
+    event: u64,
+    down: BTreeSet<ServerId>,
+    /// Degraded and inactive segments.
+    segments: (u64, u64),
+    ticks_since_segments: u32,
+    /// Messages by code and subject.
+    warnings: BTreeMap<(String, String), String>,
+}
+
+pub(super) async fn run(node: Arc<Node>) {
+    let mut logged = Logged { event: last_event(&node), ..Logged::default() };
+    while node.closing.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
+        let metrics = MetaMetrics::of(&node);
+        if std::mem::replace(&mut logged.leader, metrics.leader) != metrics.leader {
+            if let Some(leader) = metrics.leader {
+                tracing::info!(leader, term = metrics.term, "meta leader changed");
+            } else {
+                tracing::warn!(term = metrics.term, "no meta leader");
+            }
+        }
+        if metrics.is_leader {
+            logged.servers(&node);
+            logged.events(&node);
+            logged.segments(&metrics);
+            logged.warnings(&node);
+        } else {
+            logged =
+                Logged { leader: logged.leader, event: last_event(&node), ..Logged::default() };
+        }
+    }
+}
+
+fn last_event(node: &Node) -> u64 {
+    node.live.read().state.events.iter().next_back().map_or(0, |(&number, _)| number)
+}
+
+fn names<'a>(servers: impl Iterator<Item = &'a ServerId>) -> Option<String> {
+    let names: Vec<_> = servers.map(ToString::to_string).collect();
+    (!names.is_empty()).then(|| names.join(","))
+}
+
+impl Logged {
+    fn servers(&mut self, node: &Node) {
+        let liveness = fleet::liveness(&node.live.read().state, &node.detector(), node.now());
+        let is_down = |id: &&ServerId| matches!(liveness[id], Liveness::Dead { .. });
+        let down: BTreeSet<_> = liveness.keys().filter(is_down).copied().collect();
+        if let Some(servers) = names(down.difference(&self.down)) {
+            tracing::warn!(%servers, "chunkservers are down");
+        }
+        if let Some(servers) =
+            names(self.down.difference(&down).filter(|s| liveness.contains_key(s)))
+        {
+            tracing::info!(%servers, "chunkservers are up");
+        }
+        self.down = down;
+    }
+
+    fn events(&mut self, node: &Node) {
+        let lines = {
+            let view = node.live.read();
+            let newest_first = view.state.events.iter().rev();
+            let new: Vec<_> =
+                newest_first.take_while(|(number, _)| **number > self.event).collect();
+            self.event = new.first().map_or(self.event, |(number, _)| **number);
+            describe(new.into_iter().rev().map(|(_, row)| row))
+        };
+        for line in lines {
+            tracing::info!("{line}");
+        }
+    }
+
+    fn segments(&mut self, metrics: &MetaMetrics) {
+        let (degraded, inactive) = (metrics.segments_degraded, metrics.segments_inactive);
+        self.ticks_since_segments = self.ticks_since_segments.saturating_add(1);
+        if self.segments == (degraded, inactive) || self.ticks_since_segments < SEGMENTS_EVERY {
+            return;
+        }
+        (self.segments, self.ticks_since_segments) = ((degraded, inactive), 0);
+        if self.segments == (0, 0) {
+            tracing::info!(segments = metrics.segments, "all segments are healthy");
+        } else {
+            tracing::warn!(degraded, inactive, placed = metrics.segments, "segments need repair");
+        }
+    }
+
+    fn warnings(&mut self, node: &Node) {
+        let current = node.current_warnings().into_iter();
+        let current: BTreeMap<_, _> = current.map(|w| ((w.code, w.subject), w.message)).collect();
+        let mut raised = current.iter().filter(|(key, _)| !self.warnings.contains_key(key));
+        for ((code, subject), detail) in raised.by_ref().take(LINES_MAX) {
+            tracing::warn!(%code, ?subject, ?detail, "health warning raised");
+        }
+        if let more @ 1.. = raised.count() {
+            tracing::warn!(more, "further health warnings raised; see `tidewater health`");
+        }
+        let gone = self.warnings.keys().filter(|key| !current.contains_key(key));
+        for code in gone.map(|(code, _)| code).collect::<BTreeSet<_>>() {
+            let remaining = current.keys().filter(|(other, _)| other == code).count();
+            tracing::info!(%code, remaining, "health warning cleared");
+        }
+        self.warnings = current;
+    }
+}
+
+/// The log lines for a run of audit events. Texts are quoted, because clients choose some of them.
+fn describe<'a>(events: impl Iterator<Item = &'a EventRow>) -> Vec<String> {
+    let (mut lines, mut counts) = (Vec::new(), BTreeMap::<_, (usize, u64)>::new());
+    for EventRow { kind, actor, reason, subject, detail, summarised, .. } in events {
+        let (shown, omitted) = counts.entry(kind.name()).or_default();
+        if *shown == LINES_MAX {
+            *omitted += (*summarised).max(1);
+            continue;
+        }
+        *shown += 1;
+        let fields = [("detail", detail), ("actor", actor), ("reason", reason)].into_iter();
+        let fields = fields.filter(|(_, text)| !text.is_empty());
+        let fields: Vec<_> = fields.map(|(name, text)| format!("{name}={text:?}")).collect();
+        lines.push(format!("{} {subject:?} {}", kind.name(), fields.join(" ")));
+    }
+    let omitted = counts.into_iter().filter(|(_, (_, omitted))| *omitted > 0);
+    lines.extend(omitted.map(|(kind, (_, omitted))| format!("{kind}: {omitted} more")));
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::rows::EventKind;
+
+    #[test]
+    fn a_burst_of_events_is_summarised_and_hides_no_other_kind() {
+        let event = |kind| EventRow {
+            revision: 1,
+            time_ms: 0,
+            kind,
+            actor: "two\nlines".to_owned(),
+            reason: String::new(),
+            subject: "v".to_owned(),
+            detail: String::new(),
+            summarised: 0,
+        };
+        let mut events = vec![event(EventKind::MemberRemoved); 10_000];
+        events.push(event(EventKind::VolumeCreated));
+        let lines = describe(events.iter());
+        let rest = [r#"volume-created "v" actor="two\nlines""#, "member-removed: 9997 more"];
+        assert_eq!(lines[LINES_MAX..], rest);
+    }
+}

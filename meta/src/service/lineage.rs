@@ -1,0 +1,79 @@
+//! Refuses the registration of a stale or duplicated chunkserver directory.
+
+use std::time::Duration;
+
+use tidewater_proto::{
+    ids::ServerId,
+    lineage::{DUPLICATE, REFUSAL},
+};
+
+use super::failure::Failure;
+use crate::{
+    health::{
+        detector::Millis,
+        lineage::{Verdict, judge},
+    },
+    node::Node,
+    state::{command::RegisterServer, outcome::Rejected},
+};
+
+/// Time to wait for a verdict. It is below the chunkserver's timeout per attempt.
+const WAIT: Millis = 700;
+const POLL: Duration = Duration::from_millis(20);
+
+/// Keeps other registrations of a server out until it is dropped, so that two copies cannot both be admitted.
+pub(super) struct Admitted<'a>(&'a Node, ServerId);
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        self.0.registrations().committing.remove(&self.1);
+    }
+}
+
+/// Checks the directory of a registering server, which has recorded `runs`.
+pub(super) async fn admit<'a>(
+    node: &'a Node,
+    new: &RegisterServer,
+    runs: &[u64],
+) -> Result<Option<Admitted<'a>>, Failure> {
+    let asked = node.now();
+    loop {
+        {
+            let (view, now) = (node.live.read(), node.now());
+            let state = &view.state;
+            let row = state.index.stores.get(&new.store).and_then(|id| state.servers.get(id));
+            // A restored backup holds an old run, which proves nothing.
+            let Some(row) = row.filter(|_| state.restoring().is_none()) else { return Ok(None) };
+            let verdict = judge(row, (new, runs), &node.detector(), (asked, now));
+            let (server, registered) = (row.id, &row.topology.host);
+            let why = match verdict {
+                Verdict::Current if node.registrations().committing.insert(server) => {
+                    if row.run != new.run {
+                        node.registrations().forget(server);
+                    }
+                    return Ok(Some(Admitted(node, server)));
+                }
+                Verdict::Current | Verdict::Undecided => None,
+                Verdict::Stale => Some(format!(
+                    "{server} has since run from another copy of it, on host {registered:?}"
+                )),
+                Verdict::Duplicate => {
+                    Some(format!("{DUPLICATE} as {server} on host {registered:?}"))
+                }
+            };
+            if let Some(why) = why {
+                let (host, address) = (&new.topology.host, new.control);
+                let finding = format!("refused the directory on host {host:?} at {address}: {why}");
+                node.registrations().refuse(server, now, finding);
+                return Err(Rejected::conflict(format!("{REFUSAL}: {why}")).into());
+            }
+        }
+        if node.now() >= asked + WAIT {
+            return Err(Failure::Waiting {
+                what: "the server's previous run to end",
+                limit_ms: WAIT,
+            });
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
