@@ -46,6 +46,8 @@ iproute2 ip
 nftables nft
 faketime /usr/lib/*/faketime/libfaketimeMT.so.1
 prometheus promtool
+influxdb influxd
+postgresql /usr/lib/postgresql/*/bin/pgbench
 python3 python3
 git git
 '

@@ -64,8 +64,15 @@ fn leaves(command: &Command, name: &str, found: &mut BTreeSet<String>) {
 #[test]
 fn the_fields_of_every_command_are_pinned() {
     // These commands have no JSON output.
-    const WITHOUT: &[&str] =
-        &["chunkserver-run", "completion", "demo", "gateway-run", "meta-restore", "meta-run"];
+    const WITHOUT: &[&str] = &[
+        "agent-profile",
+        "chunkserver-run",
+        "completion",
+        "demo",
+        "gateway-run",
+        "meta-restore",
+        "meta-run",
+    ];
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let list = |path: &Path| fs::read_dir(path).expect("readable").flatten().map(|e| e.path());
     let pinned = list(&directory)

@@ -6,6 +6,7 @@
 //! - [`device`] defines the [`BlockDevice`] trait and its ordering and durability contract.
 //! - [`blocking`] provides a synchronous API.
 //! - [`gateway`] serves any block device over NBD.
+//! - [`profile`] reports a program's CPU, memory and network use.
 //! - [`nbd`], [`retry`] and [`split`] contain the protocol logic, free of I/O.
 //!
 //! # Guarantees
@@ -55,7 +56,9 @@ mod error;
 pub mod gateway;
 pub mod nbd;
 mod open;
+pub mod profile;
 pub mod retry;
+mod round_trips;
 mod session;
 pub mod split;
 mod stats;

@@ -101,7 +101,10 @@ impl Volume {
             .name(format!("tw-{name:.12}"))
             .spawn(move || {
                 session_thread(receiver, opened, async move {
-                    LocalVolume::open(&endpoints, &name, &options, session_stats).await
+                    let volume =
+                        LocalVolume::open(&endpoints, &name, &options, session_stats).await?;
+                    tokio::task::spawn_local(crate::round_trips::run(endpoints, options.host));
+                    Ok(volume)
                 });
             })
             .map_err(|_| OpenError::Thread)?;

@@ -9,6 +9,7 @@
 //! | [`predict`] | forecasts, the migration planner and trace replay | no |
 //! | `raft` | storage and network for openraft, backup and restore | yes |
 //! | `service` | the gRPC service | yes |
+//! | `telemetry` | load reports, their history and the probation verdict | yes |
 //! | `node` | start-up ([`MetaNode`], [`run`]), configuration, the leader loop and metrics | yes |
 //! | [`sim`] | the pure modules behind one interface, for simulators | no |
 
@@ -35,4 +36,8 @@ pub use raft::{
     restore::{RestoreError, Restored, restore},
     store::StoreError,
     verify::{NodeFinding, NodeSeen, verify_node},
+};
+pub use telemetry::{
+    TelemetryConfig,
+    history::{HistoryBackend, HistoryConfig},
 };

@@ -104,6 +104,7 @@ impl ControlLoop {
     ) -> Result<(), ServerError> {
         let leaving = CancellationToken::new();
         let level = Cell::new(BASE);
+        let (telemetry, orders) = tokio::sync::watch::channel(rpc::TelemetryOrder::default());
         let leave = async {
             stop.await;
             leaving.cancel();
@@ -111,7 +112,8 @@ impl ControlLoop {
             tracing::warn!("handover timed out; stopping while segments still need this server");
         };
         tokio::select! {
-            result = self.heartbeats(&leaving, &level) => result,
+            result = self.heartbeats(&leaving, &level, &telemetry) => result,
+            () = self.report_telemetry(orders) => Ok(()),
             () = self.follow() => Ok(()),
             result = self.carry_reports(reports, &level) => result,
             () = leave => Ok(()),
@@ -128,6 +130,7 @@ impl ControlLoop {
         &self,
         leaving: &CancellationToken,
         level: &Cell<u32>,
+        telemetry: &tokio::sync::watch::Sender<rpc::TelemetryOrder>,
     ) -> Result<(), ServerError> {
         let mut interval = interval(HEARTBEAT);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -155,6 +158,7 @@ impl ControlLoop {
                 Ok(reply) => {
                     answered = Instant::now();
                     level.set(reply.feature_level);
+                    telemetry.send_replace(reply.telemetry.clone().unwrap_or_default());
                     self.handle_heartbeat_reply(reply, &mut known).await?;
                 }
                 Err(error) if leaving && answered.elapsed() >= ELECTION_MAX => {

@@ -39,6 +39,8 @@ pub(super) trait Control {
     fn change_set(&self, request: rpc::ChangeSetRequest) -> Answer<'_, rpc::ChangeSetReply>;
     /// Proposes several replica set changes. Requires feature level 1.
     fn change_sets(&self, request: rpc::ChangeSetsRequest) -> Answer<'_, rpc::ChangeSetsReply>;
+    /// Sends a telemetry report. Requires feature level 1.
+    fn report_server(&self, report: rpc::ServerReport) -> Answer<'_, rpc::Empty>;
     /// Opens a stream of segment record updates.
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News>;
 }
@@ -69,6 +71,14 @@ impl Control for MetaClient {
             let mut client = rpc::replica_sets_client::ReplicaSetsClient::new(channel);
             let request = request.clone();
             async move { client.change_sets(request).await }
+        }))
+    }
+
+    fn report_server(&self, report: rpc::ServerReport) -> Answer<'_, rpc::Empty> {
+        Box::pin(self.call_service(CALL, move |channel| {
+            let mut client = rpc::telemetry_client::TelemetryClient::new(channel);
+            let report = report.clone();
+            async move { client.report_server(report).await }
         }))
     }
 

@@ -48,7 +48,7 @@ impl HeartbeatStats {
     }
 
     /// Cumulative busy time of each shard thread and device.
-    fn busy(&self) -> Busy {
+    pub(super) fn busy(&self) -> Busy {
         let thread = |shard: &Arc<ShardCounters>| {
             Duration::from_micros(shard.busy_us.load(Ordering::Relaxed))
         };
@@ -89,7 +89,7 @@ pub(super) fn devices(store: &Store) -> Vec<rpc::Device> {
     store.devices().iter().map(device).collect()
 }
 
-fn device(device: &Device) -> rpc::Device {
+pub(super) fn device(device: &Device) -> rpc::Device {
     let (available, capacity) = device.room();
     let bytes = |slots: u32| u64::from(slots) * CHUNK_BYTES;
     rpc::Device {

@@ -9,6 +9,7 @@
 //! | `environment` | metadata RPCs, clock and run id, replaceable in tests |
 //! | `heartbeat` | statistics sent in heartbeats |
 //! | `load` | utilisation meter (pure) |
+//! | `telemetry` | periodic load reports |
 //! | `watch` | converting watch updates to shard commands (pure) |
 //! | `reports` | converting shard reports to RPC requests (pure) |
 
@@ -19,6 +20,7 @@ pub(crate) mod identity;
 mod load;
 mod reports;
 mod runs;
+mod telemetry;
 #[cfg(test)]
 mod tests;
 mod verification;

@@ -139,7 +139,8 @@ impl Shard {
         self.journaling_bytes += bytes;
         let ticket = self.store.append(record);
         self.time_record(ticket);
-        self.journaled.push_back(Journaled { ticket, replica: id, count, bytes });
+        let (volume, since) = (segment.volume, self.now());
+        self.journaled.push_back(Journaled { ticket, replica: id, count, bytes, volume, since });
         self.turn.notify_one();
     }
 
@@ -184,10 +185,14 @@ impl Shard {
 
     fn durable(&mut self, ticket: Ticket) {
         self.time_durable(ticket);
+        let now = self.now();
         let mut ready: BTreeMap<ReplicaId, u64> = BTreeMap::new();
         while self.journaled.front().is_some_and(|j| j.ticket <= ticket) {
             let Some(journaled) = self.journaled.pop_front() else { break };
             self.journaling_bytes -= journaled.bytes;
+            if journaled.bytes > 0 {
+                self.telemetry.journaled(journaled.volume, now.since(journaled.since));
+            }
             ready.insert(journaled.replica, journaled.count);
         }
         for (id, count) in ready {

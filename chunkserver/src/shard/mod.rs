@@ -42,7 +42,7 @@ use std::{
 use tidewater_proto::{
     entry::Payload,
     geometry::Extent,
-    ids::{CopyId, Epoch, ReplicaId, RunId, SegmentId, ServerId, Token},
+    ids::{CopyId, Epoch, ReplicaId, RunId, SegmentId, ServerId, Token, VolumeId},
     peer::{Mend, Room},
     record::{CopyReport, SegmentRecord, ServerAddress, SetChange},
     rpc,
@@ -62,7 +62,7 @@ use background::{
 use capacity::Space;
 use channels::Reports;
 use net::{clients::OpenRequests, peers::Peers};
-use stats::{latency::Stopwatches, usage::Users};
+use stats::{latency::Stopwatches, telemetry::Recorder, usage::Users};
 
 pub use background::pace::RebuildRate;
 pub use background::scrub::SCRUB_BYTES_PER_SECOND;
@@ -72,6 +72,8 @@ pub use net::clients::Client;
 pub use net::outlet::{Outlet, SimOutlet};
 pub use net::peers::{Hearing, Lane, PeerShard};
 pub use stats::latency::{Latencies, Latency};
+pub use stats::telemetry::ShardSample;
+pub(crate) use stats::telemetry::Timings;
 pub use stats::usage::{LATENCY_BOUNDS_US, OpCounts, UsageCounts, UsageTable, User};
 
 pub use runtime::TICK;
@@ -92,6 +94,10 @@ pub enum ShardCommand {
     TellCopies(oneshot::Sender<Vec<CopyReport>>),
     /// Measures journal and read latency with probe I/O.
     Probe,
+    /// Returns the activity since the last sample, and names the volumes whose own latency the next one includes.
+    Sample(Vec<VolumeId>, oneshot::Sender<ShardSample>),
+    /// Stops counting until the next sample.
+    StopSampling,
     /// Sets the [feature level](tidewater_proto::feature_level) that the shard may use.
     FeatureLevel(u32),
     /// The migration verifications that this server should be running. Any other one is cancelled.
@@ -214,6 +220,8 @@ struct Journaled {
     replica: ReplicaId,
     count: u64,
     bytes: u64,
+    volume: VolumeId,
+    since: Time,
 }
 
 /// State of the shard; only its own thread touches it.
@@ -260,6 +268,7 @@ pub struct Shard {
     watches: Stopwatches,
     counters: Arc<ShardCounters>,
     users: Users,
+    telemetry: Recorder,
     space: Space,
     /// The new-chunk allowance last announced to the replicas.
     announced_room: Room,
@@ -401,6 +410,7 @@ impl Shard {
             latencies: parts.latencies,
             watches: Stopwatches::default(),
             users: Users::new(Arc::clone(&parts.counters.usage)),
+            telemetry: Recorder::default(),
             counters: parts.counters,
             space: Space::default(),
             announced_room: Room::ANY,

@@ -66,6 +66,8 @@ impl Shard {
                 self.store.set_feature_level(level);
             }
             ShardCommand::Verify(orders) => self.order_verifications(orders),
+            ShardCommand::Sample(watched, answer) => drop(answer.send(self.sample(&watched))),
+            ShardCommand::StopSampling => self.telemetry = super::Recorder::default(),
             ShardCommand::Probe => {
                 self.probe_journal();
                 self.probe_reads();

@@ -36,6 +36,7 @@ mod time_slice;
 pub mod verify;
 
 pub use destage::{Fault, Freeze, Mended, spare_chunks};
+pub(crate) use device::Totals;
 pub use device::host_time::{HostTime, RealTime};
 pub use device::{Device, DeviceError, Tier, limits, slots};
 pub use directory::{

@@ -4,7 +4,7 @@ use clap::{Subcommand, builder::NonEmptyStringValueParser};
 use serde::Serialize;
 use tidewater_proto::rpc;
 
-use super::{attach::AttachmentView, node::TopologyView, volume};
+use super::{attach::AttachmentView, node::TopologyView, telemetry::profile, volume};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
@@ -74,7 +74,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
                     .hint("`tidewater program list` shows the registered programs")
             })?;
             let volumes = volume::list(context, false).await?;
-            context.output.one(&ProgramView::new(program, &volumes))
+            profile::show(context, ProgramView::new(program, &volumes)).await
         }
         Verb::Remove { name, instance } => {
             let what = instance.as_ref().map_or_else(

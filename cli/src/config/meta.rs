@@ -5,8 +5,11 @@ use std::{net::SocketAddr, path::PathBuf};
 use serde::{Deserialize, Serialize};
 use tidewater_meta::MetaConfig;
 
-use super::required;
-use crate::{failure::Failure, units::Span};
+use super::{required, telemetry::HistoryName};
+use crate::{
+    failure::Failure,
+    units::{ByteSize, Span},
+};
 
 const DEFAULT_LISTEN: ([u8; 4], u16) = ([127, 0, 0, 1], 7400);
 
@@ -72,6 +75,30 @@ pub(crate) struct MetaFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) slow_hold: Option<Span>,
+    /// Collect load reports from chunkservers (default true)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) telemetry: Option<bool>,
+    /// Database for the history of load (default embedded)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) history: Option<HistoryName>,
+    /// Base URL of the Prometheus or InfluxDB server
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) history_url: Option<String>,
+    /// InfluxDB database (default tidewater)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) history_database: Option<String>,
+    /// Size limit of the embedded history (default 1GiB)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) history_max_size: Option<ByteSize>,
+    /// How long the embedded history keeps hourly means (default 400d)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) history_retention: Option<Span>,
     /// Log entries between snapshots (default 5000)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -100,6 +127,12 @@ impl MetaFile {
             slow_after: flags.slow_after.or(self.slow_after),
             slow_floor: flags.slow_floor.or(self.slow_floor),
             slow_hold: flags.slow_hold.or(self.slow_hold),
+            telemetry: flags.telemetry.or(self.telemetry),
+            history: flags.history.or(self.history),
+            history_url: flags.history_url.or(self.history_url),
+            history_database: flags.history_database.or(self.history_database),
+            history_max_size: flags.history_max_size.or(self.history_max_size),
+            history_retention: flags.history_retention.or(self.history_retention),
             snapshot_entries: flags.snapshot_entries.or(self.snapshot_entries),
             snapshot_interval: flags.snapshot_interval.or(self.snapshot_interval),
         }

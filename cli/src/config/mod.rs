@@ -6,6 +6,7 @@ mod chunkserver;
 mod gateway;
 pub(crate) mod lenient;
 mod meta;
+mod telemetry;
 
 use std::path::Path;
 

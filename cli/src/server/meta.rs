@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError};
+use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError, TelemetryConfig};
 
 use super::{MetaVerb, abort_on_panic, file_or_default, set_up_process, stop_signal};
 use crate::{
@@ -50,21 +50,23 @@ fn restore(file: MetaFile, backup: &Path, servers: u32) -> Result<(), Failure> {
 
 fn run_node(file: MetaFile) -> Result<(), Failure> {
     let metrics_listen = file.metrics_listen;
+    let telemetry = file.telemetry_config()?;
     let config = file.config()?;
     config.validate().map_err(|e| Failure::config(e.to_string()))?;
     check_on_disk(&config.dir)?;
     set_up_process();
     abort_on_panic();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    runtime.map_err(anyhow::Error::from)?.block_on(serve(config, metrics_listen))
+    runtime.map_err(anyhow::Error::from)?.block_on(serve(config, telemetry, metrics_listen))
 }
 
 async fn serve(
     config: MetaConfig,
+    telemetry: TelemetryConfig,
     metrics_listen: Option<std::net::SocketAddr>,
 ) -> Result<(), Failure> {
     let stop = stop_signal()?;
-    let mut node = MetaNode::start(config).await?;
+    let mut node = MetaNode::start_with_telemetry(config, telemetry).await?;
     let source = node.metrics_source();
     let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, move || text(&source()));
     let ended = tokio::select! {

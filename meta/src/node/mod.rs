@@ -55,7 +55,7 @@ use crate::{
         store::{Store, StoreError},
     },
     service::{self, MetaService, absence::AbsenceLeases},
-    telemetry,
+    telemetry::{self, TelemetryConfig},
 };
 
 /// Grace period for in-flight requests at shutdown, and the interval between slow-shutdown warnings.
@@ -131,13 +131,13 @@ impl<G> Node<G> {
         Self {
             id: config.node,
             detector: Mutex::new(Detector::new(config.server_dead_after_ms, environment.now())),
+            telemetry: telemetry::Telemetry::new(&config.dir, TelemetryConfig::default()),
             config,
             raft,
             live,
             closing: CancellationToken::new(),
             warnings: Warnings::default(),
             peers: Arc::default(),
-            telemetry: telemetry::Telemetry::default(),
             predictor: predictor::Predictor::default(),
             tiering: tiering::Tiering::default(),
             failover: failover::Failover::default(),
@@ -209,10 +209,18 @@ pub struct MetaNode {
 impl MetaNode {
     /// Recovers from the data directory and serves. Runs on the caller's tokio runtime.
     pub async fn start(config: MetaConfig) -> Result<Self, MetaError> {
+        Self::start_with_telemetry(config, TelemetryConfig::default()).await
+    }
+
+    /// Like [`start`](Self::start), with other telemetry settings than the defaults.
+    pub async fn start_with_telemetry(
+        config: MetaConfig,
+        telemetry: TelemetryConfig,
+    ) -> Result<Self, MetaError> {
         config.validate()?;
         let store = Store::open(&config.dir, config.node)?;
         let closed = store.closed();
-        let started = Self::start_on(config, store).await;
+        let started = Self::start_on(config, telemetry, store).await;
         if started.is_err() {
             // Wait for the database to close, so that the caller can reopen the directory.
             closed.cancelled().await;
@@ -220,7 +228,11 @@ impl MetaNode {
         started
     }
 
-    async fn start_on(config: MetaConfig, store: Store) -> Result<Self, MetaError> {
+    async fn start_on(
+        config: MetaConfig,
+        telemetry: TelemetryConfig,
+        store: Store,
+    ) -> Result<Self, MetaError> {
         let closed = store.closed();
         let peers = Arc::new(Peers::default());
         peers.acknowledged.load(&store)?;
@@ -245,8 +257,9 @@ impl MetaNode {
         let raft = Raft::new(config.node, raft_config, network, log, machine)
             .await
             .map_err(|fatal| MetaError::Raft { reason: fatal.to_string() })?;
+        let telemetry = telemetry::Telemetry::new(&config.dir, telemetry);
         let node = Node::new(config, raft, live, System::new());
-        let node = Arc::new(Node { peers: Arc::clone(&peers), ..node });
+        let node = Arc::new(Node { peers: Arc::clone(&peers), telemetry, ..node });
         let (raft, dir, is_stale) = (node.raft.clone(), node.config.dir.clone(), false.into());
         let raft_service =
             RaftService { node: node.id, origin, raft, peers, dir, is_stale, snapshots };

@@ -118,6 +118,7 @@ async fn start_once(
     }
     let parsed = parse(&node.live.read().state, request)?;
     await_heartbeats(node).await;
+    crate::telemetry::refresh_sizes(node, parsed.spec.volume).await;
     let start = plan(node, &parsed)?;
     {
         // Refuses an impossible request before it reaches the log.

@@ -132,6 +132,7 @@ pub(super) async fn heartbeat(
         may_leave,
         feature_level,
         verify,
+        telemetry: node.telemetry.order(state, server),
     })
 }
 

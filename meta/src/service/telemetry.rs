@@ -1,7 +1,282 @@
-//! Placeholder for the telemetry gRPC service.
+//! The `Telemetry` gRPC service.
 
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::node::Node;
+use tidewater_proto::{
+    ids::VolumeId,
+    rpc::{self, relayed_report::Report, telemetry_server},
+};
 
-pub(super) fn register(_node: &Arc<Node>, _routes: &mut tonic::service::RoutesBuilder) {}
+use super::{failure::Failure, unary_service};
+use crate::{
+    node::Node,
+    state::{
+        State,
+        command::Command,
+        outcome::Rejected,
+        rows::{Instance, Topology},
+        slo::{Op, Slo, Subject},
+    },
+    telemetry::{self, Frame, Latency, Rates, Resources, history},
+};
+
+/// Servers that a client measures per call.
+const MEASURED_MAX: usize = 32;
+const HOST_BYTES_MAX: usize = 255;
+const SEGMENT_ROWS_MAX: usize = 1_000;
+const ROUND_TRIP_ROWS_MAX: usize = 10_000;
+
+unary_service! {
+    telemetry_server::Telemetry, telemetry_server::TelemetryServer<Service>;
+    report_server(ServerReport) -> Empty;
+    report_resources(ResourceReport) -> ResourceReportReply;
+    report_round_trips(RoundTripReport) -> RoundTripReportReply;
+    relay_report(RelayedReport) -> Empty;
+    get_load(LoadRequest) -> LoadReply;
+    query_metrics(MetricsQuery) -> MetricsReply;
+    set_slo(SetSloRequest) -> Slo;
+    list_slos(Empty) -> ListSlosReply;
+    clear_slo(ClearSloRequest) -> Empty;
+}
+
+#[expect(clippy::unused_async, reason = "the service awaits every handler")]
+async fn report_server(node: &Node, report: rpc::ServerReport) -> Result<rpc::Empty, Failure> {
+    node.check_leads()?;
+    telemetry::accept(node, Report::Server(report));
+    Ok(rpc::Empty {})
+}
+
+/// Also registers the instance, unless it is registered already.
+async fn report_resources(
+    node: &Node,
+    report: rpc::ResourceReport,
+) -> Result<rpc::ResourceReportReply, Failure> {
+    node.check_leads()?;
+    check_host(&report.host)?;
+    let is_known = {
+        let state = &node.live.read().state;
+        state.check_upgraded()?;
+        state
+            .programs
+            .get(&report.program)
+            .is_some_and(|p| p.instances.contains_key(&report.instance))
+    };
+    if !is_known {
+        let topology = Topology { host: report.host.clone(), ..Topology::default() };
+        let instance = (report.instance.clone(), Instance { host: report.host.clone(), topology });
+        let name = report.program.clone();
+        node.propose(Command::RegisterProgram { name, instances: vec![instance] }).await?;
+    }
+    telemetry::accept(node, Report::Resources(report));
+    Ok(rpc::ResourceReportReply { period_ms: telemetry::period_ms(&node.live.read().state) })
+}
+
+fn check_host(host: &str) -> Result<(), Failure> {
+    if host.len() > HOST_BYTES_MAX || host.chars().any(char::is_control) {
+        return Err(Failure::Invalid { field: "host", reason: "too long or not printable" });
+    }
+    Ok(())
+}
+
+#[expect(clippy::unused_async, reason = "the service awaits every handler")]
+async fn report_round_trips(
+    node: &Node,
+    report: rpc::RoundTripReport,
+) -> Result<rpc::RoundTripReportReply, Failure> {
+    node.check_leads()?;
+    check_host(&report.host)?;
+    let host = report.host.clone();
+    if !report.round_trips.is_empty() {
+        telemetry::accept(node, Report::RoundTrips(report));
+    }
+    let state = &node.live.read().state;
+    state.check_upgraded()?;
+    let due = state.servers.iter().filter(|(id, _)| node.telemetry.claim_round_trip(&host, **id));
+    let measure = due.take(MEASURED_MAX).map(|(_, row)| (&row.address).into()).collect();
+    Ok(rpc::RoundTripReportReply { measure })
+}
+
+#[expect(clippy::unused_async, reason = "the service awaits every handler")]
+async fn relay_report(node: &Node, relayed: rpc::RelayedReport) -> Result<rpc::Empty, Failure> {
+    if let Some(report) = relayed.report {
+        node.telemetry.record(&node.live.read().state, report);
+    }
+    Ok(rpc::Empty {})
+}
+
+/// The shortest round step that is at least as long as a sample and divides `range_ms` into at most 500 points.
+fn default_step_ms(state: &State, range_ms: u64) -> u64 {
+    const ROUND_MS: [u64; 9] = [100, 250, 500, 1_000, 2_000, 10_000, 60_000, 300_000, 900_000];
+    let shortest = range_ms.div_ceil(500).max(state.telemetry_interval_ms());
+    let round = ROUND_MS.into_iter().find(|&step| step >= shortest);
+    round.unwrap_or_else(|| shortest.next_multiple_of(3_600_000))
+}
+
+async fn query_metrics(
+    node: &Node,
+    request: rpc::MetricsQuery,
+) -> Result<rpc::MetricsReply, Failure> {
+    node.linearized().await?;
+    let rpc::MetricsQuery { metric, labels, to_ms, range_ms, step_ms } = request;
+    let to_ms = if to_ms == 0 { node.wall_ms() } else { to_ms };
+    let step_ms =
+        if step_ms == 0 { default_step_ms(&node.live.read().state, range_ms) } else { step_ms };
+    let (labels, from_ms) = (labels.into_iter().collect(), to_ms.saturating_sub(range_ms));
+    let found =
+        telemetry::query(node, history::Query { metric, labels, from_ms, to_ms, step_ms }).await;
+    let found = found.map_err(|error| match error {
+        history::Error::Invalid(_) | history::Error::TooLarge => {
+            Rejected::invalid(error.to_string())
+        }
+        history::Error::Unavailable(_) | history::Error::Store(_) => {
+            Rejected::conflict(error.to_string())
+        }
+    })?;
+    let series = found.into_iter().map(|series| {
+        let (times_ms, values) = series.points.into_iter().unzip();
+        rpc::MetricSeries { labels: series.labels.into_iter().collect(), times_ms, values }
+    });
+    Ok(rpc::MetricsReply { step_ms, series: series.collect() })
+}
+
+fn row(name: &str, rates: Rates, latency: Option<Latency>) -> rpc::LoadRow {
+    let latency = latency.filter(|_| rates.iops() > 0.0);
+    rpc::LoadRow {
+        name: name.to_owned(),
+        reads: rates.reads,
+        writes: rates.writes,
+        read_bytes: rates.read_bytes,
+        write_bytes: rates.write_bytes,
+        p50_us: latency.map(|latency| latency.p50_us),
+        p99_us: latency.map(|latency| latency.p99_us),
+        ..rpc::LoadRow::default()
+    }
+}
+
+fn resource_use(resources: Resources) -> rpc::ResourceUse {
+    let Resources { cpu, memory_bytes, received_bytes, sent_bytes } = resources;
+    rpc::ResourceUse { cpu_cores: cpu, memory_bytes, received_bytes, sent_bytes }
+}
+
+fn volume_row(frame: &Frame, volume: VolumeId, name: &str) -> rpc::LoadRow {
+    let load = frame.volumes.get(&volume).map(|volume| volume.load).unwrap_or_default();
+    row(name, load.rates, Some(load.latency))
+}
+
+fn program_row(frame: &Frame, name: &str) -> rpc::LoadRow {
+    let program = frame.programs.get(name);
+    let load = program.map(|program| program.load).unwrap_or_default();
+    let resources = program.and_then(|program| program.resources).map(resource_use);
+    rpc::LoadRow { resources, ..row(name, load.rates, Some(load.latency)) }
+}
+
+async fn get_load(node: &Node, request: rpc::LoadRequest) -> Result<rpc::LoadReply, Failure> {
+    node.linearized().await?;
+    let frame = node.telemetry.current();
+    let round_trips = node.telemetry.all_round_trips(ROUND_TRIP_ROWS_MAX);
+    let mut reply = rpc::LoadReply { round_trips, ..rpc::LoadReply::default() };
+    let (volumes, programs) = {
+        let state = &node.live.read().state;
+        reply.interval_ms = state.telemetry_interval_ms();
+        in_use(state, &frame)
+    };
+    for (&id, name) in &volumes {
+        reply.volumes.push(rpc::LoadRow { affinity: None, ..volume_row(&frame, id, name) });
+    }
+    for name in &programs {
+        reply.programs.push(rpc::LoadRow { affinity: None, ..program_row(&frame, name) });
+    }
+    for (name, program) in &frame.programs {
+        reply.instances.extend(program.instances.iter().map(|(id, instance)| rpc::LoadRow {
+            part: id.clone(),
+            resources: instance.resources.map(resource_use),
+            ..row(name, instance.rates, None)
+        }));
+    }
+    if request.segments {
+        let mut segments: Vec<_> = frame.segments.iter().collect();
+        segments.sort_by(|a, b| b.1.iops().total_cmp(&a.1.iops()));
+        let rows = segments.into_iter().filter_map(|(segment, &rates)| {
+            let latency = frame.segment_latencies.get(segment).copied();
+            let row = row(volumes.get(&segment.volume)?, rates, latency);
+            Some(rpc::LoadRow { part: segment.index.to_string(), ..row })
+        });
+        reply.segments = rows.take(SEGMENT_ROWS_MAX).collect();
+    }
+    for (id, server) in &frame.servers {
+        reply.servers.push(row(&id.to_string(), server.load.rates, Some(server.load.latency)));
+        reply.devices.extend(server.devices.iter().map(|device| rpc::DeviceLoadRow {
+            server: id.0,
+            name: device.name.clone(),
+            capacity_bytes: device.capacity_bytes,
+            used_bytes: device.used_bytes,
+            iops: device.iops,
+            bytes_per_second: device.bytes,
+            utilization: device.utilization,
+            latency_us: device.latency_us,
+        }));
+    }
+    Ok(reply)
+}
+
+/// The volumes and programs that are attached or appear in `frame`.
+fn in_use(state: &State, frame: &Frame) -> (BTreeMap<VolumeId, String>, BTreeSet<String>) {
+    let attachments = || state.attachments.iter().map(|(_, attachment)| attachment);
+    let volumes = attachments().map(|a| a.volume).chain(frame.volumes.keys().copied());
+    let volumes = volumes.filter_map(|id| Some((id, state.volumes.get(&id)?.name.clone())));
+    let programs = attachments().map(|a| &a.holder.program).chain(frame.programs.keys());
+    (volumes.collect(), programs.filter(|name| !name.is_empty()).cloned().collect())
+}
+
+fn subject(volume: String, program: String) -> Result<Subject, Rejected> {
+    match (volume.is_empty(), program.is_empty()) {
+        (false, true) => Ok(Subject::Volume(volume)),
+        (true, false) => Ok(Subject::Program(program)),
+        _ => Err(Rejected::invalid("name either a volume or a program")),
+    }
+}
+
+fn actor(given: String) -> String {
+    if given.is_empty() { "operator".to_owned() } else { given }
+}
+
+async fn set_slo(node: &Node, request: rpc::SetSloRequest) -> Result<rpc::Slo, Failure> {
+    let rpc::Slo { volume, program, p99_us, iops, bytes_per_second, .. } =
+        request.slo.unwrap_or_default();
+    let subject = subject(volume.clone(), program.clone())?;
+    let slo = Slo { p99_us, iops, bytes_per_second };
+    node.propose(Command::Slo(Op::Set { subject, slo, actor: actor(request.actor) })).await?;
+    let set = slos(node).into_iter().find(|slo| slo.volume == volume && slo.program == program);
+    Ok(set.ok_or_else(|| {
+        Rejected::conflict("the SLO was set, and then removed by another request")
+    })?)
+}
+
+async fn list_slos(node: &Node, _: rpc::Empty) -> Result<rpc::ListSlosReply, Failure> {
+    node.linearized().await?;
+    Ok(rpc::ListSlosReply { slos: slos(node) })
+}
+
+fn slos(node: &Node) -> Vec<rpc::Slo> {
+    let frame = node.telemetry.current();
+    let state = &node.live.read().state;
+    let shown = |slo: &Slo, load| {
+        let Slo { p99_us, iops, bytes_per_second } = *slo;
+        rpc::Slo { p99_us, iops, bytes_per_second, load: Some(load), ..rpc::Slo::default() }
+    };
+    let programs = state.slo.programs.iter().map(|(name, slo)| rpc::Slo {
+        program: name.clone(),
+        ..shown(slo, program_row(&frame, name))
+    });
+    let volumes = state.slo.volumes.iter().filter_map(|(id, slo)| {
+        let name = &state.volumes.get(id).filter(|volume| volume.trashed.is_none())?.name;
+        Some(rpc::Slo { volume: name.clone(), ..shown(slo, volume_row(&frame, *id, name)) })
+    });
+    programs.chain(volumes).collect()
+}
+
+async fn clear_slo(node: &Node, request: rpc::ClearSloRequest) -> Result<rpc::Empty, Failure> {
+    let subject = subject(request.volume, request.program)?;
+    node.propose(Command::Slo(Op::Clear { subject, actor: actor(request.actor) })).await?;
+    Ok(rpc::Empty {})
+}

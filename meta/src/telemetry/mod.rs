@@ -1,22 +1,277 @@
-//! Placeholder for the telemetry task.
-#![allow(clippy::unused_self)]
+//! Load measurements from chunkservers, clients and agents. They bypass Raft: the leader relays each report, and
+//! every meta node builds its own [`Frame`]s.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `frame` | the load during one interval |
+//! | `collector` | received reports (pure) |
+//! | `window` | summing reports into a frame (pure) |
+//! | `probation` | the latency verdict on a migration's destinations (pure) |
+//! | `history` | the embedded time-series store, Prometheus and InfluxDB |
+//! | `relay` | forwarding reports to followers |
+#![allow(dead_code)]
 
-use std::sync::Arc;
+mod collector;
+mod frame;
+pub(crate) mod history;
+mod probation;
+mod relay;
+mod window;
 
-use crate::node::Node;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
-#[derive(Default)]
-pub(crate) struct Telemetry {}
+use openraft::async_runtime::watch::WatchReceiver as _;
+use tidewater_proto::{
+    ids::{SegmentId, ServerId, VolumeId},
+    rpc::{self, relayed_report::Report},
+};
+use tokio::{
+    sync::broadcast,
+    time::{Instant, sleep},
+};
 
-/// Runs on every meta node until it stops.
-pub(crate) async fn run(node: Arc<Node>) {
-    let _ = &node.telemetry;
-    node.closing.cancelled().await;
+#[allow(unused_imports)]
+pub(crate) use self::frame::{
+    DeviceLoad, Frame, InstanceLoad, Latency, Load, ProgramLoad, Rates, Resources, ServerLoad,
+    VolumeLoad,
+};
+pub(crate) use self::history::query;
+use self::{collector::Collector, probation::Probation, relay::Relay, window::Window};
+use crate::{
+    node::Node,
+    state::{State, apply::migration::ACTOR, command::Command, migration},
+};
+
+/// Longest time between two reports of one reporter.
+const PERIOD_MAX_MS: u64 = 2_000;
+/// The period of a server that takes part in a migration, and the time between probation verdicts.
+const PERIOD_WATCHED_MS: u64 = 250;
+/// Frames that a subscriber may fall behind.
+const FRAMES_QUEUED: usize = 16;
+/// Longest wait for the reports that [`refresh_sizes`] requests.
+const REFRESH_LIMIT: Duration = Duration::from_secs(1);
+
+/// A meta node's telemetry settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TelemetryConfig {
+    /// Whether chunkservers are asked for reports while this node leads.
+    pub enabled: bool,
+    /// Where the history is kept.
+    pub history: history::HistoryConfig,
+}
+
+impl Default for TelemetryConfig {
+    fn default() -> Self {
+        Self { enabled: true, history: history::HistoryConfig::default() }
+    }
+}
+
+/// A meta node's telemetry. Its locks are taken after the state's, and never held across an await.
+pub(crate) struct Telemetry {
+    enabled: bool,
+    history: history::History,
+    collector: Mutex<Collector>,
+    probation: Mutex<Probation>,
+    relay: Relay,
+    frames: broadcast::Sender<Arc<Frame>>,
+    latest: Mutex<Arc<Frame>>,
+    started: Instant,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Telemetry {
+    /// `dir` is the meta node's data directory.
+    pub(crate) fn new(dir: &Path, config: TelemetryConfig) -> Self {
+        Self {
+            enabled: config.enabled,
+            history: history::History::new(dir, config.history),
+            collector: Mutex::default(),
+            probation: Mutex::default(),
+            relay: Relay::default(),
+            frames: broadcast::Sender::new(FRAMES_QUEUED),
+            latest: Mutex::default(),
+            started: Instant::now(),
+        }
+    }
+
+    fn now(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+
+    /// Returns a receiver of one frame per telemetry interval.
+    pub(crate) fn subscribe(&self) -> broadcast::Receiver<Arc<Frame>> {
+        self.frames.subscribe()
+    }
+
+    /// The last finished interval.
+    pub(crate) fn latest(&self) -> Arc<Frame> {
+        Arc::clone(&lock(&self.latest))
+    }
+
+    /// The load in each reporter's newest report. The frame's times are 0.
+    pub(crate) fn current(&self) -> Frame {
+        let window = lock(&self.collector).complete(Window::default(), self.now());
+        window.close(0, 0)
+    }
+
     /// Bytes that one replica of the segment occupies, if reported.
-    pub(crate) fn stored_bytes(&self, _segment: tidewater_proto::ids::SegmentId) -> Option<u64> {
-        None
+    pub(crate) fn stored_bytes(&self, segment: SegmentId) -> Option<u64> {
+        lock(&self.collector).sizes.get(&segment).copied()
+    }
+
+    /// Round-trip times from the clients on `host`.
+    pub(crate) fn round_trips(&self, host: &str) -> BTreeMap<ServerId, Duration> {
+        let collector = lock(&self.collector);
+        let trips = collector.round_trips(host).take_while(|(of, ..)| *of == host);
+        trips.map(|(_, server, micros)| (server, Duration::from_micros(micros))).collect()
+    }
+
+    /// The round-trip times of all hosts, at most `limit` in total.
+    pub(crate) fn all_round_trips(&self, limit: usize) -> Vec<rpc::RoundTripReport> {
+        let mut hosts = BTreeMap::<String, Vec<_>>::new();
+        for (host, server, micros) in lock(&self.collector).round_trips("").take(limit) {
+            let trip = rpc::RoundTrip { server: server.0, micros };
+            hosts.entry(host.to_owned()).or_default().push(trip);
+        }
+        let report = |(host, round_trips)| rpc::RoundTripReport { host, round_trips };
+        hosts.into_iter().map(report).collect()
+    }
+
+    /// See [`Collector::claim_round_trip`].
+    pub(crate) fn claim_round_trip(&self, host: &str, server: ServerId) -> bool {
+        lock(&self.collector).claim_round_trip(self.now(), host, server)
+    }
+
+    /// Tells `server` how to report. Returns `None` if telemetry is disabled, as it is at feature level 0.
+    pub(crate) fn order(&self, state: &State, server: ServerId) -> Option<rpc::TelemetryOrder> {
+        state.check_upgraded().ok().filter(|()| self.enabled)?;
+        let watched = probation::watched_volumes(state, server);
+        let period_ms = if lock(&self.collector).hurried.contains(&server) {
+            1
+        } else if watched.is_empty() {
+            period_ms(state)
+        } else {
+            period_ms(state).min(PERIOD_WATCHED_MS)
+        };
+        Some(rpc::TelemetryOrder { period_ms, watched: watched.iter().map(|v| v.0).collect() })
+    }
+
+    /// Records a report. Ignores one that covers no time or comes from an unknown server.
+    pub(crate) fn record(&self, state: &State, report: Report) {
+        let now = self.now();
+        match report {
+            Report::Server(report) => {
+                if report.elapsed_us > 0 && state.servers.contains(&ServerId(report.server)) {
+                    lock(&self.probation).observe(state, &report);
+                    lock(&self.collector).add_server(now, report);
+                }
+            }
+            Report::Resources(report) => {
+                if report.elapsed_us > 0 {
+                    lock(&self.collector).add_resources(now, report);
+                }
+            }
+            Report::RoundTrips(report) => lock(&self.collector).add_round_trips(now, &report),
+        }
+    }
+}
+
+/// The usual time between two reports of one reporter.
+pub(crate) fn period_ms(state: &State) -> u64 {
+    state.telemetry_interval_ms().min(PERIOD_MAX_MS)
+}
+
+/// Records a report on the leader and relays it to the other meta nodes.
+pub(crate) fn accept(node: &Node, report: Report) {
+    let members = Arc::clone(&node.raft.metrics().borrow_watched().membership_config);
+    let others = members.membership().nodes().filter(|(id, _)| **id != node.id);
+    let others: Vec<_> = others.map(|(_, member)| member.addr.clone()).collect();
+    let relayed = rpc::RelayedReport { report: Some(report) };
+    node.telemetry.relay.send(&others, &relayed);
+    if let Some(report) = relayed.report {
+        node.telemetry.record(&node.live.read().state, report);
+    }
+}
+
+/// Waits briefly for new reports from the primaries of `volume`, so that its size includes the latest writes.
+pub(crate) async fn refresh_sizes(node: &Node, volume: VolumeId) {
+    let primaries: BTreeSet<_> = {
+        let state = &node.live.read().state;
+        state.segments_of(volume, 0).map(|record| record.primary_member().server).collect()
+    };
+    let collector = &node.telemetry.collector;
+    lock(collector).hurried.extend(&primaries);
+    let deadline = Instant::now() + REFRESH_LIMIT;
+    while Instant::now() < deadline && !lock(collector).hurried.is_disjoint(&primaries) {
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Runs on every meta node until it stops.
+pub(crate) async fn run(node: Arc<Node>) {
+    tokio::select! {
+        () = build_frames(&node) => {}
+        () = history::record(&node) => {}
+        () = judge_probations(&node) => {}
+        () = prune(&node) => {}
+        () = node.closing.cancelled() => {}
+    }
+    node.telemetry.history.close().await;
+}
+
+/// Closes a frame whenever Unix time passes a multiple of the interval.
+async fn build_frames(node: &Node) {
+    let mut closed_ms = node.wall_ms();
+    loop {
+        let (interval_ms, now_ms) =
+            (node.live.read().state.telemetry_interval_ms(), node.wall_ms());
+        let time_ms = now_ms - now_ms % interval_ms;
+        if time_ms <= closed_ms {
+            // The clock may have been set back. Waking early applies a shortened interval at once.
+            closed_ms = closed_ms.min(now_ms);
+            sleep(Duration::from_millis((time_ms + interval_ms - now_ms).min(100))).await;
+            continue;
+        }
+        closed_ms = time_ms;
+        let window = lock(&node.telemetry.collector).take(node.telemetry.now());
+        let closing = tokio::task::spawn_blocking(move || window.close(time_ms, interval_ms));
+        if let Ok(frame) = closing.await.map(Arc::new) {
+            *lock(&node.telemetry.latest) = Arc::clone(&frame);
+            // Sending fails only without subscribers.
+            drop(node.telemetry.frames.send(frame));
+        }
+    }
+}
+
+async fn judge_probations(node: &Node) {
+    loop {
+        sleep(Duration::from_millis(PERIOD_WATCHED_MS)).await;
+        let verdicts = {
+            let state = &node.live.read().state;
+            lock(&node.telemetry.probation).verdicts(state)
+        };
+        for (id, cause) in verdicts.into_iter().filter(|_| node.check_leads().is_ok()) {
+            let roll_back = migration::Op::RollBack { id, actor: ACTOR.to_owned(), cause };
+            if let Err(error) = node.propose(Command::Migration(roll_back)).await {
+                tracing::debug!(%error, id, "probation rollback was not committed");
+            }
+        }
+    }
+}
+
+async fn prune(node: &Node) {
+    loop {
+        sleep(Duration::from_mins(1)).await;
+        let state = &node.live.read().state;
+        lock(&node.telemetry.collector).prune(state, node.telemetry.now());
     }
 }

@@ -243,6 +243,10 @@ macro_rules! calls {
 
 /// Calls the fake directly, bypassing gRPC.
 impl Control for Fake {
+    fn report_server(&self, _: rpc::ServerReport) -> Answer<'_, rpc::Empty> {
+        panic!("a meta node at feature level 0 was sent telemetry")
+    }
+
     fn change_sets(&self, _: rpc::ChangeSetsRequest) -> Answer<'_, rpc::ChangeSetsReply> {
         panic!("a meta node at feature level 0 was sent a batch")
     }

@@ -10,7 +10,7 @@ use tidewater_proto::{
     entry::Payload,
     frame::Frame,
     geometry::Extent,
-    ids::{ReplicaId, SessionId, VolumeId},
+    ids::{ReplicaId, SegmentId, SessionId, VolumeId},
     peer::{Action, Refusal, Reply, Request},
     record::Route,
     rpc,
@@ -21,7 +21,10 @@ use crate::{
     shard::{
         Outlet, Purpose, ReadJob, Shard, User,
         admission::payload_bytes,
-        stats::usage::{Kind, Usage},
+        stats::{
+            telemetry::Origin,
+            usage::{Kind, Usage},
+        },
     },
 };
 
@@ -70,6 +73,8 @@ impl OpenRequests {
 struct Open {
     outlet: Rc<dyn Outlet>,
     usage: Arc<Usage>,
+    origin: Rc<Origin>,
+    segment: SegmentId,
     id: u64,
     kind: Kind,
     bytes: u64,
@@ -81,6 +86,7 @@ pub struct Client {
     session: SessionId,
     connection: u64,
     outlet: Rc<dyn Outlet>,
+    origin: Rc<Origin>,
     user: User,
     usage: Arc<Usage>,
 }
@@ -96,7 +102,9 @@ impl Shard {
         self.open.connections += 1;
         let (session, connection) = (SessionId(who.session), self.open.connections);
         self.open.sessions.entry(session).or_default().open += 1;
-        Client { session, connection, outlet, user, usage }
+        let (program, instance) = (who.program.clone(), who.instance.clone());
+        let origin = Rc::new(Origin { session, program, instance });
+        Client { session, connection, outlet, origin, user, usage }
     }
 
     /// Drops the open requests of a closed connection, so that they no longer count towards the limit.
@@ -139,7 +147,8 @@ impl Shard {
         let ours = RequestId(self.open.last);
         let (bytes, came) = (moved_bytes(&request), self.now());
         let (outlet, usage) = (Rc::clone(outlet), Arc::clone(&client.usage));
-        self.open.open.insert(ours, Open { outlet, usage, id, kind, bytes, came });
+        let (origin, segment) = (Rc::clone(&client.origin), request.segment);
+        self.open.open.insert(ours, Open { outlet, usage, origin, segment, id, kind, bytes, came });
         self.pace.client(bytes);
         self.pace.serve(came);
         if let Err(refusal) = self.check(&request) {
@@ -174,6 +183,9 @@ impl Shard {
     /// Serves queued writes while the store has room.
     pub(in crate::shard) fn resume_writes(&mut self) {
         while let Some((id, request)) = self.admission.dequeue(&self.store) {
+            if let Some(open) = self.open.open.get(&id) {
+                self.telemetry.delayed(open.segment.volume, self.clock.now().since(open.came));
+            }
             self.serve(id, request);
         }
     }
@@ -254,6 +266,7 @@ impl Shard {
             self.pace.answer(now);
             let took = now.since(open.came);
             open.usage.count(open.kind, open.bytes, took);
+            self.telemetry.answered(&open.origin, open.segment, open.kind, open.bytes, took);
         }
         open.outlet.send(&Frame::Reply { id: open.id, reply });
     }

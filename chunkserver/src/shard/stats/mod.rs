@@ -1,4 +1,5 @@
-//! Latency samples for heartbeats and usage counters for metrics.
+//! Latency samples for heartbeats, telemetry for the meta nodes, and usage counters for metrics.
 
 pub(super) mod latency;
+pub(super) mod telemetry;
 pub(super) mod usage;

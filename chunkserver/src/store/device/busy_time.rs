@@ -1,7 +1,7 @@
-//! Measures the time during which a device has at least one operation in flight.
+//! Measures a device's operations, their latency, and the time during which at least one is in flight.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -14,11 +14,23 @@ pub(crate) struct BusyTime {
     time: Arc<dyn HostTime>,
 }
 
+/// A device's cumulative activity since it was opened.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Totals {
+    pub(crate) operations: u64,
+    pub(crate) bytes: u64,
+    /// Time with at least one operation in flight.
+    pub(crate) busy: Duration,
+    /// The sum of the operations' durations.
+    pub(crate) latency: Duration,
+}
+
 #[derive(Debug, Default)]
 struct State {
     in_flight: u32,
-    since: Option<Duration>,
-    total: Duration,
+    /// The time up to which `totals` is complete.
+    updated: Duration,
+    totals: Totals,
 }
 
 /// Guard that counts as an in-flight operation until dropped.
@@ -36,31 +48,38 @@ impl BusyTime {
 
     /// An operation is in flight until [`leave`](Self::leave).
     pub(crate) fn enter(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.in_flight += 1;
-        if state.in_flight == 1 {
-            state.since = Some(self.time.now());
-        }
+        self.advance().in_flight += 1;
     }
 
     /// Ends an operation started with [`enter`](Self::enter).
     pub(crate) fn leave(&self) {
+        self.advance().in_flight -= 1;
+    }
+
+    /// Counts one operation of `bytes`.
+    pub(crate) fn count(&self, bytes: usize) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.in_flight -= 1;
-        if state.in_flight == 0 {
-            let since = state.since.take();
-            state.total += self.passed(since);
-        }
+        state.totals.operations += 1;
+        state.totals.bytes += bytes as u64;
     }
 
     /// Total busy time, including operations still in flight.
     pub(crate) fn total(&self) -> Duration {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.total + self.passed(state.since)
+        self.totals().busy
     }
 
-    fn passed(&self, since: Option<Duration>) -> Duration {
-        since.map_or(Duration::ZERO, |since| self.time.now().saturating_sub(since))
+    pub(crate) fn totals(&self) -> Totals {
+        self.advance().totals
+    }
+
+    fn advance(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = self.time.now();
+        let (passed, in_flight) = (now.saturating_sub(state.updated), state.in_flight);
+        state.updated = now;
+        state.totals.busy += passed * in_flight.min(1);
+        state.totals.latency += passed * in_flight;
+        state
     }
 }
 
@@ -90,5 +109,6 @@ mod tests {
         drop(second);
         time.sleep(ms(9));
         assert_eq!(busy.total(), ms(5), "idle time does not count");
+        assert_eq!(busy.totals().latency, ms(2 + 5));
     }
 }

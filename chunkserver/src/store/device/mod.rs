@@ -26,6 +26,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::disk::{Disk, DiskError, DiskFile, DiskOp, Mode, Part};
 use busy_time::BusyTime;
+pub(crate) use busy_time::Totals;
 use host_time::HostTime;
 use limits::{Bucket, Limits};
 pub(crate) use reclaim::Reclaim;
@@ -264,6 +265,25 @@ impl Device {
         self.busy.total()
     }
 
+    /// Cumulative activity since the device was opened.
+    pub(crate) fn totals(&self) -> Totals {
+        self.busy.totals()
+    }
+
+    /// The configured rate limits and added latency.
+    pub(crate) fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    /// Times a read of the header block, under the same limits as a client's read.
+    pub(crate) fn time_read(&self) -> Duration {
+        let (_busy, start) = (self.busy.begin(), self.time.now());
+        if let Err(error) = self.enter(ALIGN_BYTES).and_then(|()| self.probe()) {
+            tracing::debug!(%error, "probe read failed");
+        }
+        self.time.now().saturating_sub(start)
+    }
+
     /// Whether the device has no rate limits.
     pub(crate) fn is_unlimited(&self) -> bool {
         self.limits.is_unlimited()
@@ -288,7 +308,8 @@ impl Device {
     }
 
     /// Starts counting an `io_uring` read as busy time.
-    pub(crate) fn read_begun(&self) {
+    pub(crate) fn read_begun(&self, bytes: usize) {
+        self.busy.count(bytes);
         self.busy.enter();
     }
 
@@ -388,6 +409,7 @@ impl Device {
         if self.has_failed() {
             return Err(DeviceError::Failed { device: self.name.clone(), source: None });
         }
+        self.busy.count(bytes);
         if !self.limits.is_unlimited() {
             let mut bucket = self.bucket.lock().expect("lock is not poisoned");
             let wait = bucket.take(&self.limits, self.time.now(), bytes as u64);

@@ -51,6 +51,15 @@ impl ShardStore {
             .fold(below, |held, over| over.has_data() || held && !over.zeroed)
     }
 
+    /// Number of a replica's chunks that hold data, on a device or in memory. Unlike a chunk list, this is cheap.
+    pub fn chunk_count(&self, replica: ReplicaId) -> u64 {
+        let Some(state) = self.replicas.get(&replica) else { return 0 };
+        let is_stored = |chunk| state.chunks.get(chunk).is_some_and(|mapped| mapped.data);
+        let changed = self.layers().flat_map(|layer| layer.chunks(replica));
+        let new = changed.filter(|(chunk, over)| over.has_data() && !is_stored(*chunk));
+        state.chunks.stored + new.map(|(chunk, _)| chunk).collect::<BTreeSet<_>>().len() as u64
+    }
+
     /// Whether a destage round is running.
     pub fn is_destaging(&self) -> bool {
         self.round.is_some()

@@ -107,7 +107,7 @@ impl Fetcher {
         if waiting == 0 {
             return Err(job);
         }
-        device.read_begun();
+        device.read_begun(job.blocks.len() * BLOCK);
         let (device, runs) = (place.device, done);
         self.fetches.insert(self.next, Fetch { job, row, device, runs, waiting, bad: None });
         self.next += 1;

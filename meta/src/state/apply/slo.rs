@@ -1,14 +1,84 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Placeholder for applying slo commands.
+//! Applies changes to SLOs and to the telemetry interval.
 
 use tidewater_proto::ids::VolumeId;
 
-use super::Step;
-use crate::state::{outcome::Outcome, slo::Op};
+use super::{Step, events::Note, volumes::is_name};
+use crate::state::{
+    State,
+    outcome::{Applied, Outcome, Rejected},
+    rows::EventKind,
+    slo::{INTERVALS_MS, Op, Slo, Subject},
+    table::Single,
+};
 
-pub(super) fn apply(_step: &mut Step<'_>, op: &Op) -> Outcome {
-    match *op {}
+const PROGRAM_SLOS_MAX: usize = 10_000;
+
+pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
+    match op {
+        Op::Set { subject, slo, actor } => {
+            let slo = set(step.state, subject, *slo)?;
+            record(step, subject, actor, slo.to_string());
+        }
+        Op::Clear { subject, actor } => {
+            let removed = match subject {
+                Subject::Volume(name) => {
+                    let volume = volume_id(step.state, name)?;
+                    step.state.slo.volumes.remove(&volume)
+                }
+                Subject::Program(name) => step.state.slo.programs.remove(name),
+            };
+            removed.ok_or_else(|| Rejected::not_found(format!("{subject} has no SLO")))?;
+            record(step, subject, actor, "cleared".to_owned());
+        }
+        Op::SetInterval { interval_ms } => {
+            if !INTERVALS_MS.contains(interval_ms) {
+                return Err(Rejected::invalid("the telemetry interval must be from 100ms to 1h"));
+            }
+            step.state.slo.interval.insert(Single, *interval_ms);
+        }
+    }
+    Ok(Applied::Done)
+}
+
+fn set(state: &mut State, subject: &Subject, slo: Slo) -> Result<Slo, Rejected> {
+    if slo == Slo::default() || [slo.p99_us, slo.iops, slo.bytes_per_second].contains(&Some(0)) {
+        return Err(Rejected::invalid("an SLO needs at least one target, and none may be 0"));
+    }
+    let merge = |known: Option<&Slo>| slo.or(known.copied().unwrap_or_default());
+    match subject {
+        Subject::Volume(name) => {
+            let volume = volume_id(state, name)?;
+            let slo = merge(state.slo.volumes.get(&volume));
+            state.slo.volumes.insert(volume, slo);
+            Ok(slo)
+        }
+        Subject::Program(name) => {
+            let programs = &mut state.slo.programs;
+            if !is_name(name) {
+                return Err(Rejected::BadName);
+            }
+            if programs.len() >= PROGRAM_SLOS_MAX && !programs.contains(name) {
+                return Err(Rejected::conflict("at most 10,000 programs may have an SLO"));
+            }
+            let slo = merge(programs.get(name));
+            programs.insert(name.clone(), slo);
+            Ok(slo)
+        }
+    }
+}
+
+fn volume_id(state: &State, name: &str) -> Result<VolumeId, Rejected> {
+    let volume = state.volume_named(name).map(|volume| volume.id);
+    volume.ok_or_else(|| Rejected::UnknownVolume { name: name.to_owned() })
+}
+
+fn record(step: &mut Step<'_>, subject: &Subject, actor: &str, detail: String) {
+    let note = Note { actor, reason: "", subject: subject.to_string(), detail };
+    step.event(EventKind::SloChanged, note);
 }
 
 /// Drops the rows that refer to a purged volume.
-pub(super) fn forget_volume(_step: &mut Step<'_>, _volume: VolumeId) {}
+pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
+    step.state.slo.volumes.remove(&volume);
+}

@@ -1,0 +1,109 @@
+//! Measures a target's use of resources between two points in time.
+
+use std::{
+    io,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use procfs::process::Process;
+
+use super::{
+    Target,
+    network::Counters,
+    processes::{self, Table},
+};
+
+/// Resources used since the previous sample.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// Time since the previous sample.
+    pub elapsed: Duration,
+    /// User and system time, including that of children that have exited.
+    pub cpu: Duration,
+    /// Resident memory at the time of the sample.
+    pub memory_bytes: u64,
+    /// Network bytes received.
+    pub received_bytes: u64,
+    /// Network bytes sent.
+    pub sent_bytes: u64,
+}
+
+/// Samples a [`Target`] from `/proc`. Its calls block.
+#[derive(Debug)]
+pub struct Sampler {
+    cgroup: Option<PathBuf>,
+    members: Table,
+    cgroup_cpu: Option<Duration>,
+    network: Counters,
+    sampled: Instant,
+}
+
+impl Sampler {
+    /// Takes the sample that the first call of [`sample`](Self::sample) is compared with.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`NotFound`](io::ErrorKind::NotFound) if the target does not exist.
+    pub fn new(target: Target) -> io::Result<Self> {
+        let missing = |message: String| io::Error::new(io::ErrorKind::NotFound, message);
+        let root = |pid: u32| {
+            let stat = i32::try_from(pid).ok().and_then(|pid| Process::new(pid).ok()?.stat().ok());
+            let stat = stat.ok_or_else(|| missing(format!("there is no process {pid}")))?;
+            io::Result::Ok((None, Table::from([(stat.pid, stat.into())])))
+        };
+        let (cgroup, members) = match target {
+            Target::Current => root(std::process::id())?,
+            Target::Pid(pid) => root(pid)?,
+            Target::Cgroup(dir) if dir.join("cgroup.procs").is_file() => (Some(dir), Table::new()),
+            Target::Cgroup(dir) => {
+                return Err(missing(format!("{} is not a cgroup directory", dir.display())));
+            }
+        };
+        let (network, sampled) = (Counters::default(), Instant::now());
+        let mut sampler = Self { cgroup, members, cgroup_cpu: None, network, sampled };
+        sampler.sample()?;
+        Ok(sampler)
+    }
+
+    /// Returns the use since the previous sample, or `None` once the processes have all exited or the cgroup has
+    /// been removed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `/proc` or the cgroup is unreadable.
+    pub fn sample(&mut self) -> io::Result<Option<Usage>> {
+        let (all, now) = (processes::all()?, Instant::now());
+        let members = match &self.cgroup {
+            Some(dir) => match processes::cgroup(dir, &all) {
+                Err(_) if !dir.exists() => return Ok(None),
+                members => members?,
+            },
+            None => processes::tree(&self.members, &all),
+        };
+        if self.cgroup.is_none() && members.values().all(|entry| entry.is_zombie) {
+            return Ok(None);
+        }
+        let cgroup_cpu = self.cgroup.as_deref().and_then(processes::cgroup_cpu);
+        let cpu = if let (Some(before), Some(now)) = (self.cgroup_cpu, cgroup_cpu) {
+            now.saturating_sub(before)
+        } else {
+            let ticks = processes::ticks_between(&self.members, &members);
+            Duration::from_micros(ticks * 1_000_000 / procfs::ticks_per_second())
+        };
+        let open: Vec<_> = members.keys().filter_map(|&pid| Process::new(pid).ok()).collect();
+        let network = Counters::read(&open, &all);
+        let bytes = network.since(&self.network);
+        let usage = Usage {
+            elapsed: now - self.sampled,
+            cpu,
+            memory_bytes: processes::memory_bytes(&open),
+            received_bytes: bytes.received,
+            sent_bytes: bytes.sent,
+        };
+        (self.members, self.cgroup_cpu, self.network, self.sampled) =
+            (members, cgroup_cpu, network, now);
+        Ok(Some(usage))
+    }
+}

@@ -1,0 +1,141 @@
+//! The cluster's load during one telemetry interval.
+
+use std::{collections::BTreeMap, ops::AddAssign};
+
+use tidewater_proto::ids::{SegmentId, ServerId, VolumeId};
+
+/// One interval of telemetry. A volume, segment or program that is absent was idle. A server that is absent has
+/// not reported recently, so a frame without servers is a gap.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Frame {
+    /// Unix time at the end of the interval, a multiple of `interval_ms`.
+    pub(crate) time_ms: u64,
+    pub(crate) interval_ms: u64,
+    pub(crate) volumes: BTreeMap<VolumeId, VolumeLoad>,
+    pub(crate) segments: BTreeMap<SegmentId, Rates>,
+    pub(crate) segment_latencies: BTreeMap<SegmentId, Latency>,
+    pub(crate) programs: BTreeMap<String, ProgramLoad>,
+    pub(crate) servers: BTreeMap<ServerId, ServerLoad>,
+}
+
+/// Answered client requests, per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Rates {
+    pub(crate) reads: f64,
+    pub(crate) writes: f64,
+    pub(crate) read_bytes: f64,
+    pub(crate) write_bytes: f64,
+}
+
+impl Rates {
+    pub(crate) fn iops(&self) -> f64 {
+        self.reads + self.writes
+    }
+
+    pub(crate) fn bytes(&self) -> f64 {
+        self.read_bytes + self.write_bytes
+    }
+
+    /// Reads as a fraction of all requests, or `None` if there were none.
+    pub(crate) fn read_ratio(&self) -> Option<f64> {
+        (self.iops() > 0.0).then(|| self.reads / self.iops())
+    }
+}
+
+impl AddAssign for Rates {
+    fn add_assign(&mut self, other: Self) {
+        self.reads += other.reads;
+        self.writes += other.writes;
+        self.read_bytes += other.read_bytes;
+        self.write_bytes += other.write_bytes;
+    }
+}
+
+/// Time from a request's arrival at the primary to its reply, in microseconds. All zero without requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Latency {
+    pub(crate) p50_us: u64,
+    pub(crate) p99_us: u64,
+}
+
+/// Rates and latencies of a set of requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Load {
+    pub(crate) rates: Rates,
+    /// Reads and writes together. An SLO applies to this latency.
+    pub(crate) latency: Latency,
+    pub(crate) read_latency: Latency,
+    pub(crate) write_latency: Latency,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct VolumeLoad {
+    pub(crate) load: Load,
+    /// The part that each primary answered.
+    pub(crate) servers: BTreeMap<ServerId, Rates>,
+    /// The part that each program issued. Anonymous clients have the empty name.
+    pub(crate) programs: BTreeMap<String, Rates>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ProgramLoad {
+    pub(crate) load: Load,
+    /// The sum over `instances`, or `None` if no instance is profiled.
+    pub(crate) resources: Option<Resources>,
+    pub(crate) instances: BTreeMap<String, InstanceLoad>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct InstanceLoad {
+    pub(crate) rates: Rates,
+    pub(crate) resources: Option<Resources>,
+}
+
+/// Resource use of a program instance, including its child processes.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Resources {
+    /// CPU seconds per second.
+    pub(crate) cpu: f64,
+    pub(crate) memory_bytes: f64,
+    /// Network bytes per second.
+    pub(crate) received_bytes: f64,
+    pub(crate) sent_bytes: f64,
+}
+
+impl AddAssign for Resources {
+    fn add_assign(&mut self, other: Self) {
+        self.cpu += other.cpu;
+        self.memory_bytes += other.memory_bytes;
+        self.received_bytes += other.received_bytes;
+        self.sent_bytes += other.sent_bytes;
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ServerLoad {
+    /// Requests that the server answered as a primary.
+    pub(crate) load: Load,
+    /// Mean utilisation of the shard threads, from 0 to 1.
+    pub(crate) thread_utilization: f64,
+    /// Time to make a write durable locally, as a primary or a secondary.
+    pub(crate) journal_latency: Latency,
+    pub(crate) devices: Vec<DeviceLoad>,
+}
+
+/// All I/O of a device, including destaging and background work. Rates are per second.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DeviceLoad {
+    pub(crate) name: String,
+    pub(crate) capacity_bytes: u64,
+    pub(crate) used_bytes: u64,
+    pub(crate) iops: f64,
+    pub(crate) bytes: f64,
+    /// The fraction of the time with an operation in flight. The device saturates near `iops / utilization`.
+    pub(crate) utilization: f64,
+    /// Mean time per operation, including waits for rate limits. 0 without operations.
+    pub(crate) latency_us: f64,
+    /// Configured limits.
+    pub(crate) iops_limit: Option<f64>,
+    pub(crate) bytes_limit: Option<f64>,
+    pub(crate) added_latency_us: f64,
+}

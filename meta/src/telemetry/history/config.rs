@@ -1,0 +1,72 @@
+//! Where a meta node keeps its history.
+
+use std::time::Duration;
+
+const BYTES_MIN: u64 = 1 << 20;
+
+/// The database that holds the history of load measurements.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum HistoryBackend {
+    /// A store in the meta node's data directory.
+    #[default]
+    Embedded,
+    /// A Prometheus server with its remote write receiver enabled.
+    Prometheus {
+        /// The server's base URL.
+        url: String,
+    },
+    /// A server with the InfluxDB 1.x API.
+    InfluxDb {
+        /// The server's base URL.
+        url: String,
+        /// The database, which is created if it is missing.
+        database: String,
+    },
+}
+
+/// A meta node's history settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HistoryConfig {
+    /// The database.
+    pub backend: HistoryBackend,
+    /// Limit on the embedded store's tables.
+    pub bytes_max: u64,
+    /// How long the embedded store keeps its coarsest roll-up.
+    pub retention: Duration,
+}
+
+impl Default for HistoryConfig {
+    fn default() -> Self {
+        let retention = Duration::from_hours(400 * 24);
+        Self { backend: HistoryBackend::Embedded, bytes_max: 1 << 30, retention }
+    }
+}
+
+impl HistoryConfig {
+    /// Returns a description of the first invalid setting.
+    pub fn validate(&self) -> Result<(), &'static str> {
+        if self.bytes_max < BYTES_MIN {
+            return Err("history-max-size must be at least 1MiB");
+        }
+        if self.retention < Duration::from_hours(1) {
+            return Err("history-retention must be at least 1h");
+        }
+        let url = match &self.backend {
+            HistoryBackend::Embedded => return Ok(()),
+            HistoryBackend::InfluxDb { database, .. }
+                if database.is_empty() || database.contains(char::is_control) =>
+            {
+                return Err("history-database must be a printable name");
+            }
+            HistoryBackend::Prometheus { url } | HistoryBackend::InfluxDb { url, .. } => url,
+        };
+        let is_valid = url.parse::<ureq::http::Uri>().is_ok_and(|uri| {
+            matches!(uri.scheme_str(), Some("http" | "https"))
+                && uri.host().is_some_and(|host| !host.is_empty())
+                && !url.contains(['?', '#'])
+        });
+        is_valid.then_some(()).ok_or("history-url must be a base URL, such as http://host:9090")
+    }
+}

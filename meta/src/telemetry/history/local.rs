@@ -1,0 +1,71 @@
+//! Opens the embedded store on demand, and replaces it if it is damaged.
+
+use std::{fs, path::PathBuf};
+
+use rocksdb::ErrorKind;
+
+use super::{Error, HistoryConfig, Query, Series, embedded::Embedded, samples::Sample};
+
+/// The store shares a file system with the Raft log, and leaves this much of it free.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
+/// The embedded store of one meta node. Its calls block.
+pub(super) struct Local {
+    dir: PathBuf,
+    config: HistoryConfig,
+    store: Option<Embedded>,
+    is_closed: bool,
+}
+
+impl Local {
+    pub(super) fn new(dir: PathBuf, config: HistoryConfig) -> Self {
+        Self { dir, config, store: None, is_closed: false }
+    }
+
+    /// Returns the number of samples that the series limit excluded.
+    pub(super) fn append(&mut self, time_ms: u64, samples: Vec<Sample>) -> Result<usize, Error> {
+        let space = self.dir.parent().and_then(|parent| rustix::fs::statvfs(parent).ok());
+        if space.is_some_and(|space| space.f_bavail.saturating_mul(space.f_frsize) < FREE_BYTES_MIN)
+        {
+            return Err(Error::Unavailable("less than 256 MiB of its file system is free".into()));
+        }
+        self.with_store(|store| Ok(store.append(time_ms, samples)?))
+    }
+
+    pub(super) fn query(&mut self, query: &Query) -> Result<Vec<Series>, Error> {
+        if !self.dir.exists() {
+            return Ok(Vec::new());
+        }
+        self.with_store(|store| store.query(query))
+    }
+
+    /// Closes the database for good. Exiting with RocksDB open aborts the process.
+    pub(super) fn close(&mut self) {
+        (self.store, self.is_closed) = (None, true);
+    }
+
+    fn with_store<T>(
+        &mut self,
+        work: impl FnOnce(&mut Embedded) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        if self.is_closed {
+            return Err(Error::Unavailable("the meta node is shutting down".into()));
+        }
+        // An operator may delete the directory at any time.
+        self.store.take_if(|_| !self.dir.exists());
+        let store = self.store.take().map_or_else(|| Embedded::open(&self.dir, &self.config), Ok);
+        let done = store.map_err(Error::from).and_then(|store| work(self.store.insert(store)));
+        if let Err(Error::Store(error)) = &done {
+            self.store = None;
+            let is_damaged = error.kind() == ErrorKind::Corruption
+                || error.as_ref().contains("No such file or directory");
+            if is_damaged {
+                tracing::warn!(%error, "discarding the damaged history");
+                if let Err(error) = fs::remove_dir_all(&self.dir) {
+                    tracing::warn!(%error, "cannot remove the history directory");
+                }
+            }
+        }
+        done
+    }
+}

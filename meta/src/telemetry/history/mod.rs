@@ -1,0 +1,255 @@
+//! The history of load measurements. It is separate from the Raft state, and no failure here reaches consensus or
+//! I/O: samples are dropped, and `tidewater health` shows a warning.
+//!
+//! Every meta node writes its own embedded store. With an external database, only the leader writes.
+
+mod config;
+mod embedded;
+mod external;
+mod influx;
+mod local;
+mod prometheus;
+mod samples;
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tokio::{
+    sync::{Notify, Semaphore},
+    task::spawn_blocking,
+};
+
+pub use self::config::{HistoryBackend, HistoryConfig};
+use self::{
+    external::{Backlog, External},
+    local::Local,
+    samples::Sampler,
+};
+use super::lock;
+use crate::node::Node;
+
+/// Limits of one query: steps per series, and points in all.
+const STEPS_MAX: u64 = 11_000;
+const POINTS_MAX: usize = 2_000_000;
+const STEPS_MS: std::ops::RangeInclusive<u64> = 10..=366 * 24 * 3_600_000;
+/// Queries that run at a time. Others wait.
+const QUERIES_MAX: usize = 4;
+const LABELS: [&str; 7] =
+    ["volume", "volume_id", "segment", "program", "instance", "server", "device"];
+/// Pause before an external database is tried again.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+pub(crate) type Labels = BTreeMap<String, String>;
+
+/// Selects the series of one metric, from `from_ms` up to but excluding `to_ms`.
+#[derive(Clone, Debug)]
+pub(crate) struct Query {
+    pub(crate) metric: String,
+    /// Labels that a series must have.
+    pub(crate) labels: Vec<(String, String)>,
+    pub(crate) from_ms: u64,
+    pub(crate) to_ms: u64,
+    pub(crate) step_ms: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Series {
+    pub(crate) labels: Labels,
+    /// The Unix time in milliseconds at which a step starts, and the mean of its samples. Gaps have no point.
+    pub(crate) points: Vec<(u64, f64)>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("{0}")]
+    Invalid(String),
+    #[error("the result has more than {POINTS_MAX} points; add a label or use a longer step")]
+    TooLarge,
+    #[error("the history is unavailable: {0}")]
+    Unavailable(String),
+    #[error("the history store failed: {0}")]
+    Store(#[from] rocksdb::Error),
+}
+
+impl Query {
+    /// Validates the query and aligns its start. Metric and label names become safe to use in query languages.
+    fn checked(self) -> Result<Self, Error> {
+        let invalid = |message: String| Err(Error::Invalid(message));
+        let metrics = samples::metrics();
+        if !metrics.contains(&self.metric) {
+            return invalid(format!(
+                "unknown metric {:?}; use {}",
+                self.metric,
+                metrics.join(", ")
+            ));
+        }
+        if let Some((name, _)) = self.labels.iter().find(|(name, _)| !LABELS.contains(&&**name)) {
+            return invalid(format!("unknown label {name:?}; use {}", LABELS.join(", ")));
+        }
+        if !STEPS_MS.contains(&self.step_ms) {
+            return invalid("the step must be from 10ms to 366d".to_owned());
+        }
+        if self.from_ms >= self.to_ms || self.to_ms > i64::MAX as u64 / 1_000_000 {
+            return invalid("the time range is empty or ends too far in the future".to_owned());
+        }
+        if (self.to_ms - self.from_ms) / self.step_ms >= STEPS_MAX {
+            return invalid(format!(
+                "the time range has {STEPS_MAX} steps or more; use a longer step"
+            ));
+        }
+        Ok(Self { from_ms: self.from_ms - self.from_ms % self.step_ms, ..self })
+    }
+}
+
+enum Database {
+    Local(Box<Mutex<Local>>),
+    External(External),
+}
+
+pub(crate) struct History {
+    database: Arc<Database>,
+    queries: Arc<Semaphore>,
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    spawn_blocking(work).await.map_err(|error| Error::Unavailable(error.to_string()))
+}
+
+impl History {
+    /// Opens nothing yet. `dir` is the meta node's data directory.
+    pub(crate) fn new(dir: &Path, config: HistoryConfig) -> Self {
+        let database = match External::new(&config.backend) {
+            Some(external) => Database::External(external),
+            None => Database::Local(Box::new(Mutex::new(Local::new(dir.join("history"), config)))),
+        };
+        Self { database: Arc::new(database), queries: Arc::new(Semaphore::new(QUERIES_MAX)) }
+    }
+
+    pub(super) async fn close(&self) {
+        let database = Arc::clone(&self.database);
+        let closed = blocking(move || {
+            if let Database::Local(local) = &*database {
+                lock(local).close();
+            }
+        });
+        if let Err(error) = closed.await {
+            tracing::warn!(%error, "cannot close the history");
+        }
+    }
+}
+
+/// Reads from the configured database. The series are sorted by their labels.
+pub(crate) async fn query(node: &Node, query: Query) -> Result<Vec<Series>, Error> {
+    let (query, history) = (query.checked()?, &node.telemetry.history);
+    let cluster = node.live.read().state.cluster().map(|row| row.uuid.clone()).unwrap_or_default();
+    let slot = Arc::clone(&history.queries).acquire_owned().await;
+    let database = Arc::clone(&history.database);
+    let mut series = blocking(move || {
+        let _slot = slot;
+        match &*database {
+            Database::Local(local) => lock(local).query(&query),
+            Database::External(external) => external
+                .query(&cluster, &query)
+                .map_err(|error| Error::Unavailable(format!("{}: {error}", external.name()))),
+        }
+    })
+    .await??;
+    if series.iter().map(|series| series.points.len()).sum::<usize>() > POINTS_MAX {
+        return Err(Error::TooLarge);
+    }
+    series.sort_by(|a, b| a.labels.cmp(&b.labels));
+    Ok(series)
+}
+
+fn warn(node: &Node, code: &'static str, message: Option<String>) {
+    node.warnings.set(code, message.map(|message| (format!("meta node {}", node.id), message)));
+}
+
+/// Writes each frame to the database. Never returns.
+pub(super) async fn record(node: &Node) {
+    let (backlog, queued) = (Arc::default(), Notify::new());
+    tokio::select! {
+        () = sample(node, &backlog, &queued) => {}
+        () = send(node, &backlog, &queued) => {}
+    }
+}
+
+async fn sample(node: &Node, backlog: &Arc<Mutex<Backlog>>, queued: &Notify) {
+    let sampler = Arc::new(Mutex::new(Sampler::default()));
+    let mut frames = node.telemetry.subscribe();
+    loop {
+        // A database that falls behind loses frames.
+        let Ok(frame) = frames.recv().await else { continue };
+        let database = Arc::clone(&node.telemetry.history.database);
+        let writes = matches!(*database, Database::Local(_)) || node.check_leads().is_ok();
+        if frame.servers.is_empty() || !writes {
+            continue;
+        }
+        let names = lock(&sampler).names(&node.live.read().state, &frame);
+        let (sampler, backlog) = (Arc::clone(&sampler), Arc::clone(backlog));
+        let written = blocking(move || {
+            let samples = lock(&sampler).samples(&frame, &names);
+            match &*database {
+                Database::Local(local) => lock(local).append(frame.time_ms, samples),
+                Database::External(external) => {
+                    let batches = external.encode(&names.cluster, frame.time_ms, &samples);
+                    for batch in batches {
+                        lock(&backlog).push(batch);
+                    }
+                    Ok(0)
+                }
+            }
+        });
+        let problem = match written.await.flatten() {
+            Ok(0) => None,
+            Ok(dropped) => Some(format!(
+                "{dropped} series exceed the embedded store's limit; use Prometheus or InfluxDB"
+            )),
+            Err(error) => Some(error.to_string()),
+        };
+        warn(node, "HISTORY_INCOMPLETE", problem);
+        queued.notify_one();
+    }
+}
+
+/// Sends the backlog to the external database, in order.
+async fn send(node: &Node, backlog: &Mutex<Backlog>, queued: &Notify) {
+    loop {
+        let batch = lock(backlog).pop();
+        let Some(batch) = batch else {
+            queued.notified().await;
+            continue;
+        };
+        let database = Arc::clone(&node.telemetry.history.database);
+        let sent = blocking(move || match &*database {
+            Database::External(external) => {
+                external.write(&batch).err().map(|error| (external.name(), error, batch))
+            }
+            Database::Local(_) => None,
+        });
+        let Ok(Some((name, error, batch))) = sent.await else {
+            warn(node, "HISTORY_UNREACHABLE", None);
+            continue;
+        };
+        if error.is_final() {
+            warn(node, "HISTORY_UNREACHABLE", Some(format!("{name} refused samples: {error}")));
+            continue;
+        }
+        let message = {
+            let mut backlog = lock(backlog);
+            backlog.put_back(batch);
+            let (kib, dropped) = (backlog.bytes.div_ceil(1024), backlog.dropped);
+            format!(
+                "cannot write to {name}: {error}; {kib} KiB buffered, {dropped} batches dropped"
+            )
+        };
+        warn(node, "HISTORY_UNREACHABLE", Some(message));
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
