@@ -72,7 +72,7 @@ fn trimmed(text: &str) -> Result<String, std::convert::Infallible> {
 
 #[derive(Debug, Subcommand)]
 enum Noun {
-    /// Run a temporary cluster under load and faults, or export a volume with --serve
+    /// Watch a temporary cluster move volumes ahead of their load, or export a volume with --serve
     Demo(demo::DemoArgs),
     /// Run or restore a meta node
     #[command(subcommand)]

@@ -15,6 +15,7 @@
 //! Data goes to standard output; progress, prompts and errors to standard error.
 
 mod args;
+mod chart;
 mod commands;
 mod config;
 mod demo;

@@ -1,11 +1,13 @@
-//! `tidewater demo`: runs a local cluster under load and faults and verifies every read. With `--serve` it
-//! only exports a volume.
+//! `tidewater demo`: runs a scenario on a local cluster and verifies every read. With `--serve` it only exports a
+//! volume.
 
 mod deadline;
 mod faults;
 mod load;
-mod pattern;
+pub(crate) mod pattern;
+mod predict;
 mod report;
+mod trace;
 
 use std::{
     path::PathBuf,
@@ -38,7 +40,8 @@ const SERVE_BYTES: u64 = 8 << 30;
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// Readmits a briefly slow server quickly. The default hold could outlast the recovery timeout.
 const SLOW_HOLD: Duration = Duration::from_secs(3);
-/// Upper bound on `--seconds`.
+/// Default and upper bound of `--seconds`.
+const SECONDS_DEFAULT: Duration = Duration::from_secs(30);
 const SECONDS_MAX: Duration = Duration::from_mins(1);
 /// Deadline for the last recovery, leaving time for the final verification.
 const FAULTS_LIMIT: Duration = Duration::from_secs(85);
@@ -55,15 +58,18 @@ pub(crate) struct DemoArgs {
     /// What to demonstrate [default: predict, or faults with --size or --seconds]
     #[arg(long, value_enum, conflicts_with = "serve")]
     scenario: Option<Scenario>,
+    /// Take the load of the predict scenario from a series CSV, as read by `predict replay`
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["serve", "size", "seconds"])]
+    trace: Option<PathBuf>,
     /// Size of the volume (default 1GiB, with --serve 8GiB)
     #[arg(long)]
     size: Option<ByteSize>,
     /// Parent directory for the data; must be on a disk (default TMPDIR)
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Minimum duration of the workload, up to 60s; recovery may take longer
-    #[arg(long, default_value = "30s", conflicts_with = "serve")]
-    seconds: Span,
+    /// Minimum duration of the workload, up to 60s; recovery may take longer [default: 30s]
+    #[arg(long, conflicts_with = "serve")]
+    seconds: Option<Span>,
     /// Random seed for the workload
     #[arg(long, conflicts_with = "serve")]
     seed: Option<u64>,
@@ -71,6 +77,8 @@ pub(crate) struct DemoArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Scenario {
+    /// Learn the daily rhythm of two programs and move their volumes ahead of each peak
+    Predict,
     /// Kill and pause servers under load, and check every read
     Faults,
 }
@@ -81,7 +89,17 @@ pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
     if args.serve {
         return serve(args, size);
     }
-    match args.scenario.unwrap_or(Scenario::Faults) {
+    let has_fault_flags = args.size.is_some() || args.seconds.is_some();
+    let default = if has_fault_flags { Scenario::Faults } else { Scenario::Predict };
+    let scenario = args.scenario.unwrap_or(default);
+    if scenario == Scenario::Predict && has_fault_flags {
+        return Err(Failure::new(Code::Usage, "the predict scenario takes no --size or --seconds"));
+    }
+    if scenario != Scenario::Predict && args.trace.is_some() {
+        return Err(Failure::new(Code::Usage, "only the predict scenario takes --trace"));
+    }
+    match scenario {
+        Scenario::Predict => predict::run(args),
         Scenario::Faults => run_with_faults(args, size),
     }
 }
@@ -167,7 +185,7 @@ fn run_with_faults(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     let result = reporting(&load, &screen, || {
         let (cluster, load, screen) = (&mut cluster, &load, &screen);
         let mut stage = faults::FaultInjector { cluster, volume, load, screen, deadline };
-        stage.run(args.seconds.0.min(SECONDS_MAX), &mut faults)
+        stage.run(args.seconds.map_or(SECONDS_DEFAULT, |span| span.0.min(SECONDS_MAX)), &mut faults)
     });
     let tally = load.finish();
     // The verdict is known. Deleting the data can be slow, and must not fail the demo.

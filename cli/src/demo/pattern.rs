@@ -3,10 +3,10 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 /// Bytes of a block.
-pub(super) const BLOCK_BYTES: usize = 4096;
+pub(crate) const BLOCK_BYTES: usize = 4096;
 
 /// Fills a block. Version 0 is a block never written: zeroes.
-pub(super) fn fill(block: &mut [u8], seed: u64, number: u64, version: u32) {
+pub(crate) fn fill(block: &mut [u8], seed: u64, number: u64, version: u32) {
     if version == 0 {
         block.fill(0);
         return;

@@ -7,6 +7,7 @@
 //! Calls block on a private runtime, so async code must use the harness from a separate thread.
 
 mod cluster;
+pub mod contention;
 mod deadline;
 mod directory;
 mod error;

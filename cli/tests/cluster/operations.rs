@@ -68,6 +68,9 @@ fn every_guide_section_with_commands_is_run() {
         if title == REPLAY {
             continue;
         }
+        if crate::predict::GUIDE.contains(&title.as_str()) {
+            continue;
+        }
         let is_run = by_hand.contains(&title.as_str()) || ON_ANY.contains(&title.as_str());
         let is_run = is_run || title == MOVE_METAS;
         assert!(is_run, "no test runs the commands of {title:?}");

@@ -181,10 +181,12 @@ async fn get_load(node: &Node, request: rpc::LoadRequest) -> Result<rpc::LoadRep
         in_use(state, &frame)
     };
     for (&id, name) in &volumes {
-        reply.volumes.push(rpc::LoadRow { affinity: None, ..volume_row(&frame, id, name) });
+        let affinity = node.predictor.volume_score(id);
+        reply.volumes.push(rpc::LoadRow { affinity, ..volume_row(&frame, id, name) });
     }
     for name in &programs {
-        reply.programs.push(rpc::LoadRow { affinity: None, ..program_row(&frame, name) });
+        let affinity = node.predictor.program_score(name);
+        reply.programs.push(rpc::LoadRow { affinity, ..program_row(&frame, name) });
     }
     for (name, program) in &frame.programs {
         reply.instances.extend(program.instances.iter().map(|(id, instance)| rpc::LoadRow {

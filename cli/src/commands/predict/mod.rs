@@ -1,26 +1,118 @@
-//! The `predict` commands.
+//! `tidewater predict`, `tidewater decision` and `tidewater explain`.
 
+mod decision;
+mod explain;
+mod models;
 mod replay;
 mod replay_html;
+mod show;
+mod status;
 
-use crate::{commands::Context, failure::Failure};
+use std::time::Duration;
+
+use serde::Serialize;
+use tidewater_proto::rpc;
+
+use crate::{commands::Context, failure::Failure, units::Span};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Noun {
-    /// Inspect and evaluate load prediction
+    /// Configure the planner, and inspect and evaluate its forecasts
     #[command(subcommand)]
     Predict(Verb),
+    /// List, approve and veto the planner's decisions
+    #[command(subcommand)]
+    Decision(decision::Verb),
+    /// Show why the planner acted as it did
+    #[command(subcommand)]
+    Explain(explain::Verb),
 }
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Verb {
+    /// Change the planner's settings; the others keep their values
+    Set(status::SetArgs),
+    /// Show the settings, the state of the models and the affinity scores
+    Status,
+    /// Chart a volume's load and its forecast
+    Show(show::Args),
+    /// Show which model leads each series, and its error
+    Models(models::Args),
+    /// Compare the models over all series
+    Accuracy(models::Args),
+    /// Train every model again, within the usual CPU limit
+    Retrain,
     /// Evaluate the forecasters and the planner on a recorded trace, without a cluster
     Replay(replay::Args),
 }
 
-#[allow(clippy::unused_async)]
 pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
     match noun {
+        Noun::Predict(Verb::Set(args)) => status::set(context, &args).await,
+        Noun::Predict(Verb::Status) => status::show(context).await,
+        Noun::Predict(Verb::Show(args)) => show::run(context, args).await,
+        Noun::Predict(Verb::Models(args)) => models::leaders(context, args).await,
+        Noun::Predict(Verb::Accuracy(args)) => models::accuracy(context, args).await,
+        Noun::Predict(Verb::Retrain) => status::retrain(context).await,
         Noun::Predict(Verb::Replay(args)) => replay::run(context.output, &args),
+        Noun::Decision(verb) => decision::run(context, verb).await,
+        Noun::Explain(verb) => explain::run(context, verb).await,
+    }
+}
+
+fn span(ms: u64) -> String {
+    Span(Duration::from_millis(ms)).to_string()
+}
+
+/// A table cell. Control characters in a name are escaped, and an absent value is a dash.
+fn cell(value: Option<impl ToString>) -> String {
+    let text = value.map(|value| value.to_string()).filter(|text| !text.is_empty());
+    let escaped =
+        |c: char| if c.is_control() { c.escape_default().collect() } else { c.to_string() };
+    text.map_or_else(|| "-".to_owned(), |text| text.chars().map(escaped).collect())
+}
+
+/// The Data Affinity Score and its terms.
+#[derive(Serialize)]
+struct AffinityView {
+    score: f32,
+    heat: f32,
+    fit: f32,
+    persistence: f32,
+    locality: f32,
+    resources: f32,
+}
+
+impl From<Option<rpc::AffinityScore>> for AffinityView {
+    fn from(affinity: Option<rpc::AffinityScore>) -> Self {
+        let rpc::AffinityScore { score, heat, fit, persistence, locality, resources } =
+            affinity.unwrap_or_default();
+        Self { score, heat, fit, persistence, locality, resources }
+    }
+}
+
+impl AffinityView {
+    fn describe(&self) -> String {
+        let Self { score, heat, fit, persistence, locality, resources } = self;
+        format!(
+            "{score:.0} (heat {heat:.2}, fit {fit:.2}, persistence {persistence:.2}, locality {locality:.2}, \
+             resources {resources:.2})"
+        )
+    }
+}
+
+/// The forecast for the interval that ends at `time_ms`.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct BandView {
+    time_ms: u64,
+    p20: f32,
+    p50: f32,
+    p90: f32,
+}
+
+impl From<&rpc::ForecastPoint> for BandView {
+    fn from(&rpc::ForecastPoint { time_ms, p20, p50, p90, .. }: &rpc::ForecastPoint) -> Self {
+        Self { time_ms, p20, p50, p90 }
     }
 }

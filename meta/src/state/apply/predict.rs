@@ -1,14 +1,255 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Placeholder for applying predict commands.
+//! Applies the planner's commands. The checks here enforce INV-PLAN whatever the leader proposes.
+
+#[cfg(test)]
+mod tests;
 
 use tidewater_proto::ids::VolumeId;
 
-use super::Step;
-use crate::state::{outcome::Outcome, predict::Op};
+use super::{Step, events::Note, migration};
+use crate::state::{
+    State,
+    migration::{self as migrations, Spec, Start},
+    outcome::{Applied, Outcome, Rejected},
+    predict::{
+        Choices, DAY_MS, DecisionRow, INTERVALS_MS, Mode, Op, Recommendation, Standing, Status,
+        Totals,
+    },
+    rows::EventKind,
+    slo,
+    table::Single,
+};
 
-pub(super) fn apply(_step: &mut Step<'_>, op: &Op) -> Outcome {
-    match *op {}
+/// The actor in events of changes that the planner makes by itself.
+pub(crate) const ACTOR: &str = "planner";
+pub(crate) const PENDING_MAX: usize = 64;
+const DECISIONS_MAX: usize = 1_000;
+/// Longer planner intervals are averages of telemetry intervals of up to this length.
+const TELEMETRY_INTERVAL_MAX_MS: u64 = 10_000;
+
+pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
+    match op {
+        Op::Set { choices, actor } => set(step, *choices, actor),
+        Op::Retrain { actor } => {
+            update_totals(step, |totals| totals.retrains += 1);
+            planner_event(step, actor, "retraining requested".to_owned());
+            Ok(Applied::Done)
+        }
+        Op::Decide { recommendation, start } => decide(step, recommendation, start),
+        Op::Approve { id, start } => approve(step, *id, start),
+        Op::Veto { id, actor } => veto(step, *id, actor),
+        Op::Settle { id, outcome, paid } => settle(step, *id, outcome, *paid),
+    }
 }
 
-/// Drops the rows that refer to a purged volume.
-pub(super) fn forget_volume(_step: &mut Step<'_>, _volume: VolumeId) {}
+/// Drops the rows that refer to a purged volume. Its decisions stay in the history.
+pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
+    step.state.predict.standings.remove(&volume);
+    expire_pending(step, |row| row.recommendation.volume == volume);
+}
+
+pub(crate) fn find(state: &State, id: u64) -> Result<&DecisionRow, Rejected> {
+    let row = state.predict.decisions.get(&id);
+    row.ok_or_else(|| Rejected::not_found(format!("decision {id} does not exist")))
+}
+
+pub(crate) fn wrong_status(row: &DecisionRow, action: &str) -> Rejected {
+    let (id, status) = (row.id, row.status.name());
+    Rejected::conflict(format!("cannot {action} decision {id}: its state is {status}"))
+}
+
+fn update_totals(step: &mut Step<'_>, change: impl FnOnce(&mut Totals)) {
+    let mut totals = step.state.predict_totals();
+    change(&mut totals);
+    step.state.predict.totals.insert(Single, totals);
+}
+
+fn update_standing(step: &mut Step<'_>, volume: VolumeId, change: impl FnOnce(&mut Standing)) {
+    if step.state.volumes.contains(&volume) {
+        let mut standing = step.state.standing(volume);
+        change(&mut standing);
+        step.state.predict.standings.insert(volume, standing);
+    }
+}
+
+fn planner_event(step: &mut Step<'_>, actor: &str, detail: String) {
+    let note = Note { actor, reason: "", subject: "planner".to_owned(), detail };
+    step.event(EventKind::PredictChanged, note);
+}
+
+fn set(step: &mut Step<'_>, choices: Choices, actor: &str) -> Outcome {
+    if choices.interval_ms.is_some_and(|interval| !INTERVALS_MS.contains(&interval)) {
+        return Err(Rejected::invalid("the interval must be between 100ms and 1h"));
+    }
+    if choices.cooldown_ms.is_some_and(|cooldown| cooldown > 365 * DAY_MS) {
+        return Err(Rejected::invalid("the cooldown may last at most 365 days"));
+    }
+    if choices.probation_ms.is_some_and(|probation| probation > 7 * DAY_MS) {
+        return Err(Rejected::invalid("probation may last at most 7 days"));
+    }
+    let earlier = step.state.predict.settings.get(&Single).copied().unwrap_or_default();
+    if choices.or(earlier) == earlier {
+        return Ok(Applied::Unchanged);
+    }
+    if let Some(interval_ms) = choices.interval_ms {
+        let interval_ms = interval_ms / interval_ms.div_ceil(TELEMETRY_INTERVAL_MAX_MS);
+        super::slo::apply(step, &slo::Op::SetInterval { interval_ms })?;
+    }
+    step.state.predict.settings.insert(Single, choices.or(earlier));
+    let now = step.state.predict_settings();
+    if now.mode != Mode::Approve {
+        expire_pending(step, |_| true);
+    }
+    let detail = format!(
+        "mode {}, interval {} ms, cooldown {} ms, probation {} ms, budget {} bytes per day{}",
+        now.mode.name(),
+        now.interval_ms,
+        now.cooldown_ms,
+        now.probation_ms,
+        now.budget_bytes_per_day,
+        if now.react_only { ", react only" } else { "" }
+    );
+    planner_event(step, actor, detail);
+    Ok(Applied::Done)
+}
+
+fn expire_pending(step: &mut Step<'_>, selected: impl Fn(&DecisionRow) -> bool) {
+    let rows: Vec<_> = step.state.pending_decisions().filter(|r| selected(r)).cloned().collect();
+    for row in rows {
+        enter(step, row, Status::Expired, ACTOR);
+    }
+}
+
+/// Stores a decision in a new state and records the event.
+fn enter(step: &mut Step<'_>, mut row: DecisionRow, status: Status, actor: &str) {
+    row.status = status;
+    let (volume, now_ms) = (row.recommendation.volume, Some(step.now_ms));
+    match status {
+        Status::Shadow => update_standing(step, volume, |standing| standing.shadowed_ms = now_ms),
+        Status::Started | Status::Vetoed => {
+            update_standing(step, volume, |standing| standing.acted_ms = now_ms);
+        }
+        Status::Pending | Status::Expired => {}
+    }
+    let note = Note {
+        actor,
+        reason: row.recommendation.reason.name(),
+        subject: row.volume_name.clone(),
+        detail: format!("decision {}: {}", row.id, status.name()),
+    };
+    step.event(EventKind::DecisionChanged, note);
+    step.state.predict.decisions.insert(row.id, row);
+}
+
+/// Checks that `start` is a valid move of `volume` within the cooldown and the budget. Returns its size.
+fn admit(step: &Step<'_>, volume: VolumeId, start: &Start) -> Result<u64, Rejected> {
+    if start.spec.volume != volume {
+        return Err(Rejected::invalid("the migration is for another volume than the decision"));
+    }
+    let (migration, _) = migration::prepare(step.state, start)?;
+    let (name, bytes) = (migration.volume_name, migration.bytes);
+    if let wait_ms @ 1.. = step.state.cooldown_left_ms(volume, step.now_ms) {
+        let seconds = wait_ms.div_ceil(1_000);
+        return Err(Rejected::conflict(format!("volume {name:?} is in cooldown for {seconds} s")));
+    }
+    let left = step.state.budget_left(step.now_ms);
+    if bytes > left {
+        return Err(Rejected::conflict(format!(
+            "moving volume {name:?} copies {} MiB, and {} MiB of the planner's budget are left",
+            bytes.div_ceil(1 << 20),
+            left >> 20
+        )));
+    }
+    Ok(bytes)
+}
+
+/// Starts the migration of an admitted decision and charges it to the budget.
+fn launch(step: &mut Step<'_>, mut row: DecisionRow, start: &Start) -> Outcome {
+    let spec = Spec { decision: Some(row.id), ..start.spec.clone() };
+    let started = migration::start(step, &Start { spec, ..start.clone() })?;
+    if let Applied::Id(migration) = started {
+        row.migration = Some(migration);
+    }
+    let now_ms = step.now_ms;
+    let spent = step.state.budget_spent(now_ms).saturating_add(row.recommendation.bytes);
+    update_totals(step, |totals| (totals.spent_bytes, totals.spent_ms) = (spent, now_ms));
+    enter(step, row, Status::Started, &start.actor);
+    Ok(Applied::Done)
+}
+
+fn decide(step: &mut Step<'_>, recommendation: &Recommendation, start: &Start) -> Outcome {
+    let volume = recommendation.volume;
+    let bytes = admit(step, volume, start)?;
+    let pending: Vec<_> = step.state.pending_decisions().map(|r| r.recommendation.volume).collect();
+    if pending.contains(&volume) || pending.len() >= PENDING_MAX {
+        return Err(Rejected::conflict("earlier decisions are waiting for approval"));
+    }
+    let id = step.state.predict_totals().decisions + 1;
+    let row = DecisionRow {
+        id,
+        recommendation: Recommendation { bytes, ..recommendation.clone() },
+        volume_name: step.state.volumes.get(&volume).map(|v| v.name.clone()).unwrap_or_default(),
+        status: Status::Pending,
+        created_ms: step.now_ms,
+        migration: None,
+        outcome: None,
+        paid: None,
+    };
+    match step.state.predict_settings().mode {
+        Mode::Off => return Err(Rejected::conflict("the planner is off")),
+        Mode::Shadow => enter(step, row, Status::Shadow, ACTOR),
+        Mode::Approve => enter(step, row, Status::Pending, ACTOR),
+        Mode::Auto => _ = launch(step, row, start)?,
+    }
+    update_totals(step, |totals| totals.decisions = id);
+    if let Some(oldest) = id.checked_sub(DECISIONS_MAX as u64) {
+        step.state.predict.decisions.remove(&oldest);
+    }
+    Ok(Applied::Id(id))
+}
+
+fn approve(step: &mut Step<'_>, id: u64, start: &Start) -> Outcome {
+    let mut row = find(step.state, id)?.clone();
+    match row.status {
+        Status::Started => return Ok(Applied::Unchanged),
+        Status::Pending => {}
+        _ => return Err(wrong_status(&row, "approve")),
+    }
+    row.recommendation.bytes = admit(step, row.recommendation.volume, start)?;
+    launch(step, row, start)
+}
+
+fn veto(step: &mut Step<'_>, id: u64, actor: &str) -> Outcome {
+    let row = find(step.state, id)?.clone();
+    match (row.status, row.migration) {
+        (Status::Vetoed, _) => return Ok(Applied::Unchanged),
+        (Status::Pending, _) => {}
+        (Status::Started, Some(id)) => {
+            let (actor, cause) = (actor.to_owned(), format!("decision {} was vetoed", row.id));
+            migration::apply(step, &migrations::Op::RollBack { id, actor, cause })?;
+        }
+        _ => return Err(wrong_status(&row, "veto")),
+    }
+    enter(step, row, Status::Vetoed, actor);
+    Ok(Applied::Done)
+}
+
+fn settle(step: &mut Step<'_>, id: u64, outcome: &str, paid: Option<bool>) -> Outcome {
+    let mut row = find(step.state, id)?.clone();
+    if row.outcome.is_some() {
+        return Ok(Applied::Unchanged);
+    }
+    row.outcome = Some(outcome.to_owned());
+    row.paid = paid.filter(|_| row.status == Status::Started);
+    if let Some(paid) = row.paid {
+        update_standing(step, row.recommendation.volume, |standing| {
+            standing.strikes = if paid { 0 } else { standing.strikes.saturating_add(1) };
+        });
+    }
+    if row.status == Status::Pending {
+        enter(step, row, Status::Expired, ACTOR);
+    } else {
+        step.state.predict.decisions.insert(id, row);
+    }
+    Ok(Applied::Done)
+}

@@ -1,0 +1,214 @@
+//! Measures the planner: moves that finish before the peak, SLO violations against reacting, moves under steady
+//! load, and the CPU time and memory of forecasting and planning at scale.
+
+use std::{fs, hint::black_box, thread, time::Duration};
+
+use anyhow::Context;
+use clap::Parser;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use rustix::time::{ClockId, clock_gettime};
+use tidewater_cli::harness::contention::{self, Program, SLO, SLOW_IOPS, Spec};
+use tidewater_meta::predict::{
+    affinity::Affinity,
+    forecast::{Config, Engine, Quantiles},
+    planner::{self, Cluster, Demand, Policy, Server, Share, Volume},
+};
+use tidewater_proto::rpc;
+
+const DAY_STEPS: usize = 48;
+const LEARNING_DAYS: usize = 3;
+/// The planner's default interval and its horizon.
+const INTERVAL: Duration = Duration::from_mins(5);
+const HORIZON: usize = 48;
+
+#[derive(Parser)]
+struct Args {
+    /// Use days of 24 s instead of 48 s, and fewer of them; takes about four minutes
+    #[arg(long)]
+    quick: bool,
+    /// Measure only CPU time and memory, without clusters
+    #[arg(long)]
+    cost_only: bool,
+}
+
+fn row(measurement: &str, result: &str, target: &str) {
+    println!("| {measurement} | {result} | {target} |");
+}
+
+fn main() -> anyhow::Result<()> {
+    let args = Args::parse();
+    println!("| measurement | result | target |\n| --- | --: | --: |");
+    // This comes first, so that the peak memory is its own.
+    forecasting(args.quick)?;
+    planning();
+    if args.cost_only { Ok(()) } else { clusters(args.quick) }
+}
+
+/// What happened after the days of learning.
+struct Run {
+    /// All migrations that the planner started.
+    migrations: usize,
+    /// Those made for the volume's own load.
+    moves: usize,
+    early: usize,
+    violation: Duration,
+}
+
+fn run(programs: &[Program], react_only: bool, quick: bool) -> anyhow::Result<Run> {
+    let (step, days) =
+        if quick { (Duration::from_millis(500), 4) } else { (Duration::from_secs(1), 8) };
+    let steps = LEARNING_DAYS * DAY_STEPS..(LEARNING_DAYS + days) * DAY_STEPS;
+    let spec = Spec { metas: 1, parent: None, step, programs: programs.into(), seed: 1 };
+    let (cluster, mut load) = contention::start(&spec)?;
+    let wait_for = |end| thread::sleep(step * usize::saturating_sub(end, load.step()) as u32);
+    wait_for(steps.start);
+    contention::set_mode(&cluster, "auto", react_only)?;
+    wait_for(steps.end);
+    let mut decisions =
+        cluster.block_on(cluster.control().list_decisions(rpc::Empty {}))?.decisions;
+    let report = load.finish();
+    anyhow::ensure!(report.wrong.is_none(), "the data check failed: {:?}", report.wrong);
+
+    decisions.retain(|decision| decision.migration.is_some());
+    let migrations = decisions.len();
+    decisions.retain(|decision| decision.reason != "make-room");
+    let is_early = |decision: &rpc::Decision| {
+        let program = programs.iter().find(|program| program.name == decision.volume)?;
+        let decided = load.step_at(decision.created_ms) as usize;
+        let peak = (decided..decided + DAY_STEPS / 2).find(|&step| program.is_peak(step))?;
+        let ended = load.step_at(decision.migration_ended_ms?);
+        Some(decision.migration_state == "done" && ended <= peak as f64)
+    };
+    let violated = |program| {
+        let p99 = |step| report.p99(|timing| (timing.program, timing.step) == (program, step));
+        steps.clone().filter(|&step| p99(step) > Some(SLO)).count() as u32
+    };
+    Ok(Run {
+        migrations,
+        moves: decisions.len(),
+        early: decisions.iter().filter(|decision| is_early(decision) == Some(true)).count(),
+        violation: step * (0..programs.len()).map(violated).sum(),
+    })
+}
+
+/// Runs three clusters side by side. They mostly wait.
+fn clusters(quick: bool) -> anyhow::Result<()> {
+    let daily = |name, start| Program::daily(name, DAY_STEPS, start..start + 8);
+    let periodic = [daily("shop", 12), daily("reports", 36)];
+    let steady = [Program { name: "steady".to_owned(), rates: vec![0.7 * f64::from(SLOW_IOPS)] }];
+    let [predicting, reacting, resting] = thread::scope(|scope| {
+        [(&periodic[..], false), (&periodic, true), (&steady, false)]
+            .map(|(programs, react_only)| scope.spawn(move || run(programs, react_only, quick)))
+            .map(|thread| thread.join().ok().context("a run panicked")?)
+    });
+    let (predicting, reacting, resting) = (predicting?, reacting?, resting?);
+    let Run { early, moves, violation, .. } = predicting;
+    let percent = 100 * early / moves.max(1);
+    row("moves finished before the peak", &format!("{percent} % ({early} of {moves})"), ">= 80 %");
+    let (ours, theirs) = (violation.as_secs_f64(), reacting.violation.as_secs_f64());
+    let ratio = format!("{:.2} ({ours:.1} s against {theirs:.1} s)", ours / theirs);
+    row("time in SLO violation, relative to reacting", &ratio, "<= 0.5");
+    row("moves under a steady load", &resting.migrations.to_string(), "0");
+    Ok(())
+}
+
+fn cpu_seconds() -> f64 {
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+}
+
+/// 1,000 volumes with full histories. Each has reads, writes, two segments, and the CPU, memory and network use of a
+/// program of its own. Every series is fitted once, which is one retraining cycle of 72 steps; `quick` charges that
+/// to 12 steps, and so overstates the cost.
+fn forecasting(quick: bool) -> anyhow::Result<()> {
+    const SERIES: u64 = 7;
+    let steps = if quick { 12 } else { 72 };
+    let mut engine = Engine::new(Config::new(INTERVAL));
+    for key in 0..1000 * SERIES {
+        let resource = |offset| (key % SERIES < 4).then_some(key / SERIES * SERIES + offset);
+        anyhow::ensure!(engine.track(key, [4, 5, 6].map(resource)), "over the memory limit");
+    }
+    let sample = |step: u64, key: u64| {
+        let noise = (step << 32 | key).wrapping_mul(0x9e37_79b9_7f4a_7c15).swap_bytes() % 50;
+        Some((noise + if (step + key) % 288 < 40 { 500 } else { 50 }) as f32)
+    };
+    let history = engine.config().history as u64;
+    for step in 0..history {
+        engine.observe(&|key| sample(step, key));
+    }
+    let start = cpu_seconds();
+    for step in history..history + steps {
+        engine.observe(&|key| sample(step, key));
+        engine.train(&mut || true);
+        engine.forecast();
+        for key in (0..1000 * SERIES).filter(|key| key % SERIES < 2) {
+            black_box(engine.view(key).map(|view| Demand::of(&view, HORIZON, 3)));
+        }
+    }
+    let percent = 100.0 * (cpu_seconds() - start) / steps as f64 / INTERVAL.as_secs_f64();
+    row(
+        "forecasting and training for 1,000 volumes",
+        &format!("{percent:.2} % of a core"),
+        "<= 10 %",
+    );
+    let status = fs::read_to_string("/proc/self/status")?;
+    let peak =
+        status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+    let kib: u64 = peak.context("no VmHWM")?.parse()?;
+    row("peak memory of the models for 1,000 volumes", &format!("{} MiB", kib >> 10), "<= 256 MiB");
+    Ok(())
+}
+
+/// 100,000 volumes on 1,000 servers. One volume in 500 is about to overload a slow server.
+fn planning() {
+    let mut random = StdRng::seed_from_u64(1);
+    let volume = |index: usize| {
+        let peak = if index.is_multiple_of(500) { 9000.0 } else { random.random_range(5.0..30.0) };
+        let load = |step| if (3..12).contains(&step) { peak } else { 5.0 };
+        let band = |p50| Quantiles { p20: 0.8 * p50, p50, p90: 1.3 * p50 };
+        let first = random.random_range(0..1000);
+        Volume {
+            bytes: 1 << 30,
+            replicas: 3,
+            shares: Share::whole(&[0, 330, 660].map(|offset| (first + offset) % 1000)),
+            demand: Demand {
+                latest: 5.0,
+                sustained: 5.0,
+                forecast: (0..HORIZON).map(load).map(band).collect(),
+            },
+            write_fraction: 0.5,
+            affinity: Affinity { heat: peak / 9000.0, fit: 1.0, ..Affinity::default() },
+            ..Volume::default()
+        }
+    };
+    let mut cluster = Cluster { servers: Vec::new(), volumes: (0..100_000).map(volume).collect() };
+    let policy = Policy {
+        step_seconds: INTERVAL.as_secs_f64(),
+        horizon: HORIZON,
+        payback_steps: 6,
+        margin_steps: 2,
+        bytes_per_second: 1e8,
+        probation_seconds: 600.0,
+        cooldown_seconds: 7200,
+        budget_bytes: u64::MAX,
+        moves: 64,
+        react_only: false,
+    };
+    for (name, capacity, free_bytes) in
+        [("spare capacity", 1e4, 1 << 40), ("full and overloaded", 2e3, 0)]
+    {
+        let server = |host: u32| Server {
+            host,
+            domains: [0, host % 4, host / 20],
+            capacity: if host.is_multiple_of(10) { 10.0 * capacity } else { capacity },
+            free_bytes,
+            accepting: true,
+            ..Server::default()
+        };
+        cluster.servers = (0..1000).map(server).collect();
+        let start = cpu_seconds();
+        let plan = planner::plan(&cluster, &policy);
+        let result = format!("{:.2} s ({} moves)", cpu_seconds() - start, plan.proposals.len());
+        row(&format!("planning 100,000 volumes on 1,000 servers, {name}"), &result, "< 1 s");
+    }
+}

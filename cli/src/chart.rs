@@ -1,0 +1,82 @@
+//! Terminal charts of a load history and its forecast.
+
+use tidewater_proto::rpc;
+
+const EIGHTHS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+
+/// One column: a measured value, a forecast, or nothing.
+#[derive(Clone, Copy, Debug, Default)]
+struct Column {
+    measured: Option<f32>,
+    /// The median and the 90th percentile.
+    forecast: Option<(f32, f32)>,
+}
+
+/// The columns of the history and of the forecast, each the maximum of `steps` steps.
+fn columns(load: &rpc::VolumeForecast, steps: u64) -> (Vec<Column>, Vec<Column>) {
+    let interval_ms = load.interval_ms.max(1);
+    let now_ms = load.history.last().map_or(0, |point| point.time_ms);
+    let mut past = Vec::new();
+    for point in &load.history {
+        let age = (now_ms.saturating_sub(point.time_ms) / interval_ms / steps) as usize;
+        past.resize(past.len().max(age + 1), Column::default());
+        past[age].measured = Some(past[age].measured.unwrap_or(0.0).max(point.value));
+    }
+    past.reverse();
+    let future = load.forecast.chunks(steps as usize).map(|points| {
+        let highest =
+            |of: fn(&rpc::ForecastPoint) -> f32| points.iter().map(of).fold(0.0, f32::max);
+        Column { measured: None, forecast: Some((highest(|p| p.p50), highest(|p| p.p90))) }
+    });
+    (past, future.collect())
+}
+
+/// Draws `height` rows with a scale on the left, and an axis that marks the present. Solid bars are measured load,
+/// dark shade is the forecast median, and light shade reaches its 90th percentile. Up to `width` columns hold data.
+pub(crate) fn draw(load: &rpc::VolumeForecast, width: usize, height: usize) -> Vec<String> {
+    let steps = (load.history.len() + load.forecast.len()).div_ceil(width).max(1);
+    let (mut past, future) = columns(load, steps as u64);
+    past.drain(..past.len().saturating_sub(width.saturating_sub(future.len())));
+    let all = || past.iter().chain(&future);
+    let median = |column: &Column| column.measured.or(column.forecast.map(|band| band.0));
+    let top = all().filter_map(median).fold(1.0, f32::max) * 1.1;
+    let cell = |column: &Column, row: usize| {
+        let fill = |value: f32| value / top * height as f32 - row as f32;
+        match (column.measured, column.forecast) {
+            (Some(value), _) => {
+                let eighths = (fill(value) * 8.0).round().clamp(0.0, 8.0) as usize;
+                EIGHTHS[eighths.max(usize::from(row == 0))]
+            }
+            (_, Some((p50, _))) if fill(p50) >= 0.5 => '▓',
+            (_, Some((_, p90))) if fill(p90) >= 0.5 || row == 0 => '░',
+            _ => ' ',
+        }
+    };
+    let line = |row| {
+        let label = if row + 1 == height { format!("{top:.0}") } else { String::new() };
+        let cells: String = all().map(|column| cell(column, row)).collect();
+        format!("{label:>7} │{}", cells.trim_end())
+    };
+    let axis = format!("{:>7} └{}┬{}", 0, "─".repeat(past.len()), "─".repeat(future.len()));
+    let legend = format!("{:>1$} forecast", "now", 11 + past.len());
+    (0..height).rev().map(line).chain([axis, legend]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chart_shows_measurements_gaps_and_the_forecast_band() {
+        let measured = |(time_ms, value)| rpc::LoadPoint { time_ms, value };
+        let band = |(p50, p90)| rpc::ForecastPoint { p50, p90, ..Default::default() };
+        let load = rpc::VolumeForecast {
+            interval_ms: 10,
+            history: [(10, 0.0), (20, 100.0), (40, 55.0)].map(measured).into(),
+            forecast: [(50.0, 110.0), (100.0, 100.0), (0.0, f32::NAN)].map(band).into(),
+            ..Default::default()
+        };
+        assert_eq!(draw(&load, 80, 2)[..2], ["    110 │ ▇  ░▓", "        │▁█ █▓▓░"]);
+        assert_eq!(draw(&rpc::VolumeForecast::default(), 80, 2).len(), 4);
+    }
+}

@@ -1,0 +1,135 @@
+//! `tidewater explain`.
+
+use serde::Serialize;
+use tidewater_proto::rpc;
+
+use super::{AffinityView, BandView, cell, decision, span};
+use crate::{
+    commands::Context,
+    failure::Failure,
+    output::{Format, Item, Sizes, line, time},
+};
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Verb {
+    /// Show a decision's inputs and score, why each other destination lost, and its forecast against the outcome
+    Decision {
+        /// Decision id
+        id: u64,
+    },
+}
+
+pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Result<(), Failure> {
+    let mut found = context.cluster.get_decision(decision::request(id)).await?;
+    let (grounds, peak_ms) = (found.explanation.take().unwrap_or_default(), found.peak_ms);
+    let step = |point: &rpc::ForecastPoint| StepView { band: point.into(), actual: point.actual };
+    let destination = |rpc::DestinationVerdict { server, utilisation, verdict, description }| {
+        DestinationView { server, utilization: utilisation, verdict, description }
+    };
+    let view = View {
+        decision: found.into(),
+        affinity: grounds.affinity.into(),
+        room_for: Some(grounds.room_for).filter(|name| !name.is_empty()),
+        model: grounds.model,
+        current_load: grounds.current_load,
+        slo_p99_seconds: grounds.slo_p99_seconds,
+        source_utilization: grounds.source_utilisation,
+        expected_duration_ms: grounds.expected_duration_ms,
+        forecast: grounds.forecast.iter().map(step).collect(),
+        destinations: grounds.destinations.into_iter().map(destination).collect(),
+        destinations_omitted: grounds.destinations_omitted,
+    };
+    context.output.one(&view)?;
+    if context.output.format != Format::Table {
+        return Ok(());
+    }
+    line("")?;
+    let whose = view.room_for.as_ref().map(|name| format!(" of volume {name}")).unwrap_or_default();
+    line(&format!("overload{whose} expected from {}", time(peak_ms)))?;
+    line(&format!("expected duration of the move {}", span(view.expected_duration_ms)))?;
+    line(&format!("load {:.0} requests/s, forecast by model {}", view.current_load, view.model))?;
+    line(&format!("source utilization {:.0}% without the move", 100.0 * view.source_utilization))?;
+    if let Some(seconds) = view.slo_p99_seconds {
+        line(&format!("SLO p99 {} ms", (seconds * 1e6).round() / 1e3))?;
+    }
+    line(&format!("affinity score {}\n", view.affinity.describe()))?;
+    context.output.list(&view.destinations)?;
+    if view.destinations_omitted > 0 {
+        line(&format!("and {} servers that ranked lower", view.destinations_omitted))?;
+    }
+    line("")?;
+    context.output.list(&view.forecast)
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct View {
+    #[serde(flatten)]
+    decision: decision::View,
+    affinity: AffinityView,
+    room_for: Option<String>,
+    model: String,
+    current_load: f32,
+    slo_p99_seconds: Option<f64>,
+    source_utilization: f64,
+    expected_duration_ms: u64,
+    forecast: Vec<StepView>,
+    destinations: Vec<DestinationView>,
+    destinations_omitted: u32,
+}
+
+impl Item for View {
+    const KIND: &'static str = "DecisionExplanation";
+    const COLUMNS: &'static [&'static str] = decision::View::COLUMNS;
+
+    fn name(&self) -> String {
+        self.decision.name()
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        self.decision.cells(sizes)
+    }
+}
+
+#[derive(Serialize)]
+struct StepView {
+    #[serde(flatten)]
+    band: BandView,
+    actual: Option<f32>,
+}
+
+impl Item for StepView {
+    const KIND: &'static str = "ForecastStep";
+    const COLUMNS: &'static [&'static str] = &["INTERVAL ENDING", "P20", "P50", "P90", "ACTUAL"];
+
+    fn name(&self) -> String {
+        time(self.band.time_ms)
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        let rates = [Some(self.band.p20), Some(self.band.p50), Some(self.band.p90), self.actual];
+        let rates = rates.map(|rate| cell(rate.map(|rate| format!("{rate:.0}"))));
+        [self.name()].into_iter().chain(rates).collect()
+    }
+}
+
+#[derive(Serialize)]
+struct DestinationView {
+    server: String,
+    utilization: f64,
+    verdict: String,
+    description: String,
+}
+
+impl Item for DestinationView {
+    const KIND: &'static str = "Destination";
+    const COLUMNS: &'static [&'static str] = &["SERVER", "PEAK UTILIZATION", "VERDICT"];
+
+    fn name(&self) -> String {
+        self.server.clone()
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        vec![self.name(), format!("{:.0}%", 100.0 * self.utilization), self.description.clone()]
+    }
+}

@@ -1,0 +1,176 @@
+//! `predict models` and `predict accuracy`: the results of the live backtest.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use tidewater_meta::predict::forecast::Model;
+use tidewater_proto::rpc;
+
+use super::{cell, span};
+use crate::{
+    commands::Context,
+    failure::Failure,
+    output::{Item, Sizes},
+};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Only this volume and its busiest program
+    volume: Option<String>,
+}
+
+async fn backtests(context: &Context, args: Args) -> Result<Vec<rpc::Backtest>, Failure> {
+    let request = rpc::ListBacktestsRequest { volume: args.volume.unwrap_or_default() };
+    Ok(context.cluster.list_backtests(request).await?.backtests)
+}
+
+fn leader_accuracy(backtest: &rpc::Backtest) -> Option<&rpc::ModelAccuracy> {
+    backtest.models.iter().find(|accuracy| accuracy.model == backtest.leader)
+}
+
+pub(super) async fn leaders(context: &Context, args: Args) -> Result<(), Failure> {
+    let view = |backtest: rpc::Backtest| {
+        let leader = leader_accuracy(&backtest).cloned();
+        let model = |rpc::ModelAccuracy { model, relative_error, coverage90 }| ModelView {
+            model,
+            relative_error,
+            coverage90,
+        };
+        LeaderView {
+            subject: backtest.subject,
+            metric: backtest.metric,
+            horizon_ms: backtest.horizon_ms,
+            period_ms: backtest.period_ms,
+            leader: backtest.leader,
+            relative_error: leader.as_ref().map(|leader| leader.relative_error),
+            coverage90: leader.map(|leader| leader.coverage90),
+            models: backtest.models.into_iter().map(model).collect(),
+        }
+    };
+    context.output.list(&backtests(context, args).await?.into_iter().map(view).collect::<Vec<_>>())
+}
+
+pub(super) async fn accuracy(context: &Context, args: Args) -> Result<(), Failure> {
+    context.output.list(&summarise(&backtests(context, args).await?))
+}
+
+/// One row per horizon and model. The model `gated` stands for each series' leader.
+fn summarise(backtests: &[rpc::Backtest]) -> Vec<AccuracyView> {
+    let mut horizons = BTreeMap::<u64, Vec<_>>::new();
+    for backtest in backtests {
+        horizons.entry(backtest.horizon_ms).or_default().push(backtest);
+    }
+    let mut rows = Vec::new();
+    for (horizon_ms, backtests) in horizons {
+        for model in Model::ALL.map(Model::name).into_iter().chain(["gated"]) {
+            let is_gate = model == "gated";
+            let mut scored: Vec<_> = (backtests.iter())
+                .filter_map(|backtest| {
+                    let name = if is_gate { &backtest.leader } else { model };
+                    backtest.models.iter().find(|accuracy| accuracy.model == name)
+                })
+                .collect();
+            scored.sort_by(|a, b| a.relative_error.total_cmp(&b.relative_error));
+            let coverage = scored.iter().map(|accuracy| accuracy.coverage90).sum::<f32>();
+            rows.push(AccuracyView {
+                horizon_ms,
+                model,
+                series: scored.len(),
+                leads: backtests.iter().filter(|b| is_gate || b.leader == model).count(),
+                median_relative_error: scored.get(scored.len() / 2).map(|a| a.relative_error),
+                worst_relative_error: scored.last().map(|accuracy| accuracy.relative_error),
+                coverage90: (!scored.is_empty()).then(|| coverage / scored.len() as f32),
+            });
+        }
+    }
+    rows
+}
+
+fn ratio(value: Option<f32>) -> String {
+    cell(value.map(|value| format!("{value:.2}")))
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct LeaderView {
+    subject: String,
+    metric: String,
+    horizon_ms: u64,
+    period_ms: Option<u64>,
+    leader: String,
+    relative_error: Option<f32>,
+    coverage90: Option<f32>,
+    models: Vec<ModelView>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ModelView {
+    model: String,
+    relative_error: f32,
+    coverage90: f32,
+}
+
+impl Item for LeaderView {
+    const KIND: &'static str = "Backtest";
+    const COLUMNS: &'static [&'static str] =
+        &["SUBJECT", "SERIES", "HORIZON", "PERIOD", "LEADER", "ERROR/LAST", "P90 COVERAGE"];
+
+    fn name(&self) -> String {
+        format!("{}/{}/{}", cell(Some(&self.subject)), self.metric, span(self.horizon_ms))
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        vec![
+            cell(Some(&self.subject)),
+            self.metric.clone(),
+            span(self.horizon_ms),
+            cell(self.period_ms.map(span)),
+            self.leader.clone(),
+            ratio(self.relative_error),
+            ratio(self.coverage90),
+        ]
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct AccuracyView {
+    horizon_ms: u64,
+    model: &'static str,
+    /// The series on which the model has been scored.
+    series: usize,
+    leads: usize,
+    median_relative_error: Option<f32>,
+    worst_relative_error: Option<f32>,
+    coverage90: Option<f32>,
+}
+
+impl Item for AccuracyView {
+    const KIND: &'static str = "ModelAccuracy";
+    const COLUMNS: &'static [&'static str] = &[
+        "HORIZON",
+        "MODEL",
+        "SCORED",
+        "LEADS",
+        "MEDIAN ERROR/LAST",
+        "WORST ERROR/LAST",
+        "P90 COVERAGE",
+    ];
+
+    fn name(&self) -> String {
+        format!("{}/{}", self.model, span(self.horizon_ms))
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        vec![
+            span(self.horizon_ms),
+            self.model.to_owned(),
+            self.series.to_string(),
+            self.leads.to_string(),
+            ratio(self.median_relative_error),
+            ratio(self.worst_relative_error),
+            ratio(self.coverage90),
+        ]
+    }
+}

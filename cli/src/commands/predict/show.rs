@@ -1,0 +1,192 @@
+//! `predict show`: a volume's load history and forecast.
+
+use serde::Serialize;
+use tidewater_proto::rpc;
+
+use super::{AffinityView, BandView, cell, span};
+use crate::{
+    chart,
+    commands::Context,
+    failure::Failure,
+    output::{Format, Item, Sizes, line, time},
+};
+
+const CHART_COLUMNS: usize = 96;
+const CHART_ROWS: usize = 8;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Volume name
+    volume: String,
+    /// Number of past intervals to show
+    #[arg(long, value_name = "STEPS", default_value_t = 144, value_parser = clap::value_parser!(u32).range(1..))]
+    history: u32,
+}
+
+pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
+    let request = rpc::GetForecastRequest { volume: args.volume, history_steps: args.history };
+    let load = context.cluster.get_forecast(request).await?;
+    let series = |series: &rpc::SeriesForecast| SeriesView {
+        metric: series.metric.clone(),
+        model: series.model.clone(),
+        latest: series.latest,
+        peak: series.peak,
+        burst_probability: series.burst_probability,
+    };
+    let point = |&rpc::LoadPoint { time_ms, value }| PointView { time_ms, value };
+    let view = ForecastView {
+        summary: load.summary.clone().unwrap_or_default().into(),
+        interval_ms: load.interval_ms,
+        history: load.history.iter().map(point).collect(),
+        forecast: load.forecast.iter().map(BandView::from).collect(),
+        series: load.series.iter().map(series).collect(),
+    };
+    context.output.one(&view)?;
+    if context.output.format != Format::Table {
+        return Ok(());
+    }
+    if load.history.is_empty() {
+        return line(&format!(
+            "\nno load has been measured; one sample is taken every {}",
+            span(load.interval_ms)
+        ));
+    }
+    line("\nrequests per second: █ measured, ▓ forecast median, ░ 90th percentile")?;
+    chart::draw(&load, CHART_COLUMNS, CHART_ROWS).iter().try_for_each(|row| line(row))?;
+    line("")?;
+    context.output.list(&view.series)
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ScoreView {
+    volume: String,
+    program: String,
+    score: f32,
+    affinity: AffinityView,
+    load: f32,
+    peak_load: f32,
+    next_peak_ms: Option<u64>,
+    period_ms: Option<u64>,
+    model: String,
+    hold: String,
+    strikes: u32,
+}
+
+impl From<rpc::VolumeScore> for ScoreView {
+    fn from(score: rpc::VolumeScore) -> Self {
+        let affinity = AffinityView::from(score.affinity);
+        Self {
+            volume: score.volume,
+            program: score.program,
+            score: affinity.score,
+            affinity,
+            load: score.load,
+            peak_load: score.peak_load,
+            next_peak_ms: score.next_peak_ms,
+            period_ms: score.period_ms,
+            model: score.model,
+            hold: score.hold,
+            strikes: score.strikes,
+        }
+    }
+}
+
+impl Item for ScoreView {
+    const KIND: &'static str = "VolumeScore";
+    const COLUMNS: &'static [&'static str] = &[
+        "VOLUME",
+        "PROGRAM",
+        "SCORE",
+        "IOPS",
+        "PEAK IOPS",
+        "NEXT PEAK",
+        "PERIOD",
+        "MODEL",
+        "STRIKES",
+        "HELD",
+    ];
+
+    fn name(&self) -> String {
+        self.volume.clone()
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        vec![
+            self.name(),
+            cell(Some(&self.program)),
+            format!("{:.0}", self.score),
+            format!("{:.0}", self.load),
+            format!("{:.0}", self.peak_load),
+            cell(self.next_peak_ms.map(|ms| time(ms / 1_000 * 1_000))),
+            cell(self.period_ms.map(span)),
+            self.model.clone(),
+            self.strikes.to_string(),
+            cell(Some(&self.hold)),
+        ]
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ForecastView {
+    #[serde(flatten)]
+    summary: ScoreView,
+    interval_ms: u64,
+    history: Vec<PointView>,
+    forecast: Vec<BandView>,
+    series: Vec<SeriesView>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PointView {
+    time_ms: u64,
+    value: f32,
+}
+
+impl Item for ForecastView {
+    const KIND: &'static str = "Forecast";
+    const COLUMNS: &'static [&'static str] = ScoreView::COLUMNS;
+
+    fn name(&self) -> String {
+        self.summary.name()
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        let mut cells = self.summary.cells(sizes);
+        cells[2] = self.summary.affinity.describe();
+        cells
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SeriesView {
+    metric: String,
+    model: String,
+    latest: f32,
+    peak: f32,
+    burst_probability: Option<f32>,
+}
+
+impl Item for SeriesView {
+    const KIND: &'static str = "SeriesForecast";
+    const COLUMNS: &'static [&'static str] =
+        &["SERIES", "MODEL", "LATEST", "FORECAST PEAK", "BURST"];
+
+    fn name(&self) -> String {
+        self.metric.clone()
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        let show = |value: f32| match self.metric.as_str() {
+            "cpu" => format!("{value:.2} cores"),
+            "memory" => sizes.show(value as u64),
+            "network" => format!("{}/s", sizes.show(value as u64)),
+            _ => format!("{value:.0}/s"),
+        };
+        let burst = self.burst_probability.map(|share| format!("{:.0}%", 100.0 * share));
+        vec![self.name(), self.model.clone(), show(self.latest), show(self.peak), cell(burst)]
+    }
+}

@@ -1,0 +1,245 @@
+//! A paced load that checks every read.
+//!
+//! Most requests read the volume's table, which never changes. They are too long for the chunkserver's block cache,
+//! so each one reaches the device. The others write and read back blocks of a log at the end of the volume.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
+use tidewater_client::{BlockDeviceExt as _, Open, Volume};
+use tokio::{runtime::Runtime, sync::mpsc, task::JoinHandle};
+
+use super::{Program, Spec, VOLUME_BYTES};
+use crate::{
+    demo::pattern::{BLOCK_BYTES, fill},
+    failure::Failure,
+};
+
+const CHUNK: usize = 1 << 20;
+const TABLE_BYTES: usize = VOLUME_BYTES as usize - CHUNK;
+const READ_BYTES: usize = 32 << 10;
+/// Requests in flight per program. A request that is due while all are in use is dropped.
+const SLOTS: usize = 64;
+const IO_LIMIT: Duration = Duration::from_mins(1);
+
+/// One answered request.
+#[derive(Clone, Copy, Debug)]
+pub struct Timing {
+    /// The index of its program.
+    pub program: usize,
+    /// The step in which it was issued.
+    pub step: usize,
+    /// The time until its reply.
+    pub latency: Duration,
+}
+
+/// The results so far.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// The answered requests.
+    pub timings: Vec<Timing>,
+    /// The bytes that were read and found correct.
+    pub bytes_verified: u64,
+    /// The first I/O error or wrong read.
+    pub wrong: Option<String>,
+}
+
+impl Report {
+    /// The p99 latency of the selected requests, if there are any.
+    pub fn p99(&self, selected: impl Fn(&Timing) -> bool) -> Option<Duration> {
+        let timings = self.timings.iter().filter(|timing| selected(timing));
+        let mut latencies: Vec<_> = timings.map(|timing| timing.latency).collect();
+        let rank = (latencies.len() * 99).div_ceil(100).checked_sub(1)?;
+        Some(*latencies.select_nth_unstable(rank).1)
+    }
+}
+
+#[derive(Default)]
+struct Shared {
+    report: Report,
+    stopping: bool,
+}
+
+fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The load of all programs. Dropping it stops the load without the final check.
+pub struct Load {
+    shared: Arc<Mutex<Shared>>,
+    clients: Vec<Arc<Client>>,
+    tasks: Vec<JoinHandle<()>>,
+    step: Duration,
+    begun: (Instant, SystemTime),
+    runtime: Runtime,
+}
+
+/// One program's attachment and expected data.
+struct Client {
+    index: usize,
+    program: Program,
+    volume: Volume,
+    table: Bytes,
+    seed: u64,
+    shared: Arc<Mutex<Shared>>,
+}
+
+/// The right to have one request in flight. It owns one block of the log.
+struct Slot {
+    block: usize,
+    /// The last acknowledged version of the block.
+    version: u32,
+}
+
+impl Load {
+    /// Opens and fills each program's volume.
+    pub(super) fn prepare(endpoints: &[String], spec: &Spec) -> Result<Self, Failure> {
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let runtime = runtime.context("cannot start the load")?;
+        let cluster = tidewater_client::Cluster::builder().endpoints(endpoints).timeout(IO_LIMIT);
+        let (cluster, shared) = (cluster.build()?, Arc::<Mutex<Shared>>::default());
+        let mut clients = Vec::new();
+        for (index, program) in spec.programs.iter().cloned().enumerate() {
+            let seed = spec.seed.wrapping_add(index as u64);
+            let mut data = vec![0; TABLE_BYTES];
+            StdRng::seed_from_u64(seed).fill_bytes(&mut data);
+            let table = Bytes::from(data);
+            let volume = runtime.block_on(async {
+                let options = Open::exclusive().program(&program.name, "1").io_timeout(IO_LIMIT);
+                let volume = cluster.volume(&program.name).open(options).await?;
+                for at in (0..TABLE_BYTES).step_by(CHUNK) {
+                    volume.write_at(at as u64, table.slice(at..at + CHUNK)).await?;
+                }
+                anyhow::Ok(volume)
+            });
+            let volume = volume.with_context(|| format!("cannot fill volume {}", program.name))?;
+            let shared = Arc::clone(&shared);
+            clients.push(Arc::new(Client { index, program, volume, table, seed, shared }));
+        }
+        let begun = (Instant::now(), SystemTime::now());
+        Ok(Self { shared, clients, tasks: Vec::new(), step: spec.step, begun, runtime })
+    }
+
+    /// Starts step 0.
+    pub(super) fn begin(&mut self) {
+        self.begun = (Instant::now(), SystemTime::now());
+        for client in &self.clients {
+            self.tasks.push(self.runtime.spawn(Arc::clone(client).run(self.begun.0, self.step)));
+        }
+    }
+
+    /// The current step.
+    pub fn step(&self) -> usize {
+        self.begun.0.elapsed().div_duration_f64(self.step) as usize
+    }
+
+    /// The position of a Unix time in steps.
+    pub fn step_at(&self, unix_ms: u64) -> f64 {
+        let begun = self.begun.1.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        (unix_ms as f64 / 1e3 - begun.as_secs_f64()) / self.step.as_secs_f64()
+    }
+
+    /// Calls `read` with the results so far.
+    pub fn with_report<T>(&self, read: impl FnOnce(&Report) -> T) -> T {
+        read(&lock(&self.shared).report)
+    }
+
+    /// Stops the load and checks every byte that was written.
+    pub fn finish(&mut self) -> Report {
+        lock(&self.shared).stopping = true;
+        for task in self.tasks.drain(..) {
+            if let Err(error) = self.runtime.block_on(task) {
+                lock(&self.shared).report.wrong.get_or_insert(error.to_string());
+            }
+        }
+        self.with_report(Report::clone)
+    }
+}
+
+impl Client {
+    async fn run(self: Arc<Self>, begun: Instant, step_length: Duration) {
+        let (release, mut free) = mpsc::channel(SLOTS);
+        for block in 0..SLOTS {
+            release.try_send(Slot { block, version: 0 }).expect("the channel has room for all");
+        }
+        let (mut random, mut due) = (StdRng::seed_from_u64(!self.seed), Duration::ZERO);
+        for number in 0_u64.. {
+            tokio::time::sleep_until((begun + due).into()).await;
+            if lock(&self.shared).stopping {
+                break;
+            }
+            let step = (due.as_nanos() / step_length.as_nanos()) as usize;
+            let pause = Duration::from_secs_f64(1.0 / self.program.rate(step).max(1.0));
+            due = (due + pause).min(step_length * (step as u32 + 1));
+            let Ok(mut slot) = free.try_recv() else { continue };
+            let at = random.random_range(0..TABLE_BYTES / READ_BYTES) * READ_BYTES;
+            let (client, release) = (Arc::clone(&self), release.clone());
+            tokio::spawn(async move {
+                let issued = Instant::now();
+                let result = match number % 20 {
+                    0 | 10 => client.write_log(&mut slot).await,
+                    5 => client.read_log(&slot).await,
+                    _ => client.check(at, &client.table[at..at + READ_BYTES]).await,
+                };
+                let timing = Timing { program: client.index, step, latency: issued.elapsed() };
+                lock(&client.shared).report.timings.push(timing);
+                client.note(result);
+                release.send(slot).await.ok();
+            });
+        }
+        drop(release);
+        self.note(self.check_all(free).await);
+    }
+
+    async fn check_all(&self, mut free: mpsc::Receiver<Slot>) -> Result<(), String> {
+        while let Some(slot) = free.recv().await {
+            self.read_log(&slot).await?;
+        }
+        for (number, expected) in self.table.chunks(CHUNK).enumerate() {
+            self.check(number * CHUNK, expected).await?;
+        }
+        Ok(())
+    }
+
+    fn note(&self, result: Result<(), String>) {
+        if let Err(wrong) = result {
+            let wrong = format!("volume {}: {wrong}", self.program.name);
+            lock(&self.shared).report.wrong.get_or_insert(wrong);
+        }
+    }
+
+    /// The offset and content of one version of a log block.
+    fn log_block(&self, block: usize, version: u32) -> (usize, Vec<u8>) {
+        let mut data = vec![0; BLOCK_BYTES];
+        fill(&mut data, self.seed, block as u64, version);
+        (TABLE_BYTES + block * BLOCK_BYTES, data)
+    }
+
+    async fn write_log(&self, slot: &mut Slot) -> Result<(), String> {
+        let (at, data) = self.log_block(slot.block, slot.version + 1);
+        let written = self.volume.write_at(at as u64, data).await;
+        written.map_err(|error| format!("write at offset {at}: {error}"))?;
+        slot.version += 1;
+        Ok(())
+    }
+
+    async fn read_log(&self, slot: &Slot) -> Result<(), String> {
+        let (at, expected) = self.log_block(slot.block, slot.version);
+        self.check(at, &expected).await
+    }
+
+    async fn check(&self, at: usize, expected: &[u8]) -> Result<(), String> {
+        let read = self.volume.read_at(at as u64, expected.len() as u32).await;
+        if read.map_err(|error| format!("read at offset {at}: {error}"))? != expected {
+            return Err(format!("the data at offset {at} differs from what was acknowledged"));
+        }
+        lock(&self.shared).report.bytes_verified += expected.len() as u64;
+        Ok(())
+    }
+}

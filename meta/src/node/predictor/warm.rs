@@ -1,0 +1,151 @@
+//! Rebuilds the models from the telemetry history, after a restart or a change of the interval.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tidewater_proto::ids::VolumeId;
+use tokio::task::{JoinError, spawn_blocking};
+
+use super::{sample::Sample, training::Allowance};
+use crate::{
+    node::Node,
+    state::rows::AttachMode,
+    telemetry::{
+        self,
+        history::{self, Query},
+    },
+};
+
+/// The number of steps that are read at a time.
+const PAGE_STEPS: u64 = 64;
+/// The newest steps are also forecast, which gives the backtest its evidence. Their number is this many forecasts
+/// of one series, within the bounds below.
+const BACKTEST_FORECASTS: usize = 100_000;
+const BACKTEST_STEPS_MIN: usize = 24;
+const BACKTEST_STEPS_MAX: usize = 150;
+
+enum Field {
+    Reads,
+    Writes,
+    Bytes,
+    /// An index into a program's resources.
+    Resource(usize),
+}
+
+const METRICS: [(&str, Field); 8] = [
+    ("volume_read_iops", Field::Reads),
+    ("volume_write_iops", Field::Writes),
+    ("volume_read_bytes_per_second", Field::Bytes),
+    ("volume_write_bytes_per_second", Field::Bytes),
+    ("program_cpu_cores", Field::Resource(0)),
+    ("program_memory_bytes", Field::Resource(1)),
+    ("program_received_bytes_per_second", Field::Resource(2)),
+    ("program_sent_bytes_per_second", Field::Resource(2)),
+];
+
+/// Reads the steps that start from `from_ms` up to `to_ms`, keyed by their start.
+async fn read(
+    node: &Node,
+    (from_ms, to_ms): (u64, u64),
+    step_ms: u64,
+) -> Result<BTreeMap<u64, Sample>, history::Error> {
+    let mut samples = BTreeMap::<u64, Sample>::new();
+    for (metric, field) in METRICS {
+        let query =
+            Query { metric: metric.to_owned(), labels: Vec::new(), from_ms, to_ms, step_ms };
+        for series in telemetry::query(node, query).await? {
+            let volume =
+                series.labels.get("volume_id").and_then(|id| id.parse().ok()).map(VolumeId);
+            for (start_ms, value) in series.points {
+                let sample = samples.entry(start_ms).or_default();
+                let sum = match (&field, volume, series.labels.get("program")) {
+                    (Field::Reads, Some(id), _) => &mut sample.volumes.entry(id).or_default().reads,
+                    (Field::Writes, Some(id), _) => {
+                        &mut sample.volumes.entry(id).or_default().writes
+                    }
+                    (Field::Bytes, Some(id), _) => &mut sample.volumes.entry(id).or_default().bytes,
+                    (&Field::Resource(index), _, Some(name)) => {
+                        &mut sample.programs.entry(name.clone()).or_default()[index]
+                    }
+                    _ => continue,
+                };
+                *sum += value as f32;
+            }
+        }
+        // A page without volumes has nothing to learn from.
+        if samples.is_empty() {
+            break;
+        }
+    }
+    Ok(samples)
+}
+
+/// Feeds the recorded steps to the node's new models. Returns the end of the last one.
+pub(super) async fn load(node: &Arc<Node>, step_ms: u64) -> Result<Option<u64>, JoinError> {
+    let frame_ms = node.live.read().state.telemetry_interval_ms();
+    // A frame is recorded at its end, so a step of a single frame appears to start where it ends.
+    let length_ms = if step_ms > frame_ms { step_ms } else { 0 };
+    let shared = Arc::clone(node);
+    let steps = spawn_blocking(move || shared.predictor.models().series.engine.config().history);
+    let end_ms = node.wall_ms() / step_ms * step_ms;
+    let first_ms = end_ms.saturating_sub(steps.await? as u64 * step_ms);
+    let (mut previous_ms, mut loaded_ms) = (None, None);
+    for from_ms in (first_ms..end_ms).step_by((PAGE_STEPS * step_ms) as usize) {
+        let page = (from_ms, end_ms.min(from_ms + PAGE_STEPS * step_ms));
+        let page = tokio::select! {
+            page = read(node, page, step_ms) => page,
+            () = node.closing.cancelled() => break,
+        };
+        let Ok(page) = page.inspect_err(|error| tracing::warn!(%error, "cannot load the history"))
+        else {
+            break;
+        };
+        let mut samples = Vec::new();
+        for (start_ms, mut sample) in page {
+            // Isolated samples come from a longer telemetry interval, and would suggest a false period.
+            if previous_ms.replace(start_ms) == start_ms.checked_sub(step_ms) {
+                sample.time_ms = start_ms + length_ms;
+                let since = loaded_ms.replace(sample.time_ms).map(|last| sample.time_ms - last);
+                sample.gap = since.map_or(0, |since| (since / step_ms).saturating_sub(1) as usize);
+                samples.push(sample);
+            }
+        }
+        let shared = Arc::clone(node);
+        spawn_blocking(move || replay(&shared, samples, step_ms, end_ms)).await?;
+    }
+    Ok(loaded_ms)
+}
+
+/// Blocks, and pauses after each step to leave CPU time for the rest of the node.
+fn replay(node: &Node, samples: Vec<Sample>, step_ms: u64, end_ms: u64) {
+    let (predictor, mut allowance) = (&node.predictor, Allowance::default());
+    for mut sample in samples.into_iter().take_while(|_| !node.closing.is_cancelled()) {
+        let began = Instant::now();
+        attribute(node, &mut sample);
+        let series = {
+            let mut models = predictor.models();
+            models.observe(&sample);
+            2 * models.volumes.len() + 3 * models.programs.len()
+        };
+        let steps =
+            (BACKTEST_FORECASTS / series.max(1)).clamp(BACKTEST_STEPS_MIN, BACKTEST_STEPS_MAX);
+        if sample.time_ms + steps as u64 * step_ms >= end_ms {
+            allowance.train(predictor, Duration::from_millis(step_ms), &node.closing);
+            predictor.models().series.engine.forecast();
+        }
+        std::thread::sleep(began.elapsed().min(Duration::from_secs(1)));
+    }
+}
+
+/// The history does not say which program used a volume, so the load counts as that of its present writer.
+fn attribute(node: &Node, sample: &mut Sample) {
+    let state = &node.live.read().state;
+    for (&id, volume) in &mut sample.volumes {
+        let holder = state.attachments_of(id).min_by_key(|a| a.mode == AttachMode::ReadOnly);
+        let requests = volume.requests();
+        volume.programs.extend(holder.map(|holder| (holder.holder.program.clone(), requests)));
+    }
+}

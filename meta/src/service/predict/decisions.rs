@@ -1,0 +1,130 @@
+//! Handlers that list, explain, approve and veto decisions.
+
+use tidewater_proto::{ids::ServerId, rpc};
+
+use super::{actor, affinity};
+use crate::{
+    node::{
+        Node,
+        predictor::decide::{self, Evidence},
+    },
+    predict::{
+        forecast::Model,
+        planner::{Destination, Outcome},
+    },
+    service::{failure::Failure, migration},
+    state::{
+        State,
+        apply::predict::{find, wrong_status},
+        command::Command,
+        migration::MigrationRow,
+        predict::{DecisionRow, Op, Status},
+    },
+};
+
+type Shown = Result<rpc::Decision, Failure>;
+
+pub(super) async fn list_decisions(
+    node: &Node,
+    _: rpc::Empty,
+) -> Result<rpc::ListDecisionsReply, Failure> {
+    node.linearized().await?;
+    let state = &node.live.read().state;
+    let decisions = state.predict.decisions.iter().map(|(_, row)| decision(state, row)).collect();
+    Ok(rpc::ListDecisionsReply { decisions })
+}
+
+pub(super) async fn get_decision(node: &Node, request: rpc::DecisionRequest) -> Shown {
+    node.linearized().await?;
+    show(node, request.id)
+}
+
+pub(super) async fn approve_decision(node: &Node, request: rpc::DecisionRequest) -> Shown {
+    node.linearized().await?;
+    node.check_decides()?;
+    let id = request.id;
+    let wanted = {
+        let state = &node.live.read().state;
+        let row = find(state, id)?;
+        match row.status {
+            Status::Pending => decide::request(state, &row.recommendation, &actor(&request.actor)),
+            Status::Started => return Ok(decision(state, row)),
+            _ => return Err(wrong_status(row, "approve").into()),
+        }
+    };
+    migration::await_heartbeats(node).await;
+    let start = Box::new(migration::plan(node, &wanted)?);
+    node.propose(Command::Predict(Op::Approve { id, start })).await?;
+    show(node, id)
+}
+
+pub(super) async fn veto_decision(node: &Node, request: rpc::DecisionRequest) -> Shown {
+    let id = request.id;
+    node.propose(Command::Predict(Op::Veto { id, actor: actor(&request.actor) })).await?;
+    show(node, id)
+}
+
+fn show(node: &Node, id: u64) -> Shown {
+    let state = &node.live.read().state;
+    Ok(decision(state, find(state, id)?))
+}
+
+fn decision(state: &State, row: &DecisionRow) -> rpc::Decision {
+    let (advice, evidence) = (&row.recommendation, Evidence::of(row));
+    let outcome = row.outcome.as_ref().and_then(|json| serde_json::from_str::<Outcome>(json).ok());
+    let outcome = outcome.unwrap_or_default();
+    let migration = row.migration.and_then(|id| state.migrations.get(id));
+    let ids = |servers: &[ServerId]| servers.iter().map(|server| server.0).collect();
+    let was_measured = migration.is_some() && !outcome.actual.is_empty();
+    rpc::Decision {
+        id: row.id,
+        volume: state.volumes.get(&advice.volume).map_or(&row.volume_name, |v| &v.name).clone(),
+        volume_id: advice.volume.0,
+        state: row.status.name().to_owned(),
+        reason: advice.reason.name().to_owned(),
+        created_ms: row.created_ms,
+        sources: ids(&advice.sources),
+        targets: ids(&advice.targets),
+        bytes: advice.bytes,
+        migration: row.migration,
+        migration_state: migration.map_or("", |migration| migration.phase.name()).to_owned(),
+        migration_ended_ms: migration.and_then(MigrationRow::ended_ms),
+        peak_ms: evidence.end_of(evidence.explanation.peak_step.saturating_sub(1)),
+        promised_gain_seconds: evidence.explanation.promised_gain_seconds,
+        realised_gain_seconds: was_measured.then_some(outcome.realised_gain_seconds),
+        paid: row.paid,
+        explanation: Some(explanation(&evidence, &outcome)),
+    }
+}
+
+fn explanation(evidence: &Evidence, outcome: &Outcome) -> rpc::DecisionExplanation {
+    let grounds = &evidence.explanation;
+    let points = grounds.forecast.iter().enumerate().map(|(index, band)| rpc::ForecastPoint {
+        time_ms: evidence.end_of(grounds.first_step + index),
+        p20: band.p20,
+        p50: band.p50,
+        p90: band.p90,
+        actual: outcome.actual.get(index).copied().flatten(),
+    });
+    let verdict = |destination: &Destination| {
+        let code = serde_json::to_value(destination.verdict).unwrap_or_default();
+        rpc::DestinationVerdict {
+            server: destination.server.clone(),
+            utilisation: destination.utilisation,
+            verdict: code.as_str().unwrap_or_default().to_owned(),
+            description: destination.verdict.describe().to_owned(),
+        }
+    };
+    rpc::DecisionExplanation {
+        affinity: Some(affinity(grounds.affinity)),
+        room_for: grounds.room_for.clone().unwrap_or_default(),
+        model: evidence.model.unwrap_or(Model::Last).name().to_owned(),
+        current_load: grounds.current_load,
+        slo_p99_seconds: grounds.slo_p99_seconds,
+        source_utilisation: grounds.source_utilisation,
+        expected_duration_ms: grounds.duration_steps as u64 * evidence.step_ms(),
+        forecast: points.collect(),
+        destinations: grounds.destinations.iter().map(verdict).collect(),
+        destinations_omitted: grounds.destinations_omitted as u32,
+    }
+}

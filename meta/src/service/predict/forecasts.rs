@@ -1,0 +1,182 @@
+//! Handlers that read the leader's scores, forecasts and backtests.
+
+use tidewater_proto::{ids::VolumeId, rpc};
+
+use super::{affinity, read_models};
+use crate::{
+    node::{
+        Node,
+        predictor::{
+            models::{Models, RESOURCES, VolumeModel},
+            outlook::series_peak,
+        },
+    },
+    predict::{
+        forecast::{Model, SeriesKey},
+        planner::Hold,
+    },
+    service::failure::Failure,
+    state::{State, outcome::Rejected},
+};
+
+const HISTORY_DEFAULT_STEPS: usize = 144;
+
+fn volume_named(node: &Node, name: &str) -> Result<VolumeId, Rejected> {
+    let id = node.live.read().state.volume_named(name).map(|volume| volume.id);
+    id.ok_or_else(|| Rejected::UnknownVolume { name: name.to_owned() })
+}
+
+/// A volume's summary without the fields that come from the replicated state.
+fn score(models: &Models, id: VolumeId, volume: &VolumeModel) -> rpc::VolumeScore {
+    let (outlook, step_ms) = (&volume.outlook, models.interval_ms);
+    let start_of = |step: usize| (models.time_ms + step as u64 * step_ms).saturating_sub(step_ms);
+    rpc::VolumeScore {
+        volume_id: id.0,
+        program: volume.program().unwrap_or_default().to_owned(),
+        affinity: Some(affinity(outlook.affinity)),
+        load: outlook.demand.latest,
+        peak_load: outlook.demand.peak(),
+        next_peak_ms: outlook.peak_step.map(start_of),
+        period_ms: outlook.period.map(|period| period as u64 * step_ms),
+        model: outlook.model.unwrap_or(Model::Last).name().to_owned(),
+        hold: outlook.hold.map_or("", Hold::describe).to_owned(),
+        ..rpc::VolumeScore::default()
+    }
+}
+
+/// Adds the name and the strikes. Returns `None` for a deleted volume.
+fn complete(state: &State, score: rpc::VolumeScore) -> Option<rpc::VolumeScore> {
+    let row = state.volumes.get(&VolumeId(score.volume_id)).filter(|row| row.trashed.is_none())?;
+    let strikes = state.standing(row.id).strikes;
+    Some(rpc::VolumeScore { volume: row.name.clone(), strikes, ..score })
+}
+
+pub(super) async fn list_scores(
+    node: &Node,
+    _: rpc::Empty,
+) -> Result<rpc::ListScoresReply, Failure> {
+    node.linearized().await?;
+    let listed = read_models(node, |models| {
+        let volumes = models.volumes.iter().map(|(&id, volume)| score(models, id, volume));
+        let programs = models.program_scores.clone().into_iter();
+        let programs = programs.map(|(program, score)| rpc::ProgramScore { program, score });
+        (volumes.collect::<Vec<_>>(), programs.collect::<Vec<_>>())
+    });
+    let (mut volumes, mut programs) = listed.await?;
+    let rank = |volume: &rpc::VolumeScore| volume.affinity.unwrap_or_default().score;
+    volumes.sort_by(|a, b| rank(b).total_cmp(&rank(a)));
+    programs.sort_by(|a, b| b.score.total_cmp(&a.score));
+    let state = &node.live.read().state;
+    let volumes = volumes.into_iter().filter_map(|score| complete(state, score)).collect();
+    Ok(rpc::ListScoresReply { volumes, programs })
+}
+
+fn resource_series<'a>(
+    models: &'a Models,
+    program: &str,
+) -> impl Iterator<Item = (String, SeriesKey)> + use<'a> {
+    let keys = models.programs.get(program).map(|program| program.keys).into_iter().flatten();
+    RESOURCES.map(str::to_owned).into_iter().zip(keys)
+}
+
+pub(super) async fn get_forecast(
+    node: &Node,
+    request: rpc::GetForecastRequest,
+) -> Result<rpc::VolumeForecast, Failure> {
+    node.linearized().await?;
+    let id = volume_named(node, &request.volume)?;
+    let steps = Some(request.history_steps as usize).filter(|&steps| steps > 0);
+    let steps = steps.unwrap_or(HISTORY_DEFAULT_STEPS);
+    let mut reply = read_models(node, move |models| forecast(models, id, steps)).await?;
+    reply.summary = reply.summary.and_then(|score| complete(&node.live.read().state, score));
+    Ok(reply)
+}
+
+fn forecast(models: &Models, id: VolumeId, history_steps: usize) -> rpc::VolumeForecast {
+    let unseen = VolumeModel::default();
+    let volume = models.volumes.get(&id).unwrap_or(&unseen);
+    let (step_ms, horizon) = (models.interval_ms, models.longest_horizon());
+    let values = models.history(volume, history_steps);
+    let history = values.iter().zip((0..values.len() as u64).rev()).filter_map(|(value, age)| {
+        let time_ms = models.time_ms.checked_sub(age * step_ms)?;
+        Some(rpc::LoadPoint { time_ms, value: (*value)? })
+    });
+    let forecast = (1..).zip(&volume.outlook.demand.forecast).map(|(step, band)| {
+        let time_ms = models.time_ms + step * step_ms;
+        rpc::ForecastPoint { time_ms, p20: band.p20, p50: band.p50, p90: band.p90, actual: None }
+    });
+    let series = volume.series().chain(resource_series(models, volume.program().unwrap_or("")));
+    let series = series.filter_map(|(metric, key)| {
+        let view = models.view(key)?;
+        Some(rpc::SeriesForecast {
+            metric,
+            model: view.leader(horizon).name().to_owned(),
+            latest: view.history(1).pop().flatten().unwrap_or(0.0),
+            peak: series_peak(&models.series.engine, key),
+            burst_probability: view.regimes(horizon).map(|regimes| regimes.burst),
+        })
+    });
+    rpc::VolumeForecast {
+        summary: Some(score(models, id, volume)),
+        interval_ms: step_ms,
+        history: history.collect(),
+        forecast: forecast.collect(),
+        series: series.collect(),
+    }
+}
+
+pub(super) async fn list_backtests(
+    node: &Node,
+    request: rpc::ListBacktestsRequest,
+) -> Result<rpc::ListBacktestsReply, Failure> {
+    node.linearized().await?;
+    let only = Some(request.volume).filter(|name| !name.is_empty());
+    let names = match &only {
+        Some(name) => vec![(name.clone(), volume_named(node, name)?)],
+        None => node.live.read().state.index.names.clone().into_iter().collect(),
+    };
+    let listed = read_models(node, move |models| {
+        let mut all = Vec::new();
+        let mut programs: Vec<_> = models.programs.keys().map(String::as_str).collect();
+        for (name, id) in &names {
+            let volume = models.volumes.get(id);
+            for (metric, key) in volume.into_iter().flat_map(VolumeModel::series) {
+                all.extend(backtests(models, &format!("volume/{name}"), &metric, key));
+            }
+            if only.is_some() {
+                programs.retain(|&program| volume.and_then(VolumeModel::program) == Some(program));
+            }
+        }
+        for name in programs {
+            for (metric, key) in resource_series(models, name) {
+                all.extend(backtests(models, &format!("program/{name}"), &metric, key));
+            }
+        }
+        all
+    });
+    Ok(rpc::ListBacktestsReply { backtests: listed.await? })
+}
+
+/// The backtests of one series, shortest horizon first.
+fn backtests(models: &Models, subject: &str, metric: &str, key: SeriesKey) -> Vec<rpc::Backtest> {
+    let Some(view) = models.view(key) else { return Vec::new() };
+    let at = |&horizon: &usize| {
+        let accuracy = |model: Model| {
+            let found = view.accuracy(model, horizon)?;
+            Some(rpc::ModelAccuracy {
+                model: model.name().to_owned(),
+                relative_error: found.relative_error,
+                coverage90: found.coverage90,
+            })
+        };
+        rpc::Backtest {
+            subject: subject.to_owned(),
+            metric: metric.to_owned(),
+            horizon_ms: horizon as u64 * models.interval_ms,
+            period_ms: view.period().map(|period| period as u64 * models.interval_ms),
+            leader: view.leader(horizon).name().to_owned(),
+            models: Model::ALL.into_iter().filter_map(accuracy).collect(),
+        }
+    };
+    models.series.engine.config().horizons.iter().map(at).collect()
+}

@@ -1,0 +1,119 @@
+//! The `Predictions` gRPC service.
+
+mod decisions;
+mod forecasts;
+
+use tidewater_proto::rpc::{self, predictions_server};
+
+use self::{
+    decisions::{approve_decision, get_decision, list_decisions, veto_decision},
+    forecasts::{get_forecast, list_backtests, list_scores},
+};
+use super::{failure::Failure, unary_service};
+use crate::{
+    node::{
+        Node,
+        predictor::{decide::migration_speed, models::Models},
+    },
+    predict::affinity::Affinity,
+    state::{
+        command::Command,
+        outcome::Rejected,
+        predict::{Choices, Mode, Op},
+    },
+};
+
+unary_service! {
+    predictions_server::Predictions, predictions_server::PredictionsServer<Service>;
+    get_predict_status(Empty) -> PredictStatus;
+    set_predict_settings(SetPredictSettingsRequest) -> PredictStatus;
+    retrain_models(RetrainModelsRequest) -> PredictStatus;
+    list_scores(Empty) -> ListScoresReply;
+    get_forecast(GetForecastRequest) -> VolumeForecast;
+    list_backtests(ListBacktestsRequest) -> ListBacktestsReply;
+    list_decisions(Empty) -> ListDecisionsReply;
+    get_decision(DecisionRequest) -> Decision;
+    approve_decision(DecisionRequest) -> Decision;
+    veto_decision(DecisionRequest) -> Decision;
+}
+
+fn actor(given: &str) -> String {
+    if given.is_empty() { "operator" } else { given }.to_owned()
+}
+
+fn affinity(terms: Affinity) -> rpc::AffinityScore {
+    let Affinity { heat, fit, persistence, locality, resources } = terms;
+    rpc::AffinityScore { score: terms.score(), heat, fit, persistence, locality, resources }
+}
+
+async fn read_models<T: Send + 'static>(
+    node: &Node,
+    read: impl FnOnce(&Models) -> T + Send + 'static,
+) -> Result<T, Failure> {
+    node.predictor.read(read).await.ok_or(Failure::Stopping)
+}
+
+async fn get_predict_status(node: &Node, _: rpc::Empty) -> Result<rpc::PredictStatus, Failure> {
+    node.linearized().await?;
+    let of_models = read_models(node, |models| {
+        let engine = &models.series.engine;
+        let counts = engine.counts();
+        rpc::PredictStatus {
+            steps: models.steps,
+            volumes: models.volumes.len() as u32,
+            series: (engine.memory_bytes() / engine.config().series_bytes()) as u32,
+            series_refused: models.series.refused as u32,
+            memory_bytes: engine.memory_bytes() as u64,
+            training_backlog: engine.backlog() as u32,
+            fits: counts.fits,
+            lstm_updates: counts.lstm_updates,
+            drifts: counts.drifts,
+            retrain_requests: counts.requests,
+            ..rpc::PredictStatus::default()
+        }
+    });
+    let of_models = of_models.await?;
+    let state = &node.live.read().state;
+    let settings = state.predict_settings();
+    Ok(rpc::PredictStatus {
+        mode: settings.mode.name().to_owned(),
+        interval_ms: settings.interval_ms,
+        cooldown_ms: settings.cooldown_ms,
+        probation_ms: settings.probation_ms,
+        budget_bytes_per_day: settings.budget_bytes_per_day,
+        budget_left_bytes: state.budget_left(node.wall_ms()),
+        react_only: settings.react_only,
+        upgraded: state.check_upgraded().is_ok(),
+        pending_decisions: state.pending_decisions().count() as u32,
+        copy_bytes_per_second: migration_speed(state).0 as u64,
+        ..of_models
+    })
+}
+
+async fn set_predict_settings(
+    node: &Node,
+    request: rpc::SetPredictSettingsRequest,
+) -> Result<rpc::PredictStatus, Failure> {
+    let parse = |name: &String| {
+        let mode = Mode::ALL.into_iter().find(|mode| mode.name() == name);
+        mode.ok_or_else(|| Rejected::invalid("the mode must be off, shadow, approve or auto"))
+    };
+    let choices = Choices {
+        mode: request.mode.as_ref().map(parse).transpose()?,
+        interval_ms: request.interval_ms,
+        cooldown_ms: request.cooldown_ms,
+        probation_ms: request.probation_ms,
+        budget_bytes_per_day: request.budget_bytes_per_day,
+        react_only: request.react_only,
+    };
+    node.propose(Command::Predict(Op::Set { choices, actor: actor(&request.actor) })).await?;
+    get_predict_status(node, rpc::Empty {}).await
+}
+
+async fn retrain_models(
+    node: &Node,
+    request: rpc::RetrainModelsRequest,
+) -> Result<rpc::PredictStatus, Failure> {
+    node.propose(Command::Predict(Op::Retrain { actor: actor(&request.actor) })).await?;
+    get_predict_status(node, rpc::Empty {}).await
+}

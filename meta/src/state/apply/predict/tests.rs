@@ -1,0 +1,167 @@
+use proptest::prelude::*;
+use tidewater_proto::ids::{Revision, SegmentId, ServerId};
+
+use super::*;
+use crate::{
+    state::{
+        apply::apply,
+        command::{Command, CreateSegment, InitCluster, Proposal},
+        migration::{Home, Move, Phase, Reason},
+    },
+    testing::{MIB, World, volume},
+};
+
+const VOLUMES: u64 = 3;
+
+/// Single-replica volumes on server 1, with a cooldown of 100 ms and a budget of two moves.
+fn world(mode: Mode) -> World {
+    let mut world = World::new(2);
+    for id in 1..=VOLUMES {
+        world.run(Command::CreateVolume(volume(&format!("v{id}"), 1))).unwrap();
+        let segment = SegmentId { volume: VolumeId(id), index: 0 };
+        let servers = vec![ServerId(1)];
+        world.run(Command::CreateSegment(CreateSegment { segment, servers })).unwrap();
+    }
+    let choices = Choices {
+        mode: Some(mode),
+        cooldown_ms: Some(100),
+        budget_bytes_per_day: Some(2 * MIB),
+        ..Choices::default()
+    };
+    run(&mut world, 0, Op::Set { choices, actor: String::new() }).unwrap();
+    world
+}
+
+fn run(world: &mut World, now_ms: u64, op: Op) -> Outcome {
+    world.revision += 1;
+    world.state.drain_changes();
+    let proposal = Proposal { now_ms, command: Command::Predict(op) };
+    let outcome = apply(&mut world.state, Revision(world.revision), &proposal);
+    assert!(outcome.is_ok() || world.state.drain_changes().is_empty(), "a refusal changed rows");
+    outcome
+}
+
+fn start(volume: u64) -> Start {
+    let (volume, reason) = (VolumeId(volume), Reason::Predicted);
+    Start {
+        spec: Spec { volume, reason, decision: None, probation_ms: 0, request: 0 },
+        actor: ACTOR.to_owned(),
+        home: Home::Anywhere,
+        moves: vec![Move { index: 0, target: vec![ServerId(2)], bytes: MIB }],
+        free_bytes: vec![(ServerId(2), u64::MAX)],
+    }
+}
+
+/// A decision that understates its size.
+fn decide(volume: u64) -> Op {
+    let recommendation = Recommendation {
+        volume: VolumeId(volume),
+        reason: Reason::Predicted,
+        sources: vec![ServerId(1)],
+        targets: vec![ServerId(2)],
+        bytes: 0,
+        evidence: String::new(),
+    };
+    Op::Decide { recommendation, start: start(volume).into() }
+}
+
+fn end_migration(world: &mut World, volume: u64, now_ms: u64) {
+    let step = &mut Step { state: &mut world.state, revision: Revision(world.revision), now_ms };
+    migration::cancel(step, VolumeId(volume), "test");
+}
+
+fn status(world: &World, id: u64) -> Status {
+    find(&world.state, id).unwrap().status
+}
+
+#[test]
+fn new_clusters_start_in_auto_and_upgraded_ones_in_shadow() {
+    assert_eq!(World::new(0).state.predict_settings().mode, Mode::Auto);
+    let mut old = World { state: State::default(), revision: 0 };
+    let init = InitCluster { uuid: "old".to_owned(), segment_bytes: MIB, level: 0 };
+    old.run(Command::InitCluster(init)).unwrap();
+    assert_eq!(old.state.predict_settings().mode, Mode::Shadow);
+    old.run(Command::RaiseFeatureLevel { level: 1 }).unwrap();
+    assert_eq!(old.state.predict_settings().mode, Mode::Shadow);
+}
+
+#[test]
+fn only_auto_mode_starts_a_migration_by_itself() {
+    for mode in Mode::ALL {
+        let mut world = world(mode);
+        assert_eq!(run(&mut world, 1, decide(1)).is_ok(), mode != Mode::Off);
+        assert_eq!(world.state.migrations.running.len(), usize::from(mode == Mode::Auto));
+        assert!(run(&mut world, 2, decide(1)).is_err(), "{mode:?} repeats a decision");
+    }
+}
+
+#[test]
+fn a_pending_decision_is_approved_vetoed_or_expires() {
+    let mut world = world(Mode::Approve);
+    for volume in 1..=3 {
+        assert_eq!(run(&mut world, 1, decide(volume)), Ok(Applied::Id(volume)));
+    }
+    let veto = |id| Op::Veto { id, actor: String::new() };
+    let approve = |id| Op::Approve { id, start: start(id).into() };
+    run(&mut world, 2, approve(1)).unwrap();
+    assert_eq!(run(&mut world, 2, approve(1)), Ok(Applied::Unchanged));
+    run(&mut world, 2, veto(2)).unwrap();
+    assert!(run(&mut world, 3, approve(2)).is_err());
+    assert!(run(&mut world, 3, decide(2)).is_err(), "a veto starts the cooldown");
+    let choices = Choices { mode: Some(Mode::Auto), ..Choices::default() };
+    run(&mut world, 3, Op::Set { choices, actor: String::new() }).unwrap();
+    let states = [1, 2, 3].map(|id| status(&world, id));
+    assert_eq!(states, [Status::Started, Status::Vetoed, Status::Expired]);
+
+    run(&mut world, 4, veto(1)).unwrap();
+    let migration = world.state.migrations.get(1).unwrap();
+    assert_eq!((migration.phase, migration.spec.decision), (Phase::RollingBack, Some(1)));
+}
+
+#[test]
+fn a_move_that_does_not_pay_doubles_the_cooldown_until_one_does() {
+    let mut world = world(Mode::Auto);
+    for (id, now_ms, paid, cooldown_ms) in [(1, 0, false, 200), (2, 200, true, 100)] {
+        run(&mut world, now_ms, decide(1)).unwrap();
+        end_migration(&mut world, 1, now_ms);
+        for _ in 0..2 {
+            let settle = Op::Settle { id, outcome: String::new(), paid: Some(paid) };
+            run(&mut world, now_ms, settle).unwrap();
+        }
+        assert_eq!(world.state.cooldown_left_ms(VolumeId(1), now_ms), cooldown_ms);
+    }
+}
+
+#[test]
+fn the_budget_refills_over_a_day() {
+    let mut world = world(Mode::Auto);
+    run(&mut world, 0, decide(1)).unwrap();
+    run(&mut world, 0, decide(2)).unwrap();
+    assert!(run(&mut world, DAY_MS / 2 - 1_000, decide(3)).is_err());
+    run(&mut world, DAY_MS / 2, decide(3)).unwrap();
+}
+
+proptest! {
+    /// INV-PLAN.
+    #[test]
+    fn budget_and_cooldown_hold_whatever_is_proposed(
+        steps in prop::collection::vec((1..=VOLUMES, prop_oneof![0..150_u64, 0..DAY_MS]), 1..40),
+    ) {
+        let mut world = world(Mode::Auto);
+        let (mut now_ms, mut moves) = (0, Vec::new());
+        for (volume, wait_ms) in steps {
+            now_ms += wait_ms;
+            if run(&mut world, now_ms, decide(volume)).is_ok() {
+                end_migration(&mut world, volume, now_ms);
+                moves.push((volume, now_ms));
+            }
+        }
+        prop_assert!(!moves.is_empty());
+        for (first, &(volume, began_ms)) in moves.iter().enumerate() {
+            for (later, &(other, at_ms)) in (1..).zip(&moves[first + 1..]) {
+                prop_assert!(other != volume || at_ms - began_ms >= 100);
+                prop_assert!(later < 2 + 2 * (at_ms - began_ms) / DAY_MS);
+            }
+        }
+    }
+}
