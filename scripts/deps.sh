@@ -40,6 +40,7 @@ libnbd-bin nbdcopy
 libnbd-bin nbdinfo
 libnbd-bin nbdfuse
 qemu-utils qemu-img
+openssl openssl
 e2fsprogs mkfs.ext4
 fuse3 fusermount3
 iproute2 ip

@@ -97,6 +97,11 @@ impl Figures {
         self.mix.name
     }
 
+    /// The median operations per second of the runs.
+    pub fn iops(&self) -> f64 {
+        median(self.runs.iter().map(Run::iops))
+    }
+
     /// One line of a Markdown table: the medians of the runs, and percentiles over all operations. `limit` is the disk's, in
     /// the unit of the job's target.
     pub fn row(&self, limit: Option<f64>) -> String {

@@ -2,16 +2,17 @@
 
 use std::{
     io::{IsTerminal, Write as _},
+    path::PathBuf,
     process::ExitCode,
 };
 
 use clap::{CommandFactory, Parser, Subcommand};
-use tidewater_client::Cluster;
+use tidewater_client::{Cluster, tls};
 
 use crate::{
     commands::{
-        Context, attach, cluster as cluster_verbs, debug, event, failover, health, migration, node,
-        predict, program, segment, status, telemetry, tiering, volume,
+        Context, attach, cert, cluster as cluster_verbs, debug, event, failover, health, migration,
+        node, predict, program, segment, status, telemetry, tiering, volume,
     },
     demo,
     failure::{Code, Failure},
@@ -47,6 +48,9 @@ pub(crate) struct Global {
         default_value = DEFAULT_ENDPOINT
     )]
     endpoint: Vec<String>,
+    /// Directory with the TLS certificate, key and CA (default `TIDEWATER_TLS_DIR`, or plaintext)
+    #[arg(long, global = true, value_name = "DIR")]
+    tls_dir: Option<PathBuf>,
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -112,6 +116,9 @@ enum Noun {
     /// List and detach the clients of volumes
     #[command(subcommand)]
     Attach(attach::Verb),
+    /// Create a certificate authority, and issue and revoke certificates
+    #[command(subcommand)]
+    Cert(cert::Verb),
     /// Read the audit log
     #[command(subcommand)]
     Event(event::Verb),
@@ -196,11 +203,18 @@ impl Rendered for clap::builder::StyledStr {
 
 fn run(args: Args) -> Result<(), Failure> {
     let Args { global, noun } = args;
+    if matches!(noun, Noun::Demo(_)) {
+        // The demo's temporary cluster does not know the user's CA.
+        tls::install(None);
+    } else if let Some(directory) = &global.tls_dir {
+        tls::install(Some(tls::Credentials::load(directory, tls::Mode::Require)?));
+    }
     match noun {
         Noun::Demo(args) => demo::run(&args),
         Noun::Meta(verb) => server::run_meta(verb),
         Noun::Chunkserver(verb) => server::run_chunkserver(verb),
         Noun::Gateway(verb) => server::run_gateway(verb, &global.endpoint),
+        Noun::Cert(verb) => cert::run(output(&global), verb),
         Noun::Debug(verb) => debug::run(output(&global), verb),
         Noun::Completion { shell } => {
             clap_complete::generate(
@@ -234,6 +248,7 @@ fn run_verb(global: &Global, noun: Noun) -> Result<(), Failure> {
     for endpoint in &global.endpoint {
         check_endpoint(endpoint)?;
     }
+    tls::current()?;
     let cluster = Cluster::builder().endpoints(&global.endpoint).timeout(timeout).build()?;
     let context = Context { cluster, output: output(global), timeout, yes: global.yes };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -257,6 +272,7 @@ fn run_verb(global: &Global, noun: Noun) -> Result<(), Failure> {
             | Noun::Meta(_)
             | Noun::Chunkserver(_)
             | Noun::Gateway(_)
+            | Noun::Cert(_)
             | Noun::Debug(_)
             | Noun::Completion { .. }
             | Noun::Version => unreachable!("handled before a connection is made"),

@@ -123,6 +123,8 @@ impl From<MetaError> for Failure {
                 "check the current state with `show`, `list` or `attach list`, then retry",
             ),
             MetaCode::Invalid => failure.hint("run the command with --help to see valid arguments"),
+            MetaCode::Internal if error.is_denied() => failure
+                .hint("give --tls-dir (or TIDEWATER_TLS_DIR) a certificate that allows this command"),
             MetaCode::Internal => failure.hint("see the meta leader's log for details"),
         }
     }

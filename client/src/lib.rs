@@ -75,6 +75,6 @@ pub use session::{CloseError, OpenError, Window};
 pub use stats::{Op, OpSnapshot, VolumeStats};
 pub use tidewater_proto::{
     meta_client::{MetaCode, MetaError},
-    rpc,
+    rpc, tls,
 };
 pub use volume::Volume;

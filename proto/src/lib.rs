@@ -8,7 +8,7 @@
 //! | [`record`] | a segment's replica-set configuration, as stored in Raft |
 //! | [`entry`] | segment log entries |
 //! | [`wire`] | data-plane messages and framing; gRPC conversions |
-//! | [`net`] | sockets, framed connections and the meta client |
+//! | [`net`] | sockets, framed connections, TLS and the meta client |
 //! | [`rpc`] | control-plane types generated from `tidewater.proto` |
 //! | [`aligned`] | pooled buffers for direct I/O |
 //! | [`rocks_log`] | corruption check to run before opening RocksDB |
@@ -25,7 +25,7 @@ pub mod record;
 pub mod rocks_log;
 pub mod wire;
 
-pub use net::{link, meta_client, socket};
+pub use net::{link, meta_client, socket, tls, transport};
 pub use wire::{convert, frame, header, peer};
 
 /// gRPC messages, clients and servers of the control plane.

@@ -28,15 +28,21 @@ mod watch;
 
 use std::{future::Future, io, net::SocketAddr, sync::Arc, thread::JoinHandle};
 
-use tidewater_proto::{lineage, meta_client::MetaError, rpc, socket::Bound};
+use tidewater_proto::{
+    lineage,
+    meta_client::{MetaClient, MetaError},
+    rpc,
+    socket::Bound,
+    tls,
+};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     config::ChunkserverConfig,
     shard::{
-        self, Commands, Hearing, Latencies, REPORTS_MAX, ShardCounters, ShardParts, ShardReport,
-        ShardStart, UsageTable,
+        self, Access, Commands, Hearing, Latencies, REPORTS_MAX, ShardCounters, ShardParts,
+        ShardReport, ShardStart, UsageTable,
     },
     store::{self, OpenError, Recovered, ShardStore, Store},
 };
@@ -187,7 +193,8 @@ async fn start(
         usage,
     };
     let (to_server, reports) = mpsc::channel(REPORTS_MAX);
-    let starting = Starting { config, member, environment, stats, to_server, shutdown };
+    let access = start_access(&config, &shutdown).map_err(ServerError::Register)?;
+    let starting = Starting { config, member, environment, stats, access, to_server, shutdown };
     let mut shards = Vec::new();
     for (index, (listener, opened)) in listeners.into_iter().zip(opened?).enumerate() {
         let (commands, thread) = starting.shard(index, listener, opened)?;
@@ -210,6 +217,19 @@ async fn start(
     Ok((control_loop, reports))
 }
 
+/// Sets up authorisation. Under TLS, a task follows the volume names until `shutdown`.
+fn start_access(
+    config: &ChunkserverConfig,
+    shutdown: &CancellationToken,
+) -> Result<Access, MetaError> {
+    let access = Access::new(tls::current()?);
+    if access.credentials.is_some() {
+        let names = access.clone().follow_names(MetaClient::new(&config.meta)?);
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(names));
+    }
+    Ok(access)
+}
+
 /// Waits for the shard threads, so that none is using the catalog when the process exits.
 fn join(threads: Vec<Thread>) {
     for thread in threads {
@@ -230,6 +250,7 @@ struct Starting {
     member: Membership,
     environment: Environment,
     stats: HeartbeatStats,
+    access: Access,
     to_server: mpsc::Sender<ShardReport>,
     shutdown: CancellationToken,
 }
@@ -257,8 +278,8 @@ impl Starting {
             latencies: Arc::clone(&self.stats.latencies),
             counters: Arc::clone(&self.stats.counters[index]),
         };
-        let shutdown = self.shutdown.clone();
-        let start = ShardStart { parts, recovered, listener, commands, shutdown };
+        let (access, shutdown) = (self.access.clone(), self.shutdown.clone());
+        let start = ShardStart { parts, recovered, listener, access, commands, shutdown };
         let thread = shard::start(start).map_err(ServerError::Thread)?;
         Ok((to_shard, thread))
     }

@@ -76,6 +76,7 @@ pub use stats::telemetry::ShardSample;
 pub(crate) use stats::telemetry::Timings;
 pub use stats::usage::{LATENCY_BOUNDS_US, OpCounts, UsageCounts, UsageTable, User};
 
+pub(crate) use net::access::Access;
 pub use runtime::TICK;
 pub(crate) use runtime::{ShardStart, start};
 

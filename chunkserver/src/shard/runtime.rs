@@ -13,9 +13,11 @@ use tidewater_proto::{
     frame::Frame,
     header,
     ids::ServerId,
-    link::{self, FrameReader, LinkError},
+    link::{self, FrameReader, FrameSender, LinkError},
+    peer::{Refusal, Reply},
     rpc,
     socket::{Bound, Listener, Socket},
+    transport,
 };
 use tokio::{
     sync::{Notify, mpsc},
@@ -25,7 +27,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Client, Lane, PeerShard, Shard, ShardCommand, ShardCounters, ShardParts, ShardReport,
-    net::links,
+    net::{
+        access::{Access, Permit},
+        links,
+    },
 };
 use crate::{
     clock::BootClock,
@@ -47,6 +52,7 @@ pub(crate) struct ShardStart {
     pub(crate) parts: ShardParts,
     pub(crate) recovered: Vec<Recovered>,
     pub(crate) listener: Bound,
+    pub(crate) access: Access,
     pub(crate) commands: mpsc::Receiver<ShardCommand>,
     pub(crate) shutdown: CancellationToken,
 }
@@ -81,7 +87,7 @@ async fn run(start: ShardStart) -> io::Result<()> {
     let mut commands = start.commands;
     let tasks = async {
         tokio::join!(
-            accept(&shard, &listener),
+            accept(&shard, &listener, &start.access),
             turns(&shard, &turn),
             complete(&shard, &completions),
             tick(&shard, &counters),
@@ -138,16 +144,16 @@ struct ConnectionCounts {
     clients: Cell<usize>,
 }
 
-async fn accept(shard: &Rc<RefCell<Shard>>, listener: &Listener) {
+async fn accept(shard: &Rc<RefCell<Shard>>, listener: &Listener, access: &Access) {
     let counts = Rc::<ConnectionCounts>::default();
     loop {
         match listener.accept().await {
             Ok(socket) if counts.all.get() < CONNECTIONS_MAX => {
                 let (shard, counts) = (Rc::clone(shard), Rc::clone(&counts));
-                let from = socket.to_string();
+                let (from, access) = (socket.to_string(), access.clone());
                 counts.all.update(|all| all + 1);
                 tokio::task::spawn_local(async move {
-                    if let Err(error) = serve(&shard, socket, &counts.clients).await {
+                    if let Err(error) = serve(&shard, socket, &access, &counts.clients).await {
                         tracing::debug!(%from, %error, "connection ended");
                     }
                     counts.all.update(|all| all - 1);
@@ -166,29 +172,33 @@ async fn accept(shard: &Rc<RefCell<Shard>>, listener: &Listener) {
 async fn serve(
     shard: &Rc<RefCell<Shard>>,
     socket: Socket,
+    access: &Access,
     served: &Cell<usize>,
 ) -> Result<(), LinkError> {
-    let (mut reader, sender, writer) = link::split(socket)?;
+    let (input, output, caller) = transport::accept(socket, access.credentials.as_ref()).await?;
+    let (mut reader, sender, writer) = link::over(input, output);
     let writing = tokio::task::spawn_local(writer.run());
     let hello = tokio::time::timeout(HELLO_TIMEOUT, reader.next()).await;
     let result = match hello {
         Ok(Ok(Some(Frame::Hello(hello)))) => {
+            let permit = access.admit(&caller, &hello).await;
             let is_client = matches!(hello.who, Some(rpc::hello::Who::Client(_)));
             let is_full = is_client && served.get() >= CLIENTS_MAX;
             let refused = is_full.then_some("too many clients").or(shard.borrow().refusal(&hello));
+            let refused = permit.as_ref().err().copied().or(refused);
             sender.send(&Frame::Welcome(shard.borrow().welcome(refused)));
-            match hello.who {
+            match hello.who.zip(permit.ok()) {
                 _ if refused.is_some() => Ok(()),
-                Some(rpc::hello::Who::Client(who)) => {
+                Some((rpc::hello::Who::Client(who), permit)) => {
                     let outlet = Rc::new(sender.clone());
                     let client = shard.borrow_mut().client_connected(&who, outlet);
                     served.update(|clients| clients + 1);
-                    let ended = clients(shard, &mut reader, &client).await;
+                    let ended = clients(shard, &mut reader, &sender, &client, permit).await;
                     served.update(|clients| clients - 1);
                     shard.borrow_mut().client_gone(&client);
                     ended
                 }
-                Some(rpc::hello::Who::Server(who)) => {
+                Some((rpc::hello::Who::Server(who), _)) => {
                     let bulk = hello.features & header::FEATURE_BULK != 0;
                     let lane = if bulk { Lane::Bulk } else { Lane::Prompt };
                     peers(shard, &mut reader, &who, lane).await
@@ -208,9 +218,17 @@ async fn serve(
 async fn clients(
     shard: &Rc<RefCell<Shard>>,
     reader: &mut FrameReader,
+    sender: &FrameSender,
     client: &Client,
+    mut permit: Permit,
 ) -> Result<(), LinkError> {
     while let Some(frame) = reader.next().await? {
+        if let Frame::Request { id, request } = &frame
+            && !permit.allows(request.segment.volume)
+        {
+            sender.send(&Frame::Reply { id: *id, reply: Reply::Refused(Refusal::Invalid) });
+            return Ok(());
+        }
         if !shard.borrow_mut().client_frame(client, frame) {
             return Ok(());
         }

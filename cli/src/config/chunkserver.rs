@@ -8,6 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tidewater_proto::rpc;
 
+use super::TlsFile;
 use crate::units::{ByteSize, Span};
 
 /// `tidewater chunkserver run --config FILE`; flags override keys.
@@ -30,6 +31,10 @@ pub(crate) struct ChunkserverFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) advertise: Option<IpAddr>,
+    /// TLS credentials
+    #[command(flatten)]
+    #[serde(skip_serializing_if = "TlsFile::is_unset")]
+    pub(crate) tls: TlsFile,
     /// Prometheus metrics address (default 127.0.0.1:7491, or a fallback port if in use)
     #[arg(long)]
     pub(crate) metrics_listen: Option<SocketAddr>,
@@ -155,6 +160,7 @@ impl ChunkserverFile {
                 flags.shard_listen
             },
             advertise: flags.advertise.or(self.advertise),
+            tls: self.tls.overridden(flags.tls),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
             rebuild_bytes_per_second: flags
                 .rebuild_bytes_per_second

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::TopologyFile;
+use super::{TlsFile, TopologyFile};
 use crate::units::Span;
 
 /// `tidewater gateway run --config FILE`; flags override keys.
@@ -20,6 +20,10 @@ pub(crate) struct GatewayFile {
     /// Unix socket for NBD clients
     #[arg(long)]
     pub(crate) unix: Option<PathBuf>,
+    /// TLS credentials
+    #[command(flatten)]
+    #[serde(skip_serializing_if = "TlsFile::is_unset")]
+    pub(crate) tls: TlsFile,
     /// Prometheus metrics address (default 127.0.0.1:7492, or a fallback port if in use)
     #[arg(long)]
     pub(crate) metrics_listen: Option<SocketAddr>,
@@ -98,6 +102,7 @@ impl GatewayFile {
             meta: self.meta,
             listen: flags.listen.or(self.listen),
             unix: flags.unix.or(self.unix),
+            tls: self.tls.overridden(flags.tls),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
             io_timeout: flags.io_timeout.or(self.io_timeout),
             topology: self.topology.overridden(flags.topology),

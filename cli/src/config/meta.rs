@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf};
 use serde::{Deserialize, Serialize};
 use tidewater_meta::MetaConfig;
 
-use super::{required, telemetry::HistoryName};
+use super::{TlsFile, required, telemetry::HistoryName};
 use crate::{
     failure::Failure,
     units::{ByteSize, Span},
@@ -37,6 +37,10 @@ pub(crate) struct MetaFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) advertise: Option<String>,
+    /// TLS credentials
+    #[command(flatten)]
+    #[serde(skip_serializing_if = "TlsFile::is_unset")]
+    pub(crate) tls: TlsFile,
     /// Prometheus metrics address (default 127.0.0.1:7490, or a fallback port if in use)
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -118,6 +122,7 @@ impl MetaFile {
             cluster: flags.cluster.or(self.cluster),
             listen: flags.listen.or(self.listen),
             advertise: flags.advertise.or(self.advertise),
+            tls: self.tls.overridden(flags.tls),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
             heartbeat_interval: flags.heartbeat_interval.or(self.heartbeat_interval),
             election_timeout_min: flags.election_timeout_min.or(self.election_timeout_min),

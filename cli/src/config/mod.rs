@@ -7,6 +7,7 @@ mod gateway;
 pub(crate) mod lenient;
 mod meta;
 mod telemetry;
+mod tls;
 
 use std::path::Path;
 
@@ -16,6 +17,7 @@ pub(crate) use chunkserver::{
 pub(crate) use gateway::{ExportFile, GatewayFile, ModeName, TakeOverName};
 pub(crate) use meta::MetaFile;
 use serde::de::DeserializeOwned;
+pub(crate) use tls::{TlsFile, warn_of_plaintext};
 
 use crate::failure::{Code, Failure};
 

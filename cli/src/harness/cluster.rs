@@ -20,7 +20,7 @@ use super::{
 use crate::{
     config::{
         ChunkserverFile, ExportFile, GatewayFile, JournalFile, MetaFile, ModeName, TakeOverName,
-        TopologyFile,
+        TlsFile, TopologyFile,
     },
     units::{ByteSize, Span},
 };
@@ -133,6 +133,7 @@ impl Cluster {
                 meta: self.endpoints.clone(),
                 listen: Some(place.listen),
                 shard_listen,
+                tls: TlsFile::default(),
                 advertise: (reached != listens).then_some(reached),
                 metrics_listen: Some(place.metrics),
                 scrub_bytes_per_second: self.spec.scrub_bytes_per_second.map(ByteSize),
@@ -505,6 +506,7 @@ impl Cluster {
             meta: self.endpoints().to_vec(),
             listen: Some(place.listen),
             unix: place.socket.clone(),
+            tls: TlsFile::default(),
             metrics_listen: Some(place.metrics),
             io_timeout: None,
             topology: TopologyFile::default(),

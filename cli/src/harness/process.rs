@@ -124,6 +124,7 @@ impl Process {
             .env(PARENT_VARIABLE, std::process::id().to_string())
             .env("RUST_LOG", filter)
             .env("NO_COLOR", "1")
+            .env_remove(tidewater_proto::tls::DIR_VARIABLE)
             .envs(variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(file)

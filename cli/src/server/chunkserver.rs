@@ -12,7 +12,7 @@ use tidewater_chunkserver::{
     shard::{LATENCY_BOUNDS_US, RebuildRate, SCRUB_BYTES_PER_SECOND},
     store::{DeviceConfig, LimitsConfig, StoreConfig, device::Tier},
 };
-use tidewater_proto::rpc;
+use tidewater_proto::{rpc, tls::Role};
 
 use super::{
     ChunkserverVerb, abort_on_panic,
@@ -20,7 +20,7 @@ use super::{
     file_or_default, host_name, set_up_process, stop_signal,
 };
 use crate::{
-    config::{ChunkserverFile, DeviceFile, TierName, required},
+    config::{ChunkserverFile, DeviceFile, TierName, required, warn_of_plaintext},
     failure::{Code, Failure},
     file_system::check_on_disk,
     metrics::{self, Exposition, Kind},
@@ -35,6 +35,7 @@ const DEFAULT_META: &str = "127.0.0.1:7400";
 pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     let ChunkserverVerb::Run { config, flags, give_up_device, accept_stale_directory } = verb;
     let file = file_or_default::<ChunkserverFile>(config.as_deref())?.overridden(flags);
+    file.tls.install(&[Role::Server])?;
     let metrics_listen = file.metrics_listen;
     let mut config = library_config(file)?;
     config.store.given_up = give_up_device;
@@ -42,6 +43,7 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     if accept_stale_directory {
         tidewater_chunkserver::accept_stale_directory(&config.store.dir)?;
     }
+    warn_of_plaintext(&config.shard_listen);
     abort_on_panic();
     // Shards have threads of their own; this one talks to the metadata cluster.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

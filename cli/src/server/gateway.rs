@@ -11,6 +11,7 @@ use listenfd::ListenFd;
 use tidewater_client::{
     Mode,
     gateway::{ExportConfig, Gateway, GatewayConfig, GatewayError, Listeners, TakeOver},
+    tls::Role,
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -19,7 +20,7 @@ use tokio::{
 
 use super::{GatewayVerb, file_or_default, set_up_process, stop_signal};
 use crate::{
-    config::{ExportFile, GatewayFile, ModeName, TakeOverName},
+    config::{ExportFile, GatewayFile, ModeName, TakeOverName, warn_of_plaintext},
     failure::{Code, Failure},
     metrics::{self, Exposition},
 };
@@ -55,6 +56,7 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
         return Err(Failure::new(Code::Usage, "nothing to export")
             .hint("give --export VOLUME, or [[export]] in the file named with --config"));
     }
+    file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
     set_up_process();
     // The gateway's future stays on one thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -83,6 +85,7 @@ async fn serve(file: GatewayFile, reload: Reload) -> Result<(), Failure> {
     });
     let ready = |listeners: &Listeners| {
         tracing::info!(tcp = ?listeners.addresses(), "accepting NBD clients");
+        warn_of_plaintext(&listeners.addresses());
     };
     tokio::select! {
         ended = gateway.run(ready, stop) => Ok(ended?),

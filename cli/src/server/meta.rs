@@ -3,10 +3,11 @@
 use std::path::Path;
 
 use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError, TelemetryConfig};
+use tidewater_proto::tls::Role;
 
 use super::{MetaVerb, abort_on_panic, file_or_default, set_up_process, stop_signal};
 use crate::{
-    config::MetaFile,
+    config::{MetaFile, warn_of_plaintext},
     failure::{Code, Failure},
     file_system::check_on_disk,
     metrics::{self, Exposition, Kind},
@@ -49,12 +50,14 @@ fn restore(file: MetaFile, backup: &Path, servers: u32) -> Result<(), Failure> {
 }
 
 fn run_node(file: MetaFile) -> Result<(), Failure> {
+    file.tls.install(&[Role::Server])?;
     let metrics_listen = file.metrics_listen;
     let telemetry = file.telemetry_config()?;
     let config = file.config()?;
     config.validate().map_err(|e| Failure::config(e.to_string()))?;
     check_on_disk(&config.dir)?;
     set_up_process();
+    warn_of_plaintext([&config.listen]);
     abort_on_panic();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.map_err(anyhow::Error::from)?.block_on(serve(config, telemetry, metrics_listen))

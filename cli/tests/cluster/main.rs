@@ -38,6 +38,7 @@ mod restore;
 mod rot;
 mod scale;
 mod scene;
+mod security;
 mod sharing;
 mod shell;
 mod small_disk;

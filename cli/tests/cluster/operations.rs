@@ -18,7 +18,8 @@ const VOLUME: &str = "prod/db-01";
 const UNHEALTHY: i32 = 6;
 /// The directory and ports used in the guides, which tests replace with their own.
 const PAGE_DIRECTORY: &str = "/var/lib/tidewater";
-const PAGE_PORTS: [u16; 11] = [7401, 7402, 7403, 7404, 7411, 7412, 7421, 7422, 7431, 7432, 7400];
+const PAGE_PORTS: [u16; 12] =
+    [7401, 7402, 7403, 7404, 7411, 7412, 7421, 7422, 7431, 7432, 7400, 10_809];
 
 const START: &str = "Starting a cluster";
 const REPLACE: &str = "Replacing a meta node";
@@ -37,6 +38,14 @@ pub(crate) const FORCE: &str = "Recovering from one replica";
 pub(crate) const NBD_CLIENTS: &str = "NBD clients";
 /// Run by `replay.rs`.
 pub(crate) const REPLAY: &str = "Replaying a trace";
+/// Sections of the security guide, which continue on the cluster of [`START`].
+const SECURITY: [&str; 5] = [
+    "Roles",
+    "NBD over TLS",
+    "Renewing a certificate",
+    "Revoking a certificate",
+    "Using an existing CA",
+];
 const ATTACH: &str = "Attachments and take-over";
 const INSPECT: &str = "Inspecting a cluster";
 /// Sections that each run on a fresh, healthy cluster.
@@ -73,6 +82,7 @@ fn every_guide_section_with_commands_is_run() {
         }
         let is_run = by_hand.contains(&title.as_str()) || ON_ANY.contains(&title.as_str());
         let is_run = is_run || title == MOVE_METAS;
+        let is_run = is_run || SECURITY.contains(&title.as_str());
         assert!(is_run, "no test runs the commands of {title:?}");
     }
 }
@@ -104,6 +114,7 @@ impl ByHand {
         let moved = text.replace(PAGE_DIRECTORY, &self.directory);
         let place = |text: String, (theirs, ours): &(u16, u16)| {
             text.replace(&format!("127.0.0.1:{theirs}"), &format!("127.0.0.1:{ours}"))
+                .replace(&format!("port={theirs}"), &format!("port={ours}"))
         };
         self.ports.iter().fold(moved, place)
     }
@@ -118,8 +129,15 @@ impl ByHand {
         let ours = self.ours(text);
         if let Some(value) = ours.strip_prefix("export TIDEWATER_ENDPOINT=") {
             self.shell.set("TIDEWATER_ENDPOINT", value);
+        } else if let Some(value) = ours.strip_prefix("export TIDEWATER_TLS_DIR=") {
+            self.shell.set("TIDEWATER_TLS_DIR", value);
         } else if ours.contains(" gateway run ") {
-            self.running.push((ours.clone(), self.shell.serve(&ours, VOLUME)));
+            self.running.push((ours.clone(), self.shell.start(&ours)));
+            // The first write places a segment.
+            let tls = format!("tls-certificates={PAGE_DIRECTORY}/tls/db");
+            self.one(&format!(
+                "head -c 4096 /dev/urandom | nbdcopy - nbds://127.0.0.1:10809/{VOLUME}?{tls}"
+            ));
         } else if ours.contains(" run ") {
             let server = self.shell.start(&ours);
             self.running.push((ours, server));
@@ -159,19 +177,23 @@ impl ByHand {
 
 #[test]
 fn the_commands_for_servers_start_a_cluster_and_replace_its_parts() {
-    if !have(&["bash", "grep"]) {
+    if !have(&["bash", "grep", "nbdcopy", "nbdinfo", "qemu-img", "openssl"]) {
         return;
     }
     let directory = tempfile::tempdir().expect("a directory");
     let mut cluster = ByHand::new(directory.path());
     cluster.run(START);
+    for title in SECURITY {
+        cluster.run(title);
+    }
     cluster.run(REPLACE);
     // The server that is going to be removed.
     let meta = "--meta 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
     let (control, shard) = (cluster.shell.port(), cluster.shell.port());
     cluster.one(&format!(
         "tidewater chunkserver run --data-dir {PAGE_DIRECTORY}/c4 {meta} \
-         --listen 127.0.0.1:{control} --shard-listen 127.0.0.1:{shard} --host d"
+         --listen 127.0.0.1:{control} --shard-listen 127.0.0.1:{shard} --host d \
+         --tls-dir {PAGE_DIRECTORY}/tls/node1"
     ));
     for text in section(REMOVE) {
         if text == "tidewater health" {

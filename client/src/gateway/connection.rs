@@ -12,6 +12,7 @@ use futures::{
     stream::FuturesUnordered,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tidewater_proto::tls::Caller;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{tcp, unix},
@@ -24,6 +25,7 @@ use super::{
     metrics::{GatewayMetrics, OpenSession},
     outbox::Outbox,
     server::Server,
+    starttls::Greeted,
 };
 use crate::{
     buffer_sizer::BufferSizer,
@@ -94,7 +96,7 @@ impl Incoming for unix::OwnedReadHalf {
     }
 }
 
-fn is_closed(socket: &impl AsFd) -> bool {
+pub(super) fn is_closed(socket: &impl AsFd) -> bool {
     let closed = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
     let mut polled = [PollFd::new(socket, PollFlags::RDHUP)];
     poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().intersects(closed)
@@ -152,18 +154,23 @@ pub(crate) async fn turn_away(
 }
 
 /// Serves a client until it disconnects or `stop` is cancelled, then waits for its in-flight requests.
-pub(crate) async fn serve<R, W, D>(
+pub(super) async fn serve<R, W, D>(
     reader: R,
     writer: W,
     server: Rc<Server<D>>,
     stop: CancellationToken,
+    greeted: Option<Greeted>,
 ) -> Ended
 where
     R: Incoming,
     W: AsyncWrite + Unpin,
     D: LocalBlockDevice,
 {
-    let (session, offered) = server.session();
+    let (mut session, offered) =
+        server.session(greeted.as_ref().map_or(&Caller::Trusted, |greeted| &greeted.caller));
+    if let Some(Greeted { caller, input }) = greeted {
+        session.resume(&input, caller != Caller::Trusted);
+    }
     let mut connection = Connection {
         reader,
         writer,

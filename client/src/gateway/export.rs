@@ -86,6 +86,11 @@ impl<D: LocalBlockDevice> Export<D> {
         Self { user: (volume.into(), program.into()), ..self }
     }
 
+    /// The name that certificates must grant.
+    pub(super) fn volume(&self) -> &str {
+        &self.user.0
+    }
+
     pub(crate) fn counters(&self) -> &Arc<ExportCounters> {
         &self.counters
     }

@@ -11,6 +11,7 @@ mod opening;
 mod outbox;
 mod range_lock;
 mod server;
+mod starttls;
 
 use std::{error::Error, future::Future, rc::Rc, sync::Arc, time::Duration};
 

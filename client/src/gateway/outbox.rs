@@ -1,6 +1,12 @@
 //! The outgoing reply queue. Headers are coalesced, and payloads are sent without copying.
 
-use std::{collections::VecDeque, io, io::IoSlice, pin::Pin, task::Poll};
+use std::{
+    collections::VecDeque,
+    io,
+    io::IoSlice,
+    pin::Pin,
+    task::{Poll, ready},
+};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::AsyncWrite;
@@ -17,6 +23,8 @@ pub(crate) struct Outbox {
     head: BytesMut,
     slices: VecDeque<Bytes>,
     bytes: usize,
+    /// Bytes that a TLS stream has taken but not yet flushed. They stay queued, so that the caller keeps polling.
+    unflushed: usize,
 }
 
 impl Outbox {
@@ -59,21 +67,23 @@ impl Outbox {
     ) -> io::Result<()> {
         self.cut();
         std::future::poll_fn(|cx| {
-            let mut slices = [IoSlice::new(&[]); SLICES];
-            let mut filled = 0;
-            for (slot, bytes) in slices.iter_mut().zip(&self.slices) {
-                *slot = IoSlice::new(bytes);
-                filled += 1;
-            }
-            match Pin::new(&mut *socket).poll_write_vectored(cx, &slices[..filled]) {
-                Poll::Pending => Poll::Pending,
-                Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
-                Poll::Ready(Ok(0)) => Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                Poll::Ready(Ok(written)) => {
-                    self.advance(written);
-                    Poll::Ready(Ok(()))
+            if self.unflushed == 0 {
+                let mut slices = [IoSlice::new(&[]); SLICES];
+                let mut filled = 0;
+                for (slot, bytes) in slices.iter_mut().zip(&self.slices) {
+                    *slot = IoSlice::new(bytes);
+                    filled += 1;
+                }
+                self.unflushed =
+                    ready!(Pin::new(&mut *socket).poll_write_vectored(cx, &slices[..filled]))?;
+                if self.unflushed == 0 {
+                    return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
                 }
             }
+            ready!(Pin::new(&mut *socket).poll_flush(cx))?;
+            let written = std::mem::take(&mut self.unflushed);
+            self.advance(written);
+            Poll::Ready(Ok(()))
         })
         .await
     }

@@ -4,25 +4,29 @@ use std::{
     cell::{Cell, RefCell},
     io,
     net::SocketAddr,
-    os::unix::fs::FileTypeExt as _,
+    os::{fd::AsFd, unix::fs::FileTypeExt as _},
     path::{Path, PathBuf},
     rc::Rc,
     time::Duration,
 };
 
-use tidewater_proto::socket;
+use tidewater_proto::{
+    socket,
+    tls::{self, Caller, Mode, Transport},
+};
 use tokio::{
     io::AsyncWrite,
-    net::{TcpListener, UnixListener},
+    net::{TcpListener, TcpStream, UnixListener, UnixStream},
     task::{JoinSet, spawn_local},
     time::sleep,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    connection::{self, Incoming},
+    connection::{self, Ended, Incoming},
     export::Export,
     metrics::GatewayMetrics,
+    starttls::{self, Offer},
 };
 use crate::{
     device::LocalBlockDevice,
@@ -202,10 +206,15 @@ impl<D: LocalBlockDevice> Server<D> {
         self.exports.borrow_mut().retain(|offered| !Rc::ptr_eq(offered, export));
     }
 
-    /// Creates an NBD session, and returns the exports to which its indices refer.
-    pub(crate) fn session(&self) -> (Session, Vec<Rc<Export<D>>>) {
-        let exports = self.exports();
+    /// Creates an NBD session for the exports that `caller` may use, and returns the exports to which its indices refer.
+    pub(crate) fn session(&self, caller: &Caller) -> (Session, Vec<Rc<Export<D>>>) {
+        let mut exports = self.exports();
         let sole = exports.len() == 1 && self.planned.get() <= 1;
+        exports.retain(|export| match caller {
+            Caller::Trusted => true,
+            Caller::Anonymous => false,
+            Caller::Certified(identity) => identity.may_use(export.volume()),
+        });
         let offered = exports.iter().map(|export| export.info(sole)).collect();
         (Session::new(offered, Limits::default()), exports)
     }
@@ -219,6 +228,9 @@ impl<D: LocalBlockDevice> Server<D> {
     }
 
     /// Serves clients until `stop` is cancelled, then waits for in-flight requests.
+    ///
+    /// If the process has [TLS](crate::tls) credentials, TCP clients must use STARTTLS. On Unix sockets it is optional,
+    /// because file permissions protect them.
     pub async fn serve(self: &Rc<Self>, listeners: Listeners, stop: CancellationToken) {
         let mut accepting = JoinSet::new();
         for listener in listeners.tcp {
@@ -243,8 +255,7 @@ impl<D: LocalBlockDevice> Server<D> {
                         tracing::debug!(%peer, %error, "cannot configure the client socket");
                         continue;
                     }
-                    let (read, write) = socket.into_split();
-                    self.welcome(read, write, &stop);
+                    self.welcome(socket, TcpStream::into_split, true, &stop);
                 }
                 Err(error) => refused(&error).await,
             }
@@ -259,10 +270,7 @@ impl<D: LocalBlockDevice> Server<D> {
     ) {
         while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
             match accepted {
-                Ok((socket, _)) => {
-                    let (read, write) = socket.into_split();
-                    self.welcome(read, write, &stop);
-                }
+                Ok((socket, _)) => self.welcome(socket, UnixStream::into_split, false, &stop),
                 Err(error) => refused(&error).await,
             }
         }
@@ -270,8 +278,14 @@ impl<D: LocalBlockDevice> Server<D> {
         drop(listener);
     }
 
-    fn welcome<R, W>(self: &Rc<Self>, read: R, write: W, stop: &CancellationToken)
-    where
+    fn welcome<S, R, W>(
+        self: &Rc<Self>,
+        socket: S,
+        split: fn(S) -> (R, W),
+        is_tcp: bool,
+        stop: &CancellationToken,
+    ) where
+        S: Transport + AsFd,
         R: Incoming + 'static,
         W: AsyncWrite + Unpin + 'static,
     {
@@ -284,6 +298,7 @@ impl<D: LocalBlockDevice> Server<D> {
             if Rc::strong_count(&self.surplus) <= SURPLUS_MAX {
                 let counted = Rc::clone(&self.surplus);
                 spawn_local(async move {
+                    let (read, write) = split(socket);
                     connection::turn_away(read, write).await;
                     drop(counted);
                 });
@@ -292,7 +307,19 @@ impl<D: LocalBlockDevice> Server<D> {
         };
         let (server, stop) = (Rc::clone(self), stop.clone());
         spawn_local(async move {
-            let ended = connection::serve(read, write, server, stop).await;
+            let ended = match tls::current() {
+                Ok(None) => {
+                    let (read, write) = split(socket);
+                    connection::serve(read, write, server, stop, None).await
+                }
+                Ok(Some(credentials)) => {
+                    let is_required = is_tcp && credentials.mode() == Mode::Require;
+                    let serving =
+                        starttls::serve(socket, Offer { credentials, is_required }, server, stop);
+                    Box::pin(serving).await.unwrap_or_else(Ended::Io)
+                }
+                Err(error) => Ended::Io(io::Error::other(error)),
+            };
             tracing::debug!(%ended, "connection ended");
             drop(open);
         });

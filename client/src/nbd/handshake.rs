@@ -29,6 +29,8 @@ pub(crate) struct Negotiated {
     pub(crate) no_zeroes: bool,
     /// The client enabled structured replies.
     pub(crate) structured: bool,
+    /// The connection was upgraded with `STARTTLS`.
+    pub(crate) tls: bool,
     /// Export for which `base:allocation` was selected.
     pub(crate) allocation_of: Option<usize>,
 }
@@ -95,6 +97,9 @@ pub(crate) fn handle(
         option::ABORT => {
             put_reply(out, option, reply::ACK, &[]);
             return Outcome::Aborted;
+        }
+        option::STARTTLS if agreed.tls => {
+            put_reply(out, option, reply::ERR_INVALID, b"TLS is already in use");
         }
         option::LIST => list(exports, data, out),
         option::INFO | option::GO => return info_or_go(agreed, exports, option, data, out),

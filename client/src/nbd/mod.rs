@@ -6,6 +6,7 @@ pub(crate) mod handshake;
 mod reply;
 mod request;
 mod session;
+pub(crate) mod starttls;
 mod wire;
 
 #[cfg(test)]

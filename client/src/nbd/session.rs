@@ -121,6 +121,12 @@ impl Session {
         }
     }
 
+    /// Continues a handshake whose greeting was already sent. `input` starts with the client's flags.
+    pub(crate) fn resume(&mut self, input: &[u8], tls: bool) {
+        (self.phase, self.agreed.tls) = (Phase::ClientFlags, tls);
+        self.input.extend_from_slice(input);
+    }
+
     /// Returns the buffer to which the driver appends received bytes.
     pub fn input(&mut self) -> &mut BytesMut {
         &mut self.input

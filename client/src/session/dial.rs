@@ -1,11 +1,12 @@
 //! The data-plane transport traits, which let tests replace sockets with in-memory connections.
 
-use std::{future::Future, net::SocketAddr, rc::Rc};
+use std::{future::Future, io, net::SocketAddr, rc::Rc};
 
 use tidewater_proto::{
     frame::Frame,
     link::{self, FrameSender, LinkError},
-    socket::{ReadHalf, Socket},
+    tls,
+    transport::{self, Input, Output},
 };
 use tokio::task::spawn_local;
 use tokio_util::task::AbortOnDropHandle;
@@ -63,27 +64,28 @@ struct Sending {
 }
 
 impl Dial for Sockets {
-    type Reader = FrameReader<ReadHalf>;
+    type Reader = FrameReader<Input>;
     type Sender = SocketSender;
 
     async fn dial(&self, address: SocketAddr) -> Result<(Self::Reader, SocketSender), LinkError> {
-        split(Socket::connect(address).await?)
+        let credentials = tls::current().map_err(io::Error::other)?;
+        let (read, write) = transport::connect(address, credentials.as_ref()).await?;
+        Ok(framed(read, write))
     }
 }
 
-fn split(socket: Socket) -> Result<(FrameReader<ReadHalf>, SocketSender), LinkError> {
-    let (read, write) = socket.split()?;
-    let (frames, writer) = link::writer(write);
+fn framed(read: Input, write: Output) -> (FrameReader<Input>, SocketSender) {
+    let (frames, writer) = link::writer_over(write);
     let writer = spawn_local(async move {
         if let Err(error) = writer.run().await {
             tracing::debug!(%error, "connection lost while writing");
         }
     });
     let sending = Sending { frames, writer: AbortOnDropHandle::new(writer) };
-    Ok((FrameReader::new(read), SocketSender(Rc::new(sending))))
+    (FrameReader::new(read), SocketSender(Rc::new(sending)))
 }
 
-impl FrameSource for FrameReader<ReadHalf> {
+impl FrameSource for FrameReader<Input> {
     fn next(&mut self) -> impl Future<Output = Result<Option<Frame>, LinkError>> {
         FrameReader::next(self)
     }
@@ -112,7 +114,7 @@ mod tests {
         geometry::Extent,
         ids::Position,
         peer::{Refusal, Reply},
-        socket::{Bound, Listener},
+        socket::{Bound, Listener, Socket},
     };
     use tokio::{task::LocalSet, time::timeout};
 
@@ -179,6 +181,11 @@ mod tests {
         let ((near_reader, near), (mut far_reader, _far)) = (near.expect("connects"), far);
         drop((near_reader, near));
         assert!(is_over(&mut far_reader).await, "a connection that is dropped is over");
+    }
+
+    fn split(socket: Socket) -> io::Result<(FrameReader<Input>, SocketSender)> {
+        let (read, write) = socket.split()?;
+        Ok(framed(read.into(), write.into()))
     }
 
     const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);

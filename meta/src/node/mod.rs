@@ -26,6 +26,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tidewater_proto::{
     ids::ServerId,
     rpc::{self, meta_server::MetaServer, raft_server::RaftServer},
+    tls::{self, Credentials},
 };
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -54,7 +55,7 @@ use crate::{
         service::RaftService,
         store::{Store, StoreError},
     },
-    service::{self, MetaService, absence::AbsenceLeases},
+    service::{self, MetaService, absence::AbsenceLeases, access::Authorized},
     telemetry::{self, TelemetryConfig},
 };
 
@@ -246,6 +247,10 @@ impl MetaNode {
         let address = listener
             .local_addr()
             .map_err(|source| MetaError::Listen { address: config.listen, source })?;
+        let credentials = tls::current().map_err(|error| MetaError::Listen {
+            address: config.listen,
+            source: std::io::Error::other(error),
+        })?;
         let snapshots = machine.snapshots();
         let raft_config = Arc::new(config.raft().map_err(ConfigError::from)?);
         let network = Factory {
@@ -263,7 +268,8 @@ impl MetaNode {
         let (raft, dir, is_stale) = (node.raft.clone(), node.config.dir.clone(), false.into());
         let raft_service =
             RaftService { node: node.id, origin, raft, peers, dir, is_stale, snapshots };
-        let server = Some(tokio::spawn(serve(Arc::clone(&node), raft_service, listener)));
+        let server =
+            Some(tokio::spawn(serve(Arc::clone(&node), raft_service, listener, credentials)));
         let tasks = vec![
             (tokio::spawn(leader::run(Arc::clone(&node))), "leader loop"),
             (tokio::spawn(make_snapshots(Arc::clone(&node))), "snapshots"),
@@ -396,17 +402,22 @@ async fn serve(
     node: Arc<Node>,
     raft: RaftService,
     listener: TcpListener,
+    credentials: Option<Credentials>,
 ) -> Result<(), tonic::transport::Error> {
     let closing = node.closing.clone();
     let raft = RaftServer::new(raft)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let incoming = tls::grpc::incoming(accept::incoming(listener), credentials);
+    let guarded = Arc::clone(&node);
+    let access = move |inner| Authorized { node: Arc::clone(&guarded), inner };
     Server::builder()
+        .layer(tower::layer::layer_fn(access))
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .add_routes(service::feature_routes(&node))
         .add_service(MetaServer::new(MetaService { node }))
         .add_service(raft)
-        .serve_with_incoming_shutdown(accept::incoming(listener), closing.cancelled_owned())
+        .serve_with_incoming_shutdown(incoming, closing.cancelled_owned())
         .await
 }
 

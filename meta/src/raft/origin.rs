@@ -47,7 +47,7 @@ impl Logged {
     pub(super) fn note(&self, entry: &Entry) {
         self.reached(entry.log_id().index);
         if let EntryPayload::Normal(proposal) = &entry.payload
-            && let Command::InitCluster(InitCluster { uuid, .. }) = &proposal.command
+            && let Command::InitCluster(InitCluster { uuid, .. }) = proposal.command.unattributed()
         {
             // Only the first `InitCluster` counts; `apply` rejects later ones.
             self.lock().get_or_insert_with(|| (entry.log_id().index, uuid.clone()));

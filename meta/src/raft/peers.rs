@@ -5,7 +5,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use tidewater_proto::{meta_client::endpoint, rpc::raft_client::RaftClient};
+use tidewater_proto::{meta_client::endpoint, rpc::raft_client::RaftClient, tls};
 use tonic::transport::Channel;
 
 use super::{acknowledged::Acknowledged, network::MESSAGE_BYTES_MAX};
@@ -30,7 +30,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// A client that connects on first use, or `None` if the address is malformed.
 pub(super) fn connect(address: &str) -> Option<Client> {
-    let channel = endpoint(address).ok()?.keep_alive_while_idle(true).connect_lazy();
+    let endpoint = endpoint(address).ok()?.keep_alive_while_idle(true);
+    let channel = tls::grpc::channel(&endpoint, tls::current().ok()?.as_ref());
     let client = RaftClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     Some(client.max_encoding_message_size(MESSAGE_BYTES_MAX))
 }

@@ -75,7 +75,7 @@ impl Node {
             self.linearized().await?;
             self.live.read().state.check_upgraded()?;
         }
-        let proposal = Proposal { now_ms: self.wall_ms(), command };
+        let proposal = Proposal { now_ms: self.wall_ms(), command: self.attributed(command) };
         let written = self.commit(async {
             loop {
                 match self.raft.client_write(proposal.clone()).await {
@@ -85,6 +85,18 @@ impl Node {
             }
         });
         Ok(written.await?.map_err(write_failure)?.data?)
+    }
+
+    /// Names the request's authenticated caller as the command's actor, if every meta node can read that.
+    fn attributed(&self, command: Command) -> Command {
+        let is_upgraded = || match &command {
+            Command::InitCluster(args) => args.level > tidewater_proto::feature_level::BASE,
+            _ => self.live.read().state.check_upgraded().is_ok(),
+        };
+        match super::access::caller().filter(|_| is_upgraded()) {
+            Some(caller) => Command::By { actor: caller.to_string(), command: command.into() },
+            None => command,
+        }
     }
 
     /// Whether nothing was proposed because this leader has yet to hear from a quorum, as at the start

@@ -1,6 +1,7 @@
 //! The `Meta` gRPC service. Handlers are grouped into modules by resource.
 
 pub(crate) mod absence;
+pub(crate) mod access;
 mod attachments;
 mod cluster;
 mod consensus;
@@ -11,6 +12,7 @@ mod maintenance;
 pub(crate) mod migration;
 mod predict;
 mod replica_sets;
+mod security;
 mod segments;
 mod servers;
 mod telemetry;
@@ -44,7 +46,7 @@ fn answer<T>(done: Result<T, Failure>) -> Answer<T> {
 async fn run_to_completion<T: Send + 'static>(
     change: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
-    tokio::spawn(change).await.unwrap_or(Err(Failure::Stopping))
+    tokio::spawn(access::for_caller(change)).await.unwrap_or(Err(Failure::Stopping))
 }
 
 #[tonic::async_trait]
@@ -286,6 +288,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     migration::register(node, &mut routes);
     predict::register(node, &mut routes);
     replica_sets::register(node, &mut routes);
+    security::register(node, &mut routes);
     telemetry::register(node, &mut routes);
     tiering::register(node, &mut routes);
     upgrade::register(node, &mut routes);

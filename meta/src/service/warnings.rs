@@ -13,6 +13,7 @@ unary_service! {
 async fn list_warnings(node: &Node, _: rpc::Empty) -> Result<rpc::ListWarningsReply, Failure> {
     node.linearized().await?;
     let mut warnings = node.current_warnings();
+    warnings.extend(super::security::warnings(node));
     let level = node.live.read().state.feature_level();
     if level > tidewater_proto::feature_level::BASE {
         warnings.extend(node.detector().outdated().map(|server| rpc::Warning {

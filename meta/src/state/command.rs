@@ -58,6 +58,7 @@ pub(crate) enum Command {
     RaiseFeatureLevel { level: u32 },
     SetReplicas { name: String, replicas: u8 },
     Batch(Vec<Command>),
+    By { actor: String, command: Box<Command> },
     Migration(migration::Op),
     Slo(slo::Op),
     Predict(predict::Op),
@@ -202,12 +203,18 @@ impl Command {
         Self::InitCluster(InitCluster { uuid, segment_bytes, level })
     }
 
+    /// The command without its [`By`](Self::By) wrapper, which names an authenticated actor.
+    pub(crate) fn unattributed(&self) -> &Self {
+        if let Self::By { command, .. } = self { command } else { self }
+    }
+
     /// Whether the command must stay out of the log at feature level 0, where a meta node may be unable to read it.
     pub(crate) fn needs_upgrade(&self) -> bool {
         matches!(
             self,
             Self::SetReplicas { .. }
                 | Self::Batch(_)
+                | Self::By { .. }
                 | Self::Migration(_)
                 | Self::Slo(_)
                 | Self::Predict(_)
@@ -256,6 +263,7 @@ impl Command {
             Self::RaiseFeatureLevel { .. } => "raise-feature-level",
             Self::SetReplicas { .. } => "set-replicas",
             Self::Batch(_) => "batch",
+            Self::By { command, .. } => command.name(),
             Self::Migration(_) => "migration",
             Self::Slo(_) => "slo",
             Self::Predict(_) => "predict",

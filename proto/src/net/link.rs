@@ -12,7 +12,8 @@ use crate::{
     aligned::AlignedBuf,
     frame::{self, Frame, FrameError},
     header::{HEADER_BYTES, Header},
-    socket::{ReadHalf, Socket, WriteHalf},
+    socket::{Socket, WriteHalf},
+    transport::{Input, Output},
 };
 
 /// Read buffer size, large enough to receive many small frames per system call.
@@ -40,20 +41,29 @@ pub enum LinkError {
 /// If the socket refuses `TCP_NODELAY`.
 pub fn split(socket: Socket) -> Result<(FrameReader, FrameSender, Writer), LinkError> {
     let (read, write) = socket.split()?;
-    let reader = FrameReader { socket: read, buffer: BytesMut::with_capacity(READ_BYTES) };
-    let queue = Rc::new(Queue::default());
-    Ok((reader, FrameSender { queue: Rc::clone(&queue) }, Writer { socket: write, queue }))
+    Ok(over(read.into(), write.into()))
+}
+
+/// Like [`split`], for a connection that may use TLS.
+pub fn over(input: Input, output: Output) -> (FrameReader, FrameSender, Writer) {
+    let (sender, writer) = writer_over(output);
+    (FrameReader { socket: input, buffer: BytesMut::with_capacity(READ_BYTES) }, sender, writer)
 }
 
 /// Creates only the sending side of a link, for callers that have their own reader.
 pub fn writer(socket: WriteHalf) -> (FrameSender, Writer) {
+    writer_over(socket.into())
+}
+
+/// Like [`writer`], for a connection that may use TLS.
+pub fn writer_over(socket: Output) -> (FrameSender, Writer) {
     let queue = Rc::new(Queue::default());
     (FrameSender { queue: Rc::clone(&queue) }, Writer { socket, queue })
 }
 
 /// The receiving half of a link.
 pub struct FrameReader {
-    socket: ReadHalf,
+    socket: Input,
     buffer: BytesMut,
 }
 
@@ -187,7 +197,7 @@ impl FrameSender {
 
 /// The task that writes queued frames to the socket.
 pub struct Writer {
-    socket: WriteHalf,
+    socket: Output,
     queue: Rc<Queue>,
 }
 
@@ -217,13 +227,9 @@ impl Writer {
                 self.queue.wake.notified().await;
                 continue;
             }
-            self.socket.writable().await?;
             let slices: Vec<_> = batch.iter().map(|b| io::IoSlice::new(b)).collect();
-            match self.socket.try_write_vectored(&slices) {
-                Ok(written) => self.advance(written),
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
-                Err(e) => return Err(e.into()),
-            }
+            let written = self.socket.write_some(&slices).await?;
+            self.advance(written);
         }
     }
 

@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use crate::rpc::{self, meta_client::MetaClient as Grpc};
+use crate::{
+    rpc::{self, meta_client::MetaClient as Grpc},
+    tls::{self, Credentials, grpc::HandshakeError},
+};
 use futures::{
     StreamExt as _,
     stream::{self, LocalBoxStream},
@@ -23,6 +26,8 @@ use tonic::{
 
 /// gRPC metadata key in which a follower returns the leader's address. The value is empty if unknown.
 const LEADER_KEY: &str = "tidewater-leader";
+/// Prefix of the message of a call that the caller's certificate does not allow.
+const DENIED: &str = "permission denied: ";
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// HTTP/2 keepalive interval and timeout. Without keepalives, a watch on a hung or partitioned node would
 /// wait indefinitely.
@@ -101,6 +106,18 @@ impl MetaError {
     pub fn is_transient(&self) -> bool {
         matches!(self.code, MetaCode::Unreachable | MetaCode::TimedOut)
     }
+
+    /// Returns whether the call was refused because the caller has no certificate, or one that does not allow it.
+    /// The [`code`](Self::code) is then [`Internal`](MetaCode::Internal), and the call had no effect.
+    pub fn is_denied(&self) -> bool {
+        self.code == MetaCode::Internal && self.message.starts_with(DENIED)
+    }
+}
+
+impl From<tls::LoadError> for MetaError {
+    fn from(error: tls::LoadError) -> Self {
+        Self { code: MetaCode::Invalid, message: error.to_string() }
+    }
 }
 
 impl From<&Status> for MetaError {
@@ -123,7 +140,16 @@ impl From<&Status> for MetaError {
             | Code::Internal
             | Code::DataLoss => MetaCode::Internal,
         };
-        Self { code, message: status.message().to_owned() }
+        let message = match (HandshakeError::behind(status), status.code()) {
+            (Some(error), _) => error.to_string(),
+            (None, Code::PermissionDenied | Code::Unauthenticated)
+                if code == MetaCode::Internal =>
+            {
+                format!("{DENIED}{}", status.message())
+            }
+            (None, _) => status.message().to_owned(),
+        };
+        Self { code, message }
     }
 }
 
@@ -162,6 +188,7 @@ struct Nodes {
     given: usize,
     current: usize,
     channels: BTreeMap<String, Channel>,
+    credentials: Option<Credentials>,
 }
 
 /// Builds the gRPC endpoint for a meta node, with the connection settings used by clients and Raft peers.
@@ -192,7 +219,7 @@ impl Nodes {
         let channel = if let Some(channel) = self.channels.get(&address) {
             channel.clone()
         } else {
-            let channel = endpoint(&address)?.connect_lazy();
+            let channel = tls::grpc::channel(&endpoint(&address)?, self.credentials.as_ref());
             self.channels.insert(address, channel.clone());
             channel
         };
@@ -235,11 +262,11 @@ impl Nodes {
 }
 
 impl MetaClient {
-    /// A client that starts with these addresses, `host:port` each.
+    /// A client that starts with these addresses, `host:port` each, and uses the process's [TLS](tls) credentials.
     ///
     /// # Errors
     ///
-    /// `Invalid` if there are none, or one is malformed.
+    /// `Invalid` if there are none, one is malformed, or the credentials cannot be loaded.
     pub fn new(endpoints: &[String]) -> Result<Self, MetaError> {
         if endpoints.is_empty() {
             let message = "at least one meta node address is required".to_owned();
@@ -253,7 +280,8 @@ impl MetaClient {
             endpoint(address)?;
         }
         let given = addresses.len();
-        let nodes = Nodes { addresses, given, current: 0, channels: BTreeMap::new() };
+        let credentials = tls::current()?;
+        let nodes = Nodes { addresses, given, current: 0, channels: BTreeMap::new(), credentials };
         Ok(Self { nodes: Mutex::new(nodes) })
     }
 
@@ -345,7 +373,7 @@ impl MetaClient {
     {
         let deadline = Instant::now() + patience.total;
         let enough = (CONNECT_TIMEOUT + ROUND_PAUSE).min(patience.total / 4);
-        let (mut unanswered, mut tries) = (false, 0);
+        let (mut unanswered, mut tries, mut rejections) = (false, 0, 0);
         loop {
             tries += 1;
             let (node, channel) = self.nodes().channel()?;
@@ -372,6 +400,11 @@ impl MetaClient {
             if round_over || all_tried || leader.is_some() && redirects_to_self(node, &self.nodes())
             {
                 sleep(ROUND_PAUSE.min(deadline.saturating_duration_since(Instant::now()))).await;
+            }
+            // Retrying cannot help once every node has failed the TLS handshake.
+            rejections = HandshakeError::behind(&status).map_or(0, |_| rejections + 1);
+            if rejections >= self.nodes().addresses.len() {
+                return Err(error);
             }
             // An attempt with too little time left would only replace this error with a timeout.
             if deadline.saturating_duration_since(Instant::now()) < enough {
@@ -407,7 +440,7 @@ mod tests {
 
     fn nodes() -> Nodes {
         let addresses = ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec();
-        Nodes { addresses, given: 3, current: 0, channels: BTreeMap::new() }
+        Nodes { addresses, given: 3, current: 0, channels: BTreeMap::new(), credentials: None }
     }
 
     /// Every configured node may eventually be replaced, leaving none to redirect to the leader.

@@ -1,5 +1,7 @@
-//! Network transport: data-plane sockets and links, and the metadata cluster client.
+//! Network transport: data-plane sockets and links, TLS, and the metadata cluster client.
 
 pub mod link;
 pub mod meta_client;
 pub mod socket;
+pub mod tls;
+pub mod transport;

@@ -51,7 +51,8 @@ pub(in crate::shard) struct OpenRequests {
     last: u64,
     open: HashMap<RequestId, Open>,
     connections: u64,
-    sessions: HashMap<SessionId, Connections>,
+    /// Keyed by volume too, so that a client cannot supersede the connections of another volume's session.
+    sessions: HashMap<(VolumeId, SessionId), Connections>,
 }
 
 /// The connections of one client session.
@@ -83,7 +84,7 @@ struct Open {
 
 /// A client's connection.
 pub struct Client {
-    session: SessionId,
+    session: (VolumeId, SessionId),
     connection: u64,
     outlet: Rc<dyn Outlet>,
     origin: Rc<Origin>,
@@ -100,7 +101,8 @@ impl Shard {
         let user = User { program: who.program.clone(), volume: VolumeId(who.volume) };
         let (user, usage) = self.users.connected(user, self.now());
         self.open.connections += 1;
-        let (session, connection) = (SessionId(who.session), self.open.connections);
+        let (session, connection) =
+            ((VolumeId(who.volume), SessionId(who.session)), self.open.connections);
         self.open.sessions.entry(session).or_default().open += 1;
         let (program, instance) = (who.program.clone(), who.instance.clone());
         let origin = Rc::new(Origin { session, program, instance });

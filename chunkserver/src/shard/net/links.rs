@@ -13,8 +13,7 @@ use tidewater_proto::{
     header,
     ids::ServerId,
     link::{self, FrameReader, FrameSender, LinkError},
-    rpc,
-    socket::Socket,
+    rpc, tls, transport,
 };
 use tokio_util::task::AbortOnDropHandle;
 
@@ -112,9 +111,11 @@ async fn open(
     lane: Lane,
 ) -> Result<Option<Open>, LinkError> {
     let timed_out = |_| LinkError::Io(io::ErrorKind::TimedOut.into());
-    let connect = Socket::connect(address);
-    let socket = tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(timed_out)??;
-    let (mut reader, sender, writer) = link::split(socket)?;
+    let credentials = tls::current().map_err(io::Error::other)?;
+    let connect = transport::connect(address, credentials.as_ref());
+    let (input, output) =
+        tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(timed_out)??;
+    let (mut reader, sender, writer) = link::over(input, output);
     let Some(shard) = weak.upgrade() else { return Ok(None) };
     sender.send(&Frame::Hello(shard.borrow().hello(peer.server, lane)));
     drop(shard);

@@ -1,8 +1,12 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! The audit trail: who changed what and why.
 
-use super::Step;
-use crate::state::rows::{EventKind, EventRow};
+use super::{Step, apply};
+use crate::state::{
+    command::{Command, Proposal},
+    outcome::Outcome,
+    rows::{EventKind, EventRow},
+};
 
 /// Events kept; older ones are dropped.
 pub(crate) const EVENTS_MAX: usize = 10_000;
@@ -73,6 +77,20 @@ impl Step<'_> {
             oldest.and_then(|number| self.state.events.remove(&number));
         }
     }
+}
+
+/// Applies `command` and records `actor` in its events, in place of any name that the request supplied.
+pub(super) fn attribute(step: &mut Step<'_>, actor: &str, command: &Command) -> Outcome {
+    let first = step.state.events.iter().next_back().map_or(0, |(&number, _)| number + 1);
+    let proposal = Proposal { now_ms: step.now_ms, command: command.clone() };
+    let outcome = apply(step.state, step.revision, &proposal);
+    let added: Vec<_> = step.state.events.range(first..).map(|(&number, _)| number).collect();
+    for number in added {
+        if let Some(row) = step.state.events.get_mut(&number) {
+            row.actor = bounded(actor.to_owned());
+        }
+    }
+    outcome
 }
 
 fn bounded(mut text: String) -> String {

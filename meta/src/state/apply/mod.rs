@@ -59,13 +59,14 @@ impl Step<'_> {
 pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) -> Outcome {
     let initialised = state.cluster().is_some();
     let step = &mut Step { state, revision, now_ms: proposal.now_ms };
-    if !initialised && !matches!(proposal.command, Command::InitCluster { .. }) {
+    let command = proposal.command.unattributed();
+    if !initialised && !matches!(command, Command::InitCluster { .. }) {
         return Err(Rejected::NoCluster);
     }
-    if step.state.restoring().is_some() && !proposal.command.collects() {
+    if step.state.restoring().is_some() && !command.collects() {
         return Err(Rejected::Restoring);
     }
-    if proposal.command.needs_upgrade() {
+    if command.needs_upgrade() {
         step.state.check_upgraded()?;
     }
     match &proposal.command {
@@ -106,6 +107,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::RaiseFeatureLevel { level } => Ok(cluster::raise_level(step, *level)),
         Command::SetReplicas { name, replicas } => volumes::set_replicas(step, name, *replicas),
         Command::Batch(commands) => batch::run(step, commands),
+        Command::By { actor, command } => events::attribute(step, actor, command),
         Command::Migration(op) => migration::apply(step, op),
         Command::Slo(op) => slo::apply(step, op),
         Command::Predict(op) => predict::apply(step, op),

@@ -1,0 +1,115 @@
+//! Measures 4 KiB random IOPS over TCP with and without TLS, on two clusters that take turns.
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    path::Path,
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context as _, ensure};
+use clap::Parser;
+use tidewater_benches::{
+    library::{MIXES, Mix, Place, measure},
+    number::median,
+};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Folder, Host, Seat, binary};
+use tidewater_client::{
+    BlockDeviceExt as _, Open,
+    tls::{self, Credentials, Mode},
+};
+use tidewater_proto::rpc::Durability;
+
+const VOLUME: &str = "bench";
+const MIB: u64 = 1 << 20;
+const SPAN_BYTES: u64 = 256 * MIB;
+const CHUNKSERVERS: usize = 3;
+/// Reads come first, so that they do not compete with destaging.
+const JOBS: [&str; 3] = ["randread-4k-qd32", "mixed7030-4k-qd32", "randwrite-4k-qd32"];
+const TARGET_PERCENT: f64 = 80.0;
+
+#[derive(Parser)]
+struct Args {
+    /// Finish within a minute
+    #[arg(long)]
+    quick: bool,
+}
+
+/// A cluster with a filled volume, and the credentials of the program that uses it.
+struct Side {
+    cluster: Cluster,
+    program: Option<Credentials>,
+}
+
+fn main() -> anyhow::Result<()> {
+    let (rounds, seconds) = if Args::parse().quick { (5, 1) } else { (7, 5) };
+    let directory = Folder::make(None)?;
+    let sides = [Side::start(None)?, Side::start(Some(directory.path()))?];
+    println!(
+        "| job | plaintext IOPS | TLS IOPS | kept | target |\n| --- | --: | --: | --: | --: |"
+    );
+    for job in JOBS {
+        let mix = *MIXES.iter().find(|mix| mix.name == job).context("unknown job")?;
+        let mut samples = [Vec::new(), Vec::new()];
+        for round in 0..rounds {
+            for side in [round % 2, 1 - round % 2] {
+                samples[side].push(sides[side].iops(mix, Duration::from_secs(seconds))?);
+            }
+        }
+        let [plain, secured] = samples.map(median);
+        let kept = 100.0 * secured / plain;
+        println!("| {job} | {plain:.0} | {secured:.0} | {kept:.0} % | {TARGET_PERCENT:.0} % |");
+    }
+    Ok(())
+}
+
+fn cert(directory: &Path, args: &str) -> anyhow::Result<()> {
+    let mut command = Command::new(binary()?);
+    let ran = command.current_dir(directory).arg("cert").args(args.split(' ')).output()?;
+    ensure!(ran.status.success(), "cert {args}: {}", String::from_utf8_lossy(&ran.stderr));
+    Ok(())
+}
+
+impl Side {
+    /// Starts a cluster, with TLS if `certificates` names a directory for them.
+    fn start(certificates: Option<&Path>) -> anyhow::Result<Self> {
+        let mut spec = ClusterSpec { metas: 1, chunkservers: CHUNKSERVERS, ..Default::default() };
+        // A shard's Unix socket is named after its listen address. Another spelling of loopback therefore forces TCP.
+        let listens = Some(IpAddr::V6(Ipv4Addr::LOCALHOST.to_ipv6_mapped()));
+        let host = Host { address: Ipv4Addr::LOCALHOST.into(), listens, namespace: None };
+        let chunkservers = (0..CHUNKSERVERS).map(Seat::Chunkserver);
+        spec.hosts.extend(chunkservers.clone().map(|seat| (seat, host.clone())));
+        let (mut admin, mut program) = (None, None);
+        if let Some(directory) = certificates {
+            cert(directory, "init --ca ca")?;
+            for role in ["server", "admin"] {
+                cert(directory, &format!("issue {role} --ca ca --role {role} --out {role}"))?;
+            }
+            cert(directory, &format!("issue p --ca ca --role program --volume {VOLUME} --out p"))?;
+            let server = directory.join("server").display().to_string();
+            let variables = vec![(tls::DIR_VARIABLE.to_owned(), server)];
+            let seats = chunkservers.chain([Seat::Meta(0)]);
+            spec.variables.extend(seats.map(|seat| (seat, variables.clone())));
+            admin = Some(Credentials::load(directory.join("admin"), Mode::Require)?);
+            program = Some(Credentials::load(directory.join("p"), Mode::Require)?);
+        }
+        tls::install(admin);
+        let cluster = Cluster::start(spec)?;
+        cluster.create_volume(VOLUME, SPAN_BYTES, 3, Durability::Sync)?;
+        cluster.block_on(async {
+            let volume = cluster.control().volume(VOLUME).open(Open::exclusive()).await?;
+            for offset in (0..SPAN_BYTES).step_by(MIB as usize) {
+                volume.write_at(offset, vec![1; MIB as usize]).await?;
+            }
+            anyhow::Ok(volume.close().await?)
+        })?;
+        Ok(Self { cluster, program })
+    }
+
+    fn iops(&self, mix: Mix, time: Duration) -> anyhow::Result<f64> {
+        tls::install(self.program.clone());
+        let (endpoints, servers) = (self.cluster.endpoints().to_vec(), self.cluster.pids());
+        let place = Place { endpoints, volume: VOLUME, span_bytes: SPAN_BYTES, servers };
+        Ok(self.cluster.block_on(measure(&place, mix, 1, time))?.iops())
+    }
+}

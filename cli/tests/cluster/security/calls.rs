@@ -1,0 +1,245 @@
+//! Tries every gRPC method in `proto/proto` as every caller.
+
+use std::{collections::BTreeSet, error::Error as _, fs};
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use hyper_util::rt::TokioIo;
+use prost::Message as _;
+use tidewater_proto::{
+    rpc::{self, meta_client::MetaClient, watch_request::Filter},
+    tls::Role,
+};
+use tokio::net::TcpStream;
+use tonic::{
+    Code, Request, Status,
+    client::Grpc,
+    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    transport::{Channel, Endpoint},
+};
+
+use super::{
+    callers::{Caller, Callers, Kind, OTHER, OWN},
+    site::Site,
+};
+use crate::markdown::{files, root};
+
+/// The roles that may make any request to a method. Programs also have the methods in [`scoped`].
+const EXPECTED: &[(&[Role], &str)] = &[
+    (&Role::ALL, "Meta/Status"),
+    (&[Role::Admin, Role::Server, Role::Program], "Telemetry/ReportRoundTrips"),
+    (
+        &[Role::Server],
+        "Raft/Append Raft/Vote Raft/PreVote Raft/TransferLeader Raft/Snapshot
+         Meta/RegisterServer Meta/Heartbeat Meta/ChangeSet Meta/ReportActive Meta/ReportDeleted Meta/ReportCopies
+         ReplicaSets/ChangeSets Security/GetVolumeNames Telemetry/ReportServer Telemetry/RelayReport",
+    ),
+    (
+        &[Role::Admin],
+        "Meta/InitCluster Meta/AddMetaNode Meta/RemoveMetaNode Meta/TransferLeader Meta/SetServer Meta/RemoveServer
+         Meta/FinishRestore Meta/CreateVolume Meta/ResizeVolume Meta/RenameVolume Meta/DeleteVolume
+         Meta/RestoreVolume Meta/PurgeVolume Meta/RemoveProgram Meta/MovePrimary Meta/ForceSegment
+         Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Upgrades/FinalizeUpgrade
+         Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
+         Migrations/SetReplicas Telemetry/SetSlo Telemetry/ClearSlo",
+    ),
+    (
+        &[Role::Admin, Role::Server],
+        "Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources",
+    ),
+    (
+        &[Role::Admin, Role::Server, Role::Viewer],
+        "Meta/ListServers Meta/ListVolumes Meta/GetVolume Meta/ListPrograms Meta/GetAttachment Meta/ListSegments
+         Meta/ListEvents Meta/Watch Migrations/ListMigrations Migrations/GetMigration Upgrades/GetUpgradeStatus
+         Warnings/ListWarnings Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos",
+    ),
+];
+
+/// A volume, a program of the same name, and its attachment.
+pub(super) struct Object {
+    pub(super) name: &'static str,
+    pub(super) volume: u64,
+    session: u64,
+}
+
+pub(super) struct Objects {
+    pub(super) cluster: String,
+    pub(super) own: Object,
+    pub(super) other: Object,
+}
+
+/// Requests that a program may make about its own objects only. `own` fills the fields that are not under test.
+fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
+    macro_rules! call {
+        ($method:literal, $request:ident { $($field:ident: $value:expr),* }) => {{
+            let mut request = rpc::$request::default();
+            $(request.$field = $value.into();)*
+            ($method, request.encode_to_vec())
+        }};
+    }
+    let Object { name, volume, session } = *about;
+    let reader = rpc::AttachMode::ReadOnly;
+    vec![
+        call!("Meta/GetVolume", GetVolumeRequest { name: name }),
+        call!("Meta/RegisterProgram", RegisterProgramRequest { name: name }),
+        call!("Meta/Attach", AttachRequest { volume: name, program: own.name, mode: reader }),
+        call!("Meta/Attach", AttachRequest { volume: own.name, program: name, mode: reader }),
+        call!("Meta/Attach", AttachRequest { volume: own.name, request: name, mode: reader }),
+        call!("Telemetry/ReportResources", ResourceReport { program: name }),
+        call!("Meta/GetAttachment", AttachmentRequest { session: session }),
+        call!("Meta/FindSegment", SegmentRequest { volume: volume }),
+        call!("Meta/EnsureSegment", SegmentRequest { volume: volume }),
+        call!("Meta/ListSegments", ListSegmentsRequest { volume: volume }),
+        call!("Meta/Watch", WatchRequest { filter: Filter::Volume(volume) }),
+        call!("Meta/Detach", DetachRequest { session: session }),
+        call!("Meta/Detach", DetachRequest { session: own.session, request: name }),
+    ]
+}
+
+/// Every method, as `Service/Method`.
+fn methods() -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    for file in files(&root().join("proto/proto"), "proto") {
+        let (text, mut service) = (fs::read_to_string(file).expect("readable"), "");
+        for line in text.lines() {
+            match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
+                ["service", name, ..] => service = name,
+                ["rpc", name, ..] => drop(found.insert(format!("{service}/{name}"))),
+                _ => {}
+            }
+        }
+    }
+    found
+}
+
+/// Passes encoded messages through.
+struct Raw;
+
+impl Codec for Raw {
+    type Encode = Vec<u8>;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Raw {
+    type Item = Vec<u8>;
+    type Error = Status;
+
+    fn encode(&mut self, item: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&item);
+        Ok(())
+    }
+}
+
+impl Decoder for Raw {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
+
+fn channel(site: &Site, caller: &Caller) -> Channel {
+    let (address, caller) = (site.metas[0], caller.clone());
+    let connector = tower::service_fn(move |_| {
+        let caller = caller.clone();
+        async move { caller.connect(TcpStream::connect(address).await?).await.map(TokioIo::new) }
+    });
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
+    endpoint.connect_with_connector_lazy(connector)
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    /// The handler ran, whether or not it liked the request.
+    Allowed,
+    Denied,
+    Unauthenticated,
+    Disconnected,
+}
+
+async fn call(channel: &Channel, method: &str, request: Vec<u8>) -> Verdict {
+    let mut grpc = Grpc::new(channel.clone());
+    grpc.ready().await.expect("a lazy channel is always ready");
+    let path = format!("/tidewater.v1.{method}").parse().expect("a path");
+    match grpc.server_streaming(Request::new(request), path, Raw).await {
+        Err(status) if status.source().is_some() => Verdict::Disconnected,
+        Err(status) if status.code() == Code::PermissionDenied => Verdict::Denied,
+        Err(status) if status.code() == Code::Unauthenticated => Verdict::Unauthenticated,
+        Err(status) if status.code() == Code::Unimplemented => panic!("{method}: {status}"),
+        Ok(_) | Err(_) => Verdict::Allowed,
+    }
+}
+
+/// Creates the two volumes and attaches them.
+pub(super) async fn prepare(site: &Site, callers: &Callers) -> Objects {
+    let mut meta = MetaClient::new(channel(site, callers.with_role(Role::Admin)));
+    let cluster = meta.status(rpc::StatusRequest {}).await.expect("answers").into_inner().cluster;
+    let mut create = async |name: &'static str| {
+        site.run_as("alice", &format!("volume create {name} --size 1MiB --replicas 1"))
+            .expect_code(0);
+        let [volume, program, request] = [name; 3].map(str::to_owned);
+        let request = rpc::AttachRequest { volume, program, request, ..Default::default() };
+        let attached = meta.attach(request).await.expect("attaches").into_inner().attachment;
+        let rpc::Attachment { volume, session, .. } = attached.expect("an attachment");
+        Object { name, volume, session }
+    };
+    Objects { cluster, own: create(OWN).await, other: create(OTHER).await }
+}
+
+pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
+    let rows = EXPECTED.iter().flat_map(|(roles, methods)| {
+        methods.split_whitespace().map(move |method| (method, *roles))
+    });
+    let mut rows: Vec<_> = rows.collect();
+    let listed: BTreeSet<_> = rows.iter().map(|(method, _)| (*method).to_owned()).collect();
+    let unmatched: Vec<_> = methods().symmetric_difference(&listed).cloned().collect();
+    assert!(unmatched.is_empty(), "EXPECTED and the .proto files differ in {unmatched:?}");
+    rows.push(("Meta/NotYetWritten", &[]));
+
+    let Objects { own, other, .. } = objects;
+    let forbidden = scoped(other, own);
+    for caller in &callers.0 {
+        let shared = channel(site, caller);
+        for &(method, roles) in &rows {
+            let expected = match caller.kind {
+                Kind::Valid(role) if roles.contains(&role) => Verdict::Allowed,
+                Kind::Valid(Role::Program) if forbidden.iter().any(|(m, _)| *m == method) => {
+                    continue;
+                }
+                Kind::Valid(_) => Verdict::Denied,
+                Kind::Plaintext => Verdict::Unauthenticated,
+                Kind::NoCertificate | Kind::Expired | Kind::Revoked | Kind::Foreign => {
+                    Verdict::Disconnected
+                }
+            };
+            // The server ends a plaintext connection after a few seconds.
+            let fresh = (caller.kind == Kind::Plaintext).then(|| channel(site, caller));
+            let verdict = call(fresh.as_ref().unwrap_or(&shared), method, Vec::new()).await;
+            assert_eq!(verdict, expected, "{:?} calls {method}", caller.kind);
+        }
+    }
+
+    let program = channel(site, callers.with_role(Role::Program));
+    let as_server = rpc::WatchRequest { filter: Some(Filter::Server(1)), from_revision: 0 };
+    let forbidden = forbidden.into_iter().chain([("Meta/Watch", as_server.encode_to_vec())]);
+    for (row, (method, request)) in forbidden.enumerate() {
+        assert_eq!(call(&program, method, request).await, Verdict::Denied, "row {row}: {method}");
+    }
+    for (row, (method, request)) in scoped(own, own).into_iter().enumerate() {
+        assert_eq!(call(&program, method, request).await, Verdict::Allowed, "row {row}: {method}");
+    }
+    // A watch on an id that is not assigned yet would later show another program's volume.
+    let future = rpc::WatchRequest { filter: Some(Filter::Volume(1_000)), from_revision: 0 };
+    let watched = MetaClient::new(program).watch(future).await;
+    assert_eq!(watched.err().map(|status| status.code()), Some(Code::NotFound));
+}

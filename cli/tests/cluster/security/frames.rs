@@ -1,0 +1,149 @@
+//! Tries every data-plane frame type as every caller, over TCP and the Unix socket.
+
+use std::net::SocketAddr;
+
+use futures::future::join_all;
+use tidewater_proto::{
+    frame::Frame,
+    header,
+    ids::VolumeId,
+    link,
+    peer::{Refusal, Reply},
+    rpc::{self, hello::Who},
+    socket::Socket,
+    tls::Role,
+    transport,
+};
+use tokio::{net::TcpStream, task::spawn_local, time::timeout};
+
+use super::{
+    callers::{Caller, Callers, Kind},
+    calls::{Object, Objects},
+    site::Site,
+};
+use crate::shell::LIMIT;
+
+#[path = "../../../../proto/tests/samples/mod.rs"]
+mod samples;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    /// The TLS handshake failed.
+    Disconnected,
+    /// The hello was refused, and the frames that followed it got no reply.
+    Refused,
+    /// The hello was accepted, and the frame got no reply.
+    Welcomed,
+    /// The request was refused before it reached the shard.
+    Denied,
+    /// The shard handled the request.
+    Served,
+}
+
+/// Sends a hello and frames without waiting in between.
+async fn send(
+    address: SocketAddr,
+    unix: bool,
+    caller: &Caller,
+    hello: rpc::Hello,
+    frames: &[Frame],
+) -> Verdict {
+    let socket = if unix {
+        Socket::connect(address).await.expect("connects")
+    } else {
+        Socket::Tcp(TcpStream::connect(address).await.expect("connects"))
+    };
+    assert_eq!(matches!(socket, Socket::Near(_)), unix);
+    let (read, write) = socket.split().expect("a socket");
+    let Ok(stream) = caller.connect(tokio::io::join(read, write)).await else {
+        return Verdict::Disconnected;
+    };
+    let (input, output) = transport::split(stream);
+    let (mut reader, sender, writer) = link::over(input, output);
+    sender.send(&Frame::Hello(hello));
+    for frame in frames {
+        sender.send(frame);
+    }
+    sender.close();
+    spawn_local(writer.run());
+    let Ok(Some(Frame::Welcome(welcome))) = reader.next().await else {
+        return Verdict::Disconnected;
+    };
+    match (welcome.refused.as_str(), reader.next().await.ok().flatten()) {
+        ("", None) => Verdict::Welcomed,
+        ("", Some(Frame::Reply { reply: Reply::Refused(Refusal::Invalid), .. })) => Verdict::Denied,
+        ("", Some(Frame::Reply { .. })) => Verdict::Served,
+        (reason, None) if reason.starts_with("permission denied") => Verdict::Refused,
+        unexpected => panic!("{:?}: {unexpected:?}", caller.kind),
+    }
+}
+
+/// One small frame of each kind, starting with the requests, which are addressed to `volume`.
+fn one_of_each_kind(volume: u64) -> Vec<Frame> {
+    let mut frames = samples::one_of_each(samples::extent(8, 8));
+    frames.extend([
+        Frame::Hello(rpc::Hello::default()),
+        Frame::Welcome(rpc::Welcome::default()),
+        Frame::Verify(Box::default()),
+    ]);
+    frames.sort_by_cached_key(|frame| (samples::kind(frame), samples::encode(frame).len()));
+    frames.dedup_by_key(|frame| samples::kind(frame));
+    frames.sort_by_key(|frame| !matches!(frame, Frame::Request { .. }));
+    for frame in &mut frames {
+        if let Frame::Request { request, .. } = frame {
+            request.segment.volume = VolumeId(volume);
+        }
+    }
+    frames
+}
+
+pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
+    let Objects { cluster, own, other } = objects;
+    let client = |program: &Object, of: &Object| {
+        let (program, volume) = (program.name.to_owned(), of.volume);
+        Who::Client(rpc::HelloClient { program, volume, ..Default::default() })
+    };
+    let server = Who::Server(rpc::HelloServer { server: 99, ..Default::default() });
+    // The hello, the volume of the requests, and the outcome of a program's request.
+    let cases = [
+        (client(own, own), own, Verdict::Served),
+        (client(own, own), other, Verdict::Denied),
+        (client(own, other), other, Verdict::Refused),
+        (client(other, own), own, Verdict::Refused),
+        (server, own, Verdict::Refused),
+    ];
+    for (case, (who, target, for_program)) in cases.iter().enumerate() {
+        let is_client = matches!(who, Who::Client(_));
+        let frames = one_of_each_kind(target.volume);
+        for (caller, unix) in callers.0.iter().flat_map(|caller| [(caller, false), (caller, true)])
+        {
+            let for_request = match caller.kind {
+                Kind::Valid(Role::Server | Role::Admin) if is_client => Verdict::Served,
+                Kind::Valid(Role::Server) => Verdict::Welcomed,
+                Kind::Valid(Role::Program) => *for_program,
+                Kind::Valid(_) | Kind::Plaintext => Verdict::Refused,
+                Kind::NoCertificate | Kind::Expired | Kind::Revoked | Kind::Foreign => {
+                    Verdict::Disconnected
+                }
+            };
+            // An admitted connection closes at the first unexpected frame, so each frame needs its own.
+            let is_admitted = ![Verdict::Refused, Verdict::Disconnected].contains(&for_request);
+            let batches = frames.chunks(if is_admitted { 1 } else { frames.len() });
+            let tries = (1..).zip(batches).map(async |(session, batch)| {
+                let mut who = who.clone();
+                if let Who::Client(client) = &mut who {
+                    client.session = session;
+                }
+                let (version, cluster) = (header::VERSION.into(), cluster.clone());
+                let hello = rpc::Hello { version, features: 0, cluster, who: Some(who) };
+                let sent = send(site.shards[0], unix, caller, hello, batch);
+                let verdict = timeout(LIMIT, sent).await.expect("the server answers or closes");
+                let is_ignored = is_admitted && !matches!(batch[0], Frame::Request { .. });
+                let expected = if is_ignored { Verdict::Welcomed } else { for_request };
+                let (who, kind) = (caller.kind, samples::kind(&batch[0]));
+                assert_eq!(verdict, expected, "case {case}, {who:?}, unix {unix}, kind {kind}");
+            });
+            join_all(tries).await;
+        }
+    }
+}

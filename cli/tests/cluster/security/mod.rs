@@ -1,0 +1,24 @@
+//! Clusters under TLS: roles, NBD, and the life of certificates.
+
+mod callers;
+mod calls;
+mod certificates;
+mod frames;
+mod nbd;
+mod site;
+mod transition;
+
+use self::{callers::Callers, site::Site};
+
+#[test]
+fn every_call_and_frame_is_allowed_only_to_its_roles() {
+    let mut site = Site::new(1, 1);
+    let callers = Callers::new(&site);
+    site.start_all("require");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    tokio::task::LocalSet::new().block_on(&runtime.expect("a runtime"), async {
+        let objects = calls::prepare(&site, &callers).await;
+        frames::check(&site, &callers, &objects).await;
+        calls::check(&site, &callers, &objects).await;
+    });
+}

@@ -1,0 +1,67 @@
+//! The documented path from plaintext to TLS.
+
+use tidewater_cli::{harness::wait_until, nbd_client::NbdClient};
+
+use super::site::{PLAINTEXT, Site};
+use crate::{shell::LIMIT, tool::have};
+
+const WARNING: &str = "accepting plaintext beyond loopback";
+
+#[test]
+fn a_plaintext_cluster_moves_to_tls_one_server_at_a_time() {
+    if !have(&["bash", "nbdcopy"]) {
+        return;
+    }
+    let mut site = Site::new(3, 3);
+    site.start_all(PLAINTEXT);
+    site.run_as(PLAINTEXT, "volume create v --size 1MiB").expect_code(0);
+    let connect = |port| {
+        let connect = || NbdClient::connect(([127, 0, 0, 1], port).into(), "v", LIMIT);
+        wait_until("the gateway", LIMIT, || connect().map_err(|e| e.to_string())).expect("connects")
+    };
+    let mut nbd = connect(site.gateway("--export v"));
+    let (mut written, mut who) = (Vec::new(), PLAINTEXT);
+    let mut port = 0;
+    for mode in ["allow", "prefer", "require"] {
+        for server in site.servers() {
+            site.start(&server, mode);
+            let block = [written.len().div_euclid(4096) as u8 + 1; 4096];
+            nbd.write(written.len() as u64, &block, true).expect("written");
+            written.extend(block);
+            site.until(who, "health -o name --timeout 3s", |ran| {
+                [0, 6].contains(&ran.code)
+                    && ran.stdout.lines().all(|code| code == "TLS_NOT_REQUIRED")
+            });
+        }
+        if mode == "allow" {
+            who = "alice";
+            assert_eq!(site.run_as(who, "health -o name").stdout, "TLS_NOT_REQUIRED\n");
+            port = site.gateway("--export v --take-over --tls-dir c1 --tls-mode prefer");
+            nbd = connect(port);
+        }
+    }
+    site.await_findings(who, &[]);
+    site.run_as(PLAINTEXT, "volume list").expect_code(1);
+    written.resize(1 << 20, 0);
+    std::fs::write(site.path("image"), written).expect("writable");
+    site.shell.run(&format!(
+        "nbdcopy 'nbds://127.0.0.1:{port}/v?tls-certificates=alice' - | cmp - image"
+    ));
+    assert!(!site.shell.printed().contains(WARNING), "loopback needs no warning");
+}
+
+#[test]
+fn only_plaintext_beyond_loopback_is_warned_of() {
+    for (flags, is_warned) in
+        [("", true), ("--tls-dir m1 --tls-mode prefer", true), ("--tls-dir m1", false)]
+    {
+        let site = Site::new(1, 0);
+        let port = site.metas[0].port();
+        let _server = site.shell.start(&format!(
+            "tidewater meta run --id 1 --data-dir data --metrics-listen 127.0.0.1:0 \
+             --listen 0.0.0.0:{port} --advertise 127.0.0.1:{port} {flags}"
+        ));
+        site.await_log("meta node started");
+        assert_eq!(site.shell.printed().contains(WARNING), is_warned, "{flags}");
+    }
+}

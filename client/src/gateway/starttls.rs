@@ -1,0 +1,112 @@
+//! Upgrades NBD connections to TLS.
+
+use std::{
+    io,
+    os::fd::{AsFd, OwnedFd},
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use tidewater_proto::tls::{Caller, Credentials, Stream, Transport};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf, ReadHalf},
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    connection::{self, Ended, Incoming, is_closed},
+    server::Server,
+};
+use crate::{
+    device::LocalBlockDevice,
+    nbd::{
+        handshake,
+        starttls::{BeforeTls, OptionHeader, decide},
+    },
+};
+
+/// Time for a client to complete STARTTLS. It is short because unauthenticated clients occupy connection slots.
+const UPGRADE_MAX: Duration = Duration::from_secs(10);
+
+/// How a listener uses TLS.
+#[derive(Clone)]
+pub(super) struct Offer {
+    pub(super) credentials: Credentials,
+    pub(super) is_required: bool,
+}
+
+/// The state of a handshake that began outside its session.
+pub(super) struct Greeted {
+    pub(super) caller: Caller,
+    /// Input that the session has yet to process: the client's flags, and in plaintext its first option's header.
+    pub(super) input: Vec<u8>,
+}
+
+struct Reader {
+    half: ReadHalf<Stream>,
+    /// A duplicate of the socket, for detecting a disconnect below the TLS layer.
+    socket: OwnedFd,
+}
+
+impl AsyncRead for Reader {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.half).poll_read(context, buffer)
+    }
+}
+
+impl Incoming for Reader {
+    fn has_left(&self) -> bool {
+        is_closed(&self.socket)
+    }
+}
+
+/// Negotiates TLS, then serves the client.
+pub(super) async fn serve<D: LocalBlockDevice>(
+    socket: impl Transport + AsFd,
+    offer: Offer,
+    server: Rc<Server<D>>,
+    stop: CancellationToken,
+) -> io::Result<Ended> {
+    let duplicate = socket.as_fd().try_clone_to_owned()?;
+    let upgraded = stop.run_until_cancelled(timeout(UPGRADE_MAX, upgrade(socket, &offer))).await;
+    let Some(upgraded) = upgraded else { return Ok(Ended::Stopping) };
+    let (stream, input) = upgraded??;
+    let greeted = Greeted { caller: stream.caller(), input };
+    let (half, writer) = tokio::io::split(stream);
+    let reader = Reader { half, socket: duplicate };
+    Ok(connection::serve(reader, writer, server, stop, Some(greeted)).await)
+}
+
+/// Reads exactly one option at a time, so that no plaintext can be taken for part of the TLS session.
+async fn upgrade(mut socket: impl Transport, offer: &Offer) -> io::Result<(Stream, Vec<u8>)> {
+    socket.write_all(&handshake::greeting()).await?;
+    let (mut flags, mut header) = ([0; 4], OptionHeader::default());
+    socket.read_exact(&mut flags).await?;
+    loop {
+        socket.read_exact(&mut header).await?;
+        match decide(&header, offer.is_required) {
+            BeforeTls::Start(reply) => {
+                socket.write_all(&reply).await?;
+                return Ok((offer.credentials.accept_tls(socket).await?, flags.to_vec()));
+            }
+            BeforeTls::Plaintext => {
+                return Ok((Stream::trusted(socket), [&flags[..], &header].concat()));
+            }
+            BeforeTls::Refuse { data_bytes, reply } => {
+                socket.read_exact(&mut vec![0; data_bytes]).await?;
+                socket.write_all(&reply).await?;
+            }
+            BeforeTls::Close(reply) => {
+                socket.write_all(&reply).await?;
+                return Err(io::Error::other("the client did not start TLS"));
+            }
+        }
+    }
+}

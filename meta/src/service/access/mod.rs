@@ -1,0 +1,114 @@
+//! Authorisation: one layer in front of all gRPC services applies the table in [`rules`].
+
+mod rules;
+mod scope;
+
+use std::{
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use futures::future::BoxFuture;
+use http_body_util::{BodyExt as _, Full, Limited};
+use tidewater_proto::tls::{Caller, Identity, Role};
+use tonic::{Status, body::Body, codegen::http};
+
+use self::scope::{Denial, Scope};
+use crate::node::Node;
+
+/// The largest request of a program. It equals tonic's default message limit.
+const REQUEST_BYTES_MAX: usize = 4 << 20;
+
+tokio::task_local! {
+    static CALLER: Option<Arc<Identity>>;
+}
+
+/// The authenticated caller of the request that this task serves. `None` in plaintext and in background tasks.
+pub(crate) fn caller() -> Option<Arc<Identity>> {
+    CALLER.try_with(Clone::clone).ok().flatten()
+}
+
+/// Makes the current [`caller`] visible to a future that runs in another task.
+pub(crate) fn for_caller<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    CALLER.scope(caller(), future)
+}
+
+/// Wraps the services of a node.
+#[derive(Clone)]
+pub(crate) struct Authorized<S> {
+    pub(crate) node: Arc<Node>,
+    pub(crate) inner: S,
+}
+
+impl<S> tower::Service<http::Request<Body>> for Authorized<S>
+where
+    S: tower::Service<http::Request<Body>, Response = http::Response<Body>>,
+    S: Clone + Send + 'static,
+    S::Future: Send,
+{
+    type Response = S::Response;
+    type Error = S::Error;
+    type Future = BoxFuture<'static, Result<S::Response, S::Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let identity = match request.extensions().get::<Caller>() {
+            Some(Caller::Trusted) => return Box::pin(self.inner.call(request)),
+            Some(Caller::Certified(identity)) => Arc::clone(identity),
+            Some(Caller::Anonymous) | None => {
+                let status = Status::unauthenticated("the cluster requires a TLS certificate");
+                return Box::pin(async move { Ok(status.into_http()) });
+            }
+        };
+        // Take the service that was polled, and leave a clone.
+        let clone = self.clone();
+        let Self { node, mut inner } = std::mem::replace(self, clone);
+        Box::pin(async move {
+            match authorize(&node, &identity, request).await {
+                Ok(request) => {
+                    CALLER.scope(Some(identity), async move { inner.call(request).await }).await
+                }
+                Err(status) => Ok(status.into_http()),
+            }
+        })
+    }
+}
+
+/// Returns the request if its caller may make it.
+async fn authorize(
+    node: &Node,
+    identity: &Identity,
+    request: http::Request<Body>,
+) -> Result<http::Request<Body>, Status> {
+    let denied = |what: &str| {
+        tracing::debug!(%identity, what, "denied a request");
+        Status::permission_denied(format!("{identity} may not {what}"))
+    };
+    let path = request.uri().path();
+    let method = path.rsplit('/').next().unwrap_or(path);
+    let Some(rule) = rules::of(path) else {
+        return Err(denied(&format!("call {method}, which has no access rule")));
+    };
+    if rule.roles.contains(&identity.role) {
+        return Ok(request);
+    }
+    let Some(check) = rule.program.filter(|_| identity.role == Role::Program) else {
+        return Err(denied(&format!("call {method}")));
+    };
+    let (head, body) = request.into_parts();
+    let body = Limited::new(body, REQUEST_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| Status::invalid_argument(error.to_string()))?.to_bytes();
+    let run = || check(&Scope { identity, state: &node.live.read().state }, &body);
+    if run().is_err() {
+        // The local state may be stale, so only a confirmed leader refuses.
+        node.linearized().await?;
+        run().map_err(|denial| match denial {
+            Denial::Forbidden(what) => denied(&what),
+            Denial::Absent(failure) => failure.into(),
+        })?;
+    }
+    Ok(http::Request::from_parts(head, Body::new(Full::new(body))))
+}

@@ -1,0 +1,105 @@
+//! The access rule of every gRPC method. Under TLS, a method without a rule is denied.
+
+use tidewater_proto::{rpc, tls::Role};
+
+use super::scope::{Denial, Scope, decode};
+
+/// Checks the encoded request of a program.
+pub(super) type Check = fn(&Scope<'_>, &[u8]) -> Result<(), Denial>;
+
+/// Who may call a method.
+#[derive(Clone, Copy)]
+pub(super) struct Rule {
+    /// Roles that may make any request.
+    pub(super) roles: &'static [Role],
+    /// If set, a program may make the requests that pass this check. The request must be unary.
+    pub(super) program: Option<Check>,
+}
+
+const ADMIN: &[Role] = &[Role::Admin];
+const SERVER: &[Role] = &[Role::Server];
+/// Roles that may use any volume and act for any program.
+const USE: &[Role] = &[Role::Admin, Role::Server];
+/// Roles that may read all cluster state.
+const READ: &[Role] = &[Role::Admin, Role::Viewer, Role::Server];
+const ANY: &[Role] = &Role::ALL;
+
+fn only(roles: &'static [Role]) -> Rule {
+    Rule { roles, program: None }
+}
+
+/// Allows `$roles`, and programs whose decoded request passes `$check`.
+macro_rules! or_program {
+    ($roles:expr, |$scope:ident, $request:ident: $type:ident| $check:expr) => {
+        Rule {
+            roles: $roles,
+            program: Some(|$scope, body| {
+                let $request: rpc::$type = decode(body)?;
+                $check
+            }),
+        }
+    };
+}
+
+/// Returns the rule for a request path.
+#[expect(clippy::match_same_arms, reason = "the rows are grouped by service")]
+pub(super) fn of(path: &str) -> Option<Rule> {
+    Some(match path.strip_prefix("/tidewater.v1.")?.split_once('/')? {
+        ("Raft", "Append" | "Vote" | "PreVote" | "TransferLeader" | "Snapshot") => only(SERVER),
+
+        ("Meta", "Status") => only(ANY),
+        ("Meta", "InitCluster" | "AddMetaNode" | "RemoveMetaNode" | "TransferLeader") => {
+            only(ADMIN)
+        }
+        ("Meta", "RegisterServer" | "Heartbeat" | "ChangeSet") => only(SERVER),
+        ("Meta", "ReportActive" | "ReportDeleted" | "ReportCopies") => only(SERVER),
+        ("Meta", "SetServer" | "RemoveServer" | "FinishRestore") => only(ADMIN),
+        ("Meta", "ListServers" | "ListVolumes" | "ListPrograms" | "ListEvents") => only(READ),
+        ("Meta", "CreateVolume" | "ResizeVolume" | "RenameVolume") => only(ADMIN),
+        ("Meta", "DeleteVolume" | "RestoreVolume" | "PurgeVolume") => only(ADMIN),
+        ("Meta", "MovePrimary" | "ForceSegment" | "RemoveProgram") => only(ADMIN),
+        ("Meta", "GetVolume") => or_program!(READ, |s, r: GetVolumeRequest| s.volume(&r.name)),
+        ("Meta", "RegisterProgram") => {
+            or_program!(USE, |s, r: RegisterProgramRequest| s.program(&r.name))
+        }
+        ("Meta", "Attach") => or_program!(USE, |s, r: AttachRequest| s.attach(&r)),
+        ("Meta", "Detach") => or_program!(USE, |s, r: DetachRequest| s.detach(&r)),
+        ("Meta", "GetAttachment") => {
+            or_program!(READ, |s, r: AttachmentRequest| s.session(r.session))
+        }
+        // `FindSegment` grants a lease that delays writers, so it is not a plain read.
+        ("Meta", "EnsureSegment" | "FindSegment") => {
+            or_program!(USE, |s, r: SegmentRequest| s.volume_id(r.volume))
+        }
+        ("Meta", "ListSegments") => {
+            or_program!(READ, |s, r: ListSegmentsRequest| s.volume_id(r.volume))
+        }
+        ("Meta", "Watch") => or_program!(READ, |s, r: WatchRequest| s.watch(&r)),
+
+        ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") => only(ADMIN),
+
+        ("Migrations", "ListMigrations" | "GetMigration") => only(READ),
+        ("Migrations", "StartMigration" | "PauseMigration" | "ResumeMigration") => only(ADMIN),
+        ("Migrations", "RollBackMigration" | "SetReplicas") => only(ADMIN),
+
+        ("ReplicaSets", "ChangeSets") => only(SERVER),
+
+        ("Security", "GetVolumeNames") => only(SERVER),
+
+        ("Telemetry", "ReportServer" | "RelayReport") => only(SERVER),
+        ("Telemetry", "ReportResources") => {
+            or_program!(USE, |s, r: ResourceReport| s.program(&r.program))
+        }
+        // Round trips belong to a host, not to a program.
+        ("Telemetry", "ReportRoundTrips") => only(&[Role::Admin, Role::Server, Role::Program]),
+        ("Telemetry", "GetLoad" | "QueryMetrics" | "ListSlos") => only(READ),
+        ("Telemetry", "SetSlo" | "ClearSlo") => only(ADMIN),
+
+        ("Upgrades", "GetUpgradeStatus") => only(READ),
+        ("Upgrades", "FinalizeUpgrade") => only(ADMIN),
+
+        ("Warnings", "ListWarnings") => only(READ),
+
+        _ => return None,
+    })
+}

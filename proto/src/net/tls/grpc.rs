@@ -1,0 +1,100 @@
+//! gRPC channels and listeners that use the process's credentials.
+
+use std::{error::Error, io, iter};
+
+use futures::{StreamExt as _, future::ready};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    net::TcpStream,
+};
+use tonic::transport::{Channel, Endpoint, Uri, server::Connected};
+
+use super::{Caller, Credentials, Mode, Stream};
+
+/// Concurrent handshakes per listener. Further connections wait in the kernel's backlog.
+const HANDSHAKES_MAX: usize = 1_024;
+
+/// A failed TLS handshake with a meta node.
+#[derive(Debug, thiserror::Error)]
+#[error("TLS handshake with {address} failed: {reason}")]
+pub(crate) struct HandshakeError {
+    address: String,
+    reason: String,
+}
+
+impl HandshakeError {
+    /// Searches the causes of `error`.
+    pub(crate) fn behind<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
+        iter::successors(Some(error), |&error| error.source()).find_map(|e| e.downcast_ref())
+    }
+}
+
+/// Creates a channel that connects on first use. Every gRPC channel is created here.
+pub fn channel(endpoint: &Endpoint, credentials: Option<&Credentials>) -> Channel {
+    let Some(credentials) = credentials.filter(|tls| tls.mode() != Mode::Allow).cloned() else {
+        return endpoint.connect_lazy();
+    };
+    let connector = tower::service_fn(move |uri| connect(credentials.clone(), uri));
+    endpoint.connect_with_connector_lazy(connector)
+}
+
+async fn connect(
+    credentials: Credentials,
+    uri: Uri,
+) -> Result<TokioIo<BufReader<Stream>>, Box<dyn Error + Send + Sync>> {
+    let address = uri.authority().map(ToString::to_string).unwrap_or_default();
+    let socket = TcpStream::connect(&address).await?;
+    socket.set_nodelay(true)?;
+    let handshake = async {
+        let mut stream = BufReader::new(credentials.connect(socket).await?.ending_on_renewal());
+        // In TLS 1.3 the server's verdict on this certificate follows the handshake. Waiting for its HTTP/2 settings
+        // turns a rejection into a connection error, which is known to have had no effect.
+        if stream.fill_buf().await?.is_empty() {
+            return Err(io::Error::other("the server closed the connection"));
+        }
+        Ok(stream)
+    };
+    let error = match handshake.await {
+        Ok(stream) => return Ok(TokioIo::new(stream)),
+        Err(error) => error,
+    };
+    let reason = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::InvalidMessage(_)) => "the server does not use TLS".to_owned(),
+        Some(rustls::Error::AlertReceived(alert)) => {
+            format!("the server rejected this process's certificate ({alert:?})")
+        }
+        Some(other) => other.to_string(),
+        None => return Err(error.into()),
+    };
+    Err(HandshakeError { address, reason }.into())
+}
+
+/// Authenticates accepted connections. tonic puts each one's [`Caller`] in the extensions of its requests.
+pub fn incoming(
+    sockets: impl futures::Stream<Item = io::Result<TcpStream>>,
+    credentials: Option<Credentials>,
+) -> impl futures::Stream<Item = io::Result<Stream>> {
+    let handshake = move |socket: io::Result<TcpStream>| {
+        let credentials = credentials.clone();
+        async move {
+            let (socket, credentials) = match (socket, credentials) {
+                (Ok(socket), Some(credentials)) => (socket, credentials),
+                (socket, _) => return Some(socket.map(Stream::trusted)),
+            };
+            let from = socket.peer_addr().ok()?;
+            let accepted = credentials.accept(socket).await;
+            let accepted = accepted.inspect_err(|e| tracing::debug!(%from, %e, "handshake failed"));
+            Some(Ok(accepted.ok()?.ending_on_renewal()))
+        }
+    };
+    sockets.map(handshake).buffer_unordered(HANDSHAKES_MAX).filter_map(ready)
+}
+
+impl Connected for Stream {
+    type ConnectInfo = Caller;
+
+    fn connect_info(&self) -> Caller {
+        self.caller()
+    }
+}

@@ -1,0 +1,204 @@
+//! The name, role and volume grants that a certificate carries.
+
+use std::{fmt, sync::Arc};
+
+use x509_parser::{extensions::GeneralName, parse_x509_certificate};
+
+/// Prefixes of the URI subject alternative names. URIs rather than subject fields carry the role, so that a CA shared
+/// with other services does not grant one by accident.
+const ROLE_URI: &str = "urn:tidewater:role:";
+const VOLUME_URI: &str = "urn:tidewater:volume:";
+
+/// What the holder of a certificate may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum Role {
+    /// Manages the cluster and uses any volume.
+    Admin,
+    /// Reads cluster state, but no volume data.
+    Viewer,
+    /// A meta node, a chunkserver or a gateway for any volume.
+    Server,
+    /// Uses the granted volumes, in its own name.
+    Program,
+}
+
+impl Role {
+    /// Every role.
+    pub const ALL: [Self; 4] = [Self::Admin, Self::Viewer, Self::Server, Self::Program];
+
+    /// The role's name in certificates, events and the CLI.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Admin => "admin",
+            Self::Viewer => "viewer",
+            Self::Server => "server",
+            Self::Program => "program",
+        }
+    }
+}
+
+/// The subject of a certificate. Displays as `ROLE:NAME`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Identity {
+    /// The subject's common name. For a program, this is the program's name.
+    pub name: String,
+    /// The subject's role.
+    pub role: Role,
+    /// Volumes granted to a program: names, or prefixes followed by `*`.
+    pub volumes: Vec<String>,
+}
+
+impl Identity {
+    /// Creates an identity, for issuing a certificate.
+    pub fn new(name: impl Into<String>, role: Role, volumes: Vec<String>) -> Self {
+        Self { name: name.into(), role, volumes }
+    }
+
+    /// Reads the identity from a DER certificate, without verifying the certificate.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the certificate is malformed, or does not have exactly one name and one role.
+    pub fn of_certificate(der: &[u8]) -> Result<Self, &'static str> {
+        const MALFORMED: &str = "the certificate is malformed";
+        let (_, certificate) = parse_x509_certificate(der).map_err(|_| MALFORMED)?;
+        let names: Vec<_> = certificate.subject().iter_common_name().collect();
+        let [name] = names[..] else { return Err("the certificate must have one common name") };
+        let others = certificate.subject_alternative_name().map_err(|_| MALFORMED)?;
+        let uris = others.iter().flat_map(|names| &names.value.general_names);
+        let uris = uris.filter_map(|name| match name {
+            GeneralName::URI(uri) => Some(*uri),
+            _ => None,
+        });
+        Self::from_uris(name.as_str().map_err(|_| MALFORMED)?, uris)
+    }
+
+    fn from_uris<'a>(
+        name: &str,
+        uris: impl Iterator<Item = &'a str>,
+    ) -> Result<Self, &'static str> {
+        if name.is_empty() || name.chars().any(char::is_control) {
+            return Err("the certificate's common name is empty or has control characters");
+        }
+        let (mut roles, mut volumes) = (Vec::new(), Vec::new());
+        for uri in uris {
+            if let Some(text) = uri.strip_prefix(ROLE_URI) {
+                let role = Role::ALL.into_iter().find(|role| role.name() == text);
+                roles.push(role.ok_or("the certificate names an unknown role")?);
+            } else if let Some(text) = uri.strip_prefix(VOLUME_URI) {
+                volumes.push(decode(text).ok_or("the certificate has a malformed volume grant")?);
+            }
+        }
+        let [role] = roles[..] else {
+            return Err("the certificate must have one URI name urn:tidewater:role:ROLE");
+        };
+        Ok(Self::new(name, role, volumes))
+    }
+
+    /// The URI subject alternative names that encode the role and the grants.
+    pub fn uris(&self) -> Vec<String> {
+        let grants = self.volumes.iter().map(|volume| format!("{VOLUME_URI}{}", encode(volume)));
+        [format!("{ROLE_URI}{}", self.role.name())].into_iter().chain(grants).collect()
+    }
+
+    /// Whether the subject may read and write the volume called `name`.
+    pub fn may_use(&self, name: &str) -> bool {
+        match self.role {
+            Role::Admin | Role::Server => true,
+            Role::Viewer => false,
+            Role::Program => self.volumes.iter().any(|grant| match grant.strip_suffix('*') {
+                Some(prefix) => name.starts_with(prefix),
+                None => name == grant,
+            }),
+        }
+    }
+
+    /// Whether the subject may act in the name of `program`. The empty name is nobody's, so it is always allowed.
+    pub fn may_act_as(&self, program: &str) -> bool {
+        match self.role {
+            Role::Admin | Role::Server => true,
+            Role::Viewer => false,
+            Role::Program => program.is_empty() || program == self.name,
+        }
+    }
+}
+
+impl fmt::Display for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.role.name(), self.name)
+    }
+}
+
+/// Who is at the other end of a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Caller {
+    /// A plaintext peer of a process that does not require TLS. It has every right.
+    Trusted,
+    /// A plaintext peer of a process that requires TLS. It is only told so.
+    Anonymous,
+    /// A peer with a verified certificate.
+    Certified(Arc<Identity>),
+}
+
+fn encode(name: &str) -> String {
+    let byte = |byte: u8| match byte {
+        b'/' | b'-' | b'.' | b'_' | b'*' => char::from(byte).to_string(),
+        _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    name.bytes().map(byte).collect()
+}
+
+fn decode(text: &str) -> Option<String> {
+    let (mut bytes, mut input) = (Vec::new(), text.bytes());
+    while let Some(byte) = input.next() {
+        let mut digit = || char::from(input.next()?).to_digit(16);
+        bytes.push(if byte == b'%' { (digit()? * 16 + digit()?) as u8 } else { byte });
+    }
+    String::from_utf8(bytes).ok().filter(|name| !name.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_grant_is_a_whole_name_or_an_explicit_prefix() {
+        let program = Identity::new("db", Role::Program, vec!["logs".into(), "prod/db-*".into()]);
+        for (name, granted) in [
+            ("logs", true),
+            ("logs2", false),
+            ("prod/db-01", true),
+            ("prod/db", false),
+            ("", false),
+        ] {
+            assert_eq!(program.may_use(name), granted, "{name}");
+        }
+        assert!(!Identity::new("v", Role::Viewer, vec!["*".into()]).may_use("logs"));
+    }
+
+    #[test]
+    fn a_certificate_needs_exactly_one_known_role() {
+        let (admin, viewer) = ("urn:tidewater:role:admin", "urn:tidewater:role:viewer");
+        let bad_grant = "urn:tidewater:volume:a%2";
+        for uris in [&[][..], &[admin, viewer], &["urn:tidewater:role:root"], &[admin, bad_grant]] {
+            assert!(Identity::from_uris("a", uris.iter().copied()).is_err(), "{uris:?}");
+        }
+        assert!(Identity::from_uris("a\x1b[2J", [admin].into_iter()).is_err());
+        assert!(Identity::from_uris("a", ["spiffe://other/a", admin].into_iter()).is_ok());
+    }
+
+    proptest! {
+        #[test]
+        fn grants_survive_encoding(volumes in prop::collection::vec(".{1,12}", 0..4)) {
+            let identity = Identity::new("db", Role::Program, volumes);
+            let uris = identity.uris();
+            prop_assert!(uris.iter().all(|uri| uri.bytes().all(|byte| byte.is_ascii_graphic())));
+            prop_assert_eq!(Identity::from_uris("db", uris.iter().map(String::as_str)), Ok(identity));
+        }
+    }
+}

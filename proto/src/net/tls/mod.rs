@@ -1,0 +1,63 @@
+//! Mutual TLS for Raft, the control plane, the data plane and NBD.
+//!
+//! A process has one identity: the [`Credentials`] passed to [`install`], or else those in the directory named by
+//! [`DIR_VARIABLE`]. Without either, it uses plaintext. `docs/guides/security.md` describes the directory and roles.
+
+mod credentials;
+pub mod grpc;
+mod identity;
+mod material;
+mod stream;
+
+use std::{
+    path::PathBuf,
+    sync::{Mutex, PoisonError},
+};
+
+pub use credentials::{Credentials, Expiry, Mode};
+pub use identity::{Caller, Identity, Role};
+pub use material::{CA_FILE, CRL_FILE, key_pair_files};
+pub use stream::{Stream, Transport};
+
+/// Environment variable that names the default credentials directory.
+pub const DIR_VARIABLE: &str = "TIDEWATER_TLS_DIR";
+
+/// A credentials directory that cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cannot use {}: {reason}", path.display())]
+#[non_exhaustive]
+pub struct LoadError {
+    /// The offending file or directory.
+    pub path: PathBuf,
+    /// What is wrong with it.
+    pub reason: String,
+}
+
+enum Installed {
+    Unset,
+    Set(Option<Credentials>),
+}
+
+static INSTALLED: Mutex<Installed> = Mutex::new(Installed::Unset);
+
+/// Sets the process's credentials. Call it before creating clients or servers. `None` selects plaintext even if
+/// [`DIR_VARIABLE`] is set.
+pub fn install(credentials: Option<Credentials>) {
+    *INSTALLED.lock().unwrap_or_else(PoisonError::into_inner) = Installed::Set(credentials);
+}
+
+/// Returns the process's credentials, or `None` if it uses plaintext.
+///
+/// # Errors
+///
+/// Fails if nothing was installed and [`DIR_VARIABLE`] names an unusable directory.
+pub fn current() -> Result<Option<Credentials>, LoadError> {
+    let mut installed = INSTALLED.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Installed::Set(credentials) = &*installed {
+        return Ok(credentials.clone());
+    }
+    let directory = std::env::var_os(DIR_VARIABLE).filter(|directory| !directory.is_empty());
+    let credentials = directory.map(|dir| Credentials::load(dir, Mode::Require)).transpose()?;
+    *installed = Installed::Set(credentials.clone());
+    Ok(credentials)
+}

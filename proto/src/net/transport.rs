@@ -1,0 +1,154 @@
+//! Data-plane connections, in plaintext or over TLS. Plaintext halves are the socket's own, with no indirection.
+
+use std::{
+    io,
+    net::SocketAddr,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+
+use crate::{
+    socket::{ReadHalf, Socket, WriteHalf},
+    tls::{Caller, Credentials, Mode, Stream},
+};
+
+/// The reading end of a data-plane connection.
+pub struct Input(Half<ReadHalf, tokio::io::ReadHalf<Stream>>);
+
+/// The writing end of a data-plane connection.
+pub struct Output(Half<WriteHalf, tokio::io::WriteHalf<Stream>>);
+
+enum Half<P, S> {
+    Plain(P),
+    Secured(S),
+}
+
+/// Connects to a shard. The caller applies the timeout.
+///
+/// # Errors
+///
+/// Fails if the connection or its TLS handshake fails.
+pub async fn connect(
+    address: SocketAddr,
+    credentials: Option<&Credentials>,
+) -> io::Result<(Input, Output)> {
+    let (read, write) = Socket::connect(address).await?.split()?;
+    match credentials.filter(|tls| tls.mode() != Mode::Allow) {
+        Some(tls) => Ok(split(tls.connect(tokio::io::join(read, write)).await?)),
+        None => Ok((read.into(), write.into())),
+    }
+}
+
+/// Authenticates an accepted socket.
+///
+/// # Errors
+///
+/// Fails if the TLS handshake fails or times out.
+pub async fn accept(
+    socket: Socket,
+    credentials: Option<&Credentials>,
+) -> io::Result<(Input, Output, Caller)> {
+    let (read, write) = socket.split()?;
+    let Some(tls) = credentials else { return Ok((read.into(), write.into(), Caller::Trusted)) };
+    let stream = tls.accept(tokio::io::join(read, write)).await?;
+    let caller = stream.caller();
+    let (input, output) = split(stream);
+    Ok((input, output, caller))
+}
+
+/// Splits an established stream.
+pub fn split(stream: Stream) -> (Input, Output) {
+    let (read, write) = tokio::io::split(stream);
+    (Input(Half::Secured(read)), Output(Half::Secured(write)))
+}
+
+impl From<ReadHalf> for Input {
+    fn from(half: ReadHalf) -> Self {
+        Self(Half::Plain(half))
+    }
+}
+
+impl From<WriteHalf> for Output {
+    fn from(half: WriteHalf) -> Self {
+        Self(Half::Plain(half))
+    }
+}
+
+impl AsyncRead for Input {
+    #[inline]
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match &mut self.get_mut().0 {
+            Half::Plain(half) => Pin::new(half).poll_read(context, buffer),
+            Half::Secured(half) => Pin::new(half).poll_read(context, buffer),
+        }
+    }
+}
+
+impl Output {
+    /// Hands a prefix of `slices` to the kernel and returns its length, which may be 0.
+    pub(crate) async fn write_some(&mut self, slices: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        match &mut self.0 {
+            Half::Plain(half) => {
+                half.writable().await?;
+                match half.try_write_vectored(slices) {
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
+                    written => written,
+                }
+            }
+            Half::Secured(half) => {
+                let written = half.write_vectored(slices).await?;
+                half.flush().await?;
+                Ok(written)
+            }
+        }
+    }
+
+    pub(crate) async fn shutdown(&mut self) -> io::Result<()> {
+        match &mut self.0 {
+            Half::Plain(half) => half.shutdown().await,
+            Half::Secured(half) => half.shutdown().await,
+        }
+    }
+}
+
+impl AsyncWrite for WriteHalf {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Tcp(half) => Pin::new(half).poll_write_vectored(context, slices),
+            Self::Near(half) => Pin::new(half).poll_write_vectored(context, slices),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Tcp(half) => Pin::new(half).poll_shutdown(context),
+            Self::Near(half) => Pin::new(half).poll_shutdown(context),
+        }
+    }
+}
