@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`replica`] | the replication protocol, as a pure state machine |
 //! | [`store`] | on-disk storage: journal, catalog and slots |
+//! | `snapshot` | copy-on-write for snapshots and clones, as a pure state machine |
 //! | [`shard`] | the thread that owns a subset of the segments |
 //! | [`server`] | identity, registration, heartbeats and the control loop |
 //! | [`config`] | start-up configuration |
@@ -18,6 +19,7 @@ pub mod config;
 pub mod replica;
 pub mod server;
 pub mod shard;
+mod snapshot;
 pub mod store;
 
 pub use clock::{BootClock, Clock, SimClock};

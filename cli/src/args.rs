@@ -12,7 +12,7 @@ use tidewater_client::{Cluster, tls};
 use crate::{
     commands::{
         Context, attach, cert, cluster as cluster_verbs, debug, event, failover, health, migration,
-        node, predict, program, segment, status, telemetry, tiering, volume,
+        node, predict, program, segment, snapshot, status, telemetry, tiering, volume,
     },
     demo,
     failure::{Code, Failure},
@@ -96,6 +96,9 @@ enum Noun {
     /// Manage volumes and the trash
     #[command(subcommand)]
     Volume(volume::Verb),
+    /// Take, compare, roll back and clone snapshots
+    #[command(subcommand)]
+    Snapshot(snapshot::Verb),
     /// Inspect, pause and roll back volume migrations
     #[command(subcommand)]
     Migration(migration::Verb),
@@ -262,6 +265,7 @@ fn run_verb(global: &Global, noun: Noun) -> Result<(), Failure> {
             Noun::Attach(verb) => attach::run(&context, verb).await,
             Noun::Event(verb) => event::run(&context, verb).await,
             Noun::Migration(verb) => migration::run(&context, verb).await,
+            Noun::Snapshot(verb) => snapshot::run(&context, verb).await,
             Noun::Telemetry(noun) => telemetry::run(&context, noun).await,
             Noun::Predict(noun) => predict::run(&context, noun).await,
             Noun::Tiering(noun) => tiering::run(&context, noun).await,

@@ -4,6 +4,7 @@ mod failover;
 mod maintenance;
 mod migration;
 mod predict;
+pub(crate) mod snapshot;
 mod telemetry;
 mod tiering;
 mod upgrade;

@@ -64,7 +64,10 @@ pub mod split;
 mod stats;
 mod volume;
 
-pub use cluster::{Cluster, ClusterBuilder, VolumeRef};
+pub use cluster::{
+    Cluster, ClusterBuilder, VolumeRef,
+    snapshot::{SnapshotError, SnapshotUsage},
+};
 pub use device::{
     BlockDevice, BlockDeviceExt, DeviceInfo, FaultyDevice, FileDevice, Io, IoDone,
     LocalBlockDevice, MemDevice, Run,

@@ -41,6 +41,8 @@ pub struct Open {
     pub(crate) mode: Mode,
     pub(crate) take_over: bool,
     pub(crate) take_over_own: bool,
+    pub(crate) snapshot: String,
+    roll_back_to: String,
     pub(crate) program: String,
     pub(crate) instance: String,
     pub(crate) host: String,
@@ -57,6 +59,8 @@ impl Open {
             mode,
             take_over: false,
             take_over_own: false,
+            snapshot: String::new(),
+            roll_back_to: String::new(),
             program: String::new(),
             instance: String::new(),
             host: hostname(),
@@ -80,6 +84,32 @@ impl Open {
     /// Creates options for [read-only](Mode::ReadOnly) access.
     pub fn read_only() -> Self {
         Self::with_mode(Mode::ReadOnly)
+    }
+
+    /// Opens the volume's snapshot called `name`. The handle is read-only, whatever the mode. Opening
+    /// `VOLUME@NAME` does the same, unless a volume has that name.
+    #[must_use]
+    pub fn snapshot(self, name: impl Into<String>) -> Self {
+        Self { snapshot: name.into(), ..self }
+    }
+
+    /// Begins or resumes a rollback, during which the volume accepts no other attachment.
+    pub(crate) fn roll_back_to(self, name: &str) -> Self {
+        Self { roll_back_to: name.to_owned(), ..self }
+    }
+
+    /// The options with which `clone` opens its parent. Each clone has its own instance, so that a take-over
+    /// ends only that clone's earlier attachment.
+    pub(crate) fn for_parent(&self, clone: &str, snapshot: &str) -> Self {
+        Self {
+            mode: Mode::ReadOnly,
+            take_over: false,
+            take_over_own: self.take_over_own || self.take_over,
+            snapshot: snapshot.to_owned(),
+            roll_back_to: String::new(),
+            instance: format!("{} (for {clone})", self.instance),
+            ..self.clone()
+        }
     }
 
     /// Detaches and fences conflicting attachments instead of failing.
@@ -143,6 +173,9 @@ impl Open {
             topology: Some(self.topology.clone()),
             take_over: self.take_over,
             take_over_own: self.take_over_own,
+            reads_snapshots: true,
+            snapshot: self.snapshot.clone(),
+            roll_back_to: self.roll_back_to.clone(),
             request,
         }
     }

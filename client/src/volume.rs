@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
     task::LocalSet,
@@ -34,7 +34,11 @@ type CloseResult = Result<(), CloseError>;
 
 enum Command {
     Io(QueuedIo),
-    Close { reply: oneshot::Sender<CloseResult> },
+    /// Runs on the session's thread.
+    Task(Box<dyn FnOnce(LocalVolume) -> LocalBoxFuture<'static, ()> + Send>),
+    Close {
+        reply: oneshot::Sender<CloseResult>,
+    },
 }
 
 /// An operation on its way to the session.
@@ -149,6 +153,28 @@ impl Volume {
         result.await.map_err(|_| closed())?
     }
 
+    /// Runs `work` on the session's thread. It takes a place in the queue, like an operation.
+    pub(crate) async fn in_session<T, F>(
+        &self,
+        work: impl FnOnce(LocalVolume) -> F + Send + 'static,
+    ) -> Result<T, BlockError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, BlockError>> + 'static,
+    {
+        let closed = || BlockError::refused(Kind::Closed, 0, 0);
+        let slot = Arc::clone(&self.slots).acquire_owned().await.map_err(|_| closed())?;
+        let (reply, result) = oneshot::channel();
+        let task = Command::Task(Box::new(move |volume| {
+            Box::pin(async move {
+                drop(reply.send(work(volume).await));
+                drop(slot);
+            })
+        }));
+        self.commands.try_send(task).map_err(|_| closed())?;
+        result.await.map_err(|_| closed())?
+    }
+
     /// Queues the operation now; the future only waits for its result.
     fn enqueue(
         &self,
@@ -231,6 +257,7 @@ async fn serve(volume: LocalVolume, mut commands: mpsc::Receiver<Command>) {
         tokio::select! {
             command = commands.recv() => match command {
                 Some(Command::Io(asked)) => running.push(run(&volume, asked)),
+                Some(Command::Task(task)) => drop(tokio::task::spawn_local(task(volume.clone()))),
                 Some(Command::Close { reply }) => break Some(reply),
                 None => break None,
             },
@@ -242,6 +269,7 @@ async fn serve(volume: LocalVolume, mut commands: mpsc::Receiver<Command>) {
         match command {
             Command::Io(asked) => running.push(run(&volume, asked)),
             Command::Close { reply } => drop(reply),
+            Command::Task(task) => drop(task),
         }
     }
     while running.next().await.is_some() {}

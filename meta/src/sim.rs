@@ -4,6 +4,7 @@
 //! methods query the state, build a [`Command`] or update leader-local state.
 
 mod migration;
+mod snapshot;
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
@@ -20,7 +21,7 @@ use crate::{
         slowness::Limits,
     },
     node::config::defaults,
-    schedule::{Planner, Timeouts, plan::plan},
+    schedule::{Planner, Timeouts, plan::plan, snapshot::Cuts},
     state::{
         State,
         apply::{apply, segments::is_news},
@@ -92,6 +93,7 @@ pub struct SimMeta {
     revision: Revision,
     detector: Detector,
     planner: Planner,
+    cuts: Cuts,
     /// Incremented on each leader change.
     term: u64,
     timeouts: Timeouts,
@@ -171,6 +173,7 @@ impl SimMeta {
             revision: Revision(0),
             detector: Detector::new(waits.server_dead_after_ms, now),
             planner: Planner::default(),
+            cuts: Cuts::default(),
             term: 0,
             timeouts: Timeouts::from(waits),
         };
@@ -182,6 +185,7 @@ impl SimMeta {
     /// Simulates a leader change, discarding leader-local state.
     pub fn lead(&mut self, now: Millis) {
         self.planner = Planner::default();
+        self.cuts = Cuts::default();
         self.term += 1;
         self.detector.lead(self.term, now);
     }
@@ -237,7 +241,7 @@ impl SimMeta {
     /// Runs the planner and returns the commands to propose.
     pub fn plan(&mut self, now: Millis) -> Vec<Command> {
         let commands = plan(&mut self.planner, &self.state, &mut self.detector, now, self.timeouts);
-        commands.into_iter().map(Command).collect()
+        commands.into_iter().chain(self.cuts.orphans(&self.state, now)).map(Command).collect()
     }
 
     /// Builds a segment's initial placement, or returns `None` if too few servers are available.

@@ -34,6 +34,7 @@ pub(crate) fn record(servers: &[u64]) -> SegmentRecord {
         retired: Vec::new(),
         durability: Durability::Sync,
         active: Some((Epoch(1), Token(0))),
+        snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
     }
 }
 

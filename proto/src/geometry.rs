@@ -17,11 +17,27 @@ pub const VOLUME_BYTES_MAX: u64 = 64 << 40;
 /// Largest payload of one data-plane request. Longer operations are split by the client.
 pub const PAYLOAD_BYTES_MAX: u64 = CHUNK_BYTES;
 
-/// A sector-aligned, non-empty piece of one segment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// The chunks of a replica that follow the largest segment. They hold the version table and the chunk versions
+/// that snapshots preserve. Clients cannot address them, but replicas store and transfer them like any other.
+pub const SNAPSHOT_AREA: Range<u32> = (SEGMENT_BYTES / CHUNK_BYTES) as u32..1 << 16;
+
+/// Whether a replica of a segment of `segment_bytes` can have this chunk.
+pub fn is_stored_chunk(chunk: u32, segment_bytes: u64) -> bool {
+    u64::from(chunk) * CHUNK_BYTES < segment_bytes || SNAPSHOT_AREA.contains(&chunk)
+}
+
+/// A sector-aligned, non-empty piece of one segment or of its [snapshot area](SNAPSHOT_AREA).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Extent {
-    offset: u32,
+    sector: u32,
     len: u32,
+}
+
+#[allow(clippy::missing_fields_in_debug)] // the sector is shown as a byte offset
+impl std::fmt::Debug for Extent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Extent").field("offset", &self.offset()).field("len", &self.len).finish()
+    }
 }
 
 /// A byte range is not a valid [`Extent`].
@@ -44,12 +60,42 @@ impl Extent {
         if len == 0 || !aligned || !fits {
             return Err(BadExtent { offset, len, limit });
         }
-        Ok(Self { offset: offset as u32, len: len as u32 })
+        Ok(Self { sector: (offset / SECTOR_BYTES) as u32, len: len as u32 })
+    }
+
+    /// Like [`new`](Self::new) for the largest segment, but also accepts a range within the snapshot area.
+    pub fn stored(offset: u64, len: u64) -> Result<Self, BadExtent> {
+        if offset < SEGMENT_BYTES {
+            return Self::new(offset, len, SEGMENT_BYTES);
+        }
+        let limit = u64::from(SNAPSHOT_AREA.end) * CHUNK_BYTES;
+        let fits = offset.is_multiple_of(SECTOR_BYTES) && offset.saturating_add(len) <= limit;
+        match Self::new(0, len, SEGMENT_BYTES) {
+            Ok(extent) if fits => Ok(Self { sector: (offset / SECTOR_BYTES) as u32, ..extent }),
+            Ok(_) | Err(_) => Err(BadExtent { offset, len, limit }),
+        }
+    }
+
+    /// The offset as frames and journal records encode it: bits 32 and up replace the low bits, which
+    /// alignment leaves unused.
+    pub fn packed_offset(self) -> u32 {
+        self.offset() as u32 | (self.offset() >> 32) as u32
+    }
+
+    /// Decodes a [packed offset](Self::packed_offset) and a length.
+    pub fn unpack(offset: u32, len: u32) -> Result<Self, BadExtent> {
+        let high = u64::from(offset) % SECTOR_BYTES;
+        Self::stored((u64::from(offset) - high) | high << 32, len.into())
+    }
+
+    /// Whether a replica of a segment of `segment_bytes` can store the extent.
+    pub fn is_stored(self, segment_bytes: u64) -> bool {
+        self.end() <= segment_bytes || self.offset() >= SEGMENT_BYTES
     }
 
     /// First byte, within the segment.
     pub fn offset(self) -> u64 {
-        u64::from(self.offset)
+        u64::from(self.sector) * SECTOR_BYTES
     }
 
     /// Length in bytes.
@@ -141,6 +187,19 @@ mod tests {
             assert!(Extent::new(offset, len, 8192).is_err(), "{offset}+{len}");
         }
         assert_eq!(Extent::new(4096, 4096, 8192).map(Extent::end), Ok(8192));
+    }
+
+    #[test]
+    fn extents_of_the_snapshot_area_survive_packing_and_never_straddle_its_bounds() {
+        let end = u64::from(SNAPSHOT_AREA.end) * CHUNK_BYTES;
+        for offset in [0, SEGMENT_BYTES - 1024, SEGMENT_BYTES, (4 << 30) - 512, end - 1024] {
+            let extent = Extent::stored(offset, 1024).expect("valid");
+            assert_eq!(extent.offset(), offset);
+            assert_eq!(Extent::unpack(extent.packed_offset(), 1024), Ok(extent));
+        }
+        for offset in [SEGMENT_BYTES - 512, SEGMENT_BYTES + 1, end - 512, u64::MAX - 511] {
+            assert!(Extent::stored(offset, 1024).is_err(), "{offset}");
+        }
     }
 
     #[test]

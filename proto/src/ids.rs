@@ -134,6 +134,11 @@ pub struct OpId {
     pub number: u64,
 }
 
+impl OpId {
+    /// Marks a request that a primary makes to itself. It is never retried, so its entry has no operation.
+    pub const INTERNAL: Self = Self { session: SessionId(0), number: u64::MAX };
+}
+
 impl fmt::Display for OpId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.session, self.number)

@@ -6,6 +6,7 @@
 //! | [`geometry`] | block, chunk and segment sizes; extents |
 //! | [`checksum`] | per-block xxh3-64 checksums |
 //! | [`record`] | a segment's replica-set configuration, as stored in Raft |
+//! | [`snapshot`] | the snapshots and the origin of a segment |
 //! | [`entry`] | segment log entries |
 //! | [`wire`] | data-plane messages and framing; gRPC conversions |
 //! | [`net`] | sockets, framed connections, TLS and the meta client |
@@ -23,6 +24,7 @@ pub mod lineage;
 pub mod net;
 pub mod record;
 pub mod rocks_log;
+pub mod snapshot;
 pub mod wire;
 
 pub use net::{link, meta_client, socket, tls, transport};

@@ -5,7 +5,10 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{Epoch, Position, ReplicaId, Revision, RunId, SegmentId, ServerId, Token};
+use crate::{
+    ids::{Epoch, Position, ReplicaId, Revision, RunId, SegmentId, ServerId, Token},
+    snapshot::SnapshotSet,
+};
 
 /// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -64,6 +67,9 @@ pub struct SegmentRecord {
     pub durability: Durability,
     /// Epoch and token that the primary last reported active and durable.
     pub active: Option<(Epoch, Token)>,
+    /// The segment's snapshots and, for a clone, its parent.
+    #[serde(default, skip_serializing_if = "SnapshotSet::is_empty")]
+    pub snapshots: SnapshotSet,
 }
 
 impl SegmentRecord {

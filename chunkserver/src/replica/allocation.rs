@@ -74,6 +74,10 @@ impl<P> NewChunks<P> {
         self.under_way.values().filter(|at| **at > received).count()
     }
 
+    pub(super) fn drain_crowded(&mut self) -> impl Iterator<Item = PendingWrite<P>> {
+        self.crowded.drain(..)
+    }
+
     pub(super) fn into_crowded(self) -> impl Iterator<Item = PendingWrite<P>> {
         self.crowded.into_iter()
     }

@@ -34,11 +34,13 @@ impl<P> Hash for EarlyRequest<P> {
 impl<P> EarlyRequest<P> {
     fn payload_bytes(&self) -> u64 {
         match &self.request.action {
-            Action::Write { extent, .. } => extent.len(),
+            Action::Write { extent, .. } | Action::CopyUp { extent, .. } => extent.len(),
             Action::Compare { extent, .. } => 2 * extent.len(),
             Action::Read { .. }
             | Action::Zero { .. }
             | Action::Flush { .. }
+            | Action::ReadSnapshot { .. }
+            | Action::MapSnapshot { .. }
             | Action::Extents { .. } => 0,
         }
     }

@@ -204,6 +204,8 @@ struct RecordView {
     replicas: usize,
     durability: Durability,
     active: Option<(Epoch, Token)>,
+    /// The newest snapshot that includes the segment.
+    snapshot: Option<u64>,
     route: tidewater_proto::record::Route,
 }
 
@@ -222,6 +224,7 @@ impl From<&SegmentRecord> for RecordView {
             replicas: r.replicas.into(),
             durability: r.durability,
             active: r.active,
+            snapshot: r.snapshots.live.last().copied(),
             route: r.into(),
         }
     }
@@ -359,6 +362,20 @@ impl<P: Clone> Replica<P> {
         }
     }
 
+    /// The first epoch of the active primary's uninterrupted term, during which it loses no entry.
+    pub(crate) fn term(&self) -> Option<Epoch> {
+        match &self.role {
+            Role::Serving(s) if s.is_active(self.commit) => Some(s.since),
+            Role::Serving(_) | Role::Idle | Role::Following(_) | Role::Activating(_) => None,
+        }
+    }
+
+    /// The epoch and token that a request to this primary must carry.
+    pub(crate) fn credentials(&self) -> Option<(Epoch, Token)> {
+        let Role::Serving(s) = &self.role else { return None };
+        Some((s.epoch, s.token))
+    }
+
     /// Whether this replica can serve reads: it is the active primary and has a lease from every other
     /// member.
     pub fn answers_reads(&self, now: Time) -> bool {
@@ -416,6 +433,10 @@ impl<P: Clone> Replica<P> {
     fn configure(&mut self, now: Time, record: &SegmentRecord, out: &mut Vec<Effect<P>>) {
         if self.record.as_ref().is_some_and(|known| record.revision < known.revision) {
             return;
+        }
+        let known = self.record.as_ref().and_then(|known| known.snapshot);
+        if record.snapshots.live.last().copied() > known {
+            self.refuse_unsequenced(out);
         }
         self.record = Some(record.into());
         if record.epoch < self.promised {

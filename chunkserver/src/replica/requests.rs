@@ -84,6 +84,10 @@ impl<P: Clone> Replica<P> {
                 self.read(now, id, ReadKind::Extents(extent), extent, out);
             }
             Action::Flush { acked } => self.flush(now, id, acked, out),
+            // The shard translates these into reads and writes.
+            Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } | Action::CopyUp { .. } => {
+                out.push(Effect::Reply(id, Reply::Refused(Refusal::Invalid)));
+            }
             Action::Write { extent, data } => {
                 let change = Change::Write { extent, data };
                 self.write(
@@ -122,7 +126,7 @@ impl<P: Clone> Replica<P> {
     }
 
     /// Checks that this replica is the active primary of `epoch` and that `token` is current.
-    fn admit(
+    pub(crate) fn admit(
         &self,
         epoch: tidewater_proto::ids::Epoch,
         token: tidewater_proto::ids::Token,
@@ -264,7 +268,8 @@ impl<P: Clone> Replica<P> {
         let Role::Serving(serving) = &mut self.role else { return };
         serving.new_chunks.sequenced(&fresh, sequence);
         let position = Position { epoch: serving.epoch, sequence };
-        let entry = Entry { position, token: serving.token, op: Some(op), lowest_open, change };
+        let op = Some(op).filter(|op| *op != OpId::INTERNAL);
+        let entry = Entry { position, token: serving.token, op, lowest_open, change };
         self.waiters.push_back(Waiter { at: position, id });
         self.append(entry, out);
         self.push_new(out);
@@ -274,6 +279,9 @@ impl<P: Clone> Replica<P> {
     /// Detects a retry (rule 9) and either answers it or makes it wait for the original entry. Returns false
     /// for a new operation.
     fn is_duplicate(&mut self, op: OpId, id: RequestId, out: &mut Vec<Effect<P>>) -> bool {
+        if op == OpId::INTERNAL {
+            return false;
+        }
         match self.applied.seen(op) {
             Seen::At(position) => {
                 out.push(Effect::Reply(id, Reply::Done(position)));
@@ -348,6 +356,18 @@ impl<P: Clone> Replica<P> {
         for write in held {
             self.write_again(now, write, out);
         }
+    }
+
+    /// Refuses the writes that wait to be sequenced when a new snapshot appears. They were admitted without
+    /// preserving their chunks for it (INV-SNAP).
+    pub(super) fn refuse_unsequenced(&mut self, out: &mut Vec<Effect<P>>) {
+        let mut ids: Vec<_> = self.early.drain(..).map(|held| held.id).collect();
+        if let Role::Serving(serving) = &mut self.role {
+            ids.extend(serving.holds.drain(..).map(|hold| hold.id));
+            let crowded = serving.new_chunks.drain_crowded();
+            ids.extend(serving.held.drain(..).chain(crowded).map(|write| write.id));
+        }
+        out.extend(ids.into_iter().map(|id| Effect::Reply(id, Reply::Refused(Refusal::Busy))));
     }
 
     /// Refuses everything that was not sequenced.

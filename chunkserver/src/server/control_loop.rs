@@ -43,6 +43,8 @@ const LEAVE_MAX: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum changes per `ChangeSets` call.
 const CHANGES_PER_CALL: usize = 256;
+/// Maximum reports per `ReportSnapshots` call. Each takes up to 6 KiB.
+const SNAPSHOT_REPORTS_PER_CALL: usize = 512;
 
 /// The server addresses last sent to the shards.
 #[derive(Default)]
@@ -310,7 +312,8 @@ impl ControlLoop {
             deleted.extend(batch.deleted);
             self.verification.record(batch.verified);
             let told;
-            ((), told, ()) = tokio::join!(
+            ((), (), told, ()) = tokio::join!(
+                self.report_snapshots(batch.snapshots),
                 self.report_active(batch.active),
                 self.report_deleted(&deleted),
                 self.propose(batch.proposals, level.get())
@@ -328,6 +331,16 @@ impl ControlLoop {
         let request = rpc::ReportActiveRequest { server: self.id.0, reports };
         if let Err(error) = self.control().report_active(request).await {
             tracing::debug!(%error, "cannot report active primaries");
+        }
+    }
+
+    async fn report_snapshots(&self, reports: Vec<rpc::SnapshotReport>) {
+        for reports in reports.chunks(SNAPSHOT_REPORTS_PER_CALL) {
+            let request =
+                rpc::ReportSnapshotsRequest { server: self.id.0, reports: reports.to_vec() };
+            if let Err(error) = self.control().report_snapshots(request).await {
+                return tracing::debug!(%error, "cannot report snapshots");
+            }
         }
     }
 

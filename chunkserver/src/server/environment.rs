@@ -41,6 +41,8 @@ pub(super) trait Control {
     fn change_sets(&self, request: rpc::ChangeSetsRequest) -> Answer<'_, rpc::ChangeSetsReply>;
     /// Sends a telemetry report. Requires feature level 1.
     fn report_server(&self, report: rpc::ServerReport) -> Answer<'_, rpc::Empty>;
+    /// Reports cuts and version tables. Requires feature level 1.
+    fn report_snapshots(&self, request: rpc::ReportSnapshotsRequest) -> Answer<'_, rpc::Empty>;
     /// Opens a stream of segment record updates.
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News>;
 }
@@ -79,6 +81,14 @@ impl Control for MetaClient {
             let mut client = rpc::telemetry_client::TelemetryClient::new(channel);
             let report = report.clone();
             async move { client.report_server(report).await }
+        }))
+    }
+
+    fn report_snapshots(&self, request: rpc::ReportSnapshotsRequest) -> Answer<'_, rpc::Empty> {
+        Box::pin(self.call_service(CALL, move |channel| {
+            let mut client = rpc::snapshots_client::SnapshotsClient::new(channel);
+            let request = request.clone();
+            async move { client.report_snapshots(request).await }
         }))
     }
 

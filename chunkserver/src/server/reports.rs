@@ -21,6 +21,7 @@ pub(super) struct Batch {
     pub(super) deleted: Vec<rpc::DeletedReport>,
     pub(super) proposals: Vec<rpc::ChangeSetRequest>,
     pub(super) verified: Vec<rpc::VerifyResult>,
+    pub(super) snapshots: Vec<rpc::SnapshotReport>,
     /// Storage has failed permanently.
     pub(super) failed: bool,
 }
@@ -53,6 +54,7 @@ impl Batch {
                     });
                 }
                 ShardReport::Verified(result) => batch.verified.push(result),
+                ShardReport::Snapshots(report) => batch.snapshots.push(report),
                 ShardReport::Failed => batch.failed = true,
             }
         }

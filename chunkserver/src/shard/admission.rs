@@ -109,11 +109,13 @@ impl Admission {
 
 pub(super) fn payload_bytes(request: &Request<Payload>) -> usize {
     match &request.action {
-        Action::Write { data, .. } => data.data.len(),
+        Action::Write { data, .. } | Action::CopyUp { data, .. } => data.data.len(),
         Action::Compare { expect, data, .. } => expect.data.len() + data.data.len(),
         Action::Read { .. }
         | Action::Zero { .. }
         | Action::Flush { .. }
+        | Action::ReadSnapshot { .. }
+        | Action::MapSnapshot { .. }
         | Action::Extents { .. } => 0,
     }
 }

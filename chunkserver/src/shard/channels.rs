@@ -67,6 +67,7 @@ impl Reports {
             Err(TrySendError::Full(report)) => match report {
                 ShardReport::Propose { .. }
                 | ShardReport::Active { .. }
+                | ShardReport::Snapshots(_)
                 | ShardReport::Verified(_) => {}
                 ShardReport::Deleted { .. } | ShardReport::Failed => self.kept.push_back(report),
             },

@@ -80,6 +80,7 @@ impl Shard {
             Effect::Active { epoch, token } => {
                 let segment = self.segment_of(id);
                 self.report(ShardReport::Active { segment, epoch, token });
+                self.wake_snapshots(id);
             }
             Effect::PlanCopy { learner } => {
                 let chunks = self.store.chunk_table(id);

@@ -13,6 +13,7 @@
 //! | `effects` | executing replica effects and store completions |
 //! | `admission` | journal backpressure on client writes |
 //! | `capacity` | free-space accounting |
+//! | `snapshots` | copy-on-write in front of the primaries of segments with snapshots |
 //! | `net` | client and peer connections |
 //! | `background` | block repair, scrub, chunk transfer, migration verification and pacing |
 //! | `stats` | latency samples and usage counters |
@@ -28,6 +29,7 @@ mod inspect;
 mod net;
 mod replicas;
 mod runtime;
+mod snapshots;
 mod stats;
 #[cfg(test)]
 mod tests;
@@ -62,6 +64,7 @@ use background::{
 use capacity::Space;
 use channels::Reports;
 use net::{clients::OpenRequests, peers::Peers};
+use snapshots::Snapshots;
 use stats::{latency::Stopwatches, telemetry::Recorder, usage::Users};
 
 pub use background::pace::RebuildRate;
@@ -82,6 +85,7 @@ pub(crate) use runtime::{ShardStart, start};
 
 /// A command from the control loop to a shard.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant)] // most commands are records
 pub enum ShardCommand {
     /// A record of a segment this shard owns.
     Record(SegmentRecord),
@@ -137,6 +141,9 @@ pub enum ShardReport {
     },
     /// A migration verification has finished. Repeated each time its order is repeated.
     Verified(rpc::VerifyResult),
+    /// A primary has committed the marker of a cut, or its version table differs from the record. Repeated
+    /// until the record changes.
+    Snapshots(rpc::SnapshotReport),
     /// Storage or the shard's thread failed permanently.
     Failed,
 }
@@ -251,6 +258,7 @@ pub struct Shard {
     peers: Peers,
     open: OpenRequests,
     admission: Admission,
+    snapshots: Snapshots,
     /// The replica that the store is currently deleting.
     deleting: Option<(ReplicaId, SegmentId)>,
     /// Replicas queued for deletion.
@@ -399,6 +407,7 @@ impl Shard {
             peers: Peers::default(),
             open: OpenRequests::default(),
             admission: Admission::default(),
+            snapshots: Snapshots::default(),
             deleting: None,
             retired: BTreeMap::new(),
             lost: BTreeMap::new(),
@@ -443,6 +452,7 @@ impl Shard {
 
     /// Ends an event-loop iteration by submitting its journal records and lease messages in batches.
     pub fn end_turn(&mut self) {
+        self.advance_snapshots();
         self.announce_room();
         self.give_turns();
         self.advance_verifications();
@@ -458,6 +468,7 @@ impl Shard {
     pub fn tick(&mut self) {
         self.detect_stall();
         self.tick_replicas();
+        self.snapshots.tick();
         self.poll_store();
         self.end_turn();
     }

@@ -109,6 +109,7 @@ impl Shard {
         }
         if let Some(&id) = self.by_segment.get(&segment) {
             self.step(id, Event::Configure(record));
+            self.wake_snapshots(id);
         }
     }
 

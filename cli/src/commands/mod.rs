@@ -16,6 +16,7 @@ pub(crate) mod node;
 pub(crate) mod predict;
 pub(crate) mod program;
 pub(crate) mod segment;
+pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod telemetry;
 pub(crate) mod tiering;

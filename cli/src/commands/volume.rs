@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
-use tidewater_client::{BlockDeviceExt as _, Open, gateway::GatewayError};
+use tidewater_client::{BlockDeviceExt as _, Open, SnapshotUsage, gateway::GatewayError};
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, VOLUME_BYTES_MAX},
     rpc,
@@ -70,6 +70,11 @@ pub(crate) enum Verb {
     },
     /// Move a volume to other servers while it stays in use
     Migrate(super::migration::MigrateArgs),
+    /// Copy a clone's inherited data, so that it no longer depends on its parent
+    Flatten {
+        /// Volume name
+        name: String,
+    },
     /// Rename a volume
     Rename {
         /// Volume name
@@ -146,6 +151,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             context.output.one(&VolumeView::from(&get(context, &name).await?))
         }
         Verb::Migrate(args) => super::migration::migrate(context, args).await,
+        Verb::Flatten { name } => super::snapshot::flatten(context, &name).await,
         Verb::List => {
             let volumes = list(context, false).await?;
             context.output.list(&volumes.iter().map(VolumeView::from).collect::<Vec<_>>())
@@ -172,7 +178,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     }
 }
 
-fn show(context: &Context, volume: &rpc::Volume) -> Result<(), Failure> {
+pub(super) fn show(context: &Context, volume: &rpc::Volume) -> Result<(), Failure> {
     context.output.one(&VolumeView::from(volume))
 }
 
@@ -278,12 +284,15 @@ async fn trash(context: &Context, verb: TrashVerb) -> Result<(), Failure> {
 async fn used(context: &Context, name: String) -> Result<UsedView, Failure> {
     let volume = get(context, &name).await?;
     let segments = segment::all(context, volume.id).await?;
+    if !volume.parent.is_empty() || segments.iter().any(|segment| segment.snapshots.is_some()) {
+        return Ok(UsedView::of_snapshots(volume, context.cluster.snapshot_usage(&name).await?));
+    }
     let reader = Open::read_only().program("tidewater", "du").io_timeout(context.timeout);
     let stop = stop_signal()?;
     let open = context.cluster.volume(&name).open(reader).await.map_err(GatewayError::Open)?;
     let add_up = async {
         let size_bytes = volume.size_bytes;
-        let mut used = UsedView { name, size_bytes, data_bytes: 0, stored_bytes: 0 };
+        let mut used = UsedView { name, size_bytes, ..UsedView::default() };
         for segment in segments {
             let start = u64::from(segment.index) * volume.segment_bytes;
             let range = start..(start + volume.segment_bytes).min(size_bytes);
@@ -326,26 +335,55 @@ pub(crate) async fn get(context: &Context, name: &str) -> Result<rpc::Volume, Fa
 }
 
 /// Space used by a volume, counted in 1 MiB chunks.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct UsedView {
     name: String,
     size_bytes: u64,
     data_bytes: u64,
-    /// Total across all replicas.
+    /// Total across all replicas, including snapshots.
     stored_bytes: u64,
+    /// Held only by snapshots, on each replica.
+    snapshot_bytes: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    snapshots: Vec<SnapshotUse>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SnapshotUse {
+    name: String,
+    /// Freed on each replica by deleting only this snapshot.
+    exclusive_bytes: u64,
+}
+
+impl UsedView {
+    fn of_snapshots(volume: rpc::Volume, usage: SnapshotUsage) -> Self {
+        let each = |(snapshot, exclusive_bytes): (rpc::Snapshot, u64)| SnapshotUse {
+            name: snapshot.name,
+            exclusive_bytes,
+        };
+        Self {
+            name: volume.name,
+            size_bytes: volume.size_bytes,
+            data_bytes: usage.live_bytes,
+            stored_bytes: usage.stored_bytes,
+            snapshot_bytes: usage.held_bytes,
+            snapshots: usage.snapshots.into_iter().map(each).collect(),
+        }
+    }
 }
 
 impl Item for UsedView {
     const KIND: &'static str = "VolumeUsage";
-    const COLUMNS: &'static [&'static str] = &["NAME", "SIZE", "DATA", "STORED"];
+    const COLUMNS: &'static [&'static str] = &["NAME", "SIZE", "DATA", "STORED", "SNAPSHOTS"];
 
     fn name(&self) -> String {
         self.name.clone()
     }
 
     fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let bytes = [self.size_bytes, self.data_bytes, self.stored_bytes];
+        let bytes = [self.size_bytes, self.data_bytes, self.stored_bytes, self.snapshot_bytes];
         std::iter::once(self.name.clone()).chain(bytes.map(|b| sizes.show(b))).collect()
     }
 }
@@ -365,6 +403,9 @@ struct VolumeView {
     deleted: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     purge: Option<String>,
+    /// The snapshot from which a clone inherits.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    parent: String,
     attachments: Vec<AttachmentView>,
 }
 
@@ -381,6 +422,7 @@ impl From<&rpc::Volume> for VolumeView {
             created: time(v.created_ms),
             deleted: v.deleted_ms.map(time),
             purge: v.purge_ms.map(time),
+            parent: v.parent.clone(),
             attachments: v.attachments.iter().map(|a| AttachmentView::new(a, &v.name)).collect(),
         }
     }

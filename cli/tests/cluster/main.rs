@@ -42,6 +42,7 @@ mod security;
 mod sharing;
 mod shell;
 mod small_disk;
+mod snapshot;
 mod space;
 mod telemetry;
 mod testing;

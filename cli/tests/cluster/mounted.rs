@@ -14,11 +14,11 @@ use crate::{
     tool::{can_mount, command, file, finish, have, run, small_source_tree},
 };
 
-const VOLUME_BYTES: u64 = 512 << 20;
+pub(crate) const VOLUME_BYTES: u64 = 512 << 20;
 const LIMIT: Duration = Duration::from_mins(1);
 
 /// A mounted file system on a loop device on a file that nbdfuse serves; undone in order.
-struct Mounted {
+pub(crate) struct Mounted {
     fuse: Child,
     exposed: PathBuf,
     point: PathBuf,
@@ -26,7 +26,7 @@ struct Mounted {
 }
 
 impl Mounted {
-    fn expose(folder: &Path, uri: &str) -> Self {
+    pub(crate) fn expose(folder: &Path, uri: &str) -> Self {
         let exposed = folder.join("nbd");
         let point = folder.join("mnt");
         fs::write(&exposed, "").expect("writable");
@@ -44,7 +44,7 @@ impl Mounted {
         Self { fuse, exposed, point, is_in_use: false }
     }
 
-    fn mount(&mut self) {
+    pub(crate) fn mount(&mut self) {
         let (file, point) = (self.exposed.to_string_lossy(), self.point.to_string_lossy());
         run("mount", &["-o", "loop,discard", &file, &point]);
         self.is_in_use = true;

@@ -46,6 +46,9 @@ const SECURITY: [&str; 5] = [
     "Revoking a certificate",
     "Using an existing CA",
 ];
+/// Run by `snapshot.rs`.
+pub(crate) const SNAPSHOTS: [&str; 3] =
+    ["Taking and using snapshots", "Scheduling snapshots", "Cloning a snapshot"];
 const ATTACH: &str = "Attachments and take-over";
 const INSPECT: &str = "Inspecting a cluster";
 /// Sections that each run on a fresh, healthy cluster.
@@ -83,6 +86,7 @@ fn every_guide_section_with_commands_is_run() {
         let is_run = by_hand.contains(&title.as_str()) || ON_ANY.contains(&title.as_str());
         let is_run = is_run || title == MOVE_METAS;
         let is_run = is_run || SECURITY.contains(&title.as_str());
+        let is_run = is_run || SNAPSHOTS.contains(&title.as_str());
         assert!(is_run, "no test runs the commands of {title:?}");
     }
 }

@@ -23,7 +23,7 @@ use crate::{
 
 const MIB: u64 = 1 << 20;
 /// PostgreSQL refuses to run as root.
-const NOBODY: u32 = 65_534;
+pub(crate) const NOBODY: u32 = 65_534;
 
 fn agent(cluster: &Cluster, name: &str, args: &[&str]) -> Server {
     let mut command = Command::new(binary().expect("the binary is built"));
@@ -36,7 +36,7 @@ fn signal(server: &Server, signal: Signal) {
     kill_process(Pid::from_child(&server.0), signal).expect("it is running");
 }
 
-fn postgres_directory() -> Option<PathBuf> {
+pub(crate) fn postgres_directory() -> Option<PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").ok()?.flatten();
     versions.map(|version| version.path().join("bin")).find(|bin| bin.join("pgbench").exists())
 }

@@ -416,7 +416,15 @@ async fn check_other(
     if export.mode == Mode::ReadOnly || others.is_empty() {
         return Ok(());
     }
-    let id = volume_id(gateway, &export.volume).await?;
+    let id = match volume_id(gateway, &export.volume).await {
+        // The name may be that of a snapshot, which is always read-only.
+        Err(OpenError::Meta { source, .. })
+            if source.code == crate::MetaCode::NotFound && export.volume.contains('@') =>
+        {
+            return Ok(());
+        }
+        found => found?,
+    };
     let writes = |other: &Shared| other.device().id() == id && !other.device().info().read_only;
     if others.iter().any(writes) {
         return Err(GatewayError::SameVolume { name: export.name().to_owned() });

@@ -89,6 +89,10 @@ pub(crate) struct Session<D: Dial> {
     pub(crate) id: SessionId,
     pub(crate) volume: VolumeId,
     read_only: bool,
+    /// The attached snapshot, or `None` for the live volume.
+    pub(super) snapshot: Option<rpc::Snapshot>,
+    /// The snapshot from which a clone inherits.
+    pub(super) parent: Option<rpc::Snapshot>,
     pub(crate) segment_bytes: u64,
     pub(crate) durability: Durability,
     pub(crate) io_timeout: Duration,
@@ -139,6 +143,14 @@ impl<D: Dial> Session<D> {
         if record.segment_bytes == 0 {
             return Err(lacks("the size of a segment"));
         }
+        // An older meta node ignores the request for a snapshot and attaches the live volume.
+        let wants_snapshot = !options.snapshot.is_empty() || attachment.snapshot != 0;
+        let lacks_snapshot = wants_snapshot && reply.snapshot.is_none();
+        if lacks_snapshot || !record.parent.is_empty() && reply.parent.is_none() {
+            let request = rpc::DetachRequest { request, ..rpc::DetachRequest::default() };
+            drop(environment.control.detach(request).await);
+            return Err(lacks("the snapshot"));
+        }
         let session = SessionId(attachment.session);
         let Environment { dial, control, random, boot_time } = environment;
         let volume = VolumeId(record.id);
@@ -160,7 +172,9 @@ impl<D: Dial> Session<D> {
         Ok(Rc::new(Self {
             id: session,
             volume,
-            read_only: options.mode == Mode::ReadOnly,
+            read_only: options.mode == Mode::ReadOnly || reply.snapshot.is_some(),
+            snapshot: reply.snapshot,
+            parent: reply.parent,
             segment_bytes: record.segment_bytes,
             durability: record.durability().into(),
             io_timeout: options.io_timeout,
@@ -181,8 +195,15 @@ impl<D: Dial> Session<D> {
 
     /// Returns the device properties with the latest known volume size.
     pub(crate) fn info(&self) -> DeviceInfo {
-        let size_bytes = self.map.size_bytes().load(Ordering::Relaxed);
-        DeviceInfo { size_bytes, read_only: self.read_only, fast_zero: true }
+        let live = || self.map.size_bytes().load(Ordering::Relaxed);
+        let size_bytes = self.snapshot.as_ref().map_or_else(live, |snapshot| snapshot.size_bytes);
+        DeviceInfo { size_bytes, read_only: self.read_only, fast_zero: self.parent.is_none() }
+    }
+
+    /// Whether the metadata cluster confirms that the volume is no longer a clone.
+    pub(super) async fn is_standalone(&self) -> bool {
+        let request = rpc::AttachmentRequest { session: self.id.0 };
+        self.control.attachment(request).await.is_ok_and(|attachment| attachment.standalone)
     }
 
     /// Handles a server's demand for a newer token. Either this session was detached, or it was issued the

@@ -9,6 +9,7 @@ mod attach;
 mod attempts;
 mod dial;
 mod environment;
+mod inherit;
 mod links;
 mod map;
 mod part;

@@ -70,7 +70,7 @@ impl<D: Dial> Session<D> {
         let deadline = Instant::now() + self.io_timeout;
         let class = class(&ask);
         let number = if class.is_numbered() { Some(self.open_number(segment).await) } else { None };
-        let read = extent.filter(|_| matches!(ask, Ask::Read { .. }));
+        let read = extent.filter(|_| matches!(ask, Ask::Read { .. } | Ask::ReadSnapshot { .. }));
         let (mut retry, mut action) = Retry::new(class, self.map.route(segment));
         let mut frame = self.frame(segment, number.as_ref().map_or(0, |number| number.value), ask);
         let (mut sent, mut answer) = (None, None);
@@ -223,8 +223,11 @@ impl<D: Dial> Session<D> {
 
 fn class(ask: &Ask<Payload>) -> Class {
     match ask {
-        Ask::Read { .. } | Ask::Extents { .. } => Class::Read,
-        Ask::Write { .. } | Ask::Compare { .. } => Class::Write,
+        Ask::Read { .. }
+        | Ask::Extents { .. }
+        | Ask::ReadSnapshot { .. }
+        | Ask::MapSnapshot { .. } => Class::Read,
+        Ask::Write { .. } | Ask::Compare { .. } | Ask::CopyUp { .. } => Class::Write,
         Ask::Zero { .. } => Class::Zero,
         Ask::Flush { .. } => Class::Flush,
     }
@@ -237,9 +240,10 @@ fn judge(reply: &Reply, read: Option<Extent>) -> Event {
             let whole = payload.data.len() as u64 == extent.len();
             if whole && payload.verify(extent).is_ok() { Event::Answered } else { Event::Damaged }
         }
-        (Reply::Data(_), None) | (_, Some(_)) => Event::Damaged,
-        (Reply::Done(_) | Reply::Differs | Reply::Extents(_) | Reply::Refused(_), None) => {
+        (Reply::Inherited, _)
+        | (Reply::Done(_) | Reply::Differs | Reply::Extents(_) | Reply::Refused(_), None) => {
             Event::Answered
         }
+        (Reply::Data(_), None) | (_, Some(_)) => Event::Damaged,
     }
 }

@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream};
 use tidewater_proto::{
     entry::Payload,
-    ids::{Position, Token, VolumeId},
+    ids::{Position, SessionId, Token, VolumeId},
     meta_client::MetaError,
     peer::{Action as Ask, Reply},
     record::Durability,
@@ -26,6 +26,7 @@ use super::{
     attach::{CloseError, OpenError, Session},
     dial::{Dial, Sockets},
     environment::Environment,
+    inherit::Parent,
     part::PartDone,
     unflushed::Unflushed,
 };
@@ -47,14 +48,19 @@ const PARTS_MAX: usize = 32;
 ///
 /// [`Volume`]: crate::Volume
 pub(crate) struct LocalVolume<D: Dial = Sockets> {
-    session: Rc<Session<D>>,
+    pub(super) session: Rc<Session<D>>,
+    pub(super) parent: Option<Rc<Parent<D>>>,
     /// Writes awaiting a flush. Always empty with durability `sync`.
-    unflushed: Rc<RefCell<Unflushed>>,
+    pub(super) unflushed: Rc<RefCell<Unflushed>>,
 }
 
 impl<D: Dial> Clone for LocalVolume<D> {
     fn clone(&self) -> Self {
-        Self { session: Rc::clone(&self.session), unflushed: Rc::clone(&self.unflushed) }
+        Self {
+            session: Rc::clone(&self.session),
+            parent: self.parent.clone(),
+            unflushed: Rc::clone(&self.unflushed),
+        }
     }
 }
 
@@ -68,7 +74,8 @@ impl LocalVolume {
     ) -> Result<Self, OpenError> {
         let environment = Environment::real(endpoints)
             .map_err(|source| OpenError::Meta { volume: volume.to_owned(), source })?;
-        Self::open_in(environment, volume, options, stats).await
+        let opened = Self::open_in(environment, volume, options, stats).await?;
+        opened.with_parent(endpoints, volume, options).await
     }
 }
 
@@ -81,7 +88,7 @@ impl<D: Dial> LocalVolume<D> {
         stats: Arc<VolumeStats>,
     ) -> Result<Self, OpenError> {
         let session = Session::open(environment, volume, options, stats).await?;
-        Ok(Self { session, unflushed: Rc::default() })
+        Ok(Self { session, parent: None, unflushed: Rc::default() })
     }
 
     pub(crate) fn id(&self) -> VolumeId {
@@ -102,9 +109,20 @@ impl<D: Dial> LocalVolume<D> {
         self.session.check_token(Token(u64::MAX)).await;
     }
 
+    pub(crate) fn session_id(&self) -> SessionId {
+        self.session.id
+    }
+
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.session.segment_bytes
+    }
+
     /// The volume's size, which grows when the volume is resized.
     pub(crate) fn size_bytes(&self) -> Arc<AtomicU64> {
-        Arc::clone(self.session.map.size_bytes())
+        match &self.session.snapshot {
+            Some(snapshot) => Arc::new(AtomicU64::new(snapshot.size_bytes)),
+            None => Arc::clone(self.session.map.size_bytes()),
+        }
     }
 
     /// Returns the flag to set when a `Lost` error does not reach its caller.
@@ -126,14 +144,16 @@ impl<D: Dial> LocalVolume<D> {
         } else {
             Err(BlockError::refused(Kind::Fenced, 0, 0))
         };
-        let detached = self.session.detach().await;
+        let detached = self.detach().await;
         flushed.map_err(CloseError::Flush)?;
         detached.map_err(CloseError::Detach)
     }
 
     /// Detaches without flushing or waiting for in-flight operations.
     pub(crate) async fn detach(&self) -> Result<(), MetaError> {
-        self.session.detach().await
+        let detached = self.session.detach().await;
+        self.detach_ancestors().await;
+        detached
     }
 
     async fn run(self, io: Io) -> Result<IoDone, BlockError> {
@@ -184,7 +204,12 @@ impl<D: Dial> LocalVolume<D> {
         }
     }
 
-    fn parts(&self, offset: u64, len: u64, cut: Cut) -> impl Iterator<Item = Part> + use<D> {
+    pub(super) fn parts(
+        &self,
+        offset: u64,
+        len: u64,
+        cut: Cut,
+    ) -> impl Iterator<Item = Part> + use<D> {
         parts(offset, len, self.session.segment_bytes, cut)
     }
 
@@ -205,6 +230,9 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     async fn read_part(&self, part: Part) -> Result<Bytes, BlockError> {
+        if self.is_layered() {
+            return Box::pin(self.read_layered(part)).await;
+        }
         let ask = Ask::Read { extent: part.extent };
         match self.session.run_part(part.segment, Some(part.extent), ask).await? {
             PartDone::Reply(Reply::Data(payload)) => Ok(payload.data),
@@ -252,7 +280,9 @@ impl<D: Dial> LocalVolume<D> {
         discard: bool,
         fua: bool,
     ) -> Result<IoDone, BlockError> {
-        let parts = self.parts(offset, len, Cut::Segments);
+        // A clone copies up one chunk at a time.
+        let cut = if self.parent.is_some() { Cut::Chunks } else { Cut::Segments };
+        let parts = self.parts(offset, len, cut);
         self.all(
             parts.map(|part| self.change(part, Ask::Zero { extent: part.extent, discard }, fua)),
         )
@@ -260,7 +290,7 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     async fn change(&self, part: Part, ask: Ask<Payload>, fua: bool) -> Result<(), BlockError> {
-        match self.session.run_part(part.segment, Some(part.extent), ask).await? {
+        match self.run_change(part, ask).await? {
             PartDone::Reply(Reply::Done(at)) => self.acknowledged(part, at, fua).await,
             PartDone::Hole => Ok(()),
             PartDone::Reply(_) => Err(self.unexpected_reply(part)),
@@ -325,7 +355,7 @@ impl<D: Dial> LocalVolume<D> {
         let extent = part.extent;
         let (expect, data) = (Payload::new(extent, expect), Payload::new(extent, data));
         let ask = Ask::Compare { extent, expect, data };
-        match self.session.run_part(part.segment, Some(extent), ask).await? {
+        match self.run_change(part, ask).await? {
             PartDone::Reply(Reply::Done(at)) => {
                 self.acknowledged(part, at, false).await.map(|()| IoDone::Done)
             }
@@ -337,24 +367,29 @@ impl<D: Dial> LocalVolume<D> {
     /// Returns the extents for the part of the range in its first segment.
     async fn extents(&self, offset: u64, len: u64) -> Result<IoDone, BlockError> {
         let part = self.parts(offset, len, Cut::Segments).next().expect("a range has a part");
-        let ask = Ask::Extents { extent: part.extent };
+        if self.is_layered() {
+            return self.layered_extents(part).await.map(IoDone::Extents);
+        }
+        self.runs(part, Ask::Extents { extent: part.extent }).await.map(IoDone::Extents)
+    }
+
+    /// Sends a request whose reply is a list of runs.
+    pub(super) async fn runs(&self, part: Part, ask: Ask<Payload>) -> Result<Vec<Run>, BlockError> {
         match self.session.run_part(part.segment, Some(part.extent), ask).await? {
-            PartDone::Hole => {
-                Ok(IoDone::Extents(vec![Run { len: part.extent.len(), data: false }]))
-            }
+            PartDone::Hole => Ok(vec![Run { len: part.extent.len(), data: false }]),
             PartDone::Reply(Reply::Extents(runs)) => {
                 let runs: Vec<_> =
                     runs.into_iter().map(|(len, data)| Run { len: u64::from(len), data }).collect();
                 let covered: u64 = runs.iter().map(|r| r.len).sum();
                 let whole = covered == part.extent.len();
-                if whole { Ok(IoDone::Extents(runs)) } else { Err(self.unexpected_reply(part)) }
+                if whole { Ok(runs) } else { Err(self.unexpected_reply(part)) }
             }
             PartDone::Reply(_) => Err(self.unexpected_reply(part)),
         }
     }
 
     /// Builds the error for a reply that does not match its request.
-    fn unexpected_reply(&self, part: Part) -> BlockError {
+    pub(super) fn unexpected_reply(&self, part: Part) -> BlockError {
         BlockError {
             kind: Kind::Corrupt,
             outcome: Outcome::Unknown,

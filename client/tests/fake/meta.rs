@@ -171,6 +171,7 @@ meta! {
             volume: Some(volume(&world)),
             segments: world.segments.keys().filter_map(|i| segment(&world, *i)).collect(),
             servers: servers(&world),
+            ..rpc::AttachReply::default()
         }))
     }
 

@@ -22,6 +22,7 @@ use crate::{
     meta::Call,
     net::Site,
     queue::{MS, Micros, SECOND},
+    snapshot::{READER, WRITER},
     world::{Event, World},
 };
 
@@ -184,6 +185,9 @@ impl World {
 
     /// Records the result of one request, and completes the operation after its last request.
     pub(crate) fn part_done(&mut self, client: u32, process: usize, part: Part, done: PartDone) {
+        if [WRITER, READER].contains(&process) {
+            return self.link_done(process, done);
+        }
         let own = &mut self.clients[client as usize].processes[process];
         let Some(open) = &mut own.open else { return };
         let at = part.at as usize;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tidewater_chunkserver::{Clock as _, replica::Replica};
 use tidewater_proto::{
     entry::Payload,
-    geometry::{CHUNK_BYTES, Extent},
+    geometry::{CHUNK_BYTES, Extent, SNAPSHOT_AREA},
     ids::{Epoch, Position, RunId, SegmentId, Sequence, ServerId, Token},
 };
 
@@ -134,8 +134,10 @@ impl World {
         let shard = self.servers.get_mut(&server).and_then(|s| s.shard());
         let shard = shard.ok_or("the server is down")?;
         let mut chunks = Vec::new();
-        for chunk in 0..SEGMENT_BYTES / CHUNK_BYTES {
-            let extent = Extent::new(chunk * CHUNK_BYTES, CHUNK_BYTES, SEGMENT_BYTES);
+        // Versions take the lowest free chunks of the snapshot area.
+        let area = SNAPSHOT_AREA.take(if self.snapshots.enabled { 16 } else { 0 }).map(u64::from);
+        for chunk in (0..SEGMENT_BYTES / CHUNK_BYTES).chain(area) {
+            let extent = Extent::stored(chunk * CHUNK_BYTES, CHUNK_BYTES);
             let extent = extent.map_err(|error| error.to_string())?;
             let payload = shard.content(replica, extent).map_err(|error| error.to_string())?;
             payload.verify(extent).map_err(|_| "checksum mismatch")?;

@@ -122,8 +122,11 @@ pub(crate) struct Client {
 
 fn class(ask: &Ask<Payload>) -> Class {
     match ask {
-        Ask::Read { .. } | Ask::Extents { .. } => Class::Read,
-        Ask::Write { .. } | Ask::Compare { .. } => Class::Write,
+        Ask::Read { .. }
+        | Ask::Extents { .. }
+        | Ask::ReadSnapshot { .. }
+        | Ask::MapSnapshot { .. } => Class::Read,
+        Ask::Write { .. } | Ask::Compare { .. } | Ask::CopyUp { .. } => Class::Write,
         Ask::Zero { .. } => Class::Zero,
         Ask::Flush { .. } => Class::Flush,
     }
@@ -396,7 +399,7 @@ impl World {
             TryEnd::Reply(reply) => {
                 let Some(state) = session.runs.get_mut(&run) else { return };
                 let read = match &state.ask {
-                    Ask::Read { extent } => Some(*extent),
+                    Ask::Read { extent } | Ask::ReadSnapshot { extent, .. } => Some(*extent),
                     _ => None,
                 };
                 let event = judge(&reply, read, verifies);

@@ -25,6 +25,8 @@ pub(crate) const CAPACITY_BYTES: u64 = 32 << 20;
 /// Overlay of a server: small, so that it is destaged often.
 const OVERLAY_BYTES: u64 = 256 << 10;
 const JOURNAL: Shape = Shape { files: 4, file_bytes: 128 << 10 };
+/// The journal of a run with snapshots, whose entries carry entire chunks.
+const LARGE_JOURNAL: Shape = Shape { files: 4, file_bytes: 4 << 20 };
 
 /// A fault applied to one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -276,7 +278,11 @@ impl Disks {
     /// # Errors
     ///
     /// [`OpenError`].
-    pub(crate) fn open(&self, server: ServerId) -> Result<Arc<Store>, OpenError> {
+    pub(crate) fn open(
+        &self,
+        server: ServerId,
+        large_journal: bool,
+    ) -> Result<Arc<Store>, OpenError> {
         let mut config = StoreConfig::new("simulated", 1);
         config.overlay_bytes = OVERLAY_BYTES;
         config.devices.push(DeviceConfig {
@@ -293,7 +299,7 @@ impl Disks {
             crew: Crew::Inline,
             time: self.power.clone(),
             new_store: [self.generation ^ (server.0 as u8).rotate_left(4); 16],
-            shape: JOURNAL,
+            shape: if large_journal { LARGE_JOURNAL } else { JOURNAL },
         };
         Store::open_on(config, &Identity { cluster: CLUSTER.to_owned(), server }, ground)
     }
@@ -371,9 +377,9 @@ mod tests {
     fn the_power_goes_at_the_chosen_operation_and_new_disks_are_another_store() {
         let mut disks = Disks::new(1);
         disks.lose_power_in(3);
-        assert!(disks.open(ServerId(1)).is_err() && disks.are_off());
+        assert!(disks.open(ServerId(1), false).is_err() && disks.are_off());
         let next = disks.after_crash(Keep::All, &mut Random::new(1));
-        let opened = next.open(ServerId(1)).expect("opens");
+        let opened = next.open(ServerId(1), false).expect("opens");
         drop(opened);
         assert!(next.open(ServerId(2)).is_err(), "of another server");
         assert!(next.replaced().open(ServerId(2)).is_ok());

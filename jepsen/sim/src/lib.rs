@@ -15,6 +15,7 @@
 //! | `application` | the client workload |
 //! | `nemesis` | random faults |
 //! | `migration` | migrations, faults aimed at their states, and the INV-MIG checker |
+//! | `snapshot` | snapshots under a chain of dependent writes, and the INV-SNAP checker |
 //! | `check` | invariant checks |
 //! | `history`, `content` | operation history for the checkers, register encoding |
 //! | `mutant` | deliberate bugs that the checks must detect |
@@ -44,6 +45,7 @@ mod queue;
 mod random;
 mod server;
 mod settings;
+mod snapshot;
 mod trace;
 mod world;
 

@@ -33,6 +33,9 @@ struct Args {
     /// Inject a deliberate bug that the checks should detect.
     #[arg(long)]
     mutant: Option<Mutant>,
+    /// Also take snapshots under a chain of dependent writes.
+    #[arg(long)]
+    snapshots: bool,
     /// Write every event to this file (single seed only).
     #[arg(long, conflicts_with = "seeds")]
     trace: Option<PathBuf>,
@@ -48,9 +51,12 @@ struct Sum {
 }
 
 /// Runs one seed and prints its result.
-fn run_seed(plan: &Plan, trace: Option<&Path>) -> anyhow::Result<Sum> {
+fn run_seed(plan: &Plan, snapshots: bool, trace: Option<&Path>) -> anyhow::Result<Sum> {
     let begun = Instant::now();
     let mut world = World::new(plan.seed, plan.mutant, trace.is_some());
+    if snapshots {
+        world.take_snapshots();
+    }
     let outcome = run_world(&mut world, plan.simulated);
     if let Some(path) = trace {
         std::fs::write(path, world.trace().lines())?;
@@ -63,7 +69,8 @@ fn run_seed(plan: &Plan, trace: Option<&Path>) -> anyhow::Result<Sum> {
     let verdict = if failed == 0 {
         String::new()
     } else {
-        format!("\n  FAILED {why}\n  again: {}", plan.command())
+        let flag = if snapshots { " --snapshots" } else { "" };
+        format!("\n  FAILED {why}\n  again: {}{flag}", plan.command())
     };
     let (seed, coverage) = (plan.seed, world.coverage());
     println!(
@@ -86,7 +93,7 @@ fn main() -> anyhow::Result<ExitCode> {
                 return Ok(sum);
             }
             let plan = Plan { seed, simulated, mutant: args.mutant };
-            let one = run_seed(&plan, args.trace.as_deref())?;
+            let one = run_seed(&plan, args.snapshots, args.trace.as_deref())?;
             sum = sum.and(one);
         }
     };

@@ -79,6 +79,7 @@ pub(crate) enum Call {
         segment: SegmentId,
         replica: ReplicaId,
     },
+    Snapshots(rpc::SnapshotReport),
     /// A client's segment lookup. The reply echoes `ask`.
     Find {
         client: u32,
@@ -247,6 +248,7 @@ impl World {
                 let found = core.record(segment(index)).cloned();
                 self.answer(client, ask, Answer::Segment(found));
             }
+            Call::Snapshots(report) => self.snapshots_reported(&report),
             Call::List { .. } => {}
             Call::Ensure { client, ask, segment: index } => {
                 let waiter = Waiter::Active { client, ask, segment: index };

@@ -31,11 +31,13 @@ pub enum Mutant {
     ForgottenMigration,
     /// The network changes a chunk that a migration copies, checksums and all.
     AlteredCopy,
+    /// Primaries do not hold writes during the cut of a snapshot.
+    UnheldWrites,
 }
 
 impl Mutant {
     /// Every mutant.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::LyingDisks,
         Self::ForgedLease,
         Self::AlteredEntry,
@@ -49,6 +51,7 @@ impl Mutant {
         Self::ForgedCertificate,
         Self::ForgottenMigration,
         Self::AlteredCopy,
+        Self::UnheldWrites,
     ];
 
     /// Whether the bug shows only in a migration. Runs with any other bug start none.

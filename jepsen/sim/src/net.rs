@@ -158,7 +158,10 @@ fn damage(mut frame: Frame, place: u64) -> Frame {
     };
     let carried: Option<&mut Payload> = match &mut frame {
         Frame::Request { request, .. } => match &mut request.action {
-            Action::Write { data, .. } | Action::Compare { data, .. } => Some(data),
+            Action::Write { data, .. }
+            | Action::Compare { data, .. }
+            | Action::CopyUp { data, .. } => Some(data),
+            Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } => None,
             Action::Read { .. } | Action::Zero { .. } => None,
             Action::Extents { .. } | Action::Flush { .. } => None,
         },

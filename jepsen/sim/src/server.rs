@@ -237,7 +237,10 @@ impl World {
         if server.run == RunId(0) || !reuse {
             server.run = run;
         }
-        let opened = server.disks.open(id).and_then(|store| ShardStore::open(&store, 0));
+        let opened = server
+            .disks
+            .open(id, self.snapshots.enabled)
+            .and_then(|store| ShardStore::open(&store, 0));
         if server.disks.are_off() {
             self.end(id, End::Power(Keep::All));
             self.queue.put(SECOND, Event::Start(id));
@@ -397,6 +400,7 @@ impl World {
                 running.expect("alive").verified.insert(result.index, result);
                 return;
             }
+            ShardReport::Snapshots(report) => Call::Snapshots(report),
             ShardReport::Failed => {
                 // The process ends; whether it comes back depends on what failed.
                 self.tally.failed_stores += 1;
@@ -556,7 +560,13 @@ impl World {
         *told = record.revision.max(*told);
         let named = record.copies().any(|copy| copy.server == id);
         running.shard.command(if named {
-            ShardCommand::Record(record.as_ref().clone())
+            let mut record = record.as_ref().clone();
+            if self.mutant == Some(Mutant::UnheldWrites)
+                && let Some(cut) = &mut record.snapshots.cut
+            {
+                cut.hold_ms = 0;
+            }
+            ShardCommand::Record(record)
         } else {
             ShardCommand::Gone(record.segment)
         });

@@ -30,6 +30,7 @@ use crate::{
     random::Random,
     server::Server,
     settings::Settings,
+    snapshot::{self, Snapshots},
     trace::{self, Trace},
 };
 
@@ -73,6 +74,7 @@ pub(crate) enum Event {
     AskTimedOut { client: u32, ask: u64 },
     InjectFault,
     Migration(Step),
+    Snapshot(snapshot::Step),
     Ends(Ending),
     CheckLogs,
 }
@@ -87,6 +89,7 @@ pub struct World {
     pub(crate) servers: BTreeMap<ServerId, Server>,
     pub(crate) meta: Meta,
     pub(crate) migrations: Migrations,
+    pub(crate) snapshots: Snapshots,
     pub(crate) clients: Vec<Client>,
     pub(crate) history: History,
     pub(crate) trace: Trace,
@@ -147,6 +150,7 @@ impl World {
             servers,
             meta,
             migrations: Migrations::new(seed),
+            snapshots: Snapshots::default(),
             clients,
             history,
             trace: Trace::new(traces),
@@ -158,6 +162,9 @@ impl World {
             failure: None,
         };
         world.switch_on();
+        if mutant == Some(Mutant::UnheldWrites) {
+            world.take_snapshots();
+        }
         if migrates {
             world.queue.put(10 * SECOND, Event::Migration(Step::Start));
         }
@@ -274,6 +281,7 @@ impl World {
             Event::TryTimedOut { client, id } => self.try_timed_out(client, id),
             Event::AskTimedOut { client, ask } => self.ask_timed_out(client, ask),
             Event::Migration(step) => self.migration_step(step),
+            Event::Snapshot(step) => self.snapshot_step(step),
             Event::InjectFault => self.inject_fault(),
             Event::Ends(ending) => self.ends(ending),
             Event::CheckLogs => self.check_logs(),

@@ -64,6 +64,20 @@ fn a_fresh_seed_keeps_every_promise() {
     }
 }
 
+#[test]
+fn snapshots_stay_consistent_under_faults() {
+    for seed in 1..=3 {
+        let plan = Plan { seed, simulated: minutes(6), mutant: None };
+        let mut world = World::new(seed, None, false);
+        world.take_snapshots();
+        let outcome = run_world(&mut world, plan.simulated);
+        let tally =
+            outcome.unwrap_or_else(|e| panic!("{e}\nagain: {} --snapshots", plan.command()));
+        println!("seed {seed}: {} snapshots, {tally}", world.snapshots_verified());
+        assert!(world.snapshots_verified() >= 10, "seed {seed}: too few snapshots");
+    }
+}
+
 /// Seeds in which a planted bug has to be found.
 const SEEDS: u64 = 48;
 
@@ -105,4 +119,5 @@ planted!(
     a_source_retired_without_verification_is_found: ForgedCertificate, 1, "is unverified";
     a_migration_that_no_leader_resumes_is_found: ForgottenMigration, 3, "migration does not end";
     verification_finds_a_chunk_altered_during_the_copy: AlteredCopy, 1, "block 128 of chunk";
+    a_cut_that_holds_no_writes_is_found: UnheldWrites, 1, "INV-SNAP: ";
 );

@@ -13,6 +13,7 @@ mod membership;
 pub(crate) mod metrics;
 mod placement;
 pub(crate) mod predictor;
+pub(crate) mod snapshot;
 pub(crate) mod tiering;
 
 use std::{
@@ -110,6 +111,7 @@ pub(crate) struct Node<G = Raft> {
     pub(crate) closing: CancellationToken,
     pub(crate) warnings: Warnings,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) snapshotter: snapshot::Snapshotter,
     pub(crate) telemetry: telemetry::Telemetry,
     pub(crate) predictor: predictor::Predictor,
     pub(crate) tiering: tiering::Tiering,
@@ -138,6 +140,7 @@ impl<G> Node<G> {
             live,
             closing: CancellationToken::new(),
             warnings: Warnings::default(),
+            snapshotter: snapshot::Snapshotter::default(),
             peers: Arc::default(),
             predictor: predictor::Predictor::default(),
             tiering: tiering::Tiering::default(),
@@ -276,6 +279,7 @@ impl MetaNode {
             (tokio::spawn(membership::run(Arc::clone(&node), store)), "membership"),
             (tokio::spawn(change_log::run(Arc::clone(&node))), "change log"),
             (tokio::spawn(placement::run(Arc::clone(&node))), "placement"),
+            (tokio::spawn(snapshot::run(Arc::clone(&node))), "volume snapshots"),
             (tokio::spawn(telemetry::run(Arc::clone(&node))), "telemetry"),
             (tokio::spawn(predictor::run(Arc::clone(&node))), "predictor"),
             (tokio::spawn(tiering::run(Arc::clone(&node))), "tiering"),

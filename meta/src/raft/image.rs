@@ -311,6 +311,7 @@ fn record(segment: SegmentId, volume: &VolumeRow, copies: &[&CopyLeft]) -> Segme
         replicas: volume.replicas,
         durability: volume.durability,
         active: Some((Epoch(0), Token(0))),
+        snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
     }
 }
 

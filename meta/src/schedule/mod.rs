@@ -11,6 +11,7 @@ pub(crate) mod placement;
 pub(crate) mod plan;
 pub(crate) mod rebalance;
 pub(crate) mod repair;
+pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;
 mod trash;

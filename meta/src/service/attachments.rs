@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidewater_proto::{ids::SessionId, rpc};
 
-use super::{failure::Failure, wire};
+use super::{failure::Failure, snapshot::describe, wire};
 use crate::{
     node::{Node, live::View},
     state::{
@@ -12,6 +12,7 @@ use crate::{
         command::{Attach, Command},
         outcome::{Applied, Rejected},
         rows::{AttachState, Holder},
+        snapshot::{Op, SnapshotKey},
     },
 };
 
@@ -37,7 +38,15 @@ pub(super) async fn attach(
         take_over_own: request.take_over_own,
         request: request.request,
     };
-    let applied = node.propose(Command::Attach(args)).await?;
+    let (snapshot, roll_back_to) = (request.snapshot, request.roll_back_to);
+    let is_plain = snapshot.is_empty() && roll_back_to.is_empty();
+    let may_inherit = request.reads_snapshots && node.live.read().state.check_upgraded().is_ok();
+    let command = if is_plain && !may_inherit {
+        Command::Attach(args)
+    } else {
+        Command::Snapshot(Op::Attach { attach: Box::new(args), snapshot, roll_back_to })
+    };
+    let applied = node.propose(command).await?;
     let Applied::Session(session) = applied else { return Err(Failure::Unexpected { applied }) };
     let limit = node.config.attach_timeout();
     let ready = |view: &View| match view.state.attachments.get(&session) {
@@ -58,6 +67,8 @@ fn reply(view: &View, session: SessionId) -> Result<rpc::AttachReply, Failure> {
         volume: Some(wire::volume(state, volume)),
         segments: state.segments_of(id, 0).map(|record| record.as_ref().into()).collect(),
         servers: wire::addresses(state),
+        snapshot: describe(state, SnapshotKey { volume: id, id: row.snapshot }),
+        parent: state.snapshots.clones.get(&id).and_then(|clone| describe(state, clone.parent)),
     })
 }
 
@@ -101,5 +112,6 @@ pub(super) async fn get(
     let session = SessionId(request.session);
     let view = node.live.read();
     let row = view.state.attachments.get(&session).ok_or(Rejected::UnknownSession { session })?;
-    Ok(wire::attachment(row))
+    let standalone = !view.state.snapshots.clones.contains(&row.volume);
+    Ok(rpc::Attachment { standalone, ..wire::attachment(row) })
 }

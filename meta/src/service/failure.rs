@@ -115,7 +115,9 @@ fn code_of(rejected: &Rejected) -> Code {
         | Rejected::UnknownInstance { .. }
         | Rejected::UnknownSession { .. }
         | Rejected::UnknownSegment { .. } => Code::NotFound,
-        Rejected::ClusterExists { .. } | Rejected::VolumeExists { .. } => Code::AlreadyExists,
+        Rejected::ClusterExists { .. }
+        | Rejected::VolumeExists { .. }
+        | Rejected::SnapshotExists { .. } => Code::AlreadyExists,
         Rejected::BadSegmentBytes { .. }
         | Rejected::BadServer
         | Rejected::BadName
@@ -124,7 +126,9 @@ fn code_of(rejected: &Rejected) -> Code {
         | Rejected::BadReplicas { .. }
         | Rejected::BadPlacement { .. }
         | Rejected::PastEnd { .. } => Code::InvalidArgument,
-        Rejected::LimitReached { .. } => Code::ResourceExhausted,
+        Rejected::LimitReached { .. } | Rejected::NoSpaceForSnapshot { .. } => {
+            Code::ResourceExhausted
+        }
         // Clients retry on this code.
         Rejected::Restoring => Code::Unavailable,
         Rejected::ServersAwaited { .. }

@@ -15,6 +15,7 @@ mod replica_sets;
 mod security;
 mod segments;
 mod servers;
+mod snapshot;
 mod telemetry;
 mod tiering;
 mod upgrade;
@@ -289,6 +290,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     predict::register(node, &mut routes);
     replica_sets::register(node, &mut routes);
     security::register(node, &mut routes);
+    snapshot::register(node, &mut routes);
     telemetry::register(node, &mut routes);
     tiering::register(node, &mut routes);
     upgrade::register(node, &mut routes);

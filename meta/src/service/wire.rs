@@ -90,6 +90,8 @@ pub(super) fn attachment(a: &AttachmentRow) -> rpc::Attachment {
         topology: Some((&a.holder.topology).into()),
         token: a.token.0,
         ready: a.state == AttachState::Ready,
+        snapshot: a.snapshot,
+        standalone: false,
         created_ms: a.created_ms,
     }
 }
@@ -108,6 +110,12 @@ pub(super) fn volume(state: &State, v: &VolumeRow) -> rpc::Volume {
         purge_ms: v.trashed.map(|t| t.purge_ms),
         segments: state.index.placed(v.id),
         attachments: state.attachments_of(v.id).map(attachment).collect(),
+        parent: state
+            .snapshots
+            .clones
+            .get(&v.id)
+            .map(|row| state.snapshot_label(row.parent))
+            .unwrap_or_default(),
     }
 }
 

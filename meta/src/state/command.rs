@@ -13,7 +13,7 @@ use tidewater_proto::{
 use super::{
     failover, migration, predict,
     rows::{AttachMode, Device, Holder, Instance, Topology, is_default},
-    slo, tiering,
+    slo, snapshot, tiering,
 };
 
 /// The audit trail's actor name for changes initiated by the leader.
@@ -60,6 +60,7 @@ pub(crate) enum Command {
     Batch(Vec<Command>),
     By { actor: String, command: Box<Command> },
     Migration(migration::Op),
+    Snapshot(snapshot::Op),
     Slo(slo::Op),
     Predict(predict::Op),
     Tiering(tiering::Op),
@@ -216,6 +217,7 @@ impl Command {
                 | Self::Batch(_)
                 | Self::By { .. }
                 | Self::Migration(_)
+                | Self::Snapshot(_)
                 | Self::Slo(_)
                 | Self::Predict(_)
                 | Self::Tiering(_)
@@ -265,6 +267,7 @@ impl Command {
             Self::Batch(_) => "batch",
             Self::By { command, .. } => command.name(),
             Self::Migration(_) => "migration",
+            Self::Snapshot(_) => "snapshot",
             Self::Slo(_) => "slo",
             Self::Predict(_) => "predict",
             Self::Tiering(_) => "tiering",

@@ -11,6 +11,7 @@ pub(crate) mod outcome;
 pub(crate) mod predict;
 pub(crate) mod rows;
 pub(crate) mod slo;
+pub(crate) mod snapshot;
 pub(crate) mod table;
 pub(crate) mod tiering;
 
@@ -70,6 +71,7 @@ pub(crate) struct State {
     /// Empty at level 0. A separate table, so that the first release refuses to open an upgraded state.
     pub(crate) level: Table<Single, LevelRow>,
     pub(crate) migrations: migration::Tables,
+    pub(crate) snapshots: snapshot::Tables,
     pub(crate) slo: slo::Tables,
     pub(crate) predict: predict::Tables,
     pub(crate) tiering: tiering::Tables,
@@ -103,6 +105,7 @@ impl Default for State {
             copies: Table::new(COPIES),
             level: Table::new(LEVEL),
             migrations: migration::Tables::default(),
+            snapshots: snapshot::Tables::default(),
             slo: slo::Tables::default(),
             predict: predict::Tables::default(),
             tiering: tiering::Tables::default(),
@@ -148,6 +151,7 @@ impl State {
             LEVEL => self.level.load(stored, key, value, hash),
             _ => {
                 self.migrations.load(stored, value, hash)
+                    || self.snapshots.load(stored, value, hash)
                     || self.slo.load(stored, value, hash)
                     || self.predict.load(stored, value, hash)
                     || self.tiering.load(stored, value, hash)
@@ -205,6 +209,7 @@ impl State {
         self.copies.drain(&mut changes, hash);
         self.level.drain(&mut changes, hash);
         self.migrations.drain(&mut changes, hash);
+        self.snapshots.drain(&mut changes, hash);
         self.slo.drain(&mut changes, hash);
         self.predict.drain(&mut changes, hash);
         self.tiering.drain(&mut changes, hash);

@@ -72,6 +72,10 @@ pub(crate) enum Rejected {
     OtherDeletion { id: VolumeId },
     #[error("limit reached: {limit} {what}")]
     LimitReached { what: Limit, limit: usize },
+    #[error("snapshot {name:?} exists")]
+    SnapshotExists { name: String },
+    #[error("no snapshot was taken, because a server of segment {segment} is out of space")]
+    NoSpaceForSnapshot { segment: SegmentId },
 
     #[error("no program {name:?}")]
     UnknownProgram { name: String },

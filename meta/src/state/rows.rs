@@ -174,6 +174,9 @@ pub(crate) struct AttachmentRow {
     /// Idempotency key chosen by the client, or empty.
     pub(crate) request: String,
     pub(crate) created_ms: u64,
+    /// The snapshot that the session reads, or 0 for the live volume.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) snapshot: u64,
 }
 
 /// A running instance of a program.
@@ -251,6 +254,7 @@ pub(crate) enum EventKind {
     FeatureLevelRaised,
     ReplicasChanged,
     MigrationChanged,
+    SnapshotChanged,
     SloChanged,
     PredictChanged,
     DecisionChanged,
@@ -310,6 +314,7 @@ impl EventKind {
             Self::FeatureLevelRaised => "feature-level-raised",
             Self::ReplicasChanged => "replicas-changed",
             Self::MigrationChanged => "migration-changed",
+            Self::SnapshotChanged => "snapshot-changed",
             Self::SloChanged => "slo-changed",
             Self::PredictChanged => "predict-changed",
             Self::DecisionChanged => "decision-changed",

@@ -103,6 +103,7 @@ impl From<&SegmentRecord> for rpc::Segment {
             durability: rpc::Durability::from(r.durability).into(),
             active_epoch: r.active.map(|(epoch, _)| epoch.0),
             active_token: r.active.map(|(_, token)| token.0),
+            snapshots: (!r.snapshots.is_empty()).then(|| (&r.snapshots).into()),
         }
     }
 }
@@ -129,6 +130,7 @@ impl TryFrom<&rpc::Segment> for SegmentRecord {
             replicas: r.replicas.min(255) as u8,
             durability: r.durability().into(),
             active: r.active_epoch.map(Epoch).zip(r.active_token.map(Token)),
+            snapshots: r.snapshots.as_ref().map(Into::into).unwrap_or_default(),
         };
         if record.member(record.primary).is_none() {
             return Err(Malformed::PrimaryNotMember { segment, primary: record.primary });
@@ -225,6 +227,7 @@ mod tests {
             replicas: 1,
             durability: Durability::Flush,
             active: Some((Epoch(5), Token(6))),
+            snapshots: crate::snapshot::SnapshotSet::default(),
         };
         CopyReport {
             segment,

@@ -369,6 +369,29 @@ pub enum Action<P> {
         /// Range to query.
         extent: Extent,
     },
+    /// Reads from a snapshot.
+    ReadSnapshot {
+        /// Snapshot id.
+        snapshot: u64,
+        /// Range to read, within one chunk.
+        extent: Extent,
+    },
+    /// Reports which chunks a snapshot has allocated, or which may differ from another snapshot.
+    MapSnapshot {
+        /// Snapshot id, or [`LIVE`](crate::snapshot::LIVE).
+        snapshot: u64,
+        /// The snapshot to compare with, or [`UNPLACED`](crate::snapshot::UNPLACED).
+        since: Option<u64>,
+        /// Range to query.
+        extent: Extent,
+    },
+    /// Gives a clone its own copy of a chunk, unless it already has one.
+    CopyUp {
+        /// The entire chunk.
+        extent: Extent,
+        /// The chunk's contents in the parent snapshot.
+        data: P,
+    },
 }
 
 /// Answer to a [`Request`].
@@ -383,6 +406,9 @@ pub enum Reply {
     Differs,
     /// Runs of `(length in bytes, allocated)` that cover the requested extent.
     Extents(Vec<(u32, bool)>),
+    /// The clone inherits this chunk, and nothing was written. The client reads the parent snapshot or, to
+    /// write, sends [`Action::CopyUp`] first.
+    Inherited,
     /// The server rejected the request or failed to complete it.
     Refused(Refusal),
 }

@@ -224,6 +224,7 @@ impl World {
             replicas: members.len() as u8,
             durability: Durability::Sync,
             active: None,
+            snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
         };
         let mut world = Self {
             now: Time(10_000_000),
@@ -482,7 +483,7 @@ impl World {
                 Refusal::Failed => Refused::Failed,
                 Refusal::BadSum | Refusal::Invalid | Refusal::Corrupt => Refused::Other,
             }),
-            Reply::Data(_) | Reply::Extents(_) => Answer::Other,
+            Reply::Data(_) | Reply::Extents(_) | Reply::Inherited => Answer::Other,
         };
         self.replies.push((request, answer));
     }

@@ -251,6 +251,10 @@ impl Control for Fake {
         panic!("a meta node at feature level 0 was sent a batch")
     }
 
+    fn report_snapshots(&self, _: rpc::ReportSnapshotsRequest) -> Answer<'_, rpc::Empty> {
+        panic!("no segment has snapshots")
+    }
+
     calls! {
         register: register_server(RegisterServerRequest) -> RegisterServerReply;
         heartbeat: heartbeat(HeartbeatRequest) -> HeartbeatReply;

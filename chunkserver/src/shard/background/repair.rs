@@ -17,7 +17,7 @@ use std::{
 
 use tidewater_proto::{
     entry::Payload,
-    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent, SEGMENT_BYTES},
+    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
     ids::{ReplicaId, SegmentId, Sequence},
     peer::{Mend, MendMessage},
     record::SegmentRecord,
@@ -316,7 +316,7 @@ impl RepairHandler<'_> {
     fn serve_request(&mut self, back: Mend) {
         let (replica, extent) = (back.from, back.extent);
         let whole = self.owned.get(&replica).filter(|owned| !owned.replica.is_being_filled());
-        let Some(owned) = whole.filter(|_| extent.end() <= self.segment_bytes) else {
+        let Some(owned) = whole.filter(|_| extent.is_stored(self.segment_bytes)) else {
             return self.send(back.with(MendMessage::Nothing));
         };
         if self.store.is_hole(replica, extent.chunks().start) {
@@ -419,7 +419,7 @@ impl Shard {
 }
 
 fn block(offset: u64) -> Extent {
-    Extent::new(offset, BLOCK_BYTES, SEGMENT_BYTES).expect("a block within a segment")
+    Extent::stored(offset, BLOCK_BYTES).expect("a block within a replica")
 }
 
 /// The blocks of `read` within its first chunk that has not been through repair.
@@ -429,5 +429,5 @@ fn next_chunk(read: &ReadJob) -> Option<Extent> {
     let first = blocks.start.max(chunk * CHUNK_BLOCKS as u32);
     let end = blocks.end.min((chunk + 1) * CHUNK_BLOCKS as u32);
     let (at, len) = (u64::from(first) * BLOCK_BYTES, u64::from(end - first) * BLOCK_BYTES);
-    Extent::new(at, len, SEGMENT_BYTES).ok()
+    Extent::stored(at, len).ok()
 }

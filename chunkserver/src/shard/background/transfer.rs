@@ -179,8 +179,8 @@ impl Shard {
         (chunk, since): (u32, Option<Time>),
     ) {
         let extent = chunk_extent(chunk, self.segment_bytes).expect("a chunk lies in its segment");
-        let table = self.store.chunk_table(replica);
-        let changed = table.iter().find(|(c, _)| *c == chunk).map(|(_, s)| *s);
+        let changed = self.store.last_change(replica, chunk);
+        let changed = changed.filter(|_| self.store.holds(replica, chunk));
         let Some(changed) = changed else {
             let changed = self.owned.get(&replica).map(|o| o.replica.commit_point());
             let changed = changed.unwrap_or_default();

@@ -21,6 +21,7 @@ use crate::{
     shard::{
         Outlet, Purpose, ReadJob, Shard, User,
         admission::payload_bytes,
+        snapshots::Snapshots,
         stats::{
             telemetry::Origin,
             usage::{Kind, Usage},
@@ -36,8 +37,10 @@ const REPLY_BYTES_MAX: usize = 64 << 20;
 /// Bytes that a request writes or reads.
 fn moved_bytes(request: &Request<Payload>) -> u64 {
     match &request.action {
-        Action::Read { extent } => extent.len(),
+        Action::Read { extent } | Action::ReadSnapshot { extent, .. } => extent.len(),
         Action::Write { .. }
+        | Action::CopyUp { .. }
+        | Action::MapSnapshot { .. }
         | Action::Compare { .. }
         | Action::Zero { .. }
         | Action::Flush { .. }
@@ -141,9 +144,15 @@ impl Shard {
             return;
         }
         let kind = match request.action {
-            Action::Read { .. } | Action::Extents { .. } => Kind::Read,
+            Action::Read { .. }
+            | Action::Extents { .. }
+            | Action::ReadSnapshot { .. }
+            | Action::MapSnapshot { .. } => Kind::Read,
             Action::Flush { .. } => Kind::Flush,
-            Action::Write { .. } | Action::Zero { .. } | Action::Compare { .. } => Kind::Write,
+            Action::Write { .. }
+            | Action::Zero { .. }
+            | Action::Compare { .. }
+            | Action::CopyUp { .. } => Kind::Write,
         };
         self.open.last += 1;
         let ours = RequestId(self.open.last);
@@ -164,7 +173,7 @@ impl Shard {
     }
 
     /// Serves, queues or refuses a write, depending on journal space.
-    fn admit_write(&mut self, id: RequestId, request: Request<Payload>) {
+    pub(in crate::shard) fn admit_write(&mut self, id: RequestId, request: Request<Payload>) {
         let owned = self.by_segment.get(&request.segment).and_then(|id| self.owned.get(id));
         let is_slow = match (&request.action, owned) {
             (Action::Write { extent, .. } | Action::Compare { extent, .. }, Some(owned)) => {
@@ -195,16 +204,28 @@ impl Shard {
     fn serve(&mut self, id: RequestId, request: Request<Payload>) {
         let segment = request.segment;
         if let Some(&replica) = self.by_segment.get(&segment) {
-            self.announce_room();
-            let fresh = self.fresh_chunks(replica, &request.action);
-            self.step(replica, Event::Request { id, request, fresh });
-            return;
+            if !Snapshots::is_internal(id) && self.is_gated(replica, &request) {
+                return self.gate(id, request);
+            }
+            return self.pass(replica, id, request);
         }
         let refusal = match self.records.get(&segment) {
             Some(record) => Refusal::WrongEpoch(Route::from(record)),
             None => Refusal::NotPrimary,
         };
         self.reply(id, Reply::Refused(refusal));
+    }
+
+    /// Gives a request to its replica.
+    pub(in crate::shard) fn pass(
+        &mut self,
+        replica: ReplicaId,
+        id: RequestId,
+        request: Request<Payload>,
+    ) {
+        self.announce_room();
+        let fresh = self.fresh_chunks(replica, &request.action);
+        self.step(replica, Event::Request { id, request, fresh });
     }
 
     /// Validates a request's bounds and payload checksums (INV-SUM).
@@ -216,13 +237,15 @@ impl Shard {
         let sound =
             |extent: Extent, data: &Payload| data.verify(extent).map_err(|_| Refusal::BadSum);
         match &request.action {
-            Action::Read { extent } => {
+            Action::Read { extent } | Action::ReadSnapshot { extent, .. } => {
                 within(extent)?;
                 let limit = tidewater_proto::geometry::PAYLOAD_BYTES_MAX;
                 if extent.len() > limit { Err(Refusal::Invalid) } else { Ok(()) }
             }
-            Action::Zero { extent, .. } | Action::Extents { extent } => within(extent),
-            Action::Write { extent, data } => {
+            Action::Zero { extent, .. }
+            | Action::Extents { extent }
+            | Action::MapSnapshot { extent, .. } => within(extent),
+            Action::Write { extent, data } | Action::CopyUp { extent, data } => {
                 within(extent)?;
                 sound(*extent, data)
             }
@@ -242,6 +265,9 @@ impl Shard {
             Action::Read { .. }
             | Action::Zero { .. }
             | Action::Flush { .. }
+            | Action::ReadSnapshot { .. }
+            | Action::MapSnapshot { .. }
+            | Action::CopyUp { .. }
             | Action::Extents { .. } => 0..0,
         };
         chunks.filter(|&chunk| !self.store.holds(replica, chunk)).collect()
@@ -254,6 +280,10 @@ impl Shard {
 
     /// Sends a reply, unless the request is already answered or its client has disconnected.
     pub(in crate::shard) fn reply(&mut self, id: RequestId, reply: Reply) {
+        if Snapshots::is_internal(id) {
+            self.snapshots.replied(id, reply);
+            return self.turn.notify_one();
+        }
         let Some(open) = self.open.open.remove(&id) else { return };
         if let Reply::Refused(_) = reply {
             self.count_refused(&open.usage);

@@ -11,7 +11,7 @@ use std::{
 use tidewater_proto::{
     entry::{Entry, Payload},
     frame::Frame,
-    geometry::{CHUNK_BYTES, Extent},
+    geometry::{CHUNK_BYTES, Extent, is_stored_chunk},
     ids::{ReplicaId, ServerId},
     peer::{FromPrimary, Mend, PeerMessage, Room, ToPrimary, Wire},
     record::{SegmentRecord, ServerAddress},
@@ -380,13 +380,13 @@ impl Shard {
     }
 }
 
-/// Whether every extent and chunk that the message changes is within the segment.
+/// Whether every extent and chunk that the message changes is within the segment or its snapshot area.
 fn lies_within(message: &PeerMessage<Payload>, segment_bytes: u64) -> bool {
-    let holds = |chunk: &u32| u64::from(*chunk) * CHUNK_BYTES < segment_bytes;
+    let holds = |chunk: &u32| is_stored_chunk(*chunk, segment_bytes);
     match message {
         PeerMessage::Primary(FromPrimary::Append { entry, .. })
         | PeerMessage::Answer(ToPrimary::Tail { entry, .. }) => {
-            entry.change.extent().is_none_or(|extent| extent.end() <= segment_bytes)
+            entry.change.extent().is_none_or(|extent| extent.is_stored(segment_bytes))
         }
         PeerMessage::Primary(FromPrimary::CopyBegin { live, follow, .. }) => {
             live.iter().chain(follow).all(holds)

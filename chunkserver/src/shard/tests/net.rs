@@ -175,6 +175,7 @@ impl Net {
             replicas: members as u8,
             durability: Durability::Sync,
             active: None,
+            snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
         };
         let mut net = Self {
             time: Rc::default(),
@@ -466,6 +467,7 @@ impl Net {
                         self.deleted.push((segment, replica));
                     }
                     ShardReport::Verified(_) => panic!("no verification was ordered"),
+                    ShardReport::Snapshots(_) => panic!("no snapshot was taken"),
                     ShardReport::Failed => panic!("a store failed"),
                 }
             }

@@ -1,19 +1,17 @@
 //! Compact in-memory index of a replica's destaged chunks.
 
-use tidewater_proto::{
-    geometry::{CHUNK_BYTES, SEGMENT_BYTES},
-    ids::Sequence,
-};
+use tidewater_proto::{geometry::SNAPSHOT_AREA, ids::Sequence};
 
-/// Chunks of a segment.
-pub(super) const CHUNKS: u32 = (SEGMENT_BYTES / CHUNK_BYTES) as u32;
+/// Chunks of a replica.
+pub(super) const CHUNKS: u32 = SNAPSHOT_AREA.end;
 
 /// Minimum number of entries by which the index grows. Larger indexes grow by an eighth.
 const GROWTH_MIN: usize = 4;
 
-/// Flag bits of `Entry::rest`: the chunk has data, and its device is known.
-const DATA: u32 = 1 << 31;
-const PLACED: u32 = 1 << 30;
+/// Flag bits of `Entry::changed`: the chunk has data, and its device is known.
+const DATA: u64 = 1 << 63;
+const PLACED: u64 = 1 << 62;
+const SEQUENCE_MAX: u64 = PLACED - 1;
 
 /// In-memory summary of a destaged chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,28 +27,31 @@ pub(super) struct Mapped {
 #[derive(Clone, Copy, Debug)]
 #[repr(C, packed(4))]
 struct Entry {
+    /// From the top: 2 flag bits, 62 bits of sequence.
     changed: u64,
-    /// From the top: 2 flag bits, 14 bits of chunk number, 16 bits of device id.
+    /// From the top: 16 bits of chunk number, 16 bits of device id.
     rest: u32,
 }
 
-const _: () = assert!(size_of::<Entry>() == 12 && CHUNKS <= 1 << 14);
+const _: () = assert!(size_of::<Entry>() == 12 && CHUNKS <= 1 << 16);
 
 impl Entry {
     fn new(chunk: u32, mapped: Mapped) -> Self {
         assert!(chunk < CHUNKS, "chunk {chunk} lies outside of a segment");
         let data = if mapped.data { DATA } else { 0 };
-        let device = mapped.device.map_or(0, |device| PLACED | u32::from(device));
-        Self { changed: mapped.changed.0, rest: data | chunk << 16 | device }
+        let placed = if mapped.device.is_some() { PLACED } else { 0 };
+        let rest = chunk << 16 | u32::from(mapped.device.unwrap_or(0));
+        Self { changed: data | placed | mapped.changed.0.min(SEQUENCE_MAX), rest }
     }
 
     fn chunk(self) -> u32 {
-        (self.rest & !(DATA | PLACED)) >> 16
+        self.rest >> 16
     }
 
     fn mapped(self) -> Mapped {
-        let device = (self.rest & PLACED != 0).then_some(self.rest as u16);
-        Mapped { changed: Sequence(self.changed), data: self.rest & DATA != 0, device }
+        let device = (self.changed & PLACED != 0).then_some(self.rest as u16);
+        let changed = Sequence(self.changed & SEQUENCE_MAX);
+        Mapped { changed, data: self.changed & DATA != 0, device }
     }
 }
 
@@ -116,7 +117,7 @@ mod tests {
     use super::*;
 
     fn mapped() -> impl Strategy<Value = Mapped> {
-        let parts = (any::<u64>(), any::<bool>(), any::<Option<u16>>());
+        let parts = (0..=SEQUENCE_MAX, any::<bool>(), any::<Option<u16>>());
         parts.prop_map(|(at, data, device)| Mapped { changed: Sequence(at), data, device })
     }
 

@@ -31,7 +31,7 @@ use std::{
 use bytes::Bytes;
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
-    geometry::{BadExtent, CHUNK_BYTES, Extent},
+    geometry::{BadExtent, CHUNK_BYTES, Extent, SNAPSHOT_AREA},
     ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, Token},
     peer::Past,
 };
@@ -420,13 +420,11 @@ impl ShardStore {
 
     /// Splits `extent` into `(length in bytes, may hold data)` runs at chunk granularity.
     pub fn extents(&self, replica: ReplicaId, extent: Extent) -> Vec<(u32, bool)> {
-        let live: BTreeSet<u32> =
-            self.chunk_table(replica).into_iter().map(|(chunk, _)| chunk).collect();
         let mut runs: Vec<(u32, bool)> = Vec::new();
         for chunk in extent.chunks() {
             let start = (u64::from(chunk) * CHUNK_BYTES).max(extent.offset());
             let end = (u64::from(chunk + 1) * CHUNK_BYTES).min(extent.end());
-            let data = live.contains(&chunk);
+            let data = self.holds(replica, chunk);
             match runs.last_mut() {
                 Some((bytes, kind)) if *kind == data => *bytes += (end - start) as u32,
                 _ => runs.push(((end - start) as u32, data)),
@@ -784,8 +782,11 @@ impl Replica {
     }
 }
 
-/// Returns a chunk's extent, clipped to a segment of `segment_bytes`.
+/// Returns a chunk's extent, clipped to a segment of `segment_bytes` unless it is in the snapshot area.
 pub fn chunk_extent(chunk: u32, segment_bytes: u64) -> Result<Extent, BadExtent> {
     let start = u64::from(chunk) * CHUNK_BYTES;
+    if SNAPSHOT_AREA.contains(&chunk) {
+        return Extent::stored(start, CHUNK_BYTES);
+    }
     Extent::new(start, CHUNK_BYTES.min(segment_bytes.saturating_sub(start)), segment_bytes)
 }

@@ -38,7 +38,7 @@ use bytes::Bytes;
 use tidewater_proto::{
     aligned::AlignedBuf,
     entry::{Change, Entry, Payload},
-    geometry::{Extent, SEGMENT_BYTES},
+    geometry::Extent,
     ids::{Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, SessionId, Token, VolumeId},
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -323,8 +323,8 @@ fn put_entry(
     for word in words {
         out.put_u64(word);
     }
-    let (offset, len) = entry.change.extent().map_or((0, 0), |e| (e.offset(), e.len()));
-    out.put_u32(offset as u32);
+    let (offset, len) = entry.change.extent().map_or((0, 0), |e| (e.packed_offset(), e.len()));
+    out.put_u32(offset);
     out.put_u32(len as u32);
     if let Some(Place { device, slot }) = slot {
         out.put_u32(device.into());
@@ -433,14 +433,14 @@ fn decode_entry(
     let op = OpId { session: SessionId(fields.u64()?), number: fields.u64()? };
     let lowest_open = fields.u64()?;
     let commit = Sequence(fields.u64()?);
-    let (offset, len) = (u64::from(fields.u32()?), u64::from(fields.u32()?));
+    let (offset, len) = (fields.u32()?, fields.u32()?);
     let slot = if in_slot {
         Some(Place { device: fields.u32()?.try_into().ok()?, slot: fields.u32()? })
     } else {
         None
     };
     let sums = Bytes::copy_from_slice(fields.bytes(sums.checked_mul(8)?)?);
-    let extent = || Extent::new(offset, len, SEGMENT_BYTES).ok();
+    let extent = || Extent::unpack(offset, len).ok();
     let change = match change {
         0 => Change::Activate,
         1 => Change::Write { extent: extent()?, data: Payload { data, sums } },
@@ -457,7 +457,7 @@ mod tests {
     use super::*;
 
     fn records() -> Vec<Record> {
-        let extent = Extent::new(4608, 512, SEGMENT_BYTES).expect("valid");
+        let extent = Extent::stored(4608, 512).expect("valid");
         let data = Payload::new(extent, Bytes::from(vec![7; 512]));
         let entry = Entry {
             position: Position { epoch: Epoch(2), sequence: Sequence(3) },

@@ -11,5 +11,6 @@ mod rows;
 mod startup;
 mod tiers;
 mod verify;
+mod versions;
 
 pub(super) use driver::World;

@@ -34,7 +34,7 @@ const SECTORS: u64 = 8;
 const BLOCK: u64 = 4096;
 const CHUNK: ChunkName = ChunkName { replica: ReplicaId(1), chunk: 0 };
 
-fn look(world: &World) -> Report {
+pub(super) fn look(world: &World) -> Report {
     let row = world.catalog.get(rows::MARKER_KEY).expect("readable").expect("opened before");
     let device: Arc<dyn Disk> = Arc::new(world.device.clone());
     let still = StoreView {
@@ -48,7 +48,7 @@ fn look(world: &World) -> Report {
     report
 }
 
-fn texts(report: &Report) -> Vec<String> {
+pub(super) fn texts(report: &Report) -> Vec<String> {
     report.findings.first().iter().map(|f| format!("{} {f}", f.code())).collect()
 }
 

@@ -104,6 +104,18 @@ pub enum Finding {
         /// The underlying error.
         error: DiskError,
     },
+    /// A chunk of the snapshot area holds data that no snapshot sees. The segment's next primary frees it.
+    #[error("{chunk} is in the snapshot area, but no snapshot refers to it")]
+    VersionLeaked {
+        /// The chunk.
+        chunk: ChunkName,
+    },
+    /// A snapshot refers to a chunk that holds no data.
+    #[error("a snapshot refers to {chunk}, which holds no data")]
+    VersionMissing {
+        /// The chunk.
+        chunk: ChunkName,
+    },
     /// A file of a journal is not there.
     #[error("{file} is missing")]
     NoJournal {
@@ -187,6 +199,8 @@ impl Finding {
             Self::References { .. } => "SLOT_REFERENCES",
             Self::Block { .. } => "BLOCK_CHECKSUM",
             Self::Unreadable { .. } => "BLOCK_UNREADABLE",
+            Self::VersionLeaked { .. } => "SNAPSHOT_LEAK",
+            Self::VersionMissing { .. } => "SNAPSHOT_CHUNK_MISSING",
             Self::NoJournal { .. } => "JOURNAL_MISSING",
             Self::Journal { .. } => "JOURNAL_UNREADABLE",
             Self::Gap { .. } => "JOURNAL_GAP",

@@ -1,7 +1,7 @@
 //! Read-only inspection and verification of a stopped server's data directory.
 //!
-//! `survey` lists the replicas from the catalog and journals, `slot_table` checks slot references, and
-//! `blocks` verifies checksums in disk order. Each problem becomes a [`Finding`].
+//! `survey` lists the replicas from the catalog and journals, `slot_table` checks slot references,
+//! `blocks` verifies checksums in disk order, and `versions` looks for leaked snapshot data. Each problem becomes a [`Finding`].
 //!
 //! Memory use is 32 bytes per slot, one journal file, and the metadata of entries not yet destaged.
 
@@ -9,6 +9,7 @@ mod blocks;
 mod finding;
 mod slot_table;
 mod survey;
+mod versions;
 
 use std::{
     collections::BTreeMap,
@@ -211,6 +212,7 @@ impl StoreView {
         let survey = Survey::take(self, report);
         let slots = SlotTable::take(self, &survey, report);
         blocks::verify(self, &survey, &slots, report);
+        versions::verify(self, &survey, &slots, report);
     }
 
     /// Opens the store. The outer error rejects the directory; the inner one is damage that prevents

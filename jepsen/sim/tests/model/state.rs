@@ -169,6 +169,7 @@ impl State {
             replicas: members.len() as u8,
             durability: Durability::Sync,
             active: None,
+            snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
         };
         let mut state = Self {
             now: Time(10_000_000),

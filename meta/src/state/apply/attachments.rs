@@ -44,7 +44,8 @@ fn conflict(a: AttachMode, b: AttachMode) -> bool {
     !reads(a) && !reads(b) && (a == AttachMode::Exclusive || b == AttachMode::Exclusive)
 }
 
-pub(super) fn attach(step: &mut Step<'_>, args: &Attach) -> Outcome {
+/// Attaches a volume's live contents, or its snapshot with the id `snapshot` unless that is 0.
+pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outcome {
     if args.request.len() > REQUEST_BYTES_MAX {
         return Err(Rejected::BadName);
     }
@@ -59,7 +60,10 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach) -> Outcome {
     let held: Vec<_> = step.state.attachments_of(volume.id).cloned().collect();
     // A reader and a writer with the same identity may be separate processes, so neither replaces the other.
     let is_own = |a: &AttachmentRow| {
-        args.take_over_own && a.holder.is_same(&args.holder) && reads(a.mode) == reads(args.mode)
+        args.take_over_own
+            && a.holder.is_same(&args.holder)
+            && reads(a.mode) == reads(args.mode)
+            && a.snapshot == snapshot
     };
     let (conflicting, staying): (Vec<_>, Vec<_>) =
         held.into_iter().partition(|a| conflict(a.mode, args.mode) || is_own(a));
@@ -82,11 +86,11 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach) -> Outcome {
     if raise {
         raise_token(step, volume.id);
     }
-    Ok(Applied::Session(begin(step, volume.id, args)))
+    Ok(Applied::Session(begin(step, volume.id, args, snapshot)))
 }
 
 /// Creates the attachment row with the volume's current token.
-fn begin(step: &mut Step<'_>, id: VolumeId, args: &Attach) -> SessionId {
+fn begin(step: &mut Step<'_>, id: VolumeId, args: &Attach, snapshot: u64) -> SessionId {
     let session = SessionId(step.draw(|c| &mut c.session));
     let token = step.state.volumes.get_mut(&id).map_or(Token(0), |volume| {
         if args.mode != AttachMode::ReadOnly {
@@ -104,6 +108,7 @@ fn begin(step: &mut Step<'_>, id: VolumeId, args: &Attach) -> SessionId {
         state: if ready { AttachState::Ready } else { AttachState::Fencing },
         request: args.request.clone(),
         created_ms: step.now_ms,
+        snapshot,
     };
     let detail = format!("{session} {:?} {token}", args.mode).to_lowercase();
     step.event(EventKind::Attached, note(&row, &args.volume, "", detail));
@@ -165,7 +170,7 @@ pub(super) fn detach(step: &mut Step<'_>, session: SessionId, force: bool) -> Ou
     Ok(Applied::Done)
 }
 
-fn end(step: &mut Step<'_>, row: &AttachmentRow, reason: &str) {
+pub(super) fn end(step: &mut Step<'_>, row: &AttachmentRow, reason: &str) {
     step.state.attachments.remove(&row.session);
     step.state.index.fencing.remove(&row.session);
     step.state.index.attached.remove(&(row.volume, row.session));

@@ -56,6 +56,7 @@ fn tells_of_sets(kind: EventKind) -> bool {
         | K::FeatureLevelRaised
         | K::ReplicasChanged
         | K::MigrationChanged
+        | K::SnapshotChanged
         | K::SloChanged
         | K::PredictChanged
         | K::DecisionChanged

@@ -15,6 +15,7 @@ pub(crate) mod segments;
 pub(crate) mod servers;
 pub(crate) mod sets;
 pub(crate) mod slo;
+pub(crate) mod snapshot;
 pub(crate) mod tiering;
 mod volumes;
 
@@ -87,7 +88,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::RemoveProgram { name, instance } => {
             programs::remove(step, name, instance.as_deref())
         }
-        Command::Attach(args) => attachments::attach(step, args),
+        Command::Attach(args) => snapshot::attach_plain(step, args),
         Command::AttachReady { session, token } => attachments::ready(step, *session, *token),
         Command::Detach { session, force } => attachments::detach(step, *session, *force),
         Command::CreateSegment(args) => segments::create(step, args),
@@ -109,6 +110,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Batch(commands) => batch::run(step, commands),
         Command::By { actor, command } => events::attribute(step, actor, command),
         Command::Migration(op) => migration::apply(step, op),
+        Command::Snapshot(op) => snapshot::apply(step, op),
         Command::Slo(op) => slo::apply(step, op),
         Command::Predict(op) => predict::apply(step, op),
         Command::Tiering(op) => tiering::apply(step, op),

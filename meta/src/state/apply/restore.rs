@@ -64,6 +64,7 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
     state.counters.insert(Single, counters);
     forget_copies(state, |_| true);
     keep_trash(state);
+    super::snapshot::begin_restore(state);
     state.restore.insert(Single, RestoreRow { servers, ..RestoreRow::default() });
 }
 
@@ -277,6 +278,8 @@ impl Known<'_> {
         for copy in sets.into_iter().flatten() {
             copy.fresh = false;
         }
+        let snapshots =
+            self.state.snapshots.for_restored_segment(segment, &record.snapshots.deleted);
         Some(SegmentRecord {
             revision,
             epoch: Epoch(epoch.0 + EPOCHS_SKIPPED),
@@ -284,6 +287,7 @@ impl Known<'_> {
             primary: primary.replica,
             primary_run: run_of(self.state, primary.server),
             active,
+            snapshots,
             ..record
         })
     }
@@ -316,6 +320,7 @@ impl Known<'_> {
             replicas: self.volume.replicas,
             durability: self.volume.durability,
             active: None,
+            snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
         }
     }
 

@@ -79,6 +79,7 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateSegment) -> Outcome {
         replicas: volume.replicas,
         durability: volume.durability,
         active: None,
+        snapshots: step.state.snapshots.for_new_segment(id),
     };
     note(step, EventKind::SegmentPlaced, &record, "meta", "first use", servers_of(&record));
     step.state.put_segment(record);

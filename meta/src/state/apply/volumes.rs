@@ -6,7 +6,7 @@ use tidewater_proto::{
     ids::{Revision, Token, VolumeId},
 };
 
-use super::{Step, events::Note, failover, migration, predict, sets, slo, tiering};
+use super::{Step, events::Note, failover, migration, predict, sets, slo, snapshot, tiering};
 use crate::state::{
     State,
     command::{CreateVolume, REPAIR},
@@ -117,6 +117,7 @@ pub(super) fn rename(step: &mut Step<'_>, name: &str, to: &str) -> Outcome {
 pub(super) fn delete(step: &mut Step<'_>, name: &str, keep_ms: u64) -> Outcome {
     let mut volume = named(step.state, name)?;
     let id = volume.id;
+    snapshot::check_no_clones_of(step.state, &volume)?;
     if let Some(held) = step.state.attachments_of(id).next() {
         return Err(super::attachments::held_by(held));
     }
@@ -189,6 +190,9 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
         }
         None => (trashed(step.state, id)?, "operator", "asked to purge"),
     };
+    // After a restore, a volume in the trash can turn out to have clones.
+    snapshot::check_no_clones_of(step.state, &volume)?;
+    snapshot::forget_volume(step, id);
     migration::cancel(step, id, "the volume was purged");
     step.state.migrations.homes.remove(&id);
     slo::forget_volume(step, id);

@@ -36,8 +36,8 @@ pub fn decode(header: &Header, body: Bytes, payload: Bytes) -> Result<Frame, Fra
     match header.kind {
         kind::HELLO => Ok(Frame::Hello(decoder.message()?)),
         kind::WELCOME => Ok(Frame::Welcome(decoder.message()?)),
-        kind::READ..=kind::EXTENTS => decoder.request(),
-        kind::DONE..=kind::REFUSED => decoder.reply(),
+        kind::READ..=kind::COPY_UP => decoder.request(),
+        kind::DONE..=kind::INHERITED => decoder.reply(),
         kind::APPEND..=kind::COPY_ENDED => decoder.peer(),
         kind::LEASES => decoder.leases(),
         kind::MEND_ASK..=kind::MEND_HOLE => decoder.mend(),
@@ -68,6 +68,12 @@ impl Decoder<'_> {
     fn extent(&self) -> Result<Extent, FrameError> {
         let (offset, len) = (self.header.offset.get(), self.header.len.get());
         Extent::new(offset.into(), len.into(), SEGMENT_BYTES).map_err(|_| self.malformed())
+    }
+
+    /// An extent that replicas exchange, which may lie in the snapshot area.
+    fn stored_extent(&self) -> Result<Extent, FrameError> {
+        Extent::unpack(self.header.offset.get(), self.header.len.get())
+            .map_err(|_| self.malformed())
     }
 
     fn position(&self) -> Position {
@@ -119,6 +125,19 @@ impl Decoder<'_> {
             kind::ZERO => Action::Zero { extent: self.extent()?, discard: self.flag() },
             kind::COMPARE => self.compare()?,
             kind::FLUSH => Action::Flush { acked: self.position() },
+            kind::READ_SNAPSHOT => Action::ReadSnapshot {
+                snapshot: self.header.position.get(),
+                extent: self.extent()?,
+            },
+            kind::MAP_SNAPSHOT => Action::MapSnapshot {
+                snapshot: self.header.position.get(),
+                since: self.flag().then(|| self.header.previous.get()),
+                extent: self.extent()?,
+            },
+            kind::COPY_UP => {
+                let extent = self.extent()?;
+                Action::CopyUp { extent, data: self.data(extent)? }
+            }
             _ => Action::Extents { extent: self.extent()? },
         };
         let request = Request {
@@ -156,6 +175,7 @@ impl Decoder<'_> {
             kind::DONE => Reply::Done(self.position()),
             kind::DATA => Reply::Data(Payload { data: self.payload, sums: self.body }),
             kind::DIFFERS => Reply::Differs,
+            kind::INHERITED => Reply::Inherited,
             kind::RUNS => Reply::Extents(self.runs()?),
             _ => Reply::Refused(self.refusal()?),
         };
@@ -199,10 +219,10 @@ impl Decoder<'_> {
         let change = match self.header.code.get() {
             CHANGE_ACTIVATE => Change::Activate,
             CHANGE_WRITE => {
-                let extent = self.extent()?;
+                let extent = self.stored_extent()?;
                 Change::Write { extent, data: self.data(extent)? }
             }
-            CHANGE_ZERO => Change::Zero { extent: self.extent()?, discard: self.flag() },
+            CHANGE_ZERO => Change::Zero { extent: self.stored_extent()?, discard: self.flag() },
             _ => return Err(self.malformed()),
         };
         Ok(Entry {
@@ -215,7 +235,7 @@ impl Decoder<'_> {
     }
 
     fn mend(self) -> Result<Frame, FrameError> {
-        let extent = self.extent()?;
+        let extent = self.stored_extent()?;
         let whole = extent.offset().is_multiple_of(BLOCK_BYTES)
             && extent.len().is_multiple_of(BLOCK_BYTES)
             && extent.chunks().len() == 1;

@@ -56,7 +56,7 @@ impl Encoder {
     }
 
     fn extent(&mut self, extent: Extent) {
-        self.header.offset = (extent.offset() as u32).into();
+        self.header.offset = extent.packed_offset().into();
         self.header.len = (extent.len() as u32).into();
     }
 
@@ -112,6 +112,23 @@ impl Encoder {
                 self.extent(*extent);
                 kind::EXTENTS
             }
+            Action::ReadSnapshot { snapshot, extent } => {
+                self.extent(*extent);
+                self.header.position = (*snapshot).into();
+                kind::READ_SNAPSHOT
+            }
+            Action::MapSnapshot { snapshot, since, extent } => {
+                self.extent(*extent);
+                self.header.position = (*snapshot).into();
+                self.header.previous = since.unwrap_or(0).into();
+                self.header.flags = u16::from(since.is_some()).into();
+                kind::MAP_SNAPSHOT
+            }
+            Action::CopyUp { extent, data } => {
+                self.extent(*extent);
+                self.data(data);
+                kind::COPY_UP
+            }
         };
     }
 
@@ -127,6 +144,7 @@ impl Encoder {
                 kind::DATA
             }
             Reply::Differs => kind::DIFFERS,
+            Reply::Inherited => kind::INHERITED,
             Reply::Extents(runs) => {
                 let mut body = BytesMut::with_capacity(runs.len() * 5);
                 for &(bytes, data) in runs {

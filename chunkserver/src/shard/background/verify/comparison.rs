@@ -75,6 +75,10 @@ impl Comparison {
     /// Excludes the blocks of a committed write, which replicas may read before or after applying it.
     pub(super) fn exclude(&mut self, extent: Extent) {
         for block in extent.blocks() {
+            if block as usize / 64 >= self.written.len() {
+                // The block is in the snapshot area.
+                self.written.resize(block as usize / 64 + 1, 0);
+            }
             self.written[block as usize / 64] |= 1 << (block % 64);
         }
     }
@@ -134,7 +138,8 @@ impl Comparison {
             let differs = |within: &usize| {
                 let block = chunk as usize * CHUNK_BLOCKS + within;
                 let hash = within * blake3::OUT_LEN..(within + 1) * blake3::OUT_LEN;
-                let is_excluded = self.written[block / 64] & (1 << (block % 64)) != 0;
+                let bits = self.written.get(block / 64).copied().unwrap_or(0);
+                let is_excluded = bits & (1 << (block % 64)) != 0;
                 !is_excluded && own.get(hash.clone()) != theirs.get(hash)
             };
             if let Some(block) = (0..CHUNK_BLOCKS).find(differs) {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tidewater_proto::{
     entry::{Entry, Payload},
     frame::Frame,
-    geometry::CHUNK_BYTES,
+    geometry::{CHUNK_BYTES, is_stored_chunk},
     ids::{Epoch, ReplicaId, SegmentId, Sequence, VolumeId},
     rpc::{self, verify_body::Kind},
 };
@@ -149,7 +149,7 @@ impl Shard {
     }
 
     pub(in crate::shard) fn receive_verify(&mut self, body: rpc::VerifyBody) {
-        let is_inside = |chunk: &u32| u64::from(*chunk) * CHUNK_BYTES < self.segment_bytes;
+        let is_inside = |chunk: &u32| is_stored_chunk(*chunk, self.segment_bytes);
         if !body.chunk.iter().chain(&body.chunks).all(is_inside) {
             return tracing::error!(from = body.from, "peer message exceeds segment bounds");
         }

@@ -1,0 +1,169 @@
+//! Measures snapshots: how long a cut holds writes, reads with many snapshots, and writes just after one.
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use clap::Parser;
+use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
+use rand::Rng as _;
+use tidewater_cli::harness::{Cluster, ClusterSpec};
+use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Open, Volume};
+use tidewater_proto::rpc;
+use tokio::time::sleep;
+
+const MIB: u64 = 1 << 20;
+const BLOCK: u64 = 4096;
+const SEGMENT_BYTES: u64 = 16 * MIB;
+const DEPTH: usize = 32;
+
+#[derive(Parser)]
+struct Args {
+    /// Use a smaller volume and shorter runs
+    #[arg(long)]
+    quick: bool,
+    /// Placed segments of the volume whose hold is measured
+    #[arg(long, default_value_t = 1_000)]
+    segments: u64,
+    /// Snapshots of the volume whose reads are measured
+    #[arg(long, default_value_t = 100)]
+    snapshots: u64,
+}
+
+fn main() -> anyhow::Result<()> {
+    let args = Args::parse();
+    let (bytes, window) = if args.quick { (256 * MIB, 2) } else { (2_048 * MIB, 10) };
+    let window = Duration::from_secs(window);
+    let spec = ClusterSpec { chunkservers: 3, segment_bytes: SEGMENT_BYTES, ..Default::default() };
+    let cluster = Cluster::start(spec)?;
+    println!("| measurement | result | target |\n| --- | --: | --: |");
+    cluster.block_on(async {
+        reads_and_writes(&cluster, bytes, args.snapshots, window).await?;
+        hold(&cluster, args.segments).await
+    })
+}
+
+async fn create(cluster: &Cluster, name: &str, size_bytes: u64) -> anyhow::Result<Volume> {
+    let request = rpc::CreateVolumeRequest {
+        name: name.to_owned(),
+        size_bytes,
+        replicas: 3,
+        ..Default::default()
+    };
+    cluster.control().create_volume(request).await?;
+    Ok(cluster.control().volume(name).open(Open::exclusive()).await?)
+}
+
+async fn snapshot(cluster: &Cluster, volume: &str, name: String) -> anyhow::Result<()> {
+    let request = rpc::CreateSnapshotRequest { volumes: vec![volume.to_owned()], name, request: 0 };
+    cluster.control().create_snapshot(request).await?;
+    Ok(())
+}
+
+/// Writes `len` bytes at every multiple of `step`.
+async fn fill(volume: &Volume, step: u64, len: u64) -> anyhow::Result<()> {
+    let mut data = vec![0; len as usize];
+    rand::rng().fill(&mut data[..]);
+    let offsets = (0..volume.info().size_bytes).step_by(step as usize);
+    let writes = stream::iter(offsets).map(|offset| volume.write_at(offset, data.clone()));
+    Ok(writes.buffer_unordered(DEPTH).try_collect().await?)
+}
+
+/// Random 4 KiB operations per second.
+async fn iops(volume: &Volume, writes: bool, window: Duration) -> anyhow::Result<f64> {
+    let (began, done) = (Instant::now(), AtomicU64::new(0));
+    let lane = || async {
+        while began.elapsed() < window {
+            let offset = rand::random_range(0..volume.info().size_bytes / BLOCK) * BLOCK;
+            if writes {
+                volume.write_at(offset, vec![1; BLOCK as usize]).await?;
+            } else {
+                volume.read_at(offset, BLOCK as u32).await?;
+            }
+            done.fetch_add(1, Relaxed);
+        }
+        anyhow::Ok(())
+    };
+    try_join_all((0..DEPTH).map(|_| lane())).await?;
+    Ok(done.into_inner() as f64 / began.elapsed().as_secs_f64())
+}
+
+async fn reads_and_writes(
+    cluster: &Cluster,
+    bytes: u64,
+    snapshots: u64,
+    window: Duration,
+) -> anyhow::Result<()> {
+    let (plain, layered) =
+        (create(cluster, "plain", bytes).await?, create(cluster, "layered", bytes).await?);
+    for volume in [&plain, &layered] {
+        fill(volume, MIB, MIB).await?;
+    }
+    for index in 0..snapshots {
+        snapshot(cluster, "layered", format!("s{index}")).await?;
+        let offset = rand::random_range(0..bytes / BLOCK) * BLOCK;
+        for volume in [&plain, &layered] {
+            volume.write_at(offset, vec![2; BLOCK as usize]).await?;
+        }
+    }
+    // The first pass warms the caches. Alternating the others cancels drift.
+    let mut sums = [0.0; 2];
+    for pass in 0..3 {
+        for (sum, volume) in sums.iter_mut().zip([&plain, &layered]) {
+            let rate = iops(volume, false, window).await?;
+            *sum += if pass == 0 { 0.0 } else { rate / 2.0 };
+        }
+    }
+    let ([none, many], share) = (sums, 100.0 * sums[1] / sums[0]);
+    println!(
+        "| read IOPS, no snapshot and {snapshots} | {none:.0} and {many:.0} ({share:.0} %) | at least 90 % |"
+    );
+
+    let before = iops(&plain, true, window).await?;
+    snapshot(cluster, "plain", "s".to_owned()).await?;
+    let after = iops(&plain, true, window).await?;
+    fill(&plain, MIB, BLOCK).await?;
+    let settled = iops(&plain, true, window).await?;
+    println!("| write IOPS before a snapshot of {} MiB | {before:.0} | |", bytes / MIB);
+    println!(
+        "| write IOPS in the first {window:?} after it | {after:.0} | Ceph's in the same run |"
+    );
+    println!("| write IOPS once every chunk is copied | {settled:.0} | |");
+    Ok(())
+}
+
+/// The hold of one cut is the slowest write that overlaps it. The writes are discards of a hole, so that the figure
+/// does not include a copy.
+async fn hold(cluster: &Cluster, segments: u64) -> anyhow::Result<()> {
+    let volume = create(cluster, "wide", segments * SEGMENT_BYTES).await?;
+    fill(&volume, SEGMENT_BYTES, BLOCK).await?;
+    let mut holds = Vec::new();
+    for round in 0..9 {
+        sleep(Duration::from_millis(500)).await;
+        let (stop, start) = (AtomicBool::new(false), round % segments * SEGMENT_BYTES + MIB);
+        let cut = async {
+            sleep(Duration::from_millis(20)).await;
+            let taken = snapshot(cluster, "wide", format!("s{round}")).await;
+            stop.store(true, Relaxed);
+            taken
+        };
+        let write = async {
+            let mut slowest = Duration::ZERO;
+            while !stop.load(Relaxed) {
+                let began = Instant::now();
+                volume.discard(start..start + MIB).await?;
+                slowest = slowest.max(began.elapsed());
+            }
+            anyhow::Ok(slowest)
+        };
+        holds.push(tokio::try_join!(cut, write)?.1.as_millis());
+    }
+    let first = holds[0];
+    holds.sort_unstable();
+    let (median, worst) = (holds[holds.len() / 2], holds[holds.len() - 1]);
+    println!(
+        "| write hold, {segments} placed segments | median {median} ms, first {first} ms, worst {worst} ms | at most 100 ms |"
+    );
+    Ok(())
+}

@@ -1,0 +1,426 @@
+//! Keeps a segment's version table in step with its record, for one term of one primary.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
+
+use tidewater_proto::{
+    entry::Payload,
+    geometry::{BLOCK_BYTES, CHUNK_BYTES, Extent},
+    ids::{Position, Revision, SegmentId},
+    peer::{Action, Refusal, Reply},
+    record::{Durability, SegmentRecord},
+    rpc,
+    snapshot::{Origin, SnapshotSet},
+};
+
+use super::{
+    Context, Step, chunks_extent,
+    table::{SNAPSHOTS_MAX, TABLE_CHUNK, Table},
+};
+use crate::replica::Time;
+
+/// Pause after a request that failed for a transient reason.
+const RETRY: Duration = Duration::from_millis(20);
+/// Interval between reports of a cut, which may be lost.
+const CUT_REPEAT: Duration = Duration::from_millis(200);
+/// Interval between reports of a table that differs from the record, and between reads of a corrupt table.
+const SLOW_REPEAT: Duration = Duration::from_secs(1);
+/// Chunks freed by one entry.
+const SWEEP_MAX: u32 = 256;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Loading {
+    Wanted,
+    Running,
+    /// No replica has an intact table. The read is repeated, because one may return.
+    Corrupt {
+        rereading: bool,
+    },
+    Done,
+}
+
+/// One round of table writes. Rounds never overlap, so an older block cannot overwrite a newer one.
+#[derive(Debug, Default)]
+struct Save {
+    blocks: BTreeSet<usize>,
+    /// The chunks that wait for this round.
+    chunks: BTreeSet<u32>,
+    /// The round drops the table instead of writing blocks.
+    drops: bool,
+    unanswered: usize,
+    last: Position,
+    failure: Option<Refusal>,
+}
+
+/// The snapshot state of a segment at its serving primary. A new term starts with a new keeper, because the
+/// log may have lost or gained entries.
+#[derive(Debug)]
+pub(crate) struct Keeper {
+    segment: SegmentId,
+    revision: Revision,
+    durability: Durability,
+    pub(super) set: SnapshotSet,
+    pub(super) loading: Loading,
+    pub(super) table: Table,
+    /// The table's chunk exists in the log.
+    pub(super) is_stored: bool,
+    /// The table has not been compared with the current `set`.
+    is_behind: bool,
+    /// Writes are held for a cut until this time.
+    hold: Option<Time>,
+    /// A cut for whose marker there was no space.
+    failed_cut: Option<u64>,
+    /// Chunks with edits that no round has picked up. [`TABLE_CHUNK`] stands for the snapshot list and the
+    /// origin, on which every write depends.
+    pub(super) unsaved: BTreeSet<u32>,
+    save: Option<Save>,
+    /// The position of the last completed round.
+    pub(super) saved: Position,
+    /// Chunks being copied, each with the chunk of the snapshot area reserved for it, if any.
+    pub(super) copying: BTreeMap<u32, Option<u32>>,
+    /// Chunks whose copy has just failed permanently. The writes that wait for them get the refusal.
+    pub(super) refused: BTreeMap<u32, Refusal>,
+    /// A snapshot was dropped or the table was loaded, so some versions may be unreferenced.
+    needs_pruning: bool,
+    /// Unreferenced chunks of the snapshot area.
+    pub(super) garbage: BTreeSet<u32>,
+    pub(super) sweeping: Range<u32>,
+    /// No request starts before this time.
+    pub(super) paused: Option<Time>,
+    reported: Option<Time>,
+}
+
+impl Keeper {
+    pub(crate) fn new(segment: SegmentId) -> Self {
+        Self {
+            segment,
+            revision: Revision(0),
+            durability: Durability::Sync,
+            set: SnapshotSet::default(),
+            loading: Loading::Wanted,
+            table: Table::default(),
+            is_stored: false,
+            is_behind: true,
+            hold: None,
+            failed_cut: None,
+            unsaved: BTreeSet::new(),
+            save: None,
+            saved: Position::default(),
+            copying: BTreeMap::new(),
+            refused: BTreeMap::new(),
+            needs_pruning: true,
+            garbage: BTreeSet::new(),
+            sweeping: 0..0,
+            paused: None,
+            reported: None,
+        }
+    }
+
+    /// Takes the segment's newest record. Must precede any other call after the record changes.
+    pub(crate) fn configure(&mut self, now: Time, record: &SegmentRecord) {
+        if record.revision == self.revision {
+            return;
+        }
+        (self.revision, self.durability) = (record.revision, record.durability);
+        self.reported = None;
+        if record.snapshots.cut != self.set.cut {
+            let hold = record.snapshots.cut.map(|cut| Duration::from_millis(cut.hold_ms.into()));
+            self.hold = hold.map(|hold| now.after(hold));
+        }
+        if record.snapshots != self.set {
+            self.set = record.snapshots.clone();
+            self.is_behind = true;
+        }
+    }
+
+    /// Runs timers and starts whatever work is due.
+    pub(crate) fn advance(&mut self, now: Time, context: &mut Context<'_>) {
+        self.hold.take_if(|until| now >= *until);
+        self.paused.take_if(|until| now >= *until);
+        self.load(context);
+        if self.loading != Loading::Done {
+            return;
+        }
+        if self.is_behind && self.save.is_none() {
+            self.follow_record();
+        }
+        if self.needs_pruning && self.is_synced() {
+            self.prune(context);
+        }
+        if self.paused.is_none() {
+            self.start_save(context);
+            self.start_sweep(context);
+        }
+        self.report(now, context);
+    }
+
+    /// Handles the reply to a request from [`Context::requests`].
+    pub(crate) fn done(&mut self, now: Time, step: Step, reply: Reply, context: &mut Context<'_>) {
+        match step {
+            Step::Load => self.loaded(now, &reply),
+            Step::Save | Step::Flush => self.block_saved(now, step, reply, context),
+            Step::Sweep => {
+                let swept = std::mem::replace(&mut self.sweeping, 0..0);
+                if !matches!(reply, Reply::Done(_)) {
+                    self.garbage.extend(swept);
+                    self.pause(now);
+                }
+            }
+            Step::Read { chunk } => self.chunk_read(now, chunk, reply, context),
+            Step::Preserve { chunk, to } => self.chunk_preserved(now, chunk, to, reply),
+            Step::CopyUp { chunk } => self.chunk_copied_up(now, chunk, reply),
+        }
+    }
+
+    /// Whether [`advance`](Self::advance) has nothing to do until the next request or record.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.is_settled() && self.hold.is_none() && self.paused.is_none() && !self.differs()
+    }
+
+    /// Whether an idle keeper can be dropped, because the segment has no snapshot state.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.set.is_empty() && !self.is_stored
+    }
+
+    /// Whether the committed table reflects the record's snapshot list and origin.
+    pub(super) fn is_synced(&self) -> bool {
+        self.loading == Loading::Done && !self.is_behind && !self.is_saving(TABLE_CHUNK)
+    }
+
+    pub(super) fn holds_writes(&self) -> bool {
+        self.hold.is_some()
+    }
+
+    /// Whether an edit that concerns `chunk` is not yet committed.
+    pub(super) fn is_saving(&self, chunk: u32) -> bool {
+        self.unsaved.contains(&chunk)
+            || self.save.as_ref().is_some_and(|save| save.chunks.contains(&chunk))
+    }
+
+    fn is_settled(&self) -> bool {
+        self.is_synced()
+            && !self.needs_pruning
+            && !self.table.is_dirty()
+            && self.save.is_none()
+            && self.copying.is_empty()
+            && self.garbage.is_empty()
+            && self.sweeping.is_empty()
+    }
+
+    pub(super) fn pause(&mut self, now: Time) {
+        self.paused = Some(now.after(RETRY));
+    }
+
+    pub(super) fn save_header(&mut self) {
+        self.table.touch_header();
+        self.unsaved.insert(TABLE_CHUNK);
+    }
+
+    fn load(&mut self, context: &mut Context<'_>) {
+        let next = match self.loading {
+            Loading::Running | Loading::Corrupt { rereading: true } | Loading::Done => return,
+            Loading::Wanted if !context.stored.holds(TABLE_CHUNK) => {
+                // A clone saves its table before any data, so data without a table follows a flatten.
+                if self.set.origin.is_clone() && context.stored.chunks().is_empty() {
+                    self.table.assume_origin(self.set.origin);
+                }
+                self.loading = Loading::Done;
+                return;
+            }
+            // Deleting every snapshot is the way out of a lost table.
+            Loading::Corrupt { .. } if self.set.live.is_empty() && !self.set.origin.is_clone() => {
+                (self.loading, self.is_stored) = (Loading::Done, true);
+                return self.save_header();
+            }
+            Loading::Wanted => Loading::Running,
+            Loading::Corrupt { .. } => Loading::Corrupt { rereading: true },
+        };
+        if self.paused.is_none() && context.budget > 0 {
+            self.loading = next;
+            context.submit(Step::Load, Action::Read { extent: chunks_extent(TABLE_CHUNK, 1) });
+        }
+    }
+
+    fn loaded(&mut self, now: Time, reply: &Reply) {
+        let table = match reply {
+            Reply::Data(payload) => Table::decode(&payload.data),
+            Reply::Refused(Refusal::Corrupt) => None,
+            _ => {
+                self.loading = Loading::Wanted;
+                return self.pause(now);
+            }
+        };
+        if let Some(table) = table {
+            (self.table, self.loading, self.is_stored) = (table, Loading::Done, true);
+        } else {
+            tracing::error!(segment = %self.segment, "the version table is corrupt");
+            self.loading = Loading::Corrupt { rereading: false };
+            self.paused = Some(now.after(SLOW_REPEAT));
+        }
+    }
+
+    /// Applies the record to the table. A snapshot is added only during its cut, and removed only if the record
+    /// says that it was deleted: after a metadata restore, the table knows better than the record.
+    fn follow_record(&mut self) {
+        self.is_behind = false;
+        let mut changed = false;
+        for &id in &self.set.deleted {
+            changed |= self.table.remove_snapshot(id);
+        }
+        self.needs_pruning |= changed;
+        if let Some(cut) = self.set.cut.filter(|cut| self.failed_cut != Some(cut.id))
+            && self.set.live.contains(&cut.id)
+            && !self.table.snapshots().contains_key(&cut.id)
+            && self.table.snapshots().len() < SNAPSHOTS_MAX
+        {
+            // The header's entry is the marker. It commits after every write that the snapshot contains.
+            self.table.add_snapshot(cut.id, cut.segments);
+            changed = true;
+        }
+        match (self.table.origin(), self.set.origin) {
+            (Origin::Clone { .. }, Origin::Flattened) if self.is_stored => {
+                self.table.assume_origin(Origin::Flattened);
+                changed = true;
+            }
+            (Origin::Clone { .. }, Origin::Flattened) => self.table.assume_origin(Origin::Empty),
+            (Origin::Empty, Origin::Clone { .. }) => self.table.assume_origin(Origin::Flattened),
+            _ => {}
+        }
+        if changed {
+            self.save_header();
+        }
+    }
+
+    fn prune(&mut self, context: &Context<'_>) {
+        self.needs_pruning = false;
+        self.table.prune();
+        let reserved = self.copying.values().flatten().copied();
+        let used: BTreeSet<u32> = self.table.version_chunks().chain(reserved).collect();
+        let stored = context.stored.chunks().into_iter().filter(|&chunk| chunk > TABLE_CHUNK);
+        self.garbage.extend(stored.filter(|chunk| !used.contains(chunk)));
+    }
+
+    fn start_save(&mut self, context: &mut Context<'_>) {
+        if self.save.is_some() || !self.table.is_dirty() {
+            return;
+        }
+        let (blocks, chunks) = (self.table.take_dirty(), std::mem::take(&mut self.unsaved));
+        let drops = self.table.is_void();
+        if drops {
+            let extent = chunks_extent(TABLE_CHUNK, 1);
+            context.submit(Step::Save, Action::Zero { extent, discard: true });
+        } else {
+            for &block in &blocks {
+                let offset = u64::from(TABLE_CHUNK) * CHUNK_BYTES + block as u64 * BLOCK_BYTES;
+                let extent = Extent::stored(offset, BLOCK_BYTES).expect("a block of the table");
+                let data = Payload::new(extent, self.table.encode_block(block).into());
+                context.submit(Step::Save, Action::Write { extent, data });
+            }
+        }
+        let unanswered = if drops { 1 } else { blocks.len() };
+        self.save = Some(Save { blocks, chunks, drops, unanswered, ..Save::default() });
+    }
+
+    fn block_saved(&mut self, now: Time, step: Step, reply: Reply, context: &mut Context<'_>) {
+        let Some(save) = &mut self.save else { return };
+        match reply {
+            Reply::Done(at) => save.last = save.last.max(at),
+            Reply::Refused(refusal) => save.failure = Some(refusal),
+            _ => save.failure = Some(Refusal::Failed),
+        }
+        save.unanswered -= 1;
+        if save.unanswered > 0 {
+            return;
+        }
+        if save.failure.is_none() && step == Step::Save && self.durability == Durability::Flush {
+            save.unanswered = 1;
+            return context.submit(Step::Flush, Action::Flush { acked: save.last });
+        }
+        let Some(Save { blocks, chunks, drops, last, failure, .. }) = self.save.take() else {
+            return;
+        };
+        // A refused flush leaves the blocks in the log.
+        self.is_stored |= step == Step::Flush;
+        match failure {
+            None => {
+                (self.is_stored, self.saved) = (!drops, last);
+                if drops {
+                    self.table = Table::default();
+                    self.unsaved.clear();
+                }
+            }
+            Some(Refusal::NoSpace) if !self.is_stored => self.abandon_table(),
+            Some(_) => {
+                self.table.touch(blocks);
+                self.unsaved.extend(chunks);
+                self.pause(now);
+            }
+        }
+    }
+
+    /// Gives up on a first header for which there is no space, and on the cut or copy-up that needed it.
+    fn abandon_table(&mut self) {
+        let origin = self.table.origin();
+        self.table = Table::default();
+        self.table.assume_origin(origin);
+        self.unsaved.clear();
+        (self.failed_cut, self.hold) = (self.set.cut.map(|cut| cut.id), None);
+        self.refused.insert(TABLE_CHUNK, Refusal::NoSpace);
+    }
+
+    fn start_sweep(&mut self, context: &mut Context<'_>) {
+        if !self.sweeping.is_empty() {
+            return;
+        }
+        let Some(first) = self.garbage.pop_first() else { return };
+        let mut count = 1;
+        while count < SWEEP_MAX && self.garbage.remove(&(first + count)) {
+            count += 1;
+        }
+        self.sweeping = first..first + count;
+        let extent = chunks_extent(first, count);
+        context.submit(Step::Sweep, Action::Zero { extent, discard: true });
+    }
+
+    /// Whether the metadata cluster has something to learn from the table.
+    fn differs(&self) -> bool {
+        let origins = (self.table.origin(), self.set.origin);
+        let is_other = matches!(
+            origins,
+            (Origin::Clone { .. }, Origin::Empty) | (Origin::Flattened, Origin::Clone { .. })
+        );
+        self.set.cut.is_none()
+            && (is_other
+                || !self.set.deleted.is_empty()
+                || !self.table.snapshots().keys().eq(&self.set.live))
+    }
+
+    fn report(&mut self, now: Time, context: &mut Context<'_>) {
+        let is_due = |repeat| self.reported.is_none_or(|at| now.since(at) >= repeat);
+        let (volume, index) = (self.segment.volume.0, self.segment.index);
+        let blank = rpc::SnapshotReport { volume, index, ..Default::default() };
+        let report = if let Some(cut) = self.set.cut {
+            let no_space = self.failed_cut == Some(cut.id);
+            let is_marked = self.is_synced() && self.table.snapshots().contains_key(&cut.id);
+            ((no_space || is_marked) && is_due(CUT_REPEAT)).then_some(rpc::SnapshotReport {
+                cut: cut.id,
+                no_space,
+                ..blank
+            })
+        } else if is_due(SLOW_REPEAT) && self.is_settled() && self.differs() {
+            let listed = |(&id, &segments)| rpc::SnapshotCut { id, segments, hold_ms: 0 };
+            let snapshots = self.table.snapshots().iter().map(listed).collect();
+            let (revision, origin) = (self.revision.0, Some(self.table.origin().into()));
+            Some(rpc::SnapshotReport { revision, snapshots, origin, ..blank })
+        } else {
+            None
+        };
+        if report.is_some() {
+            (self.reported, context.report) = (Some(now), report);
+        }
+    }
+}

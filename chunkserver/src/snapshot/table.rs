@@ -1,0 +1,286 @@
+//! A segment's version table: which chunk holds the contents that each snapshot sees.
+//!
+//! The table occupies the first chunk of the snapshot area. Its layout is in docs/reference/formats.md. Every edit
+//! changes one block, and any subset of the pending edits is a valid table.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{Buf as _, BufMut as _};
+use tidewater_proto::{
+    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, SNAPSHOT_AREA},
+    ids::VolumeId,
+    snapshot::{LIVE, Origin},
+};
+
+/// The chunk that holds the table.
+pub(crate) const TABLE_CHUNK: u32 = SNAPSHOT_AREA.start;
+/// Snapshots that fit in the header. The metadata cluster allows fewer, which leaves room for those that a
+/// restore has forgotten.
+pub(super) const SNAPSHOTS_MAX: usize = 320;
+
+const BLOCK: usize = BLOCK_BYTES as usize;
+const MAGIC: &[u8; 8] = b"TWSNAP01";
+const CHUNKS: usize = TABLE_CHUNK as usize;
+const HOLES_PER_BLOCK: usize = BLOCK / 8;
+const FIRST_VERSION_BLOCK: usize = 1 + CHUNKS / HOLES_PER_BLOCK;
+const VERSION_BYTES: usize = 20;
+const VERSIONS_PER_BLOCK: usize = BLOCK / VERSION_BYTES;
+const VERSIONS_MAX: usize = (CHUNK_BLOCKS - FIRST_VERSION_BLOCK) * VERSIONS_PER_BLOCK;
+
+const _: () = assert!(VERSIONS_MAX < (SNAPSHOT_AREA.end - TABLE_CHUNK) as usize);
+const _: () = assert!(32 + CHUNKS / 8 + 12 * SNAPSHOTS_MAX <= BLOCK);
+
+/// The preserved contents of `chunk`, as seen by snapshots with ids in `(after, upto]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Version {
+    chunk: u32,
+    after: u64,
+    upto: u64,
+}
+
+/// Where a snapshot's view of a chunk is found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// In this chunk of the replica: the live chunk or a preserved version.
+    Chunk(u32),
+    /// The chunk was a hole.
+    Hole,
+    /// In the parent snapshot.
+    Inherited,
+}
+
+/// The decoded table, including edits that are not yet saved.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Table {
+    /// Snapshot ids, each with the number of segments that it includes.
+    snapshots: BTreeMap<u64, u32>,
+    origin: Origin,
+    /// For a clone, the chunks that have been copied up.
+    own: BTreeSet<u32>,
+    /// For each chunk that was a hole when it was preserved, the newest snapshot at that time.
+    holes: BTreeMap<u32, u64>,
+    /// Version `i` is stored in the `i`-th chunk after the table.
+    versions: Vec<Option<Version>>,
+    /// Positions in `versions`, by chunk and `upto`.
+    index: BTreeMap<(u32, u64), usize>,
+    /// Blocks with unsaved edits.
+    dirty: BTreeSet<usize>,
+}
+
+fn chunk_of(position: usize) -> u32 {
+    TABLE_CHUNK + 1 + position as u32
+}
+
+impl Table {
+    pub(super) fn snapshots(&self) -> &BTreeMap<u64, u32> {
+        &self.snapshots
+    }
+
+    pub(super) fn origin(&self) -> Origin {
+        self.origin
+    }
+
+    /// Whether the table records nothing worth keeping.
+    pub(super) fn is_void(&self) -> bool {
+        self.snapshots.is_empty() && self.origin == Origin::Empty
+    }
+
+    pub(super) fn inherits(&self, chunk: u32) -> bool {
+        self.origin.is_clone() && !self.own.contains(&chunk)
+    }
+
+    /// Snapshots with higher ids see the live chunk.
+    fn preserved_upto(&self, chunk: u32) -> u64 {
+        let newest = self.index.range((chunk, 0)..=(chunk, u64::MAX)).next_back();
+        let hole = self.holes.get(&chunk).copied().unwrap_or(0);
+        newest.map_or(hole, |(&(_, upto), _)| upto.max(hole))
+    }
+
+    /// Whether some snapshot sees the live chunk, which therefore must not change (INV-SNAP).
+    pub(super) fn is_shared(&self, chunk: u32) -> bool {
+        self.snapshots.last_key_value().is_some_and(|(&id, _)| id > self.preserved_upto(chunk))
+    }
+
+    /// Resolves a chunk for a snapshot in the table, or for [`LIVE`].
+    pub(super) fn source(&self, snapshot: u64, chunk: u32) -> Source {
+        if self.inherits(chunk) {
+            return Source::Inherited;
+        }
+        if snapshot == LIVE || snapshot > self.preserved_upto(chunk) {
+            return Source::Chunk(chunk);
+        }
+        let first = self.index.range((chunk, snapshot)..=(chunk, u64::MAX)).next();
+        let covers = |at: &usize| self.versions[*at].is_some_and(|v| v.after < snapshot);
+        first
+            .map(|(_, &at)| at)
+            .filter(covers)
+            .map_or(Source::Hole, |at| Source::Chunk(chunk_of(at)))
+    }
+
+    /// The chunks of the snapshot area that hold versions.
+    pub(crate) fn version_chunks(&self) -> impl Iterator<Item = u32> {
+        self.index.values().map(|&at| chunk_of(at))
+    }
+
+    /// The chunks of the snapshot area that could take a new version, in ascending order.
+    pub(super) fn unused_chunks(&self) -> impl Iterator<Item = u32> {
+        let is_unused = |at: &usize| self.versions.get(*at).is_none_or(Option::is_none);
+        (0..VERSIONS_MAX).filter(is_unused).map(chunk_of)
+    }
+
+    pub(super) fn add_snapshot(&mut self, id: u64, segments: u32) {
+        self.snapshots.insert(id, segments);
+        self.touch_header();
+    }
+
+    pub(super) fn remove_snapshot(&mut self, id: u64) -> bool {
+        let removed = self.snapshots.remove(&id).is_some();
+        if removed {
+            self.touch_header();
+        }
+        removed
+    }
+
+    /// Sets the origin without marking the header for saving.
+    pub(super) fn assume_origin(&mut self, origin: Origin) {
+        self.origin = origin;
+    }
+
+    pub(super) fn set_own(&mut self, chunk: u32) {
+        self.own.insert(chunk);
+        self.touch_header();
+    }
+
+    pub(super) fn touch_header(&mut self) {
+        self.dirty.insert(0);
+    }
+
+    /// Records that the snapshots sharing `chunk` now find its contents in the chunk `to`, or that it was a
+    /// hole. Returns false if no snapshot shares it any longer.
+    pub(super) fn preserve(&mut self, chunk: u32, to: Option<u32>) -> bool {
+        let after = self.preserved_upto(chunk);
+        let newest = self.snapshots.last_key_value().map(|(&id, _)| id);
+        let Some(upto) = newest.filter(|&id| id > after) else { return false };
+        if let Some(to) = to {
+            let at = (to - chunk_of(0)) as usize;
+            self.insert_version(at, Version { chunk, after, upto });
+            self.dirty.insert(FIRST_VERSION_BLOCK + at / VERSIONS_PER_BLOCK);
+        } else {
+            self.holes.insert(chunk, upto);
+            self.dirty.insert(1 + chunk as usize / HOLES_PER_BLOCK);
+        }
+        true
+    }
+
+    fn insert_version(&mut self, at: usize, version: Version) {
+        if self.versions.len() <= at {
+            self.versions.resize(at + 1, None);
+        }
+        self.versions[at] = Some(version);
+        self.index.insert((version.chunk, version.upto), at);
+    }
+
+    /// Removes the versions that no snapshot sees. The header must be saved first. A removal need not be saved
+    /// before its chunk is reused, because no snapshot can resolve to a stale record.
+    pub(crate) fn prune(&mut self) {
+        for (at, slot) in self.versions.iter_mut().enumerate() {
+            let is_seen = |v: &Version| self.snapshots.range(v.after + 1..=v.upto).next().is_some();
+            if let Some(version) = slot.take_if(|version| !is_seen(version)) {
+                self.index.remove(&(version.chunk, version.upto));
+                self.dirty.insert(FIRST_VERSION_BLOCK + at / VERSIONS_PER_BLOCK);
+            }
+        }
+    }
+
+    pub(super) fn is_dirty(&self) -> bool {
+        !self.dirty.is_empty()
+    }
+
+    /// Returns the blocks to save, and considers them saved unless they are [touched](Self::touch) again.
+    pub(super) fn take_dirty(&mut self) -> BTreeSet<usize> {
+        std::mem::take(&mut self.dirty)
+    }
+
+    pub(super) fn touch(&mut self, blocks: BTreeSet<usize>) {
+        self.dirty.extend(blocks);
+    }
+
+    pub(super) fn encode_block(&self, block: usize) -> Vec<u8> {
+        let mut out = Vec::with_capacity(BLOCK);
+        if block == 0 {
+            self.encode_header(&mut out);
+        } else if block < FIRST_VERSION_BLOCK {
+            let first = ((block - 1) * HOLES_PER_BLOCK) as u32;
+            for chunk in first..first + HOLES_PER_BLOCK as u32 {
+                out.put_u64_le(self.holes.get(&chunk).copied().unwrap_or(0));
+            }
+        } else {
+            let first = (block - FIRST_VERSION_BLOCK) * VERSIONS_PER_BLOCK;
+            for version in self.versions.iter().skip(first).take(VERSIONS_PER_BLOCK) {
+                let version = version.unwrap_or(Version { chunk: 0, after: 0, upto: 0 });
+                out.put_u32_le(version.chunk);
+                out.put_u64_le(version.after);
+                out.put_u64_le(version.upto);
+            }
+        }
+        out.resize(BLOCK, 0);
+        out
+    }
+
+    fn encode_header(&self, out: &mut Vec<u8>) {
+        let (kind, volume, snapshot) = match self.origin {
+            Origin::Empty => (0, 0, 0),
+            Origin::Clone { volume, snapshot } => (1, volume.0, snapshot),
+            Origin::Flattened => (2, 0, 0),
+        };
+        out.extend(MAGIC);
+        out.put_u32_le(self.snapshots.len() as u32);
+        out.put_u32_le(kind);
+        out.put_u64_le(volume);
+        out.put_u64_le(snapshot);
+        let mut own = [0_u8; CHUNKS / 8];
+        for &chunk in &self.own {
+            own[chunk as usize / 8] |= 1 << (chunk % 8);
+        }
+        out.extend(own);
+        for (&id, &segments) in &self.snapshots {
+            out.put_u64_le(id);
+            out.put_u32_le(segments);
+        }
+    }
+
+    /// Decodes the table's chunk. Returns `None` if it is malformed.
+    pub(crate) fn decode(chunk: &[u8]) -> Option<Self> {
+        let mut header = chunk.strip_prefix(MAGIC).filter(|_| chunk.len() as u64 == CHUNK_BYTES)?;
+        let (count, kind) = (header.get_u32_le() as usize, header.get_u32_le());
+        let (volume, snapshot) = (VolumeId(header.get_u64_le()), header.get_u64_le());
+        let origins = [Origin::Empty, Origin::Clone { volume, snapshot }, Origin::Flattened];
+        let origin = *origins.get(kind as usize).filter(|_| count <= SNAPSHOTS_MAX)?;
+        let (own, mut header) = header.split_at(CHUNKS / 8);
+        let is_own = |chunk: &u32| own[*chunk as usize / 8] >> (chunk % 8) & 1 == 1;
+        let mut holes = &chunk[BLOCK..];
+        let holes = (0..TABLE_CHUNK).map(|chunk| (chunk, holes.get_u64_le()));
+        let mut table = Self {
+            snapshots: (0..count).map(|_| (header.get_u64_le(), header.get_u32_le())).collect(),
+            origin,
+            own: (0..TABLE_CHUNK).filter(is_own).collect(),
+            holes: holes.filter(|(_, upto)| *upto != 0).collect(),
+            ..Self::default()
+        };
+        let blocks = chunk.chunks_exact(BLOCK).skip(FIRST_VERSION_BLOCK);
+        let records = blocks.flat_map(|block| block.chunks_exact(VERSION_BYTES));
+        for (at, mut record) in records.enumerate() {
+            let (chunk, after, upto) =
+                (record.get_u32_le(), record.get_u64_le(), record.get_u64_le());
+            if upto == 0 {
+                continue;
+            }
+            if chunk >= TABLE_CHUNK || after >= upto || table.index.contains_key(&(chunk, upto)) {
+                return None;
+            }
+            table.insert_version(at, Version { chunk, after, upto });
+        }
+        Some(table)
+    }
+}

@@ -1,0 +1,335 @@
+//! `tidewater snapshot` and `tidewater volume flatten`: snapshots, their schedules and clones.
+
+use std::{io::IsTerminal as _, time::Duration};
+
+use clap::Subcommand;
+use serde::Serialize;
+use tidewater_client::{SnapshotError, gateway::GatewayError};
+use tidewater_proto::rpc;
+
+use crate::{
+    commands::{ConfirmArgs, Context, volume},
+    failure::{Code, Failure},
+    output::{Item, Sizes, time},
+    units::{ByteSize, Span},
+};
+
+/// `VOLUME@NAME`. A volume name may contain `@`, but a snapshot name may not.
+#[derive(Clone, Debug)]
+pub(crate) struct Label {
+    volume: String,
+    name: String,
+}
+
+impl std::str::FromStr for Label {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.rsplit_once('@') {
+            Some((volume, name)) if !volume.is_empty() && !name.is_empty() => {
+                Ok(Self { volume: volume.to_owned(), name: name.to_owned() })
+            }
+            _ => Err("expected VOLUME@NAME, such as data@monday"),
+        }
+    }
+}
+
+impl From<Label> for rpc::SnapshotRequest {
+    fn from(Label { volume, name }: Label) -> Self {
+        Self { volume, name }
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Take a crash-consistent snapshot of one volume, or of several at the same instant
+    Create {
+        /// The snapshots to take; all must have the same NAME
+        #[arg(required = true, value_name = "VOLUME@NAME")]
+        snapshots: Vec<Label>,
+    },
+    /// List snapshots, oldest first
+    List {
+        /// Volume name (default: all volumes)
+        volume: Option<String>,
+    },
+    /// Show a snapshot and its clones
+    Show {
+        /// The snapshot to show
+        #[arg(value_name = "VOLUME@NAME")]
+        snapshot: Label,
+    },
+    /// Delete a snapshot; its space is freed in the background
+    Delete {
+        /// The snapshot to delete
+        #[arg(value_name = "VOLUME@NAME")]
+        snapshot: Label,
+        #[command(flatten)]
+        confirmation: ConfirmArgs,
+    },
+    /// List the ranges that changed after a snapshot, in units of 1 MiB
+    Diff {
+        /// The snapshot to start from
+        #[arg(value_name = "VOLUME@NAME")]
+        snapshot: Label,
+        /// Another snapshot of the same volume (default: the live volume)
+        #[arg(long, value_name = "NAME")]
+        to: Option<String>,
+    },
+    /// Overwrite a detached volume with one of its snapshots; repeat the command if it is interrupted
+    Rollback {
+        /// The snapshot to restore
+        #[arg(value_name = "VOLUME@NAME")]
+        snapshot: Label,
+        #[command(flatten)]
+        confirmation: ConfirmArgs,
+    },
+    /// Create a writable volume from a snapshot, without copying data
+    Clone {
+        /// The snapshot to clone
+        #[arg(value_name = "VOLUME@NAME")]
+        snapshot: Label,
+        /// Name of the new volume
+        name: String,
+    },
+    /// Take snapshots periodically
+    #[command(subcommand)]
+    Schedule(ScheduleVerb),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ScheduleVerb {
+    /// Set a volume's schedule
+    Set {
+        /// Volume name
+        volume: String,
+        /// Time between snapshots
+        #[arg(long)]
+        every: Span,
+        /// Number of scheduled snapshots to retain; older ones are deleted
+        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=255))]
+        keep: u32,
+    },
+    /// List the schedules
+    List,
+    /// Remove a volume's schedule, keeping its snapshots
+    Remove {
+        /// Volume name
+        volume: String,
+    },
+}
+
+impl From<SnapshotError> for Failure {
+    fn from(error: SnapshotError) -> Self {
+        match error {
+            SnapshotError::Meta(error) => error.into(),
+            SnapshotError::Open(error) => GatewayError::Open(error).into(),
+            SnapshotError::Io(error) => error.into(),
+            other => anyhow::Error::from(other).into(),
+        }
+    }
+}
+
+pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
+    let (cluster, output) = (&context.cluster, context.output);
+    match verb {
+        Verb::Create { snapshots } => {
+            let name = snapshots[0].name.clone();
+            if snapshots.iter().any(|label| label.name != name) {
+                let message = "snapshots that are taken together must have the same name";
+                return Err(Failure::new(Code::Usage, message));
+            }
+            let volumes = snapshots.into_iter().map(|label| label.volume).collect();
+            let request = rpc::CreateSnapshotRequest { volumes, name, request: 0 };
+            list(context, cluster.create_snapshot(request).await?)
+        }
+        Verb::List { volume } => {
+            let request = rpc::ListSnapshotsRequest { volume: volume.unwrap_or_default() };
+            list(context, cluster.list_snapshots(request).await?)
+        }
+        Verb::Show { snapshot } => {
+            output.one(&SnapshotView::from(cluster.get_snapshot(snapshot.into()).await?))
+        }
+        Verb::Delete { snapshot, confirmation } => {
+            let found = SnapshotView::from(cluster.get_snapshot(snapshot.clone().into()).await?);
+            let question = format!("Destroy snapshot {} permanently?", found.name());
+            confirmation.confirm(&question, &snapshot.volume)?;
+            cluster.delete_snapshot(snapshot.into()).await?;
+            output.done()
+        }
+        Verb::Diff { snapshot: Label { volume, name }, to } => {
+            let ranges = cluster.snapshot_diff(&volume, &name, to.as_deref()).await?;
+            let views =
+                ranges.iter().map(|r| RangeView { offset: r.start, bytes: r.end - r.start });
+            output.list(&views.collect::<Vec<_>>())
+        }
+        Verb::Rollback { snapshot, confirmation } => {
+            let found = cluster.get_snapshot(snapshot.clone().into()).await?;
+            let Label { volume, name } = snapshot;
+            let since = time(found.created_ms);
+            let question = format!("Discard all changes to volume {volume} since {since}?");
+            confirmation.confirm(&question, &volume)?;
+            let mut progress = Progress::default();
+            cluster
+                .roll_back_volume(&volume, &name, |done, total| progress.show(done, total))
+                .await?;
+            drop(progress);
+            output.done()
+        }
+        Verb::Clone { snapshot: Label { volume, name: snapshot }, name } => {
+            let request = rpc::CloneSnapshotRequest { volume, snapshot, name };
+            volume::show(context, &cluster.clone_snapshot(request).await?)
+        }
+        Verb::Schedule(verb) => schedule(context, verb).await,
+    }
+}
+
+pub(super) async fn flatten(context: &Context, name: &str) -> Result<(), Failure> {
+    let mut progress = Progress::default();
+    context.cluster.flatten_volume(name, |done, total| progress.show(done, total)).await?;
+    drop(progress);
+    volume::show(context, &volume::get(context, name).await?)
+}
+
+async fn schedule(context: &Context, verb: ScheduleVerb) -> Result<(), Failure> {
+    match verb {
+        ScheduleVerb::Set { volume, every, keep } => {
+            // An interval of 0 would remove the schedule.
+            let every_ms = (every.0.as_millis() as u64).max(1);
+            let schedule = rpc::SnapshotSchedule { volume, every_ms, keep };
+            context.cluster.set_snapshot_schedule(schedule.clone()).await?;
+            context.output.one(&ScheduleView::from(schedule))
+        }
+        ScheduleVerb::List => {
+            let schedules = context.cluster.list_snapshot_schedules(rpc::Empty {}).await?.schedules;
+            context.output.list(&schedules.into_iter().map(ScheduleView::from).collect::<Vec<_>>())
+        }
+        ScheduleVerb::Remove { volume } => {
+            let schedule = rpc::SnapshotSchedule { volume, every_ms: 0, keep: 0 };
+            context.cluster.set_snapshot_schedule(schedule).await?;
+            context.output.done()
+        }
+    }
+}
+
+fn list(context: &Context, reply: rpc::ListSnapshotsReply) -> Result<(), Failure> {
+    context.output.list(&reply.snapshots.into_iter().map(SnapshotView::from).collect::<Vec<_>>())
+}
+
+/// A progress line on a terminal's standard error.
+#[derive(Default)]
+struct Progress {
+    percent: Option<u64>,
+}
+
+impl Progress {
+    fn show(&mut self, done: u64, total: u64) {
+        let percent = Some(done * 100 / total.max(1));
+        if std::io::stderr().is_terminal()
+            && std::mem::replace(&mut self.percent, percent) != percent
+        {
+            eprint!("\r{} of {}\x1b[K", ByteSize(done), ByteSize(total));
+        }
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        if self.percent.is_some() {
+            eprintln!();
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SnapshotView {
+    id: u64,
+    volume: String,
+    name: String,
+    size_bytes: u64,
+    state: &'static str,
+    created: String,
+    scheduled: bool,
+    clones: Vec<String>,
+}
+
+impl From<rpc::Snapshot> for SnapshotView {
+    fn from(snapshot: rpc::Snapshot) -> Self {
+        let state = match snapshot.state() {
+            rpc::SnapshotState::Ready => "ready",
+            rpc::SnapshotState::Creating => "creating",
+            rpc::SnapshotState::Incomplete => "incomplete",
+        };
+        let created = time(snapshot.created_ms);
+        let rpc::Snapshot { id, volume, name, size_bytes, scheduled, clones, .. } = snapshot;
+        Self { id, volume, name, size_bytes, state, created, scheduled, clones }
+    }
+}
+
+impl Item for SnapshotView {
+    const KIND: &'static str = "Snapshot";
+    const COLUMNS: &'static [&'static str] = &["NAME", "SIZE", "STATE", "CREATED", "CLONES"];
+
+    fn name(&self) -> String {
+        format!("{}@{}", self.volume, self.name)
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        let clones = if self.clones.is_empty() { "-".to_owned() } else { self.clones.join(",") };
+        vec![
+            self.name(),
+            sizes.show(self.size_bytes),
+            self.state.into(),
+            self.created.clone(),
+            clones,
+        ]
+    }
+}
+
+#[derive(Serialize)]
+struct RangeView {
+    offset: u64,
+    bytes: u64,
+}
+
+impl Item for RangeView {
+    const KIND: &'static str = "ChangedRange";
+    const COLUMNS: &'static [&'static str] = &["OFFSET", "LENGTH"];
+
+    fn name(&self) -> String {
+        format!("{}+{}", self.offset, self.bytes)
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        vec![self.offset.to_string(), sizes.show(self.bytes)]
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ScheduleView {
+    volume: String,
+    every_ms: u64,
+    keep: u32,
+}
+
+impl From<rpc::SnapshotSchedule> for ScheduleView {
+    fn from(rpc::SnapshotSchedule { volume, every_ms, keep }: rpc::SnapshotSchedule) -> Self {
+        Self { volume, every_ms, keep }
+    }
+}
+
+impl Item for ScheduleView {
+    const KIND: &'static str = "SnapshotSchedule";
+    const COLUMNS: &'static [&'static str] = &["VOLUME", "EVERY", "KEEP"];
+
+    fn name(&self) -> String {
+        self.volume.clone()
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        let every = Span(Duration::from_millis(self.every_ms));
+        vec![self.name(), every.to_string(), self.keep.to_string()]
+    }
+}

@@ -1,0 +1,364 @@
+//! Snapshots and clones. Comparing, rolling back and flattening run in the client, over the data plane.
+
+use std::{collections::BTreeSet, ops::Range};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tidewater_proto::{
+    geometry::CHUNK_BYTES,
+    meta_client::{MetaCode, MetaError},
+    rpc,
+};
+
+use super::Cluster;
+use crate::{
+    BlockDevice as _, BlockDeviceExt as _, BlockError, CloseError, Open, OpenError, Volume,
+};
+
+/// Segments queried, or chunks restored, at a time.
+const PARALLEL: usize = 16;
+
+super::service_calls! {
+    snapshots_client::SnapshotsClient:
+    /// Lists the snapshots of one volume, or of all volumes.
+    list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
+    /// Returns one snapshot.
+    get_snapshot(SnapshotRequest) -> Snapshot;
+    /// Deletes a snapshot that has no clones. Its readers get errors, and its space is freed in the background.
+    delete_snapshot(SnapshotRequest) -> Empty;
+    /// Creates a writable volume that inherits the contents of a snapshot.
+    clone_snapshot(CloneSnapshotRequest) -> Volume;
+    /// Sets or removes a volume's snapshot schedule.
+    set_snapshot_schedule(SnapshotSchedule) -> Empty;
+    /// Lists the snapshot schedules.
+    list_snapshot_schedules(Empty) -> ListSnapshotSchedulesReply;
+}
+
+/// Why an operation on the contents of a snapshot or clone failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SnapshotError {
+    /// The metadata cluster refused, or did not answer.
+    #[error(transparent)]
+    Meta(#[from] MetaError),
+    /// The volume or snapshot could not be attached.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// A request to a chunkserver failed.
+    #[error(transparent)]
+    Io(#[from] BlockError),
+    /// The operation succeeded, but its attachment was not released.
+    #[error(transparent)]
+    Close(#[from] CloseError),
+}
+
+/// The space that a volume's snapshots hold on each replica, counted in chunks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SnapshotUsage {
+    /// Bytes stored for the live volume, excluding those that a clone inherits.
+    pub live_bytes: u64,
+    /// Bytes that deleting all snapshots would free.
+    pub held_bytes: u64,
+    /// Each readable snapshot, oldest first, with the bytes that deleting only that one would free.
+    pub snapshots: Vec<(rpc::Snapshot, u64)>,
+    /// Live and held bytes, summed over the members of each segment.
+    pub stored_bytes: u64,
+}
+
+fn conflict(message: String) -> SnapshotError {
+    MetaError { code: MetaCode::Conflict, message }.into()
+}
+
+/// Closes `volume`, even after an error: a leaked attachment would block the volume's deletion.
+async fn closing<T>(
+    volume: &Volume,
+    work: impl Future<Output = Result<T, SnapshotError>>,
+) -> Result<T, SnapshotError> {
+    let result = work.await;
+    let closed = volume.clone().close().await;
+    let value = result?;
+    closed?;
+    Ok(value)
+}
+
+/// The marked chunks of a segment, numbered within the volume. See `LocalVolume::map_segment`.
+async fn marked_chunks(
+    volume: &Volume,
+    segment: u32,
+    of: Option<&rpc::Snapshot>,
+    since: Option<&rpc::Snapshot>,
+) -> Result<BTreeSet<u64>, BlockError> {
+    let (of, since) = (of.cloned(), since.cloned());
+    volume
+        .in_session(move |local| async move {
+            let (mut offset, mut chunks) =
+                (u64::from(segment) * local.segment_bytes(), BTreeSet::new());
+            for run in local.map_segment(segment, of.as_ref(), since.as_ref()).await? {
+                if run.data {
+                    chunks.extend(offset / CHUNK_BYTES..(offset + run.len).div_ceil(CHUNK_BYTES));
+                }
+                offset += run.len;
+            }
+            Ok(chunks)
+        })
+        .await
+}
+
+/// Makes one chunk of `volume` equal to the snapshot, which ends earlier if the volume has grown since.
+async fn restore_chunk(volume: &Volume, snapshot: &Volume, chunk: u64) -> Result<(), BlockError> {
+    let start = chunk * CHUNK_BYTES;
+    let end = (start + CHUNK_BYTES).min(volume.info().size_bytes);
+    let mut data = vec![0; (end - start) as usize];
+    let within = snapshot.info().size_bytes.clamp(start, end) - start;
+    if within > 0 {
+        snapshot.read_into(start, &mut data[..within as usize]).await?;
+    }
+    if data.iter().all(|&byte| byte == 0) {
+        volume.discard(start..end).await
+    } else {
+        volume.write_at(start, data).await
+    }
+}
+
+impl Cluster {
+    /// Takes one crash-consistent snapshot of the named volumes, and returns it for each of them. Writes are held
+    /// while the snapshot is taken.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is taken or invalid, or a segment is unavailable. An unanswered request may still
+    /// have taken effect.
+    pub async fn create_snapshot(
+        &self,
+        mut request: rpc::CreateSnapshotRequest,
+    ) -> Result<rpc::ListSnapshotsReply, MetaError> {
+        if request.request == 0 {
+            request.request = rand::random::<u64>() | 1;
+        }
+        let call = |channel| {
+            let mut client = rpc::snapshots_client::SnapshotsClient::new(channel);
+            let request = request.clone();
+            async move { client.create_snapshot(request).await }
+        };
+        self.meta.call_service(self.patience, call).await
+    }
+
+    /// Returns the byte ranges that may differ between the snapshot `from` and the snapshot `to`, or the live
+    /// volume if `to` is `None`. The ranges are ascending and consist of whole chunks, except at the volume's end.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a snapshot does not exist or is deleted meanwhile, or if a segment is unavailable.
+    pub async fn snapshot_diff(
+        &self,
+        volume: &str,
+        from: &str,
+        to: Option<&str>,
+    ) -> Result<Vec<Range<u64>>, SnapshotError> {
+        let from = self.readable(volume, from).await?;
+        let to = match to {
+            Some(to) => Some(self.readable(volume, to).await?),
+            None => None,
+        };
+        // The newer side has the larger size.
+        let newer = to.as_ref().map(|to| if to.id > from.id { to } else { &from });
+        let options = self.tool("diff");
+        let options = newer.map_or_else(|| options.clone(), |s| options.clone().snapshot(&s.name));
+        let opened = self.volume(volume).open(options).await?;
+        let chunks = closing(&opened, self.changed_chunks(&opened, to.as_ref(), &from)).await?;
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        for start in chunks.into_iter().map(|chunk| chunk * CHUNK_BYTES) {
+            let end = (start + CHUNK_BYTES).min(opened.info().size_bytes);
+            match ranges.last_mut() {
+                Some(last) if last.end == start => last.end = end,
+                _ => ranges.push(start..end),
+            }
+        }
+        Ok(ranges)
+    }
+
+    /// Measures the space that a volume and its snapshots use.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a segment is unavailable, or a snapshot is deleted meanwhile.
+    pub async fn snapshot_usage(&self, volume: &str) -> Result<SnapshotUsage, SnapshotError> {
+        let request = rpc::ListSnapshotsRequest { volume: volume.to_owned() };
+        let mut all = self.list_snapshots(request).await?.snapshots;
+        all.retain(|snapshot| snapshot.state() == rpc::SnapshotState::Ready);
+        let opened = self.volume(volume).open(self.tool("du")).await?;
+        let (opened, all) = (&opened, &all);
+        let measure = |segment: rpc::Segment| async move {
+            let (mut held, mut exclusive, mut changed_before) = (0, Vec::new(), None);
+            for (i, snapshot) in all.iter().enumerate() {
+                let stored = marked_chunks(opened, segment.index, Some(snapshot), None).await?;
+                let changed = marked_chunks(opened, segment.index, all.get(i + 1), Some(snapshot));
+                let changed = changed.await?;
+                // A version is counted at the last snapshot that sees it.
+                let ending: Vec<_> = stored.intersection(&changed).collect();
+                let is_new = |chunk: &u64| {
+                    changed_before.as_ref().is_none_or(|set: &BTreeSet<u64>| set.contains(chunk))
+                };
+                held += ending.len() as u64;
+                exclusive.push(ending.iter().filter(|chunk| is_new(chunk)).count() as u64);
+                changed_before = Some(changed.clone());
+            }
+            let live = marked_chunks(opened, segment.index, None, None).await?.len() as u64;
+            Ok::<_, BlockError>((segment.members.len() as u64, live, held, exclusive))
+        };
+        let add_up = async {
+            let snapshots = all.iter().map(|snapshot| (snapshot.clone(), 0)).collect();
+            let mut usage = SnapshotUsage { snapshots, ..SnapshotUsage::default() };
+            let segments = self.placed_segments(opened).await?;
+            let mut measured = stream::iter(segments).map(measure).buffer_unordered(PARALLEL);
+            while let Some((members, live, held, exclusive)) = measured.try_next().await? {
+                usage.live_bytes += live * CHUNK_BYTES;
+                usage.held_bytes += held * CHUNK_BYTES;
+                usage.stored_bytes += (live + held) * members * CHUNK_BYTES;
+                for ((_, total), chunks) in usage.snapshots.iter_mut().zip(exclusive) {
+                    *total += chunks * CHUNK_BYTES;
+                }
+            }
+            Ok(usage)
+        };
+        closing(opened, add_up).await
+    }
+
+    /// Makes a volume's contents equal to one of its snapshots. Later snapshots are kept. `progress` receives the
+    /// bytes restored so far and the total.
+    ///
+    /// Once started, the rollback must finish before the volume can be attached again. If it fails or is
+    /// cancelled, call this method again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the volume is attached, a segment is unavailable, or there is no space to preserve the
+    /// overwritten chunks for later snapshots.
+    pub async fn roll_back_volume(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        mut progress: impl FnMut(u64, u64),
+    ) -> Result<(), SnapshotError> {
+        let target = self.readable(volume, snapshot).await?;
+        let reader = self.tool("rollback").take_over_own().snapshot(snapshot);
+        let source = self.volume(volume).open(reader).await?;
+        let restore = async {
+            let writer = Open::exclusive().program("tidewater", "rollback").roll_back_to(snapshot);
+            let opened = self.volume(volume).open(writer).await?;
+            let copy = async {
+                let chunks = self.changed_chunks(&opened, None, &target).await?;
+                let (mut done, total) = (0, chunks.len() as u64 * CHUNK_BYTES);
+                let copies =
+                    stream::iter(chunks).map(|chunk| restore_chunk(&opened, &source, chunk));
+                let mut copies = copies.buffer_unordered(PARALLEL);
+                while copies.try_next().await?.is_some() {
+                    done += CHUNK_BYTES;
+                    progress(done, total);
+                }
+                opened.flush().await?;
+                self.finish(&opened, true).await
+            };
+            closing(&opened, copy).await
+        };
+        closing(&source, restore).await
+    }
+
+    /// Copies all inherited data into a clone and removes its link to the parent snapshot. The clone may stay in
+    /// use. `progress` receives the bytes of the volume processed so far and the total.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the volume is not a clone or has snapshots, a segment is unavailable, or space runs out. The
+    /// volume then remains a clone, and the call can be repeated.
+    pub async fn flatten_volume(
+        &self,
+        volume: &str,
+        mut progress: impl FnMut(u64, u64),
+    ) -> Result<(), SnapshotError> {
+        let row = self.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await?;
+        if row.parent.is_empty() {
+            return Err(conflict(format!("volume {volume:?} is not a clone")));
+        }
+        let request = rpc::ListSnapshotsRequest { volume: volume.to_owned() };
+        if !self.list_snapshots(request).await?.snapshots.is_empty() {
+            return Err(conflict(format!(
+                "delete the snapshots of {volume:?} before flattening it"
+            )));
+        }
+        let reader = Open::read_only().program("tidewater", "flatten").take_over_own();
+        let opened = self.volume(volume).open(reader).await?;
+        let copy = async {
+            let size = opened.info().size_bytes;
+            for segment in 0..size.div_ceil(row.segment_bytes) {
+                let index = segment as u32;
+                opened
+                    .in_session(move |local| async move { local.copy_up_segment(index).await })
+                    .await?;
+                progress(((segment + 1) * row.segment_bytes).min(size), size);
+            }
+            self.finish(&opened, false).await
+        };
+        closing(&opened, copy).await
+    }
+
+    fn tool(&self, name: &str) -> Open {
+        Open::read_only().program("tidewater", name).io_timeout(self.patience.total)
+    }
+
+    async fn readable(&self, volume: &str, name: &str) -> Result<rpc::Snapshot, SnapshotError> {
+        let request = rpc::SnapshotRequest { volume: volume.to_owned(), name: name.to_owned() };
+        let snapshot = self.get_snapshot(request).await?;
+        if snapshot.state() == rpc::SnapshotState::Ready {
+            Ok(snapshot)
+        } else {
+            Err(conflict(format!("snapshot {name:?} is incomplete or still being created")))
+        }
+    }
+
+    async fn finish(&self, volume: &Volume, is_rollback: bool) -> Result<(), SnapshotError> {
+        let session = volume.in_session(|local| async move { Ok(local.session_id().0) }).await?;
+        let call = |channel| async move {
+            let mut client = rpc::snapshots_client::SnapshotsClient::new(channel);
+            let request = rpc::AttachmentRequest { session };
+            if is_rollback {
+                client.finish_rollback(request).await
+            } else {
+                client.finish_flatten(request).await
+            }
+        };
+        self.meta.call_service(self.patience, call).await?;
+        Ok(())
+    }
+
+    async fn placed_segments(&self, volume: &Volume) -> Result<Vec<rpc::Segment>, SnapshotError> {
+        let volume = volume.in_session(|local| async move { Ok(local.id().0) }).await?;
+        let mut all: Vec<rpc::Segment> = Vec::new();
+        loop {
+            let first = all.last().map_or(0, |last| last.index + 1);
+            let request =
+                rpc::ListSegmentsRequest { volume, first, limit: 1_024, linearizable: true };
+            let page = self.list_segments(request).await?.segments;
+            if page.is_empty() {
+                return Ok(all);
+            }
+            all.extend(page);
+        }
+    }
+
+    async fn changed_chunks(
+        &self,
+        volume: &Volume,
+        of: Option<&rpc::Snapshot>,
+        since: &rpc::Snapshot,
+    ) -> Result<Vec<u64>, SnapshotError> {
+        let segments = self.placed_segments(volume).await?;
+        let maps = stream::iter(segments).map(|s| marked_chunks(volume, s.index, of, Some(since)));
+        let mut maps = maps.buffered(PARALLEL);
+        let mut chunks = Vec::new();
+        while let Some(more) = maps.try_next().await? {
+            chunks.extend(more);
+        }
+        Ok(chunks)
+    }
+}

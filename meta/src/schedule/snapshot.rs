@@ -1,0 +1,139 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! The leader's decisions about snapshots: whether a cut is consistent, and what the schedules require.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidewater_proto::{
+    ids::{SegmentId, VolumeId},
+    rpc,
+};
+
+use crate::{
+    health::detector::Millis,
+    state::{
+        State,
+        command::Command,
+        snapshot::{Op, SnapshotKey},
+    },
+};
+
+/// Time after its hold at which a cut that nobody finishes is aborted.
+const ORPHAN_GRACE: Millis = 1_000;
+
+/// The state of a cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    /// Every marker was committed while all primaries were still holding writes.
+    Consistent,
+    /// This segment has not reported yet.
+    Awaits(SegmentId),
+    /// A hold may have expired before this segment reported, or the cut was aborted.
+    Late(Option<SegmentId>),
+    /// This segment has no space for its version table.
+    NoSpace(SegmentId),
+}
+
+#[derive(Debug, Default)]
+struct Reports {
+    marked: BTreeSet<SegmentId>,
+    no_space: Option<SegmentId>,
+    /// When [`Cuts::orphans`] first saw the cut.
+    seen: Option<Millis>,
+}
+
+/// Reports received for the cuts in progress. A new leader starts empty, and aborts its predecessor's cuts.
+#[derive(Debug, Default)]
+pub(crate) struct Cuts(BTreeMap<u64, Reports>);
+
+/// The time by which all markers must be reported. A primary starts its hold after `proposed`, so the holds
+/// overlap until then, even if the clocks drift apart by a tenth.
+pub(crate) fn deadline(proposed: Millis, hold_ms: u32) -> Millis {
+    proposed + u64::from(hold_ms) * 9 / 10
+}
+
+impl Cuts {
+    pub(crate) fn report(&mut self, state: &State, report: &rpc::SnapshotReport) {
+        let segment = SegmentId { volume: VolumeId(report.volume), index: report.index };
+        if !state.snapshots.cuts.contains(&report.cut) || state.segment(segment).is_none() {
+            return;
+        }
+        let reports = self.0.entry(report.cut).or_default();
+        if report.no_space {
+            reports.no_space = Some(segment);
+        } else {
+            reports.marked.insert(segment);
+        }
+    }
+
+    /// Judges the cut `id`, whose `Begin` this node proposed no earlier than `proposed` (INV-SNAP).
+    pub(crate) fn progress(
+        &self,
+        state: &State,
+        id: u64,
+        proposed: Millis,
+        now: Millis,
+    ) -> Progress {
+        let Some(cut) = state.snapshots.cuts.get(&id) else { return Progress::Late(None) };
+        let reports = self.0.get(&id);
+        if let Some(segment) = reports.and_then(|reports| reports.no_space) {
+            return Progress::NoSpace(segment);
+        }
+        let mut segments = cut.volumes.iter().flat_map(|&volume| {
+            let row = state.snapshots.rows.get(&SnapshotKey { volume, id });
+            let indices = row.into_iter().flat_map(|row| row.segments.iter());
+            indices.map(move |index| SegmentId { volume, index })
+        });
+        let missing = segments.find(|s| !reports.is_some_and(|reports| reports.marked.contains(s)));
+        if now >= deadline(proposed, cut.hold_ms) {
+            return Progress::Late(missing);
+        }
+        missing.map_or(Progress::Consistent, Progress::Awaits)
+    }
+
+    /// Forgets the cuts that have ended, and returns the commands that abort those that have lasted too long.
+    pub(crate) fn orphans(&mut self, state: &State, now: Millis) -> Vec<Command> {
+        self.0.retain(|id, _| state.snapshots.cuts.contains(id));
+        let overdue = state.snapshots.cuts.iter().filter(|&(&id, cut)| {
+            let seen = *self.0.entry(id).or_default().seen.get_or_insert(now);
+            now >= seen + u64::from(cut.hold_ms) + ORPHAN_GRACE
+        });
+        overdue.map(|(&id, _)| Command::Snapshot(Op::Abort { id })).collect()
+    }
+}
+
+/// The work that a volume's schedule requires.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Due {
+    pub(crate) id: VolumeId,
+    pub(crate) volume: String,
+    pub(crate) create: bool,
+    /// Names of the scheduled snapshots beyond the retention count. A snapshot in use is kept.
+    pub(crate) expired: Vec<String>,
+}
+
+/// Evaluates the schedules at Unix time `wall_ms`. Retention counts snapshots, so a wrong clock deletes none early.
+pub(crate) fn due(state: &State, wall_ms: u64) -> Vec<Due> {
+    let tables = &state.snapshots;
+    let mut all = Vec::new();
+    for (&id, schedule) in tables.schedules.iter() {
+        let Some(volume) = state.volumes.get(&id).filter(|row| row.trashed.is_none()) else {
+            continue;
+        };
+        let done =
+            tables.of(id).filter(|(key, row)| row.scheduled && !tables.cuts.contains(&key.id));
+        let done: Vec<_> = done.collect();
+        let is_recent = |created_ms: u64| created_ms.abs_diff(wall_ms) < schedule.every_ms;
+        let create = !done.last().is_some_and(|(_, row)| is_recent(row.created_ms));
+        let is_used = |key: SnapshotKey| {
+            tables.clones.iter().any(|(_, row)| row.parent == key)
+                || tables.rollbacks.get(&id).is_some_and(|row| row.snapshot == key.id)
+                || state.attachments_of(id).any(|row| row.snapshot == key.id)
+        };
+        let old = done.iter().rev().skip(schedule.keep as usize).filter(|(key, _)| !is_used(*key));
+        let expired: Vec<_> = old.map(|(_, row)| row.name.clone()).collect();
+        if create || !expired.is_empty() {
+            all.push(Due { id, volume: volume.name.clone(), create, expired });
+        }
+    }
+    all
+}

@@ -1,0 +1,49 @@
+//! Snapshot cuts and deletions for simulators.
+
+use tidewater_proto::{ids::VolumeId, rpc};
+
+use super::{Command, Entry, Millis, SimMeta};
+use crate::{
+    schedule::snapshot::Progress,
+    state::snapshot::{Begin, Op, TableReport},
+};
+
+impl Command {
+    /// Begins a cut in which the primaries hold writes for at most `hold_ms`.
+    pub fn begin_snapshot(volume: &str, name: String, hold_ms: u32) -> Self {
+        let volumes = vec![volume.to_owned()];
+        let begin = Begin { volumes, name, hold_ms, scheduled: false, request: 0 };
+        Self(Entry::Snapshot(Op::Begin(begin)))
+    }
+
+    /// Deletes a snapshot.
+    pub fn delete_snapshot(volume: &str, name: String) -> Self {
+        let (volume, actor) = (volume.to_owned(), "operator".to_owned());
+        Self(Entry::Snapshot(Op::Delete { volume, name, actor }))
+    }
+}
+
+impl SimMeta {
+    /// The id of a snapshot and whether its cut has finished.
+    pub fn snapshot(&self, volume: VolumeId, name: &str) -> Option<(u64, bool)> {
+        let (key, _) = self.state.snapshots.named(volume, name)?;
+        Some((key.id, !self.state.snapshots.cuts.contains(&key.id)))
+    }
+
+    /// Takes a primary's report, and builds the command that it calls for, if any.
+    pub fn report_snapshots(&mut self, report: &rpc::SnapshotReport) -> Option<Command> {
+        self.cuts.report(&self.state, report);
+        let table = TableReport::current(&self.state, report)?;
+        Some(Command(Entry::Snapshot(Op::Reconcile(vec![table]))))
+    }
+
+    /// Builds the command that ends the cut proposed at `proposed`, or returns `None` while it must continue.
+    pub fn end_cut(&self, id: u64, proposed: Millis, now: Millis) -> Option<Command> {
+        let op = match self.cuts.progress(&self.state, id, proposed, now) {
+            Progress::Awaits(_) => return None,
+            Progress::Consistent => Op::Finish { id },
+            Progress::Late(_) | Progress::NoSpace(_) => Op::Abort { id },
+        };
+        Some(Command(Entry::Snapshot(op)))
+    }
+}

@@ -1,0 +1,175 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Using snapshots: attachments, clones, flattening and rollback.
+
+use tidewater_proto::{
+    ids::{SessionId, VolumeId},
+    snapshot::Origin,
+};
+
+use super::{Step, attachments, edit_segments, note, volumes};
+use crate::state::{
+    State,
+    command::{Attach, CreateVolume},
+    outcome::{Applied, Outcome, Rejected},
+    rows::{AttachMode, VolumeRow},
+    snapshot::{CloneRow, RollbackRow, SnapshotKey, SnapshotRow},
+};
+
+/// Ancestors of a clone. A read may visit each of them.
+const DEPTH_MAX: usize = 8;
+
+fn readable(state: &State, key: SnapshotKey) -> Result<&SnapshotRow, Rejected> {
+    let problem = match state.snapshots.rows.get(&key) {
+        Some(_) if state.snapshots.cuts.contains(&key.id) => "is still being created",
+        Some(row) if row.is_complete() => return Ok(row),
+        Some(_) => "is incomplete: some segments do not have it",
+        None => "is unknown",
+    };
+    Err(Rejected::conflict(format!("snapshot {:?} {problem}", state.snapshot_label(key))))
+}
+
+fn readable_named(state: &State, volume: &str, name: &str) -> Result<SnapshotKey, Rejected> {
+    let (key, _) = state.snapshot_named(volume, name)?;
+    readable(state, key).map(|_| key)
+}
+
+pub(super) fn check_not_rolling_back(state: &State, volume: &VolumeRow) -> Result<(), Rejected> {
+    let Some(rollback) = state.snapshots.rollbacks.get(&volume.id) else { return Ok(()) };
+    let label = state.snapshot_label(SnapshotKey { volume: volume.id, id: rollback.snapshot });
+    Err(Rejected::conflict(format!(
+        "the rollback to {label:?} is unfinished; wait for it, or resume it with `tidewater snapshot \
+         rollback`"
+    )))
+}
+
+fn is_retry(state: &State, args: &Attach) -> bool {
+    state.index.requests.contains_key(&args.request)
+}
+
+/// Attaches for a client that would read zeroes in place of a clone's inherited data.
+pub(in crate::state::apply) fn attach_plain(step: &mut Step<'_>, args: &Attach) -> Outcome {
+    if let Some(volume) =
+        step.state.volume_named(&args.volume).filter(|_| !is_retry(step.state, args))
+    {
+        check_not_rolling_back(step.state, volume)?;
+        if step.state.snapshots.clones.contains(&volume.id) {
+            let name = &volume.name;
+            return Err(Rejected::conflict(format!(
+                "volume {name:?} is a clone, which this client cannot read; upgrade the client or \
+                 flatten the volume"
+            )));
+        }
+    }
+    attachments::attach(step, args, 0)
+}
+
+pub(super) fn attach(
+    step: &mut Step<'_>,
+    args: &Attach,
+    snapshot: &str,
+    roll_back_to: &str,
+) -> Outcome {
+    if is_retry(step.state, args) {
+        return attachments::attach(step, args, 0);
+    }
+    let state = &*step.state;
+    let is_label = snapshot.is_empty() && state.volume_named(&args.volume).is_none();
+    let label = args.volume.rsplit_once('@').filter(|(volume, name)| {
+        is_label && !name.is_empty() && state.volume_named(volume).is_some()
+    });
+    let (name, snapshot) = label.unwrap_or((&args.volume, snapshot));
+    let volume = volumes::named(state, name)?;
+    if let Some(clone) = state.snapshots.clones.get(&volume.id) {
+        readable(state, clone.parent)?;
+    }
+    if !snapshot.is_empty() {
+        let key = readable_named(state, name, snapshot)?;
+        let reader = Attach { volume: volume.name, mode: AttachMode::ReadOnly, ..args.clone() };
+        return attachments::attach(step, &reader, key.id);
+    }
+    if roll_back_to.is_empty() {
+        check_not_rolling_back(state, &volume)?;
+        return attachments::attach(step, args, 0);
+    }
+    let key = readable_named(state, name, roll_back_to)?;
+    begin_rollback(step, args, key)
+}
+
+fn begin_rollback(step: &mut Step<'_>, args: &Attach, key: SnapshotKey) -> Outcome {
+    let earlier = step.state.snapshots.rollbacks.get(&key.volume).map(|row| row.session);
+    let user = step
+        .state
+        .attachments_of(key.volume)
+        .find(|row| row.snapshot == 0 && Some(row.session) != earlier);
+    if let Some(user) = user {
+        return Err(attachments::held_by(user));
+    }
+    // Fence an earlier attempt, which may still be running.
+    let writer = Attach { mode: AttachMode::Exclusive, take_over: true, ..args.clone() };
+    let applied = attachments::attach(step, &writer, 0)?;
+    if let Applied::Session(session) = applied {
+        step.state
+            .snapshots
+            .rollbacks
+            .insert(key.volume, RollbackRow { snapshot: key.id, session });
+        note(step, "operator", step.state.snapshot_label(key), "rollback started");
+    }
+    Ok(applied)
+}
+
+/// The volume whose live contents `session` has attached.
+fn volume_of(state: &State, session: SessionId) -> Result<VolumeId, Rejected> {
+    let row = state.attachments.get(&session).filter(|row| row.snapshot == 0);
+    row.map(|row| row.volume).ok_or(Rejected::UnknownSession { session })
+}
+
+pub(super) fn finish_rollback(step: &mut Step<'_>, session: SessionId) -> Outcome {
+    let volume = volume_of(step.state, session)?;
+    let rollback = step.state.snapshots.rollbacks.get(&volume).copied();
+    let Some(rollback) = rollback.filter(|row| row.session == session) else {
+        return Ok(Applied::Unchanged);
+    };
+    step.state.snapshots.rollbacks.remove(&volume);
+    let label = step.state.snapshot_label(SnapshotKey { volume, id: rollback.snapshot });
+    note(step, "operator", label, "rollback finished");
+    Ok(Applied::Done)
+}
+
+pub(super) fn clone(step: &mut Step<'_>, volume: &str, snapshot: &str, name: &str) -> Outcome {
+    let parent = readable_named(step.state, volume, snapshot)?;
+    let clones = &step.state.snapshots.clones;
+    let up = |volume: &VolumeId| clones.get(volume).map(|row| row.parent.volume);
+    if std::iter::successors(Some(parent.volume), up).nth(DEPTH_MAX).is_some() {
+        let message = format!("a clone may have {DEPTH_MAX} ancestors; flatten one of them first");
+        return Err(Rejected::conflict(message));
+    }
+    let VolumeRow { replicas, durability, .. } = volumes::named(step.state, volume)?;
+    let size_bytes = readable(step.state, parent)?.size_bytes;
+    let args = CreateVolume { name: name.to_owned(), size_bytes, replicas, durability };
+    let applied = volumes::create(step, &args)?;
+    if let Applied::Volume(id) = applied {
+        step.state.snapshots.clones.insert(id, CloneRow { parent, restored: false });
+        note(step, "operator", step.state.snapshot_label(parent), format!("cloned as {name:?}"));
+    }
+    Ok(applied)
+}
+
+pub(super) fn finish_flatten(step: &mut Step<'_>, session: SessionId) -> Outcome {
+    let volume = volume_of(step.state, session)?;
+    if !step.state.snapshots.clones.contains(&volume) {
+        return Ok(Applied::Unchanged);
+    }
+    // A snapshot inherits all of each segment that was placed after it, so it would lose data.
+    if step.state.snapshots.of(volume).next().is_some() {
+        return Err(Rejected::conflict("a clone with snapshots cannot be flattened"));
+    }
+    flatten(step, volume, "operator");
+    Ok(Applied::Done)
+}
+
+pub(super) fn flatten(step: &mut Step<'_>, volume: VolumeId, actor: &str) {
+    step.state.snapshots.clones.remove(&volume);
+    edit_segments(step, volume, |_, set| set.origin = Origin::Flattened);
+    let name = step.state.volumes.get(&volume).map(|row| row.name.clone()).unwrap_or_default();
+    note(step, actor, name, "flattened");
+}

@@ -1,0 +1,239 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Snapshots: cuts, deletion and schedules.
+
+mod access;
+mod reconcile;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use tidewater_proto::{
+    ids::VolumeId,
+    snapshot::{Cut, SnapshotSet},
+};
+
+pub(super) use self::{access::attach_plain, reconcile::begin_restore};
+use super::{Step, attachments, events::Note, volumes};
+use crate::state::{
+    State,
+    outcome::{Applied, Outcome, Rejected},
+    rows::{EventKind, VolumeRow},
+    snapshot::{Begin, CutRow, Op, Ranges, Schedule, SnapshotKey, SnapshotRow},
+};
+
+/// Snapshots per volume. A segment's version table has room for somewhat more.
+const SNAPSHOTS_MAX: usize = 256;
+/// Deleted snapshots per segment whose space is not yet free.
+const DELETED_MAX: usize = 1_024;
+/// Volumes in one cut.
+const GROUP_MAX: usize = 64;
+const NAME_BYTES_MAX: usize = 128;
+const INTERVAL_MS_MIN: u64 = 1_000;
+/// Clones named in one refusal.
+const CLONES_NAMED: usize = 10;
+
+pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
+    match op {
+        Op::Begin(args) => begin(step, args),
+        Op::Finish { id } => finish(step, *id),
+        Op::Abort { id } => Ok(abort(step, *id)),
+        Op::Delete { volume, name, actor } => delete(step, volume, name, actor),
+        Op::Clone { volume, snapshot, name } => access::clone(step, volume, snapshot, name),
+        Op::Attach { attach, snapshot, roll_back_to } => {
+            access::attach(step, attach, snapshot, roll_back_to)
+        }
+        Op::FinishRollback { session } => access::finish_rollback(step, *session),
+        Op::FinishFlatten { session } => access::finish_flatten(step, *session),
+        Op::SetSchedule { volume, schedule } => set_schedule(step, volume, *schedule),
+        Op::Reconcile(reports) => Ok(reconcile::run(step, reports)),
+    }
+}
+
+fn note(step: &mut Step<'_>, actor: &str, subject: String, detail: impl Into<String>) {
+    let note = Note { actor, reason: "", subject, detail: detail.into() };
+    step.event(EventKind::SnapshotChanged, note);
+}
+
+/// Applies `change` to the set of each segment of `volume`, given the segment's index.
+fn edit_segments(step: &mut Step<'_>, volume: VolumeId, change: impl Fn(u32, &mut SnapshotSet)) {
+    let records: Vec<_> = step.state.segments_of(volume, 0).cloned().collect();
+    for before in records {
+        let mut record = before.as_ref().clone();
+        change(record.segment.index, &mut record.snapshots);
+        if record.snapshots != before.snapshots {
+            record.revision = step.revision;
+            step.state.put_segment(record);
+        }
+    }
+}
+
+/// Returns the volumes of a cut, or the reason why it cannot begin.
+pub(crate) fn check_begin(state: &State, args: &Begin) -> Result<Vec<VolumeRow>, Rejected> {
+    let name = &args.name;
+    if !volumes::is_name(name) || name.len() > NAME_BYTES_MAX || name.contains(['@', '/']) {
+        return Err(Rejected::invalid(format!(
+            "a snapshot name must have 1 to {NAME_BYTES_MAX} bytes, without @, / or control characters"
+        )));
+    }
+    let names: BTreeSet<&String> = args.volumes.iter().collect();
+    if !(1..=GROUP_MAX).contains(&names.len()) {
+        return Err(Rejected::invalid(format!("a snapshot takes 1 to {GROUP_MAX} volumes")));
+    }
+    let check = |volume: &String| {
+        let row = volumes::named(state, volume)?;
+        let snapshots = &state.snapshots;
+        let existing = snapshots.named(row.id, name);
+        if existing.is_some_and(|(key, _)| !snapshots.cuts.contains(&key.id)) {
+            return Err(Rejected::SnapshotExists { name: format!("{volume}@{name}") });
+        }
+        access::check_not_rolling_back(state, &row)?;
+        let mut sets = state.segments_of(row.id, 0).map(|record| &record.snapshots);
+        if snapshots.of(row.id).count() >= SNAPSHOTS_MAX {
+            let limit =
+                format!("volume {volume:?} has {SNAPSHOTS_MAX} snapshots; delete one first");
+            Err(Rejected::conflict(limit))
+        } else if sets.any(|set| set.deleted.len() >= DELETED_MAX) {
+            Err(Rejected::conflict(format!("volume {volume:?} is still freeing deleted snapshots")))
+        } else {
+            Ok(row)
+        }
+    };
+    names.into_iter().map(check).collect()
+}
+
+fn begin(step: &mut Step<'_>, args: &Begin) -> Outcome {
+    let volumes = check_begin(step.state, args)?;
+    if volumes.iter().any(|volume| step.state.snapshots.cut_of(volume.id).is_some()) {
+        return Err(Rejected::NotReady);
+    }
+    let (id, hold_ms) = (step.revision.0, args.hold_ms);
+    for volume in &volumes {
+        let placed = step.state.segments_of(volume.id, 0).map(|record| record.segment.index);
+        let segments = Ranges::of(placed);
+        let expected = segments.iter().count() as u32;
+        let row = SnapshotRow {
+            name: args.name.clone(),
+            size_bytes: volume.size_bytes,
+            created_ms: step.now_ms,
+            segments,
+            expected,
+            scheduled: args.scheduled,
+            request: args.request,
+        };
+        step.state.snapshots.rows.insert(SnapshotKey { volume: volume.id, id }, row);
+        edit_segments(step, volume.id, |_, set| {
+            set.live.push(id);
+            set.cut = Some(Cut { id, segments: expected, hold_ms });
+        });
+    }
+    let volumes = volumes.iter().map(|volume| volume.id).collect();
+    step.state.snapshots.cuts.insert(id, CutRow { volumes, hold_ms });
+    Ok(Applied::Id(id))
+}
+
+fn finish(step: &mut Step<'_>, id: u64) -> Outcome {
+    let cut = step.state.snapshots.cuts.remove(&id).ok_or(Rejected::NotReady)?;
+    for volume in cut.volumes {
+        edit_segments(step, volume, |_, set| set.cut = None);
+        let key = SnapshotKey { volume, id };
+        let scheduled = step.state.snapshots.rows.get(&key).is_some_and(|row| row.scheduled);
+        let label = step.state.snapshot_label(key);
+        note(step, if scheduled { "schedule" } else { "operator" }, label, "created");
+    }
+    Ok(Applied::Id(id))
+}
+
+fn abort(step: &mut Step<'_>, id: u64) -> Applied {
+    let Some(cut) = step.state.snapshots.cuts.remove(&id) else { return Applied::Unchanged };
+    for volume in cut.volumes {
+        remove(step, SnapshotKey { volume, id });
+    }
+    Applied::Done
+}
+
+/// Removes a snapshot's row, and tells the primaries to free its space.
+fn remove(step: &mut Step<'_>, key: SnapshotKey) {
+    step.state.snapshots.rows.remove(&key);
+    edit_segments(step, key.volume, |_, set| {
+        set.cut.take_if(|cut| cut.id == key.id);
+        set.deleted.extend(set.live.extract_if(.., |id| *id == key.id));
+    });
+}
+
+fn delete(step: &mut Step<'_>, volume: &str, name: &str, actor: &str) -> Outcome {
+    let (key, _) = step.state.snapshot_named(volume, name)?;
+    let label = step.state.snapshot_label(key);
+    if step.state.snapshots.cuts.contains(&key.id) {
+        return Err(Rejected::conflict(format!("snapshot {label:?} is still being created")));
+    }
+    if step.state.snapshots.rollbacks.get(&key.volume).is_some_and(|row| row.snapshot == key.id) {
+        return Err(Rejected::conflict(format!("a rollback to {label:?} is unfinished")));
+    }
+    check_no_clones(step.state, &format!("snapshot {label:?}"), |parent| parent == key)?;
+    let readers = step.state.attachments_of(key.volume).filter(|row| row.snapshot == key.id);
+    for reader in readers.cloned().collect::<Vec<_>>() {
+        attachments::end(step, &reader, "the snapshot was deleted");
+    }
+    remove(step, key);
+    note(step, actor, label, "deleted");
+    Ok(Applied::Done)
+}
+
+fn check_no_clones(
+    state: &State,
+    what: &str,
+    is_parent: impl Fn(SnapshotKey) -> bool,
+) -> Result<(), Rejected> {
+    let names = state.clone_names(is_parent);
+    if names.is_empty() {
+        return Ok(());
+    }
+    let listed: Vec<_> = names.iter().take(CLONES_NAMED).map(|name| format!("{name:?}")).collect();
+    let more = if names.len() > CLONES_NAMED { " and others" } else { "" };
+    Err(Rejected::conflict(format!(
+        "{what} has the clones {}{more}; flatten them, or delete them and purge them from the trash",
+        listed.join(", ")
+    )))
+}
+
+/// Fails if any clone inherits from `volume`.
+pub(super) fn check_no_clones_of(state: &State, volume: &VolumeRow) -> Result<(), Rejected> {
+    let what = format!("volume {:?}", volume.name);
+    check_no_clones(state, &what, |parent| parent.volume == volume.id)
+}
+
+fn set_schedule(step: &mut Step<'_>, name: &str, schedule: Option<Schedule>) -> Outcome {
+    let volume = volumes::named(step.state, name)?;
+    let detail = if let Some(schedule @ Schedule { every_ms, keep }) = schedule {
+        // Retention runs after the new snapshot exists, which needs one spare.
+        if every_ms < INTERVAL_MS_MIN || !(1..SNAPSHOTS_MAX).contains(&(keep as usize)) {
+            let most = SNAPSHOTS_MAX - 1;
+            return Err(Rejected::invalid(format!(
+                "a schedule needs an interval of at least 1s and must keep 1 to {most} snapshots"
+            )));
+        }
+        step.state.snapshots.schedules.insert(volume.id, schedule);
+        format!("scheduled every {every_ms} ms, keeping {keep}")
+    } else if step.state.snapshots.schedules.remove(&volume.id).is_some() {
+        "schedule removed".to_owned()
+    } else {
+        return Ok(Applied::Unchanged);
+    };
+    note(step, "operator", volume.name, detail);
+    Ok(Applied::Done)
+}
+
+/// Removes the rows of a volume that is being purged.
+pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
+    if let Some((id, _)) = step.state.snapshots.cut_of(volume) {
+        abort(step, id);
+    }
+    let tables = &mut step.state.snapshots;
+    for key in tables.of(volume).map(|(key, _)| key).collect::<Vec<_>>() {
+        tables.rows.remove(&key);
+    }
+    tables.clones.remove(&volume);
+    tables.rollbacks.remove(&volume);
+    tables.schedules.remove(&volume);
+}

@@ -1,0 +1,115 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Updates the metadata from the primaries' version tables. Normally a report only confirms that deleted
+//! snapshots are free. After a restore or a forced recovery, it also reveals missing and unknown snapshots.
+
+use tidewater_proto::{ids::SegmentId, snapshot::Origin};
+
+use super::{Step, access, edit_segments, note};
+use crate::state::{
+    State,
+    command::REPAIR,
+    outcome::Applied,
+    snapshot::{CloneRow, Ranges, SnapshotKey, SnapshotRow, TableReport},
+};
+
+/// Drops the operations that were in progress when a backup was taken. They have probably ended since, and
+/// resuming a rollback would destroy later writes. A cut that reached its segments is recovered from them.
+pub(in crate::state::apply) fn begin_restore(state: &mut State) {
+    let tables = &mut state.snapshots;
+    for (id, cut) in tables.cuts.iter().map(|(&id, cut)| (id, cut.clone())).collect::<Vec<_>>() {
+        tables.cuts.remove(&id);
+        for volume in cut.volumes {
+            tables.rows.remove(&SnapshotKey { volume, id });
+        }
+    }
+    for volume in tables.rollbacks.iter().map(|(&volume, _)| volume).collect::<Vec<_>>() {
+        tables.rollbacks.remove(&volume);
+    }
+    for (volume, row) in tables.clones.iter().map(|(&id, &row)| (id, row)).collect::<Vec<_>>() {
+        tables.clones.insert(volume, CloneRow { restored: true, ..row });
+    }
+}
+
+pub(super) fn run(step: &mut Step<'_>, reports: &[TableReport]) -> Applied {
+    let mut applied = Applied::Unchanged;
+    for report in reports {
+        let record = step.state.segment(report.segment);
+        if record.is_some_and(|r| r.revision == report.revision && r.snapshots.cut.is_none()) {
+            take_snapshots(step, report);
+            take_origin(step, report);
+            applied = Applied::Done;
+        }
+    }
+    applied
+}
+
+fn take_snapshots(step: &mut Step<'_>, report: &TableReport) {
+    let SegmentId { volume, index } = report.segment;
+    let Some(mut record) = step.state.segment(report.segment).map(|r| r.as_ref().clone()) else {
+        return;
+    };
+    let set = &mut record.snapshots;
+    let is_listed = |id: &u64| report.snapshots.iter().any(|(listed, _)| listed == id);
+    set.deleted.retain(is_listed);
+    for id in set.live.extract_if(.., |id| !is_listed(id)) {
+        let key = SnapshotKey { volume, id };
+        let Some(row) = step.state.snapshots.rows.get_mut(&key) else { continue };
+        let was_complete = row.is_complete();
+        row.segments.set(index, false);
+        if was_complete {
+            let detail = format!("incomplete: segment {} does not have it", report.segment);
+            note(step, REPAIR, step.state.snapshot_label(key), detail);
+        }
+    }
+    for &(id, expected) in &report.snapshots {
+        if !set.live.contains(&id) && !set.deleted.contains(&id) {
+            adopt(step, SnapshotKey { volume, id }, index, expected);
+            set.live.push(id);
+        }
+    }
+    set.live.sort_unstable();
+    record.revision = step.revision;
+    step.state.put_segment(record);
+}
+
+/// Adds a segment to a snapshot, whose row is created if the metadata has forgotten it.
+fn adopt(step: &mut Step<'_>, key: SnapshotKey, index: u32, expected: u32) {
+    if !step.state.snapshots.rows.contains(&key) {
+        let row = SnapshotRow {
+            name: format!("recovered-{}", key.id),
+            size_bytes: step.state.volumes.get(&key.volume).map_or(0, |row| row.size_bytes),
+            created_ms: step.now_ms,
+            segments: Ranges::default(),
+            expected,
+            scheduled: false,
+            request: 0,
+        };
+        step.state.snapshots.rows.insert(key, row);
+        note(step, REPAIR, step.state.snapshot_label(key), "found on the chunkservers");
+    }
+    if let Some(row) = step.state.snapshots.rows.get_mut(&key) {
+        row.segments.set(index, true);
+    }
+}
+
+fn take_origin(step: &mut Step<'_>, report: &TableReport) {
+    let SegmentId { volume, index } = report.segment;
+    match (report.origin, step.state.snapshots.clones.get(&volume).copied()) {
+        (Origin::Flattened, Some(CloneRow { restored: true, .. })) => {
+            access::flatten(step, volume, REPAIR);
+        }
+        // The segment lost its table in a salvage. The other segments still inherit.
+        (Origin::Flattened, Some(_)) => edit_segments(step, volume, |other, set| {
+            if other == index {
+                set.origin = Origin::Flattened;
+            }
+        }),
+        (origin @ Origin::Clone { volume: parent, snapshot }, None) => {
+            let parent = SnapshotKey { volume: parent, id: snapshot };
+            step.state.snapshots.clones.insert(volume, CloneRow { parent, restored: true });
+            edit_segments(step, volume, |_, set| set.origin = origin);
+            note(step, REPAIR, step.state.snapshot_label(parent), format!("found clone {volume}"));
+        }
+        (Origin::Empty | Origin::Flattened | Origin::Clone { .. }, _) => {}
+    }
+}

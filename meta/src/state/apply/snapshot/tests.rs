@@ -1,0 +1,197 @@
+use tidewater_proto::{
+    ids::{Epoch, ServerId, SessionId, Token, VolumeId},
+    rpc,
+    snapshot::Origin,
+};
+
+use super::*;
+use crate::{
+    schedule::snapshot::{Cuts, Progress, due},
+    state::{
+        command::{Active, Attach, Command, CreateSegment},
+        rows::{AttachMode, Holder},
+        snapshot::TableReport,
+    },
+    testing::{World, segment, volume},
+};
+
+const VOLUME: VolumeId = VolumeId(1);
+
+impl World {
+    fn with_segments(count: u32) -> Self {
+        let mut world = Self::new(1);
+        world.run(Command::CreateVolume(volume("v", 1))).unwrap();
+        (0..count).for_each(|index| world.place_active(index));
+        world
+    }
+
+    fn place_active(&mut self, index: u32) {
+        let (segment, server) = (segment(index), ServerId(1));
+        self.run(Command::CreateSegment(CreateSegment { segment, servers: vec![server] })).unwrap();
+        let reports = vec![Active { segment, epoch: Epoch(1), token: Token(0) }];
+        self.run(Command::ReportActive { server, reports }).unwrap();
+    }
+
+    fn snapshot_op(&mut self, op: Op) -> Outcome {
+        self.state.drain_changes();
+        let (before, outcome) = (self.state.hash(), self.run(Command::Snapshot(op)));
+        self.state.drain_changes();
+        assert!(outcome.is_ok() || before == self.state.hash(), "{outcome:?} changed the state");
+        outcome
+    }
+
+    fn refusal(&mut self, op: Op) -> String {
+        self.snapshot_op(op).unwrap_err().to_string()
+    }
+
+    fn begin_cut(&mut self, name: &str) -> u64 {
+        self.snapshot_op(begin_op(name)).unwrap();
+        self.revision
+    }
+
+    fn take(&mut self, name: &str) -> u64 {
+        let id = self.begin_cut(name);
+        self.snapshot_op(Op::Finish { id }).unwrap();
+        id
+    }
+
+    fn reconcile(&mut self, index: u32, snapshots: &[(u64, u32)]) {
+        let (segment, revision) = (segment(index), self.record(index).revision);
+        let snapshots = snapshots.to_vec();
+        let report = TableReport { segment, revision, snapshots, origin: Origin::Empty };
+        self.snapshot_op(Op::Reconcile(vec![report])).unwrap();
+    }
+}
+
+fn begin_op(name: &str) -> Op {
+    let (volumes, name) = (vec!["v".to_owned()], name.to_owned());
+    let scheduled = name.starts_with("auto");
+    Op::Begin(Begin { volumes, name, hold_ms: 1_000, scheduled, request: 0 })
+}
+
+fn delete_op(name: &str) -> Op {
+    Op::Delete { volume: "v".into(), name: name.into(), actor: String::new() }
+}
+
+fn clone_op(snapshot: &str) -> Op {
+    Op::Clone { volume: "v".into(), snapshot: snapshot.into(), name: "c".into() }
+}
+
+fn plain(volume: &str) -> Attach {
+    let (holder, request) = (Holder::default(), String::new());
+    let mode = AttachMode::Shared;
+    Attach { volume: volume.into(), mode, holder, take_over: false, take_over_own: false, request }
+}
+
+fn attach_op(volume: &str, roll_back_to: &str) -> Op {
+    Op::Attach {
+        attach: Box::new(plain(volume)),
+        snapshot: String::new(),
+        roll_back_to: roll_back_to.into(),
+    }
+}
+
+#[test]
+fn a_cut_is_consistent_only_if_every_marker_is_reported_within_the_hold() {
+    let (mut world, mut cuts) = (World::with_segments(2), Cuts::default());
+    let id = world.begin_cut("s");
+    world.place_active(5);
+    let late = world.record(5).snapshots;
+    assert!(late.cut.is_some() && late.live.is_empty(), "a new segment only holds: {late:?}");
+    let marked = |index| rpc::SnapshotReport { volume: 1, index, cut: id, ..Default::default() };
+    cuts.report(&world.state, &marked(0));
+    cuts.report(&world.state, &marked(5));
+    assert_eq!(cuts.progress(&world.state, id, 100, 100), Progress::Awaits(segment(1)));
+    cuts.report(&world.state, &marked(1));
+    assert_eq!(cuts.progress(&world.state, id, 100, 999), Progress::Consistent);
+    assert_eq!(cuts.progress(&world.state, id, 100, 1_000), Progress::Late(None));
+
+    assert_eq!(cuts.orphans(&world.state, 0), []);
+    world.run(cuts.orphans(&world.state, 2_000).remove(0)).unwrap();
+    assert_eq!(world.snapshot_op(Op::Finish { id }), Err(Rejected::NotReady));
+    assert_eq!(world.record(0).snapshots.deleted, [id]);
+    assert!(world.record(5).snapshots.is_empty());
+    world.reconcile(0, &[]);
+    assert!(world.record(0).snapshots.is_empty());
+}
+
+#[test]
+fn names_are_checked_and_a_volume_named_like_a_snapshot_wins() {
+    let mut world = World::with_segments(0);
+    for name in ["", "a@b", "a/b", "a\n", &"a".repeat(129)] {
+        assert!(world.refusal(begin_op(name)).contains("snapshot name"));
+    }
+    let id = world.take("s");
+    assert!(world.refusal(begin_op("s")).contains("exists"));
+    let attached = |world: &mut World| {
+        world.snapshot_op(attach_op("v@s", "")).unwrap();
+        let (_, row) = world.state.attachments.iter().next_back().unwrap();
+        (row.volume, row.snapshot, row.mode)
+    };
+    assert_eq!(attached(&mut world), (VOLUME, id, AttachMode::ReadOnly));
+    world.run(Command::CreateVolume(volume("v@s", 1))).unwrap();
+    assert_eq!(attached(&mut world), (VolumeId(2), 0, AttachMode::Shared));
+}
+
+#[test]
+fn a_clone_pins_its_parent_and_refuses_clients_that_cannot_read_it() {
+    let mut world = World::with_segments(1);
+    world.take("s");
+    world.snapshot_op(clone_op("s")).unwrap();
+    assert!(world.refusal(delete_op("s")).contains("the clones \"c\""));
+    let deleted = world.run(Command::DeleteVolume { name: "v".into(), keep_ms: 1 });
+    assert!(deleted.unwrap_err().to_string().contains("the clones \"c\""));
+    assert!(world.run(Command::Attach(plain("c"))).unwrap_err().to_string().contains("is a clone"));
+    world.snapshot_op(attach_op("c", "")).unwrap();
+    world.snapshot_op(Op::FinishFlatten { session: SessionId(1) }).unwrap();
+    world.run(Command::Attach(plain("c"))).unwrap();
+    world.snapshot_op(delete_op("s")).unwrap();
+}
+
+#[test]
+fn an_unfinished_rollback_keeps_every_other_client_out() {
+    let mut world = World::with_segments(0);
+    world.take("s");
+    world.snapshot_op(attach_op("v", "")).unwrap();
+    assert!(world.refusal(attach_op("v", "s")).contains("is attached"));
+    world.run(Command::Detach { session: SessionId(1), force: false }).unwrap();
+    for _ in 0..2 {
+        world.snapshot_op(attach_op("v", "s")).unwrap();
+    }
+    assert!(world.refusal(Op::FinishRollback { session: SessionId(2) }).contains("no session"));
+    world.run(Command::Detach { session: SessionId(3), force: false }).unwrap();
+    for op in [attach_op("v", ""), delete_op("s"), begin_op("t")] {
+        assert!(world.refusal(op).contains("unfinished"));
+    }
+    assert!(world.run(Command::Attach(plain("v"))).is_err());
+    world.snapshot_op(attach_op("v", "s")).unwrap();
+    world.snapshot_op(Op::FinishRollback { session: SessionId(4) }).unwrap();
+    world.snapshot_op(delete_op("s")).unwrap();
+}
+
+#[test]
+fn version_tables_reveal_unknown_and_missing_snapshots() {
+    let mut world = World::with_segments(2);
+    world.take("gone");
+    world.reconcile(0, &[(900, 2)]);
+    for name in ["gone", "recovered-900"] {
+        assert!(world.refusal(clone_op(name)).contains("incomplete"), "{name}");
+    }
+    world.reconcile(1, &[(900, 2)]);
+    world.snapshot_op(clone_op("recovered-900")).unwrap();
+    assert_eq!(world.record(1).snapshots.live, [900]);
+}
+
+#[test]
+fn retention_spares_manual_snapshots_and_those_in_use() {
+    let mut world = World::with_segments(0);
+    for name in ["manual", "auto-1", "auto-2", "auto-3"] {
+        world.take(name);
+    }
+    world.snapshot_op(clone_op("auto-1")).unwrap();
+    let schedule = Some(Schedule { every_ms: 1_000, keep: 1 });
+    world.snapshot_op(Op::SetSchedule { volume: "v".into(), schedule }).unwrap();
+    let [soon, later] = [500, 5_000].map(|ms| due(&world.state, ms).remove(0));
+    assert_eq!((soon.create, later.create), (false, true));
+    assert_eq!(soon.expired, ["auto-2"]);
+}

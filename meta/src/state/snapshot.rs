@@ -1,0 +1,274 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Rows and commands of snapshots and clones. See docs/internals/snapshots.md.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use tidewater_proto::{
+    ids::{Revision, SegmentId, SessionId, VolumeId},
+    rpc,
+    snapshot::{Cut, Origin, SnapshotSet},
+};
+
+use super::{
+    State,
+    command::Attach,
+    outcome::Rejected,
+    table::{Key, tables},
+};
+
+tables! {
+    rows: SnapshotKey => SnapshotRow = 60,
+    clones: VolumeId => CloneRow = 61,
+    /// Volumes that are partly rolled back, and so cannot be attached.
+    rollbacks: VolumeId => RollbackRow = 62,
+    schedules: VolumeId => Schedule = 63,
+    /// Snapshots being created, by id. A volume takes part in one cut at a time.
+    cuts: u64 => CutRow = 64,
+}
+
+/// A snapshot of one volume. The id is the log index at which its cut began, so it rises even across a restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct SnapshotKey {
+    pub(crate) volume: VolumeId,
+    pub(crate) id: u64,
+}
+
+impl Key for SnapshotKey {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.volume.encode(out);
+        self.id.encode(out);
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (volume, id) = bytes.split_at_checked(8)?;
+        Some(Self { volume: VolumeId::decode(volume)?, id: u64::decode(id)? })
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotRow {
+    pub(crate) name: String,
+    pub(crate) size_bytes: u64,
+    pub(crate) created_ms: u64,
+    /// The segments that have the snapshot. It reads as unwritten elsewhere.
+    pub(crate) segments: Ranges,
+    /// Number of segments at the cut. The snapshot is incomplete while `segments` has fewer.
+    pub(crate) expected: u32,
+    pub(crate) scheduled: bool,
+    /// The creating client's idempotency key, or 0.
+    pub(crate) request: u64,
+}
+
+impl SnapshotRow {
+    pub(crate) fn is_complete(&self) -> bool {
+        self.segments.iter().count() == self.expected as usize
+    }
+}
+
+/// A set of segment indices, as ascending inclusive ranges.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ranges(pub(crate) Vec<(u32, u32)>);
+
+impl Ranges {
+    pub(crate) fn of(ascending: impl IntoIterator<Item = u32>) -> Self {
+        let mut ranges: Vec<(u32, u32)> = Vec::new();
+        for index in ascending {
+            match ranges.last_mut() {
+                Some((_, last)) if *last + 1 == index => *last = index,
+                _ => ranges.push((index, index)),
+            }
+        }
+        Self(ranges)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = u32> {
+        self.0.iter().flat_map(|&(first, last)| first..=last)
+    }
+
+    pub(crate) fn contains(&self, index: u32) -> bool {
+        let at = self.0.partition_point(|&(_, last)| last < index);
+        self.0.get(at).is_some_and(|&(first, _)| first <= index)
+    }
+
+    pub(crate) fn set(&mut self, index: u32, is_member: bool) {
+        let before = self.iter().take_while(|&other| other < index);
+        let after = self.iter().skip_while(|&other| other <= index);
+        let changed = Self::of(before.chain(is_member.then_some(index)).chain(after));
+        *self = changed;
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CloneRow {
+    pub(crate) parent: SnapshotKey,
+    /// The row comes from a metadata backup, so the clone may have been flattened since.
+    pub(crate) restored: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RollbackRow {
+    pub(crate) snapshot: u64,
+    /// The only session that may finish the rollback.
+    pub(crate) session: SessionId,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Schedule {
+    pub(crate) every_ms: u64,
+    pub(crate) keep: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CutRow {
+    pub(crate) volumes: BTreeSet<VolumeId>,
+    pub(crate) hold_ms: u32,
+}
+
+/// A change to snapshots or clones.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Op {
+    Begin(Begin),
+    /// Every primary committed its marker while all were holding writes.
+    Finish {
+        id: u64,
+    },
+    Abort {
+        id: u64,
+    },
+    Delete {
+        volume: String,
+        name: String,
+        actor: String,
+    },
+    Clone {
+        volume: String,
+        snapshot: String,
+        name: String,
+    },
+    /// An attach by a client that can read snapshots and clones.
+    Attach {
+        attach: Box<Attach>,
+        snapshot: String,
+        roll_back_to: String,
+    },
+    FinishRollback {
+        session: SessionId,
+    },
+    FinishFlatten {
+        session: SessionId,
+    },
+    SetSchedule {
+        volume: String,
+        schedule: Option<Schedule>,
+    },
+    Reconcile(Vec<TableReport>),
+}
+
+/// Starts a cut.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Begin {
+    pub(crate) volumes: Vec<String>,
+    pub(crate) name: String,
+    pub(crate) hold_ms: u32,
+    pub(crate) scheduled: bool,
+    pub(crate) request: u64,
+}
+
+/// The committed version table of a primary that has finished acting on the record at `revision`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TableReport {
+    pub(crate) segment: SegmentId,
+    pub(crate) revision: Revision,
+    /// Ids, each with the number of segments that the snapshot includes.
+    pub(crate) snapshots: Vec<(u64, u32)>,
+    pub(crate) origin: Origin,
+}
+
+impl TableReport {
+    /// Returns `None` unless `report` describes a table and the segment's record is unchanged.
+    pub(crate) fn current(state: &State, report: &rpc::SnapshotReport) -> Option<Self> {
+        let segment = SegmentId { volume: VolumeId(report.volume), index: report.index };
+        let revision = state.segment(segment)?.revision;
+        (report.cut == 0 && revision.0 == report.revision).then(|| Self {
+            segment,
+            revision,
+            snapshots: report.snapshots.iter().map(|cut| (cut.id, cut.segments)).collect(),
+            origin: report.origin.unwrap_or_default().into(),
+        })
+    }
+}
+
+impl Tables {
+    /// The snapshots of `volume`, oldest first.
+    pub(crate) fn of(&self, volume: VolumeId) -> impl Iterator<Item = (SnapshotKey, &SnapshotRow)> {
+        let range = SnapshotKey { volume, id: 0 }..=SnapshotKey { volume, id: u64::MAX };
+        self.rows.range(range).map(|(&key, row)| (key, row))
+    }
+
+    pub(crate) fn named(
+        &self,
+        volume: VolumeId,
+        name: &str,
+    ) -> Option<(SnapshotKey, &SnapshotRow)> {
+        self.of(volume).find(|(_, row)| row.name == name)
+    }
+
+    /// The cut in which `volume` takes part.
+    pub(crate) fn cut_of(&self, volume: VolumeId) -> Option<(u64, &CutRow)> {
+        self.cuts.iter().find(|(_, cut)| cut.volumes.contains(&volume)).map(|(&id, cut)| (id, cut))
+    }
+
+    fn origin(&self, volume: VolumeId) -> Origin {
+        let parent = self.clones.get(&volume).map(|row| row.parent);
+        parent.map_or(Origin::Empty, |key| Origin::Clone { volume: key.volume, snapshot: key.id })
+    }
+
+    /// The set of a segment that is being placed. During a cut it must hold writes like the others, because a
+    /// write that the snapshot contains could otherwise depend on one to this segment (INV-SNAP).
+    pub(crate) fn for_new_segment(&self, volume: VolumeId) -> SnapshotSet {
+        let cut =
+            self.cut_of(volume).map(|(id, cut)| Cut { id, segments: 0, hold_ms: cut.hold_ms });
+        SnapshotSet { cut, origin: self.origin(volume), ..SnapshotSet::default() }
+    }
+
+    /// The set of a segment after a restore. Its primary reports any difference from its version table.
+    pub(crate) fn for_restored_segment(&self, segment: SegmentId, deleted: &[u64]) -> SnapshotSet {
+        let included =
+            self.of(segment.volume).filter(|(_, row)| row.segments.contains(segment.index));
+        let live: Vec<u64> = included.map(|(key, _)| key.id).collect();
+        let deleted = deleted.iter().copied().filter(|id| !live.contains(id)).collect();
+        SnapshotSet { live, deleted, cut: None, origin: self.origin(segment.volume) }
+    }
+}
+
+impl State {
+    /// Looks up a snapshot in any state.
+    pub(crate) fn snapshot_named(
+        &self,
+        volume: &str,
+        name: &str,
+    ) -> Result<(SnapshotKey, &SnapshotRow), Rejected> {
+        let unknown = || Rejected::UnknownVolume { name: volume.to_owned() };
+        let id = self.volume_named(volume).ok_or_else(unknown)?.id;
+        let found = self.snapshots.named(id, name);
+        found.ok_or_else(|| {
+            Rejected::not_found(format!("no snapshot {name:?} of volume {volume:?}"))
+        })
+    }
+
+    /// Formats a snapshot as `VOLUME@NAME`, with ids in place of unknown names.
+    pub(crate) fn snapshot_label(&self, key: SnapshotKey) -> String {
+        let volume = self.volumes.get(&key.volume).map(|row| row.name.clone());
+        let name = self.snapshots.rows.get(&key).map(|row| row.name.clone());
+        let volume = volume.unwrap_or_else(|| key.volume.to_string());
+        format!("{volume}@{}", name.unwrap_or_else(|| key.id.to_string()))
+    }
+
+    /// Names of the clones whose parent satisfies `is_parent`, including those in the trash.
+    pub(crate) fn clone_names(&self, is_parent: impl Fn(SnapshotKey) -> bool) -> Vec<String> {
+        let clones = self.snapshots.clones.iter().filter(|(_, row)| is_parent(row.parent));
+        clones.filter_map(|(id, _)| Some(self.volumes.get(id)?.name.clone())).collect()
+    }
+}

@@ -1,0 +1,118 @@
+//! The part of a segment record that describes snapshots and clones. See docs/internals/snapshots.md.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{ids::VolumeId, rpc};
+
+/// Stands for the live volume where a request names a snapshot.
+pub const LIVE: u64 = 0;
+/// Stands for a snapshot taken before the segment was placed. Real ids are Raft indices, which are higher.
+pub const UNPLACED: u64 = 1;
+
+/// The snapshots that a segment's primary must preserve, create or free.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SnapshotSet {
+    /// Snapshots that include the segment, in ascending order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub live: Vec<u64>,
+    /// Deleted snapshots whose space the primary has not yet reported free. A primary drops no others.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deleted: Vec<u64>,
+    /// The snapshot being created. It is missing from `live` if the segment was placed during the cut.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cut: Option<Cut>,
+    /// Where chunks that were never written get their contents.
+    #[serde(default)]
+    pub origin: Origin,
+}
+
+/// A snapshot being created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Cut {
+    /// Snapshot id.
+    pub id: u64,
+    /// Number of the volume's segments that the snapshot includes.
+    pub segments: u32,
+    /// How long a primary holds writes, at most, after it learns of the cut.
+    pub hold_ms: u32,
+}
+
+/// The source of a segment's unwritten chunks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Origin {
+    /// They read as zeroes.
+    #[default]
+    Empty,
+    /// They are inherited from a snapshot of another volume.
+    Clone {
+        /// The parent volume.
+        volume: VolumeId,
+        /// The parent snapshot.
+        snapshot: u64,
+    },
+    /// The volume was a clone. All inherited data has been copied, so they read as zeroes.
+    Flattened,
+}
+
+impl Origin {
+    /// Whether unwritten chunks are inherited.
+    pub fn is_clone(self) -> bool {
+        matches!(self, Self::Clone { .. })
+    }
+}
+
+impl SnapshotSet {
+    /// Whether the segment has nothing to do with snapshots or clones.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl From<Origin> for rpc::SegmentOrigin {
+    fn from(origin: Origin) -> Self {
+        match origin {
+            Origin::Empty => Self::default(),
+            Origin::Clone { volume, snapshot } => {
+                Self { volume: volume.0, snapshot, flattened: false }
+            }
+            Origin::Flattened => Self { flattened: true, ..Self::default() },
+        }
+    }
+}
+
+impl From<rpc::SegmentOrigin> for Origin {
+    fn from(origin: rpc::SegmentOrigin) -> Self {
+        match origin {
+            rpc::SegmentOrigin { flattened: true, .. } => Self::Flattened,
+            rpc::SegmentOrigin { snapshot: 0, .. } => Self::Empty,
+            rpc::SegmentOrigin { volume, snapshot, .. } => {
+                Self::Clone { volume: VolumeId(volume), snapshot }
+            }
+        }
+    }
+}
+
+impl From<&SnapshotSet> for rpc::SegmentSnapshots {
+    fn from(set: &SnapshotSet) -> Self {
+        let cut = |Cut { id, segments, hold_ms }| rpc::SnapshotCut { id, segments, hold_ms };
+        Self {
+            live: set.live.clone(),
+            deleted: set.deleted.clone(),
+            cut: set.cut.map(cut),
+            origin: Some(set.origin.into()),
+        }
+    }
+}
+
+impl From<&rpc::SegmentSnapshots> for SnapshotSet {
+    fn from(set: &rpc::SegmentSnapshots) -> Self {
+        let cut = |rpc::SnapshotCut { id, segments, hold_ms }| Cut { id, segments, hold_ms };
+        Self {
+            live: set.live.clone(),
+            deleted: set.deleted.clone(),
+            cut: set.cut.map(cut),
+            origin: set.origin.unwrap_or_default().into(),
+        }
+    }
+}
