@@ -11,11 +11,16 @@ use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, Seat, wait_until}
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc::{Durability, Tier};
 
-use crate::{golden::pin, migration::run, scene::four_servers};
+use crate::{
+    golden::pin, migration::run, operations::section, scene::four_servers, shell::Shell, tool::have,
+};
 
 const SEGMENT: u64 = 4 << 20;
 const BLOCK: usize = 4096;
 pub(crate) const LIMIT: Duration = Duration::from_mins(2);
+/// The sections of the guide that contain commands.
+pub(crate) const GUIDE: [&str; 4] =
+    ["Watching load", "Service level objectives", "Profiling programs", "Querying history"];
 
 /// One meta node and one chunkserver.
 pub(crate) fn small() -> ClusterSpec {
@@ -170,4 +175,18 @@ fn probation_compares_a_new_primary_with_the_programs_slo_and_with_the_source() 
     // This destination breaks the SLO too, but is no worse than the source.
     let moved = ok(&cluster, &format!("volume migrate v --to {equal} --probation 4s --wait"));
     assert_eq!(moved["state"], "done");
+}
+
+#[test]
+fn the_commands_of_the_guide_run() {
+    if !have(&["bash"]) {
+        return;
+    }
+    let cluster = start(small());
+    let _load = Load::start(&cluster, "db");
+    let mut shell = Shell::new(cluster.folder());
+    shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+    for text in GUIDE.into_iter().flat_map(section) {
+        shell.run(&text);
+    }
 }
