@@ -68,7 +68,7 @@ fn assert_program_series(cluster: &Cluster) {
 #[test]
 fn the_embedded_history_survives_a_leader_change_and_a_restart_and_its_loss_is_harmless() {
     let mut cluster = start(ClusterSpec { metas: 3, ..small() });
-    run(&cluster, "predict set --mode off --interval 250ms");
+    ok(&cluster, "predict set --mode off --interval 250ms");
     let _load = Load::start(&cluster, PROGRAM);
     await_point(&cluster);
     assert_program_series(&cluster);
@@ -108,7 +108,7 @@ fn check_external(keys: &str, database: impl Fn(&Path) -> Command) {
     let config = cluster.folder().join("meta-1.toml");
     fs::write(&config, format!("{keys}\n{}", fs::read_to_string(&config).unwrap())).unwrap();
     cluster.restart(Seat::Meta(0)).unwrap();
-    run(&cluster, "predict set --mode off --interval 250ms");
+    ok(&cluster, "predict set --mode off --interval 250ms");
     let _load = Load::start(&cluster, PROGRAM);
     let warns = |health: &Value| health.to_string().contains("HISTORY_UNREACHABLE");
     await_output(&cluster, "health", warns);

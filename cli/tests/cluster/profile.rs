@@ -17,7 +17,7 @@ use tidewater_client::profile::{Sampler, Target};
 use crate::{
     history::Server,
     migration::run,
-    telemetry::{LIMIT, Load, await_output, number, small, start},
+    telemetry::{LIMIT, Load, await_output, number, ok, small, start},
     tool::{command, finish, have, skip},
 };
 
@@ -45,7 +45,7 @@ pub(crate) fn postgres_directory() -> Option<PathBuf> {
 fn the_agent_profiles_postgresql_under_pgbench_and_charges_no_other_program() {
     let Some(bin) = postgres_directory() else { return skip("PostgreSQL is not installed") };
     let (cluster, mut ports) = (start(small()), Ports::claim().unwrap());
-    run(&cluster, "predict set --mode shadow --interval 500ms");
+    ok(&cluster, "predict set --mode shadow --interval 500ms");
     let (dir, port) = (tempfile::tempdir_in("/tmp").unwrap(), ports.take().unwrap().to_string());
     let tool = |name: &str, args: &str| {
         let mut command = Command::new(bin.join(name));
@@ -86,6 +86,7 @@ fn the_agent_profiles_postgresql_under_pgbench_and_charges_no_other_program() {
             && at_least("receivedBytesPerSecond", 2e3)
             && at_least("sentBytesPerSecond", 2e3)
             && at_least("readRatio", 0.7)
+            && at_least("affinity", 0.0)
     });
     let shown =
         await_output(&cluster, "program show idle", |p| number(&p["load"]["memoryBytes"]) > 0.0);

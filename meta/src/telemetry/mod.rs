@@ -9,7 +9,6 @@
 //! | `probation` | the latency verdict on a migration's destinations (pure) |
 //! | `history` | the embedded time-series store, Prometheus and InfluxDB |
 //! | `relay` | forwarding reports to followers |
-#![allow(dead_code)]
 
 mod collector;
 mod frame;
@@ -35,7 +34,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-#[allow(unused_imports)]
 pub(crate) use self::frame::{
     DeviceLoad, Frame, InstanceLoad, Latency, Load, ProgramLoad, Rates, Resources, ServerLoad,
     VolumeLoad,

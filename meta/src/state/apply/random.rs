@@ -42,6 +42,16 @@ fn name() -> impl Strategy<Value = String> {
     prop::sample::select(&NAMES[..]).prop_map(str::to_owned)
 }
 
+/// Sets a volume's IOPS target, or clears its SLO.
+fn slo_command(volume: String, iops: Option<u64>) -> Command {
+    use crate::state::slo::{Op, Slo, Subject};
+    let (subject, actor) = (Subject::Volume(volume), String::new());
+    Command::Slo(match iops {
+        Some(_) => Op::Set { subject, slo: Slo { iops, ..Slo::default() }, actor },
+        None => Op::Clear { subject, actor },
+    })
+}
+
 fn step() -> impl Strategy<Value = Step> {
     use AttachMode::{Exclusive, ReadOnly, Shared};
     let mode = prop::sample::select(vec![Exclusive, Shared, ReadOnly]);
@@ -59,6 +69,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (id, 1_u64..200, 0_u64..9).prop_map(|(id, at, waited_ms)| Step::Fixed(Command::AgeTrash { id, deletion: Revision(at), waited_ms })),
         2 => (server.clone(), 1_u64..4).prop_map(|(id, run)| Step::Fixed(Command::RegisterServer(register(id, run)))),
         1 => server.clone().prop_map(|id| Step::Fixed(Command::RemoveServer { server: ServerId(id) })),
+        1 => (name(), prop::option::of(0_u64..3)).prop_map(|(name, iops)| Step::Fixed(slo_command(name, iops))),
         3 => attach.prop_map(Step::Fixed),
         1 => (1_u64..9, 0_u64..9).prop_map(|(s, t)| Step::Fixed(Command::AttachReady { session: SessionId(s), token: Token(t) })),
         6 => (any::<Index>(), 0_u32..3).prop_map(|(server, index)| Step::Place { server, index }),
