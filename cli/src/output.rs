@@ -84,6 +84,10 @@ enum Content<'a, T> {
 struct Done {}
 
 impl Output {
+    pub(crate) fn sizes(self) -> Sizes {
+        Sizes { exact: self.exact }
+    }
+
     /// Prints any number of items.
     pub(crate) fn list<T: Item>(self, items: &[T]) -> Result<(), Failure> {
         match self.format {

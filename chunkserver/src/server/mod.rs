@@ -194,7 +194,9 @@ async fn start(
     };
     let (to_server, reports) = mpsc::channel(REPORTS_MAX);
     let access = start_access(&config, &shutdown).map_err(ServerError::Register)?;
-    let starting = Starting { config, member, environment, stats, access, to_server, shutdown };
+    let streams = shard::StreamHub::new(listeners.len());
+    let starting =
+        Starting { config, member, environment, stats, access, streams, to_server, shutdown };
     let mut shards = Vec::new();
     for (index, (listener, opened)) in listeners.into_iter().zip(opened?).enumerate() {
         let (commands, thread) = starting.shard(index, listener, opened)?;
@@ -251,6 +253,7 @@ struct Starting {
     environment: Environment,
     stats: HeartbeatStats,
     access: Access,
+    streams: Arc<shard::StreamHub>,
     to_server: mpsc::Sender<ShardReport>,
     shutdown: CancellationToken,
 }
@@ -279,7 +282,8 @@ impl Starting {
             counters: Arc::clone(&self.stats.counters[index]),
         };
         let (access, shutdown) = (self.access.clone(), self.shutdown.clone());
-        let start = ShardStart { parts, recovered, listener, access, commands, shutdown };
+        let streams = Arc::clone(&self.streams);
+        let start = ShardStart { parts, recovered, streams, listener, access, commands, shutdown };
         let thread = shard::start(start).map_err(ServerError::Thread)?;
         Ok((to_shard, thread))
     }

@@ -206,8 +206,10 @@ impl Shard {
         let (replica, extent) = (read.replica, read.extent);
         // Transfer and scrub reads yield to clients. Repair reads do not, because a remote client may be
         // waiting.
-        let can_wait =
-            matches!(read.purpose, Purpose::Learner { .. } | Purpose::Scrub | Purpose::Verify(_));
+        let can_wait = matches!(
+            read.purpose,
+            Purpose::Learner { .. } | Purpose::Scrub | Purpose::Verify(_) | Purpose::Stream(_)
+        );
         let aside = can_wait && self.pace.has_clients(self.now());
         let lossy = read.lossy;
         let tag = self.jobs.start(Job::Read(read));
@@ -256,6 +258,7 @@ impl Shard {
             Purpose::Repair { back, changed } => {
                 self.with_repair(|repair| repair.answer(*back, changed, Some(found)));
             }
+            Purpose::Stream(loan) => self.lend(&loan, Some(found)),
             Purpose::Verify(request) => self.verify_read(*request, Ok(&found)),
             Purpose::Scrub => self.scrub.finish(&self.counters),
             Purpose::Probe => {}
@@ -283,6 +286,7 @@ impl Shard {
             Purpose::Repair { back, changed } => {
                 self.with_repair(|repair| repair.answer(*back, changed, None));
             }
+            Purpose::Stream(loan) => self.lend(&loan, None),
             Purpose::Verify(request) => self.verify_read(*request, Err(error)),
             Purpose::Scrub => {
                 self.scrub.fail(self.now());

@@ -59,7 +59,8 @@ use crate::{
 use activity::Activity;
 use admission::Admission;
 use background::{
-    pace::Pace, repair::BlockRepair, scrub::Scrub, transfer::Transfers, verify::Verifier,
+    pace::Pace, repair::BlockRepair, scrub::Scrub, stream::Streams, transfer::Transfers,
+    verify::Verifier,
 };
 use capacity::Space;
 use channels::Reports;
@@ -69,6 +70,7 @@ use stats::{latency::Stopwatches, telemetry::Recorder, usage::Users};
 
 pub use background::pace::RebuildRate;
 pub use background::scrub::SCRUB_BYTES_PER_SECOND;
+pub(crate) use background::stream::StreamHub;
 pub use channels::REPORTS_MAX;
 pub(crate) use channels::{Commands, Full};
 pub use net::clients::Client;
@@ -284,6 +286,7 @@ pub struct Shard {
     /// A range was zeroed since the last destage round, so another round may free space.
     zeroed: bool,
     transfers: Transfers,
+    streams: Streams,
     repair: BlockRepair,
     scrub: Scrub,
     verifier: Verifier,
@@ -319,6 +322,8 @@ enum Purpose {
         since: Option<Time>,
         changed: tidewater_proto::ids::Sequence,
     },
+    /// A local chunk that may equal one that a primary has offered.
+    Stream(background::stream::Loan),
     /// Another replica's block repair.
     Repair {
         /// The addressed reply, to be completed with the data.
@@ -426,6 +431,7 @@ impl Shard {
             announced_room: Room::ANY,
             zeroed: false,
             transfers: Transfers::default(),
+            streams: Streams::new(parts.run),
             repair: BlockRepair::default(),
             scrub: Scrub::new(parts.scrub),
             verifier: Verifier::default(),
@@ -455,6 +461,7 @@ impl Shard {
         self.advance_snapshots();
         self.announce_room();
         self.give_turns();
+        self.advance_streams();
         self.advance_verifications();
         self.send_leases();
         self.store.submit();

@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Client, Lane, PeerShard, Shard, ShardCommand, ShardCounters, ShardParts, ShardReport,
+    StreamHub,
     net::{
         access::{Access, Permit},
         links,
@@ -51,6 +52,7 @@ const CLIENTS_MAX: usize = 1_024;
 pub(crate) struct ShardStart {
     pub(crate) parts: ShardParts,
     pub(crate) recovered: Vec<Recovered>,
+    pub(crate) streams: Arc<StreamHub>,
     pub(crate) listener: Bound,
     pub(crate) access: Access,
     pub(crate) commands: mpsc::Receiver<ShardCommand>,
@@ -79,7 +81,8 @@ pub(crate) fn start(start: ShardStart) -> io::Result<JoinHandle<io::Result<()>>>
 async fn run(start: ShardStart) -> io::Result<()> {
     let listener = Listener::new(start.listener)?;
     let counters = Arc::clone(&start.parts.counters);
-    let shard = Shard::new(start.parts, Box::new(BootClock), start.recovered);
+    let mut shard = Shard::new(start.parts, Box::new(BootClock), start.recovered);
+    let streamed = shard.streams.start_threads(start.streams, shard.index)?;
     let (turn, completions) = (shard.turn(), shard.completions()?);
     let shard = Rc::new(RefCell::new(shard));
     links::connect(&shard);
@@ -90,6 +93,7 @@ async fn run(start: ShardStart) -> io::Result<()> {
             accept(&shard, &listener, &start.access),
             turns(&shard, &turn),
             complete(&shard, &completions),
+            stream(&shard, &streamed),
             tick(&shard, &counters),
             async {
                 while let Some(command) = commands.recv().await {
@@ -122,6 +126,13 @@ async fn complete(shard: &Rc<RefCell<Shard>>, completions: &Ready) {
     loop {
         completions.wait().await;
         shard.borrow_mut().poll_store();
+    }
+}
+
+async fn stream(shard: &Rc<RefCell<Shard>>, reports: &Notify) {
+    loop {
+        reports.notified().await;
+        shard.borrow_mut().advance_streams();
     }
 }
 

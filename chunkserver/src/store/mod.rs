@@ -24,7 +24,7 @@ pub mod device;
 mod directory;
 pub mod disk;
 mod engine;
-mod executor;
+pub(crate) mod executor;
 mod fields;
 pub mod journal;
 mod overlay;

@@ -188,7 +188,14 @@ fn print(context: &Context, migration: rpc::Migration, detailed: bool) -> Result
     let view = View::from(migration);
     context.output.one(&view)?;
     if detailed && context.output.format == Format::Table {
-        line("")?;
+        let SavedView { zeroes, deduplication, compression } = view.saved_bytes;
+        let [sent, zeroes, deduplication, compression] =
+            [view.sent_bytes, zeroes, deduplication, compression]
+                .map(|bytes| context.output.sizes().show(bytes));
+        line(&format!(
+            "\nsent {sent}; saved {zeroes} by skipping zeroes, {deduplication} by deduplication \
+             and {compression} by compression\n"
+        ))?;
         for transition in &view.transitions {
             line(&format!("{}  {}", transition.time, transition.state))?;
         }
@@ -227,9 +234,18 @@ struct View {
     segment_count: u32,
     bytes: u64,
     verified_bytes: u64,
+    sent_bytes: u64,
+    saved_bytes: SavedView,
     progress_percent: Option<u32>,
     transitions: Vec<TransitionView>,
     segments: Vec<SegmentView>,
+}
+
+#[derive(Serialize)]
+struct SavedView {
+    zeroes: u64,
+    deduplication: u64,
+    compression: u64,
 }
 
 #[derive(Serialize)]
@@ -251,6 +267,7 @@ impl From<rpc::Migration> for View {
             |t: rpc::MigrationTransition| TransitionView { state: t.state, time: time(t.time_ms) };
         let segment =
             |rpc::MigrationSegment { index, source, target }| SegmentView { index, source, target };
+        let traffic = m.traffic.unwrap_or_default();
         Self {
             id: m.id,
             volume: m.volume,
@@ -269,6 +286,12 @@ impl From<rpc::Migration> for View {
             segment_count: m.segment_count,
             bytes: m.bytes,
             verified_bytes: m.verified_bytes,
+            sent_bytes: traffic.sent_bytes,
+            saved_bytes: SavedView {
+                zeroes: traffic.zero_bytes,
+                deduplication: traffic.deduplicated_bytes,
+                compression: traffic.compressed_bytes,
+            },
             progress_percent: (m.steps_done * 100).checked_div(m.steps),
             transitions: m.transitions.into_iter().map(transition).collect(),
             segments: m.segments.into_iter().map(segment).collect(),

@@ -44,6 +44,7 @@ mod shell;
 mod small_disk;
 mod snapshot;
 mod space;
+mod streams;
 mod telemetry;
 mod testing;
 mod tiering;

@@ -185,6 +185,7 @@ impl<D: Dial> Links<D> {
                 | Frame::Request { .. }
                 | Frame::Peer(_)
                 | Frame::Leases(_)
+                | Frame::Stream(_)
                 | Frame::Verify(_)
                 | Frame::Mend(_) => tracing::warn!("ignoring a non-reply frame from the server"),
             }

@@ -572,6 +572,13 @@ impl World {
 
 /// Mutant: changes a byte of a chunk image outside every register, where only verification can notice it.
 fn alter_copy(mut frame: Frame) -> Frame {
+    use tidewater_proto::rpc::stream_body::Kind;
+    // A stream checks its images by hash, so make the sender fall back to plain ones.
+    if let Frame::Stream(body) = &mut frame
+        && matches!(body.kind(), Kind::Want | Kind::Staged)
+    {
+        body.set_kind(Kind::Refused);
+    }
     if let Frame::Peer(wire) = &mut frame
         && let PeerMessage::Primary(FromPrimary::CopyChunk { image: Some(image), .. }) =
             &mut wire.message

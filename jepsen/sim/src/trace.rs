@@ -63,6 +63,7 @@ pub(crate) fn describe(frame: &Frame) -> String {
             format!("{from} to {to} {}", name(&mend.message))
         }
         Frame::Verify(body) => format!("c{} to c{} verify {:?}", body.from, body.to, body.kind()),
+        Frame::Stream(body) => format!("stream {:x} {:?}", body.id, body.kind()),
         Frame::Leases(wires) => format!("{} lease messages", wires.len()),
     };
     format!("{what} {:016x}", hash.digest())

@@ -227,6 +227,12 @@ fn summary(state: &State, row: &MigrationRow) -> rpc::Migration {
         segment_count: row.segments,
         bytes: row.bytes,
         verified_bytes: row.verified_bytes,
+        traffic: Some(rpc::StreamTotals {
+            sent_bytes: row.traffic.sent,
+            zero_bytes: row.traffic.zero,
+            deduplicated_bytes: row.traffic.deduplicated,
+            compressed_bytes: row.traffic.compressed,
+        }),
         steps_done: steps_done as u32,
         steps: steps as u32,
         transitions: row.transitions.iter().map(transition).collect(),

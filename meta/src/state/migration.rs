@@ -147,6 +147,29 @@ pub(crate) struct MigrationRow {
     /// Estimated bytes to copy, over all new replicas.
     pub(crate) bytes: u64,
     pub(crate) verified_bytes: u64,
+    /// The traffic that filled the verified replicas.
+    #[serde(default)]
+    pub(crate) traffic: Traffic,
+}
+
+/// Bytes sent to new replicas, and bytes saved by each method.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Traffic {
+    pub(crate) sent: u64,
+    pub(crate) zero: u64,
+    pub(crate) deduplicated: u64,
+    pub(crate) compressed: u64,
+}
+
+impl Traffic {
+    pub(crate) fn plus(self, other: Self) -> Self {
+        Self {
+            sent: self.sent.saturating_add(other.sent),
+            zero: self.zero.saturating_add(other.zero),
+            deduplicated: self.deduplicated.saturating_add(other.deduplicated),
+            compressed: self.compressed.saturating_add(other.compressed),
+        }
+    }
 }
 
 impl MigrationRow {
@@ -301,6 +324,9 @@ pub(crate) struct Certificate {
     pub(crate) digest: String,
     /// Bytes compared per replica.
     pub(crate) bytes: u64,
+    /// The traffic that filled the matched replicas.
+    #[serde(default)]
+    pub(crate) traffic: Traffic,
     /// Describes the first mismatch.
     pub(crate) detail: String,
 }

@@ -81,6 +81,8 @@ pub enum Frame {
     Leases(Vec<Wire>),
     /// A block repair message between replicas of a segment.
     Mend(Mend),
+    /// A step in the compressed or deduplicated transfer of a chunk. Requires feature level 1.
+    Stream(Box<rpc::StreamBody>),
     /// A migration verification message between replicas of a segment. Requires feature level 1.
     Verify(Box<rpc::VerifyBody>),
 }
@@ -101,6 +103,7 @@ kinds! {
     COPY_ASK = 43, COPY_CHUNK = 44, COPY_TAKEN = 45, COPY_END = 46, COPY_BEGIN = 47,
     COPY_ENDED = 48,
     LEASES = 50,
+    STREAM = 55,
     MEND_ASK = 60, MEND_BLOCKS = 61, MEND_NOTHING = 62, MEND_HOLE = 63,
     VERIFY = 70,
 }

@@ -95,7 +95,13 @@ impl Peers {
 
     /// Sends a frame to the shard of a replica, unless the link is down or congested.
     pub(in crate::shard) fn send_to(&self, record: &SegmentRecord, to: ReplicaId, frame: &Frame) {
-        let Some(peer) = self.shard_of(record, to) else { return };
+        if let Some(peer) = self.shard_of(record, to) {
+            self.send_prompt(peer, frame);
+        }
+    }
+
+    /// Sends a frame to a peer shard, unless the link is down or congested.
+    pub(in crate::shard) fn send_prompt(&self, peer: PeerShard, frame: &Frame) {
         let link = self.links.get(&peer).and_then(|link| link.sender.as_ref());
         if let Some(sender) = link.filter(|sender| sender.queued_bytes() <= QUEUED_BYTES_MAX) {
             sender.send(frame);
@@ -146,6 +152,7 @@ impl Shard {
     pub(in crate::shard) fn send_peer(&mut self, envelope: Wire) {
         let Some(record) = self.records.get(&envelope.segment) else { return };
         let Some(peer) = self.peers.shard_of(record, envelope.to) else { return };
+        let learns = record.learners.iter().any(|learner| learner.replica == envelope.to);
         self.time_entry(peer.server, &envelope);
         let Some(link) = self.peers.links.get_mut(&peer) else { return };
         match envelope.message {
@@ -164,7 +171,15 @@ impl Shard {
                 let goes_there = message.fills_a_copy() && link.by_bulk.contains(&envelope.to);
                 let bulk = link.bulk.as_ref().filter(|_| goes_there);
                 let envelope = Wire { message, ..envelope };
+                let unheld = match bulk {
+                    Some(bulk) => self.streams.hold(bulk, envelope, self.feature_level),
+                    None => Some(envelope),
+                };
+                let Some(envelope) = unheld else { return self.turn.notify_one() };
                 if let Some(sender) = bulk.or(link.sender.as_ref()) {
+                    if learns {
+                        self.streams.sender.count(&envelope);
+                    }
                     sender.send(&Frame::Peer(envelope));
                     if sender.queued_bytes() > QUEUED_BYTES_MAX {
                         tracing::warn!(server = %peer.server, "peer send queue is full; closing the link");
@@ -306,6 +321,7 @@ impl Shard {
         match frame {
             Frame::Peer(wire) => {
                 self.time_answer(peer.server, &wire);
+                let wire = self.prefer_stream(wire);
                 self.peer_message(wire)
             }
             Frame::Leases(wires) => {
@@ -314,6 +330,7 @@ impl Shard {
                 }
                 true
             }
+            Frame::Stream(body) => self.stream_frame(peer, *body),
             Frame::Verify(body) => {
                 self.receive_verify(*body);
                 true
@@ -328,7 +345,7 @@ impl Shard {
         }
     }
 
-    fn peer_message(&mut self, wire: Wire) -> bool {
+    pub(in crate::shard) fn peer_message(&mut self, wire: Wire) -> bool {
         if !checksums_match(&wire.message) {
             tracing::warn!(segment = %wire.segment, from = %wire.from, "payload corrupted in transit");
             return false;

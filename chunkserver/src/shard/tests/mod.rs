@@ -6,4 +6,5 @@ mod net;
 mod quiescence;
 mod repair;
 mod replicas;
+mod stream;
 mod usage;

@@ -294,6 +294,11 @@ impl Net {
         self.cut_off = Some(id);
     }
 
+    /// Delays the prompt-lane frames from one server to another.
+    pub(super) fn hold_up(&mut self, from: ServerId, to: ServerId) {
+        self.held_up = Some((from, to));
+    }
+
     /// Corrupts the next payload sent to a server.
     pub(super) fn damage(&mut self, id: ServerId) {
         self.damages = Some(id);

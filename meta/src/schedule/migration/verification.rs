@@ -12,7 +12,7 @@ use tidewater_proto::{
 use crate::state::{
     State,
     command::Command,
-    migration::{Certificate, Op, Phase},
+    migration::{Certificate, Op, Phase, Traffic},
 };
 
 /// Orders per heartbeat reply.
@@ -58,6 +58,7 @@ pub(crate) fn certify(
     let ordered = |reported: &[u64]| -> Vec<_> {
         order.replicas.iter().filter(|id| reported.contains(id)).copied().map(ReplicaId).collect()
     };
+    let traffic = result.traffic.unwrap_or_default();
     let certificate = Certificate {
         segment,
         epoch: Epoch(result.epoch),
@@ -66,6 +67,12 @@ pub(crate) fn certify(
         mismatched: ordered(&result.mismatched),
         digest: result.digest.chars().take(TEXT_MAX).collect(),
         bytes: result.bytes,
+        traffic: Traffic {
+            sent: traffic.sent_bytes,
+            zero: traffic.zero_bytes,
+            deduplicated: traffic.deduplicated_bytes,
+            compressed: traffic.compressed_bytes,
+        },
         detail: result.detail.chars().take(TEXT_MAX).collect(),
     };
     let is_news = !certificate.matched.is_empty() || !certificate.mismatched.is_empty();

@@ -12,8 +12,8 @@ use super::{Step, events::Note, segments::record_at, sets};
 use crate::state::{
     State,
     migration::{
-        Certificate, Home, Intent, MigrationRow, Op, Phase, Reason, Release, Start, member_on,
-        placement_of,
+        Certificate, Home, Intent, MigrationRow, Op, Phase, Reason, Release, Start, Traffic,
+        member_on, placement_of,
     },
     outcome::{Applied, Outcome, Rejected},
     rows::EventKind,
@@ -131,6 +131,7 @@ pub(crate) fn prepare(
         segments: intents.len() as u32,
         bytes: needed.values().sum(),
         verified_bytes: 0,
+        traffic: Traffic::default(),
     };
     Ok((row, intents))
 }
@@ -280,7 +281,7 @@ fn certify(step: &mut Step<'_>, certificate: &Certificate) -> Outcome {
     if primary.server != certificate.primary || !intent.trusts(&primary) {
         return Err(Rejected::NotPrimary { server: certificate.primary });
     }
-    let mut mismatch = None;
+    let (mut mismatch, certified) = (None, intent.certified.len());
     for member in &record.members {
         if intent.trusts(member) || intent.mismatched.contains(&member.replica) {
             continue;
@@ -292,6 +293,10 @@ fn certify(step: &mut Step<'_>, certificate: &Certificate) -> Outcome {
             intent.certified.insert(member.replica);
             row.verified_bytes = row.verified_bytes.saturating_add(certificate.bytes);
         }
+    }
+    // A repeated certificate adds no replica and must not count twice.
+    if intent.certified.len() > certified {
+        row.traffic = row.traffic.plus(certificate.traffic);
     }
     step.state.migrations.intents.insert(segment, intent);
     if let Some(server) = mismatch.filter(|_| row.phase.can_roll_back()) {

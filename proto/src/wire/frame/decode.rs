@@ -40,6 +40,7 @@ pub fn decode(header: &Header, body: Bytes, payload: Bytes) -> Result<Frame, Fra
         kind::DONE..=kind::INHERITED => decoder.reply(),
         kind::APPEND..=kind::COPY_ENDED => decoder.peer(),
         kind::LEASES => decoder.leases(),
+        kind::STREAM => Ok(Frame::Stream(Box::new(decoder.message()?))),
         kind::MEND_ASK..=kind::MEND_HOLE => decoder.mend(),
         kind::VERIFY => Ok(Frame::Verify(Box::new(decoder.message()?))),
         kind => Err(FrameError::Kind { kind }),

@@ -30,6 +30,7 @@ pub fn encode(frame: &Frame, head: &mut BytesMut) -> Option<Bytes> {
         Frame::Reply { id, reply } => out.reply(*id, reply),
         Frame::Peer(wire) => out.peer(wire),
         Frame::Leases(wires) => out.leases(wires),
+        Frame::Stream(body) => out.message(kind::STREAM, body.as_ref()),
         Frame::Mend(mend) => out.mend(mend),
         Frame::Verify(body) => out.message(kind::VERIFY, body.as_ref()),
     }

@@ -168,7 +168,17 @@ impl Comparison {
             None => (replicas, Vec::new(), String::new()),
         };
         let (digest, bytes) = (self.digest.finalize().to_string(), self.bytes);
-        Some(rpc::VerifyResult { volume, index, epoch, matched, mismatched, digest, bytes, detail })
+        Some(rpc::VerifyResult {
+            volume,
+            index,
+            epoch,
+            matched,
+            mismatched,
+            digest,
+            bytes,
+            detail,
+            traffic: None,
+        })
     }
 }
 

@@ -110,7 +110,7 @@ impl Shard {
                 if let Some(result) =
                     self.verifier.comparisons.entry(id).or_insert_with(start).result()
                 {
-                    self.report(ShardReport::Verified(result));
+                    self.report_verified(result);
                 }
             }
         }
@@ -128,6 +128,12 @@ impl Shard {
                 self.send_verify(request);
             }
         }
+    }
+
+    /// Reports a result, with the traffic that filled the verified replicas.
+    fn report_verified(&mut self, result: rpc::VerifyResult) {
+        let traffic = Some(self.streams.sender.report(&result.matched));
+        self.report(ShardReport::Verified(rpc::VerifyResult { traffic, ..result }));
     }
 
     fn send_verify(&mut self, body: rpc::VerifyBody) {
@@ -161,7 +167,7 @@ impl Shard {
         {
             comparison.receive(body, now);
             if let Some(result) = comparison.result() {
-                self.report(ShardReport::Verified(result));
+                self.report_verified(result);
             }
             self.turn.notify_one();
         }

@@ -1,0 +1,252 @@
+//! Sends chunk images compressed, deduplicated and without their zero blocks.
+//!
+//! This layer sits between the replicas and the bulk connection. The sender holds back a chunk message, and every
+//! later message of its transfer, until the receiver has staged the image in memory, either from its own store or
+//! from a packed copy. The messages then follow in their original order, so a replica sees exactly what it would
+//! see without this layer (INV-STREAM). Whenever staging fails, the image is sent as it is.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod codec;
+mod hub;
+mod receiver;
+mod sender;
+
+use std::{collections::VecDeque, io, sync::Arc};
+
+use tidewater_proto::{
+    entry::Payload,
+    feature_level::BASE,
+    ids::{ReplicaId, RunId, Sequence},
+    peer::{PeerMessage, ToPrimary, Wire},
+    rpc::{self, stream_body::Kind},
+};
+use tokio::sync::Notify;
+
+pub(crate) use self::hub::StreamHub;
+pub(in crate::shard) use self::receiver::Loan;
+use self::{
+    codec::{Hash, Survey},
+    hub::Location,
+    receiver::{Key, Receiver},
+    sender::Sender,
+};
+use crate::{
+    shard::{PeerShard, Shard},
+    store::{
+        Crew,
+        executor::{Inbox, Worker, WorkerPool},
+    },
+};
+
+/// Threads per shard that hash, compress and decompress.
+const THREADS: usize = 2;
+/// While this many jobs are unfinished, the shard neither offers nor stages further images.
+const JOBS_MAX: usize = 256;
+
+enum Job {
+    Survey { id: u64, image: Payload },
+    Pack { id: u64, image: Payload, compressible: bool },
+    Unpack { key: Key, hash: Hash, packed: rpc::PackedImage },
+    Check { key: Key, hash: Hash, image: Payload },
+}
+
+/// A finished job, or a message from a shard of the same server.
+pub(in crate::shard) enum Report {
+    Surveyed {
+        id: u64,
+        survey: Survey,
+    },
+    Packed {
+        id: u64,
+        packed: rpc::PackedImage,
+    },
+    /// `image` is present only if it has the offered hash. Otherwise the sender is answered with `failure`.
+    Checked {
+        key: Key,
+        image: Option<Payload>,
+        failure: Kind,
+    },
+    /// Asks this shard to read one of its chunks.
+    Borrow {
+        loan: Loan,
+        location: Location,
+    },
+    Lent {
+        key: Key,
+        image: Option<Payload>,
+    },
+}
+
+#[derive(Default)]
+struct Coder(VecDeque<Job>);
+
+impl Worker for Coder {
+    type Job = Job;
+    type Report = Report;
+
+    fn is_background(&self) -> bool {
+        true
+    }
+
+    fn take(&mut self, job: Job) {
+        self.0.push_back(job);
+    }
+
+    fn step(&mut self) -> Option<Report> {
+        let checked = |key, hash, image: Option<Payload>, failure| {
+            let image = image.filter(|image| codec::hash(image) == hash);
+            Report::Checked { key, image, failure }
+        };
+        Some(match self.0.pop_front()? {
+            Job::Survey { id, image } => Report::Surveyed { id, survey: codec::survey(&image) },
+            Job::Pack { id, image, compressible } => {
+                Report::Packed { id, packed: codec::pack(&image, compressible) }
+            }
+            Job::Unpack { key, hash, packed } => {
+                checked(key, hash, codec::unpack(&packed), Kind::Refused)
+            }
+            Job::Check { key, hash, image } => checked(key, hash, Some(image), Kind::Want),
+        })
+    }
+}
+
+/// A shard's worker pool and its place in the server's hub.
+struct Workers {
+    pool: WorkerPool<Coder>,
+    unfinished: usize,
+    hub: Arc<StreamHub>,
+    shard: u32,
+}
+
+impl Workers {
+    fn inbox(&self, shard: u32) -> &Arc<Inbox<Report>> {
+        &self.hub.inboxes[shard as usize]
+    }
+
+    fn is_full(&self) -> bool {
+        self.unfinished >= JOBS_MAX
+    }
+
+    fn give(&mut self, job: Job) {
+        self.unfinished += 1;
+        self.pool.give(job);
+    }
+
+    fn reports(&mut self) -> VecDeque<Report> {
+        let inbox = &self.hub.inboxes[self.shard as usize];
+        self.pool.turn(inbox);
+        let reports = inbox.drain();
+        let is_job = |r: &&Report| !matches!(r, Report::Borrow { .. } | Report::Lent { .. });
+        self.unfinished -= reports.iter().filter(is_job).count();
+        reports
+    }
+
+    fn remember(&self, hash: &Hash, replica: ReplicaId, chunk: u32) {
+        self.hub.remember(hash, Location { shard: self.shard, chunk, replica });
+    }
+}
+
+/// A shard's outgoing and incoming streams.
+pub(in crate::shard) struct Streams {
+    workers: Workers,
+    pub(in crate::shard) sender: Sender,
+    receiver: Receiver,
+}
+
+impl Streams {
+    /// Creates streams that do all work on the caller's thread, deterministically.
+    pub(in crate::shard) fn new(run: RunId) -> Self {
+        let pool = WorkerPool::Inline(Coder::default());
+        let workers = Workers { pool, unfinished: 0, hub: StreamHub::new(1), shard: 0 };
+        Self { workers, sender: Sender::new(run), receiver: Receiver::default() }
+    }
+
+    /// Moves the work to threads and joins the server's other shards, before any transfer has started. The result
+    /// is notified when [`Shard::advance_streams`] has work to do.
+    pub(in crate::shard) fn start_threads(
+        &mut self,
+        hub: Arc<StreamHub>,
+        shard: usize,
+    ) -> io::Result<Arc<Notify>> {
+        let inbox = Arc::clone(&hub.inboxes[shard]);
+        let coders = (0..THREADS).map(|_| Coder::default()).collect();
+        let pool = WorkerPool::start(Crew::Threads, "stream", coders, &inbox)?;
+        self.workers = Workers { pool, unfinished: 0, hub, shard: shard as u32 };
+        Ok(inbox.notifier())
+    }
+}
+
+impl Shard {
+    /// Handles finished jobs and expired waits.
+    pub(in crate::shard) fn advance_streams(&mut self) {
+        loop {
+            let reports = self.streams.workers.reports();
+            if reports.is_empty() {
+                break;
+            }
+            for report in reports {
+                self.stream_report(report);
+            }
+        }
+        if !self.streams.sender.is_idle() || !self.streams.receiver.is_idle() {
+            let now = self.now();
+            self.streams.sender.release(now);
+            self.streams.receiver.expire(now);
+        }
+    }
+
+    fn stream_report(&mut self, report: Report) {
+        let now = self.now();
+        let Streams { workers, sender, .. } = &mut self.streams;
+        match report {
+            Report::Surveyed { id, survey } => sender.surveyed(workers, now, id, survey),
+            Report::Packed { id, packed } => sender.packed(now, id, packed),
+            Report::Checked { key, image, failure } => self.stage(key, image, failure),
+            Report::Borrow { loan, location } => self.read_for_loan(loan, location),
+            Report::Lent { key, image } => self.check_local(key, image),
+        }
+    }
+
+    /// Makes an empty learner ask for a transfer even if the log still has every entry, because entries are
+    /// neither compressed nor deduplicated. The primary reacts as it would once the log has been trimmed.
+    pub(in crate::shard) fn prefer_stream(&self, wire: Wire) -> Wire {
+        let PeerMessage::Answer(ToPrimary::Mismatch { last, commit: Sequence(0), copy }) =
+            wire.message
+        else {
+            return wire;
+        };
+        // A slow server is not sent transfers, but may follow the log.
+        let is_eligible = self
+            .records
+            .get(&wire.segment)
+            .is_some_and(|record| record.joining().any(|learner| learner.replica == wire.from));
+        if self.feature_level == BASE
+            || last.sequence != Sequence(0)
+            || !is_eligible
+            || self.store.stored_chunks(wire.to).is_empty()
+        {
+            return wire;
+        }
+        let ask = ToPrimary::CopyAsk { have: Sequence(0), lacks: Vec::new(), copy, behind: None };
+        Wire { message: ask.into(), ..wire }
+    }
+
+    /// Handles a stream frame. Returns false if the connection must be closed.
+    pub(in crate::shard) fn stream_frame(
+        &mut self,
+        peer: PeerShard,
+        body: rpc::StreamBody,
+    ) -> bool {
+        self.turn.notify_one();
+        match body.kind() {
+            kind @ (Kind::Want | Kind::Staged | Kind::Refused) => {
+                let Streams { workers, sender, .. } = &mut self.streams;
+                sender.answered(workers, body.id, kind);
+                true
+            }
+            Kind::Offer | Kind::Data | Kind::Deliver | Kind::Sent => {
+                self.receive_stream(peer, body)
+            }
+        }
+    }
+}

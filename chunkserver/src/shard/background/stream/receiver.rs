@@ -1,0 +1,172 @@
+//! The learner's side of a stream.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use tidewater_proto::{
+    entry::Payload,
+    frame::{self, Frame},
+    header::Header,
+    ids::{ReplicaId, Sequence},
+    peer::{FromPrimary, PeerMessage, Wire},
+    rpc::{self, stream_body::Kind},
+};
+
+use super::{Job, Report, codec::Hash, hub::Location};
+use crate::{
+    replica::Time,
+    shard::{PeerShard, Purpose, ReadJob, Shard},
+    store::chunk_extent,
+};
+
+/// Images that a shard stages at a time.
+const STAGED_MAX: usize = 128;
+/// How long an image is kept for a sender that never delivers its message.
+const STAGED_TIMEOUT: Duration = Duration::from_mins(2);
+
+/// An image's sender and id.
+pub(super) type Key = (PeerShard, u64);
+
+/// A read of a local chunk that may equal an offered image.
+pub(in crate::shard) struct Loan {
+    /// The shard that received the offer.
+    shard: u32,
+    key: Key,
+}
+
+struct Staged {
+    replica: ReplicaId,
+    copy: u64,
+    hash: Hash,
+    /// Has `hash`. Absent while the image is being read, received or checked.
+    image: Option<Payload>,
+    deadline: Time,
+}
+
+#[derive(Default)]
+pub(super) struct Receiver(BTreeMap<Key, Staged>);
+
+impl Receiver {
+    pub(super) fn is_idle(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn expire(&mut self, now: Time) {
+        self.0.retain(|_, staged| now < staged.deadline);
+    }
+
+    /// Reserves room for an image, dropping those of the replica's earlier transfers.
+    fn reserve(&mut self, key: Key, staged: Staged) -> bool {
+        self.0.retain(|_, other| other.replica != staged.replica || other.copy >= staged.copy);
+        let fits = self.0.len() < STAGED_MAX || self.0.contains_key(&key);
+        if fits {
+            self.0.entry(key).or_insert(staged);
+        }
+        fits
+    }
+}
+
+/// Decodes the chunk message of a delivery and puts `staged` into it.
+fn chunk_message(encoded: &[u8], staged: Payload) -> Option<Wire> {
+    let (header, body) = encoded.split_first_chunk()?;
+    let (header, body) = (Header::parse(header).ok()?, Bytes::copy_from_slice(body));
+    let Ok(Frame::Peer(mut wire)) = frame::decode(&header, body, Bytes::new()) else { return None };
+    let PeerMessage::Primary(FromPrimary::CopyChunk { image, .. }) = &mut wire.message else {
+        return None;
+    };
+    *image = Some(staged);
+    Some(wire)
+}
+
+impl Shard {
+    /// Returns false if the connection must be closed, which restarts its transfers.
+    pub(super) fn receive_stream(&mut self, peer: PeerShard, body: rpc::StreamBody) -> bool {
+        let Ok(hash) = Hash::try_from(&body.hash[..]) else { return false };
+        let (key, replica, kind) = ((peer, body.id), ReplicaId(body.replica), body.kind());
+        if let Kind::Deliver | Kind::Sent = kind {
+            let staged = self.streams.receiver.0.remove(&key).filter(|staged| staged.hash == hash);
+            self.streams.workers.remember(&hash, replica, body.chunk);
+            if kind == Kind::Sent {
+                return true;
+            }
+            let wire = staged.and_then(|staged| chunk_message(&body.message, staged.image?));
+            return wire.is_some_and(|wire| self.peer_message(wire));
+        }
+        let deadline = self.now().after(STAGED_TIMEOUT);
+        let staged = Staged { replica, copy: body.copy, hash, image: None, deadline };
+        if self.streams.workers.is_full() || !self.streams.receiver.reserve(key, staged) {
+            self.answer_stream(key, Kind::Refused);
+        } else if let Some(packed) = body.packed {
+            self.streams.workers.give(Job::Unpack { key, hash, packed });
+        } else if let Some(location) = self.locate(&hash, replica, body.chunk, body.changed) {
+            let workers = &self.streams.workers;
+            let loan = Loan { shard: workers.shard, key };
+            workers.inbox(location.shard).push(Report::Borrow { loan, location });
+        } else {
+            self.answer_stream(key, Kind::Want);
+        }
+        true
+    }
+
+    /// Finds a local chunk that probably equals an offered image. The learner's own chunk comes first: an
+    /// interrupted transfer may have stored it, and the index does not survive a restart.
+    fn locate(
+        &self,
+        hash: &Hash,
+        replica: ReplicaId,
+        chunk: u32,
+        changed: u64,
+    ) -> Option<Location> {
+        let workers = &self.streams.workers;
+        if self.store.last_change(replica, chunk) == Some(Sequence(changed))
+            && self.store.holds(replica, chunk)
+        {
+            return Some(Location { shard: workers.shard, chunk, replica });
+        }
+        workers.hub.find(hash)
+    }
+
+    fn answer_stream(&self, (peer, id): Key, kind: Kind) {
+        let body = rpc::StreamBody { kind: kind.into(), id, ..Default::default() };
+        self.peers.send_prompt(peer, &Frame::Stream(Box::new(body)));
+    }
+
+    pub(super) fn read_for_loan(&mut self, loan: Loan, Location { replica, chunk, .. }: Location) {
+        let is_stored = self.owned.contains_key(&replica) && self.store.holds(replica, chunk);
+        match chunk_extent(chunk, self.segment_bytes) {
+            // A corrupt chunk is not worth a repair here, because the sender has the data.
+            Ok(extent) if is_stored => {
+                self.read(ReadJob::new(replica, extent, Purpose::Stream(loan)).once());
+            }
+            Ok(_) | Err(_) => self.lend(&loan, None),
+        }
+    }
+
+    /// Passes the result of a loan's read to the shard that asked for it.
+    pub(in crate::shard) fn lend(&self, loan: &Loan, image: Option<Payload>) {
+        self.streams.workers.inbox(loan.shard).push(Report::Lent { key: loan.key, image });
+        self.turn.notify_one();
+    }
+
+    pub(super) fn check_local(&mut self, key: Key, image: Option<Payload>) {
+        let Some(&Staged { hash, .. }) = self.streams.receiver.0.get(&key) else {
+            return self.answer_stream(key, Kind::Refused);
+        };
+        match image {
+            Some(image) => self.streams.workers.give(Job::Check { key, hash, image }),
+            None => self.answer_stream(key, Kind::Want),
+        }
+    }
+
+    pub(super) fn stage(&mut self, key: Key, image: Option<Payload>, failure: Kind) {
+        let answer = match (self.streams.receiver.0.get_mut(&key), image) {
+            (Some(staged), Some(image)) => {
+                staged.image = Some(image);
+                Kind::Staged
+            }
+            (Some(_), None) => failure,
+            (None, _) => Kind::Refused,
+        };
+        self.answer_stream(key, answer);
+    }
+}
