@@ -65,6 +65,18 @@ fn replay_names_bad_input_and_keeps_the_trace() {
     let ambiguous = format!("{}01/02/2026,web,ops,1\n", long());
     let error = replay(directory.path(), &ambiguous, &[]).expect_code(2).stderr;
     assert!(error.contains("load.csv: line 96: ") && error.contains("ambiguous"), "{error}");
+    for (row, cause) in [
+        ("Total,web,ops,1", "time \"Total\""),
+        ("1767312000,web,ops,#DIV/0!", "not a number"),
+        ("1767312000,web,ops,\"1,013.25\"", "thousands separators"),
+    ] {
+        let error =
+            replay(directory.path(), &format!("{}{row}\n", long()), &[]).expect_code(2).stderr;
+        assert!(error.contains("line 96: ") && error.contains(cause), "{error}");
+    }
+    let misspelt = long().replacen("web", "web\u{1b}[0m", 1);
+    let warning = replay(directory.path(), &misspelt, &[]).expect_code(0).stderr;
+    assert!(warning.contains(r#"series "web\u{1b}[0m ops" has fewer"#), "{warning}");
     let trace = file(directory.path(), "load.csv");
     replay(directory.path(), &long(), &["--html", &trace]).expect_code(2);
     assert_eq!(fs::read_to_string(trace).expect("readable"), long());

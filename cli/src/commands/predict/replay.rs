@@ -17,6 +17,8 @@ use crate::{
     progress::Progress,
 };
 
+const STRAY_SAMPLES: usize = 5;
+
 pub(super) const DEMAND_NOTE: &str = "Forecast error on the last 40% of each series. \
     A MASE below 1 beats the last value's error on the first 60%.";
 pub(super) const MIGRATION_NOTE: &str =
@@ -44,6 +46,7 @@ pub(crate) fn run(output: Output, args: &Args) -> Result<(), Failure> {
         error => Failure::new(Code::Usage, format!("{name}: {error}"))
             .hint("docs/guides/replay.md describes the accepted formats"),
     })?;
+    warn_of_strays(&trace);
     // Open the page first, so that a wrong path fails before the long part.
     let page = args.html.as_deref().map(|path| create_page(path, &args.file)).transpose()?;
     let progress = Progress::start("replaying");
@@ -67,6 +70,19 @@ pub(crate) fn run(output: Output, args: &Args) -> Result<(), Failure> {
     }
     note(&format!("\n{MIGRATION_NOTE}\n"))?;
     output.list(&report.migration)
+}
+
+/// A mistyped name splits a few rows off into a series of their own, and leaves gaps in the real one.
+fn warn_of_strays(trace: &replay::Trace) {
+    for series in
+        trace.series.iter().filter(|s| s.values.iter().flatten().count() < STRAY_SAMPLES).take(10)
+    {
+        let name = format!("{} {}", series.program, series.metric);
+        eprintln!(
+            "warning: series {:?} has fewer than {STRAY_SAMPLES} samples; is its name misspelt?",
+            name.trim()
+        );
+    }
 }
 
 fn open(path: &Path) -> Result<Box<dyn Read>, Failure> {
