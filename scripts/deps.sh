@@ -72,6 +72,10 @@ for set in "$@"; do
       continue
       ;;
   esac
+  if [ "$set" = test ] && ! is_there weed; then
+    "$(dirname "$0")/conda-package.sh" seaweedfs 'seaweedfs>=4.18' >/dev/null ||
+      echo "missing: SeaweedFS, for the S3 tests (install micromamba, or put weed on the PATH)" >&2
+  fi
   needs=${set}_needs
   while read -r package sign; do
     [ -n "$package" ] || continue

@@ -11,8 +11,8 @@ use tidewater_client::{Cluster, tls};
 
 use crate::{
     commands::{
-        Context, attach, cert, cluster as cluster_verbs, debug, event, failover, health, migration,
-        node, predict, program, segment, snapshot, status, telemetry, tiering, volume,
+        Context, attach, backup, cert, cluster as cluster_verbs, debug, event, failover, health,
+        migration, node, predict, program, segment, snapshot, status, telemetry, tiering, volume,
     },
     demo,
     failure::{Code, Failure},
@@ -99,6 +99,9 @@ enum Noun {
     /// Take, compare, roll back and clone snapshots
     #[command(subcommand)]
     Snapshot(snapshot::Verb),
+    /// Back up volumes to a directory or S3, and restore them
+    #[command(subcommand)]
+    Backup(backup::Verb),
     /// Inspect, pause and roll back volume migrations
     #[command(subcommand)]
     Migration(migration::Verb),
@@ -262,6 +265,7 @@ fn run_verb(global: &Global, noun: Noun) -> Result<(), Failure> {
             Noun::Volume(verb) => volume::run(&context, verb).await,
             Noun::Program(verb) => program::run(&context, verb).await,
             Noun::Segment(verb) => segment::run(&context, verb).await,
+            Noun::Backup(verb) => Box::pin(backup::run(&context, verb)).await,
             Noun::Attach(verb) => attach::run(&context, verb).await,
             Noun::Event(verb) => event::run(&context, verb).await,
             Noun::Migration(verb) => migration::run(&context, verb).await,

@@ -7,6 +7,7 @@
 //! | [`units`] | human-readable sizes and durations |
 //! | `args`, `lenient`, `commands` | argument parsing and administrative commands |
 //! | `output`, [`failure`] | tables, JSON and exit codes |
+//! | `backup` | backup repositories in directories and S3 |
 //! | `config`, `server` | server configuration and start-up |
 //! | `file_system` | rejects data directories on in-memory file systems |
 //! | `metrics` | Prometheus endpoint |
@@ -15,6 +16,7 @@
 //! Data goes to standard output; progress, prompts and errors to standard error.
 
 mod args;
+mod backup;
 mod chart;
 mod commands;
 mod config;

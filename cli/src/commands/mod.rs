@@ -1,6 +1,7 @@
 //! Administrative commands, with one module per top-level subcommand.
 
 pub(crate) mod attach;
+pub(crate) mod backup;
 pub(crate) mod cert;
 pub(crate) mod cluster;
 mod context;

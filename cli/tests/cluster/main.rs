@@ -1,5 +1,6 @@
 //! Whole clusters of real processes under real block clients and real kills.
 
+mod backup;
 #[path = "../cli/run.rs"]
 mod binary;
 mod catchup;
@@ -36,6 +37,7 @@ mod repair;
 mod replay;
 mod restore;
 mod rot;
+mod s3;
 mod scale;
 mod scene;
 mod security;

@@ -36,6 +36,9 @@ pub(crate) const REBUILD: &str = "Rebuilding metadata without a backup";
 pub(crate) const FORCE: &str = "Recovering from one replica";
 /// Run by `readme.rs`.
 pub(crate) const NBD_CLIENTS: &str = "NBD clients";
+/// Run by `backup.rs`.
+pub(crate) const BACKUP_SECTIONS: [&str; 3] =
+    ["Creating backups", "Restoring a backup", "Verifying and pruning backups"];
 /// Run by `replay.rs`.
 pub(crate) const REPLAY: &str = "Replaying a trace";
 /// Sections of the security guide, which continue on the cluster of [`START`].
@@ -77,7 +80,7 @@ pub(crate) fn section(title: &str) -> Vec<String> {
 fn every_guide_section_with_commands_is_run() {
     for Section { title, .. } in shown() {
         let by_hand = [START, REPLACE, RESTORE, REMOVE, CHECK, REBUILD, FORCE, NBD_CLIENTS];
-        if title == REPLAY {
+        if title == REPLAY || BACKUP_SECTIONS.contains(&title.as_str()) {
             continue;
         }
         if crate::predict::GUIDE.contains(&title.as_str()) {

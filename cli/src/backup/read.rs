@@ -1,0 +1,147 @@
+//! Restores and verifies backups. Neither takes a lock, so both work on a read-only repository.
+
+use std::collections::{BTreeMap, HashMap};
+
+use blake3::Hash;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde::Serialize;
+use tidewater_client::{BlockDevice, BlockDeviceExt as _};
+
+use super::{
+    CONCURRENCY, Repository, Watcher,
+    format::{self, Backup},
+    repository::{damaged, manifest_path, object_path},
+};
+use crate::failure::{Code, Failure};
+
+fn misfit(hash: Hash) -> Failure {
+    damaged(&object_path(hash), "not of the length that its position requires")
+}
+
+/// Writes a backup's data to a device of its size that reads as zeroes.
+pub(crate) async fn restore(
+    repository: &Repository,
+    Backup { manifest, .. }: &Backup,
+    device: &impl BlockDevice,
+    watch: Watcher<'_>,
+) -> Result<(), Failure> {
+    let (mut done, total) = (0_u64, manifest.data_bytes());
+    for (&number, index) in &manifest.indexes {
+        let copy = |(position, hash)| async move {
+            let (offset, len) = format::chunk_range(manifest.size_bytes, number, position);
+            let data = repository.object(hash).await?;
+            if data.len() as u64 != len {
+                return Err(misfit(hash));
+            }
+            device.write_at(offset, data).await?;
+            Ok(len)
+        };
+        let chunks = repository.index(index.hash).await?;
+        let mut copied = stream::iter(chunks).map(copy).buffer_unordered(CONCURRENCY);
+        while let Some(len) = copied.try_next().await? {
+            done += len;
+            watch(done as f64 / total as f64)?;
+        }
+    }
+    Ok(device.flush().await?)
+}
+
+/// The result of a verification.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Verified {
+    pub(crate) backups: usize,
+    /// Distinct chunks that were read.
+    pub(crate) chunks: usize,
+    pub(crate) damaged: Vec<Damage>,
+}
+
+/// A missing or corrupt file, and the backups that need it.
+#[derive(Debug, Serialize)]
+pub(crate) struct Damage {
+    pub(crate) object: String,
+    pub(crate) problem: String,
+    pub(crate) backups: Vec<String>,
+}
+
+/// Separates damage, which a verification reports, from errors that end it.
+fn finding<T>(result: Result<T, Failure>) -> Result<Result<T, String>, Failure> {
+    match result {
+        Err(failure) if failure.code == Code::Unhealthy => Ok(Err(failure.message)),
+        result => result.map(Ok),
+    }
+}
+
+/// Reads every object of one backup, or of all, and checks it against its hash.
+pub(crate) async fn verify(
+    repository: &Repository,
+    only: Option<&str>,
+    watch: Watcher<'_>,
+) -> Result<Verified, Failure> {
+    let (backups, unreadable) = if let Some(wanted) = only {
+        (vec![repository.find(wanted).await?], Vec::new())
+    } else {
+        let catalog = repository.catalog().await?;
+        (catalog.backups, catalog.damaged)
+    };
+    // Each chunk's length, or its problem.
+    let mut checked: HashMap<Hash, Result<u64, String>> = HashMap::new();
+    let mut found = BTreeMap::new();
+    let total: u64 = backups.iter().map(|backup| backup.manifest.data_bytes()).sum();
+    let mut done = 0_u64;
+    for Backup { id, manifest } in &backups {
+        let mut problems = HashMap::new();
+        for (&number, index) in &manifest.indexes {
+            let chunks = finding(repository.index(index.hash).await)?.unwrap_or_else(|problem| {
+                problems.insert(index.hash, problem);
+                format::Index::new()
+            });
+            let mut new: Vec<_> =
+                chunks.values().filter(|h| !checked.contains_key(*h)).copied().collect();
+            new.sort_unstable_by_key(|hash| *hash.as_bytes());
+            new.dedup();
+            let check = |hash| async move {
+                let length = repository.object(hash).await.map(|data| data.len() as u64);
+                finding(length).map(|length| (hash, length))
+            };
+            let mut results = stream::iter(new).map(check).buffer_unordered(CONCURRENCY);
+            let mut partial = done;
+            while let Some((hash, length)) = results.try_next().await? {
+                partial += length.as_ref().unwrap_or(&0);
+                checked.insert(hash, length);
+                watch(partial as f64 / total as f64)?;
+            }
+            for (position, hash) in chunks {
+                let (_, expected) = format::chunk_range(manifest.size_bytes, number, position);
+                let problem = match &checked[&hash] {
+                    Ok(length) if *length == expected => continue,
+                    Ok(_) => misfit(hash).message,
+                    Err(problem) => problem.clone(),
+                };
+                problems.insert(hash, problem);
+            }
+            done += index.data_bytes;
+            watch(done as f64 / total as f64)?;
+        }
+        // A backup that was pruned meanwhile is not damaged.
+        if problems.is_empty() || !repository.exists(&manifest_path(id)).await? {
+            continue;
+        }
+        for (hash, problem) in problems {
+            let object = object_path(hash).to_string();
+            let damage = Damage { object: object.clone(), problem, backups: Vec::new() };
+            found.entry(object).or_insert(damage).backups.push(id.clone());
+        }
+    }
+    let backups = backups.len() + unreadable.len();
+    let manifests = unreadable.into_iter().map(|(id, failure)| Damage {
+        object: manifest_path(&id).to_string(),
+        problem: failure.message,
+        backups: vec![id],
+    });
+    Ok(Verified {
+        backups,
+        chunks: checked.len(),
+        damaged: manifests.chain(found.into_values()).collect(),
+    })
+}

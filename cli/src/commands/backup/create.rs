@@ -1,0 +1,142 @@
+//! `backup create`: chooses the snapshot, and the earlier backup that limits what must be read.
+
+use tidewater_client::{Cluster, MetaCode, Open, gateway::GatewayError, rpc};
+
+use super::{view::BackupView, watcher};
+use crate::{
+    backup::{self, Access, Backup, Base, Location, Lock, Repository, Source, Watcher},
+    commands::Context,
+    failure::{Code, Failure},
+};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// VOLUME@SNAPSHOT, or VOLUME to back up a temporary snapshot
+    source: String,
+    /// Read the entire snapshot, check the stored chunks, and rewrite those that are damaged
+    #[arg(long)]
+    full: bool,
+    #[command(flatten)]
+    location: Location,
+}
+
+pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
+    let cluster = &context.cluster;
+    let (volume, named) = resolve(cluster, &args.source).await?;
+    let repository = Repository::open(&args.location, true).await?;
+    let watch = watcher("backing up")?;
+    let work = async |lock: &Lock<'_>| {
+        if let Some(snapshot) = &named {
+            return copy(cluster, lock, (&volume, snapshot), args.full, &watch).await;
+        }
+        let name = format!("backup-{:08x}", rand::random::<u32>());
+        let request = rpc::CreateSnapshotRequest {
+            volumes: vec![volume.name.clone()],
+            name: name.clone(),
+            request: rand::random(),
+        };
+        let taken = cluster.create_snapshot(request).await?.snapshots.pop();
+        let snapshot = taken.ok_or_else(|| Failure::new(Code::Other, "no snapshot was taken"))?;
+        let copied = copy(cluster, lock, (&volume, &snapshot), args.full, &watch).await;
+        let request = rpc::SnapshotRequest { volume: volume.name.clone(), name: name.clone() };
+        if let Err(error) = cluster.delete_snapshot(request).await {
+            eprintln!("warning: the temporary snapshot {}@{name} remains: {error}", volume.name);
+        }
+        copied
+    };
+    let backup = Lock::hold(&repository, Access::Backup, false, work).await?;
+    drop(watch);
+    context.output.one(&BackupView::from(backup))
+}
+
+/// A volume whose own name contains `@` takes precedence over a snapshot.
+async fn resolve(
+    cluster: &Cluster,
+    source: &str,
+) -> Result<(rpc::Volume, Option<rpc::Snapshot>), Failure> {
+    let get = |name: &str| cluster.get_volume(rpc::GetVolumeRequest { name: name.to_owned() });
+    match (get(source).await, source.rsplit_once('@')) {
+        (Err(error), Some((volume, name))) if error.code == MetaCode::NotFound => {
+            let request = rpc::SnapshotRequest { volume: volume.to_owned(), name: name.to_owned() };
+            Ok((get(volume).await?, Some(cluster.get_snapshot(request).await?)))
+        }
+        (found, _) => Ok((found?, None)),
+    }
+}
+
+async fn copy(
+    cluster: &Cluster,
+    lock: &Lock<'_>,
+    (volume, snapshot): (&rpc::Volume, &rpc::Snapshot),
+    full: bool,
+    watch: Watcher<'_>,
+) -> Result<Backup, Failure> {
+    let source = Source {
+        cluster: cluster.status(rpc::StatusRequest::default()).await?.cluster,
+        volume: volume.name.clone(),
+        volume_id: snapshot.volume_id,
+        replicas: volume.replicas,
+        flush_durability: volume.durability() == rpc::Durability::Flush,
+        snapshot: snapshot.name.clone(),
+        snapshot_id: snapshot.id,
+        snapshot_ms: snapshot.created_ms,
+    };
+    let base = if full { Base::Nothing } else { base(cluster, lock, &source, snapshot).await? };
+    let options = Open::read_only().snapshot(&snapshot.name).program("tidewater", "backup");
+    let device = cluster.volume(&volume.name).open(options).await.map_err(GatewayError::Open)?;
+    let copied = async {
+        // The snapshot was opened by name, and the name may have been reused.
+        if !is_listed(&snapshots(cluster, &source).await?, &source) {
+            return Err(Failure::new(
+                Code::Conflict,
+                "the snapshot was deleted before it was read",
+            ));
+        }
+        backup::create(lock, &device, source, base, watch).await
+    };
+    let copied = copied.await;
+    if let Err(error) = device.close().await {
+        eprintln!("warning: {error}");
+    }
+    copied
+}
+
+async fn snapshots(cluster: &Cluster, source: &Source) -> Result<Vec<rpc::Snapshot>, Failure> {
+    let request = rpc::ListSnapshotsRequest { volume: source.volume.clone() };
+    Ok(cluster.list_snapshots(request).await?.snapshots)
+}
+
+fn is_listed(snapshots: &[rpc::Snapshot], source: &Source) -> bool {
+    let wanted = (source.volume_id, source.snapshot_id, source.snapshot_ms, &source.snapshot);
+    snapshots.iter().any(|s| (s.volume_id, s.id, s.created_ms, &s.name) == wanted)
+}
+
+/// Finds the latest backup of an earlier snapshot that still exists, and what has changed since.
+async fn base(
+    cluster: &Cluster,
+    lock: &Lock<'_>,
+    source: &Source,
+    snapshot: &rpc::Snapshot,
+) -> Result<Base, Failure> {
+    let existing = snapshots(cluster, source).await?;
+    let is_usable = |Backup { manifest, .. }: &Backup| {
+        let earlier = &manifest.source;
+        (&earlier.cluster, manifest.size_bytes) == (&source.cluster, snapshot.size_bytes)
+            && earlier.snapshot_id < source.snapshot_id
+            && is_listed(&existing, earlier)
+    };
+    let Some(earlier) = lock.repository.catalog().await?.backups.into_iter().rfind(is_usable)
+    else {
+        return Ok(Base::Objects);
+    };
+    let from = &earlier.manifest.source;
+    let changed =
+        cluster.snapshot_diff(&source.volume, &from.snapshot, Some(&source.snapshot)).await;
+    // A schedule may delete the earlier snapshot at any time. Reading everything is always correct.
+    Ok(match changed {
+        Ok(changed) if is_listed(&snapshots(cluster, source).await?, from) => {
+            Base::Backup(Box::new(earlier), changed)
+        }
+        Ok(_) | Err(_) => Base::Objects,
+    })
+}
