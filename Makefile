@@ -5,9 +5,11 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .ONESHELL:
 .SILENT:
-.PHONY: help demo test lint build bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
+.PHONY: help demo test lint build binary install deb bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
+
+PREFIX ?= /usr/local
 
 # Data of the demo and of tests must lie on a disk; Debian 13 has /tmp in memory.
 ifeq ($(TMPDIR)$(shell stat -f -c %T /tmp),tmpfs)
@@ -18,13 +20,15 @@ endif
 rocksdb = rocksdb="$$(scripts/rocksdb.sh)"; eval "$$rocksdb"
 
 # The two excluded scripts predate the shellcheck run.
-linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh))
+linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/debian/*))
 
 help:
 	echo "make demo    build in release and run the demo cluster under load and faults"
 	echo "make test    all tests (unit, integration, documentation)"
 	echo "make lint    formatting, clippy, licences and advisories"
 	echo "make build   release build"
+	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local)"
+	echo "make deb     build a Debian package with systemd units"
 	echo "make jepsen  the standard fault tests, some 30 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
 	echo "make upgrade-test  rolling upgrade from the last release, under load"
@@ -35,7 +39,7 @@ deps-build:
 	scripts/deps.sh build
 
 deps-test:
-	scripts/deps.sh build test nextest
+	scripts/deps.sh build test package browser nextest
 
 deps-lint:
 	scripts/deps.sh build lint deny
@@ -44,10 +48,20 @@ build: deps-build
 	$(rocksdb)
 	cargo build --release --workspace --locked
 
-demo: deps-build
+binary: deps-build
 	$(rocksdb)
 	cargo build --release --workspace --locked --bin tidewater
+
+demo: binary
 	exec "$(CARGO_TARGET_DIR)/release/tidewater" demo $(ARGS)
+
+install: binary
+	scripts/deps.sh package
+	scripts/install.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(DESTDIR)$(PREFIX)"
+
+deb: binary
+	scripts/deps.sh package
+	scripts/deb.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/debian"
 
 # Doctests first: the run ends with the test runner's summary. One test more at a time than there are cores: clusters
 # wait more than they compute.
@@ -64,6 +78,7 @@ test: deps-test
 lint: deps-lint
 	$(rocksdb)
 	shellcheck $(linted_scripts)
+	scripts/lint-console.sh
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	if cargo deny --version >/dev/null 2>&1; then

@@ -54,6 +54,16 @@ git git
 '
 lint_needs='
 shellcheck shellcheck
+npm npx
+'
+package_needs='
+binutils strip
+patchelf patchelf
+'
+browser_needs='
+chromium chromium
+chromium-driver chromedriver
+fonts-dejavu-core /usr/share/fonts/truetype/dejavu
 '
 
 is_there() {

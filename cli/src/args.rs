@@ -78,6 +78,8 @@ fn trimmed(text: &str) -> Result<String, std::convert::Infallible> {
 enum Noun {
     /// Watch a temporary cluster move volumes ahead of their load, or export a volume with --serve
     Demo(demo::DemoArgs),
+    /// Run a persistent single-machine cluster with a gateway and the console
+    Up(crate::up::UpArgs),
     /// Run or restore a meta node
     #[command(subcommand)]
     Meta(server::MetaVerb),
@@ -87,6 +89,9 @@ enum Noun {
     /// Run an NBD gateway
     #[command(subcommand)]
     Gateway(server::GatewayVerb),
+    /// Run the web console
+    #[command(subcommand)]
+    Console(crate::console::Verb),
     /// Manage the metadata cluster and its members
     #[command(subcommand)]
     Cluster(cluster_verbs::Verb),
@@ -139,6 +144,11 @@ enum Noun {
     Completion {
         /// Shell to generate the script for
         shell: clap_complete::Shell,
+    },
+    /// Write the manual pages
+    Man {
+        /// Directory for the pages
+        directory: PathBuf,
     },
     /// Print the version
     Version,
@@ -209,14 +219,17 @@ impl Rendered for clap::builder::StyledStr {
 
 fn run(args: Args) -> Result<(), Failure> {
     let Args { global, noun } = args;
-    if matches!(noun, Noun::Demo(_)) {
-        // The demo's temporary cluster does not know the user's CA.
+    if matches!(noun, Noun::Demo(_) | Noun::Up(_)) {
+        // These commands start a cluster of their own, which does not know the user's CA.
         tls::install(None);
     } else if let Some(directory) = &global.tls_dir {
         tls::install(Some(tls::Credentials::load(directory, tls::Mode::Require)?));
     }
     match noun {
         Noun::Demo(args) => demo::run(&args),
+        Noun::Up(args) => crate::up::run(&args),
+        Noun::Console(verb) => crate::console::run(verb, &global.endpoint),
+        Noun::Man { directory } => crate::manual::write(Args::command(), &directory),
         Noun::Meta(verb) => server::run_meta(verb),
         Noun::Chunkserver(verb) => server::run_chunkserver(verb),
         Noun::Gateway(verb) => server::run_gateway(verb, &global.endpoint),
@@ -240,7 +253,19 @@ fn output(global: &Global) -> Output {
     Output { format: global.output, headers: !global.no_headers, exact: global.bytes }
 }
 
-fn check_endpoint(endpoint: &str) -> Result<(), Failure> {
+/// Runs an administrative command inside this process and returns its standard output.
+pub(crate) fn query(words: &[String]) -> Result<String, Failure> {
+    let words = std::iter::once("tidewater").chain(words.iter().map(String::as_str));
+    let Args { global, noun } = Args::try_parse_from(words)
+        .map_err(|error| Failure::new(Code::Usage, error.kind().to_string()))?;
+    match crate::output::capture(|| run_verb(&global, noun)) {
+        // `health` prints its findings and then fails.
+        (Ok(()) | Err(Failure { code: Code::Unhealthy, .. }), printed) => Ok(printed),
+        (Err(failure), _) => Err(failure),
+    }
+}
+
+pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), Failure> {
     let parts = endpoint.rsplit_once(':');
     match parts.map(|(host, port)| (host.is_empty(), port.parse::<u16>())) {
         Some((false, Ok(_))) => Ok(()),
@@ -277,6 +302,9 @@ fn run_verb(global: &Global, noun: Noun) -> Result<(), Failure> {
             Noun::Status => status::run(&context).await,
             Noun::Health => health::run(&context).await,
             Noun::Demo(_)
+            | Noun::Up(_)
+            | Noun::Console(_)
+            | Noun::Man { .. }
             | Noun::Meta(_)
             | Noun::Chunkserver(_)
             | Noun::Gateway(_)

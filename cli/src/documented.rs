@@ -72,6 +72,9 @@ fn the_fields_of_every_command_are_pinned() {
         "gateway-run",
         "meta-restore",
         "meta-run",
+        "up",
+        "man",
+        "console-run",
     ];
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let list = |path: &Path| fs::read_dir(path).expect("readable").flatten().map(|e| e.path());

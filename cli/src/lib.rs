@@ -10,6 +10,8 @@
 //! | `backup` | backup repositories in directories and S3 |
 //! | `config`, `server` | server configuration and start-up |
 //! | `file_system` | rejects data directories on in-memory file systems |
+//! | `up` | persistent single-machine cluster |
+//! | `console` | read-only web console |
 //! | `metrics` | Prometheus endpoint |
 //! | `demo` | verified workload with fault injection |
 //!
@@ -20,6 +22,7 @@ mod backup;
 mod chart;
 mod commands;
 mod config;
+mod console;
 mod demo;
 #[cfg(test)]
 mod documented;
@@ -27,12 +30,14 @@ pub mod failure;
 mod file_system;
 pub mod harness;
 mod lenient;
+mod manual;
 mod metrics;
 pub mod nbd_client;
 mod output;
 mod progress;
 mod server;
 pub mod units;
+mod up;
 
 pub use args::main;
 /// Alias of [`harness`], kept for compatibility.

@@ -1,6 +1,6 @@
 //! How results are printed: a table for people, JSON for programs, names for pipes.
 
-use std::io::Write;
+use std::{cell::RefCell, io::Write};
 
 use clap::ValueEnum;
 use comfy_table::Table;
@@ -164,8 +164,22 @@ fn compact<T: Serialize>(value: &T) -> Result<String, Failure> {
     Ok(serde_json::to_string(value).map_err(anyhow::Error::from)?)
 }
 
+thread_local! {
+    /// Receives this thread's output in place of standard output while [`capture`] runs.
+    static CAPTURED: RefCell<Option<String>> = const { RefCell::new(None) };
+}
+
+/// Runs `command` and returns its result with everything that it printed on this thread.
+pub(crate) fn capture<T>(command: impl FnOnce() -> T) -> (T, String) {
+    CAPTURED.set(Some(String::new()));
+    (command(), CAPTURED.take().unwrap_or_default())
+}
+
 /// Prints a line. A reader that has left (a closed pipe) ends the process quietly, as `head` expects.
 pub(crate) fn line(text: &str) -> Result<(), Failure> {
+    if CAPTURED.with_borrow_mut(|out| out.as_mut().map(|out| out.extend([text, "\n"]))).is_some() {
+        return Ok(());
+    }
     let mut out = std::io::stdout().lock();
     match writeln!(out, "{text}") {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),

@@ -30,6 +30,10 @@ pub(crate) struct GatewayFile {
     /// How long a request waits for unavailable servers before failing with EIO (default 10m)
     #[arg(long)]
     pub(crate) io_timeout: Option<Span>,
+    /// Also export every other volume, attached only while it has clients
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) export_all: bool,
     /// Location of the gateway, shown with its attachments
     #[command(flatten)]
     pub(crate) topology: TopologyFile,
@@ -105,6 +109,7 @@ impl GatewayFile {
             tls: self.tls.overridden(flags.tls),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
             io_timeout: flags.io_timeout.or(self.io_timeout),
+            export_all: flags.export_all || self.export_all,
             topology: self.topology.overridden(flags.topology),
             export: self.export,
         }

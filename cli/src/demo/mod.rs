@@ -130,6 +130,14 @@ fn start(
     Ok((cluster, volume.id, gateway))
 }
 
+/// Prints the cluster's directory and the URL of a console, which is served until the result is dropped.
+fn announce(cluster: &Cluster, screen: &Screen) -> Result<crate::console::Embedded, Failure> {
+    screen.say(&format!("directory  {}", cluster.folder().display()));
+    let console = crate::console::Embedded::start(cluster.endpoints(), ([127, 0, 0, 1], 0).into())?;
+    screen.say(&format!("console    {}", console.url()));
+    Ok(console)
+}
+
 /// Runs `demo --serve`. The NBD URI is the only line on standard output.
 fn serve(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -142,7 +150,7 @@ fn serve(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     let screen = Screen::messages();
     screen.say("tidewater demo: a temporary cluster; its data is deleted on exit");
     let (mut cluster, _, gateway) = start(args, size_bytes, &screen)?;
-    screen.say(&format!("directory  {}", cluster.folder().display()));
+    let _console = announce(&cluster, &screen)?;
     line(&cluster.nbd_uri(gateway, VOLUME))?;
     let ended = runtime.block_on(async {
         tokio::select! {
@@ -173,7 +181,7 @@ fn run_with_faults(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     let watchdog = Watchdog::start(DEMO_LIMIT, overdue).map_err(anyhow::Error::from)?;
     screen.say("tidewater demo: a temporary cluster under load and faults; every read is checked");
     let (mut cluster, volume, gateway) = start(args, size_bytes, &screen)?;
-    screen.say(&format!("directory  {}", cluster.folder().display()));
+    let _console = announce(&cluster, &screen)?;
     screen.say(&format!(
         "volume     {} {}, {REPLICAS} replicas per segment, at {}   seed {seed}",
         VOLUME,

@@ -264,13 +264,8 @@ impl Cluster {
 
     fn spawn(&mut self, seat: Seat) -> Result<(), ClusterError> {
         let place = &self.places[&seat];
-        let verb = match seat {
-            Seat::Meta(_) => "meta",
-            Seat::Chunkserver(_) => "chunkserver",
-            Seat::Gateway(_) => "gateway",
-        };
         let config = place.config.to_string_lossy().into_owned();
-        let args = [verb, "run", "--config", &config];
+        let args = [seat.role(), "run", "--config", &config];
         let host = self.spec.hosts.get(&seat);
         let namespace = host.and_then(|host| host.namespace.as_deref());
         let filter = &self.spec.log_filter;
@@ -509,6 +504,7 @@ impl Cluster {
             tls: TlsFile::default(),
             metrics_listen: Some(place.metrics),
             io_timeout: None,
+            export_all: false,
             topology: TopologyFile::default(),
             export: exports.iter().map(export_file).collect(),
         };

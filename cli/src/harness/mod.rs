@@ -21,6 +21,7 @@ pub use deadline::{is_interrupted, stop_at_signal, wait_until};
 pub use directory::{Folder, check_direct_io};
 pub use error::ClusterError;
 pub use ports::Ports;
+pub(crate) use process::Process;
 pub use process::{PARENT_VARIABLE, binary, follow_parent};
 pub(crate) use spec::DEFAULT_LOG_FILTER;
 pub use spec::{ClusterSpec, DeviceSpec, ExportMode, ExportSpec, Host, Relay, Seat};

@@ -9,7 +9,7 @@ use std::{
     process::{Child, Command, ExitStatus, Stdio},
     sync::{OnceLock, mpsc},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use rustix::process::{Pid, Signal};
@@ -161,6 +161,20 @@ impl Process {
     /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(mut self) -> Result<(), ClusterError> {
         self.end()
+    }
+
+    /// Like [`stop`](Self::stop), but ignores a signal that interrupts other waits.
+    pub(crate) fn terminate(mut self, limit: Duration) -> Result<(), ClusterError> {
+        self.signal(Signal::TERM)?;
+        let start = Instant::now();
+        while self.child.try_wait().map_err(ClusterError::process(self.seat))?.is_none() {
+            if start.elapsed() > limit {
+                let (what, last) = (format!("{} to stop", self.seat), "still running".to_owned());
+                return Err(ClusterError::Timeout { what, waited: limit, last });
+            }
+            thread::sleep(Duration::from_millis(10));
+        }
+        Ok(())
     }
 
     /// Sends SIGTERM and waits up to `limit` for the process to exit.

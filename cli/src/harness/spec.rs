@@ -28,6 +28,17 @@ pub enum Seat {
     Gateway(usize),
 }
 
+impl Seat {
+    /// The subcommand that runs this kind of process.
+    pub(crate) fn role(self) -> &'static str {
+        match self {
+            Self::Meta(_) => "meta",
+            Self::Chunkserver(_) => "chunkserver",
+            Self::Gateway(_) => "gateway",
+        }
+    }
+}
+
 impl fmt::Display for Seat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

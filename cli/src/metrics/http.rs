@@ -17,7 +17,7 @@ use tokio::{
     sync::Semaphore,
 };
 
-/// Maximum request size. Scrapers send a few hundred bytes.
+/// Maximum request size. Scrapers and browsers send a few hundred bytes.
 const REQUEST_BYTES_MAX: u64 = 8 << 10;
 /// Maximum concurrent connections. Further clients wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 8;
@@ -36,20 +36,29 @@ where
     let router = Router::new()
         .route("/metrics", get(metrics))
         .fallback(|| async { (StatusCode::NOT_FOUND, "see /metrics\n") })
-        .layer(map_response(|mut response: Response| async move {
-            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-            response
-        }));
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    axum::serve(LimitedListener { listener, permits }, router).await
+        .layer(map_response(close_connection));
+    axum::serve(LimitedListener::new(listener, CONNECTIONS_MAX, CLIENT_TIMEOUT), router).await
+}
+
+/// Ends the connection after this response, because [`LimitedListener`] applies its limits per connection.
+pub(crate) async fn close_connection(mut response: Response) -> Response {
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    response
 }
 
 /// Enforces the connection, size and time limits, for which `axum::serve` has no settings.
 ///
 /// A task owns each socket and relays it to axum through a pipe, so it can close the socket at the deadline.
-struct LimitedListener {
+pub(crate) struct LimitedListener {
     listener: TcpListener,
     permits: Arc<Semaphore>,
+    lifetime: Duration,
+}
+
+impl LimitedListener {
+    pub(crate) fn new(listener: TcpListener, connections: usize, lifetime: Duration) -> Self {
+        Self { listener, permits: Arc::new(Semaphore::new(connections)), lifetime }
+    }
 }
 
 impl Listener for LimitedListener {
@@ -60,11 +69,12 @@ impl Listener for LimitedListener {
         let permit = Arc::clone(&self.permits).acquire_owned().await.expect("never closed");
         let (mut socket, peer) = Listener::accept(&mut self.listener).await;
         let (connection, mut pipe) = io::duplex(PIPE_BYTES);
+        let lifetime = self.lifetime;
         tokio::spawn(async move {
             let (reader, writer) = socket.split();
             let mut limited = io::join(reader.take(REQUEST_BYTES_MAX), writer);
             let relay = io::copy_bidirectional(&mut limited, &mut pipe);
-            if !matches!(tokio::time::timeout(CLIENT_TIMEOUT, relay).await, Ok(Ok(_))) {
+            if !matches!(tokio::time::timeout(lifetime, relay).await, Ok(Ok(_))) {
                 // The clock probe in jepsen/src/nemesis/clocks.rs matches this message and its target.
                 tracing::debug!(%peer, "metrics client disconnected or timed out");
             }

@@ -1,7 +1,7 @@
 //! Prometheus text format over HTTP, for one process.
 
 mod exposition;
-mod http;
+pub(crate) mod http;
 
 use std::{io, net::SocketAddr};
 

@@ -49,18 +49,21 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     });
     let reload = Reload { path: config, take_over, flagged: flagged.collect() };
     file.export.extend(reload.flagged.iter().cloned());
+    let template = ExportFile { volume: String::new(), mode, take_over, program, instance };
+    let template = file.export_all.then(|| library_export(template));
     if file.meta.is_empty() {
         file.meta = endpoints.to_vec();
     }
-    if file.export.is_empty() {
-        return Err(Failure::new(Code::Usage, "nothing to export")
-            .hint("give --export VOLUME, or [[export]] in the file named with --config"));
+    if file.export.is_empty() && !file.export_all {
+        return Err(Failure::new(Code::Usage, "nothing to export").hint(
+            "give --export VOLUME or --export-all, or [[export]] in the file named with --config",
+        ));
     }
     file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
     set_up_process();
     // The gateway's future stays on one thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(anyhow::Error::from)?.block_on(serve(file, reload))
+    runtime.map_err(anyhow::Error::from)?.block_on(serve(file, template, reload))
 }
 
 /// What a reload needs from the command line.
@@ -71,12 +74,20 @@ struct Reload {
     flagged: Vec<ExportFile>,
 }
 
-async fn serve(file: GatewayFile, reload: Reload) -> Result<(), Failure> {
+async fn serve(
+    file: GatewayFile,
+    template: Option<ExportConfig>,
+    reload: Reload,
+) -> Result<(), Failure> {
     let (stop, metrics_listen) = (stop_signal()?, file.metrics_listen);
     let inherited = inherited().map_err(anyhow::Error::from)?;
     let config = library_config(file, !inherited.is_empty());
     let (lists, reloads) = mpsc::channel(1);
-    let gateway = Gateway::new(config)?.listen_on(inherited).reload_from(reloads);
+    let gateway = match template {
+        Some(template) => Gateway::exporting_all(config, template)?,
+        None => Gateway::new(config)?,
+    };
+    let gateway = gateway.listen_on(inherited).reload_from(reloads);
     let figures = gateway.metrics();
     let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, move || {
         let mut out = Exposition::default();

@@ -3,7 +3,9 @@
 mod backup;
 #[path = "../cli/run.rs"]
 mod binary;
+mod browser;
 mod catchup;
+mod console;
 mod crash;
 mod debug;
 mod demo;
@@ -29,6 +31,7 @@ mod observe;
 mod operations;
 mod outage;
 mod overload;
+mod package;
 mod predict;
 mod profile;
 mod readme;
@@ -51,4 +54,5 @@ mod telemetry;
 mod testing;
 mod tiering;
 mod tool;
+mod up;
 mod upgrade;

@@ -27,6 +27,19 @@ pub(crate) struct Shell {
 /// A child process that is killed on drop.
 pub(crate) struct Background(Child);
 
+impl Background {
+    pub(crate) fn pid(&self) -> u32 {
+        self.0.id()
+    }
+
+    /// Sends SIGTERM and waits for the process to exit.
+    pub(crate) fn stop(mut self) -> std::process::ExitStatus {
+        let pid = rustix::process::Pid::from_child(&self.0);
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("running");
+        finish(&mut self.0, "the process to stop", LIMIT)
+    }
+}
+
 impl Drop for Background {
     fn drop(&mut self) {
         let ended = self.0.kill().and_then(|()| self.0.wait());

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     export::{Answer, Export, errno},
     metrics::{GatewayMetrics, OpenSession},
+    on_demand::Catalog,
     outbox::Outbox,
     server::Server,
     starttls::Greeted,
@@ -117,6 +118,7 @@ struct Connection<R, W, D, F> {
     sizer: BufferSizer,
     /// The exports offered in the handshake. Emptied once the client has chosen.
     offered: Vec<Rc<Export<D>>>,
+    catalog: Option<Catalog<D>>,
     export: Option<(Rc<Export<D>>, OpenSession)>,
     execute: fn(Rc<Export<D>>, Request) -> F,
     running: FuturesUnordered<F>,
@@ -166,8 +168,11 @@ where
     W: AsyncWrite + Unpin,
     D: LocalBlockDevice,
 {
-    let (mut session, offered) =
-        server.session(greeted.as_ref().map_or(&Caller::Trusted, |greeted| &greeted.caller));
+    let caller = greeted.as_ref().map_or(&Caller::Trusted, |greeted| &greeted.caller);
+    let ((mut session, offered), catalog) = (server.session(caller), server.catalog(caller));
+    if catalog.is_some() {
+        session.resolve_on_demand();
+    }
     if let Some(Greeted { caller, input }) = greeted {
         session.resume(&input, caller != Caller::Trusted);
     }
@@ -178,6 +183,7 @@ where
         session,
         sizer: BufferSizer::default(),
         offered,
+        catalog,
         export: None,
         execute: execute::<D>,
         running: FuturesUnordered::new(),
@@ -239,7 +245,21 @@ where
             }
             let missing = match self.take_requests() {
                 Next::Read(bytes) => Some(bytes),
-                Next::Wait => None,
+                Next::Wait => match self.catalog.as_ref().zip(self.session.wanted()) {
+                    Some((catalog, lookup)) => {
+                        let found = tokio::select! {
+                            found = Box::pin(catalog.find(lookup)) => found,
+                            () = &mut stopped => return Ok(Ended::Stopping),
+                            () = &mut undecided => return Ok(Ended::HandshakeTimeout),
+                        };
+                        self.session.resolve(found.map(|found| {
+                            self.offered = found.exports;
+                            found.infos
+                        }));
+                        continue;
+                    }
+                    None => None,
+                },
                 Next::Close(why) => return Ok(Ended::Closed(why)),
                 Next::Withdrawn => return Ok(Ended::Withdrawn),
             };

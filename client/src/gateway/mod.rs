@@ -7,6 +7,7 @@ mod config;
 mod connection;
 mod export;
 mod metrics;
+mod on_demand;
 mod opening;
 mod outbox;
 mod range_lock;
@@ -85,6 +86,8 @@ pub struct Gateway {
     listeners: Listeners,
     more: Option<mpsc::Receiver<ExportConfig>>,
     reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
+    /// The settings of on-demand exports.
+    template: Option<ExportConfig>,
 }
 
 /// Runs a gateway until `shutdown` resolves.
@@ -111,13 +114,39 @@ impl Gateway {
         if config.exports.is_empty() {
             return Err(GatewayError::NoExports);
         }
+        Self::with_template(config, None)
+    }
+
+    /// Creates a gateway that also exports every other volume under its own name, with the program, instance,
+    /// mode and take-over policy of `template`.
+    ///
+    /// Such a volume is attached when a client asks for it, and detached a second after its last client leaves.
+    /// [`TakeOver::Any`] is treated as [`TakeOver::Own`], so that a mere query cannot fence a writer.
+    ///
+    /// # Errors
+    ///
+    /// Fails if two configured exports have the same name.
+    pub fn exporting_all(
+        config: GatewayConfig,
+        mut template: ExportConfig,
+    ) -> Result<Self, GatewayError> {
+        if template.take_over == TakeOver::Any {
+            template.take_over = TakeOver::Own;
+        }
+        Self::with_template(config, Some(template))
+    }
+
+    fn with_template(
+        config: GatewayConfig,
+        template: Option<ExportConfig>,
+    ) -> Result<Self, GatewayError> {
         for (i, export) in config.exports.iter().enumerate() {
             if config.exports[..i].iter().any(|e| e.name() == export.name()) {
                 return Err(GatewayError::SameName { name: export.name().to_owned() });
             }
         }
         let (metrics, listeners, more, reloads) = Default::default();
-        Ok(Self { config, metrics, listeners, more, reloads })
+        Ok(Self { config, metrics, listeners, more, reloads, template })
     }
 
     /// Adds the exports received from `more` while the gateway runs. Duplicate names are ignored.
@@ -177,7 +206,9 @@ impl Gateway {
         }
         let (more, reloads) = (self.more.take(), self.reloads.take());
         let stop = CancellationToken::new();
-        let server = Server::new(Vec::new(), self.config.max_connections, self.metrics.clone());
+        let mut server = Server::new(Vec::new(), self.config.max_connections, self.metrics.clone());
+        let (demand, demands) = mpsc::channel(1);
+        server.demands = self.template.is_some().then_some(demand);
         let server = Rc::new(server);
         tokio::pin!(shutdown);
         let mut exports = Exports::of(&self, &server, &stop);
@@ -198,7 +229,7 @@ impl Gateway {
             };
             futures::join!(
                 server.serve(listeners, stop.clone()),
-                exports.run(more, reloads),
+                exports.run(more, reloads, demands),
                 stopping
             );
             exports.close().await

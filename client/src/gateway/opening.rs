@@ -20,14 +20,21 @@ use futures::{
     future::{LocalBoxFuture, join_all},
     stream::FuturesUnordered,
 };
-use tidewater_proto::{ids::VolumeId, meta_client::MetaCode, rpc};
+use tidewater_proto::{
+    ids::VolumeId,
+    meta_client::{MetaCode, MetaError},
+    rpc,
+};
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Export, ExportConfig, Gateway, GatewayError, Server, TakeOver, close_all};
+use super::{
+    Export, ExportConfig, Gateway, GatewayError, Server, TakeOver, close_all,
+    on_demand::{Demand, Reply},
+};
 use crate::{
     cluster::Cluster,
     device::LocalBlockDevice as _,
@@ -45,6 +52,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for the clients of a fenced export to receive `ESHUTDOWN` before their connections are closed.
 const FENCED_GRACE: Duration = Duration::from_secs(2);
 
+/// Time for which an on-demand export stays attached without a client.
+const LINGER: Duration = Duration::from_secs(1);
+
 type Shared = Rc<Export<LocalVolume>>;
 
 /// An export that should be offered.
@@ -55,6 +65,10 @@ struct Wanted {
     /// It was fenced, so it gets one attempt per reload. Retries would seize the volume as soon as its new
     /// holder let go.
     was_fenced: bool,
+    /// For an on-demand export, the last time that a client asked for it or used it.
+    last_used: Option<Instant>,
+    /// Handshakes that wait for the attachment.
+    waiting: Vec<Reply<Shared>>,
 }
 
 /// An export whose volume is attached.
@@ -71,6 +85,7 @@ struct Attached {
 enum Done {
     Opened(ExportConfig, Result<Shared, GatewayError>),
     Closed(String, Result<(), GatewayError>),
+    /// Work without a result.
     Checked,
     /// A reloaded list, and the attached exports whose volume names have been reused.
     Reloaded(Vec<ExportConfig>, Vec<Shared>),
@@ -151,6 +166,7 @@ impl<'a> Exports<'a> {
         &mut self,
         mut more: Option<mpsc::Receiver<ExportConfig>>,
         mut reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
+        mut demands: mpsc::Receiver<Demand<LocalVolume>>,
     ) {
         let (mut tick, mut check) = (interval(TICK), interval(CHECK_INTERVAL));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -165,6 +181,7 @@ impl<'a> Exports<'a> {
                     is_reloading &= !matches!(done, Done::Reloaded(..));
                     self.finish(done);
                 }
+                Some(demand) = demands.recv() => self.demand(demand),
                 config = next(&mut more) => {
                     if !self.wanted.contains_key(config.name()) {
                         self.want(config);
@@ -197,14 +214,68 @@ impl<'a> Exports<'a> {
 
     fn want(&mut self, mut config: ExportConfig) {
         // A client that reconnects to the default export must not be given another volume.
-        let is_first = self.gateway.config.exports[0].name() == config.name();
+        let is_first =
+            self.gateway.config.exports.first().is_some_and(|e| e.name() == config.name());
         self.server.plan(if is_first { 1 } else { 2 });
         let was_fenced = self.wanted.get(config.name()).is_some_and(|wanted| wanted.was_fenced);
         if was_fenced {
             config.take_over = TakeOver::Never;
         }
-        let wanted = Wanted { config, due: Some(Instant::now()), was_fenced };
+        let waiting = self.wanted.remove(config.name()).map(|w| w.waiting).unwrap_or_default();
+        let wanted =
+            Wanted { config, due: Some(Instant::now()), was_fenced, last_used: None, waiting };
         self.wanted.insert(wanted.config.name().to_owned(), wanted);
+    }
+
+    fn demand(&mut self, demand: Demand<LocalVolume>) {
+        let (gateway, stop) = (self.gateway, self.stop);
+        match demand {
+            Demand::Names(reply) => {
+                let listed = async move {
+                    if let Some(names) = stop.run_until_cancelled(volume_names(gateway)).await {
+                        drop(reply.send(names.map_err(|error| error.to_string())));
+                    }
+                    Done::Checked
+                };
+                self.under_way.push(listed.boxed_local());
+            }
+            Demand::Export(name, reply) => {
+                let now = Instant::now();
+                let wanted = self.wanted.entry(name.clone()).or_insert_with(|| Wanted {
+                    config: ExportConfig {
+                        name: String::new(),
+                        volume: name,
+                        ..gateway.template.clone().unwrap_or_default()
+                    },
+                    due: Some(now),
+                    was_fenced: false,
+                    last_used: Some(now),
+                    waiting: Vec::new(),
+                });
+                wanted.waiting.push(reply);
+            }
+        }
+    }
+
+    /// Answers waiting handshakes, and drops the on-demand exports that are no longer used.
+    fn serve_demands(&mut self, now: Instant) {
+        self.wanted.retain(|name, wanted| {
+            let offered = self.attached.get(name).filter(|attached| attached.is_offered);
+            wanted.waiting.retain(|reply| !reply.is_closed());
+            let is_used = !wanted.waiting.is_empty()
+                || offered.is_some_and(|attached| !attached.export.counters().is_idle());
+            if wanted.due.is_none() {
+                refuse(wanted, "the export was fenced; reload or restart the gateway");
+                return true;
+            }
+            if let Some(attached) = offered {
+                for reply in wanted.waiting.drain(..) {
+                    drop(reply.send(Ok(Rc::clone(&attached.export))));
+                }
+            }
+            wanted.last_used = wanted.last_used.map(|last| if is_used { now } else { last });
+            wanted.last_used.is_none_or(|last| now < last + LINGER)
+        });
     }
 
     /// Makes `configs` the configured exports.
@@ -214,6 +285,8 @@ impl<'a> Exports<'a> {
             self.wanted.remove(removed);
         }
         self.listed = names;
+        // A reload lets clients ask for fenced on-demand exports again.
+        self.wanted.retain(|_, wanted| wanted.last_used.is_none() || !wanted.was_fenced);
         for mut config in configs {
             // A pending export keeps the policy that `retry_config` has left it.
             if let Some(known) = self.wanted.get(config.name())
@@ -292,7 +365,11 @@ impl<'a> Exports<'a> {
     fn failed(&mut self, config: ExportConfig, error: &GatewayError) {
         self.busy.remove(config.name());
         let Some(wanted) = self.wanted.get_mut(config.name()) else { return };
-        if wanted.was_fenced {
+        let causes = std::iter::successors(Some(error as &dyn Error), |&error| error.source());
+        refuse(wanted, &causes.map(ToString::to_string).collect::<Vec<_>>().join(": "));
+        if wanted.last_used.is_some() {
+            self.wanted.remove(config.name());
+        } else if wanted.was_fenced {
             let error = error as &dyn Error;
             tracing::warn!(export = config.name(), error, "the fenced export stays withdrawn");
             wanted.due = None;
@@ -356,6 +433,7 @@ impl<'a> Exports<'a> {
                 self.under_way.push(close(self.gateway, export).boxed_local());
             }
         }
+        self.serve_demands(now);
         for (name, wanted) in &self.wanted {
             let is_due = wanted.due.is_some_and(|due| due <= now);
             if is_due && !self.attached.contains_key(name) && self.busy.insert(name.clone()) {
@@ -430,6 +508,18 @@ async fn check_other(
         return Err(GatewayError::SameVolume { name: export.name().to_owned() });
     }
     Ok(())
+}
+
+fn refuse(wanted: &mut Wanted, why: &str) {
+    for reply in wanted.waiting.drain(..) {
+        drop(reply.send(Err(why.to_owned())));
+    }
+}
+
+async fn volume_names(gateway: &Gateway) -> Result<Vec<String>, MetaError> {
+    let cluster = Cluster::builder().endpoints(gateway.config.endpoints.iter()).build()?;
+    let volumes = cluster.list_volumes(rpc::ListVolumesRequest::default()).await?.volumes;
+    Ok(volumes.into_iter().map(|volume| volume.name).collect())
 }
 
 async fn volume_id(gateway: &Gateway, volume: &str) -> Result<VolumeId, OpenError> {

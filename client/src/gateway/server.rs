@@ -17,6 +17,7 @@ use tidewater_proto::{
 use tokio::{
     io::AsyncWrite,
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
+    sync::mpsc,
     task::{JoinSet, spawn_local},
     time::sleep,
 };
@@ -26,6 +27,7 @@ use super::{
     connection::{self, Ended, Incoming},
     export::Export,
     metrics::GatewayMetrics,
+    on_demand::{Catalog, Demand},
     starttls::{self, Offer},
 };
 use crate::{
@@ -176,6 +178,8 @@ pub struct Server<D> {
     metrics: GatewayMetrics,
     /// The reference count tracks how many over-limit connections are being rejected.
     surplus: Rc<()>,
+    /// Set if clients may ask for any volume.
+    pub(super) demands: Option<mpsc::Sender<Demand<D>>>,
 }
 
 impl<D: LocalBlockDevice> Server<D> {
@@ -183,7 +187,14 @@ impl<D: LocalBlockDevice> Server<D> {
     pub fn new(exports: Vec<Export<D>>, max_connections: usize, metrics: GatewayMetrics) -> Self {
         let (planned, surplus) = (Cell::new(exports.len()), Rc::default());
         let exports_so_far = RefCell::default();
-        let server = Self { exports: exports_so_far, planned, max_connections, metrics, surplus };
+        let server = Self {
+            exports: exports_so_far,
+            planned,
+            max_connections,
+            metrics,
+            surplus,
+            demands: None,
+        };
         for export in exports {
             export.show_in(&server.metrics);
             server.add(Rc::new(export));
@@ -210,13 +221,14 @@ impl<D: LocalBlockDevice> Server<D> {
     pub(crate) fn session(&self, caller: &Caller) -> (Session, Vec<Rc<Export<D>>>) {
         let mut exports = self.exports();
         let sole = exports.len() == 1 && self.planned.get() <= 1;
-        exports.retain(|export| match caller {
-            Caller::Trusted => true,
-            Caller::Anonymous => false,
-            Caller::Certified(identity) => identity.may_use(export.volume()),
-        });
+        exports.retain(|export| may_use(caller, export.volume()));
         let offered = exports.iter().map(|export| export.info(sole)).collect();
         (Session::new(offered, Limits::default()), exports)
+    }
+
+    /// Returns `caller`'s access to on-demand exports, if the gateway has them.
+    pub(super) fn catalog(&self, caller: &Caller) -> Option<Catalog<D>> {
+        self.demands.clone().map(|demands| Catalog { demands, caller: caller.clone() })
     }
 
     pub(crate) fn metrics(&self) -> &GatewayMetrics {
@@ -323,6 +335,14 @@ impl<D: LocalBlockDevice> Server<D> {
             tracing::debug!(%ended, "connection ended");
             drop(open);
         });
+    }
+}
+
+pub(super) fn may_use(caller: &Caller, volume: &str) -> bool {
+    match caller {
+        Caller::Trusted => true,
+        Caller::Anonymous => false,
+        Caller::Certified(identity) => identity.may_use(volume),
     }
 }
 

@@ -84,6 +84,25 @@ pub(crate) fn put_reply(out: &mut BytesMut, option: u32, kind: u32, data: &[u8])
     out.put_slice(data);
 }
 
+/// The exports that an option refers to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Lookup {
+    All,
+    Named(String),
+}
+
+/// Returns the exports that [`handle`] would consult for this option.
+pub(crate) fn lookup(option: u32, data: &[u8]) -> Option<Lookup> {
+    let name = match option {
+        option::LIST => return Some(Lookup::All),
+        option::EXPORT_NAME => std::str::from_utf8(data).ok()?,
+        option::INFO | option::GO => parse_info(data)?.0,
+        option::LIST_META_CONTEXT | option::SET_META_CONTEXT => parse_meta(data)?.0,
+        _ => return None,
+    };
+    Some(Lookup::Named(name.to_owned()))
+}
+
 /// Handles one whole option and appends the replies to `out`.
 pub(crate) fn handle(
     agreed: &mut Negotiated,

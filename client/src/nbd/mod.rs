@@ -13,6 +13,7 @@ mod wire;
 mod tests;
 
 pub use export::ExportInfo;
+pub(crate) use handshake::Lookup;
 pub use reply::{Replies, Run};
 pub use request::{Command, Request};
 pub use session::{Close, Limits, Session, Step};

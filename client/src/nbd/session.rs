@@ -11,8 +11,8 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::{
     cursor::Cursor,
-    export::ExportInfo,
-    handshake::{self, Negotiated, Outcome},
+    export::{self, ExportInfo},
+    handshake::{self, Lookup, Negotiated, Outcome},
     reply::Replies,
     request::{Header, Request, Terms},
     wire::{
@@ -93,10 +93,21 @@ struct Skip {
     reply: Bytes,
 }
 
+/// Progress of looking up the exports for the next option.
+#[derive(Debug)]
+enum Resolution {
+    Idle,
+    Wanted(Lookup),
+    Found,
+    Refused(String),
+}
+
 /// State of one connection.
 #[derive(Debug)]
 pub struct Session {
     exports: Arc<[ExportInfo]>,
+    /// `None` if the exports are fixed.
+    resolution: Option<Resolution>,
     limits: Limits,
     agreed: Negotiated,
     phase: Phase,
@@ -111,6 +122,7 @@ impl Session {
     pub fn new(exports: Arc<[ExportInfo]>, limits: Limits) -> Self {
         Self {
             exports,
+            resolution: None,
             limits,
             agreed: Negotiated::default(),
             phase: Phase::Greeting,
@@ -125,6 +137,30 @@ impl Session {
     pub(crate) fn resume(&mut self, input: &[u8], tls: bool) {
         (self.phase, self.agreed.tls) = (Phase::ClientFlags, tls);
         self.input.extend_from_slice(input);
+    }
+
+    /// Makes the session stop with [`Step::Full`] before each option that refers to exports, until the driver
+    /// has answered [`wanted`](Self::wanted) with [`resolve`](Self::resolve).
+    pub(crate) fn resolve_on_demand(&mut self) {
+        self.resolution = Some(Resolution::Idle);
+    }
+
+    pub(crate) fn wanted(&self) -> Option<Lookup> {
+        match &self.resolution {
+            Some(Resolution::Wanted(lookup)) => Some(lookup.clone()),
+            _ => None,
+        }
+    }
+
+    /// Replaces the exports for the pending option, or refuses the option with a message.
+    pub(crate) fn resolve(&mut self, found: Result<Vec<ExportInfo>, String>) {
+        let (exports, resolution) = match found {
+            Ok(exports) => (exports, Resolution::Found),
+            Err(why) => (Vec::new(), Resolution::Refused(why)),
+        };
+        let selected = self.agreed.allocation_of.map(|index| &self.exports[index].name);
+        self.agreed.allocation_of = selected.and_then(|name| export::find(&exports, name));
+        (self.exports, self.resolution) = (exports.into(), Some(resolution));
     }
 
     /// Returns the buffer to which the driver appends received bytes.
@@ -232,9 +268,22 @@ impl Session {
         if self.input.len() < whole {
             return Step::Read { bytes: whole - self.input.len() };
         }
+        if matches!(self.resolution, Some(Resolution::Idle | Resolution::Wanted(_)))
+            && let Some(lookup) = handshake::lookup(option, &self.input[OPTION_HEADER_BYTES..whole])
+        {
+            self.resolution = Some(Resolution::Wanted(lookup));
+            return Step::Full;
+        }
         let message = self.input.split_to(whole);
         self.phase = Phase::Options { seen: seen + 1 };
-        self.run_option(option, &message[OPTION_HEADER_BYTES..])
+        match self.resolution.as_mut().map(|state| std::mem::replace(state, Resolution::Idle)) {
+            Some(Resolution::Refused(why)) if option != option::EXPORT_NAME => {
+                let mut out = BytesMut::new();
+                handshake::put_reply(&mut out, option, reply::ERR_UNKNOWN, why.as_bytes());
+                Step::Send(out.freeze())
+            }
+            _ => self.run_option(option, &message[OPTION_HEADER_BYTES..]),
+        }
     }
 
     fn refuse_long_option(&mut self, option: u32, len: usize, seen: u32) -> Step {

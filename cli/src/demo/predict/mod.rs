@@ -80,7 +80,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     screen.say(&format!(
         "started    3 meta nodes, 3 slow servers ({SLOW_IOPS} IOPS each), and s{fast}: fast, with room for one volume"
     ));
-    screen.say(&format!("directory  {}", cluster.folder().display()));
+    let _console = super::announce(&cluster, &screen)?;
     let (size, slo) = (ByteSize(VOLUME_BYTES), Span(SLO));
     screen
         .say(&format!("volumes    {size} each, on the slow servers; SLO p99 {slo}   seed {seed}"));

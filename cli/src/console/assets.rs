@@ -1,0 +1,44 @@
+//! The console's static files, embedded in the binary.
+
+use axum::{
+    http::{StatusCode, Uri, header},
+    response::{IntoResponse as _, Response},
+};
+
+macro_rules! embed {
+    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("assets/", $name)))),*] };
+}
+
+const FILES: &[(&str, &str)] = embed![
+    "index.html",
+    "console.css",
+    "app.js",
+    "api.js",
+    "dom.js",
+    "format.js",
+    "load-chart.js",
+    "pages/migrations.js",
+    "pages/overview.js",
+    "pages/programs.js",
+    "pages/volumes.js",
+    "vendor/uPlot.LICENSE",
+    "vendor/uPlot.iife.min.js",
+    "vendor/uPlot.min.css",
+];
+
+pub(super) async fn serve(uri: Uri) -> Response {
+    let name = match uri.path().trim_start_matches('/') {
+        "" => "index.html",
+        name => name,
+    };
+    let Some(&(_, text)) = FILES.iter().find(|&&(file, _)| file == name) else {
+        return (StatusCode::NOT_FOUND, "not found\n").into_response();
+    };
+    let kind = match name.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        _ => "text/plain; charset=utf-8",
+    };
+    ([(header::CONTENT_TYPE, kind)], text).into_response()
+}

@@ -1,0 +1,211 @@
+//! The directory of `tidewater up`: one ordinary configuration file, log and data directory per process.
+//!
+//! Existing files are kept, so the operator can edit them. Paths in them are relative to the directory.
+
+use std::{
+    fs::{self, File, TryLockError},
+    io::{self, Write as _},
+    net::SocketAddr,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+use super::UpArgs;
+use crate::{
+    config::{self, ChunkserverFile, DeviceFile, GatewayFile, JournalFile, MetaFile, required},
+    failure::{Code, Failure},
+    file_system::check_on_disk,
+    harness::Seat,
+    units::ByteSize,
+};
+
+const DEFAULT_META: ([u8; 4], u16) = ([127, 0, 0, 1], 7400);
+const DEFAULT_NBD: ([u8; 4], u16) = ([127, 0, 0, 1], 10_809);
+const DEFAULT_SERVERS: usize = 3;
+const SERVERS_MAX: usize = 15;
+const PORTS_PER_SERVER: usize = 10;
+/// Smaller than a chunkserver's default, because each server fills its journal before it first serves.
+const JOURNAL_BYTES: u64 = 128 << 20;
+const CAPACITY_MIN: u64 = 256 << 20;
+const LOCK_FILE: &str = "up.lock";
+
+/// A locked directory whose configuration files all exist.
+pub(super) struct Layout {
+    pub(super) directory: PathBuf,
+    pub(super) meta: SocketAddr,
+    pub(super) nbd: SocketAddr,
+    /// Index and control address of each chunkserver.
+    pub(super) chunkservers: Vec<(usize, SocketAddr)>,
+    _lock: File,
+}
+
+impl Layout {
+    /// Locks the directory, makes it the working directory and writes any missing configuration.
+    pub(super) fn prepare(args: &UpArgs) -> Result<Self, Failure> {
+        if args.listen.is_some_and(|a| a.ip().is_unspecified() || a.port() == 0) {
+            return Err(Failure::new(Code::Usage, "--listen needs a specific address and port")
+                .hint("other servers and clients connect to this address"));
+        }
+        check_on_disk(&args.dir)?;
+        let unusable = |error| failed(&args.dir, &error);
+        fs::create_dir_all(&args.dir).map_err(unusable)?;
+        let directory = args.dir.canonicalize().map_err(unusable)?;
+        std::env::set_current_dir(&directory).map_err(unusable)?;
+        let lock = lock(&directory)?;
+        let meta = meta(args)?;
+        let chunkservers = chunkservers(args, meta)?;
+        let nbd = gateway(args, meta)?;
+        Ok(Self { directory, meta, nbd, chunkservers, _lock: lock })
+    }
+}
+
+pub(super) fn config_path(seat: Seat) -> PathBuf {
+    format!("{seat}.toml").into()
+}
+
+fn failed(path: &Path, error: &io::Error) -> Failure {
+    Failure::new(Code::Usage, format!("cannot use {}: {error}", path.display()))
+        .hint("choose a writable directory on a disk")
+}
+
+fn lock(directory: &Path) -> Result<File, Failure> {
+    let (path, shown) = (directory.join(LOCK_FILE), directory.display());
+    if !path.exists() && !config_path(Seat::Meta(0)).exists() {
+        let mut entries = fs::read_dir(directory).map_err(|e| failed(directory, &e))?.flatten();
+        let is_foreign = |name: &str| name != "lost+found" && !name.starts_with('.');
+        if entries.any(|entry| is_foreign(&entry.file_name().to_string_lossy())) {
+            return Err(Failure::new(Code::Usage, format!("{shown} contains other files"))
+                .hint("give a new or empty directory, or one that `tidewater up` created"));
+        }
+    }
+    let file = File::options().create(true).append(true).open(&path);
+    let file = file.map_err(|error| failed(&path, &error))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => {
+            Err(Failure::new(Code::Conflict, format!("a cluster is already running in {shown}")))
+        }
+        Err(TryLockError::Error(error)) => Err(failed(&path, &error)),
+    }
+}
+
+fn meta(args: &UpArgs) -> Result<SocketAddr, Failure> {
+    let seat = Seat::Meta(0);
+    if !config_path(seat).exists() {
+        let listen = args.listen.unwrap_or_else(|| DEFAULT_META.into());
+        server_address(listen, SERVERS_MAX - 1, 1)?;
+        let file = MetaFile {
+            id: Some(1),
+            data_dir: Some(seat.to_string().into()),
+            listen: Some(listen),
+            ..MetaFile::default()
+        };
+        write(seat, &file)?;
+    }
+    let saved = required(config::read::<MetaFile>(&config_path(seat))?.listen, "listen")?;
+    if args.listen.is_some_and(|listen| listen != saved) {
+        return Err(Failure::new(Code::Usage, format!("this cluster was created at {saved}"))
+            .hint("omit --listen; the address is part of the cluster's membership"));
+    }
+    Ok(saved)
+}
+
+fn server_address(meta: SocketAddr, index: usize, offset: usize) -> Result<SocketAddr, Failure> {
+    let port = usize::from(meta.port()) + PORTS_PER_SERVER * (index + 1) + offset;
+    let too_high =
+        |_| Failure::new(Code::Usage, format!("{meta} leaves no ports for chunkservers"));
+    Ok(SocketAddr::new(meta.ip(), u16::try_from(port).map_err(too_high)?))
+}
+
+fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(usize, SocketAddr)>, Failure> {
+    let (existing, free): (Vec<_>, Vec<_>) =
+        (0..SERVERS_MAX).partition(|&index| config_path(Seat::Chunkserver(index)).exists());
+    let default = if existing.is_empty() { DEFAULT_SERVERS } else { existing.len() };
+    let Some(added) = args.servers.map_or(default, usize::from).checked_sub(existing.len()) else {
+        let message = format!("this cluster has {} chunkservers", existing.len());
+        return Err(Failure::new(Code::Usage, message).hint(
+            "to shrink it, drain and remove a server, then delete its configuration file and directory",
+        ));
+    };
+    let mut servers = Vec::new();
+    let mut promised = 0_u64;
+    for index in existing {
+        let seat = Seat::Chunkserver(index);
+        let file = config::read::<ChunkserverFile>(&config_path(seat))?;
+        let capacity: u64 = file.device.iter().filter_map(|d| d.capacity).map(|size| size.0).sum();
+        promised += capacity.saturating_sub(allocated_bytes(Path::new(&seat.to_string())));
+        servers.push((index, required(file.listen, "listen")?));
+    }
+    if added == 0 {
+        return Ok(servers);
+    }
+    let capacity = capacity(args, promised, added as u64)?;
+    for index in free.into_iter().take(added) {
+        let (seat, listen) = (Seat::Chunkserver(index), server_address(meta, index, 0)?);
+        let device =
+            DeviceFile { path: "d0".into(), capacity: Some(capacity), ..Default::default() };
+        let file = ChunkserverFile {
+            data_dir: Some(seat.to_string().into()),
+            meta: vec![meta.to_string()],
+            listen: Some(listen),
+            shard_listen: vec![server_address(meta, index, 1)?],
+            journal: JournalFile { size: Some(ByteSize(JOURNAL_BYTES)) },
+            device: vec![device],
+            ..ChunkserverFile::default()
+        };
+        write(seat, &file)?;
+        servers.push((index, listen));
+    }
+    Ok(servers)
+}
+
+/// Capacity of each new server. The servers share one file system, and a server exits if that fills up, so
+/// the default divides the space that is not `promised` to other servers and leaves one share unused.
+fn capacity(args: &UpArgs, promised: u64, added: u64) -> Result<ByteSize, Failure> {
+    let found = rustix::fs::statvfs(".").map_err(|error| failed(&args.dir, &error.into()))?;
+    let free = (found.f_bavail * found.f_frsize).saturating_sub(promised + added * JOURNAL_BYTES);
+    let capacity = args.capacity.unwrap_or(ByteSize((free / (added + 1)) >> 20 << 20));
+    if capacity.0 < CAPACITY_MIN {
+        let least = ByteSize(CAPACITY_MIN);
+        let message = format!("a new chunkserver needs at least {least}, but would get {capacity}");
+        return Err(Failure::new(Code::Usage, message).hint("free disk space, or set --capacity"));
+    }
+    Ok(capacity)
+}
+
+fn allocated_bytes(path: &Path) -> u64 {
+    let Ok(entries) = fs::read_dir(path) else { return 0 };
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path()),
+        Ok(metadata) => metadata.blocks() * 512,
+        Err(_) => 0,
+    };
+    entries.flatten().map(size).sum()
+}
+
+fn gateway(args: &UpArgs, meta: SocketAddr) -> Result<SocketAddr, Failure> {
+    let (seat, path) = (Seat::Gateway(0), config_path(Seat::Gateway(0)));
+    let mut file = if path.exists() {
+        config::read(&path)?
+    } else {
+        GatewayFile { meta: vec![meta.to_string()], export_all: true, ..GatewayFile::default() }
+    };
+    let listen = args.nbd_listen.or(file.listen).unwrap_or_else(|| DEFAULT_NBD.into());
+    if file.listen.replace(listen) != Some(listen) {
+        write(seat, &file)?;
+    }
+    Ok(listen)
+}
+
+/// Replaces a configuration file atomically and durably.
+fn write<T: serde::Serialize>(seat: Seat, value: &T) -> Result<(), Failure> {
+    let (path, partial) = (config_path(seat), format!(".{seat}.partial"));
+    let text = toml::to_string(value).map_err(anyhow::Error::from)?;
+    let written = File::create(&partial).and_then(|mut file| {
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&partial, &path)?;
+        File::open(".")?.sync_all()
+    });
+    written.map_err(|error| failed(&path, &error))
+}

@@ -1,0 +1,118 @@
+//! Starts the processes of `tidewater up`, restarts those that exit and stops them in order.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use super::layout::config_path;
+use crate::{
+    failure::Failure,
+    harness::{DEFAULT_LOG_FILTER, Process, Seat, is_interrupted, wait_until},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum time between two starts of a process.
+const RESTART_INTERVAL: Duration = Duration::from_secs(3);
+/// Longer than the gateway's own timeout for flushing and detaching.
+const STOP_LIMIT: Duration = Duration::from_mins(1);
+/// A larger log is emptied, after its contents are copied to a file that ends in `.1`.
+const LOG_BYTES_MAX: u64 = 32 << 20;
+
+pub(super) struct Supervisor {
+    directory: PathBuf,
+    /// Each process, or `None` after it has exited, with the time of its last start.
+    processes: BTreeMap<Seat, (Option<Process>, Instant)>,
+}
+
+impl Supervisor {
+    pub(super) fn new(directory: &Path) -> Self {
+        Self { directory: directory.to_path_buf(), processes: BTreeMap::new() }
+    }
+
+    fn log(&self, seat: Seat) -> PathBuf {
+        self.directory.join(format!("{seat}.log"))
+    }
+
+    pub(super) fn start(&mut self, seat: Seat) -> Result<(), Failure> {
+        self.processes.insert(seat, (None, Instant::now()));
+        let config = self.directory.join(config_path(seat));
+        let config = config.to_string_lossy();
+        let mut args = vec![seat.role(), "run", "--config", &config];
+        if matches!(seat, Seat::Gateway(_)) {
+            // Reclaims the attachments that a crash left behind.
+            args.push("--take-over=own");
+        }
+        let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| DEFAULT_LOG_FILTER.to_owned());
+        let process = Process::start(seat, &args, &self.log(seat), &filter, &[], None)?;
+        self.processes.insert(seat, (Some(process), Instant::now()));
+        Ok(())
+    }
+
+    /// Waits for a condition, and fails early if a process exits.
+    pub(super) fn wait(
+        &mut self,
+        what: &str,
+        limit: Duration,
+        mut look: impl FnMut() -> Result<(), String>,
+    ) -> Result<(), Failure> {
+        let waited = wait_until(what, limit, || {
+            let mut running = self.processes.values_mut().filter_map(|(p, _)| p.as_mut());
+            match running.try_for_each(Process::check) {
+                Ok(()) => look().map(Ok),
+                Err(ended) => Ok(Err(ended)),
+            }
+        });
+        Ok(waited??)
+    }
+
+    /// Restarts processes that exit, until SIGINT or SIGTERM arrives.
+    pub(super) fn supervise(&mut self) {
+        let seats: Vec<_> = self.processes.keys().copied().collect();
+        while !is_interrupted() {
+            for &seat in &seats {
+                if let Err(error) = self.tend(seat) {
+                    eprintln!("{error}");
+                }
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn tend(&mut self, seat: Seat) -> Result<(), Failure> {
+        let log = self.log(seat);
+        let (process, started) = self.processes.get_mut(&seat).expect("started before");
+        match process.as_mut().map(Process::check) {
+            Some(Ok(())) => limit_log(&log),
+            Some(Err(_)) => {
+                *process = None;
+                eprintln!("{seat} exited and will be restarted; see {}", log.display());
+            }
+            None if started.elapsed() >= RESTART_INTERVAL => self.start(seat)?,
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Stops the gateway first, so that it can flush and detach, and the meta node last.
+    pub(super) fn stop(self) -> Result<(), Failure> {
+        let mut result = Ok(());
+        for (_, (process, _)) in self.processes.into_iter().rev() {
+            let Some(mut process) = process else { continue };
+            if process.check().is_ok() {
+                result = result.and(process.terminate(STOP_LIMIT));
+            }
+        }
+        Ok(result?)
+    }
+}
+
+/// Rotates by copying, because the server keeps the file open. Logging is best effort, so errors are ignored.
+fn limit_log(log: &Path) {
+    if log.metadata().is_ok_and(|metadata| metadata.len() > LOG_BYTES_MAX) {
+        drop(std::fs::copy(log, log.with_extension("log.1")));
+        drop(std::fs::write(log, ""));
+    }
+}

@@ -1,0 +1,36 @@
+# Every series is healthy for 20 minutes and faulty afterwards. Run with `promtool test rules`.
+rule_files: [alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'tidewater_servers{state="registered"}', values: 3x41 }
+      - { series: 'tidewater_device_bytes{kind="capacity"}', values: 100x41 }
+      - { series: 'tidewater_raft_is_leader', values: 1x20 0x20 }
+      - { series: 'tidewater_raft_term', values: 3x20 3+1x20 }
+      - { series: 'tidewater_segments{state="inactive"}', values: 0x20 2x20 }
+      - { series: 'tidewater_segments{state="degraded"}', values: 0x20 2x20 }
+      - { series: 'tidewater_servers{state="alive"}', values: 3x20 2x20 }
+      - { series: 'tidewater_device_failed', values: 0x20 1x20 }
+      - { series: 'tidewater_device_bytes{kind="used"}', values: 50x20 90x20 }
+      - { series: 'tidewater_shards_low_on_space', values: 0x20 1x20 }
+      - { series: 'tidewater_mended_blocks_total', values: 0x20 0+1x20 }
+      - { series: 'tidewater_rotten_given_up_total', values: 0x20 0+1x20 }
+      - { series: 'tidewater_gateway_failed_total', values: 0x20 0+1x20 }
+      - { series: 'tidewater_gateway_rejected_total', values: 0x20 0+1x20 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 20m, exp_samples: [] }
+      - expr: 'count by (alertname, severity) (ALERTS{alertstate="firing"})'
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="TidewaterNoLeader", severity="critical"}', value: 1 }
+          - { labels: '{alertname="TidewaterLeaderFlapping", severity="warning"}', value: 1 }
+          - { labels: '{alertname="TidewaterSegmentsInactive", severity="critical"}', value: 1 }
+          - { labels: '{alertname="TidewaterSegmentsDegraded", severity="warning"}', value: 1 }
+          - { labels: '{alertname="TidewaterChunkserverDown", severity="warning"}', value: 1 }
+          - { labels: '{alertname="TidewaterDeviceFailed", severity="warning"}', value: 1 }
+          - { labels: '{alertname="TidewaterCapacityHigh", severity="warning"}', value: 1 }
+          - { labels: '{alertname="TidewaterOutOfSpace", severity="critical"}', value: 1 }
+          - { labels: '{alertname="TidewaterCorruptionRepaired", severity="warning"}', value: 1 }
+          - { labels: '{alertname="TidewaterBlocksLost", severity="critical"}', value: 1 }
+          - { labels: '{alertname="TidewaterGatewayErrors", severity="warning"}', value: 1 }
+          - { labels: '{alertname="TidewaterGatewayFull", severity="warning"}', value: 1 }

@@ -1,0 +1,64 @@
+# Prometheus alerting rules for one Tidewater cluster. alerts-test.yml tests them.
+groups:
+  - name: tidewater
+    rules:
+      - alert: TidewaterNoLeader
+        expr: 'max(tidewater_raft_is_leader) == 0'
+        for: 30s
+        labels: { severity: critical }
+        annotations: { summary: 'The metadata cluster has no leader.' }
+      - alert: TidewaterLeaderFlapping
+        expr: 'max(delta(tidewater_raft_term[15m])) > 5'
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: 'The metadata cluster holds frequent elections.' }
+      - alert: TidewaterSegmentsInactive
+        expr: 'max(tidewater_segments{state="inactive"}) > 0'
+        for: 30s
+        labels: { severity: critical }
+        annotations: { summary: 'Some segments cannot serve I/O.' }
+      - alert: TidewaterSegmentsDegraded
+        expr: 'max(tidewater_segments{state="degraded"}) > 0'
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: 'Some segments have fewer replicas than configured.' }
+      - alert: TidewaterChunkserverDown
+        expr: 'max(tidewater_servers{state="registered"}) > max(tidewater_servers{state="alive"})'
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: 'A chunkserver is not sending heartbeats.' }
+      - alert: TidewaterDeviceFailed
+        expr: 'tidewater_device_failed > 0'
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: 'A device is out of service.' }
+      - alert: TidewaterCapacityHigh
+        expr: 'sum by (instance) (tidewater_device_bytes{kind="used"}) / sum by (instance) (tidewater_device_bytes{kind="capacity"}) > 0.8'
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: 'A chunkserver is more than 80 % full.' }
+      - alert: TidewaterOutOfSpace
+        expr: 'tidewater_shards_low_on_space > 0'
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: 'A chunkserver refuses writes that need new space.' }
+      - alert: TidewaterCorruptionRepaired
+        expr: 'increase(tidewater_mended_blocks_total[1h]) > 0'
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: 'Corrupt blocks were repaired from other replicas; check the disk.' }
+      - alert: TidewaterBlocksLost
+        expr: 'increase(tidewater_rotten_given_up_total[1h]) > 0'
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: 'No replica has an intact copy of some blocks.' }
+      - alert: TidewaterGatewayErrors
+        expr: 'increase(tidewater_gateway_failed_total[5m]) > 0'
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: 'A gateway returns I/O errors to its clients.' }
+      - alert: TidewaterGatewayFull
+        expr: 'increase(tidewater_gateway_rejected_total[5m]) > 0'
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: 'A gateway refuses clients at its connection limit.' }

@@ -1,0 +1,44 @@
+#!/usr/bin/env bash
+# Installs a built binary with its manual pages and shell completions.
+#
+#   scripts/install.sh BINARY PREFIX
+#
+# A binary that links conda-forge's RocksDB gets a private copy of those libraries in PREFIX/lib/tidewater, so it
+# does not depend on the build cache.
+set -euo pipefail
+
+binary=${1:?binary}
+prefix=${2:?prefix}
+root=$(cd "$(dirname "$0")/.." && pwd)
+docs=$prefix/share/doc/tidewater
+
+if ! mkdir -p "$prefix/bin" "$docs" 2>/dev/null || [ ! -w "$prefix/bin" ]; then
+  echo "cannot write to $prefix: run as root, or use 'make install PREFIX=\$HOME/.local'" >&2
+  exit 1
+fi
+
+# Prepare the binary beside its destination, so that running servers never see a partial file.
+partial=$prefix/bin/.tidewater.partial
+install -m 0755 "$binary" "$partial"
+strip --strip-debug "$partial"
+cache=$(patchelf --print-rpath "$binary")
+if [ -n "$cache" ]; then
+  while read -r name _ path _; do
+    [[ $path == "$cache"/* ]] || continue
+    install -D -m 0644 "$path" "$prefix/lib/tidewater/$name"
+    strip --strip-debug "$prefix/lib/tidewater/$name"
+  done < <(ldd "$binary")
+  patchelf --set-rpath "\$ORIGIN/../lib/tidewater" "$partial"
+fi
+mv "$partial" "$prefix/bin/tidewater"
+
+"$binary" man "$prefix/share/man/man1"
+completion() { "$binary" completion "$1" | install -D -m 0644 /dev/stdin "$prefix/share/$2"; }
+completion bash bash-completion/completions/tidewater
+completion zsh zsh/vendor-completions/_tidewater
+completion fish fish/vendor_completions.d/tidewater.fish
+
+cp -r "$root/README.md" "$root/CONTRIBUTING.md" "$root"/LICENSE-* "$root/docs" \
+  "$root/cli/src/console/assets/vendor/uPlot.LICENSE" "$docs/"
+install -D -m 0644 "$root/packaging/prometheus/alerts.yml" "$prefix/share/tidewater/alerts.yml"
+echo "installed $prefix/bin/tidewater" >&2
