@@ -104,6 +104,8 @@ eval: build
 
 jepsen: build
 	scripts/deps.sh build test
+	$(rocksdb)
+	$(if $(ARGS),,cargo test --release --workspace --locked --test failover -- --ignored --test-threads 1)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
 
 upgrade-test: build

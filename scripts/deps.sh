@@ -45,6 +45,10 @@ e2fsprogs mkfs.ext4
 fuse3 fusermount3
 iproute2 ip
 nftables nft
+postgresql /usr/lib/postgresql/*/bin/postgres
+redis-server redis-server
+dnsmasq-base dnsmasq
+haproxy haproxy
 faketime /usr/lib/*/faketime/libfaketimeMT.so.1
 prometheus promtool
 influxdb influxd

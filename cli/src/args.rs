@@ -157,6 +157,9 @@ enum Noun {
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     harness::follow_parent();
+    if let Some(code) = crate::helper::run() {
+        return code;
+    }
     let args = match lenient::parse::<Args>(std::env::args_os()) {
         Ok(args) => args,
         Err(error) => return report_usage(&error),

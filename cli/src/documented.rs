@@ -66,6 +66,8 @@ fn the_fields_of_every_command_are_pinned() {
     // These commands have no JSON output.
     const WITHOUT: &[&str] = &[
         "agent-profile",
+        "agent-run",
+        "redirector-run",
         "chunkserver-run",
         "completion",
         "demo",

@@ -12,6 +12,7 @@
 //! | `file_system` | rejects data directories on in-memory file systems |
 //! | `up` | persistent single-machine cluster |
 //! | `console` | read-only web console |
+//! | `mount`, `supervisor`, `helper` | mounted volumes, supervised programs and their helper processes |
 //! | `metrics` | Prometheus endpoint |
 //! | `demo` | verified workload with fault injection |
 //!
@@ -29,13 +30,16 @@ mod documented;
 pub mod failure;
 mod file_system;
 pub mod harness;
+mod helper;
 mod lenient;
 mod manual;
 mod metrics;
+mod mount;
 pub mod nbd_client;
 mod output;
 mod progress;
 mod server;
+mod supervisor;
 pub mod units;
 mod up;
 

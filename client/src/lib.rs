@@ -7,6 +7,7 @@
 //! - [`blocking`] provides a synchronous API.
 //! - [`gateway`] serves any block device over NBD.
 //! - [`profile`] reports a program's CPU, memory and network use.
+//! - [`agent`] and [`redirector`] fail a program over and redirect its traffic.
 //! - [`nbd`], [`retry`] and [`split`] contain the protocol logic, free of I/O.
 //!
 //! # Guarantees
@@ -48,6 +49,7 @@
 #[cfg(test)]
 extern crate self as tidewater_client;
 
+pub mod agent;
 pub mod blocking;
 mod buffer_sizer;
 mod cluster;
@@ -57,6 +59,8 @@ pub mod gateway;
 pub mod nbd;
 mod open;
 pub mod profile;
+pub mod redirector;
+mod relay;
 pub mod retry;
 mod round_trips;
 mod session;

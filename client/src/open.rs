@@ -50,6 +50,10 @@ pub struct Open {
     pub(crate) queue_depth: usize,
     pub(crate) io_timeout: Duration,
     pub(crate) given_up: CancellationToken,
+    /// Request id of an existing attachment to adopt.
+    pub(crate) adopt: Option<String>,
+    /// Ends the session at once, failing its operations, without flushing or detaching.
+    pub(crate) aborted: CancellationToken,
 }
 
 impl Open {
@@ -68,6 +72,8 @@ impl Open {
             queue_depth: QUEUE_DEPTH,
             io_timeout: IO_TIMEOUT,
             given_up: CancellationToken::new(),
+            adopt: None,
+            aborted: CancellationToken::new(),
         }
     }
 
@@ -107,6 +113,7 @@ impl Open {
             take_over_own: self.take_over_own || self.take_over,
             snapshot: snapshot.to_owned(),
             roll_back_to: String::new(),
+            adopt: None,
             instance: format!("{} (for {clone})", self.instance),
             ..self.clone()
         }
@@ -156,6 +163,11 @@ impl Open {
     /// Sets a token that cancels the attach and releases any attachment already created.
     pub(crate) fn given_up_at(self, given_up: CancellationToken) -> Self {
         Self { given_up, ..self }
+    }
+
+    /// Adopts the attachment that a promotion created, until `aborted` is cancelled.
+    pub(crate) fn adopting(self, request: String, aborted: CancellationToken) -> Self {
+        Self { adopt: Some(request), aborted, ..self }
     }
 
     pub(crate) fn attach_request(&self, volume: &str, request: String) -> rpc::AttachRequest {

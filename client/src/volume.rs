@@ -14,6 +14,7 @@ use tokio::{
     task::LocalSet,
     time::Instant,
 };
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     device::{BlockDevice, DeviceInfo, Io, IoDone, LocalBlockDevice as _},
@@ -30,6 +31,7 @@ struct Opened {
     unreported_loss: Arc<AtomicBool>,
 }
 type IoResult = Result<IoDone, BlockError>;
+type ConfirmReply = oneshot::Sender<Result<bool, BlockError>>;
 type CloseResult = Result<(), CloseError>;
 
 enum Command {
@@ -87,6 +89,7 @@ pub struct Volume {
     /// Set when a `Lost` error did not reach its caller.
     unreported_loss: Arc<AtomicBool>,
     commands: mpsc::Sender<Command>,
+    confirmations: mpsc::Sender<ConfirmReply>,
 }
 
 impl Volume {
@@ -99,12 +102,14 @@ impl Volume {
         let stats = Arc::new(VolumeStats::default());
         // The extra capacity is for `Close`, which holds no permit.
         let (commands, receiver) = mpsc::channel(depth + 1);
+        let (confirmations, to_confirm) = mpsc::channel(1);
+        let aborted = options.aborted.clone();
         let (opened, result) = oneshot::channel();
         let session_stats = Arc::clone(&stats);
         std::thread::Builder::new()
             .name(format!("tw-{name:.12}"))
             .spawn(move || {
-                session_thread(receiver, opened, async move {
+                session_thread((receiver, to_confirm), &aborted, opened, async move {
                     let volume =
                         LocalVolume::open(&endpoints, &name, &options, session_stats).await?;
                     tokio::task::spawn_local(crate::round_trips::run(endpoints, options.host));
@@ -115,7 +120,15 @@ impl Volume {
         let Opened { info, size_bytes, unreported_loss } =
             result.await.map_err(|_| OpenError::Thread)??;
         let slots = Arc::new(Semaphore::new(depth));
-        Ok(Self { info, size_bytes, stats, slots, unreported_loss, commands })
+        Ok(Self { info, size_bytes, stats, slots, unreported_loss, commands, confirmations })
+    }
+
+    /// Returns whether a primary accepted the session's token, in a request sent after this call began.
+    pub(crate) async fn confirm_token(&self) -> Result<bool, BlockError> {
+        let (reply, result) = oneshot::channel();
+        let closed = || BlockError::refused(Kind::Closed, 0, 0);
+        self.confirmations.send(reply).await.map_err(|_| closed())?;
+        result.await.map_err(|_| closed())?
     }
 
     /// Returns the I/O statistics for this attachment.
@@ -220,7 +233,8 @@ impl BlockDevice for Volume {
 }
 
 fn session_thread(
-    commands: mpsc::Receiver<Command>,
+    (commands, to_confirm): (mpsc::Receiver<Command>, mpsc::Receiver<ConfirmReply>),
+    aborted: &CancellationToken,
     opened: oneshot::Sender<Result<Opened, OpenError>>,
     open: impl Future<Output = Result<LocalVolume, OpenError>>,
 ) {
@@ -245,10 +259,20 @@ fn session_thread(
                 if opened.send(Ok(told)).is_err() {
                     tracing::debug!("open was abandoned by its caller");
                 }
-                serve(volume, commands).await;
+                tokio::task::spawn_local(confirm_tokens(volume.clone(), to_confirm));
+                aborted.run_until_cancelled(serve(volume, commands)).await;
             }
         }
     });
+}
+
+async fn confirm_tokens(volume: LocalVolume, mut requests: mpsc::Receiver<ConfirmReply>) {
+    while let Some(mut reply) = requests.recv().await {
+        tokio::select! {
+            result = volume.confirm_token() => drop(reply.send(result)),
+            () = reply.closed() => {}
+        }
+    }
 }
 
 async fn serve(volume: LocalVolume, mut commands: mpsc::Receiver<Command>) {

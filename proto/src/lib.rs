@@ -18,6 +18,7 @@ pub mod aligned;
 pub mod checksum;
 pub mod entry;
 pub mod feature_level;
+pub mod gate_lease;
 pub mod geometry;
 pub mod ids;
 pub mod lineage;

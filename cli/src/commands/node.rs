@@ -111,7 +111,7 @@ struct NodeView {
 }
 
 /// Location of a server or client.
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 pub(crate) struct TopologyView {
     region: String,
     zone: String,

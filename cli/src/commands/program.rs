@@ -4,7 +4,13 @@ use clap::{Subcommand, builder::NonEmptyStringValueParser};
 use serde::Serialize;
 use tidewater_proto::rpc;
 
-use super::{attach::AttachmentView, node::TopologyView, telemetry::profile, volume};
+use super::{
+    attach::AttachmentView,
+    failover::program::{self as supervised, SupervisedView},
+    node::TopologyView,
+    telemetry::profile,
+    volume,
+};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
@@ -40,6 +46,8 @@ pub(crate) enum Verb {
         /// Program name
         name: String,
     },
+    #[command(flatten)]
+    Supervised(supervised::Verb),
     /// Remove a program with all its instances, or one instance
     Remove {
         /// Program name
@@ -59,11 +67,16 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             let request = rpc::RegisterProgramRequest { name, instances };
             let program = context.cluster.register_program(request).await?;
             let volumes = volume::list(context, false).await?;
-            context.output.one(&ProgramView::new(&program, &volumes))
+            context.output.one(&ProgramView::new(
+                &program,
+                &volumes,
+                &supervised::list(context).await?,
+            ))
         }
         Verb::List => {
             let (programs, volumes) = (list(context).await?, volume::list(context, false).await?);
-            let views = programs.iter().map(|p| ProgramView::new(p, &volumes));
+            let supervised = supervised::list(context).await?;
+            let views = programs.iter().map(|p| ProgramView::new(p, &volumes, &supervised));
             context.output.list(&views.collect::<Vec<_>>())
         }
         Verb::Show { name } => {
@@ -74,8 +87,10 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
                     .hint("`tidewater program list` shows the registered programs")
             })?;
             let volumes = volume::list(context, false).await?;
-            profile::show(context, ProgramView::new(program, &volumes)).await
+            let view = ProgramView::new(program, &volumes, &supervised::list(context).await?);
+            profile::show(context, view).await
         }
+        Verb::Supervised(verb) => supervised::run(context, verb).await,
         Verb::Remove { name, instance } => {
             let what = instance.as_ref().map_or_else(
                 || format!("program {name} and all its instances"),
@@ -101,6 +116,8 @@ struct ProgramView {
     instances: Vec<InstanceView>,
     /// Attachments held by the program's instances.
     attachments: Vec<AttachmentView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failover: Option<SupervisedView>,
 }
 
 #[derive(Serialize)]
@@ -111,7 +128,7 @@ struct InstanceView {
 }
 
 impl ProgramView {
-    fn new(p: &rpc::Program, volumes: &[rpc::Volume]) -> Self {
+    fn new(p: &rpc::Program, volumes: &[rpc::Volume], supervised: &[SupervisedView]) -> Self {
         let open = volumes.iter().flat_map(|v| v.attachments.iter().map(move |a| (v, a)));
         let open = open.filter(|(_, attachment)| attachment.program == p.name);
         let instances = p.instances.iter().map(|i| InstanceView {
@@ -124,13 +141,15 @@ impl ProgramView {
             created: time(p.created_ms),
             instances: instances.collect(),
             attachments: open.map(|(v, a)| AttachmentView::new(a, &v.name)).collect(),
+            failover: supervised.iter().find(|view| view.name() == p.name).cloned(),
         }
     }
 }
 
 impl Item for ProgramView {
     const KIND: &'static str = "Program";
-    const COLUMNS: &'static [&'static str] = &["NAME", "INSTANCES", "ATTACHED", "CREATED"];
+    const COLUMNS: &'static [&'static str] =
+        &["NAME", "INSTANCES", "ATTACHED", "CREATED", "PHASE", "ACTIVE", "STANDBYS", "STATUS"];
 
     fn name(&self) -> String {
         self.name.clone()
@@ -140,7 +159,8 @@ impl Item for ProgramView {
         let instances = self.instances.iter().map(|i| at(&i.id, &i.topology.to_string()));
         let attached = self.attachments.iter().map(|a| at(a.volume(), &a.location()));
         let (instances, attached) = (listed(instances), listed(attached));
-        vec![self.name.clone(), instances, attached, self.created.clone()]
+        let cells = [self.name.clone(), instances, attached, self.created.clone()];
+        cells.into_iter().chain(SupervisedView::summary(self.failover.as_ref())).collect()
     }
 }
 

@@ -90,6 +90,13 @@ pub(crate) enum Verb {
         #[arg(long, default_value = "24h")]
         keep: Span,
     },
+    /// Mount a volume's file system; needs root
+    Mount(super::failover::mount::MountArgs),
+    /// Unmount a volume and detach it
+    Unmount {
+        /// Mount point
+        directory: std::path::PathBuf,
+    },
     /// Show a volume's space usage
     Du {
         /// Volume name
@@ -160,6 +167,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             let volume = get(context, &name).await?;
             context.output.one(&VolumeView::from(&volume))
         }
+        Verb::Mount(args) => super::failover::mount::mount(context, args).await,
+        Verb::Unmount { directory } => super::failover::mount::unmount(context, &directory),
         Verb::Resize { name, size } => resize(context, name, size.0).await,
         Verb::Rename { name, to } => {
             let request = rpc::RenameVolumeRequest { name, to };

@@ -2,6 +2,7 @@
 //! volume.
 
 mod deadline;
+mod failover;
 mod faults;
 mod load;
 pub(crate) mod pattern;
@@ -81,6 +82,8 @@ enum Scenario {
     Predict,
     /// Kill and pause servers under load, and check every read
     Faults,
+    /// Hang a thread of a service and kill its instance, and check that its clients continue
+    Failover,
 }
 
 pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
@@ -100,6 +103,7 @@ pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
     }
     match scenario {
         Scenario::Predict => predict::run(args),
+        Scenario::Failover => failover::run(args),
         Scenario::Faults => run_with_faults(args, size),
     }
 }

@@ -7,7 +7,9 @@
 //! Calls block on a private runtime, so async code must use the harness from a separate thread.
 
 mod cluster;
+mod companion;
 pub mod contention;
+pub mod counter;
 mod deadline;
 mod directory;
 mod error;
@@ -17,6 +19,7 @@ mod process;
 mod spec;
 
 pub use cluster::{Cluster, ServerRun};
+pub use companion::{Companion, isolate_mounts};
 pub use deadline::{is_interrupted, stop_at_signal, wait_until};
 pub use directory::{Folder, check_direct_io};
 pub use error::ClusterError;

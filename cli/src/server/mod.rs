@@ -124,7 +124,7 @@ fn abort_on_panic() {
 }
 
 /// Start-up steps common to all server roles.
-fn set_up_process() {
+pub(crate) fn set_up_process() {
     log::start();
     raise_open_files();
 }

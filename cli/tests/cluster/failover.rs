@@ -1,1 +1,293 @@
-//! Placeholder for the failover tests.
+//! Mounting, thread failover, the `program` commands and their guides. The tests with partitions are in
+//! `jepsen/tests/failover`.
+
+use std::{
+    collections::BTreeSet, fs, io::ErrorKind, net::UdpSocket, os::unix::fs::PermissionsExt as _,
+    path::PathBuf,
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tidewater_cli::harness::{
+    Cluster, ClusterSpec,
+    counter::{Counter, NAME},
+    isolate_mounts, wait_until,
+};
+use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_proto::rpc::{Durability, ProgramPhase};
+
+use crate::{
+    binary::{Ran, tidewater},
+    golden::pin,
+    markdown::page,
+    operations::section,
+    shell::{LIMIT, Shell},
+    tool::{can_mount, command, file, have},
+};
+
+/// The guide sections that this module runs.
+pub(crate) const SECTIONS: [&str; 4] = [
+    "Mounting a volume",
+    "Creating the database",
+    "Starting PostgreSQL",
+    "Switching PostgreSQL over",
+];
+
+fn start() -> Cluster {
+    let spec = ClusterSpec {
+        metas: 1,
+        chunkservers: 3,
+        journal_bytes: 64 << 20,
+        ..ClusterSpec::default()
+    };
+    Cluster::start(spec).expect("the cluster starts")
+}
+
+fn run(cluster: &Cluster, args: &[&str]) -> Ran {
+    let flags =
+        ["-o", "json", "--yes", "--timeout", "1m", "--endpoint", &cluster.endpoints().join(",")];
+    tidewater(&[args, &flags].concat())
+}
+
+fn pinned(cluster: &Cluster, args: &[&str]) -> Value {
+    let printed = run(cluster, args).expect_code(0).json();
+    pin("failover", &args[..2].join(" "), &printed);
+    printed
+}
+
+/// Gives the test's thread its own mount namespace, and unmounts these directories if the test fails.
+struct Mounts(Vec<String>);
+
+impl Mounts {
+    fn isolate(cluster: &Cluster, names: &[&str]) -> Self {
+        isolate_mounts(cluster.folder()).expect("a mount namespace");
+        Self(names.iter().map(|name| file(cluster.folder(), name)).collect())
+    }
+}
+
+impl Drop for Mounts {
+    fn drop(&mut self) {
+        for directory in &self.0 {
+            drop(command("umount", &["-l", directory]).output());
+        }
+    }
+}
+
+#[test]
+fn a_volume_is_formatted_only_on_request_and_never_over_data() {
+    if !can_mount() || !have(&["mkfs.ext4", "mount", "umount", "bash"]) {
+        return;
+    }
+    let cluster = start();
+    let mounts = Mounts::isolate(&cluster, &["mount point", "other", "scratch"]);
+    let (point, other) = (&*mounts.0[0], &*mounts.0[1]);
+    let kept = format!("{point}/kept");
+    for name in ["v", "raw"] {
+        cluster.create_volume(name, 128 << 20, 3, Durability::Flush).expect("created");
+    }
+    let refused = run(&cluster, &["volume", "mount", "v", point]).expect_code(1);
+    assert!(refused.stderr.contains("--format"), "{}", refused.stderr);
+    run(&cluster, &["volume", "mount", "missing", point]).expect_code(3);
+    run(&cluster, &["volume", "unmount", point]).expect_code(3);
+
+    assert_eq!(pinned(&cluster, &["volume", "mount", "v", point, "--format"])["formatted"], true);
+    let data: Vec<_> = (0..3 << 20).map(|i: u32| (i % 251) as u8).collect();
+    fs::write(&kept, &data).expect("written");
+    run(&cluster, &["volume", "mount", "v", other]).expect_code(4);
+    run(&cluster, &["volume", "mount", "raw", point]).expect_code(4);
+    let open = fs::File::open(&kept).expect("opens");
+    run(&cluster, &["volume", "unmount", point]).expect_code(4);
+    drop(open);
+    pinned(&cluster, &["volume", "unmount", point]);
+    assert_eq!(run(&cluster, &["attach", "list"]).json()["items"], Value::Array(Vec::new()));
+
+    // A killed server leaves a mount that can be unmounted, and an attachment that the next mount takes over.
+    let mounted = run(&cluster, &["volume", "mount", "v", point, "--format"]).expect_code(0).json();
+    assert_eq!(mounted["formatted"], false);
+    let server = mounted["pid"].as_i64().expect("a pid");
+    kill_process(Pid::from_raw(server as i32).expect("a pid"), Signal::KILL).expect("killed");
+    let descriptors = || fs::read_dir(format!("/proc/{server}/task")).map_or(0, Iterator::count);
+    wait_until("the server to exit", LIMIT, || {
+        (descriptors() <= 1).then_some(()).ok_or_else(String::new)
+    })
+    .expect("exits");
+    let orphan = run(&cluster, &["volume", "unmount", point]).expect_code(1);
+    assert!(orphan.stderr.contains("server had died"), "{}", orphan.stderr);
+    run(&cluster, &["volume", "mount", "v", point]).expect_code(0);
+    run(&cluster, &["volume", "unmount", point]).expect_code(0);
+    run(&cluster, &["volume", "mount", "v", point, "--read-only"]).expect_code(0);
+    assert!(fs::read(&kept).expect("readable") == data);
+    assert_eq!(fs::write(&kept, "").map_err(|e| e.kind()), Err(ErrorKind::ReadOnlyFilesystem));
+    run(&cluster, &["volume", "unmount", point]).expect_code(0);
+
+    // Data that is not a file system, and far from the start.
+    let raw = || {
+        cluster.block_on(cluster.control().volume("raw").open(Open::exclusive())).expect("opens")
+    };
+    let volume = raw();
+    cluster.block_on(volume.write_at(100 << 20, vec![7; 4096])).expect("written");
+    cluster.block_on(volume.close()).expect("closed");
+    run(&cluster, &["volume", "mount", "raw", point, "--format"]).expect_code(1);
+    let volume = raw();
+    assert_eq!(cluster.block_on(volume.read_at(0, 4096)).expect("read"), vec![0; 4096]);
+
+    let mut shell = Shell::new(cluster.folder());
+    shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+    for text in section(SECTIONS[0]) {
+        shell.run(&text.replace("/mnt/scratch", &mounts.0[2]));
+    }
+}
+
+#[test]
+fn a_hung_or_panicked_thread_loses_its_traffic_to_a_sibling_without_a_failover() {
+    let cluster = start();
+    let counter = Counter::start(&cluster).expect("starts");
+    let program = cluster.await_serving(NAME, 0, 1).expect("serves");
+    let mut dead = BTreeSet::new();
+    for fault in ["hang", "panic"] {
+        let udp = UdpSocket::bind("127.0.0.1:0").expect("binds");
+        let worker = counter.ask_udp(&udp).expect("answers").worker;
+        let on_worker = || loop {
+            let mut session = counter.connect().expect("connects");
+            if session.ask("get").expect("answers").worker == worker {
+                break session;
+            }
+        };
+        let (mut victim, mut parked) = (on_worker(), on_worker());
+        let value = parked.ask("add").expect("answers").value;
+        assert_eq!(victim.ask(fault).map_err(|e| e.kind()), Err(ErrorKind::ConnectionReset));
+        dead.insert(worker);
+
+        let reply = parked.ask("get").expect("the parked connection survives");
+        assert_eq!((reply.requests, reply.value), (3, value), "the connection keeps its state");
+        let mut workers = vec![reply.worker, counter.ask_udp(&udp).expect("is rebound").worker];
+        workers.extend((0..8).map(|_| counter.ask("get").expect("answers").worker));
+        assert!(workers.iter().all(|worker| !dead.contains(worker)), "{workers:?} {dead:?}");
+    }
+    assert_eq!(cluster.await_serving(NAME, 0, 1).expect("serves").generation, program.generation);
+
+    // Losing the last worker fails the instance.
+    for _ in 0..2 {
+        assert!(counter.ask("hang").is_err());
+    }
+    let next = cluster.await_serving(NAME, program.generation, 0).expect("fails over");
+    assert!(next.reason.contains("every worker"), "{}", next.reason);
+    assert_eq!(counter.ask("get").expect("answers").value, 2);
+}
+
+#[test]
+fn operators_move_pause_stop_and_redefine_a_program() {
+    let cluster = start();
+    let mut counter = Counter::start(&cluster).expect("starts");
+    let first = cluster.await_serving(NAME, 0, 1).expect("serves").active_instance;
+    let path = file(cluster.folder(), "program.toml");
+    let define = |rest: &str| {
+        let text = format!("name = '{NAME}'\nvolumes = ['{NAME}']\ntcp = ['counter']\n{rest}");
+        fs::write(&path, text).expect("written");
+    };
+    for (rest, code) in
+        [("udp = []", 4), ("typo = 1", 2), ("dead_after = '0s'", 2), ("udp = ['a b']", 2)]
+    {
+        define(rest);
+        run(&cluster, &["program", "apply", &path]).expect_code(code);
+    }
+    define("udp = ['counter']\ndead_after = '4s'");
+    pinned(&cluster, &["program", "apply", &path]);
+    run(&cluster, &["redirector", "run", NAME, "--tcp", "other=127.0.0.1:0"]).expect_code(2);
+    run(&cluster, &["redirector", "run", "missing", "--tcp", "counter=127.0.0.1:0"]).expect_code(3);
+    run(&cluster, &["program", "switchover", NAME, "--to", "missing"]).expect_code(3);
+    run(&cluster, &["program", "switchover", NAME, "--to", &first]).expect_code(4);
+
+    counter.ask("add").expect("answers");
+    assert_ne!(pinned(&cluster, &["program", "switchover", NAME])["activeInstance"], first);
+    assert_eq!(counter.ask("add").expect("answers").value, 2);
+    cluster.await_serving(NAME, 0, 1).expect("a standby");
+    assert_eq!(
+        pinned(&cluster, &["program", "failover", NAME, "--to", &first])["activeInstance"],
+        first
+    );
+    let shown = run(&cluster, &["program", "show", NAME]).json();
+    assert_eq!(
+        (&shown["failover"]["phase"], &shown["instances"][0]["id"]),
+        (&"serving".into(), &first.clone().into())
+    );
+
+    pinned(&cluster, &["program", "pause", NAME]);
+    counter.instances.remove(&first);
+    let paused = cluster
+        .await_program(NAME, LIMIT, |program| program.waiting.contains("paused"))
+        .expect("waits");
+    assert_eq!(paused.active_instance, first);
+    assert!(run(&cluster, &["health"]).stdout.contains("PROGRAM_UNAVAILABLE"));
+    pinned(&cluster, &["program", "resume", NAME]);
+    assert_eq!(counter.ask("add").expect("waits for the standby").value, 3);
+
+    run(&cluster, &["program", "remove", NAME]).expect_code(4);
+    pinned(&cluster, &["program", "stop", NAME]);
+    pinned(&cluster, &["program", "start", NAME]);
+    assert_eq!(counter.ask("get").expect("waits for the start").value, 3);
+    run(&cluster, &["program", "stop", NAME]).expect_code(0);
+    cluster
+        .await_program(NAME, LIMIT, |program| program.phase() == ProgramPhase::Stopped)
+        .expect("stopped");
+    counter.instances.clear();
+    run(&cluster, &["program", "remove", NAME]).expect_code(0);
+    run(&cluster, &["volume", "delete", NAME]).expect_code(0);
+}
+
+#[test]
+fn the_failover_demo_loses_no_increment() {
+    let ran = tidewater(&["demo", "--scenario", "failover"]).expect_code(0);
+    assert!(ran.stdout.contains("200 increments acknowledged"), "{}", ran.stdout);
+}
+
+#[test]
+fn the_postgresql_guide_runs() {
+    if !can_mount() || !have(&["mkfs.ext4", "bash", "runuser", "setpriv", "psql", "pg_ctlcluster"])
+    {
+        return;
+    }
+    let versions = fs::read_dir("/usr/lib/postgresql").expect("installed").flatten();
+    let installed: PathBuf = versions.map(|version| version.path()).max().expect("a version");
+    let cluster = start();
+    let _mounts = Mounts::isolate(&cluster, &["data", "wal"]);
+    let folder = cluster.folder().to_str().expect("UTF-8");
+    fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).expect("changed");
+    let guide = page("docs/guides/postgresql.md");
+    let definition = guide.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next());
+    fs::write(format!("{folder}/pg.toml"), definition.expect("a definition")).expect("written");
+    fs::write(format!("{folder}/pg.password"), "secret").expect("written");
+
+    let mut shell = Shell::new(cluster.folder());
+    let [program, redirector] = [(); 2].map(|()| shell.port().to_string());
+    shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+    shell.set("PGPASSWORD", "secret");
+    shell.set("PGHOST", "127.0.0.1");
+    shell.set("PGPORT", &program);
+    let mut running = Vec::new();
+    for text in SECTIONS[1..].iter().flat_map(|title| section(title)) {
+        let text = text
+            .replace(":5432", &format!(":{program}"))
+            .replace("6432", &redirector)
+            .replace("/srv/pg", folder)
+            .replace("/etc/tidewater", folder)
+            .replace("/usr/lib/postgresql/15", installed.to_str().expect("UTF-8"));
+        if text.contains(" agent run ") {
+            let text = format!("{text} -k '' -c dynamic_shared_memory_type=sysv");
+            running.extend(
+                ["a", "b"].map(|id| {
+                    shell.start(&text.replace("--instance a", &format!("--instance {id}")))
+                }),
+            );
+            cluster
+                .await_serving("pg", 0, 1)
+                .unwrap_or_else(|e| panic!("{e}\n{}", shell.printed()));
+        } else if text.contains(" redirector run ") {
+            running.push(shell.start(&text));
+            shell.await_code(&format!("pg_isready -p {redirector}"), 0);
+        } else {
+            shell.run(&text);
+        }
+    }
+    assert!(shell.printed().contains("(1 row)"), "{}", shell.printed());
+}

@@ -1,1 +1,25 @@
-//! Placeholder for the failover calls.
+//! Calls for supervised programs.
+
+use std::time::Duration;
+
+use tidewater_proto::meta_client::Patience;
+
+super::service_calls! {
+    failovers_client::FailoversClient:
+    /// Creates a supervised program, or changes its definition.
+    apply_program(ProgramSpec) -> SupervisedProgram;
+    /// Lists supervised programs with their phase, active instance and agents.
+    list_supervised_programs(SupervisedProgramsRequest) -> SupervisedProgramsReply;
+    /// Starts, stops, pauses, resumes or moves a supervised program.
+    control_program(ControlProgramRequest) -> SupervisedProgram;
+    /// Reports an agent's state and returns its assignment. [`Agent`](crate::agent::Agent) makes this call.
+    agent_heartbeat(AgentHeartbeatRequest) -> AgentHeartbeatReply;
+}
+
+impl super::Cluster {
+    /// Returns a handle for periodic calls, which moves on quickly from a meta node that hangs.
+    pub(crate) fn impatient(&self) -> Self {
+        let patience = Patience { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
+        Self { patience, ..self.clone() }
+    }
+}

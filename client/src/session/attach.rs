@@ -125,7 +125,7 @@ impl<D: Dial> Session<D> {
         let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
         let lacks = |what| OpenError::Malformed { volume: volume.to_owned(), what };
         let status = environment.control.status().await.map_err(failed)?;
-        let request = environment.request_name();
+        let request = options.adopt.clone().unwrap_or_else(|| environment.request_name());
         let asked = options.attach_request(volume, request.clone());
         let reply = match attach(&*environment.control, asked, &options.given_up).await {
             Ok(reply) => reply,

@@ -15,6 +15,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream};
 use tidewater_proto::{
     entry::Payload,
+    geometry::SECTOR_BYTES,
     ids::{Position, SessionId, Token, VolumeId},
     meta_client::MetaError,
     peer::{Action as Ask, Reply},
@@ -386,6 +387,18 @@ impl<D: Dial> LocalVolume<D> {
             }
             PartDone::Reply(_) => Err(self.unexpected_reply(part)),
         }
+    }
+
+    /// Asks the first segment's primary to accept the session's token, bypassing the I/O queue. Returns false if
+    /// the segment is not placed, in which case no primary has answered.
+    pub(crate) async fn confirm_token(&self) -> Result<bool, BlockError> {
+        if self.session.fenced.get() {
+            return Err(BlockError::refused(Kind::Fenced, 0, 0));
+        }
+        let part = self.parts(0, SECTOR_BYTES, Cut::Segments).next().expect("a range has a part");
+        let ask = Ask::Extents { extent: part.extent };
+        let done = self.session.run_part(part.segment, Some(part.extent), ask).await?;
+        Ok(matches!(done, PartDone::Reply(Reply::Extents(_))))
     }
 
     /// Builds the error for a reply that does not match its request.

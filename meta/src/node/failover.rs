@@ -1,15 +1,86 @@
-//! Placeholder for the failover task.
-#![allow(clippy::unused_self)]
+//! The leader's task that supervises programs.
 
-use std::sync::Arc;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
-use crate::node::Node;
+use futures::future::join_all;
+
+use crate::{
+    node::{Node, group::Group as _},
+    schedule::failover::{Decision, Supervisor},
+    state::{
+        command::Command,
+        failover::{Op, Phase},
+    },
+};
+
+const TICK: Duration = Duration::from_millis(50);
+
+/// The supervisors of one leadership term.
+#[derive(Default)]
+pub(crate) struct Term {
+    number: u64,
+    pub(crate) supervisors: BTreeMap<String, Supervisor>,
+}
 
 #[derive(Default)]
-pub(crate) struct Failover {}
+pub(crate) struct Failover(Mutex<Term>);
+
+impl Failover {
+    /// Locks the supervisors, discarding those of earlier terms. Take the view's lock first.
+    pub(crate) fn lead(&self, number: u64) -> MutexGuard<'_, Term> {
+        let mut term = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if term.number < number {
+            *term = Term { number, ..Term::default() };
+        }
+        term
+    }
+}
 
 /// Runs on every meta node until it stops.
 pub(crate) async fn run(node: Arc<Node>) {
-    let _ = &node.failover;
-    node.closing.cancelled().await;
+    let supervise = async {
+        loop {
+            tokio::time::sleep(TICK).await;
+            let Some(term) = node.raft.led_term() else { continue };
+            let proposals = decide(&node, term).into_iter().map(Command::Failover);
+            for result in join_all(proposals.map(|command| node.propose(command))).await {
+                if let Err(error) = result {
+                    tracing::debug!(%error, "failover command was not applied");
+                }
+            }
+        }
+    };
+    node.closing.run_until_cancelled(supervise).await;
+}
+
+fn decide(node: &Node, term: u64) -> Vec<Op> {
+    let view = node.live.read();
+    let (state, mut term) = (&view.state, node.failover.lead(term));
+    term.supervisors.retain(|name, _| state.failover.programs.contains(name));
+    let (mut ops, mut unavailable) = (Vec::new(), Vec::new());
+    for (name, row) in state.failover.programs.iter().filter(|_| state.restoring().is_none()) {
+        let supervisor = term.supervisors.entry(name.clone()).or_default();
+        match supervisor.decide(state, row, node.now()) {
+            Decision::Propose(transition) => {
+                tracing::info!(program = name, row.generation, ?transition, "program transition");
+                ops.push(Op::Advance {
+                    name: name.clone(),
+                    generation: row.generation,
+                    transition,
+                });
+            }
+            Decision::Wait(why) => unavailable.push((name.clone(), why)),
+            Decision::Idle if row.phase == Phase::Failed => {
+                let advice = "fix the cause and run `tidewater program start`";
+                unavailable.push((name.clone(), format!("{}; {advice}", row.reason)));
+            }
+            Decision::Idle => {}
+        }
+    }
+    node.warnings.set("PROGRAM_UNAVAILABLE", unavailable);
+    ops
 }

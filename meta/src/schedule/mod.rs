@@ -6,6 +6,7 @@
 //! restore the only command planned is `FinishRestore`, once every server has reported its replicas.
 
 mod balance;
+pub(crate) mod failover;
 pub(crate) mod migration;
 pub(crate) mod placement;
 pub(crate) mod plan;

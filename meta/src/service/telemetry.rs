@@ -56,10 +56,12 @@ async fn report_resources(
     let is_known = {
         let state = &node.live.read().state;
         state.check_upgraded()?;
-        state
-            .programs
-            .get(&report.program)
-            .is_some_and(|p| p.instances.contains_key(&report.instance))
+        // Promotions register a supervised program's instance. A fenced one must not register itself again.
+        state.failover.programs.contains(&report.program)
+            || state
+                .programs
+                .get(&report.program)
+                .is_some_and(|p| p.instances.contains_key(&report.instance))
     };
     if !is_known {
         let topology = Topology { host: report.host.clone(), ..Topology::default() };
@@ -223,7 +225,8 @@ async fn get_load(node: &Node, request: rpc::LoadRequest) -> Result<rpc::LoadRep
 
 /// The volumes and programs that are attached or appear in `frame`.
 fn in_use(state: &State, frame: &Frame) -> (BTreeMap<VolumeId, String>, BTreeSet<String>) {
-    let attachments = || state.attachments.iter().map(|(_, attachment)| attachment);
+    let attachments =
+        || state.attachments.iter().map(|(_, attachment)| attachment).filter(|a| !a.is_probe());
     let volumes = attachments().map(|a| a.volume).chain(frame.volumes.keys().copied());
     let volumes = volumes.filter_map(|id| Some((id, state.volumes.get(&id)?.name.clone())));
     let programs = attachments().map(|a| &a.holder.program).chain(frame.programs.keys());

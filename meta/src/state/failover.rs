@@ -1,14 +1,167 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Placeholder for the failover rows and commands. Table tags 50 to 59 are reserved for them.
+//! Rows and commands of supervised programs. Table tags 50 to 59 are reserved for them.
+//!
+//! ```text
+//! Stopped ─► Fencing ─► Starting ─► Serving ─► Stopping ─► Stopped
+//!               ▲  a promotion restarts here from any phase; too many end in Failed
+//! ```
+
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use tidewater_proto::{
+    gate_lease::PROBE_SUFFIX,
+    ids::{RunId, SessionId, VolumeId},
+};
 
-use super::table::{Single, tables};
+use super::{
+    rows::{AttachMode, AttachmentRow, Topology},
+    table::tables,
+};
+
+/// Prefix of the request ids of attachments that a promotion creates.
+pub(crate) const REQUEST_PREFIX: &str = "promotion/";
 
 tables! {
-    placeholder: Single => () = 50,
+    programs: String => Supervised = 50,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Phase {
+    #[default]
+    Stopped,
+    /// Some primary has yet to acknowledge the new tokens.
+    Fencing,
+    Starting,
+    Serving,
+    Stopping,
+    /// The failover limit was reached. Only an operator restarts the program.
+    Failed,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Policy {
+    pub(crate) dead_after_ms: u64,
+    pub(crate) stop_timeout_ms: u64,
+    pub(crate) max_failovers: u32,
+    pub(crate) stable_after_ms: u64,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Self {
+            dead_after_ms: 3_000,
+            stop_timeout_ms: 60_000,
+            max_failovers: 3,
+            stable_after_ms: 600_000,
+        }
+    }
+}
+
+/// One lifetime of an agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Agent {
+    pub(crate) instance: String,
+    pub(crate) run: RunId,
+    pub(crate) topology: Topology,
+    pub(crate) address: SocketAddr,
+}
+
+/// A program that agents run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Supervised {
+    pub(crate) volumes: Vec<VolumeId>,
+    pub(crate) tcp_ports: Vec<String>,
+    pub(crate) udp_ports: Vec<String>,
+    pub(crate) policy: Policy,
+    pub(crate) enabled: bool,
+    pub(crate) paused: bool,
+    pub(crate) phase: Phase,
+    /// The first session id of the latest promotion. Unlike log indexes, session ids keep increasing across a
+    /// metadata restore.
+    pub(crate) generation: u64,
+    /// Absent in `Stopped` and `Failed`.
+    pub(crate) holder: Option<Agent>,
+    /// The holder's attachments, in the order of `volumes`.
+    pub(crate) sessions: Vec<SessionId>,
+    /// No gate of a generation before the holder's can have a lease. Without a holder, no gate at all can.
+    pub(crate) predecessors_closed: bool,
+    /// Target instance of the switchover in progress.
+    pub(crate) successor: Option<String>,
+    /// Automatic failovers since the last stable generation.
+    pub(crate) failovers: u32,
+    pub(crate) reason: String,
+}
+
+/// A program's definition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Definition {
+    pub(crate) volumes: Vec<String>,
+    pub(crate) tcp_ports: Vec<String>,
+    pub(crate) udp_ports: Vec<String>,
+    pub(crate) policy: Policy,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Op {}
+pub(crate) enum Op {
+    Define {
+        name: String,
+        definition: Definition,
+    },
+    SetEnabled {
+        name: String,
+        enabled: bool,
+    },
+    SetPaused {
+        name: String,
+        paused: bool,
+    },
+    /// Rejected unless `generation` is current.
+    Advance {
+        name: String,
+        generation: u64,
+        transition: Transition,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Transition {
+    /// Gives all volumes to `agent`. `automatic` counts against the failover limit.
+    Promote {
+        agent: Agent,
+        automatic: bool,
+        reason: String,
+    },
+    Fenced,
+    Ready,
+    Switchover {
+        to: String,
+    },
+    /// The holder has closed its gate permanently.
+    Released,
+    /// Fences the holder without a successor.
+    Revoke {
+        failed: bool,
+        reason: String,
+    },
+    /// Resets the failover count.
+    Stable,
+}
+
+impl AttachmentRow {
+    /// Whether an agent holds this attachment only to probe the storage. It says nothing about the location of
+    /// the program.
+    pub(crate) fn is_probe(&self) -> bool {
+        self.mode == AttachMode::ReadOnly && self.holder.instance.ends_with(PROBE_SUFFIX)
+    }
+}
+
+impl Tables {
+    /// The supervised program that lists `volume`.
+    pub(crate) fn owner(&self, volume: VolumeId) -> Option<(&String, &Supervised)> {
+        self.programs.iter().find(|(_, row)| row.volumes.contains(&volume))
+    }
+}

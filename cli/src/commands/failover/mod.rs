@@ -1,11 +1,64 @@
-//! Placeholder for the top-level failover commands.
-#![allow(clippy::unused_async)]
+//! Commands for mounting volumes, controlling supervised programs and redirecting their traffic.
 
-use crate::{commands::Context, failure::Failure};
+pub(crate) mod mount;
+pub(crate) mod program;
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use tidewater_client::redirector::{Redirector, RedirectorConfig};
+
+use crate::{commands::Context, failure::Failure, server, supervisor::Named, units::Span};
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Noun {}
+pub(crate) enum Noun {
+    /// Give the clients of a supervised program a stable address
+    #[command(subcommand)]
+    Redirector(RedirectorVerb),
+}
 
-pub(crate) async fn run(_context: &Context, noun: Noun) -> Result<(), Failure> {
-    match noun {}
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum RedirectorVerb {
+    /// Forward TCP and UDP traffic to the program's active instance
+    Run(RedirectorArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RedirectorArgs {
+    /// Program name
+    name: String,
+    /// Listen for one of the program's TCP ports
+    #[arg(long, value_name = "PORT=ADDRESS", required_unless_present = "udp")]
+    tcp: Vec<Named<SocketAddr>>,
+    /// Listen for one of the program's UDP ports; the address cannot be a wildcard
+    #[arg(long, value_name = "PORT=ADDRESS")]
+    udp: Vec<Named<SocketAddr>>,
+    /// How long a new connection waits for an active instance
+    #[arg(long, default_value = "30s")]
+    wait: Span,
+    /// Maximum number of TCP connections
+    #[arg(long, default_value_t = 16_384, value_parser = clap::value_parser!(u32).range(1..))]
+    max_connections: u32,
+    /// Maximum number of UDP flows per address
+    #[arg(long, default_value_t = 16_384, value_parser = clap::value_parser!(u32).range(1..))]
+    max_flows: u32,
+    /// File that keeps the agents' addresses, for starting while the meta nodes are down
+    #[arg(long, value_name = "FILE")]
+    state_file: Option<PathBuf>,
+}
+
+pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
+    let Noun::Redirector(RedirectorVerb::Run(args)) = noun;
+    server::set_up_process();
+    let stop = server::stop_signal()?;
+    let pairs =
+        |ports: Vec<Named<_>>| ports.into_iter().map(|port| (port.name, port.value)).collect();
+    let mut config = RedirectorConfig::new(args.name);
+    (config.tcp, config.udp) = (pairs(args.tcp), pairs(args.udp));
+    (config.max_connections, config.max_flows) =
+        (args.max_connections as usize, args.max_flows as usize);
+    (config.wait, config.state_file) = (args.wait.0, args.state_file);
+    let redirector = Redirector::bind(&context.cluster, config).await?;
+    tracing::info!(tcp = ?redirector.tcp_addresses(), udp = ?redirector.udp_addresses(), "listening");
+    stop.await;
+    Ok(())
 }

@@ -40,17 +40,20 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Meta/RestoreVolume Meta/PurgeVolume Meta/RemoveProgram Meta/MovePrimary Meta/ForceSegment
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Upgrades/FinalizeUpgrade
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
-         Migrations/SetReplicas Telemetry/SetSlo Telemetry/ClearSlo",
+         Migrations/SetReplicas Telemetry/SetSlo Telemetry/ClearSlo
+         Failovers/ApplyProgram Failovers/ControlProgram",
     ),
     (
         &[Role::Admin, Role::Server],
-        "Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources",
+        "Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
+         Failovers/AgentHeartbeat",
     ),
     (
         &[Role::Admin, Role::Server, Role::Viewer],
         "Meta/ListServers Meta/ListVolumes Meta/GetVolume Meta/ListPrograms Meta/GetAttachment Meta/ListSegments
          Meta/ListEvents Meta/Watch Migrations/ListMigrations Migrations/GetMigration Upgrades/GetUpgradeStatus
-         Warnings/ListWarnings Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos",
+         Warnings/ListWarnings Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos
+         Failovers/ListSupervisedPrograms",
     ),
 ];
 
@@ -85,6 +88,8 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Meta/Attach", AttachRequest { volume: own.name, program: name, mode: reader }),
         call!("Meta/Attach", AttachRequest { volume: own.name, request: name, mode: reader }),
         call!("Telemetry/ReportResources", ResourceReport { program: name }),
+        call!("Failovers/AgentHeartbeat", AgentHeartbeatRequest { program: name }),
+        call!("Failovers/ListSupervisedPrograms", SupervisedProgramsRequest { name: name }),
         call!("Meta/GetAttachment", AttachmentRequest { session: session }),
         call!("Meta/FindSegment", SegmentRequest { volume: volume }),
         call!("Meta/EnsureSegment", SegmentRequest { volume: volume }),

@@ -236,7 +236,8 @@ impl Builder<'_> {
 
     /// The round-trip times from the host of the volume's busiest program.
     fn round_trips(&self, state: &State, id: VolumeId, model: &VolumeModel) -> Vec<(usize, f64)> {
-        let holders = state.attachments_of(id).map(|attachment| &attachment.holder);
+        let holders =
+            state.attachments_of(id).filter(|a| !a.is_probe()).map(|attachment| &attachment.holder);
         let holder = holders.max_by_key(|holder| Some(holder.program.as_str()) == model.program());
         let times =
             holder.map(|holder| (self.sources.round_trips)(&holder.host)).unwrap_or_default();

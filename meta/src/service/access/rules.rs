@@ -76,6 +76,14 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         }
         ("Meta", "Watch") => or_program!(READ, |s, r: WatchRequest| s.watch(&r)),
 
+        ("Failovers", "ApplyProgram" | "ControlProgram") => only(ADMIN),
+        ("Failovers", "ListSupervisedPrograms") => {
+            or_program!(READ, |s, r: SupervisedProgramsRequest| s.program(&r.name))
+        }
+        ("Failovers", "AgentHeartbeat") => {
+            or_program!(USE, |s, r: AgentHeartbeatRequest| s.program(&r.program))
+        }
+
         ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") => only(ADMIN),
 
         ("Migrations", "ListMigrations" | "GetMigration") => only(READ),

@@ -57,6 +57,7 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
     if !args.request.is_empty() && volume.ended.contains(&args.request) {
         return Err(Rejected::RequestEnded);
     }
+    super::failover::check_attach(step.state, volume.id, args)?;
     let held: Vec<_> = step.state.attachments_of(volume.id).cloned().collect();
     // A reader and a writer with the same identity may be separate processes, so neither replaces the other.
     let is_own = |a: &AttachmentRow| {
@@ -87,6 +88,17 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
         raise_token(step, volume.id);
     }
     Ok(Applied::Session(begin(step, volume.id, args, snapshot)))
+}
+
+/// Replaces all writers of a volume with one exclusive attachment.
+pub(super) fn seize(step: &mut Step<'_>, id: VolumeId, args: &Attach) -> SessionId {
+    let writers: Vec<_> =
+        step.state.attachments_of(id).filter(|a| !reads(a.mode)).cloned().collect();
+    for old in &writers {
+        end(step, old, "taken over");
+    }
+    raise_token(step, id);
+    begin(step, id, args, 0)
 }
 
 /// Creates the attachment row with the volume's current token.

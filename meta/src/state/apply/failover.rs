@@ -1,14 +1,332 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Placeholder for applying failover commands.
+//! Applies the commands of supervised programs (INV-HOLDER).
+
+use std::collections::BTreeSet;
 
 use tidewater_proto::ids::VolumeId;
 
-use super::Step;
-use crate::state::{failover::Op, outcome::Outcome};
+use super::{Step, attachments, events::Note, programs, volumes};
+use crate::state::{
+    State,
+    command::Attach,
+    failover::{Agent, Definition, Op, Phase, REQUEST_PREFIX, Supervised, Transition},
+    outcome::{Applied, Outcome, Rejected},
+    rows::{AttachMode, AttachState, EventKind, Holder, Instance},
+};
 
-pub(super) fn apply(_step: &mut Step<'_>, op: &Op) -> Outcome {
-    match *op {}
+const SUPERVISED_MAX: usize = 1_000;
+const VOLUMES_MAX: usize = 16;
+const PORTS_MAX: usize = 16;
+const DAY_MS: u64 = 86_400_000;
+
+pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
+    let (name, row) = match op {
+        Op::Define { name, definition } => (name, define(step, name, definition)?),
+        Op::SetEnabled { name, enabled } => (name, set_enabled(step, name, *enabled)?),
+        Op::SetPaused { name, paused } => {
+            let row = Supervised { paused: *paused, ..named(step.state, name)?.clone() };
+            record(step, name, if *paused { "paused" } else { "resumed" }, &row);
+            (name, row)
+        }
+        Op::Advance { name, generation, transition } => {
+            let row = named(step.state, name)?.clone();
+            if row.generation != *generation {
+                return Err(Rejected::conflict(format!(
+                    "program {name:?} is at generation {}, not {generation}",
+                    row.generation
+                )));
+            }
+            (name, advance(step, name, row, transition)?)
+        }
+    };
+    step.state.failover.programs.insert(name.clone(), row);
+    Ok(Applied::Done)
 }
 
-/// Drops the rows that refer to a purged volume.
-pub(super) fn forget_volume(_step: &mut Step<'_>, _volume: VolumeId) {}
+pub(crate) fn named<'a>(state: &'a State, name: &str) -> Result<&'a Supervised, Rejected> {
+    state.failover.programs.get(&name.to_owned()).ok_or_else(|| {
+        Rejected::not_found(format!(
+            "no supervised program {name:?}; define it with `tidewater program apply`"
+        ))
+    })
+}
+
+fn record(step: &mut Step<'_>, name: &str, reason: &str, row: &Supervised) {
+    let instance = row.holder.as_ref().map_or("none", |agent| &agent.instance);
+    let phase = format!("{:?}", row.phase).to_lowercase();
+    let detail = format!("{phase}, generation {}, instance {instance}", row.generation);
+    let note = Note { actor: "failover", reason, subject: name.to_owned(), detail };
+    step.event(EventKind::ProgramChanged, note);
+}
+
+fn validate(definition: &Definition) -> Result<(), Rejected> {
+    let Definition { volumes, tcp_ports, udp_ports, policy } = definition;
+    let lists = [
+        ("volumes", volumes, 1, VOLUMES_MAX),
+        ("TCP ports", tcp_ports, 0, PORTS_MAX),
+        ("UDP ports", udp_ports, 0, PORTS_MAX),
+    ];
+    for (what, names, min, max) in lists {
+        let distinct: BTreeSet<_> = names.iter().collect();
+        if !(min..=max).contains(&names.len()) || distinct.len() != names.len() {
+            return Err(Rejected::invalid(format!("a program has {min} to {max} distinct {what}")));
+        }
+    }
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    let is_port = |port: &String| (1..=32).contains(&port.len()) && port.chars().all(is_plain);
+    if !tcp_ports.iter().chain(udp_ports).all(is_port) {
+        return Err(Rejected::invalid("a port name has 1 to 32 letters, digits, '-' or '_'"));
+    }
+    let spans = [policy.dead_after_ms, policy.stop_timeout_ms, policy.stable_after_ms];
+    if !spans.iter().all(|ms| (1_000..=DAY_MS).contains(ms)) {
+        return Err(Rejected::invalid("a program's timeouts must be between 1 s and 24 h"));
+    }
+    Ok(())
+}
+
+fn define(step: &mut Step<'_>, name: &str, new: &Definition) -> Result<Supervised, Rejected> {
+    validate(new)?;
+    let mut ids = Vec::new();
+    for volume in &new.volumes {
+        let id = volumes::named(step.state, volume)?.id;
+        if let Some((owner, _)) = step.state.failover.owner(id).filter(|(owner, _)| *owner != name)
+        {
+            return Err(Rejected::conflict(format!(
+                "volume {volume:?} belongs to program {owner:?}"
+            )));
+        }
+        ids.push(id);
+    }
+    let known = named(step.state, name).ok().cloned();
+    match &known {
+        None if step.state.failover.programs.len() >= SUPERVISED_MAX => {
+            return Err(Rejected::conflict(format!("limit reached: {SUPERVISED_MAX} programs")));
+        }
+        None => check_no_writers(step.state, &ids)?,
+        Some(row)
+            if (&row.volumes, &row.tcp_ports, &row.udp_ports)
+                == (&ids, &new.tcp_ports, &new.udp_ports) => {}
+        Some(row) => check_at_rest(step.state, name, row, "changing its volumes or ports")?,
+    }
+    programs::register(step, name, &[])?;
+    let old = known.unwrap_or(Supervised { enabled: true, ..Supervised::default() });
+    if old.volumes.first() != ids.first() {
+        end_probes(step, &old);
+    }
+    let Definition { tcp_ports, udp_ports, policy, .. } = new.clone();
+    let row = Supervised { volumes: ids, tcp_ports, udp_ports, policy, ..old };
+    record(step, name, "applied", &row);
+    Ok(row)
+}
+
+/// Refuses to take volumes from a writer that is not an agent, such as a mount made for maintenance.
+fn check_no_writers(state: &State, volumes: &[VolumeId]) -> Result<(), Rejected> {
+    if volumes.iter().any(|volume| state.snapshots.rollbacks.contains(volume)) {
+        return Err(Rejected::conflict(
+            "the rollback of one of the program's volumes is unfinished",
+        ));
+    }
+    let mut attached = volumes.iter().flat_map(|&volume| state.attachments_of(volume));
+    let writer =
+        attached.find(|a| a.mode != AttachMode::ReadOnly && !a.request.starts_with(REQUEST_PREFIX));
+    writer.map_or(Ok(()), |writer| Err(attachments::held_by(writer)))
+}
+
+/// Requires that no earlier holder can renew its lease, because a later promotion may not fence these volumes.
+fn check_at_rest(state: &State, name: &str, row: &Supervised, what: &str) -> Result<(), Rejected> {
+    if row.enabled || row.holder.is_some() {
+        return Err(Rejected::conflict(format!("stop program {name:?} before {what}")));
+    }
+    let mut volumes = row.volumes.iter().filter_map(|id| state.volumes.get(id));
+    if !row.predecessors_closed && !volumes.all(|v| attachments::is_fenced(state, v.id, v.token)) {
+        return Err(Rejected::conflict(format!(
+            "the last instance of program {name:?} is not yet fenced; retry when its volumes are available"
+        )));
+    }
+    Ok(())
+}
+
+/// Ends the standbys' read-only attachments, which would otherwise outlive killed agents.
+fn end_probes(step: &mut Step<'_>, row: &Supervised) {
+    let attached = row.volumes.iter().flat_map(|&volume| step.state.attachments_of(volume));
+    let probes: Vec<_> = attached.filter(|a| a.is_probe()).map(|a| a.session).collect();
+    for session in probes {
+        drop(attachments::detach(step, session, false));
+    }
+}
+
+fn set_enabled(step: &mut Step<'_>, name: &str, enabled: bool) -> Result<Supervised, Rejected> {
+    let mut row = named(step.state, name)?.clone();
+    if enabled {
+        check_no_writers(step.state, &row.volumes)?;
+        row.failovers = 0;
+    } else if row.holder.is_some() {
+        (row.phase, row.successor) = (Phase::Stopping, None);
+    }
+    if row.phase == Phase::Failed {
+        row.phase = Phase::Stopped;
+    }
+    row.enabled = enabled;
+    record(step, name, if enabled { "started" } else { "stopped" }, &row);
+    Ok(row)
+}
+
+/// Whether every primary of every volume has acknowledged the holder's token.
+pub(crate) fn is_fenced(state: &State, row: &Supervised) -> bool {
+    let is_ready = |session| state.attachments.get(session).map(|a| a.state);
+    row.sessions.iter().all(|session| is_ready(session) == Some(AttachState::Ready))
+}
+
+fn advance(
+    step: &mut Step<'_>,
+    name: &str,
+    mut row: Supervised,
+    transition: &Transition,
+) -> Result<Supervised, Rejected> {
+    let held = row.holder.is_some();
+    let reason = match (transition, row.phase) {
+        (Transition::Promote { agent, automatic, reason }, _) if row.enabled => {
+            promote(step, name, &mut row, agent)?;
+            row.failovers += u32::from(*automatic);
+            row.reason.clone_from(reason);
+            reason
+        }
+        (Transition::Fenced, Phase::Fencing) if is_fenced(step.state, &row) => {
+            row.phase = Phase::Starting;
+            "all volumes are fenced"
+        }
+        (Transition::Ready, Phase::Starting) => {
+            (row.phase, row.predecessors_closed) = (Phase::Serving, true);
+            "the instance is healthy"
+        }
+        (Transition::Switchover { to }, Phase::Serving) => {
+            (row.phase, row.successor) = (Phase::Stopping, Some(to.clone()));
+            "switchover"
+        }
+        (Transition::Released, _) if held => {
+            vacate(step, name, &mut row, false);
+            "the instance released its volumes".clone_into(&mut row.reason);
+            "the instance released its volumes"
+        }
+        (Transition::Revoke { failed, reason }, _) if held => {
+            vacate(step, name, &mut row, true);
+            if *failed {
+                (row.phase, row.enabled) = (Phase::Failed, false);
+            }
+            row.reason.clone_from(reason);
+            reason
+        }
+        (Transition::Stable, Phase::Serving) => {
+            row.failovers = 0;
+            "the instance is stable"
+        }
+        (_, phase) => {
+            let phase = format!("{phase:?}").to_lowercase();
+            return Err(Rejected::conflict(format!("program {name:?} is {phase}")));
+        }
+    };
+    record(step, name, reason, &row);
+    Ok(row)
+}
+
+/// Ends the holder's attachments and removes its instance, so that the planner no longer sees its location.
+fn vacate(step: &mut Step<'_>, name: &str, row: &mut Supervised, force: bool) {
+    for session in std::mem::take(&mut row.sessions) {
+        // An operator or a restore may have ended the attachment already.
+        drop(attachments::detach(step, session, force));
+    }
+    if let Some(holder) = row.holder.take() {
+        row.predecessors_closed &= !force;
+        if let Some(program) = step.state.programs.get_mut(&name.to_owned()) {
+            program.instances.remove(&holder.instance);
+        }
+    }
+    row.phase = Phase::Stopped;
+}
+
+fn promote(
+    step: &mut Step<'_>,
+    name: &str,
+    row: &mut Supervised,
+    agent: &Agent,
+) -> Result<(), Rejected> {
+    let mut volumes = Vec::new();
+    for &id in &row.volumes {
+        let volume = step.state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
+        volumes.push((id, volume.name.clone()));
+    }
+    let (host, topology) = (agent.topology.host.clone(), agent.topology.clone());
+    let instance = Instance { host: host.clone(), topology: topology.clone() };
+    let instance = [(agent.instance.clone(), instance)];
+    // The first registration is the last step that can be rejected. The second restores a re-promoted instance.
+    programs::register(step, name, &instance)?;
+    vacate(step, name, row, true);
+    programs::register(step, name, &instance)?;
+    let holder =
+        Holder { program: name.to_owned(), instance: agent.instance.clone(), host, topology };
+    for (id, volume) in volumes {
+        let request = format!("{REQUEST_PREFIX}{:x}/{}/{}", agent.run.0, step.revision.0, id.0);
+        let attach = Attach {
+            volume,
+            mode: AttachMode::Exclusive,
+            holder: holder.clone(),
+            take_over: true,
+            take_over_own: false,
+            request,
+        };
+        row.sessions.push(attachments::seize(step, id, &attach));
+    }
+    row.generation = row.sessions[0].0;
+    (row.phase, row.holder, row.successor) = (Phase::Fencing, Some(agent.clone()), None);
+    Ok(())
+}
+
+/// Refuses new writers of a running program's volumes, and late attempts to adopt an ended attachment.
+pub(super) fn check_attach(state: &State, volume: VolumeId, args: &Attach) -> Result<(), Rejected> {
+    let owner = state.failover.owner(volume);
+    if args.request.starts_with(REQUEST_PREFIX) && state.check_upgraded().is_ok() {
+        return Err(Rejected::RequestEnded);
+    }
+    match owner.filter(|(_, row)| row.enabled || row.holder.is_some()) {
+        Some((name, _)) if args.mode != AttachMode::ReadOnly => Err(Rejected::conflict(format!(
+            "volume {:?} belongs to program {name:?}; run `tidewater program stop` first",
+            args.volume
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses to delete a volume that a supervised program lists.
+pub(super) fn check_delete(state: &State, volume: VolumeId) -> Result<(), Rejected> {
+    state.failover.owner(volume).map_or(Ok(()), |(name, _)| {
+        Err(Rejected::conflict(format!(
+            "the volume belongs to program {name:?}; change or remove the program first"
+        )))
+    })
+}
+
+/// Ends the supervision of a program that is being removed.
+pub(super) fn remove(step: &mut Step<'_>, name: &str) -> Result<(), Rejected> {
+    let Ok(row) = named(step.state, name).cloned() else { return Ok(()) };
+    check_at_rest(step.state, name, &row, "removing it")?;
+    end_probes(step, &row);
+    step.state.failover.programs.remove(&name.to_owned());
+    Ok(())
+}
+
+/// Forgets the holders in a backup. Any agent may have been promoted since, and may still have a lease.
+pub(super) fn restored(state: &mut State) {
+    let names: Vec<_> = state.failover.programs.iter().map(|(name, _)| name.clone()).collect();
+    for name in names {
+        let Some(row) = state.failover.programs.get_mut(&name) else { continue };
+        if let Some(holder) = row.holder.take() {
+            row.phase = Phase::Stopped;
+            if let Some(program) = state.programs.get_mut(&name) {
+                program.instances.remove(&holder.instance);
+            }
+        }
+        row.sessions.clear();
+        row.predecessors_closed = false;
+        "the metadata was restored from a backup".clone_into(&mut row.reason);
+    }
+}

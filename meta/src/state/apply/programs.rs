@@ -40,6 +40,7 @@ pub(super) fn remove(step: &mut Step<'_>, name: &str, instance: Option<&str>) ->
         return Err(Rejected::UnknownProgram { name: key });
     }
     let Some(instance) = instance else {
+        super::failover::remove(step, name)?;
         step.state.programs.remove(&key);
         return Ok(Applied::Done);
     };

@@ -118,6 +118,7 @@ pub(super) fn delete(step: &mut Step<'_>, name: &str, keep_ms: u64) -> Outcome {
     let mut volume = named(step.state, name)?;
     let id = volume.id;
     snapshot::check_no_clones_of(step.state, &volume)?;
+    failover::check_delete(step.state, id)?;
     if let Some(held) = step.state.attachments_of(id).next() {
         return Err(super::attachments::held_by(held));
     }
@@ -198,7 +199,6 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     slo::forget_volume(step, id);
     predict::forget_volume(step, id);
     tiering::forget_volume(step, id);
-    failover::forget_volume(step, id);
     let segments: Vec<_> = step.state.segments_of(id, 0).map(|r| r.segment).collect();
     for &segment in &segments {
         let Some(record) = step.state.remove_segment(segment) else { continue };

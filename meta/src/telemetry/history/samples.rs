@@ -120,7 +120,7 @@ impl Sampler {
         let mut names = Names { cluster, ..Names::default() };
         let mut volumes: BTreeSet<_> = self.segments.keys().map(|segment| segment.volume).collect();
         volumes.extend(frame.volumes.keys());
-        for (_, attachment) in state.attachments.iter() {
+        for (_, attachment) in state.attachments.iter().filter(|(_, a)| !a.is_probe()) {
             volumes.insert(attachment.volume);
             let holder = &attachment.holder;
             if !holder.program.is_empty() {

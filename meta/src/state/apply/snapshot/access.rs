@@ -100,7 +100,7 @@ fn begin_rollback(step: &mut Step<'_>, args: &Attach, key: SnapshotKey) -> Outco
     let user = step
         .state
         .attachments_of(key.volume)
-        .find(|row| row.snapshot == 0 && Some(row.session) != earlier);
+        .find(|row| row.snapshot == 0 && !row.is_probe() && Some(row.session) != earlier);
     if let Some(user) = user {
         return Err(attachments::held_by(user));
     }

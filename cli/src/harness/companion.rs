@@ -1,0 +1,164 @@
+//! Agents, redirectors and other `tidewater` processes that run beside a cluster.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::process::CommandExt as _,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    sync::mpsc,
+    thread,
+    time::Duration,
+};
+
+use rustix::{
+    mount::{MountPropagationFlags, UnmountFlags},
+    process::{Pid, Signal},
+};
+use tidewater_proto::rpc;
+
+use super::{Cluster, ClusterError, PARENT_VARIABLE, binary, wait_until};
+
+/// A `tidewater` process that is killed on drop, and when the harness exits.
+#[derive(Debug)]
+pub struct Companion {
+    child: Child,
+    log: PathBuf,
+    /// Keeps the spawning thread alive, because the death signal is tied to it.
+    _parent: mpsc::Sender<()>,
+}
+
+impl Companion {
+    /// Runs `tidewater` with `args` against `cluster`, appending its output to `NAME.log` in the cluster's
+    /// directory. `network` is the file of a network namespace.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process cannot be started.
+    pub fn start(
+        cluster: &Cluster,
+        name: &str,
+        args: &[impl AsRef<std::ffi::OsStr>],
+        network: Option<&Path>,
+    ) -> io::Result<Self> {
+        let binary = binary().map_err(io::Error::other)?;
+        let mut command =
+            Command::new(if network.is_some() { Path::new("nsenter") } else { &binary });
+        if let Some(network) = network {
+            command.arg(format!("--net={}", network.display())).arg(&binary);
+        }
+        let (folder, log) =
+            (cluster.folder().to_path_buf(), cluster.folder().join(format!("{name}.log")));
+        let file = File::options().create(true).append(true).open(&log)?;
+        command
+            .args(args)
+            .env(PARENT_VARIABLE, std::process::id().to_string())
+            .env("TIDEWATER_ENDPOINT", cluster.endpoints().join(","))
+            .stdin(Stdio::null())
+            .stdout(file.try_clone()?)
+            .stderr(file)
+            .process_group(0);
+        let ((started, child), (parent, dropped)) = (mpsc::channel(), mpsc::channel());
+        thread::spawn(move || {
+            // Without the privilege to do this, the process cannot create namespaces either.
+            drop(isolate_mounts(&folder));
+            drop(started.send(command.spawn()));
+            let _ = dropped.recv();
+        });
+        Ok(Self { child: child.recv().map_err(io::Error::other)??, log, _parent: parent })
+    }
+
+    /// The process id.
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Sends a signal.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process cannot be signalled.
+    pub fn signal(&self, signal: Signal) -> io::Result<()> {
+        Ok(rustix::process::kill_process(Pid::from_child(&self.child), signal)?)
+    }
+
+    /// The process's output so far.
+    pub fn log(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
+    }
+
+    /// The process's resident memory in bytes, or 0 if it has exited.
+    pub fn resident_bytes(&self) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0_u64) << 10
+    }
+}
+
+impl Drop for Companion {
+    fn drop(&mut self) {
+        drop(self.child.kill().and_then(|()| self.child.wait()));
+    }
+}
+
+/// Moves the calling thread to a private mount namespace without the mounts that other clusters have made beside
+/// `folder`. A namespace keeps its copy of a mount alive, which would keep their tests from unmounting.
+///
+/// # Errors
+///
+/// Fails without `CAP_SYS_ADMIN`.
+pub fn isolate_mounts(folder: &Path) -> io::Result<()> {
+    crate::supervisor::unshare(libc::CLONE_NEWNS)?;
+    rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+    let (table, parent) =
+        (fs::read_to_string("/proc/thread-self/mounts")?, folder.parent().unwrap_or(folder));
+    for line in table.lines().rev() {
+        let [source, point, kind, ..] = line.split(' ').collect::<Vec<_>>()[..] else { continue };
+        let is_temporary = source.starts_with("/dev/loop") || kind.starts_with("fuse");
+        if is_temporary && Path::new(point).starts_with(parent) && !folder.starts_with(point) {
+            // The mount may have gone with one above it.
+            let _ = rustix::mount::unmount(point, UnmountFlags::DETACH);
+        }
+    }
+    Ok(())
+}
+
+impl Cluster {
+    /// Waits until a supervised program satisfies `wanted`, and returns it.
+    ///
+    /// # Errors
+    ///
+    /// [`ClusterError::Timeout`] with the program's last state.
+    pub fn await_program(
+        &self,
+        name: &str,
+        limit: Duration,
+        wanted: impl Fn(&rpc::SupervisedProgram) -> bool,
+    ) -> Result<rpc::SupervisedProgram, ClusterError> {
+        wait_until(&format!("program {name}"), limit, || {
+            let request = rpc::SupervisedProgramsRequest { name: name.to_owned() };
+            let listed = self.block_on(self.control().list_supervised_programs(request));
+            let program = listed.map_err(|error| error.to_string())?.programs.remove(0);
+            if wanted(&program) { Ok(program) } else { Err(format!("{program:?}")) }
+        })
+    }
+
+    /// Waits until a program serves in a generation after `after`, with at least `standbys` available.
+    ///
+    /// # Errors
+    ///
+    /// As [`Cluster::await_program`].
+    pub fn await_serving(
+        &self,
+        name: &str,
+        after: u64,
+        standbys: usize,
+    ) -> Result<rpc::SupervisedProgram, ClusterError> {
+        self.await_program(name, Duration::from_mins(3), |program| {
+            let available = program.agents.iter().filter(|a| !a.active && a.unavailable.is_empty());
+            program.phase() == rpc::ProgramPhase::Serving
+                && program.generation > after
+                && available.count() >= standbys
+        })
+    }
+}

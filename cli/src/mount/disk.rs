@@ -1,0 +1,68 @@
+//! A volume behind a block device.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use tidewater_client::{
+    BlockDevice, BlockDeviceExt as _, BlockError, DeviceInfo, Io, IoDone, Volume,
+};
+
+/// A volume that tracks the age of its operations. The kernel bounds their number.
+#[derive(Clone)]
+pub(crate) struct Disk {
+    volume: Volume,
+    in_flight: Arc<Mutex<BTreeMap<u64, Instant>>>,
+}
+
+impl Disk {
+    pub(crate) fn new(volume: Volume) -> Self {
+        Self { volume, in_flight: Arc::default() }
+    }
+
+    pub(crate) fn info(&self) -> DeviceInfo {
+        self.volume.info()
+    }
+
+    fn in_flight(&self) -> MutexGuard<'_, BTreeMap<u64, Instant>> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) async fn submit(self, io: Io) -> Result<IoDone, BlockError> {
+        let id = {
+            let mut in_flight = self.in_flight();
+            let id = in_flight.last_key_value().map_or(0, |(id, _)| id + 1);
+            in_flight.insert(id, Instant::now());
+            id
+        };
+        let done = self.volume.submit(io).await;
+        self.in_flight().remove(&id);
+        done
+    }
+
+    /// Age of the oldest operation in flight.
+    pub(crate) fn stall(&self) -> Duration {
+        self.in_flight().first_key_value().map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    }
+
+    /// Whether the volume holds no data at all. Unlike a search for known signatures, this also protects
+    /// unknown file systems, encrypted volumes and raw data.
+    pub(super) async fn is_blank(&self) -> Result<bool, BlockError> {
+        let (mut offset, size) = (0, self.info().size_bytes);
+        let head = self.volume.read_at(0, size.min(1 << 20) as u32).await?;
+        if head.iter().any(|&byte| byte != 0) {
+            return Ok(false);
+        }
+        while offset < size {
+            match self.volume.submit(Io::Extents { offset, len: size - offset }).await? {
+                IoDone::Extents(runs) if runs.iter().all(|run| !run.data) => {
+                    offset += runs.iter().map(|run| run.len).sum::<u64>();
+                }
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+}

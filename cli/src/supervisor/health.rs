@@ -1,0 +1,204 @@
+//! Runs the program once, and judges its health from its check and probes.
+
+use std::{
+    cell::Cell,
+    future::pending,
+    net::SocketAddr,
+    pin::pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures::future::join_all;
+use tidewater_client::agent::{Active, Backend, Protocol};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    RunArgs,
+    init::{Event, Order},
+    probe::probe,
+    sandbox::Sandbox,
+};
+use crate::mount::disk::Disk;
+
+const TICK: Duration = Duration::from_millis(50);
+/// An operation that takes this long means that the storage, not the program, is slow.
+const STALL: Duration = Duration::from_millis(500);
+
+/// One socket of the program. A port with several has one per worker.
+pub(super) struct Socket<'a> {
+    port: &'a str,
+    protocol: Protocol,
+    address: SocketAddr,
+    request: Option<&'a [u8]>,
+    backend: Arc<Backend>,
+    answers: Cell<bool>,
+}
+
+impl Socket<'_> {
+    fn is_sibling(&self, other: &Self) -> bool {
+        (self.port, self.protocol) == (other.port, other.protocol)
+    }
+}
+
+pub(super) struct Health<'a> {
+    args: &'a RunArgs,
+    active: &'a Active,
+    disks: Vec<Disk>,
+    sockets: Vec<Socket<'a>>,
+    stalled_at: Cell<Instant>,
+    /// Whether this run of the program has been healthy.
+    started: Cell<bool>,
+    healthy_for: Cell<Duration>,
+}
+
+impl<'a> Health<'a> {
+    pub(super) fn new(args: &'a RunArgs, active: &'a Active, disks: Vec<Disk>) -> Self {
+        let proxied = |port| args.proxy_protocol.contains(port);
+        let tcp = args
+            .tcp
+            .iter()
+            .map(|to| (to, if proxied(&to.name) { Protocol::TcpProxyV2 } else { Protocol::Tcp }));
+        let udp = args.udp.iter().map(|to| (to, Protocol::Udp));
+        let sockets = tcp.chain(udp).map(|(to, protocol)| {
+            let probes = if protocol == Protocol::Udp { &args.udp_probe } else { &args.tcp_probe };
+            Socket {
+                port: &to.name,
+                protocol,
+                address: to.value,
+                request: probes
+                    .iter()
+                    .find(|probe| probe.name == to.name)
+                    .map(|probe| &probe.value.0[..]),
+                backend: active.add_backend(protocol, &to.name, to.value),
+                answers: Cell::new(false),
+            }
+        });
+        let sockets = sockets.collect();
+        Self {
+            args,
+            active,
+            disks,
+            sockets,
+            stalled_at: Cell::new(Instant::now()),
+            started: Cell::new(false),
+            healthy_for: Cell::default(),
+        }
+    }
+
+    /// Holds new connections in their redirectors until the program is healthy again.
+    pub(super) fn withdraw(&self) {
+        self.started.set(false);
+        for socket in &self.sockets {
+            socket.answers.set(false);
+            socket.backend.set_available(false);
+        }
+    }
+
+    /// Starts the program and returns, once all its processes are gone, why it failed.
+    pub(super) async fn run_once(&self, sandbox: &mut Sandbox) -> Result<String, String> {
+        self.withdraw();
+        self.healthy_for.take();
+        sandbox.order(Order::Start).await;
+        let mut probes = pin!(async {
+            join_all(self.sockets.iter().map(|socket| self.watch(socket))).await;
+            pending::<()>().await;
+        });
+        let mut open = pin!(async {
+            if self.active.ready().await.is_ok() {
+                tracing::info!(generation = self.active.generation(), "serving");
+            }
+            pending::<()>().await;
+        });
+        let (mut passes, mut unhealthy_for) = (self.args.check.is_none(), Duration::ZERO);
+        let mut ticks = tokio::time::interval(TICK);
+        // Counting ticks keeps a pause of the agent itself from being blamed on the program.
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let why = loop {
+            let ticked = tokio::select! {
+                () = &mut probes => false,
+                () = &mut open, if self.started.get() => false,
+                _ = ticks.tick() => true,
+                event = sandbox.event() => match event? {
+                    Event::Exited(why) => return Ok(why),
+                    event => {
+                        passes = event == Event::Checked { passed: true };
+                        false
+                    }
+                },
+            };
+            let is_dead = |socket: &&Socket<'_>| !self.has_answering_sibling(socket);
+            let problem = match self.sockets.iter().find(is_dead) {
+                Some(socket) => format!("port {} does not answer", socket.port),
+                None if !passes => "the check fails".to_owned(),
+                None => String::new(),
+            };
+            if self.active.is_storage_stalled()
+                || self.disks.iter().any(|disk| disk.stall() > STALL)
+            {
+                self.stalled_at.set(Instant::now());
+                // A check that began during the stall may still be running.
+                if self.started.get() {
+                    unhealthy_for = Duration::ZERO;
+                }
+            } else if ticked {
+                unhealthy_for += TICK;
+            }
+            if problem.is_empty() {
+                unhealthy_for = Duration::ZERO;
+                self.started.set(true);
+                self.healthy_for.update(|time| time + TICK * u32::from(ticked));
+            }
+            if self.started.get() {
+                for socket in &self.sockets {
+                    socket.backend.set_available(socket.answers.get());
+                }
+            }
+            let limit = if self.started.get() {
+                self.args.unhealthy_after
+            } else {
+                self.args.start_timeout
+            };
+            if unhealthy_for > limit.0 {
+                break problem;
+            }
+        };
+        self.withdraw();
+        sandbox.order(Order::Kill).await;
+        while !matches!(sandbox.event().await?, Event::Exited(_)) {}
+        Ok(why)
+    }
+
+    /// How long the latest run was healthy.
+    pub(super) fn healthy_for(&self) -> Duration {
+        self.healthy_for.get()
+    }
+
+    /// Resets the traffic of a run that has ended.
+    pub(super) fn reset(&self) {
+        self.withdraw();
+        self.sockets.iter().for_each(|socket| socket.backend.reset());
+    }
+
+    fn has_answering_sibling(&self, socket: &Socket<'_>) -> bool {
+        self.sockets.iter().any(|other| other.is_sibling(socket) && other.answers.get())
+    }
+
+    async fn watch(&self, socket: &Socket<'_>) {
+        loop {
+            let began = Instant::now();
+            let probed = probe(socket.protocol, socket.address, socket.request);
+            let answers = matches!(timeout(self.args.probe_timeout.0, probed).await, Ok(Ok(())));
+            if answers || self.stalled_at.get() < began {
+                let answered = socket.answers.replace(answers);
+                // Without a sibling, the connections have nowhere better to go.
+                if answered && !answers && self.has_answering_sibling(socket) {
+                    tracing::warn!(address = %socket.address, "worker does not answer; moving its traffic");
+                    socket.backend.set_available(false);
+                    socket.backend.reset();
+                }
+            }
+            sleep(if self.started.get() { self.args.check_interval.0 } else { TICK }).await;
+        }
+    }
+}

@@ -1,0 +1,60 @@
+#!/usr/bin/env bash
+# Boots a small Linux guest that has the kernel's NBD driver, and runs a script in it as process 1.
+#
+#   scripts/nbd-guest.sh TIDEWATER SCRIPT
+#
+# The guest has busybox, mkfs.ext4 and the given tidewater binary, and reaches the host's networks through QEMU's
+# user-mode network. Its console is the standard output. QEMU and the kernel are unpacked from Debian's packages
+# into the cache, because installing qemu-system-x86 can remove a newer qemu-utils.
+set -euo pipefail
+tidewater=$1 script=$2
+tools="${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}/nbd-guest"
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+if [ ! -e "$tools/complete" ]; then
+  kernel=$(apt-cache depends linux-image-cloud-amd64 | awk '/Depends: linux-image/ { print $2 }')
+  mapfile -t missing < <(apt-get install -s --no-install-recommends qemu-system-x86 | awk '/^Inst / { print $2 }')
+  (cd "$work" && apt-get download -qq "$kernel" busybox-static qemu-system-x86 qemu-system-data seabios "${missing[@]}")
+  mkdir -p "$tools"
+  for package in "$work"/*.deb; do dpkg -x "$package" "$tools"; done
+  touch "$tools/complete"
+fi
+
+root=$work/root
+mkdir -p "$root"/{bin,dev,etc,proc,sys,tmp,modules}
+busybox=$(find "$tools" -name busybox -type f -perm -u+x | head -n 1)
+cp "$busybox" "$root/bin/busybox"
+cp /etc/mke2fs.conf "$root/etc/"
+cp "$script" "$root/script"
+for program in "$tidewater" "$(PATH=$PATH:/usr/sbin:/sbin command -v mkfs.ext4)"; do
+  cp -L "$program" "$root/bin/"
+  ldd "$program" | grep -o '/[^ ]*' | xargs -I {} cp -L --parents {} "$root"
+done
+strip "$root/bin/tidewater"
+modules=(virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci failover net_failover virtio_net nbd)
+for module in "${modules[@]}"; do
+  # A module that is not found is built into the kernel.
+  find "$tools" -name "$module.ko*" -exec cp {} "$root/modules/" \;
+done
+find "$root/modules" -name '*.xz' -exec "$busybox" unxz {} \;
+cat >"$root/init" <<INIT
+#!/bin/busybox sh
+/bin/busybox --install -s /bin
+export PATH=/bin
+mount -t proc proc /proc && mount -t sysfs sysfs /sys && mount -t devtmpfs dev /dev
+# Repeated, because the dependencies between the modules differ between kernel versions.
+for _ in 1 2 3 4; do for module in /modules/*.ko; do insmod \$module 2>/dev/null; done; done
+ip link set lo up && ip link set eth0 up && ip addr add 10.0.2.15/24 dev eth0 && ip route add default via 10.0.2.2
+sh -ex /script
+poweroff -nf
+INIT
+chmod +x "$root/init"
+(cd "$root" && find . | "$busybox" cpio -o -H newc) >"$work/initramfs"
+
+export LD_LIBRARY_PATH=$tools/usr/lib/x86_64-linux-gnu:$tools/lib/x86_64-linux-gnu
+export QEMU_MODULE_DIR=$tools/usr/lib/x86_64-linux-gnu/qemu
+timeout 600 "$tools/usr/bin/qemu-system-x86_64" -L "$tools/usr/share/qemu" -L "$tools/usr/share/seabios" \
+  -accel tcg -cpu max -m 1536 -nodefaults -display none -serial stdio -no-reboot \
+  -netdev user,id=net -device virtio-net-pci,netdev=net,romfile= \
+  -kernel "$(find "$tools/boot" -name 'vmlinuz-*')" -initrd "$work/initramfs" -append 'console=ttyS0 quiet panic=-1'
