@@ -3,7 +3,7 @@
 #
 #   scripts/eval.sh TIDEWATER_BINARY TRACE_DIRECTORY [--quick]
 #
-# The directory holds series/*.csv or series/*.csv.gz. --quick replays only the smallest file.
+# The directory holds series/ and block/ with *.csv or *.csv.gz. --quick replays only the smallest file of each.
 set -euo pipefail
 
 tidewater=${1:?path of the tidewater binary}
@@ -26,7 +26,7 @@ markdown() {
     }'
 }
 
-# replay_all KIND: replays the traces in one subdirectory, smallest first.
+# replay_all KIND [FLAG...]: replays the traces in one subdirectory, smallest first.
 replay_all() {
   local files file name started
   mapfile -t files < <(find -L "$traces/$1" -maxdepth 1 \( -name '*.csv' -o -name '*.csv.gz' \) \
@@ -40,10 +40,14 @@ replay_all() {
     name=$(basename "$file")
     started=$SECONDS
     printf '### %s\n\n' "${name%%.csv*}"
-    "$tidewater" predict replay "$file" | markdown
+    "$tidewater" predict replay "$file" "${@:2}" | markdown
     echo
     echo "$name took $((SECONDS - started)) s" >&2
   done
 }
 
 replay_all series
+if [ -d "$traces/block" ]; then
+  replay_all block
+  replay_all block --promotion-delay 10s
+fi

@@ -7,6 +7,7 @@
 //! | `snapshot` | copy-on-write for snapshots and clones, as a pure state machine |
 //! | [`shard`] | the thread that owns a subset of the segments |
 //! | [`server`] | identity, registration, heartbeats and the control loop |
+//! | [`tiering`] | chunk heat and the choice of tier moves |
 //! | [`config`] | start-up configuration |
 //!
 //! [`replica`] enforces INV-ACK, INV-LIN, INV-EPOCH, INV-FENCE and INV-LOG. [`store`] and the checks on
@@ -21,6 +22,7 @@ pub mod server;
 pub mod shard;
 mod snapshot;
 pub mod store;
+pub mod tiering;
 
 pub use clock::{BootClock, Clock, SimClock};
 pub use config::ChunkserverConfig;

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`harness`] | starts, kills, pauses and restarts local clusters |
 //! | [`nbd_client`] | blocking NBD client for the demo and tests |
+//! | [`block_trace`] | reads block traces for the replay and the benchmarks |
 //! | [`units`] | human-readable sizes and durations |
 //! | `args`, `lenient`, `commands` | argument parsing and administrative commands |
 //! | `output`, [`failure`] | tables, JSON and exit codes |
@@ -20,6 +21,7 @@
 
 mod args;
 mod backup;
+pub mod block_trace;
 mod chart;
 mod commands;
 mod config;

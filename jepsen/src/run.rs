@@ -19,7 +19,7 @@ use crate::{
     memory, meta_load,
     nemesis::{
         Bite, CLOCK_PROBE_FILTER, Clocks, Disks, FaultLayers, Injector, Nemesis, Network, Reach,
-        Users, bites, migrate, plan, unfelt,
+        Users, bites, migrate, move_tiers, plan, unfelt,
     },
     net::{Net, Place, Proxies, can_cut},
     primary_history,
@@ -225,6 +225,12 @@ fn start(
         seats(spec.workload).map(of).collect()
     };
     let hosts = net.map(Net::hosts).or_else(|| proxies.map(Proxies::hosts));
+    let device = |(name, tier): (&str, _)| DeviceSpec {
+        name: name.to_owned(),
+        tier,
+        capacity_bytes: DEVICE_BYTES,
+        ..DeviceSpec::default()
+    };
     let rest = ClusterSpec::default();
     let cluster = Cluster::start(ClusterSpec {
         metas: METAS,
@@ -235,7 +241,12 @@ fn start(
         slow_hold: Some(SLOW_HOLD),
         journal_bytes: JOURNAL_BYTES,
         scrub_bytes_per_second: Some(SCRUB_BYTES_PER_SECOND),
-        devices: vec![DeviceSpec { capacity_bytes: DEVICE_BYTES, ..DeviceSpec::default() }],
+        devices: [
+            ("d0", tidewater_client::rpc::Tier::Nvme),
+            ("d1", tidewater_client::rpc::Tier::Ssd),
+        ]
+        .map(device)
+        .into(),
         parent: Some(spec.folder.clone()),
         hosts: hosts.unwrap_or_default(),
         relay: proxies.map(Proxies::relay),
@@ -304,6 +315,7 @@ fn work(
             scope.spawn(|| memory::note(recorder, &folder, &settled)),
         ];
         scope.spawn(|| meta_load::run(&endpoints, &stop));
+        scope.spawn(|| move_tiers(&endpoints, &stop));
         if !wait(WARM_UP_TIMEOUT, || recorder.len() >= WARM_UP_EVENTS) {
             trouble.push("clients completed too few operations to start the faults".to_owned());
         }

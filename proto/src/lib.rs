@@ -26,6 +26,7 @@ pub mod net;
 pub mod record;
 pub mod rocks_log;
 pub mod snapshot;
+pub mod tiering;
 pub mod wire;
 
 pub use net::{link, meta_client, socket, tls, transport};

@@ -63,6 +63,7 @@ pub(super) struct ControlLoop {
     pub(super) registration: rpc::RegisterServerRequest,
     pub(super) stats: HeartbeatStats,
     pub(super) shards: Vec<Commands>,
+    pub(super) tiering: std::sync::Arc<super::tiering::LatestReport>,
     pub(super) verification: VerificationRelay,
 }
 
@@ -117,6 +118,7 @@ impl ControlLoop {
             result = self.heartbeats(&leaving, &level, &telemetry) => result,
             () = self.report_telemetry(orders) => Ok(()),
             () = self.follow() => Ok(()),
+            () = super::tiering::relay(self, &level) => Ok(()),
             result = self.carry_reports(reports, &level) => result,
             () = leave => Ok(()),
         }

@@ -43,6 +43,8 @@ pub(super) trait Control {
     fn report_server(&self, report: rpc::ServerReport) -> Answer<'_, rpc::Empty>;
     /// Reports cuts and version tables. Requires feature level 1.
     fn report_snapshots(&self, request: rpc::ReportSnapshotsRequest) -> Answer<'_, rpc::Empty>;
+    /// Reports heat and tier usage, and returns the tiering rules. Requires feature level 1.
+    fn report_tiers(&self, request: rpc::TierReport) -> Answer<'_, rpc::TierOrders>;
     /// Opens a stream of segment record updates.
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News>;
 }
@@ -89,6 +91,14 @@ impl Control for MetaClient {
             let mut client = rpc::snapshots_client::SnapshotsClient::new(channel);
             let request = request.clone();
             async move { client.report_snapshots(request).await }
+        }))
+    }
+
+    fn report_tiers(&self, request: rpc::TierReport) -> Answer<'_, rpc::TierOrders> {
+        Box::pin(self.call_service(CALL, move |channel| {
+            let mut client = rpc::tiering_client::TieringClient::new(channel);
+            let request = request.clone();
+            async move { client.report_tiers(request).await }
         }))
     }
 

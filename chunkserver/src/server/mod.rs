@@ -10,6 +10,7 @@
 //! | `heartbeat` | statistics sent in heartbeats |
 //! | `load` | utilisation meter (pure) |
 //! | `telemetry` | periodic load reports |
+//! | `tiering` | tier reports to the metadata cluster, and its rules to the shards |
 //! | `watch` | converting watch updates to shard commands (pure) |
 //! | `reports` | converting shard reports to RPC requests (pure) |
 
@@ -23,6 +24,7 @@ mod runs;
 mod telemetry;
 #[cfg(test)]
 mod tests;
+mod tiering;
 mod verification;
 mod watch;
 
@@ -101,9 +103,16 @@ pub struct ServerMetrics {
     /// Request counters by program and volume.
     pub usage: Arc<UsageTable>,
     store: Option<Arc<Store>>,
+    tiering: Arc<tiering::LatestReport>,
 }
 
 impl ServerMetrics {
+    /// Returns the latest summary of heat and tier moves. It is empty at feature level 0.
+    #[must_use]
+    pub fn tiering(&self) -> rpc::TierReport {
+        self.tiering.get()
+    }
+
     /// Returns the current capacity, usage and health of each device.
     #[must_use]
     pub fn devices(&self) -> Vec<rpc::Device> {
@@ -145,6 +154,7 @@ pub async fn run(
                 shards: stats.counters.clone(),
                 usage: Arc::clone(&stats.usage),
                 store: Some(Arc::clone(&stats.store)),
+                tiering: Arc::clone(&control_loop.tiering),
             });
             control_loop.run(&mut reports, shutdown).await
         }
@@ -214,8 +224,15 @@ async fn start(
         registration.recorded_runs = runs::registered(&dir, run)?;
     }
     let verification = verification::VerificationRelay::default();
-    let control_loop =
-        ControlLoop { id: member.server, environment, registration, stats, shards, verification };
+    let control_loop = ControlLoop {
+        id: member.server,
+        environment,
+        registration,
+        stats,
+        shards,
+        tiering: Arc::default(),
+        verification,
+    };
     Ok((control_loop, reports))
 }
 

@@ -154,6 +154,7 @@ impl Shard {
         for completion in done {
             self.complete(completion);
         }
+        self.finish_moves();
         if self.store.freeze_wanted() {
             self.freeze();
         }

@@ -15,7 +15,7 @@
 //! | `capacity` | free-space accounting |
 //! | `snapshots` | copy-on-write in front of the primaries of segments with snapshots |
 //! | `net` | client and peer connections |
-//! | `background` | block repair, scrub, chunk transfer, migration verification and pacing |
+//! | `background` | block repair, scrub, chunk transfer, migration verification, tiering and pacing |
 //! | `stats` | latency samples and usage counters |
 //! | `inspect` | state access for the simulator |
 
@@ -59,8 +59,8 @@ use crate::{
 use activity::Activity;
 use admission::Admission;
 use background::{
-    pace::Pace, repair::BlockRepair, scrub::Scrub, stream::Streams, transfer::Transfers,
-    verify::Verifier,
+    pace::Pace, repair::BlockRepair, scrub::Scrub, stream::Streams, tiering::Tiering,
+    transfer::Transfers, verify::Verifier,
 };
 use capacity::Space;
 use channels::Reports;
@@ -71,6 +71,7 @@ use stats::{latency::Stopwatches, telemetry::Recorder, usage::Users};
 pub use background::pace::RebuildRate;
 pub use background::scrub::SCRUB_BYTES_PER_SECOND;
 pub(crate) use background::stream::StreamHub;
+pub use background::tiering::TierSummary;
 pub use channels::REPORTS_MAX;
 pub(crate) use channels::{Commands, Full};
 pub use net::clients::Client;
@@ -99,6 +100,10 @@ pub enum ShardCommand {
     Servers(Vec<ServerAddress>),
     /// Lists the shard's replicas for a metadata cluster that was restored from backup.
     TellCopies(oneshot::Sender<Vec<CopyReport>>),
+    /// Replaces the tiering rules and the class boundaries. No chunk moves until the first one arrives.
+    TierOrders(Arc<(rpc::TierOrders, crate::tiering::Classes)>),
+    /// Summarises the shard's heat and tier moves.
+    TierReport(oneshot::Sender<TierSummary>),
     /// Measures journal and read latency with probe I/O.
     Probe,
     /// Returns the activity since the last sample, and names the volumes whose own latency the next one includes.
@@ -289,6 +294,7 @@ pub struct Shard {
     streams: Streams,
     repair: BlockRepair,
     scrub: Scrub,
+    tiering: Tiering,
     verifier: Verifier,
     ticks: u64,
     ticked_at: Time,
@@ -434,6 +440,7 @@ impl Shard {
             streams: Streams::new(parts.run),
             repair: BlockRepair::default(),
             scrub: Scrub::new(parts.scrub),
+            tiering: Tiering::default(),
             verifier: Verifier::default(),
             ticks: 0,
             feature_level: 0,
@@ -463,6 +470,7 @@ impl Shard {
         self.give_turns();
         self.advance_streams();
         self.advance_verifications();
+        self.promote_queued();
         self.send_leases();
         self.store.submit();
         if self.open.len() == 1 {
@@ -476,6 +484,7 @@ impl Shard {
         self.detect_stall();
         self.tick_replicas();
         self.snapshots.tick();
+        self.tick_tiering();
         self.poll_store();
         self.end_turn();
     }

@@ -47,6 +47,7 @@ impl Shard {
         let (replica, effects) = Replica::restore(restored, self.run, self.timing, self.now());
         self.owned.insert(id, Owned { replica, persists: 0 });
         self.by_segment.insert(segment, id);
+        self.tiering.add(segment);
         self.perform(id, effects);
         self.step(id, Event::Room(self.announced_room));
     }
@@ -68,6 +69,8 @@ impl Shard {
             ShardCommand::Verify(orders) => self.order_verifications(orders),
             ShardCommand::Sample(watched, answer) => drop(answer.send(self.sample(&watched))),
             ShardCommand::StopSampling => self.telemetry = super::Recorder::default(),
+            ShardCommand::TierOrders(orders) => self.order_tiering(&orders.0, orders.1.clone()),
+            ShardCommand::TierReport(answer) => drop(answer.send(self.tier_summary())),
             ShardCommand::Probe => {
                 self.probe_journal();
                 self.probe_reads();
@@ -204,6 +207,7 @@ impl Shard {
         let segment = replica.segment();
         if self.by_segment.get(&segment) == Some(&id) {
             self.by_segment.remove(&segment);
+            self.tiering.remove(segment);
         }
         self.perform(id, replica.end());
         Some(segment)

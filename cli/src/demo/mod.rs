@@ -8,6 +8,7 @@ mod load;
 pub(crate) mod pattern;
 mod predict;
 mod report;
+mod tiering;
 mod trace;
 
 use std::{
@@ -84,6 +85,8 @@ enum Scenario {
     Faults,
     /// Hang a thread of a service and kill its instance, and check that its clients continue
     Failover,
+    /// Move a hot range from a throttled HDD to NVMe, and show its latency
+    Tiering,
 }
 
 pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
@@ -105,6 +108,7 @@ pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
         Scenario::Predict => predict::run(args),
         Scenario::Failover => failover::run(args),
         Scenario::Faults => run_with_faults(args, size),
+        Scenario::Tiering => tiering::run(args),
     }
 }
 

@@ -164,6 +164,7 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
     replicas.sample(&[("role", "primary")], led).sample(&[("role", "secondary")], held - led);
     usage_text(&mut out, metrics);
     devices_text(&mut out, &metrics.devices());
+    super::tier_metrics::add(&mut out, &metrics.tiering());
     out.single(
         "tidewater_shard_busy_seconds_total",
         Kind::Counter,

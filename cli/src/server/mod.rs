@@ -8,6 +8,7 @@ mod export_arg;
 mod gateway;
 mod log;
 mod meta;
+mod tier_metrics;
 
 use std::path::{Path, PathBuf};
 

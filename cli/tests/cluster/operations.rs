@@ -86,7 +86,7 @@ fn every_guide_section_with_commands_is_run() {
         if title == REPLAY || BACKUP_SECTIONS.contains(&title.as_str()) {
             continue;
         }
-        if crate::predict::GUIDE.contains(&title.as_str()) {
+        if crate::predict::GUIDE.contains(&title.as_str()) || title == crate::tiering::GUIDE {
             continue;
         }
         let is_run = by_hand.contains(&title.as_str()) || ON_ANY.contains(&title.as_str());

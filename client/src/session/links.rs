@@ -186,6 +186,7 @@ impl<D: Dial> Links<D> {
                 | Frame::Peer(_)
                 | Frame::Leases(_)
                 | Frame::Stream(_)
+                | Frame::Heat(_)
                 | Frame::Verify(_)
                 | Frame::Mend(_) => tracing::warn!("ignoring a non-reply frame from the server"),
             }

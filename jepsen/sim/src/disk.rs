@@ -208,6 +208,8 @@ pub(crate) struct Disks {
     pub(crate) journal: FaultyDisk,
     /// Disk that holds the chunk slots.
     pub(crate) device: FaultyDisk,
+    /// Disk of the slower tier.
+    pub(crate) lower: FaultyDisk,
     catalog: Arc<SimCatalog>,
     /// Incremented each time the server's disks are replaced.
     generation: u8,
@@ -220,6 +222,7 @@ impl Disks {
         Self {
             journal: FaultyDisk::new(SimDisk::new(&power, "journal")),
             device: FaultyDisk::new(SimDisk::new(&power, "device")),
+            lower: FaultyDisk::new(SimDisk::new(&power, "lower")),
             catalog: Arc::new(SimCatalog::new(&power)),
             power,
             power_goes_at: None,
@@ -240,6 +243,7 @@ impl Disks {
         Self {
             journal: self.journal.after_crash(keep, &power),
             device: self.device.after_crash(keep, &power),
+            lower: self.lower.after_crash(keep, &power),
             catalog: Arc::new(self.catalog.after_crash(keep, &power)),
             power,
             power_goes_at: None,
@@ -285,16 +289,18 @@ impl Disks {
     ) -> Result<Arc<Store>, OpenError> {
         let mut config = StoreConfig::new("simulated", 1);
         config.overlay_bytes = OVERLAY_BYTES;
-        config.devices.push(DeviceConfig {
-            name: "d1".to_owned(),
-            path: "simulated".into(),
-            tier: Tier::Nvme,
-            capacity_bytes: CAPACITY_BYTES,
-            limits: LimitsConfig::default(),
-        });
+        config.devices.extend([("d1", Tier::Nvme), ("d2", Tier::Ssd)].map(|(name, tier)| {
+            DeviceConfig {
+                name: name.to_owned(),
+                path: name.into(),
+                tier,
+                capacity_bytes: CAPACITY_BYTES,
+                limits: LimitsConfig::default(),
+            }
+        }));
         let ground = Ground {
             journal: Arc::new(self.journal.clone()),
-            devices: vec![Arc::new(self.device.clone())],
+            devices: vec![Arc::new(self.device.clone()), Arc::new(self.lower.clone())],
             catalog: self.catalog.clone(),
             crew: Crew::Inline,
             time: self.power.clone(),

@@ -46,6 +46,7 @@ mod random;
 mod server;
 mod settings;
 mod snapshot;
+mod tiering;
 mod trace;
 mod world;
 
@@ -105,6 +106,8 @@ pub struct Tally {
     pub undecided: u64,
     /// Epochs served.
     pub epochs: u64,
+    /// Chunks moved between tiers.
+    pub tier_moves: u64,
 }
 
 impl fmt::Display for Tally {
@@ -112,7 +115,7 @@ impl fmt::Display for Tally {
         write!(
             f,
             "{} operations, {} acknowledged, {} failed, {} requests, {} attachments, {} faults, {} stores \
-             failed, {} disks replaced, {} epochs, {} rounds, {} verdicts open, {} events",
+             failed, {} disks replaced, {} epochs, {} tier moves, {} rounds, {} verdicts open, {} events",
             self.operations,
             self.acknowledged,
             self.failed,
@@ -122,6 +125,7 @@ impl fmt::Display for Tally {
             self.failed_stores,
             self.replaced_disks,
             self.epochs,
+            self.tier_moves,
             self.rounds,
             self.undecided,
             self.events,

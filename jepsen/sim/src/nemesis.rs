@@ -245,7 +245,8 @@ impl World {
         let server = self.servers.get_mut(&id).expect("known");
         server.damaged = true;
         let disks = server.disks();
-        let disk = if journal { &disks.journal } else { &disks.device };
+        let device = if bit < 4 { &disks.device } else { &disks.lower };
+        let disk = if journal { &disks.journal } else { device };
         let what = match kind {
             0 | 1 => {
                 let files = disk.files();

@@ -188,10 +188,11 @@ impl Server {
         }
     }
 
-    /// Makes both disks acknowledge syncs without performing them.
+    /// Makes all disks acknowledge syncs without performing them.
     pub(crate) fn lie(&self) {
         self.disks.journal.lie(true);
         self.disks.device.lie(true);
+        self.disks.lower.lie(true);
     }
 
     fn replace_disks(&mut self) {
@@ -330,6 +331,7 @@ impl World {
         self.drop_queued(id);
         let server = self.servers.get_mut(&id).expect("known");
         if let Some(running) = &server.running {
+            self.tally.tier_moves += running.shard.tier_moves();
             let members: BTreeSet<_> = self.meta.members_at(id).collect();
             let copies = running.shard.copies().filter(|copy| members.contains(&copy.id()));
             server.committed = copies.map(|copy| (copy.id(), copy.commit_point())).collect();
@@ -517,6 +519,9 @@ impl World {
             let shard = self.servers.get_mut(&id).and_then(Server::shard).expect("alive");
             shard.command(ShardCommand::FeatureLevel(level));
             shard.command(ShardCommand::Verify(orders));
+            if level > 0 {
+                shard.command(crate::tiering::orders(shard, id, self.queue.now()));
+            }
             self.after(id);
         }
     }

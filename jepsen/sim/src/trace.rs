@@ -62,6 +62,7 @@ pub(crate) fn describe(frame: &Frame) -> String {
             let (from, to) = (mend.from, mend.to);
             format!("{from} to {to} {}", name(&mend.message))
         }
+        Frame::Heat(body) => format!("heat of segment {}", body.index),
         Frame::Verify(body) => format!("c{} to c{} verify {:?}", body.from, body.to, body.kind()),
         Frame::Stream(body) => format!("stream {:x} {:?}", body.id, body.kind()),
         Frame::Leases(wires) => format!("{} lease messages", wires.len()),

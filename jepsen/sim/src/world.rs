@@ -190,7 +190,13 @@ impl World {
 
     /// Statistics so far.
     pub fn tally(&self) -> Tally {
-        Tally { epochs: self.served.len() as u64, ..self.tally.clone() }
+        let shards = self.servers.values().filter_map(|server| server.shard_ref());
+        let running: u64 = shards.map(tidewater_chunkserver::shard::Shard::tier_moves).sum();
+        Tally {
+            epochs: self.served.len() as u64,
+            tier_moves: self.tally.tier_moves + running,
+            ..self.tally.clone()
+        }
     }
 
     /// The migration scenarios exercised so far.

@@ -17,6 +17,7 @@ fn must_pass(seed: u64, simulated: Duration) -> Coverage {
             let seconds = simulated.as_secs();
             assert!(tally.operations > 3 * seconds, "seed {seed}: too few operations");
             assert!(tally.faults * 100 > seconds, "seed {seed}: too few faults");
+            assert!(tally.tier_moves * 10 > seconds, "seed {seed}: too few tier moves");
             assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
             world.coverage().clone()
         }

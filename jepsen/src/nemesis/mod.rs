@@ -16,6 +16,7 @@ mod partition;
 mod plan;
 mod processes;
 mod profiles;
+mod tier_moves;
 mod victims;
 
 pub(crate) use clocks::{CLOCK_PROBE_FILTER, Clocks, Variables};
@@ -27,3 +28,4 @@ pub(crate) use injector::{FaultLayers, Injector, Users};
 pub(crate) use migrations::migrate;
 pub use plan::{Fault, plan};
 pub use profiles::{Nemesis, Network, Reach};
+pub(crate) use tier_moves::move_tiers;

@@ -1,7 +1,230 @@
-//! Placeholder for the tiering gRPC service.
+//! The `Tiering` gRPC service.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, time::Duration};
 
-use crate::node::Node;
+use tidewater_proto::{
+    geometry::CHUNK_BYTES,
+    ids::{ServerId, VolumeId},
+    rpc::{self, tiering_server},
+    tiering::{TIERS, sum_cells, tier_index},
+};
+use tokio::time::{Instant, sleep};
 
-pub(super) fn register(_node: &Arc<Node>, _routes: &mut tonic::service::RoutesBuilder) {}
+use super::{failure::Failure, unary_service};
+use crate::{
+    node::{
+        Node,
+        tiering::{Reports, orders},
+    },
+    state::{
+        State,
+        command::Command,
+        outcome::Rejected,
+        rows::{Tier, VolumeRow},
+        table::Single,
+        tiering::{Op, Policy, Scope},
+    },
+};
+
+/// How long a request waits for the reports of live servers. It is shorter than a client's timeout per attempt.
+const REPORT_WAIT: Duration = Duration::from_millis(2_200);
+const POLL: Duration = Duration::from_millis(50);
+const CELLS_MAX: u32 = 4_096;
+
+unary_service! {
+    tiering_server::Tiering, tiering_server::TieringServer<Service>;
+    set_tier_policy(SetTierPolicyRequest) -> Empty;
+    list_tier_policies(Empty) -> ListTierPoliciesReply;
+    get_tier_status(Empty) -> TierStatus;
+    get_heat_map(HeatMapRequest) -> HeatMap;
+    drain_device(DrainDeviceRequest) -> Empty;
+    report_tiers(TierReport) -> TierOrders;
+}
+
+fn volume<'a>(state: &'a State, name: &str) -> Result<&'a VolumeRow, Rejected> {
+    state.volume_named(name).ok_or_else(|| Rejected::UnknownVolume { name: name.to_owned() })
+}
+
+fn policy_message(policy: Policy) -> rpc::TierPolicy {
+    let Policy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second } = policy;
+    let pin = pin.map_or(rpc::Tier::Unspecified, |tier| TIERS[tier as usize]).into();
+    rpc::TierPolicy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second }
+}
+
+fn policy_row(message: rpc::TierPolicy) -> Result<Policy, Rejected> {
+    let rpc::TierPolicy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second } =
+        message;
+    let pin = rpc::Tier::try_from(pin).map_err(|_| Rejected::invalid("unknown tier"))?;
+    let pin = tier_index(pin).map(|index| [Tier::Nvme, Tier::Ssd, Tier::Hdd][index]);
+    Ok(Policy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second })
+}
+
+async fn set_tier_policy(
+    node: &Node,
+    request: rpc::SetTierPolicyRequest,
+) -> Result<rpc::Empty, Failure> {
+    node.linearized().await?;
+    let rpc::TierScope { volume: name, program } = request.scope.unwrap_or_default();
+    let scope = match (name, program) {
+        (None, None) => Scope::Cluster,
+        (None, Some(program)) => Scope::Program(program),
+        (Some(name), None) => Scope::Volume(volume(&node.live.read().state, &name)?.id),
+        (Some(_), Some(_)) => return Err(Rejected::invalid("name a volume or a program").into()),
+    };
+    let policy = request.policy.map(policy_row).transpose()?;
+    node.propose(Command::Tiering(Op::SetPolicy { scope, policy, actor: request.actor })).await?;
+    Ok(rpc::Empty {})
+}
+
+async fn list_tier_policies(
+    node: &Node,
+    _: rpc::Empty,
+) -> Result<rpc::ListTierPoliciesReply, Failure> {
+    node.linearized().await?;
+    let view = node.live.read();
+    let tables = &view.state.tiering;
+    let entry = |volume, program, policy| rpc::ScopedTierPolicy {
+        scope: Some(rpc::TierScope { volume, program }),
+        policy: Some(policy_message(policy)),
+    };
+    let mut policies =
+        vec![entry(None, None, tables.cluster.get(&Single).copied().unwrap_or_default())];
+    policies.extend(tables.programs.iter().map(|(name, &p)| entry(None, Some(name.clone()), p)));
+    policies.extend(tables.volumes.iter().filter_map(|(id, &policy)| {
+        let volume = view.state.volumes.get(id).filter(|volume| volume.trashed.is_none())?;
+        Some(entry(Some(volume.name.clone()), None, policy))
+    }));
+    Ok(rpc::ListTierPoliciesReply { policies })
+}
+
+/// Waits until the report of every live server passes `is_ready`, or for [`REPORT_WAIT`].
+async fn await_reports(
+    node: &Node,
+    is_ready: impl Fn(&rpc::TierReport) -> bool,
+) -> Result<(), Failure> {
+    node.linearized().await?;
+    node.live.read().state.check_upgraded()?;
+    let is_pending = || {
+        let servers: Vec<_> = node.live.read().state.servers.iter().map(|(&id, _)| id).collect();
+        let is_alive = |id: &ServerId| !node.detector().judge(*id, node.now()).is_dead();
+        servers
+            .into_iter()
+            .filter(is_alive)
+            .any(|id| !node.tiering.lock().of(id).is_some_and(&is_ready))
+    };
+    let deadline = Instant::now() + REPORT_WAIT;
+    while is_pending() && Instant::now() < deadline {
+        sleep(POLL).await;
+    }
+    Ok(())
+}
+
+async fn get_tier_status(node: &Node, _: rpc::Empty) -> Result<rpc::TierStatus, Failure> {
+    await_reports(node, |report| !report.partial).await?;
+    let view = node.live.read();
+    Ok(status(&view.state, &node.tiering.lock()))
+}
+
+fn status(state: &State, reports: &Reports) -> rpc::TierStatus {
+    let devices: Vec<_> = reports.all().flat_map(|report| report.devices.iter().cloned()).collect();
+    let tiers = TIERS.iter().enumerate().filter_map(|(index, &tier)| {
+        let all = devices.iter().filter_map(|usage| usage.device.as_ref());
+        let own: Vec<_> = all.filter(|device| device.tier() == tier && !device.failed).collect();
+        let mut counters = rpc::TierCounters::default();
+        reports.all().filter_map(|report| report.counters.get(index)).for_each(|c| counters.add(c));
+        (!own.is_empty()).then(|| rpc::TierUsage {
+            tier: tier.into(),
+            capacity_bytes: own.iter().fold(0, |sum, d| d.capacity_bytes.saturating_add(sum)),
+            used_bytes: own.iter().fold(0, |sum, d| d.used_bytes.saturating_add(sum)),
+            counters: Some(counters),
+        })
+    });
+    let (mut heats, mut programs) = (reports.volumes(), BTreeMap::<_, rpc::VolumeHeat>::new());
+    let volumes = state.index.names.iter().map(|(name, &id)| {
+        let heat = heats.remove(&id.0).unwrap_or_default();
+        let program = state.tier_program(id).cloned().unwrap_or_default();
+        if !program.is_empty() {
+            programs.entry(program.clone()).or_default().add(&heat);
+        }
+        let policy = Some(policy_message(state.tier_policy(id).1));
+        rpc::VolumeTierStatus { name: name.clone(), program, policy, heat: Some(heat) }
+    });
+    let (tiers, volumes) = (tiers.collect(), volumes.collect());
+    let program = |(name, heat)| rpc::ProgramTierStatus { name, heat: Some(heat) };
+    rpc::TierStatus {
+        tiers,
+        devices,
+        volumes,
+        programs: programs.into_iter().map(program).collect(),
+    }
+}
+
+async fn get_heat_map(node: &Node, request: rpc::HeatMapRequest) -> Result<rpc::HeatMap, Failure> {
+    if !(1..=CELLS_MAX).contains(&request.cells) {
+        return Err(Rejected::invalid(format!("a heat map has 1 to {CELLS_MAX} cells")).into());
+    }
+    node.linearized().await?;
+    let VolumeRow { id, size_bytes, .. } = *volume(&node.live.read().state, &request.volume)?;
+    let cell_chunks = size_bytes.div_ceil(CHUNK_BYTES).div_ceil(request.cells.into());
+    node.tiering.lock().request_map(id.0, cell_chunks);
+    let is_wanted = move |map: &&rpc::HeatMap| (map.volume, map.cell_chunks) == (id.0, cell_chunks);
+    let has_map = |report: &rpc::TierReport| report.maps.iter().any(|map| is_wanted(&map));
+    await_reports(node, has_map).await?;
+    let view = node.live.read();
+    let reports = node.tiering.lock();
+    let maps = reports.all().flat_map(|report| &report.maps).filter(is_wanted);
+    let missing = view.state.servers.iter().map(|(&server, _)| server).filter(|&server| {
+        let first = tidewater_proto::ids::SegmentId { volume: id, index: 0 };
+        let next = view.state.index.copies.range((server, first)..).next();
+        next.is_some_and(|&(on, segment)| on == server && segment.volume == id)
+            && !reports.of(server).is_some_and(has_map)
+    });
+    Ok(rpc::HeatMap {
+        volume: id.0,
+        size_bytes,
+        cell_chunks,
+        cells: sum_cells(maps.flat_map(|map| &map.cells)),
+        missing_servers: missing.map(|server| server.0).collect(),
+    })
+}
+
+async fn drain_device(
+    node: &Node,
+    request: rpc::DrainDeviceRequest,
+) -> Result<rpc::Empty, Failure> {
+    let rpc::DrainDeviceRequest { server, device, cancel, actor } = request;
+    let server = ServerId(server);
+    node.linearized().await?;
+    if !cancel {
+        let view = node.live.read();
+        let (used, free) = node.tiering.lock().drain_space(&view.state, server, &device);
+        let has_others = view.state.servers.get(&server).is_some_and(|row| row.devices.len() > 1);
+        if has_others && used > free {
+            let (used, free) = (used >> 20, free >> 20);
+            return Err(Rejected::conflict(format!(
+                "{device:?} holds {used} MiB and the other devices of {server} have {free} MiB free; \
+                 move volumes off the server first"
+            ))
+            .into());
+        }
+    }
+    node.propose(Command::Tiering(Op::Drain { server, device, draining: !cancel, actor })).await?;
+    Ok(rpc::Empty {})
+}
+
+async fn report_tiers(node: &Node, report: rpc::TierReport) -> Result<rpc::TierOrders, Failure> {
+    node.check_lease().await?;
+    let (server, view) = (ServerId(report.server), node.live.read());
+    if !view.state.servers.contains(&server) {
+        return Err(Rejected::UnknownServer { server }.into());
+    }
+    let advise = |volume: VolumeId| {
+        let program = view.state.tier_program(volume);
+        let score = program.and_then(|program| node.predictor.program_score(program));
+        let score = score.or_else(|| node.predictor.volume_score(volume));
+        (score.map(|score| score as f32), node.predictor.next_peak(volume))
+    };
+    let mut reports = node.tiering.lock();
+    reports.record(report);
+    Ok(orders(&view.state, &reports, server, advise))
+}

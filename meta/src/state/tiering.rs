@@ -1,14 +1,84 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Placeholder for the tiering rows and commands. Table tags 40 to 49 are reserved for them.
+//! Tier policies and device drains. Table tags 40 to 49 are reserved for them.
+
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use tidewater_proto::ids::{ServerId, VolumeId};
 
-use super::table::{Single, tables};
+use super::{
+    State,
+    rows::Tier,
+    table::{Single, tables},
+};
 
 tables! {
-    placeholder: Single => () = 40,
+    cluster: Single => Policy = 40,
+    programs: String => Policy = 41,
+    volumes: VolumeId => Policy = 42,
+    /// The names of each server's draining devices.
+    drains: ServerId => BTreeSet<String> = 43,
+    /// The program that last attached each volume, so that its policy outlasts the attachment.
+    owners: VolumeId => String = 44,
+}
+
+/// With no field set, placement is automatic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Policy {
+    pub(crate) pin: Option<Tier>,
+    pub(crate) fast_quota_bytes: Option<u64>,
+    pub(crate) cold_after_ms: Option<u64>,
+    pub(crate) off: bool,
+    pub(crate) move_bytes_per_second: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Scope {
+    Cluster,
+    Program(String),
+    Volume(VolumeId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Op {}
+pub(crate) enum Op {
+    /// Replaces or removes the policy of a scope.
+    SetPolicy { scope: Scope, policy: Option<Policy>, actor: String },
+    /// Starts or cancels a drain.
+    Drain { server: ServerId, device: String, draining: bool, actor: String },
+    /// Records the programs that have attached these volumes.
+    SetOwners(Vec<(VolumeId, String)>),
+}
+
+impl State {
+    /// The program whose policy and affinity apply to a volume: an attached one, preferably with a policy, or else
+    /// the recorded owner.
+    pub(crate) fn tier_program(&self, volume: VolumeId) -> Option<&String> {
+        let attached = || self.attachments_of(volume).map(|attachment| &attachment.holder.program);
+        let owner = self.tiering.owners.get(&volume);
+        let with_policy = attached().chain(owner).find(|name| self.tiering.programs.contains(name));
+        with_policy.or_else(|| attached().next()).or(owner)
+    }
+
+    /// The most specific policy that covers a volume, and its scope.
+    pub(crate) fn tier_policy(&self, volume: VolumeId) -> (Scope, Policy) {
+        if let Some(&policy) = self.tiering.volumes.get(&volume) {
+            return (Scope::Volume(volume), policy);
+        }
+        let program = self.tier_program(volume);
+        match program.and_then(|name| Some((name, self.tiering.programs.get(name)?))) {
+            Some((name, &policy)) => (Scope::Program(name.clone()), policy),
+            None => (Scope::Cluster, self.cluster_tier_policy()),
+        }
+    }
+
+    pub(crate) fn cluster_tier_policy(&self) -> Policy {
+        self.tiering.cluster.get(&Single).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn is_draining(&self, server: ServerId, device: &str) -> bool {
+        self.tiering.drains.get(&server).is_some_and(|devices| devices.contains(device))
+    }
+}

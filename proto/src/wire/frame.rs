@@ -85,6 +85,8 @@ pub enum Frame {
     Stream(Box<rpc::StreamBody>),
     /// A migration verification message between replicas of a segment. Requires feature level 1.
     Verify(Box<rpc::VerifyBody>),
+    /// A primary's chunk heat, for the segment's other replicas. Requires feature level 1.
+    Heat(Box<rpc::HeatBody>),
 }
 
 macro_rules! kinds {
@@ -106,6 +108,7 @@ kinds! {
     STREAM = 55,
     MEND_ASK = 60, MEND_BLOCKS = 61, MEND_NOTHING = 62, MEND_HOLE = 63,
     VERIFY = 70,
+    HEAT = 75,
 }
 
 const CHANGE_ACTIVATE: u32 = 0;

@@ -247,6 +247,10 @@ impl Control for Fake {
         panic!("a meta node at feature level 0 was sent telemetry")
     }
 
+    fn report_tiers(&self, _: rpc::TierReport) -> Answer<'_, rpc::TierOrders> {
+        panic!("a meta node at feature level 0 was sent a tier report")
+    }
+
     fn change_sets(&self, _: rpc::ChangeSetsRequest) -> Answer<'_, rpc::ChangeSetsReply> {
         panic!("a meta node at feature level 0 was sent a batch")
     }

@@ -152,6 +152,7 @@ impl Scene {
             registration,
             stats,
             shards: vec![shard],
+            tiering: Arc::default(),
             verification: super::verification::VerificationRelay::default(),
         };
         let (to_server, reports) = mpsc::channel(REPORTS_MAX);

@@ -4,5 +4,6 @@ pub(super) mod pace;
 pub(super) mod repair;
 pub(super) mod scrub;
 pub(super) mod stream;
+pub(super) mod tiering;
 pub(super) mod transfer;
 pub(super) mod verify;

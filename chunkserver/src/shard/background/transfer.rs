@@ -38,6 +38,11 @@ pub(in crate::shard) struct Transfers {
 }
 
 impl Transfers {
+    /// Whether any replica is receiving a transfer.
+    pub(in crate::shard) fn is_receiving(&self) -> bool {
+        !self.incoming.is_empty()
+    }
+
     /// Marks the chunks that `entry` changes as complete unless the transfer sends an image of them, so that
     /// they can be destaged before the transfer ends.
     pub(in crate::shard) fn mark_complete(

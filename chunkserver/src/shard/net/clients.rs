@@ -204,6 +204,9 @@ impl Shard {
     fn serve(&mut self, id: RequestId, request: Request<Payload>) {
         let segment = request.segment;
         if let Some(&replica) = self.by_segment.get(&segment) {
+            if !Snapshots::is_internal(id) {
+                self.track_heat(segment, &request.action);
+            }
             if !Snapshots::is_internal(id) && self.is_gated(replica, &request) {
                 return self.gate(id, request);
             }

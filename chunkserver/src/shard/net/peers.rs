@@ -331,6 +331,10 @@ impl Shard {
                 true
             }
             Frame::Stream(body) => self.stream_frame(peer, *body),
+            Frame::Heat(body) => {
+                self.receive_heat(&body);
+                true
+            }
             Frame::Verify(body) => {
                 self.receive_verify(*body);
                 true

@@ -86,6 +86,11 @@ impl ShardStore {
         self.store.devices()
     }
 
+    /// Number of shards that share the devices.
+    pub fn shards(&self) -> usize {
+        self.store.config.shards.max(1)
+    }
+
     /// Index in [`devices`](Self::devices) of the device that holds a chunk, or `None` if it has no slot yet.
     pub fn device_of(&self, replica: ReplicaId, chunk: u32) -> Option<usize> {
         self.device_index(self.device_id(replica, chunk)?)

@@ -29,7 +29,8 @@ pub(super) const NO_MIGRATION_NOTE: &str =
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// CSV file, plain or gzipped, or - for standard input. Its columns are either
-    /// `timestamp_s,program,metric,value`, or a time and one column per series
+    /// `timestamp_s,program,metric,value`, or a time and one column per series. A block trace
+    /// evaluates tiering instead
     file: PathBuf,
     /// Also write a self-contained report with plots
     #[arg(long, value_name = "FILE")]
@@ -37,11 +38,20 @@ pub(crate) struct Args {
     /// Seed of the LSTM's initial weights
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    #[command(flatten)]
+    block: crate::commands::tiering::replay::Args,
 }
 
 pub(crate) fn run(output: Output, args: &Args) -> Result<(), Failure> {
     let name = args.file.display().to_string();
-    let trace = replay::read(&mut open(&args.file)?).map_err(|error| match error {
+    let (is_block, mut input) = crate::block_trace::sniff(open(&args.file)?)
+        .map_err(|error| Failure::new(Code::Other, format!("read {name}: {error}")))?;
+    if is_block && args.html.is_some() {
+        return Err(Failure::new(Code::Usage, "--html needs a series, and this is a block trace"));
+    } else if is_block {
+        return crate::commands::tiering::replay::run(output, &name, input, &args.block);
+    }
+    let trace = replay::read(&mut input).map_err(|error| match error {
         ReadError::Io(error) => Failure::new(Code::Other, format!("read {name}: {error}")),
         error => Failure::new(Code::Usage, format!("{name}: {error}"))
             .hint("docs/guides/replay.md describes the accepted formats"),

@@ -1,11 +1,78 @@
-//! Placeholder for the top-level tiering commands.
-#![allow(clippy::unused_async)]
+//! `tidewater tier` and `tidewater device`.
+
+mod device;
+mod heat;
+mod policy;
+pub(crate) mod replay;
+mod status;
+
+use clap::Subcommand;
+use serde::Serialize;
+use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
 use crate::{commands::Context, failure::Failure};
+pub(crate) use heat::draw as draw_heat;
 
-#[derive(Debug, clap::Subcommand)]
-pub(crate) enum Noun {}
+#[derive(Debug, Subcommand)]
+pub(crate) enum Noun {
+    /// Show and control how chunks are placed on NVMe, SSD and HDD
+    #[command(subcommand)]
+    Tier(Verb),
+    /// List and drain the chunkservers' devices
+    #[command(subcommand)]
+    Device(device::Verb),
+}
 
-pub(crate) async fn run(_context: &Context, noun: Noun) -> Result<(), Failure> {
-    match noun {}
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Show the bytes, hit ratio and moves of each tier, and the heat of each volume
+    Status,
+    /// Draw a volume's heat and tiers by offset
+    Heat(heat::Args),
+    /// Set, clear and list tier policies
+    #[command(subcommand)]
+    Policy(policy::Verb),
+}
+
+pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
+    match noun {
+        Noun::Tier(Verb::Status) => status::run(context).await,
+        Noun::Tier(Verb::Heat(args)) => heat::run(context, args).await,
+        Noun::Tier(Verb::Policy(verb)) => policy::run(context, verb).await,
+        Noun::Device(verb) => device::run(context, verb).await,
+    }
+}
+
+fn tier_name(tier: rpc::Tier) -> String {
+    tier.as_str_name().to_lowercase()
+}
+
+fn bytes_at(chunks: &[u64], index: usize) -> u64 {
+    chunks.get(index).map_or(0, |chunks| chunks.saturating_mul(CHUNK_BYTES))
+}
+
+#[derive(Serialize)]
+struct TierBytes {
+    nvme: u64,
+    ssd: u64,
+    hdd: u64,
+}
+
+impl TierBytes {
+    fn of(chunks: &[u64]) -> Self {
+        Self { nvme: bytes_at(chunks, 0), ssd: bytes_at(chunks, 1), hdd: bytes_at(chunks, 2) }
+    }
+}
+
+#[derive(Serialize)]
+struct ClassBytes {
+    hot: u64,
+    warm: u64,
+    cold: u64,
+}
+
+impl ClassBytes {
+    fn of(chunks: &[u64]) -> Self {
+        Self { hot: bytes_at(chunks, 0), warm: bytes_at(chunks, 1), cold: bytes_at(chunks, 2) }
+    }
 }

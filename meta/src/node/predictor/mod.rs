@@ -83,7 +83,6 @@ impl Predictor {
     }
 
     /// The time until the volume's next forecast peak: zero during a peak, and `None` if none is in sight.
-    #[allow(dead_code)]
     pub(crate) fn next_peak(&self, volume: VolumeId) -> Option<Duration> {
         let start = lock(&self.published).volumes.get(&volume)?.1?;
         Some(start.saturating_duration_since(Instant::now()))

@@ -103,6 +103,10 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Telemetry", "GetLoad" | "QueryMetrics" | "ListSlos") => only(READ),
         ("Telemetry", "SetSlo" | "ClearSlo") => only(ADMIN),
 
+        ("Tiering", "ReportTiers") => only(SERVER),
+        ("Tiering", "ListTierPolicies" | "GetTierStatus" | "GetHeatMap") => only(READ),
+        ("Tiering", "SetTierPolicy" | "DrainDevice") => only(ADMIN),
+
         ("Upgrades", "GetUpgradeStatus") => only(READ),
         ("Upgrades", "FinalizeUpgrade") => only(ADMIN),
 

@@ -154,6 +154,7 @@ pub(super) fn remove(step: &mut Step<'_>, server: ServerId) -> Outcome {
     }
     forget_retired(step, server);
     step.state.index.stores.remove(&row.store);
+    super::tiering::forget_server(step, server);
     step.state.servers.remove(&server);
     step.event(EventKind::ServerRemoved, Note { actor: "operator", ..note(server, row.store) });
     Ok(Applied::Done)

@@ -42,6 +42,7 @@ pub fn decode(header: &Header, body: Bytes, payload: Bytes) -> Result<Frame, Fra
         kind::LEASES => decoder.leases(),
         kind::STREAM => Ok(Frame::Stream(Box::new(decoder.message()?))),
         kind::MEND_ASK..=kind::MEND_HOLE => decoder.mend(),
+        kind::HEAT => Ok(Frame::Heat(Box::new(decoder.message()?))),
         kind::VERIFY => Ok(Frame::Verify(Box::new(decoder.message()?))),
         kind => Err(FrameError::Kind { kind }),
     }

@@ -32,6 +32,7 @@ pub fn encode(frame: &Frame, head: &mut BytesMut) -> Option<Bytes> {
         Frame::Leases(wires) => out.leases(wires),
         Frame::Stream(body) => out.message(kind::STREAM, body.as_ref()),
         Frame::Mend(mend) => out.mend(mend),
+        Frame::Heat(body) => out.message(kind::HEAT, body.as_ref()),
         Frame::Verify(body) => out.message(kind::VERIFY, body.as_ref()),
     }
     out.finish(head)

@@ -1,0 +1,131 @@
+//! Sends the shards' heat summaries to the metadata cluster, fits the classes, and passes the rules to the shards.
+
+use std::{
+    cell::Cell,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use tidewater_proto::{
+    feature_level::BASE,
+    rpc,
+    tiering::{TIERS, sum_cells, sum_volumes},
+};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep},
+};
+
+use super::{HEARTBEAT, control_loop::ControlLoop, heartbeat};
+use crate::{
+    shard::{ShardCommand, TierSummary},
+    store::Device,
+    tiering::{self, Classes},
+};
+
+/// Interval between reports, per [`VOLUMES_PER_PERIOD`] volumes and up to [`PERIODS_MAX`] times.
+const PERIOD: Duration = Duration::from_secs(1);
+const VOLUMES_PER_PERIOD: usize = 500;
+const PERIODS_MAX: usize = 8;
+/// Half-life of the access counts behind the hit ratio.
+const RECENT_HALF_LIFE_SECONDS: f64 = 60.0;
+
+/// The last report, for the metrics endpoint.
+#[derive(Debug, Default)]
+pub(super) struct LatestReport(Mutex<rpc::TierReport>);
+
+impl LatestReport {
+    pub(super) fn get(&self) -> rpc::TierReport {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Continues the decayed counts of the previous report in `report`, and stores it.
+    fn replace(&self, report: &mut rpc::TierReport, elapsed: Duration) {
+        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let decay = (-elapsed.as_secs_f64() / RECENT_HALF_LIFE_SECONDS).exp2();
+        for (tier, new) in report.counters.iter_mut().enumerate() {
+            let old = latest.counters.get(tier).copied().unwrap_or_default();
+            let added = new.accesses.saturating_sub(old.accesses);
+            new.recent_accesses = old.recent_accesses * decay + added as f64;
+        }
+        latest.clone_from(report);
+    }
+}
+
+/// Never returns. While the metadata cluster is unreachable, the shards keep their last rules.
+pub(super) async fn relay(server: &ControlLoop, level: &Cell<u32>) {
+    let (mut pause, mut reported_at, mut maps) = (HEARTBEAT, Instant::now(), Vec::new());
+    loop {
+        sleep(pause).await;
+        if level.get() == BASE {
+            continue;
+        }
+        let Some(summaries) = summaries(server).await else { continue };
+        let mut report = merge(server, &summaries);
+        server.tiering.replace(&mut report, reported_at.elapsed());
+        reported_at = Instant::now();
+        pause =
+            PERIOD * report.volumes.len().div_ceil(VOLUMES_PER_PERIOD).clamp(1, PERIODS_MAX) as u32;
+        let orders = match server.environment.control.report_tiers(report).await {
+            Ok(orders) => orders,
+            Err(error) => {
+                tracing::debug!(%error, "cannot report tier usage");
+                continue;
+            }
+        };
+        if orders.maps != maps {
+            // An operator is waiting for a heat map.
+            maps.clone_from(&orders.maps);
+            pause = Duration::ZERO;
+        }
+        let samples: Vec<_> = summaries.into_iter().flat_map(|shard| shard.samples).collect();
+        let classes = if samples.is_empty() {
+            Classes::default()
+        } else {
+            tokio::task::spawn_blocking(|| tiering::fit(samples)).await.unwrap_or_default()
+        };
+        let orders = Arc::new((orders, classes));
+        for shard in &server.shards {
+            // The next report repeats the orders.
+            drop(shard.try_send(ShardCommand::TierOrders(Arc::clone(&orders))));
+        }
+    }
+}
+
+async fn summaries(server: &ControlLoop) -> Option<Vec<TierSummary>> {
+    let mut summaries = Vec::new();
+    for shard in &server.shards {
+        let (answer, summary) = oneshot::channel();
+        shard.try_send(ShardCommand::TierReport(answer)).ok()?;
+        summaries.push(summary.await.ok()?);
+    }
+    Some(summaries)
+}
+
+fn merge(server: &ControlLoop, summaries: &[TierSummary]) -> rpc::TierReport {
+    let shards = || summaries.iter().map(|shard| &shard.report);
+    let mut counters = vec![rpc::TierCounters::default(); TIERS.len()];
+    for shard in shards() {
+        counters.iter_mut().zip(&shard.counters).for_each(|(sum, own)| sum.add(own));
+    }
+    let maps = || shards().flat_map(|shard| &shard.maps);
+    let whole = |first: &rpc::HeatMap| {
+        let key = (first.volume, first.cell_chunks);
+        let parts: Vec<_> = maps().filter(|map| (map.volume, map.cell_chunks) == key).collect();
+        let cells = sum_cells(parts.iter().flat_map(|map| &map.cells));
+        (parts.len() == summaries.len()).then(|| rpc::HeatMap { cells, ..first.clone() })
+    };
+    let device = |device: &Device| rpc::DeviceUsage {
+        server: server.id.0,
+        device: Some(heartbeat::device(device)),
+        draining: device.is_draining(),
+    };
+    rpc::TierReport {
+        server: server.id.0,
+        counters,
+        volumes: sum_volumes(shards().flat_map(|shard| &shard.volumes)).into_values().collect(),
+        maps: shards().take(1).flat_map(|shard| &shard.maps).filter_map(whole).collect(),
+        devices: server.stats.store.devices().iter().map(device).collect(),
+        partial: shards().any(|shard| shard.partial),
+    }
+}

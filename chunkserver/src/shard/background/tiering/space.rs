@@ -1,0 +1,120 @@
+//! Presents the store's chunk locations and free space to the policy.
+
+use std::collections::BTreeMap;
+
+use tidewater_proto::ids::{ReplicaId, SegmentId};
+
+use super::segment_id;
+use crate::{
+    shard::Owned,
+    store::ShardStore,
+    tiering::{ChunkId, Location, Move, Placement, Room, SegmentKey, TIERS},
+};
+
+/// Slots kept free beyond the store's reserve, so that a promotion need not wait for its victim to leave.
+const SWAP_SLOTS: u32 = 4;
+
+pub(super) struct StoreView<'a> {
+    pub(super) store: &'a ShardStore,
+    pub(super) by_segment: &'a BTreeMap<SegmentId, ReplicaId>,
+    pub(super) owned: &'a BTreeMap<ReplicaId, Owned>,
+}
+
+impl StoreView<'_> {
+    fn replica(&self, segment: SegmentKey) -> Option<ReplicaId> {
+        self.by_segment.get(&segment_id(segment)).copied()
+    }
+}
+
+impl Placement for StoreView<'_> {
+    fn list(&self, segment: SegmentKey, into: &mut Vec<Location>) -> bool {
+        let Some(replica) = self.replica(segment) else { return false };
+        let devices = self.store.devices();
+        into.extend(self.store.chunk_devices(replica, 0).filter_map(|(chunk, device)| {
+            let (tier, draining) = (devices[device].tier() as usize, devices[device].is_draining());
+            Some(Location { chunk: chunk.try_into().ok()?, tier, draining })
+        }));
+        true
+    }
+
+    fn holds(&self, id: ChunkId) -> bool {
+        self.replica(id.segment).is_some_and(|replica| self.store.holds(replica, id.chunk.into()))
+    }
+
+    fn tier(&self, id: ChunkId) -> Option<usize> {
+        let device = self.store.device_of(self.replica(id.segment)?, id.chunk.into())?;
+        Some(self.store.devices()[device].tier() as usize)
+    }
+
+    fn leads(&self, segment: SegmentKey) -> bool {
+        let owned = self.replica(segment).and_then(|replica| self.owned.get(&replica));
+        owned.is_some_and(|owned| owned.replica.leads())
+    }
+}
+
+/// The slots of a tier's usable devices, which all shards share.
+#[derive(Clone, Copy, Debug, Default)]
+struct Slots {
+    capacity: u64,
+    free: u64,
+    reserve: u64,
+}
+
+/// The space of each tier, for a shard that has `residents` chunks on them and `moving` in flight.
+pub(super) fn rooms(
+    store: &ShardStore,
+    moving: &(impl Iterator<Item = Move> + Clone),
+    residents: [u64; TIERS],
+) -> [Option<Room>; TIERS] {
+    let mut tiers = [None::<Slots>; TIERS];
+    for (index, device) in store.devices().iter().enumerate() {
+        if !device.has_failed() && !device.is_draining() {
+            let (free, capacity) = device.room();
+            let slots = tiers[device.tier() as usize].get_or_insert_default();
+            slots.capacity += u64::from(capacity);
+            slots.free += u64::from(free);
+            slots.reserve += u64::from(store.reserve_slots(index) + SWAP_SLOTS.min(capacity / 8));
+        }
+    }
+    if let Some(slowest) = tiers.iter_mut().flatten().last() {
+        slowest.reserve = 0;
+    }
+    std::array::from_fn(|tier| {
+        let arriving = moving.clone().filter(|moving| moving.to == tier).count() as u64;
+        let leaving = moving.clone().filter(|moving| moving.from == tier).count() as u64;
+        Some(room(tiers[tier]?, (arriving, leaving), residents[tier], store.shards() as u64))
+    })
+}
+
+/// An arriving chunk may or may not have taken its slot yet, so each figure assumes the case that causes no move.
+fn room(slots: Slots, (arriving, leaving): (u64, u64), resident: u64, shards: u64) -> Room {
+    let Slots { capacity, free, mut reserve } = slots;
+    // A sixteenth may be in mixed slots, which hold no chunk.
+    let share = (capacity - capacity / 16).saturating_sub(reserve) / shards;
+    // A shard below its share takes part of the reserve, which the shards above their share then restore.
+    if shards > 1 && resident < share {
+        reserve /= 2;
+    }
+    Room {
+        capacity: capacity / shards,
+        spare: (free + leaving).saturating_sub(reserve + arriving),
+        excess: reserve.saturating_sub(free + leaving),
+        is_full: free <= arriving,
+        is_exhausted: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shard_below_its_share_gains_space_from_the_others() {
+        let full = Slots { capacity: 160, free: 10, reserve: 10 };
+        assert_eq!(room(full, (0, 0), 150, 1).spare, 0);
+        assert_eq!(room(full, (0, 0), 0, 2).spare, 5);
+        let borrowed = Slots { free: 5, ..full };
+        assert_eq!([0, 150].map(|resident| room(borrowed, (0, 0), resident, 2).excess), [0, 5]);
+        assert_eq!(room(borrowed, (0, 5), 150, 2).excess, 0, "the demotions are under way");
+    }
+}

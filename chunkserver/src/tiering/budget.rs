@@ -1,0 +1,56 @@
+//! The byte budget for moves.
+
+use std::time::Duration;
+
+use super::CHUNK_BYTES;
+
+/// Longest burst that an idle budget saves up.
+const BURST_SECONDS: f64 = 0.25;
+
+/// The work that moves compete with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Pressure {
+    /// Nothing.
+    Idle,
+    /// Client I/O.
+    Clients,
+    /// Client I/O with deep queues.
+    Saturated,
+    /// A rebuild or a migration.
+    Rebuild,
+}
+
+impl Pressure {
+    /// The part of `limit` that moves may use.
+    pub fn rate(self, limit: u64) -> u64 {
+        match self {
+            Self::Idle => limit,
+            Self::Clients => limit / 2,
+            Self::Saturated => limit / 8,
+            Self::Rebuild => limit / 16,
+        }
+    }
+}
+
+/// A token bucket. It may go into debt by one swap, so that any positive rate makes progress.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Budget {
+    bytes: f64,
+    at: Duration,
+}
+
+impl Budget {
+    /// Adds the bytes earned since the last call, and returns whether a move may start.
+    pub fn allows(&mut self, now: Duration, bytes_per_second: u64) -> bool {
+        let rate = bytes_per_second as f64;
+        let earned = rate * now.saturating_sub(self.at).as_secs_f64();
+        (self.bytes, self.at) = ((self.bytes + earned).min(rate * BURST_SECONDS), now);
+        self.bytes > 0.0
+    }
+
+    /// Pays for the move of one chunk.
+    pub fn charge(&mut self) {
+        self.bytes -= CHUNK_BYTES as f64;
+    }
+}

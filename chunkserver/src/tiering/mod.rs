@@ -1,0 +1,44 @@
+//! Decides which chunks belong on which tier. Nothing here reads a clock or does I/O, so the shard and the trace
+//! replay run the same policy.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `heat` | the 12-byte record of a chunk's accesses |
+//! | `table` | the records of each segment, and their stored form |
+//! | `streams` | detection of sequential readers |
+//! | `payback` | whether promoting on a miss pays off for a volume |
+//! | `shadow` | whether recency or frequency should rank the chunks |
+//! | `classes`, `clustering` | hot, warm and cold, and the k-means fit that separates them |
+//! | `volume` | a volume's rule and statistics |
+//! | `survey` | the periodic pass over all chunks |
+//! | `policy` | the choice of moves |
+//! | `budget` | the byte budget |
+//! | [`replay`] | evaluation on block traces |
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod budget;
+mod classes;
+mod clustering;
+mod heat;
+mod payback;
+mod policy;
+pub mod replay;
+mod shadow;
+mod streams;
+mod survey;
+mod table;
+#[cfg(test)]
+mod tests;
+mod volume;
+
+pub use budget::{Budget, Pressure};
+pub use classes::{Classes, Features};
+pub use clustering::fit;
+pub use policy::{Access, Move, Policy, Room};
+pub use table::{ChunkId, Location, Placement, SegmentKey};
+pub use volume::{Census, Rule};
+
+/// Number of tiers. Tier 0 is NVMe, 1 is SSD and 2 is HDD.
+pub const TIERS: usize = 3;
+/// The unit of tiering.
+const CHUNK_BYTES: u64 = 1 << 20;

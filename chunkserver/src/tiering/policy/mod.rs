@@ -1,0 +1,428 @@
+//! The tiering state of a shard, and its reaction to requests.
+
+mod moves;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use super::{
+    CHUNK_BYTES, TIERS,
+    classes::{Classes, Features, features},
+    heat::{AHEAD, EVACUATE, Heat, MOVING, ON_TRIAL, PASSED, QUEUED, ticks},
+    payback::{Payback, Trials},
+    shadow::Shadows,
+    streams::Streams,
+    survey::{Findings, LIST_MAX, Pool, Survey, Surveyed, Tiers},
+    table::{ChunkId, Placement, SegmentKey, Table},
+    volume::{Census, Rule, Volume},
+};
+
+/// Promotions that may wait for the budget. The oldest is dropped.
+const QUEUE_MAX: usize = 256;
+/// Listed victims that take turns as rivals in payback trials.
+const RIVALS: usize = 16;
+/// Accesses from which a miss is worth comparing with a victim.
+const FREQUENT_ACCESSES: f32 = 2.5;
+/// A stream reads ahead by at most this share of the fastest tier, and this many chunks.
+const AHEAD_SHARE: u64 = 8;
+const AHEAD_MAX: u64 = 128;
+
+/// A client request, within one segment.
+#[derive(Clone, Copy, Debug)]
+pub struct Access {
+    /// The segment.
+    pub segment: SegmentKey,
+    /// Offset within the segment.
+    pub offset: u64,
+    /// Length.
+    pub bytes: u64,
+    /// Whether the request is a read.
+    pub is_read: bool,
+}
+
+/// The space of one tier, in chunks, as if the moves in flight had finished.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Room {
+    /// The size of the tier.
+    pub capacity: u64,
+    /// Free space beyond the reserve for new writes.
+    pub spare: u64,
+    /// Chunks to demote to restore the reserve.
+    pub excess: u64,
+    /// Whether there is no free slot, even in the reserve.
+    pub is_full: bool,
+    /// Whether evictions cannot make room either. The policy sets this field.
+    pub is_exhausted: bool,
+}
+
+/// A move of one chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Move {
+    /// The chunk.
+    pub chunk: ChunkId,
+    /// Its tier.
+    pub from: usize,
+    /// The target tier, which equals `from` only in a drain.
+    pub to: usize,
+}
+
+/// The reason for a promotion, which determines what it may evict.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Claim {
+    Pin,
+    /// A miss in a volume with reuse, or read-ahead.
+    Recency,
+    Frequency,
+}
+
+/// The tiering state of one shard.
+#[derive(Debug)]
+pub struct Policy {
+    table: Table,
+    volumes: BTreeMap<u64, Volume>,
+    classes: Classes,
+    streams: Streams,
+    shadows: Shadows,
+    trials: Trials,
+    survey: Survey,
+    found: Findings,
+    /// Promotions that requests have triggered. The newest, at the back, goes first.
+    queue: VecDeque<(ChunkId, Claim)>,
+    tiers: Tiers,
+    /// The time that a promotion takes.
+    delay: Duration,
+    /// Volumes that exceeded their quota at the last survey.
+    over_quota: Vec<u64>,
+    /// The excess that the last survey saw. Later excess consists of new chunks, which are not listed as victims
+    /// yet, so it must not evict hot ones.
+    surveyed_excess: [u64; TIERS],
+    residents: [u64; TIERS],
+    /// Rejected candidates of the current list of rising chunks.
+    rejected: usize,
+    /// The trials of all volumes together.
+    payback: Payback,
+    drain_only: bool,
+    accesses: [u64; TIERS],
+    surveys: u64,
+}
+
+impl Policy {
+    /// Creates a policy that expects a promotion to take `delay`.
+    pub fn new(delay: Duration) -> Self {
+        Self {
+            table: Table::default(),
+            volumes: BTreeMap::new(),
+            classes: Classes::default(),
+            streams: Streams::default(),
+            shadows: Shadows::default(),
+            trials: Trials::default(),
+            survey: Survey::default(),
+            found: Findings::default(),
+            queue: VecDeque::new(),
+            tiers: Tiers::default(),
+            delay,
+            over_quota: Vec::new(),
+            surveyed_excess: [0; TIERS],
+            residents: [0; TIERS],
+            rejected: 0,
+            payback: Payback::default(),
+            drain_only: false,
+            accesses: [0; TIERS],
+            surveys: 0,
+        }
+    }
+
+    /// Starts tracking a segment.
+    pub fn add_segment(&mut self, segment: SegmentKey) {
+        self.table.0.entry(segment).or_default();
+        self.volumes.entry(segment.0).or_default();
+    }
+
+    /// Forgets a segment, and its volume if it was the last one.
+    pub fn remove_segment(&mut self, segment: SegmentKey) {
+        self.table.0.remove(&segment);
+        if self.table.0.range((segment.0, 0)..=(segment.0, u32::MAX)).next().is_none() {
+            self.volumes.remove(&segment.0);
+        }
+    }
+
+    /// Replaces the rule of every volume.
+    pub fn set_rules(&mut self, rule: impl Fn(u64) -> Rule) {
+        for (&id, volume) in &mut self.volumes {
+            volume.set_rule(rule(id));
+        }
+    }
+
+    /// Replaces the class boundaries.
+    pub fn set_classes(&mut self, classes: Classes) {
+        self.classes = classes;
+    }
+
+    /// Suspends or resumes all moves other than those that a rule or a drain requires.
+    pub fn set_drain_only(&mut self, drain_only: bool) {
+        self.drain_only = drain_only;
+    }
+
+    /// Updates the space of each tier. A tier without a usable device is `None`.
+    pub fn set_rooms(&mut self, rooms: [Option<Room>; TIERS]) {
+        self.tiers = Tiers(rooms);
+        for tier in 0..TIERS {
+            let is_stuck = self.lower_tier(tier, tier).is_none()
+                || self.found.victims.get(&Pool::Tier(tier)).is_none_or(VecDeque::is_empty);
+            if let Some(room) = &mut self.tiers.0[tier] {
+                room.is_exhausted = room.spare == 0 && is_stuck;
+            }
+        }
+    }
+
+    /// Records a client request.
+    pub fn access(&mut self, time: Duration, access: &Access, placement: &dyn Placement) {
+        let (now, segment) = (ticks(time), access.segment);
+        let fastest = self.tiers.fastest();
+        let capacity = self.tiers.0[fastest].map_or(0, |room| room.capacity);
+        let is_tiered = fastest < self.tiers.slowest();
+        let depth_max = (capacity / AHEAD_SHARE).clamp(1, AHEAD_MAX);
+        let seen = self.streams.observe(time, access, self.delay, depth_max);
+        let id = |chunk: u64| Some(ChunkId { segment, chunk: chunk.try_into().ok()? });
+        let chunks =
+            access.offset / CHUNK_BYTES..(access.offset + access.bytes).div_ceil(CHUNK_BYTES);
+        for id in chunks.filter_map(id) {
+            let Some(records) = self.table.0.get_mut(&segment) else { return };
+            let at = match records.find(id.chunk) {
+                Ok(at) => at,
+                Err(_) if access.is_read && !placement.holds(id) => continue,
+                Err(at) => {
+                    records.insert(at, Heat::new(id.chunk, placement.tier(id), now));
+                    at
+                }
+            };
+            let heat = &mut records.0[at];
+            heat.record(now, access.is_read, seen.is_sequential);
+            if heat.is(ON_TRIAL) {
+                let is_open = self.trials.accessed(id, time, |volume, won| {
+                    self.payback.end(won);
+                    self.volumes.entry(volume).and_modify(|volume| volume.payback.end(won));
+                });
+                heat.set(ON_TRIAL, is_open);
+            }
+            let (heat, Some(tier)) = (*heat, heat.tier()) else { continue };
+            self.accesses[tier] += 1;
+            if is_tiered {
+                self.shadows.access(id, heat.accesses(now), time, self.delay, capacity);
+            }
+            if tier > fastest && !heat.is(MOVING) {
+                self.missed(time, id, heat);
+            }
+        }
+        if !is_tiered {
+            return;
+        }
+        for id in seen.ahead.rev().filter_map(id) {
+            let Some(heat) = self.table.get_mut(id) else { continue };
+            heat.advance(now, 0.0, 0.0);
+            heat.set(AHEAD, true);
+            self.enqueue(id, Claim::Recency);
+        }
+        // A chunk that a scan has passed makes room for the next one.
+        if let Some(id) = seen.passed.and_then(id)
+            && let Some(heat) = self.table.get_mut(id)
+        {
+            heat.set(AHEAD, false);
+            heat.set(PASSED, true);
+            if !heat.is_reused(now) {
+                self.list_victim(id, true);
+            }
+        }
+    }
+
+    fn missed(&mut self, time: Duration, id: ChunkId, heat: Heat) {
+        let Some(volume) = self.volumes.get_mut(&id.segment.0) else { return };
+        let now = ticks(time);
+        let is_frequent = heat.accesses(now) > FREQUENT_ACCESSES && !heat.is_scanned(now);
+        let payback = if volume.payback.is_new() { self.payback } else { volume.payback };
+        let pays = payback.pays() || self.shadows.recency_leads && payback.has_reuse();
+        let fastest = self.tiers.fastest();
+        let has_room = self.tiers.0[fastest].is_some_and(|room| room.spare > 0);
+        let victims = self.found.victims.get(&Pool::Tier(fastest)).filter(|_| !has_room);
+        let rival = victims.and_then(|victims| {
+            victims.get(self.trials.begun % victims.len().clamp(1, RIVALS)).copied()
+        });
+        if !heat.is(ON_TRIAL) && (has_room || rival.is_some()) {
+            volume.payback.begin();
+            self.payback.begin();
+            self.trials.begin(id, rival, time + self.delay);
+            for chunk in [id].into_iter().chain(rival) {
+                self.table.set(chunk, ON_TRIAL, true);
+            }
+        }
+        if pays || is_frequent {
+            self.enqueue(id, if pays { Claim::Recency } else { Claim::Frequency });
+        }
+    }
+
+    fn enqueue(&mut self, id: ChunkId, claim: Claim) {
+        let is_below = |heat: Heat| heat.tier().is_some_and(|tier| tier > self.tiers.fastest());
+        if !self.table.get(id).is_some_and(|heat| is_below(heat) && !heat.is(QUEUED | MOVING)) {
+            return;
+        }
+        if self.queue.len() == QUEUE_MAX
+            && let Some((oldest, _)) = self.queue.pop_front()
+        {
+            self.table.set(oldest, QUEUED, false);
+        }
+        self.table.set(id, QUEUED, true);
+        self.queue.push_back((id, claim));
+    }
+
+    /// Adds a chunk on the fastest tier to the victims between surveys.
+    fn list_victim(&mut self, id: ChunkId, first: bool) {
+        let has_quota = self.volumes.get(&id.segment.0).and_then(Volume::quota_room).is_some();
+        let quota = has_quota.then_some(Pool::Quota(id.segment.0));
+        for pool in [Pool::Tier(self.tiers.fastest())].into_iter().chain(quota) {
+            let victims = self.found.victims.entry(pool).or_default();
+            victims.truncate(LIST_MAX);
+            if first { victims.push_front(id) } else { victims.push_back(id) }
+        }
+    }
+
+    /// Continues the survey. Call it every 25 ms.
+    pub fn tick(&mut self, time: Duration, placement: &dyn Placement) {
+        let mut state = Surveyed {
+            ranking: self.ranking(),
+            table: &mut self.table,
+            volumes: &mut self.volumes,
+            classes: &self.classes,
+            tiers: self.tiers,
+        };
+        let Some(found) = self.survey.step(time, &mut state, placement) else { return };
+        self.found = found;
+        self.surveys += 1;
+        self.surveyed_excess = self.tiers.0.map(|room| room.map_or(0, |room| room.excess));
+        self.over_quota.clear();
+        self.residents = [0; TIERS];
+        let fastest = self.tiers.fastest();
+        let can_demote = self.lower_tier(fastest, fastest).is_some();
+        for (&id, volume) in &mut self.volumes {
+            volume.census = std::mem::take(&mut volume.counting);
+            self.residents.iter_mut().zip(volume.census.tiers).for_each(|(sum, own)| *sum += own);
+            volume.fast_chunks = volume.census.tiers[fastest].cast_signed();
+            if let Some(room @ ..0) = volume.quota_room() {
+                volume.census.misplaced += room.unsigned_abs();
+                volume.census.blocked += if can_demote { 0 } else { room.unsigned_abs() };
+                self.over_quota.push(id);
+            }
+        }
+    }
+
+    /// Whether requests have triggered promotions.
+    pub fn has_queued(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    /// Records that a move has started.
+    pub fn started(&mut self, started: Move) {
+        self.table.set(started.chunk, MOVING, true);
+        self.count_move(started, 1);
+    }
+
+    /// Records the end of a move that ran for `took`.
+    pub fn finished(&mut self, ended: Move, moved: bool, took: Duration) {
+        let Some(heat) = self.table.get_mut(ended.chunk) else { return };
+        heat.set(MOVING, false);
+        if !moved {
+            return self.count_move(ended, -1);
+        }
+        heat.place(Some(ended.to));
+        heat.set(EVACUATE, false);
+        if ended.to < ended.from {
+            self.delay = (self.delay * 7 + took) / 8;
+        }
+        if ended.to == self.tiers.fastest() {
+            self.list_victim(ended.chunk, false);
+        }
+    }
+
+    fn count_move(&mut self, counted: Move, sign: i64) {
+        let fastest = self.tiers.fastest();
+        if let Some(volume) = self.volumes.get_mut(&counted.chunk.segment.0) {
+            volume.fast_chunks +=
+                sign * (i64::from(counted.to == fastest) - i64::from(counted.from == fastest));
+        }
+    }
+
+    /// The tier on which a volume's new chunks should start, if not the fastest.
+    pub fn home_tier(&self, volume: u64) -> Option<usize> {
+        let volume = self.volumes.get(&volume)?;
+        let at_quota = volume.quota_room().is_some_and(|room| room <= 0);
+        volume.rule.pin.or_else(|| self.tiers.present().nth(1).filter(|_| at_quota))
+    }
+
+    /// Encodes a segment's heat for the disk or for another replica.
+    pub fn export(&self, segment: SegmentKey, time: Duration) -> Option<Vec<u8>> {
+        Some(self.table.0.get(&segment)?.encode(ticks(time)))
+    }
+
+    /// Merges the result of [`export`](Self::export).
+    pub fn import(
+        &mut self,
+        segment: SegmentKey,
+        bytes: &[u8],
+        time: Duration,
+        placement: &dyn Placement,
+    ) {
+        if let Some(records) = self.table.0.get_mut(&segment) {
+            records.merge(bytes, |chunk| placement.holds(ChunkId { segment, chunk }), ticks(time));
+        }
+    }
+
+    /// The number, decayed accesses, tier and class (hot is 0) of every `stride`th chunk of a segment.
+    pub fn chunks(
+        &self,
+        segment: SegmentKey,
+        stride: usize,
+        time: Duration,
+    ) -> impl Iterator<Item = (u16, f32, Option<usize>, usize)> {
+        let (records, now) = (self.table.0.get(&segment).map_or(&[][..], |s| &s.0), ticks(time));
+        records.iter().step_by(stride).map(move |&heat| {
+            let class = self.classes.of(features(heat, now).as_ref());
+            (heat.chunk, heat.accesses(now), heat.tier(), class)
+        })
+    }
+
+    /// Each volume's summary as of the last survey.
+    pub fn census(&self) -> impl Iterator<Item = (u64, &Census)> {
+        self.volumes.iter().map(|(&id, volume)| (id, &volume.census))
+    }
+
+    /// A sample of the reused chunks, for [`fit`](super::fit).
+    pub fn samples(&self) -> &[Features] {
+        &self.found.samples
+    }
+
+    /// Whether the last survey found idle chunks that are not yet destaged.
+    pub fn wants_destage(&self) -> bool {
+        self.found.wants_destage
+    }
+
+    /// Chunks on each tier at the last survey.
+    pub fn residents(&self) -> [u64; TIERS] {
+        self.residents
+    }
+
+    /// Chunk accesses by the tier that served them.
+    pub fn accesses(&self) -> [u64; TIERS] {
+        self.accesses
+    }
+
+    /// Completed surveys.
+    pub fn surveys(&self) -> u64 {
+        self.surveys
+    }
+
+    /// Memory that grows with the stored data.
+    pub fn memory_bytes(&self) -> usize {
+        self.table.memory_bytes()
+    }
+}

@@ -1,0 +1,203 @@
+//! Chooses the next move.
+//!
+//! In order of precedence: demotions that restore free space or a quota, moves that a rule or a drain requires,
+//! promotions that requests have triggered, and promotions of chunks that are below the tier of their class.
+
+use std::time::Duration;
+
+use super::{Claim, Move, Policy};
+use crate::tiering::{
+    TIERS,
+    classes::features,
+    heat::{EVACUATE, Heat, MOVING, QUEUED, Ticks, ticks},
+    survey::Pool,
+    table::ChunkId,
+    volume::{Ranking, Volume},
+};
+
+/// A waiting promotion is dropped after this time.
+const QUEUE_SECONDS: f32 = 5.0;
+/// Listed victims that are scored again for each eviction.
+const VICTIMS_COMPARED: usize = 16;
+/// Candidates that one call of [`Policy::next_move`] may reject.
+const ATTEMPTS: usize = 32;
+/// A chunk is clearly more frequent than another with this many times its accesses, plus this many standard
+/// deviations.
+const FREQUENCY_FACTOR: f32 = 1.1;
+const FREQUENCY_NOISE: f32 = 1.5;
+/// A miss may evict a chunk of up to this many times its priority, because further accesses usually follow.
+const RECENCY_BONUS: f32 = 2.0;
+/// A volume with this many times the weight of another keeps its hot chunks unless they are clearly less frequent.
+const OUTRANKING_WEIGHT: f32 = 1.5;
+
+impl Policy {
+    /// Returns the next move, and the eviction that must start with it. The rooms must be up to date.
+    pub fn next_move(&mut self, time: Duration) -> Option<(Move, Option<Move>)> {
+        let now = ticks(time);
+        if !self.drain_only
+            && let Some(demotion) = self.next_demotion(now)
+        {
+            return Some((demotion, None));
+        }
+        for _ in 0..ATTEMPTS {
+            let moves = if let Some(id) = self.found.required.pop_front() {
+                self.enforce(id, now)
+            } else if let Some((id, claim)) = self.queue.pop_back() {
+                self.table.set(id, QUEUED, false);
+                let is_fresh = |heat: Heat| heat.age_seconds(now) < QUEUE_SECONDS;
+                let is_fresh = self.table.get(id).is_some_and(is_fresh);
+                is_fresh.then(|| self.promote(id, self.tiers.fastest(), claim, now)).flatten()
+            } else {
+                let mut list = self.found.rising.first_entry()?;
+                let (pool, next) = (*list.key(), list.get_mut().pop_front());
+                let to = if let Pool::Tier(tier) = pool { tier } else { self.tiers.fastest() };
+                let moves = next.and_then(|id| self.promote(id, to, Claim::Frequency, now));
+                self.rejected += usize::from(moves.is_none());
+                // The rest of the list is colder still.
+                if next.is_none() || self.rejected >= ATTEMPTS {
+                    self.found.rising.remove(&pool);
+                    self.rejected = 0;
+                }
+                moves
+            };
+            if moves.is_some() {
+                return moves;
+            }
+        }
+        None
+    }
+
+    fn next_demotion(&mut self, now: Ticks) -> Option<Move> {
+        for tier in self.tiers.present() {
+            if self.tiers.0[tier].is_some_and(|room| room.excess > 0)
+                && let Some(victim) = self.victim(Pool::Tier(tier), now)
+                && (self.surveyed_excess[tier] > 0 || !self.is_protected(victim, now))
+                && let Some(demotion) = self.demotion(victim, now)
+            {
+                self.surveyed_excess[tier] = self.surveyed_excess[tier].saturating_sub(1);
+                return Some(demotion);
+            }
+        }
+        while let Some(&id) = self.over_quota.last() {
+            if self.volumes.get(&id).and_then(Volume::quota_room).is_some_and(|room| room < 0)
+                && let Some(victim) = self.victim(Pool::Quota(id), now)
+            {
+                return self.demotion(victim, now);
+            }
+            self.over_quota.pop();
+        }
+        None
+    }
+
+    fn is_protected(&self, id: ChunkId, now: Ticks) -> bool {
+        let found = self.volumes.get(&id.segment.0).zip(self.table.get(id));
+        found.is_some_and(|(volume, heat)| volume.protects(heat, now))
+    }
+
+    /// Moves a chunk to the tier that its rule requires, or off a draining device.
+    fn enforce(&mut self, id: ChunkId, now: Ticks) -> Option<(Move, Option<Move>)> {
+        let heat = self.table.get(id).filter(|heat| !heat.is(MOVING))?;
+        let (from, volume) = (heat.tier()?, self.volumes.get(&id.segment.0)?);
+        let required = self.tiers.required(volume, heat, now).filter(|&to| to != from);
+        if let Some(moves) = required.and_then(|to| self.promote(id, to, Claim::Pin, now)) {
+            return Some(moves);
+        }
+        let mut tiers = (from..TIERS).chain((0..from).rev());
+        let to = tiers.clone().find(|&tier| self.spare(tier) > 0);
+        let to = to.or_else(|| tiers.find(|&tier| self.tiers.0[tier].is_some_and(|r| !r.is_full)));
+        Some((Move { chunk: id, from, to: to.filter(|_| heat.is(EVACUATE))? }, None))
+    }
+
+    fn promote(
+        &mut self,
+        id: ChunkId,
+        to: usize,
+        claim: Claim,
+        now: Ticks,
+    ) -> Option<(Move, Option<Move>)> {
+        let heat = self.table.get(id).filter(|heat| !heat.is(MOVING))?;
+        let (from, volume) = (heat.tier()?, self.volumes.get(&id.segment.0)?);
+        let is_free = to < from && self.tiers.required(volume, heat, now).is_none();
+        if claim != Claim::Pin && (self.drain_only || !is_free) || self.tiers.0[to]?.is_full {
+            return None;
+        }
+        let promotion = Move { chunk: id, from, to };
+        let at_quota = to == self.tiers.fastest() && volume.quota_room().is_some_and(|r| r <= 0);
+        if !at_quota && self.spare(to) > 0 {
+            return Some((promotion, None));
+        }
+        let pool = if at_quota { Pool::Quota(id.segment.0) } else { Pool::Tier(to) };
+        let victim = self.victim(pool, now)?;
+        let demotion = self.demotion(victim, now)?;
+        self.displaces(id, victim, claim, now)?.then_some((promotion, Some(demotion)))
+    }
+
+    fn displaces(&self, id: ChunkId, victim: ChunkId, claim: Claim, now: Ticks) -> Option<bool> {
+        let both = |id: ChunkId| Some((self.volumes.get(&id.segment.0)?, self.table.get(id)?));
+        let ((ours, new), (theirs, old)) = (both(id)?, both(victim)?);
+        let ranking = self.ranking();
+        let bonus = if claim == Claim::Recency && ranking.by_recency { RECENCY_BONUS } else { 1.0 };
+        let is_better =
+            bonus * ours.priority(new, now, ranking) > theirs.priority(old, now, ranking);
+        let bar = theirs.frequency(old, now);
+        let noise = FREQUENCY_NOISE * ours.weight * (1.0 + bar / ours.weight).sqrt();
+        let is_more_frequent = ours.frequency(new, now) > FREQUENCY_FACTOR * bar + noise;
+        let is_protected = theirs.protects(old, now);
+        let is_due = ours.is_due(new, now) && !theirs.is_due(old, now);
+        let is_one_off = !new.is_reused(now);
+        let is_outranked = theirs.weight > OUTRANKING_WEIGHT * ours.weight;
+        Some(match claim {
+            Claim::Pin => true,
+            _ if is_protected && (is_one_off || is_outranked && !is_more_frequent) => false,
+            Claim::Recency => is_better,
+            Claim::Frequency => is_better && (is_more_frequent || is_due),
+        })
+    }
+
+    /// The listed chunk of a pool with the lowest priority.
+    fn victim(&mut self, pool: Pool, now: Ticks) -> Option<ChunkId> {
+        let tier = if let Pool::Tier(tier) = pool { tier } else { self.tiers.fastest() };
+        let ranking = self.ranking();
+        let victims = self.found.victims.get_mut(&pool)?;
+        let mut scored = Vec::with_capacity(VICTIMS_COMPARED);
+        while scored.len() < VICTIMS_COMPARED
+            && let Some(id) = victims.pop_front()
+        {
+            if let (Some(volume), Some(heat)) =
+                (self.volumes.get(&id.segment.0), self.table.get(id))
+                && heat.tier() == Some(tier)
+                && !heat.is(MOVING)
+                && volume.rule.pin != Some(tier)
+            {
+                scored.push((volume.priority(heat, now, ranking), id));
+            }
+        }
+        scored.sort_by(|a, b| a.0.total_cmp(&b.0));
+        // The best of them goes to the back, so that chunks that have become hot cannot block the list.
+        if scored.len() == VICTIMS_COMPARED {
+            victims.extend(scored.pop().map(|(_, id)| id));
+        }
+        scored.iter().rev().for_each(|&(_, id)| victims.push_front(id));
+        scored.first().map(|&(_, id)| id)
+    }
+
+    fn demotion(&self, id: ChunkId, now: Ticks) -> Option<Move> {
+        let heat = self.table.get(id)?;
+        let (from, class) = (heat.tier()?, self.classes.of(features(heat, now).as_ref()));
+        Some(Move { chunk: id, from, to: self.lower_tier(from, self.tiers.of_class(class))? })
+    }
+
+    /// The tier below `from` with spare room that is closest to `preferred`.
+    pub(super) fn lower_tier(&self, from: usize, preferred: usize) -> Option<usize> {
+        let lower = (from + 1..TIERS).filter(|&tier| self.spare(tier) > 0);
+        lower.min_by_key(|tier| tier.abs_diff(preferred))
+    }
+
+    pub(super) fn ranking(&self) -> Ranking {
+        Ranking { by_recency: self.shadows.recency_leads, delay_seconds: self.delay.as_secs_f32() }
+    }
+
+    fn spare(&self, tier: usize) -> u64 {
+        self.tiers.0[tier].map_or(0, |room| room.spare)
+    }
+}

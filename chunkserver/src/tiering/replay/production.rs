@@ -1,0 +1,146 @@
+//! Drives the production policy as a shard does.
+
+use std::{collections::VecDeque, time::Duration};
+
+use super::{
+    super::{
+        Access, CHUNK_BYTES, ChunkId, Location, Move, Placement, Policy, Room, SegmentKey, fit,
+    },
+    Contender, FastTier, Request, SEGMENT_CHUNKS, TICK,
+};
+
+const FAST: usize = 0;
+const SLOW: usize = 2;
+/// Interval between fits of the classes. A server fits more often, which would only slow the replay down.
+const FIT_PERIOD: Duration = Duration::from_mins(1);
+
+/// The survey advances at most once in this many requests, so that idle hours cost the replay nothing.
+const REQUESTS_PER_TICK: u32 = 32;
+
+/// The trace's chunks, all on the slow tier.
+struct Initial<'a> {
+    ids: &'a [ChunkId],
+    is_listed: bool,
+}
+
+impl Placement for Initial<'_> {
+    fn list(&self, segment: SegmentKey, into: &mut Vec<Location>) -> bool {
+        if !self.is_listed {
+            let from = self.ids.partition_point(|id| id.segment < segment);
+            let ids = self.ids[from..].iter().take_while(|id| id.segment == segment);
+            into.extend(ids.map(|id| Location { chunk: id.chunk, tier: SLOW, draining: false }));
+        }
+        !self.is_listed
+    }
+
+    fn holds(&self, chunk: ChunkId) -> bool {
+        self.ids.binary_search(&chunk).is_ok()
+    }
+
+    fn tier(&self, _: ChunkId) -> Option<usize> {
+        Some(SLOW)
+    }
+
+    fn leads(&self, _: SegmentKey) -> bool {
+        false
+    }
+}
+
+pub(super) struct Production<'a> {
+    policy: Policy,
+    initial: Initial<'a>,
+    capacity: u64,
+    delay: Duration,
+    /// Promotions in flight, with the times at which they end.
+    moving: VecDeque<(Duration, Move)>,
+    tick_due: Duration,
+    fit_due: Duration,
+    /// Requests since the survey last advanced.
+    unsurveyed: u32,
+    /// The policy has had nothing to move since the last request.
+    is_idle: bool,
+}
+
+impl<'a> Production<'a> {
+    pub(super) fn new(ids: &'a [ChunkId], capacity: usize, delay: Duration) -> Self {
+        let (mut policy, mut initial) = (Policy::new(delay), Initial { ids, is_listed: false });
+        for id in ids {
+            policy.add_segment(id.segment);
+        }
+        while policy.surveys() == 0 {
+            policy.tick(Duration::ZERO, &initial);
+        }
+        initial.is_listed = true;
+        let (capacity, moving) = (capacity as u64, VecDeque::new());
+        Self {
+            policy,
+            initial,
+            capacity,
+            delay,
+            moving,
+            tick_due: TICK,
+            fit_due: FIT_PERIOD,
+            unsurveyed: 0,
+            is_idle: false,
+        }
+    }
+
+    fn update(&mut self, now: Duration, tier: &FastTier) {
+        while let Some((_, ended)) = self.moving.pop_front_if(|(end, _)| *end <= now) {
+            self.policy.finished(ended, true, self.delay);
+        }
+        let room = |capacity, spare| Some(Room { capacity, spare, ..Room::default() });
+        let chunks = self.initial.ids.len() as u64;
+        self.policy.set_rooms([room(self.capacity, tier.free as u64), None, room(chunks, chunks)]);
+    }
+
+    fn index(&self, id: ChunkId) -> usize {
+        self.initial.ids.partition_point(|other| *other < id)
+    }
+}
+
+impl Contender for Production<'_> {
+    fn observe(&mut self, request: &Request, _: &[usize], tier: &mut FastTier) {
+        const SEGMENT_BYTES: u64 = SEGMENT_CHUNKS * CHUNK_BYTES;
+        let now = request.time();
+        self.update(now, tier);
+        let (mut start, end) = (request.offset, request.offset + u64::from(request.bytes));
+        while start < end {
+            let segment = (request.volume.into(), (start / SEGMENT_BYTES) as u32);
+            let offset = start % SEGMENT_BYTES;
+            let bytes = (end - start).min(SEGMENT_BYTES - offset);
+            let access = Access { segment, offset, bytes, is_read: request.is_read };
+            self.policy.access(now, &access, &self.initial);
+            start += bytes;
+        }
+        (self.unsurveyed, self.is_idle) = (self.unsurveyed + 1, false);
+        if now >= self.tick_due && self.unsurveyed >= REQUESTS_PER_TICK {
+            (self.tick_due, self.unsurveyed) = (now + TICK, 0);
+            self.policy.tick(now, &self.initial);
+        }
+        if now >= self.fit_due {
+            self.fit_due = now + FIT_PERIOD;
+            self.policy.set_classes(fit(self.policy.samples().to_vec()));
+        }
+    }
+
+    fn act(&mut self, now: Duration, tier: &mut FastTier) {
+        while !self.is_idle && tier.allows_move(now) {
+            self.update(now, tier);
+            let Some((first, eviction)) = self.policy.next_move(now) else {
+                self.is_idle = !self.policy.has_queued();
+                return;
+            };
+            for started in eviction.into_iter().chain([first]) {
+                self.policy.started(started);
+                let chunk = self.index(started.chunk);
+                if started.to == FAST {
+                    self.moving.push_back((tier.promote(chunk, now), started));
+                } else {
+                    tier.evict(chunk);
+                    self.policy.finished(started, true, Duration::ZERO);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Finds out whether recency or frequency predicts the current load better, by simulating a small LRU tier and a
+//! small LFU tier on a sample of the chunks.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::table::ChunkId;
+
+/// Most slots of a simulated tier. A larger tier is scaled down together with the chunks.
+const SLOTS_MAX: u64 = 256;
+/// The recorded frequencies of idle residents decay as the heat records do.
+const HALF_LIFE: Duration = Duration::from_hours(1);
+/// Weight that the score keeps at each sampled access.
+const SCORE_MEMORY: f32 = 1.0 - 1.0 / 1024.0;
+/// Standard deviations by which LRU must lead for recency to take over, and to stay.
+const LEAD: f32 = 4.0;
+const KEEP: f32 = 2.0;
+
+/// For each resident, its frequency, its last access, and the time from which it serves hits.
+#[derive(Debug, Default)]
+struct Shadow(BTreeMap<ChunkId, (f32, u64, Duration)>);
+
+impl Shadow {
+    /// Returns whether the access hits.
+    fn access(
+        &mut self,
+        id: ChunkId,
+        new: (f32, u64, Duration),
+        now: Duration,
+        slots: u64,
+    ) -> bool {
+        if let Some(resident) = self.0.get_mut(&id) {
+            (resident.0, resident.1) = (new.0, new.1);
+            return resident.2 <= now;
+        }
+        if self.0.len() as u64 >= slots {
+            let ready = self.0.iter().filter(|(_, resident)| resident.2 <= now);
+            let lowest = ready.min_by_key(|(_, resident)| (resident.0.to_bits(), resident.1));
+            let Some((&victim, _)) = lowest.filter(|(_, resident)| resident.0 <= new.0) else {
+                return false;
+            };
+            self.0.remove(&victim);
+        }
+        self.0.insert(id, new);
+        false
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Shadows {
+    lru: Shadow,
+    lfu: Shadow,
+    capacity: u64,
+    clock: u64,
+    halve_at: Duration,
+    /// Decayed counts of the accesses that hit in only one of the two.
+    lru_only: f32,
+    lfu_only: f32,
+    pub(super) recency_leads: bool,
+}
+
+impl Shadows {
+    /// Feeds an access to a chunk with this `frequency`, for a fast tier of `capacity` chunks.
+    pub(super) fn access(
+        &mut self,
+        id: ChunkId,
+        frequency: f32,
+        now: Duration,
+        delay: Duration,
+        capacity: u64,
+    ) {
+        if capacity != self.capacity {
+            *self = Self { capacity, ..Self::default() };
+        }
+        let one_in = capacity.div_ceil(SLOTS_MAX).max(1);
+        let key = id.segment.0 << 40 ^ u64::from(id.segment.1) << 16 ^ u64::from(id.chunk);
+        if !(key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).is_multiple_of(one_in) {
+            return;
+        }
+        if now >= self.halve_at {
+            self.halve_at = now + HALF_LIFE;
+            self.lfu.0.values_mut().for_each(|resident| resident.0 /= 2.0);
+        }
+        self.clock += 1;
+        let (slots, ready) = (capacity / one_in, now + delay);
+        let by_lru = self.lru.access(id, (0.0, self.clock, ready), now, slots);
+        let by_lfu = self.lfu.access(id, (frequency, self.clock, ready), now, slots);
+        self.lru_only = self.lru_only * SCORE_MEMORY + f32::from(u8::from(by_lru && !by_lfu));
+        self.lfu_only = self.lfu_only * SCORE_MEMORY + f32::from(u8::from(by_lfu && !by_lru));
+        let lead = if self.recency_leads { KEEP } else { LEAD };
+        self.recency_leads =
+            self.lru_only > self.lfu_only + lead * (self.lru_only + self.lfu_only).sqrt();
+    }
+}

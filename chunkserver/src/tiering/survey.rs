@@ -1,0 +1,259 @@
+//! The periodic pass over all chunks. It refreshes locations, classifies, and lists the chunks to move and to evict.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Bound,
+    time::Duration,
+};
+
+use super::{
+    TIERS,
+    classes::{COLD, Classes, Features, HOT, WARM, features},
+    heat::{EVACUATE, Heat, MOVING, Ticks, ticks},
+    policy::Room,
+    table::{ChunkId, Location, Placement, SegmentKey, Table},
+    volume::{Ranking, Volume},
+};
+
+/// Chunks surveyed per step, which bounds the pause of the event loop.
+const STEP_CHUNKS: usize = 2_048;
+/// Fixed cost of a segment, in chunks.
+const SEGMENT_COST: usize = 16;
+/// Shortest time between the starts of two passes.
+const PERIOD: Duration = Duration::from_secs(1);
+/// Length of each list that a pass produces.
+pub(super) const LIST_MAX: usize = 2_048;
+/// A pass keeps between this many samples and twice as many.
+const SAMPLES: usize = 128;
+/// Share of a quota that a chunk attracts, by class.
+const DEMAND: [f64; 3] = [1.0, 0.25, 1.0 / 64.0];
+/// Idle time after which a chunk that is only in memory should be destaged.
+const DESTAGE_SECONDS: f32 = 3.0;
+
+/// A set of chunks that compete for the same space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Pool {
+    Tier(usize),
+    /// The chunks on the fastest tier of a volume with a quota.
+    Quota(u64),
+}
+
+/// Keeps the [`LIST_MAX`] items with the lowest keys.
+#[derive(Debug)]
+struct Lowest<T> {
+    items: Vec<(f32, T)>,
+    bound: f32,
+}
+
+impl<T> Default for Lowest<T> {
+    fn default() -> Self {
+        Self { items: Vec::new(), bound: f32::INFINITY }
+    }
+}
+
+impl<T> Lowest<T> {
+    fn offer(&mut self, key: f32, item: T) {
+        if key < self.bound {
+            self.items.push((key, item));
+        }
+        if self.items.len() == 2 * LIST_MAX {
+            self.bound =
+                self.items.select_nth_unstable_by(LIST_MAX, |a, b| a.0.total_cmp(&b.0)).1.0;
+            self.items.truncate(LIST_MAX);
+        }
+    }
+
+    fn sorted(mut self) -> VecDeque<T> {
+        self.items.sort_by(|a, b| a.0.total_cmp(&b.0));
+        self.items.into_iter().take(LIST_MAX).map(|(_, item)| item).collect()
+    }
+}
+
+/// The result of a pass.
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    /// Eviction candidates, lowest priority first.
+    pub(super) victims: BTreeMap<Pool, VecDeque<ChunkId>>,
+    /// Chunks that a rule or a drain requires to move.
+    pub(super) required: VecDeque<ChunkId>,
+    /// Chunks whose class entitles them to join a pool, highest priority first.
+    pub(super) rising: BTreeMap<Pool, VecDeque<ChunkId>>,
+    pub(super) samples: Vec<Features>,
+    /// Some idle chunk has no location, because it has not been destaged.
+    pub(super) wants_destage: bool,
+}
+
+#[derive(Debug, Default)]
+struct Pass {
+    after: Option<SegmentKey>,
+    victims: BTreeMap<Pool, Lowest<ChunkId>>,
+    rising: BTreeMap<Pool, Lowest<ChunkId>>,
+    findings: Findings,
+    reused: usize,
+    /// Every `2^stride_log`th reused chunk is sampled.
+    stride_log: u32,
+}
+
+/// The tiers of a server and their free space.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Tiers(pub(super) [Option<Room>; TIERS]);
+
+impl Tiers {
+    pub(super) fn present(&self) -> impl DoubleEndedIterator<Item = usize> + use<> {
+        let rooms = self.0;
+        (0..TIERS).filter(move |&tier| rooms[tier].is_some())
+    }
+
+    pub(super) fn fastest(&self) -> usize {
+        self.present().next().unwrap_or(0)
+    }
+
+    pub(super) fn slowest(&self) -> usize {
+        self.present().next_back().unwrap_or(0)
+    }
+
+    /// The default tier of a class. Warm chunks use the middle tier, or the faster of two.
+    pub(super) fn of_class(&self, class: usize) -> usize {
+        match class {
+            HOT => self.fastest(),
+            WARM => self.present().nth_back(1).unwrap_or(self.fastest()),
+            _ => self.slowest(),
+        }
+    }
+
+    /// The tier that the volume's rule requires for a chunk.
+    pub(super) fn required(&self, volume: &Volume, heat: Heat, now: Ticks) -> Option<usize> {
+        volume.rule.pin.or_else(|| volume.is_expired(heat, now).then(|| self.slowest()))
+    }
+}
+
+/// The policy's state that a pass works on.
+pub(super) struct Surveyed<'a> {
+    pub(super) table: &'a mut Table,
+    pub(super) volumes: &'a mut BTreeMap<u64, Volume>,
+    pub(super) classes: &'a Classes,
+    pub(super) tiers: Tiers,
+    pub(super) ranking: Ranking,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    pass: Option<Pass>,
+    due: Duration,
+    locations: Vec<Location>,
+}
+
+impl Survey {
+    /// Surveys the next few segments. Returns the findings at the end of a pass.
+    pub(super) fn step(
+        &mut self,
+        now: Duration,
+        state: &mut Surveyed<'_>,
+        placement: &dyn Placement,
+    ) -> Option<Findings> {
+        if self.pass.is_none() && now >= self.due {
+            (self.pass, self.due) = (Some(Pass::default()), now + PERIOD);
+        }
+        let (pass, now) = (self.pass.as_mut()?, ticks(now));
+        let after = pass.after.map_or(Bound::Unbounded, Bound::Excluded);
+        let mut spent = 0;
+        for (&key, segment) in state.table.0.range_mut((after, Bound::Unbounded)) {
+            if spent >= STEP_CHUNKS {
+                return None;
+            }
+            self.locations.clear();
+            if placement.list(key, &mut self.locations) {
+                let held = |chunk| placement.holds(ChunkId { segment: key, chunk });
+                segment.sync(&self.locations, held, now);
+            }
+            let volume = state.volumes.entry(key.0).or_default();
+            let leads = placement.leads(key);
+            for &heat in &segment.0 {
+                let class = pass.classify(heat, state.classes, now);
+                count(volume, heat, class, leads, now);
+                let id = ChunkId { segment: key, chunk: heat.chunk };
+                pass.list(id, heat, class, volume, (&state.tiers, state.ranking, now));
+            }
+            spent += SEGMENT_COST + segment.0.len();
+            pass.after = Some(key);
+        }
+        let Pass { victims, rising, findings, .. } = self.pass.take()?;
+        let sorted = |lists: BTreeMap<Pool, Lowest<ChunkId>>| {
+            lists.into_iter().map(|(pool, list)| (pool, list.sorted())).collect()
+        };
+        Some(Findings { victims: sorted(victims), rising: sorted(rising), ..findings })
+    }
+}
+
+fn count(volume: &mut Volume, heat: Heat, class: usize, leads: bool, now: Ticks) {
+    let census = &mut volume.counting;
+    census.demand += DEMAND[class];
+    if let Some(tier) = heat.tier() {
+        census.tiers[tier] += 1;
+    }
+    if leads {
+        let accesses = heat.accesses(now);
+        census.classes[class] += 1;
+        census.accesses += f64::from(accesses);
+        census.reads += f64::from(accesses * heat.read_share());
+        census.sequential += f64::from(accesses * heat.sequential_share());
+    }
+}
+
+impl Pass {
+    fn classify(&mut self, heat: Heat, classes: &Classes, now: Ticks) -> usize {
+        let Some(features) = features(heat, now) else { return COLD };
+        let samples = &mut self.findings.samples;
+        if self.reused.trailing_zeros() >= self.stride_log {
+            samples.push(features);
+        }
+        self.reused += 1;
+        if samples.len() == 2 * SAMPLES {
+            *samples = samples.iter().copied().step_by(2).collect();
+            self.stride_log += 1;
+        }
+        classes.of(Some(&features))
+    }
+
+    fn list(
+        &mut self,
+        id: ChunkId,
+        heat: Heat,
+        class: usize,
+        volume: &mut Volume,
+        (tiers, ranking, now): (&Tiers, Ranking, Ticks),
+    ) {
+        let Some(tier) = heat.tier() else {
+            self.findings.wants_destage |= heat.age_seconds(now) >= DESTAGE_SECONDS;
+            return;
+        };
+        let required = tiers.required(volume, heat, now);
+        let mut must_move = heat.is(EVACUATE);
+        if let Some(target) = required.filter(|&target| target != tier) {
+            let room = tiers.0[target];
+            volume.counting.misplaced += 1;
+            volume.counting.blocked += u64::from(room.is_none_or(|room| room.is_exhausted));
+            must_move |= room.is_some();
+        }
+        if must_move && !heat.is(MOVING) && self.findings.required.len() < LIST_MAX {
+            self.findings.required.push_back(id);
+        }
+        if must_move || required == Some(tier) {
+            return;
+        }
+        let priority = || volume.priority(heat, now, ranking);
+        if tier < tiers.slowest() {
+            self.victims.entry(Pool::Tier(tier)).or_default().offer(priority(), id);
+            if tier == tiers.fastest() && volume.rule.quota_ratio.is_some() {
+                self.victims.entry(Pool::Quota(id.segment.0)).or_default().offer(priority(), id);
+            }
+        }
+        let target = tiers.of_class(if volume.is_due(heat, now) { HOT } else { class });
+        // A hot chunk that loses the fastest tier may still get the middle one.
+        for to in (target..tier).filter(|&to| tiers.0[to].is_some()) {
+            let has_quota = to == tiers.fastest() && volume.rule.quota_ratio.is_some();
+            let pool = if has_quota { Pool::Quota(id.segment.0) } else { Pool::Tier(to) };
+            self.rising.entry(pool).or_default().offer(-priority(), id);
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! `tidewater device`.
+
+use std::time::{Duration, Instant};
+
+use clap::Subcommand;
+use serde::Serialize;
+use tidewater_proto::rpc;
+
+use super::tier_name;
+use crate::{
+    commands::{Context, ServerArg, segment::actor},
+    failure::{Code, Failure},
+    output::{Item, Sizes},
+    units::ByteSize,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// `--wait` gives up after this long without progress.
+const STALL_LIMIT: Duration = Duration::from_mins(2);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// List the devices of the running chunkservers
+    List,
+    /// Move all chunks off a device to the server's other devices, and keep it empty
+    Drain {
+        /// Server id, such as s3
+        server: ServerArg,
+        /// Device name
+        device: String,
+        /// Return when the device is empty; fails after two minutes without progress
+        #[arg(long)]
+        wait: bool,
+        /// Return the device to service
+        #[arg(long, conflicts_with = "wait")]
+        cancel: bool,
+    },
+}
+
+pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
+    let Verb::Drain { server: ServerArg(server), device, wait, cancel } = verb else {
+        return context.output.list(&list(context).await?);
+    };
+    let request =
+        rpc::DrainDeviceRequest { server, device: device.clone(), cancel, actor: actor() };
+    context.cluster.drain_device(request).await?;
+    if wait {
+        await_empty(context, server, &device).await?;
+    }
+    context.output.done()
+}
+
+async fn await_empty(context: &Context, server: u64, name: &str) -> Result<(), Failure> {
+    let (mut least, mut progressed_at) = (u64::MAX, Instant::now());
+    while progressed_at.elapsed() < STALL_LIMIT {
+        // The drain continues through an election or a restart of the server.
+        let devices = list(context).await.unwrap_or_default();
+        match devices.iter().find(|device| device.server == server && device.name == name) {
+            Some(DeviceView { state: "drained", .. }) => return Ok(()),
+            Some(DeviceView { state: "failed", .. }) => {
+                return Err(Failure::new(Code::Unhealthy, format!("device {name:?} has failed"))
+                    .hint("its replicas are rebuilt from other servers; see `tidewater health`"));
+            }
+            Some(device) if device.used_bytes < least => {
+                (least, progressed_at) = (device.used_bytes, Instant::now());
+            }
+            _ => {}
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let left =
+        if least == u64::MAX { "an unknown amount".into() } else { ByteSize(least).to_string() };
+    Err(Failure::new(Code::TimedOut, format!("the drain has stalled with {left} left on {name:?}"))
+        .hint("the drain continues; see `tidewater health` and `tidewater device list`"))
+}
+
+async fn list(context: &Context) -> Result<Vec<DeviceView>, Failure> {
+    let view = |usage: rpc::DeviceUsage| {
+        let device = usage.device?;
+        let state = match (usage.draining, device.used_bytes) {
+            _ if device.failed => "failed",
+            (false, _) => "in-service",
+            (true, 0) => "drained",
+            (true, _) => "draining",
+        };
+        let (server, tier) = (usage.server, tier_name(device.tier()));
+        let rpc::Device { name, capacity_bytes, used_bytes, .. } = device;
+        Some(DeviceView { server, name, tier, state, capacity_bytes, used_bytes })
+    };
+    let status = context.cluster.get_tier_status(rpc::Empty {}).await?;
+    Ok(status.devices.into_iter().filter_map(view).collect())
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct DeviceView {
+    server: u64,
+    name: String,
+    tier: String,
+    state: &'static str,
+    capacity_bytes: u64,
+    used_bytes: u64,
+}
+
+impl Item for DeviceView {
+    const KIND: &'static str = "Device";
+    const COLUMNS: &'static [&'static str] =
+        &["SERVER", "DEVICE", "TIER", "STATE", "USED", "CAPACITY"];
+
+    fn name(&self) -> String {
+        format!("s{}/{}", self.server, self.name)
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        vec![
+            format!("s{}", self.server),
+            self.name.replace(char::is_control, "?"),
+            self.tier.clone(),
+            self.state.to_owned(),
+            sizes.show(self.used_bytes),
+            sizes.show(self.capacity_bytes),
+        ]
+    }
+}

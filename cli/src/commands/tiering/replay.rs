@@ -1,0 +1,118 @@
+//! `predict replay` for block traces.
+
+use std::io::Read;
+
+use serde::Serialize;
+use tidewater_chunkserver::tiering::replay::{Score, Setup, replay};
+
+use crate::{
+    block_trace::{self, TraceError},
+    failure::{Code, Failure},
+    output::{Format, Item, Output, Sizes, line},
+    units::{ByteSize, Span},
+};
+
+#[derive(Debug, clap::Args)]
+#[group(id = "block")]
+pub(crate) struct Args {
+    /// Block traces: size of the fast tier, as a percentage of the data that the trace touches
+    #[arg(long, default_value_t = 10, value_name = "PERCENT")]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=100))]
+    fast_percent: u8,
+    /// Block traces: time from the start of a promotion to its first hit
+    #[arg(long, default_value = "1s", value_name = "DURATION")]
+    promotion_delay: Span,
+    /// Block traces: bytes per second that each policy may move
+    #[arg(long, default_value = "64MiB", value_name = "SIZE")]
+    move_rate: ByteSize,
+}
+
+pub(crate) fn run(
+    output: Output,
+    name: &str,
+    input: impl Read,
+    args: &Args,
+) -> Result<(), Failure> {
+    let requests = block_trace::read(input).map_err(|error| match error {
+        TraceError::Io(error) => Failure::new(Code::Other, format!("read {name}: {error}")),
+        error => Failure::new(Code::Usage, format!("{name}: {error}"))
+            .hint("docs/guides/tiering.md describes the block trace formats"),
+    })?;
+    let setup = Setup {
+        fast_share: f64::from(args.fast_percent) / 100.0,
+        delay: args.promotion_delay.0,
+        bytes_per_second: args.move_rate.0,
+    };
+    let outcome = replay(&requests, setup);
+    let row = |&Score { name, hit_ratio, bytes_moved }| PolicyRow {
+        name,
+        hit_ratio: (hit_ratio * 1e4).round() / 1e4,
+        bytes_moved,
+    };
+    let report = Report {
+        requests: requests.len(),
+        data_bytes: outcome.data_bytes,
+        fast_tier_bytes: outcome.fast_bytes,
+        promotion_delay_ms: setup.delay.as_millis() as u64,
+        move_bytes_per_second: setup.bytes_per_second,
+        policies: outcome.scores.iter().map(row).collect(),
+    };
+    if output.format.is_json() {
+        return output.one(&report);
+    }
+    if output.format == Format::Table && output.headers {
+        line(&format!(
+            "{} requests on {} of data. Fast tier {}, promotion delay {}, budget {}/s. \
+             Hit ratios cover the second half of the requests.\n",
+            report.requests,
+            ByteSize(report.data_bytes),
+            ByteSize(report.fast_tier_bytes),
+            args.promotion_delay,
+            args.move_rate
+        ))?;
+    }
+    output.list(&report.policies)
+}
+
+#[derive(Serialize)]
+struct Report {
+    requests: usize,
+    data_bytes: u64,
+    fast_tier_bytes: u64,
+    promotion_delay_ms: u64,
+    move_bytes_per_second: u64,
+    policies: Vec<PolicyRow>,
+}
+
+impl Item for Report {
+    const KIND: &'static str = "BlockReplay";
+    const COLUMNS: &'static [&'static str] = &["REQUESTS"];
+
+    fn name(&self) -> String {
+        self.requests.to_string()
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        vec![self.name()]
+    }
+}
+
+#[derive(Serialize)]
+struct PolicyRow {
+    name: &'static str,
+    hit_ratio: f64,
+    bytes_moved: u64,
+}
+
+impl Item for PolicyRow {
+    const KIND: &'static str = "TierPolicyScore";
+    const COLUMNS: &'static [&'static str] = &["POLICY", "HIT RATIO", "MOVED"];
+
+    fn name(&self) -> String {
+        self.name.to_owned()
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        vec![self.name(), format!("{:.1}%", 100.0 * self.hit_ratio), sizes.show(self.bytes_moved)]
+    }
+}

@@ -1,0 +1,170 @@
+//! The leader's side of tiering: it collects the chunkservers' reports, answers each with that server's rules, and
+//! warns about policies that are not met. Reports are held in memory only, and a new leader has them within seconds.
+
+mod orders;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tidewater_proto::{
+    geometry::CHUNK_BYTES,
+    ids::{ServerId, VolumeId},
+    rpc,
+    tiering::sum_volumes,
+};
+use tokio::time::Instant;
+
+use crate::{
+    node::{Node, group::Group as _},
+    state::{State, command::Command, tiering::Op},
+};
+pub(crate) use orders::orders;
+
+const PERIOD: Duration = Duration::from_secs(1);
+/// A server's report is dropped after this time.
+const REPORT_LIFETIME: Duration = Duration::from_secs(20);
+/// Servers keep sending a heat map for this long after it was last requested.
+const MAP_LIFETIME: Duration = Duration::from_secs(15);
+/// Heat maps that servers send at a time. The one requested longest ago gives way.
+const MAPS_MAX: usize = 8;
+/// Consecutive checks that must find a volume blocked before `health` reports it.
+const BLOCKED_CHECKS: u32 = 3;
+/// Owners recorded per Raft command.
+const OWNERS_PER_COMMAND: usize = 256;
+
+#[derive(Default)]
+pub(crate) struct Tiering(Mutex<Reports>);
+
+#[derive(Default)]
+pub(crate) struct Reports {
+    latest: BTreeMap<ServerId, (Instant, rpc::TierReport)>,
+    /// The time of the last request for each heat map, by volume and cell size.
+    maps: BTreeMap<(u64, u64), Instant>,
+    /// For each volume with a quota, the chunks allowed per unit of demand.
+    quota_ratios: BTreeMap<VolumeId, f64>,
+}
+
+impl Tiering {
+    /// Take this lock after the state's, and never hold it across an await.
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Reports> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Reports {
+    pub(crate) fn record(&mut self, report: rpc::TierReport) {
+        self.latest.insert(ServerId(report.server), (Instant::now(), report));
+    }
+
+    pub(crate) fn of(&self, server: ServerId) -> Option<&rpc::TierReport> {
+        self.latest.get(&server).map(|(_, report)| report)
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &rpc::TierReport> {
+        self.latest.values().map(|(_, report)| report)
+    }
+
+    /// Each volume's heat, summed over servers.
+    pub(crate) fn volumes(&self) -> BTreeMap<u64, rpc::VolumeHeat> {
+        sum_volumes(self.all().flat_map(|report| &report.volumes))
+    }
+
+    pub(crate) fn request_map(&mut self, volume: u64, cell_chunks: u64) {
+        self.maps.insert((volume, cell_chunks), Instant::now());
+        if self.maps.len() > MAPS_MAX
+            && let Some((&oldest, _)) = self.maps.iter().min_by_key(|(_, at)| **at)
+        {
+            self.maps.remove(&oldest);
+        }
+    }
+
+    /// Returns the bytes on a device, and the free bytes of the server's other usable devices.
+    pub(crate) fn drain_space(&self, state: &State, server: ServerId, name: &str) -> (u64, u64) {
+        let (mut used, mut free) = (0, 0_u64);
+        let devices = self.of(server).into_iter().flat_map(|report| &report.devices);
+        for device in devices.filter_map(|usage| usage.device.as_ref()).filter(|d| !d.failed) {
+            if device.name == name {
+                used = device.used_bytes;
+            } else if !state.is_draining(server, &device.name) {
+                free = free.saturating_add(device.capacity_bytes.saturating_sub(device.used_bytes));
+            }
+        }
+        (used, free)
+    }
+}
+
+/// Runs on every meta node until it stops.
+pub(crate) async fn run(node: Arc<Node>) {
+    let mut blocked_for = BTreeMap::new();
+    loop {
+        let round = async {
+            tokio::time::sleep(PERIOD).await;
+            review(&node, &mut blocked_for);
+            let owners = new_owners(&node.live.read().state);
+            if node.raft.led_term().is_some()
+                && !owners.is_empty()
+                && let Err(error) = node.propose(Command::Tiering(Op::SetOwners(owners))).await
+            {
+                tracing::debug!(%error, "cannot record the programs of volumes");
+            }
+        };
+        tokio::select! {
+            () = round => {}
+            () = node.closing.cancelled() => return,
+        }
+    }
+}
+
+/// The attached volumes whose program differs from the recorded one.
+fn new_owners(state: &State) -> Vec<(VolumeId, String)> {
+    // Only a program's policy is worth a log entry per attachment.
+    if state.tiering.programs.len() == 0 {
+        return Vec::new();
+    }
+    let changed = state.attachments.iter().filter_map(|(_, attachment)| {
+        let (volume, program) = (attachment.volume, state.tier_program(attachment.volume)?);
+        let is_new = state.tiering.owners.get(&volume) != Some(program);
+        (is_new && state.tiering.programs.contains(program)).then(|| (volume, program.clone()))
+    });
+    changed.take(OWNERS_PER_COMMAND).collect()
+}
+
+/// Expires reports, divides the quotas and updates the warnings.
+fn review(node: &Node, blocked_for: &mut BTreeMap<VolumeId, u32>) {
+    let view = node.live.read();
+    let (state, mut reports) = (&view.state, node.tiering.lock());
+    reports
+        .latest
+        .retain(|id, (at, _)| at.elapsed() < REPORT_LIFETIME && state.servers.contains(id));
+    reports.maps.retain(|_, at| at.elapsed() < MAP_LIFETIME);
+    let volumes = reports.volumes();
+    reports.quota_ratios = orders::quota_ratios(state, &volumes);
+
+    let blocked =
+        volumes.values().filter(|heat| heat.blocked_chunks > 0).map(|h| VolumeId(h.volume));
+    *blocked_for = blocked.map(|id| (id, blocked_for.get(&id).map_or(1, |n| n + 1))).collect();
+    let lasting = blocked_for.iter().filter(|(_, checks)| **checks >= BLOCKED_CHECKS);
+    let unmet = lasting.filter_map(|(id, _)| {
+        let mib = volumes[&id.0].blocked_chunks.saturating_mul(CHUNK_BYTES >> 20);
+        let message = format!(
+            "{mib} MiB of replicas cannot move where the tier policy requires, because the tier is full or \
+             missing; add capacity or change the policy"
+        );
+        let volume = state.volumes.get(id).filter(|volume| volume.trashed.is_none())?;
+        Some((volume.name.clone(), message))
+    });
+    node.warnings.set("TIER_POLICY_UNMET", unmet);
+
+    let drains =
+        state.tiering.drains.iter().flat_map(|(&id, all)| all.iter().map(move |d| (id, d)));
+    let stuck = drains.filter_map(|(server, device)| {
+        let (used, free) = reports.drain_space(state, server, device);
+        let message =
+            format!("device {device:?} cannot drain, because the other devices lack space");
+        (used > free).then(|| (server.to_string(), message))
+    });
+    node.warnings.set("DEVICE_DRAIN_BLOCKED", stuck);
+}
