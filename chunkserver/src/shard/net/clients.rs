@@ -108,7 +108,7 @@ impl Shard {
             ((VolumeId(who.volume), SessionId(who.session)), self.open.connections);
         self.open.sessions.entry(session).or_default().open += 1;
         let (program, instance) = (who.program.clone(), who.instance.clone());
-        let origin = Rc::new(Origin { session, program, instance });
+        let origin = Rc::new(Origin { session: session.1, program, instance });
         Client { session, connection, outlet, origin, user, usage }
     }
 
