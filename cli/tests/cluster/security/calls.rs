@@ -31,7 +31,8 @@ const EXPECTED: &[(&[Role], &str)] = &[
         &[Role::Server],
         "Raft/Append Raft/Vote Raft/PreVote Raft/TransferLeader Raft/Snapshot
          Meta/RegisterServer Meta/Heartbeat Meta/ChangeSet Meta/ReportActive Meta/ReportDeleted Meta/ReportCopies
-         ReplicaSets/ChangeSets Security/GetVolumeNames Telemetry/ReportServer Telemetry/RelayReport",
+         ReplicaSets/ChangeSets Security/GetVolumeNames Telemetry/ReportServer Telemetry/RelayReport
+         Snapshots/ReportSnapshots Tiering/ReportTiers",
     ),
     (
         &[Role::Admin],
@@ -41,19 +42,25 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Upgrades/FinalizeUpgrade
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
          Migrations/SetReplicas Telemetry/SetSlo Telemetry/ClearSlo
-         Failovers/ApplyProgram Failovers/ControlProgram",
+         Failovers/ApplyProgram Failovers/ControlProgram
+         Predictions/SetPredictSettings Predictions/RetrainModels Predictions/ApproveDecision Predictions/VetoDecision
+         Snapshots/CreateSnapshot Snapshots/DeleteSnapshot Snapshots/CloneSnapshot Snapshots/SetSnapshotSchedule
+         Tiering/SetTierPolicy Tiering/DrainDevice",
     ),
     (
         &[Role::Admin, Role::Server],
         "Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
-         Failovers/AgentHeartbeat",
+         Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten",
     ),
     (
         &[Role::Admin, Role::Server, Role::Viewer],
         "Meta/ListServers Meta/ListVolumes Meta/GetVolume Meta/ListPrograms Meta/GetAttachment Meta/ListSegments
          Meta/ListEvents Meta/Watch Migrations/ListMigrations Migrations/GetMigration Upgrades/GetUpgradeStatus
          Warnings/ListWarnings Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos
-         Failovers/ListSupervisedPrograms",
+         Failovers/ListSupervisedPrograms Predictions/GetPredictStatus Predictions/ListScores Predictions/GetForecast
+         Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision
+         Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules
+         Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap",
     ),
 ];
 
@@ -88,8 +95,13 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Meta/Attach", AttachRequest { volume: own.name, program: name, mode: reader }),
         call!("Meta/Attach", AttachRequest { volume: own.name, request: name, mode: reader }),
         call!("Telemetry/ReportResources", ResourceReport { program: name }),
+        call!("Meta/Attach", AttachRequest { volume: format!("{name}@s"), reads_snapshots: true }),
         call!("Failovers/AgentHeartbeat", AgentHeartbeatRequest { program: name }),
         call!("Failovers/ListSupervisedPrograms", SupervisedProgramsRequest { name: name }),
+        call!("Snapshots/ListSnapshots", ListSnapshotsRequest { volume: name }),
+        call!("Snapshots/GetSnapshot", SnapshotRequest { volume: name }),
+        call!("Snapshots/FinishRollback", AttachmentRequest { session: session }),
+        call!("Snapshots/FinishFlatten", AttachmentRequest { session: session }),
         call!("Meta/GetAttachment", AttachmentRequest { session: session }),
         call!("Meta/FindSegment", SegmentRequest { volume: volume }),
         call!("Meta/EnsureSegment", SegmentRequest { volume: volume }),
@@ -236,7 +248,12 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
 
     let program = channel(site, callers.with_role(Role::Program));
     let as_server = rpc::WatchRequest { filter: Some(Filter::Server(1)), from_revision: 0 };
-    let forbidden = forbidden.into_iter().chain([("Meta/Watch", as_server.encode_to_vec())]);
+    let forbidden = forbidden.into_iter().chain([
+        ("Meta/Watch", as_server.encode_to_vec()),
+        // An empty name would list everybody's.
+        ("Failovers/ListSupervisedPrograms", Vec::new()),
+        ("Snapshots/ListSnapshots", Vec::new()),
+    ]);
     for (row, (method, request)) in forbidden.enumerate() {
         assert_eq!(call(&program, method, request).await, Verdict::Denied, "row {row}: {method}");
     }

@@ -120,6 +120,13 @@ fn an_existing_ca_replaces_the_first_while_the_cluster_runs() {
         "tidewater cert revoke bob --ca new; \
          for d in m1 c1 alice; do cp new.pem $d/ca-cert.pem; cp new/ca-crl.pem $d; done",
     );
+    site.shell.run(
+        "mkdir sub; openssl req -x509 -CA new.pem -CAkey new/ca-key.pem -newkey rsa:2048 -noenc -days 300 \
+           -subj /CN=Intermediate -keyout sub/ca-key.pem -out sub/ca-cert.pem; \
+         tidewater cert issue carol --ca sub --role viewer --out carol; \
+         cat sub/ca-cert.pem >> carol/client-cert.pem; cp new.pem carol/ca-cert.pem",
+    );
+    site.until("carol", "volume list", |ran| ran.code == 0);
     site.until("old-alice", "volume list", |ran| ran.stderr.contains("UnknownCA"));
     site.until("bob", "volume list", |ran| ran.stderr.contains("CertificateRevoked"));
     site.await_findings("alice", &[]);

@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 
+use bytes::Bytes;
 use futures::future::join_all;
 use tidewater_proto::{
-    frame::Frame,
-    header,
+    checksum,
+    frame::{self, Frame, FrameError},
+    header::{self, Header},
     ids::VolumeId,
     link,
     peer::{Refusal, Reply},
@@ -78,6 +80,16 @@ async fn send(
     }
 }
 
+/// The number of kinds that the decoder knows.
+fn kind_count() -> usize {
+    let is_known = |&kind: &u8| {
+        let header = Header { kind, body_sum: checksum::sum(&[]).into(), ..Header::default() };
+        let header = Header::parse(&header.seal()).expect("sealed");
+        frame::decode(&header, Bytes::new(), Bytes::new()) != Err(FrameError::Kind { kind })
+    };
+    (0..=u8::MAX).filter(is_known).count()
+}
+
 /// One small frame of each kind, starting with the requests, which are addressed to `volume`.
 fn one_of_each_kind(volume: u64) -> Vec<Frame> {
     let mut frames = samples::one_of_each(samples::extent(8, 8));
@@ -85,9 +97,12 @@ fn one_of_each_kind(volume: u64) -> Vec<Frame> {
         Frame::Hello(rpc::Hello::default()),
         Frame::Welcome(rpc::Welcome::default()),
         Frame::Verify(Box::default()),
+        Frame::Stream(Box::default()),
+        Frame::Heat(Box::default()),
     ]);
     frames.sort_by_cached_key(|frame| (samples::kind(frame), samples::encode(frame).len()));
     frames.dedup_by_key(|frame| samples::kind(frame));
+    assert_eq!(frames.len(), kind_count(), "a frame kind has no sample");
     frames.sort_by_key(|frame| !matches!(frame, Frame::Request { .. }));
     for frame in &mut frames {
         if let Frame::Request { request, .. } = frame {

@@ -1,5 +1,6 @@
 //! Clusters under TLS: roles, NBD, and the life of certificates.
 
+mod agent;
 mod callers;
 mod calls;
 mod certificates;

@@ -92,7 +92,9 @@ fn nbd_clients_use_starttls_and_reach_only_their_volumes() {
     ] {
         fails(&site, &format!("tidewater gateway run --tls-dir db --unix x.sock {flags}"), message);
     }
-    let port = site.gateway("--tls-dir db --export db --program db --take-over --io-timeout 20s");
+    site.run_as("alice", "snapshot create db@s --timeout 1m").expect_code(0);
+    let port = site.gateway("--tls-dir db --export db@s,mode=read-only --export db --program db --take-over --io-timeout 20s");
+    site.shell.await_code(&format!("nbdcopy {} - | cmp - image", uri(port, "db@s", "alice")), 0);
     site.shell.await_code(&format!("nbdcopy {} - | cmp - image", uri(port, "db", "db")), 0);
     site.run_as("alice", "volume rename db moved").expect_code(0);
     site.shell.await_code(&format!("qemu-io -c 'read 0 4k' {}", qemu(port, "db", "db")), 1);
@@ -102,7 +104,8 @@ fn nbd_clients_use_starttls_and_reach_only_their_volumes() {
         let events = events["items"].as_array().expect("a list").iter();
         events.filter(|event| event["subject"] == subject).map(|event| &event["actor"]).collect()
     };
-    assert_eq!(actors("db")[..4], ["admin:alice", "server:gateway", "program:db", "program:db"]);
+    assert_eq!(actors("db")[..2], ["admin:alice", "server:gateway"]);
+    assert!(actors("db").iter().any(|actor| *actor == "program:db"), "{events}");
     assert_eq!(events["items"][0]["actor"], "admin:alice", "the cluster's creation");
 
     for (who, message) in [

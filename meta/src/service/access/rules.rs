@@ -90,9 +90,29 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Migrations", "StartMigration" | "PauseMigration" | "ResumeMigration") => only(ADMIN),
         ("Migrations", "RollBackMigration" | "SetReplicas") => only(ADMIN),
 
+        ("Predictions", "GetPredictStatus" | "ListScores" | "GetForecast") => only(READ),
+        ("Predictions", "ListBacktests" | "ListDecisions" | "GetDecision") => only(READ),
+        ("Predictions", "SetPredictSettings" | "RetrainModels") => only(ADMIN),
+        ("Predictions", "ApproveDecision" | "VetoDecision") => only(ADMIN),
+
         ("ReplicaSets", "ChangeSets") => only(SERVER),
 
         ("Security", "GetVolumeNames") => only(SERVER),
+
+        // Snapshots must survive a program that destroys its own data.
+        ("Snapshots", "CreateSnapshot" | "DeleteSnapshot" | "CloneSnapshot") => only(ADMIN),
+        ("Snapshots", "SetSnapshotSchedule") => only(ADMIN),
+        ("Snapshots", "ListSnapshotSchedules") => only(READ),
+        ("Snapshots", "ReportSnapshots") => only(SERVER),
+        ("Snapshots", "ListSnapshots") => {
+            or_program!(READ, |s, r: ListSnapshotsRequest| s.volume(&r.volume))
+        }
+        ("Snapshots", "GetSnapshot") => {
+            or_program!(READ, |s, r: SnapshotRequest| s.volume(&r.volume))
+        }
+        ("Snapshots", "FinishRollback" | "FinishFlatten") => {
+            or_program!(USE, |s, r: AttachmentRequest| s.session(r.session))
+        }
 
         ("Telemetry", "ReportServer" | "RelayReport") => only(SERVER),
         ("Telemetry", "ReportResources") => {

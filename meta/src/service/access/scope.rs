@@ -38,14 +38,15 @@ pub(super) fn decode<R: prost::Message + Default>(body: &[u8]) -> Result<R, Deni
 }
 
 impl Scope<'_> {
+    /// An empty name is refused here and in [`volume`](Self::volume), because listings take it to mean "all".
     pub(super) fn program(&self, name: &str) -> Result<(), Denial> {
         let denial = || Denial::Forbidden(format!("act as program {name:?}"));
-        self.identity.may_act_as(name).then_some(()).ok_or_else(denial)
+        (name == self.identity.name).then_some(()).ok_or_else(denial)
     }
 
     pub(super) fn volume(&self, name: &str) -> Result<(), Denial> {
         let denial = || Denial::Forbidden(format!("use volume {name:?}"));
-        self.identity.may_use(name).then_some(()).ok_or_else(denial)
+        (!name.is_empty() && self.identity.may_use(name)).then_some(()).ok_or_else(denial)
     }
 
     pub(super) fn volume_id(&self, id: u64) -> Result<(), Denial> {
@@ -70,8 +71,14 @@ impl Scope<'_> {
     }
 
     pub(super) fn attach(&self, request: &rpc::AttachRequest) -> Result<(), Denial> {
-        self.volume(&request.volume)?;
-        self.program(&request.program)?;
+        // `VOLUME@SNAPSHOT` names a snapshot, unless a volume has that name.
+        let is_label =
+            request.snapshot.is_empty() && self.state.volume_named(&request.volume).is_none();
+        let label = request.volume.rsplit_once('@').filter(|_| is_label);
+        self.volume(label.map_or(&request.volume, |(volume, _)| volume))?;
+        if !request.program.is_empty() {
+            self.program(&request.program)?;
+        }
         // A known idempotency key returns its attachment, whichever volume the request names.
         let earlier = self.state.index.requests.get(&request.request);
         earlier.map_or(Ok(()), |session| self.session(session.0))
