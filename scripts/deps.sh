@@ -42,6 +42,7 @@ libnbd-bin nbdfuse
 qemu-utils qemu-img
 openssl openssl
 e2fsprogs mkfs.ext4
+btrfs-progs mkfs.btrfs
 fuse3 fusermount3
 iproute2 ip
 nftables nft

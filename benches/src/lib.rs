@@ -10,6 +10,7 @@
 //! | [`library`] | the same jobs through the client library |
 //! | [`idle`] | idle CPU use |
 //! | [`creation`] | volume creation time |
+//! | [`startup`] | chunkserver start-up with a large catalog |
 //! | [`load`], [`gaps`], [`faults`] | failover under a light load |
 //! | [`slow`] | detection of a slow chunkserver |
 //! | [`rebuild`], [`loss`], [`windows`], [`plain`] | rebuild rate and its impact on clients |
@@ -34,5 +35,6 @@ pub mod report;
 pub mod scene;
 pub mod scrape;
 pub mod slow;
+pub mod startup;
 pub mod targets;
 pub mod windows;

@@ -1,4 +1,4 @@
-//! Measures how idle CPU, write rate, failover and healing depend on the number of segments per server.
+//! Measures how idle CPU, write rate, failover, healing and start-up depend on the number of segments per server.
 
 use std::{
     path::PathBuf,
@@ -13,6 +13,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tidewater_benches::{
     idle,
     machine::{Probe, memory_mib},
+    startup,
 };
 use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, Seat, stop_at_signal};
 use tidewater_client::{BlockDeviceExt, Open, Volume};
@@ -39,7 +40,8 @@ static BLOCK: [u8; BLOCK_BYTES as usize] = [0x5a; BLOCK_BYTES as usize];
 #[derive(Parser)]
 struct Args {
     /// Segments per server; each count gets a new cluster
-    #[arg(long, value_delimiter = ',', default_value = "1000,10000")]
+    #[arg(long, value_delimiter = ',', default_value = "1000,10000,30000")]
+    #[arg(default_value_if("quick", "true", "10000"))]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=65_536))]
     segments: Vec<u64>,
     /// Keep the written block in every Nth segment and discard it in the others. A kept block takes 1 MiB on
@@ -48,8 +50,16 @@ struct Args {
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     keep_every: u64,
     /// Duration of each CPU and IOPS measurement
+    #[arg(default_value_if("quick", "true", "2"))]
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
+    /// Data described by the catalog whose start-up is measured, in GiB; 0 skips the measurement. The catalog
+    /// takes about 2 GiB of disk per TiB
+    #[arg(long, default_value_t = 4_096, value_parser = clap::value_parser!(u32).range(..=8_192))]
+    catalog_gib: u32,
+    /// Measure only the targets, briefly. The catalog has as many chunks, but one block checksum in each
+    #[arg(long)]
+    quick: bool,
     /// Parent directory of the cluster's data
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -69,6 +79,17 @@ fn main() -> anyhow::Result<()> {
     for &segments in &args.segments {
         let row = measure(&args, &runtime, segments);
         println!("{}", row.with_context(|| format!("measuring {segments} segments"))?);
+    }
+    if args.catalog_gib > 0 {
+        let blocks = if args.quick { 1 } else { (CHUNK_BYTES / BLOCK_BYTES) as usize };
+        let start =
+            startup::measure(args.catalog_gib, blocks, args.dir).context("measuring start-up")?;
+        println!(
+            "\n| data | checksums per chunk | catalog files | start-up, cold cache | target at 4,096 GiB |"
+        );
+        println!("| --: | --: | --: | --: | --: |");
+        let (mib, seconds) = (start.catalog_bytes >> 20, start.took.as_secs_f64());
+        println!("| {} GiB | {blocks} | {mib} MiB | {seconds:.1} s | 10 s |", args.catalog_gib);
     }
     Ok(())
 }

@@ -5,6 +5,9 @@ use std::{
     io::Write as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::Duration,
 };
 
 use tidewater_cli::{
@@ -263,6 +266,32 @@ fn the_leader_logs_a_server_failure_in_a_few_lines() {
     assert!(lines.lines().count() < 64, "{lines}");
     cluster.restart(SERVER).unwrap();
     await_lines(&cluster, &["chunkservers are up", "server-restarted", "all segments are healthy"]);
+}
+
+#[test]
+fn reads_of_unplaced_segments_succeed_across_pauses_of_the_meta_leader() {
+    let mut cluster = start(1, 1);
+    drop(serve(&mut cluster, 1));
+    let (gateway, stop) = (cluster.address(Seat::Gateway(0)), &AtomicBool::new(false));
+    thread::scope(|scope| {
+        for reader in 0..12 {
+            scope.spawn(move || {
+                let mut nbd = NbdClient::connect(gateway, VOLUME, IO_LIMIT).unwrap();
+                while !stop.load(Ordering::Relaxed) {
+                    nbd.read(reader * SEGMENT_BYTES, &mut [0; 512]).expect("a pause is no error");
+                    thread::sleep(Duration::from_millis(10));
+                }
+            });
+        }
+        let paused = (0..3).try_for_each(|_| {
+            thread::sleep(Duration::from_millis(300));
+            cluster.pause(Seat::Meta(0))?;
+            thread::sleep(Duration::from_millis(1_100));
+            cluster.resume(Seat::Meta(0))
+        });
+        stop.store(true, Ordering::Relaxed);
+        paused.unwrap();
+    });
 }
 
 #[test]

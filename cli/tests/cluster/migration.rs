@@ -18,6 +18,7 @@ use tidewater_proto::rpc::Tier;
 
 use crate::{
     binary::{Ran, tidewater},
+    golden,
     rot::damage,
     scene::{Scene, four_servers},
 };
@@ -162,7 +163,11 @@ fn a_volume_rolls_back_after_the_switch_and_moves_across_a_leader_change() {
     assert!(run(&f.scene.cluster, &migrate).expect_code(4).stderr.contains("already migrating"));
     f.await_state(1, "probation");
     f.await_members(&[0, 1, 2, 3, 4, 5]);
-    assert_eq!(f.ok("migration rollback 1 --wait")["state"], "rolled-back");
+    golden::pin("migration", "migration pause", &f.ok("migration pause 1"));
+    golden::pin("migration", "migration resume", &f.ok("migration resume 1"));
+    let rolled_back = f.ok("migration rollback 1 --wait");
+    assert_eq!(rolled_back["state"], "rolled-back");
+    golden::pin("migration", "migration rollback", &rolled_back);
     f.await_members(&[0, 1, 2]);
 
     f.ok("volume migrate v --to-tier ssd --probation 1s");

@@ -8,6 +8,7 @@ use tidewater_cli::{
 };
 
 use crate::{
+    golden,
     migration::run,
     scene::{HEAL_LIMIT, IO_LIMIT, VOLUME, export, four_servers},
 };
@@ -64,8 +65,14 @@ fn released_data_opens_and_new_features_wait_for_finalize() {
     }
     let status = run(&cluster, "cluster upgrade status").json();
     assert_eq!((&status["level"], &status["state"]), (&0.into(), &"ready".into()), "{status}");
-    assert_eq!(run(&cluster, "cluster upgrade finalize").expect_code(0).json()["level"], 1);
-    run(&cluster, migrate).expect_code(0);
+    golden::pin("maintenance", "cluster upgrade status", &status);
+    let finalized = run(&cluster, "cluster upgrade finalize").expect_code(0).json();
+    assert_eq!(finalized["level"], 1);
+    golden::pin("maintenance", "cluster upgrade finalize", &finalized);
+    golden::pin("migration", "volume migrate", &run(&cluster, migrate).expect_code(0).json());
+    golden::pin("migration", "migration list", &run(&cluster, "migration list").json());
+    golden::pin("migration", "migration show", &run(&cluster, "migration show 1").json());
+    golden::pin("maintenance", "volume set", &run(&cluster, "volume set v --replicas 2").json());
     cluster.kill_all().unwrap();
     cluster.start_all().unwrap();
     check_data(&mut cluster);

@@ -8,7 +8,7 @@ use std::{
 
 use tidewater_cli::cluster::Seat;
 
-use crate::disk::{Access, Effect, FaultyDisk, Rule, places};
+use crate::disk::{Access, Class, Effect, FaultyDisk, Rule, places};
 
 /// One fault-injecting disk per server.
 pub(crate) struct Disks {
@@ -42,13 +42,21 @@ impl Disks {
         self.disks.iter().map(|(seat, disk)| (*seat, disk.path().to_path_buf())).collect()
     }
 
-    /// Makes every chunkserver disk ignore all syncs, so that a power cut rolls all files back to one
-    /// instant. A server would detect the loss if only its journal were cut short.
+    /// Makes every chunkserver disk ignore the syncs of its store, so that a power cut rolls it back to one
+    /// instant. A server would detect the loss if only its journal were cut short, and meta would refuse it
+    /// if its list of runs were rolled back too.
     pub(crate) fn lie(&self) {
-        let lie = Rule { access: Access::Sync, class: None, effect: Effect::Lie, one_in: 1 };
+        let lie = |class| Rule {
+            access: Access::Sync,
+            class: Some(class),
+            effect: Effect::Lie,
+            one_in: 1,
+        };
         let is_chunkserver = |seat: &Seat| matches!(seat, Seat::Chunkserver(_));
         for (_, disk) in self.disks.iter().filter(|(seat, _)| is_chunkserver(seat)) {
-            disk.add(lie);
+            for class in [Class::Journal, Class::Slots, Class::Catalog] {
+                disk.add(lie(class));
+            }
         }
     }
 

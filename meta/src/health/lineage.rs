@@ -16,8 +16,10 @@ use crate::{
     state::{command::RegisterServer, rows::ServerRow},
 };
 
-/// A heartbeat that arrives this long after a registration was not left in flight by a process that has exited.
-const IN_FLIGHT: Millis = 300;
+/// Heartbeats that prove a run alive. Those that an exited process left in flight arrive together, so only
+/// heartbeats at least [`BEAT_GAP`] apart count.
+const BEATS: u32 = 3;
+const BEAT_GAP: Millis = 100;
 /// Silence after which a server at unchanged addresses counts as restarted: two and a half heartbeats.
 const RESTART_SILENCE: Millis = 500;
 /// How long a refusal stays in the health report.
@@ -32,28 +34,45 @@ pub(crate) enum Verdict {
     Duplicate,
 }
 
-/// Judges a registration that arrived at `asked`, from a directory that has recorded `runs`.
-pub(crate) fn judge(
-    registered: &ServerRow,
-    (new, runs): (&RegisterServer, &[u64]),
-    detector: &Detector,
-    (asked, now): (Millis, Millis),
-) -> Verdict {
-    if runs.is_empty() || registered.run == new.run || registered.run == RunId::default() {
-        return Verdict::Current;
+/// Observes the registered run while another run asks to register.
+pub(crate) struct Inquiry {
+    /// The earliest time of the next heartbeat that counts.
+    next: Millis,
+    beats: u32,
+}
+
+impl Inquiry {
+    pub(crate) fn new(now: Millis) -> Self {
+        Self { next: now + 1, beats: 0 }
     }
-    if is_recorded(registered.run) && !runs.contains(&registered.run.0) {
-        return Verdict::Stale;
-    }
-    let same_place = registered.address.shards == new.shards;
-    let (heard, silence) = detector.last_heard(registered.id, now);
-    match detector.judge(registered.id, now) {
-        Liveness::Dead { .. } => Verdict::Current,
-        Liveness::Leaving if same_place => Verdict::Current,
-        Liveness::Leaving => Verdict::Undecided,
-        _ if heard >= Some(asked + IN_FLIGHT) => Verdict::Duplicate,
-        _ if same_place && silence >= RESTART_SILENCE => Verdict::Current,
-        Liveness::Alive | Liveness::Suspect => Verdict::Undecided,
+
+    /// Judges the registration `new`, whose directory has recorded `runs`. Call it repeatedly while it is undecided.
+    pub(crate) fn judge(
+        &mut self,
+        registered: &ServerRow,
+        (new, runs): (&RegisterServer, &[u64]),
+        detector: &Detector,
+        now: Millis,
+    ) -> Verdict {
+        if runs.is_empty() || registered.run == new.run || registered.run == RunId::default() {
+            return Verdict::Current;
+        }
+        if is_recorded(registered.run) && !runs.contains(&registered.run.0) {
+            return Verdict::Stale;
+        }
+        let same_place = registered.address.shards == new.shards;
+        let (heard, silence) = detector.last_heard(registered.id, now);
+        if let Some(heard) = heard.filter(|&heard| heard >= self.next) {
+            (self.next, self.beats) = (heard + BEAT_GAP, self.beats + 1);
+        }
+        match detector.judge(registered.id, now) {
+            Liveness::Dead { .. } => Verdict::Current,
+            Liveness::Leaving if same_place => Verdict::Current,
+            Liveness::Leaving => Verdict::Undecided,
+            _ if self.beats >= BEATS => Verdict::Duplicate,
+            _ if same_place && silence >= RESTART_SILENCE => Verdict::Current,
+            Liveness::Alive | Liveness::Suspect => Verdict::Undecided,
+        }
     }
 }
 
@@ -100,25 +119,29 @@ mod tests {
         let here = RegisterServer { run: new, ..register(1, 1) };
         let elsewhere = RegisterServer { shards: vec![([10, 9, 9, 9], 1).into()], ..here.clone() };
         let (whole, older) = ([last.0, new.0], [new.0]);
-        let verdict = |row: &ServerRow, new, runs: &[u64], heard, now| {
-            let mut detector = Detector::new(1_000, heard);
-            detector.heard(ServerId(1), heard, Heartbeat::default());
-            judge(row, (new, runs), &detector, (100, now))
+        // The registration arrives at 100.
+        let verdict = |row: &ServerRow, new, runs: &[u64], beats: &[Millis], now| {
+            let (mut detector, mut inquiry) = (Detector::new(1_000, 0), Inquiry::new(100));
+            for &at in beats {
+                detector.heard(ServerId(1), at, Heartbeat::default());
+                inquiry.judge(row, (new, runs), &detector, at);
+            }
+            inquiry.judge(row, (new, runs), &detector, now)
         };
-        for (case, new, runs, heard, now, expected) in [
-            ("just killed", &here, &whole[..], 90, 200, Undecided),
-            ("heartbeat in flight", &here, &whole, 150, 200, Undecided),
-            ("restarted", &here, &whole, 90, 600, Current),
-            ("moved, too early", &elsewhere, &whole, 90, 600, Undecided),
-            ("moved", &elsewhere, &whole, 90, 1_100, Current),
-            ("clone", &elsewhere, &whole, 450, 500, Duplicate),
-            ("clone with the same addresses", &here, &whole, 450, 500, Duplicate),
-            ("older copy", &here, &older, 90, 9_000, Stale),
-            ("first release", &elsewhere, &[], 450, 500, Current),
+        for (case, new, runs, beats, now, expected) in [
+            ("just killed", &here, &whole[..], &[90][..], 200, Undecided),
+            ("heartbeats were in flight", &here, &whole, &[450, 451, 452, 453], 500, Undecided),
+            ("restarted", &here, &whole, &[90], 600, Current),
+            ("moved, too early", &elsewhere, &whole, &[90], 600, Undecided),
+            ("moved", &elsewhere, &whole, &[90], 1_100, Current),
+            ("clone", &elsewhere, &whole, &[200, 400, 600], 600, Duplicate),
+            ("clone with the same addresses", &here, &whole, &[200, 400, 600], 600, Duplicate),
+            ("older copy", &here, &older, &[90], 9_000, Stale),
+            ("first release", &elsewhere, &[], &[200, 400, 600], 600, Current),
         ] {
-            assert_eq!(verdict(&row, new, runs, heard, now), expected, "{case}");
+            assert_eq!(verdict(&row, new, runs, beats, now), expected, "{case}");
         }
         let upgraded = ServerRow { run: RunId(0x4000), ..row };
-        assert_eq!(verdict(&upgraded, &here, &older, 90, 600), Current);
+        assert_eq!(verdict(&upgraded, &here, &older, &[90], 600), Current);
     }
 }

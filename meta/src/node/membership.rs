@@ -73,7 +73,10 @@ impl Node {
     /// Drops what is known about nodes that have left the group.
     pub(crate) fn forget_removed_peers(&self) {
         let members = self.raft.metrics().borrow_watched().membership_config.clone();
-        self.peers.retain(|id| members.membership().get_node(&id).is_some());
+        // The metrics are empty until the Raft core has started.
+        if members.log_id().is_some() {
+            self.peers.retain(|id| members.membership().get_node(&id).is_some());
+        }
     }
 }
 

@@ -164,7 +164,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         match response {
             AppendEntriesResponse::Success => {
                 let last = rpc.entries.last().map(|entry| entry.log_id().index).or(previous);
-                known.matched(self.target, term, last.unwrap_or(0));
+                if let Some(last) = last {
+                    known.matched(self.target, term, last);
+                }
             }
             // openraft cannot handle a follower whose log has shrunk: it never replicates to it again.
             AppendEntriesResponse::Conflict if must_match => {

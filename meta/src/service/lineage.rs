@@ -11,14 +11,14 @@ use super::failure::Failure;
 use crate::{
     health::{
         detector::Millis,
-        lineage::{Verdict, judge},
+        lineage::{Inquiry, Verdict},
     },
     node::Node,
     state::{command::RegisterServer, outcome::Rejected},
 };
 
 /// Time to wait for a verdict. It is below the chunkserver's timeout per attempt.
-const WAIT: Millis = 700;
+const WAIT: Millis = 750;
 const POLL: Duration = Duration::from_millis(20);
 
 /// Keeps other registrations of a server out until it is dropped, so that two copies cannot both be admitted.
@@ -33,10 +33,12 @@ impl Drop for Admitted<'_> {
 /// Checks the directory of a registering server, which has recorded `runs`.
 pub(super) async fn admit<'a>(
     node: &'a Node,
+    term: u64,
     new: &RegisterServer,
     runs: &[u64],
 ) -> Result<Option<Admitted<'a>>, Failure> {
     let asked = node.now();
+    let mut inquiry = Inquiry::new(asked);
     loop {
         {
             let (view, now) = (node.live.read(), node.now());
@@ -44,7 +46,13 @@ pub(super) async fn admit<'a>(
             let row = state.index.stores.get(&new.store).and_then(|id| state.servers.get(id));
             // A restored backup holds an old run, which proves nothing.
             let Some(row) = row.filter(|_| state.restoring().is_none()) else { return Ok(None) };
-            let verdict = judge(row, (new, runs), &node.detector(), (asked, now));
+            let verdict = {
+                // Silence from before this term, or during a stall of this process, proves nothing.
+                let mut detector = node.detector();
+                detector.lead(term, now);
+                detector.tick(now);
+                inquiry.judge(row, (new, runs), &detector, now)
+            };
             let (server, registered) = (row.id, &row.topology.host);
             let why = match verdict {
                 Verdict::Current if node.registrations().committing.insert(server) => {

@@ -51,7 +51,7 @@ pub(super) async fn register(
         devices: wire::devices(request.devices)?,
     };
     let (run, devices) = (args.run, args.devices.clone());
-    let _admitted = lineage::admit(node, &args, &request.recorded_runs).await?;
+    let _admitted = lineage::admit(node, term, &args, &request.recorded_runs).await?;
     let applied = node.propose(Command::RegisterServer(args)).await?;
     let Applied::Server(server) = applied else { return Err(Failure::Unexpected { applied }) };
     // A new server must first create its data directory. It registers again once it is serving.

@@ -43,3 +43,54 @@ pub(super) fn check(file: &File, path: &Path) -> io::Result<()> {
         Ok(()) | Err(_) => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// A mounted file system, unmounted on drop.
+    struct Mounted(tempfile::TempDir);
+
+    impl Mounted {
+        /// Runs `script` in a new directory to mount its subdirectory `m`. That needs root and kernel support.
+        fn by(script: &str) -> Option<Self> {
+            let dir = tempfile::tempdir().unwrap();
+            std::fs::create_dir(dir.path().join("m")).unwrap();
+            let ran = Command::new("sh").args(["-c", script]).current_dir(&dir).output().unwrap();
+            if !ran.status.success() {
+                eprintln!("skipped: {script}: {}", String::from_utf8_lossy(&ran.stderr));
+            }
+            ran.status.success().then(|| Self(dir))
+        }
+
+        fn create(&self) -> File {
+            File::create(self.0.path().join("m/file")).unwrap()
+        }
+    }
+
+    impl Drop for Mounted {
+        fn drop(&mut self) {
+            drop(Command::new("umount").arg(self.0.path().join("m")).status());
+        }
+    }
+
+    #[test]
+    fn a_file_system_without_fallocate_is_refused() {
+        check(&tempfile::tempfile().unwrap(), Path::new("file")).unwrap();
+        let Some(ramfs) = Mounted::by("mount -t ramfs none m") else { return };
+        let refused = check(&ramfs.create(), Path::new("file")).unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::Unsupported);
+    }
+
+    #[test]
+    fn copy_on_write_is_disabled_on_btrfs() {
+        let script = "truncate -s 128M image && mkfs.btrfs -q image && mount -o loop image m";
+        let Some(btrfs) = Mounted::by(script) else { return };
+        let file = btrfs.create();
+        assert!(copy_on_write(&file).is_some());
+        disable_copy_on_write(&file).unwrap();
+        assert!(copy_on_write(&file).is_none());
+    }
+}
