@@ -81,8 +81,10 @@ impl Location {
                 "AWS_ACCESS_KEY_ID, AWS_SESSION_TOKEN or AWS_REGION has invalid characters",
             ));
         }
+        #[expect(deprecated, reason = "ring is the only provider in the build")]
+        let provider = rustls::crypto::ring::default_provider();
         // Fails only if a provider is already installed.
-        rustls::crypto::ring::default_provider().install_default().ok();
+        provider.install_default().ok();
         // Without an explicit provider, the client would query the instance metadata service.
         let credentials =
             StaticCredentialProvider::new(AwsCredential { key_id, secret_key, token });
