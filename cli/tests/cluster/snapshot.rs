@@ -362,6 +362,27 @@ fn snapshots_survive_failover_rebuild_migration_and_corruption() {
 }
 
 #[test]
+fn snapshots_move_between_tiers_with_their_volume() {
+    let hdd = DeviceSpec { name: "hdd".into(), tier: rpc::Tier::Hdd, ..DeviceSpec::default() };
+    let nvme = DeviceSpec { tier: rpc::Tier::Nvme, ..DeviceSpec::default() };
+    let mut cluster = Cluster::start(ClusterSpec { devices: vec![nvme, hdd], ..spec(3) }).unwrap();
+    let mut v = Writer::create(&cluster, "v", SEGMENT, Durability::Sync);
+    v.write(&cluster, 0, SEGMENT);
+    ok(&cluster, "snapshot create v@s");
+    let kept = v.data.clone();
+    v.scribble(&cluster);
+    for tier in ["hdd", "nvme"] {
+        ok(&cluster, &format!("tier policy set --volume v --pin {tier}"));
+        // Each replica has two live chunks, two versions and the version table.
+        await_output(&mut cluster, "tier status", |status| {
+            status["volumes"][0]["tierBytes"][tier] == 3 * 5 * MIB
+        });
+        assert_contents(&cluster, "v@s", &kept);
+    }
+    assert_contents(&cluster, "v", &v.data);
+}
+
+#[test]
 fn a_metadata_restore_recovers_later_snapshots_and_refuses_deleted_ones() {
     let mut cluster = Cluster::start(spec(3)).unwrap();
     let mut v = Writer::create(&cluster, "v", SIZE, Durability::Sync);

@@ -21,7 +21,8 @@ use crate::{
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// The snapshot area of one replica at its commit point.
+/// The snapshot area of one replica at the end of its log. The stored commit point would not do: it lags, and so
+/// falls between the entries of a finished deletion.
 #[derive(Default)]
 struct Area {
     chunks: BTreeSet<u32>,
@@ -35,7 +36,7 @@ pub(super) fn verify(view: &StoreView, survey: &Survey, slots: &SlotTable, repor
         // The other checks report unreadable rows and corrupt blocks.
         let Some(mut area) = Area::destaged(view, slots, replica) else { continue };
         let entries = survey.found.get(&replica).into_iter().flat_map(|found| &found.entries);
-        for (entry, _) in entries.filter(|(entry, _)| entry.position.sequence <= copy.commit) {
+        for (entry, _) in entries {
             area.apply(entry);
         }
         let Some(referenced) = area.referenced() else { continue };
