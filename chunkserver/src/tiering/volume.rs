@@ -22,7 +22,7 @@ const RECENCY_FLOOR_SECONDS: f32 = 1.0;
 const FREQUENCY_FLOOR_SECONDS: f32 = 3_600.0;
 /// Protection ends after this idle time.
 const PROTECTED_SECONDS: f32 = 600.0;
-/// A reused chunk with this many recent accesses is never evicted for a chunk that has not been reused.
+/// A reused chunk with this many recent accesses is protected from read-ahead and first touches.
 const PROTECTED_ACCESSES: f32 = 4.0;
 /// Scales the priority of a chunk that a scan has read or written once.
 const SCANNED_WEIGHT: f32 = 0.01;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Claim, Move, Policy};
+use super::{Claim, FREQUENT_ACCESSES, Move, Policy};
 use crate::tiering::{
     TIERS,
     classes::features,
@@ -144,7 +144,8 @@ impl Policy {
         let is_more_frequent = ours.frequency(new, now) > FREQUENCY_FACTOR * bar + noise;
         let is_protected = theirs.protects(old, now);
         let is_due = ours.is_due(new, now) && !theirs.is_due(old, now);
-        let is_one_off = !new.is_reused(now);
+        // A slow reader that stays on a chunk may take a slot. Its scan then recycles that slot.
+        let is_one_off = !new.is_reused(now) && new.accesses(now) < FREQUENT_ACCESSES;
         let is_outranked = theirs.weight > OUTRANKING_WEIGHT * ours.weight;
         Some(match claim {
             Claim::Pin => true,
