@@ -99,7 +99,10 @@ pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
     let default = if has_fault_flags { Scenario::Faults } else { Scenario::Predict };
     let scenario = args.scenario.unwrap_or(default);
     if scenario != Scenario::Faults && has_fault_flags {
-        return Err(Failure::new(Code::Usage, "only the faults scenario takes --size or --seconds"));
+        return Err(Failure::new(
+            Code::Usage,
+            "only the faults scenario takes --size or --seconds",
+        ));
     }
     if scenario != Scenario::Predict && args.trace.is_some() {
         return Err(Failure::new(Code::Usage, "only the predict scenario takes --trace"));

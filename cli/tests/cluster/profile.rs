@@ -109,8 +109,10 @@ fn the_agent_profiles_postgresql_under_pgbench_and_charges_no_other_program() {
 #[test]
 fn the_library_profiles_its_own_process_and_the_agent_refuses_bad_input() {
     let cluster = start(small());
-    let start = async { cluster.control().profile("library", "1", Target::Current) };
-    let _profiler = cluster.block_on(start).unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = runtime.block_on(tidewater_client::Cluster::connect(cluster.endpoints())).unwrap();
+    let _profiler =
+        runtime.block_on(async { client.profile("library", "1", Target::Current) }).unwrap();
     await_output(&cluster, "top instances", |top| {
         top["items"][0]["name"] == "library" && number(&top["items"][0]["memoryBytes"]) > 1e6
     });
@@ -161,9 +163,10 @@ fn a_private_network_namespace_is_measured_at_its_interfaces() {
         return skip("creating a network namespace needs root");
     }
     // UDP has no socket counters. The datagrams end at the other side of the namespace's own veth pair.
-    let script = "ip link add a type veth peer name b && ip addr add 192.0.2.1/24 dev a && \
-                  ip link set a up && ip link set b up && \
-                  ip neigh add 192.0.2.2 lladdr 02:00:00:00:00:02 dev a && \
+    let script = "ip link add name tw0 type veth peer name tw1 && \
+                  ip addr add 192.0.2.1/24 dev tw0 && \
+                  ip link set dev tw0 up && ip link set dev tw1 up && \
+                  ip neigh add 192.0.2.2 lladdr 02:00:00:00:00:02 dev tw0 && \
                   while sleep 0.05; do printf %1000s >/dev/udp/192.0.2.2/9; done";
     let sender = Server(command("unshare", &["--net", "bash", "-c", script]).spawn().unwrap());
     let (mut sampler, mut sent) = (Sampler::new(Target::Pid(sender.0.id())).unwrap(), 0);

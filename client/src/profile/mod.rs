@@ -60,8 +60,9 @@ impl Profiler {
 }
 
 impl Cluster {
-    /// Starts profiling `target` as an instance of `program`, on the current tokio runtime. The first report
-    /// registers the instance. Reports are dropped while the cluster is unreachable.
+    /// Starts profiling `target` as an instance of `program`, in a task on the current tokio runtime, which must
+    /// keep running. The first report registers the instance. Reports are dropped while the cluster is
+    /// unreachable.
     ///
     /// # Errors
     ///

@@ -35,8 +35,7 @@ use tokio::{
 };
 
 pub(crate) use self::frame::{
-    DeviceLoad, Frame, InstanceLoad, Latency, Load, ProgramLoad, Rates, Resources, ServerLoad,
-    VolumeLoad,
+    DeviceLoad, Frame, InstanceLoad, Latency, Load, Rates, Resources, ServerLoad,
 };
 pub(crate) use self::history::query;
 use self::{collector::Collector, probation::Probation, relay::Relay, window::Window};
@@ -78,7 +77,6 @@ pub(crate) struct Telemetry {
     probation: Mutex<Probation>,
     relay: Relay,
     frames: broadcast::Sender<Arc<Frame>>,
-    latest: Mutex<Arc<Frame>>,
     started: Instant,
 }
 
@@ -96,7 +94,6 @@ impl Telemetry {
             probation: Mutex::default(),
             relay: Relay::default(),
             frames: broadcast::Sender::new(FRAMES_QUEUED),
-            latest: Mutex::default(),
             started: Instant::now(),
         }
     }
@@ -108,11 +105,6 @@ impl Telemetry {
     /// Returns a receiver of one frame per telemetry interval.
     pub(crate) fn subscribe(&self) -> broadcast::Receiver<Arc<Frame>> {
         self.frames.subscribe()
-    }
-
-    /// The last finished interval.
-    pub(crate) fn latest(&self) -> Arc<Frame> {
-        Arc::clone(&lock(&self.latest))
     }
 
     /// The load in each reporter's newest report. The frame's times are 0.
@@ -243,7 +235,6 @@ async fn build_frames(node: &Node) {
         let window = lock(&node.telemetry.collector).take(node.telemetry.now());
         let closing = tokio::task::spawn_blocking(move || window.close(time_ms, interval_ms));
         if let Ok(frame) = closing.await.map(Arc::new) {
-            *lock(&node.telemetry.latest) = Arc::clone(&frame);
             // Sending fails only without subscribers.
             drop(node.telemetry.frames.send(frame));
         }

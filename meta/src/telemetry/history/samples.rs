@@ -19,6 +19,7 @@ const RATES: [&str; 5] =
 const LATENCIES: [&str; 2] = ["p50_seconds", "p99_seconds"];
 const RESOURCES: [&str; 4] =
     ["cpu_cores", "memory_bytes", "received_bytes_per_second", "sent_bytes_per_second"];
+const JOURNAL: [&str; 1] = ["journal_p99_seconds"];
 const SEGMENT: [&str; 3] = ["iops", "read_ratio", "p99_seconds"];
 const DEVICE: [&str; 6] =
     ["iops", "bytes_per_second", "utilization", "latency_seconds", "used_bytes", "capacity_bytes"];
@@ -35,7 +36,7 @@ pub(super) fn metrics() -> Vec<String> {
         ("segment", &[&SEGMENT]),
         ("program", &[&RATES, &LATENCIES, &RESOURCES]),
         ("instance", &[&RATES, &RESOURCES]),
-        ("server", &[&RATES, &LATENCIES]),
+        ("server", &[&RATES, &LATENCIES, &JOURNAL]),
         ("device", &[&DEVICE]),
     ];
     let names = |(object, fields): (&'static str, &[&[&'static str]])| {
@@ -139,7 +140,10 @@ impl Sampler {
         let out = &mut samples;
         for (id, server) in &frame.servers {
             let id = id.to_string();
-            Object::new(out, "server", &[("server", &id)]).load(server.load);
+            let journal = Some(server.journal_latency.p99_us as f64 / 1e6).filter(|&p99| p99 > 0.0);
+            Object::new(out, "server", &[("server", &id)])
+                .load(server.load)
+                .put(JOURNAL, [journal]);
             for device in &server.devices {
                 let [used, capacity] = [device.used_bytes, device.capacity_bytes].map(|b| b as f64);
                 let latency = (device.iops > 0.0).then_some(device.latency_us / 1e6);
