@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use futures::future::join_all;
+use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use serde::Serialize;
 use tidewater_proto::rpc;
 
@@ -12,6 +12,9 @@ use crate::{
     failure::{Code, Failure},
     output::{Format, Item, Output, Sizes},
 };
+
+/// Volumes whose segments are listed concurrently.
+const LISTINGS_MAX: usize = 16;
 
 /// Impact of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -61,11 +64,14 @@ pub(crate) async fn check(
         return Ok(HealthReport { findings, volumes: volumes.len(), segments: placed });
     }
     let down: BTreeSet<_> = servers.iter().filter(|s| !s.alive).map(node::id_of).collect();
+    let listings = volumes.iter().map(|volume| segment::all(context, volume.id));
+    let mut listings = stream::iter(listings).buffered(LISTINGS_MAX);
     for volume in &volumes {
-        let segments = segment::all(context, volume.id).await?;
+        let segments = listings.try_next().await?.unwrap_or_default();
         findings.extend(check_segments(&volume.name, &segments, &down));
         placed += segments.len();
     }
+    drop(listings);
     // Trashed volumes can be restored, so check them too. Use ids, since their names may have been reused.
     for volume in volume::list(context, true).await? {
         let segments = segment::all(context, volume.id).await?;

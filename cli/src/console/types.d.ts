@@ -156,7 +156,7 @@ interface Views {
   volume: Volume;
   forecast: Forecast;
   heat: Heat;
-  programs: List<{ name: string; attachments: Attachment[]; failover?: { phase: string; activeInstance: string } }>;
+  programs: List<{ name: string; failover?: { phase: string; activeInstance: string } }>;
   usage: List<Load>;
   slos: List<Slo>;
   migrations: List<Migration>;

@@ -82,7 +82,7 @@ impl Shell {
 
     /// Combined output of all commands so far.
     pub(crate) fn printed(&self) -> String {
-        fs::read_to_string(self.log()).expect("readable")
+        fs::read_to_string(self.log()).unwrap_or_default()
     }
 
     /// Runs a command and returns its exit code.

@@ -28,11 +28,21 @@ const distinct = (names) => [...new Set(names)];
 
 /** @returns {Promise<HTMLElement[]>} */
 export async function programs() {
-  const [listed, usage, slos] = await Promise.all([get("programs"), optional("usage"), optional("slos")]);
+  const [registered, volumes, usage, slos] = await Promise.all([
+    get("programs"),
+    get("volumes"),
+    optional("usage"),
+    optional("slos"),
+  ]);
   const load = loads(usage, "program");
-  const rows = listed.items.map((program) => ({
-    ...program,
-    load: load.get(program.name),
+  const attachments = volumes.items.flatMap((volume) => volume.attachments);
+  // A program can attach volumes and report resources without being registered.
+  const names = [...registered.items.map(({ name }) => name), ...attachments.map((one) => one.program), ...load.keys()];
+  const rows = distinct(names.filter(Boolean).sort()).map((name) => ({
+    name,
+    load: load.get(name),
+    attachments: attachments.filter((one) => one.program === name),
+    failover: registered.items.find((program) => program.name === name)?.failover,
   }));
   const shown = table(
     rows,
