@@ -47,8 +47,8 @@ pub(crate) fn draw(load: &rpc::VolumeForecast, width: usize, height: usize) -> V
                 let eighths = (fill(value) * 8.0).round().clamp(0.0, 8.0) as usize;
                 EIGHTHS[eighths.max(usize::from(row == 0))]
             }
-            (_, Some((p50, _))) if fill(p50) >= 0.5 => '▓',
-            (_, Some((_, p90))) if fill(p90) >= 0.5 || row == 0 => '░',
+            (_, Some((p50, _))) if fill(p50) >= 0.5 || row == 0 => '▓',
+            (_, Some((_, p90))) if fill(p90) >= 0.5 => '░',
             _ => ' ',
         }
     };
@@ -76,7 +76,7 @@ mod tests {
             forecast: [(50.0, 110.0), (100.0, 100.0), (0.0, f32::NAN)].map(band).into(),
             ..Default::default()
         };
-        assert_eq!(draw(&load, 80, 2)[..2], ["    110 │ ▇  ░▓", "        │▁█ █▓▓░"]);
+        assert_eq!(draw(&load, 80, 2)[..2], ["    110 │ ▇  ░▓", "        │▁█ █▓▓▓"]);
         assert_eq!(draw(&rpc::VolumeForecast::default(), 80, 2).len(), 4);
     }
 }

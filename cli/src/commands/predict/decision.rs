@@ -128,7 +128,10 @@ impl Item for View {
             self.created.clone(),
             cell(self.migration.map(|id| format!("{id} ({state})"))),
             format!("{:.1}s", self.promised_gain_seconds),
-            cell(self.realised_gain_seconds.map(|seconds| format!("{seconds:.1}s"))),
+            cell(
+                self.realised_gain_seconds
+                    .map(|seconds| format!("{seconds:.1}s").replace("-0.0", "0.0")),
+            ),
             cell(self.paid.map(|paid| if paid { "yes" } else { "no" })),
         ]
     }

@@ -173,7 +173,7 @@ struct SeriesView {
 impl Item for SeriesView {
     const KIND: &'static str = "SeriesForecast";
     const COLUMNS: &'static [&'static str] =
-        &["SERIES", "MODEL", "LATEST", "FORECAST PEAK", "BURST"];
+        &["SERIES", "MODEL", "LATEST", "PEAK IN 12 INTERVALS", "BURST"];
 
     fn name(&self) -> String {
         self.metric.clone()

@@ -248,8 +248,9 @@ impl Stage<'_> {
             self.cluster.restart(seat)?;
         }
         let rpc::Decision { reason, migration_state: state, .. } = decision;
-        let can_roll_back = !has_ended && !["retiring", "rolling-back"].contains(&state.as_str());
-        if self.script.is_recorded || reason == "make-room" || !can_roll_back || self.down.is_some()
+        let is_under_way =
+            !has_ended && !["planned", "retiring", "rolling-back"].contains(&state.as_str());
+        if self.script.is_recorded || reason == "make-room" || !is_under_way || self.down.is_some()
         {
             return Ok(());
         }

@@ -25,6 +25,7 @@ const TABLE_BYTES: usize = VOLUME_BYTES as usize - CHUNK;
 const READ_BYTES: usize = 32 << 10;
 /// Requests in flight per program. A request that is due while all are in use is dropped.
 const SLOTS: usize = 64;
+const DESTAGE_WAIT: Duration = Duration::from_secs(4);
 const IO_LIMIT: Duration = Duration::from_mins(1);
 
 /// One answered request.
@@ -116,12 +117,15 @@ impl Load {
                 for at in (0..TABLE_BYTES).step_by(CHUNK) {
                     volume.write_at(at as u64, table.slice(at..at + CHUNK)).await?;
                 }
+                volume.write_zeroes(TABLE_BYTES as u64..VOLUME_BYTES).await?;
                 anyhow::Ok(volume)
             });
             let volume = volume.with_context(|| format!("cannot fill volume {}", program.name))?;
             let shared = Arc::clone(&shared);
             clients.push(Arc::new(Client { index, program, volume, table, seed, shared }));
         }
+        // New data is served from memory, which would hide the device limits. Idle servers destage after a zeroing.
+        std::thread::sleep(DESTAGE_WAIT);
         let begun = (Instant::now(), SystemTime::now());
         Ok(Self { shared, clients, tasks: Vec::new(), step: spec.step, begun, runtime })
     }

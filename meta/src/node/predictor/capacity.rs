@@ -2,7 +2,7 @@
 //! Estimates the request rate that saturates each server, and its latency without queueing.
 //!
 //! An estimate starts from the tiers and limits of a server's devices. Servers with the same starting value form a
-//! class, and what is measured on one of them applies to all: an idle server is no faster than its saturated twin.
+//! class, and start from the last saturation measured in it: an idle server is no faster than its saturated twin.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +18,8 @@ const BUSY: f64 = 0.95;
 const QUEUEING: f64 = 4.0;
 /// Saturation counts once it has lasted for this many steps.
 const SATURATED_STEPS: u32 = 3;
+/// Saturation at a lower request rate is put down to background work.
+const SATURATING_REQUESTS_MIN: f64 = 20.0;
 /// The weight of the starting value, in steps at full load.
 const PRIOR_WEIGHT: f64 = 0.05;
 const DECAY: f64 = 0.998;
@@ -53,21 +55,36 @@ struct Known {
     /// The utilisation of the busiest device or of the shard threads in the last step, if reported.
     utilisation: Option<f64>,
     saturated: bool,
+    sums: Sums,
     threads_saturated_steps: u32,
     devices: BTreeMap<String, DeviceState>,
 }
 
 /// Weighted sums of request rates and of the utilisation that they caused.
-#[derive(Debug, Default)]
-struct Class {
+#[derive(Clone, Copy, Debug, Default)]
+struct Sums {
     requests: f64,
     utilisation: f64,
+}
+
+impl Sums {
+    fn decay(&mut self) {
+        self.requests *= DECAY;
+        self.utilisation *= DECAY;
+    }
+
+    fn capacity(self, assumed: f64) -> f64 {
+        // The assumption weighs little once measurements exist, even if it is far too high.
+        let prior = PRIOR_WEIGHT / (1.0 + 1e3 * self.utilisation * self.utilisation);
+        (self.requests + prior * assumed) / (self.utilisation + prior)
+    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Capacities {
     servers: BTreeMap<ServerId, Known>,
-    classes: BTreeMap<u64, Class>,
+    /// The last saturation seen in each class.
+    classes: BTreeMap<u64, Sums>,
 }
 
 impl DeviceState {
@@ -118,32 +135,36 @@ impl Capacities {
             self.servers.insert(row.id, known);
         }
         self.classes.retain(|nominal, _| self.servers.values().any(|k| k.nominal == *nominal));
-        for class in self.classes.values_mut() {
-            class.requests *= DECAY;
-            class.utilisation *= DECAY;
-        }
+        let sums = self.servers.values_mut().map(|known| &mut known.sums);
+        sums.chain(self.classes.values_mut()).for_each(Sums::decay);
     }
 
     /// Learns from the `requests` per second that reached `server` in the last step. The caller skips servers that
     /// were copying replicas.
     pub(super) fn learn(&mut self, server: ServerId, requests: f64) {
         let capacity = self.capacity(server);
-        let Some(known) = self.servers.get(&server) else { return };
+        let Some(known) = self.servers.get_mut(&server) else { return };
         let Some(utilisation) = known.utilisation.filter(|_| requests >= 1.0) else { return };
-        // A step says more about the capacity the closer it comes to it.
-        let weight = if known.saturated { 1.0 } else { (requests / capacity).min(1.0).powi(2) };
-        let class = self.classes.entry(known.nominal).or_default();
-        class.requests += weight * requests;
-        class.utilisation += weight * utilisation;
+        if known.saturated && requests < SATURATING_REQUESTS_MIN {
+            return;
+        }
+        if known.saturated {
+            // Saturation is a direct measurement, and displaces what lighter or better cached loads suggested.
+            for sums in [&mut known.sums, self.classes.entry(known.nominal).or_default()] {
+                *sums = Sums { requests, utilisation: 1.0 };
+            }
+        } else {
+            // A step says more about the capacity the closer it comes to it.
+            let weight = (requests / capacity).min(1.0).powi(2);
+            known.sums.requests += weight * requests;
+            known.sums.utilisation += weight * utilisation;
+        }
     }
 
     pub(super) fn capacity(&self, server: ServerId) -> f64 {
-        let nominal = self.servers.get(&server).map_or(1, |known| known.nominal);
-        let (requests, utilisation) =
-            self.classes.get(&nominal).map_or((0.0, 0.0), |c| (c.requests, c.utilisation));
-        // The starting value weighs little once measurements exist, even if it is far too high.
-        let prior = PRIOR_WEIGHT / (1.0 + 1e3 * utilisation * utilisation);
-        (requests + prior * nominal as f64) / (utilisation + prior)
+        let Some(known) = self.servers.get(&server) else { return 1.0 };
+        let class = self.classes.get(&known.nominal).copied().unwrap_or_default();
+        known.sums.capacity(class.capacity(known.nominal as f64))
     }
 
     pub(super) fn latency(&self, server: ServerId) -> f64 {
@@ -182,28 +203,33 @@ mod tests {
     use super::*;
     use crate::testing::World;
 
-    /// The capacity of the idle twin of a server that answers `requests` per second with this device load.
-    fn learned(requests: f64, device: &DeviceLoad, steps: usize) -> f64 {
+    /// The capacities of a server and of its idle twin, after phases of requests per second, device load and steps.
+    fn learned(phases: &[(f64, DeviceLoad, usize)]) -> [u64; 2] {
         let (world, mut capacities) = (World::new(2), Capacities::default());
         let load = |device: &DeviceLoad| {
             let devices = vec![DeviceLoad { name: "d".to_owned(), ..device.clone() }];
             ServerLoad { devices, ..ServerLoad::default() }
         };
-        let idle = DeviceLoad { iops_limit: device.iops_limit, ..DeviceLoad::default() };
-        let loads = BTreeMap::from([(ServerId(1), load(device)), (ServerId(2), load(&idle))]);
-        for _ in 0..steps {
-            capacities.observe(world.state.servers.iter().map(|(_, row)| row), &loads);
-            capacities.learn(ServerId(1), requests);
+        for (requests, device, steps) in phases {
+            let idle = DeviceLoad { iops_limit: device.iops_limit, ..DeviceLoad::default() };
+            let loads = BTreeMap::from([(ServerId(1), load(device)), (ServerId(2), load(&idle))]);
+            for _ in 0..*steps {
+                capacities.observe(world.state.servers.iter().map(|(_, row)| row), &loads);
+                capacities.learn(ServerId(1), *requests);
+            }
         }
-        capacities.capacity(ServerId(2))
+        [1, 2].map(|id| capacities.capacity(ServerId(id)).round() as u64)
     }
 
     #[test]
     fn capacity_follows_limits_caching_and_lasting_saturation() {
         let limited = |iops| DeviceLoad { iops, iops_limit: Some(100.0), ..DeviceLoad::default() };
-        assert!((99.0..101.0).contains(&learned(0.0, &limited(0.0), 9)));
-        assert!((99.0..101.0).contains(&learned(50.0, &limited(50.0), 9)));
-        assert!(learned(500.0, &limited(10.0), 9) > 4_000.0, "most requests hit a cache");
+        assert_eq!(learned(&[(0.0, limited(0.0), 9)]), [100, 100]);
+        assert_eq!(learned(&[(50.0, limited(50.0), 9)]), [100, 100]);
+        let cached = (500.0, limited(10.0), 50);
+        let [busy, twin] = learned(std::slice::from_ref(&cached));
+        assert!(busy > 4_000 && twin == 100, "{busy}, {twin}");
+        assert_eq!(learned(&[cached, (110.0, limited(100.0), 3)]), [110, 110]);
 
         let busy = |latency_us| DeviceLoad {
             iops: 900.0,
@@ -211,8 +237,9 @@ mod tests {
             latency_us,
             ..DeviceLoad::default()
         };
-        assert!(learned(900.0, &busy(1_000.0), 9) > 20_000.0, "busy without queueing");
-        assert!(learned(900.0, &busy(20_000.0), 2) > 20_000.0, "a brief stall");
-        assert!((890.0..920.0).contains(&learned(900.0, &busy(20_000.0), 9)));
+        assert!(learned(&[(900.0, busy(1_000.0), 9)])[0] > 20_000, "busy without queueing");
+        assert!(learned(&[(900.0, busy(20_000.0), 2)])[0] > 20_000, "a brief stall");
+        assert_eq!(learned(&[(900.0, busy(20_000.0), 9)]), [900, 901]);
+        assert!(learned(&[(2.0, busy(20_000.0), 9)])[1] > 20_000, "background work");
     }
 }
