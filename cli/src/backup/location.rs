@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context as _;
 use object_store::{
-    ClientOptions, ObjectStore, RetryConfig, StaticCredentialProvider,
+    BackoffConfig, ClientOptions, ObjectStore, RetryConfig, StaticCredentialProvider,
     aws::{AmazonS3Builder, AwsCredential},
     local::LocalFileSystem,
     prefix::PrefixStore,
@@ -20,6 +20,8 @@ use crate::failure::{Code, Failure};
 
 /// Long enough for all concurrent uploads to share a link of 1 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(3);
+/// With ten retries, a request outlasts an outage of several seconds.
+const FIRST_BACKOFF: Duration = Duration::from_millis(400);
 
 /// Where a repository is.
 #[derive(Debug, clap::Args)]
@@ -88,12 +90,13 @@ impl Location {
         // Without an explicit provider, the client would query the instance metadata service.
         let credentials =
             StaticCredentialProvider::new(AwsCredential { key_id, secret_key, token });
+        let backoff = BackoffConfig { init_backoff: FIRST_BACKOFF, ..BackoffConfig::default() };
         let mut builder = AmazonS3Builder::new()
             .with_credentials(Arc::new(credentials))
             .with_bucket_name(bucket)
             .with_region(region)
             .with_client_options(ClientOptions::new().with_timeout(REQUEST_TIMEOUT))
-            .with_retry(RetryConfig { max_retries: 8, ..RetryConfig::default() });
+            .with_retry(RetryConfig { backoff, ..RetryConfig::default() });
         if let Some(endpoint) = &self.s3_endpoint {
             let url = reqwest::Url::parse(endpoint).ok();
             let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));

@@ -94,7 +94,14 @@ impl Repository {
     }
 
     pub(super) fn failed(&self, error: &object_store::Error) -> Failure {
-        let text = error.to_string().replace(char::is_control, " ");
+        // The client's message omits the root cause of a connection failure.
+        let (mut text, root) = (error.to_string(), anyhow::Chain::new(error).next_back());
+        if let Some(cause) =
+            root.map(ToString::to_string).filter(|cause| !text.contains(cause.as_str()))
+        {
+            text = format!("{text}: {cause}");
+        }
+        let text = text.replace(char::is_control, " ");
         Failure::new(Code::Other, format!("repository {}: {text}", self.name))
     }
 

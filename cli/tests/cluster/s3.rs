@@ -1,4 +1,4 @@
-//! A SeaweedFS server on the loopback address.
+//! A `SeaweedFS` server on the loopback address.
 
 use std::{env, fs, path::PathBuf};
 
@@ -65,6 +65,8 @@ pub(crate) fn start(
         master.0, master.1, filer.0, filer.1
     );
     shell.await_code(&format!(": >/dev/tcp/127.0.0.1/{}", s3.0), 0);
+    // Uploads fail until the volume server has registered its 32 volumes.
+    shell.await_code(&format!("echo volume.list | {admin} | grep 'volume:[0-9]*/32'"), 0);
     shell.run(&format!("echo s3.bucket.create -name {BUCKET} | {admin}"));
     server
 }
