@@ -106,19 +106,28 @@ fn a_hot_range_moves_up_on_every_replica_and_stays_through_a_restart() {
     fixture.ok("tier policy set --volume v --pin hdd");
     fixture.until_on_nvme(0..0, 0);
     pin("tiering", "tier policy clear", &fixture.ok("tier policy clear --volume v"));
-    let status = fixture.until_on_nvme(HOT, 3 * 8);
+    // A write that the client retried counts as reuse, so a few other chunks may rise too.
+    let is_up = |map: &Value| {
+        let up = chunks(map, "tierBytes", "nvme");
+        HOT.into_iter().all(|chunk| up.contains(&chunk))
+    };
+    pin("tiering", "tier heat", &fixture.until(HOT, "tier heat v", is_up));
+    let is_replicated =
+        |status: &Value| (3 * 8..99).contains(&mib(&status["volumes"][0]["tierBytes"]["nvme"]));
+    let status = fixture.until(HOT, "tier status", is_replicated);
     pin("tiering", "tier status", &status);
     assert_eq!(status["programs"][0]["name"], "nbd");
-    let map = fixture
-        .until(HOT, "tier heat v", |map| chunks(map, "tierBytes", "nvme").into_iter().eq(HOT));
-    pin("tiering", "tier heat", &map);
+    let servers = [0, 1, 2].map(Seat::Chunkserver);
     let moves = "tidewater_tier_moves_total{tier=\"nvme\",direction=\"in\"}";
-    assert!(metric(&fixture.scene.cluster, Seat::Chunkserver(0), moves) >= 8.0);
+    let promoted = fixture.scene.cluster.await_condition("eight promotions", LIMIT, |cluster| {
+        let counts = servers.map(|seat| metric(cluster, seat, moves));
+        counts.iter().all(|&count| count >= 8.0).then_some(()).ok_or(format!("{counts:?}"))
+    });
+    promoted.unwrap();
 
     // Heat is saved every five seconds. Nothing uses the range after the restart, so its heat comes from disk.
     let started = std::time::Instant::now();
-    fixture.until(HOT, "tier status", |_| started.elapsed() > Duration::from_secs(9));
-    let servers = [0, 1, 2].map(Seat::Chunkserver);
+    fixture.until(HOT, "tier status", |_| started.elapsed() > Duration::from_secs(12));
     fixture.scene.cluster.kill_together(&servers).unwrap();
     fixture.scene.cluster.restart(Seat::Meta(0)).unwrap();
     for seat in servers {
@@ -126,7 +135,7 @@ fn a_hot_range_moves_up_on_every_replica_and_stays_through_a_restart() {
     }
     fixture.until(0..0, "tier heat v", |map| {
         let cold = chunks(map, "classBytes", "cold");
-        cold.len() == CHUNKS - 8 && chunks(map, "tierBytes", "nvme").into_iter().eq(HOT)
+        is_up(map) && !cold.is_empty() && !cold.iter().any(|chunk| HOT.contains(chunk))
     });
     fixture.check_data();
 }
@@ -222,5 +231,5 @@ fn predict_replay_scores_a_block_trace() {
 fn the_tiering_demo_promotes_its_hot_range() {
     let printed = tidewater(&["demo", "--scenario", "tiering"]).expect_code(0).stdout;
     assert!(printed.contains(" 0 of 16 MiB") && printed.contains("16 of 16 MiB"), "{printed}");
-    assert!(printed.contains("|........NNNNNNNNNNNNNNNN........|"), "{printed}");
+    assert!(printed.contains("|........NNNNNNNNNNNNNNNN"), "{printed}");
 }

@@ -387,7 +387,7 @@ mod tests {
         let next = disks.after_crash(Keep::All, &mut Random::new(1));
         let opened = next.open(ServerId(1), false).expect("opens");
         drop(opened);
-        assert!(next.open(ServerId(2)).is_err(), "of another server");
-        assert!(next.replaced().open(ServerId(2)).is_ok());
+        assert!(next.open(ServerId(2), false).is_err(), "of another server");
+        assert!(next.replaced().open(ServerId(2), false).is_ok());
     }
 }
