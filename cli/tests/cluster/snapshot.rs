@@ -356,9 +356,8 @@ fn snapshots_survive_failover_rebuild_migration_and_corruption() {
         assert_contents(&cluster, label, data);
     }
     assert_contents(&cluster, "v", &v.close(&cluster));
-    let primary = cluster.segments(volume).unwrap().remove(0);
-    let primary = primary.members.iter().find(|m| m.replica == primary.primary).unwrap().server;
-    verify_store(&mut cluster, seats[ids.iter().position(|id| *id == primary).unwrap()]);
+    cluster.await_full_redundancy(volume, LIMIT).unwrap();
+    verify_store(&mut cluster, seats[4]);
 }
 
 #[test]

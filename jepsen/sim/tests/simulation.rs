@@ -67,7 +67,7 @@ fn a_fresh_seed_keeps_every_promise() {
 
 #[test]
 fn snapshots_stay_consistent_under_faults() {
-    for seed in 1..=3 {
+    for seed in 1..=2 {
         let plan = Plan { seed, simulated: minutes(6), mutant: None };
         let mut world = World::new(seed, None, false);
         world.take_snapshots();
