@@ -55,6 +55,9 @@ struct Faults {
     next_write: Option<WriteFault>,
     /// Syncs are acknowledged and not done.
     lies: bool,
+    /// Set on devices. After an error on one, every disk on this clock fails, so the process exits with its data
+    /// intact. A server that carried on would abandon the device's replicas, which only planned damage may cause.
+    shared_fate: Option<Arc<SimClock>>,
 }
 
 /// A simulated directory with fault injection. The simulation is single-threaded, but the store requires
@@ -80,6 +83,12 @@ fn lock(faults: &Mutex<Faults>) -> MutexGuard<'_, Faults> {
 impl FaultyDisk {
     fn new(disk: SimDisk) -> Self {
         Self { disk, faults: Arc::default() }
+    }
+
+    /// Makes an error on this disk fail all disks on `power`.
+    fn sharing_fate(self, power: &Arc<SimClock>) -> Self {
+        lock(&self.faults).shared_fate = Some(Arc::clone(power));
+        self
     }
 
     fn after_crash(&self, keep: Keep, power: &Arc<SimClock>) -> Self {
@@ -155,6 +164,17 @@ impl Disk for FaultyDisk {
     }
 }
 
+impl FaultyFile {
+    fn spread(&self, result: Result<(), DiskError>) -> Result<(), DiskError> {
+        if result.is_err()
+            && let Some(power) = &lock(&self.faults).shared_fate
+        {
+            power.crash_at(power.ops());
+        }
+        result
+    }
+}
+
 impl DiskFile for FaultyFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), DiskError> {
         self.file.read_at(offset, buf)
@@ -178,15 +198,16 @@ impl DiskFile for FaultyFile {
         match harm {
             Some(WriteFault::Lose) => {}
             Some(WriteFault::Misdirect(blocks)) => {
-                self.file.write_pieces_at(there(blocks), pieces)?;
+                self.spread(self.file.write_pieces_at(there(blocks), pieces))?;
             }
-            None => self.file.write_pieces_at(offset, pieces)?,
+            None => self.spread(self.file.write_pieces_at(offset, pieces))?,
         }
         if self.mode == Mode::Durable { self.sync() } else { Ok(()) }
     }
 
     fn sync(&self) -> Result<(), DiskError> {
-        if lock(&self.faults).lies { Ok(()) } else { self.file.sync() }
+        let lies = lock(&self.faults).lies;
+        if lies { Ok(()) } else { self.spread(self.file.sync()) }
     }
 
     fn bytes(&self) -> Result<u64, DiskError> {
@@ -194,7 +215,7 @@ impl DiskFile for FaultyFile {
     }
 
     fn grow(&self, bytes: u64) -> Result<(), DiskError> {
-        self.file.grow(bytes)
+        self.spread(self.file.grow(bytes))
     }
 }
 
@@ -221,8 +242,8 @@ impl Disks {
         let power = SimClock::new(1);
         Self {
             journal: FaultyDisk::new(SimDisk::new(&power, "journal")),
-            device: FaultyDisk::new(SimDisk::new(&power, "device")),
-            lower: FaultyDisk::new(SimDisk::new(&power, "lower")),
+            device: FaultyDisk::new(SimDisk::new(&power, "device")).sharing_fate(&power),
+            lower: FaultyDisk::new(SimDisk::new(&power, "lower")).sharing_fate(&power),
             catalog: Arc::new(SimCatalog::new(&power)),
             power,
             power_goes_at: None,
@@ -242,8 +263,8 @@ impl Disks {
         let power = SimClock::new(random.bits());
         Self {
             journal: self.journal.after_crash(keep, &power),
-            device: self.device.after_crash(keep, &power),
-            lower: self.lower.after_crash(keep, &power),
+            device: self.device.after_crash(keep, &power).sharing_fate(&power),
+            lower: self.lower.after_crash(keep, &power).sharing_fate(&power),
             catalog: Arc::new(self.catalog.after_crash(keep, &power)),
             power,
             power_goes_at: None,
