@@ -80,9 +80,13 @@ impl Commands {
     fn check_at(&mut self, endpoint: &str, noun_and_verb: &str, args: &[&str], code: i32) -> Value {
         let words: Vec<_> = noun_and_verb.split(' ').collect();
         let flags = ["-o", "json", "--yes", "--endpoint", endpoint];
-        let printed = tidewater(&[words.as_slice(), args, flags.as_slice()].concat())
+        let mut printed = tidewater(&[words.as_slice(), args, flags.as_slice()].concat())
             .expect_code(code)
             .json();
+        // Which fields of a load are null depends on timing. The golden file of `top` pins them.
+        if let Some(Value::Object(load)) = printed.get_mut("load") {
+            load.retain(|name, _| name == "iops");
+        }
         pin("", noun_and_verb, &printed);
         self.run.insert(words.join("-"));
         printed

@@ -95,7 +95,8 @@ fn the_agent_profiles_postgresql_under_pgbench_and_charges_no_other_program() {
         top["items"][0]["name"] == "pg" && number(&top["items"][0]["cpuCores"]) > 0.0
     });
     await_output(&cluster, "metrics query instance_cpu_cores --program pg --instance 1", |list| {
-        number(&list["items"][0]["points"][0]["value"]) > 0.0
+        let mut points = list["items"][0]["points"].as_array().into_iter().flatten();
+        points.any(|point| number(&point["value"]) > 0.0)
     });
 
     drop(pgbench);

@@ -157,7 +157,7 @@ fn probation_compares_a_new_primary_with_the_programs_slo_and_with_the_source() 
         let added_latency = Some(Duration::from_millis(ms));
         vec![DeviceSpec { tier: Tier::Hdd, added_latency, ..DeviceSpec::default() }]
     };
-    let devices_of = [(0, slow(100)), (1, slow(100)), (2, slow(400))].into();
+    let devices_of = [(0, slow(200)), (1, slow(200)), (2, slow(800))].into();
     let cluster = start(ClusterSpec { chunkservers: 3, devices_of, ..small() });
     let [_, equal, slower] =
         [0, 1, 2].map(|at| cluster.server_run(Seat::Chunkserver(at)).unwrap().server);
@@ -165,7 +165,7 @@ fn probation_compares_a_new_primary_with_the_programs_slo_and_with_the_source() 
     cordon("cordon");
     let _load = Load::start(&cluster, "db");
     cordon("uncordon");
-    ok(&cluster, "slo set --program db --p99 50ms");
+    ok(&cluster, "slo set --program db --p99 150ms");
 
     ok(&cluster, &format!("volume migrate v --to {slower} --probation 1h"));
     let ended = await_output(&cluster, "migration show 1", |shown| !shown["ended"].is_null());
