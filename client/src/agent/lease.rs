@@ -25,13 +25,18 @@ pub(crate) struct Lease {
     stage: AtomicU8,
     /// Send time of the last successful renewal, or 0.
     sent_ms: AtomicU64,
-    pub(super) changed: Notify,
+    changed: Notify,
 }
 
 impl Lease {
     pub(crate) fn renew(&self, sent_ms: u64) {
         self.sent_ms.fetch_max(sent_ms, SeqCst);
         self.changed.notify_waiters();
+    }
+
+    #[cfg(test)]
+    pub(super) fn backdate(&self, sent_ms: u64) {
+        self.sent_ms.store(sent_ms, SeqCst);
     }
 
     /// Has no effect after [`Self::close`].

@@ -77,16 +77,13 @@ async fn is_reset(stream: &mut TcpStream) -> bool {
 #[tokio::test]
 async fn an_expired_lease_holds_tcp_replies_and_drops_udp_replies() {
     let path = Path::new(8).await;
-    let generation = path.open(1, Protocol::Tcp, now_ms());
+    let generation = path.open(1, Protocol::Tcp, far());
     let (mut client, mut buffer) = (path.connect().await, [0; 8]);
     let mut program = path.accept().await;
     let udp = relay::connect_udp(path.redirector.udp_addresses()[0]).expect("connects");
-    generation.lease.renew(now_ms());
     udp.send(b"ask").await.expect("sends");
     let (_, flow) = path.datagrams.recv_from(&mut buffer).await.expect("receives");
-    while generation.lease.is_open() {
-        sleep(QUIET).await;
-    }
+    generation.lease.backdate(now_ms() - tidewater_proto::gate_lease::LEASE_MS);
     program.write_u8(7).await.expect("writes");
     path.datagrams.send_to(b"stale", flow).await.expect("sends");
     assert!(timeout(QUIET, client.read_u8()).await.is_err(), "a reply passed without a lease");
