@@ -84,7 +84,7 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
     shell.run(&format!("! qemu-img info {uri}/missing"));
     assert!(NbdClient::connect(nbd, "", LIMIT).is_err(), "there is no default export");
     // An unused volume is detached, so it can be deleted, and a new size takes effect.
-    shell.await_code("tidewater volume delete other", 0);
+    shell.await_code("tidewater volume delete other --yes", 0);
     drop(client);
     shell.run("tidewater volume resize disk 11G");
     shell.await_code("test -z \"$(tidewater attach list -o name)\"", 0);
