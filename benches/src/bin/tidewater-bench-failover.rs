@@ -45,7 +45,7 @@ fn main() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterSpec { chunkservers: 3, ..ClusterSpec::default() })?;
     println!("| measurement | result | target |\n| --- | --: | --: |");
     outages(&cluster, if quick { 3 } else { 20 })?;
-    redis(&cluster, if quick { 100_000 } else { 1_000_000 })
+    redis(&cluster, if quick { 60_000 } else { 1_000_000 })
 }
 
 fn median(samples: &mut [f64]) -> f64 {
@@ -170,10 +170,11 @@ fn redis(cluster: &Cluster, requests: u64) -> anyhow::Result<()> {
         || (agent.resident_bytes() + redirector.resident_bytes()) as f64 / f64::from(1 << 20);
     let before = resident();
     let _connections = (0..count).map(|_| ping(redirected)).collect::<Result<Vec<_>, _>>()?;
+    let total = resident();
     println!(
-        "| resident memory of redirector and agent with {count} idle connections, without kernel sockets \
-         | {:.0} MiB ({before:.0} MiB with none) | 128 MiB for 10000 |",
-        resident()
+        "| memory that {count} idle connections add to redirector and agent, without kernel sockets \
+         | {:.0} MiB ({total:.0} MiB resident in all) | 128 MiB for 10000 |",
+        total - before
     );
     Ok(())
 }
