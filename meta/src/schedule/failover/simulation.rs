@@ -74,7 +74,7 @@ struct Simulation {
 impl Simulation {
     fn new(seed: u64, waits: bool) -> Self {
         let mut this = Self {
-            program: Program::new(Policy { max_failovers: 6, ..Policy::default() }),
+            program: Program::new(Policy { max_failovers: (seed % 7) as u32, ..Policy::default() }),
             random: StdRng::seed_from_u64(seed),
             agents: Vec::new(),
             in_flight: Vec::new(),

@@ -229,5 +229,6 @@ fn only_the_promoted_agent_writes_and_definitions_change_only_at_rest() {
     program.world.run(shrink).expect("at rest");
     program.world.run(attach("maintenance")).expect("a stopped program's volume is free");
     assert!(program.world.run(set_enabled(true)).is_err(), "a writer is attached");
+    program.acknowledge_all();
     program.world.run(remove).expect("removed");
 }
