@@ -33,6 +33,7 @@ help:
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
 	echo "make upgrade-test  rolling upgrade from the last release, under load"
 	echo "make bench   the tables of docs/results.md, about an hour; all of it short: make bench ARGS=--quick"
+	echo "make bench-NAME  one feature's benchmark; docs/results.md has the names"
 	echo "make eval    forecast accuracy on the traces in TRACES, as Markdown; one trace: make eval ARGS=--quick"
 
 deps-build:
@@ -97,6 +98,11 @@ bench: build
 	scripts/deps.sh build test
 	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench-scale")
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $(ARGS)
+
+# One feature's benchmark, such as `make bench-migration`: benches/src/bin/tidewater-bench-NAME.rs.
+bench-%: build
+	scripts/deps.sh build test browser
+	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench-$*" $(ARGS)
 
 TRACES ?= ../shared/traces
 eval: build

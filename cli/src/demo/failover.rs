@@ -30,6 +30,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
         ..ClusterSpec::default()
     };
     let mut cluster = Cluster::start(spec)?;
+    let _console = super::announce(&cluster, &screen)?;
     let played = play(&cluster, &screen);
     drop(watchdog);
     match played {

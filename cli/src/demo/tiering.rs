@@ -56,6 +56,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
         NVME_BYTES / MIB,
         Span(HDD_LATENCY)
     ));
+    let _console = super::announce(&cluster, &screen)?;
     cluster.create_volume(VOLUME, VOLUME_CHUNKS * MIB, 3, rpc::Durability::Sync)?;
     let gateway = cluster.add_gateway(&[ExportSpec::exclusive(VOLUME)])?;
     let nbd =

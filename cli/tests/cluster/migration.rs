@@ -148,6 +148,20 @@ impl Load {
     }
 }
 
+pub(crate) const SECTION: &str = "Moving a volume";
+
+#[test]
+fn the_commands_of_the_guide_move_a_volume() {
+    let mut f = Fixture::start(spec(1, &[ssd(), ssd(), ssd()]));
+    let servers = [3, 4, 5].map(|at| format!("s{}", f.ids[at])).join(",");
+    for command in crate::operations::section(SECTION) {
+        let command = command.replace("prod/db-01", "v").replace("s4,s5,s6", &servers);
+        f.ok(command.trim_start_matches("tidewater "));
+    }
+    f.await_members(&[3, 4, 5]);
+    assert_reads(&mut f.scene.nbd(), 0, &f.data);
+}
+
 #[test]
 fn a_volume_rolls_back_after_the_switch_and_moves_across_a_leader_change() {
     let mut f = Fixture::start(spec(3, &[ssd(), ssd(), ssd()]));

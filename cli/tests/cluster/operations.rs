@@ -80,7 +80,9 @@ pub(crate) fn section(title: &str) -> Vec<String> {
 fn every_guide_section_with_commands_is_run() {
     for Section { title, .. } in shown() {
         let by_hand = [START, REPLACE, RESTORE, REMOVE, CHECK, REBUILD, FORCE, NBD_CLIENTS];
-        if [crate::up::SECTION, crate::console::SECTION].contains(&title.as_str()) {
+        if [crate::migration::SECTION, crate::up::SECTION, crate::console::SECTION]
+            .contains(&title.as_str())
+        {
             continue;
         }
         if title == REPLAY || BACKUP_SECTIONS.contains(&title.as_str()) {
