@@ -168,7 +168,7 @@ impl Model {
                 Verdict::Wait => self.waiting.push(action),
                 Verdict::Answer(reply) => self.answered(&action, &reply),
                 Verdict::Probe(probe, io) => {
-                    self.unsequenced.push((Owner::Reader(probe, action), io))
+                    self.unsequenced.push((Owner::Reader(probe, action), io));
                 }
             }
         }
@@ -205,7 +205,7 @@ impl Model {
         let now = self.now;
         match owner {
             Owner::Keeper(step) => {
-                self.call(|keeper, context| keeper.done(now, step, reply, context))
+                self.call(|keeper, context| keeper.done(now, step, reply, context));
             }
             Owner::Reader(probe, action) => {
                 match self.keeper.probed(&action, probe, reply, &self.disk) {
@@ -258,7 +258,9 @@ impl Model {
                 self.live[chunk as usize] = self.disk.0.get(&chunk).map_or(0, |data| data[0]);
             }
         }
-        owner.into_iter().for_each(|owner| self.reply(owner, reply.clone()));
+        for owner in owner {
+            self.reply(owner, reply.clone());
+        }
     }
 
     /// Starts a new term, in which a prefix of the uncommitted log survives.

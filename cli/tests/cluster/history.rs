@@ -88,7 +88,9 @@ fn the_embedded_history_survives_a_leader_change_and_a_restart_and_its_loss_is_h
         let running: Vec<_> = metas.into_iter().filter(|&seat| cluster.is_running(seat)).collect();
         cluster.kill_together(&running).unwrap();
         between(cluster);
-        metas.into_iter().for_each(|seat| cluster.launch(seat).unwrap());
+        for seat in metas {
+            cluster.launch(seat).unwrap();
+        }
     };
     restart(&mut cluster, &|_| {});
     await_output(&cluster, &before, |list| !points(list).is_empty());

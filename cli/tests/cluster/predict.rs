@@ -60,10 +60,10 @@ impl Fixture {
     }
 
     fn is_on_fast_server(&self) -> bool {
-        let volume = self.cluster.control().get_volume(tidewater_proto::rpc::GetVolumeRequest {
-            name: "shop".to_owned(),
-            ..Default::default()
-        });
+        let volume = self
+            .cluster
+            .control()
+            .get_volume(tidewater_proto::rpc::GetVolumeRequest { name: "shop".to_owned() });
         let id = self.cluster.block_on(volume).unwrap().id;
         self.cluster.busiest(id).unwrap() == Some(FAST)
     }

@@ -321,7 +321,9 @@ fn snapshots_survive_failover_rebuild_migration_and_corruption() {
         ok(cluster, &format!("snapshot create {label}"));
         taken.push((label, v.data.clone()));
         v.scribble(cluster);
-        taken.iter().for_each(|(label, data)| assert_contents(cluster, label, data));
+        for (label, data) in &taken {
+            assert_contents(cluster, label, data);
+        }
     };
     take(&cluster, &mut v);
     cluster.kill(seats[0]).unwrap();
@@ -414,7 +416,9 @@ fn a_metadata_restore_recovers_later_snapshots_and_refuses_deleted_ones() {
     let servers = [0, 1, 2].map(Seat::Chunkserver);
     cluster.kill_together(&servers).unwrap();
     let _meta = shell.start(&format!("tidewater meta run {flags}"));
-    servers.into_iter().for_each(|seat| cluster.restart(seat).unwrap());
+    for seat in servers {
+        cluster.restart(seat).unwrap();
+    }
     let list = await_output(&mut cluster, "snapshot list v", |list| {
         list["items"][1]["state"] == "incomplete" && list["items"][2]["state"] == "ready"
     });

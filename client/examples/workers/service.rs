@@ -75,7 +75,8 @@ impl Counter {
             match work {
                 Work::Connected(connection) => worker.park(connection),
                 Work::Readable(mut connection) => {
-                    if self.answer(id, &mut connection).is_ok() {
+                    let answered = self.answer(id, &mut connection);
+                    if answered.is_ok() {
                         worker.park(connection);
                     }
                 }

@@ -68,7 +68,7 @@ impl Rounds {
             match request::plan(state, sources.detector, sources.now, &wanted, sources.stored_bytes)
             {
                 Ok(start) => {
-                    round.commands.push(Op::Decide { recommendation, start: start.into() })
+                    round.commands.push(Op::Decide { recommendation, start: start.into() });
                 }
                 Err(rejected) => tracing::debug!(%rejected, "cannot carry out a recommended move"),
             }
