@@ -258,8 +258,8 @@ impl Model {
                 self.live[chunk as usize] = self.disk.0.get(&chunk).map_or(0, |data| data[0]);
             }
         }
-        for owner in owner {
-            self.reply(owner, reply.clone());
+        if let Some(owner) = owner {
+            self.reply(owner, reply);
         }
     }
 
