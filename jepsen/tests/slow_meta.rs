@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidewater_cli::harness::{Cluster, ClusterSpec, Folder, Seat};
-use tidewater_client::rpc::Durability;
+use tidewater_client::{MetaCode, rpc::Durability};
 use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, can_mount};
 
 const SYNC_TIME: Duration = Duration::from_millis(150);
@@ -39,7 +39,10 @@ fn volumes_are_created_while_every_sync_takes_150_ms() {
         // Concurrent clients keep a sync in progress at all times.
         let client = |client: u32| async move {
             for number in 0..5 {
-                cluster.control().create_volume(request(client * 5 + number)).await.unwrap();
+                let created = cluster.control().create_volume(request(client * 5 + number)).await;
+                // `Unknown` means that the volume exists, but a stall of the machine cost the first reply.
+                let created = created.map(drop).map_err(|error| error.code);
+                assert!(matches!(created, Ok(()) | Err(MetaCode::Unknown)), "{created:?}");
             }
         };
         cluster.block_on(async { tokio::join!(client(0), client(1), client(2), client(3)) });

@@ -16,6 +16,9 @@ use crate::clock::{BootClock, Clock};
 /// Heartbeat timeouts. Short, because the next heartbeat follows soon.
 const HEARTBEAT: Patience =
     Patience { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
+/// Registration timeouts. Each attempt waits for a commit, so a short limit would starve it on a slow cluster.
+const REGISTER: Patience =
+    Patience { per_try: Duration::from_secs(5), total: Duration::from_secs(5) };
 /// Timeouts for all other calls.
 const CALL: Patience = Patience { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
 
@@ -62,7 +65,7 @@ macro_rules! calls {
 
 impl Control for MetaClient {
     calls! {
-        register: register_server(RegisterServerRequest) -> RegisterServerReply within CALL;
+        register: register_server(RegisterServerRequest) -> RegisterServerReply within REGISTER;
         heartbeat: heartbeat(HeartbeatRequest) -> HeartbeatReply within HEARTBEAT;
         report_copies: report_copies(ReportCopiesRequest) -> Empty within CALL;
         report_active: report_active(ReportActiveRequest) -> Empty within CALL;

@@ -227,7 +227,7 @@ async fn warn_of_few_hosts(context: &Context, replicas: u32) {
         let name = server.topology.as_ref().map(|topology| topology.host.clone());
         name.filter(|name| !name.is_empty()).ok_or_else(|| node::id_of(server))
     };
-    let usable = servers.iter().filter(|server| server.alive && !server.cordoned);
+    let usable = servers.iter().filter(|server| !server.cordoned);
     let hosts = usable.map(host).collect::<BTreeSet<_>>().len();
     if hosts < replicas as usize {
         eprintln!(
