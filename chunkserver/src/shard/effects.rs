@@ -62,6 +62,7 @@ impl Shard {
                 self.transfers.mark_complete(&mut self.store, id, &entry);
                 self.verifier.applied(id, &entry);
                 self.store.apply(id, &entry);
+                self.track_applied(id, &entry.change);
             }
             Effect::Reply(request, reply) => self.reply(request, reply),
             Effect::Read(request, extent) => self.read_for(id, request, extent),

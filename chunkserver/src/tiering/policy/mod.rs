@@ -177,6 +177,15 @@ impl Policy {
         }
     }
 
+    /// Starts tracking a chunk that a replicated write has reached, without counting an access.
+    pub fn discover(&mut self, id: ChunkId, time: Duration, placement: &dyn Placement) {
+        if let Some(records) = self.table.0.get_mut(&id.segment)
+            && let Err(at) = records.find(id.chunk)
+        {
+            records.insert(at, Heat::new(id.chunk, placement.tier(id), ticks(time)));
+        }
+    }
+
     /// Records a client request.
     pub fn access(&mut self, time: Duration, access: &Access, placement: &dyn Placement) {
         let (now, segment) = (ticks(time), access.segment);

@@ -8,10 +8,10 @@ mod summary;
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tidewater_proto::{
-    entry::Payload,
+    entry::{Change, Payload},
     feature_level::BASE,
     frame::Frame,
-    ids::{SegmentId, VolumeId},
+    ids::{ReplicaId, SegmentId, VolumeId},
     peer::Action,
     rpc,
     tiering::tier_index,
@@ -20,7 +20,7 @@ use tidewater_proto::{
 use crate::{
     shard::Shard,
     store::{MOVES_MAX, Tier},
-    tiering::{Access, Budget, Classes, Move, Policy, Pressure, Rule, SegmentKey, TIERS},
+    tiering::{Access, Budget, ChunkId, Classes, Move, Policy, Pressure, Rule, SegmentKey, TIERS},
 };
 use backlog::Backlog;
 use space::StoreView;
@@ -140,6 +140,20 @@ impl Shard {
         self.tiering.unshared.insert(segment);
         if self.tiering.policy.has_queued() {
             self.turn.notify_one();
+        }
+    }
+
+    /// Tracks the chunks of an applied write. A secondary sees no requests, and would otherwise never learn that
+    /// a chunk is waiting in memory to be destaged and moved.
+    pub(in crate::shard) fn track_applied(&mut self, replica: ReplicaId, change: &Change<Payload>) {
+        let Change::Write { extent, .. } = change else { return };
+        if !self.has_several_devices() {
+            return;
+        }
+        let Some(owned) = self.owned.get(&replica) else { return };
+        let (segment, now) = (key(owned.replica.segment()), self.uptime());
+        for chunk in extent.chunks().filter_map(|chunk| u16::try_from(chunk).ok()) {
+            self.tiering.policy.discover(ChunkId { segment, chunk }, now, view!(self));
         }
     }
 
