@@ -7,6 +7,7 @@ use tidewater_cli::harness::{
     Cluster, Seat,
     contention::{self, FAST, Load, Program, Spec},
 };
+use tidewater_proto::rpc;
 
 use crate::{binary::tidewater, golden::pin, migration::run, operations::section, shell::Shell};
 
@@ -39,6 +40,7 @@ impl Fixture {
     fn await_output(&mut self, command: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let found = self.cluster.await_condition(command, LIMIT, |cluster| {
             std::thread::sleep(STEP / 4);
+            veto_handovers(cluster);
             let ran = run(cluster, command);
             serde_json::from_str(&ran.stdout).ok().filter(&wanted).ok_or(ran.stdout + &ran.stderr)
         });
@@ -49,7 +51,8 @@ impl Fixture {
     fn await_decision(&mut self, after: u64, state: &str, reason: &str) -> u64 {
         let find = |list: &Value| {
             let all = list["items"].as_array()?.iter();
-            let matching = all.filter(|d| d["state"] == state && d["reason"] == reason);
+            let matching =
+                all.filter(|d| d["state"] == state && d["reason"] == reason && d["bytes"] != 0);
             matching.filter_map(|decision| decision["id"].as_u64()).find(|&id| id > after)
         };
         find(&self.await_output("decision list", |list| find(list).is_some())).unwrap()
@@ -60,10 +63,8 @@ impl Fixture {
     }
 
     fn is_on_fast_server(&self) -> bool {
-        let volume = self
-            .cluster
-            .control()
-            .get_volume(tidewater_proto::rpc::GetVolumeRequest { name: "shop".to_owned() });
+        let volume =
+            self.cluster.control().get_volume(rpc::GetVolumeRequest { name: "shop".to_owned() });
         let id = self.cluster.block_on(volume).unwrap().id;
         self.cluster.busiest(id).unwrap() == Some(FAST)
     }
@@ -72,6 +73,17 @@ impl Fixture {
         let report = self.load.finish();
         assert_eq!(report.wrong, None);
         assert!(report.bytes_verified > contention::VOLUME_BYTES);
+    }
+}
+
+/// On a stalled machine one slow server can seem faster than another. A pending move of the primary between them
+/// would hold up the decision that a test waits for.
+fn veto_handovers(cluster: &Cluster) {
+    let listed = cluster.block_on(cluster.control().list_decisions(rpc::Empty {}));
+    for decision in listed.unwrap_or_default().decisions {
+        if decision.state == "pending" && decision.bytes == 0 {
+            run(cluster, &format!("decision veto {}", decision.id));
+        }
     }
 }
 

@@ -116,6 +116,13 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     })
 }
 
+/// Repeats a call until it succeeds, so that an election on a stalled machine does not end the demo.
+fn retry<T, E: std::fmt::Display>(
+    mut call: impl FnMut() -> Result<T, E>,
+) -> Result<T, ClusterError> {
+    harness::wait_until("the metadata cluster", OUTAGE_LIMIT, || call().map_err(|e| e.to_string()))
+}
+
 /// What has happened so far.
 #[derive(Default)]
 struct Seen {
@@ -156,7 +163,7 @@ impl Stage<'_> {
             self.tick()?;
         }
         self.show_forecasts()?;
-        contention::set_mode(self.cluster, "auto", false)?;
+        retry(|| contention::set_mode(self.cluster, "auto", false))?;
         self.screen.say("planner    auto mode");
         let mut answered = Instant::now();
         while self.load.step() < self.script.last_step {
@@ -213,7 +220,8 @@ impl Stage<'_> {
         for program in &self.script.programs {
             let request =
                 rpc::GetForecastRequest { volume: program.name.clone(), history_steps: 0 };
-            let load = self.cluster.block_on(self.cluster.control().get_forecast(request))?;
+            let control = self.cluster.control();
+            let load = retry(|| self.cluster.block_on(control.get_forecast(request.clone())))?;
             let score = load.summary.clone().unwrap_or_default();
             let period = score.period_ms.map(|ms| Span(Duration::from_millis(ms)).to_string());
             self.screen.say(&format!(
@@ -240,7 +248,8 @@ impl Stage<'_> {
         }
         if has_ended && before.is_none_or(|before| before.migration_ended_ms.is_none()) {
             let request = rpc::MigrationRequest { id: migration, ..Default::default() };
-            let shown = self.cluster.block_on(self.cluster.control().get_migration(request))?;
+            let control = self.cluster.control();
+            let shown = retry(|| self.cluster.block_on(control.get_migration(request.clone())))?;
             self.screen.say(&summary::ended(&decision, &shown, self.script, self.load));
         }
         if let Some((seat, _)) = self.down.take_if(|(_, awaited)| *awaited == id && has_ended) {
