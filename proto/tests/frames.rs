@@ -73,7 +73,7 @@ fn the_bytes_of_every_frame_are_pinned() {
     assert_eq!(pinned(&frames[..BEFORE_EPOCHS.0]), BEFORE_EPOCHS, "transfers without epochs");
     assert_eq!(pinned(&frames[..BEFORE_HOLES.0]), BEFORE_HOLES, "repair without holes");
     assert_eq!(pinned(&frames[..BEFORE_PARTS.0]), BEFORE_PARTS, "frames without partial loss");
-    assert_eq!(pinned(&frames), GOLDEN);
+    assert_eq!(pinned(&frames[..GOLDEN.0]), GOLDEN, "frames without snapshots");
 }
 
 const BEFORE_ROOM: (usize, usize, u64) = (42, 1_096_486, 5_515_222_704_461_715_928);

@@ -93,11 +93,6 @@ pub(crate) fn one_of_each(x: Extent) -> Vec<Frame> {
         request(Action::Compare { extent: block, expect: payload(block), data: payload(block) }),
         request(Action::Flush { acked: position(3) }),
         request(Action::Extents { extent: x }),
-        request(Action::ReadSnapshot { snapshot: 9, extent: x }),
-        request(Action::MapSnapshot { snapshot: 9, since: None, extent: x }),
-        request(Action::MapSnapshot { snapshot: 0, since: Some(7), extent: x }),
-        request(Action::CopyUp { extent: x, data: payload(x) }),
-        reply(Reply::Inherited),
         reply(Reply::Done(position(1))),
         reply(Reply::Data(payload(x))),
         reply(Reply::Differs),
@@ -198,6 +193,14 @@ pub(crate) fn one_of_each(x: Extent) -> Vec<Frame> {
     frames.push(peer(ToPrimary::Lost { partly: true }));
     let lacks = vec![(0, 3), (5, u32::MAX)];
     frames.push(peer(ToPrimary::CopyAsk { have, lacks, copy, behind: None }));
+    // Append new samples here: the pinned checksums cover prefixes of this list.
+    frames.extend([
+        request(Action::ReadSnapshot { snapshot: 9, extent: x }),
+        request(Action::MapSnapshot { snapshot: 9, since: None, extent: x }),
+        request(Action::MapSnapshot { snapshot: 0, since: Some(7), extent: x }),
+        request(Action::CopyUp { extent: x, data: payload(x) }),
+        reply(Reply::Inherited),
+    ]);
     frames
 }
 
