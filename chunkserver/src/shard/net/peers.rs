@@ -171,12 +171,14 @@ impl Shard {
                 let goes_there = message.fills_a_copy() && link.by_bulk.contains(&envelope.to);
                 let bulk = link.bulk.as_ref().filter(|_| goes_there);
                 let envelope = Wire { message, ..envelope };
-                let unheld = match bulk {
-                    Some(bulk) => self.streams.hold(bulk, envelope, self.feature_level),
+                // The first transfer between two servers may begin before their bulk connection is up.
+                let outlet = bulk.or(link.sender.as_ref());
+                let unheld = match outlet.filter(|_| envelope.message.fills_a_copy()) {
+                    Some(outlet) => self.streams.hold(outlet, envelope, self.feature_level),
                     None => Some(envelope),
                 };
                 let Some(envelope) = unheld else { return self.turn.notify_one() };
-                if let Some(sender) = bulk.or(link.sender.as_ref()) {
+                if let Some(sender) = outlet {
                     if learns {
                         self.streams.sender.count(&envelope);
                     }

@@ -91,6 +91,13 @@ fn a_stream_saves_zeroes_duplicates_and_compressible_data() {
 }
 
 #[test]
+fn a_stream_needs_no_bulk_connection() {
+    let mut net = learning(1, (0..24).map(noise).chain([vec![0; MIB as usize]]));
+    net.lose_image(1, 2);
+    assert_eq!(finish(&mut net, 25).zero_bytes, MIB);
+}
+
+#[test]
 fn no_stream_is_used_at_feature_level_0() {
     let totals = finish(&mut learning(0, mixed()), 9);
     assert_eq!(totals, StreamTotals { sent_bytes: totals.sent_bytes, ..Default::default() });

@@ -1,6 +1,6 @@
 //! Sends chunk images compressed, deduplicated and without their zero blocks.
 //!
-//! This layer sits between the replicas and the bulk connection. The sender holds back a chunk message, and every
+//! This layer sits between the replicas and their connections. The sender holds back a chunk message, and every
 //! later message of its transfer, until the receiver has staged the image in memory, either from its own store or
 //! from a packed copy. The messages then follow in their original order, so a replica sees exactly what it would
 //! see without this layer (INV-STREAM). Whenever staging fails, the image is sent as it is.

@@ -288,7 +288,7 @@ fn deliver(totals: &mut Totals, image: &Image, mut wire: Wire) {
 }
 
 impl super::Streams {
-    /// Takes over a transfer's message for the bulk connection, or returns it if the caller can send it now.
+    /// Takes over a transfer's message, or returns it if the caller can send it now.
     pub(in crate::shard) fn hold(
         &mut self,
         outlet: &Rc<dyn Outlet>,
