@@ -146,7 +146,8 @@ impl Keeper {
         let source = |id: u64, chunk: u32| match self.table.source(id, chunk) {
             _ if id == UNPLACED && self.table.origin().is_clone() => Source::Inherited,
             _ if id == UNPLACED => Source::Hole,
-            Source::Chunk(at) if !stored.holds(at) => Source::Hole,
+            // A version always has data, but with durability `flush` it is recorded before it reaches the store.
+            Source::Chunk(at) if at == chunk && !stored.holds(at) => Source::Hole,
             source => source,
         };
         let mut runs: Vec<(u32, bool)> = Vec::new();

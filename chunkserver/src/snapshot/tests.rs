@@ -378,6 +378,19 @@ fn a_snapshot_that_the_record_does_not_mention_is_kept_and_reported() {
 }
 
 #[test]
+fn a_version_whose_copy_is_uncommitted_is_mapped_as_data() {
+    let mut model = Model::new(1);
+    model.settle();
+    model.keeper.table.add_snapshot(7, 1);
+    assert!(model.keeper.table.preserve(0, Some(TABLE_CHUNK + 1)));
+    let map = Action::MapSnapshot { snapshot: 7, since: None, extent: chunks_extent(0, 2) };
+    let verdict = model.call(|keeper, context| keeper.judge(&map, context));
+    let Verdict::Probe(probe, _) = verdict else { panic!("{verdict:?}") };
+    let reply = model.keeper.probed(&map, probe, Reply::Extents(Vec::new()), &model.disk);
+    assert_eq!(reply, Some(Reply::Extents(vec![(1 << 20, true), (1 << 20, false)])));
+}
+
+#[test]
 fn the_table_encoding_is_stable_and_rejects_garbage() {
     let mut table = Table::default();
     table.assume_origin(Origin::Clone { volume: VolumeId(3), snapshot: 4 });
