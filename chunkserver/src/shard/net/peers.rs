@@ -271,7 +271,9 @@ impl Shard {
     pub fn bulk_down(&mut self, peer: PeerShard) {
         if let Some(link) = self.peers.links.get_mut(&peer) {
             link.bulk = None;
-            link.by_bulk.clear();
+            for learner in std::mem::take(&mut link.by_bulk) {
+                self.streams.sender.abandon(learner);
+            }
         }
         for (ours, theirs) in self.awake_at(peer) {
             if self.owned[&ours].replica.leads() {
@@ -287,6 +289,9 @@ impl Shard {
         let mut repeated = false;
         if let Some(link) = self.peers.links.get_mut(&peer) {
             repeated = link.refused;
+            for &learner in &link.by_bulk {
+                self.streams.sender.abandon(learner);
+            }
             *link = Link { refused: refused || repeated, ..Link::default() };
         }
         if refused {

@@ -149,8 +149,8 @@ impl Sender {
         self.totals.of(wire.to).sent_bytes += bytes as u64;
     }
 
-    /// Drops the held messages of a superseded transfer, as a broken connection would.
-    fn abandon(&mut self, learner: ReplicaId) {
+    /// Drops the held messages of a transfer that was superseded or has lost its connection.
+    pub(in crate::shard) fn abandon(&mut self, learner: ReplicaId) {
         let held = self.queues.remove(&learner).into_iter().flat_map(|queue| queue.messages);
         for id in held.filter_map(|(_, id)| id) {
             self.images.remove(&id);
