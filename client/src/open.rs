@@ -105,8 +105,13 @@ impl Open {
     }
 
     /// The options with which `clone` opens its parent. Each clone has its own instance, so that a take-over
-    /// ends only that clone's earlier attachment.
+    /// ends only that clone's earlier attachment. So do its readers, which must not replace its writer.
     pub(crate) fn for_parent(&self, clone: &str, snapshot: &str) -> Self {
+        let user = match (self.snapshot.as_str(), self.mode) {
+            ("", Mode::Exclusive | Mode::Shared) => clone.to_owned(),
+            ("", Mode::ReadOnly) => format!("a reader of {clone}"),
+            (name, _) => format!("a reader of {clone}@{name}"),
+        };
         Self {
             mode: Mode::ReadOnly,
             take_over: false,
@@ -114,7 +119,7 @@ impl Open {
             snapshot: snapshot.to_owned(),
             roll_back_to: String::new(),
             adopt: None,
-            instance: format!("{} (for {clone})", self.instance),
+            instance: format!("{} (for {user})", self.instance),
             ..self.clone()
         }
     }
