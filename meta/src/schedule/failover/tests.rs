@@ -212,6 +212,7 @@ fn only_the_promoted_agent_writes_and_definitions_change_only_at_rest() {
         define("q", &["a"], Policy::default()),
         define("q", &[], Policy::default()),
         Command::DeleteVolume { name: "a".to_owned(), keep_ms: 0 },
+        Command::RenameVolume { name: "a".to_owned(), to: "c".to_owned() },
     ];
     program.world.state.drain_changes();
     for command in refused {

@@ -296,6 +296,16 @@ pub(super) fn check_attach(state: &State, volume: VolumeId, args: &Attach) -> Re
     }
 }
 
+/// Refuses to rename a running program's volume, because its agents find their volumes by name.
+pub(super) fn check_rename(state: &State, volume: VolumeId) -> Result<(), Rejected> {
+    let owner = state.failover.owner(volume).filter(|(_, row)| row.enabled || row.holder.is_some());
+    owner.map_or(Ok(()), |(name, _)| {
+        Err(Rejected::conflict(format!(
+            "the volume belongs to program {name:?}; run `tidewater program stop` first"
+        )))
+    })
+}
+
 /// Refuses to delete a volume that a supervised program lists.
 pub(super) fn check_delete(state: &State, volume: VolumeId) -> Result<(), Rejected> {
     state.failover.owner(volume).map_or(Ok(()), |(name, _)| {

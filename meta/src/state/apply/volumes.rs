@@ -106,6 +106,7 @@ pub(super) fn rename(step: &mut Step<'_>, name: &str, to: &str) -> Outcome {
     let mut volume = named(step.state, name)?;
     check_free_name(step.state, to)?;
     let id = volume.id;
+    failover::check_rename(step.state, id)?;
     step.event(EventKind::VolumeRenamed, note(&volume, format!("to {to:?}")));
     step.state.index.names.remove(name);
     step.state.index.names.insert(to.to_owned(), id);
