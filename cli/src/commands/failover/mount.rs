@@ -13,7 +13,7 @@ use std::{
     },
     path::{Path, PathBuf},
     process::Command,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
@@ -39,6 +39,9 @@ use crate::{
 /// Marks the background server, which reports success on the socket that is its standard input.
 const SERVER_VARIABLE: &str = "TIDEWATER_MOUNT_SERVER";
 const CLOSED: &str = "closed";
+/// Time allowed for the previous server to detach the volume after a plain `umount`.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+const CLAIM_POLL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct MountArgs {
@@ -86,6 +89,31 @@ fn socket_name(directory: &Path, device: &str) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(format!("tidewater-mount-{device}-{}", &hash[..32]))
 }
 
+/// Binds a name that the server holds until it has detached or died. A mount takes over the attachment of an
+/// earlier mount at the same directory, which must not fence a file system that is still in use.
+async fn claim(args: &MountArgs, directory: &Path) -> Result<UnixListener, Failure> {
+    let key = blake3::hash(format!("{} {}", args.read_only, args.name).as_bytes()).to_hex();
+    let began = Instant::now();
+    loop {
+        let bound =
+            socket_name(directory, &key[..16]).and_then(|name| UnixListener::bind_addr(&name));
+        if !bound.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+            return Ok(bound.context("claim the mount")?);
+        }
+        if began.elapsed() >= CLAIM_TIMEOUT {
+            let message = format!(
+                "an earlier mount at {} still uses volume {:?}",
+                directory.display(),
+                args.name
+            );
+            return Err(Failure::new(Code::Conflict, message).hint(
+                "close its open files, and unmount its bind mounts in every mount namespace",
+            ));
+        }
+        tokio::time::sleep(CLAIM_POLL).await;
+    }
+}
+
 pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Failure> {
     let driver = args.flags.driver()?;
     let is_server = std::env::var_os(SERVER_VARIABLE).is_some();
@@ -100,6 +128,7 @@ pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Fail
     if mounted_device(&directory).context("read the mount table")?.is_some() {
         return Err(Failure::new(Code::Conflict, format!("{shown} is already a mount point")));
     }
+    let claimed = claim(&args, &directory).await?;
     let options = if args.read_only { Open::read_only() } else { Open::exclusive() };
     // An outage must stall I/O instead of failing it, or the file system would shut down.
     let options = options
@@ -110,6 +139,7 @@ pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Fail
         context.cluster.volume(&args.name).open(options).await.map_err(GatewayError::from)?;
     let served = serve(context, &args, (&volume, &directory), driver, is_server).await;
     let closed = volume.close().await.context("close the volume");
+    drop(claimed);
     let listener = served?;
     let result = closed.as_ref().map_or_else(|error| format!("{error:#}"), |()| CLOSED.to_owned());
     while let Ok((mut waiter, _)) = listener.accept() {
