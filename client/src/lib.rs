@@ -56,6 +56,7 @@ mod cluster;
 pub mod device;
 mod error;
 pub mod gateway;
+mod in_flight;
 pub mod nbd;
 mod open;
 pub mod profile;

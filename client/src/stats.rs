@@ -10,7 +10,7 @@ use std::{
 
 use hdrhistogram::Histogram;
 
-use crate::device::Io;
+use crate::{device::Io, in_flight::InFlight};
 
 /// Upper bound of the latency histogram. Longer latencies are clamped.
 const LATENCY_MAX_US: u64 = 120_000_000;
@@ -70,6 +70,7 @@ struct OpStats {
 pub struct VolumeStats {
     ops: [OpStats; Op::ALL.len()],
     retries: AtomicU64,
+    pub(crate) in_flight: InFlight,
 }
 
 /// A snapshot of the cumulative statistics for one operation category.
@@ -99,7 +100,7 @@ impl Default for VolumeStats {
             micros: AtomicU64::new(0),
             latency_us: Mutex::new(histogram()),
         });
-        Self { ops, retries: AtomicU64::new(0) }
+        Self { ops, retries: AtomicU64::new(0), in_flight: InFlight::default() }
     }
 }
 

@@ -84,7 +84,7 @@ pub struct Volume {
     info: DeviceInfo,
     /// Latest known volume size, updated by the session.
     size_bytes: Arc<AtomicU64>,
-    stats: Arc<VolumeStats>,
+    pub(crate) stats: Arc<VolumeStats>,
     slots: Arc<Semaphore>,
     /// Set when a `Lost` error did not reach its caller.
     unreported_loss: Arc<AtomicBool>,

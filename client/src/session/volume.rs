@@ -176,6 +176,7 @@ impl<D: Dial> LocalVolume<D> {
             self.session.stats.record(op, len, started.elapsed(), false);
             return Err(BlockError::refused(Kind::Fenced, offset, len));
         }
+        let _in_flight = self.session.stats.in_flight.enter();
         let result = self.start(io).await;
         self.session.stats.record(op, len, started.elapsed(), result.is_ok());
         result

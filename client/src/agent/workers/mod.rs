@@ -22,6 +22,8 @@ use crate::relay::{self, BUFFER_BYTES};
 
 /// Interval between checks for hung workers.
 const WATCH: Duration = Duration::from_millis(50);
+/// An operation this old means that the storage stalls. It is well below the time after which a worker hangs.
+const STALLED_AFTER: Duration = Duration::from_millis(400);
 
 /// The worker threads of one port. `S` is the state that the program keeps per connection.
 ///
@@ -47,6 +49,7 @@ impl<S> Clone for Workers<S> {
 struct Shared<S> {
     pool: Mutex<Pool<S>>,
     tenure: Tenure,
+    volumes: Vec<Arc<crate::stats::VolumeStats>>,
     runtime: Handle,
 }
 
@@ -132,7 +135,9 @@ impl<S: Default + Send + 'static> Workers<S> {
             return Err(io::Error::other(format!("the program has no port {port:?}")));
         }
         let (tenure, runtime) = (active.tenure.clone(), Handle::current());
-        let shared = Arc::new(Shared { pool: Mutex::new(Pool::new()), tenure, runtime });
+        let volumes = active.spec.volumes.iter().filter_map(|name| active.volume(name));
+        let volumes = volumes.map(|volume| Arc::clone(&volume.stats)).collect();
+        let shared = Arc::new(Shared { pool: Mutex::new(Pool::new()), tenure, volumes, runtime });
         let (loopback, mut backends) = ((Ipv4Addr::LOCALHOST, 0).into(), Vec::new());
         if tcp {
             let listener = relay::listen(loopback)?;
@@ -197,7 +202,9 @@ impl<S: Default + Send + 'static> Shared<S> {
         let mut alive_at = Instant::now();
         while closed.run_until_cancelled(tokio::time::sleep(WATCH)).await.is_some() {
             let (mut pool, now) = (self.pool(), Instant::now());
-            pool.inspect(now, self.tenure.is_storage_stalled());
+            let waits = self.volumes.iter().map(|stats| stats.in_flight.oldest_age(now));
+            let is_stalled = waits.max().is_some_and(|wait| wait >= STALLED_AFTER);
+            pool.inspect(now, is_stalled || self.tenure.is_storage_stalled());
             for backend in &backends {
                 backend.set_available(pool.accepts());
             }
