@@ -38,12 +38,18 @@ fn volumes_are_created_while_every_sync_takes_150_ms() {
         };
         // Concurrent clients keep a sync in progress at all times.
         let client = |client: u32| async move {
+            let mut lost_replies = 0;
             for number in 0..5 {
                 let created = cluster.control().create_volume(request(client * 5 + number)).await;
                 // `Unknown` means that the volume exists, but a stall of the machine cost the first reply.
                 let created = created.map(drop).map_err(|error| error.code);
                 assert!(matches!(created, Ok(()) | Err(MetaCode::Unknown)), "{created:?}");
+                lost_replies += u32::from(created.is_err());
+                let name = request(client * 5 + number).name;
+                let wanted = tidewater_client::rpc::GetVolumeRequest { name };
+                cluster.control().get_volume(wanted).await.unwrap();
             }
+            assert!(lost_replies <= 1, "{lost_replies} of 5 replies were lost");
         };
         cluster.block_on(async { tokio::join!(client(0), client(1), client(2), client(3)) });
     };
