@@ -153,8 +153,9 @@ impl Capacities {
             for sums in [&mut known.sums, self.classes.entry(known.nominal).or_default()] {
                 *sums = Sums { requests, utilisation: 1.0 };
             }
-        } else {
-            // A step says more about the capacity the closer it comes to it.
+        } else if requests >= 0.5 * capacity {
+            // A step says more about the capacity the closer it comes to it. A light one says nothing: a secondary's
+            // few writes end in its journal, and would make its device seem arbitrarily fast.
             let weight = (requests / capacity).min(1.0).powi(2);
             known.sums.requests += weight * requests;
             known.sums.utilisation += weight * utilisation;
@@ -226,6 +227,7 @@ mod tests {
         let limited = |iops| DeviceLoad { iops, iops_limit: Some(100.0), ..DeviceLoad::default() };
         assert_eq!(learned(&[(0.0, limited(0.0), 9)]), [100, 100]);
         assert_eq!(learned(&[(50.0, limited(50.0), 9)]), [100, 100]);
+        assert_eq!(learned(&[(12.0, limited(0.0), 200)]), [100, 100], "a secondary");
         let cached = (500.0, limited(10.0), 50);
         let [busy, twin] = learned(std::slice::from_ref(&cached));
         assert!(busy > 4_000 && twin == 100, "{busy}, {twin}");

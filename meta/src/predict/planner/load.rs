@@ -12,6 +12,9 @@ const RISK_MIN: f64 = 0.25;
 /// An SLO that is met now is assumed to hold up to this multiple of the present load.
 const PROVEN_GROWTH: f64 = 1.25;
 
+/// Below this share of its own peak a volume does not flee the load of others, which may need the room more.
+const ACTIVITY_MIN: f64 = 0.25;
+
 /// The request rate that is tolerated on a server too slow for the SLO, so that quiet volumes can rest there.
 const TRICKLE: f64 = 20.0;
 
@@ -180,6 +183,9 @@ impl<'a> Loads<'a> {
             // A volume with an SLO also gains by escaping an overload that others cause.
             let after = highest(serving(volume, to).map(|server| cost(to, server)));
             let activity = (f64::from(self.demand(volume, step).p50) / peak).min(1.0);
+            if activity < ACTIVITY_MIN {
+                return relief;
+            }
             relief.max((before - after) * activity - added)
         };
         window.clone().map(at).sum()
