@@ -264,12 +264,16 @@ impl Stage<'_> {
             return Ok(());
         }
         let finished = self.seen.finished().count();
+        // The rollback ends the demo, so on a slow machine it waits until a move has been in time.
+        let was_early = self.seen.finished().any(|decision| {
+            summary::lead_seconds(decision, self.script, self.load).is_some_and(|lead| lead >= 0.0)
+        });
         let (victim, role) = match self.seen.leader_killed {
             None if finished >= MOVES_BEFORE_LEADER_KILL => {
                 self.seen.leader_killed = Some(id);
                 (self.cluster.await_leader()?, "the meta leader")
             }
-            Some(_) if finished >= MOVES_BEFORE_ROLLBACK => {
+            Some(_) if finished >= MOVES_BEFORE_ROLLBACK && was_early => {
                 self.seen.destination_killed.get_or_insert(self.load.step());
                 (FAST, "the destination")
             }

@@ -39,7 +39,7 @@ pub(super) fn decided(decision: &rpc::Decision, load: &Load) -> String {
 
 /// The seconds from the end of a move to the start of the real peak that it was made for; negative if it was late.
 /// `None` if no peak followed.
-fn lead_seconds(decision: &rpc::Decision, script: &Script, load: &Load) -> Option<f64> {
+pub(super) fn lead_seconds(decision: &rpc::Decision, script: &Script, load: &Load) -> Option<f64> {
     let program = script.programs.iter().find(|program| program.name == decision.volume)?;
     let decided = load.step_at(decision.created_ms) as usize;
     let during = (decided..decided + LEAD_STEPS_MAX).find(|&step| program.is_peak(step))?;
