@@ -54,6 +54,8 @@ const FENCED_GRACE: Duration = Duration::from_secs(2);
 
 /// Time for which an on-demand export stays attached without a client.
 const LINGER: Duration = Duration::from_secs(1);
+/// Timeout for checking the name of an attached on-demand export. Without an answer, the export is served.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Shared = Rc<Export<LocalVolume>>;
 
@@ -87,6 +89,8 @@ enum Done {
     Closed(String, Result<(), GatewayError>),
     /// Work without a result.
     Checked,
+    /// A handshake for an attached on-demand export, and whether its name now refers to another volume.
+    LookedUp(Shared, Reply<Shared>, bool),
     /// A reloaded list, and the attached exports whose volume names have been reused.
     Reloaded(Vec<ExportConfig>, Vec<Shared>),
 }
@@ -240,21 +244,37 @@ impl<'a> Exports<'a> {
                 self.under_way.push(listed.boxed_local());
             }
             Demand::Export(name, reply) => {
-                let now = Instant::now();
-                let wanted = self.wanted.entry(name.clone()).or_insert_with(|| Wanted {
-                    config: ExportConfig {
-                        name: String::new(),
-                        volume: name,
-                        ..gateway.template.clone().unwrap_or_default()
-                    },
-                    due: Some(now),
-                    was_fenced: false,
-                    last_used: Some(now),
-                    waiting: Vec::new(),
-                });
-                wanted.waiting.push(reply);
+                let is_on_demand = self.wanted.get(&name).is_none_or(|w| w.last_used.is_some());
+                let Some(attached) = self.attached.get(&name).filter(|_| is_on_demand) else {
+                    return self.await_export(name, reply);
+                };
+                // After a rename, the attachment may belong to a volume that the client did not ask for.
+                let export = Rc::clone(&attached.export);
+                let looked_up = async move {
+                    let named = timeout(LOOKUP_TIMEOUT, volume_id(gateway, &name)).await;
+                    let is_superseded = matches!(named, Ok(Ok(id)) if id != export.device().id());
+                    Done::LookedUp(export, reply, is_superseded)
+                };
+                self.under_way.push(looked_up.boxed_local());
             }
         }
+    }
+
+    /// Queues a handshake until the export `name` is offered.
+    fn await_export(&mut self, name: String, reply: Reply<Shared>) {
+        let (gateway, now) = (self.gateway, Instant::now());
+        let wanted = self.wanted.entry(name.clone()).or_insert_with(|| Wanted {
+            config: ExportConfig {
+                name: String::new(),
+                volume: name,
+                ..gateway.template.clone().unwrap_or_default()
+            },
+            due: Some(now),
+            was_fenced: false,
+            last_used: Some(now),
+            waiting: Vec::new(),
+        });
+        wanted.waiting.push(reply);
     }
 
     /// Answers waiting handshakes, and drops the on-demand exports that are no longer used.
@@ -351,6 +371,13 @@ impl<'a> Exports<'a> {
                 }
             }
             Done::Checked => {}
+            Done::LookedUp(export, reply, is_superseded) => {
+                if let Some(attached) = self.attached.get_mut(export.name()) {
+                    attached.is_superseded |=
+                        is_superseded && Rc::ptr_eq(&attached.export, &export);
+                }
+                self.await_export(export.name().to_owned(), reply);
+            }
             Done::Reloaded(list, superseded) => {
                 for attached in self.attached.values_mut() {
                     attached.is_superseded =
