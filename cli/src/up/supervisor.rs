@@ -42,8 +42,9 @@ impl Supervisor {
         let config = config.to_string_lossy();
         let mut args = vec![seat.role(), "run", "--config", &config];
         if matches!(seat, Seat::Gateway(_)) {
-            // Reclaims the attachments that a crash left behind.
-            args.push("--take-over=own");
+            // Reclaims the attachments that a crash left behind. With the default instance id, it would also
+            // fence other gateways on this machine.
+            args.extend(["--take-over=own", "--instance=up"]);
         }
         let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| DEFAULT_LOG_FILTER.to_owned());
         let process = Process::start(seat, &args, &self.log(seat), &filter, &[], None)?;
