@@ -222,6 +222,10 @@ impl Rendered for clap::builder::StyledStr {
 
 fn run(args: Args) -> Result<(), Failure> {
     let Args { global, noun } = args;
+    if matches!(noun, Noun::Up(_)) && global.tls_dir.is_some() {
+        return Err(Failure::new(Code::Usage, "`tidewater up` does not support TLS")
+            .hint("omit --tls-dir, or run the servers separately; see docs/guides/deploy.md"));
+    }
     if matches!(noun, Noun::Demo(_) | Noun::Up(_)) {
         // These commands start a cluster of their own, which does not know the user's CA.
         tls::install(None);

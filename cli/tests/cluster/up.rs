@@ -102,6 +102,7 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
 
     assert_eq!(shell.code_of(&format!("{start} --servers 2")), Some(2));
     assert_eq!(shell.code_of(&format!("{start} --listen 127.0.0.1:{console}")), Some(2));
+    assert_eq!(shell.code_of(&format!("{start} --tls-dir tls")), Some(2), "TLS is unsupported");
     assert_eq!(shell.code_of("tidewater up --dir ."), Some(2), "other files are there");
     let running = up(&shell, &format!("{start} --servers 4"));
     shell.run("test $(tidewater node list -o name | wc -l) = 4");
