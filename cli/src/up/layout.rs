@@ -13,7 +13,7 @@ use std::{
 use super::UpArgs;
 use crate::{
     config::{self, ChunkserverFile, DeviceFile, GatewayFile, JournalFile, MetaFile, required},
-    failure::{Code, Failure},
+    failure::{Code, FREE_ADDRESS, Failure},
     file_system::check_on_disk,
     harness::Seat,
     units::ByteSize,
@@ -63,6 +63,12 @@ pub(super) fn config_path(seat: Seat) -> PathBuf {
     format!("{seat}.toml").into()
 }
 
+pub(super) fn check_free(address: SocketAddr) -> Result<(), Failure> {
+    std::net::TcpListener::bind(address).map(drop).map_err(|error| {
+        Failure::new(Code::Usage, format!("cannot listen on {address}: {error}")).hint(FREE_ADDRESS)
+    })
+}
+
 fn failed(path: &Path, error: &io::Error) -> Failure {
     Failure::new(Code::Usage, format!("cannot use {}: {error}", path.display()))
         .hint("choose a writable directory on a disk")
@@ -94,6 +100,8 @@ fn meta(args: &UpArgs) -> Result<SocketAddr, Failure> {
     if !config_path(seat).exists() {
         let listen = args.listen.unwrap_or_else(|| DEFAULT_META.into());
         server_address(listen, SERVERS_MAX - 1, 1)?;
+        // A saved address cannot be changed.
+        check_free(listen)?;
         let file = MetaFile {
             id: Some(1),
             data_dir: Some(seat.to_string().into()),

@@ -9,7 +9,7 @@ use tidewater_client::Cluster;
 use tidewater_proto::rpc;
 
 use crate::{
-    failure::{Code, FREE_ADDRESS, Failure},
+    failure::Failure,
     harness::{self, Seat},
     output::line,
     units::ByteSize,
@@ -51,10 +51,7 @@ pub(crate) fn run(args: &UpArgs) -> Result<(), Failure> {
     let layout = Layout::prepare(args)?;
     // Otherwise the probes below could mistake another cluster for this one.
     for address in [layout.meta, layout.nbd] {
-        std::net::TcpListener::bind(address).map_err(|error| {
-            Failure::new(Code::Usage, format!("cannot listen on {address}: {error}"))
-                .hint(FREE_ADDRESS)
-        })?;
+        layout::check_free(address)?;
     }
     let endpoints = [layout.meta.to_string()];
     let console = crate::console::Embedded::start(&endpoints, args.console_listen)?;
