@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
+    geometry::{CHUNK_BYTES, SNAPSHOT_AREA},
     ids::{SegmentId, ServerId, VolumeId},
     rpc,
 };
@@ -38,7 +39,7 @@ impl Collector {
         self.window.servers.entry(server).or_default().add(&report);
         for size in &report.sizes {
             let segment = SegmentId { volume: VolumeId(size.volume), index: size.index };
-            self.sizes.insert(segment, size.bytes);
+            self.sizes.insert(segment, size.bytes.min(u64::from(SNAPSHOT_AREA.end) * CHUNK_BYTES));
         }
         self.hurried.remove(&server);
         self.servers.insert(server, (now, report));

@@ -203,8 +203,8 @@ impl Builder<'_> {
         for record in state.segments_of(row.id, 0) {
             let index = record.segment.index;
             let length = row.size_bytes.saturating_sub(u64::from(index) * segment_bytes);
-            let stored = (self.sources.stored_bytes)(record.segment).unwrap_or(length);
-            let bytes = stored.clamp(1, segment_bytes);
+            let stored = (self.sources.stored_bytes)(record.segment);
+            let bytes = stored.unwrap_or(length.min(segment_bytes)).max(1);
             let weight = rest + hot.iter().find(|hot| hot.0 == index).map_or(0.0, |hot| hot.1);
             let intent = state.migrations.intent(record.segment).filter(|_| is_advancing);
             let servers = intent.map_or_else(|| placement_of(record), |i| i.target.clone());

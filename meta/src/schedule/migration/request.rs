@@ -91,7 +91,8 @@ pub(crate) fn plan(
     for record in state.segments_of(id, 0).filter(|r| range.contains(&r.segment.index)) {
         let (index, source) = (record.segment.index, placement_of(record));
         let length = volume.size_bytes.saturating_sub(u64::from(index) * segment_bytes);
-        let bytes = stored_bytes(record.segment).unwrap_or(length).min(segment_bytes);
+        // With snapshots, a replica can be larger than its segment.
+        let bytes = stored_bytes(record.segment).unwrap_or(length.min(segment_bytes));
         let target = if let Destination::Exact(targets) = &request.destination {
             let Some(target) = targets.get(&index) else { continue };
             target.clone()
