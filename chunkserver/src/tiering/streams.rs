@@ -2,6 +2,8 @@
 
 use std::{ops::Range, time::Duration};
 
+use tidewater_proto::geometry::SNAPSHOT_AREA;
+
 use super::{CHUNK_BYTES, policy::Access, table::SegmentKey};
 
 /// Streams followed per shard.
@@ -88,6 +90,8 @@ impl Streams {
             let in_flight = (run as f64 / elapsed * 2.0 * delay.as_secs_f64()) as u64;
             let bytes = in_flight.saturating_add(CHUNK_BYTES / 2).min(run * RAMP);
             let until = ((stream.end + bytes) / CHUNK_BYTES).min(current + depth_max) + 1;
+            // A reader continues in the next segment, not in this one's snapshot area.
+            let until = until.min(u64::from(SNAPSHOT_AREA.start));
             seen.ahead = stream.ahead.max(current)..until;
             stream.ahead = stream.ahead.max(until);
         }

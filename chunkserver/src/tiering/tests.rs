@@ -164,6 +164,15 @@ fn a_scan_is_read_ahead_and_leaves_the_hot_set_in_place() {
 }
 
 #[test]
+fn read_ahead_stops_before_the_snapshot_area() {
+    let mut model = Model::new([24, 0, 2_200], 1_040);
+    for n in 1_016_u64 * 16..1_024 * 16 {
+        model.access(1, n << 16, 64 << 10, true);
+    }
+    assert_eq!(model.count(1, 1_024..1_040, 0), 0);
+}
+
+#[test]
 fn new_writes_are_demoted_before_hot_chunks() {
     let mut model = Model::new([24, 0, 999], 20);
     model.heat(&[1], 0..20, 10);
