@@ -125,8 +125,9 @@ fn a_volume_moves_on_a_forecast_of_its_next_peak() {
     assert!(fixture.migrations().is_empty() && !fixture.is_on_fast_server());
 
     // Auto mode is on only between peaks, so that the move cannot be a reaction to one.
-    let is_started =
-        |list: &Value| list["items"].as_array().unwrap().iter().any(|d| d["state"] == "started");
+    let is_started = |list: &Value| {
+        list["items"].as_array().unwrap().iter().any(|d| d["state"] == "started" && d["bytes"] != 0)
+    };
     let last_day = fixture.load.step() / 30 + 15;
     while !is_started(&fixture.ok("decision list")) {
         let step = fixture.load.step();
@@ -142,8 +143,8 @@ fn a_volume_moves_on_a_forecast_of_its_next_peak() {
     assert!(explained["currentLoad"].as_f64() < Some(64.0), "{explained:#}");
     assert!(explained["sourceUtilization"].as_f64() > Some(0.8), "{explained:#}");
     assert_eq!(explained["destinations"][0]["verdict"], "primary");
-    let migration = &fixture.migrations()[0];
-    assert_eq!((&migration["reason"], &migration["decision"]), (&"predicted".into(), &id.into()));
+    let migration = fixture.migrations().into_iter().find(|migration| migration["decision"] == id);
+    assert_eq!(migration.expect("the decision has a migration")["reason"], "predicted");
     assert!(fixture.is_on_fast_server());
     pin("predict", "explain decision", &steady(explained));
 
