@@ -138,7 +138,9 @@ impl Mover<'_> {
         let silent_sources = record.members.iter().filter(is_silent).count();
         surplus.truncate(record.members.len().saturating_sub(replicas + silent_sources));
         let remaining = record.members.len() - surplus.len();
-        let needs_destination = record.members.iter().filter(is_incoming).count() > surplus.len();
+        // Repair may refill a short set with a new replica, so the rollback must outlast that too.
+        let needs_destination = remaining < replicas
+            || record.members.iter().filter(is_incoming).count() > surplus.len();
         if remaining >= replicas {
             surplus.extend(record.learners.iter().filter(is_incoming));
         }

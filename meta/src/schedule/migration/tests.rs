@@ -285,6 +285,17 @@ fn rollback_waits_for_an_absent_source_and_keeps_a_destination_if_it_is_gone() {
 }
 
 #[test]
+fn rollback_leaves_no_destination_replica_for_repair_to_readmit() {
+    let mut model = Model::in_phase(Phase::Probation);
+    model.roll_back().unwrap();
+    while model.log.state.migrations.intent(segment(0)).is_some() {
+        model.tick();
+    }
+    let record = model.log.record(0);
+    assert_eq!((record.former.len(), record.retired.len()), (0, 3), "{record:?}");
+}
+
+#[test]
 fn a_replica_that_rejoins_is_verified_again() {
     let mut model = Model::in_phase(Phase::Probation);
     model.down.insert(6);

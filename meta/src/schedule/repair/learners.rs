@@ -92,8 +92,12 @@ impl<'a> LearnerPlanner<'a> {
             .iter()
             .copied()
             .partition(|m| !self.world.is_dead(m.server) && self.world.may_stay(m.server));
-        let (unsteady, back): (Vec<_>, Vec<_>) =
+        let (unsteady, mut back): (Vec<_>, Vec<_>) =
             here.into_iter().partition(|m| self.is_flapping(m));
+        // Prefer a migration's sources, because its destination may be full or have failed verification.
+        if let Some(intent) = self.world.state.migrations.intent(record.segment) {
+            back.sort_by_key(|m| intent.is_incoming(m.server));
+        }
         let mut commands = self.rejoin(record, back.iter().take(lacking));
         commands.extend(self.rejoin_during_rebuild(
             record,

@@ -8,7 +8,12 @@ use tidewater_proto::{
     record::{SegmentRecord, SetChange},
 };
 
-use super::{Step, events::Note, segments::record_at, sets};
+use super::{
+    Step,
+    events::Note,
+    segments::{give_up, record_at},
+    sets,
+};
 use crate::state::{
     State,
     migration::{
@@ -330,11 +335,20 @@ fn release(step: &mut Step<'_>, args: &Release) -> Outcome {
     if record.members.len() < before.members.len() && !keeps_redundancy {
         return Err(unsafe_release("too few members would remain in an active epoch"));
     }
-    intent.released = args.last;
-    step.state.migrations.intents.insert(segment, intent);
     if !args.remove.is_empty() {
         // A primary keeps serving without reactivation only if the epoch grows by exactly one.
         record.epoch = before.epoch.next();
+    }
+    // Repair would readmit a rolled-back replica, even one that failed verification, if a source dropped out.
+    let is_final = args.last && keeps_redundancy;
+    let abandoned: Vec<_> =
+        record.former.extract_if(.., |m| is_final && intent.is_incoming(m.server)).collect();
+    for &replica in &abandoned {
+        give_up(step, &mut record, replica, "migration was rolled back");
+    }
+    intent.released = args.last;
+    step.state.migrations.intents.insert(segment, intent);
+    if !args.remove.is_empty() || !abandoned.is_empty() {
         record.revision = step.revision;
         step.state.put_segment(record);
     }

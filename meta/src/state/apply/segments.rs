@@ -189,7 +189,7 @@ pub(super) fn retire(
 }
 
 /// Marks a replica as retired and records the event.
-fn give_up(step: &mut Step<'_>, record: &mut SegmentRecord, copy: Member, reason: &str) {
+pub(super) fn give_up(step: &mut Step<'_>, record: &mut SegmentRecord, copy: Member, reason: &str) {
     record.retired.push(copy);
     let detail = format!("{} on {}", copy.replica, copy.server);
     note(step, EventKind::CopyRetired, record, "meta", reason, detail);
