@@ -220,7 +220,7 @@ async fn start(
         runs::disown(&dir)?;
     }
     joined?;
-    if registration.recorded_runs.is_empty() {
+    if !(1..=runs::REGISTERED_MAX).contains(&registration.recorded_runs.len()) {
         registration.recorded_runs = runs::registered(&dir, run)?;
     }
     let verification = verification::VerificationRelay::default();

@@ -12,8 +12,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::identity::{Folder, IdentityError, replace_file};
 
 const FILE: &str = "runs.json";
-/// Runs kept. The last registered run is lost only after this many starts in a row that never reach meta.
+/// Runs kept.
 const RUNS_MAX: usize = 1_024;
+/// Runs kept after a registration. Starts that never reach meta displace only later runs, so a restart loop
+/// cannot make the directory look stale.
+pub(super) const REGISTERED_MAX: usize = RUNS_MAX / 2;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct History {
@@ -57,18 +60,22 @@ pub(super) fn record(dir: &Path, run: RunId) -> Result<Vec<u64>, IdentityError> 
     if !list.runs.contains(&run.0) {
         list.runs.push(run.0);
     }
-    list.runs.drain(..list.runs.len().saturating_sub(RUNS_MAX));
+    if list.runs.len() > RUNS_MAX {
+        list.runs.remove(REGISTERED_MAX);
+    }
     let presented = if list.trusted { Vec::new() } else { list.runs.clone() };
     list.write(dir)?;
     Ok(presented)
 }
 
-/// Ends the trust after a successful registration. Returns the list for later registrations of this run.
+/// Ends the trust and drops the oldest runs after a successful registration. Returns the list for later
+/// registrations of this run.
 pub(super) fn registered(dir: &Path, run: RunId) -> Result<Vec<u64>, IdentityError> {
     let mut runs = History::read(dir)?.runs;
     if !runs.contains(&run.0) {
         runs.push(run.0);
     }
+    runs.drain(..runs.len().saturating_sub(REGISTERED_MAX));
     History { runs: runs.clone(), ..History::default() }.write(dir)?;
     Ok(runs)
 }
@@ -106,5 +113,16 @@ mod tests {
         assert_eq!(record(dir, RunId(10)).unwrap(), [9, 10]);
         disown(dir).unwrap();
         assert_eq!(record(dir, RunId(11)).unwrap(), [11]);
+    }
+
+    #[test]
+    fn starts_that_never_register_keep_the_registered_run() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        History { runs: (1..=1_024).collect(), ..History::default() }.write(dir).unwrap();
+        let runs = record(dir, RunId(2_000)).unwrap();
+        assert_eq!((runs.len(), runs[0]), (RUNS_MAX, 1));
+        let runs = registered(dir, RunId(2_000)).unwrap();
+        assert_eq!((runs.len(), runs.last()), (REGISTERED_MAX, Some(&2_000)));
     }
 }
