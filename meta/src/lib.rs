@@ -29,6 +29,7 @@ pub use node::{
     MetaError, MetaNode,
     config::{ConfigError, MetaConfig},
     metrics::MetaMetrics,
+    predictor::isolation::recovers_from_panic,
     run,
 };
 pub use raft::{

@@ -115,12 +115,14 @@ fn raise_open_files() {
 }
 
 /// Aborts the process when any thread panics. Otherwise a broken server could keep sending heartbeats and
-/// prevent failover.
+/// prevent failover. The predictor is exempt, because it restarts by itself.
 fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
-        std::process::abort();
+        if !tidewater_meta::recovers_from_panic() {
+            std::process::abort();
+        }
     }));
 }
 

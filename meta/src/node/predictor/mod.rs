@@ -18,6 +18,7 @@
 mod capacity;
 pub(crate) mod decide;
 mod input;
+pub(crate) mod isolation;
 mod ledger;
 pub(crate) mod models;
 pub(crate) mod outlook;
@@ -94,7 +95,7 @@ impl Predictor {
         read: impl FnOnce(&Models) -> T + Send + 'static,
     ) -> Option<T> {
         let models = Arc::clone(&self.models);
-        tokio::task::spawn_blocking(move || read(&lock(&models))).await.ok()
+        isolation::isolated(move || read(&lock(&models))).await.ok()
     }
 
     fn models(&self) -> MutexGuard<'_, Models> {
@@ -177,7 +178,7 @@ async fn run_at_one_interval(node: &Arc<Node>) -> Result<(), tokio::task::JoinEr
     let interval = || node.live.read().state.predict_settings().interval_ms;
     let (step_ms, mut frames) = (interval(), node.telemetry.subscribe());
     let shared = Arc::clone(node);
-    tokio::task::spawn_blocking(move || *shared.predictor.models() = Models::new(step_ms)).await?;
+    isolation::isolated(move || *shared.predictor.models() = Models::new(step_ms)).await?;
     let loaded_ms = warm::load(node, step_ms).await?;
     let (mut sampler, mut worker) = (Sampler::new(step_ms, loaded_ms), Worker::default());
     let mut changed = node.live.watch();
@@ -196,7 +197,7 @@ async fn run_at_one_interval(node: &Arc<Node>) -> Result<(), tokio::task::JoinEr
             let shared = Arc::clone(node);
             let step = move || (worker.step(&shared, &sample, is_stale), worker);
             let commands;
-            (commands, worker) = tokio::task::spawn_blocking(step).await?;
+            (commands, worker) = isolation::isolated(step).await?;
             tokio::select! {
                 () = propose(node, commands) => {}
                 () = node.closing.cancelled() => {}
