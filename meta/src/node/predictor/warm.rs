@@ -7,7 +7,7 @@ use std::{
 };
 
 use tidewater_proto::ids::VolumeId;
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 
 use super::{sample::Sample, training::Allowance};
 use crate::{
@@ -89,7 +89,9 @@ pub(super) async fn load(node: &Arc<Node>, step_ms: u64) -> Result<Option<u64>, 
     // A frame is recorded at its end, so a step of a single frame appears to start where it ends.
     let length_ms = if step_ms > frame_ms { step_ms } else { 0 };
     let shared = Arc::clone(node);
-    let steps = spawn_blocking(move || shared.predictor.models().series.engine.config().history);
+    let steps = super::isolation::isolated(move || {
+        shared.predictor.models().series.engine.config().history
+    });
     let end_ms = node.wall_ms() / step_ms * step_ms;
     let first_ms = end_ms.saturating_sub(steps.await? as u64 * step_ms);
     let (mut previous_ms, mut loaded_ms) = (None, None);
@@ -114,7 +116,7 @@ pub(super) async fn load(node: &Arc<Node>, step_ms: u64) -> Result<Option<u64>, 
             }
         }
         let shared = Arc::clone(node);
-        spawn_blocking(move || replay(&shared, samples, step_ms, end_ms)).await?;
+        super::isolation::isolated(move || replay(&shared, samples, step_ms, end_ms)).await?;
     }
     Ok(loaded_ms)
 }
