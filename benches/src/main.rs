@@ -12,7 +12,7 @@ use tidewater_benches::{
 };
 use tidewater_cli::cluster::{ClusterError, is_interrupted, stop_at_signal};
 
-/// Seconds of a run of a job, and of a quick one.
+/// Duration of one run of a job, by default and with `--quick`.
 const SECONDS: u64 = 20;
 const QUICK_SECONDS: u64 = 5;
 /// Duration of each raw disk job with `--quick`.

@@ -75,8 +75,6 @@ pub fn measure(
     })
 }
 
-// ---------- idle clients ----------
-
 /// A rebuild without client load, with baseline file copies of equal size before and after.
 #[derive(Debug)]
 struct Idle {

@@ -69,7 +69,7 @@ pub enum StoreError {
         dir: PathBuf,
         /// The database sequence number or log index that was reached.
         durable: u64,
-        /// The corresponding position now.
+        /// The lower sequence number or log index at which the directory now ends.
         found: u64,
     },
     /// Belongs to another node of the cluster.

@@ -45,8 +45,8 @@ struct Reports {
 #[derive(Debug, Default)]
 pub(crate) struct Cuts(BTreeMap<u64, Reports>);
 
-/// The time by which all markers must be reported. A primary starts its hold after `proposed`, so the holds
-/// overlap until then, even if the clocks drift apart by a tenth.
+/// The time by which every primary must report its snapshot marker. Each holds writes for `hold_ms`, starting
+/// after `proposed`, so all still hold them at this deadline even if their clocks run 10 % fast.
 pub(crate) fn deadline(proposed: Millis, hold_ms: u32) -> Millis {
     proposed + u64::from(hold_ms) * 9 / 10
 }

@@ -36,7 +36,7 @@ struct Tenant {
 /// Slots that are to be emptied, and the chunks that have blocks there.
 pub(super) type Emptying = (BTreeSet<Place>, BTreeSet<(ReplicaId, u32)>);
 
-/// The mixed slots of a shard.
+/// A shard's mixed slots: slots that collect single overwritten blocks from many chunks.
 #[derive(Debug, Default)]
 pub(crate) struct Mixed {
     slots: BTreeMap<Place, Vec<Tenant>>,
