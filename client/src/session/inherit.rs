@@ -211,15 +211,17 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     /// Sends a write, zero or compare. A clone first copies up the chunk if it is inherited.
-    pub(super) async fn run_change(
+    ///
+    /// An `async fn` would keep another copy of the arguments in every request's future.
+    pub(super) fn run_change(
         &self,
         part: Part,
         ask: Ask<Payload>,
-    ) -> Result<PartDone, BlockError> {
+    ) -> impl Future<Output = Result<PartDone, BlockError>> {
         if self.parent.is_some() {
-            return Box::pin(self.change_clone(part, ask)).await;
+            return futures::future::Either::Left(Box::pin(self.change_clone(part, ask)));
         }
-        self.session.run_part(part.segment, Some(part.extent), ask).await
+        futures::future::Either::Right(self.session.run_part(part.segment, Some(part.extent), ask))
     }
 
     async fn change_clone(&self, part: Part, ask: Ask<Payload>) -> Result<PartDone, BlockError> {

@@ -270,9 +270,14 @@ impl<D: Dial> LocalVolume<D> {
         }
     }
 
-    async fn write_part(&self, part: Part, data: Bytes, fua: bool) -> Result<(), BlockError> {
+    fn write_part(
+        &self,
+        part: Part,
+        data: Bytes,
+        fua: bool,
+    ) -> impl Future<Output = Result<(), BlockError>> {
         let ask = Ask::Write { extent: part.extent, data: Payload::new(part.extent, data) };
-        self.change(part, ask, fua).await
+        self.change(part, ask, fua)
     }
 
     async fn zero(
