@@ -145,7 +145,7 @@ async fn an_attachment_is_found_by_its_session_until_it_ends() {
     let attached = attached.attachment.expect("attachment");
     let request = rpc::AttachmentRequest { session: attached.session };
     let found = client.get_attachment(request).await.expect("attached").into_inner();
-    assert_eq!(found, attached);
+    assert_eq!(found, rpc::Attachment { standalone: true, ..attached });
     let taken = rpc::AttachRequest { take_over: true, ..exclusive("v", "r2") };
     client.attach(taken).await.expect("take over");
     let ended = client.get_attachment(request).await.expect_err("taken over");
