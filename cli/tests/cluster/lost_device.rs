@@ -88,6 +88,8 @@ fn copies_on_a_lost_device_are_made_again_on_others_and_the_rest_of_its_server_s
         ..four_servers(SEGMENT_BYTES)
     };
     let mut scene = Scene::start(spec, SEGMENTS * SEGMENT_BYTES);
+    // Tiering would replace the first segment's chunks on the fast device with those of other segments.
+    crate::migration::run(&scene.cluster, "tier policy set --cluster --off").expect_code(0);
     scene.cluster.stop(HURT).expect("stopped");
     let folder = scene.cluster.folder().join(HURT.to_string());
     let disk = SmallDisk::under(folder.join(LOST), "32M");
