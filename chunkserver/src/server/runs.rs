@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::identity::{Folder, IdentityError, replace_file};
 
 const FILE: &str = "runs.json";
-/// Runs kept.
+/// Maximum number of chunkserver starts (run ids) that the data directory records.
 const RUNS_MAX: usize = 1_024;
 /// Runs kept after a registration. Starts that never reach meta displace only later runs, so a restart loop
 /// cannot make the directory look stale.

@@ -54,7 +54,7 @@ pub(super) struct Input {
 }
 
 impl Input {
-    /// Builds the view, and lets `capacities` learn from the load in it.
+    /// Builds the planner's input, and updates the server capacity estimates from the measured load.
     pub(super) fn build(sources: &Sources<'_>, capacities: &mut Capacities) -> Self {
         let (mut builder, ids) = {
             let state = &sources.live.read().state;

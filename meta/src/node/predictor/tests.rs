@@ -97,7 +97,7 @@ impl Site {
         self.wall_ms += 1_000;
         let sample = self.sample(reads, cores);
         self.models.observe(&sample);
-        // The fits come first. The limit leaves out most of the LSTM's training, which would take long here.
+        // Per-series fits run before LSTM training, so this job limit skips most of the slow LSTM updates.
         let mut jobs = 0..self.models.series.engine.backlog();
         self.models.series.engine.train(&mut || jobs.next().is_some());
         self.models.forecast();

@@ -25,7 +25,7 @@ use crate::{replica::Time, shard::Outlet};
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// An image is also sent as it is once this many messages wait behind it.
 const HELD_MESSAGES_MAX: usize = 1 << 16;
-/// Learners whose totals are kept. The oldest replica is forgotten first.
+/// Maximum number of learners for which transfer totals are kept. The oldest replica is evicted first.
 const TOTALS_MAX: usize = 1 << 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
