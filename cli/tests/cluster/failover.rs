@@ -22,6 +22,7 @@ use crate::{
     markdown::page,
     operations::section,
     shell::{LIMIT, Shell},
+    telemetry::await_output,
     tool::{can_mount, command, file, have},
 };
 
@@ -218,7 +219,8 @@ fn operators_move_pause_stop_and_redefine_a_program() {
         .await_program(NAME, LIMIT, |program| program.waiting.contains("paused"))
         .expect("waits");
     assert_eq!(paused.active_instance, first);
-    assert!(run(&cluster, &["health"]).stdout.contains("PROGRAM_UNAVAILABLE"));
+    // The finding appears with the leader's next scheduling round.
+    await_output(&cluster, "health", |health| health.to_string().contains("PROGRAM_UNAVAILABLE"));
     pinned(&cluster, &["program", "resume", NAME]);
     assert_eq!(counter.ask("add").expect("waits for the standby").value, 3);
 

@@ -67,9 +67,11 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
     let first = format!("{start} --listen 127.0.0.1:{meta} --nbd-listen 127.0.0.1:{nbd}");
     let running = up(&shell, &first);
     assert!(shell.printed().contains(&format!("http://127.0.0.1:{console}/")));
-    assert!(
-        request(console, "GET /api/status", "Host: localhost").contains(r#""serversAlive": 3"#)
-    );
+    wait_until("the console to show three servers", LIMIT, || {
+        let status = request(console, "GET /api/status", "Host: localhost");
+        if status.contains(r#""serversAlive": 3"#) { Ok(()) } else { Err(status) }
+    })
+    .expect("shown");
     assert_eq!(shell.code_of(&start), Some(4), "the directory is locked");
 
     for command in &guide[1..] {

@@ -11,6 +11,7 @@ use crate::{
     golden,
     migration::run,
     scene::{HEAL_LIMIT, IO_LIMIT, VOLUME, export, four_servers},
+    telemetry::await_output,
 };
 
 const KIB: usize = 1 << 10;
@@ -63,8 +64,8 @@ fn released_data_opens_and_new_features_wait_for_finalize() {
     for command in [migrate, "volume set v --replicas 3"] {
         assert!(run(&cluster, command).expect_code(4).stderr.contains("cluster upgrade finalize"));
     }
-    let status = run(&cluster, "cluster upgrade status").json();
-    assert_eq!((&status["level"], &status["state"]), (&0.into(), &"ready".into()), "{status}");
+    let status = await_output(&cluster, "cluster upgrade status", |s| s["state"] == "ready");
+    assert_eq!(status["level"], 0, "{status}");
     golden::pin("maintenance", "cluster upgrade status", &status);
     let finalized = run(&cluster, "cluster upgrade finalize").expect_code(0).json();
     assert_eq!(finalized["level"], 1);

@@ -35,7 +35,7 @@ fn a_plaintext_cluster_moves_to_tls_one_server_at_a_time() {
         }
         if mode == "allow" {
             who = "alice";
-            assert_eq!(site.run_as(who, "health -o name").stdout, "TLS_NOT_REQUIRED\n");
+            site.until(who, "health -o name", |ran| ran.stdout == "TLS_NOT_REQUIRED\n");
             port = site.gateway("--export v --take-over --tls-dir c1 --tls-mode prefer");
             nbd = connect(port);
         }
