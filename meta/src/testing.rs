@@ -35,6 +35,7 @@ pub(crate) fn record(servers: &[u64]) -> SegmentRecord {
         durability: Durability::Sync,
         active: Some((Epoch(1), Token(0))),
         snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
+        coding: tidewater_proto::erasure::Coding::default(),
     }
 }
 

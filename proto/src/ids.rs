@@ -43,6 +43,10 @@ id!(
     ReplicaId, "c"
 );
 id!(
+    /// Identifies an erasure-coded base of a segment. Never reused.
+    BaseId, "b"
+);
+id!(
     /// Number of a segment's replica-set configuration; only a committed Raft command raises it.
     Epoch, "e"
 );

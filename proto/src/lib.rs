@@ -7,6 +7,7 @@
 //! | [`checksum`] | per-block xxh3-64 checksums |
 //! | [`record`] | a segment's replica-set configuration, as stored in Raft |
 //! | [`snapshot`] | the snapshots and the origin of a segment |
+//! | [`erasure`] | the erasure-coded bases of a segment, and reports about them |
 //! | [`entry`] | segment log entries |
 //! | [`wire`] | data-plane messages and framing; gRPC conversions |
 //! | [`net`] | sockets, framed connections, TLS and the meta client |
@@ -17,6 +18,7 @@
 pub mod aligned;
 pub mod checksum;
 pub mod entry;
+pub mod erasure;
 pub mod feature_level;
 pub mod gate_lease;
 pub mod geometry;

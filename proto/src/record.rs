@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    erasure::Coding,
     ids::{Epoch, Position, ReplicaId, Revision, RunId, SegmentId, ServerId, Token},
     snapshot::SnapshotSet,
 };
@@ -57,7 +58,7 @@ pub struct SegmentRecord {
     pub aside: Vec<ReplicaId>,
     /// Former members. They receive no writes but may return as learners.
     pub former: Vec<Member>,
-    /// Permanently removed replicas, which their servers must delete.
+    /// Permanently removed replicas and fragments, which their servers must delete.
     pub retired: Vec<Member>,
     /// The set never shrinks below this many members.
     pub floor: u8,
@@ -70,6 +71,9 @@ pub struct SegmentRecord {
     /// The segment's snapshots and, for a clone, its parent.
     #[serde(default, skip_serializing_if = "SnapshotSet::is_empty")]
     pub snapshots: SnapshotSet,
+    /// The segment's erasure-coding policy and bases.
+    #[serde(default, skip_serializing_if = "Coding::is_empty")]
+    pub coding: Coding,
 }
 
 impl SegmentRecord {

@@ -101,6 +101,7 @@ pub(super) fn copies(
         server: server.0,
         run,
         copies: copies.iter().map(Into::into).collect(),
+        fragments: Vec::new(),
         servers: Vec::new(),
         last: false,
     };

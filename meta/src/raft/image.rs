@@ -312,6 +312,7 @@ fn record(segment: SegmentId, volume: &VolumeRow, copies: &[&CopyLeft]) -> Segme
         durability: volume.durability,
         active: Some((Epoch(0), Token(0))),
         snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
+        coding: tidewater_proto::erasure::Coding::default(),
     }
 }
 

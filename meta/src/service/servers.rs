@@ -184,6 +184,7 @@ pub(super) async fn list(node: &Node) -> Result<rpc::ListServersReply, Failure> 
             low_on_space: detector.beat(id).is_some_and(|beat| beat.low),
             segments: load.copies,
             primaries: load.primaries,
+            fragments: 0,
         }
     });
     Ok(rpc::ListServersReply { servers: servers.collect() })

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::{
+    erasure::Coding,
     ids::{
         Epoch, Position, ReplicaId, Revision, RunId, SegmentId, Sequence, ServerId, Token, VolumeId,
     },
@@ -28,6 +29,12 @@ pub enum Malformed {
         segment: SegmentId,
         /// The segment named in the record.
         named: SegmentId,
+    },
+    /// Part of an erasure-coding message is out of range.
+    #[error("erasure coding: invalid {what}")]
+    Coding {
+        /// The invalid part.
+        what: &'static str,
     },
     /// A server address is not a valid `IP:PORT`.
     #[error("server {server}: bad address {address:?}")]
@@ -104,6 +111,7 @@ impl From<&SegmentRecord> for rpc::Segment {
             active_epoch: r.active.map(|(epoch, _)| epoch.0),
             active_token: r.active.map(|(_, token)| token.0),
             snapshots: (!r.snapshots.is_empty()).then(|| (&r.snapshots).into()),
+            coding: (!r.coding.is_empty()).then(|| (&r.coding).into()),
         }
     }
 }
@@ -131,6 +139,7 @@ impl TryFrom<&rpc::Segment> for SegmentRecord {
             durability: r.durability().into(),
             active: r.active_epoch.map(Epoch).zip(r.active_token.map(Token)),
             snapshots: r.snapshots.as_ref().map(Into::into).unwrap_or_default(),
+            coding: r.coding.as_ref().map(Coding::try_from).transpose()?.unwrap_or_default(),
         };
         if record.member(record.primary).is_none() {
             return Err(Malformed::PrimaryNotMember { segment, primary: record.primary });
@@ -228,6 +237,7 @@ mod tests {
             durability: Durability::Flush,
             active: Some((Epoch(5), Token(6))),
             snapshots: crate::snapshot::SnapshotSet::default(),
+            coding: Coding::default(),
         };
         CopyReport {
             segment,

@@ -225,6 +225,7 @@ impl World {
             durability: Durability::Sync,
             active: None,
             snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
+            coding: tidewater_proto::erasure::Coding::default(),
         };
         let mut world = Self {
             now: Time(10_000_000),

@@ -176,6 +176,7 @@ impl Net {
             durability: Durability::Sync,
             active: None,
             snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
+            coding: tidewater_proto::erasure::Coding::default(),
         };
         let mut net = Self {
             time: Rc::default(),

@@ -170,6 +170,7 @@ impl State {
             durability: Durability::Sync,
             active: None,
             snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
+            coding: tidewater_proto::erasure::Coding::default(),
         };
         let mut state = Self {
             now: Time(10_000_000),

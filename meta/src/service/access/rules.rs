@@ -76,6 +76,10 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         }
         ("Meta", "Watch") => or_program!(READ, |s, r: WatchRequest| s.watch(&r)),
 
+        ("Erasure", "SetErasurePolicy" | "EncodeVolume" | "ThawVolume") => only(ADMIN),
+        ("Erasure", "ListCodingStatus") => only(READ),
+        ("Erasure", "ReportCoding") => only(SERVER),
+
         ("Failovers", "ApplyProgram" | "ControlProgram") => only(ADMIN),
         ("Failovers", "ListSupervisedPrograms") => {
             or_program!(READ, |s, r: SupervisedProgramsRequest| s.program(&r.name))

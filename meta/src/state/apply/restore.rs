@@ -322,6 +322,7 @@ impl Known<'_> {
             durability: self.volume.durability,
             active: None,
             snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
+            coding: tidewater_proto::erasure::Coding::default(),
         }
     }
 
