@@ -187,6 +187,7 @@ impl<D: Dial> Links<D> {
                 | Frame::Leases(_)
                 | Frame::Stream(_)
                 | Frame::Heat(_)
+                | Frame::Fragment(..)
                 | Frame::Verify(_)
                 | Frame::Mend(_) => tracing::warn!("ignoring a non-reply frame from the server"),
             }

@@ -62,6 +62,15 @@ pub(crate) fn describe(frame: &Frame) -> String {
             let (from, to) = (mend.from, mend.to);
             format!("{from} to {to} {}", name(&mend.message))
         }
+        Frame::Fragment(body, _) => {
+            format!(
+                "fragment {:?} {} of c{} piece {}",
+                body.kind(),
+                body.id,
+                body.fragment,
+                body.stripe
+            )
+        }
         Frame::Heat(body) => format!("heat of segment {}", body.index),
         Frame::Verify(body) => format!("c{} to c{} verify {:?}", body.from, body.to, body.kind()),
         Frame::Stream(body) => format!("stream {:x} {:?}", body.id, body.kind()),

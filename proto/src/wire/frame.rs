@@ -87,6 +87,8 @@ pub enum Frame {
     Verify(Box<rpc::VerifyBody>),
     /// A primary's chunk heat, for the segment's other replicas. Requires feature level 1.
     Heat(Box<rpc::HeatBody>),
+    /// A request or reply about a fragment of erasure-coded data, and its block data. Requires feature level 1.
+    Fragment(Box<rpc::FragmentBody>, bytes::Bytes),
 }
 
 macro_rules! kinds {
@@ -109,6 +111,7 @@ kinds! {
     MEND_ASK = 60, MEND_BLOCKS = 61, MEND_NOTHING = 62, MEND_HOLE = 63,
     VERIFY = 70,
     HEAT = 75,
+    FRAGMENT = 80,
 }
 
 const CHANGE_ACTIVATE: u32 = 0;

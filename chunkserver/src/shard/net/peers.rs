@@ -350,9 +350,11 @@ impl Shard {
                 self.with_repair(|repair| repair.receive(mend));
                 true
             }
-            Frame::Hello(_) | Frame::Welcome(_) | Frame::Request { .. } | Frame::Reply { .. } => {
-                false
-            }
+            Frame::Fragment(..)
+            | Frame::Hello(_)
+            | Frame::Welcome(_)
+            | Frame::Request { .. }
+            | Frame::Reply { .. } => false,
         }
     }
 

@@ -99,6 +99,7 @@ fn one_of_each_kind(volume: u64) -> Vec<Frame> {
         Frame::Verify(Box::default()),
         Frame::Stream(Box::default()),
         Frame::Heat(Box::default()),
+        Frame::Fragment(Box::default(), Bytes::new()),
     ]);
     frames.sort_by_cached_key(|frame| (samples::kind(frame), samples::encode(frame).len()));
     frames.dedup_by_key(|frame| samples::kind(frame));

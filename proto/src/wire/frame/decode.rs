@@ -43,6 +43,7 @@ pub fn decode(header: &Header, body: Bytes, payload: Bytes) -> Result<Frame, Fra
         kind::STREAM => Ok(Frame::Stream(Box::new(decoder.message()?))),
         kind::MEND_ASK..=kind::MEND_HOLE => decoder.mend(),
         kind::HEAT => Ok(Frame::Heat(Box::new(decoder.message()?))),
+        kind::FRAGMENT => Ok(Frame::Fragment(Box::new(decoder.message()?), decoder.payload)),
         kind::VERIFY => Ok(Frame::Verify(Box::new(decoder.message()?))),
         kind => Err(FrameError::Kind { kind }),
     }

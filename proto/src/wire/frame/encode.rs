@@ -33,6 +33,10 @@ pub fn encode(frame: &Frame, head: &mut BytesMut) -> Option<Bytes> {
         Frame::Stream(body) => out.message(kind::STREAM, body.as_ref()),
         Frame::Mend(mend) => out.mend(mend),
         Frame::Heat(body) => out.message(kind::HEAT, body.as_ref()),
+        Frame::Fragment(body, data) => {
+            out.message(kind::FRAGMENT, body.as_ref());
+            out.payload = Some(data.clone());
+        }
         Frame::Verify(body) => out.message(kind::VERIFY, body.as_ref()),
     }
     out.finish(head)
