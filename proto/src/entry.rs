@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::{
     checksum::{self, BadSum},
     geometry::{BLOCK_BYTES, Extent},
-    ids::{OpId, Position, Token},
+    ids::{BaseId, OpId, Position, Token},
 };
 
 /// What an entry does to the segment. `P` is [`Payload`] in production and a small value in models.
@@ -27,6 +27,14 @@ pub enum Change<P> {
         /// Whether the client requested a discard.
         discard: bool,
     },
+    /// Frees the slots of chunks whose data is stored in an erasure-coded base, and records the references in the
+    /// [coded map](crate::coded::CodedMap). Requires feature level 1.
+    Code {
+        /// Entire chunks, none of them in the snapshot area.
+        extent: Extent,
+        /// The base that stores the chunks.
+        base: BaseId,
+    },
 }
 
 impl<P> Change<P> {
@@ -34,7 +42,9 @@ impl<P> Change<P> {
     pub fn extent(&self) -> Option<Extent> {
         match self {
             Self::Activate => None,
-            Self::Write { extent, .. } | Self::Zero { extent, .. } => Some(*extent),
+            Self::Write { extent, .. } | Self::Zero { extent, .. } | Self::Code { extent, .. } => {
+                Some(*extent)
+            }
         }
     }
 }

@@ -119,6 +119,16 @@ impl Extent {
         (self.offset() / CHUNK_BYTES) as u32..self.end().div_ceil(CHUNK_BYTES) as u32
     }
 
+    /// Returns the chunks that the extent covers entirely.
+    pub fn whole_chunks(self) -> Range<u32> {
+        self.offset().div_ceil(CHUNK_BYTES) as u32..(self.end() / CHUNK_BYTES) as u32
+    }
+
+    /// Whether the extent consists of entire chunks outside the snapshot area.
+    pub fn is_codable(self) -> bool {
+        self.whole_chunks() == self.chunks() && self.end() <= SEGMENT_BYTES
+    }
+
     /// Returns whether both extents touch a common block. Operations are ordered per block, not per sector.
     pub fn shares_block(self, other: Self) -> bool {
         self.blocks().start < other.blocks().end && other.blocks().start < self.blocks().end

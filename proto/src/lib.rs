@@ -9,6 +9,7 @@
 //! | [`snapshot`] | the snapshots and the origin of a segment |
 //! | [`erasure`] | the erasure-coded bases of a segment, and reports about them |
 //! | [`entry`] | segment log entries |
+//! | [`coded`] | the map of a segment's erasure-coded chunks |
 //! | [`wire`] | data-plane messages and framing; gRPC conversions |
 //! | [`net`] | sockets, framed connections, TLS and the meta client |
 //! | [`rpc`] | control-plane types generated from `tidewater.proto` |
@@ -17,6 +18,7 @@
 
 pub mod aligned;
 pub mod checksum;
+pub mod coded;
 pub mod entry;
 pub mod erasure;
 pub mod feature_level;

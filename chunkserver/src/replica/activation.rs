@@ -250,6 +250,7 @@ impl<P: Clone> Replica<P> {
             serving.add_learner(learner);
         }
         serving.set_aside(&aside);
+        serving.coding.tail = self.replay_coded();
         self.role = Role::Serving(Box::new(serving));
         if token > self.token_durable {
             // The token was raised during activation. Persist it now, because no further record may arrive.

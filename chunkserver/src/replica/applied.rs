@@ -1,10 +1,11 @@
-//! Deduplication table for committed client operations (rule 9), and the first position of each epoch.
+//! Deduplication table for committed client operations (rule 9), the first position of each epoch, and the coded map.
 //! Derived only from the committed log, so all replicas agree on it.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, VecDeque};
 
 use tidewater_proto::{
+    coded::CodedMap,
     entry::Entry,
     ids::{OpId, Position, Sequence, SessionId, Token},
     peer::{AppliedSession, Past},
@@ -46,6 +47,7 @@ pub(crate) struct Applied {
     ops: usize,
     /// The first entry of each epoch.
     epochs: VecDeque<Position>,
+    pub(super) coded: CodedMap,
 }
 
 impl Applied {
@@ -62,7 +64,7 @@ impl Applied {
             // Older formats stored no epochs. Entries of the last epoch are contiguous up to `last`.
             epochs.push_back(Position { epoch: last.epoch, sequence: Sequence(0) });
         }
-        Self { sessions, ops, epochs }
+        Self { sessions, ops, epochs, coded: saved.coded }
     }
 
     /// Exports the table for the catalog or a learner.
@@ -74,7 +76,7 @@ impl Applied {
             applied: s.applied.iter().map(|(&n, &at)| (n, at)).collect(),
         };
         let sessions = self.sessions.iter().map(session).collect();
-        Past { sessions, epochs: self.epochs.iter().copied().collect() }
+        Past { sessions, epochs: self.epochs.iter().copied().collect(), coded: self.coded.clone() }
     }
 
     /// Whether the entry applied at `at.sequence` has `at.epoch`. The sequence must already be applied.
@@ -103,6 +105,7 @@ impl Applied {
                 self.epochs.pop_front();
             }
         }
+        self.coded.apply(&entry.change);
         let Some(op) = entry.op else { return };
         let session = self.sessions.entry(op.session).or_default();
         let before = session.applied.len();

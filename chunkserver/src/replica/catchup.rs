@@ -109,7 +109,9 @@ impl OutgoingTransfer {
                 lowest_open: 0,
                 change: Change::Activate,
             },
-            Change::Write { .. } | Change::Zero { .. } | Change::Activate => entry.clone(),
+            Change::Write { .. } | Change::Zero { .. } | Change::Code { .. } | Change::Activate => {
+                entry.clone()
+            }
         }
     }
 

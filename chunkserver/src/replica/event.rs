@@ -8,7 +8,7 @@ use tidewater_proto::{
     record::{SegmentRecord, SetChange},
 };
 
-use super::Time;
+use super::{CodingEffect, CodingEvent, Time};
 
 /// Identifies an open client request. Assigned by the driver and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,7 +19,7 @@ pub struct RequestId(pub u64);
 pub struct FreezePoint {
     /// The commit point.
     pub at: Position,
-    /// Deduplication table as of `at`.
+    /// Deduplication table and coded map as of `at`.
     pub applied: Past,
     /// Highest sequence up to which all entries are both committed and durable in the local journal.
     pub committed: Sequence,
@@ -105,6 +105,8 @@ pub enum Event<P> {
     },
     /// Answer to [`Effect::EndCopy`]: the end of the transfer is durable.
     CopyEnded(Position),
+    /// A step in coding or thawing chunks.
+    Coding(CodingEvent<P>),
 }
 
 /// A record that the driver must make durable, in request order.
@@ -141,6 +143,8 @@ pub enum Effect<P> {
     Read(RequestId, Extent),
     /// Answer a client's extent query from the current applied state.
     Extents(RequestId, Extent),
+    /// Read or thaw coded chunks.
+    Coding(CodingEffect),
     /// Compare a block of the applied state with `expect`. Answered by [`Event::Compared`].
     Compare {
         /// The compare-and-write request.
@@ -221,7 +225,7 @@ pub enum Effect<P> {
     EndCopy {
         /// Last entry that the transfer covers.
         at: Position,
-        /// Deduplication table as of `at`.
+        /// Deduplication table and coded map as of `at`.
         applied: Past,
     },
 }

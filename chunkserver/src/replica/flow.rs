@@ -38,7 +38,7 @@ const NEAR_BYTES: u64 = HELD_BYTES_MAX / 2;
 fn weight<P>(entry: &Entry<P>) -> u64 {
     let payload = match &entry.change {
         Change::Write { extent, .. } => extent.len(),
-        Change::Activate | Change::Zero { .. } => 0,
+        Change::Activate | Change::Zero { .. } | Change::Code { .. } => 0,
     };
     payload + ENTRY_BYTES
 }

@@ -17,6 +17,7 @@ mod activation;
 mod allocation;
 mod applied;
 mod catchup;
+mod coding;
 mod early;
 mod event;
 mod flow;
@@ -35,7 +36,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 use tidewater_proto::{
     entry::Entry,
-    ids::{CopyId, Epoch, Position, ReplicaId, Revision, RunId, SegmentId, Sequence, Token},
+    erasure::BaseState,
+    ids::{
+        BaseId, CopyId, Epoch, Position, ReplicaId, Revision, RunId, SegmentId, Sequence, Token,
+    },
     peer::{Envelope, FromPrimary, Past, PeerMessage, Refusal, Reply, Room, ToPrimary},
     record::{CopyReport, Durability, SegmentRecord},
 };
@@ -45,6 +49,7 @@ use self::{
     serving::Serving,
 };
 pub use self::{
+    coding::{CodingEffect, CodingEvent},
     event::{Effect, Event, FreezePoint, Persist, Reason, RequestId},
     time::{Time, Timing},
 };
@@ -206,11 +211,14 @@ struct RecordView {
     active: Option<(Epoch, Token)>,
     /// The newest snapshot that includes the segment.
     snapshot: Option<u64>,
+    /// The bases that `Code` entries may name, each with the epoch in which it was built.
+    ready_bases: Vec<(BaseId, Epoch)>,
     route: tidewater_proto::record::Route,
 }
 
 impl From<&SegmentRecord> for RecordView {
     fn from(r: &SegmentRecord) -> Self {
+        let ready = r.coding.bases.iter().filter(|base| base.state == BaseState::Ready);
         Self {
             revision: r.revision,
             epoch: r.epoch,
@@ -225,6 +233,7 @@ impl From<&SegmentRecord> for RecordView {
             durability: r.durability,
             active: r.active,
             snapshot: r.snapshots.live.last().copied(),
+            ready_bases: ready.map(|base| (base.id, base.epoch)).collect(),
             route: r.into(),
         }
     }
@@ -313,6 +322,7 @@ impl<P: Clone> Replica<P> {
             }
             Event::ChunkTaken { copy, chunk } => self.chunk_taken(copy, chunk, out),
             Event::CopyEnded(at) => self.copy_ended(at, out),
+            Event::Coding(event) => self.coding_event(now, event, out),
         }
         self.release_early(now, out);
     }

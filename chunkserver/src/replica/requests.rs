@@ -5,11 +5,14 @@
 use tidewater_proto::{
     entry::{Change, Entry},
     geometry::Extent,
-    ids::{OpId, Position, Sequence, Token},
+    ids::{BaseId, Epoch, OpId, Position, Sequence, Token},
     peer::{Action, Refusal, Reply, Request},
 };
 
-use super::{Effect, Replica, RequestId, Role, Time, Waiter, applied::Seen, serving::Serving};
+use super::{
+    CodingEffect, Effect, Replica, RequestId, Role, Time, Waiter, applied::Seen, coding::Frozen,
+    serving::Serving,
+};
 
 /// Maximum writes waiting to commit.
 const WAITERS_MAX: usize = 4_096;
@@ -36,12 +39,12 @@ enum ReadKind {
 /// A compare-and-write: writes to its block wait until it is decided.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct PendingCompare<P> {
-    id: RequestId,
+    pub(super) id: RequestId,
     op: OpId,
     /// Checked again after the comparison, because the client may be fenced while the block is read (rule 2).
     token: Token,
     lowest_open: u64,
-    extent: Extent,
+    pub(super) extent: Extent,
     expect: P,
     data: P,
     fresh: Vec<u32>,
@@ -50,18 +53,33 @@ pub(super) struct PendingCompare<P> {
     comparing: bool,
 }
 
-/// A write that is not yet sequenced. If it waits for a compare-and-write or for space, it is validated again
+/// A write that is not yet sequenced. If it waits for a compare-and-write, a thaw or space, it is validated again
 /// afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct PendingWrite<P> {
     pub(super) id: RequestId,
     op: OpId,
     lowest_open: u64,
-    epoch: tidewater_proto::ids::Epoch,
-    token: tidewater_proto::ids::Token,
-    change: Change<P>,
+    epoch: Epoch,
+    token: Token,
+    pub(super) change: Change<P>,
     /// The write's chunks that were unallocated when it arrived.
     pub(super) fresh: Vec<u32>,
+    /// For a thaw, the base from which the chunk was fetched.
+    thaws: Option<BaseId>,
+}
+
+impl<P> PendingWrite<P> {
+    /// A write of the entire chunk that `base` stores.
+    pub(super) fn thaw(
+        id: RequestId,
+        (epoch, token): (Epoch, Token),
+        base: BaseId,
+        change: Change<P>,
+    ) -> Self {
+        let (op, fresh, thaws) = (OpId::INTERNAL, Vec::new(), Some(base));
+        Self { id, op, lowest_open: 0, epoch, token, change, fresh, thaws }
+    }
 }
 
 impl<P: Clone> Replica<P> {
@@ -92,7 +110,7 @@ impl<P: Clone> Replica<P> {
                 let change = Change::Write { extent, data };
                 self.write(
                     now,
-                    PendingWrite { id, op, lowest_open, epoch, token, change, fresh },
+                    PendingWrite { id, op, lowest_open, epoch, token, change, fresh, thaws: None },
                     out,
                 );
             }
@@ -101,7 +119,7 @@ impl<P: Clone> Replica<P> {
                 let fresh = Vec::new();
                 self.write(
                     now,
-                    PendingWrite { id, op, lowest_open, epoch, token, change, fresh },
+                    PendingWrite { id, op, lowest_open, epoch, token, change, fresh, thaws: None },
                     out,
                 );
             }
@@ -126,11 +144,7 @@ impl<P: Clone> Replica<P> {
     }
 
     /// Checks that this replica is the active primary of `epoch` and that `token` is current.
-    pub(crate) fn admit(
-        &self,
-        epoch: tidewater_proto::ids::Epoch,
-        token: tidewater_proto::ids::Token,
-    ) -> Result<(), Refusal> {
+    pub(crate) fn admit(&self, epoch: Epoch, token: Token) -> Result<(), Refusal> {
         let route = || match &self.record {
             Some(r) if r.epoch > epoch && r.epoch == self.promised => {
                 Refusal::WrongEpoch(r.route.clone())
@@ -196,7 +210,7 @@ impl<P: Clone> Replica<P> {
 
     /// Starts the reads and comparisons, and answers the flushes, whose commit and lease conditions are met.
     pub(super) fn serve_reads(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let commit = self.commit;
+        let (commit, coded) = (self.commit, &self.applied.coded);
         let Role::Serving(serving) = &mut self.role else { return };
         if serving.reads.is_empty() && serving.holds.is_empty() {
             return;
@@ -206,6 +220,12 @@ impl<P: Clone> Replica<P> {
             let ready = read.after <= commit && (leased || read.kind == ReadKind::Flush);
             if ready {
                 out.push(match read.kind {
+                    ReadKind::Data(extent) if coded.overlaps(extent) => {
+                        Effect::Coding(CodingEffect::Read(read.id, extent))
+                    }
+                    ReadKind::Extents(extent) if coded.overlaps(extent) => {
+                        Effect::Coding(CodingEffect::Extents(read.id, extent))
+                    }
                     ReadKind::Data(extent) => Effect::Read(read.id, extent),
                     ReadKind::Extents(extent) => Effect::Extents(read.id, extent),
                     ReadKind::Flush => {
@@ -226,11 +246,12 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Sequences a write, unless it is a duplicate or must wait for a compare-and-write or for space.
+    /// Sequences a write, unless it is a duplicate or must wait for a thaw, a compare-and-write or space.
     fn write(&mut self, now: Time, write: PendingWrite<P>, out: &mut Vec<Effect<P>>) {
         if self.is_duplicate(write.op, write.id, out) {
             return;
         }
+        let Some(write) = self.check_coded(write, out) else { return };
         let waiting = self.waiters.len();
         let Role::Serving(serving) = &mut self.role else { return };
         let extent = write.change.extent();
@@ -247,6 +268,31 @@ impl<P: Clone> Replica<P> {
         if let Some(write) = self.find_room(write, out) {
             self.sequence(now, write, out);
         }
+    }
+
+    /// Returns the write unless it must wait for a thaw, or is a thaw that would undo a newer change.
+    fn check_coded(
+        &mut self,
+        mut write: PendingWrite<P>,
+        out: &mut Vec<Effect<P>>,
+    ) -> Option<PendingWrite<P>> {
+        let (tail, extent) = (self.coded_tail()?, write.change.extent()?);
+        if write.thaws.is_some() && write.thaws != tail.base_of(extent.chunks().start) {
+            out.push(Effect::Reply(write.id, Reply::Differs));
+            return None;
+        }
+        if !tail.overlaps(extent) {
+            return Some(write);
+        }
+        if let Some(chunk) = tail.partly_covered(extent) {
+            self.freeze(chunk, Frozen::Write(write), out);
+            return None;
+        }
+        // The write needs a new slot, even if the store has not yet freed the old one.
+        if matches!(write.change, Change::Write { .. }) {
+            write.fresh = extent.chunks().collect();
+        }
+        Some(write)
     }
 
     /// Resumes a held write, checking its epoch, token and duplicate status again.
@@ -269,11 +315,27 @@ impl<P: Clone> Replica<P> {
         serving.new_chunks.sequenced(&fresh, sequence);
         let position = Position { epoch: serving.epoch, sequence };
         let op = Some(op).filter(|op| *op != OpId::INTERNAL);
-        let entry = Entry { position, token: serving.token, op, lowest_open, change };
         self.waiters.push_back(Waiter { at: position, id });
-        self.append(entry, out);
+        self.append_change(op, lowest_open, change, out);
         self.push_new(out);
         self.serving_progress(now, out);
+        self.release_frozen(now, out);
+    }
+
+    /// Appends a change to the primary's log, under the current epoch and token.
+    pub(super) fn append_change(
+        &mut self,
+        op: Option<OpId>,
+        lowest_open: u64,
+        change: Change<P>,
+        out: &mut Vec<Effect<P>>,
+    ) {
+        let sequence = self.log.last().sequence.next();
+        let Role::Serving(serving) = &mut self.role else { return };
+        serving.coding.sequenced(&change);
+        let position = Position { epoch: serving.epoch, sequence };
+        let entry = Entry { position, token: serving.token, op, lowest_open, change };
+        self.append(entry, out);
     }
 
     /// Detects a retry (rule 9) and either answers it or makes it wait for the original entry. Returns false
@@ -311,6 +373,10 @@ impl<P: Clone> Replica<P> {
             return;
         }
         let Role::Serving(serving) = &mut self.role else { return };
+        if let Some(chunk) = serving.coding.tail.partly_covered(hold.extent) {
+            let request = Frozen::Compare(hold, serving.epoch);
+            return self.freeze(chunk, request, out);
+        }
         let blocked = serving.holds.iter().any(|h| h.extent.shares_block(hold.extent));
         if blocked || serving.holds.len() >= HOLDS_MAX {
             out.push(Effect::Reply(hold.id, Reply::Refused(Refusal::Busy)));
@@ -324,6 +390,21 @@ impl<P: Clone> Replica<P> {
         serving.holds.push(hold);
         self.renew_leases(now, out);
         self.serve_reads(now, out);
+    }
+
+    /// Resumes a compare-and-write that has waited for a thaw.
+    pub(super) fn compare_again(
+        &mut self,
+        now: Time,
+        hold: PendingCompare<P>,
+        epoch: Epoch,
+        out: &mut Vec<Effect<P>>,
+    ) {
+        let after = self.last_overlapping(hold.extent);
+        match self.admit(epoch, hold.token) {
+            Ok(()) => self.compare(now, PendingCompare { after, ..hold }, out),
+            Err(refusal) => out.push(Effect::Reply(hold.id, Reply::Refused(refusal))),
+        }
     }
 
     pub(super) fn compared(
@@ -347,7 +428,8 @@ impl<P: Clone> Replica<P> {
             (true, None) => {
                 let PendingCompare { id, op, lowest_open, extent, data, fresh, .. } = hold;
                 let change = Change::Write { extent, data };
-                let write = PendingWrite { id, op, lowest_open, epoch, token, change, fresh };
+                let write =
+                    PendingWrite { id, op, lowest_open, epoch, token, change, fresh, thaws: None };
                 self.sequence(now, write, out);
             }
             (true, Some(refusal)) => out.push(Effect::Reply(id, Reply::Refused(refusal))),
@@ -366,12 +448,13 @@ impl<P: Clone> Replica<P> {
             ids.extend(serving.holds.drain(..).map(|hold| hold.id));
             let crowded = serving.new_chunks.drain_crowded();
             ids.extend(serving.held.drain(..).chain(crowded).map(|write| write.id));
+            ids.extend(serving.coding.drain_frozen());
         }
         out.extend(ids.into_iter().map(|id| Effect::Reply(id, Reply::Refused(Refusal::Busy))));
     }
 
     /// Refuses everything that was not sequenced.
-    pub(super) fn refuse_all(&mut self, serving: Serving<P>, out: &mut Vec<Effect<P>>) {
+    pub(super) fn refuse_all(&mut self, mut serving: Serving<P>, out: &mut Vec<Effect<P>>) {
         let reads = serving.reads.into_iter().map(|r| r.id);
         let holds = serving.holds.into_iter().map(|h| h.id);
         let held = serving.held.into_iter().chain(serving.new_chunks.into_crowded()).map(|h| h.id);
@@ -379,7 +462,7 @@ impl<P: Clone> Replica<P> {
             Some(r) if r.epoch > serving.epoch => Refusal::WrongEpoch(r.route.clone()),
             Some(_) | None => Refusal::NotPrimary,
         };
-        for id in reads.chain(holds).chain(held) {
+        for id in reads.chain(holds).chain(held).chain(serving.coding.drain_frozen()) {
             out.push(Effect::Reply(id, Reply::Refused(refusal.clone())));
         }
     }

@@ -13,6 +13,7 @@ use super::{
     Effect, Reason, Replica, Role, Time, Timing,
     allocation::NewChunks,
     catchup::OutgoingTransfer,
+    coding::Coding,
     flow::Flow,
     lease::Holder,
     requests::{ParkedRead, PendingCompare, PendingWrite},
@@ -109,6 +110,7 @@ pub(super) struct Serving<P> {
     pub(super) holds: Vec<PendingCompare<P>>,
     pub(super) held: Vec<PendingWrite<P>>,
     pub(super) new_chunks: NewChunks<P>,
+    pub(super) coding: Coding<P>,
     /// With `flush` durability, the highest sequence acknowledged to clients. It may be uncommitted.
     told: Sequence,
     /// Id of the most recently started transfer.
@@ -141,6 +143,7 @@ impl<P> Serving<P> {
             holds: Vec::new(),
             held: Vec::new(),
             new_chunks: NewChunks::default(),
+            coding: Coding::default(),
             told: Sequence(0),
             copies: CopyId::NONE,
         }

@@ -58,7 +58,7 @@ impl Shard {
             Effect::Persist(persist) => self.persist(id, persist),
             Effect::Send(envelope) => self.send_peer(envelope),
             Effect::Apply(entry) => {
-                self.zeroed |= matches!(entry.change, Change::Zero { .. });
+                self.zeroed |= matches!(entry.change, Change::Zero { .. } | Change::Code { .. });
                 self.transfers.mark_complete(&mut self.store, id, &entry);
                 self.verifier.applied(id, &entry);
                 self.store.apply(id, &entry);
@@ -69,6 +69,9 @@ impl Shard {
             Effect::Extents(request, extent) => {
                 let runs = self.store.extents(id, extent);
                 self.reply(request, Reply::Extents(runs));
+            }
+            Effect::Coding(effect) => {
+                tracing::error!(replica = %id, ?effect, "no base can be read")
             }
             Effect::Compare { id: request, extent, expect } => {
                 let purpose = Purpose::Compare { id: request, expect };

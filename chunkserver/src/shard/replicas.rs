@@ -339,7 +339,7 @@ impl Shard {
     ) -> impl Iterator<Item = u32> + use<'_> {
         let chunks = match change {
             Change::Write { extent, .. } => extent.chunks(),
-            Change::Activate | Change::Zero { .. } => 0..0,
+            Change::Activate | Change::Zero { .. } | Change::Code { .. } => 0..0,
         };
         chunks.filter(move |&chunk| !self.store.holds(id, chunk))
     }

@@ -157,7 +157,7 @@ impl Generation {
     ) {
         let Some(extent) = entry.change.extent() else { return };
         let changed = entry.position.sequence;
-        self.zeroes |= matches!(entry.change, Change::Zero { .. });
+        self.zeroes |= matches!(entry.change, Change::Zero { .. } | Change::Code { .. });
         let chunks = self.replicas.entry(replica).or_default();
         for chunk in extent.chunks().filter(|&chunk| wanted(chunk)) {
             let over = chunks.entry(chunk).or_default();
@@ -165,7 +165,7 @@ impl Generation {
             match &entry.change {
                 Change::Activate => {}
                 Change::Write { data, .. } => over.write(chunk, extent, data),
-                Change::Zero { .. } => over.zero(chunk, extent),
+                Change::Zero { .. } | Change::Code { .. } => over.zero(chunk, extent),
             }
         }
         self.bytes += match &entry.change {
@@ -173,7 +173,7 @@ impl Generation {
             Change::Write { data, .. } => {
                 data.data.len() as u64 + extent.blocks().len() as u64 * BLOCK_OVERHEAD_BYTES
             }
-            Change::Zero { .. } => {
+            Change::Zero { .. } | Change::Code { .. } => {
                 let blocks = extent.blocks().len().min(2 * CHUNK_BLOCKS) as u64;
                 blocks * BLOCK_OVERHEAD_BYTES
             }

@@ -170,7 +170,7 @@ fn damage(mut frame: Frame, place: u64) -> Frame {
             PeerMessage::Primary(FromPrimary::Append { entry, .. })
             | PeerMessage::Answer(ToPrimary::Tail { entry, .. }) => match &mut entry.change {
                 Change::Write { data, .. } => Some(data),
-                Change::Activate | Change::Zero { .. } => None,
+                Change::Activate | Change::Zero { .. } | Change::Code { .. } => None,
             },
             PeerMessage::Primary(FromPrimary::CopyChunk { image, .. }) => image.as_mut(),
             _ => None,

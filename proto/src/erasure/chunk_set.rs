@@ -9,7 +9,7 @@ use crate::geometry::SNAPSHOT_AREA;
 const WORDS: usize = ChunkSet::CAPACITY as usize / 64;
 
 /// A bitmap of chunk indices below [`CAPACITY`](Self::CAPACITY). Serde represents it as its runs.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "Vec<(u32, u32)>", try_from = "Vec<(u32, u32)>")]
 pub struct ChunkSet([u64; WORDS]);
 

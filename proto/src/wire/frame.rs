@@ -117,6 +117,7 @@ kinds! {
 const CHANGE_ACTIVATE: u32 = 0;
 const CHANGE_WRITE: u32 = 1;
 const CHANGE_ZERO: u32 = 2;
+const CHANGE_CODE: u32 = 3;
 const FLAG: u16 = 1;
 /// Bit set on a chunk index in `CopyBegin` if the transfer will send that chunk's image.
 const CHUNK_FOLLOWS: u32 = 1 << 31;

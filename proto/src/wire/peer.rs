@@ -1,6 +1,7 @@
 //! Replication messages, client requests and replies. See docs/internals/protocol.md for the rules.
 
 use crate::{
+    coded::CodedMap,
     entry::{Entry, Payload},
     geometry::Extent,
     ids::{CopyId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, SessionId, Token},
@@ -108,7 +109,7 @@ pub enum FromPrimary<P> {
         copy: CopyId,
         /// Log position at which the transferred data is consistent.
         at: Position,
-        /// Deduplication state and epoch history up to `at`.
+        /// Deduplication state, epoch history and coded map up to `at`.
         applied: Past,
     },
 }
@@ -278,13 +279,15 @@ pub enum MendMessage {
     Nothing,
 }
 
-/// Deduplication state and epoch history, derived from the committed log and kept after entries are destaged.
+/// State that is derived from the committed log and kept after the entries are destaged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Past {
     /// Operations applied, by session.
     pub sessions: Vec<AppliedSession>,
     /// The first entry of each epoch that appended any, oldest first; the oldest may be forgotten.
     pub epochs: Vec<Position>,
+    /// The erasure-coded chunks.
+    pub coded: CodedMap,
 }
 
 /// The applied operations of one session, as of some sequence.

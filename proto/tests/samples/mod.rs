@@ -148,7 +148,7 @@ pub(crate) fn one_of_each(x: Extent) -> Vec<Frame> {
         peer(FromPrimary::CopyEnd {
             copy,
             at: position(4),
-            applied: Past { sessions: applied, epochs: Vec::new() },
+            applied: Past { sessions: applied, ..Past::default() },
         }),
         peer(ToPrimary::CopyEnded { copy, at: position(4) }),
     ];
@@ -222,7 +222,7 @@ fn of_a_copy() -> Vec<Frame> {
         peer(FromPrimary::CopyEnd {
             copy,
             at,
-            applied: Past { sessions: Vec::new(), epochs: vec![position(1), at] },
+            applied: Past { epochs: vec![position(1), at], ..Past::default() },
         }),
     ]
 }

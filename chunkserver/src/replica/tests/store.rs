@@ -127,7 +127,7 @@ impl Shelf {
         let (extent, value) = match &entry.change {
             Change::Activate => return,
             Change::Write { extent, data } => (*extent, *data),
-            Change::Zero { extent, .. } => (*extent, 0),
+            Change::Zero { extent, .. } | Change::Code { extent, .. } => (*extent, 0),
         };
         self.over.push(Over { at, extent, value });
     }

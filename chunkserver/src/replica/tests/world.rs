@@ -19,7 +19,7 @@ use tidewater_proto::{
 
 use super::{
     super::{
-        Effect, Event, FreezePoint, Replica, RequestId, Restored, Role, Time, Timing,
+        CodingEffect, Effect, Event, FreezePoint, Replica, RequestId, Restored, Role, Time, Timing,
         applied::Applied,
     },
     shared::Shared,
@@ -64,6 +64,8 @@ pub(super) struct World {
     pub(super) compared: Option<Vec<(ReplicaId, RequestId, bool)>>,
     /// Transfer ends that are not yet durable. With `None`, they persist immediately.
     pub(super) ends: Option<Vec<(ReplicaId, Position)>>,
+    /// Effects on coded chunks, which the test executes.
+    pub(super) coding: Vec<(ReplicaId, CodingEffect)>,
     /// Chunk images read for learners. Messages carry an index into this list.
     images: Vec<BTreeMap<u32, Value>>,
 }
@@ -245,6 +247,7 @@ impl World {
             full: Vec::new(),
             compared: None,
             ends: None,
+            coding: Vec::new(),
             images: Vec::new(),
         };
         for &id in members {
@@ -370,6 +373,7 @@ impl World {
                 let read = node.shelf.read(extent);
                 self.replies.push((request, Answer::Read(read)));
             }
+            Effect::Coding(effect) => self.coding.push((id, effect)),
             Effect::Extents(request, _) => self.replies.push((request, Answer::Other)),
             Effect::Compare { id: request, extent, expect } => {
                 let equal = node.shelf.read(extent).iter().all(|value| *value == expect);

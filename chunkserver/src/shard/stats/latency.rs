@@ -172,7 +172,7 @@ pub(in crate::shard) struct Stopwatches {
 pub(in crate::shard) fn entry_bytes(entry: &Entry<Payload>) -> u64 {
     match &entry.change {
         Change::Write { extent, .. } => extent.len(),
-        Change::Activate | Change::Zero { .. } => 0,
+        Change::Activate | Change::Zero { .. } | Change::Code { .. } => 0,
     }
 }
 

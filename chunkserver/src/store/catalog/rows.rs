@@ -17,7 +17,7 @@
 //! session u64 id, u64 token, u64 lowest open, u32 operations, and for each of these u64 number, u64
 //! epoch, u64 sequence; then for each epoch, 64 at most, u64 epoch, u64 sequence of its first entry. Rows of version 2 continue
 //! with u64 first batch of the journal that applies to the replica, u32 ranges of chunks whose rows are lost, and for each u32
-//! first, u32 last.
+//! first, u32 last. Rows of version 3 continue those of version 2 with the [coded map](CodedMap::encode), which is not empty.
 //!
 //! A chunk row: u8 version, u8 has slot, u16 device, u32 slot, u32 references to the slot, 4 bytes 0,
 //! u64 last change, u64 owner, 32 bytes content hash (zeroes: none), 32 bytes bitmap of the blocks
@@ -27,6 +27,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use tidewater_proto::{
+    coded::CodedMap,
     geometry::CHUNK_BLOCKS,
     ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, ServerId, SessionId, Token, VolumeId},
     peer::{AppliedSession, Past},
@@ -45,6 +46,8 @@ const ROW_VERSION: u8 = 1;
 const ROW_VERSION_AWAY: u8 = 2;
 /// Version of a replica row that includes `since` and `lacks`.
 const ROW_VERSION_DAMAGED: u8 = 2;
+/// Version of a replica row that has coded chunks.
+const ROW_VERSION_CODED: u8 = 3;
 /// Bytes of a chunk's row before the checksums.
 const CHUNK_HEAD_BYTES: usize = 64 + CHUNK_BLOCKS / 8;
 
@@ -114,7 +117,7 @@ pub struct ReplicaRow {
     /// First journal batch that applies to this replica. Records and damage in earlier batches are
     /// superseded.
     pub since: u64,
-    /// Applied operations and epoch history as of `base`.
+    /// Applied operations, epoch history and coded map as of `base`.
     pub applied: Past,
 }
 
@@ -299,9 +302,13 @@ impl ReplicaRow {
             (Some(have), None) => (1, have.0),
             (None, None) => (0, 0),
         };
-        let Past { sessions, epochs } = &self.applied;
-        let is_plain = self.lacks.is_empty() && self.since == 0;
-        let version = if is_plain { ROW_VERSION } else { ROW_VERSION_DAMAGED };
+        let Past { sessions, epochs, coded } = &self.applied;
+        let is_plain = self.lacks.is_empty() && self.since == 0 && coded.is_empty();
+        let version = match (is_plain, coded.is_empty()) {
+            (true, _) => ROW_VERSION,
+            (false, true) => ROW_VERSION_DAMAGED,
+            (false, false) => ROW_VERSION_CODED,
+        };
         let mut out = vec![version, copying, u8::from(self.lost), epochs.len() as u8];
         out.put_u32(self.segment.index);
         let (epoch, token) = self.promised;
@@ -335,6 +342,7 @@ impl ReplicaRow {
                 out.put_u32(*last);
             }
         }
+        out.extend(coded.encode());
         out
     }
 
@@ -345,7 +353,8 @@ impl ReplicaRow {
 }
 
 fn decode_replica(fields: &mut Fields<'_>) -> Option<ReplicaRow> {
-    let [version @ (ROW_VERSION | ROW_VERSION_DAMAGED), copying, lost, epochs] = fields.array()?
+    let [version @ (ROW_VERSION | ROW_VERSION_DAMAGED | ROW_VERSION_CODED), copying, lost, epochs] =
+        fields.array()?
     else {
         return None;
     };
@@ -358,14 +367,16 @@ fn decode_replica(fields: &mut Fields<'_>) -> Option<ReplicaRow> {
     let from = Sequence(fields.u64()?);
     let sessions = (0..fields.u32()?).map(|_| decode_session(fields)).collect::<Option<_>>()?;
     let epochs = (0..epochs).map(|_| decode_position(fields)).collect::<Option<_>>()?;
-    let applied = Past { sessions, epochs };
     let (copying, left) = ((copying == 1).then_some(from), (copying == 2).then_some(from));
     let is_plain = version == ROW_VERSION;
     let (since, ranges) = if is_plain { (0, 0) } else { (fields.u64()?, fields.u32()?) };
     let lacks = (0..ranges).map(|_| Some((fields.u32()?, fields.u32()?))).collect::<Option<_>>()?;
+    let coded = CodedMap::decode(fields.0)?;
+    let fits_version = coded.is_empty() != (version == ROW_VERSION_CODED);
+    let applied = Past { sessions, epochs, coded };
     let row =
         ReplicaRow { segment, promised, base, commit, copying, lost, left, lacks, since, applied };
-    fields.0.is_empty().then_some(row)
+    fits_version.then_some(row)
 }
 
 fn decode_session(fields: &mut Fields<'_>) -> Option<AppliedSession> {
@@ -493,7 +504,7 @@ mod tests {
             applied: vec![(7, at)],
         };
         let first = Position { epoch: Epoch(2), sequence: Sequence(5) };
-        let applied = Past { sessions: vec![session], epochs: vec![first] };
+        let applied = Past { sessions: vec![session], epochs: vec![first], ..Past::default() };
         ReplicaRow {
             segment: SegmentId { volume: VolumeId(1), index: 5 },
             promised: (Epoch(3), Token(3)),

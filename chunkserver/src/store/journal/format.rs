@@ -20,10 +20,10 @@
 //! | | | before | summary of the previous batch |
 //!
 //! A record: u8 kind (1 entry, 2 promise), u8 change (0 activate, 1 write, 2 zero, 3 zero
-//! and discard), u8 has operation, u8 payload is in a slot, u32 payload bytes here, u64 replica, u64 volume, u32
+//! and discard, 4 code), u8 has operation, u8 payload is in a slot, u32 payload bytes here, u64 replica, u64 volume, u32
 //! segment index, u32 checksums. Entry: u64 epoch, sequence, token, session, number, lowest open, commit, u32
 //! offset, u32 length, where the payload is in a slot u32 device and u32 slot, then the checksums, u64 each.
-//! Promise: u64 epoch, token.
+//! A code entry ends with u64 base. Promise: u64 epoch, token.
 //!
 //! The previous batch's summary: u32 file offset in 4096-byte blocks, u32 replica count, then per replica u64
 //! id, highest sequence, promised epoch and token. If a batch is corrupt, its successor thus identifies the
@@ -39,7 +39,9 @@ use tidewater_proto::{
     aligned::AlignedBuf,
     entry::{Change, Entry, Payload},
     geometry::Extent,
-    ids::{Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, SessionId, Token, VolumeId},
+    ids::{
+        BaseId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, SessionId, Token, VolumeId,
+    },
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -181,6 +183,7 @@ pub(crate) fn entry_bytes(entry: &Entry<Payload>, in_slot: bool) -> (usize, usiz
         Some(p) => {
             (RECORD_BYTES + ENTRY_BYTES + p.sums.len(), p.data.len().next_multiple_of(BLOCK))
         }
+        None if matches!(entry.change, Change::Code { .. }) => (RECORD_BYTES + ENTRY_BYTES + 8, 0),
         None => (RECORD_BYTES + ENTRY_BYTES, 0),
     }
 }
@@ -193,7 +196,7 @@ pub fn batch_bytes(header: usize, payload: usize) -> usize {
 fn payload(entry: &Entry<Payload>) -> Option<&Payload> {
     match &entry.change {
         Change::Write { data, .. } => Some(data),
-        Change::Activate | Change::Zero { .. } => None,
+        Change::Activate | Change::Zero { .. } | Change::Code { .. } => None,
     }
 }
 
@@ -311,6 +314,7 @@ fn put_entry(
         Change::Write { .. } => 1,
         Change::Zero { discard: false, .. } => 2,
         Change::Zero { discard: true, .. } => 3,
+        Change::Code { .. } => 4,
     };
     let kind = [1, change, u8::from(entry.op.is_some()), u8::from(slot.is_some())];
     let (bytes, sums) = payload(entry).map_or((0, &[][..]), |p| (p.data.len(), &p.sums[..]));
@@ -331,6 +335,9 @@ fn put_entry(
         out.put_u32(slot);
     }
     out.extend(sums);
+    if let Change::Code { base, .. } = entry.change {
+        out.put_u64(base.0);
+    }
 }
 
 /// Decodes the batch header at `offset`, or returns `None` if it is invalid.
@@ -376,7 +383,7 @@ pub fn decode_records(file: &Bytes, header: &Header) -> Option<Contents> {
         let is_whole = match &record {
             Record::Entry { entry, slot: None, .. } => match &entry.change {
                 Change::Write { extent, data } => data.verify(*extent).is_ok(),
-                Change::Activate | Change::Zero { .. } => true,
+                Change::Activate | Change::Zero { .. } | Change::Code { .. } => true,
             },
             Record::Entry { .. } | Record::Promise { .. } => true,
         };
@@ -446,6 +453,10 @@ fn decode_entry(
         1 => Change::Write { extent: extent()?, data: Payload { data, sums } },
         2 => Change::Zero { extent: extent()?, discard: false },
         3 => Change::Zero { extent: extent()?, discard: true },
+        4 => Change::Code {
+            extent: extent().filter(|x| x.is_codable())?,
+            base: BaseId(fields.u64()?),
+        },
         _ => return None,
     };
     let op = has_op.then_some(op);

@@ -427,7 +427,7 @@ pub(super) fn table(log: &[Entry<Payload>]) -> Past {
         log.iter().filter_map(|entry| Some((entry.op?.number, entry.position))).collect();
     let token = log.last().map_or(Token(0), |entry| entry.token);
     let session = AppliedSession { session: SessionId(9), token, lowest_open: 1, applied };
-    Past { sessions: vec![session], epochs: Vec::new() }
+    Past { sessions: vec![session], ..Past::default() }
 }
 
 pub(super) fn change(content: &mut [u8], entry: &Entry<Payload>) {
@@ -435,7 +435,7 @@ pub(super) fn change(content: &mut [u8], entry: &Entry<Payload>) {
     let range = &mut content[extent.offset() as usize..extent.end() as usize];
     match &entry.change {
         Change::Write { data, .. } => range.copy_from_slice(&data.data),
-        Change::Zero { .. } | Change::Activate => range.fill(0),
+        Change::Zero { .. } | Change::Code { .. } | Change::Activate => range.fill(0),
     }
 }
 

@@ -347,7 +347,7 @@ impl State {
             Effect::Apply(entry) => {
                 let value = match entry.change {
                     Change::Write { data, .. } => Some(data),
-                    Change::Activate | Change::Zero { .. } => None,
+                    Change::Activate | Change::Zero { .. } | Change::Code { .. } => None,
                 };
                 self.node_mut(id).applied.push((entry.position, entry.token, value));
             }
@@ -371,7 +371,7 @@ impl State {
             }
             Effect::Active { epoch, token } => self.activate(id, epoch, token),
             Effect::AwaitTurn { learner } => self.step(id, Event::Turn { learner }),
-            Effect::Send(_) | Effect::Extents(..) => {}
+            Effect::Send(_) | Effect::Extents(..) | Effect::Coding(_) => {}
             Effect::Compare { .. }
             | Effect::PlanCopy { .. }
             | Effect::ReadChunk { .. }

@@ -3,16 +3,17 @@
 use bytes::Bytes;
 
 use super::{
-    CHANGE_ACTIVATE, CHANGE_WRITE, CHANGE_ZERO, CHUNK_FOLLOWS, FLAG, Frame, FrameError,
-    LEASE_BYTES, kind,
+    CHANGE_ACTIVATE, CHANGE_CODE, CHANGE_WRITE, CHANGE_ZERO, CHUNK_FOLLOWS, FLAG, Frame,
+    FrameError, LEASE_BYTES, kind,
 };
 use crate::{
+    coded::CodedMap,
     entry::{Change, Entry, Payload},
     geometry::{BLOCK_BYTES, CHUNK_BYTES, Extent, SEGMENT_BYTES},
     header::Header,
     ids::{
-        CopyId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, ServerId, SessionId, Token,
-        VolumeId,
+        BaseId, CopyId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, ServerId, SessionId,
+        Token, VolumeId,
     },
     peer::{
         Action, AppliedSession, FromPrimary, Mend, MendMessage, Past, Refusal, Reply, Request,
@@ -226,6 +227,12 @@ impl Decoder<'_> {
                 Change::Write { extent, data: self.data(extent)? }
             }
             CHANGE_ZERO => Change::Zero { extent: self.stored_extent()?, discard: self.flag() },
+            CHANGE_CODE => match (self.extent()?, <[u8; 8]>::try_from(&self.body[..])) {
+                (extent, Ok(base)) if extent.is_codable() => {
+                    Change::Code { extent, base: BaseId(u64::from_le_bytes(base)) }
+                }
+                _ => return Err(self.malformed()),
+            },
             _ => return Err(self.malformed()),
         };
         Ok(Entry {
@@ -394,7 +401,8 @@ impl Decoder<'_> {
             applied: s.numbers.iter().copied().zip(positions(&s.epochs, &s.sequences)).collect(),
         };
         let epochs = positions(&body.epochs, &body.sequences).collect();
-        Ok(Past { sessions: body.sessions.into_iter().map(session).collect(), epochs })
+        let coded = CodedMap::decode(&body.coded).ok_or_else(|| self.malformed())?;
+        Ok(Past { sessions: body.sessions.into_iter().map(session).collect(), epochs, coded })
     }
 
     fn leases(self) -> Result<Frame, FrameError> {

@@ -6,7 +6,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 
 use super::{
-    CHANGE_ACTIVATE, CHANGE_WRITE, CHANGE_ZERO, CHUNK_FOLLOWS, FLAG, Frame, LEASE_BYTES, kind,
+    CHANGE_ACTIVATE, CHANGE_CODE, CHANGE_WRITE, CHANGE_ZERO, CHUNK_FOLLOWS, FLAG, Frame,
+    LEASE_BYTES, kind,
 };
 use crate::{
     entry::{Change, Entry, Payload},
@@ -216,6 +217,11 @@ impl Encoder {
                 self.header.flags = u16::from(*discard).into();
                 CHANGE_ZERO
             }
+            Change::Code { extent, base } => {
+                self.extent(*extent);
+                self.body = Bytes::copy_from_slice(&base.0.to_le_bytes());
+                CHANGE_CODE
+            }
         }
         .into();
     }
@@ -417,5 +423,6 @@ fn applied_body(applied: &Past) -> rpc::AppliedBody {
         sessions,
         epochs: applied.epochs.iter().map(|first| first.epoch.0).collect(),
         sequences: applied.epochs.iter().map(|first| first.sequence.0).collect(),
+        coded: applied.coded.encode().into(),
     }
 }
