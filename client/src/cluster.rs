@@ -1,5 +1,6 @@
 //! The control-plane API: cluster administration and opening volumes.
 
+mod erasure;
 mod failover;
 mod maintenance;
 mod migration;

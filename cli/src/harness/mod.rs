@@ -12,6 +12,7 @@ pub mod contention;
 pub mod counter;
 mod deadline;
 mod directory;
+mod erasure;
 mod error;
 mod metadata;
 mod ports;

@@ -93,6 +93,7 @@ fn text(m: &MetaMetrics) -> String {
         ("tidewater_attachments", "Attachments of volumes.", m.attachments),
         ("tidewater_learners", "Replicas that are catching up.", m.learners),
         ("tidewater_copies_retired", "Retired replicas awaiting deletion.", m.copies_retired),
+        ("tidewater_coded_stored_bytes", "Space taken by all fragments.", m.fragment_bytes),
     ];
     for (name, help, value) in gauges {
         out.single(name, Kind::Gauge, help, value as f64);
@@ -109,5 +110,9 @@ fn text(m: &MetaMetrics) -> String {
     segments.sample(&[("state", "placed")], m.segments as f64);
     segments.sample(&[("state", "degraded")], m.segments_degraded as f64);
     segments.sample(&[("state", "inactive")], m.segments_inactive as f64);
+    let bases = out.family("tidewater_bases", Kind::Gauge, "Erasure-coded bases by state.");
+    bases.sample(&[("state", "placed")], m.bases as f64);
+    bases.sample(&[("state", "degraded")], m.bases_degraded as f64);
+    bases.sample(&[("state", "unreadable")], m.bases_unreadable as f64);
     out.finish()
 }

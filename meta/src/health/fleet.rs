@@ -13,7 +13,10 @@ use crate::{
         detector::{Detector, Liveness, Millis},
         partition,
     },
-    schedule::placement::{self, Candidate, Needs, NoPlacement},
+    schedule::{
+        erasure::status::awaits_rebuild,
+        placement::{self, Candidate, Needs, NoPlacement},
+    },
     state::{
         State,
         apply::sets::floor,
@@ -43,6 +46,11 @@ pub(crate) fn devices<'a>(row: &'a ServerRow, detector: &'a Detector) -> &'a [De
 /// servers are included, so that a brief overload does not fail a write for lack of servers.
 pub(crate) fn candidates(state: &State, detector: &Detector, now: Millis) -> Vec<Candidate> {
     among(state, detector, |id| detector.beat(id).is_some() && !detector.judge(id, now).is_dead())
+}
+
+/// The servers that would be [`candidates`] if all were up.
+pub(crate) fn if_all_were_up(state: &State, detector: &Detector) -> Vec<Candidate> {
+    among(state, detector, |_| true)
 }
 
 /// Builds a candidate for each uncordoned server that satisfies `is_up`. Failed devices add no capacity.
@@ -110,7 +118,8 @@ pub(crate) fn place(
 }
 
 /// Whether `server` may finish a graceful shutdown. Each of its segments with another live member must either
-/// be served without it, or be at its floor with no replacement about to join.
+/// be served without it, or be at its floor with no replacement about to join. Nor may a base need the
+/// server's fragment while a rebuild is about to restore another.
 pub(crate) fn can_do_without(
     state: &State,
     detector: &Detector,
@@ -137,6 +146,7 @@ pub(crate) fn can_do_without(
     };
     let mut records = state.index.on_server(server).filter_map(|segment| state.segment(segment));
     records.all(|record| !is_replaced_soon(record) && (is_settled(record) || !has_others(record)))
+        && !awaits_rebuild(state, server, |other| !detector.judge(other, now).is_dead())
 }
 
 /// Decides how to handle a replica that does not respond to its primary; see [`partition::judge`].

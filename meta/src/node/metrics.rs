@@ -3,12 +3,16 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver};
-use tidewater_proto::ids::{SegmentId, ServerId};
+use tidewater_proto::{
+    geometry::CHUNK_BYTES,
+    ids::{SegmentId, ServerId},
+};
 
 use crate::{
     health::detector::{Detector, Liveness},
     node::Node,
     raft::Metrics,
+    schedule::erasure::status,
     state::State,
 };
 
@@ -48,6 +52,14 @@ pub struct MetaMetrics {
     pub learners: u64,
     /// Replicas of purged segments that are yet to be deleted.
     pub copies_retired: u64,
+    /// Erasure-coded bases.
+    pub bases: u64,
+    /// Built bases with a damaged fragment, or (known only on the leader) a fragment on a dead server.
+    pub bases_degraded: u64,
+    /// Degraded bases that have too few fragments to be read.
+    pub bases_unreadable: u64,
+    /// Space that the fragments of all built bases take.
+    pub fragment_bytes: u64,
 }
 
 impl MetaMetrics {
@@ -71,6 +83,8 @@ impl MetaMetrics {
         let unsettled = || state.index.unsettled.iter().filter_map(|&s| state.segment(s));
         waiting.extend(unsettled().filter(|r| !r.is_active()).map(|r| r.segment));
         let trashed = state.volumes.iter().filter(|(_, v)| v.trashed.is_some()).count();
+        let is_up = |id| detector.as_ref().is_none_or(|d| !d.judge(id, now).is_dead());
+        let (bases_degraded, bases_unreadable) = status::count_degraded(state, is_up);
         Self {
             term: raft.current_term,
             committed: raft.cluster_committed.as_ref().map_or(0, |id| id.index),
@@ -90,6 +104,10 @@ impl MetaMetrics {
             segments_inactive: waiting.len() as u64,
             learners: unsettled().map(|r| r.joining().count() as u64).sum(),
             copies_retired: state.retired.len() as u64,
+            bases: state.index.erasure.bases,
+            bases_degraded,
+            bases_unreadable,
+            fragment_bytes: state.index.erasure.pieces * CHUNK_BYTES,
         }
     }
 }

@@ -4,6 +4,7 @@ mod accept;
 mod change_log;
 pub(crate) mod config;
 pub(crate) mod environment;
+mod erasure;
 pub(crate) mod failover;
 pub(crate) mod feed;
 pub(crate) mod group;
@@ -115,6 +116,7 @@ pub(crate) struct Node<G = Raft> {
     pub(crate) telemetry: telemetry::Telemetry,
     pub(crate) predictor: predictor::Predictor,
     pub(crate) tiering: tiering::Tiering,
+    pub(crate) coding: erasure::Usages,
     pub(crate) failover: failover::Failover,
     // Shared between request tasks and the leader loop. These locks are never held across an await.
     detector: Mutex<Detector>,
@@ -144,6 +146,7 @@ impl<G> Node<G> {
             peers: Arc::default(),
             predictor: predictor::Predictor::default(),
             tiering: tiering::Tiering::default(),
+            coding: erasure::Usages::default(),
             failover: failover::Failover::default(),
             absence: Mutex::default(),
             lost: Mutex::default(),
@@ -283,6 +286,7 @@ impl MetaNode {
             (tokio::spawn(telemetry::run(Arc::clone(&node))), "telemetry"),
             (tokio::spawn(predictor::run(Arc::clone(&node))), "predictor"),
             (tokio::spawn(tiering::run(Arc::clone(&node))), "tiering"),
+            (tokio::spawn(erasure::run(Arc::clone(&node))), "erasure coding"),
             (tokio::spawn(failover::run(Arc::clone(&node))), "failover"),
             (tokio::spawn(close(Arc::clone(&node))), "shutdown"),
         ];

@@ -8,6 +8,7 @@ use super::{Node, group::Group};
 use crate::{
     health::{detector::Millis, fleet},
     schedule::{
+        erasure,
         migration::request::Request,
         rebalance::{self, Goal},
     },
@@ -88,7 +89,9 @@ impl Rebalancer {
 
         let detector = node.detector().clone();
         let candidates = fleet::candidates(state, &detector, now);
-        node.warnings.set("DRAIN_BLOCKED", rebalance::blocked_drains(state, &candidates));
+        let mut drains = rebalance::blocked_drains(state, &candidates);
+        drains.extend(erasure::status::blocked_drains(state, &candidates));
+        node.warnings.set("DRAIN_BLOCKED", drains);
         node.warnings.set("REPLICAS_SHARE_HOST", rebalance::shared_hosts(state));
         let is_idle = state.index.unsettled.is_empty() && state.migrations.running.len() == 0;
         if !is_idle || now < self.resumes || state.check_upgraded().is_err() {

@@ -460,7 +460,14 @@ mod tests {
         };
         let (server, run, servers) = (ServerId(1), RunId(5), Vec::new());
         // The server does not report its incomplete replica.
-        let report = ReportCopies { server, run, copies: vec![told], servers, last: true };
+        let report = ReportCopies {
+            server,
+            run,
+            copies: vec![told],
+            fragments: Vec::new(),
+            servers,
+            last: true,
+        };
         world.run(Command::ReportCopies(report)).expect("registered");
         world
             .run(Command::FinishRestore { without: Vec::new() })

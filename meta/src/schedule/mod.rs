@@ -6,6 +6,7 @@
 //! restore the only command planned is `FinishRestore`, once every server has reported its replicas.
 
 mod balance;
+pub(crate) mod erasure;
 pub(crate) mod failover;
 pub(crate) mod migration;
 pub(crate) mod placement;
@@ -47,6 +48,7 @@ const TRASH_COMMANDS_MAX: usize = 64;
 pub(crate) struct Planner {
     slowness: BTreeMap<Option<Tier>, Slowness>,
     repair: Repair,
+    fragments: erasure::FragmentRepair,
     migrations: Reconciler,
     trash: TrashExpiry,
     balance: Balance,
@@ -67,6 +69,7 @@ impl Planner {
         self.repair.plan(world, &mut commands);
         let migrations = self.migrations.plan(world, &commands);
         commands.extend(migrations);
+        commands.extend(self.fragments.plan(world));
         commands.truncate(COMMANDS_MAX);
         commands.extend(self.trash.plan(world).into_iter().take(TRASH_COMMANDS_MAX));
         commands.extend(self.balance.plan(world));

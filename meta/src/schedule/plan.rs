@@ -25,7 +25,10 @@ pub(crate) fn plan(
     let servers = fleet::liveness(state, &detector, now);
     // This runs ten times per second, so skip building candidates when nothing needs repair.
     let gives_away = || state.servers.iter().any(|(_, row)| row.gives_away());
-    let spares = if !state.index.unsettled.is_empty() || gives_away() {
+    let coded = &state.index.erasure;
+    let is_down = |server| servers.get(&server).is_some_and(|liveness| liveness.is_dead());
+    let lacks_fragments = || !coded.unsettled.is_empty() || coded.servers().any(is_down);
+    let spares = if !state.index.unsettled.is_empty() || gives_away() || lacks_fragments() {
         fleet::candidates(state, &detector, now)
     } else {
         Vec::new()

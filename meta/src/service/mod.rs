@@ -5,6 +5,7 @@ pub(crate) mod access;
 mod attachments;
 mod cluster;
 mod consensus;
+mod erasure;
 mod failover;
 pub(crate) mod failure;
 mod lineage;
@@ -284,6 +285,7 @@ impl Meta for MetaService {
 /// The gRPC services other than `Meta` and `Raft`. Each feature has its own, so the released `Meta` trait is stable.
 pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     let mut routes = Routes::builder();
+    erasure::register(node, &mut routes);
     failover::register(node, &mut routes);
     maintenance::register(node, &mut routes);
     migration::register(node, &mut routes);

@@ -1,6 +1,7 @@
 //! Handlers for chunkserver registration, heartbeats and administration.
 
 use tidewater_proto::{
+    erasure::FragmentDescription,
     feature_level::BASE,
     ids::{RunId, ServerId},
     record::{CopyReport, ServerAddress},
@@ -150,14 +151,17 @@ pub(super) async fn report_copies(
     node: &Node,
     request: rpc::ReportCopiesRequest,
 ) -> Result<rpc::Empty, Failure> {
-    if request.copies.len() > COPIES_MAX {
+    if request.copies.len().max(request.fragments.len()) > COPIES_MAX {
         return Err(Failure::Invalid { field: "copies", reason: "more than 4,096 at once" });
     }
     let copies = request.copies.iter().map(CopyReport::try_from).collect::<Result<_, _>>()?;
+    let fragments = request.fragments.iter().map(FragmentDescription::try_from);
+    let fragments = fragments.collect::<Result<_, _>>()?;
     let args = ReportCopies {
         server: ServerId(request.server),
         run: RunId(request.run),
         copies,
+        fragments,
         servers: request.servers.into_iter().map(ServerId).collect(),
         last: request.last,
     };
@@ -184,7 +188,7 @@ pub(super) async fn list(node: &Node) -> Result<rpc::ListServersReply, Failure> 
             low_on_space: detector.beat(id).is_some_and(|beat| beat.low),
             segments: load.copies,
             primaries: load.primaries,
-            fragments: 0,
+            fragments: view.state.index.erasure.count(id).all,
         }
     });
     Ok(rpc::ListServersReply { servers: servers.collect() })

@@ -167,8 +167,10 @@ fn full(view: &View, filter: Filter) -> Update {
     let state = &view.state;
     match filter {
         Filter::Server(server) => {
-            let named = state.index.on_server(server);
-            let segments = named.filter_map(|segment| state.segment(segment)).cloned().collect();
+            let coded = state.index.erasure.on_server(server, SegmentId::default());
+            let named: BTreeSet<_> = state.index.on_server(server).chain(coded).collect();
+            let segments =
+                named.into_iter().filter_map(|segment| state.segment(segment)).cloned().collect();
             let retired = state.retired_on(server).map(|key| retired_copy(&key)).collect();
             Update { segments, retired, ..Update::default() }
         }
@@ -194,7 +196,10 @@ fn changed<'a>(view: &View, filter: Filter, changes: impl Iterator<Item = &'a Ch
     for segment in touched {
         let record = view.state.segment(segment);
         let concerns = |record: &&Arc<SegmentRecord>| match filter {
-            Filter::Server(server) => record.copies().any(|copy| copy.server == server),
+            Filter::Server(server) => {
+                record.copies().any(|copy| copy.server == server)
+                    || record.coding.locations().any(|fragment| fragment.server == server)
+            }
             Filter::Volume(volume) => segment.volume == volume,
         };
         if let Some(record) = record.filter(concerns) {

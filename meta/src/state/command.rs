@@ -6,12 +6,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
+    erasure::FragmentDescription,
     ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{CopyReport, Durability, SetChange},
 };
 
 use super::{
-    failover, migration, predict,
+    erasure, failover, migration, predict,
     rows::{AttachMode, Device, Holder, Instance, Topology, is_default},
     slo, snapshot, tiering,
 };
@@ -64,6 +65,7 @@ pub(crate) enum Command {
     Slo(slo::Op),
     Predict(predict::Op),
     Tiering(tiering::Op),
+    Erasure(erasure::Op),
     Failover(failover::Op),
 }
 
@@ -191,6 +193,8 @@ pub(crate) struct ReportCopies {
     pub(crate) server: ServerId,
     pub(crate) run: RunId,
     pub(crate) copies: Vec<CopyReport>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) fragments: Vec<FragmentDescription>,
     /// All servers known to the reporting server.
     pub(crate) servers: Vec<ServerId>,
     /// Whether this is the final part of the report.
@@ -221,6 +225,7 @@ impl Command {
                 | Self::Slo(_)
                 | Self::Predict(_)
                 | Self::Tiering(_)
+                | Self::Erasure(_)
                 | Self::Failover(_)
         )
     }
@@ -271,6 +276,7 @@ impl Command {
             Self::Slo(_) => "slo",
             Self::Predict(_) => "predict",
             Self::Tiering(_) => "tiering",
+            Self::Erasure(_) => "erasure",
             Self::Failover(_) => "failover",
         }
     }

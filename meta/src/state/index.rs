@@ -28,6 +28,8 @@ pub(crate) struct Index {
     pub(crate) trashed: BTreeSet<VolumeId>,
     /// Segments that may need repair; see [`is_settled`].
     pub(crate) unsettled: BTreeSet<SegmentId>,
+    /// Bases and fragments.
+    pub(crate) erasure: super::erasure::Index,
     load: BTreeMap<ServerId, CopyCount>,
     placed: BTreeMap<VolumeId, u32>,
 }
@@ -78,6 +80,7 @@ impl Index {
     }
 
     pub(super) fn add(&mut self, record: &SegmentRecord) {
+        self.erasure.add(record);
         for member in record.copies() {
             self.copies.insert((member.server, record.segment));
         }
@@ -89,6 +92,7 @@ impl Index {
     }
 
     pub(super) fn subtract(&mut self, record: &SegmentRecord) {
+        self.erasure.subtract(record);
         for member in record.copies() {
             self.copies.remove(&(member.server, record.segment));
         }

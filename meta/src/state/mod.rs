@@ -4,6 +4,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod command;
+pub(crate) mod erasure;
 pub(crate) mod failover;
 pub(crate) mod index;
 pub(crate) mod migration;
@@ -75,6 +76,7 @@ pub(crate) struct State {
     pub(crate) slo: slo::Tables,
     pub(crate) predict: predict::Tables,
     pub(crate) tiering: tiering::Tables,
+    pub(crate) erasure: erasure::Tables,
     pub(crate) failover: failover::Tables,
     pub(crate) index: Index,
     touched: Touched,
@@ -109,6 +111,7 @@ impl Default for State {
             slo: slo::Tables::default(),
             predict: predict::Tables::default(),
             tiering: tiering::Tables::default(),
+            erasure: erasure::Tables::default(),
             failover: failover::Tables::default(),
             index: Index::default(),
             touched: Touched::new(),
@@ -155,6 +158,7 @@ impl State {
                     || self.slo.load(stored, value, hash)
                     || self.predict.load(stored, value, hash)
                     || self.tiering.load(stored, value, hash)
+                    || self.erasure.load(stored, value, hash)
                     || self.failover.load(stored, value, hash)
             }
         }
@@ -213,6 +217,7 @@ impl State {
         self.slo.drain(&mut changes, hash);
         self.predict.drain(&mut changes, hash);
         self.tiering.drain(&mut changes, hash);
+        self.erasure.drain(&mut changes, hash);
         self.failover.drain(&mut changes, hash);
         changes
     }
@@ -319,6 +324,7 @@ impl State {
         let before = self.touched.entry(segment).or_default();
         if let Some(record) = self.segments.get(&segment) {
             before.extend(record.copies().map(|member| member.server));
+            before.extend(record.coding.locations().map(|fragment| fragment.server));
         }
     }
 }

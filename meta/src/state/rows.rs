@@ -259,6 +259,9 @@ pub(crate) enum EventKind {
     PredictChanged,
     DecisionChanged,
     TierPolicyChanged,
+    CodingChanged,
+    BaseChanged,
+    FragmentChanged,
     ProgramChanged,
 }
 
@@ -319,6 +322,9 @@ impl EventKind {
             Self::PredictChanged => "predict-changed",
             Self::DecisionChanged => "decision-changed",
             Self::TierPolicyChanged => "tier-policy-changed",
+            Self::CodingChanged => "coding-changed",
+            Self::BaseChanged => "base-changed",
+            Self::FragmentChanged => "fragment-changed",
             Self::ProgramChanged => "program-changed",
         }
     }

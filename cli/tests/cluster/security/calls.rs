@@ -32,7 +32,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
         "Raft/Append Raft/Vote Raft/PreVote Raft/TransferLeader Raft/Snapshot
          Meta/RegisterServer Meta/Heartbeat Meta/ChangeSet Meta/ReportActive Meta/ReportDeleted Meta/ReportCopies
          ReplicaSets/ChangeSets Security/GetVolumeNames Telemetry/ReportServer Telemetry/RelayReport
-         Snapshots/ReportSnapshots Tiering/ReportTiers",
+         Snapshots/ReportSnapshots Tiering/ReportTiers Erasure/ReportCoding",
     ),
     (
         &[Role::Admin],
@@ -45,7 +45,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Failovers/ApplyProgram Failovers/ControlProgram
          Predictions/SetPredictSettings Predictions/RetrainModels Predictions/ApproveDecision Predictions/VetoDecision
          Snapshots/CreateSnapshot Snapshots/DeleteSnapshot Snapshots/CloneSnapshot Snapshots/SetSnapshotSchedule
-         Tiering/SetTierPolicy Tiering/DrainDevice",
+         Tiering/SetTierPolicy Tiering/DrainDevice Erasure/SetErasurePolicy Erasure/EncodeVolume Erasure/ThawVolume",
     ),
     (
         &[Role::Admin, Role::Server],
@@ -56,7 +56,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
         &[Role::Admin, Role::Server, Role::Viewer],
         "Meta/ListServers Meta/ListVolumes Meta/GetVolume Meta/ListPrograms Meta/GetAttachment Meta/ListSegments
          Meta/ListEvents Meta/Watch Migrations/ListMigrations Migrations/GetMigration Upgrades/GetUpgradeStatus
-         Warnings/ListWarnings Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos
+         Warnings/ListWarnings Erasure/ListCodingStatus Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos
          Failovers/ListSupervisedPrograms Predictions/GetPredictStatus Predictions/ListScores Predictions/GetForecast
          Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision
          Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules

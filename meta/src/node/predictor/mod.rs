@@ -36,7 +36,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_proto::ids::VolumeId;
+use tidewater_proto::ids::{SegmentId, VolumeId};
 use tokio::sync::broadcast::error::RecvError;
 
 use self::{
@@ -87,6 +87,13 @@ impl Predictor {
     pub(crate) fn next_peak(&self, volume: VolumeId) -> Option<Duration> {
         let start = lock(&self.published).volumes.get(&volume)?.1?;
         Some(start.saturating_duration_since(Instant::now()))
+    }
+
+    /// The segments that a forecast peak will reach, each with the time until the peak begins.
+    pub(crate) fn coming_peaks(&self) -> Vec<(SegmentId, Duration)> {
+        let (published, now) = (lock(&self.published), Instant::now());
+        let peaks = published.coming.iter();
+        peaks.map(|&(segment, start)| (segment, start.saturating_duration_since(now))).collect()
     }
 
     /// Calls `read` with the models on a blocking thread. Returns `None` if the node is stopping.

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_proto::ids::VolumeId;
+use tidewater_proto::ids::{SegmentId, VolumeId};
 
 use super::models::Models;
 use crate::{
@@ -13,11 +13,16 @@ use crate::{
     telemetry::Frame,
 };
 
+/// A segment takes part in its volume's peak if it is expected to receive this share of the requests.
+const SHARE_MIN: f32 = 0.005;
+
 #[derive(Debug, Default)]
 pub(super) struct Published {
     /// Each volume's score and the start of its next peak.
     pub(super) volumes: BTreeMap<VolumeId, (f32, Option<Instant>)>,
     pub(super) programs: BTreeMap<String, f32>,
+    /// The segments that a peak will reach, with its start. A peak that has begun is not listed.
+    pub(super) coming: Vec<(SegmentId, Instant)>,
 }
 
 impl Published {
@@ -27,7 +32,14 @@ impl Published {
             let peak = volume.outlook.peak_step.map(|n| now + step * n.saturating_sub(1) as u32);
             (id, (volume.outlook.affinity.score(), peak))
         });
-        Self { volumes: volumes.collect(), programs: models.program_scores.clone() }
+        let mut coming = Vec::new();
+        for (&volume, model) in &models.volumes {
+            let Some(steps @ 1..) = model.outlook.peak_step else { continue };
+            let busy = model.outlook.segments.iter().filter(|(_, share)| *share >= SHARE_MIN);
+            let start = now + step * (steps - 1) as u32;
+            coming.extend(busy.map(|&(index, _)| (SegmentId { volume, index }, start)));
+        }
+        Self { volumes: volumes.collect(), programs: models.program_scores.clone(), coming }
     }
 
     /// Scores new volumes and their programs from one frame, because their first step may be minutes away.

@@ -61,6 +61,9 @@ fn tells_of_sets(kind: EventKind) -> bool {
         | K::PredictChanged
         | K::DecisionChanged
         | K::TierPolicyChanged
+        | K::CodingChanged
+        | K::BaseChanged
+        | K::FragmentChanged
         | K::ProgramChanged
         | K::ServerRegistered
         | K::ServerCordoned
@@ -229,6 +232,7 @@ fn every_kind_of_set_change_carries_actor_and_reason() {
             server,
             run,
             copies,
+            fragments: Vec::new(),
             servers,
             last: true,
         }));

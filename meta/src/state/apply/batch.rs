@@ -5,6 +5,7 @@ use super::{Step, apply};
 use crate::state::{
     State,
     command::{Command, Proposal},
+    erasure,
     outcome::{Applied, Outcome, Rejected},
 };
 
@@ -12,7 +13,13 @@ use crate::state::{
 pub(crate) const BATCH_MAX: usize = 256;
 
 fn is_batchable(command: &Command) -> bool {
-    matches!(command, Command::ChangeSet(_) | Command::AddLearner(_) | Command::Retire { .. })
+    matches!(
+        command,
+        Command::ChangeSet(_)
+            | Command::AddLearner(_)
+            | Command::Retire { .. }
+            | Command::Erasure(erasure::Op::Segment { .. })
+    )
 }
 
 /// Merges adjacent repair commands into batches, if the feature level allows. Keeps their order.

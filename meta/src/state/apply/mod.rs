@@ -5,6 +5,7 @@
 pub(crate) mod attachments;
 pub(crate) mod batch;
 mod cluster;
+pub(crate) mod erasure;
 mod events;
 pub(crate) mod failover;
 pub(crate) mod migration;
@@ -114,6 +115,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Slo(op) => slo::apply(step, op),
         Command::Predict(op) => predict::apply(step, op),
         Command::Tiering(op) => tiering::apply(step, op),
+        Command::Erasure(op) => erasure::apply(step, op),
         Command::Failover(op) => failover::apply(step, op),
     }
 }

@@ -29,7 +29,9 @@ use tidewater_proto::{
     record::{CopyReport, Member, SegmentRecord},
 };
 
-use super::{Step, events::Note, migration, segments::segments_of, servers::run_of, sets::floor};
+use super::{
+    Step, erasure, events::Note, migration, segments::segments_of, servers::run_of, sets::floor,
+};
 use crate::state::{
     State,
     command::ReportCopies,
@@ -63,6 +65,7 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
     counters.session = beyond(counters.session, IDS_SKIPPED, numbers_from);
     state.counters.insert(Single, counters);
     forget_copies(state, |_| true);
+    erasure::restore::forget(state, |_| true);
     keep_trash(state);
     super::snapshot::begin_restore(state);
     super::failover::restored(state);
@@ -100,6 +103,7 @@ pub(super) fn restarted(step: &mut Step<'_>, server: ServerId) {
     if let Some(row) = step.state.restore.get_mut(&Single) {
         row.reported.remove(&server);
         forget_copies(step.state, |row| row.server == server);
+        erasure::restore::forget(step.state, |other| other == server);
     }
 }
 
@@ -141,10 +145,13 @@ pub(super) fn report(step: &mut Step<'_>, args: &ReportCopies) -> Outcome {
     for copy in &args.copies {
         let named = copy.record.iter().flat_map(SegmentRecord::copies).map(|copy| copy.server);
         row.named.extend(named);
+        let fragments = copy.record.iter().flat_map(|record| record.coding.locations());
+        row.named.extend(fragments.map(|fragment| fragment.server));
     }
     for copy in &args.copies {
         step.state.copies.insert(copy.replica, CopyRow { server, copy: copy.clone() });
     }
+    erasure::restore::report(step.state, server, &args.fragments);
     Ok(Applied::Done)
 }
 
@@ -169,6 +176,7 @@ pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
         migration::cancel(step, volume, "the metadata was restored from a backup");
         raised += restore_volume(step, volume, &told, &row);
     }
+    erasure::restore::finish(step, &row);
     let strangers = told.keys().filter(|s| !step.state.volumes.contains(&s.volume)).count();
     forget_copies(step.state, |_| true);
     step.state.restore.remove(&Single);

@@ -80,7 +80,7 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateSegment) -> Outcome {
         durability: volume.durability,
         active: None,
         snapshots: step.state.snapshots.for_new_segment(id),
-        coding: tidewater_proto::erasure::Coding::default(),
+        coding: step.state.erasure.for_new_segment(id),
     };
     note(step, EventKind::SegmentPlaced, &record, "meta", "first use", servers_of(&record));
     step.state.put_segment(record);

@@ -152,6 +152,7 @@ pub(super) fn remove(step: &mut Step<'_>, server: ServerId) -> Outcome {
     if copies > 0 {
         return Err(Rejected::ServerHoldsCopies { server, copies });
     }
+    super::erasure::check_no_fragments(step.state, server)?;
     forget_retired(step, server);
     step.state.index.stores.remove(&row.store);
     super::tiering::forget_server(step, server);

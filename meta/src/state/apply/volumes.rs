@@ -6,7 +6,9 @@ use tidewater_proto::{
     ids::{Revision, Token, VolumeId},
 };
 
-use super::{Step, events::Note, failover, migration, predict, sets, slo, snapshot, tiering};
+use super::{
+    Step, erasure, events::Note, failover, migration, predict, sets, slo, snapshot, tiering,
+};
 use crate::state::{
     State,
     command::{CreateVolume, REPAIR},
@@ -200,11 +202,14 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     slo::forget_volume(step, id);
     predict::forget_volume(step, id);
     tiering::forget_volume(step, id);
+    erasure::forget_volume(step, id);
     let segments: Vec<_> = step.state.segments_of(id, 0).map(|r| r.segment).collect();
     for &segment in &segments {
         let Some(record) = step.state.remove_segment(segment) else { continue };
-        for copy in record.copies() {
-            let key = RetiredKey { server: copy.server, segment, replica: copy.replica };
+        let replicas = record.copies().map(|copy| (copy.server, copy.replica));
+        let fragments = record.coding.locations().map(|fragment| (fragment.server, fragment.id));
+        for (server, replica) in replicas.chain(fragments) {
+            let key = RetiredKey { server, segment, replica };
             step.state.retired.insert(key, RetiredRow { retired_ms: step.now_ms });
         }
     }
@@ -225,6 +230,9 @@ pub(super) fn set_replicas(step: &mut Step<'_>, name: &str, replicas: u8) -> Out
         return Ok(Applied::Unchanged);
     }
     migration::check_idle(step.state, volume.id)?;
+    if replicas > volume.replicas {
+        erasure::check_replicas(step.state, volume.id, replicas)?;
+    }
     let records: Vec<_> =
         step.state.segments_of(volume.id, 0).map(|r| r.as_ref().clone()).collect();
     for mut record in records {
