@@ -95,7 +95,7 @@ pub struct StoreConfig {
     pub shards: usize,
     /// Reader threads per shard.
     pub read_threads: usize,
-    /// Size of each shard's block cache.
+    /// Size of each shard's block cache. The row cache and the catalog's cache scale with it.
     pub cache_bytes: u64,
     /// Names of permanently lost devices. Replicas with chunks on them are marked as lost so that the store
     /// can open. Ignored for a device that is present.
@@ -249,8 +249,11 @@ impl Store {
             .iter()
             .map(|device| Ok(Arc::new(RealDisk::open(&device.path)?) as Arc<dyn Disk>))
             .collect::<Result<_, DiskError>>()?;
-        let (catalog, survey) =
-            catalog::open_or_salvage(&config.dir.join("catalog"), index::survey)?;
+        let (catalog, survey) = catalog::open_or_salvage(
+            &config.dir.join("catalog"),
+            config.catalog_cache_bytes(),
+            index::survey,
+        )?;
         let ground = Ground {
             journal: Arc::new(RealDisk::open(config.dir.join("journal"))?),
             devices,

@@ -30,6 +30,7 @@ pub mod journal;
 mod overlay;
 mod placement;
 mod read;
+mod sizing;
 #[cfg(test)]
 mod tests;
 mod time_slice;
@@ -49,3 +50,6 @@ pub use engine::{
 };
 pub use executor::Crew;
 pub use journal::Record;
+pub use sizing::{
+    CACHE_BYTES_PER_ROW, SHARD_MEMORY_BYTES, SHARD_MEMORY_BYTES_MIN, existing_shards,
+};

@@ -8,7 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tidewater_proto::rpc;
 
-use super::TlsFile;
+use super::{Count, TlsFile};
 use crate::units::{ByteSize, Span};
 
 /// `tidewater chunkserver run --config FILE`; flags override keys.
@@ -24,9 +24,21 @@ pub(crate) struct ChunkserverFile {
     /// Control address (default 127.0.0.1:7410)
     #[arg(long)]
     pub(crate) listen: Option<SocketAddr>,
-    /// Data-plane addresses, one per shard (default 127.0.0.1:7411)
+    /// Data-plane addresses, one per shard; with --shards, the first of consecutive ports (default 127.0.0.1:7411)
     #[arg(long, value_delimiter = ',')]
     pub(crate) shard_listen: Vec<SocketAddr>,
+    /// Number of shards, or `auto` to follow the cores (default: one per --shard-listen address, else auto)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) shards: Option<Count>,
+    /// Memory for caches and write buffers (default: a quarter of the machine's, or 512MiB per listed shard)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) memory: Option<ByteSize>,
+    /// Total size of the caches, in place of their share of --memory
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cache_size: Option<ByteSize>,
     /// IP address to advertise instead of the listen address; ports stay the same
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -159,6 +171,9 @@ impl ChunkserverFile {
             } else {
                 flags.shard_listen
             },
+            shards: flags.shards.or(self.shards),
+            memory: flags.memory.or(self.memory),
+            cache_size: flags.cache_size.or(self.cache_size),
             advertise: flags.advertise.or(self.advertise),
             tls: self.tls.overridden(flags.tls),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),

@@ -3,6 +3,7 @@
 //! At start-up these types are converted to the configuration structs of the server crates.
 
 mod chunkserver;
+mod count;
 mod gateway;
 pub(crate) mod lenient;
 mod meta;
@@ -14,6 +15,7 @@ use std::path::Path;
 pub(crate) use chunkserver::{
     ChunkserverFile, DeviceFile, JournalFile, LimitsFile, TierName, TopologyFile,
 };
+pub(crate) use count::Count;
 pub(crate) use gateway::{ExportFile, GatewayFile, ModeName, TakeOverName};
 pub(crate) use meta::MetaFile;
 use serde::de::DeserializeOwned;

@@ -10,25 +10,29 @@ use tidewater_chunkserver::{
     ChunkserverConfig, ServerMetrics,
     replica::Timing,
     shard::{LATENCY_BOUNDS_US, RebuildRate, SCRUB_BYTES_PER_SECOND},
-    store::{DeviceConfig, LimitsConfig, StoreConfig, device::Tier},
+    store::{DeviceConfig, LimitsConfig, StoreConfig, device::Tier, existing_shards},
 };
 use tidewater_proto::{rpc, tls::Role};
 
 use super::{
     ChunkserverVerb, abort_on_panic,
     capacity::{self, Reserved},
-    file_or_default, host_name, set_up_process, stop_signal,
+    file_or_default, host_name,
+    resources::Resources,
+    set_up_process,
+    sizing::{self, Disks},
+    stop_signal,
 };
 use crate::{
     config::{ChunkserverFile, DeviceFile, TierName, required, warn_of_plaintext},
     failure::{Code, Failure},
     file_system::check_on_disk,
     metrics::{self, Exposition, Kind},
+    units::ByteSize,
 };
 
-/// Default addresses of the control plane and the first shard.
+/// Default address of the control plane.
 const DEFAULT_LISTEN: ([u8; 4], u16) = ([127, 0, 0, 1], 7410);
-const DEFAULT_SHARD: ([u8; 4], u16) = ([127, 0, 0, 1], 7411);
 const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7491);
 const DEFAULT_META: &str = "127.0.0.1:7400";
 
@@ -43,6 +47,10 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     if accept_stale_directory {
         tidewater_chunkserver::accept_stale_directory(&config.store.dir)?;
     }
+    let store = &config.store;
+    let (overlay, block_cache) = (ByteSize(store.overlay_bytes), ByteSize(store.cache_bytes));
+    let cached_rows = store.cached_rows();
+    tracing::info!(shards = store.shards, %overlay, %block_cache, cached_rows, "sized the shards");
     warn_of_plaintext(&config.shard_listen);
     abort_on_panic();
     // Shards have threads of their own; this one talks to the metadata cluster.
@@ -69,23 +77,10 @@ async fn serve(
 }
 
 fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {
-    let folder = required(file.data_dir, "data-dir")?;
+    let folder = required(file.data_dir.clone(), "data-dir")?;
     check_on_disk(&folder)?;
     std::fs::create_dir_all(&folder).map_err(|e| unusable("data-dir", &folder, &e))?;
-    let shards =
-        if file.shard_listen.is_empty() { vec![DEFAULT_SHARD.into()] } else { file.shard_listen };
-    let mut store = StoreConfig::new(&folder, shards.len());
-    if let Some(size) = file.journal.size {
-        store.journal_bytes = size.0;
-    }
-    let journal = Reserved {
-        folder: folder.join("journal"),
-        bytes: store.journal_bytes.saturating_mul(shards.len() as u64),
-    };
-    let devices = if file.device.is_empty() { vec![DeviceFile::default()] } else { file.device };
-    for (i, device) in devices.into_iter().enumerate() {
-        store.devices.push(library_device(device, i, &folder, &journal)?);
-    }
+    let (store, shards) = library_store(&file, &folder)?;
     let (mut topology, rebuild) = (file.topology, RebuildRate::default());
     if topology.host.is_empty() {
         topology.host = host_name();
@@ -106,6 +101,47 @@ fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {
             .scrub_bytes_per_second
             .map_or(SCRUB_BYTES_PER_SECOND, |rate| rate.0),
     })
+}
+
+/// Sizes the store, and returns it with the address of each shard.
+fn library_store(
+    file: &ChunkserverFile,
+    folder: &Path,
+) -> Result<(StoreConfig, Vec<SocketAddr>), Failure> {
+    let mut store = StoreConfig::new(folder, 1);
+    if let Some(size) = file.journal.size {
+        store.journal_bytes = size.0;
+    }
+    // A default capacity excludes the journals, so it is estimated first and computed once the shards are known.
+    let free = rustix::fs::statvfs(folder).map_err(|e| unusable("data-dir", folder, &e.into()))?;
+    let capacities = library_devices(file, &store)?.into_iter().map(|device| device.capacity_bytes);
+    let disks = Disks {
+        existing_shards: sizing::is_automatic(file).then(|| existing_shards(folder)).flatten(),
+        capacity_bytes: capacities.fold(0, u64::saturating_add),
+        journals_that_fit: free.f_bavail * free.f_frsize / store.journal_bytes.max(1),
+    };
+    let sizing = sizing::choose(file, Resources::detect(), disks)?;
+    store.shards = sizing.shard_listen.len();
+    store.set_memory(sizing.memory_bytes);
+    if let Some(size) = file.cache_size {
+        store.set_cache(size.0);
+    }
+    store.devices = library_devices(file, &store)?;
+    Ok((store, sizing.shard_listen))
+}
+
+fn library_devices(
+    file: &ChunkserverFile,
+    store: &StoreConfig,
+) -> Result<Vec<DeviceConfig>, Failure> {
+    let journal = Reserved {
+        folder: store.dir.join("journal"),
+        bytes: store.journal_bytes.saturating_mul(store.shards as u64),
+    };
+    let devices =
+        if file.device.is_empty() { vec![DeviceFile::default()] } else { file.device.clone() };
+    let device = |(position, device)| library_device(device, position, &store.dir, &journal);
+    devices.into_iter().enumerate().map(device).collect()
 }
 
 fn unusable(what: &str, path: &Path, error: &std::io::Error) -> Failure {

@@ -78,9 +78,10 @@ impl From<OpenError> for Failure {
             OpenError::Foreign { .. } => {
                 (Code::Conflict, "identity.json and the catalog belong to different servers")
             }
-            OpenError::Shards { .. } => {
-                (Code::Usage, "list one `shard-listen` address for each of the original shards")
-            }
+            OpenError::Shards { .. } => (
+                Code::Usage,
+                "list one `shard-listen` address for each of the original shards, or set `shards` to `auto`",
+            ),
             OpenError::JournalSize { .. } => {
                 (Code::Usage, "set `size` in [journal] back to its original value")
             }

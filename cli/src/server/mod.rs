@@ -8,6 +8,8 @@ mod export_arg;
 mod gateway;
 mod log;
 mod meta;
+mod resources;
+mod sizing;
 mod tier_metrics;
 
 use std::path::{Path, PathBuf};

@@ -14,7 +14,7 @@ use tidewater_proto::rocks_log;
 
 use super::{Batch, Catalog, CatalogError, EachRow, salvage::sync_folder_of};
 
-/// Size of RocksDB's block cache.
+/// Default size of RocksDB's block cache.
 const CACHE_BYTES: usize = 32 << 20;
 /// Size of each of the two memtables.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
@@ -41,8 +41,12 @@ pub struct RocksCatalog {
 impl RocksCatalog {
     /// Opens the database in `path`, creating it if necessary.
     pub fn open(path: &Path) -> Result<Self, CatalogError> {
+        Self::open_with_cache(path, CACHE_BYTES)
+    }
+
+    pub(super) fn open_with_cache(path: &Path, cache_bytes: usize) -> Result<Self, CatalogError> {
         let mut table = BlockBasedOptions::default();
-        table.set_block_cache(&Cache::new_lru_cache(CACHE_BYTES));
+        table.set_block_cache(&Cache::new_lru_cache(cache_bytes));
         table.set_bloom_filter(BLOOM_BITS, false);
         // Partition indexes and filters so that they share the bounded block cache.
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);

@@ -38,17 +38,18 @@ struct Gap {
 /// retries. Fails if the lost rows affect the entire store.
 pub(crate) fn open_or_salvage<T>(
     path: &Path,
+    cache_bytes: usize,
     read: impl Fn(&dyn Catalog) -> Result<T, CatalogError>,
 ) -> Result<(RocksCatalog, T), CatalogError> {
     install(path)?;
-    let catalog = RocksCatalog::open(path)?;
+    let catalog = RocksCatalog::open_with_cache(path, cache_bytes)?;
     match read(&catalog) {
         Err(CatalogError::Rocks { source, .. }) if source.kind() == ErrorKind::Corruption => {
             // Salvage may drop index rows or chunk rows, so the two must be compared afterwards.
             catalog.set_suspect(true)?;
             drop(catalog);
             salvage(path)?;
-            let catalog = RocksCatalog::open(path)?;
+            let catalog = RocksCatalog::open_with_cache(path, cache_bytes)?;
             let found = read(&catalog)?;
             Ok((catalog, found))
         }

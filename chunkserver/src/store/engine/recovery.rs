@@ -40,9 +40,6 @@ use crate::store::{
     read::reader::Reader,
 };
 
-/// Capacity of each shard's chunk-row cache. A row takes up to 4 KiB.
-const ROWS_MAX: usize = 8_192;
-
 /// One replica's log as replayed from the journal.
 #[derive(Debug, Default)]
 pub(in crate::store) struct ReplayedLog {
@@ -177,7 +174,7 @@ impl ShardStore {
                 .map_err(OpenError::Thread)?,
             inline: Reader::new(store.clone()),
             fetcher: Fetcher::new(store.clone()),
-            rows: Cache::new(ROWS_MAX),
+            rows: Cache::new(store.config.cached_rows()),
             blocks: Cache::new((store.config.cache_bytes / BLOCK_BYTES) as usize),
             reader: WorkerPool::start(crew, &name("read"), readers, &inbox)
                 .map_err(OpenError::Thread)?,

@@ -1,6 +1,9 @@
 //! A bounded cache that approximates LRU eviction.
 
-use std::{collections::HashMap, hash::Hash};
+use std::{
+    collections::{HashMap, hash_map},
+    hash::Hash,
+};
 
 /// A two-generation cache of at most `capacity` entries. A hit moves the entry to the young generation. When
 /// that reaches half the capacity it replaces the old one, so lookups need no recency list.
@@ -8,12 +11,15 @@ use std::{collections::HashMap, hash::Hash};
 pub(crate) struct Cache<K, V> {
     young: HashMap<K, V>,
     old: HashMap<K, V>,
+    /// Evicted entries. Each insertion frees one, because freeing a large generation at once would stall the shard.
+    evicted: hash_map::IntoIter<K, V>,
     half: usize,
 }
 
 impl<K: Hash + Eq + Copy, V> Cache<K, V> {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { young: HashMap::new(), old: HashMap::new(), half: capacity.div_ceil(2) }
+        let (young, old, evicted) = Default::default();
+        Self { young, old, evicted, half: capacity.div_ceil(2) }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -33,7 +39,12 @@ impl<K: Hash + Eq + Copy, V> Cache<K, V> {
             return;
         }
         if self.young.len() >= self.half {
-            self.old = std::mem::take(&mut self.young);
+            let full = std::mem::replace(&mut self.young, HashMap::with_capacity(self.half));
+            self.evicted = std::mem::replace(&mut self.old, full).into_iter();
+        }
+        if self.evicted.next().is_none() {
+            // Frees the exhausted table.
+            self.evicted = hash_map::IntoIter::default();
         }
         self.old.remove(&key);
         self.young.insert(key, value);
@@ -68,6 +79,15 @@ mod tests {
         recent.retain(|&key| key != 0);
         assert_eq!(recent.get(99), None);
         assert_eq!(recent.get(0), None);
+    }
+
+    #[test]
+    fn evicted_entries_count_against_the_capacity_until_they_are_freed() {
+        let (value, mut recent) = (std::rc::Rc::new(()), Cache::new(8));
+        for n in 0..100 {
+            recent.insert(n, std::rc::Rc::clone(&value));
+            assert!(std::rc::Rc::strong_count(&value) <= 1 + 8, "after {n}");
+        }
     }
 
     #[test]
