@@ -32,7 +32,7 @@ help:
 	echo "make jepsen  the standard fault tests, some 30 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
 	echo "make upgrade-test  rolling upgrade from the last release, under load"
-	echo "make bench   the tables of docs/results.md, about an hour; all of it short: make bench ARGS=--quick"
+	echo "make bench   the tables of docs/results.md, about 90 minutes; all of it short: make bench ARGS=--quick"
 	echo "make bench-NAME  one feature's benchmark; docs/results.md has the names"
 	echo "make eval    forecast accuracy on the traces in TRACES, as Markdown; one trace: make eval ARGS=--quick"
 
@@ -94,8 +94,9 @@ lint: deps-lint
 	    "(cargo install --locked cargo-deny)"
 	fi
 
+# Ceph is installed only for a run that compares with it.
 bench: build
-	scripts/deps.sh build test
+	scripts/deps.sh build test $(if $(findstring --only,$(ARGS)),$(findstring ceph,$(ARGS)),ceph)
 	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench-scale")
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $(ARGS)
 

@@ -1,11 +1,30 @@
 #!/usr/bin/env bash
 # Builds the `tidewater` binary of the last release from git history, once, and prints its path.
-# The build is unoptimised, because only compatibility tests use it.
+# The build is unoptimised, which suits the compatibility tests. With --optimised it suits benchmarks.
 set -euo pipefail
 
 commit=a992f4f
 root=$(cd "$(dirname "$0")/.." && pwd)
 home=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}/release-$commit
+
+case "$*" in
+  '')
+    output=debug
+    profile=(--config 'profile.dev.debug=false')
+    for package in '"*"' tidewater-proto tidewater-meta tidewater-chunkserver; do
+      profile+=(--config "profile.dev.package.$package.opt-level=0")
+    done
+    ;;
+  --optimised)
+    output=release
+    profile=(--release --config 'profile.release.debug=false')
+    home=$home-optimised
+    ;;
+  *)
+    echo "usage: $0 [--optimised]" >&2
+    exit 2
+    ;;
+esac
 
 if [ ! -x "$home/tidewater" ]; then
   echo "building commit $commit into $home" >&2
@@ -13,13 +32,9 @@ if [ ! -x "$home/tidewater" ]; then
   git -C "$root" archive "$commit" | tar -x -C "$home/src"
   rocksdb=$("$root/scripts/rocksdb.sh")
   eval "$rocksdb"
-  profile=(--config 'profile.dev.debug=false')
-  for package in '"*"' tidewater-proto tidewater-meta tidewater-chunkserver; do
-    profile+=(--config "profile.dev.package.$package.opt-level=0")
-  done
   CARGO_TARGET_DIR=$home/target cargo build --quiet --locked "${profile[@]}" \
     --manifest-path "$home/src/Cargo.toml" --bin tidewater
-  mv "$home/target/debug/tidewater" "$home/tidewater"
+  mv "$home/target/$output/tidewater" "$home/tidewater"
   rm -rf "$home/src" "$home/target"
 fi
 echo "$home/tidewater"

@@ -3,6 +3,7 @@
 #
 #   scripts/deps.sh build        compilers for RocksDB
 #   scripts/deps.sh build test   also the block clients that the tests drive
+#   scripts/deps.sh ceph         Ceph, which only the benchmark runs
 #   scripts/deps.sh nextest      cargo-nextest, which runs the tests
 #   scripts/deps.sh deny         cargo-deny, which checks licences and advisories
 #
@@ -56,6 +57,13 @@ influxdb influxd
 postgresql /usr/lib/postgresql/*/bin/pgbench
 python3 python3
 git git
+'
+ceph_needs='
+ceph-mon ceph-mon
+ceph-osd ceph-osd
+ceph-base monmaptool
+ceph-common rbd
+libgoogle-perftools4 /usr/lib/*/libtcmalloc.so.4
 '
 lint_needs='
 shellcheck shellcheck

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     os::unix::process::CommandExt as _,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -182,9 +182,14 @@ impl Call<'_> {
     ///
     /// Fails if the script, fio or a job fails.
     pub fn run(&self, out: &Path) -> anyhow::Result<Vec<Job>> {
+        self.run_with(out, &[])
+    }
+
+    fn run_with(&self, out: &Path, variables: &[(&str, PathBuf)]) -> anyhow::Result<Vec<Job>> {
         let list = |pids: &[u32]| pids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
         let mut command = Command::new("python3");
         command
+            .envs(variables.iter().cloned())
             .arg(files().join("fio_table.py"))
             .args(["--label", self.label, "--tries", "1"])
             .args(["--quiet-wait", &self.quiet_wait_seconds.to_string()])
@@ -199,6 +204,79 @@ impl Call<'_> {
         run(&mut command)?;
         let json = fs::read_to_string(out).with_context(|| out.display().to_string())?;
         parse(&json).with_context(|| out.display().to_string())
+    }
+}
+
+/// A write pattern for filling, warming up or loading a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Writes {
+    /// The job of `jobs.fio` with the same pattern.
+    pub(crate) name: &'static str,
+    options: [&'static str; 3],
+}
+
+impl Writes {
+    pub(crate) const SMALL: Self =
+        Self { name: "randwrite-4k-qd32", options: ["--rw=randwrite", "--bs=4k", "--iodepth=32"] };
+    pub(crate) const LARGE: Self =
+        Self { name: "seqwrite-1m-qd8", options: ["--rw=write", "--bs=1m", "--iodepth=8"] };
+}
+
+/// A block device of any store, as fio reaches it.
+pub(crate) struct Device {
+    /// fio's options that name engine and target.
+    pub(crate) engine: Vec<String>,
+    /// Environment variables that the engine needs.
+    pub(crate) variables: Vec<(&'static str, PathBuf)>,
+    /// Size of the range that jobs use.
+    pub(crate) bytes: u64,
+    /// Servers whose CPU counts.
+    pub(crate) servers: Vec<u32>,
+    /// Directory for results and logs.
+    pub(crate) scratch: PathBuf,
+}
+
+impl Device {
+    /// Runs one job of `jobs.fio` once.
+    pub(crate) fn measure(&self, label: &str, job: &str, seconds: u64) -> anyhow::Result<Job> {
+        let call = Call {
+            label,
+            jobs: "jobs.fio",
+            only: vec![job],
+            engine: format!("{} --size={}", self.engine.join(" "), self.bytes),
+            repeat: 1,
+            seconds: Some(seconds),
+            quiet_wait_seconds: 0,
+            servers: self.servers.clone(),
+            watched: Vec::new(),
+        };
+        let mut ran = call.run_with(&self.scratch.join("fio.json"), &self.variables)?;
+        ran.pop().with_context(|| format!("{job} did not run"))
+    }
+
+    /// Writes incompressible data to the whole range.
+    pub(crate) fn fill(&self) -> anyhow::Result<()> {
+        run(self.writer(Writes::LARGE).arg("--refill_buffers=1"))
+    }
+
+    /// Writes `bytes` in the pattern `writes`.
+    pub(crate) fn write(&self, writes: Writes, bytes: u64) -> anyhow::Result<()> {
+        run(self.writer(writes).arg(format!("--io_size={bytes}")))
+    }
+
+    /// A fio command that stays a single process, so that one signal stops it.
+    pub(crate) fn writer(&self, writes: Writes) -> Command {
+        let mut command = Command::new("fio");
+        command.envs(self.variables.iter().cloned());
+        command.args([
+            "--name=writer",
+            "--thread",
+            "--direct=1",
+            "--randrepeat=0",
+            "--norandommap",
+        ]);
+        command.args(writes.options).args(&self.engine).arg(format!("--size={}", self.bytes));
+        command
     }
 }
 

@@ -7,6 +7,7 @@
 //! | [`plan`] | selection of benchmarks |
 //! | [`scene`] | the cluster under test and its prefilled volume |
 //! | [`fio`] | fio jobs and raw disk limits |
+//! | [`compare`] | ratios to Ceph, to another build, and of the limit cases to a normal run |
 //! | [`library`] | the same jobs through the client library |
 //! | [`idle`] | idle CPU use |
 //! | [`creation`] | volume creation time |
@@ -18,6 +19,7 @@
 //! | [`machine`] | CPU, steal and memory accounting |
 //! | [`targets`], [`report`], [`number`] | targets and result tables |
 
+pub mod compare;
 pub mod creation;
 pub mod faults;
 pub mod fio;

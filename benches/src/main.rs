@@ -5,18 +5,27 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, ensure};
 use clap::Parser;
 use tidewater_benches::{
-    creation, faults, fio, idle, library, machine, plan::Plan, rebuild, report::Report,
-    scene::Scene, slow,
+    compare, creation, faults, fio, idle, library, machine,
+    plan::{Plan, Reference},
+    rebuild,
+    report::Report,
+    scene::{FILLED_BYTES, Scene},
+    slow,
 };
-use tidewater_cli::cluster::{ClusterError, is_interrupted, stop_at_signal};
+use tidewater_cli::{
+    cluster::{ClusterError, is_interrupted, stop_at_signal},
+    units::{ByteSize, Span},
+};
 
 /// Duration of one run of a job, by default and with `--quick`.
 const SECONDS: u64 = 20;
 const QUICK_SECONDS: u64 = 5;
 /// Duration of each raw disk job with `--quick`.
 const QUICK_LIMIT_SECONDS: u64 = 2;
+const QUICK_PREFILL_BYTES: u64 = 1 << 30;
 const REPEAT: u32 = 3;
 const KILLS: usize = 100;
 const QUICK_KILLS: usize = 5;
@@ -43,6 +52,21 @@ struct Args {
     /// Parent directory for data, on the disk to measure
     #[arg(long)]
     dir: Option<PathBuf>,
+    /// The `tidewater` binary to measure (default: `TIDEWATER_BIN`, or the one beside this program)
+    #[arg(long)]
+    binary: Option<PathBuf>,
+    /// The `tidewater` binary that `release` compares with (default: a build of the last release)
+    #[arg(long)]
+    baseline: Option<PathBuf>,
+    /// Data in each store of a comparison (default 4 GiB, quick 1 GiB); the limit cases use at most 1 GiB
+    #[arg(long)]
+    prefill: Option<ByteSize>,
+    /// Longest wait for an idle machine before each run of a comparison
+    #[arg(long, default_value = "10s")]
+    settle: Span,
+    /// Restrict the comparisons and limit cases to these jobs, separated by commas
+    #[arg(long, value_delimiter = ',')]
+    jobs: Vec<String>,
     /// Seconds of each run of a job (default 20, quick 5)
     #[arg(long)]
     seconds: Option<u64>,
@@ -55,7 +79,8 @@ struct Args {
     /// Pairs of windows without and with a rebuild (default 10, quick 2)
     #[arg(long)]
     pairs: Option<usize>,
-    /// Only these, separated by commas: jobs, `nbd`, `library`, `limits`, `idle`, `memory`,
+    /// Only these, separated by commas: `ceph`, `release`, `cases`, `row-cache`, `full-device`,
+    /// `mixed-limit`, `busy-reader`, jobs, `nbd`, `library`, `limits`, `idle`, `memory`,
     /// `kills-primary`, `kills-secondary`, `meta-leader`, `meta-outage`, `slow-server`, `rebuild`
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
@@ -79,11 +104,27 @@ impl Args {
     fn repeat(&self) -> u32 {
         self.repeat.unwrap_or(self.either(REPEAT, 1))
     }
+
+    fn comparison(&self, parent: &Path) -> compare::Options {
+        let prefill_bytes = self.either(FILLED_BYTES, QUICK_PREFILL_BYTES);
+        compare::Options {
+            parent: parent.to_path_buf(),
+            seconds: self.seconds(),
+            rounds: self.repeat(),
+            prefill_bytes: self.prefill.map_or(prefill_bytes, |size| size.0),
+            settle: self.settle.0,
+            jobs: self.jobs.clone(),
+        }
+    }
 }
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let plan = Plan::new(&args.only, args.quick)?;
+    if let Some(binary) = &args.binary {
+        // SAFETY: the process has no other thread yet.
+        unsafe { std::env::set_var("TIDEWATER_BIN", existing(binary)?) };
+    }
     stop_at_signal()?;
     let parent = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     let mut report = Report { machine: machine::described(&parent), ..Report::default() };
@@ -94,6 +135,9 @@ fn main() -> anyhow::Result<()> {
 }
 
 fn measure(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyhow::Result<()> {
+    if !plan.references.is_empty() || !plan.cases.is_empty() {
+        ratios(args, plan, parent, report)?;
+    }
     let limits = plan.limits && !args.no_limits;
     let limit = || fio::limits(parent, args.repeat(), args.quick.then_some(QUICK_LIMIT_SECONDS));
     if limits {
@@ -115,6 +159,44 @@ fn measure(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyh
         let pairs = args.pairs.unwrap_or(args.either(PAIRS, QUICK_PAIRS));
         let extent = rebuild::Extent { pairs, window_seconds: WINDOW_SECONDS };
         rebuild::measure(args.dir.as_ref(), extent, |rows| report.rows.extend(rows))?;
+    }
+    Ok(())
+}
+
+fn existing(binary: &Path) -> anyhow::Result<PathBuf> {
+    let found = binary.canonicalize().with_context(|| binary.display().to_string())?;
+    ensure!(found.is_file(), "{} is not a `tidewater` binary", binary.display());
+    Ok(found)
+}
+
+/// Runs the comparisons and the limit cases. Without `--only`, a reference that is unavailable is skipped.
+fn ratios(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyhow::Result<()> {
+    fn available<T>(found: anyhow::Result<T>, args: &Args) -> anyhow::Result<Option<T>> {
+        match found {
+            Err(error) if args.only.is_empty() && !is_interrupted() => {
+                eprintln!("skipping a comparison: {error:#}");
+                Ok(None)
+            }
+            found => found.map(Some),
+        }
+    }
+
+    let options = args.comparison(parent);
+    options.check()?;
+    let wants = |reference| plan.references.contains(&reference);
+    let with_ceph = wants(Reference::Ceph) && available(compare::check_ceph(), args)?.is_some();
+    let baseline = match &args.baseline {
+        Some(binary) if wants(Reference::Release) || args.only.is_empty() => {
+            Some(existing(binary)?)
+        }
+        None if wants(Reference::Release) => available(compare::released_binary(parent), args)?,
+        Some(_) | None => None,
+    };
+    if with_ceph || baseline.is_some() {
+        compare::stores(&options, with_ceph, baseline.as_deref(), &mut report.comparisons)?;
+    }
+    if !plan.cases.is_empty() {
+        compare::cases(&options, &plan.cases, &mut report.comparisons)?;
     }
     Ok(())
 }
@@ -184,7 +266,12 @@ mod tests {
             let words = ["tidewater-bench"].into_iter().chain(text.split_whitespace());
             let args = Args::try_parse_from(words).unwrap_or_else(|e| panic!("{text}: {e}"));
             let plan = Plan::new(&args.only, args.quick).unwrap_or_else(|e| panic!("{text}: {e}"));
-            assert!(plan.needs_scene() || !plan.faults.is_empty(), "{text} measures something");
+            args.comparison(Path::new("")).check().unwrap_or_else(|e| panic!("{text}: {e}"));
+            let compares = !plan.references.is_empty() || !plan.cases.is_empty();
+            assert!(
+                compares || plan.needs_scene() || !plan.faults.is_empty(),
+                "{text} measures something"
+            );
             plans += 1;
         }
         assert!(plans > 3, "the page shows some");

@@ -4,6 +4,7 @@
 use std::fmt;
 
 use crate::{
+    compare::Case,
     library::{MIXES, Mix},
     targets::{SUSTAINED, TARGETS},
 };
@@ -12,6 +13,10 @@ use crate::{
 const LIMITS: &str = "limits";
 const NBD: &str = "nbd";
 const LIBRARY: &str = "library";
+const CASES: &str = "cases";
+/// The names of the comparisons with other stores.
+const CEPH: &str = "ceph";
+const RELEASE: &str = "release";
 
 /// A benchmark other than a throughput job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,9 +84,22 @@ pub struct UnknownName {
     known: String,
 }
 
+/// A store that Tidewater is compared with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reference {
+    /// Ceph RBD.
+    Ceph,
+    /// The last release, or another `tidewater` binary.
+    Release,
+}
+
 /// The selected benchmarks, in execution order.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
+    /// Stores to compare with.
+    pub references: Vec<Reference>,
+    /// Limit cases.
+    pub cases: Vec<Case>,
     /// The disk's limits, before and after.
     pub limits: bool,
     /// Jobs over NBD, the sustained one excepted.
@@ -97,8 +115,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Selects the benchmarks in `only`, or all if it is empty. `quick` skips the sustained job unless it is
-    /// named.
+    /// Selects the benchmarks in `only`, or all if it is empty. `quick` skips the sustained job, and the
+    /// comparison that needs a build of the last release, unless they are named.
     ///
     /// # Errors
     ///
@@ -117,7 +135,13 @@ impl Plan {
         let sustained = named(SUSTAINED) || only.is_empty() && !quick;
         let mixes = MIXES.into_iter().filter(|mix| wanted(mix.name) || named(LIBRARY));
         let faults = Scenario::ALL.into_iter().filter(|s| s.is_fault() && wanted(s.name()));
+        let references = [
+            wanted(CEPH).then_some(Reference::Ceph),
+            (named(RELEASE) || only.is_empty() && !quick).then_some(Reference::Release),
+        ];
         Ok(Self {
+            references: references.into_iter().flatten().collect(),
+            cases: Case::ALL.into_iter().filter(|c| wanted(c.name()) || named(CASES)).collect(),
             limits: named(LIMITS) || !nbd.is_empty() || sustained,
             nbd,
             sustained,
@@ -153,7 +177,8 @@ impl Plan {
 fn known() -> Vec<&'static str> {
     let jobs = TARGETS.iter().map(|target| target.job);
     let scenarios = Scenario::ALL.into_iter().map(Scenario::name);
-    [LIMITS, NBD, LIBRARY].into_iter().chain(jobs).chain(scenarios).collect()
+    let groups = [CEPH, RELEASE, CASES, LIMITS, NBD, LIBRARY];
+    groups.into_iter().chain(Case::ALL.map(Case::name)).chain(jobs).chain(scenarios).collect()
 }
 
 #[cfg(test)]
@@ -174,6 +199,17 @@ mod tests {
         assert!(all.kills().len() == 4 && all.slow_server() && all.rebuild());
         assert!(!plan(&[], true).sustained, "a quick run leaves it out");
         assert!(plan(&[SUSTAINED], true).sustained, "unless it is named");
+    }
+
+    #[test]
+    fn comparisons_and_cases_run_on_their_own_clusters() {
+        let ratios = plan(&["ceph", "release", "cases"], true);
+        assert_eq!(ratios.references, [Reference::Ceph, Reference::Release]);
+        assert_eq!(ratios.cases, Case::ALL);
+        assert!(!ratios.limits && !ratios.needs_scene() && ratios.faults.is_empty());
+        assert_eq!(plan(&["full-device"], false).cases, [Case::FullDevice]);
+        assert_eq!(plan(&[], true).references, [Reference::Ceph]);
+        assert!(plan(&["nbd"], false).references.is_empty());
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::fmt;
 
 use crate::{
+    compare::Comparison,
     fio::Job,
     library::Figures,
     machine::Used,
@@ -54,6 +55,8 @@ pub struct Report {
     pub before: Vec<Job>,
     /// The disk's limits after them.
     pub after: Vec<Job>,
+    /// Ratios to Ceph, to another build and to a normal run.
+    pub comparisons: Vec<Comparison>,
     /// Jobs over NBD.
     pub nbd: Vec<Job>,
     /// Mixes through the library.
@@ -88,21 +91,7 @@ impl Report {
 
     /// Each missed target as name, measurement, target and ratio.
     fn missed(&self) -> Vec<[String; 4]> {
-        let mut missed = Vec::new();
-        for job in &self.nbd {
-            let Some(target) = target(&job.name) else { continue };
-            let speed = speed(job, target.unit);
-            let speed = (shown(speed), target.judge(speed, self.limit(target)));
-            let cpu = target
-                .judge_cpu(job.cpu())
-                .map(|verdict| (format!("CPU {:.3}", job.cpu()), verdict));
-            for (measured, verdict) in [Some(speed), cpu].into_iter().flatten() {
-                if let Verdict::Missed(share) = verdict {
-                    let share = format!("{share:.2}");
-                    missed.push([job.name.clone(), measured, target.to_string(), share]);
-                }
-            }
-        }
+        let mut missed: Vec<_> = self.comparisons.iter().flat_map(Comparison::missed).collect();
         for row in self.rows() {
             if let Some((target, Verdict::Missed(share))) = row.target {
                 missed.push([row.what, row.measured, target, format!("{share:.2}")]);
@@ -146,12 +135,11 @@ impl Report {
             f,
             "| job | IOPS | min-max | MB/s | p50 us | p99 us | p99.9 us | CPU s / 1,000 operations \
              (servers + fio) | busy cores (of it others) | steal % | memory of all servers, peak of a chunkserver MiB | \
-             disk KiB per write | ratio to limit | limit | target | verdict |"
+             disk KiB per write | ratio to limit | limit |"
         )?;
         writeln!(
             f,
-            "| --- | --: | --: | --: | --: | --: | --: | --: | --: | --: | --: | --: | --: | --- | --- | \
-             --- |"
+            "| --- | --: | --: | --: | --: | --: | --: | --: | --: | --: | --: | --: | --: | --- |"
         )?;
         for job in &self.nbd {
             self.print_job(f, job)?;
@@ -186,17 +174,11 @@ impl Report {
             job.disk_kib_per_write.map_or_else(|| "-".to_owned(), shown)
         )?;
         let Some(target) = target(&job.name) else {
-            return writeln!(f, "| - | - | - | - |");
+            return writeln!(f, "| - | - |");
         };
         let (speed, limit) = (speed(job, target.unit), self.limit(target));
         let ratio = limit.map_or_else(|| "-".to_owned(), |limit| shown(speed / limit));
-        let cpu = target.judge_cpu(job.cpu()).map_or_else(String::new, |v| format!("; CPU {v}"));
-        writeln!(
-            f,
-            "| {ratio} | {} | {target} | {}{cpu} |",
-            target.limit,
-            target.judge(speed, limit)
-        )
+        writeln!(f, "| {ratio} | {} |", target.limit)
     }
 
     /// Prints the CPU consumers of each NBD job, largest first.
@@ -266,6 +248,7 @@ impl fmt::Display for Report {
         for (what, value) in &self.machine {
             writeln!(f, "| {what} | {value} |")?;
         }
+        self.comparisons.iter().try_for_each(|table| write!(f, "{table}"))?;
         self.print_limits(f)?;
         self.print_nbd(f)?;
         self.print_time(f)?;
@@ -316,8 +299,7 @@ mod tests {
     fn a_figure_stands_beside_the_mean_of_the_limit_before_and_after() {
         let text = report().to_string();
         let row = text.lines().find(|l| l.starts_with("| randwrite-4k-qd32 ")).expect("there");
-        let end = "| 0.30 | io_uring-4k-randwrite-qd32 | 22,000 IOPS, or 0.25 of the limit; CPU 0.080 \
-                   | met; CPU missed (1.25) |";
+        let end = "| 0.30 | io_uring-4k-randwrite-qd32 |";
         assert!(row.ends_with(end), "{row}");
         assert!(
             text.contains("| io_uring-4k-randwrite-qd32 | 30,000 | 50,000 | 120 | 200 |"),
@@ -354,14 +336,12 @@ mod tests {
         let text = report().to_string();
         let (_, missed) = text.split_once("## Where a target is missed").expect("there");
         for row in [
-            "| randwrite-4k-qd32 | CPU 0.100 | 22,000 IOPS, or 0.25 of the limit; CPU 0.080 | 1.25 |",
-            "| seqread-1m-qd8 | 500 | 0.85 of the limit | 0.59 |",
             "| memory of a chunkserver under load, the peak | 700 MiB under seqread-1m-qd8 | 512 MiB | 1.37 |",
             "| gap | p99 200 ms | 100 ms | 2.00 |",
         ] {
             assert!(missed.contains(row), "{row} is not in\n{missed}");
         }
-        assert_eq!(missed.lines().filter(|l| l.starts_with("| ")).count(), 6, "{missed}");
+        assert_eq!(missed.lines().filter(|l| l.starts_with("| ")).count(), 4, "{missed}");
     }
 
     #[test]

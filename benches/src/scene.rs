@@ -4,7 +4,6 @@
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::Context;
-use rand::{Rng, SeedableRng, rngs::StdRng};
 use tidewater_cli::{
     cluster::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat},
     nbd_client::NbdClient,
@@ -12,28 +11,53 @@ use tidewater_cli::{
 use tidewater_proto::{geometry::SEGMENT_BYTES, rpc::Durability};
 
 use crate::{
-    fio::{Call, Job},
+    fio::{Call, Device, Job},
     library::Place,
+    scrape,
 };
 
 const VOLUME: &str = "bench";
-const VOLUME_BYTES: u64 = 8 << 30;
-/// Part that is written before the first job, and that the jobs stay in.
-const FILLED_BYTES: u64 = 4 << 30;
-const FILL_STEP_BYTES: usize = 1 << 20;
+/// Default size of the part that is written before the first job, and that the jobs stay in.
+pub const FILLED_BYTES: u64 = 4 << 30;
+/// The filled part has at least this many segments, so that every server can be a primary.
+const SEGMENTS_MIN: u64 = 4;
 const REPLICAS: u32 = 3;
-/// Room for the volume and what overwriting leaves behind for a while.
-const DEVICE_BYTES: u64 = 16 << 30;
+/// Ratio of a device to the filled part. It leaves room for the space that overwrites use for a while.
+const DEVICE_TIMES: u64 = 4;
+/// Even for a small volume, the mixed slots then reach their usual limit.
+const DEVICE_BYTES_MIN: u64 = 16 << 30;
 const JOURNAL_BYTES: u64 = 512 << 20;
 /// A run begins once the machine is quiet, or after this time.
 const QUIET_WAIT_SECONDS: u32 = 10;
 const IO_LIMIT: Duration = Duration::from_mins(1);
+
+/// The settings in which the measured clusters differ.
+#[derive(Clone, Debug)]
+pub(crate) struct Setup {
+    /// Defaults to the harness's binary.
+    pub(crate) binary: Option<PathBuf>,
+    pub(crate) metas: usize,
+    pub(crate) shards: usize,
+    pub(crate) filled_bytes: u64,
+    pub(crate) device_bytes: u64,
+    /// Overrides each chunkserver's `cache-size`.
+    pub(crate) cache_bytes: Option<u64>,
+}
+
+impl Setup {
+    /// The normal cluster for a volume with `filled_bytes` of data.
+    pub(crate) fn of(filled_bytes: u64) -> Self {
+        let device_bytes = (DEVICE_TIMES * filled_bytes).max(DEVICE_BYTES_MIN);
+        Self { binary: None, metas: 3, shards: 1, filled_bytes, device_bytes, cache_bytes: None }
+    }
+}
 
 /// A running cluster with a filled volume.
 pub struct Scene {
     /// The processes.
     pub cluster: Cluster,
     gateway: Seat,
+    filled_bytes: u64,
 }
 
 impl Scene {
@@ -43,36 +67,69 @@ impl Scene {
     ///
     /// Fails if a process or the volume fails.
     pub fn start(folder: Option<PathBuf>) -> anyhow::Result<Self> {
+        Self::start_with(folder, &Setup::of(FILLED_BYTES))
+    }
+
+    pub(crate) fn start_with(folder: Option<PathBuf>, setup: &Setup) -> anyhow::Result<Self> {
+        let filled_bytes = setup.filled_bytes;
         let spec = ClusterSpec {
+            binary: setup.binary.clone(),
+            metas: setup.metas,
             chunkservers: 3,
-            segment_bytes: SEGMENT_BYTES,
+            shards: setup.shards,
+            segment_bytes: SEGMENT_BYTES.min(filled_bytes / SEGMENTS_MIN),
             journal_bytes: JOURNAL_BYTES,
-            devices: vec![DeviceSpec { capacity_bytes: DEVICE_BYTES, ..DeviceSpec::default() }],
+            cache_bytes: setup.cache_bytes,
+            devices: vec![DeviceSpec {
+                capacity_bytes: setup.device_bytes,
+                ..DeviceSpec::default()
+            }],
             parent: folder,
             log_filter: "warn,openraft=error".to_owned(),
             ..ClusterSpec::default()
         };
         let mut cluster = Cluster::start(spec)?;
-        cluster.create_volume(VOLUME, VOLUME_BYTES, REPLICAS, Durability::Sync)?;
+        cluster.create_volume(VOLUME, 2 * filled_bytes, REPLICAS, Durability::Sync)?;
         let export = ExportSpec { take_over: true, ..ExportSpec::exclusive(VOLUME) };
         let gateway = cluster.add_gateway(&[export])?;
-        let scene = Self { cluster, gateway };
-        scene.fill().context("filling the volume")?;
+        let scene = Self { cluster, gateway, filled_bytes };
+        scene.device()?.fill().context("filling the volume")?;
         Ok(scene)
     }
 
-    /// Writes incompressible data.
-    fn fill(&self) -> anyhow::Result<()> {
-        let mut nbd = NbdClient::connect(self.cluster.address(self.gateway), VOLUME, IO_LIMIT)?;
-        let mut random = StdRng::seed_from_u64(1);
-        let mut data = vec![0; FILL_STEP_BYTES];
-        for offset in (0..FILLED_BYTES).step_by(FILL_STEP_BYTES) {
-            random.fill(&mut data[..]);
-            nbd.write(offset, &data, false)?;
-        }
-        nbd.flush()?;
-        nbd.disconnect()?;
-        Ok(())
+    fn uri(&self) -> anyhow::Result<String> {
+        let uri = self.cluster.nbd_unix_uri(self.gateway, VOLUME);
+        uri.context("the path of --dir is too long for a socket")
+    }
+
+    /// The filled part of the volume, as fio reaches it over NBD.
+    pub(crate) fn device(&self) -> anyhow::Result<Device> {
+        Ok(Device {
+            engine: vec!["--ioengine=nbd".to_owned(), format!("--uri={}", self.uri()?)],
+            variables: Vec::new(),
+            bytes: self.filled_bytes,
+            servers: self.cluster.pids(),
+            scratch: self.cluster.folder().to_path_buf(),
+        })
+    }
+
+    pub(crate) fn connect(&self) -> anyhow::Result<NbdClient> {
+        Ok(NbdClient::connect(self.cluster.address(self.gateway), VOLUME, IO_LIMIT)?)
+    }
+
+    /// The offset of each filled segment.
+    pub(crate) fn segment_offsets(&self) -> Vec<u64> {
+        (0..self.filled_bytes).step_by(self.cluster.spec().segment_bytes as usize).collect()
+    }
+
+    /// The number of client writes that the chunkservers have completed.
+    pub(crate) fn writes(&self) -> anyhow::Result<f64> {
+        let of = |index| {
+            let text = scrape::metrics(self.cluster.metrics_address(Seat::Chunkserver(index)))?;
+            scrape::total(&text, r#"tidewater_shard_ops_total{op="write"}"#)
+                .context("a chunkserver reports no write counter")
+        };
+        (0..self.cluster.spec().chunkservers).map(of).sum()
     }
 
     /// Runs jobs of fio over NBD.
@@ -89,8 +146,7 @@ impl Scene {
     ) -> anyhow::Result<Vec<Job>> {
         let chunkservers =
             (0..self.cluster.spec().chunkservers).map(|i| self.cluster.pid(Seat::Chunkserver(i)));
-        let uri = self.cluster.nbd_unix_uri(self.gateway, VOLUME);
-        let uri = uri.context("the path of --dir is too long for a socket")?;
+        let uri = self.uri()?;
         let call = Call {
             label: "nbd",
             jobs,
@@ -115,7 +171,7 @@ impl Scene {
         Ok(Place {
             endpoints: self.cluster.endpoints().to_vec(),
             volume: VOLUME,
-            span_bytes: FILLED_BYTES,
+            span_bytes: self.filled_bytes,
             servers: self.cluster.pids(),
         })
     }

@@ -135,7 +135,7 @@ impl Cluster {
                 shard_listen,
                 shards: None,
                 memory: None,
-                cache_size: None,
+                cache_size: self.spec.cache_bytes.map(ByteSize),
                 tls: TlsFile::default(),
                 advertise: (reached != listens).then_some(reached),
                 metrics_listen: Some(place.metrics),
@@ -273,7 +273,9 @@ impl Cluster {
         let namespace = host.and_then(|host| host.namespace.as_deref());
         let filter = &self.spec.log_filter;
         let variables = self.spec.variables.get(&seat).map_or(&[][..], Vec::as_slice);
-        let process = Process::start(seat, &args, &place.log, filter, variables, namespace)?;
+        let binary = self.spec.binary.clone().map_or_else(super::binary, Ok)?;
+        let process =
+            Process::start(&binary, seat, &args, &place.log, filter, variables, namespace)?;
         self.processes.insert(seat, process);
         self.up.remove(&seat);
         Ok(())

@@ -63,12 +63,11 @@ pub fn binary() -> Result<PathBuf, ClusterError> {
 }
 
 /// Builds a `tidewater` command. `nsenter` execs the binary, which preserves the pid and parent.
-fn command(namespace: Option<&Path>) -> Result<Command, ClusterError> {
-    let binary = binary()?;
-    let Some(namespace) = namespace else { return Ok(Command::new(binary)) };
+fn command(binary: &Path, namespace: Option<&Path>) -> Command {
+    let Some(namespace) = namespace else { return Command::new(binary) };
     let mut command = Command::new("nsenter");
     command.arg(format!("--net={}", namespace.display())).arg(binary);
-    Ok(command)
+    command
 }
 
 type Started = io::Result<Child>;
@@ -105,9 +104,10 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts `tidewater` with `args` and `variables`, in a network namespace where one is given; output is
+    /// Starts `binary` with `args` and `variables`, in a network namespace where one is given; output is
     /// appended to `log`.
     pub(crate) fn start(
+        binary: &Path,
         seat: Seat,
         args: &[&str],
         log: &Path,
@@ -118,7 +118,7 @@ impl Process {
         let file = File::options().create(true).append(true).open(log);
         let file = file.map_err(ClusterError::file(log))?;
         let copy = file.try_clone().map_err(ClusterError::file(log))?;
-        let mut command = command(namespace)?;
+        let mut command = command(binary, namespace);
         command
             .args(args)
             .env(PARENT_VARIABLE, std::process::id().to_string())

@@ -73,6 +73,8 @@ pub trait Relay: fmt::Debug + Send + Sync {
 /// A cluster to be started.
 #[derive(Clone, Debug)]
 pub struct ClusterSpec {
+    /// Overrides the `tidewater` binary of the servers and gateways.
+    pub binary: Option<PathBuf>,
     /// Meta nodes: one, three or five.
     pub metas: usize,
     /// Chunkservers, each on a host and rack of its own.
@@ -83,6 +85,8 @@ pub struct ClusterSpec {
     pub segment_bytes: u64,
     /// Journal size per shard.
     pub journal_bytes: u64,
+    /// Overrides the size of each chunkserver's caches.
+    pub cache_bytes: Option<u64>,
     /// Devices of each chunkserver.
     pub devices: Vec<DeviceSpec>,
     /// Overrides `devices` for individual chunkservers, by index.
@@ -114,11 +118,13 @@ impl Default for ClusterSpec {
     /// Three meta nodes and four chunkservers, small enough for a test.
     fn default() -> Self {
         Self {
+            binary: None,
             metas: 3,
             chunkservers: 4,
             shards: 1,
             segment_bytes: 64 << 20,
             journal_bytes: 128 << 20,
+            cache_bytes: None,
             devices: vec![DeviceSpec::default()],
             devices_of: BTreeMap::new(),
             repair_delay: Duration::from_secs(30),

@@ -47,7 +47,15 @@ impl Supervisor {
             args.extend(["--take-over=own", "--instance=up"]);
         }
         let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| DEFAULT_LOG_FILTER.to_owned());
-        let process = Process::start(seat, &args, &self.log(seat), &filter, &[], None)?;
+        let process = Process::start(
+            &crate::harness::binary()?,
+            seat,
+            &args,
+            &self.log(seat),
+            &filter,
+            &[],
+            None,
+        )?;
         self.processes.insert(seat, (Some(process), Instant::now()));
         Ok(())
     }
