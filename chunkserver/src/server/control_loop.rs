@@ -45,6 +45,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const CHANGES_PER_CALL: usize = 256;
 /// Maximum reports per `ReportSnapshots` call. Each takes up to 6 KiB.
 const SNAPSHOT_REPORTS_PER_CALL: usize = 512;
+/// Maximum reports per `ReportCoding` call.
+const CODING_REPORTS_PER_CALL: usize = 256;
 
 /// The server addresses last sent to the shards.
 #[derive(Default)]
@@ -314,7 +316,8 @@ impl ControlLoop {
             deleted.extend(batch.deleted);
             self.verification.record(batch.verified);
             let told;
-            ((), (), told, ()) = tokio::join!(
+            ((), (), (), told, ()) = tokio::join!(
+                self.report_coding(batch.coding),
                 self.report_snapshots(batch.snapshots),
                 self.report_active(batch.active),
                 self.report_deleted(&deleted),
@@ -342,6 +345,15 @@ impl ControlLoop {
                 rpc::ReportSnapshotsRequest { server: self.id.0, reports: reports.to_vec() };
             if let Err(error) = self.control().report_snapshots(request).await {
                 return tracing::debug!(%error, "cannot report snapshots");
+            }
+        }
+    }
+
+    async fn report_coding(&self, reports: Vec<rpc::CodingReport>) {
+        for reports in reports.chunks(CODING_REPORTS_PER_CALL) {
+            let request = rpc::ReportCodingRequest { server: self.id.0, reports: reports.to_vec() };
+            if let Err(error) = self.control().report_coding(request).await {
+                return tracing::debug!(%error, "cannot report on erasure coding");
             }
         }
     }

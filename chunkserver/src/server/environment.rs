@@ -46,6 +46,11 @@ pub(super) trait Control {
     fn report_server(&self, report: rpc::ServerReport) -> Answer<'_, rpc::Empty>;
     /// Reports cuts and version tables. Requires feature level 1.
     fn report_snapshots(&self, request: rpc::ReportSnapshotsRequest) -> Answer<'_, rpc::Empty>;
+    /// Reports on bases and fragments. Requires feature level 1.
+    fn report_coding(
+        &self,
+        request: rpc::ReportCodingRequest,
+    ) -> Answer<'_, rpc::ReportCodingReply>;
     /// Reports heat and tier usage, and returns the tiering rules. Requires feature level 1.
     fn report_tiers(&self, request: rpc::TierReport) -> Answer<'_, rpc::TierOrders>;
     /// Opens a stream of segment record updates.
@@ -94,6 +99,17 @@ impl Control for MetaClient {
             let mut client = rpc::snapshots_client::SnapshotsClient::new(channel);
             let request = request.clone();
             async move { client.report_snapshots(request).await }
+        }))
+    }
+
+    fn report_coding(
+        &self,
+        request: rpc::ReportCodingRequest,
+    ) -> Answer<'_, rpc::ReportCodingReply> {
+        Box::pin(self.call_service(CALL, move |channel| {
+            let mut client = rpc::erasure_client::ErasureClient::new(channel);
+            let request = request.clone();
+            async move { client.report_coding(request).await }
         }))
     }
 

@@ -22,6 +22,7 @@ pub(super) struct Batch {
     pub(super) proposals: Vec<rpc::ChangeSetRequest>,
     pub(super) verified: Vec<rpc::VerifyResult>,
     pub(super) snapshots: Vec<rpc::SnapshotReport>,
+    pub(super) coding: Vec<rpc::CodingReport>,
     /// Storage has failed permanently.
     pub(super) failed: bool,
 }
@@ -55,6 +56,7 @@ impl Batch {
                 }
                 ShardReport::Verified(result) => batch.verified.push(result),
                 ShardReport::Snapshots(report) => batch.snapshots.push(report),
+                ShardReport::Coding(report) => batch.coding.push((&report).into()),
                 ShardReport::Failed => batch.failed = true,
             }
         }

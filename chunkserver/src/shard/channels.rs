@@ -68,6 +68,7 @@ impl Reports {
                 ShardReport::Propose { .. }
                 | ShardReport::Active { .. }
                 | ShardReport::Snapshots(_)
+                | ShardReport::Coding(_)
                 | ShardReport::Verified(_) => {}
                 ShardReport::Deleted { .. } | ShardReport::Failed => self.kept.push_back(report),
             },

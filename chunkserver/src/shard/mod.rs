@@ -151,6 +151,8 @@ pub enum ShardReport {
     /// A primary has committed the marker of a cut, or its version table differs from the record. Repeated
     /// until the record changes.
     Snapshots(rpc::SnapshotReport),
+    /// News about a base or a fragment. Repeated until the record reflects it.
+    Coding(tidewater_proto::erasure::CodingReport),
     /// Storage or the shard's thread failed permanently.
     Failed,
 }

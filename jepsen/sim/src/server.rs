@@ -403,6 +403,7 @@ impl World {
                 return;
             }
             ShardReport::Snapshots(report) => Call::Snapshots(report),
+            ShardReport::Coding(report) => unreachable!("no volume is erasure-coded: {report:?}"),
             ShardReport::Failed => {
                 // The process ends; whether it comes back depends on what failed.
                 self.tally.failed_stores += 1;

@@ -255,6 +255,10 @@ impl Control for Fake {
         panic!("a meta node at feature level 0 was sent a batch")
     }
 
+    fn report_coding(&self, _: rpc::ReportCodingRequest) -> Answer<'_, rpc::ReportCodingReply> {
+        panic!("no segment is erasure-coded")
+    }
+
     fn report_snapshots(&self, _: rpc::ReportSnapshotsRequest) -> Answer<'_, rpc::Empty> {
         panic!("no segment has snapshots")
     }

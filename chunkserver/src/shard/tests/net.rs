@@ -80,6 +80,7 @@ pub(super) struct Net {
     pipes: Vec<Pipe>,
     pub(super) record: SegmentRecord,
     pub(super) proposals: Vec<SetChange>,
+    pub(super) coding: Vec<tidewater_proto::erasure::Report>,
     /// Replicas reported as deleted.
     pub(super) deleted: Vec<(SegmentId, ReplicaId)>,
     client: SimOutlet,
@@ -184,6 +185,7 @@ impl Net {
             pipes: Vec::new(),
             record,
             proposals: Vec::new(),
+            coding: Vec::new(),
             deleted: Vec::new(),
             client: SimOutlet::default(),
             requests: 0,
@@ -379,7 +381,9 @@ impl Net {
         for (&from, server) in &mut self.servers {
             let Some(shard) = &mut server.shard else { continue };
             shard.wanted_links();
-            let others = self.record.copies().map(|m| m.server).filter(|to| *to != from);
+            let fragments = self.record.coding.locations().map(|at| at.server);
+            let others = self.record.copies().map(|m| m.server).chain(fragments);
+            let others = others.filter(|to| *to != from);
             wanted.extend(others.map(|to| (from, to)));
         }
         for (from, to) in wanted {
@@ -474,6 +478,7 @@ impl Net {
                     }
                     ShardReport::Verified(_) => panic!("no verification was ordered"),
                     ShardReport::Snapshots(_) => panic!("no snapshot was taken"),
+                    ShardReport::Coding(report) => self.coding.push(report.kind),
                     ShardReport::Failed => panic!("a store failed"),
                 }
             }
