@@ -10,7 +10,7 @@ use tidewater_proto::{
     ids::{SegmentId, ServerId, VolumeId},
     lineage,
     meta_client::{MetaCode, MetaError},
-    record::{CopyReport, ServerAddress},
+    record::ServerAddress,
     rpc,
 };
 use tokio::{
@@ -225,25 +225,28 @@ impl ControlLoop {
         if !joined.report_copies {
             return Ok(());
         }
-        let Some(copies) = self.copies().await else { return Ok(()) };
+        let Some(fragments) = self.list(ShardCommand::TellFragments).await else { return Ok(()) };
+        let Some(copies) = self.list(ShardCommand::TellCopies).await else { return Ok(()) };
         let count = copies.len();
         tracing::info!(
             copies = count,
             "metadata was restored from backup; reporting local replicas"
         );
         let servers: Vec<u64> = known.iter().map(|address| address.server).collect();
-        for report in reports::copies(self.id, self.environment.run.0, &copies, servers) {
+        let run = self.environment.run.0;
+        let fragments = reports::fragments(self.id, run, &fragments);
+        for report in fragments.into_iter().chain(reports::copies(self.id, run, &copies, servers)) {
             self.control().report_copies(report).await.map_err(ServerError::Register)?;
         }
         Ok(())
     }
 
-    /// Lists the replicas of all shards. Returns `None` if a shard has exited or its channel is full.
-    async fn copies(&self) -> Option<Vec<CopyReport>> {
+    /// Lists the replicas or fragments of all shards. Returns `None` if a shard has exited or its channel is full.
+    async fn list<T>(&self, ask: fn(oneshot::Sender<Vec<T>>) -> ShardCommand) -> Option<Vec<T>> {
         let mut copies = Vec::new();
         for shard in &self.shards {
             let (answer, told) = oneshot::channel();
-            shard.try_send(ShardCommand::TellCopies(answer)).ok()?;
+            shard.try_send(ask(answer)).ok()?;
             copies.extend(told.await.ok()?);
         }
         Some(copies)

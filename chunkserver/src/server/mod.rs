@@ -205,8 +205,18 @@ async fn start(
     let (to_server, reports) = mpsc::channel(REPORTS_MAX);
     let access = start_access(&config, &shutdown).map_err(ServerError::Register)?;
     let streams = shard::StreamHub::new(listeners.len());
-    let starting =
-        Starting { config, member, environment, stats, access, streams, to_server, shutdown };
+    let coding = shard::CodingBudget::default();
+    let starting = Starting {
+        config,
+        member,
+        environment,
+        stats,
+        access,
+        streams,
+        coding,
+        to_server,
+        shutdown,
+    };
     let mut shards = Vec::new();
     for (index, (listener, opened)) in listeners.into_iter().zip(opened?).enumerate() {
         let (commands, thread) = starting.shard(index, listener, opened)?;
@@ -271,6 +281,7 @@ struct Starting {
     stats: HeartbeatStats,
     access: Access,
     streams: Arc<shard::StreamHub>,
+    coding: shard::CodingBudget,
     to_server: mpsc::Sender<ShardReport>,
     shutdown: CancellationToken,
 }
@@ -299,8 +310,9 @@ impl Starting {
             counters: Arc::clone(&self.stats.counters[index]),
         };
         let (access, shutdown) = (self.access.clone(), self.shutdown.clone());
-        let streams = Arc::clone(&self.streams);
-        let start = ShardStart { parts, recovered, streams, listener, access, commands, shutdown };
+        let (streams, coding) = (Arc::clone(&self.streams), self.coding.clone());
+        let start =
+            ShardStart { parts, recovered, streams, coding, listener, access, commands, shutdown };
         let thread = shard::start(start).map_err(ServerError::Thread)?;
         Ok((to_shard, thread))
     }

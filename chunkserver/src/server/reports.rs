@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use tidewater_proto::{
+    erasure::FragmentDescription,
     ids::{Epoch, SegmentId, ServerId},
     record::{CopyReport, SetChange},
     rpc::{self, change_set_request::Change},
@@ -90,6 +91,21 @@ fn proposal(
         change: Some(change),
         reason: reason.as_str().to_owned(),
     })
+}
+
+/// Splits a fragment list into requests, which must precede those of [`copies`].
+pub(super) fn fragments(
+    server: ServerId,
+    run: u64,
+    fragments: &[FragmentDescription],
+) -> Vec<rpc::ReportCopiesRequest> {
+    let report = |fragments: &[FragmentDescription]| rpc::ReportCopiesRequest {
+        server: server.0,
+        run,
+        fragments: fragments.iter().map(Into::into).collect(),
+        ..rpc::ReportCopiesRequest::default()
+    };
+    fragments.chunks(REPLICAS_PER_REPORT).map(report).collect()
 }
 
 /// Splits a replica list into requests and marks the final one as `last`.

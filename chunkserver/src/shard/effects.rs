@@ -11,6 +11,7 @@ use tidewater_proto::{
 use super::{
     Job, Journaled, Owned, Purpose, ReadJob, Shard, ShardReport,
     background::{pace::Wanted, transfer::Incoming},
+    fragments::TAGS,
     stats::latency::entry_bytes,
 };
 use crate::{
@@ -169,6 +170,8 @@ impl Shard {
         match completion {
             Completion::Durable(ticket) => self.durable(ticket),
             Completion::Probed => self.time_probe(),
+            Completion::Read { tag: tag @ TAGS.., result } => self.fragment_read(tag, result),
+            Completion::ChunkPut { tag: tag @ TAGS.. } => self.fragment_written(tag),
             Completion::Read { tag, result } => self.read_done(tag, result),
             Completion::ChunkPut { tag } | Completion::CopyEnded { tag } => self.copied(tag),
             Completion::Mended { tag, outcome } => {
@@ -265,7 +268,10 @@ impl Shard {
             }
             Purpose::Stream(loan) => self.lend(&loan, Some(found)),
             Purpose::Verify(request) => self.verify_read(*request, Ok(&found)),
-            Purpose::Scrub => self.scrub.finish(&self.counters),
+            Purpose::Scrub => {
+                self.fragment_scrubbed(replica, read.extent, false);
+                self.scrub.finish(&self.counters);
+            }
             Purpose::Probe => {}
         }
     }
@@ -294,6 +300,9 @@ impl Shard {
             Purpose::Stream(loan) => self.lend(&loan, None),
             Purpose::Verify(request) => self.verify_read(*request, Err(error)),
             Purpose::Scrub => {
+                if matches!(error, ReadFailure::Store(error) if error.is_of_these_bytes()) {
+                    self.fragment_scrubbed(replica, read.extent, true);
+                }
                 self.scrub.fail(self.now());
                 self.scrub.finish(&self.counters);
             }

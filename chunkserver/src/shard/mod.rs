@@ -14,6 +14,7 @@
 //! | `admission` | journal backpressure on client writes |
 //! | `capacity` | free-space accounting |
 //! | `snapshots` | copy-on-write in front of the primaries of segments with snapshots |
+//! | `fragments` | storing, reading and rebuilding the fragments of erasure-coded data |
 //! | `net` | client and peer connections |
 //! | `background` | block repair, scrub, chunk transfer, migration verification, tiering and pacing |
 //! | `stats` | latency samples and usage counters |
@@ -25,6 +26,7 @@ mod background;
 mod capacity;
 mod channels;
 mod effects;
+mod fragments;
 mod inspect;
 mod net;
 mod replicas;
@@ -64,6 +66,7 @@ use background::{
 };
 use capacity::Space;
 use channels::Reports;
+use fragments::Fragments;
 use net::{clients::OpenRequests, peers::Peers};
 use snapshots::Snapshots;
 use stats::{latency::Stopwatches, telemetry::Recorder, usage::Users};
@@ -74,6 +77,8 @@ pub(crate) use background::stream::StreamHub;
 pub use background::tiering::TierSummary;
 pub use channels::REPORTS_MAX;
 pub(crate) use channels::{Commands, Full};
+pub(crate) use fragments::CodingBudget;
+pub use fragments::FragmentCounters;
 pub use net::clients::Client;
 pub use net::outlet::{Outlet, SimOutlet};
 pub use net::peers::{Hearing, Lane, PeerShard};
@@ -100,6 +105,8 @@ pub enum ShardCommand {
     Servers(Vec<ServerAddress>),
     /// Lists the shard's replicas for a metadata cluster that was restored from backup.
     TellCopies(oneshot::Sender<Vec<CopyReport>>),
+    /// Lists the shard's fragments for a metadata cluster that was restored from backup.
+    TellFragments(oneshot::Sender<Vec<tidewater_proto::erasure::FragmentDescription>>),
     /// Replaces the tiering rules and the class boundaries. No chunk moves until the first one arrives.
     TierOrders(Arc<(rpc::TierOrders, crate::tiering::Classes)>),
     /// Summarises the shard's heat and tier moves.
@@ -188,6 +195,8 @@ pub struct ShardCounters {
     pub rebuild_rate: std::sync::atomic::AtomicU64,
     /// Cumulative busy time of the shard's thread, in microseconds.
     pub busy_us: std::sync::atomic::AtomicU64,
+    /// Counters for erasure-coded data.
+    pub fragments: FragmentCounters,
     /// Request counters by program and volume, shared by all shards.
     pub usage: Arc<UsageTable>,
     /// 1 if the shard is so low on space that it takes no new chunks.
@@ -294,6 +303,7 @@ pub struct Shard {
     zeroed: bool,
     transfers: Transfers,
     streams: Streams,
+    fragments: Fragments,
     repair: BlockRepair,
     scrub: Scrub,
     tiering: Tiering,
@@ -440,6 +450,7 @@ impl Shard {
             zeroed: false,
             transfers: Transfers::default(),
             streams: Streams::new(parts.run),
+            fragments: Fragments::new(parts.run),
             repair: BlockRepair::default(),
             scrub: Scrub::new(parts.scrub),
             tiering: Tiering::default(),
@@ -470,12 +481,13 @@ impl Shard {
         self.advance_snapshots();
         self.announce_room();
         self.give_turns();
+        self.advance_fragments();
         self.advance_streams();
         self.advance_verifications();
         self.promote_queued();
         self.send_leases();
         self.store.submit();
-        if self.open.len() == 1 {
+        if self.open.len() == 1 || self.open.len() == 0 && self.fragments.has_lone_read() {
             self.store.submit_read();
             self.poll_store();
         }
@@ -487,6 +499,7 @@ impl Shard {
         self.tick_replicas();
         self.snapshots.tick();
         self.tick_tiering();
+        self.tick_fragments();
         self.poll_store();
         self.end_turn();
     }

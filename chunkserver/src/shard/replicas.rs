@@ -32,6 +32,9 @@ const TICKS_PER_BUSY_TRIM: u64 = 1_200;
 impl Shard {
     /// Loads a replica found on disk. A damaged replica is reported as lost until it is due to be rebuilt.
     pub(super) fn recover(&mut self, found: Recovered) {
+        if found.is_fragment() {
+            return self.recover_fragment(&found);
+        }
         let (id, segment) = (found.replica, found.segment);
         if found.damaged {
             let left = found.left;
@@ -75,6 +78,7 @@ impl Shard {
                 self.probe_journal();
                 self.probe_reads();
             }
+            ShardCommand::TellFragments(answer) => drop(answer.send(self.fragments.describe())),
             ShardCommand::TellCopies(answer) => {
                 // The restored cluster may need replicas retired after its backup. It will retire unneeded
                 // ones again.
@@ -107,6 +111,7 @@ impl Shard {
         self.take_up(&record);
         self.create_fresh(&record);
         self.peers.connect_to(&record, self.server);
+        self.fragments.observe(&record);
         if self.lost_member(segment).is_some() {
             self.missing.insert(segment);
         }
@@ -173,6 +178,7 @@ impl Shard {
         self.disown(id);
         self.lost.remove(&id);
         self.transfers.discard_chunks(id);
+        self.fragments.delete(id);
         self.store.delete(id);
         self.turn.notify_one();
     }
@@ -187,6 +193,7 @@ impl Shard {
 
     /// Marks a replica as lost after a device failure. Peers that address it receive `Lost`.
     pub(super) fn lose(&mut self, id: ReplicaId) {
+        self.fragments.lose(id);
         if let Some(Owned { replica, .. }) = self.owned.get(&id) {
             let lost =
                 CopyReport { lost: true, last: replica.freeze_point().at, ..replica.report(None) };

@@ -26,8 +26,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Client, Lane, PeerShard, Shard, ShardCommand, ShardCounters, ShardParts, ShardReport,
-    StreamHub,
+    Client, CodingBudget, Lane, PeerShard, Shard, ShardCommand, ShardCounters, ShardParts,
+    ShardReport, StreamHub,
     net::{
         access::{Access, Permit},
         links,
@@ -53,6 +53,7 @@ pub(crate) struct ShardStart {
     pub(crate) parts: ShardParts,
     pub(crate) recovered: Vec<Recovered>,
     pub(crate) streams: Arc<StreamHub>,
+    pub(crate) coding: CodingBudget,
     pub(crate) listener: Bound,
     pub(crate) access: Access,
     pub(crate) commands: mpsc::Receiver<ShardCommand>,
@@ -83,6 +84,7 @@ async fn run(start: ShardStart) -> io::Result<()> {
     let counters = Arc::clone(&start.parts.counters);
     let mut shard = Shard::new(start.parts, Box::new(BootClock), start.recovered);
     let streamed = shard.streams.start_threads(start.streams, shard.index)?;
+    let coded = shard.fragments.start_threads(start.coding)?;
     let (turn, completions) = (shard.turn(), shard.completions()?);
     let shard = Rc::new(RefCell::new(shard));
     links::connect(&shard);
@@ -94,6 +96,7 @@ async fn run(start: ShardStart) -> io::Result<()> {
             turns(&shard, &turn),
             complete(&shard, &completions),
             stream(&shard, &streamed),
+            forward(&coded, &turn),
             tick(&shard, &counters),
             async {
                 while let Some(command) = commands.recv().await {
@@ -133,6 +136,14 @@ async fn stream(shard: &Rc<RefCell<Shard>>, reports: &Notify) {
     loop {
         reports.notified().await;
         shard.borrow_mut().advance_streams();
+    }
+}
+
+/// Starts a turn whenever a worker thread has finished a job.
+async fn forward(finished: &Notify, turn: &Notify) {
+    loop {
+        finished.notified().await;
+        turn.notify_one();
     }
 }
 

@@ -3,13 +3,16 @@
 use std::{
     net::SocketAddr,
     path::Path,
-    sync::{Arc, OnceLock, atomic::Ordering},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use tidewater_chunkserver::{
     ChunkserverConfig, ServerMetrics,
     replica::Timing,
-    shard::{LATENCY_BOUNDS_US, RebuildRate, SCRUB_BYTES_PER_SECOND},
+    shard::{FragmentCounters, LATENCY_BOUNDS_US, RebuildRate, SCRUB_BYTES_PER_SECOND},
     store::{DeviceConfig, LimitsConfig, StoreConfig, device::Tier, existing_shards},
 };
 use tidewater_proto::{rpc, tls::Role};
@@ -255,7 +258,41 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
         "Shards that reject new chunks because space is low.",
         sum(|s| s.low_on_space.load(Ordering::Relaxed)),
     );
+    fragments_text(&mut out, metrics);
     out.finish()
+}
+
+/// Adds the metrics of erasure-coded data.
+fn fragments_text(out: &mut Exposition, metrics: &ServerMetrics) {
+    let sum = |counter: fn(&FragmentCounters) -> &AtomicU64| {
+        let shards = metrics.shards.iter();
+        shards.map(|shard| counter(&shard.fragments).load(Ordering::Relaxed)).sum::<u64>() as f64
+    };
+    let help = "Fragments of erasure-coded data on this server.";
+    out.single("tidewater_fragments", Kind::Gauge, help, sum(|c| &c.held));
+    let help = "Reads of erasure-coded data by this server's primaries.";
+    let family = out.family("tidewater_coded_reads_total", Kind::Counter, help);
+    family.sample(&[("result", "direct")], sum(|c| &c.direct_reads));
+    family.sample(&[("result", "decoded")], sum(|c| &c.decoded_reads));
+    family.sample(&[("result", "failed")], sum(|c| &c.failed_reads));
+    let help = "Chunk bytes that this server's primaries encoded.";
+    out.single("tidewater_encoded_bytes_total", Kind::Counter, help, sum(|c| &c.encoded_bytes));
+    let help = "Bytes written to this server's fragments.";
+    out.single(
+        "tidewater_fragment_written_bytes_total",
+        Kind::Counter,
+        help,
+        sum(|c| &c.stored_bytes),
+    );
+    let help = "Bytes written to replacements of lost or moved fragments.";
+    out.single(
+        "tidewater_fragment_rebuilt_bytes_total",
+        Kind::Counter,
+        help,
+        sum(|c| &c.rebuilt_bytes),
+    );
+    let help = "Fragments in which a corrupt piece was found.";
+    out.single("tidewater_damaged_fragments_total", Kind::Counter, help, sum(|c| &c.damaged));
 }
 
 fn devices_text(out: &mut Exposition, devices: &[rpc::Device]) {

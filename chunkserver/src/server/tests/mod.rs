@@ -256,9 +256,14 @@ async fn a_restored_cluster_that_does_not_know_this_run_is_told_of_it_and_of_eve
     fake.world().restored = true;
     let script = async {
         loop {
-            if let Some(ShardCommand::TellCopies(answer)) = commands.recv().await {
-                answer.send(Vec::new()).expect("waited for");
-                break;
+            match commands.recv().await {
+                Some(ShardCommand::TellFragments(answer)) => {
+                    answer.send(Vec::new()).expect("waited for")
+                }
+                Some(ShardCommand::TellCopies(answer)) => {
+                    break answer.send(Vec::new()).expect("waited for");
+                }
+                _ => {}
             }
         }
         fake.told.notified().await;

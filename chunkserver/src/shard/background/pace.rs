@@ -199,13 +199,21 @@ impl Pace {
             return None;
         }
         let wanted = self.queue.pop_front()?;
+        self.admit(now).then_some(wanted)
+    }
+
+    /// Takes the turn for one chunk if the rate allows it.
+    pub(in crate::shard) fn admit(&mut self, now: Time) -> bool {
+        if now < self.paid {
+            return false;
+        }
         let saved = Time(now.0.saturating_sub(SAVED.as_micros() as u64));
         if let Some((_, sent)) = &mut self.sent {
             *sent += CHUNK_BYTES;
         }
         let micros = CHUNK_BYTES * 1_000_000 / self.rate;
         self.paid = Time(self.paid.max(saved).0 + micros);
-        Some(wanted)
+        true
     }
 }
 

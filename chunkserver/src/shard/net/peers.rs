@@ -12,7 +12,7 @@ use tidewater_proto::{
     entry::{Entry, Payload},
     frame::Frame,
     geometry::{CHUNK_BYTES, Extent, is_stored_chunk},
-    ids::{ReplicaId, ServerId},
+    ids::{ReplicaId, SegmentId, ServerId},
     peer::{FromPrimary, Mend, PeerMessage, Room, ToPrimary, Wire},
     record::{SegmentRecord, ServerAddress},
 };
@@ -24,6 +24,8 @@ use crate::{
 
 /// A link is closed when its send queue exceeds this size, because the peer is not reading.
 const QUEUED_BYTES_MAX: usize = 512 << 20;
+/// Fragment frames are not queued on a connection with a longer send queue. Their senders retry.
+const FRAGMENT_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Lease messages per frame, well below the frame size limit.
 const LEASES_PER_FRAME: usize = 4_096;
 /// Interval between keepalive frames on each link.
@@ -61,10 +63,12 @@ pub(in crate::shard) struct Peers {
 }
 
 impl Peers {
-    /// Requests a link to the shard of every replica in `record` that is not on the `local` server.
+    /// Requests a link to the shard of every replica and fragment in `record` that is not on the `local` server.
     pub(in crate::shard) fn connect_to(&mut self, record: &SegmentRecord, local: ServerId) {
         let replicas = record.members.iter().chain(&record.learners).chain(&record.former);
-        for server in replicas.map(|m| m.server).filter(|server| *server != local) {
+        let fragments = record.coding.locations().map(|at| at.server);
+        for server in replicas.map(|m| m.server).chain(fragments).filter(|server| *server != local)
+        {
             let Some(addresses) = self.addresses.get(&server) else { continue };
             let peer = PeerShard { server, shard: record.segment.shard(addresses.len()) };
             self.links.entry(peer).or_insert_with(|| {
@@ -106,6 +110,29 @@ impl Peers {
         if let Some(sender) = link.filter(|sender| sender.queued_bytes() <= QUEUED_BYTES_MAX) {
             sender.send(frame);
         }
+    }
+
+    /// Sends a frame to a server's shard for `segment`. Returns false if the link is down or congested.
+    pub(in crate::shard) fn send_to_server(
+        &self,
+        server: ServerId,
+        segment: SegmentId,
+        lane: Lane,
+        frame: &Frame,
+    ) -> bool {
+        let shard = self.addresses.get(&server).map(|all| segment.shard(all.len()));
+        let Some(link) = shard.and_then(|shard| self.links.get(&PeerShard { server, shard }))
+        else {
+            return false;
+        };
+        let outlet = link.bulk.as_ref().filter(|_| lane == Lane::Bulk).or(link.sender.as_ref());
+        let outlet = outlet.filter(|outlet| outlet.queued_bytes() <= FRAGMENT_QUEUE_BYTES_MAX);
+        outlet.inspect(|outlet| outlet.send(frame)).is_some()
+    }
+
+    /// Whether the server may be part of the cluster. Until the address table arrives, any server may be.
+    pub(in crate::shard) fn knows(&self, server: ServerId) -> bool {
+        self.addresses.is_empty() || self.addresses.contains_key(&server)
     }
 
     /// Finds the peer shard that holds a replica of the record's segment.
@@ -350,11 +377,13 @@ impl Shard {
                 self.with_repair(|repair| repair.receive(mend));
                 true
             }
-            Frame::Fragment(..)
-            | Frame::Hello(_)
-            | Frame::Welcome(_)
-            | Frame::Request { .. }
-            | Frame::Reply { .. } => false,
+            Frame::Fragment(body, data) => {
+                self.fragment_frame(peer.server, *body, data);
+                true
+            }
+            Frame::Hello(_) | Frame::Welcome(_) | Frame::Request { .. } | Frame::Reply { .. } => {
+                false
+            }
         }
     }
 

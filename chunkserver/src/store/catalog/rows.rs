@@ -10,6 +10,7 @@
 //! | `r`, u64 replica | [`ReplicaRow`] |
 //! | `c`, u64 replica, u32 chunk, u64 owner | [`ChunkRow`] |
 //! | `t`, u64 replica | heat summary, opaque to the store |
+//! | `v`, u64 fragment | the fragment's description; with u32 stripe, the checks of a parity piece |
 //! | `x`, then as for `c` | start-up index: u8 version, u8 has slot, u16 device, u32 slot, u64 last change, u32 slot per block in a mixed slot |
 //!
 //! A replica row: u8 version, u8 copying (1; 2: damaged), u8 lost, u8 epochs, u32 segment index, u64 volume, u64 promised epoch, u64
@@ -50,6 +51,9 @@ const ROW_VERSION_DAMAGED: u8 = 2;
 const ROW_VERSION_CODED: u8 = 3;
 /// Bytes of a chunk's row before the checksums.
 const CHUNK_HEAD_BYTES: usize = 64 + CHUNK_BLOCKS / 8;
+
+/// The promised epoch that marks a replica row as the row of a fragment.
+pub const FRAGMENT_EPOCH: Epoch = Epoch(u64::MAX);
 
 /// Key of the marker.
 pub const MARKER_KEY: &[u8] = b"m";
@@ -210,6 +214,16 @@ pub fn heat_key(replica: ReplicaId) -> Vec<u8> {
     [b"t", &replica.0.to_be_bytes()[..]].concat()
 }
 
+/// Key of a fragment's description, and prefix of its other rows.
+pub fn fragment_key(fragment: ReplicaId) -> Vec<u8> {
+    [b"v", &fragment.0.to_be_bytes()[..]].concat()
+}
+
+/// Key of the checks of a parity piece.
+pub fn checks_key(fragment: ReplicaId, stripe: u32) -> Vec<u8> {
+    [&fragment_key(fragment)[..], &stripe.to_be_bytes()].concat()
+}
+
 /// Replica of a key.
 pub fn parse_replica_key(key: &[u8]) -> Result<ReplicaId, BadRow> {
     let number = key.get(1..).and_then(|n| n.try_into().ok()).ok_or(BadRow { kind: 'r' })?;
@@ -275,6 +289,11 @@ impl ReplicaRow {
         let (copying, lost, left, applied) = (None, false, None, Past::default());
         let (lacks, since) = (Vec::new(), 0);
         Self { segment, promised, base, commit, copying, lost, left, lacks, since, applied }
+    }
+
+    /// The row of a fragment. No journal batch applies to it, so journal damage leaves it intact.
+    pub fn fragment(segment: SegmentId) -> Self {
+        Self { promised: (FRAGMENT_EPOCH, Token(0)), since: u64::MAX, ..Self::empty(segment) }
     }
 
     /// Sequence up to which the slots are complete, even after an interrupted transfer or journal damage.

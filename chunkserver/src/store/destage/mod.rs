@@ -30,8 +30,8 @@ use super::{
     catalog::{
         Batch, CatalogError, Deferred,
         rows::{
-            ChunkRow, Owner, Place, ReplicaRow, chunk_key, chunks_prefix, heat_key, journal_row,
-            parse_chunk_key, replica_key,
+            ChunkRow, Owner, Place, ReplicaRow, checks_key, chunk_key, chunks_prefix, fragment_key,
+            heat_key, journal_row, parse_chunk_key, replica_key,
         },
     },
     device::{DeviceError, Reclaim},
@@ -115,6 +115,12 @@ pub(crate) enum Job {
         point: Option<Freeze>,
     },
     PutChunks(Vec<Put>),
+    /// Replace the description of a fragment.
+    Describe {
+        replica: ReplicaId,
+        row: Vec<u8>,
+        tag: u64,
+    },
     Repair {
         repair: BlockRepair,
         tag: u64,
@@ -152,6 +158,8 @@ pub(crate) struct Put {
     pub(crate) chunk: u32,
     pub(crate) changed: Sequence,
     pub(crate) image: Option<Payload>,
+    /// The checks of a parity piece.
+    pub(crate) checks: Option<bytes::Bytes>,
     /// Write at background priority.
     pub(crate) aside: bool,
     pub(crate) tag: u64,
@@ -369,6 +377,10 @@ impl Destager {
                 let changed = self.put_chunks(puts)?;
                 let done = puts.iter().map(|put| (put.replica, put.chunk, put.tag));
                 Ok(Report::ChunksPut(done.collect(), changed))
+            }
+            Job::Describe { replica, row, tag } => {
+                self.store.catalog.write(vec![(fragment_key(*replica), Some(row.clone()))])?;
+                Ok(Report::ChunksPut(vec![(*replica, 0, *tag)], Vec::new()))
             }
             Job::Repair { repair, tag } => {
                 let (outcome, changed) = self.repair(repair)?;
@@ -703,6 +715,10 @@ impl Destager {
                 if this.replica(put.replica)?.is_some() {
                     let old = this.chunk(put.replica, put.chunk)?;
                     pending.put(put, old.as_ref())?;
+                    if let Some(checks) = &put.checks {
+                        let key = checks_key(put.replica, put.chunk);
+                        pending.batch.push((key, Some(checks.to_vec())));
+                    }
                 }
             }
             Ok(())
@@ -719,6 +735,10 @@ impl Destager {
                 slots.extend(row.place);
                 left.extend(mixed::places(&row).map(|place| (place, chunk)));
             }
+            Ok(())
+        })?;
+        self.store.catalog.scan(&fragment_key(replica), &mut |key, _| {
+            batch.push((key.to_vec(), None));
             Ok(())
         })?;
         self.store.catalog.write(batch)?;

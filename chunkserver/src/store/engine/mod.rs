@@ -11,6 +11,7 @@ mod admission;
 mod capacity;
 mod chunk_index;
 mod compaction;
+mod fragments;
 mod integrity;
 mod read_path;
 mod recovery;

@@ -199,6 +199,18 @@ impl ShardStore {
     /// Stores a chunk image in a fresh slot and reports `ChunkPut` when it is durable. Applied changes newer
     /// than the image stay in the overlay. `aside` selects background priority.
     pub fn put_chunk(&mut self, replica: ReplicaId, image: ChunkImage, aside: bool, tag: u64) {
+        self.put_with_checks(replica, image, None, aside, tag);
+    }
+
+    /// Like [`put_chunk`](Self::put_chunk), and also stores the `checks` of a parity piece.
+    pub(super) fn put_with_checks(
+        &mut self,
+        replica: ReplicaId,
+        image: ChunkImage,
+        checks: Option<bytes::Bytes>,
+        aside: bool,
+        tag: u64,
+    ) {
         let Some(state) = self.replicas.get_mut(&replica) else { return };
         let ChunkImage { chunk, changed, image } = image;
         let data = image.is_some();
@@ -213,7 +225,7 @@ impl ShardStore {
             self.blocks.remove((replica, block));
         }
         state.transfer.mark_complete(chunk);
-        let put = Put { replica, chunk, changed, image, aside, tag };
+        let put = Put { replica, chunk, changed, image, checks, aside, tag };
         self.destager.give(Job::PutChunks(vec![put]));
     }
 

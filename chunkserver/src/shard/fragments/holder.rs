@@ -1,0 +1,436 @@
+//! Stores this shard's fragments and answers requests for them.
+//!
+//! A fragment is created only while the segment's record places it here, and is readable only once it is *sealed*:
+//! every piece is durable, was read back, and contributed to the expected hash. Reads need no record and no lease.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::atomic::Ordering::Relaxed,
+};
+
+use tidewater_proto::{
+    entry::Payload,
+    erasure::{Base, BaseId, BaseState, ChunkSet, FragmentDescription},
+    geometry::{CHUNK_BLOCKS, CHUNK_BYTES},
+    ids::{ReplicaId, SegmentId, ServerId},
+    peer::Room,
+    rpc::fragment_body::Kind,
+};
+
+use super::{
+    TAGS,
+    context::{Context, Message, layout},
+    work::{Job, Permit},
+};
+use crate::{
+    fragment::{Hash, Piece, blocks_extent, fragment_hash},
+    store::{ReadError, Recovered, ShardStore, Tier},
+};
+
+/// Maximum blocks that a shard reads for clients at once: 32 MiB.
+const READING_BLOCKS_MAX: u32 = 8_192;
+/// Number of deleted ids that are remembered, so that a late request cannot create their fragments again.
+const DELETED_MAX: usize = 1_024;
+
+/// The condition of a local fragment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Health {
+    /// Not sealed, or never created.
+    Incomplete,
+    Intact,
+    /// Sealed, but some piece is corrupt. The other pieces are still served.
+    Damaged,
+    /// The store has abandoned the fragment, or its description is unreadable.
+    Lost,
+}
+
+struct Held {
+    segment: SegmentId,
+    /// `None` only if the fragment is lost.
+    description: Option<FragmentDescription>,
+    health: Health,
+    /// Until the fragment is sealed: the digest of each piece that this process has stored and read back.
+    digests: BTreeMap<u32, Hash>,
+}
+
+/// A request that waits for the store or a worker.
+struct Pending {
+    from: ServerId,
+    /// The request without its data.
+    request: Message,
+    task: Task,
+    _permit: Option<Permit>,
+}
+
+enum Task {
+    Read,
+    /// Writing a piece, reading it back and hashing it.
+    Put,
+    Seal(Box<FragmentDescription>),
+}
+
+#[derive(Default)]
+pub(super) struct Holder {
+    held: BTreeMap<ReplicaId, Held>,
+    pending: BTreeMap<u64, Pending>,
+    last_tag: u64,
+    reading_blocks: u32,
+    deleted: VecDeque<ReplicaId>,
+    /// Segments whose record may differ from the state of the local fragments.
+    pub(super) changed: BTreeSet<SegmentId>,
+}
+
+impl Holder {
+    pub(super) fn recover(&mut self, store: &mut ShardStore, found: &Recovered) {
+        let (id, segment) = (found.replica, found.segment);
+        let description = store.fragment_description(id);
+        let health = match description.as_ref().filter(|_| !found.damaged) {
+            None => Health::Lost,
+            Some(FragmentDescription { hash: None, .. }) => Health::Incomplete,
+            Some(sealed) if store.chunk_count(id) == u64::from(pieces(sealed)) => Health::Intact,
+            Some(_) => Health::Damaged,
+        };
+        store.set_home_tier(id, Some(Tier::Hdd));
+        self.held.insert(id, Held { segment, description, health, digests: BTreeMap::new() });
+    }
+
+    pub(super) fn ids(&self) -> impl ExactSizeIterator<Item = ReplicaId> {
+        self.held.keys().copied()
+    }
+
+    pub(super) fn descriptions(&self) -> impl Iterator<Item = &FragmentDescription> {
+        self.held.values().filter_map(|held| held.description.as_ref())
+    }
+
+    pub(super) fn health(&self, id: ReplicaId) -> Health {
+        self.held.get(&id).map_or(Health::Incomplete, |held| held.health)
+    }
+
+    /// Whether this process has stored a piece of an incomplete fragment.
+    pub(super) fn has_piece(&self, id: ReplicaId, stripe: u32) -> bool {
+        self.held.get(&id).is_some_and(|held| held.digests.contains_key(&stripe))
+    }
+
+    /// Whether exactly one request is open, and a client waits for it.
+    pub(super) fn has_lone_read(&self) -> bool {
+        self.pending.len() == 1 && self.reading_blocks > 0
+    }
+
+    /// Forgets an id that is being deleted, whether or not it is a local fragment.
+    pub(super) fn delete(&mut self, id: ReplicaId) {
+        self.held.remove(&id);
+        if self.deleted.len() == DELETED_MAX {
+            self.deleted.pop_front();
+        }
+        self.deleted.push_back(id);
+    }
+
+    /// Lets a restored record place a deleted id here again.
+    pub(super) fn forget_deletions(&mut self) {
+        self.deleted.clear();
+    }
+
+    pub(super) fn lose(&mut self, id: ReplicaId) {
+        if let Some(held) = self.held.get_mut(&id) {
+            tracing::error!(fragment = %id, segment = %held.segment, "fragment lost in a device failure");
+            held.health = Health::Lost;
+            self.changed.insert(held.segment);
+        }
+    }
+
+    /// Records that a piece is corrupt. Does nothing unless `id` is a local fragment.
+    pub(super) fn damage(&mut self, context: &Context<'_>, id: ReplicaId, stripe: u32) {
+        let Some(held) = self.held.get_mut(&id) else { return };
+        held.digests.remove(&stripe);
+        if held.health == Health::Intact {
+            tracing::error!(fragment = %id, segment = %held.segment, stripe, "fragment has a corrupt piece");
+            context.counters.damaged.fetch_add(1, Relaxed);
+            held.health = Health::Damaged;
+            self.changed.insert(held.segment);
+        }
+    }
+
+    /// Checks the catalog row of a parity piece whose blocks the scrub has verified.
+    pub(super) fn scrubbed(&mut self, context: &Context<'_>, id: ReplicaId, stripe: u32) {
+        if self.is_parity(id) && context.store.piece_checks(id, stripe).is_none() {
+            self.damage(context, id, stripe);
+        }
+    }
+
+    fn is_parity(&self, id: ReplicaId) -> bool {
+        let description = self.held.get(&id).and_then(|held| held.description.as_ref());
+        description.is_some_and(|d| d.column >= d.scheme.data)
+    }
+
+    /// Returns the fragment that a request names, unless it is of another segment, base or column.
+    fn addressed(&self, request: &Message) -> Option<(&Held, &FragmentDescription)> {
+        let held = self.held.get(&request.fragment())?;
+        let d = held.description.as_ref()?;
+        let named = (request.segment(), request.body.base, request.body.column);
+        (named == (d.segment, d.base.0, d.column.into())).then_some((held, d))
+    }
+
+    pub(super) fn serve(&mut self, context: &mut Context<'_>, from: ServerId, request: &Message) {
+        let reply = match request.body.kind() {
+            Kind::Put => self.put(context, from, request),
+            Kind::Seal => self.seal(context, from, request),
+            _ => self.read(context, from, request),
+        };
+        if let Some(reply) = reply {
+            context.send(from, reply);
+        }
+    }
+
+    fn begin(
+        &mut self,
+        context: &Context<'_>,
+        (from, request): (ServerId, &Message),
+        task: Task,
+        permit: Option<Permit>,
+    ) -> u64 {
+        self.last_tag += 1;
+        let (tag, request) = (TAGS + self.last_tag, request.reply(request.body.kind()));
+        self.pending.insert(tag, Pending { from, request, task, _permit: permit });
+        context.turn.notify_one();
+        tag
+    }
+
+    fn read(
+        &mut self,
+        context: &mut Context<'_>,
+        from: ServerId,
+        request: &Message,
+    ) -> Option<Message> {
+        let (id, body) = (request.fragment(), &request.body);
+        let is_sealed = |held: &Held| matches!(held.health, Health::Intact | Health::Damaged);
+        if !self.addressed(request).is_some_and(|(held, _)| is_sealed(held)) {
+            // Unless the record places the fragment here, it may have moved and the reader's record is stale.
+            let is_lost = placement(context, request).is_some_and(Base::is_built);
+            return Some(request.reply(if is_lost { Kind::Failed } else { Kind::Busy }));
+        }
+        let blocks = body.first_block..body.first_block.saturating_add(body.blocks);
+        // The store would read an absent piece as zeroes.
+        let extent =
+            blocks_extent(body.stripe, blocks).filter(|_| context.store.holds(id, body.stripe));
+        let Some(extent) = extent else { return Some(request.reply(Kind::Failed)) };
+        let permit = if body.background { context.shared.budget.pieces.take() } else { None };
+        if permit.is_none() && (body.background || self.reading_blocks >= READING_BLOCKS_MAX) {
+            return Some(request.reply(Kind::Busy));
+        }
+        if !body.background {
+            self.reading_blocks += body.blocks;
+            context.pace.serve(context.now);
+        }
+        let tag = self.begin(context, (from, request), Task::Read, permit);
+        let aside = body.background && context.pace.has_clients(context.now);
+        if let Some(found) = context.store.read(id, extent, aside, tag) {
+            self.read_done(context, tag, Ok(found));
+        }
+        None
+    }
+
+    fn put(
+        &mut self,
+        context: &mut Context<'_>,
+        from: ServerId,
+        request: &Message,
+    ) -> Option<Message> {
+        let (id, stripe) = (request.fragment(), request.body.stripe);
+        if let Err(kind) = self.open(context, request) {
+            return Some(request.reply(kind));
+        }
+        if self.held[&id].health != Health::Incomplete || stripe >= ChunkSet::CAPACITY {
+            return Some(request.reply(Kind::Failed));
+        }
+        if let Some(digest) = self.held[&id].digests.get(&stripe) {
+            return Some(stored(request, digest));
+        }
+        let is_in_progress = self.pending.values().any(|other| {
+            other.request.fragment() == id
+                && (other.request.body.stripe == stripe || matches!(other.task, Task::Seal(_)))
+        });
+        let permit = context.shared.budget.pieces.take().filter(|_| !is_in_progress);
+        let Some(piece) = permit.as_ref().and_then(|_| request.piece(CHUNK_BLOCKS)) else {
+            return Some(request.reply(Kind::Busy));
+        };
+        if !context.store.holds(id, stripe) {
+            if context.space.room() == Room::NONE {
+                return Some(request.reply(Kind::Failed));
+            }
+            context.space.claim(id, stripe);
+        }
+        let tag = self.begin(context, (from, request), Task::Put, permit);
+        let checks = self.is_parity(id).then_some(piece.checks);
+        let aside = context.pace.has_clients(context.now);
+        context.store.put_piece((id, stripe), (piece.image, checks), aside, tag);
+        None
+    }
+
+    /// Creates the fragment that a `Put` or `Seal` names, unless it exists.
+    fn open(&mut self, context: &mut Context<'_>, request: &Message) -> Result<(), Kind> {
+        let (id, segment) = (request.fragment(), request.segment());
+        if self.held.contains_key(&id) {
+            return self.addressed(request).map(drop).ok_or(Kind::Failed);
+        }
+        if self.deleted.contains(&id) || context.store.has_given_up(id) {
+            return Err(Kind::Failed);
+        }
+        let column = request.body.column as usize;
+        let is_wanted =
+            |base: &&Base| base.state == BaseState::Building || base.fragments[column].id != id;
+        // The record may still be on its way.
+        let base = placement(context, request).filter(is_wanted).ok_or(Kind::Busy)?;
+        let description = FragmentDescription {
+            segment,
+            id,
+            base: base.id,
+            scheme: base.scheme,
+            epoch: base.epoch,
+            column: column as u8,
+            chunks: base.chunks,
+            hash: None,
+        };
+        context.store.create_fragment(&description);
+        let (description, health) = (Some(description), Health::Incomplete);
+        self.held.insert(id, Held { segment, description, health, digests: BTreeMap::new() });
+        Ok(())
+    }
+
+    fn seal(
+        &mut self,
+        context: &mut Context<'_>,
+        from: ServerId,
+        request: &Message,
+    ) -> Option<Message> {
+        let (id, body) = (request.fragment(), &request.body);
+        if let Err(kind) = self.open(context, request) {
+            return Some(request.reply(kind));
+        }
+        if self.pending.values().any(|other| other.request.fragment() == id) {
+            return Some(request.reply(Kind::Busy));
+        }
+        let held = self.held.get_mut(&id)?;
+        let description = held.description.as_ref()?;
+        let chunks =
+            body.chunks.iter().copied().filter(|chunk| *chunk < ChunkSet::CAPACITY).collect();
+        let mut sealed = FragmentDescription { chunks, ..description.clone() };
+        if held.health == Health::Incomplete && held.digests.keys().copied().eq(0..pieces(&sealed))
+        {
+            sealed.hash = Some(fragment_hash(held.digests.values()));
+        }
+        // The expected hash is empty for a column that a metadata restore could not describe.
+        let expected = body.hashes.get(body.column as usize);
+        let matches = |hash: Hash| expected.is_some_and(|e| e.is_empty() || e[..] == hash);
+        match held.health {
+            _ if !sealed.hash.is_some_and(matches) => {}
+            Health::Incomplete => {
+                let task = Task::Seal(Box::new(sealed.clone()));
+                let tag = self.begin(context, (from, request), task, None);
+                context.store.describe_fragment(&sealed, tag);
+                return None;
+            }
+            Health::Intact if sealed == *description => return Some(request.reply(Kind::Sealed)),
+            Health::Intact | Health::Damaged | Health::Lost => {}
+        }
+        held.digests.clear();
+        Some(request.reply(Kind::Failed))
+    }
+
+    /// Continues after a piece or a description has become durable.
+    pub(super) fn written(&mut self, context: &mut Context<'_>, tag: u64) {
+        let Some(Pending { request, task, .. }) = self.pending.get(&tag) else { return };
+        let (id, stripe) = (request.fragment(), request.body.stripe);
+        let held = self.held.get_mut(&id).filter(|held| held.health == Health::Incomplete);
+        let Some(held) = held else { return self.finish(context, tag, |r| r.reply(Kind::Failed)) };
+        if let Task::Seal(sealed) = task {
+            (held.description, held.health) = (Some((**sealed).clone()), Health::Intact);
+            held.digests.clear();
+            self.changed.insert(held.segment);
+            return self.finish(context, tag, |request| request.reply(Kind::Sealed));
+        }
+        let extent = blocks_extent(stripe, 0..CHUNK_BLOCKS as u32).expect("checked on arrival");
+        let aside = context.pace.has_clients(context.now);
+        context.turn.notify_one();
+        if let Some(found) = context.store.read(id, extent, aside, tag) {
+            self.read_done(context, tag, Ok(found));
+        }
+    }
+
+    pub(super) fn read_done(
+        &mut self,
+        context: &mut Context<'_>,
+        tag: u64,
+        result: Result<Payload, ReadError>,
+    ) {
+        let Some(Pending { request, task, .. }) = self.pending.get(&tag) else { return };
+        let (id, stripe, is_put) =
+            (request.fragment(), request.body.stripe, matches!(task, Task::Put));
+        let first = if is_put { 0 } else { request.body.first_block as usize * 8 };
+        let piece = match result {
+            Ok(image) if self.is_parity(id) => {
+                let wanted = first..first + image.sums.len();
+                let checks = context.store.piece_checks(id, stripe);
+                let checks = checks.filter(|all| all.len() >= wanted.end);
+                checks.map(|all| Piece { image, checks: all.slice(wanted) })
+            }
+            Ok(image) if self.held.contains_key(&id) => Some(Piece::data(image)),
+            Err(error) if error.is_of_these_bytes() => None,
+            Ok(_) | Err(_) => {
+                return self.finish(context, tag, |request| request.reply(Kind::Busy));
+            }
+        };
+        match piece {
+            Some(piece) if is_put => {
+                context.shared.workers.give(Job::Digest { tag, piece }, true);
+                context.turn.notify_one();
+            }
+            Some(piece) => {
+                self.finish(context, tag, |request| request.reply(Kind::Blocks).carrying(piece));
+            }
+            None => {
+                self.damage(context, id, stripe);
+                self.finish(context, tag, |request| request.reply(Kind::Failed));
+            }
+        }
+    }
+
+    pub(super) fn digested(&mut self, context: &mut Context<'_>, tag: u64, digest: &Hash) {
+        let Some(Pending { request, .. }) = self.pending.get(&tag) else { return };
+        if let Some(held) = self.held.get_mut(&request.fragment()) {
+            held.digests.insert(request.body.stripe, *digest);
+            context.counters.stored_bytes.fetch_add(CHUNK_BYTES, Relaxed);
+        }
+        self.finish(context, tag, |request| stored(request, digest));
+    }
+
+    fn finish(
+        &mut self,
+        context: &mut Context<'_>,
+        tag: u64,
+        reply: impl FnOnce(&Message) -> Message,
+    ) {
+        let Some(Pending { from, request, task, .. }) = self.pending.remove(&tag) else { return };
+        if matches!(task, Task::Read) && !request.body.background {
+            self.reading_blocks -= request.body.blocks;
+        }
+        context.send(from, reply(&request));
+    }
+}
+
+/// The base whose record places the requested fragment, or replacement, on this server and in that column.
+fn placement<'a>(context: &Context<'a>, request: &Message) -> Option<&'a Base> {
+    let base = context.base(request.segment(), BaseId(request.body.base))?;
+    let fragment = base.fragments.get(request.body.column as usize)?;
+    let here = context.here(request.fragment());
+    (fragment.location() == here || fragment.replacement == Some(here)).then_some(base)
+}
+
+fn pieces(description: &FragmentDescription) -> u32 {
+    layout(description.scheme, description.chunks.len()).pieces(description.column.into())
+}
+
+fn stored(request: &Message, digest: &Hash) -> Message {
+    let mut reply = request.reply(Kind::Stored);
+    reply.body.hashes.push(digest.to_vec().into());
+    reply
+}

@@ -1,0 +1,374 @@
+//! The fragment service: stores, reads, writes and rebuilds the fragments of erasure-coded data. It never steps a
+//! replica; the primary collects its results as [`FragmentEvent`]s. See docs/internals/erasure.md.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `holder` | this shard's fragments, and requests for them |
+//! | `fetch` | direct and degraded reads |
+//! | `writer` | building a base |
+//! | `rebuild` | building the replacement of a fragment |
+//! | `upkeep` | reports to the meta leader, the rebuild queue and device drain |
+//! | `context` | messages and retries |
+//! | `work` | worker threads and the memory budget |
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod context;
+mod fetch;
+mod holder;
+mod rebuild;
+mod upkeep;
+mod work;
+mod writer;
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use bytes::Bytes;
+use tidewater_proto::{
+    entry::Payload,
+    erasure::{BaseId, ChunkSet, FragmentDescription, FragmentHash},
+    geometry::Extent,
+    ids::{ReplicaId, RunId, SegmentId, ServerId},
+    peer::Refusal,
+    record::SegmentRecord,
+    rpc::{FragmentBody, fragment_body::Kind},
+};
+use tokio::sync::Notify;
+
+pub(crate) use self::work::CodingBudget;
+use self::{
+    context::{Context, Message, Shared},
+    fetch::{ClientRead, Fetches, Purpose},
+    holder::Holder,
+    rebuild::{End, Rebuild},
+    upkeep::Upkeep,
+    work::Done,
+    writer::{Build, BuildError},
+};
+use super::{Shard, ShardReport};
+use crate::store::{ReadError, Recovered};
+
+/// The first store tag of the fragment service. The shard's other tags count up from 1.
+pub(super) const TAGS: u64 = 1 << 63;
+
+/// A result for the primary.
+#[derive(Debug)]
+pub(super) enum FragmentEvent {
+    /// The verified data of a [`Shard::fetch_coded`]. The refusal is `Busy` while fragments may return, and
+    /// `Corrupt` if too few can.
+    Fetched {
+        ticket: u64,
+        result: Result<Payload, Refusal>,
+    },
+    /// Every fragment is durable and verified. `hashes` is indexed by column.
+    Built {
+        segment: SegmentId,
+        base: BaseId,
+        hashes: Vec<FragmentHash>,
+    },
+    BuildFailed {
+        segment: SegmentId,
+        base: BaseId,
+    },
+}
+
+/// A shard's counters for erasure-coded data.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct FragmentCounters {
+    /// Number of fragments on the shard.
+    pub held: AtomicU64,
+    /// Reads of coded data that one fragment answered.
+    pub direct_reads: AtomicU64,
+    /// Reads of coded data that were decoded from other fragments.
+    pub decoded_reads: AtomicU64,
+    /// Reads of coded data that failed or had to be retried.
+    pub failed_reads: AtomicU64,
+    /// Chunk bytes encoded for new bases.
+    pub encoded_bytes: AtomicU64,
+    /// Bytes of pieces written to this shard's fragments.
+    pub stored_bytes: AtomicU64,
+    /// Bytes of pieces written to replacement fragments.
+    pub rebuilt_bytes: AtomicU64,
+    /// Fragments in which a corrupt piece was found.
+    pub damaged: AtomicU64,
+}
+
+/// A shard's fragment service.
+pub(super) struct Fragments {
+    shared: Shared,
+    parts: Parts,
+}
+
+#[derive(Default)]
+struct Parts {
+    holder: Holder,
+    fetches: Fetches,
+    build: Option<Build>,
+    rebuild: Option<Rebuild>,
+    upkeep: Upkeep,
+}
+
+impl Fragments {
+    /// Creates a service that does all work on the caller's thread, deterministically.
+    pub(super) fn new(run: RunId) -> Self {
+        Self { shared: Shared::new(run), parts: Parts::default() }
+    }
+
+    /// Moves the work to threads and shares `budget` with the server's other shards. The result is notified when
+    /// [`Shard::end_turn`] has work to do.
+    pub(super) fn start_threads(&mut self, budget: CodingBudget) -> io::Result<Arc<Notify>> {
+        self.shared.budget = budget;
+        self.shared.workers.start_threads()
+    }
+
+    /// Notes a new record, which the next tick compares with the local fragments.
+    pub(super) fn observe(&mut self, record: &SegmentRecord) {
+        if !record.coding.bases.is_empty() {
+            self.parts.holder.changed.insert(record.segment);
+        }
+    }
+
+    /// Forgets a retired id before the store deletes it.
+    pub(super) fn delete(&mut self, id: ReplicaId) {
+        self.parts.holder.delete(id);
+    }
+
+    /// Notes that the store has abandoned `id`, which may not be a fragment.
+    pub(super) fn lose(&mut self, id: ReplicaId) {
+        self.parts.holder.lose(id);
+    }
+
+    /// Describes all fragments for a restored metadata cluster.
+    pub(super) fn describe(&mut self) -> Vec<FragmentDescription> {
+        self.parts.holder.forget_deletions();
+        self.parts.holder.descriptions().cloned().collect()
+    }
+
+    pub(super) fn has_lone_read(&self) -> bool {
+        self.parts.holder.has_lone_read()
+    }
+}
+
+impl Parts {
+    fn receive(&mut self, context: &mut Context<'_>, from: ServerId, message: &Message) {
+        if matches!(message.body.kind(), Kind::Read | Kind::Put | Kind::Seal) {
+            return self.holder.serve(context, from, message);
+        }
+        if self.fetches.answer(context, message) {
+            return;
+        }
+        if let Some(Err(error)) =
+            self.build.as_mut().map(|b| b.answer(context, &mut self.fetches, message))
+        {
+            self.end_build(context, Err(error));
+        }
+        let end = self.rebuild.as_mut().and_then(|rebuild| rebuild.answer(context, message));
+        self.end_rebuild(context, end);
+    }
+
+    /// Handles local messages and finished work until there is none.
+    fn advance(&mut self, context: &mut Context<'_>) {
+        loop {
+            self.fetches.start_queued(context);
+            let end = self.rebuild.as_mut().and_then(|r| r.advance(context, &mut self.fetches));
+            self.end_rebuild(context, end);
+            let finished = context.shared.workers.finished();
+            if finished.is_empty()
+                && context.shared.local.is_empty()
+                && self.fetches.done.is_empty()
+            {
+                return;
+            }
+            for done in finished {
+                self.worked(context, done);
+            }
+            let here = context.server;
+            while let Some(message) = context.shared.local.pop_front() {
+                self.receive(context, here, &message);
+            }
+            self.deliver_pieces(context);
+        }
+    }
+
+    fn worked(&mut self, context: &mut Context<'_>, done: Done) {
+        match done {
+            Done::Encoded { base, stripe, pieces } => {
+                if let Some(build) = self.build(base) {
+                    build.encoded(context, stripe, pieces);
+                }
+            }
+            Done::Decoded { fetch, piece } => self.fetches.decoded(context, fetch, piece),
+            Done::Digested { tag, digest } => self.holder.digested(context, tag, &digest),
+        }
+    }
+
+    fn deliver_pieces(&mut self, context: &mut Context<'_>) {
+        while let Some((purpose, result)) = self.fetches.done.pop_front() {
+            if let Purpose::Rebuild { stripe } = purpose {
+                let end = self.rebuild.as_mut().and_then(|r| r.fetched(context, stripe, result));
+                self.end_rebuild(context, end);
+                continue;
+            }
+            match self.build.as_mut().map(|build| build.tried(result)) {
+                Some(Ok(false)) | None => {}
+                Some(end) => self.end_build(context, end.map(drop)),
+            }
+        }
+    }
+
+    fn tick(&mut self, context: &mut Context<'_>) {
+        self.fetches.tick(context);
+        if let Some(Err(error)) = self.build.as_mut().map(|b| b.tick(context, &mut self.fetches)) {
+            self.end_build(context, Err(error));
+        }
+        self.upkeep.tick(context, &mut self.holder);
+        if self.rebuild.is_none() {
+            self.rebuild = self.upkeep.next_rebuild(context, &self.holder);
+        }
+        context.counters.held.store(self.holder.ids().len() as u64, Relaxed);
+    }
+
+    fn build(&mut self, base: BaseId) -> Option<&mut Build> {
+        self.build.as_mut().filter(|build| build.id() == base)
+    }
+
+    fn take_build(&mut self) -> Option<Build> {
+        self.fetches.cancel(|purpose| purpose == Purpose::Trial);
+        self.build.take()
+    }
+
+    fn end_build(&mut self, context: &mut Context<'_>, end: Result<(), BuildError>) {
+        let Some(build) = self.take_build() else { return };
+        let (segment, base) = (build.segment, build.id());
+        context.emit(match end {
+            Ok(()) => FragmentEvent::Built { segment, base, hashes: build.hashes() },
+            Err(error) => {
+                tracing::warn!(%segment, %base, %error, "cannot build a base");
+                FragmentEvent::BuildFailed { segment, base }
+            }
+        });
+    }
+
+    fn end_rebuild(&mut self, context: &Context<'_>, end: Option<End>) {
+        if let Some(end) = end
+            && let Some(rebuild) = self.rebuild.take()
+        {
+            self.fetches.cancel(|purpose| matches!(purpose, Purpose::Rebuild { .. }));
+            self.upkeep.rebuild_ended(context.now, rebuild.order, end);
+        }
+    }
+}
+
+impl Shard {
+    fn with_fragments<T>(&mut self, event: impl FnOnce(&mut Parts, &mut Context<'_>) -> T) -> T {
+        let mut context = Context {
+            now: self.now(),
+            server: self.server,
+            shared: &mut self.fragments.shared,
+            store: &mut self.store,
+            space: &mut self.space,
+            pace: &mut self.pace,
+            records: &self.records,
+            peers: &self.peers,
+            counters: &self.counters.fragments,
+            turn: &self.turn,
+        };
+        event(&mut self.fragments.parts, &mut context)
+    }
+
+    /// Reads `extent`, which must lie within one chunk, from a base. Exactly one `Fetched` event follows.
+    pub(super) fn fetch_coded(
+        &mut self,
+        ticket: u64,
+        segment: SegmentId,
+        base: BaseId,
+        extent: Extent,
+    ) {
+        let read = ClientRead { ticket, segment, base, extent, since: self.now() };
+        self.with_fragments(|parts, context| parts.fetches.read(context, read));
+    }
+
+    /// Starts writing the fragments of a base that the record lists as building. Returns false if the server is
+    /// busy with another base. Unless the build is aborted, a `Built` or `BuildFailed` event follows.
+    pub(super) fn begin_base(
+        &mut self,
+        segment: SegmentId,
+        base: BaseId,
+        chunks: ChunkSet,
+    ) -> bool {
+        self.with_fragments(|parts, context| {
+            let build = Build::begin(context, (segment, base), chunks);
+            build.map(|build| parts.build = Some(build)).is_some()
+        })
+    }
+
+    /// Returns the next chunk to pass to [`feed_base`](Self::feed_base), if memory and the rebuild rate allow.
+    pub(super) fn next_base_chunk(&mut self, base: BaseId) -> Option<u32> {
+        self.with_fragments(|parts, context| parts.build(base)?.next_chunk(context))
+    }
+
+    /// Supplies a whole chunk. With `None`, the base stores zeroes, and the chunk must never refer to it.
+    pub(super) fn feed_base(&mut self, base: BaseId, chunk: u32, data: Option<Payload>) {
+        self.with_fragments(|parts, context| {
+            if let Some(build) = parts.build(base) {
+                build.feed(context, chunk, data);
+            }
+        });
+    }
+
+    /// Stops writing a base. Its fragments stay until a record retires them.
+    pub(super) fn abort_base(&mut self, base: BaseId) {
+        if self.fragments.parts.build(base).is_some() {
+            self.fragments.parts.take_build();
+        }
+    }
+
+    pub(super) fn take_fragment_events(&mut self) -> Vec<FragmentEvent> {
+        std::mem::take(&mut self.fragments.shared.events)
+    }
+
+    pub(super) fn advance_fragments(&mut self) {
+        self.with_fragments(Parts::advance);
+    }
+
+    pub(super) fn tick_fragments(&mut self) {
+        self.with_fragments(Parts::tick);
+        for report in std::mem::take(&mut self.fragments.parts.upkeep.reports) {
+            self.report(ShardReport::Coding(report));
+        }
+    }
+
+    pub(super) fn recover_fragment(&mut self, found: &Recovered) {
+        self.fragments.parts.holder.recover(&mut self.store, found);
+    }
+
+    pub(super) fn fragment_frame(&mut self, from: ServerId, body: FragmentBody, data: Bytes) {
+        self.with_fragments(|parts, context| parts.receive(context, from, &Message { body, data }));
+    }
+
+    pub(super) fn fragment_read(&mut self, tag: u64, result: Result<Payload, ReadError>) {
+        self.with_fragments(|parts, context| parts.holder.read_done(context, tag, result));
+    }
+
+    pub(super) fn fragment_written(&mut self, tag: u64) {
+        self.with_fragments(|parts, context| parts.holder.written(context, tag));
+    }
+
+    /// Passes on the scrub's verdict on a chunk of `id`, which may not be a fragment.
+    pub(super) fn fragment_scrubbed(&mut self, id: ReplicaId, extent: Extent, is_corrupt: bool) {
+        let stripe = extent.chunks().start;
+        self.with_fragments(|parts, context| {
+            if is_corrupt {
+                parts.holder.damage(context, id, stripe);
+            } else {
+                parts.holder.scrubbed(context, id, stripe);
+            }
+        });
+    }
+}
