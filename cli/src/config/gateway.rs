@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{TlsFile, TopologyFile};
+use super::{Count, TlsFile, TopologyFile};
 use crate::units::Span;
 
 /// `tidewater gateway run --config FILE`; flags override keys.
@@ -30,6 +30,10 @@ pub(crate) struct GatewayFile {
     /// How long a request waits for unavailable servers before failing with EIO (default 10m)
     #[arg(long)]
     pub(crate) io_timeout: Option<Span>,
+    /// Most event loops over which exports are spread, or `auto` for one per core (default auto)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) threads: Option<Count>,
     /// Also export every other volume, attached only while it has clients
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -109,6 +113,7 @@ impl GatewayFile {
             tls: self.tls.overridden(flags.tls),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
             io_timeout: flags.io_timeout.or(self.io_timeout),
+            threads: flags.threads.or(self.threads),
             export_all: flags.export_all || self.export_all,
             topology: self.topology.overridden(flags.topology),
             export: self.export,

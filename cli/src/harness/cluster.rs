@@ -509,6 +509,7 @@ impl Cluster {
             tls: TlsFile::default(),
             metrics_listen: Some(place.metrics),
             io_timeout: None,
+            threads: None,
             export_all: false,
             topology: TopologyFile::default(),
             export: exports.iter().map(export_file).collect(),

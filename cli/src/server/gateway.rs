@@ -18,9 +18,9 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{GatewayVerb, file_or_default, set_up_process, stop_signal};
+use super::{GatewayVerb, file_or_default, resources::Resources, set_up_process, stop_signal};
 use crate::{
-    config::{ExportFile, GatewayFile, ModeName, TakeOverName, warn_of_plaintext},
+    config::{Count, ExportFile, GatewayFile, ModeName, TakeOverName, warn_of_plaintext},
     failure::{Code, Failure},
     metrics::{self, Exposition},
 };
@@ -61,7 +61,7 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     }
     file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
     set_up_process();
-    // The gateway's future stays on one thread.
+    // The gateway's future stays on this thread, and starts others for further exports.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(anyhow::Error::from)?.block_on(serve(file, template, reload))
 }
@@ -81,13 +81,17 @@ async fn serve(
 ) -> Result<(), Failure> {
     let (stop, metrics_listen) = (stop_signal()?, file.metrics_listen);
     let inherited = inherited().map_err(anyhow::Error::from)?;
+    let threads = match file.threads {
+        Some(Count::Exactly(threads)) => threads,
+        Some(Count::Auto) | None => Resources::detect().cores,
+    };
     let config = library_config(file, !inherited.is_empty());
     let (lists, reloads) = mpsc::channel(1);
     let gateway = match template {
         Some(template) => Gateway::exporting_all(config, template)?,
         None => Gateway::new(config)?,
     };
-    let gateway = gateway.listen_on(inherited).reload_from(reloads);
+    let gateway = gateway.threads(threads).listen_on(inherited).reload_from(reloads);
     let figures = gateway.metrics();
     let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, move || {
         let mut out = Exposition::default();

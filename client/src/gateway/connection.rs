@@ -4,18 +4,16 @@
 //! Executing the abandoned requests afterwards would overwrite that data, so this module checks for a
 //! disconnect before it starts requests that were delayed.
 
-use std::{future::Future, io, os::fd::AsFd, pin::pin, rc::Rc, time::Duration};
+use std::{future::Future, io, pin::pin, rc::Rc, time::Duration};
 
 use futures::{
     FutureExt as _, StreamExt as _,
     future::{Fuse, FusedFuture as _},
     stream::FuturesUnordered,
 };
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tidewater_proto::tls::Caller;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
-    net::{tcp, unix},
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -27,6 +25,7 @@ use super::{
     outbox::Outbox,
     server::Server,
     starttls::Greeted,
+    transport::Incoming,
 };
 use crate::{
     buffer_sizer::BufferSizer,
@@ -73,34 +72,32 @@ pub(crate) enum Ended {
     HandshakeTimeout,
     #[error("the export was withdrawn")]
     Withdrawn,
+    #[error("connection continues on its export's event loop")]
+    Moving,
     #[error("gateway is stopping")]
     Stopping,
     #[error("connection failed: {0}")]
     Io(#[from] io::Error),
 }
 
-/// The read half of a client connection.
-pub(crate) trait Incoming: AsyncRead + Unpin {
-    /// Returns whether the client has closed its side, even if unread data remains.
-    fn has_left(&self) -> bool;
+/// The state of a client connection that does not depend on an event loop.
+struct Client<R: Incoming> {
+    reader: R,
+    writer: R::Writer,
+    session: Session,
+    sizer: BufferSizer,
+    out: Outbox,
+    heard: Heard,
 }
 
-impl Incoming for tcp::OwnedReadHalf {
-    fn has_left(&self) -> bool {
-        is_closed(self.as_ref())
-    }
-}
-
-impl Incoming for unix::OwnedReadHalf {
-    fn has_left(&self) -> bool {
-        is_closed(self.as_ref())
-    }
-}
-
-pub(super) fn is_closed(socket: &impl AsFd) -> bool {
-    let closed = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
-    let mut polled = [PollFd::new(socket, PollFlags::RDHUP)];
-    poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().intersects(closed)
+/// The client's latest input, as far as it matters for recognising abandoned requests.
+#[derive(Clone, Copy)]
+struct Heard {
+    at: Instant,
+    /// The number of connections that the gateway had accepted by then.
+    accepted: u64,
+    /// Whether the buffered input may be stale.
+    is_late: bool,
 }
 
 struct Finished {
@@ -110,10 +107,11 @@ struct Finished {
 }
 
 /// State of a client connection. `F` is the future of one request; it is generic to avoid boxing.
-struct Connection<R, W, D, F> {
+struct Connection<R: Incoming, D, F> {
     reader: R,
-    writer: W,
-    server: Rc<Server<D>>,
+    writer: R::Writer,
+    metrics: GatewayMetrics,
+    heard: Heard,
     session: Session,
     sizer: BufferSizer,
     /// The exports offered in the handshake. Emptied once the client has chosen.
@@ -156,18 +154,13 @@ pub(crate) async fn turn_away(
 }
 
 /// Serves a client until it disconnects or `stop` is cancelled, then waits for its in-flight requests.
-pub(super) async fn serve<R, W, D>(
+pub(super) async fn serve<R: Incoming, D: LocalBlockDevice>(
     reader: R,
-    writer: W,
+    writer: R::Writer,
     server: Rc<Server<D>>,
     stop: CancellationToken,
     greeted: Option<Greeted>,
-) -> Ended
-where
-    R: Incoming,
-    W: AsyncWrite + Unpin,
-    D: LocalBlockDevice,
-{
+) -> Ended {
     let caller = greeted.as_ref().map_or(&Caller::Trusted, |greeted| &greeted.caller);
     let ((mut session, offered), catalog) = (server.session(caller), server.catalog(caller));
     if catalog.is_some() {
@@ -176,54 +169,94 @@ where
     if let Some(Greeted { caller, input }) = greeted {
         session.resume(&input, caller != Caller::Trusted);
     }
-    let mut connection = Connection {
-        reader,
-        writer,
-        server,
-        session,
-        sizer: BufferSizer::default(),
-        offered,
-        catalog,
-        export: None,
-        execute: execute::<D>,
-        running: FuturesUnordered::new(),
-        out: Outbox::default(),
-        loss: false,
-        failures: (None, 0),
-    };
-    let ended = match connection.run(&stop).await {
-        Ok(ended) => match timeout(GRACE, connection.finish(ended)).await {
-            Ok(ended) => ended,
-            Err(_) => Ended::Left,
-        },
-        Err(error) => Ended::Io(error),
-    };
-    if connection.loss && matches!(ended, Ended::Left | Ended::Io(_)) {
-        // The client may have missed the `Lost` error. Reporting it twice is harmless.
-        connection.report_loss_again();
+    let metrics = server.metrics().clone();
+    let heard = Heard { at: Instant::now(), accepted: metrics.accepted(), is_late: false };
+    let (sizer, out) = Default::default();
+    let client = Client { reader, writer, session, sizer, out, heard };
+    let mut connection = Connection::new(client, metrics, execute::<D>);
+    (connection.offered, connection.catalog) = (offered, catalog);
+    match connection.run(&stop).await {
+        Ok(Ended::Moving) => connection.move_home(stop).await,
+        outcome => connection.end(outcome).await,
     }
-    connection.detach().await;
-    ended
 }
 
-impl<R, W, D, F> Connection<R, W, D, F>
+impl<R, D, F> Connection<R, D, F>
 where
     R: Incoming,
-    W: AsyncWrite + Unpin,
     D: LocalBlockDevice,
     F: Future<Output = Finished> + 'static,
 {
+    fn new(
+        client: Client<R>,
+        metrics: GatewayMetrics,
+        execute: fn(Rc<Export<D>>, Request) -> F,
+    ) -> Self {
+        let Client { reader, writer, session, sizer, out, heard } = client;
+        Self {
+            reader,
+            writer,
+            metrics,
+            heard,
+            session,
+            sizer,
+            offered: Vec::new(),
+            catalog: None,
+            export: None,
+            execute,
+            running: FuturesUnordered::new(),
+            out,
+            loss: false,
+            failures: (None, 0),
+        }
+    }
+
+    /// Serves the rest of the connection on the event loop of the chosen export. No request has started yet, and
+    /// the open session keeps the export from closing in between.
+    async fn move_home(self, stop: CancellationToken) -> Ended {
+        let Self { reader, writer, metrics, heard, session, sizer, export, out, .. } = self;
+        let (export, open) = export.expect("a connection moves after it has chosen an export");
+        let home = export.home().expect("only an export with a home makes a connection move");
+        let served = home.call(move |export| async move {
+            let (reader, writer) = match reader.rebind(writer) {
+                Ok(halves) => halves,
+                Err(error) => return Ended::Io(error),
+            };
+            let client = Client { reader, writer, session, sizer, out, heard };
+            let mut connection = Connection::new(client, metrics, execute);
+            connection.export = Some((export, open));
+            let outcome = connection.run(&stop).await;
+            connection.end(outcome).await
+        });
+        served.await.unwrap_or(Ended::Stopping)
+    }
+
+    /// Closes the connection after [`run`](Self::run), and waits for its in-flight requests.
+    async fn end(mut self, outcome: io::Result<Ended>) -> Ended {
+        let ended = match outcome {
+            Ok(ended) => timeout(GRACE, self.finish(ended)).await.unwrap_or(Ended::Left),
+            Err(error) => Ended::Io(error),
+        };
+        if self.loss && matches!(ended, Ended::Left | Ended::Io(_)) {
+            // The client may have missed the `Lost` error. Reporting it twice is harmless.
+            self.report_loss_again();
+        }
+        self.detach().await;
+        ended
+    }
+
     async fn run(&mut self, stop: &CancellationToken) -> io::Result<Ended> {
-        let (mut waited, mut has_read) = (false, false);
+        // Requests that were sent with the handshake have waited for the connection to move.
+        let (mut waited, mut has_read) = (false, self.export.is_some());
         let (mut answered, mut stalled) = (Instant::now(), false);
-        let (mut heard, mut known) = (Instant::now(), self.server.metrics().accepted());
-        // Whether the input may be stale, and when the first reply was sent after that suspicion arose.
-        let (mut is_late, mut told) = (false, None::<Instant>);
+        let Heard { at: mut heard, accepted: mut known, mut is_late } = self.heard;
+        // When the first reply was sent after the input became suspect.
+        let mut told = None::<Instant>;
         let (mut stopped, mut undecided) = (pin!(stop.cancelled()), pin!(sleep(HANDSHAKE_MAX)));
         let mut withdrawn = pin!(Fuse::terminated());
         loop {
             // Buffered requests may have been superseded by newer ones on another connection.
-            let others = self.server.metrics().connections() > 1;
+            let others = self.metrics.connections() > 1;
             if waited && others && std::mem::take(&mut stalled) {
                 self.probe_client().await?;
             }
@@ -260,6 +293,11 @@ where
                     }
                     None => None,
                 },
+                Next::Move => {
+                    is_late &= !self.session.input().is_empty();
+                    self.heard = Heard { at: heard, accepted: known, is_late };
+                    return Ok(Ended::Moving);
+                }
                 Next::Close(why) => return Ok(Ended::Closed(why)),
                 Next::Withdrawn => return Ok(Ended::Withdrawn),
             };
@@ -292,10 +330,10 @@ where
                     has_read = true;
                     // This data may have been delayed in the network and already resent on another
                     // connection.
-                    let accepted = self.server.metrics().accepted();
+                    let accepted = self.metrics.accepted();
                     let silent = heard.elapsed();
                     is_late |= silent > RECONNECT_THRESHOLD && accepted > known
-                        || silent > FAILOVER_THRESHOLD && self.server.metrics().connections() > 1;
+                        || silent > FAILOVER_THRESHOLD && self.metrics.connections() > 1;
                     (heard, known) = (Instant::now(), accepted);
                 }
                 () = &mut stopped => return Ok(Ended::Stopping),
@@ -341,8 +379,12 @@ where
                     if export.disconnected().is_cancelled() {
                         return Next::Withdrawn;
                     }
-                    let session = OpenSession::new(export.counters());
+                    let (session, moves) =
+                        (OpenSession::new(export.counters()), export.home().is_some());
                     self.export = Some((export, session));
+                    if moves {
+                        return Next::Move;
+                    }
                 }
                 Step::Request(request) => self.start(request),
                 Step::Full => return Next::Wait,
@@ -364,7 +406,7 @@ where
     /// Queues the reply to a finished request.
     fn queue(&mut self, finished: Finished) {
         if let Some((export, _)) = &self.export {
-            count(&self.server, export, &finished);
+            count(&self.metrics, export, &finished);
         }
         self.loss |= is_loss(&finished);
         let Finished { cookie, cost_bytes, answer } = finished;
@@ -430,12 +472,12 @@ where
     /// Closes the socket and completes the in-flight requests. The connection counts against the limit until
     /// then, so that reconnecting clients cannot accumulate unbounded work (INV-BOUND).
     async fn detach(self) {
-        let Self { reader, writer, export, session, mut running, server, .. } = self;
+        let Self { reader, writer, export, session, mut running, metrics, .. } = self;
         drop((reader, writer, session));
         let Some((export, open)) = export else { return };
         drop(open);
         while let Some(finished) = running.next().await {
-            count(&server, &export, &finished);
+            count(&metrics, &export, &finished);
             if is_loss(&finished) {
                 export.loss_untold();
             }
@@ -446,6 +488,7 @@ where
 enum Next {
     Read(usize),
     Wait,
+    Move,
     Close(Close),
     Withdrawn,
 }
@@ -454,9 +497,9 @@ fn is_loss(finished: &Finished) -> bool {
     matches!(&finished.answer, Answer::Failed(error) if error.kind == Kind::Lost)
 }
 
-fn count<D: LocalBlockDevice>(server: &Server<D>, export: &Export<D>, finished: &Finished) {
+fn count<D: LocalBlockDevice>(metrics: &GatewayMetrics, export: &Export<D>, finished: &Finished) {
     let failed = matches!(finished.answer, Answer::Failed(_));
-    server.metrics().request_finished(export.counters(), failed);
+    metrics.request_finished(export.counters(), failed);
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES};
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    hosted::Home,
     metrics::{ExportCounters, GatewayMetrics},
     range_lock::RangeLock,
 };
@@ -35,6 +36,14 @@ pub struct Export<D> {
     lock: RangeLock,
     counters: Arc<ExportCounters>,
     shared: bool,
+    disconnect: CancellationToken,
+    /// Set if connections move to another export once they have chosen this one.
+    home: Option<Home>,
+}
+
+/// The state that an export shares with the export at its [`Home`].
+pub(super) struct Link {
+    counters: Arc<ExportCounters>,
     disconnect: CancellationToken,
 }
 
@@ -71,7 +80,17 @@ impl<D: LocalBlockDevice> Export<D> {
         let (name, description) = (name.into(), description.into());
         let user = (name.clone(), String::new());
         let (lock, counters, disconnect) = Default::default();
-        Self { name, description, user, device, lock, counters, shared: false, disconnect }
+        Self {
+            name,
+            description,
+            user,
+            device,
+            lock,
+            counters,
+            shared: false,
+            disconnect,
+            home: None,
+        }
     }
 
     /// Marks the device as shared with other gateways. Its size must be a multiple of 4 KiB.
@@ -84,6 +103,19 @@ impl<D: LocalBlockDevice> Export<D> {
     #[must_use]
     pub fn used_by(self, volume: impl Into<String>, program: impl Into<String>) -> Self {
         Self { user: (volume.into(), program.into()), ..self }
+    }
+
+    pub(super) fn link(&self) -> Link {
+        Link { counters: Arc::clone(&self.counters), disconnect: self.disconnect.clone() }
+    }
+
+    /// Hands connections to the export at `home`, which `link` came from.
+    pub(super) fn served_at(self, home: Home, link: Link) -> Self {
+        Self { counters: link.counters, disconnect: link.disconnect, home: Some(home), ..self }
+    }
+
+    pub(super) fn home(&self) -> Option<&Home> {
+        self.home.as_ref()
     }
 
     /// The name that certificates must grant.

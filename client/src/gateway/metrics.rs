@@ -54,7 +54,8 @@ pub(crate) struct ExportCounters {
 impl ExportCounters {
     /// Whether the export has neither clients nor requests in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.sessions.load(Ordering::Relaxed) == 0 && self.in_flight.load(Ordering::Relaxed) == 0
+        // A session counts its requests before it closes, so `sessions` must be read first.
+        self.sessions.load(Ordering::Acquire) == 0 && self.in_flight.load(Ordering::Acquire) == 0
     }
 }
 
@@ -87,7 +88,7 @@ impl OpenSession {
 
 impl Drop for OpenSession {
     fn drop(&mut self) {
-        self.0.sessions.fetch_sub(1, Ordering::Relaxed);
+        self.0.sessions.fetch_sub(1, Ordering::Release);
     }
 }
 
@@ -143,7 +144,7 @@ impl GatewayMetrics {
     pub(crate) fn request_finished(&self, export: &ExportCounters, failed: bool) {
         export.requests.fetch_add(1, Ordering::Relaxed);
         export.failed.fetch_add(failed.into(), Ordering::Relaxed);
-        if export.in_flight.fetch_sub(1, Ordering::Relaxed) == 1 {
+        if export.in_flight.fetch_sub(1, Ordering::Release) == 1 {
             self.0.finished.notify_waiters();
         }
     }

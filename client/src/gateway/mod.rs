@@ -1,11 +1,14 @@
 //! The NBD gateway: exports volumes, or any other block device, over TCP and unix sockets.
 //!
-//! Everything runs on one thread: the connections, and the sessions of the volumes. A request is
+//! One event loop accepts clients, runs their handshakes and manages the exports. Each export is assigned to a
+//! loop, which runs its volume's session and, after the handshake, all of its connections. A request is therefore
 //! handled where it is read, without a task of its own and without a hop to another thread.
 
 mod config;
 mod connection;
 mod export;
+mod hosted;
+mod loops;
 mod metrics;
 mod on_demand;
 mod opening;
@@ -13,8 +16,9 @@ mod outbox;
 mod range_lock;
 mod server;
 mod starttls;
+mod transport;
 
-use std::{error::Error, future::Future, rc::Rc, sync::Arc, time::Duration};
+use std::{error::Error, future::Future, num::NonZeroUsize, rc::Rc, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use tokio::{
@@ -29,11 +33,10 @@ pub use export::Export;
 pub use metrics::GatewayMetrics;
 pub use server::{ListenError, Listeners, Server};
 
-use self::opening::Exports;
+use self::{hosted::Hosted, loops::Loops, opening::Exports};
 use crate::{
-    open::{Mode, Open},
-    session::{CloseError, LocalVolume, OpenError},
-    stats::VolumeStats,
+    open::Open,
+    session::{CloseError, OpenError},
 };
 
 /// Timeout for graceful shutdown, since in-flight requests may be waiting for dead servers.
@@ -88,6 +91,7 @@ pub struct Gateway {
     reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
     /// The settings of on-demand exports.
     template: Option<ExportConfig>,
+    threads: NonZeroUsize,
 }
 
 /// Runs a gateway until `shutdown` resolves.
@@ -146,7 +150,7 @@ impl Gateway {
             }
         }
         let (metrics, listeners, more, reloads) = Default::default();
-        Ok(Self { config, metrics, listeners, more, reloads, template })
+        Ok(Self { config, metrics, listeners, more, reloads, template, threads: NonZeroUsize::MIN })
     }
 
     /// Adds the exports received from `more` while the gateway runs. Duplicate names are ignored.
@@ -163,6 +167,15 @@ impl Gateway {
     #[must_use]
     pub fn reload_from(self, reloads: mpsc::Receiver<Vec<ExportConfig>>) -> Self {
         Self { reloads: Some(reloads), ..self }
+    }
+
+    /// Spreads the exports over at most `threads` event loops, including the one that calls [`run`](Self::run).
+    /// The default is one.
+    ///
+    /// All connections of an export share its loop. A thread starts only when every running loop has an export.
+    #[must_use]
+    pub fn threads(self, threads: NonZeroUsize) -> Self {
+        Self { threads, ..self }
     }
 
     /// Adds already bound sockets to those in the configuration.
@@ -211,7 +224,8 @@ impl Gateway {
         server.demands = self.template.is_some().then_some(demand);
         let server = Rc::new(server);
         tokio::pin!(shutdown);
-        let mut exports = Exports::of(&self, &server, &stop);
+        let loops = Loops::new(self.threads);
+        let mut exports = Exports::of(&self, &loops, &server, &stop);
         tokio::select! {
             first = exports.first() => first?,
             () = &mut shutdown => {
@@ -252,9 +266,10 @@ impl Gateway {
     /// Attaches the volume of an export, unless `stop` comes first.
     async fn open(
         &self,
+        loops: &Loops,
         export: &ExportConfig,
         stop: &CancellationToken,
-    ) -> Result<Export<LocalVolume>, GatewayError> {
+    ) -> Result<Export<Hosted>, GatewayError> {
         let mut open =
             Open::with_mode(export.mode).program(export.program.as_str(), export.instance.as_str());
         open = open.topology(self.config.topology.clone()).given_up_at(stop.clone());
@@ -266,19 +281,15 @@ impl Gateway {
             TakeOver::Own => open.take_over_own(),
             TakeOver::Any => open.take_over(),
         };
-        let stats = Arc::new(VolumeStats::default());
-        let (endpoints, shown) = (&self.config.endpoints, Arc::clone(&stats));
-        let volume = LocalVolume::open(endpoints, &export.volume, &open, stats).await?;
-        self.metrics.add_volume(&export.volume, &export.program, shown);
+        let opened = hosted::open(loops, self.config.endpoints.clone(), export, open).await?;
+        let stats = Arc::clone(opened.device().stats());
+        self.metrics.add_volume(&export.volume, &export.program, stats);
         tracing::info!(export = export.name(), volume = %export.volume, "exported");
-        let description = format!("Tidewater volume {}", export.volume);
-        let opened = Export::new(export.name(), description, volume)
-            .used_by(&*export.volume, &*export.program);
-        Ok(if export.mode == Mode::Shared { opened.shared() } else { opened })
+        Ok(opened)
     }
 }
 
-async fn close_all(exports: &[Rc<Export<LocalVolume>>]) -> Result<(), GatewayError> {
+async fn close_all(exports: &[Rc<Export<Hosted>>]) -> Result<(), GatewayError> {
     let mut failed = None;
     for export in exports {
         let name = export.name().to_owned();

@@ -33,14 +33,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Export, ExportConfig, Gateway, GatewayError, Server, TakeOver, close_all,
+    hosted::Hosted,
+    loops::Loops,
     on_demand::{Demand, Reply},
 };
-use crate::{
-    cluster::Cluster,
-    device::LocalBlockDevice as _,
-    open::Mode,
-    session::{LocalVolume, OpenError},
-};
+use crate::{cluster::Cluster, device::LocalBlockDevice as _, open::Mode, session::OpenError};
 
 /// Pause before a volume that could not be attached is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -57,7 +54,7 @@ const LINGER: Duration = Duration::from_secs(1);
 /// Timeout for checking the name of an attached on-demand export. Without an answer, the export is served.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Shared = Rc<Export<LocalVolume>>;
+type Shared = Rc<Export<Hosted>>;
 
 /// An export that should be offered.
 struct Wanted {
@@ -98,7 +95,8 @@ enum Done {
 /// All exports of a gateway, by name.
 pub(super) struct Exports<'a> {
     gateway: &'a Gateway,
-    server: &'a Server<LocalVolume>,
+    loops: &'a Loops,
+    server: &'a Server<Hosted>,
     stop: &'a CancellationToken,
     wanted: BTreeMap<String, Wanted>,
     /// Names in the configuration or its latest reload.
@@ -120,12 +118,13 @@ impl<'a> Exports<'a> {
     /// Starts attaching the gateway's configured exports.
     pub(super) fn of(
         gateway: &'a Gateway,
-        server: &'a Server<LocalVolume>,
+        loops: &'a Loops,
+        server: &'a Server<Hosted>,
         stop: &'a CancellationToken,
     ) -> Self {
         let (wanted, listed, attached, busy, under_way, lost) = Default::default();
         let mut exports =
-            Self { gateway, server, stop, wanted, listed, attached, busy, under_way, lost };
+            Self { gateway, loops, server, stop, wanted, listed, attached, busy, under_way, lost };
         exports.list(gateway.config.exports.clone());
         exports.reconcile();
         exports
@@ -170,7 +169,7 @@ impl<'a> Exports<'a> {
         &mut self,
         mut more: Option<mpsc::Receiver<ExportConfig>>,
         mut reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
-        mut demands: mpsc::Receiver<Demand<LocalVolume>>,
+        mut demands: mpsc::Receiver<Demand<Hosted>>,
     ) {
         let (mut tick, mut check) = (interval(TICK), interval(CHECK_INTERVAL));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -231,7 +230,7 @@ impl<'a> Exports<'a> {
         self.wanted.insert(wanted.config.name().to_owned(), wanted);
     }
 
-    fn demand(&mut self, demand: Demand<LocalVolume>) {
+    fn demand(&mut self, demand: Demand<Hosted>) {
         let (gateway, stop) = (self.gateway, self.stop);
         match demand {
             Demand::Names(reply) => {
@@ -464,7 +463,13 @@ impl<'a> Exports<'a> {
         for (name, wanted) in &self.wanted {
             let is_due = wanted.due.is_some_and(|due| due <= now);
             if is_due && !self.attached.contains_key(name) && self.busy.insert(name.clone()) {
-                let open = open(self.gateway, wanted.config.clone(), self.attached(), self.stop);
+                let open = open(
+                    self.gateway,
+                    self.loops,
+                    wanted.config.clone(),
+                    self.attached(),
+                    self.stop,
+                );
                 self.under_way.push(open.boxed_local());
             }
         }
@@ -473,13 +478,14 @@ impl<'a> Exports<'a> {
 
 async fn open(
     gateway: &Gateway,
+    loops: &Loops,
     config: ExportConfig,
     others: Vec<Shared>,
     stop: &CancellationToken,
 ) -> Done {
     let opened = async {
         check_other(&others, gateway, &config).await?;
-        gateway.open(&config, stop).await.map(Rc::new)
+        gateway.open(loops, &config, stop).await.map(Rc::new)
     };
     let opened = opened.await;
     Done::Opened(config, opened)

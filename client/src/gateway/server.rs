@@ -4,7 +4,7 @@ use std::{
     cell::{Cell, RefCell},
     io,
     net::SocketAddr,
-    os::{fd::AsFd, unix::fs::FileTypeExt as _},
+    os::unix::fs::FileTypeExt as _,
     path::{Path, PathBuf},
     rc::Rc,
     time::Duration,
@@ -12,11 +12,10 @@ use std::{
 
 use tidewater_proto::{
     socket,
-    tls::{self, Caller, Mode, Transport},
+    tls::{self, Caller, Mode},
 };
 use tokio::{
-    io::AsyncWrite,
-    net::{TcpListener, TcpStream, UnixListener, UnixStream},
+    net::{TcpListener, UnixListener},
     sync::mpsc,
     task::{JoinSet, spawn_local},
     time::sleep,
@@ -24,11 +23,12 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    connection::{self, Ended, Incoming},
+    connection::{self, Ended},
     export::Export,
     metrics::GatewayMetrics,
     on_demand::{Catalog, Demand},
     starttls::{self, Offer},
+    transport::Socket,
 };
 use crate::{
     device::LocalBlockDevice,
@@ -267,7 +267,7 @@ impl<D: LocalBlockDevice> Server<D> {
                         tracing::debug!(%peer, %error, "cannot configure the client socket");
                         continue;
                     }
-                    self.welcome(socket, TcpStream::into_split, true, &stop);
+                    self.welcome(socket, true, &stop);
                 }
                 Err(error) => refused(&error).await,
             }
@@ -282,7 +282,7 @@ impl<D: LocalBlockDevice> Server<D> {
     ) {
         while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
             match accepted {
-                Ok((socket, _)) => self.welcome(socket, UnixStream::into_split, false, &stop),
+                Ok((socket, _)) => self.welcome(socket, false, &stop),
                 Err(error) => refused(&error).await,
             }
         }
@@ -290,17 +290,7 @@ impl<D: LocalBlockDevice> Server<D> {
         drop(listener);
     }
 
-    fn welcome<S, R, W>(
-        self: &Rc<Self>,
-        socket: S,
-        split: fn(S) -> (R, W),
-        is_tcp: bool,
-        stop: &CancellationToken,
-    ) where
-        S: Transport + AsFd,
-        R: Incoming + 'static,
-        W: AsyncWrite + Unpin + 'static,
-    {
+    fn welcome(self: &Rc<Self>, socket: impl Socket, is_tcp: bool, stop: &CancellationToken) {
         let Some(open) = self.metrics.connection_opened(self.max_connections) else {
             tracing::warn!(
                 limit = self.max_connections,
@@ -310,7 +300,7 @@ impl<D: LocalBlockDevice> Server<D> {
             if Rc::strong_count(&self.surplus) <= SURPLUS_MAX {
                 let counted = Rc::clone(&self.surplus);
                 spawn_local(async move {
-                    let (read, write) = split(socket);
+                    let (read, write) = socket.halves();
                     connection::turn_away(read, write).await;
                     drop(counted);
                 });
@@ -321,7 +311,7 @@ impl<D: LocalBlockDevice> Server<D> {
         spawn_local(async move {
             let ended = match tls::current() {
                 Ok(None) => {
-                    let (read, write) = split(socket);
+                    let (read, write) = socket.halves();
                     connection::serve(read, write, server, stop, None).await
                 }
                 Ok(Some(credentials)) => {

@@ -2,23 +2,28 @@
 
 use std::{
     io,
-    os::fd::{AsFd, OwnedFd},
+    os::fd::OwnedFd,
     pin::Pin,
     rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll},
     time::Duration,
 };
 
 use tidewater_proto::tls::{Caller, Credentials, Stream, Transport};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf, ReadHalf},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf},
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    connection::{self, Ended, Incoming, is_closed},
+    connection::{self, Ended},
     server::Server,
+    transport::{Incoming, Movable, Socket, is_closed},
 };
 use crate::{
     device::LocalBlockDevice,
@@ -49,6 +54,8 @@ struct Reader {
     half: ReadHalf<Stream>,
     /// A duplicate of the socket, for detecting a disconnect below the TLS layer.
     socket: OwnedFd,
+    /// The flag of the [`Movable`] below the TLS layer.
+    has_moved: Arc<AtomicBool>,
 }
 
 impl AsyncRead for Reader {
@@ -62,25 +69,33 @@ impl AsyncRead for Reader {
 }
 
 impl Incoming for Reader {
+    type Writer = WriteHalf<Stream>;
+
     fn has_left(&self) -> bool {
         is_closed(&self.socket)
+    }
+
+    fn rebind(self, writer: Self::Writer) -> io::Result<(Self, Self::Writer)> {
+        self.has_moved.store(true, Ordering::Relaxed);
+        Ok((self, writer))
     }
 }
 
 /// Negotiates TLS, then serves the client.
 pub(super) async fn serve<D: LocalBlockDevice>(
-    socket: impl Transport + AsFd,
+    socket: impl Socket,
     offer: Offer,
     server: Rc<Server<D>>,
     stop: CancellationToken,
 ) -> io::Result<Ended> {
     let duplicate = socket.as_fd().try_clone_to_owned()?;
+    let (socket, has_moved) = Movable::new(socket);
     let upgraded = stop.run_until_cancelled(timeout(UPGRADE_MAX, upgrade(socket, &offer))).await;
     let Some(upgraded) = upgraded else { return Ok(Ended::Stopping) };
     let (stream, input) = upgraded??;
     let greeted = Greeted { caller: stream.caller(), input };
     let (half, writer) = tokio::io::split(stream);
-    let reader = Reader { half, socket: duplicate };
+    let reader = Reader { half, socket: duplicate, has_moved };
     Ok(connection::serve(reader, writer, server, stop, Some(greeted)).await)
 }
 

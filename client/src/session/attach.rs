@@ -4,7 +4,10 @@ use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
     rc::Rc,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -98,7 +101,7 @@ pub(crate) struct Session<D: Dial> {
     pub(crate) io_timeout: Duration,
     pub(crate) token: Cell<Token>,
     /// Set once the attachment has ended. All further operations fail immediately.
-    pub(crate) fenced: Cell<bool>,
+    pub(crate) fenced: Arc<AtomicBool>,
     control: Rc<dyn Control>,
     /// Source of backoff jitter.
     pub(crate) random: RefCell<Box<dyn RngCore>>,
@@ -179,7 +182,7 @@ impl<D: Dial> Session<D> {
             durability: record.durability().into(),
             io_timeout: options.io_timeout,
             token: Cell::new(Token(attachment.token)),
-            fenced: Cell::new(false),
+            fenced: Arc::default(),
             control,
             random: RefCell::new(random),
             map,
@@ -191,6 +194,10 @@ impl<D: Dial> Session<D> {
             stats,
             background: [ticker, follower],
         }))
+    }
+
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.fenced.load(Ordering::Relaxed)
     }
 
     /// Returns the device properties with the latest known volume size.
@@ -209,7 +216,7 @@ impl<D: Dial> Session<D> {
     /// Handles a server's demand for a newer token. Either this session was detached, or it was issued the
     /// new token when another session was forcibly detached.
     pub(crate) async fn check_token(&self, wanted: Token) -> Event {
-        if self.fenced.get() {
+        if self.is_fenced() {
             return Event::Detached;
         }
         if self.token.get() >= wanted {
@@ -223,7 +230,7 @@ impl<D: Dial> Session<D> {
             }
             Err(error) if error.code == MetaCode::NotFound => {
                 tracing::warn!(volume = %self.volume, session = %self.id, "attachment fenced; further I/O will fail");
-                self.fenced.set(true);
+                self.fenced.store(true, Ordering::Relaxed);
                 Event::Detached
             }
             // The server that refused is ahead of the node that answered, or none answered.
@@ -235,7 +242,7 @@ impl<D: Dial> Session<D> {
     pub(crate) async fn detach(&self) -> Result<(), MetaError> {
         self.links.close_all();
         self.background.iter().for_each(AbortHandle::abort);
-        if self.fenced.replace(true) {
+        if self.fenced.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
         let request = rpc::DetachRequest { session: self.id.0, ..rpc::DetachRequest::default() };

@@ -1,6 +1,6 @@
 //! Drives the retry state machine for one request to one segment.
 
-use std::{pin::pin, rc::Rc, time::Duration};
+use std::{pin::pin, rc::Rc, sync::atomic::Ordering, time::Duration};
 
 use tidewater_proto::{
     entry::Payload,
@@ -213,7 +213,7 @@ impl<D: Dial> Session<D> {
             (End::Answered, None) => unreachable!("an answered request has an answer"),
         };
         if kind == Kind::Fenced {
-            self.fenced.set(true);
+            self.fenced.store(true, Ordering::Relaxed);
         }
         let start = u64::from(segment) * self.segment_bytes;
         let offset = start + extent.map_or(0, Extent::offset);

@@ -100,9 +100,9 @@ impl<D: Dial> LocalVolume<D> {
         &self.session.stats
     }
 
-    /// Whether the attachment is known to have ended.
-    pub(crate) fn is_fenced(&self) -> bool {
-        self.session.fenced.get()
+    /// Returns the flag that is set once the attachment is known to have ended.
+    pub(crate) fn fenced(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.session.fenced)
     }
 
     /// Asks meta whether the attachment has ended, which an idle session would not notice.
@@ -138,7 +138,7 @@ impl<D: Dial> LocalVolume<D> {
 
     /// Flushes and detaches the volume. The caller must first wait for its in-flight operations.
     pub(crate) async fn close(&self) -> Result<(), CloseError> {
-        let flushed = if !self.session.fenced.get() {
+        let flushed = if !self.session.is_fenced() {
             self.flush().await
         } else if self.unflushed.borrow().is_empty() {
             Ok(())
@@ -172,7 +172,7 @@ impl<D: Dial> LocalVolume<D> {
             };
             slot.map_err(|_| BlockError::refused(Kind::Closed, offset, len))?
         };
-        if self.session.fenced.get() {
+        if self.session.is_fenced() {
             self.session.stats.record(op, len, started.elapsed(), false);
             return Err(BlockError::refused(Kind::Fenced, offset, len));
         }
@@ -398,7 +398,7 @@ impl<D: Dial> LocalVolume<D> {
     /// Asks the first segment's primary to accept the session's token, bypassing the I/O queue. Returns false if
     /// the segment is not placed, in which case no primary has answered.
     pub(crate) async fn confirm_token(&self) -> Result<bool, BlockError> {
-        if self.session.fenced.get() {
+        if self.session.is_fenced() {
             return Err(BlockError::refused(Kind::Fenced, 0, 0));
         }
         let part = self.parts(0, SECTOR_BYTES, Cut::Segments).next().expect("a range has a part");

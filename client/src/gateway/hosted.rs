@@ -1,0 +1,129 @@
+//! An attached volume whose session runs on one of the gateway's event loops.
+//!
+//! Each export exists twice. The export of a [`Hosted`] volume is on the first loop, where it is offered in
+//! handshakes and later withdrawn. The export at its [`Home`] owns the session and the range lock, and runs the
+//! requests of all its connections.
+
+use std::{
+    future::Future,
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use tidewater_proto::{ids::VolumeId, meta_client::MetaError};
+
+use super::{
+    ExportConfig,
+    export::Export,
+    loops::{Assignment, Loops, Remote},
+};
+use crate::{
+    device::{DeviceInfo, Io, IoDone, LocalBlockDevice},
+    error::{BlockError, Kind, Outcome},
+    open::{Mode, Open},
+    session::{CloseError, LocalVolume, OpenError},
+    stats::VolumeStats,
+};
+
+/// The export that runs requests, on its own loop.
+pub(super) type Home = Remote<Rc<Export<LocalVolume>>>;
+
+/// The first loop's view of a volume.
+pub(super) struct Hosted {
+    session: SessionView,
+    stats: Arc<VolumeStats>,
+    _assignment: Assignment,
+}
+
+/// The parts of a session that other threads can use.
+struct SessionView {
+    home: Home,
+    id: VolumeId,
+    info: DeviceInfo,
+    size_bytes: Arc<AtomicU64>,
+    fenced: Arc<AtomicBool>,
+}
+
+/// Attaches the volume of `config` on one of `loops`, and returns the export to offer.
+pub(super) async fn open(
+    loops: &Loops,
+    endpoints: Vec<String>,
+    config: &ExportConfig,
+    options: Open,
+) -> Result<Export<Hosted>, OpenError> {
+    let ((remote, assignment), stats) = (loops.assign(), Arc::new(VolumeStats::default()));
+    let (own_config, own_stats) = (config.clone(), Arc::clone(&stats));
+    let attached = remote.call(move |()| async move {
+        let volume = LocalVolume::open(&endpoints, &own_config.volume, &options, own_stats).await?;
+        let (id, info) = (volume.id(), volume.info());
+        let (size_bytes, fenced) = (volume.size_bytes(), volume.fenced());
+        let export = export_of(&own_config, volume);
+        let (link, home) = (export.link(), Remote::here(Rc::new(export)));
+        Ok::<_, OpenError>((SessionView { home, id, info, size_bytes, fenced }, link))
+    });
+    let (session, link) = attached.await.ok_or(OpenError::Thread)??;
+    let home = session.home.clone();
+    Ok(export_of(config, Hosted { session, stats, _assignment: assignment }).served_at(home, link))
+}
+
+fn export_of<D: LocalBlockDevice>(config: &ExportConfig, device: D) -> Export<D> {
+    let description = format!("Tidewater volume {}", config.volume);
+    let export =
+        Export::new(config.name(), description, device).used_by(&*config.volume, &*config.program);
+    if config.mode == Mode::Shared { export.shared() } else { export }
+}
+
+impl Hosted {
+    pub(super) fn id(&self) -> VolumeId {
+        self.session.id
+    }
+
+    pub(super) fn stats(&self) -> &Arc<VolumeStats> {
+        &self.stats
+    }
+
+    /// Whether the attachment is known to have ended.
+    pub(super) fn is_fenced(&self) -> bool {
+        self.session.fenced.load(Ordering::Relaxed)
+    }
+
+    /// See [`LocalVolume::check_attachment`].
+    pub(super) async fn check_attachment(&self) {
+        let home = &self.session.home;
+        home.call(|export| async move { export.device().check_attachment().await }).await;
+    }
+
+    /// See [`LocalVolume::close`].
+    pub(super) async fn close(&self) -> Result<(), CloseError> {
+        let closed = self.session.home.call(|export| async move { export.device().close().await });
+        closed.await.unwrap_or_else(|| Err(CloseError::Flush(gone(0, 0))))
+    }
+
+    /// See [`LocalVolume::detach`]. Returns `None` if the volume's loop has stopped.
+    pub(super) async fn detach(&self) -> Option<Result<(), MetaError>> {
+        self.session.home.call(|export| async move { export.device().detach().await }).await
+    }
+}
+
+impl LocalBlockDevice for Hosted {
+    fn info(&self) -> DeviceInfo {
+        let size_bytes = self.session.size_bytes.load(Ordering::Relaxed);
+        DeviceInfo { size_bytes, ..self.session.info }
+    }
+
+    /// Costs two thread hops, which is why connections move to the [`Home`] instead.
+    fn submit(&self, io: Io) -> impl Future<Output = Result<IoDone, BlockError>> + 'static {
+        let (home, (offset, len)) = (self.session.home.clone(), io.range().unwrap_or_default());
+        async move {
+            let done = home.call(|export| async move { export.device().submit(io).await }).await;
+            done.unwrap_or_else(|| Err(gone(offset, len)))
+        }
+    }
+}
+
+fn gone(offset: u64, len: u64) -> BlockError {
+    BlockError { outcome: Outcome::Unknown, ..BlockError::refused(Kind::Closed, offset, len) }
+}
