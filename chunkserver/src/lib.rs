@@ -6,6 +6,7 @@
 //! | [`store`] | on-disk storage: journal, catalog and slots |
 //! | `snapshot` | copy-on-write for snapshots and clones, as a pure state machine |
 //! | `fragment` | Reed-Solomon coding and the choice of fragments to read |
+//! | `erasure` | when chunks are erasure-coded and thawed, as a pure state machine |
 //! | [`shard`] | the thread that owns a subset of the segments |
 //! | [`server`] | identity, registration, heartbeats and the control loop |
 //! | [`tiering`] | chunk heat and the choice of tier moves |
@@ -17,6 +18,7 @@
 
 mod clock;
 pub mod config;
+mod erasure;
 
 mod fragment;
 pub mod replica;

@@ -153,13 +153,6 @@ impl<P: Clone> Replica<P> {
         Some(&s.coding.tail)
     }
 
-    /// Whether the committed map or an uncommitted entry refers to `base`.
-    pub(crate) fn refers_to(&self, base: BaseId) -> bool {
-        let codes =
-            |change: &Change<P>| matches!(change, Change::Code { base: to, .. } if *to == base);
-        self.coded().references(base) > 0 || self.uncommitted().any(|entry| codes(&entry.change))
-    }
-
     /// Applies the uncommitted entries to a copy of the committed map.
     pub(super) fn replay_coded(&self) -> CodedMap {
         let mut map = self.coded().clone();

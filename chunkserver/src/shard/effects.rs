@@ -11,6 +11,7 @@ use tidewater_proto::{
 use super::{
     Job, Journaled, Owned, Purpose, ReadJob, Shard, ShardReport,
     background::{pace::Wanted, transfer::Incoming},
+    erasure::Consumer,
     fragments::TAGS,
     stats::latency::entry_bytes,
 };
@@ -40,7 +41,10 @@ impl Shard {
     pub(super) fn perform(&mut self, id: ReplicaId, effects: Vec<Effect<Payload>>) {
         for effect in effects {
             match effect {
-                Effect::Compare { .. } | Effect::PlanCopy { .. } | Effect::ReadChunk { .. } => {
+                Effect::Compare { .. }
+                | Effect::Coding(_)
+                | Effect::PlanCopy { .. }
+                | Effect::ReadChunk { .. } => {
                     self.deferred.push_back((id, effect));
                 }
                 effect => self.do_effect(id, effect),
@@ -64,6 +68,7 @@ impl Shard {
                 self.verifier.applied(id, &entry);
                 self.store.apply(id, &entry);
                 self.track_applied(id, &entry.change);
+                self.track_coding(id, &entry.change);
             }
             Effect::Reply(request, reply) => self.reply(request, reply),
             Effect::Read(request, extent) => self.read_for(id, request, extent),
@@ -71,9 +76,7 @@ impl Shard {
                 let runs = self.store.extents(id, extent);
                 self.reply(request, Reply::Extents(runs));
             }
-            Effect::Coding(effect) => {
-                tracing::error!(replica = %id, ?effect, "no base can be read")
-            }
+            Effect::Coding(effect) => self.do_coding_effect(id, effect),
             Effect::Compare { id: request, extent, expect } => {
                 let purpose = Purpose::Compare { id: request, expect };
                 self.read(ReadJob::new(id, extent, purpose));
@@ -86,6 +89,7 @@ impl Shard {
                 let segment = self.segment_of(id);
                 self.report(ShardReport::Active { segment, epoch, token });
                 self.wake_snapshots(id);
+                self.wake_coding(id);
             }
             Effect::PlanCopy { learner } => {
                 let chunks = self.store.chunk_table(id);
@@ -163,6 +167,7 @@ impl Shard {
         if self.store.freeze_wanted() {
             self.freeze();
         }
+        self.write_thaws();
         self.resume_writes();
     }
 
@@ -216,7 +221,11 @@ impl Shard {
         // waiting.
         let can_wait = matches!(
             read.purpose,
-            Purpose::Learner { .. } | Purpose::Scrub | Purpose::Verify(_) | Purpose::Stream(_)
+            Purpose::Learner { .. }
+                | Purpose::Coded(Consumer::Build { .. })
+                | Purpose::Scrub
+                | Purpose::Verify(_)
+                | Purpose::Stream(_)
         );
         let aside = can_wait && self.pace.has_clients(self.now());
         let lossy = read.lossy;
@@ -241,6 +250,7 @@ impl Shard {
             return;
         };
         match result {
+            _ if read.overtaken => self.route_read(read),
             Ok(found) => self.read_succeeded(read, found),
             Err(error) if error.is_of_these_bytes() && !read.lossy => {
                 self.with_repair(|repair| repair.start(read, error));
@@ -253,6 +263,7 @@ impl Shard {
         let replica = read.replica;
         match read.purpose {
             Purpose::Client(id) => self.reply(id, Reply::Data(found)),
+            Purpose::Coded(_) => self.finish_read(read, Ok(found)),
             Purpose::Compare { id, expect } => {
                 let equal = found.data == expect.data;
                 self.step(replica, Event::Compared { id, equal });
@@ -280,6 +291,7 @@ impl Shard {
         let replica = read.replica;
         match read.purpose {
             Purpose::Client(id) => self.reply(id, Reply::Refused(refusal(error))),
+            Purpose::Coded(_) => self.finish_read(read, Err(refusal(error))),
             Purpose::Compare { id, .. } => {
                 self.reply(id, Reply::Refused(refusal(error)));
                 self.step(replica, Event::Compared { id, equal: false });

@@ -15,6 +15,7 @@
 //! | `capacity` | free-space accounting |
 //! | `snapshots` | copy-on-write in front of the primaries of segments with snapshots |
 //! | `fragments` | storing, reading and rebuilding the fragments of erasure-coded data |
+//! | `erasure` | reads, thaws and coding of erasure-coded chunks at their primaries |
 //! | `net` | client and peer connections |
 //! | `background` | block repair, scrub, chunk transfer, migration verification, tiering and pacing |
 //! | `stats` | latency samples and usage counters |
@@ -26,6 +27,7 @@ mod background;
 mod capacity;
 mod channels;
 mod effects;
+mod erasure;
 mod fragments;
 mod inspect;
 mod net;
@@ -277,6 +279,7 @@ pub struct Shard {
     open: OpenRequests,
     admission: Admission,
     snapshots: Snapshots,
+    erasure: erasure::Erasure,
     /// The replica that the store is currently deleting.
     deleting: Option<(ReplicaId, SegmentId)>,
     /// Replicas queued for deletion.
@@ -323,12 +326,16 @@ struct ReadJob {
     chunks_repaired: usize,
     /// Omit unrepairable blocks instead of failing the read.
     lossy: bool,
+    /// One of the chunks was coded during the read, so the store may have returned zeroes.
+    overtaken: bool,
 }
 
 /// The consumer of a read, which determines how its result is handled.
 enum Purpose {
     /// A client's read request.
     Client(RequestId),
+    /// Part of a read of coded chunks, or a chunk for a new base.
+    Coded(erasure::Consumer),
     /// A compare-and-write of one block.
     Compare { id: RequestId, expect: Payload },
     /// A chunk for a learner.
@@ -359,7 +366,7 @@ enum Purpose {
 
 impl ReadJob {
     fn new(replica: ReplicaId, extent: Extent, purpose: Purpose) -> Self {
-        Self { replica, extent, purpose, chunks_repaired: 0, lossy: false }
+        Self { replica, extent, purpose, chunks_repaired: 0, lossy: false, overtaken: false }
     }
 
     /// Disables block repair for this read.
@@ -431,6 +438,7 @@ impl Shard {
             open: OpenRequests::default(),
             admission: Admission::default(),
             snapshots: Snapshots::default(),
+            erasure: erasure::Erasure::default(),
             deleting: None,
             retired: BTreeMap::new(),
             lost: BTreeMap::new(),
@@ -482,6 +490,7 @@ impl Shard {
         self.announce_room();
         self.give_turns();
         self.advance_fragments();
+        self.advance_erasure();
         self.advance_streams();
         self.advance_verifications();
         self.promote_queued();
@@ -498,6 +507,7 @@ impl Shard {
         self.detect_stall();
         self.tick_replicas();
         self.snapshots.tick();
+        self.repeat_coding_usage();
         self.tick_tiering();
         self.tick_fragments();
         self.poll_store();

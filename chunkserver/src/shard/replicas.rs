@@ -118,6 +118,7 @@ impl Shard {
         if let Some(&id) = self.by_segment.get(&segment) {
             self.step(id, Event::Configure(record));
             self.wake_snapshots(id);
+            self.wake_coding(id);
         }
     }
 
@@ -211,6 +212,7 @@ impl Shard {
         self.activity.primaries -= u64::from(replica.leads());
         self.transfers.forget(id);
         self.admission.forget(id);
+        self.wake_coding(id);
         let segment = replica.segment();
         if self.by_segment.get(&segment) == Some(&id) {
             self.by_segment.remove(&segment);

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tidewater_proto::{
+    coded::CodedMap,
     entry::Payload,
     ids::{Epoch, OpId, ReplicaId, SegmentId},
     peer::{Action, Refusal, Reply, Request},
@@ -76,15 +77,16 @@ impl Snapshots {
     }
 }
 
-struct Replica<'a>(&'a ShardStore, ReplicaId);
+struct Replica<'a>(&'a ShardStore, ReplicaId, &'a CodedMap);
 
 impl Stored for Replica<'_> {
     fn holds(&self, chunk: u32) -> bool {
-        self.0.holds(self.1, chunk)
+        self.0.holds(self.1, chunk) || self.2.base_of(chunk).is_some()
     }
 
     fn chunks(&self) -> Vec<u32> {
-        self.0.chunk_table(self.1).into_iter().map(|(chunk, _)| chunk).collect()
+        let stored = self.0.chunk_table(self.1).into_iter().map(|(chunk, _)| chunk);
+        stored.chain(self.2.chunks().iter()).collect()
     }
 }
 
@@ -163,7 +165,7 @@ impl Shard {
                 self.settle(segment, done, None);
             }
             (Purpose::Client(probe, (id, request)), Some(((replica, _), kept))) => {
-                let stored = Replica(&self.store, replica);
+                let stored = Replica(&self.store, replica, self.owned[&replica].replica.coded());
                 match kept.keeper.probed(&request.action, probe, reply, &stored) {
                     Some(reply) => self.reply(id, reply),
                     None => self.gate(id, request),
@@ -278,7 +280,7 @@ impl Shard {
         kept: &mut Kept,
         call: impl FnOnce(&mut Keeper, &mut Context<'_>) -> T,
     ) -> T {
-        let stored = Replica(&self.store, replica);
+        let stored = Replica(&self.store, replica, self.owned[&replica].replica.coded());
         let budget = LARGE_STEPS_MAX.saturating_sub(self.snapshots.large_steps);
         let mut context = Context::new(&stored, budget);
         let result = call(&mut kept.keeper, &mut context);

@@ -316,7 +316,9 @@ impl RepairHandler<'_> {
     fn serve_request(&mut self, back: Mend) {
         let (replica, extent) = (back.from, back.extent);
         let whole = self.owned.get(&replica).filter(|owned| !owned.replica.is_being_filled());
-        let Some(owned) = whole.filter(|_| extent.is_stored(self.segment_bytes)) else {
+        // The store sees a coded chunk as a hole, but the chunk is not zeroes.
+        let stored = whole.filter(|owned| !owned.replica.coded().overlaps(extent));
+        let Some(owned) = stored.filter(|_| extent.is_stored(self.segment_bytes)) else {
             return self.send(back.with(MendMessage::Nothing));
         };
         if self.store.is_hole(replica, extent.chunks().start) {
@@ -414,7 +416,7 @@ impl Shard {
         if !whole {
             return self.read_failed(read, &GONE);
         }
-        self.read(read);
+        if read.sees_coded() { self.route_read(read) } else { self.read(read) }
     }
 }
 

@@ -21,6 +21,7 @@ use crate::{
     shard::{
         Outlet, Purpose, ReadJob, Shard, User,
         admission::payload_bytes,
+        erasure::Thaws,
         snapshots::Snapshots,
         stats::{
             telemetry::Origin,
@@ -284,7 +285,11 @@ impl Shard {
     /// Sends a reply, unless the request is already answered or its client has disconnected.
     pub(in crate::shard) fn reply(&mut self, id: RequestId, reply: Reply) {
         if Snapshots::is_internal(id) {
-            self.snapshots.replied(id, reply);
+            if Thaws::is_thaw(id) {
+                self.erasure.thaws.replied(id, reply);
+            } else {
+                self.snapshots.replied(id, reply);
+            }
             return self.turn.notify_one();
         }
         let Some(open) = self.open.open.remove(&id) else { return };

@@ -11,6 +11,7 @@
 //! | `c`, u64 replica, u32 chunk, u64 owner | [`ChunkRow`] |
 //! | `t`, u64 replica | heat summary, opaque to the store |
 //! | `v`, u64 fragment | the fragment's description; with u32 stripe, the checks of a parity piece |
+//! | `w`, u64 replica | write ages for erasure coding, opaque to the store |
 //! | `x`, then as for `c` | start-up index: u8 version, u8 has slot, u16 device, u32 slot, u64 last change, u32 slot per block in a mixed slot |
 //!
 //! A replica row: u8 version, u8 copying (1; 2: damaged), u8 lost, u8 epochs, u32 segment index, u64 volume, u64 promised epoch, u64
@@ -222,6 +223,11 @@ pub fn fragment_key(fragment: ReplicaId) -> Vec<u8> {
 /// Key of the checks of a parity piece.
 pub fn checks_key(fragment: ReplicaId, stripe: u32) -> Vec<u8> {
     [&fragment_key(fragment)[..], &stripe.to_be_bytes()].concat()
+}
+
+/// Key of a replica's write ages.
+pub fn write_ages_key(replica: ReplicaId) -> Vec<u8> {
+    [b"w", &replica.0.to_be_bytes()[..]].concat()
 }
 
 /// Replica of a key.

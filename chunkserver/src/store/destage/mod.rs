@@ -31,7 +31,7 @@ use super::{
         Batch, CatalogError, Deferred,
         rows::{
             ChunkRow, Owner, Place, ReplicaRow, checks_key, chunk_key, chunks_prefix, fragment_key,
-            heat_key, journal_row, parse_chunk_key, replica_key,
+            heat_key, journal_row, parse_chunk_key, replica_key, write_ages_key,
         },
     },
     device::{DeviceError, Reclaim},
@@ -727,6 +727,7 @@ impl Destager {
 
     fn delete(&mut self, replica: ReplicaId) -> Result<(), Fault> {
         let mut batch = vec![(replica_key(replica), None), (heat_key(replica), None)];
+        batch.push((write_ages_key(replica), None));
         let (mut slots, mut left): (Vec<Place>, Vec<(Place, u32)>) = (Vec::new(), Vec::new());
         self.store.catalog.scan(&chunks_prefix(replica), &mut |key, row| {
             batch.push((key.to_vec(), None));

@@ -7,7 +7,7 @@ use tidewater_proto::{geometry::Extent, ids::ReplicaId};
 use super::{Report, ShardStore};
 use crate::store::{
     Device, Store, Tier,
-    catalog::rows::heat_key,
+    catalog::rows::{heat_key, write_ages_key},
     destage::{Job, Move, Mover},
     executor::{Inbox, WorkerPool},
     placement::{MIXED_UNITS, bounded_unit},
@@ -184,6 +184,18 @@ impl ShardStore {
     /// Reads a replica's heat summary from the catalog. Heat is advisory, so an unreadable row counts as absent.
     pub fn load_heat(&self, replica: ReplicaId) -> Option<Vec<u8>> {
         self.store.catalog.get(&heat_key(replica)).ok().flatten()
+    }
+
+    /// Saves opaque write ages in the background. They are deleted with the replica.
+    pub fn save_write_ages(&mut self, replica: ReplicaId, ages: Vec<u8>) {
+        if self.replicas.contains_key(&replica) {
+            self.destager.give(Job::Write(vec![(write_ages_key(replica), Some(ages))]));
+        }
+    }
+
+    /// Reads a replica's write ages. They are advisory, so an unreadable row counts as absent.
+    pub fn load_write_ages(&self, replica: ReplicaId) -> Option<Vec<u8>> {
+        self.store.catalog.get(&write_ages_key(replica)).ok().flatten()
     }
 
     /// Runs the movers but not the destager, so that tests can act between a copy and its switch.

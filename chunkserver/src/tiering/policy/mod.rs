@@ -25,6 +25,8 @@ const QUEUE_MAX: usize = 256;
 const RIVALS: usize = 16;
 /// Accesses from which a miss is worth comparing with a victim.
 const FREQUENT_ACCESSES: f32 = 2.5;
+/// Accesses from which a chunk is too hot for erasure coding.
+const UNCODED_ACCESSES: f32 = 16.0;
 /// A stream reads ahead by at most this share of the fastest tier, and this many chunks.
 const AHEAD_SHARE: u64 = 8;
 const AHEAD_MAX: u64 = 128;
@@ -398,6 +400,22 @@ impl Policy {
             let class = self.classes.of(features(heat, now).as_ref());
             (heat.chunk, heat.accesses(now), heat.tier(), class)
         })
+    }
+
+    /// The chunks of a segment that are accessed often and not merely scanned, and were accessed `within` this time.
+    pub fn frequent(
+        &self,
+        segment: SegmentKey,
+        time: Duration,
+        within: Duration,
+    ) -> impl Iterator<Item = u16> {
+        let (records, now) = (self.table.0.get(&segment).map_or(&[][..], |s| &s.0), ticks(time));
+        let is_frequent = move |heat: &&Heat| {
+            heat.age_seconds(now) < within.as_secs_f32()
+                && heat.accesses(now) >= UNCODED_ACCESSES
+                && !heat.is_scanned(now)
+        };
+        records.iter().filter(is_frequent).map(|heat| heat.chunk)
     }
 
     /// Each volume's summary as of the last survey.

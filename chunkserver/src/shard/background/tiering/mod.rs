@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration
 
 use tidewater_proto::{
     entry::{Change, Payload},
+    erasure::ChunkSet,
     feature_level::BASE,
     frame::Frame,
     ids::{ReplicaId, SegmentId, VolumeId},
@@ -18,6 +19,7 @@ use tidewater_proto::{
 };
 
 use crate::{
+    replica::Time,
     shard::Shard,
     store::{MOVES_MAX, Tier},
     tiering::{Access, Budget, ChunkId, Classes, Move, Policy, Pressure, Rule, SegmentKey, TIERS},
@@ -99,6 +101,17 @@ impl Tiering {
 
     pub(in crate::shard) fn remove(&mut self, segment: SegmentId) {
         self.policy.remove_segment(key(segment));
+    }
+
+    /// The chunks of a segment that clients use often, and have used `within` this time.
+    pub(in crate::shard) fn read_hot(
+        &self,
+        segment: SegmentId,
+        now: Time,
+        within: Duration,
+    ) -> ChunkSet {
+        let hot = self.policy.frequent(key(segment), Duration::from_micros(now.0), within);
+        hot.map(u32::from).filter(|chunk| *chunk < ChunkSet::CAPACITY).collect()
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use tidewater_proto::{
+    coded::CodedMap,
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, Extent, SEGMENT_BYTES},
     ids::{ReplicaId, Sequence},
     rpc::{self, verify_body::Kind},
@@ -43,6 +44,8 @@ pub(super) struct Comparison {
     suspect: BTreeSet<Question>,
     /// The answers so far for each chunk in progress.
     hashes: BTreeMap<u32, BTreeMap<ReplicaId, Bytes>>,
+    /// The coded maps that came with the lists of chunks.
+    coded: BTreeMap<ReplicaId, CodedMap>,
     digest: blake3::Hasher,
     bytes: u64,
     mismatch: Option<(ReplicaId, String)>,
@@ -59,6 +62,7 @@ impl Comparison {
             open: BTreeMap::new(),
             suspect: BTreeSet::new(),
             hashes: BTreeMap::new(),
+            coded: BTreeMap::new(),
             digest: blake3::Hasher::new(),
             bytes: 0,
             mismatch: None,
@@ -116,7 +120,16 @@ impl Comparison {
             return;
         }
         match (reply.kind(), chunk) {
-            (Kind::Found, None) => self.remaining.extend(reply.chunks),
+            (Kind::Found, None) => {
+                let Some(coded) = CodedMap::decode(&reply.coded) else {
+                    return self.fail(from, "the map of coded chunks is malformed".to_owned());
+                };
+                self.remaining.extend(reply.chunks);
+                self.coded.insert(from, coded);
+                if self.coded.len() > self.order.replicas.len() {
+                    self.compare_coded();
+                }
+            }
             (Kind::Found, Some(chunk)) => {
                 let answers = self.hashes.entry(chunk).or_default();
                 answers.insert(from, reply.hashes);
@@ -129,6 +142,23 @@ impl Comparison {
             }
             _ => drop(self.open.insert(question, now.after(RETRY))),
         }
+    }
+
+    /// Compares the references to erasure-coded bases, which the hashes would show as zeroes on both sides.
+    fn compare_coded(&mut self) {
+        let mut maps = std::mem::take(&mut self.coded);
+        let own = maps.remove(&self.primary).unwrap_or_default();
+        for (replica, theirs) in maps {
+            // An entry that changes a reference covers the entire chunk.
+            let is_excluded = |chunk: u32| self.written[chunk as usize * CHUNK_BLOCKS / 64] != 0;
+            let differs =
+                |&chunk: &u32| !is_excluded(chunk) && own.base_of(chunk) != theirs.base_of(chunk);
+            let differing = own.chunks().union(&theirs.chunks()).iter().find(differs);
+            if let Some(chunk) = differing {
+                return self.fail(replica, format!("the coded reference of chunk {chunk} differs"));
+            }
+        }
+        self.digest.update(&own.encode());
     }
 
     fn compare(&mut self, chunk: u32) {
@@ -184,6 +214,8 @@ impl Comparison {
 
 #[cfg(test)]
 mod tests {
+    use tidewater_proto::{entry::Change, ids::BaseId};
+
     use super::*;
 
     /// Compares a primary with a member. Each is a list of chunks, with the first byte of each. Every second reply
@@ -224,6 +256,29 @@ mod tests {
         for theirs in [&[(0, 1), (5, 3)][..], &[(0, 1)], &[(0, 1), (5, 2), (7, 1)]] {
             let result = compare([own, theirs], None);
             assert_eq!((result.matched, result.mismatched), (vec![], vec![1]), "{theirs:?}");
+        }
+    }
+
+    #[test]
+    fn a_missing_coded_reference_is_a_mismatch_unless_the_chunk_changed_meanwhile() {
+        let extent = Extent::new(CHUNK_BYTES, CHUNK_BYTES, SEGMENT_BYTES).unwrap();
+        let mut map = CodedMap::default();
+        map.apply(&Change::<()>::Code { extent, base: BaseId(3) });
+        for (theirs, changed, matches) in
+            [(map.encode(), false, true), (Vec::new(), false, false), (Vec::new(), true, true)]
+        {
+            let order = rpc::VerifyOrder { replicas: vec![1], ..Default::default() };
+            let mut comparison = Comparison::new(order, ReplicaId(0), Sequence(0));
+            if changed {
+                comparison.exclude(extent);
+            }
+            for (from, coded) in [(0, map.encode().into()), (1, theirs.into())] {
+                let kind = Kind::Found.into();
+                let reply = rpc::VerifyBody { kind, from, coded, ..Default::default() };
+                comparison.receive(reply, Time(0));
+            }
+            let result = comparison.result().expect("there is no chunk to hash");
+            assert_eq!(result.matched == [1], matches, "{result:?}");
         }
     }
 

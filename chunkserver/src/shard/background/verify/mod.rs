@@ -186,7 +186,8 @@ impl Shard {
         }
         let Some(chunk) = request.chunk else {
             let chunks = self.store.chunk_table(id).into_iter().map(|(chunk, _)| chunk).collect();
-            return self.answer_verify(Kind::Found, rpc::VerifyBody { chunks, ..request });
+            let coded = self.owned[&id].replica.coded().encode().into();
+            return self.answer_verify(Kind::Found, rpc::VerifyBody { chunks, coded, ..request });
         };
         if self.verifier.reading.insert((id, chunk)) {
             let extent = chunk_extent(chunk, self.segment_bytes).expect("checked on receipt");

@@ -1,0 +1,1 @@
+//! Tests of the coding job against a model of the record.
