@@ -26,6 +26,8 @@ const OPERATIONS_MIN: usize = 500_000;
 /// Minimum percentage of operations that modify data.
 const CHANGES_MIN_PERCENT: usize = 50;
 const BLOCKS_MIN: usize = 1000;
+/// Minimum amount of data that is erasure-coded, in MiB.
+const CODED_MIB_MIN: usize = 200;
 const FAULTS_MIN: usize = 300;
 const OF_A_KIND_MIN: usize = 10;
 const TOTAL_POWER_CUTS_MIN: usize = 10;
@@ -209,6 +211,7 @@ fn totals(sum: &Tally) -> Vec<Total> {
         total("operations checked", sum.operations, OPERATIONS_MIN),
         total("writes and compares, %", changes, CHANGES_MIN_PERCENT),
         total("blocks", sum.blocks, BLOCKS_MIN),
+        total("MiB erasure-coded", sum.coded_mib, CODED_MIB_MIN),
         total("faults that showed", sum.all_faults().felt, FAULTS_MIN),
     ];
     let of_kind = |kind| total(&format!("  {kind}"), sum.of_kind(kind).felt, OF_A_KIND_MIN);
@@ -280,6 +283,7 @@ mod tests {
             operations: OPERATIONS_MIN,
             changes: OPERATIONS_MIN / 2,
             blocks: BLOCKS_MIN,
+            coded_mib: CODED_MIB_MIN,
             faults: kinds().into_iter().map(|kind| (kind.to_owned(), felt(35))).collect(),
             judged: CHECKERS.map(|checker| (checker.to_owned(), JUDGED_MIN)).into(),
             rank: Some(Rank::Valid),

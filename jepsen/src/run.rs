@@ -19,7 +19,7 @@ use crate::{
     memory, meta_load,
     nemesis::{
         Bite, CLOCK_PROBE_FILTER, Clocks, Disks, FaultLayers, Injector, Nemesis, Network, Reach,
-        Users, bites, migrate, move_tiers, plan, unfelt,
+        Users, bites, encode_and_thaw, migrate, move_tiers, plan, unfelt,
     },
     net::{Net, Place, Proxies, can_cut},
     primary_history,
@@ -138,18 +138,18 @@ pub fn run_until(
     let file = File::create(&history).with_context(|| history.display().to_string())?;
     let make_net = || {
         if spec.nemesis.needs_switch() {
-            Net::switched(places(spec.workload), spec.seed)
+            Net::switched(places(spec), spec.seed)
         } else {
-            Net::new(places(spec.workload))
+            Net::new(places(spec))
         }
     };
     let cuts = |network| spec.nemesis.cuts() && reach.network == network;
     let net = cuts(Network::Own).then(make_net).transpose()?;
-    let make_proxies = || Proxies::new(seats(spec.workload)).context("proxies");
+    let make_proxies = || Proxies::new(seats(spec)).context("proxies");
     let proxies = cuts(Network::Proxied).then(make_proxies).transpose()?;
-    let make_clocks = || Clocks::make(&spec.folder, places(spec.workload));
+    let make_clocks = || Clocks::make(&spec.folder, places(spec));
     let clocks = spec.nemesis.needs_clocks().then(make_clocks).transpose().context("clocks")?;
-    let mount = || Disks::mount(&spec.folder, servers(), spec.seed);
+    let mount = || Disks::mount(&spec.folder, servers(spec.nemesis), spec.seed);
     let disks = spec.nemesis.needs_disks().then(mount).transpose().context("disks")?;
     let layers = FaultLayers {
         net: net.as_ref(),
@@ -202,18 +202,23 @@ const COPIES: u32 = 3;
 /// Maximum shards per server. Odd seeds use two, even seeds one.
 const SHARDS_MAX: u64 = 2;
 
-fn servers() -> impl Iterator<Item = Seat> {
-    (0..METAS).map(Seat::Meta).chain((0..CHUNKSERVERS).map(Seat::Chunkserver))
+/// Erasure coding needs one more server, on which a lost fragment is rebuilt.
+fn chunkservers(nemesis: Nemesis) -> usize {
+    CHUNKSERVERS + usize::from(nemesis.codes())
+}
+
+fn servers(nemesis: Nemesis) -> impl Iterator<Item = Seat> {
+    (0..METAS).map(Seat::Meta).chain((0..chunkservers(nemesis)).map(Seat::Chunkserver))
 }
 
 /// Every process of a run's cluster.
-fn seats(workload: Workload) -> impl Iterator<Item = Seat> {
-    servers().chain((0..workload.exports().len()).map(Seat::Gateway))
+fn seats(spec: &RunSpec) -> impl Iterator<Item = Seat> + use<> {
+    servers(spec.nemesis).chain((0..spec.workload.exports().len()).map(Seat::Gateway))
 }
 
 /// The hosts of the run's network.
-fn places(workload: Workload) -> impl Iterator<Item = Place> {
-    seats(workload).map(Place::from).chain(workload.hosts_clients().then_some(Place::Clients))
+fn places(spec: &RunSpec) -> impl Iterator<Item = Place> + use<> {
+    seats(spec).map(Place::from).chain(spec.workload.hosts_clients().then_some(Place::Clients))
 }
 
 fn start(
@@ -222,7 +227,7 @@ fn start(
 ) -> anyhow::Result<Cluster> {
     let variables = |clocks: &Clocks| {
         let of = |seat: Seat| (seat, clocks.variables(seat.into()));
-        seats(spec.workload).map(of).collect()
+        seats(spec).map(of).collect()
     };
     let hosts = net.map(Net::hosts).or_else(|| proxies.map(Proxies::hosts));
     let device = |(name, tier): (&str, _)| DeviceSpec {
@@ -234,7 +239,7 @@ fn start(
     let rest = ClusterSpec::default();
     let cluster = Cluster::start(ClusterSpec {
         metas: METAS,
-        chunkservers: CHUNKSERVERS,
+        chunkservers: chunkservers(spec.nemesis),
         shards: 1 + (spec.seed % SHARDS_MAX) as usize,
         segment_bytes: spec.workload.segment_bytes(),
         repair_delay: REPAIR_DELAY,
@@ -300,6 +305,7 @@ fn work(
         seed: spec.seed,
         stop: &stop,
         fenced: &fenced,
+        rests: spec.nemesis.codes(),
     };
     let faults = plan(spec.nemesis, reach, spec.seed, spec.length + overtime);
     let contested = spec.workload.contests_gateway();
@@ -325,6 +331,8 @@ fn work(
         }
         let operator = || migrate(recorder, &endpoints, spec.seed, &stop);
         let operator = spec.nemesis.migrates().then(|| scope.spawn(operator));
+        let coder = || encode_and_thaw(recorder, &endpoints, &stop);
+        let coder = spec.nemesis.codes().then(|| scope.spawn(coder));
         let now = || Duration::from_nanos(recorder.now());
         let until = now() + spec.length;
         let rest = || (until + overtime).saturating_sub(now());
@@ -346,7 +354,7 @@ fn work(
         let worked = load.join();
         let whole = injector.await_healthy(if lies { LOST_LIMIT } else { RECOVERY_TIMEOUT });
         settled.store(true, Ordering::Relaxed);
-        for observer in observers.into_iter().chain(operator) {
+        for observer in observers.into_iter().chain(operator).chain(coder) {
             let seen = observer.join().map_err(|_| anyhow::anyhow!("an observer panicked"))?;
             trouble.extend(seen.err().map(|error| format!("observer failed: {error:#}")));
         }

@@ -6,7 +6,7 @@ use tidewater_cli::cluster::Folder;
 use tidewater_jepsen::{
     checker::{Rank, Verdict},
     disk::can_mount,
-    history::{Event, Op, Value, read_json},
+    history::{CodedOf, Event, Op, Value, read_json},
     nemesis::{Bite, Nemesis, can_jump},
     report,
     run::{Outcome, RunSpec, run_until},
@@ -107,6 +107,15 @@ fn registers_are_linearizable_through_migrations_and_rollbacks_under_faults() {
     let overlaps =
         |fault: &&Bite| moves.iter().any(|m| m.from < fault.until && fault.from < m.until);
     assert!(faults.iter().any(overlaps), "no fault hit a migration: {:?}", outcome.bites);
+}
+
+#[test]
+fn registers_are_linearizable_while_they_are_coded_and_thawed_under_faults() {
+    let has_thawed: Goal = |events| CodedOf::last(events).thawed_mib >= 8;
+    let (outcome, _folder) =
+        valid_until(Workload::Registers, Nemesis::Erasure, 10, Some(has_thawed));
+    assert!(has_thawed(&outcome.events), "{}", CodedOf::last(&outcome.events));
+    assert!(outcome.bites.iter().any(Bite::bit), "{:?}", outcome.bites);
 }
 
 #[test]

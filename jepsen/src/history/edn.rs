@@ -90,6 +90,7 @@ fn line(
         Op::Content => "content",
         Op::Reign => "reign",
         Op::Memory => "memory",
+        Op::Coded => "coded",
     };
     write!(
         out,

@@ -71,6 +71,8 @@ pub enum Op {
     Reign,
     /// The most memory that a process has had: a [`MemoryOf`](super::MemoryOf).
     Memory,
+    /// The data erasure-coded and thawed so far: a [`CodedOf`](super::CodedOf).
+    Coded,
 }
 
 /// An operation's argument or result.

@@ -201,6 +201,42 @@ impl fmt::Display for MemoryOf {
     }
 }
 
+/// Running totals of a sampled amount of coded data, and thus lower bounds; the value of an [`Op::Coded`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CodedOf {
+    /// Sum of the increases, in MiB.
+    pub coded_mib: u64,
+    /// Sum of the decreases, in MiB, whether a write or an order caused them.
+    pub thawed_mib: u64,
+}
+
+impl CodedOf {
+    /// Parses the [`Display`](fmt::Display) form. Returns `None` for any other text.
+    pub fn read(text: &str) -> Option<Self> {
+        let (coded, thawed) = text.strip_suffix(" MiB thawed")?.split_once(" MiB coded, ")?;
+        Some(Self { coded_mib: coded.parse().ok()?, thawed_mib: thawed.parse().ok()? })
+    }
+
+    /// The totals at the end of a history.
+    pub fn last(events: &[Event]) -> Self {
+        noted(events, Op::Coded, Self::read).last().unwrap_or_default()
+    }
+
+    /// Adds a sample of the data that is coded now. Returns whether the totals changed.
+    pub(crate) fn observe(&mut self, mib: u64) -> bool {
+        let before = self.coded_mib - self.thawed_mib;
+        self.coded_mib += mib.saturating_sub(before);
+        self.thawed_mib += before.saturating_sub(mib);
+        mib != before
+    }
+}
+
+impl fmt::Display for CodedOf {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} MiB coded, {} MiB thawed", self.coded_mib, self.thawed_mib)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

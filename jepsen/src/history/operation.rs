@@ -213,6 +213,7 @@ fn action(call: &Call<'_>, at: usize) -> Result<Option<(Action, bool)>, Malforme
             | Op::Log
             | Op::Content
             | Op::Reign
+            | Op::Coded
             | Op::Memory,
             _,
         ) => Err(bad),

@@ -28,6 +28,7 @@ impl Injector<'_, '_> {
         if dead + lacking > 0 {
             return Err(format!("{dead} servers are dead, {lacking} segments lack a replica"));
         }
+        self.fragments_whole()?;
         self.metas_answer()?;
         self.starts.clear();
         Ok(())
@@ -50,6 +51,15 @@ impl Injector<'_, '_> {
         let migrations = list.map_err(|error| error.to_string())?.migrations;
         let running = migrations.iter().find(|migration| migration.ended_ms.is_none());
         running.map_or(Ok(()), |m| Err(format!("migration {} is still {}", m.id, m.state)))
+    }
+
+    /// Checks that no base lacks a fragment.
+    fn fragments_whole(&self) -> Result<(), String> {
+        let list =
+            self.cluster.control().list_coding_status(rpc::ListCodingStatusRequest::default());
+        let volumes = self.cluster.block_on(list).map_err(|error| error.to_string())?.volumes;
+        let lacking: u32 = volumes.iter().map(|v| v.degraded_bases + v.unreadable_bases).sum();
+        if lacking == 0 { Ok(()) } else { Err(format!("{lacking} bases lack a fragment")) }
     }
 
     /// Waits for full recovery. A server with a damaged disk may still exit and is restarted; any other exit

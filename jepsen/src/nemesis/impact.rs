@@ -109,6 +109,7 @@ pub fn bites(events: &[Event]) -> Vec<Bite> {
             | Op::Log
             | Op::Content
             | Op::Reign
+            | Op::Coded
             | Op::Memory => continue,
         };
         let until = event.time;

@@ -75,7 +75,10 @@ impl Injector<'_, '_> {
     /// Replaces those drained servers whose replicas have all left in time.
     pub(super) fn exchange_empty(&mut self, seats: &[Seat]) -> Result<(), InjectError> {
         for &seat in seats {
-            if self.cluster.server(seat).is_ok_and(|server| server.draining && server.segments == 0)
+            if self
+                .cluster
+                .server(seat)
+                .is_ok_and(|server| server.draining && server.segments + server.fragments == 0)
             {
                 self.replace(seat)?;
             }

@@ -4,6 +4,7 @@
 //! observable effect tests nothing.
 
 mod clocks;
+mod coding;
 mod disks;
 mod fault_kind;
 mod health;
@@ -21,6 +22,7 @@ mod victims;
 
 pub(crate) use clocks::{CLOCK_PROBE_FILTER, Clocks, Variables};
 pub use clocks::{Clock, can_jump};
+pub(crate) use coding::encode_and_thaw;
 pub(crate) use disks::Disks;
 pub use fault_kind::{DiskHarm, Harm, On};
 pub use impact::{Bite, bites, unfelt};

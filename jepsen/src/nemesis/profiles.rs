@@ -84,12 +84,14 @@ pub enum Nemesis {
     Rolling,
     /// All disk faults that a server must survive by itself, and power cuts, in turn
     Disks,
-    /// Kills, pauses, cuts, loss and slow links in turn, of servers, gateways and clients
+    /// Kills, pauses, cuts, loss and slow links in turn, of servers, gateways and clients, during erasure coding
     Mixed,
-    /// Everything in turn, and at the same time pauses, network faults and migrations
+    /// Everything in turn, and at the same time pauses, network faults, migrations and erasure coding
     Everything,
     /// Migrations and rollbacks while chunkservers and the meta leader are killed or paused
     Migrations,
+    /// Erasure coding and thawing while chunkservers and the meta leader are killed or paused
+    Erasure,
 }
 
 type Menu = &'static [(Harm, On)];
@@ -430,7 +432,7 @@ impl Nemesis {
                 (Disk(DiskHarm::Slow), Leader),
                 (Disk(DiskHarm::Hung), Leader),
             ],
-            Self::Migrations => {
+            Self::Migrations | Self::Erasure => {
                 &[(Kill, Chunkserver), (Kill, Leader), (Pause, Chunkserver), (Pause, Leader)]
             }
             Self::Members => MEMBERS,
@@ -466,6 +468,11 @@ impl Nemesis {
     /// Whether the volume is migrated during the faults.
     pub(crate) fn migrates(self) -> bool {
         matches!(self, Self::Everything | Self::Migrations)
+    }
+
+    /// Whether the volume is erasure-coded and thawed during the faults.
+    pub(crate) fn codes(self) -> bool {
+        matches!(self, Self::Everything | Self::Mixed | Self::Erasure)
     }
 
     /// Whether this profile includes network faults.

@@ -94,10 +94,10 @@ impl Injector<'_, '_> {
         Some(vec![seats[at]])
     }
 
-    /// Chunkservers that hold replicas. A fault on an empty server would test nothing.
+    /// Chunkservers that hold replicas or fragments. A fault on an empty server would test nothing.
     fn with_copies(&self) -> BTreeSet<Seat> {
         let servers = self.cluster.servers().unwrap_or_default();
-        let used = servers.iter().filter(|server| server.segments > 0);
+        let used = servers.iter().filter(|server| server.segments + server.fragments > 0);
         let addresses: BTreeSet<_> = used
             .filter_map(|server| server.address.as_ref())
             .map(|address| address.control.clone())

@@ -90,6 +90,7 @@ impl Figures {
                 | Op::Log
                 | Op::Content
                 | Op::Reign
+                | Op::Coded
                 | Op::Memory => continue,
             };
             *figures.by_op.entry(name).or_default() += 1;

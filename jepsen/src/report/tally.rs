@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use serde::{Deserialize, Serialize};
 
 use super::{blocks, changes, operations};
-use crate::{checker::Rank, run::Outcome};
+use crate::{checker::Rank, history::CodedOf, run::Outcome};
 
 /// Name of the statistics file in a run's directory.
 pub(crate) const TALLY_FILE: &str = "tally.json";
@@ -19,6 +19,9 @@ pub struct Tally {
     pub changes: usize,
     /// Registers that were used.
     pub blocks: usize,
+    /// Data that was erasure-coded, in MiB.
+    #[serde(default)]
+    pub coded_mib: usize,
     /// Faults by kind and target component.
     pub faults: BTreeMap<String, BTreeMap<String, Faults>>,
     /// Kinds of faults that the machine did not allow, and why.
@@ -62,6 +65,7 @@ impl Tally {
             operations: operations(outcome),
             changes: changes(outcome),
             blocks: blocks(outcome),
+            coded_mib: CodedOf::last(&outcome.events).coded_mib as usize,
             faults,
             left_out: left_out.collect(),
             judged: judged.map(|(checker, _)| ((*checker).to_owned(), 1)).collect(),
@@ -75,6 +79,7 @@ impl Tally {
         self.operations += other.operations;
         self.changes += other.changes;
         self.blocks += other.blocks;
+        self.coded_mib += other.coded_mib;
         for (kind, by_component) in other.faults {
             let of_kind = self.faults.entry(kind).or_default();
             for (component, faults) in by_component {

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 
 use super::figures::{End, Figures, points};
 use crate::{
-    history::{Event, MemoryOf, Op, Stage, StoreOf, noted},
+    history::{CodedOf, Event, MemoryOf, Op, Stage, StoreOf, noted},
     nemesis::{Bite, unfelt},
     run::{LeftOut, Outcome, RunSpec},
 };
@@ -104,6 +104,9 @@ fn write_summary(out: &mut String, spec: &RunSpec, outcome: &Outcome) -> std::fm
     writeln!(out, "faults       {}, of which {bit} were felt", outcome.bites.len())?;
     for bite in &outcome.bites {
         writeln!(out, "  {}", line(bite))?;
+    }
+    if spec.nemesis.codes() {
+        writeln!(out, "erasure      at least {}", CodedOf::last(&outcome.events))?;
     }
     for store in stores(&outcome.events).filter(|store| store.findings > 0) {
         writeln!(out, "data dir     {store}")?;

@@ -103,6 +103,8 @@ pub(crate) struct RunContext<'a> {
     pub(crate) stop: &'a AtomicBool,
     /// Number of clients that have been fenced.
     pub(crate) fenced: &'a AtomicUsize,
+    /// Whether writes avoid each half of the registers in turn, so that chunks become cold.
+    pub(crate) rests: bool,
 }
 
 impl RunContext<'_> {

@@ -146,6 +146,7 @@ fn history_of(
     let recorder = Recorder::new(tempfile::tempfile().expect("a temporary file"));
     let stop = AtomicBool::new(false);
     let context = RunContext {
+        rests: false,
         recorder: &recorder,
         endpoints: &[],
         gateways: &[],

@@ -19,6 +19,9 @@ const HOT: u64 = 64;
 /// Fraction of operations directed at the hot registers.
 const ON_HOT: f64 = 0.7;
 
+/// Time for which one half of the registers is only read.
+const REST: Duration = Duration::from_secs(5);
+
 /// Fractions of reads and writes. The remainder are compare-and-writes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mix {
@@ -59,7 +62,9 @@ impl Worker {
                 continue;
             };
             log.session = session;
-            let call = self.next(&mut random, &mut log, &seen);
+            let turn = context.recorder.now() / REST.as_nanos() as u64;
+            let written_half = context.rests.then_some(turn % 2);
+            let call = self.next(&mut random, &mut log, &seen, written_half);
             match perform(&mut log, registers, &call) {
                 Ok(values) => {
                     let first = call.block.unwrap_or_default();
@@ -76,6 +81,7 @@ impl Worker {
         random: &mut StdRng,
         log: &mut ProcessLog<'_>,
         seen: &BTreeMap<u64, RegisterValue>,
+        written_half: Option<u64>,
     ) -> Call {
         let span = random.random_range(1..=self.span_max);
         let among =
@@ -83,6 +89,11 @@ impl Worker {
         // Spread over all segments, hot ones as well.
         let block = random.random_range(0..=among - u64::from(span)) * (self.registers / among);
         let dice: f64 = random.random();
+        let half = self.registers / 2;
+        let block = match written_half.filter(|_| dice >= self.mix.read) {
+            Some(which) => which * half + (block % half).min(half - u64::from(span)),
+            None => block,
+        };
         let (op, value) = if dice < self.mix.read {
             (Op::Read, Value::None)
         } else if dice < self.mix.read + self.mix.write {
