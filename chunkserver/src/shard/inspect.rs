@@ -1,9 +1,15 @@
 //! Access to a shard's state for the simulator.
 
-use tidewater_proto::{entry::Payload, geometry::Extent, ids::ReplicaId};
+use tidewater_proto::{
+    entry::Payload,
+    erasure::FragmentHash,
+    geometry::{CHUNK_BLOCKS, Extent},
+    ids::ReplicaId,
+};
 
 use super::Shard;
 use crate::{
+    fragment::{Piece, blocks_extent, fragment_hash},
     replica::Replica,
     store::{Completion, ReadError},
 };
@@ -15,6 +21,32 @@ impl Shard {
     /// The shard's replicas in id order.
     pub fn copies(&self) -> impl Iterator<Item = &Replica<Payload>> {
         self.owned.values().map(|owned| &owned.replica)
+    }
+
+    /// The ids of all replicas and fragments in the store, including damaged ones.
+    pub fn stored(&self) -> Vec<ReplicaId> {
+        self.store.ids().collect()
+    }
+
+    /// The name of the device that stores a chunk or piece, and the slot's offset in the device's file.
+    pub fn slot_of(&self, id: ReplicaId, chunk: u32) -> Option<(String, u64)> {
+        self.store.slot_of(id, chunk)
+    }
+
+    /// Reads and hashes a fragment, under the conditions of [`content`](Self::content). Returns `None` if it is
+    /// absent, unsealed or corrupt.
+    pub fn fragment_hash(&mut self, id: ReplicaId) -> Option<FragmentHash> {
+        let sealed = self.store.fragment_description(id).filter(|found| found.hash.is_some())?;
+        let mut digests = Vec::new();
+        for (stripe, _) in self.store.chunk_table(id) {
+            let extent = blocks_extent(stripe, 0..CHUNK_BLOCKS as u32)?;
+            let mut piece = Piece::data(self.content(id, extent).ok()?);
+            if sealed.column >= sealed.scheme.data {
+                piece.checks = self.store.piece_checks(id, stripe)?;
+            }
+            digests.push(piece.digest());
+        }
+        Some(fragment_hash(&digests))
     }
 
     /// Reads a replica's applied data regardless of its role. The store must run its I/O on the calling

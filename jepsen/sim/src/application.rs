@@ -78,7 +78,10 @@ impl World {
             self.queue.put(LOOK_AGAIN, Event::Wake { client, process });
             return;
         }
-        let operation = self.draw(client, process);
+        let mut operation = self.draw(client, process);
+        if self.erasure.enabled {
+            operation = self.let_chunks_cool(operation);
+        }
         self.start_operation(client, process, operation);
     }
 
@@ -144,12 +147,21 @@ impl World {
         let (register, span) = (operation.register, operation.span);
         let (offset, len) = match operation.op {
             Op::Discard => layout.discarded(register, span),
+            // A write of an entire chunk needs no thaw. It would erase a link of the snapshot chain.
+            Op::Write if self.erasure.enabled && !self.snapshots.enabled => {
+                layout.discarded(register, span)
+            }
             _ => (layout.offset(register), span * layout.bytes()),
         };
         let clears = matches!(operation.op, Op::Zero | Op::Discard);
         let cut = if clears { Cut::Segments } else { Cut::Chunks };
         let parts: Vec<Part> = parts(offset, len, SEGMENT_BYTES, cut).collect();
-        let fill = |value: RegisterValue| layout.fill(register, span, value);
+        let fill = |value: RegisterValue| {
+            let mut data = vec![0; (layout.offset(register) - offset) as usize];
+            data.extend(layout.fill(register, span, value));
+            data.resize(len as usize, 0);
+            data
+        };
         let (data, expect) = match &operation.value {
             Value::One(value) => (fill(*value), Vec::new()),
             Value::Many(pair) => (fill(pair[1]), fill(pair[0])),

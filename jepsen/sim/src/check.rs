@@ -1,6 +1,6 @@
 //! Invariant checks that run during the simulation and after recovery.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_chunkserver::{Clock as _, replica::Replica};
 use tidewater_proto::{
@@ -100,6 +100,16 @@ impl World {
     /// INV-LOG: all members of a segment hold identical data.
     pub(crate) fn check_replicas(&mut self) {
         for record in self.meta.records() {
+            let members = self.copies().filter(|(_, copy)| {
+                record.members.iter().any(|member| member.replica == copy.id())
+            });
+            let maps: BTreeSet<_> = members.map(|(_, copy)| copy.coded().clone()).collect();
+            if maps.len() > 1 {
+                self.fail(format!(
+                    "INV-LOG: the coded maps of {} differ: {maps:?}",
+                    record.segment
+                ));
+            }
             let mut first: Option<(ServerId, Vec<Payload>)> = None;
             for member in &record.members {
                 let found = self.content_at(member.server, member.replica);

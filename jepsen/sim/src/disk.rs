@@ -25,7 +25,7 @@ pub(crate) const CAPACITY_BYTES: u64 = 32 << 20;
 /// Overlay of a server: small, so that it is destaged often.
 const OVERLAY_BYTES: u64 = 256 << 10;
 const JOURNAL: Shape = Shape { files: 4, file_bytes: 128 << 10 };
-/// The journal of a run with snapshots, whose entries carry entire chunks.
+/// The journal of a run with snapshots or erasure coding, whose entries carry entire chunks.
 const LARGE_JOURNAL: Shape = Shape { files: 4, file_bytes: 4 << 20 };
 
 /// A fault applied to one write.

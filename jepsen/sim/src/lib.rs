@@ -16,6 +16,7 @@
 //! | `nemesis` | random faults |
 //! | `migration` | migrations, faults aimed at their states, and the INV-MIG checker |
 //! | `snapshot` | snapshots under a chain of dependent writes, and the INV-SNAP checker |
+//! | `erasure` | encoding and thawing, faults aimed at bases, and the INV-CODED checker |
 //! | `check` | invariant checks |
 //! | `history`, `content` | operation history for the checkers, register encoding |
 //! | `mutant` | deliberate bugs that the checks must detect |
@@ -35,6 +36,7 @@ mod client;
 mod clock;
 mod content;
 mod disk;
+mod erasure;
 mod history;
 mod meta;
 mod migration;
@@ -58,6 +60,7 @@ use std::{
 };
 
 pub use content::Layout;
+pub use erasure::CodingCoverage;
 pub use migration::Coverage;
 pub use mutant::Mutant;
 pub use settings::Settings;

@@ -1,7 +1,7 @@
 //! Runs seeds of the simulation.
 
 use std::{
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::ExitCode,
     sync::atomic::{AtomicU64, Ordering},
     thread,
@@ -36,6 +36,9 @@ struct Args {
     /// Also take snapshots under a chain of dependent writes.
     #[arg(long)]
     snapshots: bool,
+    /// Also encode and thaw the volume, on five to seven servers.
+    #[arg(long)]
+    erasure: bool,
     /// Write every event to this file (single seed only).
     #[arg(long, conflicts_with = "seeds")]
     trace: Option<PathBuf>,
@@ -51,9 +54,11 @@ struct Sum {
 }
 
 /// Runs one seed and prints its result.
-fn run_seed(plan: &Plan, snapshots: bool, trace: Option<&Path>) -> anyhow::Result<Sum> {
+fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
+    let (snapshots, trace) = (args.snapshots, args.trace.as_deref());
+    let build = if args.erasure { World::with_coding } else { World::new };
     let begun = Instant::now();
-    let mut world = World::new(plan.seed, plan.mutant, trace.is_some());
+    let mut world = build(plan.seed, plan.mutant, trace.is_some());
     if snapshots {
         world.take_snapshots();
     }
@@ -70,11 +75,14 @@ fn run_seed(plan: &Plan, snapshots: bool, trace: Option<&Path>) -> anyhow::Resul
         String::new()
     } else {
         let flag = if snapshots { " --snapshots" } else { "" };
-        format!("\n  FAILED {why}\n  again: {}{flag}", plan.command())
+        let erasure = if args.erasure { " --erasure" } else { "" };
+        format!("\n  FAILED {why}\n  again: {}{flag}{erasure}", plan.command())
     };
     let (seed, coverage) = (plan.seed, world.coverage());
+    let coding =
+        if args.erasure { format!("\n  {}", world.coding_coverage()) } else { String::new() };
     println!(
-        "seed {seed}: {hours:.3} h in {took:.1?}\n  {world:?}\n  {tally}\n  {coverage}{verdict}"
+        "seed {seed}: {hours:.3} h in {took:.1?}\n  {world:?}\n  {tally}\n  {coverage}{coding}{verdict}"
     );
     Ok(Sum { hours, operations: tally.operations, faults: tally.faults, failed })
 }
@@ -93,7 +101,7 @@ fn main() -> anyhow::Result<ExitCode> {
                 return Ok(sum);
             }
             let plan = Plan { seed, simulated, mutant: args.mutant };
-            let one = run_seed(&plan, args.snapshots, args.trace.as_deref())?;
+            let one = run_seed(&plan, &args)?;
             sum = sum.and(one);
         }
     };

@@ -10,6 +10,7 @@ use std::{
 
 use tidewater_meta::sim::{Command, Done, Registration, SimMeta, Waits};
 use tidewater_proto::{
+    erasure::CodingReport,
     ids::{Epoch, ReplicaId, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{Route, SegmentRecord, ServerAddress, SetChange},
     rpc,
@@ -80,6 +81,7 @@ pub(crate) enum Call {
         replica: ReplicaId,
     },
     Snapshots(rpc::SnapshotReport),
+    Coding(ServerId, CodingReport),
     /// A client's segment lookup. The reply echoes `ask`.
     Find {
         client: u32,
@@ -249,6 +251,7 @@ impl World {
                 self.answer(client, ask, Answer::Segment(found));
             }
             Call::Snapshots(report) => self.snapshots_reported(&report),
+            Call::Coding(server, report) => self.coding_reported(server, report),
             Call::List { .. } => {}
             Call::Ensure { client, ask, segment: index } => {
                 let waiter = Waiter::Active { client, ask, segment: index };
@@ -303,8 +306,11 @@ impl World {
         let outcome = self.meta.core.apply(now, command);
         self.meta.commits += 1;
         self.trace.line(self.queue.now(), || format!("commit {command:?}: {outcome:?}"));
-        if outcome.is_ok() {
+        if outcome.is_ok() && !self.erasure.purged {
             self.observe_migration(command);
+            if self.erasure.enabled {
+                self.observe_bases();
+            }
             self.publish();
         }
         if stale {
@@ -474,6 +480,7 @@ impl World {
         running
             && !pauses
             && self.meta.core.is_settled()
+            && self.are_fragments_repaired()
             && records.len() as u64 == SEGMENTS
             && records.iter().all(|record| record.retired.is_empty())
             && self.meta.down_until + SECOND < now

@@ -33,11 +33,17 @@ pub enum Mutant {
     AlteredCopy,
     /// Primaries do not hold writes during the cut of a snapshot.
     UnheldWrites,
+    /// The leader retires a draining base although the primary has not found it unreferenced.
+    EarlyRetirement,
+    /// The leader swaps in a replacement fragment before its server has built it.
+    EarlySwap,
+    /// A purge tells the servers to delete their replicas, but not their fragments.
+    UnpurgedFragments,
 }
 
 impl Mutant {
     /// Every mutant.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 17] = [
         Self::LyingDisks,
         Self::ForgedLease,
         Self::AlteredEntry,
@@ -52,7 +58,15 @@ impl Mutant {
         Self::ForgottenMigration,
         Self::AlteredCopy,
         Self::UnheldWrites,
+        Self::EarlyRetirement,
+        Self::EarlySwap,
+        Self::UnpurgedFragments,
     ];
+
+    /// Whether the bug shows only with erasure coding.
+    pub(crate) fn needs_coding(self) -> bool {
+        matches!(self, Self::EarlyRetirement | Self::EarlySwap | Self::UnpurgedFragments)
+    }
 
     /// Whether the bug shows only in a migration. Runs with any other bug start none.
     pub(crate) fn needs_migrations(self) -> bool {

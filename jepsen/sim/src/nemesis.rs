@@ -104,7 +104,7 @@ impl World {
         self.servers.get_mut(&id).expect("known").disks().lose_power_in(operations);
     }
 
-    fn cut_all_power(&mut self) {
+    pub(crate) fn cut_all_power(&mut self) {
         self.note_fault("everything loses its power");
         for id in self.servers.keys().copied().collect::<Vec<_>>() {
             if self.servers[&id].is_up() {

@@ -240,7 +240,7 @@ impl World {
         }
         let opened = server
             .disks
-            .open(id, self.snapshots.enabled)
+            .open(id, self.snapshots.enabled || self.erasure.enabled)
             .and_then(|store| ShardStore::open(&store, 0));
         if server.disks.are_off() {
             self.end(id, End::Power(Keep::All));
@@ -403,7 +403,7 @@ impl World {
                 return;
             }
             ShardReport::Snapshots(report) => Call::Snapshots(report),
-            ShardReport::Coding(report) => unreachable!("no volume is erasure-coded: {report:?}"),
+            ShardReport::Coding(report) => Call::Coding(id, report),
             ShardReport::Failed => {
                 // The process ends; whether it comes back depends on what failed.
                 self.tally.failed_stores += 1;
@@ -523,6 +523,9 @@ impl World {
             if level > 0 {
                 shard.command(crate::tiering::orders(shard, id, self.queue.now()));
             }
+            if self.erasure.purged {
+                self.announce_purge(id);
+            }
             self.after(id);
         }
     }
@@ -564,7 +567,8 @@ impl World {
             return;
         }
         *told = record.revision.max(*told);
-        let named = record.copies().any(|copy| copy.server == id);
+        let named = record.copies().any(|copy| copy.server == id)
+            || record.coding.locations().any(|fragment| fragment.server == id);
         running.shard.command(if named {
             let mut record = record.as_ref().clone();
             if self.mutant == Some(Mutant::UnheldWrites)
@@ -587,6 +591,7 @@ impl World {
         self.trace.line(self.queue.now(), || format!("{id} has its disks replaced"));
         let server = self.servers.get_mut(&id).expect("known");
         server.replace_disks();
+        self.excuse_fragments(id);
         self.tally.replaced_disks += 1;
         self.queue.put(SECOND, Event::Start(id));
     }

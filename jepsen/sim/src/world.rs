@@ -20,6 +20,7 @@ use crate::{
     check::Served,
     client::{Answer, Client, IO_TIMEOUT},
     clock::DriftingClock,
+    erasure::{self, Erasure},
     history::History,
     meta::{Call, Meta, Then},
     migration::{Coverage, Migrations, Step},
@@ -75,6 +76,7 @@ pub(crate) enum Event {
     InjectFault,
     Migration(Step),
     Snapshot(snapshot::Step),
+    Erasure(erasure::Step),
     Ends(Ending),
     CheckLogs,
 }
@@ -90,6 +92,7 @@ pub struct World {
     pub(crate) meta: Meta,
     pub(crate) migrations: Migrations,
     pub(crate) snapshots: Snapshots,
+    pub(crate) erasure: Erasure,
     pub(crate) clients: Vec<Client>,
     pub(crate) history: History,
     pub(crate) trace: Trace,
@@ -114,6 +117,16 @@ impl fmt::Debug for World {
 impl World {
     /// Builds the cluster for `seed`, optionally with a deliberate bug and with tracing.
     pub fn new(seed: u64, mutant: Option<Mutant>, traces: bool) -> Self {
+        Self::build(seed, mutant, traces, mutant.is_some_and(Mutant::needs_coding))
+    }
+
+    /// Like [`new`](Self::new), with five to seven servers and a volume that is encoded and thawed throughout.
+    /// The run ends with a purge of the volume.
+    pub fn with_coding(seed: u64, mutant: Option<Mutant>, traces: bool) -> Self {
+        Self::build(seed, mutant, traces, true)
+    }
+
+    fn build(seed: u64, mutant: Option<Mutant>, traces: bool, codes: bool) -> Self {
         let mut random = Random::new(seed);
         let mut settings = Settings::draw(&mut random);
         let migrates = mutant.is_none_or(Mutant::needs_migrations);
@@ -121,6 +134,10 @@ impl World {
             // With six servers, a migration can replace all three replicas.
             settings.servers = 6;
             settings.drift_ppm.resize(6, 0);
+        }
+        if codes {
+            settings.servers = erasure::servers(seed);
+            settings.drift_ppm.resize(settings.servers as usize, 0);
         }
         let queue = Queue::default();
         let mut servers = BTreeMap::new();
@@ -151,6 +168,7 @@ impl World {
             meta,
             migrations: Migrations::new(seed),
             snapshots: Snapshots::default(),
+            erasure: Erasure::default(),
             clients,
             history,
             trace: Trace::new(traces),
@@ -164,6 +182,9 @@ impl World {
         world.switch_on();
         if mutant == Some(Mutant::UnheldWrites) {
             world.take_snapshots();
+        }
+        if codes {
+            world.start_coding();
         }
         if migrates {
             world.queue.put(10 * SECOND, Event::Migration(Step::Start));
@@ -214,14 +235,14 @@ impl World {
         Duration::from_micros(self.queue.now())
     }
 
-    fn failed(&mut self) -> Result<(), Failure> {
+    pub(crate) fn failed(&mut self) -> Result<(), Failure> {
         match self.failure.take() {
             Some(what) => Err(Failure { at: self.elapsed(), what }),
             None => Ok(()),
         }
     }
 
-    fn run_until(&mut self, until: Micros) -> Result<(), Failure> {
+    pub(crate) fn run_until(&mut self, until: Micros) -> Result<(), Failure> {
         while let Some(event) = self.queue.take(until) {
             self.tally.events += 1;
             if self.trace.keeps() {
@@ -288,6 +309,7 @@ impl World {
             Event::AskTimedOut { client, ask } => self.ask_timed_out(client, ask),
             Event::Migration(step) => self.migration_step(step),
             Event::Snapshot(step) => self.snapshot_step(step),
+            Event::Erasure(step) => self.erasure_step(step),
             Event::InjectFault => self.inject_fault(),
             Event::Ends(ending) => self.ends(ending),
             Event::CheckLogs => self.check_logs(),
@@ -295,7 +317,7 @@ impl World {
     }
 
     /// Runs until `reached` holds, checking every 100 ms. Returns false on timeout.
-    fn run_until_reached(
+    pub(crate) fn run_until_reached(
         &mut self,
         timeout: Micros,
         reached: impl Fn(&Self) -> bool,
@@ -321,7 +343,7 @@ impl World {
             let faults = ROUND.min(until - self.queue.now());
             self.round(faults)?;
         }
-        Ok(())
+        if self.erasure.enabled { self.purge() } else { Ok(()) }
     }
 
     /// Runs one round: load under faults, healing, recovery, and checks.
@@ -358,6 +380,10 @@ impl World {
             return self.failed();
         }
         self.run_until(self.queue.now() + REST)?;
+        if self.erasure.enabled {
+            self.settle_coding()?;
+            self.run_until(self.queue.now() + REST)?;
+        }
         self.check_replicas();
         self.failed()?;
         let last = self.final_reads()?;

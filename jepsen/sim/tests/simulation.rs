@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tidewater_sim::{Coverage, Mutant, Plan, World, run, run_world};
+use tidewater_sim::{CodingCoverage, Coverage, Mutant, Plan, World, run, run_world};
 
 fn minutes(minutes: u64) -> Duration {
     Duration::from_mins(minutes)
@@ -79,6 +79,50 @@ fn snapshots_stay_consistent_under_faults() {
     }
 }
 
+/// Consecutive seeds use 2+2, 3+2 and 4+2.
+fn must_pass_with_coding(seeds: std::ops::Range<u64>, snapshots: bool) -> CodingCoverage {
+    let mut coverage = CodingCoverage::default();
+    for seed in seeds {
+        let plan = Plan { seed, simulated: minutes(4), mutant: None };
+        let mut world = World::with_coding(seed, None, false);
+        if snapshots {
+            world.take_snapshots();
+        }
+        let flags = if snapshots { "--erasure --snapshots" } else { "--erasure" };
+        let outcome = run_world(&mut world, plan.simulated);
+        let tally = outcome.unwrap_or_else(|e| panic!("{e}\nagain: {} {flags}", plan.command()));
+        println!("seed {seed}: {tally}\n{}", world.coding_coverage());
+        assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+        assert!(!snapshots || world.snapshots_verified() >= 3, "seed {seed}: too few snapshots");
+        coverage.merge(world.coding_coverage());
+    }
+    coverage
+}
+
+#[test]
+fn coded_data_stays_linearizable_under_faults() {
+    let coverage = must_pass_with_coding(1..7, false);
+    assert!(coverage.bases_built() >= 60, "{coverage}");
+    assert!(coverage.missing().is_empty(), "not exercised: {:?}", coverage.missing());
+}
+
+#[test]
+fn snapshots_of_coded_data_stay_consistent_under_faults() {
+    let coverage = must_pass_with_coding(7..9, true);
+    assert!(coverage.bases_built() >= 10, "{coverage}");
+}
+
+#[test]
+fn a_seed_with_coding_gives_the_same_trace_twice() {
+    let trace = || {
+        let mut world = World::with_coding(2, None, true);
+        run_world(&mut world, minutes(1)).unwrap_or_else(|failure| panic!("{failure}"));
+        assert!(world.coding_coverage().bases_built() > 0, "nothing was coded");
+        world.trace().lines().to_owned()
+    };
+    assert!(trace() == trace(), "the traces differ");
+}
+
 /// Seeds in which a planted bug has to be found.
 const SEEDS: u64 = 48;
 
@@ -95,6 +139,15 @@ fn must_be_found(mutant: Mutant, first: u64, said: &str) {
         }
     }
     panic!("{mutant:?} is not found in {SEEDS} seeds as {said}");
+}
+
+#[test]
+fn fragments_that_a_purge_leaves_behind_are_found() {
+    let is_found = |seed| {
+        let plan = Plan { seed, simulated: minutes(1), mutant: Some(Mutant::UnpurgedFragments) };
+        run(&plan).is_err_and(|failure| failure.what.contains("remains at"))
+    };
+    assert!((1..=SEEDS).any(is_found));
 }
 
 macro_rules! planted {
@@ -121,4 +174,6 @@ planted!(
     a_migration_that_no_leader_resumes_is_found: ForgottenMigration, 3, "migration does not end";
     verification_finds_a_chunk_altered_during_the_copy: AlteredCopy, 1, "block 128 of chunk";
     a_cut_that_holds_no_writes_is_found: UnheldWrites, 1, "INV-SNAP: ";
+    a_base_retired_while_chunks_refer_to_it_is_found: EarlyRetirement, 1, "is retired while";
+    a_replacement_swapped_in_before_it_is_built_is_found: EarlySwap, 1, "is lost without a fault";
 );

@@ -12,6 +12,7 @@ mod capacity;
 mod chunk_index;
 mod compaction;
 mod fragments;
+mod inspect;
 mod integrity;
 mod read_path;
 mod recovery;

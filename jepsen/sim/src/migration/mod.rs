@@ -88,7 +88,7 @@ impl World {
     }
 
     /// Proposes an operator's command. It is lost if there is no leader.
-    fn operate(&mut self, command: Command) {
+    pub(crate) fn operate(&mut self, command: Command) {
         if self.meta.down_until <= self.queue.now() {
             self.propose(command, Then::Nothing);
         }
@@ -191,7 +191,7 @@ impl World {
         self.random.pick(&servers).map(Site::Server)
     }
 
-    fn isolate(&mut self, site: Site) {
+    pub(crate) fn isolate(&mut self, site: Site) {
         self.note_fault(&format!("{site:?} is cut off from everything"));
         let number = self.random.bits();
         let servers = self.servers.keys().copied().map(Site::Server);
