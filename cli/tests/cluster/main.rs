@@ -46,6 +46,7 @@ mod scene;
 mod security;
 mod sharing;
 mod shell;
+mod sizing;
 mod small_disk;
 mod snapshot;
 mod space;

@@ -57,7 +57,9 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
     }
 
     let mut shell = Shell::new(folder.path());
-    let ports = ["7400", "7410", "7411", "10809", "7480"].map(|port| (port, shell.port()));
+    // The number of shards depends on the machine, so each chooses its own port.
+    let ports = ["7400", "7410", "7411", "10809", "7480"]
+        .map(|port| (port, if port == "7411" { 0 } else { shell.port() }));
     let relocated = |text: &str| {
         let mut text = text.to_owned();
         for top in ["/usr/bin/", "/etc/", "/var/lib/"] {

@@ -48,7 +48,8 @@ fn nbd_clients_use_starttls_and_reach_only_their_volumes() {
     StdRng::seed_from_u64(1).fill(&mut image[..]);
     fs::write(site.path("image"), &image).expect("writable");
 
-    let port = site.gateway("--tls-dir gateway --unix nbd.sock --export web --export db");
+    let port =
+        site.gateway("--tls-dir gateway --unix nbd.sock --threads 2 --export web --export db");
     site.shell.await_code(&format!("nbdinfo {}", uri(port, "db", "db")), 0);
     site.shell.run(&format!("nbdcopy --flush image {}", uri(port, "db", "db")));
     site.shell.run(&format!("qemu-img convert -O raw {} copy", qemu(port, "db", "db")));
