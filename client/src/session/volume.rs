@@ -96,10 +96,6 @@ impl<D: Dial> LocalVolume<D> {
         self.session.volume
     }
 
-    pub(crate) fn stats(&self) -> &Arc<VolumeStats> {
-        &self.session.stats
-    }
-
     /// Returns the flag that is set once the attachment is known to have ended.
     pub(crate) fn fenced(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.session.fenced)
