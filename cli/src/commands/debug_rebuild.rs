@@ -111,7 +111,9 @@ impl Gathered {
             );
             return Err(Failure::new(Code::Usage, message));
         }
-        let report = store.survey();
+        let mut report = store.survey();
+        // The servers report their fragments during the restore.
+        report.copies.retain(|copy| !copy.is_fragment());
         for copy in &report.copies {
             remains.session = remains.session.max(copy.session);
             remains.copies.push(left(identity.server, copy));

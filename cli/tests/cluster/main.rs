@@ -16,6 +16,7 @@ mod factors;
 mod failover;
 mod fencing;
 mod fio;
+mod fragments;
 mod full;
 mod golden;
 mod history;

@@ -50,7 +50,7 @@ fn servers() -> impl Iterator<Item = Seat> {
 }
 
 /// A server's slot files, one per device.
-fn slots(folder: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn slots(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut all = Vec::new();
     for entry in folder.read_dir()? {
         let path = entry?.path();

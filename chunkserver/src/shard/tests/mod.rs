@@ -1,6 +1,7 @@
 //! Tests of manually stepped shards with real stores on simulated disks.
 
 mod cluster;
+mod fragments;
 mod hello;
 mod net;
 mod quiescence;

@@ -7,6 +7,7 @@
 
 mod blocks;
 mod finding;
+mod fragments;
 mod slot_table;
 mod survey;
 mod versions;
@@ -74,7 +75,7 @@ pub struct Report {
     pub devices: Vec<DeviceSeen>,
     /// Each shard's journal.
     pub journals: Vec<JournalSeen>,
-    /// Replicas, by id.
+    /// Replicas and [fragments](CopySeen::is_fragment), by id.
     pub copies: Vec<CopySeen>,
     /// Blocks that match their checksums.
     pub blocks: u64,
@@ -146,6 +147,13 @@ pub struct CopySeen {
     pub chunks: u64,
     /// Blocks with a finding.
     pub bad_blocks: u64,
+}
+
+impl CopySeen {
+    /// Whether this is a fragment of erasure-coded data. A fragment has no log, so its epoch means nothing.
+    pub fn is_fragment(&self) -> bool {
+        self.epoch == rows::FRAGMENT_EPOCH
+    }
 }
 
 impl Offline {

@@ -65,7 +65,7 @@ impl Survey {
         for (id, row) in &rows {
             let mut found = found.remove(id).unwrap_or_default();
             found.keep_own(row);
-            let copy = conclude(*id, row, &found, &recovery);
+            let mut copy = conclude(*id, row, &found, &recovery);
             match copy.state {
                 CopyState::Incomplete => {
                     report.findings.add(Finding::Incomplete { replica: *id, segment: row.segment });
@@ -74,6 +74,9 @@ impl Survey {
                     report.findings.add(Finding::Lost { replica: *id, segment: row.segment });
                 }
                 CopyState::Whole | CopyState::Filling => {}
+            }
+            if copy.is_fragment() && copy.state == CopyState::Whole {
+                copy.state = super::fragments::state(view, *id, &mut report.findings);
             }
             let limit = if row.copying.is_some() { Sequence(u64::MAX) } else { copy.commit };
             self.again.insert(*id, written_again(&found, limit));
