@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use serde::Serialize;
-use tidewater_proto::rpc;
+use tidewater_proto::{erasure::Coding, rpc};
 
 use super::{cluster, node, segment, volume};
 use crate::{
@@ -211,6 +211,7 @@ fn check_segments(volume: &str, segments: &[rpc::Segment], down: &BTreeSet<u64>)
             subject: subject.clone(),
             message,
         }));
+        findings.extend(check_bases(&subject, segment, down));
         if members < segment.replicas as usize {
             findings.push(Finding {
                 code: "SEGMENT_DEGRADED".to_owned(),
@@ -219,6 +220,35 @@ fn check_segments(volume: &str, segments: &[rpc::Segment], down: &BTreeSet<u64>)
                 message: format!("{members} of {} replicas", segment.replicas),
             });
         }
+    }
+    findings
+}
+
+/// Reports the erasure-coded bases of a segment that lack fragments.
+fn check_bases(subject: &str, segment: &rpc::Segment, down: &BTreeSet<u64>) -> Vec<Finding> {
+    let coding = segment.coding.as_ref().and_then(|coding| Coding::try_from(coding).ok());
+    let mut findings = Vec::new();
+    for base in coding.unwrap_or_default().bases.iter().filter(|base| base.is_built()) {
+        let fragments = base.fragments.iter();
+        let intact = fragments.filter(|f| !f.damaged && !down.contains(&f.server.0)).count();
+        let (width, data) = (base.scheme.width(), usize::from(base.scheme.data));
+        let (code, severity) = if intact < data {
+            ("BASE_UNREADABLE", Severity::Error)
+        } else if intact < width {
+            ("BASE_DEGRADED", Severity::Warning)
+        } else {
+            continue;
+        };
+        let message = format!(
+            "{intact} of {width} fragments of coded base {} are intact; reads need {data}",
+            base.id
+        );
+        findings.push(Finding {
+            code: code.to_owned(),
+            severity,
+            subject: subject.to_owned(),
+            message,
+        });
     }
     findings
 }

@@ -8,6 +8,7 @@ mod context;
 pub(crate) mod debug;
 mod debug_meta;
 mod debug_rebuild;
+mod erasure;
 pub(crate) mod event;
 pub(crate) mod failover;
 pub(crate) mod health;

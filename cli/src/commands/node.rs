@@ -25,7 +25,7 @@ pub(crate) enum Verb {
         /// Chunkserver id, such as s3
         node: ServerArg,
     },
-    /// Move all replicas off a chunkserver and stop placing new ones there
+    /// Move all replicas and fragments off a chunkserver and stop placing new ones there
     Drain {
         /// Chunkserver id, such as s3
         node: ServerArg,
@@ -35,7 +35,7 @@ pub(crate) enum Verb {
         /// Chunkserver id, such as s3
         node: ServerArg,
     },
-    /// Permanently remove a chunkserver that holds no replicas
+    /// Permanently remove a chunkserver that holds no replicas or fragments
     Remove {
         /// Chunkserver id, such as s3
         node: ServerArg,
@@ -107,6 +107,7 @@ struct NodeView {
     topology: TopologyView,
     segments: u32,
     primaries: u32,
+    fragments: u32,
     devices: Vec<DeviceView>,
 }
 
@@ -167,6 +168,7 @@ impl From<&rpc::Server> for NodeView {
             topology: s.topology.as_ref().into(),
             segments: s.segments,
             primaries: s.primaries,
+            fragments: s.fragments,
             devices: s.devices.iter().map(DeviceView::from).collect(),
         }
     }
@@ -196,6 +198,7 @@ impl Item for NodeView {
         "USED",
         "CAPACITY",
         "DEVICES",
+        "FRAGMENTS",
     ];
 
     fn name(&self) -> String {
@@ -224,6 +227,7 @@ impl Item for NodeView {
             sizes.show(self.devices.iter().map(|d| d.used_bytes).sum()),
             sizes.show(self.devices.iter().map(|d| d.capacity_bytes).sum()),
             devices.collect::<Vec<_>>().join(","),
+            self.fragments.to_string(),
         ]
     }
 }

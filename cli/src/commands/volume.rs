@@ -11,9 +11,14 @@ use tidewater_proto::{
 };
 
 use crate::{
-    commands::{ConfirmArgs, Context, attach::AttachmentView, node, segment},
+    commands::{
+        ConfirmArgs, Context,
+        attach::AttachmentView,
+        erasure::{self, CodingView},
+        node, segment,
+    },
     failure::{Code, Failure},
-    output::{Item, Sizes, time},
+    output::{Format, Item, Sizes, line, time},
     server::stop_signal,
     units::{ByteSize, Span},
 };
@@ -61,13 +66,20 @@ pub(crate) enum Verb {
         size: ByteSize,
     },
     /// Change a volume's settings
+    #[command(group(clap::ArgGroup::new("setting").required(true).multiple(true)))]
     Set {
         /// Volume name
         name: String,
         /// Replicas per segment; they are added or removed in the background
-        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=5))]
-        replicas: u32,
+        #[arg(long, group = "setting", value_parser = clap::value_parser!(u32).range(1..=5))]
+        replicas: Option<u32>,
+        #[command(flatten)]
+        coding: erasure::PolicyArgs,
     },
+    /// Erasure-code all of a volume's data while it stays in use
+    Encode(erasure::EncodeArgs),
+    /// Turn a volume's erasure-coded data back into replicas
+    Thaw(erasure::ThawArgs),
     /// Move a volume to other servers while it stays in use
     Migrate(super::migration::MigrateArgs),
     /// Copy a clone's inherited data, so that it no longer depends on its parent
@@ -151,22 +163,16 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Create { name, size, replicas, durability } => {
             create(context, name, size.0, replicas, durability).await
         }
-        Verb::Set { name, replicas } => {
-            let request = rpc::SetReplicasRequest { volume: name.clone(), replicas };
-            context.cluster.set_replicas(request).await?;
-            warn_of_few_hosts(context, replicas).await;
-            context.output.one(&VolumeView::from(&get(context, &name).await?))
-        }
+        Verb::Set { name, replicas, coding } => set(context, &name, replicas, &coding).await,
+        Verb::Encode(args) => erasure::encode(context, args).await,
+        Verb::Thaw(args) => erasure::thaw(context, args).await,
         Verb::Migrate(args) => super::migration::migrate(context, args).await,
         Verb::Flatten { name } => super::snapshot::flatten(context, &name).await,
         Verb::List => {
             let volumes = list(context, false).await?;
             context.output.list(&volumes.iter().map(VolumeView::from).collect::<Vec<_>>())
         }
-        Verb::Show { name } => {
-            let volume = get(context, &name).await?;
-            context.output.one(&VolumeView::from(&volume))
-        }
+        Verb::Show { name } => show_with_coding(context, &name).await,
         Verb::Mount(args) => super::failover::mount::mount(context, args).await,
         Verb::Unmount { directory } => super::failover::mount::unmount(context, &directory),
         Verb::Resize { name, size } => resize(context, name, size.0).await,
@@ -176,8 +182,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         }
         Verb::Delete { name, keep } => delete(context, name, keep).await,
         Verb::Du { name } => {
-            let used = used(context, name).await?;
-            context.output.one(&used)
+            let used = used(context, name.clone()).await?;
+            context.output.one(&used.with_coding(&erasure::reported_status(context, &name).await?))
         }
         Verb::Map { name } => {
             let volume = get(context, &name).await?;
@@ -189,6 +195,41 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 
 pub(super) fn show(context: &Context, volume: &rpc::Volume) -> Result<(), Failure> {
     context.output.one(&VolumeView::from(volume))
+}
+
+async fn show_with_coding(context: &Context, name: &str) -> Result<(), Failure> {
+    let volume = get(context, name).await?;
+    let erasure = erasure::views(context, name).await?.pop();
+    let view = VolumeView { erasure, ..VolumeView::from(&volume) };
+    context.output.one(&view)?;
+    if let Some(coding) = view.erasure.filter(|_| context.output.format == Format::Table) {
+        line("")?;
+        context.output.list(&[coding])?;
+    }
+    Ok(())
+}
+
+async fn set(
+    context: &Context,
+    name: &str,
+    replicas: Option<u32>,
+    coding: &erasure::PolicyArgs,
+) -> Result<(), Failure> {
+    // A scheme needs a parity fragment per extra replica, so replicas are lowered first and raised last.
+    let current = get(context, name).await?.replicas;
+    let is_lowered = replicas.is_some_and(|replicas| replicas < current);
+    if !is_lowered {
+        coding.apply(context, name).await?;
+    }
+    if let Some(replicas) = replicas {
+        let request = rpc::SetReplicasRequest { volume: name.to_owned(), replicas };
+        context.cluster.set_replicas(request).await?;
+        warn_of_few_hosts(context, replicas).await;
+    }
+    if is_lowered {
+        coding.apply(context, name).await?;
+    }
+    show_with_coding(context, name).await
 }
 
 fn check_size(bytes: u64) -> Result<(), Failure> {
@@ -350,10 +391,14 @@ struct UsedView {
     name: String,
     size_bytes: u64,
     data_bytes: u64,
-    /// Total across all replicas, including snapshots.
+    /// Total across all replicas and fragments, including snapshots.
     stored_bytes: u64,
     /// Held only by snapshots, on each replica.
     snapshot_bytes: u64,
+    /// The part of the data that is erasure-coded.
+    coded_bytes: u64,
+    /// How much less the coded data takes than it would as replicas.
+    saved_bytes: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     snapshots: Vec<SnapshotUse>,
 }
@@ -367,6 +412,17 @@ struct SnapshotUse {
 }
 
 impl UsedView {
+    /// Corrects the sizes, which count coded chunks as replicated.
+    fn with_coding(self, coding: &rpc::CodingStatus) -> Self {
+        let as_replicas = coding.coded_bytes * u64::from(coding.replicas);
+        Self {
+            stored_bytes: self.stored_bytes.saturating_sub(as_replicas) + coding.fragment_bytes,
+            coded_bytes: coding.coded_bytes,
+            saved_bytes: erasure::saved_bytes(coding),
+            ..self
+        }
+    }
+
     fn of_snapshots(volume: rpc::Volume, usage: SnapshotUsage) -> Self {
         let each = |(snapshot, exclusive_bytes): (rpc::Snapshot, u64)| SnapshotUse {
             name: snapshot.name,
@@ -379,20 +435,29 @@ impl UsedView {
             stored_bytes: usage.stored_bytes,
             snapshot_bytes: usage.held_bytes,
             snapshots: usage.snapshots.into_iter().map(each).collect(),
+            ..Self::default()
         }
     }
 }
 
 impl Item for UsedView {
     const KIND: &'static str = "VolumeUsage";
-    const COLUMNS: &'static [&'static str] = &["NAME", "SIZE", "DATA", "STORED", "SNAPSHOTS"];
+    const COLUMNS: &'static [&'static str] =
+        &["NAME", "SIZE", "DATA", "STORED", "SNAPSHOTS", "CODED", "SAVED"];
 
     fn name(&self) -> String {
         self.name.clone()
     }
 
     fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let bytes = [self.size_bytes, self.data_bytes, self.stored_bytes, self.snapshot_bytes];
+        let bytes = [
+            self.size_bytes,
+            self.data_bytes,
+            self.stored_bytes,
+            self.snapshot_bytes,
+            self.coded_bytes,
+            self.saved_bytes,
+        ];
         std::iter::once(self.name.clone()).chain(bytes.map(|b| sizes.show(b))).collect()
     }
 }
@@ -416,6 +481,8 @@ struct VolumeView {
     #[serde(skip_serializing_if = "String::is_empty")]
     parent: String,
     attachments: Vec<AttachmentView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    erasure: Option<CodingView>,
 }
 
 impl From<&rpc::Volume> for VolumeView {
@@ -433,6 +500,7 @@ impl From<&rpc::Volume> for VolumeView {
             purge: v.purge_ms.map(time),
             parent: v.parent.clone(),
             attachments: v.attachments.iter().map(|a| AttachmentView::new(a, &v.name)).collect(),
+            erasure: None,
         }
     }
 }

@@ -11,6 +11,8 @@ mod debug;
 mod demo;
 mod deposed;
 mod durability;
+mod erasure;
+mod erasure_scene;
 mod exports;
 mod factors;
 mod failover;

@@ -50,7 +50,7 @@ pub(crate) struct SetArgs {
     /// Most data, before replication, on the fastest tier
     #[arg(long, value_name = "SIZE", group = "policy")]
     fast_quota: Option<ByteSize>,
-    /// Move chunks to the slowest tier after this long without an access
+    /// Move chunks to the slowest tier after this long without an access; see also `volume set --erasure`
     #[arg(long, value_name = "DURATION", group = "policy")]
     cold_after: Option<Span>,
     /// With --cluster: track no heat, and move chunks only for drains

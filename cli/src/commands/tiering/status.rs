@@ -5,7 +5,10 @@ use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
 use super::{ClassBytes, TierBytes, policy::PolicyView, tier_name};
 use crate::{
-    commands::Context,
+    commands::{
+        Context,
+        erasure::{self, CodingView},
+    },
     failure::Failure,
     output::{Format, Item, Sizes, line},
 };
@@ -38,6 +41,7 @@ pub(super) async fn run(context: &Context) -> Result<(), Failure> {
         tiers: status.tiers.iter().map(tier).collect(),
         volumes: status.volumes.into_iter().map(volume).collect(),
         programs: status.programs.into_iter().map(program).collect(),
+        erasure: erasure::views(context, "").await?,
     };
     let output = context.output;
     if output.format.is_json() {
@@ -47,6 +51,10 @@ pub(super) async fn run(context: &Context) -> Result<(), Failure> {
     if output.format == Format::Table && !view.volumes.is_empty() {
         line("")?;
         output.list(&view.volumes)?;
+    }
+    if output.format == Format::Table && !view.erasure.is_empty() {
+        line("")?;
+        output.list(&view.erasure)?;
     }
     Ok(())
 }
@@ -60,6 +68,8 @@ struct StatusView {
     tiers: Vec<TierView>,
     volumes: Vec<VolumeView>,
     programs: Vec<ProgramView>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    erasure: Vec<CodingView>,
 }
 
 impl Item for StatusView {

@@ -99,7 +99,11 @@ struct Slot {
 
 impl Load {
     /// Opens and fills each program's volume.
-    pub(super) fn prepare(endpoints: &[String], spec: &Spec) -> Result<Self, Failure> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if a volume cannot be opened or filled.
+    pub fn prepare(endpoints: &[String], spec: &Spec) -> Result<Self, Failure> {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.context("cannot start the load")?;
@@ -131,7 +135,7 @@ impl Load {
     }
 
     /// Starts step 0.
-    pub(super) fn begin(&mut self) {
+    pub fn begin(&mut self) {
         self.begun = (Instant::now(), SystemTime::now());
         for client in &self.clients {
             self.tasks.push(self.runtime.spawn(Arc::clone(client).run(self.begun.0, self.step)));

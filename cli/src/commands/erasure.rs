@@ -1,0 +1,362 @@
+//! The erasure-coding parts of `tidewater volume`: `set --erasure`, `encode`, `thaw` and the coding status.
+
+use std::{
+    str::FromStr,
+    time::{Duration, Instant},
+};
+
+use serde::Serialize;
+use tidewater_client::{MetaCode, MetaError};
+use tidewater_proto::{
+    erasure::{Policy, Scheme},
+    rpc,
+};
+
+use crate::{
+    commands::Context,
+    failure::{Code, Failure},
+    output::{Item, Sizes, time},
+    progress::Progress,
+    units::Span,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long `--wait` tolerates a metadata outage, or a lack of servers or fragments.
+const OBSTACLE_LIMIT: Duration = Duration::from_mins(5);
+/// How long to wait for the primaries to report to a new meta leader.
+const REPORT_LIMIT: Duration = Duration::from_secs(10);
+/// A shorter time would code chunks between the writes of one burst.
+const COLD_AFTER_MIN: Duration = Duration::from_secs(1);
+
+/// The value of a flag that can also turn its setting off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct OrOff<T>(Option<T>);
+
+impl<T: FromStr> FromStr for OrOff<T> {
+    type Err = T::Err;
+
+    fn from_str(text: &str) -> Result<Self, T::Err> {
+        let is_off = ["off", "none", "never"].iter().any(|w| text.trim().eq_ignore_ascii_case(w));
+        if is_off { Ok(Self(None)) } else { text.parse().map(|value| Self(Some(value))) }
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct PolicyArgs {
+    /// Store cold data as K data and M parity fragments, such as 4+2; "off" thaws the volume
+    #[arg(long, value_name = "K+M", group = "setting")]
+    erasure: Option<OrOff<Scheme>>,
+    /// Erasure-code chunks after this long without a write; "never" codes only on request
+    #[arg(long, value_name = "DURATION", group = "setting")]
+    cold_after: Option<OrOff<Span>>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct EncodeArgs {
+    /// Volume name
+    name: String,
+    /// Set the volume's scheme first [default: its current scheme, or 4+2]
+    #[arg(long, value_name = "K+M")]
+    erasure: Option<Scheme>,
+    /// Show progress and return when all data is coded
+    #[arg(long)]
+    wait: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ThawArgs {
+    /// Volume name
+    name: String,
+    /// Show progress and return when all data is replicated and the fragments are released
+    #[arg(long)]
+    wait: bool,
+}
+
+/// The status of one volume, or with an empty name of all that use erasure coding. A leader of the first release
+/// reports none.
+async fn statuses(context: &Context, name: &str) -> Result<Vec<rpc::CodingStatus>, MetaError> {
+    let request = rpc::ListCodingStatusRequest { volume: name.to_owned() };
+    match context.cluster.list_coding_status(request).await {
+        Err(error) if error.code == MetaCode::Unsupported => Ok(Vec::new()),
+        reply => Ok(reply?.volumes),
+    }
+}
+
+async fn status(context: &Context, name: &str) -> Result<rpc::CodingStatus, MetaError> {
+    Ok(statuses(context, name).await?.pop().unwrap_or_default())
+}
+
+/// Like [`status`], but gives the primaries time to report to a new leader.
+pub(super) async fn reported_status(
+    context: &Context,
+    name: &str,
+) -> Result<rpc::CodingStatus, MetaError> {
+    let deadline = Instant::now() + REPORT_LIMIT.min(context.timeout);
+    loop {
+        let status = status(context, name).await?;
+        if status.bases == 0 || status.unreported_segments == 0 || Instant::now() >= deadline {
+            return Ok(status);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Like [`statuses`], without the volumes that have neither a policy nor coded data.
+pub(super) async fn views(context: &Context, name: &str) -> Result<Vec<CodingView>, MetaError> {
+    let all = statuses(context, name).await?.into_iter();
+    Ok(all.filter(|s| s.policy.is_some() || s.bases > 0).map(CodingView::from).collect())
+}
+
+fn policy_of(status: &rpc::CodingStatus) -> Option<Policy> {
+    Policy::try_from(status.policy?).ok()
+}
+
+impl PolicyArgs {
+    /// Applies the flags to the current policy. A flag that is absent keeps its setting.
+    fn merged(&self, current: Option<Policy>) -> Result<Option<Policy>, Failure> {
+        let scheme = self.erasure.map_or(current.map(|policy| policy.scheme), |given| given.0);
+        let cold_after = self.cold_after.and_then(|given| given.0);
+        if let Some(span) = cold_after.filter(|span| span.0 < COLD_AFTER_MIN) {
+            return Err(Failure::new(
+                Code::Usage,
+                format!("--cold-after {span} is below the 1s minimum"),
+            )
+            .hint("`tidewater volume encode` codes a volume at once"));
+        }
+        if scheme.is_none() && cold_after.is_some() {
+            return Err(Failure::new(Code::Usage, "--cold-after needs an erasure scheme")
+                .hint("add --erasure 4+2, or use `tidewater tier policy set` to move cold data to a slower tier"));
+        }
+        let cold_after_ms = match self.cold_after {
+            Some(_) => cold_after.map(|span| span.0.as_millis().try_into().unwrap_or(u64::MAX)),
+            None => current.and_then(|policy| policy.cold_after_ms),
+        };
+        Ok(scheme.map(|scheme| Policy { scheme, cold_after_ms }))
+    }
+
+    /// Changes the volume's policy, if a flag was given.
+    pub(super) async fn apply(&self, context: &Context, name: &str) -> Result<(), Failure> {
+        if self.erasure.is_none() && self.cold_after.is_none() {
+            return Ok(());
+        }
+        let policy = self.merged(policy_of(&status(context, name).await?))?;
+        // Sending no policy would thaw the volume.
+        if policy.is_some() || self.erasure.is_some() {
+            let (volume, policy) = (name.to_owned(), policy.map(Into::into));
+            context
+                .cluster
+                .set_erasure_policy(rpc::SetErasurePolicyRequest { volume, policy })
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) async fn encode(context: &Context, args: EncodeArgs) -> Result<(), Failure> {
+    let erasure = args.erasure.map(|scheme| OrOff(Some(scheme)));
+    PolicyArgs { erasure, cold_after: None }.apply(context, &args.name).await?;
+    let request = rpc::EncodeVolumeRequest { volume: args.name };
+    let mut status = context.cluster.encode_volume(request).await?;
+    if args.wait {
+        status = wait(context, Task::Encode, status).await?;
+    }
+    context.output.one(&CodingView::from(status))
+}
+
+pub(super) async fn thaw(context: &Context, args: ThawArgs) -> Result<(), Failure> {
+    let mut status =
+        context.cluster.thaw_volume(rpc::ThawVolumeRequest { volume: args.name }).await?;
+    if args.wait {
+        status = wait(context, Task::Thaw, status).await?;
+    }
+    context.output.one(&CodingView::from(status))
+}
+
+#[derive(Clone, Copy)]
+enum Task {
+    Encode,
+    Thaw,
+}
+
+impl Task {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Encode => "encoding",
+            Self::Thaw => "thawing",
+        }
+    }
+
+    /// The number of segments that have yet to finish.
+    fn remaining(self, status: &rpc::CodingStatus) -> u32 {
+        match self {
+            Self::Encode => status.encoding_segments.max(status.changing_bases),
+            Self::Thaw => status.thawing_segments,
+        }
+    }
+
+    fn obstacle(self, status: &rpc::CodingStatus) -> Option<String> {
+        match (self, status.unreadable_bases) {
+            (Self::Encode, _) if !status.blocked.is_empty() => Some(status.blocked.clone()),
+            (_, 0) => None,
+            (_, count) => Some(format!("{count} bases have too few fragments to be read")),
+        }
+    }
+}
+
+/// Polls until the task has finished. Progress goes to standard error.
+async fn wait(
+    context: &Context,
+    task: Task,
+    mut current: rpc::CodingStatus,
+) -> Result<rpc::CodingStatus, Failure> {
+    let (progress, total) = (Progress::start(task.name()), task.remaining(&current));
+    let name = current.volume.clone();
+    let hint = format!("{} continues; see `tidewater volume show {name}`", task.name());
+    let (mut unhindered, mut has_warned) = (Instant::now(), false);
+    while task.remaining(&current) > 0 {
+        progress.set(1.0 - f64::from(task.remaining(&current).min(total)) / f64::from(total));
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let is_patient = unhindered.elapsed() < OBSTACLE_LIMIT;
+        current = match status(context, &name).await {
+            Ok(status) => status,
+            Err(error) if error.is_transient() && is_patient => continue,
+            Err(error) => return Err(Failure::from(error).hint(hint)),
+        };
+        match task.obstacle(&current) {
+            None => unhindered = Instant::now(),
+            Some(why) if !is_patient => return Err(Failure::new(Code::TimedOut, why).hint(hint)),
+            Some(why) if !std::mem::replace(&mut has_warned, true) => eprintln!("waiting: {why}"),
+            Some(_) => {}
+        }
+    }
+    Ok(current)
+}
+
+/// The space that the coded data would take as replicas, less the space of its fragments.
+pub(super) fn saved_bytes(status: &rpc::CodingStatus) -> u64 {
+    (status.coded_bytes * u64::from(status.replicas)).saturating_sub(status.fragment_bytes)
+}
+
+/// A volume's erasure policy, coded space and progress.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct CodingView {
+    volume: String,
+    scheme: Option<String>,
+    cold_after_ms: Option<u64>,
+    state: &'static str,
+    /// Segments that have yet to finish encoding or thawing.
+    pending_segments: u32,
+    coded_bytes: u64,
+    replicated_bytes: u64,
+    fragment_bytes: u64,
+    saved_bytes: u64,
+    bases: u32,
+    degraded_bases: u32,
+    unreadable_bases: u32,
+    rebuilding_fragments: u32,
+    /// The time until which the planner keeps segments thawed for a peak.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    thawed_until: Option<String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    blocked: String,
+}
+
+impl From<rpc::CodingStatus> for CodingView {
+    fn from(status: rpc::CodingStatus) -> Self {
+        let policy = policy_of(&status);
+        let state = if status.thawing_segments > 0 {
+            "thawing"
+        } else if status.encoding_segments + status.changing_bases > 0 {
+            "encoding"
+        } else if status.bases > 0 {
+            "coded"
+        } else {
+            "replicated"
+        };
+        Self {
+            scheme: policy.map(|policy| policy.scheme.to_string()),
+            cold_after_ms: policy.and_then(|policy| policy.cold_after_ms),
+            state,
+            pending_segments: status.encoding_segments + status.thawing_segments,
+            coded_bytes: status.coded_bytes,
+            replicated_bytes: status.replicated_bytes,
+            fragment_bytes: status.fragment_bytes,
+            saved_bytes: saved_bytes(&status),
+            bases: status.bases,
+            degraded_bases: status.degraded_bases,
+            unreadable_bases: status.unreadable_bases,
+            rebuilding_fragments: status.rebuilding_fragments,
+            thawed_until: (status.thawed_until_ms > 0).then(|| time(status.thawed_until_ms)),
+            blocked: status.blocked,
+            volume: status.volume,
+        }
+    }
+}
+
+impl Item for CodingView {
+    const KIND: &'static str = "VolumeCoding";
+    const COLUMNS: &'static [&'static str] =
+        &["VOLUME", "ERASURE", "CODED", "REPLICATED", "FRAGMENTS", "SAVED", "STATE"];
+
+    fn name(&self) -> String {
+        self.volume.clone()
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        let policy = match (&self.scheme, self.cold_after_ms) {
+            (None, _) => "off".to_owned(),
+            (Some(scheme), None) => format!("{scheme} on request"),
+            (Some(scheme), Some(ms)) => {
+                format!("{scheme} after {}", Span(Duration::from_millis(ms)))
+            }
+        };
+        let counts = [
+            (self.pending_segments, "segments left"),
+            (self.degraded_bases, "bases degraded"),
+            (self.unreadable_bases, "bases unreadable"),
+            (self.rebuilding_fragments, "fragments rebuilding"),
+        ];
+        let mut state = vec![self.state.to_owned()];
+        state.extend(counts.iter().filter(|(n, _)| *n > 0).map(|(n, what)| format!("{n} {what}")));
+        state
+            .extend(self.thawed_until.iter().map(|time| format!("thawed for a peak until {time}")));
+        state.extend((!self.blocked.is_empty()).then(|| format!("blocked: {}", self.blocked)));
+        let bytes =
+            [self.coded_bytes, self.replicated_bytes, self.fragment_bytes, self.saved_bytes];
+        let mut cells = vec![self.name(), policy];
+        cells.extend(bytes.map(|bytes| sizes.show(bytes)));
+        cells.push(state.join(", "));
+        cells
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn merged(
+        erasure: &str,
+        cold_after: &str,
+        current: Option<Policy>,
+    ) -> Result<Option<Policy>, Code> {
+        let erasure = (!erasure.is_empty()).then(|| erasure.parse().expect("a scheme"));
+        let cold_after = (!cold_after.is_empty()).then(|| cold_after.parse().expect("a duration"));
+        PolicyArgs { erasure, cold_after }.merged(current).map_err(|failure| failure.code)
+    }
+
+    #[test]
+    fn an_absent_erasure_flag_keeps_its_setting() {
+        let policy =
+            |data, cold_after_ms| Policy { scheme: Scheme { data, parity: 2 }, cold_after_ms };
+        let current = Some(policy(4, Some(5_000)));
+        assert_eq!(merged("4+2", "", None), Ok(Some(policy(4, None))));
+        assert_eq!(merged("2+2", "", current), Ok(Some(policy(2, Some(5_000)))));
+        assert_eq!(merged("", "1m", current), Ok(Some(policy(4, Some(60_000)))));
+        assert_eq!(merged("", "Never", current), Ok(Some(policy(4, None))));
+        assert_eq!(merged("OFF", "", current), Ok(None));
+        for (erasure, cold_after) in [("", "1m"), ("off", "1m"), ("4+2", "10ms")] {
+            assert_eq!(merged(erasure, cold_after, None), Err(Code::Usage));
+        }
+    }
+}
