@@ -5,9 +5,12 @@ mod samples;
 use bytes::Bytes;
 use proptest::prelude::*;
 use tidewater_proto::{
+    entry::{Change, Entry, Payload},
     frame::{self, Frame, FrameError},
+    geometry::Extent,
     header::{HEADER_BYTES, Header},
-    peer::{Action, Request},
+    ids::{BaseId, CopyId, Position, ReplicaId, SegmentId, Token, VolumeId},
+    peer::{Action, Envelope, FromPrimary, Past, Request},
 };
 
 use self::samples::{encode, extent, one_of_each, payload, request};
@@ -54,6 +57,32 @@ proptest! {
         let header = Header { body_sum: sum.into(), ..header };
         // Whatever the body says, the answer is a frame or an error.
         drop(frame::decode(&header, body, Bytes::copy_from_slice(&bytes[40..])));
+    }
+}
+
+#[test]
+fn code_entries_and_coded_maps_round_trip_and_cover_only_whole_chunks() {
+    let (position, base) = (Position::default(), BaseId(7));
+    let peer = |message: FromPrimary<Payload>| {
+        let (from, to, message) = (ReplicaId(1), ReplicaId(2), message.into());
+        let segment = SegmentId { volume: VolumeId(1), index: 0 };
+        Frame::Peer(Envelope { segment, from, to, epoch: position.epoch, message })
+    };
+    let append = |offset, len| {
+        let change = Change::Code { extent: Extent::stored(offset, len).expect("valid"), base };
+        let entry = Entry { position, token: Token(1), op: None, lowest_open: 0, change };
+        let (commit, copy) = (position.sequence, CopyId::NONE);
+        peer(FromPrimary::Append { previous: position, entry, commit, copy })
+    };
+    let mut applied = Past::default();
+    let extent = Extent::stored(1 << 20, 2 << 20).expect("valid");
+    applied.coded.apply(&Change::<Payload>::Code { extent, base });
+    let end = peer(FromPrimary::CopyEnd { copy: CopyId(1), at: position, applied });
+    for frame in [append(1 << 20, 2 << 20), append(0, 1 << 30), end] {
+        assert_eq!(decode(&encode(&frame)), Ok(frame));
+    }
+    for frame in [append(0, 4096), append(512, 1 << 20), append(1 << 30, 1 << 20)] {
+        assert!(matches!(decode(&encode(&frame)), Err(FrameError::Malformed { .. })), "{frame:?}");
     }
 }
 

@@ -31,7 +31,7 @@ const DRAIN_RETRY: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
     Report(Report),
-    /// Start the base writer and note the cut, and then call [`Job::begun`]. Repeated while the writer is busy.
+    /// Start the base writer and note the cut, and then call [`Job::begun`]. If the writer is busy, step the job again when it is free.
     Begin {
         base: BaseId,
         chunks: ChunkSet,
@@ -223,7 +223,7 @@ impl Job {
                 return None;
             }
             out.push(Command::Begin { base, chunks });
-            return Some(REPEAT);
+            return Some(BACKOFF_MAX);
         }
         // An order covers the chunks that a drain is about to thaw.
         if is_ordered && !view.referring_to(BaseState::Draining).difference(&unreadable).is_empty()

@@ -507,7 +507,7 @@ impl Shard {
         self.detect_stall();
         self.tick_replicas();
         self.snapshots.tick();
-        self.repeat_coding_usage();
+        self.tick_coding();
         self.tick_tiering();
         self.tick_fragments();
         self.poll_store();

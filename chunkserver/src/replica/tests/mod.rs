@@ -2,6 +2,7 @@
 
 mod attachments;
 mod catchup;
+mod coding;
 mod document;
 mod early;
 mod histories;

@@ -99,9 +99,17 @@ impl Shard {
         }
     }
 
+    pub(in crate::shard) fn tick_coding(&mut self) {
+        let (now, jobs) = (self.now(), &mut self.erasure.jobs);
+        // No event announces that another shard has released the server's base writer.
+        if let Some(&next) = jobs.queued.front().filter(|_| jobs.writing.is_none()) {
+            jobs.schedule.wake(next, now);
+        }
+        self.repeat_usage(now);
+    }
+
     /// Repeats the usage reports at a fixed rate, however many segments there are.
-    pub(in crate::shard) fn repeat_coding_usage(&mut self) {
-        let now = self.now();
+    fn repeat_usage(&mut self, now: Time) {
         for _ in 0..REPEATS_PER_TICK {
             let jobs = &mut self.erasure.jobs;
             if now < jobs.repeat_due {
@@ -248,6 +256,8 @@ impl Shard {
         if let Some(job) = self.erasure.jobs.job(id) {
             job.begun(base, chunks);
         }
+        // From now on the job must notice promptly if its term ends, because it holds the writer.
+        self.wake_coding(id);
     }
 
     /// Stops the base writer if it is writing `base`, and passes it to the next build.

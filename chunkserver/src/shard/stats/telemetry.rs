@@ -196,10 +196,12 @@ impl Shard {
 
     fn size_of(&self, segment: SegmentId) -> Option<rpc::SegmentSize> {
         let replica: ReplicaId = *self.by_segment.get(&segment)?;
-        self.owned.get(&replica)?.replica.leads().then(|| rpc::SegmentSize {
+        let owned = &self.owned.get(&replica)?.replica;
+        let coded = u64::from(owned.coded().chunks().len());
+        owned.leads().then(|| rpc::SegmentSize {
             volume: segment.volume.0,
             index: segment.index,
-            bytes: self.store.chunk_count(replica) * CHUNK_BYTES,
+            bytes: (self.store.chunk_count(replica) + coded) * CHUNK_BYTES,
         })
     }
 

@@ -1,6 +1,7 @@
 //! Tests of manually stepped shards with real stores on simulated disks.
 
 mod cluster;
+mod erasure;
 mod fragments;
 mod hello;
 mod net;

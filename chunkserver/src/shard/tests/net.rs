@@ -477,7 +477,9 @@ impl Net {
                         self.deleted.push((segment, replica));
                     }
                     ShardReport::Verified(_) => panic!("no verification was ordered"),
-                    ShardReport::Snapshots(_) => panic!("no snapshot was taken"),
+                    ShardReport::Snapshots(_) => {
+                        assert!(!self.record.snapshots.is_empty(), "no snapshot was taken");
+                    }
                     ShardReport::Coding(report) => self.coding.push(report.kind),
                     ShardReport::Failed => panic!("a store failed"),
                 }

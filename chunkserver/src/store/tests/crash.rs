@@ -6,6 +6,7 @@ use std::{
 };
 
 use tidewater_proto::{
+    entry::{Entry, Payload},
     ids::{Epoch, ReplicaId},
     peer::Past,
 };
@@ -136,6 +137,10 @@ fn check_log(before: &Driver, copy: &Recovered, when: &str) {
     let fits = states.chain(later).any(|(_, want, epoch)| {
         want.iter().filter(|p| p.sequence > base).eq(&log) && copy.epoch == *epoch
     });
+    let is_appended = |entry: &Entry<Payload>| {
+        known.log.iter().all(|other| other.position != entry.position || other == entry)
+    };
+    assert!(copy.entries.iter().all(is_appended), "{when}: an entry has changed");
     assert!(fits, "{when}: {} recovered {:?} + {log:?}, {}", copy.replica, copy.base, copy.epoch);
     assert!(!copy.damaged && copy.copying.is_none(), "{when}: {copy:?}");
     assert!(base <= copy.commit && copy.commit.0 <= known.commit, "{when}: commit {}", copy.commit);
@@ -210,6 +215,33 @@ fn tier_moves_lose_nothing_at_any_crash() {
     assert_eq!(moves.iter().filter(|(_, moved)| *moved).count(), 8);
     println!("{} crash points", whole.clock.ops());
     for point in 1..=whole.clock.ops() {
+        crash_at(&world(), point, &ops);
+    }
+}
+
+#[test]
+fn a_chunk_is_in_its_slot_or_in_the_coded_map_at_any_crash() {
+    let replica = 1;
+    let mut ops = Vec::new();
+    for base in 1..=4 {
+        let chunk = base % 2;
+        for op in [Op::Fill { replica, chunk, byte: base as u8 }, Op::Code { replica, chunk, base }]
+        {
+            ops.extend([op, Op::Poll, Op::Commit { replica, lag: 0 }]);
+            // The last chunk is coded before its slot has been recorded.
+            if base < 4 {
+                ops.extend([Op::Freeze, Op::Poll]);
+            }
+        }
+    }
+    ops.extend([Op::Freeze, Op::Poll]);
+    let whole = world();
+    drop(run(&whole, &ops));
+    let points = whole.clock.ops();
+    let (store, found) = whole.open().expect("opens again");
+    let bases: Vec<_> = found[0].applied.coded.bases().map(|(base, _)| base.0).collect();
+    assert_eq!((bases, store.chunk_count(ReplicaId(replica))), (vec![3, 4], 0));
+    for point in 1..=points {
         crash_at(&world(), point, &ops);
     }
 }

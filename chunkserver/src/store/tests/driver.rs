@@ -7,7 +7,8 @@ use tidewater_proto::{
     entry::{Change, Entry, Payload},
     geometry::{CHUNK_BYTES, Extent},
     ids::{
-        Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, ServerId, SessionId, Token, VolumeId,
+        BaseId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, ServerId, SessionId, Token,
+        VolumeId,
     },
     peer::{AppliedSession, Past},
 };
@@ -143,6 +144,12 @@ pub(super) enum Op {
         sector: u64,
         sectors: u64,
     },
+    /// Appends a `Code` entry for a chunk.
+    Code {
+        replica: u64,
+        chunk: u64,
+        base: u64,
+    },
     /// Appends zeroes for a whole chunk.
     Discard {
         replica: u64,
@@ -244,6 +251,10 @@ impl Driver {
             Op::Discard { replica, chunk } => {
                 let extent = Extent::new(chunk * CHUNK_BYTES, CHUNK_BYTES, SEGMENT).expect("valid");
                 self.append(ReplicaId(replica), Change::Zero { extent, discard: true });
+            }
+            Op::Code { replica, chunk, base } => {
+                let extent = Extent::new(chunk * CHUNK_BYTES, CHUNK_BYTES, SEGMENT).expect("valid");
+                self.append(ReplicaId(replica), Change::Code { extent, base: BaseId(base) });
             }
             Op::Fill { replica, chunk, byte } => self.fill(ReplicaId(replica), chunk, byte),
             Op::Replace { replica } => self.replace(ReplicaId(replica)),
@@ -427,7 +438,9 @@ pub(super) fn table(log: &[Entry<Payload>]) -> Past {
         log.iter().filter_map(|entry| Some((entry.op?.number, entry.position))).collect();
     let token = log.last().map_or(Token(0), |entry| entry.token);
     let session = AppliedSession { session: SessionId(9), token, lowest_open: 1, applied };
-    Past { sessions: vec![session], ..Past::default() }
+    let mut past = Past { sessions: vec![session], ..Past::default() };
+    log.iter().for_each(|entry| past.coded.apply(&entry.change));
+    past
 }
 
 pub(super) fn change(content: &mut [u8], entry: &Entry<Payload>) {

@@ -3,7 +3,7 @@
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
     geometry::{CHUNK_BYTES, Extent},
-    ids::{Epoch, Position, ReplicaId, Sequence, Token},
+    ids::{BaseId, Epoch, Position, ReplicaId, Sequence, Token},
     peer::Past,
 };
 
@@ -129,5 +129,27 @@ fn verification_finds_leaked_and_missing_versions_in_the_journal_and_in_slots() 
             let codes: Vec<_> = found.iter().filter_map(|text| text.split(' ').next()).collect();
             assert_eq!(codes, Vec::from_iter(expected), "entry {sequence}: {found:?}");
         }
+    }
+}
+
+#[test]
+fn verification_finds_a_slot_behind_a_coded_reference() {
+    let extent = Extent::stored(0, CHUNK_BYTES).unwrap();
+    let block = Extent::stored(0, 4096).unwrap();
+    let write = Change::Write { extent: block, data: Payload::new(block, vec![1; 4096].into()) };
+    let steps =
+        [(Change::Code { extent, base: BaseId(1) }, None), (write, Some("CODED_CHUNK_STORED"))];
+    let (world, mut applied) = (World::new(), Past::default());
+    let mut store = open(&world);
+    for (sequence, (change, expected)) in (1..).zip(steps) {
+        applied.coded.apply(&change);
+        assert!(commit(&mut store, sequence, change));
+        let at = Position { epoch: Epoch(1), sequence: Sequence(sequence) };
+        let applied = applied.clone();
+        store.freeze(vec![Freeze { replica: REPLICA, at, applied, committed: at.sequence }]);
+        store.poll(&mut Vec::new());
+        let found = texts(&look(&world));
+        let codes: Vec<_> = found.iter().filter_map(|text| text.split(' ').next()).collect();
+        assert_eq!(codes, Vec::from_iter(expected), "entry {sequence}: {found:?}");
     }
 }

@@ -116,6 +116,12 @@ pub enum Finding {
         /// The chunk.
         chunk: ChunkName,
     },
+    /// A chunk refers to an erasure-coded base, but also has data in a slot.
+    #[error("{chunk} is erasure-coded, but also has data in a slot")]
+    CodedChunkStored {
+        /// The chunk.
+        chunk: ChunkName,
+    },
     /// A file of a journal is not there.
     #[error("{file} is missing")]
     NoJournal {
@@ -201,6 +207,7 @@ impl Finding {
             Self::Unreadable { .. } => "BLOCK_UNREADABLE",
             Self::VersionLeaked { .. } => "SNAPSHOT_LEAK",
             Self::VersionMissing { .. } => "SNAPSHOT_CHUNK_MISSING",
+            Self::CodedChunkStored { .. } => "CODED_CHUNK_STORED",
             Self::NoJournal { .. } => "JOURNAL_MISSING",
             Self::Journal { .. } => "JOURNAL_UNREADABLE",
             Self::Gap { .. } => "JOURNAL_GAP",

@@ -1,11 +1,13 @@
 //! Read-only inspection and verification of a stopped server's data directory.
 //!
 //! `survey` lists the replicas from the catalog and journals, `slot_table` checks slot references,
-//! `blocks` verifies checksums in disk order, and `versions` looks for leaked snapshot data. Each problem becomes a [`Finding`].
+//! `blocks` verifies checksums in disk order, `versions` looks for leaked snapshot data, and `coded` checks the coded maps.
+//! Each problem becomes a [`Finding`].
 //!
 //! Memory use is 32 bytes per slot, one journal file, and the metadata of entries not yet destaged.
 
 mod blocks;
+mod coded;
 mod finding;
 mod fragments;
 mod slot_table;
@@ -221,6 +223,7 @@ impl StoreView {
         let slots = SlotTable::take(self, &survey, report);
         blocks::verify(self, &survey, &slots, report);
         versions::verify(self, &survey, &slots, report);
+        coded::verify(self, &survey, report);
     }
 
     /// Opens the store. The outer error rejects the directory; the inner one is damage that prevents
