@@ -51,6 +51,8 @@ pub(crate) struct Process {
     /// Process number in the history. Changes after each operation of unknown outcome.
     number: u64,
     open: Option<Open>,
+    /// End of the pause after the latest operation.
+    wakes_at: Micros,
     /// Last observed register and value, which the next compare-and-write expects.
     seen: Option<(u64, RegisterValue)>,
     /// Values returned by the latest read. Used to collect the final reads.
@@ -59,7 +61,7 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn new(number: u64) -> Self {
-        Self { number, open: None, seen: None, found: Vec::new() }
+        Self { number, open: None, wakes_at: 0, seen: None, found: Vec::new() }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -274,8 +276,11 @@ impl World {
         if lost {
             own.number = self.history.process();
         }
-        let think = self.random.until_next(THINK);
-        self.queue.put(think, Event::Wake { client, process });
+        // A rush starts operations during the pause, which then continues.
+        if !self.erasure.enabled || own.wakes_at <= now {
+            own.wakes_at = now + self.random.until_next(THINK);
+            self.queue.put_at(own.wakes_at, Event::Wake { client, process });
+        }
     }
 
     /// Starts an attach, unless the client is busy or its takeover is not due yet.

@@ -33,6 +33,9 @@ const SCHEMES: [Scheme; 3] =
 const BETWEEN_ORDERS: Micros = 4 * SECOND;
 const BETWEEN_SHIFTS: Micros = 3 * SECOND;
 const BETWEEN_LOSSES: Micros = 10 * SECOND;
+/// Chance, per mille, that a change of a base or of the written windows is followed by a rush of operations.
+const RUSHED: u64 = 150;
+const RUSH_OPERATIONS: u32 = 24;
 const CHECK_INTERVAL: Micros = 500 * MS;
 
 /// A scheduled step of the operator, the workload, the fault injector or the checker.
@@ -40,6 +43,8 @@ const CHECK_INTERVAL: Micros = 500 * MS;
 pub(crate) enum Step {
     Order,
     Shift,
+    /// Starts an operation, and then this many more in quick succession.
+    Rush(u32),
     HarmFragments,
     /// A fault aimed at a segment whose base has just changed.
     Aim(SegmentId),
@@ -55,6 +60,7 @@ pub(crate) struct Erasure {
     checker: Checker,
     /// One bit for each window of registers that is only read at present.
     resting: u64,
+    is_rushing: bool,
     /// The records after the latest commit.
     records: BTreeMap<SegmentId, Arc<SegmentRecord>>,
 }
@@ -89,8 +95,10 @@ impl World {
             Step::Shift => {
                 // Three windows in four rest.
                 self.erasure.resting = self.random.bits() | self.random.bits();
+                self.schedule_rush();
                 self.random.until_next(BETWEEN_SHIFTS)
             }
+            Step::Rush(left) => return self.rush(left),
             Step::HarmFragments => {
                 self.harm_fragments();
                 self.random.until_next(BETWEEN_LOSSES)
@@ -102,6 +110,31 @@ impl World {
             }
         };
         self.queue.put(again, Event::Erasure(step));
+    }
+
+    /// A thaw or a `Code` entry takes about a millisecond, so the steady workload would rarely race with one.
+    fn schedule_rush(&mut self) {
+        if self.random.chance(RUSHED) {
+            // Only one window is written, so that the operations meet.
+            let layout = self.settings.layout;
+            self.erasure.resting =
+                !(1 << self.random.within(0..layout.registers() / layout.window()));
+            self.queue.put(0, Event::Erasure(Step::Rush(RUSH_OPERATIONS)));
+        }
+    }
+
+    fn rush(&mut self, left: u32) {
+        let client = self.random.within(0..self.clients.len() as u64) as usize;
+        let process = self.random.within(0..self.clients[client].processes.len() as u64) as usize;
+        if self.clients[client].is_attached() {
+            self.erasure.is_rushing = true;
+            self.wake(client as u32, process);
+            self.erasure.is_rushing = false;
+        }
+        if let Some(left) = left.checked_sub(1) {
+            let after = self.random.within(0..500);
+            self.queue.put(after, Event::Erasure(Step::Rush(left)));
+        }
     }
 
     fn give_order(&mut self) {
@@ -133,9 +166,20 @@ impl World {
         }
     }
 
-    /// Turns an operation on a resting window into a read, and counts operations on coded chunks.
+    /// Turns an operation on a resting window into a read, widens some writes, and counts operations on coded chunks.
     pub(crate) fn let_chunks_cool(&mut self, mut operation: Operation) -> Operation {
         let layout = self.settings.layout;
+        let (window, half) = (layout.window(), layout.window() / 2);
+        let written = u64::from(self.erasure.resting.trailing_ones());
+        // A process that works alone must stay in its own window.
+        if self.erasure.is_rushing && !self.settings.alone && operation.op != Op::Cas {
+            let start = written % (layout.registers() / window) * window;
+            operation.register = start + operation.register % window;
+        }
+        if operation.op == Op::Write && self.random.chance(200) {
+            // In most windows, each half is all that its chunk holds.
+            (operation.register, operation.span) = (operation.register / half * half, half);
+        }
         if self.erasure.resting >> (operation.register / layout.window()) & 1 == 1 {
             (operation.op, operation.value) = (Op::Read, Value::None);
         }
@@ -195,6 +239,7 @@ impl World {
             if record.coding.bases != before.coding.bases {
                 self.forge_reports(&record);
                 self.schedule_aimed_fault(record.segment);
+                self.schedule_rush();
             }
         }
     }
