@@ -156,6 +156,9 @@ fn damage(mut frame: Frame, place: u64) -> Frame {
         entry::Change,
         peer::{Action, Reply},
     };
+    if let Frame::Fragment(_, data) = &mut frame {
+        flip(data, place);
+    }
     let carried: Option<&mut Payload> = match &mut frame {
         Frame::Request { request, .. } => match &mut request.action {
             Action::Write { data, .. }
@@ -177,13 +180,18 @@ fn damage(mut frame: Frame, place: u64) -> Frame {
         },
         _ => None,
     };
-    if let Some(payload) = carried.filter(|payload| !payload.data.is_empty()) {
-        let mut bytes = payload.data.to_vec();
-        let at = (place >> 3) as usize % bytes.len();
-        bytes[at] ^= 1 << (place & 7);
-        payload.data = bytes.into();
+    if let Some(payload) = carried {
+        flip(&mut payload.data, place);
     }
     frame
+}
+
+fn flip(data: &mut bytes::Bytes, place: u64) {
+    if let Some(at) = ((place >> 3) as usize).checked_rem(data.len()) {
+        let mut bytes = data.to_vec();
+        bytes[at] ^= 1 << (place & 7);
+        *data = bytes.into();
+    }
 }
 
 /// Mutant: makes a member report an empty log to a new primary.
