@@ -1,11 +1,21 @@
 //! End-to-end checksums: xxh3-64 of each block a range touches, over the bytes within the range.
 
+#[cfg(target_arch = "x86_64")]
+mod avx2;
+
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::geometry::{BLOCK_BYTES, Extent};
 
 /// xxh3-64 of `bytes`.
 pub fn sum(bytes: &[u8]) -> u64 {
+    #[cfg(target_arch = "x86_64")]
+    if let Ok(block) = <&[u8; avx2::BYTES]>::try_from(bytes)
+        && is_x86_feature_detected!("avx2")
+    {
+        // SAFETY: the processor supports AVX2.
+        return unsafe { avx2::sum(block) };
+    }
     xxh3_64(bytes)
 }
 
@@ -64,5 +74,16 @@ mod tests {
         assert_eq!(verify(extent, &data, &want), Ok(()));
         data[5000] ^= 1;
         assert_eq!(verify(extent, &data, &want), Err(BadSum { block: 1 }));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn the_sum_of_a_block_equals_the_reference_at_any_alignment(
+            bytes in proptest::collection::vec(proptest::num::u8::ANY, 4096..4160),
+        ) {
+            let block = &bytes[bytes.len() - 4096..];
+            assert_eq!(sum(block), xxh3_64(block));
+            assert_eq!(sum(&bytes), xxh3_64(&bytes));
+        }
     }
 }
