@@ -14,13 +14,11 @@ use bytes::Bytes;
 pub const ALIGN_BYTES: usize = 4096;
 /// Number of pooled size classes: 1, 2, 4, ... pages.
 const CLASSES: usize = 9;
-/// Pool capacity in bytes for each size class. Pooling avoids page faults, which dominate the cost of a new
-/// buffer. The single-page pool is larger because a destage round frees tens of MiB of pages at once.
-const KEPT_BYTES: [usize; CLASSES] = {
-    let mut kept = [8 << 20; CLASSES];
-    kept[0] = 64 << 20;
-    kept
-};
+/// Capacity of the pool in bytes. Pooling avoids page faults, which dominate the cost of a new buffer. Any class
+/// may use all of it, because a destage round frees up to this much at once, in the size that clients write.
+const KEPT_BYTES: usize = 128 << 20;
+/// Bytes that a class keeps even while other classes need memory.
+const CLASS_KEPT_BYTES: usize = 8 << 20;
 
 /// A buffer whose address is a multiple of [`ALIGN_BYTES`].
 pub struct AlignedBuf {
@@ -39,8 +37,51 @@ unsafe impl Send for Memory {}
 // SAFETY: as above; shared access only reads.
 unsafe impl Sync for Memory {}
 
-/// Free lists by size class. Each lock is held only for a push or a pop.
-static FREE: [Mutex<Vec<Memory>>; CLASSES] = [const { Mutex::new(Vec::new()) }; CLASSES];
+/// Free allocations by size class.
+struct Pool {
+    free: [Vec<Memory>; CLASSES],
+    bytes: usize,
+}
+
+static POOL: Mutex<Pool> = Mutex::new(Pool::new());
+
+impl Pool {
+    const fn new() -> Self {
+        Self { free: [const { Vec::new() }; CLASSES], bytes: 0 }
+    }
+
+    /// Takes an allocation of a class. If there is none, the largest class releases as much memory as the caller
+    /// will allocate, so that a change of request size does not raise the process's peak memory.
+    fn take(&mut self, class: usize) -> Option<Memory> {
+        if let Some(memory) = self.pop(class) {
+            return Some(memory);
+        }
+        let held = |class: usize| self.free[class].len() * (ALIGN_BYTES << class);
+        let largest = (0..CLASSES).max_by_key(|&class| held(class))?;
+        if held(largest) > CLASS_KEPT_BYTES {
+            for _ in 0..1_usize << class.saturating_sub(largest) {
+                self.pop(largest);
+            }
+        }
+        None
+    }
+
+    fn pop(&mut self, class: usize) -> Option<Memory> {
+        let memory = self.free[class].pop()?;
+        self.bytes -= memory.capacity;
+        Some(memory)
+    }
+
+    /// Moves the allocation into the pool, unless it is too large or the pool is full.
+    fn keep(&mut self, memory: &mut Memory) {
+        let class = class(memory.capacity / ALIGN_BYTES);
+        if class < CLASSES && self.bytes + memory.capacity <= KEPT_BYTES {
+            self.bytes += memory.capacity;
+            let nothing = Memory { start: NonNull::dangling(), capacity: 0 };
+            self.free[class].push(std::mem::replace(memory, nothing));
+        }
+    }
+}
 
 impl AlignedBuf {
     /// Returns a buffer of `len` zero bytes.
@@ -73,16 +114,21 @@ impl Memory {
         let pages = len.div_ceil(ALIGN_BYTES).max(1);
         let class = class(pages);
         let capacity = if class < CLASSES { ALIGN_BYTES << class } else { pages * ALIGN_BYTES };
-        let free = FREE.get(class).and_then(|free| free.lock().ok()?.pop());
-        if let Some(memory) = free {
+        if class < CLASSES
+            && let Some(memory) = POOL.lock().ok().and_then(|mut pool| pool.take(class))
+        {
             return (memory, true);
         }
+        (Self::allocate(capacity), false)
+    }
+
+    fn allocate(capacity: usize) -> Self {
         let layout = Self::layout(capacity);
         // SAFETY: the layout's size is never zero.
         let Some(start) = NonNull::new(unsafe { alloc_zeroed(layout) }) else {
             handle_alloc_error(layout)
         };
-        (Self { start, capacity }, false)
+        Self { start, capacity }
     }
 
     fn layout(capacity: usize) -> Layout {
@@ -106,12 +152,8 @@ impl Drop for Memory {
 
 impl Drop for AlignedBuf {
     fn drop(&mut self) {
-        let capacity = self.memory.capacity;
-        let class = class(capacity / ALIGN_BYTES);
-        let Some(mut free) = FREE.get(class).and_then(|free| free.lock().ok()) else { return };
-        if free.len() < KEPT_BYTES[class] / capacity {
-            let nothing = Memory { start: NonNull::dangling(), capacity: 0 };
-            free.push(std::mem::replace(&mut self.memory, nothing));
+        if let Ok(mut pool) = POOL.lock() {
+            pool.keep(&mut self.memory);
         }
     }
 }
@@ -182,10 +224,24 @@ mod tests {
 
     #[test]
     fn memory_kept_is_bounded() {
-        let many: Vec<_> =
-            (0..2 * KEPT_BYTES[0] / ALIGN_BYTES).map(|_| AlignedBuf::stale(1)).collect();
-        drop(many);
-        let kept = FREE[0].lock().expect("no holder panics").len();
-        assert!(kept <= KEPT_BYTES[0] / ALIGN_BYTES, "{kept}");
+        let mut pool = Pool::new();
+        for _ in 0..(KEPT_BYTES >> 20) + 2 {
+            pool.keep(&mut Memory::allocate(1 << 20));
+        }
+        pool.keep(&mut Memory::allocate(ALIGN_BYTES));
+        assert_eq!(std::iter::from_fn(|| pool.take(CLASSES - 1)).count(), KEPT_BYTES >> 20);
+        assert!(pool.take(0).is_none() && pool.bytes == 0);
+    }
+
+    #[test]
+    fn an_unused_class_yields_its_memory_to_the_class_in_demand() {
+        let mut pool = Pool::new();
+        for _ in 0..24 {
+            pool.keep(&mut Memory::allocate(512 << 10));
+        }
+        assert!(pool.take(CLASSES - 1).is_none());
+        assert_eq!(pool.bytes, 11 << 20);
+        assert!((0..100).all(|_| pool.take(0).is_none()));
+        assert_eq!(pool.bytes, CLASS_KEPT_BYTES);
     }
 }
