@@ -282,7 +282,11 @@ impl<D: LocalBlockDevice> Server<D> {
     ) {
         while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
             match accepted {
-                Ok((socket, _)) => self.welcome(socket, false, &stop),
+                Ok((socket, _)) => {
+                    // With the default buffer, a large reply takes several round trips through the scheduler.
+                    socket::widen(&socket);
+                    self.welcome(socket, false, &stop);
+                }
                 Err(error) => refused(&error).await,
             }
         }
