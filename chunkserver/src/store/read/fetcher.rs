@@ -1,7 +1,7 @@
 //! Reads chunks with cached rows through the shard thread's `io_uring`, avoiding a thread hand-off and a
 //! system call per read.
 
-use std::{collections::BTreeMap, io, os::fd::OwnedFd, sync::Arc};
+use std::{collections::BTreeMap, io, ops::Range, os::fd::OwnedFd, sync::Arc};
 
 use tidewater_proto::{aligned::AlignedBuf, geometry::BLOCK_BYTES};
 
@@ -14,8 +14,12 @@ use crate::store::{
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
-/// Maximum runs per job. A read's tag is `job * RUNS_MAX + run`.
-const RUNS_MAX: u64 = 256;
+/// A read's tag is `job * TAGS_PER_JOB + index`. The index is [`SPAN`], or where the run starts in `Job::blocks`.
+const TAGS_PER_JOB: u64 = 512;
+/// Stands for the read that covers all runs in the chunk's own slot.
+const SPAN: u64 = 256;
+/// Unwanted blocks that are cheaper to read than one more disk operation.
+const GAP_BLOCKS: usize = 4;
 
 /// A shard's in-flight `io_uring` reads.
 #[derive(Debug)]
@@ -88,13 +92,27 @@ impl Fetcher {
         let Some(place) = row.place else { return Err(job) };
         let Some(device) = store.device(place.device) else { return Err(job) };
         let Some(file) = device.direct() else { return Err(job) };
-        let tag = self.next * RUNS_MAX;
+        let tag = self.next * TAGS_PER_JOB;
         let Some(ring) = self.ring() else { return Err(job) };
-        if runs(&row, &job.blocks).count() > ring.room() {
+        let span = span(&row, &job.blocks);
+        let is_separate = |blocks: &[u16]| span.is_none() || !is_home(&row, blocks);
+        let separate = runs(&row, &job.blocks).filter(|blocks| is_separate(blocks)).count();
+        if separate + usize::from(span.is_some()) > ring.room() {
             return Err(job);
         }
         let (mut done, mut waiting) = (Vec::new(), 0);
-        for (index, blocks) in (0..).zip(runs(&row, &job.blocks)) {
+        if let Some(span) = &span {
+            let start = slot_offset(place.slot) + u64::from(span.start) * BLOCK_BYTES;
+            ring.push(file, start, AlignedBuf::stale(span.len() * BLOCK), tag + SPAN);
+            waiting += 1;
+        }
+        let mut next = 0;
+        for blocks in runs(&row, &job.blocks) {
+            let index = next;
+            next += blocks.len() as u64;
+            if !is_separate(blocks) {
+                continue;
+            }
             let Some(spot) = row.spot(blocks[0]) else {
                 done.push(hole(blocks));
                 continue;
@@ -129,10 +147,13 @@ impl Fetcher {
     pub(crate) fn take(&mut self, mut out: impl FnMut(Report)) {
         let Ring::Here(ring) = &mut self.ring else { return };
         while let Some((tag, read)) = ring.take() {
-            let id = tag / RUNS_MAX;
+            let id = tag / TAGS_PER_JOB;
             let Some(fetch) = self.fetches.get_mut(&id) else { continue };
             let device = self.store.device(fetch.device).expect("the read started on this device");
-            fetch.fill((tag % RUNS_MAX) as usize, read.map_err(|e| device.unreadable(e)));
+            match tag % TAGS_PER_JOB {
+                SPAN => fetch.fill_span(read.ok()),
+                index => fetch.fill(index as usize, read.map_err(|e| device.unreadable(e))),
+            }
             if fetch.waiting == 0
                 && let Some(fetch) = self.fetches.remove(&id)
             {
@@ -146,8 +167,8 @@ impl Fetcher {
 impl Fetch {
     fn fill(&mut self, index: usize, read: Result<AlignedBuf, DeviceError>) {
         self.waiting -= 1;
-        let blocks = runs(&self.row, &self.job.blocks).nth(index).expect("the read was submitted");
-        match read.map(|data| verified(&self.row, blocks, data)) {
+        let blocks = &self.job.blocks[index..];
+        match read.map(|data| verified(&self.row, &blocks[..data.len() / BLOCK], data.freeze())) {
             Ok(Some(run)) => self.runs.push(run),
             Ok(None) => {
                 self.bad.get_or_insert(Found::Mismatch);
@@ -156,8 +177,94 @@ impl Fetch {
         }
     }
 
+    /// Cuts the runs of the chunk's own slot out of their span. A read error may lie in a gap, so it counts as a
+    /// mismatch: the retry reads each run separately.
+    fn fill_span(&mut self, read: Option<AlignedBuf>) {
+        self.waiting -= 1;
+        let (data, mut start) = (read.map(AlignedBuf::freeze), None);
+        for blocks in runs(&self.row, &self.job.blocks).filter(|run| is_home(&self.row, run)) {
+            let at = usize::from(blocks[0] - *start.get_or_insert(blocks[0])) * BLOCK;
+            let data = data.as_ref().map(|data| data.slice(at..at + blocks.len() * BLOCK));
+            let Some(run) = data.and_then(|data| verified(&self.row, blocks, data)) else {
+                self.bad.get_or_insert(Found::Mismatch);
+                return;
+            };
+            self.runs.push(run);
+        }
+    }
+
     fn report(self) -> Report {
         let found = self.bad.unwrap_or(Found::Blocks(self.runs));
         Report { job: self.job, found, row: Some(self.row) }
+    }
+}
+
+/// Whether a run lies in the chunk's own slot.
+fn is_home(row: &ChunkRow, run: &[u16]) -> bool {
+    row.spot(run[0]).zip(row.place).is_some_and(|(spot, place)| spot.slot == place.slot)
+}
+
+/// The blocks to read in one operation instead of several runs of the chunk's own slot. Random writes leave
+/// small gaps between those runs, because the new blocks are in the overlay or in mixed slots.
+fn span(row: &ChunkRow, blocks: &[u16]) -> Option<Range<u16>> {
+    let mut home = runs(row, blocks).filter(|run| is_home(row, run));
+    let first = home.next()?;
+    let (mut gaps, mut wanted, mut end) = (0, first.len(), first[0]);
+    for run in home {
+        (gaps, wanted, end) = (gaps + 1, wanted + run.len(), run[0] + run.len() as u16);
+    }
+    let span = first[0]..end;
+    (gaps > 0 && span.len() - wanted <= gaps * GAP_BLOCKS).then_some(span)
+}
+
+#[cfg(test)]
+mod tests {
+    use tidewater_proto::{
+        checksum::zero_block_sum,
+        ids::{ReplicaId, Sequence},
+    };
+
+    use super::*;
+    use crate::store::catalog::rows::{Place, Spot};
+
+    /// A chunk of zeroes, all in its own slot.
+    fn row() -> ChunkRow {
+        let mut row = ChunkRow::hole(Sequence(1));
+        row.place = Some(Place { device: 1, slot: 1 });
+        row.sums.fill(Some(zero_block_sum()));
+        row
+    }
+
+    #[test]
+    fn only_the_wanted_blocks_of_a_span_must_match_their_checksums() {
+        let found = |corrupt: Option<usize>| {
+            let (replica, blocks) = (ReplicaId(1), vec![3, 5]);
+            let job = Job { id: 1, replica, chunk: 0, blocks, exactly: None, lossy: false };
+            let (row, runs) = (Arc::new(row()), Vec::new());
+            let mut fetch = Fetch { job, row, device: 1, runs, waiting: 1, bad: None };
+            fetch.fill_span(corrupt.map(|block| {
+                let mut data = AlignedBuf::zeroed(3 * BLOCK);
+                data[block * BLOCK] = 1;
+                data
+            }));
+            fetch.report().found
+        };
+        assert!(matches!(found(Some(1)), Found::Blocks(runs) if runs.len() == 2));
+        for failure in [Some(0), Some(2), None] {
+            assert!(matches!(found(failure), Found::Mismatch), "{failure:?}");
+        }
+    }
+
+    #[test]
+    fn runs_with_small_gaps_are_read_in_one_operation() {
+        let mut row = row();
+        let all: Vec<u16> = (0..256).collect();
+        assert_eq!(span(&row, &all), None, "a single run");
+        assert_eq!(span(&row, &[3, 8]), Some(3..9));
+        assert_eq!(span(&row, &[3, 9]), None, "the gap is too large");
+        row.away = vec![(0, Spot { slot: 2, block: 0 }), (70, Spot { slot: 2, block: 1 })];
+        row.sums[255] = None;
+        assert_eq!(span(&row, &all), Some(1..255));
+        assert_eq!(span(&row, &[0, 70]), None);
     }
 }

@@ -158,7 +158,7 @@ impl Reader {
         } else {
             device.read(spot.slot, offset, &mut data)?;
         }
-        Ok(verified(row, blocks, data))
+        Ok(verified(row, blocks, data.freeze()))
     }
 
     /// Reads one run and appends each block to `found`, marking corrupt blocks as lost.
@@ -211,10 +211,10 @@ pub(crate) fn hole(blocks: &[u16]) -> Run {
 }
 
 /// Returns the run if `data` matches the row's checksums (INV-SUM).
-pub(crate) fn verified(row: &ChunkRow, blocks: &[u16], data: AlignedBuf) -> Option<Run> {
+pub(crate) fn verified(row: &ChunkRow, blocks: &[u16], data: Bytes) -> Option<Run> {
     let sums: Vec<u64> = blocks.iter().filter_map(|&b| row.sums[usize::from(b)]).collect();
     let matches = data.chunks_exact(BLOCK).zip(&sums).all(|(d, sum)| checksum::sum(d) == *sum);
-    matches.then(|| Run { first: blocks[0], data: data.freeze(), sums, lost: false })
+    matches.then(|| Run { first: blocks[0], data, sums, lost: false })
 }
 
 /// The version of a chunk that a read of the volume sees.

@@ -177,3 +177,38 @@ fn a_folder_in_use_or_of_another_server_shape_or_version_is_refused() {
     drop(held);
     assert!(matches!(open(1, &mine), Err(OpenError::Version { found }) if found > FORMAT_VERSION));
 }
+
+#[tokio::test]
+async fn a_large_read_joins_displaced_blocks_and_ignores_the_stale_ones_between_them() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let store = Store::open(config(dir.path(), 1), &World::identity()).expect("opens");
+    let (mut store, _) = ShardStore::open(&store, 0).expect("opens");
+    store.create(REPLICA, segment()).expect("created");
+    let (mut want, mut sequence) = (vec![0; CHUNK_BYTES as usize], 0);
+    // First block and length. The chunk has a hole, then blocks in a mixed slot, then blocks in the overlay.
+    let rounds: [&[(u64, u64)]; 3] =
+        [&[(0, 100), (101, 155)], &[(0, 1), (9, 2), (200, 1), (255, 1)], &[(8, 1), (50, 1)]];
+    for (round, writes) in rounds.into_iter().enumerate() {
+        for &(block, blocks) in writes {
+            sequence += 1;
+            let entry = entry(sequence, block * 4096, blocks * 4096);
+            let (replica, segment, commit) = (REPLICA, segment(), Sequence(0));
+            let record =
+                Record::Entry { replica, segment, entry: entry.clone(), commit, slot: None };
+            // After the first read, the journal's own thread writes these records.
+            let ticket = store.append(record);
+            durable(&mut store, ticket).await;
+            store.apply(REPLICA, &entry);
+            want[block as usize * 4096..][..blocks as usize * 4096].fill(sequence as u8);
+        }
+        if round < 2 {
+            store.freeze(Vec::new());
+            wait(&mut store, |c| matches!(c, Completion::Destaged(_)).then_some(())).await;
+        }
+        for (at, len) in [(0, CHUNK_BYTES), (512, 64 << 10), (396 << 10, 12 << 10)] {
+            let found = read(&mut store, at, len).await;
+            assert!(found == want[at as usize..][..len as usize], "round {round}, offset {at}");
+        }
+    }
+    assert!(store.is_strewn());
+}
