@@ -294,7 +294,7 @@ impl Shard {
         if self.ticks.is_multiple_of(TICKS_PER_PROBE) && self.pace.has_clients(self.now()) {
             self.probe_journal();
         }
-        if self.ticks.is_multiple_of(TICKS_PER_TIDYING) && !self.pace.has_clients(self.now()) {
+        if self.ticks.is_multiple_of(TICKS_PER_TIDYING) && self.pace.is_idle(self.now()) {
             self.store.tidy();
         }
         self.counters.rebuild_rate.store(self.pace.rate(), Relaxed);
@@ -312,7 +312,7 @@ impl Shard {
         if self.zeroed && self.ticks.is_multiple_of(period) && !self.store.is_destaging() {
             self.freeze();
         }
-        self.store.reclaim(idle);
+        self.store.reclaim(self.pace.is_idle(self.now()));
     }
 
     /// Recomputes free space, less the chunks that uncommitted entries will allocate.

@@ -31,6 +31,9 @@ const YIELD: u64 = 4;
 const OPEN_BUSY: usize = 64;
 /// Background I/O keeps low priority for this long after client I/O.
 const LATELY: Duration = Duration::from_secs(1);
+/// Optional housekeeping waits this long after client I/O. A sequential reader or writer leaves each server alone
+/// for seconds, and then needs its disk and its free slots again.
+const IDLE_AFTER: Duration = Duration::from_secs(5);
 /// If no request succeeds for this long, clients may be waiting for the rebuild itself, so it stops yielding.
 const STARVED_AFTER: Duration = Duration::from_secs(1);
 /// Maximum burst credit. Two ticks, because an idle shard grants turns only when it ticks.
@@ -122,6 +125,11 @@ impl Pace {
     /// Whether the shard has recently done client I/O.
     pub(in crate::shard) fn has_clients(&self, now: Time) -> bool {
         self.served.is_some_and(|at| now.since(at) < LATELY)
+    }
+
+    /// Whether clients have been away long enough to compact mixed slots and punch holes.
+    pub(in crate::shard) fn is_idle(&self, now: Time) -> bool {
+        self.served.is_none_or(|at| now.since(at) >= IDLE_AFTER)
     }
 
     /// Records the arrival of a client request.
@@ -268,6 +276,7 @@ mod tests {
         assert!(!pace.has_clients(ms(0)));
         pace.serve(ms(10));
         assert!(pace.has_clients(ms(1_009)) && !pace.has_clients(ms(1_010)));
+        assert!(!pace.is_idle(ms(5_009)) && pace.is_idle(ms(5_010)));
     }
 
     #[test]
