@@ -2,7 +2,7 @@
 //! volume, and takes turns with a normal cluster of the same size.
 
 use anyhow::Context;
-use tidewater_chunkserver::store::CACHE_BYTES_PER_ROW;
+use tidewater_chunkserver::store::{CACHE_BYTES_PER_ROW, spared_from_mixing};
 use tidewater_proto::geometry::CHUNK_BYTES;
 
 use super::{
@@ -65,10 +65,11 @@ impl Case {
                 Setup { cache_bytes: Some(rows * CACHE_BYTES_PER_ROW), ..normal }
             }
             Self::FullDevice => Setup { device_bytes: filled / 4 * 5, ..normal },
-            // Mixed slots may use the free space beyond 3/8 of the device.
             Self::MixedLimit => {
-                let bytes = (filled + filled / MIXED_SHARE) * 8 / 5;
-                Setup { device_bytes: bytes.next_multiple_of(CHUNK_BYTES), ..normal }
+                let used = (filled + filled / MIXED_SHARE).div_ceil(CHUNK_BYTES);
+                let slots =
+                    (used..2 * used).find(|&slots| slots - spared_from_mixing(slots) >= used);
+                Setup { device_bytes: slots.unwrap_or(2 * used) * CHUNK_BYTES, ..normal }
             }
             Self::BusyReader => return None,
         })
@@ -155,6 +156,6 @@ mod tests {
         store.set_cache(of(Case::RowCache).cache_bytes.expect("set"));
         assert_eq!(store.cached_rows(), 64);
         assert_eq!(of(Case::FullDevice).device_bytes, 800 << 20);
-        assert_eq!(of(Case::MixedLimit).device_bytes / 8 * 5, (640 + 80) << 20);
+        assert_eq!(of(Case::MixedLimit).device_bytes, (640 + 80 + 192) << 20);
     }
 }

@@ -213,6 +213,15 @@ impl<W: Worker> WorkerPool<W> {
         }
     }
 
+    /// Like [`turn`](Self::turn), but leaves light work to the thread too.
+    pub(crate) fn hand_over<R: From<W::Report>>(&mut self, inbox: &Inbox<R>) {
+        match self {
+            Self::Shared { queue, .. } if queue.lock().jobs.is_empty() => {}
+            Self::Shared { queue, .. } => queue.ready.notify_one(),
+            Self::Inline(_) | Self::Threads { .. } => self.turn(inbox),
+        }
+    }
+
     /// Runs the pending work that belongs on the caller's thread.
     pub(crate) fn turn<R: From<W::Report>>(&mut self, inbox: &Inbox<R>) {
         match self {

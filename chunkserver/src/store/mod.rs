@@ -50,6 +50,7 @@ pub use engine::{
 };
 pub use executor::Crew;
 pub use journal::Record;
+pub use placement::spared_from_mixing;
 pub use sizing::{
     CACHE_BYTES_PER_ROW, SHARD_MEMORY_BYTES, SHARD_MEMORY_BYTES_MIN, existing_shards,
 };

@@ -57,6 +57,8 @@ pub(crate) struct ChunkOverlay {
 pub(crate) struct Generation {
     replicas: BTreeMap<ReplicaId, BTreeMap<u32, ChunkOverlay>>,
     bytes: u64,
+    /// Number of applied full-chunk writes that are already in reserved slots.
+    stored: u64,
     /// Whether any range was zeroed, in which case a stored chunk may now be empty.
     zeroes: bool,
 }
@@ -76,6 +78,11 @@ impl Generation {
     /// Upper bound on the memory held. A payload counts in full, because any slice keeps it alive.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// The part of [`bytes`](Self::bytes) that is already in reserved slots.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.stored * CHUNK_BLOCKS as u64 * (BLOCK_BYTES + BLOCK_OVERHEAD_BYTES)
     }
 
     /// Approximate number of changed blocks.
@@ -117,6 +124,7 @@ impl Generation {
         if let Some(over) = over.filter(|over| over.changed == changed) {
             debug_assert_eq!(over.blocks.len(), CHUNK_BLOCKS, "a whole chunk");
             over.stored = Some(place);
+            self.stored += 1;
         }
     }
 

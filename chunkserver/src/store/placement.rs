@@ -11,6 +11,11 @@ use super::{Device, DeviceError, Store, Tier, catalog::rows::Place};
 
 /// Largest reserve unit of a device that can spill, in slots.
 const UNIT_MAX: u32 = 256;
+/// The reserve unit of a device that cannot spill is 1/N of it. That covers the slots that the destage rounds of
+/// all shards may allocate before they free any.
+const UNIT_SHARE: u64 = 32;
+/// Smallest such unit, in slots, unless the device is so small that this exceeds an eighth of it.
+const UNIT_MIN: u64 = 64;
 /// Reserve units that must stay free for direct full-chunk writes.
 pub(super) const DIRECT_UNITS: u32 = 2;
 /// Reserve units that mixed slots leave free.
@@ -79,9 +84,13 @@ impl Store {
         free > u64::from(device.room().1 / 8 * MIXED_UNITS)
     }
 
-    /// The unit of a device's reserves, in slots: an eighth of the device, or a small bounded amount if it can spill.
+    /// The unit of a device's reserves, in slots. It is smaller if the device can spill.
     pub(super) fn reserve_unit(&self, device: &Device) -> u32 {
-        if self.can_spill(device) { bounded_unit(device) } else { device.room().1 / 8 }
+        if self.can_spill(device) {
+            bounded_unit(device)
+        } else {
+            sole_unit(device.room().1.into()) as u32
+        }
     }
 
     /// Most mixed slots that the devices allow each shard.
@@ -92,6 +101,16 @@ impl Store {
             flash.map(|device| u64::from(device.room().1.div_ceil(share(device)))).sum();
         slots.div_ceil(self.config.shards.max(1) as u64)
     }
+}
+
+/// The reserve unit for `slots` of capacity that cannot spill to a slower tier.
+fn sole_unit(slots: u64) -> u64 {
+    (slots / UNIT_SHARE).max(UNIT_MIN).min(slots / 8)
+}
+
+/// Free slots that mixed slots leave to chunks, out of a capacity of `slots`.
+pub fn spared_from_mixing(slots: u64) -> u64 {
+    u64::from(MIXED_UNITS) * sole_unit(slots)
 }
 
 /// The reserve unit of a device that can spill.

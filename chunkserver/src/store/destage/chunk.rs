@@ -2,7 +2,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -34,8 +37,14 @@ use crate::store::{
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// Most blocks that go to a mixed slot with one operation.
-const MIXED_PIECE_BLOCKS: usize = (64 << 10) / BLOCK;
+/// Most blocks in flight to mixed slots, because more would delay the journal.
+const MIXED_PIECE_BLOCKS: usize = (256 << 10) / BLOCK;
+/// The same limit for an urgent round. Beside large client writes, each piece queues behind megabytes of their data,
+/// so that small pieces would make the round last for seconds.
+const URGENT_PIECE_BLOCKS: usize = (4 << 20) / BLOCK;
+/// Maximum rows per catalog commit. Each commit costs two syncs. Tests commit after each chunk to exercise every
+/// crash point.
+const ROWS_PER_COMMIT_MAX: u64 = if cfg!(test) { 1 } else { 1_024 };
 
 /// Runs of whole blocks, by their first block.
 type Runs<'a> = Vec<(u16, Vec<&'a Bytes>)>;
@@ -103,11 +112,14 @@ pub(super) struct Pending<'a> {
     left: Vec<(Place, ReplicaId, u32)>,
     /// Slots taken for rows not yet committed.
     taken: Vec<Place>,
-    /// Chunks since the last commit. Reaching `chunks_max` triggers the next.
+    /// Chunks since the last commit.
     chunks: u64,
-    chunks_max: u64,
+    /// Number of taken or freed slots that triggers a commit.
+    slots_max: usize,
     /// Write at background priority.
     pub(super) aside: bool,
+    /// Write in larger pieces, even if that delays the journal.
+    pub(super) urgent: Arc<AtomicBool>,
     pub(super) changed: Vec<Changed>,
 }
 
@@ -126,9 +138,9 @@ impl<'a> Pending<'a> {
             left: Vec::new(),
             taken: Vec::new(),
             chunks: 0,
-            // Tests commit after each chunk to exercise every crash point.
-            chunks_max: if cfg!(test) { 1 } else { spare_chunks(store.share_chunks()) },
+            slots_max: spare_chunks(store.share_chunks()) as usize,
             aside: false,
+            urgent: Arc::default(),
             changed: Vec::new(),
         }
     }
@@ -195,7 +207,12 @@ impl<'a> Pending<'a> {
         if self.bytes >= GATHER_BYTES {
             self.flush()?;
         }
-        if self.chunks >= self.chunks_max { self.commit() } else { Ok(()) }
+        let slots = self.taken.len().max(self.freed.len());
+        if self.chunks >= ROWS_PER_COMMIT_MAX || slots >= self.slots_max {
+            self.commit()
+        } else {
+            Ok(())
+        }
     }
 
     /// Records that a chunk has no data, removing its row if it has one.
@@ -566,6 +583,11 @@ impl<'a> Pending<'a> {
         let mut writes = std::mem::take(&mut self.writes);
         self.bytes = 0;
         writes.sort_by_key(|(place, offset, _)| (*place, *offset));
+        self.issue(&writes)?;
+        self.flush_mixed()
+    }
+
+    fn issue(&mut self, writes: &[(Place, u64, Vec<Bytes>)]) -> Result<(), Fault> {
         for of_device in writes.chunk_by(|a, b| a.0.device == b.0.device) {
             let device = self.store.named_device(of_device[0].0.device)?;
             self.dirty.insert(device.id);
@@ -579,21 +601,25 @@ impl<'a> Pending<'a> {
                 of_device.iter().map(|(place, at, data)| (place.slot, *at, &data[..])).collect();
             device.write(&parts)?;
         }
-        self.flush_mixed()
+        Ok(())
     }
 
-    /// Writes to mixed slots one piece at a time, because concurrent writes would delay the journal.
+    /// Writes to mixed slots one piece at a time.
     fn flush_mixed(&mut self) -> Result<(), Fault> {
         let mixing = std::mem::take(&mut self.mixing);
         let follows = |a: &(Place, u64, Bytes), b: &(Place, u64, Bytes)| {
             a.0 == b.0 && a.1 + BLOCK_BYTES == b.1
         };
-        for piece in mixing.chunk_by(follows).flat_map(|run| run.chunks(MIXED_PIECE_BLOCKS)) {
-            let (place, at, _) = piece[0];
-            let device = self.store.named_device(place.device)?;
-            self.dirty.insert(device.id);
-            let data: Vec<Bytes> = piece.iter().map(|(.., data)| data.clone()).collect();
-            device.write(&[(place.slot, at, &data)])?;
+        let mut rest = &mixing[..];
+        while !rest.is_empty() {
+            let urgent = self.urgent.load(Relaxed);
+            let most = if urgent { URGENT_PIECE_BLOCKS } else { MIXED_PIECE_BLOCKS };
+            let (piece, later) = rest.split_at(most.min(rest.len()));
+            let writes = piece.chunk_by(follows).map(|run| {
+                (run[0].0, run[0].1, run.iter().map(|(.., data)| data.clone()).collect())
+            });
+            self.issue(&writes.collect::<Vec<_>>())?;
+            rest = later;
         }
         Ok(())
     }

@@ -22,8 +22,6 @@ use crate::store::{
 
 /// Maximum mixed slots per shard. Tracking each takes up to 4 KiB of memory.
 pub(super) const MIXED_MAX: usize = 8_192;
-/// Eighths of a shard's total capacity that mixed slots leave free.
-pub(crate) const SPARED_EIGHTHS: u64 = 3;
 
 /// A chunk with blocks in a mixed slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

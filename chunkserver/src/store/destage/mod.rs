@@ -15,7 +15,7 @@ mod plan;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
 };
 
 use tidewater_proto::{
@@ -45,11 +45,11 @@ pub use block_repair::Mended;
 use chunk::Pending;
 pub(super) use chunk::read_best_effort;
 use mixed::Emptying;
-pub(crate) use mixed::{Mixed, SPARED_EIGHTHS};
+pub(crate) use mixed::Mixed;
 pub(crate) use moves::{Move, Mover, Staged, Staging};
 use plan::{NVME, Plan, plan};
 
-/// Maximum chunks that a round writes between catalog commits.
+/// Maximum slots that a round allocates or frees between catalog commits.
 const CHUNKS_PER_COMMIT_MAX: u64 = 256;
 /// A commit covers at most 1/N of the shard's capacity, because new slots are allocated before old ones are
 /// freed.
@@ -106,6 +106,8 @@ pub(crate) enum Job {
         ends: Vec<End>,
         /// Maximum number of mixed slots that the free space allows.
         mixed_max: usize,
+        /// Set by the shard once client writes are about to wait for this round.
+        urgent: Arc<AtomicBool>,
     },
     BeginCopy {
         replica: ReplicaId,
@@ -365,8 +367,9 @@ impl Destager {
     fn run(&mut self, job: &Job) -> Result<Report, Fault> {
         self.deferred.flush(&*self.store.catalog)?;
         match job {
-            Job::Round { frozen, points, promises, ends, .. } => {
-                let (changed, points, ended) = self.round(frozen, points, promises, ends)?;
+            Job::Round { frozen, points, promises, ends, urgent, .. } => {
+                let (changed, points, ended) =
+                    self.round(frozen, points, promises, ends, urgent)?;
                 let (promises, mixed) = (promises.clone(), self.mixed.len());
                 Ok(Report::Round { changed, points, promises, ended, mixed })
             }
@@ -559,10 +562,12 @@ impl Destager {
         points: &[Freeze],
         promises: &BTreeMap<ReplicaId, (Epoch, Token)>,
         ends: &[End],
+        urgent: &Arc<AtomicBool>,
     ) -> Result<(Vec<Changed>, Vec<(ReplicaId, Position)>, Vec<(ReplicaId, u64)>), Fault> {
         self.note_commits(points.iter().map(|point| (point.replica, point.committed)))?;
         let mut moved = Vec::new();
         let changed = self.fill(|this, pending| {
+            pending.urgent = Arc::clone(urgent);
             let stored = this.destage(frozen, pending, points)?;
             for end in ends {
                 this.drop_chunks(end, pending)?;

@@ -12,6 +12,8 @@ use crate::store::journal::Shape;
 
 /// Entries from other primaries may exceed the overlay limit by 1/N.
 const SLACK_SHARE: u64 = 4;
+/// A destage round is urgent once the next generation has reached 1/N of the overlay limit.
+const URGENT_SHARE: u64 = 4;
 /// One replica's uncommitted entries may use 1/N of the journal when space is short.
 const TAIL_SHARE: u64 = 16;
 
@@ -39,6 +41,11 @@ impl Admission {
         overlay_bytes < self.client_limit
             && journal.has_room()
             && journal.can_reappend(Reserve::All)
+    }
+
+    /// Whether client writes wait, or soon will, for the running destage round.
+    pub(super) fn is_pressed(&self, overlay_bytes: u64, journal: &Retention) -> bool {
+        overlay_bytes >= self.client_limit / URGENT_SHARE || !journal.has_room()
     }
 
     fn admits_peer(

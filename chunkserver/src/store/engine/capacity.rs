@@ -28,7 +28,7 @@ impl ShardStore {
         // A chunk already in a reserved slot needs no second slot.
         let mut new: BTreeSet<(ReplicaId, u32)> = changed
             .filter(|&(replica, chunk, over)| {
-                over.stored.is_none() && over.has_data() && !is_stored(replica, chunk)
+                over.stored.is_none() && !is_stored(replica, chunk) && over.has_data()
             })
             .map(|(replica, chunk, _)| (replica, chunk))
             .collect();

@@ -2,13 +2,12 @@
 //! free space to the host.
 
 use super::ShardStore;
-use crate::store::destage::{Job, SPARED_EIGHTHS};
-use crate::store::device::Reclaim;
+use crate::store::{destage::Job, device::Reclaim, placement::spared_from_mixing};
 
 impl ShardStore {
     /// Maximum number of mixed slots: the free space that chunks are unlikely to need soon.
     pub(super) fn mixed_max(&self) -> usize {
-        let spared = self.share_chunks() * SPARED_EIGHTHS / 8;
+        let spared = spared_from_mixing(self.share_chunks());
         self.free_chunks().saturating_sub(spared).min(self.store.mixed_share()) as usize
     }
 

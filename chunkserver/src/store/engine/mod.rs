@@ -27,7 +27,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     os::fd::OwnedFd,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use bytes::Bytes;
@@ -241,6 +244,8 @@ struct Round {
     frozen: Arc<Generation>,
     /// Per replica, the sequence up to which the journal can be released after the round.
     points: Vec<(ReplicaId, Sequence)>,
+    /// Asks the destager to finish the round sooner, at the expense of journal latency.
+    urgent: Arc<AtomicBool>,
 }
 
 /// Storage of one shard.
@@ -265,6 +270,8 @@ pub struct ShardStore {
 
     reads: BTreeMap<u64, PendingRead>,
     next_read: u64,
+    /// Clients count as reading until this journal record is appended.
+    reading_until: Ticket,
     journal: WorkerPool<Writer>,
     destager: WorkerPool<Destager>,
     reader: WorkerPool<Reader>,
@@ -333,6 +340,16 @@ impl ShardStore {
         self.fetcher.submit(false);
         if self.retention.has_queued() {
             self.journal.give(writer::Job::Append(self.retention.take_queued()));
+            self.turn_journal();
+        }
+    }
+
+    /// Starts the queued journal writes. The shard's thread writes small batches itself, except while clients are
+    /// reading: their reads would wait for each sync.
+    fn turn_journal(&mut self) {
+        if self.retention.last() < self.reading_until {
+            self.journal.hand_over(&self.inbox);
+        } else {
             self.journal.turn(&self.inbox);
         }
     }
@@ -443,8 +460,9 @@ impl ShardStore {
                 .filter_map(|id| self.replicas.get(id))
                 .any(|r| r.transfer.is_ending())
         };
-        let full =
-            self.active.bytes() >= self.store.config.overlay_bytes / 2 || self.has_slow_backlog();
+        let full = self.active.bytes() >= self.store.config.overlay_bytes / 2
+            || self.has_slow_backlog()
+            || self.is_mostly_stored();
         let filling = || self.retention.is_filling() && self.can_free();
         let stranded = || self.failed_devices > 0 && self.has_stranded_slots();
         self.round.is_none() && !self.failed && (full || filling() || ending() || stranded())
@@ -491,10 +509,16 @@ impl ShardStore {
         let mut done: Vec<_> = points.iter().map(|p| (p.replica, p.at.sequence)).collect();
         done.extend(ends.iter().map(|end| (end.replica, end.at.sequence)));
         let frozen = Arc::new(frozen);
-        let frozen_too = frozen.clone();
-        let job = destage::Job::Round { frozen: frozen_too, points, promises, ends, mixed_max };
-        self.round = Some(Round { frozen, points: done });
-        self.destager.give(job);
+        let urgent = Arc::<AtomicBool>::default();
+        self.round = Some(Round { frozen: frozen.clone(), points: done, urgent: urgent.clone() });
+        self.destager.give(destage::Job::Round {
+            frozen,
+            points,
+            promises,
+            ends,
+            mixed_max,
+            urgent,
+        });
         self.submit();
     }
 
@@ -502,8 +526,13 @@ impl ShardStore {
     pub fn poll(&mut self, out: &mut Vec<Completion>) {
         self.submit();
         self.look_at_devices();
+        if let Some(round) = &self.round
+            && self.admission.is_pressed(self.active.bytes(), &self.retention)
+        {
+            round.urgent.store(true, Relaxed);
+        }
         loop {
-            self.journal.turn(&self.inbox);
+            self.turn_journal();
             self.destager.turn(&self.inbox);
             self.reader.turn(&self.inbox);
             self.aside.turn(&self.inbox);

@@ -30,6 +30,9 @@ const ATTEMPTS_MAX: u32 = 4;
 /// flight.
 const SHORT_BLOCKS_MAX: usize = 4;
 
+/// Journal records after a client read during which further reads are expected.
+const READING_RECORDS: u64 = 256;
+
 /// A read in flight.
 #[derive(Debug)]
 pub(super) struct PendingRead {
@@ -75,6 +78,9 @@ impl ShardStore {
         aside: bool,
         tag: u64,
     ) -> Option<Payload> {
+        if !aside {
+            self.reading_until.0 = self.retention.last().0 + READING_RECORDS;
+        }
         let mode = if aside { ReadMode::Background } else { ReadMode::Plain };
         self.begin_read(PendingRead::new(replica, extent, mode, tag))
     }

@@ -168,6 +168,7 @@ impl ShardStore {
 
             reads: BTreeMap::new(),
             next_read: 0,
+            reading_until: Ticket(0),
             journal: WorkerPool::share(crew, &name("journal"), writer, &inbox)
                 .map_err(OpenError::Thread)?,
             destager: WorkerPool::start(crew, &name("destage"), vec![destager], &inbox)

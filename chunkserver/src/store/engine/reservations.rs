@@ -22,6 +22,8 @@ use crate::store::{
 const RESERVED_MAX: usize = 256;
 /// A shard may reserve 1/N of a device's slots.
 const DEVICE_SHARE: u32 = 8;
+/// Reserved slots are adopted once their payloads take this much memory.
+const ADOPTED_BYTES: u64 = 16 << 20;
 
 /// A reserved slot that no catalog row refers to yet.
 #[derive(Clone, Copy, Debug)]
@@ -185,6 +187,13 @@ impl ShardStore {
         }
     }
 
+    /// Whether the overlay holds enough payloads of reserved slots, and little else. A round then writes only rows,
+    /// so delaying it saves nothing, and would tie up memory and free slots.
+    pub(super) fn is_mostly_stored(&self) -> bool {
+        let stored = self.active.stored_bytes();
+        stored >= ADOPTED_BYTES && self.active.bytes() <= stored + stored / 8
+    }
+
     /// Whether a destage round would free or adopt any reserved slot.
     pub fn has_slots_to_settle(&self) -> bool {
         let settles = |(replica, sequence, _): &(ReplicaId, Sequence, Epoch)| {
@@ -312,5 +321,34 @@ mod tests {
         assert_eq!(reserved.place(ONE, at), Some(place));
         reserved.adopted(ONE, Sequence(10), place);
         assert_eq!(reserved.place(ONE, at), None);
+    }
+
+    #[test]
+    fn a_round_starts_early_if_it_has_only_slots_to_adopt() {
+        let world = World { overlay_bytes: 128 << 20, ..World::new() };
+        let (mut shard, _) = ShardStore::open(&world.store().expect("opens"), 0).expect("opens");
+        shard.create(ONE, SegmentId::default()).expect("created");
+        let entry = |sequence| {
+            let position = Position { epoch: Epoch(1), sequence: Sequence(sequence) };
+            Entry { position, ..whole_chunk() }
+        };
+        for sequence in 1..=16 {
+            assert!(!shard.is_mostly_stored());
+            append(&mut shard, entry(sequence));
+            shard.poll(&mut Vec::new());
+            shard.apply(ONE, &entry(sequence));
+        }
+        assert!(shard.is_mostly_stored() && shard.freeze_wanted());
+        (17..20).for_each(|unreserved| shard.apply(ONE, &entry(unreserved)));
+        assert!(!shard.is_mostly_stored());
+    }
+
+    #[test]
+    fn a_device_that_is_four_fifths_full_still_takes_chunks_directly() {
+        let world = World { capacity_bytes: 1_280 << 20, ..World::new() };
+        let store = world.store().expect("opens");
+        let take = |slots| (0..slots).all(|_| store.devices()[0].allocate().is_ok());
+        assert!(take(1_024) && allocate_if_ample(&store, ONE, None, 0).is_some());
+        assert!(take(127) && allocate_if_ample(&store, ONE, None, 0).is_none());
     }
 }

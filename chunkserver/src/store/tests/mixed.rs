@@ -7,6 +7,7 @@ use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId};
 use super::{
     driver::{Driver, Op, World},
     faults::completions,
+    real::{self, REPLICA, entry},
 };
 use crate::store::{
     Completion,
@@ -168,4 +169,27 @@ fn a_folder_of_the_version_before_is_taken_over() {
         FORMAT_VERSION_BASE,
         "no older program takes it now"
     );
+}
+
+/// Disk operations of a round with 86 scattered blocks, while `pending` more blocks arrive.
+fn round_operations(pending: u64) -> u64 {
+    let world = World::new();
+    let (mut store, _) = world.open().expect("opens");
+    store.create(REPLICA, real::segment()).expect("created");
+    store.apply(REPLICA, &entry(1, 0, CHUNK_BYTES));
+    store.freeze(Vec::new());
+    completions(&mut store);
+    (0..86).for_each(|n| store.apply(REPLICA, &entry(2 + n, 3 * n * 4096, 4096)));
+    store.freeze(Vec::new());
+    store.apply(REPLICA, &entry(100, CHUNK_BYTES, pending * 4096));
+    let before = world.clock.ops();
+    completions(&mut store);
+    let operations = world.clock.ops() - before;
+    assert_eq!(away(&world), 86);
+    operations
+}
+
+#[test]
+fn a_round_writes_larger_pieces_once_the_next_generation_fills() {
+    assert_eq!(round_operations(1), round_operations(64) + 1);
 }
