@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::{prelude::*, sample::Index};
 use tidewater_proto::{
+    erasure::{BASES_MAX, BaseState, Coding, Policy, Scheme},
     ids::{Epoch, ReplicaId, Revision, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{SegmentRecord, SetChange},
 };
@@ -16,6 +17,7 @@ use crate::{
         command::{
             Active, AddLearner, Attach, ChangeSet, Command, CreateSegment, LearnerSource, Proposal,
         },
+        erasure::{self, Change},
         rows::{AttachMode, Holder},
         table::Single,
     },
@@ -36,6 +38,7 @@ enum Step {
     Retire { segment: Index, replica: Index },
     Deleted { segment: Index, server: u64 },
     Detach { session: u64, force: bool },
+    Code { segment: Index, base: Index, kind: u8, server: u64 },
 }
 
 fn name() -> impl Strategy<Value = String> {
@@ -49,6 +52,16 @@ fn slo_command(volume: String, iops: Option<u64>) -> Command {
     Command::Slo(match iops {
         Some(_) => Op::Set { subject, slo: Slo { iops, ..Slo::default() }, actor },
         None => Op::Clear { subject, actor },
+    })
+}
+
+/// Sets or clears a volume's erasure policy, or orders it to encode or thaw.
+fn erasure_command(volume: String, kind: u8) -> Command {
+    let policy = Policy { scheme: Scheme { data: 2, parity: 2 }, cold_after_ms: None };
+    Command::Erasure(match kind {
+        0 => erasure::Op::Encode { volume },
+        1 => erasure::Op::Thaw { volume },
+        _ => erasure::Op::SetPolicy { volume, policy: (kind > 2).then_some(policy) },
     })
 }
 
@@ -70,6 +83,9 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (server.clone(), 1_u64..4).prop_map(|(id, run)| Step::Fixed(Command::RegisterServer(register(id, run)))),
         1 => server.clone().prop_map(|id| Step::Fixed(Command::RemoveServer { server: ServerId(id) })),
         1 => (name(), prop::option::of(0_u64..3)).prop_map(|(name, iops)| Step::Fixed(slo_command(name, iops))),
+        5 => (name(), 0_u8..8).prop_map(|(name, kind)| Step::Fixed(erasure_command(name, kind))),
+        24 => (any::<Index>(), any::<Index>(), 0_u8..10, server.clone())
+            .prop_map(|(segment, base, kind, server)| Step::Code { segment, base, kind, server }),
         3 => attach.prop_map(Step::Fixed),
         1 => (1_u64..9, 0_u64..9).prop_map(|(s, t)| Step::Fixed(Command::AttachReady { session: SessionId(s), token: Token(t) })),
         6 => (any::<Index>(), 0_u32..3).prop_map(|(server, index)| Step::Place { server, index }),
@@ -95,6 +111,31 @@ fn pick(records: &[SegmentRecord], index: Index) -> Option<&SegmentRecord> {
 
 fn any_copy(record: &SegmentRecord, index: Index) -> ReplicaId {
     index.get(&record.copies().copied().collect::<Vec<_>>()).replica
+}
+
+/// A change of the record's coding, which may well be out of turn.
+fn coding_change(record: &SegmentRecord, base: Index, kind: u8, server: u64) -> Change {
+    let Coding { policy, bases, .. } = &record.coding;
+    if kind == 0 || bases.is_empty() {
+        let width = policy.map_or(4, |policy| policy.scheme.width());
+        let servers = (server..).take(width).map(|id| ServerId(id % SERVERS + 1)).collect();
+        return Change::Begin { revision: record.revision, servers };
+    }
+    let (chosen, column) = (base.get(bases), base.index(4));
+    let (base, epoch, old) = (chosen.id, record.epoch, chosen.fragments[column].id);
+    let new = chosen.fragments[column].replacement.map_or(old, |new| new.id);
+    match kind {
+        1 | 2 => {
+            let hashes = vec![[1; 32]; chosen.fragments.len()];
+            Change::Built { base, epoch, chunks: Box::new((0..3).collect()), hashes }
+        }
+        3 => Change::drain(chosen, ""),
+        4 => Change::Retire { base, epoch },
+        5 => Change::Damaged { base, fragment: new },
+        6 | 7 => Change::Replace { base, column, old, to: ServerId(server), reason: String::new() },
+        8 => Change::Swap { base, old, new },
+        _ => Change::Hold { until_ms: server },
+    }
 }
 
 /// The command that `step` means in this state; none if there is nothing to choose from.
@@ -171,6 +212,10 @@ fn resolve(state: &State, step: &Step) -> Option<Command> {
             });
             Command::ReportDeleted { server, copies: named.into_iter().chain(purged).collect() }
         }
+        Step::Code { segment, base, kind, server } => {
+            let record = pick(&records, *segment)?;
+            coding_change(record, *base, *kind, *server).of(record.segment)
+        }
         Step::Detach { session, force } => {
             Command::Detach { session: SessionId(*session), force: *force }
         }
@@ -199,18 +244,53 @@ fn check_record(state: &State, record: &SegmentRecord) {
     }
 }
 
+/// Asserts the invariants of a record's bases.
+fn check_coding(state: &State, record: &SegmentRecord) {
+    let coding = &record.coding;
+    assert_eq!(coding.policy.as_ref(), state.erasure.policies.get(&record.segment.volume));
+    assert!(coding.bases.len() <= BASES_MAX, "{record:?}");
+    for base in &coding.bases {
+        let servers: BTreeSet<_> = base.fragments.iter().map(|f| f.server).collect();
+        assert_eq!(servers.len(), base.scheme.width(), "two fragments on a server: {record:?}");
+        let is_verified = base.is_built() && base.fragments.iter().all(|f| f.hash.is_some());
+        assert!(base.state != BaseState::Ready || is_verified, "{record:?}");
+    }
+    for at in coding.locations() {
+        assert!(state.servers.contains(&at.server), "fragment on an unknown server: {record:?}");
+        let is_unique = record.copies().all(|copy| copy.replica != at.id);
+        assert!(is_unique, "a live fragment is retired or has a replica's id: {record:?}");
+    }
+}
+
 /// Earlier values, kept to check invariants that span state transitions.
 #[derive(Default)]
 struct History {
     epochs: BTreeMap<SegmentId, (Epoch, BTreeSet<ServerId>, ReplicaId)>,
     servers: BTreeMap<ReplicaId, (SegmentId, ServerId)>,
     tokens: BTreeMap<VolumeId, Token>,
+    fragments: BTreeSet<ReplicaId>,
 }
 
 impl History {
+    /// A fragment leaves its base only by being retired, so that its server deletes it.
+    fn check_fragments(&mut self, state: &State) {
+        let records = records(state);
+        let live = records.iter().flat_map(|r| r.coding.locations()).map(|at| at.id).collect();
+        let retired = records.iter().flat_map(|r| &r.retired).map(|copy| copy.replica);
+        let retired: BTreeSet<_> =
+            retired.chain(state.retired.iter().map(|(key, _)| key.replica)).collect();
+        let before = std::mem::replace(&mut self.fragments, live);
+        assert!(
+            before.difference(&self.fragments).all(|id| retired.contains(id)),
+            "a fragment leaked"
+        );
+    }
+
     fn check(&mut self, state: &State) {
+        self.check_fragments(state);
         for record in records(state) {
             check_record(state, &record);
+            check_coding(state, &record);
             let members: BTreeSet<_> = record.members.iter().map(|m| m.server).collect();
             let now = (record.epoch, members, record.primary);
             if let Some(before) = self.epochs.insert(record.segment, now.clone()) {
@@ -249,7 +329,7 @@ proptest! {
 
     #[test]
     fn random_histories_keep_the_invariants_and_replay_to_the_same_hash(
-        steps in prop::collection::vec(step(), 1..120)
+        steps in prop::collection::vec(step(), 1..190)
     ) {
         let mut state = State::default();
         let mut log = initial();
