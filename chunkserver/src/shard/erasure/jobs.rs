@@ -162,16 +162,19 @@ impl Shard {
 
     fn run_job(&mut self, id: ReplicaId) {
         let now = self.now();
-        self.erasure.jobs.queued.retain(|queued| *queued != id);
-        if !self.renew_job(now, id) {
-            return;
-        }
-        if self.feature_level == BASE {
-            return self.erasure.jobs.schedule.wake(id, now.after(LEVEL_WAIT));
-        }
         let mut commands = Vec::new();
-        let next = self.step_job(now, id, &mut commands);
-        self.erasure.jobs.schedule.sleep(id, next.map(|next| now.after(next.min(SLEEP_MAX))));
+        match (self.renew_job(now, id), self.feature_level) {
+            (false, _) => {}
+            (true, BASE) => self.erasure.jobs.schedule.wake(id, now.after(LEVEL_WAIT)),
+            (true, _) => {
+                let next = self.step_job(now, id, &mut commands);
+                let until = next.map(|next| now.after(next.min(SLEEP_MAX)));
+                self.erasure.jobs.schedule.sleep(id, until);
+            }
+        }
+        if !commands.iter().any(|command| matches!(command, Command::Begin { .. })) {
+            self.erasure.jobs.queued.retain(|queued| *queued != id);
+        }
         for command in commands {
             self.do_command(now, id, command);
         }
@@ -248,9 +251,15 @@ impl Shard {
 
     fn begin_build(&mut self, id: ReplicaId, base: BaseId, chunks: ChunkSet) {
         let segment = self.owned[&id].replica.segment();
-        if self.erasure.jobs.writing.is_some() || !self.begin_base(segment, base, chunks) {
-            return self.erasure.jobs.queued.push_back(id);
+        let jobs = &mut self.erasure.jobs;
+        if !jobs.queued.contains(&id) {
+            jobs.queued.push_back(id);
         }
+        let is_next = jobs.writing.is_none() && jobs.queued.front() == Some(&id);
+        if !is_next || !self.begin_base(segment, base, chunks) {
+            return;
+        }
+        self.erasure.jobs.queued.pop_front();
         self.step(id, Event::Coding(CodingEvent::Cut(base)));
         self.erasure.jobs.writing = Some((id, base));
         if let Some(job) = self.erasure.jobs.job(id) {
@@ -265,7 +274,7 @@ impl Shard {
         self.abort_base(base);
         let jobs = &mut self.erasure.jobs;
         if jobs.writing.take_if(|(_, writing)| *writing == base).is_some()
-            && let Some(next) = jobs.queued.pop_front()
+            && let Some(&next) = jobs.queued.front()
         {
             jobs.schedule.wake(next, now);
         }

@@ -24,6 +24,9 @@ use crate::{
 const THAWS_MAX: usize = 16;
 /// A drain starts a thaw only while fewer than this many are in progress, which leaves the rest to clients.
 const DRAIN_THAWS_MAX: usize = 8;
+/// The shares of those limits that one segment may use, so that a base whose fetches time out delays no other.
+const SEGMENT_THAWS_MAX: usize = THAWS_MAX / 2;
+const SEGMENT_DRAIN_THAWS_MAX: usize = DRAIN_THAWS_MAX / 2;
 /// Set in the request ids of thaws. The higher bit marks any request that the shard makes to its own replicas.
 const THAW_ID: u64 = 0b11 << 62;
 
@@ -37,7 +40,9 @@ pub(in crate::shard) struct Thaws {
     wanted: VecDeque<Target>,
     /// The chunks in `wanted`, and those with a thaw in progress.
     known: BTreeSet<Target>,
-    /// The chunks of draining bases that have no thaw yet.
+    /// Number of thaws in progress, for each replica that has any.
+    started: BTreeMap<ReplicaId, usize>,
+    /// The chunks of draining bases that have no thaw yet. No set is empty.
     drains: BTreeMap<ReplicaId, ChunkSet>,
     /// Fetched chunks that wait for journal space.
     fetched: VecDeque<(Target, BaseId, Payload)>,
@@ -71,8 +76,50 @@ impl Thaws {
         self.known.len() - self.wanted.len()
     }
 
-    fn has_started(&self, replica: ReplicaId) -> bool {
-        self.known.range((replica, 0)..=(replica, u32::MAX)).next().is_some()
+    fn started_by(&self, replica: ReplicaId) -> usize {
+        self.started.get(&replica).copied().unwrap_or(0)
+    }
+
+    fn begin(&mut self, target: Target) {
+        self.known.insert(target);
+        *self.started.entry(target.0).or_default() += 1;
+    }
+
+    fn end(&mut self, target: Target) {
+        self.known.remove(&target);
+        self.started.entry(target.0).and_modify(|started| *started -= 1);
+        self.started.retain(|_, started| *started > 0);
+    }
+
+    /// Begins the oldest wanted thaw that the limits allow.
+    fn next_wanted(&mut self) -> Option<Target> {
+        if self.in_progress() >= THAWS_MAX {
+            return None;
+        }
+        let may_start = |(replica, _): &Target| self.started_by(*replica) < SEGMENT_THAWS_MAX;
+        let place = self.wanted.iter().position(may_start)?;
+        let target = self.wanted.remove(place)?;
+        self.begin(target);
+        Some(target)
+    }
+
+    /// The next chunk of a draining base, if the limits allow another thaw.
+    fn next_drained(&self) -> Option<Target> {
+        if self.in_progress() >= DRAIN_THAWS_MAX {
+            return None;
+        }
+        let mut drains = self.drains.iter();
+        let (&replica, chunks) =
+            drains.find(|(id, _)| self.started_by(**id) < SEGMENT_DRAIN_THAWS_MAX)?;
+        Some((replica, chunks.iter().next()?))
+    }
+
+    fn leave_drain(&mut self, (replica, chunk): Target) {
+        let Some(chunks) = self.drains.get_mut(&replica) else { return };
+        chunks.remove(chunk);
+        if chunks.is_empty() {
+            self.drains.remove(&replica);
+        }
     }
 }
 
@@ -83,9 +130,7 @@ impl Shard {
             let refusal = if let Reply::Refused(refusal) = reply { Some(refusal) } else { None };
             self.end_thaw(target, refusal);
         }
-        while self.erasure.thaws.in_progress() < THAWS_MAX
-            && let Some(target) = self.erasure.thaws.wanted.pop_front()
-        {
+        while let Some(target) = self.erasure.thaws.next_wanted() {
             match self.base_at_tail(target) {
                 Some(base) => self.start_thaw(target, base),
                 None => self.end_thaw(target, None),
@@ -95,23 +140,16 @@ impl Shard {
     }
 
     fn advance_drains(&mut self) {
-        while self.erasure.thaws.in_progress() < DRAIN_THAWS_MAX
-            && let Some((&replica, chunks)) = self.erasure.thaws.drains.first_key_value()
-        {
-            let Some(chunk) = chunks.iter().next() else {
-                self.erasure.thaws.drains.remove(&replica);
-                continue;
-            };
-            let target = (replica, chunk);
+        while let Some(target @ (replica, _)) = self.erasure.thaws.next_drained() {
             let base = self.base_at_tail(target).filter(|base| self.is_draining(replica, *base));
             if let Some(base) = base.filter(|_| !self.erasure.thaws.known.contains(&target)) {
                 if !self.pace.admit(self.now()) {
                     return;
                 }
-                self.erasure.thaws.known.insert(target);
+                self.erasure.thaws.begin(target);
                 self.start_thaw(target, base);
             }
-            self.erasure.thaws.drains.entry(replica).and_modify(|chunks| chunks.remove(chunk));
+            self.erasure.thaws.leave_drain(target);
         }
     }
 
@@ -177,17 +215,40 @@ impl Shard {
     fn end_thaw(&mut self, target: Target, refusal: Option<Refusal>) {
         let (replica, chunk) = target;
         let thaws = &mut self.erasure.thaws;
-        thaws.known.remove(&target);
+        thaws.end(target);
         match refusal {
             Some(Refusal::Corrupt) => self.note_unreadable(replica, chunk),
             // The other chunks would probably fail too. The job resumes the drain after a pause.
             Some(_) => drop(thaws.drains.remove(&replica)),
-            None if !thaws.drains.contains_key(&replica) && !thaws.has_started(replica) => {
+            None if !thaws.drains.contains_key(&replica) && thaws.started_by(replica) == 0 => {
                 self.wake_drained(replica);
             }
             None => {}
         }
         self.step(replica, Event::Coding(CodingEvent::ThawEnded { chunk, refusal }));
         self.turn.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// INV-BOUND.
+    #[test]
+    fn thaws_are_bounded_and_one_segment_cannot_take_them_all() {
+        let mut thaws = Thaws::default();
+        for replica in (1..=3).map(ReplicaId) {
+            (0..100).chain(0..100).for_each(|chunk| thaws.want(replica, chunk));
+        }
+        thaws.drain(ReplicaId(4), (0..100).collect());
+        assert_eq!(thaws.next_drained(), Some((ReplicaId(4), 0)));
+        let started: Vec<_> = std::iter::from_fn(|| thaws.next_wanted()).collect();
+        let first_of =
+            |replica| (0..SEGMENT_THAWS_MAX as u32).map(move |c| (ReplicaId(replica), c));
+        assert_eq!(started, first_of(1).chain(first_of(2)).collect::<Vec<_>>());
+        assert_eq!(thaws.next_drained(), None, "clients come first");
+        thaws.end((ReplicaId(2), 0));
+        assert_eq!([thaws.next_wanted(), thaws.next_wanted()], [Some((ReplicaId(2), 8)), None]);
     }
 }

@@ -8,7 +8,7 @@ use tidewater_proto::{
     geometry::{CHUNK_BYTES, Extent},
     ids::{ReplicaId, ServerId},
     peer::{Action, Refusal, Reply},
-    record::{Durability, Member, SetChange},
+    record::{Durability, Member, SALVAGED, SetChange},
     snapshot::Cut,
 };
 
@@ -292,4 +292,52 @@ fn a_store_read_that_a_code_entry_overtakes_starts_again() {
     shard.track_coding(replica, &Change::<()>::Code { extent: extent(0, MIB), base: BaseId(1) });
     shard.complete(Completion::Read { tag, result: Ok(payload(block, 0)) });
     assert_eq!(cluster.net.answer(number), Reply::Data(payload(block, 1)));
+}
+
+#[test]
+fn a_salvaged_replica_keeps_its_references_and_loses_only_what_followed_the_damage() {
+    let mut cluster = Cluster::coded(Durability::Sync);
+    cluster.net.destage(2);
+    // Neither write is destaged. The second follows a thaw, which is lost with it.
+    for (offset, byte) in [(CHUNKS * MIB, 77), (0, 78), (CHUNKS * MIB, 79)] {
+        assert!(matches!(cluster.net.write(extent(offset, 4096), byte), Reply::Done(_)));
+    }
+    let survivor = ReplicaId(2);
+    cluster.net.stop(ServerId(2));
+    cluster.net.rot_journal(ServerId(2), 77);
+    cluster.net.start(ServerId(2));
+    cluster.net.shard(2).command(ShardCommand::FeatureLevel(1));
+    assert!(cluster.net.shard(2).owned.is_empty(), "the replica is damaged");
+    cluster.net.commit(|r| {
+        (r.epoch, r.primary, r.active) = (r.epoch.next(), survivor, Some(SALVAGED));
+        r.retired = r.members.extract_if(.., |m| m.replica != survivor).collect();
+        r.members[0].fresh = false;
+    });
+    cluster.net.run_for(Duration::from_secs(2));
+    assert_eq!(cluster.references(2), 3);
+    cluster.check();
+}
+
+#[test]
+fn a_returning_member_learns_of_codes_and_thaws_by_log_or_by_transfer() {
+    for is_destaged in [false, true] {
+        let mut cluster = Cluster::new(Durability::Sync);
+        cluster.net.destage(2);
+        cluster.net.commit(|r| (r.epoch, r.former) = (r.epoch.next(), r.members.split_off(1)));
+        cluster.encode(1);
+        cluster.write(extent(512, 512), 28);
+        if is_destaged {
+            cluster.net.destage(1);
+        }
+        cluster.net.commit(|r| r.learners.append(&mut r.former));
+        cluster.net.await_proposal(SetChange::Promote { replica: ReplicaId(2) });
+        cluster.net.commit(|r| {
+            r.members.append(&mut r.learners);
+            (r.epoch, r.primary) = (r.epoch.next(), ReplicaId(2));
+        });
+        cluster.net.run_for(Duration::from_secs(2));
+        let stored = cluster.net.shard(2).store.chunk_table(ReplicaId(2));
+        assert_eq!((cluster.references(2), stored.len()), (2, 1), "destaged: {is_destaged}");
+        cluster.check();
+    }
 }

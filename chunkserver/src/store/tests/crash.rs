@@ -221,6 +221,7 @@ fn tier_moves_lose_nothing_at_any_crash() {
 
 #[test]
 fn a_chunk_is_in_its_slot_or_in_the_coded_map_at_any_crash() {
+    let world = || World { overlay_bytes: 8 << 20, ..world() };
     let replica = 1;
     let mut ops = Vec::new();
     for base in 1..=4 {
