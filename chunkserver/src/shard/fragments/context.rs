@@ -32,6 +32,10 @@ const RESEND: Duration = Duration::from_secs(3);
 /// Delay before a request is repeated that could not be sent or was answered with `Busy`.
 pub(super) const RETRY: Duration = Duration::from_millis(50);
 
+/// Maximum replies that wait for a link, and how long each waits.
+const UNSENT_MAX: usize = 256;
+const UNSENT_WAIT: Duration = Duration::from_secs(2);
+
 /// The contents of a fragment frame.
 #[derive(Clone, Debug)]
 pub(super) struct Message {
@@ -109,6 +113,8 @@ pub(super) struct Shared {
     pub(super) events: Vec<FragmentEvent>,
     pub(super) workers: Workers,
     pub(super) budget: CodingBudget,
+    /// `Busy` replies that wait for a link, each with its expiry.
+    unsent: Vec<(ServerId, Message, Time)>,
     last_id: u64,
 }
 
@@ -119,6 +125,7 @@ impl Shared {
             events: Vec::new(),
             workers: Workers::inline(),
             budget: CodingBudget::default(),
+            unsent: Vec::new(),
             // A reply to an earlier run of the process must not match a request of this one.
             last_id: run.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 1,
         }
@@ -164,6 +171,21 @@ impl<'a> Context<'a> {
         let (segment, lane) = (message.segment(), if is_bulk { Lane::Bulk } else { Lane::Prompt });
         let frame = Frame::Fragment(Box::new(message.body), message.data);
         self.peers.send_to_server(to, segment, lane, &frame)
+    }
+
+    /// Sends a reply. The first request from a server can arrive before the link back to it is up; it is then
+    /// answered with `Busy` as soon as possible, which spares the sender a timeout.
+    pub(super) fn reply(&mut self, to: ServerId, reply: Message) {
+        let busy = reply.reply(Kind::Busy);
+        if !self.send(to, reply) && self.shared.unsent.len() < UNSENT_MAX {
+            self.shared.unsent.push((to, busy, self.now.after(UNSENT_WAIT)));
+        }
+    }
+
+    pub(super) fn send_unsent(&mut self) {
+        let mut unsent = std::mem::take(&mut self.shared.unsent);
+        unsent.retain(|(to, busy, until)| self.now < *until && !self.send(*to, busy.clone()));
+        self.shared.unsent = unsent;
     }
 
     pub(super) fn emit(&mut self, event: FragmentEvent) {

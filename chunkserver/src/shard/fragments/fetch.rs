@@ -1,4 +1,4 @@
-//! Reads blocks of a piece from its fragment, or decodes them from k others (INV-DECODE).
+//! Reads blocks of a piece from its fragment, or decodes them from k others (safety rule 8).
 
 use std::{
     collections::{BTreeMap, VecDeque},

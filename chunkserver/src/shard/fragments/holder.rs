@@ -177,7 +177,7 @@ impl Holder {
             _ => self.read(context, from, request),
         };
         if let Some(reply) = reply {
-            context.send(from, reply);
+            context.reply(from, reply);
         }
     }
 
@@ -413,7 +413,7 @@ impl Holder {
         if matches!(task, Task::Read) && !request.body.background {
             self.reading_blocks -= request.body.blocks;
         }
-        context.send(from, reply(&request));
+        context.reply(from, reply(&request));
     }
 }
 

@@ -223,6 +223,7 @@ impl Parts {
     }
 
     fn tick(&mut self, context: &mut Context<'_>) {
+        context.send_unsent();
         self.fetches.tick(context);
         if let Some(Err(error)) = self.build.as_mut().map(|b| b.tick(context, &mut self.fetches)) {
             self.end_build(context, Err(error));

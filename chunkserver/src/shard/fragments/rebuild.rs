@@ -1,5 +1,5 @@
 //! Builds the replacement of a fragment on this server. Each piece is copied from the old fragment if that is
-//! readable, and decoded otherwise. The replacement is sealed only if it has the recorded hash (INV-REPLACE).
+//! readable, and decoded otherwise. The replacement is sealed only if it has the recorded hash (safety rule 11).
 
 use std::{collections::VecDeque, sync::atomic::Ordering::Relaxed, time::Duration};
 

@@ -1,5 +1,5 @@
 //! Writes a new base: encodes the chunks that the primary supplies, stores and seals every fragment, and decodes
-//! one piece from parity. Only then is the base reported as built (INV-BUILT).
+//! one piece from parity. Only then is the base reported as built (safety rule 2).
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 

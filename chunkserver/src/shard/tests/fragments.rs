@@ -1,7 +1,7 @@
 //! The fragment service. Server 1 is the only replica, servers 2 to 7 hold a 4+2 base, and server 8 is a spare.
 //! Each fragment has the id of its server, and the tests act as the meta leader.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use bytes::Bytes;
 use tidewater_proto::{
@@ -18,7 +18,7 @@ use tidewater_proto::{
 };
 
 use super::net::{Net, SEGMENT, extent, member};
-use crate::shard::{Lane, PeerShard, ShardCommand, background::scrub::Scrub};
+use crate::shard::{Lane, PeerShard, ShardCommand, SimOutlet, background::scrub::Scrub};
 
 const LARGE: u64 = 256 << 20;
 const BASE: BaseId = BaseId(50);
@@ -114,6 +114,7 @@ fn check(net: &mut Net) {
 fn restart(net: &mut Net, id: ServerId) {
     net.start(id);
     net.commit(|_| {});
+    net.settle();
 }
 
 fn used_slots(net: &mut Net, id: u64) -> u32 {
@@ -149,7 +150,6 @@ fn any_two_fragments_may_be_down_and_no_read_waits_for_them() {
         for id in pair {
             restart(&mut net, id);
         }
-        net.settle();
     }
     assert_eq!(net.shard(1).now(), start);
 }
@@ -239,6 +239,23 @@ fn the_scrub_finds_corrupt_parity_and_the_rebuild_decodes_that_piece() {
         net.stop(server(column));
     }
     check(&mut net);
+}
+
+#[test]
+fn a_request_that_precedes_the_link_back_does_not_wait_for_its_timeout() {
+    let mut net = written(&[LARGE; 8]);
+    place_base(&mut net);
+    let (primary, outlet) = (PeerShard { server: ServerId(1), shard: 0 }, SimOutlet::default());
+    net.run_for(Duration::from_secs(1));
+    let shard = net.shard(2);
+    shard.link_down(primary, false);
+    let read = FragmentBody { id: 7, volume: 1, base: BASE.0, fragment: 99, ..Default::default() };
+    shard.fragment_frame(primary.server, read, Bytes::new());
+    shard.link_up(primary, Lane::Prompt, Rc::new(outlet.clone()));
+    shard.tick();
+    let is_busy =
+        |frame| matches!(frame, Frame::Fragment(b, _) if (b.id, b.kind()) == (7, Kind::Busy));
+    assert!(std::iter::from_fn(|| outlet.take()).any(is_busy));
 }
 
 #[test]
