@@ -3,7 +3,7 @@
 use tidewater_chunkserver::store::disk::Keep;
 use tidewater_proto::{
     erasure::{Base, BaseState, Location},
-    geometry::{BLOCK_BYTES, CHUNK_BYTES},
+    geometry::BLOCK_BYTES,
     ids::SegmentId,
 };
 
@@ -17,8 +17,8 @@ use crate::{
 
 /// Chance, per mille, that a change of a base is followed by a fault.
 const AIMED: u64 = 35;
-/// The blocks of a piece that hold registers and snapshot links.
-const USED_BLOCKS: [u64; 3] = [0, CHUNK_BYTES / BLOCK_BYTES / 2, CHUNK_BYTES / BLOCK_BYTES - 1];
+/// The blocks of a piece that hold registers and snapshot links, and one that the read cache never hides.
+const CORRUPTED_BLOCKS: [u64; 4] = [0, 128, 255, 64];
 
 impl World {
     /// Most states of a base are so short that the random faults of `nemesis` would rarely hit them.
@@ -109,7 +109,7 @@ impl World {
             let Some((device, offset)) = slot else { continue };
             let disks = server.disks();
             let disk = if device == "d1" { &disks.device } else { &disks.lower };
-            for block in USED_BLOCKS {
+            for block in CORRUPTED_BLOCKS {
                 disk.flip("slots", offset + (block + 1) * BLOCK_BYTES - 1, 0);
             }
         }

@@ -155,7 +155,7 @@ impl World {
         } else {
             self.random.pick(&fitting)
         };
-        let cold_after_ms = self.random.pick(&[None, Some(300), Some(2_000)]).flatten();
+        let cold_after_ms = self.random.pick(&[None, None, Some(700), Some(3_000)]).flatten();
         let policy = scheme.map(|scheme| Policy { scheme, cold_after_ms });
         self.operate(Command::set_erasure_policy(VOLUME, policy));
     }
