@@ -1,10 +1,10 @@
 //! Erasure coding on real processes: commands, space, repair, and the features that it must work with.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use tidewater_cli::{
     harness::{
-        Cluster, ClusterSpec, ExportSpec, Seat,
+        Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat,
         contention::{self, Load, Program},
     },
     nbd_client::NbdClient,
@@ -65,6 +65,7 @@ fn a_coded_volume_halves_its_space_works_without_meta_and_leaves_nothing_when_pu
     assert_refused(&coded, "volume set v --replicas 4", 4, "erasure-coded as 4+2");
     coded.check();
 
+    coded.scene.await_full_redundancy();
     coded.scene.cluster.kill(Seat::Meta(0)).expect("killed");
     coded.check();
     coded.write(MIB + 512, &noise(100, 512));
@@ -148,9 +149,25 @@ fn fragments_leave_a_drained_server_and_are_rebuilt_after_a_loss() {
     assert!(events["items"].as_array().expect("a list").len() >= 4, "{events:#}");
 }
 
+/// Migrates the volume. A server that stalls makes a migration refuse to start or roll back, so it is repeated.
+fn migrate(coded: &mut Coded, destination: &str) {
+    coded.until("a migration to finish", |cluster| {
+        let ran = run(cluster, &format!("volume migrate v {destination} --probation 1s --wait"));
+        let printed = ran.stdout + &ran.stderr;
+        assert!(!printed.contains("verification of segment"), "{printed}");
+        if ran.code == 0 { Ok(()) } else { Err(printed) }
+    });
+}
+
 #[test]
 fn snapshots_clones_backups_and_migrations_work_on_coded_data() {
-    let mut coded = Coded::filled(spec());
+    const HDD_SERVERS: usize = 4;
+    let hdd = DeviceSpec { tier: rpc::Tier::Hdd, ..DeviceSpec::default() };
+    let devices_of = (0..HDD_SERVERS).map(|index| (index, vec![hdd.clone()])).collect();
+    // The long delay keeps repair from moving replicas to the other tier.
+    let repair_delay = Duration::from_mins(1);
+    let mut coded = Coded::filled(ClusterSpec { devices_of, repair_delay, ..spec() });
+    migrate(&mut coded, "--to-tier hdd");
     coded.ok("snapshot create v@before");
     let original = coded.data.clone();
     coded.encode();
@@ -172,39 +189,54 @@ fn snapshots_clones_backups_and_migrations_work_on_coded_data() {
     let current = coded.data.clone();
     assert_volume_holds(&mut coded, "restored", &current);
 
-    // A migration to named servers moves the references and leaves the fragments in place.
-    let (bases, volume) = (coded.bases(), coded.scene.volume);
-    coded.until("a migration to finish", |cluster| {
-        let members = cluster.segments(volume).map_err(|e| e.to_string())?.remove(0).members;
-        let others = (1..=7).filter(|&id| members.iter().all(|member| member.server != id));
-        let to: Vec<_> = others.take(3).map(|id| format!("s{id}")).collect();
-        let command = format!("volume migrate v --to {} --probation 1s --wait", to.join(","));
-        // A server that stalls makes the migration refuse to start or roll back.
-        let ran = run(cluster, &command);
-        assert!(!ran.stdout.contains("verification"), "{}", ran.stdout);
-        if ran.code == 0 { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
-    });
-    let ids = |bases: &[Base]| -> Vec<_> { bases.iter().map(|b| b.id).collect() };
+    // A migration within a tier moves the references and leaves the fragments in place.
+    let (bases, cluster) = (coded.bases(), &coded.scene.cluster);
+    let left = cluster.segments(coded.scene.volume).expect("listed")[0].members[0].server;
+    let servers =
+        (0..HDD_SERVERS).map(|i| cluster.server_run(Seat::Chunkserver(i)).expect("up").server);
+    let to: Vec<_> = servers.filter(|&id| id != left).map(|id| format!("s{id}")).collect();
+    migrate(&mut coded, &format!("--to {}", to.join(",")));
+    let ids =
+        |bases: &[Base]| -> Vec<_> { bases.iter().map(|base| (base.id, base.state)).collect() };
     assert_eq!(ids(&coded.bases()), ids(&bases));
+    coded.check();
+
+    migrate(&mut coded, "--to-tier nvme");
+    coded.await_output("volume show v", |shown| shown["erasure"]["bases"] == 0);
     coded.check();
     assert_volume_holds(&mut coded, "clone", &original);
 }
 
-/// Replaces the meta node with one restored from `backup`, and attaches the volume again.
-fn restore_metadata(coded: &mut Coded, backup: &str) -> Background {
+/// Starts the stopped chunkservers, and meta node `id` from `backup`. Then attaches the volume again.
+fn restore_metadata(coded: &mut Coded, id: u64, backup: &str) -> Background {
     let cluster = &mut coded.scene.cluster;
-    fs::remove_dir_all(cluster.folder().join(Seat::Meta(0).to_string())).expect("removed");
+    for seat in (0..7).map(Seat::Chunkserver) {
+        cluster.launch(seat).expect("started");
+    }
     let shell = Shell::new(cluster.folder());
-    let node = format!("--id 11 --data-dir m11 --listen {}", cluster.endpoints()[0]);
+    let node = format!("--id {id} --data-dir m{id} --listen {}", cluster.endpoints()[0]);
     shell.run(&format!("tidewater meta restore --backup {backup} --servers 7 {node}"));
     let meta = shell.start(&format!("tidewater meta run {node} --metrics-listen 127.0.0.1:0"));
     coded.until("the restore to finish", |cluster| {
         let status = cluster.status_of(Seat::Meta(0)).map_err(|e| e.to_string())?;
-        status.restore.map_or(Ok(()), |restore| Err(format!("{restore:?}")))
+        let is_finished = status.restore.is_none() && !status.cluster.is_empty();
+        if is_finished { Ok(()) } else { Err(format!("{status:?}")) }
     });
     coded.scene.await_full_redundancy();
+    let name = coded.ok("volume list")["items"][0]["name"].as_str().expect("a name").to_owned();
+    if name != VOLUME {
+        coded.ok(&format!("volume rename {name} {VOLUME}"));
+    }
     coded.scene.cluster.restart(coded.scene.gateway).expect("attached again");
     coded.nbd = coded.scene.nbd();
+    coded.check();
+    let is_coded = |status: &rpc::CodingStatus| {
+        let pending = status.unreported_segments + status.changing_bases + status.degraded_bases;
+        pending == 0 && status.coded_bytes == (BYTES - MIB) as u64
+    };
+    let restored =
+        coded.scene.cluster.await_coding(VOLUME, "the bases to be restored", LIMIT, is_coded);
+    restored.unwrap_or_else(|error| panic!("{error}"));
     meta
 }
 
@@ -259,18 +291,15 @@ fn restoring_a_backup_taken_during_a_build_loses_no_coded_data() {
     coded.scene.cluster.kill(Seat::Meta(0)).expect("killed");
     let chunkservers: Vec<_> = (0..7).map(Seat::Chunkserver).collect();
     coded.scene.cluster.kill_together(&chunkservers).expect("killed");
-    for seat in chunkservers {
-        coded.scene.cluster.launch(seat).expect("started");
-    }
-    let _meta = restore_metadata(&mut coded, &backup);
-    coded.check();
-    let is_coded = |status: &rpc::CodingStatus| {
-        let pending = status.unreported_segments + status.changing_bases + status.degraded_bases;
-        pending == 0 && status.coded_bytes == (BYTES - MIB) as u64
-    };
-    let cluster = &mut coded.scene.cluster;
-    cluster.await_coding(VOLUME, "the bases to be restored", LIMIT, is_coded).unwrap();
-    cluster.thaw(VOLUME, LIMIT).unwrap_or_else(|error| panic!("{error}"));
+    restore_metadata(&mut coded, 11, &backup).stop();
+
+    // The same holds without a backup.
+    coded.scene.cluster.kill_together(&chunkservers).expect("killed");
+    let directories: Vec<_> = chunkservers.iter().map(ToString::to_string).collect();
+    let rebuild = format!("tidewater debug rebuild-table --out rebuilt {}", directories.join(" "));
+    Shell::new(coded.scene.cluster.folder()).run(&rebuild);
+    let _meta = restore_metadata(&mut coded, 21, "rebuilt");
+    coded.scene.cluster.thaw(VOLUME, LIMIT).unwrap_or_else(|error| panic!("{error}"));
     coded.check();
     coded.await_used(3 * BYTES..=3 * BYTES + 6 * MIB);
 }
@@ -295,7 +324,17 @@ fn the_planner_thaws_a_volume_ahead_of_its_forecast_peak() {
     load.begin();
 
     let is_thawed = |status: &rpc::CodingStatus| status.thawed_until_ms > 0 && status.bases == 0;
-    cluster.await_coding("shop", "the planner to thaw the volume", LIMIT, is_thawed).unwrap();
+    cluster
+        .await_condition("the planner to thaw the volume", LIMIT, |cluster| {
+            std::thread::sleep(STEP / 4);
+            let status = cluster.coding_status("shop").map_err(|e| e.to_string())?;
+            // On a stalled machine, a reactive migration can thaw the volume before a peak is forecast.
+            if status.bases + status.encoding_segments == 0 && status.thawed_until_ms == 0 {
+                run(cluster, "volume encode shop").expect_code(0);
+            }
+            if is_thawed(&status) { Ok(()) } else { Err(format!("{status:?}")) }
+        })
+        .unwrap_or_else(|error| panic!("{error}"));
     let events = run(&cluster, "event list --kind coding-changed").expect_code(0).stdout;
     assert!(events.contains("a peak is forecast"), "{events}");
     assert_eq!(load.finish().wrong, None);

@@ -62,10 +62,12 @@ fn reply(view: &View, session: SessionId) -> Result<rpc::AttachReply, Failure> {
     let row = state.attachments.get(&session).ok_or(Failure::AttachmentEnded)?;
     let id = row.volume;
     let volume = state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
+    // Clients do not use the bases, which could make the reply for a large volume exceed the message limit.
+    let records = state.segments_of(id, 0).map(|record| rpc::Segment::from(record.as_ref()));
     Ok(rpc::AttachReply {
         attachment: Some(wire::attachment(row)),
         volume: Some(wire::volume(state, volume)),
-        segments: state.segments_of(id, 0).map(|record| record.as_ref().into()).collect(),
+        segments: records.map(|record| rpc::Segment { coding: None, ..record }).collect(),
         servers: wire::addresses(state),
         snapshot: describe(state, SnapshotKey { volume: id, id: row.snapshot }),
         parent: state.snapshots.clones.get(&id).and_then(|clone| describe(state, clone.parent)),

@@ -10,8 +10,16 @@ use super::{failure::Failure, unary_service};
 use crate::{
     health::fleet,
     node::Node,
-    schedule::erasure::{placement::Pool, reports, status},
-    state::{command::Command, erasure::Op, outcome::Rejected, rows::VolumeRow},
+    schedule::{
+        erasure::{placement::Pool, reports, status},
+        migration::request::usable_bytes,
+    },
+    state::{
+        command::Command,
+        erasure::Op,
+        outcome::Rejected,
+        rows::{ServerRow, VolumeRow},
+    },
 };
 
 /// Maximum reports per request.
@@ -52,6 +60,14 @@ fn statuses(node: &Node, name: Option<&str>) -> Result<Vec<rpc::CodingStatus>, R
 }
 
 async fn change(node: &Node, volume: &str, op: Op) -> Result<rpc::CodingStatus, Failure> {
+    if matches!(op, Op::Thaw { .. } | Op::SetPolicy { policy: None, .. }) {
+        node.linearized().await?;
+        let (view, detector) = (node.live.read(), node.detector().clone());
+        if let Some(row) = view.state.volume_named(volume) {
+            let free_bytes = |server: &ServerRow| usable_bytes(server, &detector);
+            status::check_room_to_thaw(&view.state, row, &node.coding.lock(), free_bytes)?;
+        }
+    }
     node.propose(Command::Erasure(op)).await?;
     Ok(statuses(node, Some(volume))?.pop().unwrap_or_default())
 }

@@ -16,7 +16,12 @@ use super::{
 };
 use crate::{
     schedule::placement::Candidate,
-    state::{State, erasure::pieces, rows::VolumeRow},
+    state::{
+        State,
+        erasure::pieces,
+        outcome::Rejected,
+        rows::{ServerRow, VolumeRow},
+    },
 };
 
 /// The number of undamaged fragments on servers that are up.
@@ -96,6 +101,41 @@ pub(crate) fn of_volume(
         }
     }
     status
+}
+
+/// Fails if thawing `volume` would need more than a server's `free_bytes`, after its fragments have been deleted.
+pub(crate) fn check_room_to_thaw(
+    state: &State,
+    volume: &VolumeRow,
+    usage: &BTreeMap<SegmentId, Usage>,
+    free_bytes: impl Fn(&ServerRow) -> u64,
+) -> Result<(), Rejected> {
+    let mut growth = BTreeMap::<ServerId, i64>::new();
+    for record in state.segments_of(volume.id, 0) {
+        for base in record.coding.bases.iter().filter(|base| base.state == BaseState::Ready) {
+            let chunks =
+                usage.get(&record.segment).map_or(base.chunks.len(), |u| references(u, base));
+            for member in &record.members {
+                *growth.entry(member.server).or_default() += i64::from(chunks);
+            }
+            for fragment in &base.fragments {
+                *growth.entry(fragment.server).or_default() -= i64::from(base.stripes());
+            }
+        }
+    }
+    for (server, chunks) in growth {
+        let needed = u64::try_from(chunks).unwrap_or_default() * CHUNK_BYTES;
+        let free = state.servers.get(&server).map_or(0, &free_bytes);
+        if needed > free {
+            return Err(Rejected::conflict(format!(
+                "not enough space on {server}: the thaw needs {} MiB and {} MiB are available; add \
+                 capacity, or migrate the volume first",
+                needed >> 20,
+                free >> 20
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Warnings for draining servers whose fragments have nowhere to go.

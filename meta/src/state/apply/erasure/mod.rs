@@ -18,9 +18,9 @@ use crate::{
     state::{
         State,
         erasure::Op,
-        migration::{Home, MigrationRow, Reason},
+        migration::{Intent, Reason},
         outcome::{Applied, Outcome, Rejected},
-        rows::{EventKind, ServerRow, Tier, VolumeRow},
+        rows::{EventKind, VolumeRow},
     },
 };
 
@@ -147,18 +147,23 @@ pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
     release_holds(step, volume);
 }
 
-/// Thaws the segments of a migration for speed, because fragments do not move with the replicas.
-pub(super) fn migration_started(step: &mut Step<'_>, row: &MigrationRow, segments: &[SegmentId]) {
-    let tier_of = |server| step.state.servers.get(server).and_then(ServerRow::tier);
-    let is_for_speed = match (row.spec.reason, &row.home) {
-        (Reason::Predicted | Reason::Reactive, _) => true,
-        (Reason::Manual, &Home::Tier(tier)) => {
-            tier != Tier::Hdd && row.sources.iter().filter_map(tier_of).all(|from| from >= tier)
+/// Thaws a segment that is migrating for speed, because fragments do not move with the replicas.
+pub(super) fn migration_started(
+    step: &mut Step<'_>,
+    reason: Reason,
+    segment: SegmentId,
+    intent: &Intent,
+) {
+    let primary_tier = |servers: &[ServerId]| step.state.servers.get(servers.first()?)?.tier();
+    let is_for_speed = match reason {
+        Reason::Predicted | Reason::Reactive => true,
+        Reason::Manual => {
+            let tiers = primary_tier(&intent.target).zip(primary_tier(&intent.source));
+            tiers.is_some_and(|(to, from)| to < from)
         }
-        (Reason::Manual | Reason::MakeRoom | Reason::Rebalance, _) => false,
+        Reason::MakeRoom | Reason::Rebalance => false,
     };
-    for &segment in segments.iter().filter(|_| is_for_speed) {
-        let Some(record) = step.state.segment(segment) else { continue };
+    if let Some(record) = step.state.segment(segment).filter(|_| is_for_speed) {
         let mut record = record.as_ref().clone();
         thaw(&mut record.coding);
         commit(step, record);

@@ -12,7 +12,8 @@ use crate::{
         apply::restore::begin,
         command::{Active, Command, CreateSegment, ReportCopies},
         erasure::Change,
-        migration::{self, Move, Spec, Start},
+        migration::{self, Home, Move, Spec, Start},
+        rows::Tier,
     },
     testing::{World, segment, volume},
 };
@@ -165,14 +166,15 @@ fn fragments_keep_their_server_registered_until_a_purge_retires_them() {
 
 #[test]
 fn only_a_migration_for_speed_thaws_its_segments() {
-    for (reason, home, thaws) in [
-        (Reason::Predicted, Home::Anywhere, true),
-        (Reason::Manual, Home::Tier(Tier::Nvme), true),
-        (Reason::Manual, Home::Tier(Tier::Hdd), false),
-        (Reason::Manual, Home::Anywhere, false),
-        (Reason::Rebalance, Home::Anywhere, false),
+    for (reason, tier, thaws) in [
+        (Reason::Predicted, Tier::Ssd, true),
+        (Reason::Manual, Tier::Nvme, true),
+        (Reason::Manual, Tier::Ssd, false),
+        (Reason::Manual, Tier::Hdd, false),
+        (Reason::Rebalance, Tier::Nvme, false),
     ] {
-        let mut world = World::coded(6);
+        let (mut world, home) = (World::coded(6), Home::Anywhere);
+        world.state.servers.get_mut(&ServerId(4)).expect("registered").devices[0].tier = tier;
         let spec =
             Spec { volume: VolumeId(1), reason, decision: None, probation_ms: 0, request: 0 };
         let moves = vec![Move { index: 0, target: [4, 5, 6].map(ServerId).to_vec(), bytes: 0 }];
