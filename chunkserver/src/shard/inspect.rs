@@ -40,6 +40,7 @@ impl Shard {
         let mut digests = Vec::new();
         for (stripe, _) in self.store.chunk_table(id) {
             let extent = blocks_extent(stripe, 0..CHUNK_BLOCKS as u32)?;
+            self.store.evict(id, extent);
             let mut piece = Piece::data(self.content(id, extent).ok()?);
             if sealed.column >= sealed.scheme.data {
                 piece.checks = self.store.piece_checks(id, stripe)?;

@@ -17,8 +17,8 @@ use crate::{
 
 /// Chance, per mille, that a change of a base is followed by a fault.
 const AIMED: u64 = 35;
-/// The blocks of a piece that hold registers and snapshot links, and one that the read cache never hides.
-const CORRUPTED_BLOCKS: [u64; 4] = [0, 128, 255, 64];
+/// The blocks of a piece that hold registers and snapshot links. Blocks of zeroes are not stored.
+const CORRUPTED_BLOCKS: [u64; 3] = [0, 128, 255];
 
 impl World {
     /// Most states of a base are so short that the random faults of `nemesis` would rarely hit them.
