@@ -17,9 +17,10 @@ mod thaws;
 use std::collections::BTreeMap;
 
 use tidewater_proto::{
-    entry::Change,
+    entry::{Change, Payload},
     geometry::Extent,
     ids::{BaseId, ReplicaId},
+    peer::Refusal,
 };
 
 use super::{ReadJob, Shard, fragments::FragmentEvent};
@@ -70,15 +71,7 @@ impl Shard {
     pub(super) fn advance_erasure(&mut self) {
         for event in self.take_fragment_events() {
             match event {
-                FragmentEvent::Fetched { ticket, result } => {
-                    match self.erasure.fetches.remove(&ticket) {
-                        Some((base, Fetch::Read(read))) => self.read_fetched(read, base, result),
-                        Some((base, Fetch::Thaw(replica, chunk))) => {
-                            self.thaw_fetched((replica, chunk), base, result);
-                        }
-                        None => debug_assert!(false, "fetch completion without a fetch"),
-                    }
-                }
+                FragmentEvent::Fetched { ticket, result } => self.fetch_ended(ticket, result),
                 FragmentEvent::Built { segment, base, hashes } => {
                     self.base_written(segment, base, Some(hashes));
                 }
@@ -89,6 +82,35 @@ impl Shard {
         }
         self.advance_thaws();
         self.advance_jobs();
+    }
+
+    fn fetch_ended(&mut self, ticket: u64, result: Result<Payload, Refusal>) {
+        let Some((base, fetch)) = self.erasure.fetches.remove(&ticket) else {
+            debug_assert!(false, "fetch completion without a fetch");
+            return;
+        };
+        let (replica, chunk) = match &fetch {
+            Fetch::Read(read) => (read.replica, read.extent.chunks().start),
+            Fetch::Thaw(replica, chunk) => (*replica, *chunk),
+        };
+        let result = match result {
+            Err(_) if self.is_gone(replica, base, chunk) => Err(Refusal::Corrupt),
+            result => result,
+        };
+        match fetch {
+            Fetch::Read(read) => self.read_fetched(read, base, result),
+            Fetch::Thaw(..) => self.thaw_fetched((replica, chunk), base, result),
+        }
+    }
+
+    /// Whether waiting for the chunk is pointless. The record of the served epoch is newer than every `Code` entry's
+    /// base, so a base that it lacks has been retired. Forced recovery can revive a reference to such a base.
+    fn is_gone(&self, replica: ReplicaId, base: BaseId, chunk: u32) -> bool {
+        let Some(owned) = self.owned.get(&replica) else { return false };
+        self.records.get(&owned.replica.segment()).is_some_and(|record| {
+            owned.replica.serves() == Some(record.epoch)
+                && record.coding.base(base).is_none_or(|base| !base.chunks.contains(chunk))
+        })
     }
 
     fn fetch(&mut self, replica: ReplicaId, base: BaseId, extent: Extent, purpose: Fetch) {

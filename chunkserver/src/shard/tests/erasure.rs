@@ -273,8 +273,8 @@ fn a_coded_chunk_whose_base_is_gone_is_refused_and_never_reads_as_zeroes() {
     let mut cluster = Cluster::coded(Durability::Sync);
     cluster.net.commit(|r| r.coding.bases.clear());
     let block = extent(0, 4096);
-    assert_eq!(cluster.net.ask(Action::Read { extent: block }), Reply::Refused(Refusal::Busy));
-    assert_eq!(cluster.net.write(block, 26), Reply::Refused(Refusal::Busy));
+    assert_eq!(cluster.net.ask(Action::Read { extent: block }), Reply::Refused(Refusal::Corrupt));
+    assert_eq!(cluster.net.write(block, 26), Reply::Refused(Refusal::Corrupt));
     cluster.write(extent(0, MIB), 27);
     assert_eq!(cluster.net.read(block), [27; 4096]);
 }
