@@ -111,13 +111,13 @@ impl<J> Queue<J> {
         if state.jobs.front().is_some_and(wanted) { state.jobs.pop_front() } else { None }
     }
 
-    /// Waits for work and returns all queued jobs, or `None` once closed and drained.
-    fn wait_all(&self) -> Option<VecDeque<J>> {
+    /// Waits for work without taking it. Returns false once closed and drained.
+    fn has_work(&self) -> bool {
         let idle = |s: &mut QueueState<J>| s.jobs.is_empty() && !s.loaded && !s.closed;
         let mut state = self.ready.wait_while(self.lock(), idle).expect("lock is not poisoned");
         let stop = state.closed && state.jobs.is_empty() && !state.loaded;
         state.loaded = false;
-        (!stop).then(|| std::mem::take(&mut state.jobs))
+        !stop
     }
 
     fn close(&self) {
@@ -187,8 +187,10 @@ impl<W: Worker> WorkerPool<W> {
         let theirs = (worker.clone(), queue.clone(), inbox.clone());
         let thread = thread::Builder::new().name(name.to_string()).spawn(move || {
             let (worker, queue, inbox) = theirs;
-            while let Some(jobs) = queue.wait_all() {
+            while queue.has_work() {
                 let mut worker = worker.lock().expect("lock is not poisoned");
+                // Jobs leave the queue only under the worker's lock. Otherwise `turn` could run later ones first.
+                let jobs = std::mem::take(&mut queue.lock().jobs);
                 for job in jobs {
                     worker.take(job);
                 }
@@ -281,5 +283,54 @@ fn run<W: Worker, R: From<W::Report>>(mut worker: W, queue: &Queue<W::Job>, inbo
         while let Some(report) = worker.step() {
             inbox.push(report.into());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Reports each job as it is.
+    struct Echo(VecDeque<u32>);
+
+    impl Worker for Echo {
+        type Job = u32;
+        type Report = u32;
+
+        fn is_light(&self) -> bool {
+            true
+        }
+
+        fn take(&mut self, job: u32) {
+            self.0.push_back(job);
+        }
+
+        fn step(&mut self) -> Option<u32> {
+            self.0.pop_front()
+        }
+    }
+
+    #[test]
+    fn jobs_keep_their_order_between_the_caller_and_the_thread() {
+        let inbox = Inbox::<u32>::new();
+        let echo = Echo(VecDeque::new());
+        let mut pool = WorkerPool::share(Crew::Threads, "echo", echo, &inbox).expect("starts");
+        let WorkerPool::Shared { worker, queue, .. } = &pool else { panic!("{pool:?}") };
+        let (worker, queue) = (worker.clone(), queue.clone());
+        let held = worker.lock().expect("lock is not poisoned");
+        pool.give(0);
+        pool.hand_over(&inbox);
+        thread::sleep(Duration::from_millis(50));
+        let queued = queue.lock().jobs.len();
+        drop(held);
+        assert_eq!(queued, 1, "the thread took a job without holding the worker");
+        for job in 1..10_000 {
+            pool.give(job);
+            if job % 2 == 0 { pool.hand_over(&inbox) } else { pool.turn(&inbox) }
+        }
+        drop(pool);
+        assert!(inbox.drain().into_iter().eq(0..10_000));
     }
 }
