@@ -104,7 +104,7 @@ impl Store {
 }
 
 /// The reserve unit for `slots` of capacity that cannot spill to a slower tier.
-fn sole_unit(slots: u64) -> u64 {
+pub(super) fn sole_unit(slots: u64) -> u64 {
     (slots / UNIT_SHARE).max(UNIT_MIN).min(slots / 8)
 }
 

@@ -269,8 +269,8 @@ impl ShardStore {
                     continue;
                 }
                 let data = run.data.slice(usize::from(i) * BLOCK..(usize::from(i) + 1) * BLOCK);
-                let alone = run.sums.len() == 1;
-                // Copy, because a slice would keep the entire run's buffer alive.
+                let alone = runs.len() == 1 && run.sums.len() == 1;
+                // Copy, because a slice would keep the entire read's buffer alive.
                 let data = if alone { data } else { Bytes::copy_from_slice(&data) };
                 let block = job.chunk * CHUNK_BLOCKS as u32 + u32::from(within);
                 self.blocks.insert((job.replica, block), (data, *sum));

@@ -15,7 +15,11 @@ use tidewater_proto::{
 
 use super::{Record, ShardStore, Ticket};
 use crate::store::{
-    catalog::rows::Place, device::Device, directory::Store, placement::DIRECT_UNITS,
+    catalog::rows::Place,
+    destage::spare_chunks,
+    device::Device,
+    directory::Store,
+    placement::{DIRECT_UNITS, sole_unit},
 };
 
 /// Maximum number of reserved slots per shard.
@@ -162,7 +166,7 @@ impl ShardStore {
             return;
         }
         let reserved = self.reserved.len();
-        if reserved >= RESERVED_MAX || self.failed {
+        if reserved >= RESERVED_MAX || self.failed || self.lacks_unpromised_slots() {
             return;
         }
         let mapped = state.chunks.get(chunk);
@@ -175,6 +179,14 @@ impl ShardStore {
             let ticket = self.retention.next();
             self.reserved.add(*replica, entry.position, place, ticket);
         }
+    }
+
+    /// Whether another reservation might take a slot that a new chunk in the overlay needs. The device counts such
+    /// slots as free. The exact count is slow, and unnecessary while the destage spare covers the reservations.
+    fn lacks_unpromised_slots(&self) -> bool {
+        let share = self.share_chunks();
+        self.reserved.len() as u64 + 1 >= spare_chunks(share)
+            && self.free_chunks() <= u64::from(DIRECT_UNITS) * sole_unit(share)
     }
 
     /// Notes in the overlay that an applied entry is durable in its slot, so destaging can adopt the slot.
@@ -350,5 +362,24 @@ mod tests {
         let take = |slots| (0..slots).all(|_| store.devices()[0].allocate().is_ok());
         assert!(take(1_024) && allocate_if_ample(&store, ONE, None, 0).is_some());
         assert!(take(127) && allocate_if_ample(&store, ONE, None, 0).is_none());
+    }
+
+    #[test]
+    fn reservations_leave_the_slots_that_new_chunks_in_the_overlay_need() {
+        let store = World::new().store().expect("opens");
+        let (mut shard, _) = ShardStore::open(&store, 0).expect("opens");
+        shard.create(ONE, SegmentId::default()).expect("created");
+        let position = |sequence| Position { epoch: Epoch(1), sequence: Sequence(sequence) };
+        // Of 256 slots, 8 are the destage spare.
+        for chunk in 1..=240 {
+            let extent = Extent::new(chunk * CHUNK_BYTES, 4096, 1 << 30).expect("valid");
+            let data = Payload::new(extent, Bytes::from(vec![1; 4096]));
+            let change = Change::Write { extent, data };
+            shard.apply(ONE, &Entry { position: position(chunk), change, ..whole_chunk() });
+        }
+        for sequence in 241..261 {
+            append(&mut shard, Entry { position: position(sequence), ..whole_chunk() });
+        }
+        assert_eq!(shard.reserved_slots(), 7);
     }
 }
