@@ -21,8 +21,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long `--wait` tolerates a metadata outage, or a lack of servers or fragments.
-const OBSTACLE_LIMIT: Duration = Duration::from_mins(5);
+/// How long `--wait` continues without seeing progress.
+const STALL_LIMIT: Duration = Duration::from_mins(5);
 /// How long to wait for the primaries to report to a new meta leader.
 const REPORT_LIMIT: Duration = Duration::from_secs(10);
 /// A shorter time would code chunks between the writes of one burst.
@@ -212,21 +212,28 @@ async fn wait(
     let (progress, total) = (Progress::start(task.name()), task.remaining(&current));
     let name = current.volume.clone();
     let hint = format!("{} continues; see `tidewater volume show {name}`", task.name());
-    let (mut unhindered, mut has_warned) = (Instant::now(), false);
+    let work =
+        |s: &rpc::CodingStatus| (task.remaining(s), s.bases, s.coded_bytes, s.fragment_bytes);
+    let (mut advanced, mut has_warned) = (Instant::now(), false);
     while task.remaining(&current) > 0 {
         progress.set(1.0 - f64::from(task.remaining(&current).min(total)) / f64::from(total));
         tokio::time::sleep(POLL_INTERVAL).await;
-        let is_patient = unhindered.elapsed() < OBSTACLE_LIMIT;
+        let (before, is_stalled) = (work(&current), advanced.elapsed() >= STALL_LIMIT);
         current = match status(context, &name).await {
             Ok(status) => status,
-            Err(error) if error.is_transient() && is_patient => continue,
+            Err(error) if error.is_transient() && !is_stalled => continue,
             Err(error) => return Err(Failure::from(error).hint(hint)),
         };
-        match task.obstacle(&current) {
-            None => unhindered = Instant::now(),
-            Some(why) if !is_patient => return Err(Failure::new(Code::TimedOut, why).hint(hint)),
-            Some(why) if !std::mem::replace(&mut has_warned, true) => eprintln!("waiting: {why}"),
-            Some(_) => {}
+        let obstacle = task.obstacle(&current);
+        if work(&current) != before {
+            advanced = Instant::now();
+        } else if is_stalled {
+            let why = obstacle.as_deref().unwrap_or("`tidewater health` may show the cause");
+            let message = format!("no progress for {}: {why}", Span(STALL_LIMIT));
+            return Err(Failure::new(Code::TimedOut, message).hint(hint));
+        } else if let Some(why) = obstacle.filter(|_| !has_warned) {
+            eprintln!("waiting: {why}");
+            has_warned = true;
         }
     }
     Ok(current)

@@ -174,8 +174,8 @@ fn snapshots_clones_backups_and_migrations_work_on_coded_data() {
     // The version table of each replica takes one more chunk.
     coded.await_used(*CODED_SPACE.start()..=CODED_SPACE.end() + 6 * MIB);
 
+    // Change one chunk of each segment. A second would start a recode.
     coded.write(2 * MIB + 4096, &noise(200, 4096));
-    coded.write(10 * MIB, &noise(201, MIB));
     coded.discard(12 * MIB, MIB);
     coded.check();
     coded.ok("snapshot clone v@before clone");
@@ -242,8 +242,9 @@ fn restore_metadata(coded: &mut Coded, id: u64, backup: &str) -> Background {
 
 #[test]
 fn restoring_a_backup_taken_during_a_build_loses_no_coded_data() {
-    // The long delay keeps the paused servers from being replaced.
-    let mut coded = Coded::filled(ClusterSpec { repair_delay: Duration::from_mins(1), ..spec() });
+    // The long delay keeps the paused servers from being replaced, and the low rate prolongs each build.
+    let (repair_delay, rebuild_bytes_per_second) = (Duration::from_mins(1), Some(4 << 20));
+    let mut coded = Coded::filled(ClusterSpec { repair_delay, rebuild_bytes_per_second, ..spec() });
     let volume = coded.scene.volume;
     let is_building = |cluster: &Cluster| {
         let bases = cluster.bases(volume).expect("listed");
@@ -252,7 +253,7 @@ fn restoring_a_backup_taken_during_a_build_loses_no_coded_data() {
             .find(|(_, base)| base.state == BaseState::Building)
             .map(|(_, base)| base.id)
     };
-    // A build is brief, so repeat until a base was building both before and after a backup.
+    // Repeat until a base was building both before and after a backup.
     let (mut attempt, request) = (0, rpc::EncodeVolumeRequest { volume: VOLUME.to_owned() });
     let backup = loop {
         attempt += 1;

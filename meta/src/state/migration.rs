@@ -299,7 +299,7 @@ pub(crate) struct Start {
     pub(crate) home: Home,
     /// In ascending order of segment index.
     pub(crate) moves: Vec<Move>,
-    /// Usable free bytes on each destination as the proposer saw them, before reservations.
+    /// Usable free bytes on each destination and source as the proposer saw them, before reservations.
     pub(crate) free_bytes: Vec<(ServerId, u64)>,
 }
 

@@ -1,7 +1,10 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Turns a migration request into a start command, by choosing a target set for each segment.
 
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
 use tidewater_proto::{
     ids::{SegmentId, ServerId},
@@ -111,7 +114,11 @@ pub(crate) fn plan(
             "nothing to move: the selected segments are unwritten or already at the destination",
         ));
     }
-    let rows = pool.servers().filter_map(|server| state.servers.get(&server));
+    let moved =
+        moves.iter().filter_map(|m| state.segment(SegmentId { volume: id, index: m.index }));
+    let sources = moved.flat_map(|record| &record.members).map(|member| member.server);
+    let involved: BTreeSet<_> = pool.servers().chain(sources).collect();
+    let rows = involved.iter().filter_map(|server| state.servers.get(server));
     let free_bytes = rows.map(|row| (row.id, usable_bytes(row, detector))).collect();
     Ok(Start { spec: request.spec.clone(), actor: request.actor.clone(), home, moves, free_bytes })
 }

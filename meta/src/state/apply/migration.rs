@@ -165,8 +165,8 @@ pub(super) fn start(step: &mut Step<'_>, args: &Start) -> Outcome {
     let (mut row, intents) = prepare(step.state, args)?;
     let id = step.draw(|counters| &mut counters.migration);
     row.id = id;
+    super::erasure::migration_started(step, args, &intents);
     for (segment, intent) in intents {
-        super::erasure::migration_started(step, row.spec.reason, segment, &intent);
         step.state.migrations.intents.insert(segment, intent);
     }
     enter(step, row, Phase::Planned, &args.actor);

@@ -6,8 +6,11 @@ pub(super) mod restore;
 #[cfg(test)]
 pub(crate) mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use tidewater_proto::{
     erasure::{BaseState, Coding, Order, Policy, Scheme},
+    geometry::CHUNK_BYTES,
     ids::{SegmentId, ServerId, VolumeId},
     record::SegmentRecord,
 };
@@ -18,7 +21,7 @@ use crate::{
     state::{
         State,
         erasure::Op,
-        migration::{Intent, Reason},
+        migration::{Intent, Reason, Start},
         outcome::{Applied, Outcome, Rejected},
         rows::{EventKind, VolumeRow},
     },
@@ -147,25 +150,40 @@ pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
     release_holds(step, volume);
 }
 
-/// Thaws a segment that is migrating for speed, because fragments do not move with the replicas.
+/// Thaws the segments that are migrating for speed, because fragments do not move with the replicas. A segment stays
+/// coded if its thawed chunks would fill a source or a destination.
 pub(super) fn migration_started(
     step: &mut Step<'_>,
-    reason: Reason,
-    segment: SegmentId,
-    intent: &Intent,
+    start: &Start,
+    intents: &[(SegmentId, Intent)],
 ) {
-    let primary_tier = |servers: &[ServerId]| step.state.servers.get(servers.first()?)?.tier();
-    let is_for_speed = match reason {
+    let mut room: BTreeMap<_, _> = start.free_bytes.iter().copied().collect();
+    for (segment, intent) in intents {
+        let Some(record) = step.state.segment(*segment) else { continue };
+        let chunks = record.coding.bases.iter().map(|base| base.chunks.len()).max();
+        let bytes = u64::from(chunks.unwrap_or_default()) * CHUNK_BYTES;
+        let servers: BTreeSet<_> = intent.source.iter().chain(&intent.target).collect();
+        let fits =
+            servers.iter().all(|&server| room.get(server).is_some_and(|&free| free >= bytes));
+        if fits && is_for_speed(step.state, start.spec.reason, intent) {
+            for &server in servers {
+                room.entry(server).and_modify(|free| *free -= bytes);
+            }
+            let mut record = record.as_ref().clone();
+            thaw(&mut record.coding);
+            commit(step, record);
+        }
+    }
+}
+
+fn is_for_speed(state: &State, reason: Reason, intent: &Intent) -> bool {
+    let primary_tier = |servers: &[ServerId]| state.servers.get(servers.first()?)?.tier();
+    match reason {
         Reason::Predicted | Reason::Reactive => true,
         Reason::Manual => {
             let tiers = primary_tier(&intent.target).zip(primary_tier(&intent.source));
             tiers.is_some_and(|(to, from)| to < from)
         }
         Reason::MakeRoom | Reason::Rebalance => false,
-    };
-    if let Some(record) = step.state.segment(segment).filter(|_| is_for_speed) {
-        let mut record = record.as_ref().clone();
-        thaw(&mut record.coding);
-        commit(step, record);
     }
 }

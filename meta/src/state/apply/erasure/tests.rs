@@ -165,20 +165,22 @@ fn fragments_keep_their_server_registered_until_a_purge_retires_them() {
 }
 
 #[test]
-fn only_a_migration_for_speed_thaws_its_segments() {
-    for (reason, tier, thaws) in [
-        (Reason::Predicted, Tier::Ssd, true),
-        (Reason::Manual, Tier::Nvme, true),
-        (Reason::Manual, Tier::Ssd, false),
-        (Reason::Manual, Tier::Hdd, false),
-        (Reason::Rebalance, Tier::Nvme, false),
+fn only_a_migration_for_speed_thaws_its_segments_and_only_with_room() {
+    for (reason, tier, free_mib, thaws) in [
+        (Reason::Predicted, Tier::Ssd, 7, true),
+        (Reason::Predicted, Tier::Ssd, 6, false),
+        (Reason::Manual, Tier::Nvme, 7, true),
+        (Reason::Manual, Tier::Ssd, 7, false),
+        (Reason::Manual, Tier::Hdd, 7, false),
+        (Reason::Rebalance, Tier::Nvme, 7, false),
     ] {
+        let free_bytes = (1..=6).map(|id| (ServerId(id), free_mib << 20)).collect();
         let (mut world, home) = (World::coded(6), Home::Anywhere);
         world.state.servers.get_mut(&ServerId(4)).expect("registered").devices[0].tier = tier;
         let spec =
             Spec { volume: VolumeId(1), reason, decision: None, probation_ms: 0, request: 0 };
         let moves = vec![Move { index: 0, target: [4, 5, 6].map(ServerId).to_vec(), bytes: 0 }];
-        let start = Start { spec, actor: String::new(), home, moves, free_bytes: Vec::new() };
+        let start = Start { spec, actor: String::new(), home, moves, free_bytes };
         world.run(Command::Migration(migration::Op::Start(start))).expect("started");
         assert_eq!(world.base().state == BaseState::Draining, thaws, "{reason:?}");
     }
