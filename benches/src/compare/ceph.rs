@@ -87,7 +87,7 @@ impl Ceph {
         let (daemons, version) = Default::default();
         let mut ceph = Self { daemons, folder, _ports: ports, version, image_bytes };
         let version = ceph.run("ceph-osd", &["--version"])?;
-        ceph.version = version.split(" (").next().unwrap_or_default().trim().to_owned();
+        version.split(" (").next().unwrap_or_default().trim().clone_into(&mut ceph.version);
         ceph.start_monitor(&fsid, monitor_port)?;
         (0..SERVERS).try_for_each(|id| ceph.start_osd(id))?;
         ceph.await_osds()?;
