@@ -157,7 +157,7 @@ mod tests {
         /// Each fragment is intact (0), silent (1), unavailable (2) or lost (3).
         #[test]
         fn a_read_succeeds_exactly_if_its_fragment_or_k_others_answer(
-            states in prop::array::uniform6(0..4_u8), suspects: [bool; 6], target in 0..6_usize,
+            states in prop::array::uniform6(0..4_u32), suspects: [bool; 6], target in 0..6_usize,
         ) {
             let initial = |c: usize| if suspects[c] { Source::Suspect } else { Source::Untried };
             let mut gather = Gather::new(LAYOUT, (0, target), 1, initial);

@@ -258,7 +258,7 @@ async fn a_restored_cluster_that_does_not_know_this_run_is_told_of_it_and_of_eve
         loop {
             match commands.recv().await {
                 Some(ShardCommand::TellFragments(answer)) => {
-                    answer.send(Vec::new()).expect("waited for")
+                    answer.send(Vec::new()).expect("waited for");
                 }
                 Some(ShardCommand::TellCopies(answer)) => {
                     break answer.send(Vec::new()).expect("waited for");

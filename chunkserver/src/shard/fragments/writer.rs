@@ -190,7 +190,7 @@ impl Build {
                 }
             }
             (Kind::Seal, Kind::Sealed) if self.calls.is_empty() => {
-                self.try_decode(context, fetches)
+                self.try_decode(context, fetches);
             }
             (Kind::Seal, Kind::Sealed) => {}
             _ => return Err(BuildError::Refused(column)),

@@ -176,11 +176,14 @@ fn three_fragments_down_is_busy_and_three_corrupt_is_an_error() {
     }
     assert_eq!(net.ask(read.clone()), Reply::Refused(Refusal::Busy));
     for id in [0, 1, 4].map(server) {
-        net.rot(id, extent(0, 4_096));
+        // The stripes may have arrived in either order.
+        for slot in 0..2 {
+            net.rot(id, extent(slot * CHUNK_BYTES, 4_096));
+        }
         restart(&mut net, id);
     }
     assert_eq!(net.ask(read), Reply::Refused(Refusal::Corrupt));
-    for range in [extent(4_096, 4_096), whole(2), whole(4)] {
+    for range in [extent(4_096, 4_096), whole(2), extent(4 * CHUNK_BYTES + 4_096, 4_096)] {
         assert!(net.read(range) == contents(range), "intact blocks are still served");
     }
 }
@@ -192,9 +195,9 @@ fn a_lost_fragment_is_reported_and_rebuilt_from_the_others() {
         let id = server(column);
         net.stop(id);
         if column == 2 {
-            net.forget(id)
+            net.forget(id);
         } else {
-            net.lose_row(id, 0)
+            net.lose_row(id, 0);
         }
         restart(&mut net, id);
         await_report(&mut net, |report| *report == damaged(id.0));
