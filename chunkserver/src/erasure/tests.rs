@@ -119,11 +119,15 @@ impl Segment {
     fn finish(&mut self, base: BaseId, chunks: ChunkSet) -> Vec<Range<u32>> {
         self.list(base, BaseState::Ready, chunks);
         let [Command::Code { runs, .. }] = &self.step()[..] else { panic!("nothing is coded") };
-        runs.iter().for_each(|run| self.job.offered(run.clone()));
+        for run in runs {
+            self.job.offered(run.clone());
+        }
         self.uncommitted = vec![base];
         assert!(self.step().is_empty() && self.job.usage().is_some_and(|usage| usage.busy));
         self.uncommitted.clear();
-        runs.iter().for_each(|run| self.code(base, run));
+        for run in runs {
+            self.code(base, run);
+        }
         runs.clone()
     }
 }

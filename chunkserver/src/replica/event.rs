@@ -27,6 +27,7 @@ pub struct FreezePoint {
 
 /// An input to a replica. Any event may be delayed or duplicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant)] // boxing the record would change a released variant
 pub enum Event<P> {
     /// The server's latest version of the segment's Raft record.
     Configure(SegmentRecord),

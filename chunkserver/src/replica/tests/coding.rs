@@ -415,7 +415,9 @@ impl Run {
         for _ in 0..4 {
             self.world.run_for(timing().renew);
             let open = self.writes.keys().copied().filter(|number| !is_done(&self.world, *number));
-            open.collect::<Vec<_>>().into_iter().for_each(|number| self.send(number));
+            for number in open.collect::<Vec<_>>() {
+                self.send(number);
+            }
             self.fetch();
             self.offer();
         }
@@ -453,7 +455,9 @@ fn random_coding_thawing_and_handovers_lose_no_write() {
             run.step();
             // Keeps the model store's overlay, which every read replays, short.
             if run.below(8) == 0 {
-                [A, B, C].into_iter().for_each(|id| run.world.destage(id));
+                for id in [A, B, C] {
+                    run.world.destage(id);
+                }
             }
         }
         run.check(seed);

@@ -439,7 +439,9 @@ pub(super) fn table(log: &[Entry<Payload>]) -> Past {
     let token = log.last().map_or(Token(0), |entry| entry.token);
     let session = AppliedSession { session: SessionId(9), token, lowest_open: 1, applied };
     let mut past = Past { sessions: vec![session], ..Past::default() };
-    log.iter().for_each(|entry| past.coded.apply(&entry.change));
+    for entry in log {
+        past.coded.apply(&entry.change);
+    }
     past
 }
 
