@@ -33,8 +33,6 @@ const SCHEMES: [Scheme; 3] =
 const BETWEEN_ORDERS: Micros = 4 * SECOND;
 const BETWEEN_SHIFTS: Micros = 3 * SECOND;
 const BETWEEN_LOSSES: Micros = 10 * SECOND;
-/// Chance, per mille, that a change of a base or of the written windows is followed by a rush of operations.
-const RUSHED: u64 = 150;
 const RUSH_OPERATIONS: u32 = 24;
 const CHECK_INTERVAL: Micros = 500 * MS;
 
@@ -43,8 +41,11 @@ const CHECK_INTERVAL: Micros = 500 * MS;
 pub(crate) enum Step {
     Order,
     Shift,
-    /// Starts an operation, and then this many more in quick succession.
-    Rush(u32),
+    /// Starts an operation, and then this many more in quick succession, with other resting windows.
+    Rush {
+        resting: u64,
+        operations: u32,
+    },
     HarmFragments,
     /// A fault aimed at a segment whose base has just changed.
     Aim(SegmentId),
@@ -60,7 +61,8 @@ pub(crate) struct Erasure {
     checker: Checker,
     /// One bit for each window of registers that is only read at present.
     resting: u64,
-    is_rushing: bool,
+    /// Replaces `resting` while a rush starts an operation.
+    rushing: Option<u64>,
     /// The records after the latest commit.
     records: BTreeMap<SegmentId, Arc<SegmentRecord>>,
 }
@@ -98,7 +100,7 @@ impl World {
                 self.schedule_rush();
                 self.random.until_next(BETWEEN_SHIFTS)
             }
-            Step::Rush(left) => return self.rush(left),
+            Step::Rush { resting, operations } => return self.rush(resting, operations),
             Step::HarmFragments => {
                 self.harm_fragments();
                 self.random.until_next(BETWEEN_LOSSES)
@@ -114,26 +116,30 @@ impl World {
 
     /// A thaw or a `Code` entry takes about a millisecond, so the steady workload would rarely race with one.
     fn schedule_rush(&mut self) {
-        if self.random.chance(RUSHED) {
-            // Only one window is written, so that the operations meet.
-            let layout = self.settings.layout;
-            self.erasure.resting =
-                !(1 << self.random.within(0..layout.registers() / layout.window()));
-            self.queue.put(0, Event::Erasure(Step::Rush(RUSH_OPERATIONS)));
-        }
+        let windows = self.settings.layout.registers() / self.settings.layout.window();
+        let (resting, operations) = match self.random.within(0..100) {
+            // Writes meet each other in one window.
+            0..12 => (!(1 << self.random.within(0..windows)), RUSH_OPERATIONS),
+            // Reads meet the `Code` entries, which a write would prevent.
+            12..30 => (u64::MAX, RUSH_OPERATIONS),
+            // A lone write meets the cut or a `Code` entry, and no later write hides its loss.
+            30..60 => (0, 1),
+            _ => return,
+        };
+        self.queue.put(0, Event::Erasure(Step::Rush { resting, operations }));
     }
 
-    fn rush(&mut self, left: u32) {
+    fn rush(&mut self, resting: u64, operations: u32) {
         let client = self.random.within(0..self.clients.len() as u64) as usize;
         let process = self.random.within(0..self.clients[client].processes.len() as u64) as usize;
         if self.clients[client].is_attached() {
-            self.erasure.is_rushing = true;
+            self.erasure.rushing = Some(resting);
             self.wake(client as u32, process);
-            self.erasure.is_rushing = false;
+            self.erasure.rushing = None;
         }
-        if let Some(left) = left.checked_sub(1) {
-            let after = self.random.within(0..500);
-            self.queue.put(after, Event::Erasure(Step::Rush(left)));
+        if let Some(operations) = operations.checked_sub(1) {
+            let after = self.random.within(0..300);
+            self.queue.put(after, Event::Erasure(Step::Rush { resting, operations }));
         }
     }
 
@@ -170,17 +176,18 @@ impl World {
     pub(crate) fn let_chunks_cool(&mut self, mut operation: Operation) -> Operation {
         let layout = self.settings.layout;
         let (window, half) = (layout.window(), layout.window() / 2);
-        let written = u64::from(self.erasure.resting.trailing_ones());
+        let resting = self.erasure.rushing.unwrap_or(self.erasure.resting);
         // A process that works alone must stay in its own window.
-        if self.erasure.is_rushing && !self.settings.alone && operation.op != Op::Cas {
-            let start = written % (layout.registers() / window) * window;
+        let may_move = self.erasure.rushing.is_some() && !self.settings.alone;
+        if may_move && resting.count_zeros() == 1 && operation.op != Op::Cas {
+            let start = u64::from(resting.trailing_ones()) * window;
             operation.register = start + operation.register % window;
         }
         if operation.op == Op::Write && self.random.chance(200) {
             // In most windows, each half is all that its chunk holds.
             (operation.register, operation.span) = (operation.register / half * half, half);
         }
-        if self.erasure.resting >> (operation.register / layout.window()) & 1 == 1 {
+        if resting >> (operation.register / window) & 1 == 1 {
             (operation.op, operation.value) = (Op::Read, Value::None);
         }
         let offset = layout.offset(operation.register);
