@@ -212,7 +212,9 @@ impl Bench {
             record.members.iter().filter(|member| member.server.0 != victim).count() == 3
         };
         let began = self.await_records("a replica rebuild to start", |records| {
-            records.iter().any(|r| !r.learners.is_empty()) || records.iter().all(is_whole)
+            // The victim itself may become a learner before it is found dead.
+            let mut learners = records.iter().flat_map(|record| &record.learners);
+            learners.any(|learner| learner.server.0 != victim) || records.iter().all(is_whole)
         })?;
         let ended = self.await_records("the replicas", |records| records.iter().all(is_whole))?;
         self.cluster.restart(seat)?;
