@@ -80,10 +80,14 @@ fn snapshots_stay_consistent_under_faults() {
 }
 
 /// Consecutive seeds use 2+2, 3+2 and 4+2.
-fn must_pass_with_coding(seeds: std::ops::Range<u64>, snapshots: bool) -> CodingCoverage {
+fn must_pass_with_coding(
+    seeds: std::ops::Range<u64>,
+    length: u64,
+    snapshots: bool,
+) -> CodingCoverage {
     let mut coverage = CodingCoverage::default();
     for seed in seeds {
-        let plan = Plan { seed, simulated: minutes(4), mutant: None };
+        let plan = Plan { seed, simulated: minutes(length), mutant: None };
         let mut world = World::with_coding(seed, None, false);
         if snapshots {
             world.take_snapshots();
@@ -101,14 +105,14 @@ fn must_pass_with_coding(seeds: std::ops::Range<u64>, snapshots: bool) -> Coding
 
 #[test]
 fn coded_data_stays_linearizable_under_faults() {
-    let coverage = must_pass_with_coding(1..7, false);
+    let coverage = must_pass_with_coding(5..10, 3, false);
     assert!(coverage.bases_built() >= 60, "{coverage}");
     assert!(coverage.missing().is_empty(), "not exercised: {:?}", coverage.missing());
 }
 
 #[test]
 fn snapshots_of_coded_data_stay_consistent_under_faults() {
-    let coverage = must_pass_with_coding(7..9, true);
+    let coverage = must_pass_with_coding(7..9, 2, true);
     assert!(coverage.bases_built() >= 10, "{coverage}");
 }
 

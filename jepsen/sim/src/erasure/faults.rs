@@ -5,6 +5,7 @@ use tidewater_proto::{
     erasure::{Base, BaseState, Location},
     geometry::BLOCK_BYTES,
     ids::SegmentId,
+    record::SegmentRecord,
 };
 
 use super::{Scenario, Step};
@@ -15,18 +16,24 @@ use crate::{
     world::{Event, World},
 };
 
-/// Chance, per mille, that a change of a base is followed by a fault.
+/// Chance, per mille, that a change of a base is followed by a fault. Rebuilds are rare, so theirs is higher.
 const AIMED: u64 = 35;
+const AIMED_AT_REBUILD: u64 = 300;
 /// The blocks of a piece that hold registers and snapshot links. Blocks of zeroes are not stored.
 const CORRUPTED_BLOCKS: [u64; 3] = [0, 128, 255];
 
+fn is_rebuilding(base: &Base) -> bool {
+    base.fragments.iter().any(|fragment| fragment.replacement.is_some())
+}
+
 impl World {
     /// Most states of a base are so short that the random faults of `nemesis` would rarely hit them.
-    pub(super) fn schedule_aimed_fault(&mut self, segment: SegmentId) {
-        if self.random.chance(AIMED) {
+    pub(super) fn schedule_aimed_fault(&mut self, record: &SegmentRecord) {
+        let rebuilds = record.coding.bases.iter().any(is_rebuilding);
+        if self.random.chance(if rebuilds { AIMED_AT_REBUILD } else { AIMED }) {
             let latest = if self.random.chance(700) { 15 * MS } else { 300 * MS };
             let after = self.random.within(0..latest);
-            self.queue.put(after, Event::Erasure(Step::Aim(segment)));
+            self.queue.put(after, Event::Erasure(Step::Aim(record.segment)));
         }
     }
 
@@ -37,9 +44,7 @@ impl World {
         let Some(holder) = self.random.pick(&holders).filter(|_| self.injecting) else { return };
         for base in &record.coding.bases {
             self.erasure.coverage.count(match base.state {
-                _ if base.locations().count() > base.fragments.len() => {
-                    Scenario::FaultWhileRebuilding
-                }
+                _ if is_rebuilding(base) => Scenario::FaultWhileRebuilding,
                 BaseState::Building => Scenario::FaultWhileBuilding,
                 BaseState::Ready => Scenario::FaultWhileReady,
                 BaseState::Draining => Scenario::FaultWhileDraining,

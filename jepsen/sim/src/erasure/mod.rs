@@ -245,7 +245,7 @@ impl World {
             }
             if record.coding.bases != before.coding.bases {
                 self.forge_reports(&record);
-                self.schedule_aimed_fault(record.segment);
+                self.schedule_aimed_fault(&record);
                 self.schedule_rush();
             }
         }
