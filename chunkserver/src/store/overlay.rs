@@ -59,6 +59,8 @@ pub(crate) struct Generation {
     bytes: u64,
     /// Number of applied full-chunk writes that are already in reserved slots.
     stored: u64,
+    /// Number of applied writes of a chunk's length, in reserved slots or not.
+    large: u64,
     /// Whether any range was zeroed, in which case a stored chunk may now be empty.
     zeroes: bool,
 }
@@ -83,6 +85,11 @@ impl Generation {
     /// The part of [`bytes`](Self::bytes) that is already in reserved slots.
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.stored * CHUNK_BLOCKS as u64 * (BLOCK_BYTES + BLOCK_OVERHEAD_BYTES)
+    }
+
+    /// The part of [`bytes`](Self::bytes) that writes of a chunk's length account for.
+    pub(crate) fn large_bytes(&self) -> u64 {
+        self.large * CHUNK_BLOCKS as u64 * (BLOCK_BYTES + BLOCK_OVERHEAD_BYTES)
     }
 
     /// Approximate number of changed blocks.
@@ -179,6 +186,7 @@ impl Generation {
         self.bytes += match &entry.change {
             Change::Activate => 0,
             Change::Write { data, .. } => {
+                self.large += u64::from(extent.len() == CHUNK_BYTES);
                 data.data.len() as u64 + extent.blocks().len() as u64 * BLOCK_OVERHEAD_BYTES
             }
             Change::Zero { .. } | Change::Code { .. } => {

@@ -462,7 +462,7 @@ impl ShardStore {
         };
         let full = self.active.bytes() >= self.store.config.overlay_bytes / 2
             || self.has_slow_backlog()
-            || self.is_mostly_stored();
+            || self.has_slots_to_adopt();
         let filling = || self.retention.is_filling() && self.can_free();
         let stranded = || self.failed_devices > 0 && self.has_stranded_slots();
         self.round.is_none() && !self.failed && (full || filling() || ending() || stranded())

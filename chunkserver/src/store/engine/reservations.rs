@@ -199,11 +199,11 @@ impl ShardStore {
         }
     }
 
-    /// Whether the overlay holds enough payloads of reserved slots, and little else. A round then writes only rows,
-    /// so delaying it saves nothing, and would tie up memory and free slots.
-    pub(super) fn is_mostly_stored(&self) -> bool {
-        let stored = self.active.stored_bytes();
-        stored >= ADOPTED_BYTES && self.active.bytes() <= stored + stored / 8
+    /// Whether the overlay holds enough payloads of reserved slots, and few small writes. Delaying the round then
+    /// saves nothing, and ties up memory and free slots. On a nearly full device, later chunks would go to the journal.
+    pub(super) fn has_slots_to_adopt(&self) -> bool {
+        let large = self.active.large_bytes();
+        self.active.stored_bytes() >= ADOPTED_BYTES && self.active.bytes() <= large + large / 8
     }
 
     /// Whether a destage round would free or adopt any reserved slot.
@@ -345,14 +345,19 @@ mod tests {
             Entry { position, ..whole_chunk() }
         };
         for sequence in 1..=16 {
-            assert!(!shard.is_mostly_stored());
+            assert!(!shard.has_slots_to_adopt());
             append(&mut shard, entry(sequence));
             shard.poll(&mut Vec::new());
             shard.apply(ONE, &entry(sequence));
         }
-        assert!(shard.is_mostly_stored() && shard.freeze_wanted());
+        assert!(shard.has_slots_to_adopt() && shard.freeze_wanted());
         (17..20).for_each(|unreserved| shard.apply(ONE, &entry(unreserved)));
-        assert!(!shard.is_mostly_stored());
+        assert!(shard.has_slots_to_adopt(), "journalled chunks do not delay the round");
+        let extent = Extent::new(0, CHUNK_BYTES / 2, CHUNK_BYTES).expect("valid");
+        let data = Payload::new(extent, Bytes::from(vec![1; extent.len() as usize]));
+        let change = Change::Write { extent, data };
+        (20..26).for_each(|n| shard.apply(ONE, &Entry { change: change.clone(), ..entry(n) }));
+        assert!(!shard.has_slots_to_adopt());
     }
 
     #[test]
