@@ -33,7 +33,7 @@ pub mod snapshot;
 pub mod tiering;
 pub mod wire;
 
-pub use net::{link, meta_client, socket, tls, transport};
+pub use net::{link, meta_client, socket, tls, transport, unix};
 pub use wire::{convert, frame, header, peer};
 
 /// gRPC messages, clients and servers of the control plane.

@@ -13,6 +13,7 @@ use std::{
 use tidewater_proto::{
     socket,
     tls::{self, Caller, Mode},
+    unix,
 };
 use tokio::{
     net::{TcpListener, UnixListener},
@@ -285,7 +286,10 @@ impl<D: LocalBlockDevice> Server<D> {
                 Ok((socket, _)) => {
                     // With the default buffer, a large reply takes several round trips through the scheduler.
                     socket::widen(&socket);
-                    self.welcome(socket, false, &stop);
+                    match unix::Stream::new(socket) {
+                        Ok(socket) => self.welcome(socket, false, &stop),
+                        Err(error) => refused(&error).await,
+                    }
                 }
                 Err(error) => refused(&error).await,
             }

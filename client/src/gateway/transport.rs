@@ -12,10 +12,10 @@ use std::{
 };
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use tidewater_proto::tls::Transport;
+use tidewater_proto::{tls::Transport, unix};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpStream, UnixStream, tcp, unix},
+    net::{TcpStream, tcp},
 };
 
 /// A connected TCP or Unix socket.
@@ -41,35 +41,54 @@ pub(super) trait Incoming: AsyncRead + Unpin + Send + Sized + 'static {
     fn rebind(self, writer: Self::Writer) -> io::Result<(Self, Self::Writer)>;
 }
 
-macro_rules! socket {
-    ($stream:ident, $module:ident) => {
-        impl Socket for $stream {
-            type Reader = $module::OwnedReadHalf;
+impl Socket for TcpStream {
+    type Reader = tcp::OwnedReadHalf;
 
-            fn halves(self) -> ($module::OwnedReadHalf, $module::OwnedWriteHalf) {
-                self.into_split()
-            }
+    fn halves(self) -> (tcp::OwnedReadHalf, tcp::OwnedWriteHalf) {
+        self.into_split()
+    }
 
-            fn rebind(self) -> io::Result<Self> {
-                Self::from_std(self.into_std()?)
-            }
-        }
-
-        impl Incoming for $module::OwnedReadHalf {
-            type Writer = $module::OwnedWriteHalf;
-
-            fn has_left(&self) -> bool {
-                is_closed(self.as_ref())
-            }
-
-            fn rebind(self, writer: Self::Writer) -> io::Result<(Self, Self::Writer)> {
-                Ok(self.reunite(writer).map_err(io::Error::other)?.rebind()?.into_split())
-            }
-        }
-    };
+    fn rebind(self) -> io::Result<Self> {
+        Self::from_std(self.into_std()?)
+    }
 }
-socket!(TcpStream, tcp);
-socket!(UnixStream, unix);
+
+impl Incoming for tcp::OwnedReadHalf {
+    type Writer = tcp::OwnedWriteHalf;
+
+    fn has_left(&self) -> bool {
+        is_closed(self.as_ref())
+    }
+
+    fn rebind(self, writer: Self::Writer) -> io::Result<(Self, Self::Writer)> {
+        Ok(self.reunite(writer).map_err(io::Error::other)?.rebind()?.into_split())
+    }
+}
+
+impl Socket for unix::Stream {
+    type Reader = unix::Reader;
+
+    fn halves(self) -> (unix::Reader, unix::Writer) {
+        self.into_split()
+    }
+
+    fn rebind(self) -> io::Result<Self> {
+        let (reader, writer) = self.into_split();
+        unix::Stream::rebind(reader, writer)
+    }
+}
+
+impl Incoming for unix::Reader {
+    type Writer = unix::Writer;
+
+    fn has_left(&self) -> bool {
+        is_closed(self)
+    }
+
+    fn rebind(self, writer: Self::Writer) -> io::Result<(Self, Self::Writer)> {
+        Ok(unix::Stream::rebind(self, writer)?.into_split())
+    }
+}
 
 pub(super) fn is_closed(socket: &impl AsFd) -> bool {
     let closed = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;

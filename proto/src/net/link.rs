@@ -6,14 +6,17 @@
 use std::{cell::RefCell, collections::VecDeque, io, rc::Rc};
 
 use bytes::{Buf, Bytes, BytesMut};
-use tokio::{io::AsyncReadExt, sync::Notify};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt as _},
+    sync::Notify,
+};
 
 use crate::{
     aligned::AlignedBuf,
     frame::{self, Frame, FrameError},
     header::{HEADER_BYTES, Header},
     socket::{Socket, WriteHalf},
-    transport::{Input, Output},
+    transport::{self, Input, Output},
 };
 
 /// Read buffer size, large enough to receive many small frames per system call.
@@ -40,8 +43,8 @@ pub enum LinkError {
 ///
 /// If the socket refuses `TCP_NODELAY`.
 pub fn split(socket: Socket) -> Result<(FrameReader, FrameSender, Writer), LinkError> {
-    let (read, write) = socket.split()?;
-    Ok(over(read.into(), write.into()))
+    let (input, output) = transport::plaintext(socket)?;
+    Ok(over(input, output))
 }
 
 /// Like [`split`], for a connection that may use TLS.

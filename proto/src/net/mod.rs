@@ -5,3 +5,4 @@ pub mod meta_client;
 pub mod socket;
 pub mod tls;
 pub mod transport;
+pub mod unix;

@@ -1,4 +1,4 @@
-//! Data-plane connections, in plaintext or over TLS. Plaintext halves are the socket's own, with no indirection.
+//! Data-plane connections, in plaintext or over TLS.
 
 use std::{
     io,
@@ -10,18 +10,20 @@ use std::{
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
 use crate::{
-    socket::{ReadHalf, Socket, WriteHalf},
+    socket::{ReadHalf, Socket, WriteHalf, widen},
     tls::{Caller, Credentials, Mode, Stream},
+    unix,
 };
 
 /// The reading end of a data-plane connection.
-pub struct Input(Half<ReadHalf, tokio::io::ReadHalf<Stream>>);
+pub struct Input(Half<ReadHalf, unix::Reader, tokio::io::ReadHalf<Stream>>);
 
 /// The writing end of a data-plane connection.
-pub struct Output(Half<WriteHalf, tokio::io::WriteHalf<Stream>>);
+pub struct Output(Half<WriteHalf, unix::Writer, tokio::io::WriteHalf<Stream>>);
 
-enum Half<P, S> {
+enum Half<P, U, S> {
     Plain(P),
+    Unix(U),
     Secured(S),
 }
 
@@ -34,10 +36,22 @@ pub async fn connect(
     address: SocketAddr,
     credentials: Option<&Credentials>,
 ) -> io::Result<(Input, Output)> {
-    let (read, write) = Socket::connect(address).await?.split()?;
+    let (input, output) = plaintext(Socket::connect(address).await?)?;
     match credentials.filter(|tls| tls.mode() != Mode::Allow) {
-        Some(tls) => Ok(split(tls.connect(tokio::io::join(read, write)).await?)),
-        None => Ok((read.into(), write.into())),
+        Some(tls) => Ok(split(tls.connect(tokio::io::join(input, output)).await?)),
+        None => Ok((input, output)),
+    }
+}
+
+/// Sets the socket's options and splits it.
+pub(crate) fn plaintext(socket: Socket) -> io::Result<(Input, Output)> {
+    match socket {
+        Socket::Near(stream) => {
+            widen(&stream);
+            let (read, write) = unix::Stream::new(stream)?.into_split();
+            Ok((Input(Half::Unix(read)), Output(Half::Unix(write))))
+        }
+        Socket::Tcp(_) => socket.split().map(|(read, write)| (read.into(), write.into())),
     }
 }
 
@@ -50,9 +64,9 @@ pub async fn accept(
     socket: Socket,
     credentials: Option<&Credentials>,
 ) -> io::Result<(Input, Output, Caller)> {
-    let (read, write) = socket.split()?;
-    let Some(tls) = credentials else { return Ok((read.into(), write.into(), Caller::Trusted)) };
-    let stream = tls.accept(tokio::io::join(read, write)).await?;
+    let (input, output) = plaintext(socket)?;
+    let Some(tls) = credentials else { return Ok((input, output, Caller::Trusted)) };
+    let stream = tls.accept(tokio::io::join(input, output)).await?;
     let caller = stream.caller();
     let (input, output) = split(stream);
     Ok((input, output, caller))
@@ -85,35 +99,56 @@ impl AsyncRead for Input {
     ) -> Poll<io::Result<()>> {
         match &mut self.get_mut().0 {
             Half::Plain(half) => Pin::new(half).poll_read(context, buffer),
+            Half::Unix(half) => Pin::new(half).poll_read(context, buffer),
             Half::Secured(half) => Pin::new(half).poll_read(context, buffer),
         }
     }
 }
 
 impl Output {
-    /// Hands a prefix of `slices` to the kernel and returns its length, which may be 0.
+    /// Hands a prefix of `slices` to the kernel and returns its length.
     pub(crate) async fn write_some(&mut self, slices: &[io::IoSlice<'_>]) -> io::Result<usize> {
-        match &mut self.0 {
-            Half::Plain(half) => {
-                half.writable().await?;
-                match half.try_write_vectored(slices) {
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
-                    written => written,
-                }
-            }
-            Half::Secured(half) => {
-                let written = half.write_vectored(slices).await?;
-                half.flush().await?;
-                Ok(written)
-            }
-        }
+        let written = self.write_vectored(slices).await?;
+        self.flush().await?;
+        Ok(written)
     }
 
-    pub(crate) async fn shutdown(&mut self) -> io::Result<()> {
-        match &mut self.0 {
-            Half::Plain(half) => half.shutdown().await,
-            Half::Secured(half) => half.shutdown().await,
-        }
+    fn half(self: Pin<&mut Self>) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
+        Pin::new(match &mut self.get_mut().0 {
+            Half::Plain(half) => half,
+            Half::Unix(half) => half,
+            Half::Secured(half) => half,
+        })
+    }
+}
+
+impl AsyncWrite for Output {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.half().poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.half().poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.half().poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.half().poll_shutdown(context)
     }
 }
 
