@@ -114,7 +114,7 @@ pub(super) struct Pending<'a> {
     taken: Vec<Place>,
     /// Chunks since the last commit.
     chunks: u64,
-    /// Number of taken or freed slots that triggers a commit.
+    /// The batch is committed once it has allocated or freed this many slots.
     slots_max: usize,
     /// Write at background priority.
     pub(super) aside: bool,

@@ -9,6 +9,7 @@
 mod block_repair;
 mod chunk;
 mod device_failure;
+mod job;
 mod mixed;
 mod moves;
 mod plan;
@@ -20,10 +21,8 @@ use std::{
 
 use tidewater_proto::{
     aligned::AlignedBuf,
-    entry::Payload,
     geometry::{CHUNK_BLOCKS, CHUNK_BYTES},
     ids::{Epoch, Position, ReplicaId, Sequence, Token},
-    peer::Past,
 };
 
 use super::{
@@ -34,7 +33,7 @@ use super::{
             heat_key, journal_row, parse_chunk_key, replica_key, write_ages_key,
         },
     },
-    device::{DeviceError, Reclaim},
+    device::DeviceError,
     directory::Store,
     executor::Worker,
     overlay::Generation,
@@ -44,6 +43,8 @@ pub(crate) use block_repair::BlockRepair;
 pub use block_repair::Mended;
 use chunk::Pending;
 pub(super) use chunk::read_best_effort;
+pub(crate) use job::{Changed, End, Job, Put, Report};
+pub use job::{Fault, Freeze};
 use mixed::Emptying;
 pub(crate) use mixed::Mixed;
 pub(crate) use moves::{Move, Mover, Staged, Staging};
@@ -69,179 +70,6 @@ const EMPTIED_BEFORE: usize = 16;
 /// This many are kept free, because other shards may use the rest.
 pub fn spare_chunks(share: u64) -> u64 {
     (share / SPARE_SHARE).clamp(1, CHUNKS_PER_COMMIT_MAX)
-}
-
-/// A replica's applied state at the start of a destage round.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Freeze {
-    /// Replica id.
-    pub replica: ReplicaId,
-    /// Commit point; everything up to it has been applied.
-    pub at: Position,
-    /// Operations applied, as of `at`.
-    pub applied: Past,
-    /// Entries up to this sequence are committed and durable in the local journal. A learner may have applied
-    /// later entries that are not, and a restart may find different entries in their place.
-    pub committed: Sequence,
-}
-
-/// A request to complete a transfer.
-#[derive(Clone, Debug)]
-pub(crate) struct End {
-    pub(crate) replica: ReplicaId,
-    pub(crate) at: Position,
-    pub(crate) applied: Past,
-    /// Chunks to keep, or `None` to keep all.
-    pub(crate) keep: Option<BTreeSet<u32>>,
-    pub(crate) tag: u64,
-}
-
-/// Work for the destager, executed in order.
-#[derive(Debug)]
-pub(crate) enum Job {
-    Round {
-        frozen: Arc<Generation>,
-        points: Vec<Freeze>,
-        promises: BTreeMap<ReplicaId, (Epoch, Token)>,
-        ends: Vec<End>,
-        /// Maximum number of mixed slots that the free space allows.
-        mixed_max: usize,
-        /// Set by the shard once client writes are about to wait for this round.
-        urgent: Arc<AtomicBool>,
-    },
-    BeginCopy {
-        replica: ReplicaId,
-        have: Sequence,
-        own: Generation,
-        /// The replica's new base, if it advances.
-        point: Option<Freeze>,
-    },
-    PutChunks(Vec<Put>),
-    /// Replace the description of a fragment.
-    Describe {
-        replica: ReplicaId,
-        row: Vec<u8>,
-        tag: u64,
-    },
-    Repair {
-        repair: BlockRepair,
-        tag: u64,
-    },
-    Delete {
-        replica: ReplicaId,
-    },
-    /// Empty one mixed slot while the shard is idle.
-    Tidy,
-    /// Complete tier moves.
-    Switch(Vec<Staged>),
-    /// Return free space to the host.
-    Reclaim(Reclaim),
-    /// Write the deferred rows and these.
-    Write(Batch),
-    /// Record in the catalog that recovery starts at batch `from`, the first of `pass`.
-    Release {
-        pass: u64,
-        from: u64,
-    },
-    /// Abandon the replicas on failed devices.
-    GiveUp,
-    /// Save the last known state of a lost replica.
-    NoteLost {
-        replica: ReplicaId,
-        promised: (Epoch, Token),
-        last: Position,
-    },
-}
-
-/// A chunk from a peer.
-#[derive(Debug)]
-pub(crate) struct Put {
-    pub(crate) replica: ReplicaId,
-    pub(crate) chunk: u32,
-    pub(crate) changed: Sequence,
-    pub(crate) image: Option<Payload>,
-    /// The checks of a parity piece.
-    pub(crate) checks: Option<bytes::Bytes>,
-    /// Write at background priority.
-    pub(crate) aside: bool,
-    pub(crate) tag: u64,
-}
-
-/// A chunk's state after a destager job.
-#[derive(Clone, Debug)]
-pub(crate) struct Changed {
-    pub(crate) replica: ReplicaId,
-    pub(crate) chunk: u32,
-    /// Sequence of the chunk's last change.
-    pub(crate) at: Sequence,
-    /// Whether the chunk has data, or `None` if its row was deleted.
-    pub(crate) data: Option<bool>,
-    pub(crate) row: Option<Arc<ChunkRow>>,
-}
-
-/// The result of a destager job.
-#[derive(Debug)]
-pub(crate) enum Report {
-    Round {
-        changed: Vec<Changed>,
-        points: Vec<(ReplicaId, Position)>,
-        promises: BTreeMap<ReplicaId, (Epoch, Token)>,
-        ended: Vec<(ReplicaId, u64)>,
-        /// Current number of mixed slots.
-        mixed: usize,
-    },
-    /// Mixed slots were emptied. `tidied` is set if a `Tidy` job requested it.
-    Emptied {
-        changed: Vec<Changed>,
-        mixed: usize,
-        tidied: bool,
-    },
-    CopyBegun {
-        replica: ReplicaId,
-        changed: Vec<Changed>,
-        /// The replica's new base, if it changed.
-        base: Option<Position>,
-    },
-    /// Replica, chunk and tag of each image that is now durable, and the new rows.
-    ChunksPut(Vec<(ReplicaId, u32, u64)>, Vec<Changed>),
-    /// A mover has copied a chunk.
-    Staged(Staged),
-    /// A mover has abandoned a move.
-    NotMoved {
-        tag: u64,
-    },
-    /// Tier moves have ended. `outcomes` holds each tag and whether the chunk moved.
-    Switched {
-        outcomes: Vec<(u64, bool)>,
-        changed: Vec<Changed>,
-        mixed: usize,
-    },
-    Reclaimed,
-    Mended {
-        tag: u64,
-        outcome: Mended,
-        changed: Vec<Changed>,
-    },
-    Deleted {
-        replica: ReplicaId,
-    },
-    /// Passes of the journal below this one may be overwritten.
-    Released(u64),
-    /// These replicas had chunks on a device that failed.
-    Lost(Vec<device_failure::Lost>),
-    Written,
-    Failed(Fault),
-}
-
-/// A storage failure that interrupts destaging or a read.
-#[derive(Debug, thiserror::Error)]
-pub enum Fault {
-    /// A device operation failed.
-    #[error(transparent)]
-    Device(#[from] DeviceError),
-    /// A catalog operation failed.
-    #[error(transparent)]
-    Catalog(#[from] CatalogError),
 }
 
 /// A chunk already written to a reserved slot, with its previous row.

@@ -1,0 +1,192 @@
+//! The jobs that a shard gives to its destager, and the reports that come back.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, atomic::AtomicBool},
+};
+
+use tidewater_proto::{
+    entry::Payload,
+    ids::{Epoch, Position, ReplicaId, Sequence, Token},
+    peer::Past,
+};
+
+use super::{BlockRepair, Mended, Staged, device_failure};
+use crate::store::{
+    catalog::{Batch, CatalogError, rows::ChunkRow},
+    device::{DeviceError, Reclaim},
+    overlay::Generation,
+};
+
+/// A replica's applied state at the start of a destage round.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Freeze {
+    /// Replica id.
+    pub replica: ReplicaId,
+    /// Commit point; everything up to it has been applied.
+    pub at: Position,
+    /// Operations applied, as of `at`.
+    pub applied: Past,
+    /// Entries up to this sequence are committed and durable in the local journal. A learner may have applied
+    /// later entries that are not, and a restart may find different entries in their place.
+    pub committed: Sequence,
+}
+
+/// A request to complete a transfer.
+#[derive(Clone, Debug)]
+pub(crate) struct End {
+    pub(crate) replica: ReplicaId,
+    pub(crate) at: Position,
+    pub(crate) applied: Past,
+    /// Chunks to keep, or `None` to keep all.
+    pub(crate) keep: Option<BTreeSet<u32>>,
+    pub(crate) tag: u64,
+}
+
+/// Work for the destager, executed in order.
+#[derive(Debug)]
+pub(crate) enum Job {
+    Round {
+        frozen: Arc<Generation>,
+        points: Vec<Freeze>,
+        promises: BTreeMap<ReplicaId, (Epoch, Token)>,
+        ends: Vec<End>,
+        /// Maximum number of mixed slots that the free space allows.
+        mixed_max: usize,
+        /// Set by the shard once client writes are about to wait for this round.
+        urgent: Arc<AtomicBool>,
+    },
+    BeginCopy {
+        replica: ReplicaId,
+        have: Sequence,
+        own: Generation,
+        /// The replica's new base, if it advances.
+        point: Option<Freeze>,
+    },
+    PutChunks(Vec<Put>),
+    /// Replace the description of a fragment.
+    Describe {
+        replica: ReplicaId,
+        row: Vec<u8>,
+        tag: u64,
+    },
+    Repair {
+        repair: BlockRepair,
+        tag: u64,
+    },
+    Delete {
+        replica: ReplicaId,
+    },
+    /// Empty one mixed slot while the shard is idle.
+    Tidy,
+    /// Complete tier moves.
+    Switch(Vec<Staged>),
+    /// Return free space to the host.
+    Reclaim(Reclaim),
+    /// Write the deferred rows and these.
+    Write(Batch),
+    /// Record in the catalog that recovery starts at batch `from`, the first of `pass`.
+    Release {
+        pass: u64,
+        from: u64,
+    },
+    /// Abandon the replicas on failed devices.
+    GiveUp,
+    /// Save the last known state of a lost replica.
+    NoteLost {
+        replica: ReplicaId,
+        promised: (Epoch, Token),
+        last: Position,
+    },
+}
+
+/// A chunk from a peer.
+#[derive(Debug)]
+pub(crate) struct Put {
+    pub(crate) replica: ReplicaId,
+    pub(crate) chunk: u32,
+    pub(crate) changed: Sequence,
+    pub(crate) image: Option<Payload>,
+    /// The checks of a parity piece.
+    pub(crate) checks: Option<bytes::Bytes>,
+    /// Write at background priority.
+    pub(crate) aside: bool,
+    pub(crate) tag: u64,
+}
+
+/// A chunk's state after a destager job.
+#[derive(Clone, Debug)]
+pub(crate) struct Changed {
+    pub(crate) replica: ReplicaId,
+    pub(crate) chunk: u32,
+    /// Sequence of the chunk's last change.
+    pub(crate) at: Sequence,
+    /// Whether the chunk has data, or `None` if its row was deleted.
+    pub(crate) data: Option<bool>,
+    pub(crate) row: Option<Arc<ChunkRow>>,
+}
+
+/// The result of a destager job.
+#[derive(Debug)]
+pub(crate) enum Report {
+    Round {
+        changed: Vec<Changed>,
+        points: Vec<(ReplicaId, Position)>,
+        promises: BTreeMap<ReplicaId, (Epoch, Token)>,
+        ended: Vec<(ReplicaId, u64)>,
+        /// Current number of mixed slots.
+        mixed: usize,
+    },
+    /// Mixed slots were emptied. `tidied` is set if a `Tidy` job requested it.
+    Emptied {
+        changed: Vec<Changed>,
+        mixed: usize,
+        tidied: bool,
+    },
+    CopyBegun {
+        replica: ReplicaId,
+        changed: Vec<Changed>,
+        /// The replica's new base, if it changed.
+        base: Option<Position>,
+    },
+    /// Replica, chunk and tag of each image that is now durable, and the new rows.
+    ChunksPut(Vec<(ReplicaId, u32, u64)>, Vec<Changed>),
+    /// A mover has copied a chunk.
+    Staged(Staged),
+    /// A mover has abandoned a move.
+    NotMoved {
+        tag: u64,
+    },
+    /// Tier moves have ended. `outcomes` holds each tag and whether the chunk moved.
+    Switched {
+        outcomes: Vec<(u64, bool)>,
+        changed: Vec<Changed>,
+        mixed: usize,
+    },
+    Reclaimed,
+    Mended {
+        tag: u64,
+        outcome: Mended,
+        changed: Vec<Changed>,
+    },
+    Deleted {
+        replica: ReplicaId,
+    },
+    /// Passes of the journal below this one may be overwritten.
+    Released(u64),
+    /// These replicas had chunks on a device that failed.
+    Lost(Vec<device_failure::Lost>),
+    Written,
+    Failed(Fault),
+}
+
+/// A storage failure that interrupts destaging or a read.
+#[derive(Debug, thiserror::Error)]
+pub enum Fault {
+    /// A device operation failed.
+    #[error(transparent)]
+    Device(#[from] DeviceError),
+    /// A catalog operation failed.
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
+}
