@@ -229,16 +229,23 @@ impl Shard {
         );
         let aside = can_wait && self.pace.has_clients(self.now());
         let lossy = read.lossy;
+        let is_scrub = matches!(read.purpose, Purpose::Scrub);
+        let is_client = matches!(read.purpose, Purpose::Client(_));
         let tag = self.jobs.start(Job::Read(read));
         self.time_read(tag, extent);
         let found = if lossy {
             self.store.read_lossy(replica, extent, tag)
+        } else if is_scrub {
+            self.store.read_uncached(replica, extent, aside, tag)
         } else {
             self.store.read(replica, extent, aside, tag)
         };
         if let Some(found) = found {
             self.forget_read(tag);
             return self.read_done(tag, Ok(found));
+        }
+        if is_client {
+            self.store.note_client_read(replica, extent);
         }
         self.turn.notify_one();
     }

@@ -26,7 +26,7 @@ const SCHEME: Scheme = Scheme { data: 2, parity: 1 };
 /// Two members and a spare server, each with one fragment of every base.
 struct Cluster {
     net: Net,
-    /// The expected contents of the first chunks.
+    /// Reference copy of the start of the segment, against which reads are checked.
     model: Vec<u8>,
     last_base: u64,
     usage: Usage,

@@ -1,6 +1,6 @@
 //! Repair of corrupt blocks.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tidewater_proto::{
     geometry::BLOCK_BYTES,
@@ -10,6 +10,7 @@ use tidewater_proto::{
 };
 
 use super::net::{Net, extent, member};
+use crate::shard::background::scrub::Scrub;
 
 const LARGE: u64 = 256 << 20;
 
@@ -56,6 +57,19 @@ fn a_good_copy_that_is_late_is_asked_again_before_a_read_fails() {
     net.reconnect();
     assert_eq!(net.read(first), [7; BLOCK_BYTES as usize]);
     assert_eq!(net.ask(Action::Read { extent: second }), Reply::Refused(Refusal::Corrupt));
+}
+
+#[test]
+fn the_scrub_repairs_corruption_under_a_cached_block() {
+    let mut net = stored();
+    let block = extent(0, BLOCK_BYTES);
+    net.read(block);
+    net.rot(ServerId(1), block);
+    assert_eq!(net.read(block), [7; BLOCK_BYTES as usize]);
+    assert_eq!(net.shard(1).counters.rotten_reads.load(Relaxed), 0, "served from the cache");
+    net.shard(1).scrub = Scrub::new(64 << 20);
+    net.run_for(Duration::from_secs(1));
+    assert_eq!(net.shard(1).counters.mended_blocks.load(Relaxed), 1);
 }
 
 #[test]

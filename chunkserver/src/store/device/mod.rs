@@ -3,8 +3,11 @@
 mod busy_time;
 pub(super) mod host_time;
 pub mod limits;
+mod read_priority;
 mod reclaim;
+mod slot_file;
 pub mod slots;
+
 use std::{
     collections::BTreeSet,
     io::{self, IoSlice},
@@ -22,14 +25,16 @@ use tidewater_proto::{
     aligned::{ALIGN_BYTES, AlignedBuf},
     geometry::CHUNK_BYTES,
 };
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::disk::{Disk, DiskError, DiskFile, DiskOp, Mode, Part};
 use busy_time::BusyTime;
 pub(crate) use busy_time::Totals;
 use host_time::HostTime;
 use limits::{Bucket, Limits};
+use read_priority::ReadPriority;
 pub(crate) use reclaim::Reclaim;
+use slot_file::{SLOTS_FILE, check_header};
+pub(crate) use slot_file::{SlotFile, slot_offset};
 use slots::{NoSpace, Slots};
 
 /// How fast a device is, fastest first.
@@ -44,9 +49,6 @@ pub enum Tier {
     Hdd,
 }
 
-/// Name of the slot file in a device's directory.
-const SLOTS_FILE: &str = "slots";
-const MAGIC: &[u8; 8] = b"TWSLOTS1";
 /// Maximum size of one background I/O. Larger ones delay clients' synchronous writes; smaller ones cost more
 /// CPU.
 const PIECE_BYTES: usize = 256 << 10;
@@ -118,6 +120,7 @@ pub struct Device {
     /// Cleared once the file system has refused to punch a hole.
     punches: AtomicBool,
     busy: BusyTime,
+    read_priority: ReadPriority,
 }
 
 /// Whether a disk has been used as a device.
@@ -170,6 +173,7 @@ impl Device {
             draining: AtomicBool::new(false),
             punches: AtomicBool::new(true),
             busy: BusyTime::new(Arc::clone(spec.time)),
+            read_priority: ReadPriority::default(),
         })
     }
 
@@ -307,6 +311,14 @@ impl Device {
         DeviceError::Unreadable { device: self.name.clone(), source }
     }
 
+    /// Records a client read, which gives further reads priority over writes. Rotating and rate-limited devices
+    /// are excluded because each extra operation is costly there, and simulated disks because they have no queue.
+    pub(crate) fn note_client_read(&self, bytes: usize) {
+        if self.is_quick() && self.file.direct().is_some() {
+            self.read_priority.note_read(bytes);
+        }
+    }
+
     /// Starts counting an `io_uring` read as busy time.
     pub(crate) fn read_begun(&self, bytes: usize) {
         self.busy.count(bytes);
@@ -386,16 +398,24 @@ impl Device {
     /// Writes parts given by slot and offset within it.
     pub(crate) fn write(&self, parts: &[(u32, u64, &[Bytes])]) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
+        let mut total = 0;
         for (_, _, pieces) in parts {
-            self.enter(pieces.iter().map(Bytes::len).sum())?;
+            let bytes = pieces.iter().map(Bytes::len).sum();
+            self.enter(bytes)?;
+            total += bytes;
         }
         let mut writes: Vec<Part<'_>> = Vec::with_capacity(parts.len());
         for (slot, at, pieces) in parts {
             let pieces = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
             writes.push((slot_offset(*slot) + at, pieces));
         }
-        let parts = writes;
-        self.file.write_all_at(&parts).map_err(|e| self.fail(e))
+        let written = if self.read_priority.note_write(total) {
+            let windows = read_priority::windows(&writes, read_priority::WINDOW_BYTES);
+            windows.iter().try_for_each(|window| self.file.write_all_at(window))
+        } else {
+            self.file.write_all_at(&writes)
+        };
+        written.map_err(|e| self.fail(e))
     }
 
     /// Makes all that was written durable.
@@ -436,97 +456,14 @@ impl Device {
     }
 }
 
-/// A slot file opened read-only for offline verification.
-#[derive(Debug)]
-pub(crate) struct SlotFile {
-    file: Arc<dyn DiskFile>,
-    /// Slots that the file has room for.
-    pub(crate) slots: u32,
-}
-
-impl SlotFile {
-    /// Opens the file of device `id` of a store; writes nothing.
-    pub(crate) fn open(
-        disk: &dyn Disk,
-        name: &str,
-        id: u16,
-        store: [u8; 16],
-    ) -> Result<Self, DeviceOpenError> {
-        let file = match disk.open(SLOTS_FILE, Mode::Direct) {
-            Err(DiskError::Io { op: DiskOp::Open, source, .. })
-                if source.kind() == io::ErrorKind::NotFound =>
-            {
-                return Err(DeviceOpenError::Missing { device: name.to_string() });
-            }
-            other => other?,
-        };
-        let want = header(store, id);
-        let mut found = AlignedBuf::zeroed(ALIGN_BYTES);
-        file.read_at(0, &mut found)?;
-        if found[..want.len()] != want && !is_corrupt_header(&found, &want) {
-            return Err(DeviceOpenError::Foreign { device: name.to_string() });
-        }
-        let slots = ((file.bytes()? / CHUNK_BYTES).saturating_sub(1)) as u32;
-        Ok(Self { file, slots })
-    }
-
-    /// Reads from a slot.
-    pub(crate) fn read(&self, slot: u32, offset: u64, buf: &mut [u8]) -> Result<(), DiskError> {
-        self.file.read_at(slot_offset(slot) + offset, buf)
-    }
-}
-
-/// Byte offset of a slot. The first chunk of the file is reserved for the header.
-pub(crate) fn slot_offset(slot: u32) -> u64 {
-    (u64::from(slot) + 1) * CHUNK_BYTES
-}
-
-/// The header: magic, store id, u64 device, xxh3 of these.
-fn header(store: [u8; 16], device: u16) -> Vec<u8> {
-    let mut header = [&MAGIC[..], &store, &u64::from(device).to_le_bytes()].concat();
-    header.extend(xxh3_64(&header).to_le_bytes());
-    header
-}
-
-/// Maximum differing bytes for a header to count as corrupt rather than foreign.
-const CORRUPT_BYTES_MAX: usize = 8;
-
-/// Whether `found` is a slightly corrupted `want`. Another device's header would have a valid checksum.
-fn is_corrupt_header(found: &[u8], want: &[u8]) -> bool {
-    let (told, sum) = found[..want.len()].split_at(want.len() - size_of::<u64>());
-    let wrong = found.iter().zip(want).filter(|(found, want)| found != want).count();
-    sum != xxh3_64(told).to_le_bytes() && wrong <= CORRUPT_BYTES_MAX
-}
-
-/// Validates the header, and rewrites it if empty or corrupt. That is safe because blocks have their own
-/// checksums.
-fn check_header(file: &dyn DiskFile, spec: &DeviceSpec<'_>) -> Result<(), DeviceOpenError> {
-    let want = header(spec.store, spec.id);
-    let mut found = AlignedBuf::zeroed(ALIGN_BYTES);
-    file.read_at(0, &mut found)?;
-    if found[..want.len()] == want {
-        return Ok(());
-    }
-    if is_corrupt_header(&found, &want) {
-        tracing::warn!(device = %spec.name, "rewriting corrupt slot file header");
-    } else if found.starts_with(MAGIC) || !spec.used.is_empty() {
-        // A crash before the first write of the header would have left zeroes, and no slot used.
-        return Err(DeviceOpenError::Foreign { device: spec.name.to_string() });
-    }
-    found.fill(0);
-    found[..want.len()].copy_from_slice(&want);
-    file.write_at(0, &found)?;
-    Ok(file.sync()?)
-}
-
 #[cfg(test)]
 mod tests {
     use std::{sync::Barrier, thread, time::Instant};
 
-    use super::*;
+    use super::{slot_file::header, *};
     use crate::store::{
         RealTime,
-        disk::{SimClock, SimDisk},
+        disk::{RealDisk, SimClock, SimDisk},
     };
 
     const PIECE: usize = 64 << 10;
@@ -573,6 +510,72 @@ mod tests {
             let file = disk.open(SLOTS_FILE, Mode::Direct).expect("there");
             file.read_at(0, &mut found).expect("readable");
             assert_eq!(found[..40], header([1; 16], 1), "byte {at}");
+        }
+    }
+
+    /// Records the size of each group of concurrent writes.
+    #[derive(Debug)]
+    struct Recording(Arc<dyn DiskFile>, Mutex<Vec<usize>>);
+
+    impl DiskFile for Recording {
+        fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), DiskError> {
+            self.0.read_at(offset, buf)
+        }
+
+        fn write_pieces_at(&self, offset: u64, pieces: &[IoSlice<'_>]) -> Result<(), DiskError> {
+            self.write_all_at(&[(offset, pieces.to_vec())])
+        }
+
+        fn write_all_at(&self, parts: &[Part<'_>]) -> Result<(), DiskError> {
+            let bytes = parts.iter().flat_map(|(_, pieces)| pieces).map(|piece| piece.len()).sum();
+            self.1.lock().expect("not poisoned").push(bytes);
+            self.0.write_all_at(parts)
+        }
+
+        fn sync(&self) -> Result<(), DiskError> {
+            self.0.sync()
+        }
+
+        fn bytes(&self) -> Result<u64, DiskError> {
+            self.0.bytes()
+        }
+
+        fn grow(&self, bytes: u64) -> Result<(), DiskError> {
+            self.0.grow(bytes)
+        }
+
+        fn direct(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
+            self.0.direct()
+        }
+    }
+
+    #[test]
+    fn a_small_read_splits_the_next_writes_on_flash_only() {
+        for (tier, after_read) in [(Tier::Nvme, vec![256 << 10; 8]), (Tier::Hdd, vec![2 << 20])] {
+            let directory = tempfile::tempdir().expect("a directory");
+            let disk = RealDisk::open(directory.path()).expect("opens");
+            let mut device = open_on(&disk, tier, Limits::default());
+            let file = Arc::new(Recording(Arc::clone(&device.file), Mutex::default()));
+            device.file = file.clone();
+            let slots = [0; 2].map(|_| device.allocate().expect("room"));
+            let write_both = |seed: usize| {
+                let mut data = AlignedBuf::zeroed(2 * MIB as usize);
+                data.iter_mut().enumerate().for_each(|(at, b)| *b = ((at + seed) % 251) as u8);
+                let mut second = data.freeze();
+                let chunks = [[second.split_to(MIB as usize)], [second]];
+                device
+                    .write(&[(slots[0], 0, &chunks[0]), (slots[1], 0, &chunks[1])])
+                    .expect("fits");
+                for (slot, [chunk]) in slots.into_iter().zip(chunks) {
+                    let mut back = AlignedBuf::zeroed(MIB as usize);
+                    device.read(slot, 0, &mut back).expect("read");
+                    assert!(back[..] == chunk[..]);
+                }
+                std::mem::take(&mut *file.1.lock().expect("not poisoned"))
+            };
+            assert_eq!(write_both(1), [2 << 20]);
+            device.note_client_read(ALIGN_BYTES);
+            assert_eq!(write_both(2), after_read, "{tier:?}");
         }
     }
 

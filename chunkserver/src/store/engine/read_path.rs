@@ -40,6 +40,7 @@ pub(super) struct PendingRead {
     extent: Extent,
     tag: u64,
     mode: ReadMode,
+    uses_cache: bool,
     attempts: u32,
     /// All blocks of the extent, in order.
     blocks: Vec<Block>,
@@ -83,6 +84,27 @@ impl ShardStore {
         }
         let mode = if aside { ReadMode::Background } else { ReadMode::Plain };
         self.begin_read(PendingRead::new(replica, extent, mode, tag))
+    }
+
+    /// Like [`read`](Self::read), but bypasses the block cache, where a hit would mask corruption on the device.
+    pub(crate) fn read_uncached(
+        &mut self,
+        replica: ReplicaId,
+        extent: Extent,
+        aside: bool,
+        tag: u64,
+    ) -> Option<Payload> {
+        let mode = if aside { ReadMode::Background } else { ReadMode::Plain };
+        let reading = PendingRead::new(replica, extent, mode, tag);
+        self.begin_read(PendingRead { uses_cache: false, ..reading })
+    }
+
+    /// Records that a client is waiting for a device to read `extent`.
+    pub(crate) fn note_client_read(&self, replica: ReplicaId, extent: Extent) {
+        let id = self.device_id(replica, extent.chunks().start);
+        if let Some(device) = id.and_then(|id| self.store.device(id)) {
+            device.note_client_read(extent.len() as usize);
+        }
     }
 
     /// Reads full blocks, marking corrupt ones as [lost](Payload::is_lost) instead of failing.
@@ -177,8 +199,10 @@ impl ShardStore {
                 let found = match look(layers, within) {
                     Look::Known(data, sum) => Block::Known(data, sum),
                     Look::Below(sectors) if mapped.is_some_and(|m| m.data) => {
-                        let kept = self.blocks.get((replica, block)).filter(|_| sectors.is_none());
-                        if let Some((data, sum)) = kept {
+                        if reading.uses_cache
+                            && sectors.is_none()
+                            && let Some((data, sum)) = self.blocks.get((replica, block))
+                        {
                             Block::Known(data.clone(), Some(*sum))
                         } else {
                             job.blocks.push(within);
@@ -361,6 +385,7 @@ impl PendingRead {
             extent,
             tag,
             mode,
+            uses_cache: true,
             attempts: 0,
             blocks: Vec::new(),
             together: None,

@@ -45,6 +45,26 @@ fn a_rotten_block_is_never_returned_and_stays_rotten_when_its_chunk_moves() {
     assert!(good.iter().all(|&b| b == 9));
 }
 
+#[test]
+fn an_uncached_read_finds_corruption_under_a_cached_block() {
+    let world = World::new();
+    let mut driver = start(&world);
+    for op in [write(0, 1), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
+        driver.step(&op);
+    }
+    let intact = read(&mut driver.store, ReplicaId(1), 0, BLOCK_BYTES);
+    world.device.flip("slots", CHUNK_BYTES + 100, 3);
+    assert_eq!(
+        read(&mut driver.store, ReplicaId(1), 0, BLOCK_BYTES),
+        intact,
+        "served from the cache"
+    );
+    let chunk = Extent::new(0, CHUNK_BYTES, SEGMENT).expect("valid");
+    assert!(driver.store.read_uncached(ReplicaId(1), chunk, true, 5).is_none());
+    let out = completions(&mut driver.store);
+    assert!(matches!(&out[..], [Completion::Read { tag: 5, result: Err(ReadError::Corrupt) }]));
+}
+
 fn mend(store: &mut ShardStore, blocks: u64, bytes: &[u8], of: Option<Sequence>) -> Mended {
     let extent = Extent::new(0, blocks * BLOCK_BYTES, SEGMENT).expect("valid");
     let image = Payload::new(extent, bytes.to_vec().into());
