@@ -21,7 +21,7 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long `--wait` continues without seeing progress.
+/// `--wait` times out after this long without progress.
 const STALL_LIMIT: Duration = Duration::from_mins(5);
 /// How long to wait for the primaries to report to a new meta leader.
 const REPORT_LIMIT: Duration = Duration::from_secs(10);

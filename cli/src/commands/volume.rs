@@ -395,9 +395,9 @@ struct UsedView {
     stored_bytes: u64,
     /// Held only by snapshots, on each replica.
     snapshot_bytes: u64,
-    /// The part of the data that is erasure-coded.
+    /// Logical size of the erasure-coded chunks.
     coded_bytes: u64,
-    /// How much less the coded data takes than it would as replicas.
+    /// Space saved by erasure coding, relative to replication.
     saved_bytes: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     snapshots: Vec<SnapshotUse>,

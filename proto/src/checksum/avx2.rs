@@ -65,7 +65,7 @@ pub(super) fn sum(block: &[u8; BYTES]) -> u64 {
 #[target_feature(enable = "avx2")]
 fn load(bytes: &[u8], at: usize) -> __m256i {
     let bytes = &bytes[at..at + size_of::<__m256i>()];
-    // SAFETY: the slice has the length of a vector, and the load needs no alignment.
+    // SAFETY: the slice is exactly 32 bytes long, and `loadu` accepts unaligned pointers.
     unsafe { _mm256_loadu_si256(bytes.as_ptr().cast()) }
 }
 

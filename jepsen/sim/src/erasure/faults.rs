@@ -16,8 +16,9 @@ use crate::{
     world::{Event, World},
 };
 
-/// Chance, per mille, that a change of a base is followed by a fault. Rebuilds are rare, so theirs is higher.
+/// Probability, per mille, of injecting a fault after a base changes state.
 const AIMED: u64 = 35;
+/// Probability, per mille, of injecting a fault during a fragment rebuild. Higher because rebuilds are rare.
 const AIMED_AT_REBUILD: u64 = 300;
 /// The blocks of a piece that hold registers and snapshot links. Blocks of zeroes are not stored.
 const CORRUPTED_BLOCKS: [u64; 3] = [0, 128, 255];

@@ -122,7 +122,7 @@ impl World {
             0..12 => (!(1 << self.random.within(0..windows)), RUSH_OPERATIONS),
             // Reads meet the `Code` entries, which a write would prevent.
             12..30 => (u64::MAX, RUSH_OPERATIONS),
-            // A lone write meets the cut or a `Code` entry, and no later write hides its loss.
+            // Race a single write against the cut or a `Code` entry. A second write could mask a lost first one.
             30..60 => (0, 1),
             _ => return,
         };
@@ -177,7 +177,7 @@ impl World {
         let layout = self.settings.layout;
         let (window, half) = (layout.window(), layout.window() / 2);
         let resting = self.erasure.rushing.unwrap_or(self.erasure.resting);
-        // A process that works alone must stay in its own window.
+        // In `alone` mode each client process owns its window, so its operations cannot be redirected.
         let may_move = self.erasure.rushing.is_some() && !self.settings.alone;
         if may_move && resting.count_zeros() == 1 && operation.op != Op::Cas {
             let start = u64::from(resting.trailing_ones()) * window;

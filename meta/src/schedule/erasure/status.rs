@@ -103,7 +103,7 @@ pub(crate) fn of_volume(
     status
 }
 
-/// Fails if thawing `volume` would need more than a server's `free_bytes`, after its fragments have been deleted.
+/// Checks that every server has room to thaw `volume`. Space that its fragments will release counts as free.
 pub(crate) fn check_room_to_thaw(
     state: &State,
     volume: &VolumeRow,
