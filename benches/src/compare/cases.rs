@@ -6,7 +6,7 @@ use tidewater_chunkserver::store::{CACHE_BYTES_PER_ROW, spared_from_mixing};
 use tidewater_proto::geometry::CHUNK_BYTES;
 
 use super::{
-    Options,
+    LARGE_WRITES, Options, SMALL_WRITES,
     contender::{Contender, Load, take_turns},
     table::{Comparison, Goals, Pair},
 };
@@ -23,10 +23,8 @@ const ROW_CACHE_TIMES: u64 = 10;
 /// The mixed-slot limit is 1/N of the volume.
 const MIXED_SHARE: u64 = 8;
 
-const SMALL_WRITES: &str = "randwrite-4k-qd32";
 const SMALL_READS: &str = "randread-4k-qd32";
 const SINGLE_READS: &str = "randread-4k-qd1";
-const LARGE_WRITES: &str = "seqwrite-1m-qd8";
 
 /// A condition that the normal jobs do not reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -60,6 +60,15 @@ impl Contender {
         Self { name: "ceph", store: Store::Ceph(ceph) }
     }
 
+    /// Overwrites the whole device sequentially.
+    pub(super) fn refill(&self) -> anyhow::Result<()> {
+        let device = match &self.store {
+            Store::Ceph(ceph) => ceph.device(),
+            Store::Tidewater { scene, .. } => scene.device()?,
+        };
+        device.fill().with_context(|| format!("refilling {}", self.name))
+    }
+
     fn run(&mut self, load: Load, seconds: u64) -> anyhow::Result<Job> {
         let (trickle, scene) = match &mut self.store {
             Store::Ceph(ceph) => return ceph.device().measure(self.name, load.job, seconds),

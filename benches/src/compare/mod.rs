@@ -49,6 +49,11 @@ const SERVERS: usize = 3;
 /// Ceph's default number of shards for an OSD on flash.
 const SHARDS_MAX: usize = 8;
 
+const SMALL_WRITES: &str = "randwrite-4k-qd32";
+const LARGE_WRITES: &str = "seqwrite-1m-qd8";
+const LARGE_READS: &str = "seqread-1m-qd8";
+const SCATTERED_READS: &str = "seqread-1m-qd8 after random writes";
+
 /// The extent of a comparison.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -109,6 +114,29 @@ fn compared_jobs() -> impl Iterator<Item = (&'static str, f64)> {
     TARGETS.iter().filter_map(|target| Some((target.job, target.versus_ceph?)))
 }
 
+/// One row of a comparison.
+struct Row {
+    name: &'static str,
+    job: &'static str,
+    /// Target throughput relative to Ceph.
+    versus_ceph: Option<f64>,
+}
+
+/// The selected rows, in the order of measurement. Large reads are also measured on the layout that small writes
+/// leave behind, before large writes replace it.
+fn rows(options: &Options) -> Vec<Row> {
+    let mut rows = Vec::new();
+    for (job, target) in compared_jobs() {
+        if job == LARGE_WRITES && options.wants(SMALL_WRITES) && options.wants(LARGE_READS) {
+            rows.push(Row { name: SCATTERED_READS, job: LARGE_READS, versus_ceph: None });
+        }
+        if options.wants(job) {
+            rows.push(Row { name: job, job, versus_ceph: Some(target) });
+        }
+    }
+    rows
+}
+
 /// Compares Tidewater with Ceph, with another `tidewater` binary, or with both. Both tables share the runs of
 /// the binary under test. Finished jobs are in `tables` even after a failure.
 ///
@@ -141,16 +169,24 @@ pub fn stores(
         let note = format!("{extent} Reference: `{}`.", binary.display());
         tables.push(Comparison::new("Tidewater / baseline", note));
     }
-    for (job, versus_ceph) in compared_jobs().filter(|(job, _)| options.wants(job)) {
+    for Row { name, job, versus_ceph } in rows(options) {
+        // Otherwise the layout would depend on how far each store got in its sequential write job.
+        if name == LARGE_READS {
+            contenders.iter().try_for_each(Contender::refill)?;
+        }
         let turns: Vec<_> = (0..contenders.len()).map(|index| (index, Load::of(job))).collect();
         let runs = take_turns(&mut contenders, &turns, options)?;
         let goals = [
-            with_ceph.then(|| Goals { p99: Some(1.0), ..Goals::throughput(versus_ceph) }),
+            with_ceph.then(|| Goals {
+                throughput: versus_ceph,
+                p99: versus_ceph.map(|_| 1.0),
+                costs: None,
+            }),
             baseline.map(|_| Goals::keeping(KEPT_FROM_RELEASE)),
         ];
         let references = goals.into_iter().flatten().zip(&runs[1..]);
         for (table, (goals, reference)) in tables[first..].iter_mut().zip(references) {
-            table.push(Pair::new(job, &runs[0], reference, goals));
+            table.push(Pair::new(name, &runs[0], reference, goals));
         }
     }
     Ok(())
@@ -173,16 +209,28 @@ pub fn released_binary(parent: &Path) -> anyhow::Result<PathBuf> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn unusable_options_are_refused_by_flag() {
-        let good = Options {
+    fn options(jobs: &[&str]) -> Options {
+        Options {
             parent: PathBuf::new(),
             seconds: 1,
             rounds: 1,
             prefill_bytes: PREFILL_MIN,
             settle: Duration::ZERO,
-            jobs: vec!["seqread-1m-qd8".to_owned()],
-        };
+            jobs: jobs.iter().map(|&job| job.to_owned()).collect(),
+        }
+    }
+
+    #[test]
+    fn scattered_reads_are_measured_between_small_and_large_writes() {
+        let names = |jobs| rows(&options(jobs)).iter().map(|row| row.name).collect::<Vec<_>>();
+        let all = [SMALL_WRITES, SCATTERED_READS, LARGE_WRITES, LARGE_READS];
+        assert_eq!(names(&[LARGE_READS, LARGE_WRITES, SMALL_WRITES]), all);
+        assert_eq!(names(&[LARGE_READS]), [LARGE_READS]);
+    }
+
+    #[test]
+    fn unusable_options_are_refused_by_flag() {
+        let good = options(&[LARGE_READS]);
         good.check().expect("valid");
         for (bad, named) in [
             (Options { seconds: 0, ..good.clone() }, "--seconds"),
