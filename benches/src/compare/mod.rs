@@ -170,7 +170,7 @@ pub fn stores(
         tables.push(Comparison::new("Tidewater / baseline", note));
     }
     for Row { name, job, versus_ceph } in rows(options) {
-        // Otherwise the layout would depend on how far each store got in its sequential write job.
+        // Rewrite the whole range first. The timed write job defragments a different amount on each store.
         if name == LARGE_READS {
             contenders.iter().try_for_each(Contender::refill)?;
         }

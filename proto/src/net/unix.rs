@@ -1,4 +1,4 @@
-//! A Unix stream socket that does not wake its thread when the peer reads.
+//! A Unix stream socket that avoids spurious `EPOLLOUT` wake-ups.
 //!
 //! tokio registers every socket for both read and write readiness. Linux signals write readiness on a Unix socket
 //! each time the peer consumes a message, so every message sent causes one useless wake-up. This socket is
@@ -24,7 +24,7 @@ use tokio::{
     time::{Sleep, sleep},
 };
 
-/// Interval at which a blocked write is retried if the process has no file descriptor left to watch the socket.
+/// Retry interval for a blocked write when `EPOLLOUT` cannot be registered, for example after `EMFILE`.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A connected Unix stream socket.

@@ -1,4 +1,4 @@
-//! The jobs that a shard gives to its destager, and the reports that come back.
+//! Job and result types exchanged between a shard and its destager.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -14,7 +14,7 @@ use crate::store::disk::Part;
 const READ_BYTES_MAX: usize = 64 << 10;
 /// Amount of data written in windows after each read. This bounds the write throughput that one read can cost.
 const CREDIT_BYTES: u64 = 16 << 20;
-/// Bytes that each writer keeps in flight while reads have priority. A multiple of the I/O alignment.
+/// Limit on in-flight bytes per writing thread while reads have priority. Must be aligned for `O_DIRECT`.
 pub(super) const WINDOW_BYTES: usize = 256 << 10;
 
 /// Tracks whether reads currently have priority over writes.
@@ -25,7 +25,7 @@ pub(super) struct ReadPriority {
 }
 
 impl ReadPriority {
-    /// Records a client read of `bytes`.
+    /// Gives reads priority for the next [`CREDIT_BYTES`] of writes, if this client read is small.
     pub(super) fn note_read(&self, bytes: usize) {
         // Load first, so that shards that only read do not contend for the cache line.
         if bytes <= READ_BYTES_MAX && self.credit.load(Relaxed) != CREDIT_BYTES {

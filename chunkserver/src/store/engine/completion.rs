@@ -30,7 +30,7 @@ pub enum Completion {
         /// The verified data, or the reason the read failed.
         result: Result<Payload, ReadError>,
     },
-    /// A chunk from a peer is durable.
+    /// A chunk received in a replica transfer has been written and synced.
     ChunkPut {
         /// The tag passed with the request.
         tag: u64,
