@@ -6,7 +6,7 @@
 //! | `state` | tables, commands and `apply` (INV-META, INV-EPOCH, INV-FENCE) | no |
 //! | `health` | failure and slowness detection | no |
 //! | `schedule` | placement, repair, primary balancing and trash expiry | no |
-//! | [`predict`] | forecasts, the migration planner and trace replay | no |
+//! | [`predict`] | forecasts and trace replay | no |
 //! | `raft` | storage and network for openraft, backup and restore | yes |
 //! | `service` | the gRPC service | yes |
 //! | `telemetry` | load reports, their history and the probation verdict | yes |
@@ -15,7 +15,6 @@
 
 mod health;
 mod node;
-pub mod predict;
 mod raft;
 mod schedule;
 mod service;
@@ -24,6 +23,12 @@ mod state;
 mod telemetry;
 #[cfg(test)]
 mod testing;
+
+pub mod predict {
+    //! Load forecasting and trace replay, from the `tidewater-predict` crate.
+
+    pub use tidewater_predict::{affinity, forecast, planner, replay};
+}
 
 pub use node::{
     MetaError, MetaNode,

@@ -16,6 +16,7 @@ super::service_calls! {
     list_backtests(ListBacktestsRequest) -> ListBacktestsReply;
     /// Lists recent decisions with their explanations, oldest first.
     list_decisions(Empty) -> ListDecisionsReply;
+    get_predict_report(PredictReportRequest) -> PredictReport;
     /// Returns one decision with its explanation.
     get_decision(DecisionRequest) -> Decision;
     /// Starts the migration of a pending decision.

@@ -3,6 +3,7 @@
 pub(crate) mod detector;
 pub(crate) mod fleet;
 pub(crate) mod lineage;
+pub(crate) mod load_map;
 pub(crate) mod lost;
 pub(crate) mod partition;
 pub(crate) mod slowness;

@@ -58,7 +58,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Meta/ListEvents Meta/Watch Migrations/ListMigrations Migrations/GetMigration Upgrades/GetUpgradeStatus
          Warnings/ListWarnings Erasure/ListCodingStatus Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos
          Failovers/ListSupervisedPrograms Predictions/GetPredictStatus Predictions/ListScores Predictions/GetForecast
-         Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision
+         Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision Predictions/GetPredictReport
          Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules
          Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap",
     ),

@@ -96,6 +96,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Predictions", "GetPredictStatus" | "ListScores" | "GetForecast") => only(READ),
         ("Predictions", "ListBacktests" | "ListDecisions" | "GetDecision") => only(READ),
+        ("Predictions", "GetPredictReport") => only(READ),
         ("Predictions", "SetPredictSettings" | "RetrainModels") => only(ADMIN),
         ("Predictions", "ApproveDecision" | "VetoDecision") => only(ADMIN),
 

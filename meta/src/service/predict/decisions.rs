@@ -94,6 +94,7 @@ fn decision(state: &State, row: &DecisionRow) -> rpc::Decision {
         realised_gain_seconds: was_measured.then_some(outcome.realised_gain_seconds),
         paid: row.paid,
         explanation: Some(explanation(&evidence, &outcome)),
+        ..rpc::Decision::default()
     }
 }
 

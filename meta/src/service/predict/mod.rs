@@ -33,6 +33,7 @@ unary_service! {
     list_backtests(ListBacktestsRequest) -> ListBacktestsReply;
     list_decisions(Empty) -> ListDecisionsReply;
     get_decision(DecisionRequest) -> Decision;
+    get_predict_report(PredictReportRequest) -> PredictReport;
     approve_decision(DecisionRequest) -> Decision;
     veto_decision(DecisionRequest) -> Decision;
 }
@@ -116,4 +117,12 @@ async fn retrain_models(
 ) -> Result<rpc::PredictStatus, Failure> {
     node.propose(Command::Predict(Op::Retrain { actor: actor(&request.actor) })).await?;
     get_predict_status(node, rpc::Empty {}).await
+}
+
+async fn get_predict_report(
+    node: &Node,
+    _: rpc::PredictReportRequest,
+) -> Result<rpc::PredictReport, Failure> {
+    node.linearized().await?;
+    Ok(rpc::PredictReport::default())
 }

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use super::{Cluster, Policy, Share, Volume};
-use crate::predict::forecast::Quantiles;
+use crate::forecast::Quantiles;
 
 /// The utilisation above which a server counts as overloaded.
 pub const UTILISATION_MAX: f64 = 0.8;

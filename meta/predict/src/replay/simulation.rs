@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde::Serialize;
 
 use super::{Trace, training_steps};
-use crate::predict::{
+use crate::{
     affinity::{Affinity, HeatScale},
     forecast::{Engine, Quantiles, SeriesKey},
     mean,

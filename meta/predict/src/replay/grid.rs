@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::reader::{ReadError, SAMPLES_MAX, invalid};
-use crate::predict::mean;
+use crate::mean;
 
 const STEPS_MAX: i64 = 1_000_000;
 /// Spreadsheet day numbers from 1995 to 2064, when mistaken for seconds.

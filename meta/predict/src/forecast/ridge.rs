@@ -12,7 +12,7 @@ use super::{
     seasonal::Season,
     signal::{FIT_WINDOW, Signal},
 };
-use crate::predict::{mean, median};
+use crate::{mean, median};
 
 const LAGS: usize = 4;
 const LOOKBACK: usize = 24;

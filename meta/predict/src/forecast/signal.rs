@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 
 use super::{Config, INDICATORS, seasonal::Season};
-use crate::predict::{RATE_MAX, mean, quantile};
+use crate::{RATE_MAX, mean, quantile};
 
 /// The number of recent samples that the per-series models are fitted to.
 pub(super) const FIT_WINDOW: usize = 576;

@@ -1,15 +1,18 @@
-//! Load forecasting, and the planner that moves volumes ahead of their load.
+//! Load forecasting, and the planner that moves segments ahead of their load.
 //!
 //! | module | job |
 //! | --- | --- |
 //! | [`forecast`] | the models, the backtest gate and retraining |
 //! | [`affinity`] | the Data Affinity Score |
-//! | [`planner`] | turns forecasts, SLOs and resources into explained proposals |
+//! | `balancer` | plans handovers and copies of segments; internal to the workspace |
+//! | [`planner`] | demands, explanations, and the whole-volume planner that earlier releases exported |
 //! | [`replay`] | evaluates the forecasters and the planner on a recorded trace |
 //!
 //! These modules are deterministic and independent of the replicated state.
 
 pub mod affinity;
+#[doc(hidden)]
+pub mod balancer;
 pub mod forecast;
 pub mod planner;
 pub mod replay;

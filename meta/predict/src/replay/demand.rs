@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::{Series, Trace, grid::SAMPLES_MIN, training_steps};
-use crate::predict::{
+use crate::{
     forecast::{Config, Engine, INDICATORS, Model, Quantiles, SeriesKey, View},
     mean, median,
 };

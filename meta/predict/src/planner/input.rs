@@ -1,6 +1,6 @@
 //! The planner's view of the cluster. Rates are in requests per second, and times in seconds.
 
-use crate::predict::{
+use crate::{
     RATE_MAX,
     affinity::Affinity,
     forecast::{Model, Quantiles, View},

@@ -6,7 +6,7 @@
 use ndarray::aview1;
 
 use super::{Context, Forecaster, Quantiles, signal::Signal};
-use crate::predict::{mean, median};
+use crate::{mean, median};
 
 /// The number of earlier periods that a forecast draws on.
 const CYCLES: usize = 7;

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::*;
-use crate::predict::{
+use crate::{
     affinity::Affinity,
     forecast::{Config, Engine, Quantiles},
 };

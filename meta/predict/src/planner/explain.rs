@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::predict::{affinity::Affinity, forecast::Quantiles};
+use crate::{affinity::Affinity, forecast::Quantiles};
 
 /// Why a volume is moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

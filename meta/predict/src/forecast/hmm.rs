@@ -5,7 +5,7 @@ use std::array::from_fn;
 use serde::{Deserialize, Serialize};
 
 use super::{Context, Forecaster, Quantiles, signal::FIT_WINDOW};
-use crate::predict::quantile;
+use crate::quantile;
 
 const STATES: usize = 3;
 const SAMPLES_MIN: usize = 24;

@@ -2,7 +2,7 @@
 
 use jiff::{Timestamp, civil::DateTime, tz::Offset};
 
-use crate::predict::RATE_MAX;
+use crate::RATE_MAX;
 
 /// Quotes a cell for a message, shortened and with control characters escaped.
 pub(super) fn quoted(cell: &str) -> String {
