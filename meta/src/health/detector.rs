@@ -2,11 +2,17 @@
 //! Heartbeat-based failure detection. All times come from the leader's monotonic clock, so clock skew between
 //! machines has no effect.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tidewater_proto::ids::{RunId, ServerId};
 
-use crate::{health::slowness::Edge, state::rows::Device};
+use crate::{
+    health::{load_map::LoadMap, slowness::Edge},
+    state::rows::Device,
+};
 
 /// Milliseconds of the leader's monotonic clock.
 pub(crate) type Millis = u64;
@@ -74,6 +80,8 @@ pub(crate) struct Detector {
     outdated: BTreeSet<ServerId>,
     /// Latest latency sample per (observer, subject): its arrival time and its value in microseconds.
     latencies: BTreeMap<(ServerId, ServerId), (Millis, u64)>,
+    /// Every meta node forecasts, so the map stays valid when this node becomes the leader.
+    load_map: Arc<LoadMap>,
 }
 
 impl Detector {
@@ -88,6 +96,7 @@ impl Detector {
             joining: BTreeSet::new(),
             outdated: BTreeSet::new(),
             latencies: BTreeMap::new(),
+            load_map: Arc::default(),
         }
     }
 
@@ -132,6 +141,15 @@ impl Detector {
             self.outdated.remove(&server);
         }
         self.seen.insert(server, Seen { at: now, beat });
+    }
+
+    pub(crate) fn set_load_map(&mut self, map: Arc<LoadMap>) {
+        self.load_map = map;
+    }
+
+    /// The latest forecast, which is empty until the predictor has published one.
+    pub(crate) fn load_map(&self) -> &Arc<LoadMap> {
+        &self.load_map
     }
 
     pub(crate) fn outdated(&self) -> impl Iterator<Item = ServerId> {
