@@ -106,9 +106,9 @@ pub(super) fn recommend(input: &Input, models: &Models, proposal: Proposal) -> R
     Recommendation {
         volume: id,
         reason: match proposal.reason {
-            planner::Reason::Predicted => Reason::Predicted,
             planner::Reason::Reactive => Reason::Reactive,
             planner::Reason::MakeRoom => Reason::MakeRoom,
+            _ => Reason::Predicted,
         },
         sources: shares.iter().map(|share| input.servers[share.server]).collect(),
         targets: proposal.targets.iter().map(|&server| input.servers[server]).collect(),
