@@ -8,7 +8,7 @@ use tidewater_proto::{
 use crate::state::{
     State,
     apply::apply,
-    command::{Command, CreateVolume, Proposal, RegisterServer},
+    command::{Command, CreateVolume, InitCluster, Proposal, RegisterServer},
     outcome::Outcome,
     rows::{Device, Tier, Topology},
 };
@@ -85,9 +85,14 @@ pub(crate) struct World {
 impl World {
     /// An initialised cluster with 1 MiB segments and servers 1 to `servers`.
     pub(crate) fn new(servers: u64) -> Self {
+        Self::at_level(tidewater_proto::feature_level::SUPPORTED, servers)
+    }
+
+    /// Like [`Self::new`], but created at feature level `level`.
+    pub(crate) fn at_level(level: u32, servers: u64) -> Self {
         let mut world = Self { state: State::default(), revision: 0 };
-        let init = Command::init("test".to_owned(), MIB);
-        world.run(init).expect("init");
+        let init = InitCluster { uuid: "test".to_owned(), segment_bytes: MIB, level };
+        world.run(Command::InitCluster(init)).expect("init");
         for id in 1..=servers {
             world.run(Command::RegisterServer(register(id, id))).expect("register");
         }

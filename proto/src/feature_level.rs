@@ -5,5 +5,9 @@
 
 /// The first release: replication and repair.
 pub const BASE: u32 = 0;
-/// The highest level that this build supports. Level 1 covers everything added since the first release.
-pub const SUPPORTED: u32 = 1;
+/// Migrations, snapshots, tiering, erasure coding, telemetry, program failover and batched log entries.
+pub const DATA_SERVICES: u32 = 1;
+/// The planner moves single segments, and only an operator's move pins a volume.
+pub const SEGMENT_PLANNING: u32 = 2;
+/// The highest level that this build supports.
+pub const SUPPORTED: u32 = SEGMENT_PLANNING;

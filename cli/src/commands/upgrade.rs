@@ -2,11 +2,11 @@
 
 use clap::Subcommand;
 use serde::Serialize;
-use tidewater_proto::rpc;
+use tidewater_proto::{feature_level::SUPPORTED, rpc};
 
 use crate::{
     commands::Context,
-    failure::Failure,
+    failure::{Code, Failure},
     output::{Item, Sizes},
 };
 
@@ -21,12 +21,14 @@ pub(crate) enum Verb {
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     let status = match verb {
         Verb::Status => context.cluster.get_upgrade_status(rpc::Empty {}).await?,
-        Verb::Finalize => context.cluster.finalize_upgrade(rpc::Empty {}).await?,
+        Verb::Finalize => finalize(context).await?,
     };
     let rpc::UpgradeStatus { level, supported_level, processes } = status;
-    let state = if level >= supported_level {
+    // An older leader knows nothing of this release's level.
+    let target = supported_level.max(SUPPORTED);
+    let state = if level >= target {
         "finalized"
-    } else if processes.iter().all(|process| process.supported_level >= Some(supported_level)) {
+    } else if processes.iter().all(|process| process.supported_level >= Some(target)) {
         "ready"
     } else {
         "waiting"
@@ -35,6 +37,17 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         |p: rpc::ProcessLevel| ServerView { name: p.name, supported_level: p.supported_level };
     let servers = processes.into_iter().map(view).collect();
     context.output.one(&UpgradeView { state, level, supported_level, servers })
+}
+
+async fn finalize(context: &Context) -> Result<rpc::UpgradeStatus, Failure> {
+    // An older leader that is already at its own highest level would report success.
+    let rpc::UpgradeStatus { level, supported_level, .. } =
+        context.cluster.get_upgrade_status(rpc::Empty {}).await?;
+    if (supported_level..SUPPORTED).contains(&level) {
+        let message = "cannot finalize: the meta leader runs an older release";
+        return Err(Failure::new(Code::Conflict, message).hint("upgrade every server first"));
+    }
+    Ok(context.cluster.finalize_upgrade(rpc::Empty {}).await?)
 }
 
 #[derive(Serialize)]

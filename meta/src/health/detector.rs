@@ -53,8 +53,8 @@ pub(crate) struct Heartbeat {
     pub(crate) low: bool,
     /// The server is shutting down.
     pub(crate) leaving: bool,
-    /// The server runs a release that supports only feature level 0.
-    pub(crate) outdated: bool,
+    /// The highest feature level that the server supports, if this build supports a higher one.
+    pub(crate) older_level: Option<u32>,
     /// Latencies observed since the previous heartbeat, in microseconds, by observed server.
     pub(crate) latencies: Vec<(ServerId, u64)>,
 }
@@ -76,8 +76,8 @@ pub(crate) struct Detector {
     seen: BTreeMap<ServerId, Seen>,
     /// New servers that have an id but have not yet created their data directory.
     joining: BTreeSet<ServerId>,
-    /// Servers whose last heartbeat was [outdated](Heartbeat::outdated).
-    outdated: BTreeSet<ServerId>,
+    /// The [`Heartbeat::older_level`] of each server whose last heartbeat had one.
+    older_levels: BTreeMap<ServerId, u32>,
     /// Latest latency sample per (observer, subject): its arrival time and its value in microseconds.
     latencies: BTreeMap<(ServerId, ServerId), (Millis, u64)>,
     /// Every meta node forecasts, so the map stays valid when this node becomes the leader.
@@ -94,7 +94,7 @@ impl Detector {
             term: 0,
             seen: BTreeMap::new(),
             joining: BTreeSet::new(),
-            outdated: BTreeSet::new(),
+            older_levels: BTreeMap::new(),
             latencies: BTreeMap::new(),
             load_map: Arc::default(),
         }
@@ -109,7 +109,7 @@ impl Detector {
             self.last_tick = now;
             self.seen.clear();
             self.joining.clear();
-            self.outdated.clear();
+            self.older_levels.clear();
             self.latencies.clear();
         }
     }
@@ -135,10 +135,10 @@ impl Detector {
         for &(subject, micros) in &beat.latencies {
             self.latencies.insert((server, subject), (now, micros));
         }
-        if beat.outdated {
-            self.outdated.insert(server);
+        if let Some(level) = beat.older_level {
+            self.older_levels.insert(server, level);
         } else {
-            self.outdated.remove(&server);
+            self.older_levels.remove(&server);
         }
         self.seen.insert(server, Seen { at: now, beat });
     }
@@ -152,13 +152,20 @@ impl Detector {
         &self.load_map
     }
 
-    pub(crate) fn outdated(&self) -> impl Iterator<Item = ServerId> {
-        self.outdated.iter().copied()
+    /// The servers whose release does not support feature level `level`.
+    pub(crate) fn below_level(&self, level: u32) -> impl Iterator<Item = ServerId> {
+        let older = self.older_levels.iter().filter(move |&(_, &supported)| supported < level);
+        older.map(|(&server, _)| server)
+    }
+
+    /// The highest feature level, up to `level`, that every server supports.
+    pub(crate) fn common_level(&self, level: u32) -> u32 {
+        self.older_levels.values().copied().fold(level, u32::min)
     }
 
     pub(crate) fn forget(&mut self, server: ServerId) {
         self.seen.remove(&server);
-        self.outdated.remove(&server);
+        self.older_levels.remove(&server);
         self.joining.remove(&server);
     }
 
@@ -299,5 +306,19 @@ mod tests {
         assert!(!detector.judge(S, 4000).is_dead());
         detector.tick(4100);
         assert!(detector.judge(S, 5000).is_dead());
+    }
+
+    #[test]
+    fn the_oldest_release_limits_the_common_level() {
+        let mut detector = Detector::new(1_000, 0);
+        let mut hear = |id, older_level| {
+            detector.heard(ServerId(id), 0, Heartbeat { older_level, ..Heartbeat::default() });
+            let below = |level| detector.below_level(level).count();
+            (detector.common_level(2), below(1), below(2))
+        };
+        assert_eq!(hear(1, Some(1)), (1, 0, 1));
+        assert_eq!(hear(2, Some(0)), (0, 1, 2));
+        assert_eq!(hear(2, None), (1, 0, 1));
+        assert_eq!(hear(1, None), (2, 0, 0));
     }
 }

@@ -70,10 +70,11 @@ impl Node {
 
     /// Commits the command and applies it.
     pub(crate) async fn propose(&self, command: Command) -> Result<Applied, Failure> {
-        if command.needs_upgrade() && self.live.read().state.check_upgraded().is_err() {
+        let level = command.required_level();
+        if self.live.read().state.check_level(level).is_err() {
             // The local state may be stale, so only a confirmed leader refuses.
             self.linearized().await?;
-            self.live.read().state.check_upgraded()?;
+            self.live.read().state.check_level(level)?;
         }
         let proposal = Proposal { now_ms: self.wall_ms(), command: self.attributed(command) };
         let written = self.commit(async {

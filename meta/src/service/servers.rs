@@ -2,7 +2,7 @@
 
 use tidewater_proto::{
     erasure::FragmentDescription,
-    feature_level::BASE,
+    feature_level::{DATA_SERVICES, SUPPORTED},
     ids::{RunId, ServerId},
     record::{CopyReport, ServerAddress},
     rpc,
@@ -59,12 +59,16 @@ pub(super) async fn register(
     if request.server == 0 {
         node.detector().joining(server);
     } else {
-        let outdated = request.supported_level == BASE;
-        node.heard(term, server, Heartbeat { run, devices, outdated, ..Heartbeat::default() });
+        let older_level = older_level(request.supported_level);
+        node.heard(term, server, Heartbeat { run, devices, older_level, ..Heartbeat::default() });
     }
     let (cluster, segment_bytes) = (cluster.uuid, cluster.segment_bytes);
     let report_copies = is_awaited(&node.live.read().state, server, run);
     Ok(rpc::RegisterServerReply { cluster, server: server.0, segment_bytes, report_copies })
+}
+
+fn older_level(supported_level: u32) -> Option<u32> {
+    (supported_level < SUPPORTED).then_some(supported_level)
 }
 
 /// The device fields whose changes are committed to Raft. Usage is excluded because it changes constantly.
@@ -85,7 +89,7 @@ pub(super) async fn heartbeat(
         load: request.load,
         low: request.low_on_space,
         leaving: request.leaving,
-        outdated: request.supported_level == BASE,
+        older_level: older_level(request.supported_level),
         latencies: Vec::new(),
     };
     let latencies = request.latencies.iter().map(|l| (ServerId(l.server), l.micros.into()));
@@ -119,11 +123,11 @@ pub(super) async fn heartbeat(
     }
     commit_certificates(node, server, &request.verified).await;
     let state = &node.live.read().state;
-    let is_mixed = node.detector().outdated().next().is_some();
-    let (feature_level, verify) = if is_mixed {
-        (BASE, Vec::new())
+    let feature_level = node.detector().common_level(state.feature_level());
+    let verify = if feature_level >= DATA_SERVICES {
+        verification::orders(state, server)
     } else {
-        (state.feature_level(), verification::orders(state, server))
+        Vec::new()
     };
     Ok(rpc::HeartbeatReply {
         register: false,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use tidewater_proto::{
-    feature_level::{BASE, SUPPORTED},
+    feature_level::SUPPORTED,
     ids::MetaId,
     meta_client::{MetaClient, Patience},
     rpc::{self, upgrades_server},
@@ -50,7 +50,7 @@ async fn get_upgrade_status(node: &Node, _: rpc::Empty) -> Result<rpc::UpgradeSt
     let detector = node.detector();
     for (&id, _) in view.state.servers.iter() {
         let beat = detector.beat(id).filter(|_| !detector.judge(id, now).is_dead());
-        let supported_level = beat.map(|beat| if beat.outdated { BASE } else { SUPPORTED });
+        let supported_level = beat.map(|beat| beat.older_level.unwrap_or(SUPPORTED));
         processes.push(rpc::ProcessLevel { name: id.to_string(), supported_level });
     }
     let level = view.state.feature_level();

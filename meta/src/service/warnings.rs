@@ -15,12 +15,10 @@ async fn list_warnings(node: &Node, _: rpc::Empty) -> Result<rpc::ListWarningsRe
     let mut warnings = node.current_warnings();
     warnings.extend(super::security::warnings(node));
     let level = node.live.read().state.feature_level();
-    if level > tidewater_proto::feature_level::BASE {
-        warnings.extend(node.detector().outdated().map(|server| rpc::Warning {
-            code: "SERVER_OUTDATED".to_owned(),
-            subject: server.to_string(),
-            message: format!("does not support feature level {level}; upgrade or remove it"),
-        }));
-    }
+    warnings.extend(node.detector().below_level(level).map(|server| rpc::Warning {
+        code: "SERVER_OUTDATED".to_owned(),
+        subject: server.to_string(),
+        message: format!("does not support feature level {level}; upgrade or remove it"),
+    }));
     Ok(rpc::ListWarningsReply { warnings })
 }

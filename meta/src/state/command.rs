@@ -7,6 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     erasure::FragmentDescription,
+    feature_level::{BASE, DATA_SERVICES, SUPPORTED},
     ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{CopyReport, Durability, SetChange},
 };
@@ -204,8 +205,7 @@ pub(crate) struct ReportCopies {
 impl Command {
     /// Creates a cluster at the highest feature level.
     pub(crate) fn init(uuid: String, segment_bytes: u64) -> Self {
-        let level = tidewater_proto::feature_level::SUPPORTED;
-        Self::InitCluster(InitCluster { uuid, segment_bytes, level })
+        Self::InitCluster(InitCluster { uuid, segment_bytes, level: SUPPORTED })
     }
 
     /// The command without its [`By`](Self::By) wrapper, which names an authenticated actor.
@@ -213,21 +213,30 @@ impl Command {
         if let Self::By { command, .. } = self { command } else { self }
     }
 
-    /// Whether the command must stay out of the log at feature level 0, where a meta node may be unable to read it.
-    pub(crate) fn needs_upgrade(&self) -> bool {
-        matches!(
-            self,
-            Self::SetReplicas { .. }
-                | Self::Batch(_)
-                | Self::By { .. }
-                | Self::Migration(_)
-                | Self::Snapshot(_)
-                | Self::Slo(_)
-                | Self::Predict(_)
-                | Self::Tiering(_)
-                | Self::Erasure(_)
-                | Self::Failover(_)
-        )
+    /// The lowest feature level at which every meta node can read the command. It stays out of the log below that.
+    ///
+    /// Neither this match nor those of the `Op` types has a wildcard arm, so a new variant must choose a level.
+    pub(crate) fn required_level(&self) -> u32 {
+        match self {
+            Self::InitCluster(_) | Self::RegisterServer(_) | Self::UpdateServer(_) | Self::RemoveServer { .. }
+            | Self::CreateVolume(_) | Self::ResizeVolume { .. } | Self::RenameVolume { .. } | Self::DeleteVolume { .. }
+            | Self::RestoreVolume { .. } | Self::AgeTrash { .. } | Self::PurgeVolume { .. } | Self::RegisterProgram { .. }
+            | Self::RemoveProgram { .. } | Self::Attach(_) | Self::AttachReady { .. } | Self::Detach { .. }
+            | Self::CreateSegment(_) | Self::ChangeSet(_) | Self::AddLearner(_) | Self::Retire { .. }
+            | Self::ReportActive { .. } | Self::ReportDeleted { .. } | Self::ReportCopies(_) | Self::FinishRestore { .. }
+            // Proposed only once every node supports the new level.
+            | Self::RaiseFeatureLevel { .. } => BASE,
+            Self::SetReplicas { .. } => DATA_SERVICES,
+            Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),
+            Self::By { command, .. } => command.required_level().max(DATA_SERVICES),
+            Self::Migration(op) => op.required_level(),
+            Self::Snapshot(op) => op.required_level(),
+            Self::Slo(op) => op.required_level(),
+            Self::Predict(op) => op.required_level(),
+            Self::Tiering(op) => op.required_level(),
+            Self::Erasure(op) => op.required_level(),
+            Self::Failover(op) => op.required_level(),
+        }
     }
 
     /// Whether the command is allowed while a restore is collecting reports.

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
+    feature_level,
     ids::{Epoch, ReplicaId, SegmentId, ServerId, VolumeId},
     record::{Member, SegmentRecord},
 };
@@ -290,6 +291,20 @@ pub(crate) enum Op {
     },
     Certify(Certificate),
     Release(Release),
+}
+
+impl Op {
+    pub(super) fn required_level(&self) -> u32 {
+        match self {
+            Self::Start(_)
+            | Self::Advance { .. }
+            | Self::Age { .. }
+            | Self::SetPaused { .. }
+            | Self::RollBack { .. }
+            | Self::Certify(_)
+            | Self::Release(_) => feature_level::DATA_SERVICES,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -49,6 +49,7 @@ const EVENTS: u8 = 9;
 const RESTORE: u8 = 10;
 const COPIES: u8 = 11;
 const LEVEL: u8 = 12;
+const LEVEL_GUARD: u8 = 19;
 
 /// Segments changed by a command, each with the servers in its record before or after the change.
 pub(crate) type Touched = BTreeMap<SegmentId, BTreeSet<ServerId>>;
@@ -71,6 +72,9 @@ pub(crate) struct State {
     pub(crate) copies: Table<ReplicaId, CopyRow>,
     /// Empty at level 0. A separate table, so that the first release refuses to open an upgraded state.
     pub(crate) level: Table<Single, LevelRow>,
+    /// Repeats the level from level 2 on. A level-1 release accepts any value in `level` and would then apply
+    /// commands differently from its peers, but it refuses a table that it does not know.
+    level_guard: Table<Single, u32>,
     pub(crate) migrations: migration::Tables,
     pub(crate) snapshots: snapshot::Tables,
     pub(crate) slo: slo::Tables,
@@ -106,6 +110,7 @@ impl Default for State {
             restore: Table::new(RESTORE),
             copies: Table::new(COPIES),
             level: Table::new(LEVEL),
+            level_guard: Table::new(LEVEL_GUARD),
             migrations: migration::Tables::default(),
             snapshots: snapshot::Tables::default(),
             slo: slo::Tables::default(),
@@ -152,6 +157,10 @@ impl State {
             RESTORE => self.restore.load(stored, key, value, hash),
             COPIES => self.copies.load(stored, key, value, hash),
             LEVEL => self.level.load(stored, key, value, hash),
+            LEVEL_GUARD => {
+                self.level_guard.load(stored, key, value, hash)
+                    && self.level_guard.get(&Single) <= Some(&feature_level::SUPPORTED)
+            }
             _ => {
                 self.migrations.load(stored, value, hash)
                     || self.snapshots.load(stored, value, hash)
@@ -212,6 +221,7 @@ impl State {
         self.restore.drain(&mut changes, hash);
         self.copies.drain(&mut changes, hash);
         self.level.drain(&mut changes, hash);
+        self.level_guard.drain(&mut changes, hash);
         self.migrations.drain(&mut changes, hash);
         self.snapshots.drain(&mut changes, hash);
         self.slo.drain(&mut changes, hash);
@@ -254,15 +264,20 @@ impl State {
         self.level.get(&Single).map_or(feature_level::BASE, |row| row.level)
     }
 
-    /// Fails until the cluster has left feature level 0.
-    pub(crate) fn check_upgraded(&self) -> Result<(), Rejected> {
-        if self.feature_level() > feature_level::BASE {
+    /// Fails while the cluster is below feature level `level`.
+    pub(crate) fn check_level(&self, level: u32) -> Result<(), Rejected> {
+        if self.feature_level() >= level {
             return Ok(());
         }
-        Err(Rejected::conflict(
-            "this feature needs feature level 1; upgrade every server, then run \
-             `tidewater cluster upgrade finalize`",
-        ))
+        Err(Rejected::conflict(format!(
+            "this feature needs feature level {level}; upgrade every server, then run \
+             `tidewater cluster upgrade finalize`"
+        )))
+    }
+
+    /// Fails until the cluster has left feature level 0.
+    pub(crate) fn check_upgraded(&self) -> Result<(), Rejected> {
+        self.check_level(feature_level::DATA_SERVICES)
     }
 
     /// The progress of the current restore, if any.

@@ -7,7 +7,10 @@
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::ids::{ServerId, VolumeId};
+use tidewater_proto::{
+    feature_level,
+    ids::{ServerId, VolumeId},
+};
 
 use super::{
     State,
@@ -200,6 +203,19 @@ pub(crate) enum Op {
         outcome: String,
         paid: Option<bool>,
     },
+}
+
+impl Op {
+    pub(super) fn required_level(&self) -> u32 {
+        match self {
+            Self::Set { .. }
+            | Self::Retrain { .. }
+            | Self::Decide { .. }
+            | Self::Approve { .. }
+            | Self::Veto { .. }
+            | Self::Settle { .. } => feature_level::DATA_SERVICES,
+        }
+    }
 }
 
 /// The time between two logged times. After a large clock step in either direction, waits end instead of lasting

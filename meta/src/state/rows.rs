@@ -334,7 +334,7 @@ impl EventKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LevelRow {
     pub(crate) level: u32,
-    /// The cluster was created at a lower level. Upgraded clusters get more cautious defaults.
+    /// The cluster was created at level 0, which had no planner. Such a cluster gets more cautious defaults.
     pub(crate) upgraded: bool,
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
+    feature_level,
     ids::{Revision, SegmentId, SessionId, VolumeId},
     rpc,
     snapshot::{Cut, Origin, SnapshotSet},
@@ -164,6 +165,23 @@ pub(crate) enum Op {
         schedule: Option<Schedule>,
     },
     Reconcile(Vec<TableReport>),
+}
+
+impl Op {
+    pub(super) fn required_level(&self) -> u32 {
+        match self {
+            Self::Begin(_)
+            | Self::Finish { .. }
+            | Self::Abort { .. }
+            | Self::Delete { .. }
+            | Self::Clone { .. }
+            | Self::Attach { .. }
+            | Self::FinishRollback { .. }
+            | Self::FinishFlatten { .. }
+            | Self::SetSchedule { .. }
+            | Self::Reconcile(_) => feature_level::DATA_SERVICES,
+        }
+    }
 }
 
 /// Starts a cut.

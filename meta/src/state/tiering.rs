@@ -4,7 +4,10 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::ids::{ServerId, VolumeId};
+use tidewater_proto::{
+    feature_level,
+    ids::{ServerId, VolumeId},
+};
 
 use super::{
     State,
@@ -50,6 +53,16 @@ pub(crate) enum Op {
     Drain { server: ServerId, device: String, draining: bool, actor: String },
     /// Records the programs that have attached these volumes.
     SetOwners(Vec<(VolumeId, String)>),
+}
+
+impl Op {
+    pub(super) fn required_level(&self) -> u32 {
+        match self {
+            Self::SetPolicy { .. } | Self::Drain { .. } | Self::SetOwners(_) => {
+                feature_level::DATA_SERVICES
+            }
+        }
+    }
 }
 
 impl State {

@@ -1,9 +1,12 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Cluster initialisation.
+//! Cluster initialisation and feature levels.
 
-use tidewater_proto::geometry::{CHUNK_BYTES, SEGMENT_BYTES};
+use tidewater_proto::{
+    feature_level::SEGMENT_PLANNING,
+    geometry::{CHUNK_BYTES, SEGMENT_BYTES},
+};
 
-use super::{Step, events::Note};
+use super::{Step, events::Note, predict};
 use crate::state::{
     command::InitCluster,
     outcome::{Applied, Outcome, Rejected},
@@ -23,7 +26,7 @@ pub(super) fn init(step: &mut Step<'_>, args: &InitCluster) -> Outcome {
     let row = ClusterRow { uuid: uuid.to_owned(), segment_bytes, created_ms: step.now_ms };
     step.state.cluster.insert(Single, row);
     if args.level > step.state.feature_level() {
-        step.state.level.insert(Single, LevelRow { level: args.level, upgraded: false });
+        store_level(step, LevelRow { level: args.level, upgraded: false });
     }
     step.event(
         EventKind::ClusterCreated,
@@ -34,12 +37,98 @@ pub(super) fn init(step: &mut Step<'_>, args: &InitCluster) -> Outcome {
 
 /// Raises the feature level. The proposer has checked that every server supports it.
 pub(super) fn raise_level(step: &mut Step<'_>, level: u32) -> Applied {
-    if level <= step.state.feature_level() {
+    let before = step.state.feature_level();
+    if level <= before {
         return Applied::Unchanged;
     }
-    step.state.level.insert(Single, LevelRow { level, upgraded: true });
+    let upgraded = step.state.level.get(&Single).is_none_or(|row| row.upgraded);
+    store_level(step, LevelRow { level, upgraded });
     let (subject, detail) = ("cluster".to_owned(), format!("level {level}"));
     let note = Note { actor: "operator", reason: "upgrade finalized", subject, detail };
     step.event(EventKind::FeatureLevelRaised, note);
+    if before < SEGMENT_PLANNING && level >= SEGMENT_PLANNING {
+        // Earlier decisions move whole volumes.
+        predict::expire_pending(step, |_| true);
+    }
     Applied::Done
+}
+
+fn store_level(step: &mut Step<'_>, row: LevelRow) {
+    step.state.level.insert(Single, row);
+    if row.level >= SEGMENT_PLANNING {
+        step.state.level_guard.insert(Single, row.level);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidewater_proto::{
+        feature_level::{BASE, DATA_SERVICES, SUPPORTED},
+        ids::{Revision, ServerId, VolumeId},
+    };
+
+    use super::*;
+    use crate::{
+        state::{
+            State,
+            command::Command,
+            predict::{DecisionRow, Mode, Status},
+        },
+        testing::World,
+    };
+
+    fn raise(world: &mut World, level: u32) -> Outcome {
+        world.run(Command::RaiseFeatureLevel { level })
+    }
+
+    #[test]
+    fn raising_the_level_keeps_the_default_planner_mode() {
+        let paths: [(u32, &[u32], Mode); 3] =
+            [(0, &[2], Mode::Shadow), (0, &[1, 2], Mode::Shadow), (1, &[2], Mode::Auto)];
+        for (created_at, levels, mode) in paths {
+            let mut world = World::at_level(created_at, 0);
+            for &level in levels {
+                assert_eq!(raise(&mut world, level), Ok(Applied::Done));
+                assert_eq!(world.state.predict_settings().mode, mode, "{created_at} to {level}");
+            }
+            assert_eq!(raise(&mut world, DATA_SERVICES), Ok(Applied::Unchanged));
+            assert_eq!(world.state.feature_level(), SEGMENT_PLANNING);
+        }
+    }
+
+    #[test]
+    fn level_2_expires_pending_decisions() {
+        let mut world = World::at_level(DATA_SERVICES, 0);
+        for (id, status) in [(1, "pending"), (2, "started")] {
+            // As a level-1 release stores it.
+            let row = serde_json::json!({
+                "id": id, "volume_name": "v", "status": status, "created_ms": 0,
+                "recommendation": {
+                    "volume": VolumeId(1), "reason": "predicted", "sources": [ServerId(1)],
+                    "targets": [ServerId(2)], "bytes": 0, "evidence": "",
+                },
+            });
+            world
+                .state
+                .predict
+                .decisions
+                .insert(id, serde_json::from_value::<DecisionRow>(row).unwrap());
+        }
+        raise(&mut world, SEGMENT_PLANNING).unwrap();
+        let found: Vec<_> =
+            world.state.predict.decisions.iter().map(|(_, row)| row.status).collect();
+        assert_eq!(found, [Status::Expired, Status::Started]);
+    }
+
+    #[test]
+    fn state_above_the_supported_level_does_not_load() {
+        for level in BASE..=SUPPORTED + 1 {
+            let mut state = State::default();
+            let step = &mut Step { state: &mut state, revision: Revision(1), now_ms: 0 };
+            raise_level(step, level);
+            assert_eq!(state.level_guard.contains(&Single), level >= SEGMENT_PLANNING);
+            let rows = state.drain_changes().into_iter().map(|(key, row)| (key, row.unwrap()));
+            assert_eq!(State::load(rows).is_ok(), level <= SUPPORTED, "level {level}");
+        }
+    }
 }

@@ -68,9 +68,8 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
     if step.state.restoring().is_some() && !command.collects() {
         return Err(Rejected::Restoring);
     }
-    if command.needs_upgrade() {
-        step.state.check_upgraded()?;
-    }
+    // Without the wrapper, because an attributed `InitCluster` is applied before the cluster has a level.
+    step.state.check_level(command.required_level())?;
     match &proposal.command {
         Command::InitCluster(args) => cluster::init(step, args),
         Command::RegisterServer(args) => servers::register(step, args),

@@ -113,7 +113,7 @@ fn set(step: &mut Step<'_>, choices: Choices, actor: &str) -> Outcome {
     Ok(Applied::Done)
 }
 
-fn expire_pending(step: &mut Step<'_>, selected: impl Fn(&DecisionRow) -> bool) {
+pub(super) fn expire_pending(step: &mut Step<'_>, selected: impl Fn(&DecisionRow) -> bool) {
     let rows: Vec<_> = step.state.pending_decisions().filter(|r| selected(r)).cloned().collect();
     for row in rows {
         enter(step, row, Status::Expired, ACTOR);
