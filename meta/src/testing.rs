@@ -109,3 +109,18 @@ impl World {
         self.state.segment(segment(index)).expect("placed").as_ref().clone()
     }
 }
+
+/// A decision about volume 1, decoded from the row that a level-1 release stores.
+pub(crate) fn level_1_decision(
+    id: u64,
+    status: &str,
+    migration: Option<u64>,
+) -> crate::state::predict::DecisionRow {
+    let row = serde_json::json!({
+        "id": id, "volume_name": "v", "status": status, "created_ms": 0, "migration": migration,
+        "recommendation": {
+            "volume": 1, "reason": "predicted", "sources": [1], "targets": [2], "bytes": 0, "evidence": "",
+        },
+    });
+    serde_json::from_value(row).expect("released rows stay readable")
+}

@@ -342,3 +342,29 @@ mod tests {
         }
     }
 }
+
+/// Where a volume is pinned. Both fields are empty after a move of only some segments.
+#[derive(Serialize)]
+pub(super) struct PinView {
+    servers: Vec<u64>,
+    tier: Option<String>,
+}
+
+impl From<&rpc::VolumePin> for PinView {
+    fn from(pin: &rpc::VolumePin) -> Self {
+        let tier = Some(pin.tier()).filter(|&tier| tier != rpc::Tier::Unspecified);
+        let tier = tier.map(|tier| tier.as_str_name().to_lowercase());
+        Self { servers: pin.servers.clone(), tier }
+    }
+}
+
+impl std::fmt::Display for PinView {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let servers: Vec<_> = self.servers.iter().map(|id| format!("s{id}")).collect();
+        match &self.tier {
+            Some(tier) => write!(f, "to tier {tier}"),
+            None if servers.is_empty() => f.write_str("in place"),
+            None => write!(f, "to {}", servers.join(",")),
+        }
+    }
+}

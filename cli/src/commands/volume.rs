@@ -15,6 +15,7 @@ use crate::{
         ConfirmArgs, Context,
         attach::AttachmentView,
         erasure::{self, CodingView},
+        migration::PinView,
         node, segment,
     },
     failure::{Code, Failure},
@@ -82,6 +83,11 @@ pub(crate) enum Verb {
     Thaw(erasure::ThawArgs),
     /// Move a volume to other servers while it stays in use
     Migrate(super::migration::MigrateArgs),
+    /// Lift the pin that `volume migrate` set, so that the cluster may move the volume again
+    Unpin {
+        /// Volume name
+        name: String,
+    },
     /// Copy a clone's inherited data, so that it no longer depends on its parent
     Flatten {
         /// Volume name
@@ -167,6 +173,11 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Encode(args) => erasure::encode(context, args).await,
         Verb::Thaw(args) => erasure::thaw(context, args).await,
         Verb::Migrate(args) => super::migration::migrate(context, args).await,
+        Verb::Unpin { name } => {
+            let request = rpc::UnpinVolumeRequest { volume: name.clone(), actor: segment::actor() };
+            context.cluster.unpin_volume(request).await?;
+            show(context, &get(context, &name).await?)
+        }
         Verb::Flatten { name } => super::snapshot::flatten(context, &name).await,
         Verb::List => {
             let volumes = list(context, false).await?;
@@ -202,7 +213,13 @@ async fn show_with_coding(context: &Context, name: &str) -> Result<(), Failure> 
     let erasure = erasure::views(context, name).await?.pop();
     let view = VolumeView { erasure, ..VolumeView::from(&volume) };
     context.output.one(&view)?;
-    if let Some(coding) = view.erasure.filter(|_| context.output.format == Format::Table) {
+    if context.output.format != Format::Table {
+        return Ok(());
+    }
+    if let Some(pin) = &view.pin {
+        line(&format!("\npinned {pin}; `tidewater volume unpin {name}` lifts the pin"))?;
+    }
+    if let Some(coding) = view.erasure {
         line("")?;
         context.output.list(&[coding])?;
     }
@@ -480,6 +497,8 @@ struct VolumeView {
     /// The snapshot from which a clone inherits.
     #[serde(skip_serializing_if = "String::is_empty")]
     parent: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pin: Option<PinView>,
     attachments: Vec<AttachmentView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     erasure: Option<CodingView>,
@@ -499,6 +518,7 @@ impl From<&rpc::Volume> for VolumeView {
             deleted: v.deleted_ms.map(time),
             purge: v.purge_ms.map(time),
             parent: v.parent.clone(),
+            pin: v.pin.as_ref().map(PinView::from),
             attachments: v.attachments.iter().map(|a| AttachmentView::new(a, &v.name)).collect(),
             erasure: None,
         }

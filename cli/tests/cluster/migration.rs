@@ -156,7 +156,16 @@ fn the_commands_of_the_guide_move_a_volume() {
     let servers = [3, 4, 5].map(|at| format!("s{}", f.ids[at])).join(",");
     for command in crate::operations::section(SECTION) {
         let command = command.replace("prod/db-01", "v").replace("s4,s5,s6", &servers);
-        f.ok(command.trim_start_matches("tidewater "));
+        let pin = |f: &Fixture| f.ok("volume list")["items"][0]["pin"].clone();
+        let unpins = command.contains("unpin");
+        if unpins {
+            assert_eq!(pin(&f), serde_json::json!({ "servers": [], "tier": "ssd" }));
+        }
+        let printed = f.ok(command.trim_start_matches("tidewater "));
+        if unpins {
+            golden::pin("migration", "volume unpin", &printed);
+            assert_eq!(pin(&f), Value::Null);
+        }
     }
     f.await_members(&[3, 4, 5]);
     assert_reads(&mut f.scene.nbd(), 0, &f.data);

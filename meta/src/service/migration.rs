@@ -5,6 +5,7 @@ use std::time::Duration;
 use tidewater_proto::{
     ids::{SegmentId, ServerId},
     rpc::{self, migrations_server},
+    tiering::TIERS,
 };
 
 use super::{failure::Failure, unary_service};
@@ -15,7 +16,7 @@ use crate::{
         State,
         apply::migration::{find, prepare},
         command::Command,
-        migration::{Intent, MigrationRow, Op, Phase, Reason, Spec, Start},
+        migration::{Home, Intent, MigrationRow, Op, Phase, Reason, Spec, Start},
         outcome::{Applied, Rejected},
         rows::Tier,
     },
@@ -33,6 +34,7 @@ unary_service! {
     resume_migration(MigrationRequest) -> Migration;
     roll_back_migration(MigrationRequest) -> Migration;
     set_replicas(SetReplicasRequest) -> Empty;
+    unpin_volume(UnpinVolumeRequest) -> Empty;
 }
 
 /// Plans a migration against the leader's current view. Commit the result as [`Op::Start`].
@@ -173,6 +175,24 @@ async fn set_replicas(
     let replicas = u8::try_from(request.replicas).unwrap_or(u8::MAX);
     node.propose(Command::SetReplicas { name: request.volume, replicas }).await?;
     Ok(rpc::Empty {})
+}
+
+async fn unpin_volume(
+    node: &Node,
+    request: rpc::UnpinVolumeRequest,
+) -> Result<rpc::Empty, Failure> {
+    let op = Op::Unpin { volume: request.volume, actor: actor(&request.actor) };
+    node.propose(Command::Migration(op)).await?;
+    Ok(rpc::Empty {})
+}
+
+pub(super) fn pin(home: &Home) -> rpc::VolumePin {
+    let (servers, tier) = match home {
+        Home::Servers(servers) => (ids(servers), rpc::Tier::Unspecified),
+        Home::Tier(tier) => (Vec::new(), TIERS[*tier as usize]),
+        Home::Anywhere => (Vec::new(), rpc::Tier::Unspecified),
+    };
+    rpc::VolumePin { servers, tier: tier.into() }
 }
 
 async fn change(node: &Node, id: u64, op: Op) -> Shown {

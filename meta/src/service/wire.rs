@@ -116,6 +116,7 @@ pub(super) fn volume(state: &State, v: &VolumeRow) -> rpc::Volume {
             .get(&v.id)
             .map(|row| state.snapshot_label(row.parent))
             .unwrap_or_default(),
+        pin: state.migrations.homes.get(&v.id).map(super::migration::pin),
     }
 }
 

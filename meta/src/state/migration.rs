@@ -26,7 +26,7 @@ tables! {
     /// Finished migrations by id. Separate from the audit trail, which one failover can fill.
     history: u64 => MigrationRow = 14,
     intents: SegmentId => Intent = 15,
-    /// Volumes that were placed deliberately. Balancing leaves them alone.
+    /// Pinned volumes, whose replicas neither the planner nor the balancers move.
     homes: VolumeId => Home = 16,
 }
 
@@ -291,6 +291,11 @@ pub(crate) enum Op {
     },
     Certify(Certificate),
     Release(Release),
+    /// Lifts a volume's pin.
+    Unpin {
+        volume: String,
+        actor: String,
+    },
 }
 
 impl Op {
@@ -303,6 +308,7 @@ impl Op {
             | Self::RollBack { .. }
             | Self::Certify(_)
             | Self::Release(_) => feature_level::DATA_SERVICES,
+            Self::Unpin { .. } => feature_level::SEGMENT_PLANNING,
         }
     }
 }

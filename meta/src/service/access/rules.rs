@@ -92,7 +92,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Migrations", "ListMigrations" | "GetMigration") => only(READ),
         ("Migrations", "StartMigration" | "PauseMigration" | "ResumeMigration") => only(ADMIN),
-        ("Migrations", "RollBackMigration" | "SetReplicas") => only(ADMIN),
+        ("Migrations", "RollBackMigration" | "SetReplicas" | "UnpinVolume") => only(ADMIN),
 
         ("Predictions", "GetPredictStatus" | "ListScores" | "GetForecast") => only(READ),
         ("Predictions", "ListBacktests" | "ListDecisions" | "GetDecision") => only(READ),

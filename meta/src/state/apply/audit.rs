@@ -78,6 +78,7 @@ fn tells_of_sets(kind: EventKind) -> bool {
         | K::VolumeRenamed
         | K::VolumeDeleted
         | K::VolumeRestored
+        | K::VolumeUnpinned
         | K::Attached
         | K::Detached => false,
     }

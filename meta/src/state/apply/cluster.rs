@@ -6,7 +6,7 @@ use tidewater_proto::{
     geometry::{CHUNK_BYTES, SEGMENT_BYTES},
 };
 
-use super::{Step, events::Note, predict};
+use super::{Step, events::Note, pins, predict};
 use crate::state::{
     command::InitCluster,
     outcome::{Applied, Outcome, Rejected},
@@ -49,6 +49,7 @@ pub(super) fn raise_level(step: &mut Step<'_>, level: u32) -> Applied {
     if before < SEGMENT_PLANNING && level >= SEGMENT_PLANNING {
         // Earlier decisions move whole volumes.
         predict::expire_pending(step, |_| true);
+        pins::lift_planner_pins(step);
     }
     Applied::Done
 }
@@ -64,7 +65,7 @@ fn store_level(step: &mut Step<'_>, row: LevelRow) {
 mod tests {
     use tidewater_proto::{
         feature_level::{BASE, DATA_SERVICES, SUPPORTED},
-        ids::{Revision, ServerId, VolumeId},
+        ids::Revision,
     };
 
     use super::*;
@@ -72,9 +73,9 @@ mod tests {
         state::{
             State,
             command::Command,
-            predict::{DecisionRow, Mode, Status},
+            predict::{Mode, Status},
         },
-        testing::World,
+        testing::{World, level_1_decision},
     };
 
     fn raise(world: &mut World, level: u32) -> Outcome {
@@ -100,19 +101,7 @@ mod tests {
     fn level_2_expires_pending_decisions() {
         let mut world = World::at_level(DATA_SERVICES, 0);
         for (id, status) in [(1, "pending"), (2, "started")] {
-            // As a level-1 release stores it.
-            let row = serde_json::json!({
-                "id": id, "volume_name": "v", "status": status, "created_ms": 0,
-                "recommendation": {
-                    "volume": VolumeId(1), "reason": "predicted", "sources": [ServerId(1)],
-                    "targets": [ServerId(2)], "bytes": 0, "evidence": "",
-                },
-            });
-            world
-                .state
-                .predict
-                .decisions
-                .insert(id, serde_json::from_value::<DecisionRow>(row).unwrap());
+            world.state.predict.decisions.insert(id, level_1_decision(id, status, None));
         }
         raise(&mut world, SEGMENT_PLANNING).unwrap();
         let found: Vec<_> =

@@ -11,14 +11,15 @@ use tidewater_proto::{
 use super::{
     Step,
     events::Note,
+    pins,
     segments::{give_up, record_at},
     sets,
 };
 use crate::state::{
     State,
     migration::{
-        Certificate, Home, Intent, MigrationRow, Op, Phase, Reason, Release, Start, Traffic,
-        member_on, placement_of,
+        Certificate, Intent, MigrationRow, Op, Phase, Release, Start, Traffic, member_on,
+        placement_of,
     },
     outcome::{Applied, Outcome, Rejected},
     rows::EventKind,
@@ -44,6 +45,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::RollBack { id, actor, cause } => roll_back(step, *id, actor, cause),
         Op::Certify(certificate) => certify(step, certificate),
         Op::Release(args) => release(step, args),
+        Op::Unpin { volume, actor } => pins::unpin(step, volume, actor),
     }
 }
 
@@ -212,12 +214,7 @@ fn advance(step: &mut Step<'_>, id: u64, from: Phase) -> Outcome {
         step.state.moves_of(volume).filter(|(record, intent)| test(record, intent)).count()
     };
     match next {
-        Phase::Retiring if row.spec.reason != Reason::Rebalance => {
-            let homes = &mut step.state.migrations.homes;
-            if row.home != Home::Anywhere || !homes.contains(&volume) {
-                homes.insert(volume, row.home.clone());
-            }
-        }
+        Phase::Retiring => pins::pin_after(step.state, &row),
         Phase::Done => {
             if let left @ 1.. = count(|record, intent| !intent.is_copied(record)) {
                 row.detail = format!("{left} segments lost a destination replica while retiring");

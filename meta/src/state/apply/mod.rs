@@ -9,6 +9,7 @@ pub(crate) mod erasure;
 mod events;
 pub(crate) mod failover;
 pub(crate) mod migration;
+mod pins;
 pub(crate) mod predict;
 mod programs;
 pub(crate) mod restore;

@@ -18,6 +18,7 @@ use crate::{
             Active, AddLearner, Attach, ChangeSet, Command, CreateSegment, LearnerSource, Proposal,
         },
         erasure::{self, Change},
+        migration,
         rows::{AttachMode, Holder},
         table::Single,
     },
@@ -83,6 +84,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (server.clone(), 1_u64..4).prop_map(|(id, run)| Step::Fixed(Command::RegisterServer(register(id, run)))),
         1 => server.clone().prop_map(|id| Step::Fixed(Command::RemoveServer { server: ServerId(id) })),
         1 => (name(), prop::option::of(0_u64..3)).prop_map(|(name, iops)| Step::Fixed(slo_command(name, iops))),
+        1 => name().prop_map(|volume| Step::Fixed(Command::Migration(migration::Op::Unpin { volume, actor: String::new() }))),
         5 => (name(), 0_u8..8).prop_map(|(name, kind)| Step::Fixed(erasure_command(name, kind))),
         24 => (any::<Index>(), any::<Index>(), 0_u8..10, server.clone())
             .prop_map(|(segment, base, kind, server)| Step::Code { segment, base, kind, server }),
