@@ -27,7 +27,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
 /// A distributed block store. Run `tidewater demo` to try it.
 #[derive(Debug, Parser)]
-#[command(name = "tidewater", version, max_term_width = 100)]
+#[command(name = "tidewater", version = crate::version::text(), max_term_width = 100)]
 pub(crate) struct Args {
     #[command(flatten)]
     global: Global,
@@ -251,7 +251,7 @@ fn run(args: Args) -> Result<(), Failure> {
             );
             Ok(())
         }
-        Noun::Version => output(&global).one(&crate::output::Version::current()),
+        Noun::Version => output(&global).one(&crate::version::Version::current()),
         noun => run_verb(&global, noun),
     }
 }

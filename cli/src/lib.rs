@@ -44,7 +44,9 @@ mod server;
 mod supervisor;
 pub mod units;
 mod up;
+mod version;
 
 pub use args::main;
 /// Alias of [`harness`], kept for compatibility.
 pub use harness as cluster;
+pub use version::set_commit;

@@ -7,5 +7,8 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    if let Some(commit) = option_env!("TIDEWATER_COMMIT").or(tidewater_commit::commit!()) {
+        tidewater_cli::set_commit(commit);
+    }
     tidewater_cli::main()
 }

@@ -193,29 +193,3 @@ pub(crate) fn time(unix_ms: u64) -> String {
         i64::try_from(unix_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     shown.map_or_else(|| "-".to_owned(), |time| time.to_string())
 }
-
-/// Output of `tidewater version`.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Version {
-    version: &'static str,
-}
-
-impl Version {
-    pub(crate) fn current() -> Self {
-        Self { version: env!("CARGO_PKG_VERSION") }
-    }
-}
-
-impl Item for Version {
-    const KIND: &'static str = "Version";
-    const COLUMNS: &'static [&'static str] = &["TIDEWATER"];
-
-    fn name(&self) -> String {
-        self.version.to_owned()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.version.to_owned()]
-    }
-}

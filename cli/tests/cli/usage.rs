@@ -122,6 +122,19 @@ fn the_version_is_data_in_every_form() {
 }
 
 #[test]
+fn the_version_names_the_commit() {
+    let mut git = std::process::Command::new("git");
+    git.current_dir(env!("CARGO_MANIFEST_DIR")).args(["rev-parse", "--short=12", "HEAD"]);
+    let head = git.output().ok().filter(|output| output.status.success());
+    let head = head.map(|output| String::from_utf8(output.stdout).unwrap());
+    let commit = option_env!("TIDEWATER_COMMIT").or(head.as_deref().map(str::trim));
+    let suffix = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
+    let expected = format!("tidewater {}{suffix}\n", env!("CARGO_PKG_VERSION"));
+    assert_eq!(tidewater(&["--version"]).expect_code(0).stdout, expected);
+    assert_eq!(tidewater(&["version", "-o", "json"]).json()["commit"], commit.unwrap_or("unknown"));
+}
+
+#[test]
 fn every_shell_gets_a_completion_script() {
     for shell in ["bash", "zsh", "fish"] {
         let ran = tidewater(&["completion", shell]).expect_code(0);

@@ -349,7 +349,7 @@ fn a_log_that_is_full_or_unread_does_not_stop_a_server() {
 #[test]
 fn the_version_flag_and_impossible_raft_timings_are_answered_at_once() {
     let version = tidewater(&["--version"]).expect_code(0).stdout;
-    assert_eq!(version.trim(), concat!("tidewater ", env!("CARGO_PKG_VERSION")));
+    assert_eq!(version.split_whitespace().nth(1), Some(env!("CARGO_PKG_VERSION")), "{version}");
     let root = tempfile::tempdir().unwrap();
     let node = ["meta", "run", "--id", "1", "--data-dir", root.path().to_str().unwrap()];
     for flag in
