@@ -76,7 +76,7 @@ fn trimmed(text: &str) -> Result<String, std::convert::Infallible> {
 
 #[derive(Debug, Subcommand)]
 enum Noun {
-    /// Watch a temporary cluster move volumes ahead of their load, or export a volume with --serve
+    /// Watch a temporary cluster balance its load ahead of each peak, or export a volume with --serve
     Demo(demo::DemoArgs),
     /// Run a persistent single-machine cluster with a gateway and the console
     Up(crate::up::UpArgs),

@@ -133,6 +133,15 @@ interface Decision {
   migrationState: string | null;
   promisedGainSeconds: number;
   realisedGainSeconds: number | null;
+  action: string;
+  segments: number;
+  before: Measured;
+  after: Measured;
+}
+
+interface Measured {
+  p99Seconds: number | null;
+  utilization: number | null;
 }
 
 interface Explanation extends Decision {
@@ -145,6 +154,7 @@ interface Explanation extends Decision {
   forecast: (Band & { actual: number | null })[];
   destinations: { server: string; utilization: number; verdict: string; description: string }[];
   destinationsOmitted: number;
+  moves: { index: number; source: number[]; target: number[] }[];
 }
 
 interface Views {

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tidewater_proto::rpc;
 
-use super::cell;
+use super::{cell, percent, servers};
 use crate::{
     commands::{Context, segment::actor},
     failure::Failure,
@@ -12,18 +12,18 @@ use crate::{
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Verb {
-    /// List the last 1,000 decisions with their promised and realised gain
+    /// List the last 1,000 decisions with their gain, and the p99 latency and server load before and after
     List {
         /// Only decisions about this volume
         #[arg(long)]
         volume: Option<String>,
     },
-    /// Start the migration of a pending decision
+    /// Carry out a pending decision: hand over its primaries, or start its migration
     Approve {
         /// Decision id
         id: u64,
     },
-    /// Drop a pending decision, or roll back the migration of a started one; starts the volume's cooldown
+    /// Drop a pending decision, or undo a started one; starts the volume's cooldown
     Veto {
         /// Decision id
         id: u64,
@@ -67,6 +67,36 @@ pub(super) struct View {
     promised_gain_seconds: f64,
     realised_gain_seconds: Option<f64>,
     paid: Option<bool>,
+    action: String,
+    segments: u32,
+    before: MeasuredView,
+    after: MeasuredView,
+}
+
+/// The worst load that was measured on one side of a decision.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct MeasuredView {
+    p99_seconds: Option<f64>,
+    utilization: Option<f64>,
+}
+
+impl From<Option<rpc::MeasuredLoad>> for MeasuredView {
+    fn from(measured: Option<rpc::MeasuredLoad>) -> Self {
+        let rpc::MeasuredLoad { p99_seconds, utilisation } = measured.unwrap_or_default();
+        Self { p99_seconds, utilization: utilisation }
+    }
+}
+
+/// Shows a measurement before and after a decision, with a question mark for a missing side.
+fn change(before: Option<f64>, after: Option<f64>, show: fn(f64) -> String) -> String {
+    let side = |value: Option<f64>| value.map_or_else(|| "?".to_owned(), show);
+    cell(before.or(after).map(|_| format!("{} -> {}", side(before), side(after))))
+}
+
+fn milliseconds(seconds: f64) -> String {
+    let digits = usize::from(seconds < 0.01);
+    format!("{:.digits$}ms", seconds * 1e3)
 }
 
 impl From<rpc::Decision> for View {
@@ -88,6 +118,10 @@ impl From<rpc::Decision> for View {
             promised_gain_seconds: d.promised_gain_seconds,
             realised_gain_seconds: d.realised_gain_seconds,
             paid: d.paid,
+            action: d.action,
+            segments: d.segments,
+            before: d.before.into(),
+            after: d.after.into(),
         }
     }
 }
@@ -107,6 +141,10 @@ impl Item for View {
         "PROMISED",
         "REALISED",
         "PAID",
+        "ACTION",
+        "SEGMENTS",
+        "P99",
+        "SERVER LOAD",
     ];
 
     fn name(&self) -> String {
@@ -114,8 +152,6 @@ impl Item for View {
     }
 
     fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let servers =
-            |ids: &[u64]| ids.iter().map(|id| format!("s{id}")).collect::<Vec<_>>().join(",");
         let state = self.migration_state.as_deref().unwrap_or("ended");
         vec![
             self.name(),
@@ -133,6 +169,33 @@ impl Item for View {
                     .map(|seconds| format!("{seconds:.1}s").replace("-0.0", "0.0")),
             ),
             cell(self.paid.map(|paid| if paid { "yes" } else { "no" })),
+            cell(Some(&self.action)),
+            self.segments.to_string(),
+            change(self.before.p99_seconds, self.after.p99_seconds, milliseconds),
+            change(self.before.utilization, self.after.utilization, percent),
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::{Format, Output};
+
+    #[test]
+    fn row_shows_measurements_before_and_after() {
+        let measured = |p99, utilisation| rpc::MeasuredLoad { p99_seconds: Some(p99), utilisation };
+        let sizes = Output { format: Format::Table, headers: true, exact: false }.sizes();
+        let tail = |before, after| {
+            let action = "handover".to_owned();
+            let decision =
+                rpc::Decision { action, segments: 2, before, after, ..Default::default() };
+            View::from(decision).cells(sizes).split_off(View::COLUMNS.len() - 4)
+        };
+        assert_eq!(
+            tail(Some(measured(0.84, Some(1.0))), Some(measured(0.0042, None))),
+            ["handover", "2", "840ms -> 4.2ms", "100% -> ?"]
+        );
+        assert_eq!(tail(None, None), ["handover", "2", "-", "-"]);
     }
 }

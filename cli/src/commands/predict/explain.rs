@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tidewater_proto::rpc;
 
-use super::{AffinityView, BandView, cell, decision, span};
+use super::{AffinityView, BandView, cell, decision, percent, servers, span, top_rows};
 use crate::{
     commands::Context,
     failure::Failure,
@@ -12,7 +12,7 @@ use crate::{
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Verb {
-    /// Show a decision's inputs and score, why each other destination lost, and its forecast against the outcome
+    /// Show a decision's moves, inputs and score, why each other destination lost, and its measured outcome
     Decision {
         /// Decision id
         id: u64,
@@ -26,7 +26,12 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
     let destination = |rpc::DestinationVerdict { server, utilisation, verdict, description }| {
         DestinationView { server, utilization: utilisation, verdict, description }
     };
+    let moves = std::mem::take(&mut found.moves).into_iter();
+    let moves =
+        moves.map(|rpc::SegmentMove { index, source, target }| MoveView { index, source, target });
+    let is_handover = found.action == "handover";
     let view = View {
+        moves: moves.collect(),
         decision: found.into(),
         affinity: grounds.affinity.into(),
         room_for: Some(grounds.room_for).filter(|name| !name.is_empty()),
@@ -46,13 +51,17 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
     line("")?;
     let whose = view.room_for.as_ref().map(|name| format!(" of volume {name}")).unwrap_or_default();
     line(&format!("overload{whose} expected from {}", time(peak_ms)))?;
-    line(&format!("expected duration of the move {}", span(view.expected_duration_ms)))?;
+    if !is_handover {
+        line(&format!("expected duration of the move {}", span(view.expected_duration_ms)))?;
+    }
     line(&format!("load {:.0} requests/s, forecast by model {}", view.current_load, view.model))?;
-    line(&format!("source utilization {:.0}% without the move", 100.0 * view.source_utilization))?;
+    line(&format!("source utilization {} without the move", percent(view.source_utilization)))?;
     if let Some(seconds) = view.slo_p99_seconds {
         line(&format!("SLO p99 {} ms", (seconds * 1e6).round() / 1e3))?;
     }
-    line(&format!("affinity score {}\n", view.affinity.describe()))?;
+    line(&format!("affinity score {}", view.affinity.describe()))?;
+    top_rows(context, &view.moves, "segments")?;
+    line("")?;
     context.output.list(&view.destinations)?;
     if view.destinations_omitted > 0 {
         line(&format!("and {} servers that ranked lower", view.destinations_omitted))?;
@@ -76,6 +85,7 @@ struct View {
     forecast: Vec<StepView>,
     destinations: Vec<DestinationView>,
     destinations_omitted: u32,
+    moves: Vec<MoveView>,
 }
 
 impl Item for View {
@@ -88,6 +98,27 @@ impl Item for View {
 
     fn cells(&self, sizes: Sizes) -> Vec<String> {
         self.decision.cells(sizes)
+    }
+}
+
+/// A segment's servers before and after, with the primary first.
+#[derive(Serialize)]
+struct MoveView {
+    index: u32,
+    source: Vec<u64>,
+    target: Vec<u64>,
+}
+
+impl Item for MoveView {
+    const KIND: &'static str = "SegmentMove";
+    const COLUMNS: &'static [&'static str] = &["SEGMENT", "FROM (PRIMARY FIRST)", "TO"];
+
+    fn name(&self) -> String {
+        self.index.to_string()
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        vec![self.name(), servers(&self.source), servers(&self.target)]
     }
 }
 
@@ -130,6 +161,6 @@ impl Item for DestinationView {
     }
 
     fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.name(), format!("{:.0}%", 100.0 * self.utilization), self.description.clone()]
+        vec![self.name(), percent(self.utilization), self.description.clone()]
     }
 }

@@ -3,8 +3,10 @@
 mod decision;
 mod explain;
 mod models;
+mod outlook;
 mod replay;
 mod replay_html;
+mod report;
 mod show;
 mod status;
 
@@ -13,7 +15,15 @@ use std::time::Duration;
 use serde::Serialize;
 use tidewater_proto::rpc;
 
-use crate::{commands::Context, failure::Failure, units::Span};
+use crate::{
+    commands::Context,
+    failure::Failure,
+    output::{Item, line},
+    units::Span,
+};
+
+/// The most rows of a table that accompanies a command's main result. JSON has all of them.
+const ROWS_MAX: usize = 20;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Noun {
@@ -32,8 +42,10 @@ pub(crate) enum Noun {
 pub(crate) enum Verb {
     /// Change the planner's settings; the others keep their values
     Set(status::SetArgs),
-    /// Show the settings, the state of the models and the affinity scores
+    /// Show the settings, what the planner knows about each server and volume, and what it is waiting for
     Status,
+    /// Sum up the last days: overloads prevented, bytes moved and the highest forecast load
+    Report(report::Args),
     /// Chart a volume's load and its forecast
     Show(show::Args),
     /// Show which model leads each series, and its error
@@ -50,6 +62,7 @@ pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
     match noun {
         Noun::Predict(Verb::Set(args)) => status::set(context, &args).await,
         Noun::Predict(Verb::Status) => status::show(context).await,
+        Noun::Predict(Verb::Report(args)) => report::run(context, &args).await,
         Noun::Predict(Verb::Show(args)) => show::run(context, args).await,
         Noun::Predict(Verb::Models(args)) => models::leaders(context, args).await,
         Noun::Predict(Verb::Accuracy(args)) => models::accuracy(context, args).await,
@@ -62,6 +75,27 @@ pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
 
 fn span(ms: u64) -> String {
     Span(Duration::from_millis(ms)).to_string()
+}
+
+fn percent(fraction: f64) -> String {
+    format!("{:.0}%", 100.0 * fraction)
+}
+
+fn servers(ids: &[u64]) -> String {
+    ids.iter().map(|id| format!("s{id}")).collect::<Vec<_>>().join(",")
+}
+
+/// Prints a blank line and the first rows, if there are any. `rest` describes the rows that are left out.
+fn top_rows(context: &Context, rows: &[impl Item], rest: &str) -> Result<(), Failure> {
+    if rows.is_empty() {
+        return Ok(());
+    }
+    line("")?;
+    context.output.list(&rows[..rows.len().min(ROWS_MAX)])?;
+    match rows.len().saturating_sub(ROWS_MAX) {
+        0 => Ok(()),
+        more => line(&format!("and {more} more {rest}; -o json lists all")),
+    }
 }
 
 /// A table cell. Control characters in a name are escaped, and an absent value is a dash.

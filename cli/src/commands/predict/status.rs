@@ -4,16 +4,18 @@ use clap::ValueEnum;
 use serde::Serialize;
 use tidewater_proto::rpc;
 
-use super::{cell, show::ScoreView, span};
+use super::{
+    cell,
+    outlook::{self, ServerView},
+    show::ScoreView,
+    span, top_rows,
+};
 use crate::{
     commands::{Context, segment::actor},
     failure::Failure,
-    output::{Format, Item, Sizes, line},
+    output::{Format, Item, Sizes},
     units::{ByteSize, Span},
 };
-
-/// The number of volumes and programs in the table. JSON has all of them.
-const ROWS_MAX: usize = 20;
 
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
@@ -24,29 +26,29 @@ pub(crate) struct SetArgs {
     /// Length of one step of the forecasts and the planner, 100ms to 1h (initially 5m)
     #[arg(long, value_name = "DURATION")]
     interval: Option<Span>,
-    /// Minimum time between moves of one volume (initially 24 intervals)
+    /// Minimum time after a migration before the planner copies a segment of that volume (initially 24 intervals)
     #[arg(long, value_name = "DURATION")]
     cooldown: Option<Span>,
-    /// How long a move keeps the source replicas after the switch (initially 2 intervals)
+    /// How long a migration keeps the source replicas after the switch (initially 2 intervals)
     #[arg(long, value_name = "DURATION")]
     probation: Option<Span>,
     /// Bytes that the planner may copy per day (initially 4TiB)
     #[arg(long, value_name = "SIZE")]
     budget: Option<ByteSize>,
-    /// Ignore forecasts and move only after sustained overload
+    /// Ignore forecasts and move segments only on measured overload
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     react_only: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Mode {
-    /// Do not plan; forecasts and scores continue
+    /// Move nothing; learning continues
     Off,
     /// Record decisions and move nothing
     Shadow,
     /// Wait for `decision approve`
     Approve,
-    /// Start the migration
+    /// Hand over primaries and start migrations
     Auto,
 }
 
@@ -90,27 +92,21 @@ pub(super) async fn show(context: &Context) -> Result<(), Failure> {
             drifts: status.drifts,
             requests: status.retrain_requests,
         },
+        waiting_for: status.waiting_for,
+        volumes_with_rhythm: status.volumes_with_rhythm,
+        volumes_tracked: status.volumes,
+        period_ms: status.period_ms,
+        servers: outlook::busiest_first(status.servers),
         volumes: scores.volumes.into_iter().map(ScoreView::from).collect(),
         programs: scores.programs.into_iter().map(program).collect(),
     };
     context.output.one(&view)?;
     if context.output.format == Format::Table {
-        top_rows(context, &view.volumes)?;
-        top_rows(context, &view.programs)?;
+        top_rows(context, &view.servers, "servers with more headroom")?;
+        top_rows(context, &view.volumes, "with lower scores")?;
+        top_rows(context, &view.programs, "with lower scores")?;
     }
     Ok(())
-}
-
-fn top_rows(context: &Context, rows: &[impl Item]) -> Result<(), Failure> {
-    if rows.is_empty() {
-        return Ok(());
-    }
-    line("")?;
-    context.output.list(&rows[..rows.len().min(ROWS_MAX)])?;
-    match rows.len().saturating_sub(ROWS_MAX) {
-        0 => Ok(()),
-        more => line(&format!("and {more} more with lower scores; -o json lists all")),
-    }
 }
 
 #[derive(Serialize)]
@@ -171,6 +167,11 @@ struct StatusView {
     series_refused: u32,
     memory_bytes: u64,
     training: TrainingView,
+    waiting_for: Vec<String>,
+    volumes_with_rhythm: u32,
+    volumes_tracked: u32,
+    period_ms: Option<u64>,
+    servers: Vec<ServerView>,
     volumes: Vec<ScoreView>,
     programs: Vec<ProgramView>,
 }
@@ -198,6 +199,9 @@ impl Item for StatusView {
         "PENDING",
         "SERIES",
         "TRAINING",
+        "RHYTHMS",
+        "PLANS FOR",
+        "WAITING FOR",
     ];
 
     fn name(&self) -> String {
@@ -211,6 +215,8 @@ impl Item for StatusView {
         }
         let TrainingView { backlog, fits, lstm_updates, drifts, .. } = self.training;
         let Self { series, series_refused, steps, .. } = self;
+        let sentences = self.waiting_for.iter().map(|sentence| sentence.trim_end_matches('.'));
+        let waiting_for = sentences.collect::<Vec<_>>().join("; ");
         let memory = sizes.show(self.memory_bytes);
         cells.extend([
             sizes.show(self.budget_left_bytes),
@@ -218,6 +224,9 @@ impl Item for StatusView {
             self.pending_decisions.to_string(),
             format!("{series} in {memory} after {steps} intervals; {series_refused} over the memory limit"),
             format!("{fits} fits, {lstm_updates} LSTM updates, {drifts} drift alarms; {backlog} series waiting"),
+            format!("found in {} of {} volumes", self.volumes_with_rhythm, self.volumes_tracked),
+            cell(self.period_ms.map(span)),
+            if self.waiting_for.is_empty() { "nothing".to_owned() } else { cell(Some(waiting_for)) },
         ]);
         cells
     }

@@ -6,6 +6,7 @@ import { bytes, latency, MISSING, number, percent, servers, time } from "../form
 import { loadChart } from "../load-chart.js";
 
 const PHASES = "planned copying verifying switching probation retiring done rolling-back rolled-back".split(" ");
+const SEGMENTS_SHOWN = 50;
 
 /** @type {(migration: Migration) => HTMLElement} */
 function phase({ state, paused, endedMs, progressPercent }) {
@@ -42,6 +43,34 @@ export async function migrations() {
 /** @type {(seconds: number | null) => string} */
 const gain = (seconds) => (seconds == null ? MISSING : `${number(seconds, 1)} s`);
 
+/**
+ * A handover has no migration, and takes effect when it starts.
+ * @type {(decision: Decision) => string}
+ */
+const progress = ({ action, state, migrationState }) =>
+  action === "handover" && state === "started" ? "handed over" : (migrationState ?? state);
+
+/** @type {(decision: Decision) => string} */
+const latencyChange = ({ before, after }) => `${latency(before.p99Seconds)} → ${latency(after.p99Seconds)}`;
+
+/** @type {(decision: Decision) => string} */
+const loadChange = ({ before, after }) => `${percent(before.utilization)} → ${percent(after.utilization)}`;
+
+/** @type {(decision: Explanation) => HTMLElement} */
+function segmentPanel({ moves }) {
+  const shown = table(
+    moves.slice(0, SEGMENTS_SHOWN),
+    {
+      Segment: (one) => number(one.index),
+      "From (primary first)": (one) => servers(one.source),
+      To: (one) => servers(one.target),
+    },
+    "No segment was recorded.",
+  );
+  const omitted = moves.length > SEGMENTS_SHOWN ? [note(`${moves.length - SEGMENTS_SHOWN} more are not shown.`)] : [];
+  return panel("Segments", shown, ...omitted);
+}
+
 /** @type {(id: string) => Promise<HTMLElement[]>} */
 async function explanation(id) {
   const [decision, all] = await Promise.all([get("explanation", id), get("migrations")]);
@@ -66,13 +95,19 @@ async function explanation(id) {
       facts({
         Volume: link(decision.volume, "volumes", decision.volume),
         Reason: decision.roomFor ? `${decision.reason} for ${decision.roomFor}` : decision.reason,
-        State: decision.migrationState ?? decision.state,
+        Action: decision.action,
+        State: progress(decision),
+        Segments: number(decision.segments),
+        "To copy": bytes(decision.bytes),
         From: servers(decision.sources),
         To: servers(decision.targets),
         "Overload to avoid": gain(decision.promisedGainSeconds),
         "Overload avoided": gain(decision.realisedGainSeconds),
+        "p99 before and after": latencyChange(decision),
+        "Server load before and after": loadChange(decision),
       }),
     ),
+    segmentPanel(decision),
     panel(
       "Inputs",
       facts({
@@ -100,11 +135,15 @@ export async function decisions(id) {
       Decision: (one) => link(`Explain ${one.id}`, "decisions", one.id),
       Volume: (one) => link(one.volume, "volumes", one.volume),
       Reason: (one) => one.reason,
-      State: (one) => one.migrationState ?? one.state,
+      Action: (one) => one.action,
+      Segments: (one) => number(one.segments),
+      State: progress,
       From: (one) => servers(one.sources),
       To: (one) => servers(one.targets),
       Decided: (one) => time(one.createdMs),
       "Peak expected": (one) => time(one.peakMs),
+      p99: latencyChange,
+      "Server load": loadChange,
     },
     "The planner has not proposed any move.",
   );
