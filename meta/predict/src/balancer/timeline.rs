@@ -44,7 +44,7 @@ pub struct Timeline {
     /// The steps of the period that the remaining slots cover; 0 if forecasts are ignored.
     span: usize,
     /// Steps per slot in that period.
-    stride: usize,
+    pub(super) stride: usize,
 }
 
 impl Timeline {

@@ -1,4 +1,4 @@
-//! Proposals and the evidence for them.
+//! The evidence for a proposal.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,21 +15,6 @@ pub enum Reason {
     Reactive,
     /// The volume is quiet and another volume needs its place.
     MakeRoom,
-}
-
-/// A move that the planner recommends.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Proposal {
-    /// The volume's index.
-    pub volume: usize,
-    /// The destination servers, primary first.
-    pub targets: Vec<usize>,
-    /// The bytes to copy. Zero if only the primary moves.
-    pub bytes: u64,
-    /// The cause.
-    pub reason: Reason,
-    /// The evidence.
-    pub explanation: Explanation,
 }
 
 /// The inputs and intermediate results of a proposal. Steps count from the time of the decision.
@@ -94,6 +79,7 @@ pub enum Verdict {
     Farther,
     NeedsCopy,
     Tied,
+    NarrowsStripe,
 }
 
 impl Verdict {
@@ -113,6 +99,7 @@ impl Verdict {
             Self::Farther => "farther from the program",
             Self::NeedsCopy => "would need more data copied",
             Self::Tied => "no better than the chosen servers",
+            Self::NarrowsStripe => "would leave the volume on fewer servers",
         }
     }
 }
@@ -130,6 +117,8 @@ pub enum Hold {
     NoPayback,
     AwaitingRoom,
     Queued,
+    Pinned,
+    AwaitingApproval,
 }
 
 impl Hold {
@@ -143,6 +132,8 @@ impl Hold {
             Self::NoPayback => "the move would gain too little",
             Self::AwaitingRoom => "waiting for a quiet volume to make room",
             Self::Queued => "waiting for other migrations",
+            Self::Pinned => "pinned by an operator's move; `volume unpin` lets replicas move",
+            Self::AwaitingApproval => "a decision is waiting for approval",
         }
     }
 }

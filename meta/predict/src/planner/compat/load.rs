@@ -2,11 +2,9 @@
 
 use std::ops::RangeInclusive;
 
-use super::{Cluster, Policy, Share, Volume};
+use super::{Cluster, Policy, Share, UTILISATION_MAX, Volume};
 use crate::forecast::Quantiles;
 
-/// The utilisation above which a server counts as overloaded.
-pub const UTILISATION_MAX: f64 = 0.8;
 /// The probability of overload at which a move is considered.
 const RISK_MIN: f64 = 0.25;
 /// An SLO that is met now is assumed to hold up to this multiple of the present load.

@@ -6,7 +6,6 @@ use super::{Cluster, Explanation, Policy, Share, load::Loads};
 
 /// A move pays if it realises this share of its promise.
 const PAID_SHARE: f64 = 0.2;
-const DOUBLINGS_MAX: u32 = 5;
 
 /// The measurements over the steps for which a decision promised a gain.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -41,9 +40,4 @@ impl Outcome {
         let due = PAID_SHARE * observed * promise.promised_gain_seconds;
         (observed >= 0.5 && due > 0.0).then_some(self.realised_gain_seconds >= due)
     }
-}
-
-/// Returns the cooldown of a volume whose last `strikes` moves did not pay.
-pub fn cooldown_seconds(base_seconds: u64, strikes: u32) -> u64 {
-    base_seconds.saturating_mul(1 << strikes.min(DOUBLINGS_MAX))
 }

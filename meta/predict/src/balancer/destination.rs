@@ -1,0 +1,186 @@
+//! Chooses the server that receives a replica, by gain, failure domains, striping and proximity.
+
+use super::{
+    Members,
+    draft::{Draft, Key, shares_on},
+    handover::{DISTANCE_PENALTY, LOAD_PENALTY},
+    overload::Overload,
+    table::{Weights, highest},
+};
+use crate::planner::{Destination, Verdict};
+
+/// The number of least loaded servers whose gain is computed.
+const FINALISTS: usize = 12;
+/// The number of rejected servers that an explanation lists.
+const ALTERNATIVES_MAX: usize = 16;
+/// A copy must keep this share of its relief after the cost to the destination.
+const NET_SHARE_MIN: f32 = 0.5;
+/// A volume's stripe may narrow only towards servers that are this many times faster.
+const FASTER: f32 = 2.0;
+/// The share of its rank that a server loses if it holds every segment of the volume.
+const CROWDING_PENALTY: f32 = 0.1;
+
+/// Why a replica moves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// To relieve its server.
+    Relief,
+    /// The same, to a server that has room only once other replicas have left.
+    ReliefIfVacated,
+    /// To make room. This move need not gain anything.
+    Eviction,
+}
+
+/// One server's assessment.
+#[derive(Clone, Copy)]
+pub(super) struct Offer {
+    pub(super) server: usize,
+    pub(super) to: Members,
+    pub(super) gain: f32,
+    /// The highest utilisation during the overload, with the replica.
+    utilisation: f32,
+    obstacle: Option<Verdict>,
+}
+
+/// The search for a server to replace `source` in one segment's set.
+pub(super) struct Search<'a> {
+    pub(super) draft: &'a Draft<'a>,
+    pub(super) key: Key,
+    pub(super) source: usize,
+    pub(super) overload: &'a Overload,
+    pub(super) weights: &'a Weights,
+    pub(super) purpose: Purpose,
+}
+
+impl Search<'_> {
+    /// Assesses every server outside the set. The chosen one, if there is one, comes first.
+    pub(super) fn run(&self) -> Vec<Offer> {
+        let (draft, members) = (self.draft, self.draft.members(self.key));
+        let shares = shares_on(draft.segment(self.key), &members, self.source);
+        let slots: Vec<_> = self.overload.window.slots().collect();
+        let original = draft.segment(self.key).members;
+        let is_new = |s: &u32| !members.contains(s) && !original.contains(s);
+        let offer = |server: u32| {
+            let mut to = members;
+            to.iter_mut().filter(|s| **s as usize == self.source).for_each(|s| *s = server);
+            let (server, volume) = (server as usize, self.key.volume());
+            let loads = slots.iter().map(|&slot| draft.table.with(server, volume, shares, slot));
+            let obstacle = self.obstacle(server, &members);
+            Offer { server, to, gain: 0.0, utilisation: highest(loads), obstacle }
+        };
+        let mut offers: Vec<_> =
+            (0..draft.cluster().servers.len() as u32).filter(is_new).map(offer).collect();
+        let key = |offer: &Offer| (offer.obstacle.is_some(), offer.utilisation.to_bits());
+        offers.sort_by_key(key);
+        let mut best: Option<(f32, usize)> = None;
+        for (position, offer) in offers.iter_mut().enumerate() {
+            if offer.obstacle.is_none() {
+                offer.obstacle = if position < FINALISTS {
+                    self.weigh(offer)
+                } else {
+                    Some(Verdict::LessHeadroom)
+                };
+            }
+            if offer.obstacle.is_none()
+                && let rank = self.rank(offer)
+                && best.is_none_or(|(best, _)| rank > best)
+            {
+                best = Some((rank, position));
+            }
+        }
+        if let Some((_, position)) = best {
+            offers[..=position].rotate_right(1);
+        }
+        offers
+    }
+
+    fn obstacle(&self, index: usize, members: &Members) -> Option<Verdict> {
+        let (draft, volume) = (self.draft, self.key.volume());
+        let servers = &draft.cluster().servers;
+        let (server, source) = (&servers[index], &servers[self.source]);
+        let peers = || members.iter().filter(|&&s| s as usize != self.source);
+        let peers = || peers().map(|&peer| &servers[peer as usize]);
+        let shared = |domains: [u32; 3]| {
+            [1, 2, 3].map(|n| peers().filter(|peer| peer.domains[..n] == domains[..n]).count())
+        };
+        let narrows = || {
+            self.purpose != Purpose::Eviction
+                && server.cost.read * FASTER > source.cost.read
+                && draft.replicas_on(volume, self.source) == 1
+                && draft.replicas_on(volume, index) > 0
+        };
+        let lacks_space = draft.free_bytes[index] < draft.segment(self.key).bytes.into();
+        if !server.accepting {
+            Some(Verdict::Unavailable)
+        } else if peers().any(|peer| peer.host == server.host) {
+            Some(Verdict::SameHost)
+        } else if shared(server.domains) > shared(source.domains) {
+            Some(Verdict::SharedDomain)
+        } else if narrows() {
+            Some(Verdict::NarrowsStripe)
+        } else if !draft.has_migration_slot(index, volume) {
+            Some(Verdict::Migrating)
+        } else {
+            (lacks_space && self.purpose != Purpose::ReliefIfVacated).then_some(Verdict::NoSpace)
+        }
+    }
+
+    /// Computes the offer's gain, and returns its obstacle if the gain does not justify the move.
+    fn weigh(&self, offer: &mut Offer) -> Option<Verdict> {
+        let (relief, harm) = self.draft.effect(self.key, &offer.to, self.weights);
+        offer.gain = relief - harm;
+        let fits = match self.purpose {
+            Purpose::Eviction => offer.utilisation <= self.draft.table.limit(offer.server),
+            _ => offer.gain > NET_SHARE_MIN * relief,
+        };
+        (!fits || self.draft.backfires(self.key, &offer.to, self.source))
+            .then_some(Verdict::NoHeadroom)
+    }
+
+    fn distance(&self, offer: &Offer) -> f32 {
+        let leads = offer.to[0] as usize == offer.server;
+        if leads { self.draft.distance(self.key.volume(), offer.server) } else { 0.0 }
+    }
+
+    fn rank(&self, offer: &Offer) -> f32 {
+        let held = self.draft.replicas_on(self.key.volume(), offer.server);
+        let crowding = held as f32 / self.draft.volume(self.key).segments.len() as f32;
+        let penalty = DISTANCE_PENALTY * self.distance(offer)
+            + LOAD_PENALTY * offer.utilisation.min(1.0)
+            + CROWDING_PENALTY * crowding;
+        offer.gain - penalty * offer.gain.abs().max(1e-6)
+    }
+
+    /// Lists the chosen server, then the closest alternatives with the reason why each lost.
+    pub(super) fn explain(&self, offers: &[Offer]) -> Vec<Destination> {
+        let Some(winner) = chosen(offers) else { return Vec::new() };
+        let verdict = |offer: &Offer| match offer.obstacle {
+            Some(obstacle) => obstacle,
+            None if offer.server == winner.server => {
+                let leads = winner.to[0] as usize == winner.server;
+                if leads { Verdict::Primary } else { Verdict::Secondary }
+            }
+            None if offer.gain < winner.gain || offer.utilisation > winner.utilisation + 0.01 => {
+                Verdict::LessHeadroom
+            }
+            None if self.distance(offer) > self.distance(&winner) => Verdict::Farther,
+            None => Verdict::Tied,
+        };
+        let entry = |offer: &Offer| Destination {
+            server: self.draft.cluster().servers[offer.server].name.clone(),
+            utilisation: offer.utilisation.into(),
+            verdict: verdict(offer),
+        };
+        offers.iter().take(1 + ALTERNATIVES_MAX).map(entry).collect()
+    }
+}
+
+/// The winner among the offers of a search.
+pub(super) fn chosen(offers: &[Offer]) -> Option<Offer> {
+    offers.first().copied().filter(|offer| offer.obstacle.is_none())
+}
+
+/// Whether a server that is free of other obstacles is busy with other migrations.
+pub(super) fn is_queued(offers: &[Offer]) -> bool {
+    offers.iter().any(|offer| offer.obstacle == Some(Verdict::Migrating))
+}

@@ -1,0 +1,323 @@
+//! The placement that a round is working on, with a journal of its changes so that they can be undone.
+
+use std::collections::BTreeMap;
+
+use super::{
+    Cluster, Members, Policy, Segment, Timeline, Volume,
+    overload::Overload,
+    table::{Shares, Table, Weights},
+    timeline::{MARGIN_STEPS, PAYBACK_STEPS},
+};
+use crate::planner::{Destination, Hold, Reason};
+
+/// The number of migrations that one server takes part in at a time.
+const MIGRATIONS_MAX: u32 = 2;
+/// The round-trip time at which a server counts as half-way distant.
+const DISTANCE_SECONDS: f64 = 0.001;
+
+/// A segment, by the index of its volume and its position in that volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    volume: u32,
+    segment: u32,
+}
+
+impl Key {
+    pub(super) fn volume(self) -> usize {
+        self.volume as usize
+    }
+
+    pub(super) fn segment(self) -> usize {
+        self.segment as usize
+    }
+}
+
+/// One handover, or the replacement of one replica.
+#[derive(Clone, Debug)]
+pub(super) struct Change {
+    pub(super) key: Key,
+    pub(super) from: Members,
+    pub(super) to: Members,
+    /// The overload that the change is for.
+    pub(super) overload: Overload,
+    pub(super) reason: Reason,
+    /// The volume that needs the room, for a change that makes room.
+    pub(super) room_for: Option<usize>,
+    /// The change is planned for a later round. Until then it keeps other changes out of its way.
+    pub(super) deferred: bool,
+    /// The assessment of the possible destinations.
+    pub(super) destinations: Vec<Destination>,
+}
+
+impl Change {
+    /// The server that loses a replica and the server that gains it, unless this is a handover.
+    pub(super) fn replacement(&self) -> Option<(usize, usize)> {
+        let only_in = |a: &Members, b: &Members| a.iter().copied().find(|s| !b.contains(s));
+        Some((only_in(&self.from, &self.to)? as usize, only_in(&self.to, &self.from)? as usize))
+    }
+}
+
+/// The shares of a segment's load that `server` receives under `members`.
+pub(super) fn shares_on(segment: &Segment, members: &Members, server: usize) -> Shares {
+    match members.iter().position(|&member| member as usize == server) {
+        Some(0) => [segment.reads, segment.writes],
+        Some(_) => [0.0, segment.writes],
+        None => [0.0; 2],
+    }
+}
+
+/// The change of each server's shares when a segment goes from one placement to another.
+pub(super) fn transfers<'a>(
+    segment: &'a Segment,
+    from: &'a Members,
+    to: &'a Members,
+) -> impl Iterator<Item = (usize, Shares)> + 'a {
+    let servers = from.iter().chain(to.iter().filter(|server| !from.contains(server)));
+    let transfer = move |&server: &u32| {
+        let [old, new] = [from, to].map(|members| shares_on(segment, members, server as usize));
+        (server as usize, [new[0] - old[0], new[1] - old[1]])
+    };
+    servers.map(transfer).filter(|(_, shares)| shares.iter().any(|share| share.abs() > 0.0))
+}
+
+pub(super) struct Draft<'a> {
+    pub(super) table: Table<'a>,
+    pub(super) policy: &'a Policy,
+    /// The segments that each server held at the start.
+    pub(super) residents: Vec<Vec<Key>>,
+    pub(super) journal: Vec<Change>,
+    /// The positions in the journal of each segment's changes.
+    changes: BTreeMap<Key, Vec<usize>>,
+    /// Negative while a server waits for room to be made.
+    pub(super) free_bytes: Vec<i128>,
+    /// The number of replicas that are replaced, by server involved and volume.
+    claims: Vec<BTreeMap<usize, usize>>,
+    /// The same by volume.
+    copies: BTreeMap<usize, usize>,
+    /// The number of replicas of a volume on each server, for the volumes that have been counted.
+    stripes: BTreeMap<usize, BTreeMap<usize, usize>>,
+    pub(super) copied_bytes: u64,
+    pub(super) handovers: usize,
+    pub(super) held: BTreeMap<usize, Hold>,
+}
+
+impl<'a> Draft<'a> {
+    pub(super) fn new(table: Table<'a>, policy: &'a Policy) -> Self {
+        let Cluster { servers, volumes } = table.cluster;
+        let mut residents = vec![Vec::new(); servers.len()];
+        for (volume, Volume { segments, .. }) in (0..).zip(volumes) {
+            for (segment, Segment { members, .. }) in (0..).zip(segments) {
+                for &server in members.iter() {
+                    residents[server as usize].push(Key { volume, segment });
+                }
+            }
+        }
+        Self {
+            table,
+            policy,
+            residents,
+            journal: Vec::new(),
+            changes: BTreeMap::new(),
+            free_bytes: servers.iter().map(|server| server.free_bytes.into()).collect(),
+            claims: vec![BTreeMap::new(); servers.len()],
+            copies: BTreeMap::new(),
+            stripes: BTreeMap::new(),
+            copied_bytes: 0,
+            handovers: 0,
+            held: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn cluster(&self) -> &'a Cluster {
+        self.table.cluster
+    }
+
+    pub(super) fn timeline(&self) -> &'a Timeline {
+        self.table.timeline
+    }
+
+    pub(super) fn volume(&self, key: Key) -> &'a Volume {
+        &self.cluster().volumes[key.volume()]
+    }
+
+    pub(super) fn segment(&self, key: Key) -> &'a Segment {
+        &self.volume(key).segments[key.segment()]
+    }
+
+    pub(super) fn last_change(&self, key: Key) -> Option<&Change> {
+        Some(&self.journal[*self.changes.get(&key)?.last()?])
+    }
+
+    pub(super) fn members(&self, key: Key) -> Members {
+        self.last_change(key).map_or(self.segment(key).members, |change| change.to)
+    }
+
+    /// Whether the segment may change in this round.
+    pub(super) fn is_open(&self, key: Key) -> bool {
+        !self.segment(key).fixed && self.last_change(key).is_none_or(|change| !change.deferred)
+    }
+
+    /// How much the volume's overload matters, from 0.5 to 3.
+    pub(super) fn priority(&self, volume: usize) -> f32 {
+        let volume = &self.cluster().volumes[volume];
+        (0.5 + volume.affinity.score() / 100.0) * if volume.objective.is_some() { 2.0 } else { 1.0 }
+    }
+
+    pub(super) fn hold(&mut self, volume: usize, hold: Hold) {
+        self.held.entry(volume).or_insert(hold);
+    }
+
+    /// The number of the volume's replicas that this round replaces.
+    pub(super) fn copies_of(&self, volume: usize) -> usize {
+        self.copies.get(&volume).copied().unwrap_or(0)
+    }
+
+    /// Whether the round may start, or has already planned, a migration of the volume.
+    pub(super) fn may_migrate(&self, volume: usize) -> bool {
+        self.copies.contains_key(&volume) || self.copies.len() < self.policy.migrations
+    }
+
+    /// Whether `server` can take part in this round's migration of the volume.
+    pub(super) fn has_migration_slot(&self, server: usize, volume: usize) -> bool {
+        let claims = &self.claims[server];
+        self.cluster().servers[server].migrations + (claims.len() as u32) < MIGRATIONS_MAX
+            || claims.contains_key(&volume)
+    }
+
+    /// Counts the volume's replicas on each server, for [`Self::replicas_on`].
+    pub(super) fn count_replicas(&mut self, volume: usize) {
+        if self.stripes.contains_key(&volume) {
+            return;
+        }
+        let mut counts = BTreeMap::new();
+        for segment in 0..self.cluster().volumes[volume].segments.len() as u32 {
+            for &server in self.members(Key { volume: volume as u32, segment }).iter() {
+                *counts.entry(server as usize).or_default() += 1;
+            }
+        }
+        self.stripes.insert(volume, counts);
+    }
+
+    pub(super) fn replicas_on(&self, volume: usize, server: usize) -> usize {
+        self.stripes.get(&volume).and_then(|counts| counts.get(&server)).copied().unwrap_or(0)
+    }
+
+    /// The cost that a change of the segment's placement removes from some servers, and adds to others.
+    pub(super) fn effect(&self, key: Key, to: &Members, weights: &Weights) -> (f32, f32) {
+        let from = self.members(key);
+        let changes = transfers(self.segment(key), &from, to)
+            .map(|(server, shares)| self.table.change(server, key.volume(), shares, weights));
+        changes.fold((0.0, 0.0), |(relief, harm), c| (relief - c.min(0.0), harm + c.max(0.0)))
+    }
+
+    /// Whether moving the segment's load from `source` to `to` would soon overload a server more than it
+    /// relieves `source`. Such a move would undo one that was made for an imminent peak.
+    pub(super) fn backfires(&self, key: Key, to: &Members, source: usize) -> bool {
+        let (table, from, volume) = (&self.table, self.members(key), key.volume());
+        let mut receivers = transfers(self.segment(key), &from, to).filter(|t| t.0 != source);
+        receivers.any(|(server, shares)| {
+            (1..=MARGIN_STEPS + PAYBACK_STEPS).any(|slot| {
+                let (old, new) =
+                    (table.row(server)[slot], table.with(server, volume, shares, slot));
+                let allowed = (table.row(source)[slot] / table.limit(source)).max(1.0);
+                new > old + 0.05 && new > allowed * table.limit_with(server, volume)
+            })
+        })
+    }
+
+    /// Returns 0 to 1. An unmeasured server takes the time of the measured one nearest to it.
+    pub(super) fn distance(&self, volume: usize, index: usize) -> f32 {
+        let Cluster { servers, volumes } = self.cluster();
+        let closeness = |other: usize| {
+            let (peer, server) = (&servers[other], &servers[index]);
+            let levels = (0..3).take_while(|&level| peer.domains[level] == server.domains[level]);
+            (other == index, peer.host == server.host, levels.count())
+        };
+        let nearest = volumes[volume].round_trips.iter().max_by_key(|(other, _)| closeness(*other));
+        nearest.map_or(0.0, |&(other, seconds)| {
+            let seconds = seconds + DISTANCE_SECONDS * (3 - closeness(other).2).pow(2) as f64 / 4.0;
+            (seconds / (seconds + DISTANCE_SECONDS)).max(0.0) as f32
+        })
+    }
+
+    /// The steps needed to copy `bytes` and then to wait `extra_seconds`.
+    pub(super) fn steps(&self, bytes: u64, extra_seconds: f64) -> usize {
+        let seconds = bytes as f64 / self.policy.bytes_per_second + extra_seconds;
+        ((seconds / self.timeline().step_seconds).ceil() as usize).clamp(1, 1 << 24)
+    }
+
+    /// The steps that a migration of `bytes` takes from start to end.
+    pub(super) fn duration(&self, bytes: u64) -> usize {
+        self.steps(bytes, self.policy.probation_seconds)
+    }
+
+    /// Changes the placement of a segment to relieve `overload`, and returns the journal entry.
+    pub(super) fn apply(&mut self, key: Key, to: Members, overload: &Overload) -> &mut Change {
+        let is_reactive = overload.has_begun || self.timeline().period().is_none();
+        let change = Change {
+            key,
+            from: self.members(key),
+            to,
+            overload: overload.clone(),
+            reason: if is_reactive { Reason::Reactive } else { Reason::Predicted },
+            room_for: None,
+            deferred: false,
+            destinations: Vec::new(),
+        };
+        self.account(&change, true);
+        self.changes.entry(key).or_default().push(self.journal.len());
+        self.journal.push_mut(change)
+    }
+
+    /// Undoes the changes from position `first` of the journal on.
+    pub(super) fn undo(&mut self, first: usize) {
+        for change in self.journal.split_off(first).iter().rev() {
+            self.changes.entry(change.key).or_default().pop();
+            self.account(change, false);
+        }
+    }
+
+    /// Leaves the changes from position `first` of the journal on to a later round.
+    pub(super) fn defer(&mut self, first: usize, hold: Hold) {
+        for position in first..self.journal.len() {
+            self.journal[position].deferred = true;
+            self.hold(self.journal[position].key.volume(), hold);
+        }
+    }
+
+    fn account(&mut self, change: &Change, forward: bool) {
+        let (segment, volume) = (self.segment(change.key), change.key.volume());
+        let (from, to) = if forward { (change.from, change.to) } else { (change.to, change.from) };
+        for (server, shares) in transfers(segment, &from, &to) {
+            self.table.shift(server, volume, shares);
+        }
+        let Some((source, destination)) = change.replacement() else {
+            self.handovers = if forward { self.handovers + 1 } else { self.handovers - 1 };
+            return;
+        };
+        // The source's space is not credited, because it is freed only when the migration ends.
+        if forward {
+            self.free_bytes[destination] -= i128::from(segment.bytes);
+            self.copied_bytes += segment.bytes;
+        } else {
+            self.free_bytes[destination] += i128::from(segment.bytes);
+            self.copied_bytes -= segment.bytes;
+        }
+        count(&mut self.copies, volume, forward);
+        count(&mut self.claims[source], volume, forward);
+        count(&mut self.claims[destination], volume, forward);
+        if let Some(counts) = self.stripes.get_mut(&volume) {
+            count(counts, source, !forward);
+            count(counts, destination, forward);
+        }
+    }
+}
+
+/// Raises or lowers a counter. Counters of zero are absent.
+fn count(counters: &mut BTreeMap<usize, usize>, key: usize, up: bool) {
+    let counter = counters.entry(key).or_default();
+    *counter = if up { *counter + 1 } else { *counter - 1 };
+    if *counter == 0 {
+        counters.remove(&key);
+    }
+}

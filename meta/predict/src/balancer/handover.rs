@@ -1,0 +1,141 @@
+//! Relieves a server by handing primaries to other members, which copies nothing.
+
+use std::collections::BinaryHeap;
+
+use super::{
+    Freedom, Goal, Members,
+    draft::{Draft, Key},
+    overload::Overload,
+    table::highest,
+    timeline::MARGIN_STEPS,
+};
+use crate::planner::{Destination, Hold, Verdict};
+
+/// Handovers stop at this share of the limit. The margin absorbs the demand that a saturated server hides.
+const RELIEVED: f32 = 0.6;
+/// A handover must keep this share of its relief after the cost to the new primary.
+const NET_SHARE_MIN: f32 = 0.15;
+/// Segments that gain less than this share of the best one stay.
+const TAIL_SHARE: f32 = 0.1;
+/// The gain, in steps at saturation, that a server's handovers must reach together.
+const GAIN_MIN: f32 = 0.05;
+/// The number of a server's busiest primaries that are considered.
+const CANDIDATES_MAX: usize = 1_024;
+/// The share of its rank that the most distant server loses.
+pub(super) const DISTANCE_PENALTY: f32 = 0.2;
+/// The same for the busiest server, which decides among those on which the load costs nothing.
+pub(super) const LOAD_PENALTY: f32 = 0.1;
+
+/// The best handover of one segment.
+struct Offer {
+    to: Members,
+    gain: f32,
+    rank: f32,
+}
+
+/// Hands primaries of the overloaded server over, the one that gains most first.
+pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) {
+    let (server, first) = (overload.server, draft.journal.len());
+    if draft.handovers >= draft.policy.handovers {
+        return;
+    }
+    // The bits of positive floats sort as the floats do.
+    let ranked = |key| Some((offer(draft, key, overload, goal)?.rank.to_bits(), key));
+    let mut queue: BinaryHeap<_> = candidates(draft, server).filter_map(ranked).collect();
+    let (mut total, mut best) = (0.0, 0.0_f32);
+    while let Some((_, key)) = queue.pop()
+        && draft.handovers < draft.policy.handovers
+        && goal.exceeds(&draft.table, server, RELIEVED)
+    {
+        let Some(offer) = offer(draft, key, overload, goal) else { continue };
+        // Earlier handovers have lowered this gain. It waits for its turn unless it is still close to the best.
+        if queue.peek().is_some_and(|&(next, _)| offer.rank < 0.9 * f32::from_bits(next)) {
+            queue.push((offer.rank.to_bits(), key));
+            continue;
+        }
+        if offer.gain < TAIL_SHARE * best && !goal.exceeds(&draft.table, server, 1.0) {
+            break;
+        }
+        (total, best) = (total + offer.gain, best.max(offer.gain));
+        let destinations = assess(draft, key, &offer.to, overload);
+        draft.apply(key, offer.to, overload).destinations = destinations;
+    }
+    if total < GAIN_MIN * draft.timeline().step_seconds as f32 {
+        draft.undo(first);
+    } else if goal.is_timed() && overload.steps.start > MARGIN_STEPS {
+        draft.defer(first, Hold::TooEarly);
+    }
+}
+
+/// The busiest segments that `server` leads and may hand over.
+fn candidates(draft: &Draft<'_>, server: usize) -> impl Iterator<Item = Key> + use<> {
+    let led = draft.residents[server].iter().filter_map(|&key| {
+        let is_allowed = draft.members(key)[0] as usize == server
+            && !matches!(draft.volume(key).freedom, Freedom::Vetoed | Freedom::Pending)
+            && draft.is_open(key)
+            && draft.last_change(key).is_none_or(|change| change.replacement().is_none());
+        let load = draft.table.peak_load(server, key.volume(), [draft.segment(key).reads, 0.0]);
+        (is_allowed && load > 0.0).then_some((load, key))
+    });
+    let mut led: Vec<_> = led.collect();
+    led.sort_by(|a, b| b.0.total_cmp(&a.0));
+    led.into_iter().take(CANDIDATES_MAX).map(|(_, key)| key)
+}
+
+fn led_by(mut members: Members, position: usize) -> Members {
+    members[..=position].rotate_right(1);
+    members
+}
+
+/// The highest utilisation of `server` during the overload if it received the segment's reads.
+fn utilisation(draft: &Draft<'_>, key: Key, server: usize, overload: &Overload) -> f32 {
+    let (volume, shares) = (key.volume(), [draft.segment(key).reads, 0.0]);
+    highest(overload.window.slots().map(|slot| draft.table.with(server, volume, shares, slot)))
+}
+
+fn offer(draft: &Draft<'_>, key: Key, overload: &Overload, goal: &Goal) -> Option<Offer> {
+    let (members, volume) = (draft.members(key), key.volume());
+    let offers = (1..members.len()).filter_map(|position| {
+        let (server, to) = (members[position] as usize, led_by(members, position));
+        if !draft.cluster().servers[server].accepting {
+            return None;
+        }
+        let (relief, harm) = draft.effect(key, &to, goal.weights());
+        let gain = relief - harm;
+        let pays = gain > NET_SHARE_MIN * relief && !draft.backfires(key, &to, overload.server);
+        pays.then(|| {
+            let penalty = DISTANCE_PENALTY * draft.distance(volume, server)
+                + LOAD_PENALTY * utilisation(draft, key, server, overload).min(1.0);
+            Offer { to, gain, rank: gain * draft.priority(volume) * (1.0 - penalty) }
+        })
+    });
+    offers.max_by(|a, b| a.rank.total_cmp(&b.rank))
+}
+
+/// Lists the new primary, then the other members with the reason why each lost.
+fn assess(draft: &Draft<'_>, key: Key, to: &Members, overload: &Overload) -> Vec<Destination> {
+    let (winner, volume) = (to[0] as usize, key.volume());
+    let winning = utilisation(draft, key, winner, overload);
+    let others = to.iter().map(|&server| server as usize).filter(|&s| s != overload.server);
+    let entry = |server: usize| {
+        let utilisation = utilisation(draft, key, server, overload);
+        let verdict = if server == winner {
+            Verdict::Primary
+        } else if !draft.cluster().servers[server].accepting {
+            Verdict::Unavailable
+        } else if utilisation > draft.table.limit_with(server, volume) {
+            Verdict::NoHeadroom
+        } else if utilisation <= winning
+            && draft.distance(volume, server) > draft.distance(volume, winner)
+        {
+            Verdict::Farther
+        } else if (utilisation - winning).abs() < 0.01 {
+            Verdict::Tied
+        } else {
+            Verdict::LessHeadroom
+        };
+        let server = draft.cluster().servers[server].name.clone();
+        Destination { server, utilisation: utilisation.into(), verdict }
+    };
+    others.map(entry).collect()
+}

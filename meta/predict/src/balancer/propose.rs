@@ -1,0 +1,116 @@
+//! Groups a round's changes into proposals, and explains them.
+
+use std::collections::BTreeMap;
+
+use super::{
+    Members, Move, Proposal,
+    draft::{Change, Draft, transfers},
+    overload::Basis,
+    table::Shares,
+};
+use crate::{
+    forecast::Quantiles,
+    planner::{Explanation, Reason},
+};
+
+/// The changes of one volume that are carried out together.
+struct Group<'a> {
+    /// The change that explains the others.
+    first: &'a Change,
+    /// The placement before and after, by the segment's position.
+    segments: BTreeMap<usize, (Members, Members)>,
+}
+
+/// Returns the proposals for the changes that start now: all handovers, then all migrations.
+pub(super) fn proposals(draft: &Draft<'_>) -> Vec<Proposal> {
+    let mut groups: [Vec<Group<'_>>; 2] = Default::default();
+    for change in draft.journal.iter().filter(|change| !change.deferred) {
+        let groups = &mut groups[usize::from(change.replacement().is_some())];
+        let found = groups.iter().position(|group| group.first.key.volume() == change.key.volume());
+        let group = match found {
+            Some(position) => &mut groups[position],
+            None => groups.push_mut(Group { first: change, segments: BTreeMap::new() }),
+        };
+        group.segments.entry(change.key.segment()).or_insert((change.from, change.to)).1 =
+            change.to;
+    }
+    let groups = groups.into_iter().flatten().filter_map(|mut group| {
+        group.segments.retain(|_, (from, to)| {
+            from[0] != to[0] || to.iter().any(|server| !from.contains(server))
+        });
+        (!group.segments.is_empty()).then_some(group)
+    });
+    groups.map(|group| proposal(draft, &group)).collect()
+}
+
+fn proposal(draft: &Draft<'_>, group: &Group<'_>) -> Proposal {
+    let Change { key, overload, reason, room_for, destinations, .. } = group.first;
+    let (index, volume, table) = (key.volume(), draft.volume(*key), &draft.table);
+    let (mut bytes, mut moved) = (0, BTreeMap::<usize, (Shares, f32)>::new());
+    for (&position, (from, to)) in &group.segments {
+        let segment = &volume.segments[position];
+        for (server, shares) in transfers(segment, from, to) {
+            let (sum, amount) = moved.entry(server).or_default();
+            *sum = [sum[0] + shares[0], sum[1] + shares[1]];
+            *amount += shares[0] + shares[1];
+        }
+        // An idle replica counts a little, so that its servers are named too.
+        for (own, other, sign) in [(from, to, -1.0), (to, from, 1.0)] {
+            for &server in own.iter().filter(|server| !other.contains(server)) {
+                moved.entry(server as usize).or_default().1 += sign * 1e-6;
+                bytes += if sign > 0.0 { segment.bytes.max(1) } else { 0 };
+            }
+        }
+    }
+    let ranked = |sign: f32| {
+        let mut servers: Vec<_> = moved.iter().filter(|(_, (_, n))| sign * n > 0.0).collect();
+        servers.sort_by(|a, b| (sign * b.1.1).total_cmp(&(sign * a.1.1)));
+        servers.into_iter().map(|(&server, _)| server).collect()
+    };
+    // The gain is what undoing the proposal would cost, which is also how the ledger measures it.
+    let undone = moved.iter().map(|(&server, (shares, _))| {
+        table.change(server, index, shares.map(|share| -share), &overload.window)
+    });
+    let promises = *reason != Reason::MakeRoom && overload.basis != Basis::Bursts;
+    let band = |step| match overload.basis {
+        Basis::Forecast => volume.load.demand.at(step),
+        Basis::Rhythm | Basis::Bursts => earlier_cycles(draft, index, step),
+    };
+    let considered = if bytes > 0 { draft.cluster().servers.len() } else { 0 };
+    let explanation = Explanation {
+        affinity: volume.affinity,
+        room_for: room_for.map(|other| draft.cluster().volumes[other].name.clone()),
+        step_seconds: draft.timeline().step_seconds,
+        peak_step: overload.steps.start,
+        duration_steps: if bytes > 0 { draft.duration(bytes) } else { 0 },
+        first_step: overload.steps.start,
+        current_load: volume.load.demand.at(0).p50,
+        forecast: overload.steps.clone().map(band).collect(),
+        slo_p99_seconds: volume.objective.and_then(|objective| objective.p99),
+        source_utilisation: overload.utilisation.into(),
+        promised_gain_seconds: if promises { undone.sum::<f32>().max(0.0).into() } else { 0.0 },
+        destinations_omitted: considered
+            .saturating_sub(group.first.from.len() + destinations.len()),
+        destinations: destinations.clone(),
+    };
+    let moves = group.segments.iter().map(|(&segment, &(_, target))| Move { segment, target });
+    Proposal {
+        volume: index,
+        moves: moves.collect(),
+        bytes,
+        sources: ranked(-1.0),
+        targets: ranked(1.0),
+        reason: *reason,
+        explanation,
+    }
+}
+
+/// The lowest, median and highest load of the volume at the phase of `step`.
+fn earlier_cycles(draft: &Draft<'_>, volume: usize, step: usize) -> Quantiles {
+    let [reads, writes] = draft.table.rates(volume);
+    let slots = draft.timeline().cycle_slots_at(step);
+    let mut loads: Vec<_> = slots.map(|slot| reads[slot] + writes[slot]).collect();
+    let p50 = crate::median(&mut loads).unwrap_or(0.0);
+    let [p20, p90] = [loads.first(), loads.last()].map(|load| load.copied().unwrap_or(0.0));
+    Quantiles { p20, p50, p90 }
+}
