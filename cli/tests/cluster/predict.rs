@@ -155,6 +155,9 @@ fn a_volume_moves_on_a_forecast_of_its_next_peak() {
         assert!(fixture.ok(view)["items"][0]["affinity"].as_f64() > Some(40.0), "{view}");
     }
     pin("predict", "predict show", &steady(shown));
+    let report =
+        fixture.await_output("predict report", |report| report.to_string().contains("ytesMoved"));
+    pin("predict", "predict report", &steady(report));
     for command in ["predict status", "predict models", "predict accuracy", "predict retrain"] {
         pin("predict", command, &steady(fixture.ok(command)));
     }

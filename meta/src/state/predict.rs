@@ -1,12 +1,13 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! The planner's settings, decisions and limits. Table tags 30 to 39 are reserved for them.
 //!
-//! Models and forecasts are not replicated. `apply` sees only integers, and enforces the byte budget and the
-//! cooldown whatever a leader proposes (INV-PLAN).
+//! Models and forecasts are not replicated. `apply` sees only integers, and enforces the byte budget, the
+//! cooldown and the rate of handovers whatever a leader proposes (INV-PLAN).
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use serde::{Deserialize, Serialize};
+use tidewater_predict::balancer::defaults;
 use tidewater_proto::{
     feature_level,
     ids::{ServerId, VolumeId},
@@ -22,15 +23,20 @@ use crate::predict::planner::cooldown_seconds;
 pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 pub(crate) const INTERVALS_MS: RangeInclusive<u64> = 100..=3_600_000;
 const INTERVAL_DEFAULT_MS: u64 = 300_000;
-const COOLDOWN_DEFAULT_STEPS: u64 = 24;
-const PROBATION_DEFAULT_STEPS: u64 = 2;
-const BUDGET_DEFAULT_BYTES: u64 = 4 << 40;
+/// The planner may hand over this many primaries at once, and after that one per `HANDOVER_REFILL_MS`.
+const HANDOVERS_BURST: u64 = 1_024;
+const HANDOVER_REFILL_MS: u64 = 50;
+/// The number of days for which the report has records.
+pub(crate) const DAYS_MAX: u64 = 90;
 
 tables! {
     settings: Single => Choices = 30,
     decisions: u64 => DecisionRow = 31,
     standings: VolumeId => Standing = 32,
     totals: Single => Totals = 33,
+    handovers: Single => HandoverUse = 34,
+    /// By the number of days since the Unix epoch.
+    days: u64 => Day = 35,
 }
 
 /// What happens to a move that the planner recommends.
@@ -43,7 +49,7 @@ pub(crate) enum Mode {
     Shadow,
     /// The decision waits for an operator.
     Approve,
-    /// The migration starts at once.
+    /// The decision is carried out at once.
     Auto,
 }
 
@@ -111,16 +117,58 @@ pub(crate) struct Totals {
     pub(crate) spent_ms: u64,
 }
 
+/// The part of the handover allowance that was in use at `at_ms`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HandoverUse {
+    pub(crate) used: u64,
+    pub(crate) at_ms: u64,
+}
+
+/// What the planner did and achieved on one day, or in a part of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Day {
+    /// Times that a server would have been overloaded without the planner's moves, and was not.
+    pub(crate) prevented: u64,
+    pub(crate) prevented_ms: u64,
+    /// Time for which servers were overloaded, summed over servers.
+    pub(crate) overloaded_ms: u64,
+    pub(crate) handovers: u64,
+    pub(crate) migrations: u64,
+    pub(crate) bytes: u64,
+    /// The highest forecast utilisation in percent, and its server.
+    pub(crate) peak: Option<(u32, ServerId)>,
+}
+
+impl Day {
+    pub(crate) fn plus(self, other: Self) -> Self {
+        Self {
+            prevented: self.prevented.saturating_add(other.prevented),
+            prevented_ms: self.prevented_ms.saturating_add(other.prevented_ms),
+            overloaded_ms: self.overloaded_ms.saturating_add(other.overloaded_ms),
+            handovers: self.handovers.saturating_add(other.handovers),
+            migrations: self.migrations.saturating_add(other.migrations),
+            bytes: self.bytes.saturating_add(other.bytes),
+            peak: self.peak.max(other.peak),
+        }
+    }
+}
+
 /// The planner's record of one volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Standing {
-    /// When a move was last started or vetoed.
+    /// When a migration was last started, or any decision vetoed.
     pub(crate) acted_ms: Option<u64>,
-    /// When a move was last recorded in shadow mode.
+    /// When a migration was last recorded in shadow mode.
     pub(crate) shadowed_ms: Option<u64>,
     /// Consecutive moves that did not pay.
     pub(crate) strikes: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) vetoed_ms: Option<u64>,
+    /// When a handover was last recorded in shadow mode.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) shadowed_handover_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,13 +198,36 @@ impl Status {
 pub(crate) struct Recommendation {
     pub(crate) volume: VolumeId,
     pub(crate) reason: Reason,
-    /// With the primary first.
+    /// The servers that give up load, the one that gives up most first.
     pub(crate) sources: Vec<ServerId>,
-    /// With the primary first.
+    /// The servers that take load, the one that takes most first.
     pub(crate) targets: Vec<ServerId>,
     pub(crate) bytes: u64,
     /// The evidence as JSON. It contains floats, so `apply` treats it as opaque text.
     pub(crate) evidence: String,
+    /// In ascending order of segment index. Empty in the whole-volume decisions of feature level 1.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) moves: Vec<SegmentMove>,
+}
+
+impl Recommendation {
+    /// Whether only primaries change, which needs no migration.
+    pub(crate) fn is_handover(&self) -> bool {
+        let keeps_members = |step: &SegmentMove| is_same_set(&step.source, &step.target);
+        !self.moves.is_empty() && self.moves.iter().all(keeps_members)
+    }
+}
+
+/// The servers of one segment before and after a decision, each with the primary first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SegmentMove {
+    pub(crate) index: u32,
+    pub(crate) source: Vec<ServerId>,
+    pub(crate) target: Vec<ServerId>,
+}
+
+pub(crate) fn is_same_set(left: &[ServerId], right: &[ServerId]) -> bool {
+    left.len() == right.len() && left.iter().all(|server| right.contains(server))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -193,6 +264,16 @@ pub(crate) enum Op {
         id: u64,
         start: Box<Start>,
     },
+    /// Records a decision that only hands over primaries. In auto mode it also carries it out.
+    HandOver {
+        recommendation: Recommendation,
+    },
+    ApproveHandover {
+        id: u64,
+        actor: String,
+    },
+    /// Adds the leader's measurements to the present day.
+    Tally(Day),
     Veto {
         id: u64,
         actor: String,
@@ -208,6 +289,12 @@ pub(crate) enum Op {
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         match self {
+            Self::Decide { recommendation, .. } if !recommendation.moves.is_empty() => {
+                feature_level::SEGMENT_PLANNING
+            }
+            Self::HandOver { .. } | Self::ApproveHandover { .. } | Self::Tally(_) => {
+                feature_level::SEGMENT_PLANNING
+            }
             Self::Set { .. }
             | Self::Retrain { .. }
             | Self::Decide { .. }
@@ -232,9 +319,9 @@ impl State {
         Settings {
             mode: chosen.mode.unwrap_or(if is_new { Mode::Auto } else { Mode::Shadow }),
             interval_ms,
-            cooldown_ms: chosen.cooldown_ms.unwrap_or(COOLDOWN_DEFAULT_STEPS * interval_ms),
-            probation_ms: chosen.probation_ms.unwrap_or(PROBATION_DEFAULT_STEPS * interval_ms),
-            budget_bytes_per_day: chosen.budget_bytes_per_day.unwrap_or(BUDGET_DEFAULT_BYTES),
+            cooldown_ms: chosen.cooldown_ms.unwrap_or(defaults::COOLDOWN_STEPS * interval_ms),
+            probation_ms: chosen.probation_ms.unwrap_or(defaults::PROBATION_STEPS * interval_ms),
+            budget_bytes_per_day: chosen.budget_bytes_per_day.unwrap_or(defaults::BUDGET_BYTES),
             react_only: chosen.react_only.unwrap_or(false),
         }
     }
@@ -268,19 +355,58 @@ impl State {
     }
 
     /// The start of the volume's cooldown. `moved_ms` is its entry in [`Self::last_moves`].
-    pub(crate) fn resting_since(&self, volume: VolumeId, moved_ms: Option<u64>) -> Option<u64> {
+    fn resting_since(&self, volume: VolumeId, moved_ms: Option<u64>) -> Option<u64> {
         let standing = self.standing(volume);
         let shadowed =
             standing.shadowed_ms.filter(|_| self.predict_settings().mode == Mode::Shadow);
         moved_ms.max(standing.acted_ms).max(shadowed)
     }
 
-    /// The time until the planner may move `volume` again.
+    /// The number of primaries that the planner may hand over at `now_ms`.
+    pub(crate) fn handovers_left(&self, now_ms: u64) -> u64 {
+        let last = self.predict.handovers.get(&Single).copied().unwrap_or_default();
+        let used = last.used.saturating_sub(elapsed_ms(last.at_ms, now_ms) / HANDOVER_REFILL_MS);
+        HANDOVERS_BURST.saturating_sub(used)
+    }
+
+    /// The record of the allowance after `count` more handovers.
+    pub(crate) fn handover_use(&self, count: u64, now_ms: u64) -> HandoverUse {
+        HandoverUse { used: HANDOVERS_BURST - self.handovers_left(now_ms) + count, at_ms: now_ms }
+    }
+
+    /// Whether a veto within the cooldown keeps the planner away from `volume`.
+    pub(crate) fn is_vetoed(&self, volume: VolumeId, now_ms: u64) -> bool {
+        self.is_within_cooldown(self.standing(volume).vetoed_ms, now_ms)
+    }
+
+    /// Whether shadow mode has recorded a handover of `volume` within the cooldown. Nothing moves in that mode, so
+    /// every round would repeat the decision.
+    pub(crate) fn has_shadowed_handover(&self, volume: VolumeId, now_ms: u64) -> bool {
+        self.predict_settings().mode == Mode::Shadow
+            && self.is_within_cooldown(self.standing(volume).shadowed_handover_ms, now_ms)
+    }
+
+    fn is_within_cooldown(&self, since_ms: Option<u64>, now_ms: u64) -> bool {
+        since_ms
+            .is_some_and(|since| elapsed_ms(since, now_ms) < self.predict_settings().cooldown_ms)
+    }
+
+    /// The time until the planner may migrate `volume` again.
     pub(crate) fn cooldown_left_ms(&self, volume: VolumeId, now_ms: u64) -> u64 {
+        self.cooldown_after(volume, self.last_moves().get(&volume).copied(), now_ms)
+    }
+
+    /// The same, given the volume's entry in [`Self::last_moves`].
+    pub(crate) fn cooldown_after(
+        &self,
+        volume: VolumeId,
+        moved_ms: Option<u64>,
+        now_ms: u64,
+    ) -> u64 {
         let base_ms = self.predict_settings().cooldown_ms;
         // The doubling does not depend on the unit.
         let cooldown_ms = cooldown_seconds(base_ms, self.standing(volume).strikes);
-        let since = self.resting_since(volume, self.last_moves().get(&volume).copied());
+        let since = self.resting_since(volume, moved_ms);
         since.map_or(0, |since| cooldown_ms.saturating_sub(elapsed_ms(since, now_ms)))
     }
 

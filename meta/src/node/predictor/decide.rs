@@ -1,31 +1,35 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Derives the planner's policy from the replicated state, and turns its proposals into recommendations.
+//! Derives the planner's policy from the replicated state, and turns its proposals into commands.
 
 use serde::{Deserialize, Serialize};
 
-use super::{input::Input, models::Models, outlook::HORIZON};
+use tidewater_predict::{
+    balancer::{Policy, Proposal, defaults},
+    forecast::Model,
+    planner::{self, Explanation},
+};
+use tidewater_proto::{
+    feature_level::SEGMENT_PLANNING,
+    ids::{SegmentId, ServerId},
+};
+
+use super::{
+    gauges::Gauges,
+    input::{Input, Sources},
+    ledger::Measured,
+};
 use crate::{
-    predict::{
-        forecast::Model,
-        planner::{self, Explanation, Policy, Proposal},
-    },
-    schedule::migration::request::{Destination, Request},
+    schedule::migration::request::{self, Destination, Request},
     state::{
         State,
-        apply::predict::PENDING_MAX,
-        migration::{Phase, Reason, Spec},
-        predict::{DecisionRow, Recommendation},
+        apply::predict::{ACTOR, PENDING_MAX},
+        migration::{Phase, Reason, Spec, placement_of},
+        predict::{DecisionRow, Op, Recommendation, SegmentMove, is_same_set},
     },
 };
 
-const PAYBACK_STEPS: usize = 6;
-const MARGIN_STEPS: usize = 3;
-/// The planner starts no move while this many migrations run.
-const RUNNING_MAX: usize = 16;
 /// The number of finished migrations from which the copy rate is estimated.
 const MEASURED_MAX: usize = 16;
-/// The copy rate before any is measured. It weighs as much as one second of copying.
-const PRIOR_BYTES_PER_SECOND: f64 = 50.0 * 1_048_576.0;
 const PRIOR_OVERHEAD_SECONDS: f64 = 2.0;
 /// Up to this much of a migration's duration counts as independent of its size.
 const OVERHEAD_SECONDS_MAX: f64 = 5.0;
@@ -38,8 +42,8 @@ pub(crate) struct Evidence {
     pub(crate) time_ms: u64,
     pub(crate) model: Option<Model>,
     pub(crate) explanation: Explanation,
-    /// Each source's server id and its shares of the reads and the writes.
-    pub(super) shares: Vec<(u64, f32, f32)>,
+    /// The load in the overload that the decision reacts to, or else in the last period.
+    pub(crate) before: Option<Measured>,
 }
 
 impl Evidence {
@@ -60,7 +64,8 @@ impl Evidence {
 /// The copy rate in bytes per second and the fixed seconds of a migration, from those that finished recently.
 pub(crate) fn migration_speed(state: &State) -> (f64, f64) {
     let finished = state.migrations.history.iter().rev().map(|(_, row)| row);
-    let (mut bytes, mut seconds) = (PRIOR_BYTES_PER_SECOND, 1.0);
+    // The default rate weighs as much as one second of copying.
+    let (mut bytes, mut seconds) = (defaults::COPY_BYTES_PER_SECOND, 1.0);
     let (mut overhead, mut count) = (PRIOR_OVERHEAD_SECONDS, 1.0);
     for row in finished.filter(|row| row.phase == Phase::Done && row.bytes > 0).take(MEASURED_MAX) {
         let between = |from, to| {
@@ -76,56 +81,111 @@ pub(crate) fn migration_speed(state: &State) -> (f64, f64) {
     (bytes / seconds, overhead / count)
 }
 
+/// Whether the state accepts decisions.
+pub(super) fn is_possible(state: &State) -> bool {
+    state.feature_level() >= SEGMENT_PLANNING && state.restoring().is_none()
+}
+
 pub(super) fn policy(state: &State, wall_ms: u64) -> Policy {
-    let settings = state.predict_settings();
     let (bytes_per_second, overhead_seconds) = migration_speed(state);
-    let may_run = RUNNING_MAX.saturating_sub(state.migrations.running.len());
+    let may_run = defaults::MIGRATIONS.saturating_sub(state.migrations.running.len());
+    let may_wait = PENDING_MAX.saturating_sub(state.pending_decisions().count());
+    let handovers = defaults::HANDOVERS.min(state.handovers_left(wall_ms) as usize);
     Policy {
-        step_seconds: settings.interval_ms as f64 / 1e3,
-        horizon: HORIZON,
-        payback_steps: PAYBACK_STEPS,
-        margin_steps: MARGIN_STEPS,
         bytes_per_second,
-        probation_seconds: settings.probation_ms as f64 / 1e3 + overhead_seconds,
-        cooldown_seconds: settings.cooldown_ms.div_ceil(1_000),
+        probation_seconds: state.predict_settings().probation_ms as f64 / 1e3 + overhead_seconds,
         budget_bytes: state.budget_left(wall_ms),
-        moves: may_run.min(PENDING_MAX.saturating_sub(state.pending_decisions().count())),
-        react_only: settings.react_only,
+        migrations: may_run.min(may_wait),
+        handovers: if may_wait > 0 { handovers } else { 0 },
     }
 }
 
-pub(super) fn recommend(input: &Input, models: &Models, proposal: Proposal) -> Recommendation {
-    let (id, shares) =
-        (input.volumes[proposal.volume], &input.cluster.volumes[proposal.volume].shares);
-    let evidence = Evidence {
-        time_ms: models.time_ms,
-        model: models.volumes.get(&id).and_then(|volume| volume.outlook.model),
-        explanation: proposal.explanation,
-        shares: shares.iter().map(|s| (input.servers[s.server].0, s.reads, s.writes)).collect(),
-    };
-    Recommendation {
-        volume: id,
-        reason: match proposal.reason {
-            planner::Reason::Reactive => Reason::Reactive,
-            planner::Reason::MakeRoom => Reason::MakeRoom,
-            _ => Reason::Predicted,
-        },
-        sources: shares.iter().map(|share| input.servers[share.server]).collect(),
-        targets: proposal.targets.iter().map(|&server| input.servers[server]).collect(),
-        bytes: proposal.bytes,
-        evidence: serde_json::to_string(&evidence).unwrap_or_default(),
+/// The circumstances of a planning round.
+pub(super) struct Occasion<'a> {
+    pub(super) sources: &'a Sources<'a>,
+    pub(super) input: &'a Input,
+    pub(super) gauges: &'a Gauges,
+    /// The end of the newest step.
+    pub(super) time_ms: u64,
+}
+
+impl Occasion<'_> {
+    /// The command that records and carries out `proposal`, unless the state has since ruled it out.
+    pub(super) fn command(&self, proposal: Proposal, model: Option<Model>) -> Option<Op> {
+        let recommendation = self.recommend(proposal, model);
+        let Sources { live, detector, now, wall_ms, stored_bytes, .. } = *self.sources;
+        let state = &live.read().state;
+        if recommendation.is_handover() {
+            let is_repeated = state.has_shadowed_handover(recommendation.volume, wall_ms);
+            return (!is_repeated).then_some(Op::HandOver { recommendation });
+        }
+        match request::plan(
+            state,
+            detector,
+            now,
+            &request(state, &recommendation, ACTOR),
+            stored_bytes,
+        ) {
+            Ok(start) => Some(Op::Decide { recommendation, start: start.into() }),
+            Err(rejected) => {
+                tracing::info!(%rejected, "cannot carry out a recommended move");
+                None
+            }
+        }
+    }
+
+    fn recommend(&self, proposal: Proposal, model: Option<Model>) -> Recommendation {
+        let Proposal { volume, moves, bytes, sources, targets, reason, mut explanation } = proposal;
+        let (input, segments) = (self.input, &self.input.cluster.volumes[volume].segments);
+        let ids = |servers: Vec<usize>| servers.into_iter().map(|s| input.servers[s]).collect();
+        let set = |members: &[u32]| members.iter().map(|&s| input.servers[s as usize]).collect();
+        let moves = moves.iter().map(|planned| SegmentMove {
+            index: segments[planned.segment].index,
+            source: set(&segments[planned.segment].members),
+            target: set(&planned.target),
+        });
+        let mut recommendation = Recommendation {
+            volume: input.volumes[volume],
+            reason: match reason {
+                planner::Reason::Reactive => Reason::Reactive,
+                planner::Reason::MakeRoom => Reason::MakeRoom,
+                _ => Reason::Predicted,
+            },
+            sources: ids(sources),
+            targets: ids(targets),
+            bytes,
+            evidence: String::new(),
+            moves: moves.collect(),
+        };
+        let before = if recommendation.reason == Reason::Reactive {
+            // A copy cannot relieve an overload that is under way before its migration ends.
+            explanation.first_step = explanation.first_step.max(explanation.duration_steps);
+            self.gauges.lately(&recommendation, 3)
+        } else {
+            self.gauges.in_period(&recommendation)
+        };
+        let evidence = Evidence { time_ms: self.time_ms, model, explanation, before: Some(before) };
+        recommendation.evidence = serde_json::to_string(&evidence).unwrap_or_default();
+        recommendation
     }
 }
 
-/// The migration that carries out a recommendation.
+/// The migration that carries out a recommendation. It leaves out the segments whose members have changed since.
 pub(crate) fn request(state: &State, recommendation: &Recommendation, actor: &str) -> Request {
-    let &Recommendation { volume, reason, ref targets, bytes, .. } = recommendation;
-    let destination = if bytes == 0 {
-        let indexes = state.segments_of(volume, 0).map(|record| record.segment.index);
-        Destination::Exact(indexes.map(|index| (index, targets.clone())).collect())
-    } else {
-        // Segments that are first written later follow the volume to these servers.
-        Destination::Servers(targets.clone())
+    let &Recommendation { volume, reason, ref targets, ref moves, bytes, .. } = recommendation;
+    let is_current = |planned: &&SegmentMove| {
+        let record = state.segment(SegmentId { volume, index: planned.index });
+        record.is_some_and(|record| is_same_set(&placement_of(record), &planned.source))
+    };
+    let exact =
+        |targets: Vec<(u32, Vec<ServerId>)>| Destination::Exact(targets.into_iter().collect());
+    // A decision without moves was made at feature level 1, and places the whole volume on its targets.
+    let destination = match (&moves[..], bytes) {
+        ([], 0) => exact(
+            state.segments_of(volume, 0).map(|r| (r.segment.index, targets.clone())).collect(),
+        ),
+        ([], _) => Destination::Servers(targets.clone()),
+        _ => exact(moves.iter().filter(is_current).map(|m| (m.index, m.target.clone())).collect()),
     };
     let probation_ms = state.predict_settings().probation_ms;
     Request {

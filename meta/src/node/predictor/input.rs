@@ -1,28 +1,29 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Builds the planner's view of the cluster from the replicated state, the forecasts and the server estimates.
+//! Builds the planner's view of the cluster from the replicated state, the volumes' loads and the server estimates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tidewater_predict::{
+    affinity::Affinity,
+    balancer::{Cluster, Freedom, Load, Segment, Server, Volume},
+    planner::Objective,
+};
 use tidewater_proto::ids::{SegmentId, ServerId, VolumeId};
 
-use super::{
-    capacity::Capacities,
-    models::{Models, VolumeModel},
-    profile::Recent,
-};
+use super::gauges::Gauge;
 use crate::{
     health::{
         detector::{Detector, Liveness, Millis},
         fleet,
+        load_map::VolumePeak,
     },
     node::live::Live,
-    predict::planner::{Cluster, Demand, Objective, Server, Share, Volume},
     schedule::{migration::request::usable_bytes, placement::Needs},
     state::{
         State,
         index::is_settled,
         migration::{Phase, placement_of},
-        predict::elapsed_ms,
+        predict::{Status, elapsed_ms},
         rows::VolumeRow,
         slo::Slo,
     },
@@ -30,19 +31,35 @@ use crate::{
 
 /// Segments read per acquisition of the state lock, so that Raft can apply entries in between.
 const BATCH: usize = 4_096;
-/// A saturated server answers fewer requests than its clients would send. Their demand counts as this much higher.
-const HIDDEN_DEMAND: f32 = 1.25;
+/// A primary that was handed over stays for this many telemetry intervals, in which its effect is measured. The
+/// time doubles with each further handover of the segment within `RECENT_FRAMES`.
+const REST_FRAMES: u64 = 3;
+const RECENT_FRAMES: u64 = 200;
+const DOUBLINGS_MAX: u32 = 5;
 
-/// Everything that the planner's view is built from.
-pub(super) struct Sources<'a> {
-    pub(super) live: &'a Live,
-    pub(super) detector: &'a Detector,
-    pub(super) now: Millis,
-    pub(super) wall_ms: u64,
-    pub(super) models: &'a Models,
-    pub(super) stored_bytes: &'a dyn Fn(SegmentId) -> Option<u64>,
+/// Everything but the load that the planner's view is built from.
+pub(crate) struct Sources<'a> {
+    pub(crate) live: &'a Live,
+    pub(crate) detector: &'a Detector,
+    pub(crate) now: Millis,
+    pub(crate) wall_ms: u64,
+    pub(crate) stored_bytes: &'a dyn Fn(SegmentId) -> Option<u64>,
     /// The round-trip times in seconds from a client host.
-    pub(super) round_trips: &'a dyn Fn(&str) -> Vec<(ServerId, f64)>,
+    pub(crate) round_trips: &'a dyn Fn(&str) -> Vec<(ServerId, f64)>,
+}
+
+/// The measured or forecast load of a volume that is not idle.
+pub(super) struct Activity<'a> {
+    pub(super) load: Load,
+    /// The mean size of a read and of a write.
+    pub(super) request_bytes: [f32; 2],
+    /// The shares of the reads and of the writes that the busiest segments receive. The others share the rest.
+    pub(super) hot: BTreeMap<u32, [f32; 2]>,
+    pub(super) affinity: Affinity,
+    /// The program that sends most of the requests.
+    pub(super) program: Option<&'a str>,
+    /// Whether the present load meets an SLO.
+    pub(super) meets: Box<dyn Fn(Slo) -> bool + 'a>,
 }
 
 /// The planner's view, with the ids behind its indexes. Both lists of ids are sorted.
@@ -51,24 +68,27 @@ pub(super) struct Input {
     pub(super) cluster: Cluster,
     pub(super) servers: Vec<ServerId>,
     pub(super) volumes: Vec<VolumeId>,
+    /// The peak of each volume that is not idle.
+    pub(super) peaks: BTreeMap<VolumeId, VolumePeak>,
 }
 
 impl Input {
-    /// Builds the planner's input, and updates the server capacity estimates from the measured load.
-    pub(super) fn build(sources: &Sources<'_>, capacities: &mut Capacities) -> Self {
-        let (mut builder, ids) = {
+    /// Builds the view of the volumes `ids`, which must be sorted.
+    pub(super) fn build<'a>(
+        sources: &Sources<'_>,
+        gauges: &BTreeMap<ServerId, Gauge>,
+        ids: Vec<VolumeId>,
+        activity: impl Fn(VolumeId) -> Option<Activity<'a>>,
+    ) -> Self {
+        let mut builder = {
             let state = &sources.live.read().state;
-            let builder = Builder {
+            Builder {
                 sources,
-                capacities,
-                input: servers(state, sources),
+                input: servers(state, sources, gauges),
                 last_moves: state.last_moves(),
                 pending: state.pending_decisions().map(|row| row.recommendation.volume).collect(),
-                requests: BTreeMap::new(),
-                copying: BTreeSet::new(),
-            };
-            let volumes = state.volumes.iter().filter(|(_, row)| row.trashed.is_none());
-            (builder, volumes.map(|(&id, _)| id).collect::<Vec<_>>())
+                resting: resting(state, sources.wall_ms),
+            }
         };
         let mut ids = ids.into_iter().peekable();
         while ids.peek().is_some() {
@@ -76,32 +96,22 @@ impl Input {
             while segments < BATCH
                 && let Some(id) = ids.next()
             {
-                segments += 1 + state.index.placed(id) as usize;
-                if let Some(row) = state.volumes.get(&id) {
-                    builder.add_volume(state, row);
+                segments += 16 + state.index.placed(id) as usize;
+                if let Some(row) = state.volumes.get(&id).filter(|row| row.trashed.is_none()) {
+                    builder.add_volume(state, row, activity(id));
                 }
             }
         }
-        let Builder { mut input, requests, copying, .. } = builder;
-        for (index, requests) in requests {
-            let id = input.servers[index];
-            if !copying.contains(&id) && input.cluster.servers[index].migrations == 0 {
-                capacities.learn(id, requests);
-            }
-        }
-        for (server, &id) in input.cluster.servers.iter_mut().zip(&input.servers) {
-            (server.capacity, server.latency) = (capacities.capacity(id), capacities.latency(id));
-        }
-        input
+        builder.input
     }
 
-    pub(super) fn server_index(&self, id: ServerId) -> Option<usize> {
+    fn server_index(&self, id: ServerId) -> Option<usize> {
         self.servers.binary_search(&id).ok()
     }
 }
 
-/// An input with servers only. Their capacity and latency are not yet set.
-fn servers(state: &State, sources: &Sources<'_>) -> Input {
+/// An input with servers only.
+fn servers(state: &State, sources: &Sources<'_>, gauges: &BTreeMap<ServerId, Gauge>) -> Input {
     let (detector, now) = (sources.detector, sources.now);
     let candidates = fleet::candidates(state, detector, now).into_iter();
     let candidates: BTreeMap<_, _> = candidates.map(|c| (c.server, c)).collect();
@@ -111,10 +121,11 @@ fn servers(state: &State, sources: &Sources<'_>) -> Input {
         let next = numbers.len() as u32;
         *numbers.entry(label).or_insert(next)
     };
-    let mut input = Input::default();
+    let (mut input, unknown) = (Input::default(), Gauge::default());
     for (&id, row) in state.servers.iter() {
         let (candidate, place) = (candidates.get(&id), &row.topology);
-        let has_host = own_host && !place.host.is_empty();
+        let (gauge, has_host) =
+            (gauges.get(&id).unwrap_or(&unknown), own_host && !place.host.is_empty());
         let free = usable_bytes(row, detector).saturating_sub(*reserved.get(&id).unwrap_or(&0));
         let running = state.migrations.running.iter().map(|(_, migration)| migration);
         let involved = running.filter(|m| m.sources.contains(&id) || m.destinations.contains(&id));
@@ -123,132 +134,137 @@ fn servers(state: &State, sources: &Sources<'_>) -> Input {
             name: id.to_string(),
             host: number(if has_host { format!("host {}", place.host) } else { id.to_string() }),
             domains: [&place.region, &place.zone, &place.rack].map(|name| number(name.clone())),
+            cost: gauge.estimate.cost,
+            latency: gauge.estimate.latency,
+            background: gauge.background(),
+            proven: gauge.proven(),
             free_bytes: if candidate.is_some_and(|c| c.low) { 0 } else { free },
+            // A server that does not report its load would look idle.
             accepting: candidate.is_some_and(|c| !c.slow)
+                && gauge.estimate.utilisation.is_some()
                 && detector.judge(id, now) == Liveness::Alive,
             migrations: involved.count() as u32,
-            ..Server::default()
         });
     }
     input
 }
 
+/// The segments whose primary was handed over too recently to move again.
+fn resting(state: &State, wall_ms: u64) -> BTreeSet<SegmentId> {
+    let frame_ms = state.telemetry_interval_ms();
+    let mut handovers = BTreeMap::<SegmentId, (u32, u64)>::new();
+    for (_, row) in state.predict.decisions.iter() {
+        let (decision, age_ms) = (&row.recommendation, elapsed_ms(row.created_ms, wall_ms));
+        if row.status == Status::Started
+            && age_ms < RECENT_FRAMES * frame_ms
+            && decision.is_handover()
+        {
+            for done in &decision.moves {
+                let segment = SegmentId { volume: decision.volume, index: done.index };
+                let (count, _) = handovers.get(&segment).copied().unwrap_or_default();
+                handovers.insert(segment, (count + 1, age_ms));
+            }
+        }
+    }
+    handovers.retain(|_, (count, age_ms)| {
+        *age_ms < (REST_FRAMES * frame_ms) << (*count - 1).min(DOUBLINGS_MAX)
+    });
+    handovers.into_keys().collect()
+}
+
 struct Builder<'a> {
     sources: &'a Sources<'a>,
-    capacities: &'a Capacities,
     input: Input,
     last_moves: BTreeMap<VolumeId, u64>,
     pending: BTreeSet<VolumeId>,
-    /// The measured request rate, by server index.
-    requests: BTreeMap<usize, f64>,
-    /// Servers that take part in a repair.
-    copying: BTreeSet<ServerId>,
-}
-
-/// One server's part of a volume, before it is divided by the totals.
-#[derive(Default)]
-struct Part {
-    reads: f32,
-    writes: f32,
-    bytes: u64,
+    resting: BTreeSet<SegmentId>,
 }
 
 impl Builder<'_> {
-    fn add_volume(&mut self, state: &State, row: &VolumeRow) {
-        let model = self.sources.models.volumes.get(&row.id);
-        let Some(mut volume) = self.place(state, row, model) else { return };
-        volume.name.clone_from(&row.name);
-        volume.busy |= state.migrations.running.contains(&row.id) || self.pending.contains(&row.id);
-        volume.strikes = state.standing(row.id).strikes;
-        let since = state.resting_since(row.id, self.last_moves.get(&row.id).copied());
-        volume.rested_seconds = since.map(|since| elapsed_ms(since, self.sources.wall_ms) / 1_000);
-        if let Some(model) = model {
-            volume.affinity = model.outlook.affinity;
-            volume.write_fraction = model.profile.write_fraction();
-            let mut saturated = false;
-            for share in &volume.shares {
-                let weight = volume.weight(share);
-                *self.requests.entry(share.server).or_default() +=
-                    weight * f64::from(model.outlook.demand.latest);
-                saturated |=
-                    weight > 0.5 && self.capacities.is_saturated(self.input.servers[share.server]);
+    fn add_volume(&mut self, state: &State, row: &VolumeRow, activity: Option<Activity<'_>>) {
+        let Some(segments) = self.segments(state, row).filter(|all| !all.is_empty()) else {
+            return;
+        };
+        let freedom = self.freedom(state, row.id);
+        let mut volume = Volume { name: row.name.clone(), segments, freedom, ..Volume::default() };
+        if let Some(Activity { load, request_bytes, hot, affinity, program, meets }) = activity {
+            let others = volume.segments.iter().filter(|s| !hot.contains_key(&s.index)).count();
+            let rest = [0, 1].map(|kind| {
+                let known: f32 = hot.values().map(|shares| shares[kind]).sum();
+                (1.0 - known).max(0.0) / others.max(1) as f32
+            });
+            for segment in &mut volume.segments {
+                [segment.reads, segment.writes] = *hot.get(&segment.index).unwrap_or(&rest);
             }
-            let factor = if saturated { HIDDEN_DEMAND } else { 1.0 };
-            volume.demand = model.outlook.demand.combined(&Demand::default(), factor);
+            let rates = [&load.reads, &load.writes].map(|r| r.iter().copied().fold(0.0, f32::max));
+            self.input.peaks.insert(row.id, VolumePeak { rates, request_bytes, hot, rest });
+            [volume.read_bytes, volume.write_bytes] = request_bytes;
+            (volume.load, volume.affinity) = (load, affinity);
             volume.objective = state.slo_of(row.id).map(|slo| Objective {
                 p99: slo.p99_us.map(|micros| micros as f64 / 1e6),
-                met: model.profile.recent.iter().any(|step| meets(slo, step, saturated)),
+                met: meets(slo),
             });
-            volume.round_trips = self.round_trips(state, row.id, model);
+            volume.round_trips = self.round_trips(state, row.id, program);
         }
         self.input.volumes.push(row.id);
         self.input.cluster.volumes.push(volume);
     }
 
-    /// A volume with its size and placement, or `None` if no segment is placed.
-    fn place(
-        &mut self,
-        state: &State,
-        row: &VolumeRow,
-        model: Option<&VolumeModel>,
-    ) -> Option<Volume> {
+    fn freedom(&self, state: &State, id: VolumeId) -> Freedom {
+        let wall_ms = self.sources.wall_ms;
+        if self.pending.contains(&id) {
+            Freedom::Pending
+        } else if state.is_vetoed(id, wall_ms) {
+            Freedom::Vetoed
+        } else if state.migrations.running.contains(&id) {
+            Freedom::Migrating
+        } else if state.migrations.homes.contains(&id) {
+            Freedom::Pinned
+        } else if state.cooldown_after(id, self.last_moves.get(&id).copied(), wall_ms) > 0 {
+            Freedom::Cooling
+        } else {
+            Freedom::Free
+        }
+    }
+
+    /// The volume's segments without their load, or `None` if one is on a server that has just registered.
+    fn segments(&self, state: &State, row: &VolumeRow) -> Option<Vec<Segment>> {
         let segment_bytes = state.cluster()?.segment_bytes;
-        let hot = model.map_or(&[][..], |model| &model.outlook.segments);
-        // The requests that the busiest segments do not account for are spread evenly.
-        let rest = (1.0 - hot.iter().map(|(_, share)| share).sum::<f32>()).max(1e-6);
-        let rest = rest / state.index.placed(row.id).max(1) as f32;
         let migration = state.migrations.running.get(&row.id);
         let is_advancing = migration.is_some_and(|migration| migration.phase != Phase::RollingBack);
-        let (mut parts, mut total, mut busy) = (BTreeMap::<_, Part>::new(), Part::default(), false);
+        let mut segments = Vec::with_capacity(state.index.placed(row.id) as usize);
         for record in state.segments_of(row.id, 0) {
             let index = record.segment.index;
             let length = row.size_bytes.saturating_sub(u64::from(index) * segment_bytes);
             let stored = (self.sources.stored_bytes)(record.segment);
-            let bytes = stored.unwrap_or(length.min(segment_bytes)).max(1);
-            let weight = rest + hot.iter().find(|hot| hot.0 == index).map_or(0.0, |hot| hot.1);
-            let intent = state.migrations.intent(record.segment).filter(|_| is_advancing);
-            let servers = intent.map_or_else(|| placement_of(record), |i| i.target.clone());
-            if !record.learners.is_empty() {
-                self.copying.extend(record.members.iter().map(|member| member.server));
-                self.copying.extend(record.learners.iter().map(|learner| learner.server));
-            }
-            busy |= !is_settled(record);
-            total.writes += weight;
-            total.bytes += bytes;
-            for (slot, server) in servers.into_iter().enumerate() {
-                let part = parts.entry(self.input.server_index(server)?).or_default();
-                part.reads += if slot == 0 { weight } else { 0.0 };
-                part.writes += weight;
-                part.bytes += bytes;
-            }
+            let intent = migration.and_then(|_| state.migrations.intent(record.segment));
+            let servers = match intent {
+                Some(intent) if is_advancing => intent.target.clone(),
+                Some(intent) => intent.source.clone(),
+                None => placement_of(record),
+            };
+            let members = servers.into_iter().map(|id| Some(self.input.server_index(id)? as u32));
+            segments.push(Segment {
+                index,
+                members: members.collect::<Option<_>>()?,
+                bytes: stored.unwrap_or(length.min(segment_bytes)).max(1),
+                fixed: intent.is_some()
+                    || !is_settled(record)
+                    || self.resting.contains(&record.segment),
+                ..Segment::default()
+            });
         }
-        let share = |(server, part): (usize, Part)| Share {
-            server,
-            reads: part.reads / total.writes,
-            writes: part.writes / total.writes,
-            data: (part.bytes as f64 / total.bytes as f64) as f32,
-        };
-        let mut shares: Vec<_> = parts.into_iter().map(share).collect();
-        shares.sort_by(|a, b| b.reads.total_cmp(&a.reads));
-        let (bytes, replicas) = (total.bytes, row.replicas.into());
-        (bytes > 0).then(|| Volume { bytes, replicas, shares, busy, ..Volume::default() })
+        Some(segments)
     }
 
     /// The round-trip times from the host of the volume's busiest program.
-    fn round_trips(&self, state: &State, id: VolumeId, model: &VolumeModel) -> Vec<(usize, f64)> {
+    fn round_trips(&self, state: &State, id: VolumeId, program: Option<&str>) -> Vec<(usize, f64)> {
         let holders =
             state.attachments_of(id).filter(|a| !a.is_probe()).map(|attachment| &attachment.holder);
-        let holder = holders.max_by_key(|holder| Some(holder.program.as_str()) == model.program());
+        let holder = holders.max_by_key(|holder| Some(holder.program.as_str()) == program);
         let times =
             holder.map(|holder| (self.sources.round_trips)(&holder.host)).unwrap_or_default();
         let indexed = |(server, seconds)| Some((self.input.server_index(server)?, seconds));
         times.into_iter().filter_map(indexed).collect()
     }
-}
-
-/// Whether one step met `slo`. A low throughput misses it only while a server holds the clients back.
-fn meets(slo: Slo, step: &Recent, saturated: bool) -> bool {
-    let reaches = |floor: Option<u64>, rate: f32| floor.is_none_or(|floor| rate >= floor as f32);
-    let is_served = reaches(slo.iops, step.requests) && reaches(slo.bytes_per_second, step.bytes);
-    slo.p99_us.is_none_or(|p99| step.p99_seconds * 1e6 <= p99 as f32) && (is_served || !saturated)
 }

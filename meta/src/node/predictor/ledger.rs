@@ -1,71 +1,147 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Follows each decision through the steps for which it promised a gain, and then settles it.
+//! Follows each decision through the time for which it promised a gain, and then settles it.
 //!
 //! Every meta node keeps these measurements, so a new leader can settle the decisions of its predecessor.
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::ids::{ServerId, VolumeId};
+use serde::{Deserialize, Serialize};
+use tidewater_predict::balancer::{HORIZON, overload_cost};
+use tidewater_proto::ids::{SegmentId, ServerId};
 
-use super::{decide::Evidence, input::Input, outlook::HORIZON};
+use super::{decide::Evidence, gauges::Gauges, usage::requests_at};
 use crate::{
-    predict::planner::{Outcome, Policy, Share},
     state::{
         State,
-        migration::Phase,
-        predict::{Op, Status},
+        migration::{Phase, Reason, placement_of},
+        predict::{DecisionRow, Op, Status},
     },
+    telemetry::Frame,
 };
 
+/// A move pays if it prevents this share of the overload that it promised to prevent.
+const PAID_SHARE: f64 = 0.2;
+
+/// The worst load of a volume and of a decision's servers during some time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Measured {
+    pub(crate) p99_seconds: Option<f32>,
+    pub(crate) utilisation: Option<f32>,
+}
+
+impl Measured {
+    fn or_worse(self, other: Self) -> Self {
+        let higher = |a: Option<f32>, b| a.into_iter().chain(b).reduce(f32::max);
+        Self {
+            p99_seconds: higher(self.p99_seconds, other.p99_seconds),
+            utilisation: higher(self.utilisation, other.utilisation),
+        }
+    }
+}
+
+/// The measurements over the steps for which a decision promised a gain, stored with it as JSON.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Outcome {
+    /// The volume's measured load at each step of the promise, where observed.
+    pub(crate) actual: Vec<Option<f32>>,
+    /// The overload that the old placement would have added under the measured load.
+    pub(crate) realised_gain_seconds: f64,
+    pub(crate) after: Option<Measured>,
+}
+
 struct Entry {
-    volume: VolumeId,
     evidence: Evidence,
-    outcome: Outcome,
+    /// The sum of the volume's request rates and the number of frames, by step of the promise.
+    sums: Vec<(f32, f32)>,
+    realised_gain_seconds: f64,
+    after: Option<Measured>,
 }
 
 /// The decisions that are not yet settled, by id.
 #[derive(Default)]
 pub(super) struct Ledger(BTreeMap<u64, Entry>);
 
-impl Ledger {
-    /// Starts following new decisions and drops settled ones.
-    pub(super) fn refresh(&mut self, state: &State) {
-        let decisions = &state.predict.decisions;
-        self.0.retain(|id, _| decisions.get(id).is_some_and(|row| row.outcome.is_none()));
-        for (&id, row) in decisions.iter().filter(|(_, row)| row.outcome.is_none()) {
-            self.0.entry(id).or_insert_with(|| Entry {
-                volume: row.recommendation.volume,
-                evidence: Evidence::of(row),
-                outcome: Outcome::default(),
-            });
+/// The utilisation that each server would have in addition if these segments were on their former servers.
+pub(super) fn load_if_undone<'a>(
+    state: &State,
+    frame: &Frame,
+    gauges: &Gauges,
+    origins: impl Iterator<Item = (SegmentId, &'a [ServerId])>,
+) -> BTreeMap<ServerId, f32> {
+    let mut added = BTreeMap::new();
+    for (segment, origin) in origins {
+        let Some((&rates, record)) = frame.segments.get(&segment).zip(state.segment(segment))
+        else {
+            continue;
+        };
+        // A migration's sources stay members, and take writes, until it ends.
+        for (servers, sign) in [(origin, 1.0), (&placement_of(record)[..], -1.0)] {
+            for (rank, server) in servers.iter().enumerate() {
+                let Some(gauge) = gauges.servers.get(server) else { continue };
+                let load = requests_at(rank, rates).utilisation(gauge.estimate.cost);
+                *added.entry(*server).or_default() += sign * load;
+            }
+        }
+    }
+    added
+}
+
+impl Entry {
+    fn record(&mut self, row: &DecisionRow, state: &State, frame: &Frame, gauges: &Gauges) {
+        let (decision, evidence) = (&row.recommendation, &self.evidence);
+        let start_ms = evidence.end_of(evidence.explanation.first_step.saturating_sub(1));
+        let Some(elapsed_ms) = frame.time_ms.checked_sub(start_ms + 1) else { return };
+        let (step, steps) = ((elapsed_ms / evidence.step_ms()) as usize, self.sums.len());
+        let Some((sum, frames)) = self.sums.get_mut(step) else { return };
+        let volume = frame.volumes.get(&decision.volume);
+        *sum += volume.map_or(0.0, |volume| volume.load.rates.iops() as f32);
+        *frames += 1.0;
+
+        let segment = |index| SegmentId { volume: decision.volume, index };
+        let origins = decision.moves.iter().map(|done| (segment(done.index), &done.source[..]));
+        for (server, added) in load_if_undone(state, frame, gauges, origins) {
+            let gauge = &gauges.servers[&server];
+            let [undone, actual] =
+                [added, 0.0].map(|added| (gauge.explained() + added) / gauge.limit);
+            let gain = overload_cost(undone) - overload_cost(actual);
+            self.realised_gain_seconds += f64::from(gain) * frame.interval_ms as f64 / 1e3;
+        }
+        // The queue that an overload has built needs time to drain.
+        if decision.reason != Reason::Reactive || 2 * step >= steps {
+            self.after = Some(self.after.unwrap_or_default().or_worse(gauges.lately(decision, 1)));
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    fn outcome(&self) -> Outcome {
+        let means = self.sums.iter().map(|&(sum, frames)| (frames > 0.0).then(|| sum / frames));
+        let mut actual: Vec<_> = means.collect();
+        while actual.pop_if(|mean| mean.is_none()).is_some() {}
+        Outcome { actual, realised_gain_seconds: self.realised_gain_seconds, after: self.after }
     }
 
-    /// Records the step that ended at `time_ms`.
-    pub(super) fn record(&mut self, input: &Input, policy: &Policy, time_ms: u64) {
-        for Entry { volume, evidence, outcome } in self.0.values_mut() {
-            let promise = &evidence.explanation;
-            let is_now = |index: &usize| {
-                let end_ms = evidence.end_of(promise.first_step + index);
-                2 * end_ms.abs_diff(time_ms) <= evidence.step_ms()
-            };
-            if let Some(index) = (0..promise.forecast.len()).find(is_now)
-                && let Ok(volume) = input.volumes.binary_search(volume)
-            {
-                let share = |&(id, reads, writes): &(u64, f32, f32)| {
-                    Some(Share {
-                        server: input.server_index(ServerId(id))?,
-                        reads,
-                        writes,
-                        data: 1.0,
-                    })
-                };
-                let source: Vec<_> = evidence.shares.iter().filter_map(share).collect();
-                outcome.record(index, &input.cluster, policy, volume, &source);
+    /// Whether the move paid, or `None` if it promised nothing or was barely observed.
+    fn paid(&self) -> Option<bool> {
+        let observed = self.sums.iter().filter(|(_, frames)| *frames > 0.0).count() as f64;
+        let observed = observed / self.sums.len() as f64;
+        let due = PAID_SHARE * observed * self.evidence.explanation.promised_gain_seconds;
+        (observed >= 0.5 && due > 0.0).then_some(self.realised_gain_seconds >= due)
+    }
+}
+
+impl Ledger {
+    /// Starts following new decisions, drops settled ones, and records the frame for the rest.
+    pub(super) fn record(&mut self, state: &State, frame: &Frame, gauges: &Gauges) {
+        let decisions = &state.predict.decisions;
+        self.0.retain(|id, _| decisions.get(id).is_some_and(|row| row.outcome.is_none()));
+        for (&id, row) in decisions.iter().filter(|(_, row)| row.outcome.is_none()) {
+            let entry = self.0.entry(id).or_insert_with(|| {
+                let evidence = Evidence::of(row);
+                let sums = vec![(0.0, 0.0); evidence.explanation.forecast.len()];
+                Entry { evidence, sums, realised_gain_seconds: 0.0, after: None }
+            });
+            if !frame.servers.is_empty() && !row.recommendation.moves.is_empty() {
+                entry.record(row, state, frame, gauges);
             }
         }
     }
@@ -75,21 +151,19 @@ impl Ledger {
         let settle = |(&id, entry): (&u64, &Entry)| {
             let (row, promise) = (state.predict.decisions.get(&id)?, &entry.evidence.explanation);
             let migration = row.migration.and_then(|id| state.migrations.get(id));
-            let steps = match row.status {
-                Status::Pending => HORIZON,
-                _ => (promise.first_step + promise.forecast.len()).saturating_sub(1),
+            let steps = (promise.first_step + promise.forecast.len()).saturating_sub(1);
+            let wait_ms = match row.status {
+                Status::Pending => HORIZON as u64 * state.predict_settings().interval_ms,
+                _ => steps as u64 * entry.evidence.step_ms(),
             };
-            let age_ms = time_ms.abs_diff(entry.evidence.time_ms) + entry.evidence.step_ms() / 2;
-            if age_ms < steps as u64 * entry.evidence.step_ms()
+            let is_rolled_back = migration.is_some_and(|m| m.phase == Phase::RolledBack);
+            if time_ms.abs_diff(entry.evidence.time_ms) < wait_ms && !is_rolled_back
                 || migration.is_some_and(|migration| migration.ended_ms().is_none())
             {
                 return None;
             }
-            let paid = migration.and_then(|migration| match migration.phase {
-                Phase::RolledBack => Some(false),
-                _ => entry.outcome.paid(promise),
-            });
-            Some(Op::Settle { id, outcome: serde_json::to_string(&entry.outcome).ok()?, paid })
+            let paid = if is_rolled_back { Some(false) } else { entry.paid() };
+            Some(Op::Settle { id, outcome: serde_json::to_string(&entry.outcome()).ok()?, paid })
         };
         self.0.iter().filter_map(settle).collect()
     }

@@ -1,34 +1,48 @@
-//! The predictor task: forecasts load from telemetry and, on the leader, proposes moves ahead of it.
+//! The predictor: measures and forecasts load and, on the leader, proposes moves.
 //!
-//! Every meta node trains its own models, so a new leader plans from its second step on. The work runs on a
-//! blocking thread, and holds the state lock only for short reads.
+//! Two loops run on every meta node, so a new leader is ready to decide. The fast loop handles each telemetry frame,
+//! and the planning loop each step of the forecasts. Both work on blocking threads, and hold the state lock only
+//! for short reads. Locks are taken in the order models, monitor, state.
 //!
 //! | module | job |
 //! | --- | --- |
+//! | `tasks` | runs the two loops |
+//! | `monitor` | one frame of the fast loop |
+//! | `usage`, `gauges`, `highs` | the measured load of each server and volume |
+//! | `device`, `capacity`, `fit` | what each server can sustain |
+//! | `ledger`, `tally` | the gain of each decision, and of each day |
 //! | `sample` | averages telemetry frames into steps |
 //! | `models`, `profile` | the series and traits of each volume and program |
 //! | `training` | the CPU limit on training |
-//! | `warm` | rebuilds the models from the telemetry history |
+//! | `warm`, `memory` | restore what was learned before a restart |
 //! | `outlook` | demand, peaks and affinity scores |
 //! | `published` | the scores and peaks that other tasks read |
-//! | `capacity` | what each server can sustain |
-//! | `input`, `decide`, `round` | the planner's input, policy and commands |
-//! | `ledger` | promised against realised gain |
+//! | `round` | one step of the planning loop |
+//! | `input`, `decide` | the planner's input, policy and commands |
 
-mod capacity;
+pub(crate) mod capacity;
 pub(crate) mod decide;
-mod input;
+mod device;
+mod fit;
+mod gauges;
+mod highs;
+pub(crate) mod input;
 pub(crate) mod isolation;
-mod ledger;
+pub(crate) mod ledger;
+mod memory;
 pub(crate) mod models;
+pub(crate) mod monitor;
 pub(crate) mod outlook;
 mod profile;
 mod published;
 mod round;
 mod sample;
+mod tally;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod training;
+mod usage;
 mod warm;
 
 use std::{
@@ -37,34 +51,23 @@ use std::{
 };
 
 use tidewater_proto::ids::{SegmentId, VolumeId};
-use tokio::sync::broadcast::error::RecvError;
 
-use self::{
-    input::Sources,
-    models::Models,
-    published::Published,
-    round::Rounds,
-    sample::{Sample, Sampler},
-    training::Allowance,
-};
-use crate::{
-    node::{Node, group::Group},
-    state::{
-        command::{Command, Proposal},
-        predict::{INTERVALS_MS, Op},
-    },
-};
+pub(crate) use self::tasks::run;
+use self::{models::Models, monitor::Monitor, published::Published};
+use crate::state::predict::INTERVALS_MS;
 
 pub(crate) struct Predictor {
     /// Held for up to the length of a step's forecasts, so lock it only on a blocking thread.
     models: Arc<Mutex<Models>>,
+    /// Held for up to the length of a frame's work, so the same applies.
+    monitor: Arc<Mutex<Monitor>>,
     published: Mutex<Published>,
 }
 
 impl Default for Predictor {
     fn default() -> Self {
         let models = Arc::new(Mutex::new(Models::new(*INTERVALS_MS.end())));
-        Self { models, published: Mutex::default() }
+        Self { models, monitor: Arc::default(), published: Mutex::default() }
     }
 }
 
@@ -75,7 +78,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Predictor {
     /// The volume's Data Affinity Score from 0 to 100, if it has had load.
     pub(crate) fn volume_score(&self, volume: VolumeId) -> Option<f64> {
-        lock(&self.published).volumes.get(&volume).map(|&(score, _)| score.into())
+        lock(&self.published).volumes.get(&volume).map(|(terms, _)| terms.score().into())
     }
 
     /// The program's Data Affinity Score from 0 to 100, if it has had load.
@@ -105,123 +108,16 @@ impl Predictor {
         isolation::isolated(move || read(&lock(&models))).await.ok()
     }
 
+    /// The same for the fast loop's measurements.
+    pub(crate) async fn read_monitor<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Monitor) -> T + Send + 'static,
+    ) -> Option<T> {
+        let monitor = Arc::clone(&self.monitor);
+        isolation::isolated(move || read(&lock(&monitor))).await.ok()
+    }
+
     fn models(&self) -> MutexGuard<'_, Models> {
         lock(&self.models)
-    }
-}
-
-/// The state of the blocking part of the task.
-#[derive(Default)]
-struct Worker {
-    rounds: Rounds,
-    allowance: Allowance,
-    /// The count of retraining requests at the last step.
-    retrains: Option<u64>,
-    /// The term in which this node led at the last step.
-    term: Option<u64>,
-}
-
-impl Worker {
-    /// Runs one step and returns the commands to propose. A step that `is_stale` only updates the models.
-    fn step(&mut self, node: &Node, sample: &Sample, is_stale: bool) -> Vec<Op> {
-        let predictor = &node.predictor;
-        let step = {
-            let mut models = predictor.models();
-            models.observe(sample);
-            let state = &node.live.read().state;
-            models.prune(|id| state.volumes.contains(&id));
-            let retrains = state.predict_totals().retrains;
-            if self.retrains.replace(retrains).is_some_and(|seen| seen != retrains) {
-                models.series.engine.retrain();
-            }
-            Duration::from_millis(models.interval_ms)
-        };
-        self.allowance.train(predictor, step, &node.closing);
-        let mut models = predictor.models();
-        models.forecast();
-        *lock(&predictor.published) = Published::of(&models);
-
-        // A new leader waits one step, in which it hears from every server.
-        let term = node.raft.led_term();
-        let decides =
-            std::mem::replace(&mut self.term, term) == term && term.is_some() && !is_stale;
-        let detector = node.detector().clone();
-        let round_trips = |host: &str| {
-            let times = node.telemetry.round_trips(host).into_iter();
-            times.map(|(server, time)| (server, time.as_secs_f64())).collect()
-        };
-        let sources = Sources {
-            live: &node.live,
-            detector: &detector,
-            now: node.now(),
-            wall_ms: node.wall_ms(),
-            models: &models,
-            stored_bytes: &|segment| node.telemetry.stored_bytes(segment),
-            round_trips: &round_trips,
-        };
-        let round = self.rounds.run(&sources, sample, decides);
-        for (id, volume) in &mut models.volumes {
-            volume.outlook.hold = round.held.get(id).copied();
-        }
-        round.commands
-    }
-}
-
-/// Runs on every meta node until it stops.
-pub(crate) async fn run(node: Arc<Node>) {
-    while !node.closing.is_cancelled() {
-        if let Err(error) = run_at_one_interval(&node).await {
-            tracing::error!(%error, "the predictor failed and starts again with new models");
-            tokio::select! {
-                () = tokio::time::sleep(Duration::from_secs(10)) => {}
-                () = node.closing.cancelled() => {}
-            }
-        }
-    }
-}
-
-/// Builds new models and runs steps until the interval changes or the node stops.
-async fn run_at_one_interval(node: &Arc<Node>) -> Result<(), tokio::task::JoinError> {
-    let interval = || node.live.read().state.predict_settings().interval_ms;
-    let (step_ms, mut frames) = (interval(), node.telemetry.subscribe());
-    let shared = Arc::clone(node);
-    isolation::isolated(move || *shared.predictor.models() = Models::new(step_ms)).await?;
-    let loaded_ms = warm::load(node, step_ms).await?;
-    let (mut sampler, mut worker) = (Sampler::new(step_ms, loaded_ms), Worker::default());
-    let mut changed = node.live.watch();
-    while interval() == step_ms {
-        let frame = tokio::select! {
-            frame = frames.recv() => match frame {
-                Ok(frame) => frame,
-                Err(RecvError::Lagged(_) | RecvError::Closed) => continue,
-            },
-            Ok(()) = changed.changed() => continue,
-            () = node.closing.cancelled() => break,
-        };
-        lock(&node.predictor.published).add_newcomers(&frame);
-        if let Some(sample) = sampler.push(&frame) {
-            let is_stale = frames.len() as u64 * frame.interval_ms > step_ms;
-            let shared = Arc::clone(node);
-            let step = move || (worker.step(&shared, &sample, is_stale), worker);
-            let commands;
-            (commands, worker) = isolation::isolated(step).await?;
-            tokio::select! {
-                () = propose(node, commands) => {}
-                () = node.closing.cancelled() => {}
-            }
-        }
-    }
-    Ok(())
-}
-
-async fn propose(node: &Node, commands: Vec<Op>) {
-    if commands.is_empty() {
-        return;
-    }
-    let now_ms = node.wall_ms();
-    let proposal = |op| Proposal { now_ms, command: Command::Predict(op) };
-    let outcomes = node.raft.propose_all(commands.into_iter().map(proposal).collect()).await;
-    for rejected in outcomes.into_iter().filter_map(Result::err) {
-        tracing::info!(%rejected, "a planner decision was rejected");
     }
 }

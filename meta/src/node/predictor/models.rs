@@ -15,6 +15,8 @@ pub(crate) const RESOURCES: [&str; INDICATORS] = ["cpu", "memory", "network"];
 const SEGMENT_SERIES: usize = 2;
 /// A segment keeps its series while it ranks this high, so that close rivals do not reset each other's history.
 const SEGMENT_RANK_MAX: usize = 8;
+/// A volume's profile remembers a day, and at least this many steps.
+const PROFILE_STEPS_MIN: usize = 96;
 
 #[derive(Debug, Default)]
 pub(crate) struct VolumeModel {
@@ -161,15 +163,17 @@ impl Models {
         for (&id, _) in sample.volumes.iter().filter(|(_, load)| load.requests() > 0.0) {
             self.volumes.entry(id).or_default();
         }
+        let memory = self.series.engine.config().day.unwrap_or(0).max(PROFILE_STEPS_MIN);
         for (id, volume) in &mut self.volumes {
             let load = sample.volumes.get(id);
-            volume.profile.observe(load);
+            volume.profile.observe(load, memory);
             volume.keys = volume.keys.or_else(|| self.series.add(100));
             let Some(keys) = volume.keys else { continue };
             choose_segments(volume, &mut self.series);
             let rates = load.map_or([0.0; 2], |load| [load.reads, load.writes]);
             let segments = volume.segments.iter().map(|(index, key)| {
-                (*key, load.and_then(|load| load.segments.get(index)).copied().unwrap_or(0.0))
+                let rates = load.and_then(|load| load.segments.get(index));
+                (*key, rates.map_or(0.0, |[reads, writes]| reads + writes))
             });
             let program = volume.program().and_then(|name| self.programs.get(name));
             let indicators = program.map_or([None; INDICATORS], |program| program.keys.map(Some));

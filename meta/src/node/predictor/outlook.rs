@@ -3,27 +3,28 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    models::{Models, VolumeModel},
-    profile::SUSTAIN,
-};
+use tidewater_predict::balancer::{HORIZON, SUSTAIN};
+
+use super::models::{Models, VolumeModel};
 use crate::predict::{
     affinity::{Affinity, HeatScale, program_score},
     forecast::{Engine, INDICATORS, Model, SeriesKey},
     planner::{Demand, Hold},
 };
 
-/// The number of steps that the planner looks ahead.
-pub(super) const HORIZON: usize = 48;
 /// The number of steps from which a volume's quiet level is taken.
 const QUIET_STEPS: usize = 288;
 /// A peak is at least this multiple of the quiet level.
 const PEAK_FACTOR: f32 = 2.0;
+/// A segment is heating up if its forecast share is this multiple of its past share. Less may be noise.
+const HEATING: f32 = 1.5;
 
 /// What is expected of one volume.
 #[derive(Debug, Default)]
 pub(crate) struct Outlook {
     pub(crate) demand: Demand,
+    /// The demand of the reads and of the writes.
+    pub(super) parts: [Demand; 2],
     pub(crate) affinity: Affinity,
     /// The first step of the next peak, where 0 is the step that has just ended.
     pub(crate) peak_step: Option<usize>,
@@ -33,6 +34,8 @@ pub(crate) struct Outlook {
     pub(crate) model: Option<Model>,
     /// The busiest segments with their expected shares of the requests.
     pub(super) segments: Vec<(u32, f32)>,
+    /// Their expected shares of the reads and of the writes.
+    pub(super) shares: BTreeMap<u32, [f32; 2]>,
     /// Why the last planning round did not move the volume.
     pub(crate) hold: Option<Hold>,
 }
@@ -47,6 +50,11 @@ impl Models {
     /// Makes this step's forecasts and scores.
     pub(super) fn forecast(&mut self) {
         self.series.engine.forecast();
+        self.update_outlooks();
+    }
+
+    /// Derives the outlooks and scores from the newest forecasts.
+    pub(super) fn update_outlooks(&mut self) {
         let horizon = self.longest_horizon();
         for volume in self.volumes.values_mut() {
             volume.outlook = outlook(&self.series.engine, volume, horizon);
@@ -104,6 +112,7 @@ fn outlook(engine: &Engine, volume: &VolumeModel, longest_horizon: usize) -> Out
             ..Affinity::default()
         },
         segments: profile.segments(),
+        shares: profile.segment_shares(),
         ..Outlook::default()
     };
     let Some([Some(reads), Some(writes)]) = volume.keys.map(|keys| keys.map(|k| engine.view(k)))
@@ -113,8 +122,8 @@ fn outlook(engine: &Engine, volume: &VolumeModel, longest_horizon: usize) -> Out
         outlook.demand = Demand { latest, sustained, forecast: Vec::new() };
         return outlook;
     };
-    let demand = |view| Demand::of(view, HORIZON, SUSTAIN);
-    outlook.demand = demand(&reads).combined(&demand(&writes), 1.0);
+    outlook.parts = [&reads, &writes].map(|view| Demand::of(view, HORIZON, SUSTAIN));
+    outlook.demand = outlook.parts[0].combined(&outlook.parts[1], 1.0);
     let busier = if profile.write_fraction() > 0.5 { &writes } else { &reads };
     outlook.period = busier.period();
     outlook.model = Some(busier.leader(longest_horizon));
@@ -128,7 +137,13 @@ fn outlook(engine: &Engine, volume: &VolumeModel, longest_horizon: usize) -> Out
     let peak = outlook.demand.peak().max(f32::MIN_POSITIVE);
     for (index, share) in &mut outlook.segments {
         if let Some(&(_, key)) = volume.segments.iter().find(|(other, _)| other == index) {
-            *share = share.max((series_peak(engine, key) / peak).min(1.0));
+            let expected = (series_peak(engine, key) / peak).min(1.0);
+            if expected > HEATING * *share
+                && let Some(shares) = outlook.shares.get_mut(index)
+            {
+                *shares = shares.map(|part| (part * expected / share.max(1e-6)).min(1.0));
+                *share = expected;
+            }
         }
     }
     outlook

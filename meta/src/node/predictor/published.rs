@@ -18,8 +18,8 @@ const SHARE_MIN: f32 = 0.005;
 
 #[derive(Debug, Default)]
 pub(super) struct Published {
-    /// Each volume's score and the start of its next peak.
-    pub(super) volumes: BTreeMap<VolumeId, (f32, Option<Instant>)>,
+    /// The terms of each volume's score, and the start of its next peak.
+    pub(super) volumes: BTreeMap<VolumeId, (Affinity, Option<Instant>)>,
     pub(super) programs: BTreeMap<String, f32>,
     /// The segments that a peak will reach, with its start. A peak that has begun is not listed.
     pub(super) coming: Vec<(SegmentId, Instant)>,
@@ -30,7 +30,7 @@ impl Published {
         let (now, step) = (Instant::now(), Duration::from_millis(models.interval_ms));
         let volumes = models.volumes.iter().map(|(&id, volume)| {
             let peak = volume.outlook.peak_step.map(|n| now + step * n.saturating_sub(1) as u32);
-            (id, (volume.outlook.affinity.score(), peak))
+            (id, (volume.outlook.affinity, peak))
         });
         let mut coming = Vec::new();
         for (&volume, model) in &models.volumes {
@@ -60,7 +60,7 @@ impl Published {
                 locality: (busiest / rates.iops()) as f32,
                 resources: 0.0,
             };
-            self.volumes.insert(id, (affinity.score(), None));
+            self.volumes.insert(id, (affinity, None));
             for (name, _) in named {
                 self.programs.entry(name.clone()).or_insert(affinity.score());
             }

@@ -1,78 +1,124 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! One step of the planner: measure the servers, follow earlier decisions, and plan.
+//! One step of the planning loop, which plans on forecasts.
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::ids::VolumeId;
+use tidewater_predict::{
+    balancer::{self, Plan, Timeline},
+    planner::Hold,
+};
+use tidewater_proto::ids::{ServerId, VolumeId};
 
 use super::{
-    capacity::Capacities,
-    decide,
-    input::{Input, Sources},
-    ledger::Ledger,
-    sample::Sample,
+    decide::{self, Occasion},
+    gauges::{Gauge, Gauges},
+    input::{Activity, Input, Sources},
+    models::{Models, VolumeModel},
+    profile::Recent,
+    usage,
 };
 use crate::{
-    predict::planner::{self, Hold},
-    schedule::migration::request,
-    state::{
-        apply::predict::ACTOR,
-        predict::{Mode, Op},
-    },
+    health::load_map::LoadMap,
+    state::predict::{Mode, Op},
 };
-
-/// The planner's memory between steps.
-#[derive(Default)]
-pub(super) struct Rounds {
-    capacities: Capacities,
-    ledger: Ledger,
-}
 
 /// The result of a step.
 #[derive(Debug, Default)]
-pub(super) struct Round {
-    pub(super) commands: Vec<Op>,
-    pub(super) held: BTreeMap<VolumeId, Hold>,
+pub(crate) struct Round {
+    input: Input,
+    plan: Plan,
+    /// The period for which placements were chosen.
+    pub(super) period_ms: Option<u64>,
 }
 
-impl Rounds {
-    /// Runs the step of `sample`. Followers measure too, so that they are ready to lead, but only a node that
-    /// `decides` returns commands.
-    pub(super) fn run(&mut self, sources: &Sources<'_>, sample: &Sample, decides: bool) -> Round {
-        let (policy, mode, decides) = {
+impl Round {
+    /// Forecasts the load of every server. A node that `leads` also plans, if the mode allows it.
+    pub(crate) fn run(
+        sources: &Sources<'_>,
+        models: &Models,
+        gauges: &BTreeMap<ServerId, Gauge>,
+        leads: bool,
+    ) -> Self {
+        let (policy, is_reactive, ids) = {
             let state = &sources.live.read().state;
-            self.capacities.observe(state.servers.iter().map(|(_, row)| row), &sample.servers);
-            self.ledger.refresh(state);
-            let decides = decides && state.check_upgraded().is_ok() && state.restoring().is_none();
-            (decide::policy(state, sources.wall_ms), state.predict_settings().mode, decides)
+            let settings = state.predict_settings();
+            let plans = leads && decide::is_possible(state) && settings.mode != Mode::Off;
+            let policy = plans.then(|| decide::policy(state, sources.wall_ms));
+            // Idle volumes matter only because they may have to make room.
+            let ids = if plans && !models.volumes.is_empty() {
+                state.volumes.iter().map(|(&id, _)| id).collect()
+            } else {
+                models.volumes.keys().copied().collect()
+            };
+            (policy, settings.react_only, ids)
         };
-        let mut round = Round::default();
-        if self.ledger.is_empty() && (mode == Mode::Off || sources.models.volumes.is_empty()) {
-            return round;
-        }
-        let input = Input::build(sources, &mut self.capacities);
-        self.ledger.record(&input, &policy, sample.time_ms);
-        if !decides {
-            return round;
-        }
-        round.commands = self.ledger.settlements(&sources.live.read().state, sample.time_ms);
-        if mode == Mode::Off {
-            return round;
-        }
-        let plan = planner::plan(&input.cluster, &policy);
-        round.held = plan.held.iter().map(|&(index, hold)| (input.volumes[index], hold)).collect();
-        for proposal in plan.proposals {
-            let recommendation = decide::recommend(&input, sources.models, proposal);
-            let state = &sources.live.read().state;
-            let wanted = decide::request(state, &recommendation, ACTOR);
-            match request::plan(state, sources.detector, sources.now, &wanted, sources.stored_bytes)
-            {
-                Ok(start) => {
-                    round.commands.push(Op::Decide { recommendation, start: start.into() });
-                }
-                Err(rejected) => tracing::debug!(%rejected, "cannot carry out a recommended move"),
+        let step_seconds = models.interval_ms as f64 / 1e3;
+        let timeline = if is_reactive {
+            Timeline::reactive(step_seconds)
+        } else {
+            let periods = models.volumes.values().filter_map(|volume| volume.outlook.period);
+            Timeline::predictive(step_seconds, models.series.engine.config().day, periods)
+        };
+        let input = Input::build(sources, gauges, ids, |id| {
+            Some(activity(models, models.volumes.get(&id)?, &timeline))
+        });
+        let plan = match policy {
+            Some(policy) => balancer::plan(&input.cluster, &timeline, &policy),
+            None => {
+                Plan { servers: balancer::outlook(&input.cluster, &timeline), ..Plan::default() }
             }
-        }
-        round
+        };
+        let period_ms = timeline.period().map(|steps| steps as u64 * models.interval_ms);
+        Self { input, plan, period_ms }
+    }
+
+    /// Takes the proposals and returns the commands that carry them out.
+    pub(crate) fn commands(
+        &mut self,
+        sources: &Sources<'_>,
+        models: &Models,
+        gauges: &Gauges,
+    ) -> Vec<Op> {
+        let occasion = Occasion { sources, input: &self.input, gauges, time_ms: models.time_ms };
+        let command = |proposal: balancer::Proposal| {
+            let volume = models.volumes.get(&self.input.volumes[proposal.volume]);
+            occasion.command(proposal, volume.and_then(|volume| volume.outlook.model))
+        };
+        std::mem::take(&mut self.plan.proposals).into_iter().filter_map(command).collect()
+    }
+
+    /// Why each volume at risk of overload stays as it is.
+    pub(super) fn held(&self) -> BTreeMap<VolumeId, Hold> {
+        self.plan.held.iter().map(|&(index, hold)| (self.input.volumes[index], hold)).collect()
+    }
+
+    pub(super) fn into_load_map(self) -> LoadMap {
+        let costs = self.input.cluster.servers.iter().map(|server| server.cost);
+        let servers =
+            self.input.servers.iter().copied().zip(self.plan.servers.into_iter().zip(costs));
+        LoadMap { generation: 0, servers: servers.collect(), volumes: self.input.peaks }
+    }
+}
+
+fn activity<'a>(models: &Models, volume: &'a VolumeModel, timeline: &Timeline) -> Activity<'a> {
+    let (profile, outlook) = (&volume.profile, &volume.outlook);
+    let load = if let Some([Some(reads), Some(writes)]) =
+        volume.keys.map(|keys| keys.map(|key| models.view(key)))
+    {
+        timeline.project([(&reads, &outlook.parts[0]), (&writes, &outlook.parts[1])])
+    } else {
+        let (sustained, writes) = (outlook.demand.sustained, profile.write_fraction());
+        timeline.steady(sustained * (1.0 - writes), sustained * writes)
+    };
+    let meets = |slo, step: &Recent| {
+        usage::meets(slo, step.p99_seconds.into(), step.requests.into(), step.bytes.into(), false)
+    };
+    Activity {
+        load,
+        request_bytes: profile.sizes(),
+        hot: outlook.shares.clone(),
+        affinity: outlook.affinity,
+        program: volume.program(),
+        meets: Box::new(move |slo| profile.recent.iter().any(|step| meets(slo, step))),
     }
 }

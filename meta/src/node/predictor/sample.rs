@@ -3,12 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::ids::{ServerId, VolumeId};
+use tidewater_proto::ids::VolumeId;
 
-use crate::{
-    predict::forecast::INDICATORS,
-    telemetry::{Frame, ServerLoad},
-};
+use crate::{predict::forecast::INDICATORS, telemetry::Frame};
 
 /// The mean load during one step. Rates are per second.
 #[derive(Debug, Default)]
@@ -21,18 +18,19 @@ pub(super) struct Sample {
     pub(super) volumes: BTreeMap<VolumeId, VolumeSample>,
     /// The CPU, memory and network use of each profiled program.
     pub(super) programs: BTreeMap<String, [f32; INDICATORS]>,
-    /// Each server's load in the step's last frame.
-    pub(super) servers: BTreeMap<ServerId, ServerLoad>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct VolumeSample {
     pub(super) reads: f32,
     pub(super) writes: f32,
+    /// Of reads and writes together.
     pub(super) bytes: f32,
+    pub(super) write_bytes: f32,
     /// The sum of each frame's p99 in seconds times its request rate.
     pub(super) weighted_p99: f32,
-    pub(super) segments: BTreeMap<u32, f32>,
+    /// The reads and the writes of each segment.
+    pub(super) segments: BTreeMap<u32, [f32; 2]>,
     pub(super) programs: BTreeMap<String, f32>,
 }
 
@@ -91,6 +89,7 @@ impl Sampler {
             sum.reads += rates.reads as f32;
             sum.writes += rates.writes as f32;
             sum.bytes += rates.bytes() as f32;
+            sum.write_bytes += rates.write_bytes as f32;
             sum.weighted_p99 += (volume.load.latency.p99_us as f64 / 1e6 * rates.iops()) as f32;
             for (program, rates) in &volume.programs {
                 *sum.programs.entry(program.clone()).or_default() += rates.iops() as f32;
@@ -98,7 +97,9 @@ impl Sampler {
         }
         for (segment, rates) in &frame.segments {
             if let Some(sum) = self.sum.volumes.get_mut(&segment.volume) {
-                *sum.segments.entry(segment.index).or_default() += rates.iops() as f32;
+                let [reads, writes] = sum.segments.entry(segment.index).or_default();
+                *reads += rates.reads as f32;
+                *writes += rates.writes as f32;
             }
         }
         for (name, program) in &frame.programs {
@@ -111,7 +112,6 @@ impl Sampler {
             }
             *self.profiled.entry(name.clone()).or_default() += 1.0;
         }
-        self.sum.servers.clone_from(&frame.servers);
     }
 
     fn close(&mut self, time_ms: u64) -> Option<Sample> {
@@ -123,9 +123,18 @@ impl Sampler {
             return None;
         }
         for volume in sample.volumes.values_mut() {
-            let VolumeSample { reads, writes, bytes, weighted_p99, segments, programs } = volume;
-            let parts = segments.values_mut().chain(programs.values_mut());
-            for value in [reads, writes, bytes, weighted_p99].into_iter().chain(parts) {
+            let VolumeSample {
+                reads,
+                writes,
+                bytes,
+                write_bytes,
+                weighted_p99,
+                segments,
+                programs,
+            } = volume;
+            let parts = segments.values_mut().flatten().chain(programs.values_mut());
+            for value in [reads, writes, bytes, write_bytes, weighted_p99].into_iter().chain(parts)
+            {
                 *value /= frames;
             }
         }
@@ -139,6 +148,8 @@ impl Sampler {
 
 #[cfg(test)]
 mod tests {
+    use tidewater_proto::ids::ServerId;
+
     use super::*;
 
     #[test]

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
+use tidewater_predict::affinity::Affinity;
 use tidewater_proto::ids::{Revision, ServerId, VolumeId};
 
 use super::{
-    input::Sources,
-    models::Models,
-    round::Rounds,
-    sample::{Sample, VolumeSample},
+    decide::Evidence, input::Sources, ledger::Outcome, memory::Memory, models::Models,
+    monitor::Monitor, round::Round, sample::Sampler,
 };
 use crate::{
     node::live::{Live, View},
@@ -18,9 +17,10 @@ use crate::{
         apply::apply,
         command::{Command, Proposal},
         migration::Reason,
-        predict::{Choices, DecisionRow, Mode, Op, Status},
+        predict::{Choices, Day, DecisionRow, Mode, Op, Status},
+        slo::Slo,
     },
-    telemetry::{DeviceLoad, ServerLoad},
+    telemetry::{DeviceLoad, Frame, Rates, Resources},
 };
 
 const VOLUME: VolumeId = VolumeId(1);
@@ -32,18 +32,28 @@ const PEAK: f32 = 400.0;
 struct Site {
     model: Model,
     models: Models,
-    rounds: Rounds,
+    sampler: Sampler,
+    monitor: Monitor,
+    /// Each segment's share of the reads.
+    shares: Vec<f64>,
     random: StdRng,
     wall_ms: u64,
 }
 
 impl Site {
+    /// A site whose reads all go to one of two segments, so that no handover helps.
     fn new(mode: Mode, seed: u64) -> Self {
+        Self::with_shares(mode, seed, &[0.99, 0.01])
+    }
+
+    fn with_shares(mode: Mode, seed: u64, shares: &[f64]) -> Self {
         println!("seed {seed}");
         let mut site = Self {
-            model: Model::new(4, 2),
+            model: Model::new(4, shares.len() as u32),
             models: Models::new(1_000),
-            rounds: Rounds::default(),
+            sampler: Sampler::new(1_000, None),
+            monitor: Monitor::default(),
+            shares: shares.to_vec(),
             random: StdRng::seed_from_u64(seed),
             wall_ms: 1_000_000,
         };
@@ -64,64 +74,100 @@ impl Site {
         apply(&mut log.state, Revision(log.revision), &proposal).unwrap();
     }
 
-    fn sample(&mut self, reads: f32, cores: Option<f32>) -> Sample {
-        let mut noisy = |value: f32| value * self.random.random_range(0.9..1.1);
-        let reads = noisy(reads);
-        let volume = VolumeSample {
-            reads,
-            bytes: reads * 4_096.0,
-            segments: BTreeMap::from([(0, 0.75 * reads), (1, 0.25 * reads)]),
-            programs: BTreeMap::from([("db".to_owned(), reads)]),
-            ..VolumeSample::default()
-        };
-        let programs = cores.map(|cores| ("db".to_owned(), [noisy(cores), 1e9, 0.0]));
-        let primary = self.primary();
-        let server = |id| {
-            let iops = if ServerId(id) == primary { reads.into() } else { 0.0 };
-            let iops_limit = (ServerId(id) != FAST).then_some(100.0);
-            let device =
-                DeviceLoad { name: "d".to_owned(), iops, iops_limit, ..Default::default() };
-            (ServerId(id), ServerLoad { devices: vec![device], ..ServerLoad::default() })
-        };
-        Sample {
-            time_ms: self.wall_ms,
-            gap: 0,
-            volumes: BTreeMap::from([(VOLUME, volume)]),
-            programs: programs.into_iter().collect(),
-            servers: (1..=4).map(server).collect(),
+    fn frame(&mut self, reads: f32, cores: Option<f32>) -> Frame {
+        let mut noisy = |value: f32| f64::from(value * self.random.random_range(0.9..1.1));
+        let mut frame = Frame { time_ms: self.wall_ms, interval_ms: 1_000, ..Frame::default() };
+        if let Some(cores) = cores {
+            let used = Resources { cpu: noisy(cores), memory_bytes: 1e9, ..Resources::default() };
+            frame.programs.entry("db".to_owned()).or_default().resources = Some(used);
         }
+        let (reads, volume) = (noisy(reads), frame.volumes.entry(VOLUME).or_default());
+        for (record, share) in self.model.records().iter().zip(&self.shares) {
+            let reads = reads * share;
+            let rates = Rates { reads, read_bytes: reads * 4_096.0, ..Rates::default() };
+            frame.segments.insert(record.segment, rates);
+            *volume.servers.entry(record.primary_member().server).or_default() += rates;
+            *volume.programs.entry("db".to_owned()).or_default() += rates;
+            volume.load.rates += rates;
+        }
+        for id in (1..=4).map(ServerId) {
+            let server = frame.servers.entry(id).or_default();
+            server.load.rates = volume.servers.get(&id).copied().unwrap_or_default();
+            let (iops, iops_limit) = (server.load.rates.reads, (id != FAST).then_some(100.0));
+            let name = "d".to_owned();
+            server.devices.push(DeviceLoad { name, iops, iops_limit, ..DeviceLoad::default() });
+            let p99_us =
+                if iops_limit.is_some_and(|limit| iops > limit) { 900_000 } else { 10_000 };
+            volume.load.latency.p99_us = volume.load.latency.p99_us.max(p99_us);
+            // An overloaded server would have answered fewer requests. Its estimate must not learn from these.
+            server.load.rates.reads = iops.min(iops_limit.unwrap_or(iops));
+        }
+        frame
     }
 
-    /// Runs one step with this load, and returns the reason of the decision that it led to.
-    fn step(&mut self, reads: f32, cores: Option<f32>) -> Option<Reason> {
-        self.wall_ms += 1_000;
-        let sample = self.sample(reads, cores);
-        self.models.observe(&sample);
-        // Per-series fits run before LSTM training, so this job limit skips most of the slow LSTM updates.
-        let mut jobs = 0..self.models.series.engine.backlog();
-        self.models.series.engine.train(&mut || jobs.next().is_some());
-        self.models.forecast();
+    /// Calls `work` with the present state, commits the commands that it returns, and lets them take effect.
+    /// Returns the reason of the last decision among them.
+    fn run(
+        &mut self,
+        work: impl FnOnce(&Sources<'_>, &Models, &mut Monitor) -> Vec<Op>,
+    ) -> Option<Reason> {
         let live = Live::new(View { state: self.model.log.state.clone(), ..View::default() });
         let sources = Sources {
             live: &live,
             detector: &self.model.detector,
             now: self.model.now,
             wall_ms: self.wall_ms,
-            models: &self.models,
             stored_bytes: &|_| None,
             round_trips: &|_| Vec::new(),
         };
         let mut reason = None;
-        for op in self.rounds.run(&sources, &sample, true).commands {
-            if let Op::Decide { recommendation, .. } = &op {
+        for op in work(&sources, &self.models, &mut self.monitor) {
+            if let Op::Decide { recommendation, .. } | Op::HandOver { recommendation } = &op {
                 reason = Some(recommendation.reason);
             }
             self.commit(op);
         }
-        for _ in 0..6 {
+        self.model.log.state.drain_changes();
+        for _ in 0..3 {
             self.model.tick();
         }
         reason
+    }
+
+    /// Runs only the fast loop for one second.
+    fn measure(&mut self, reads: f32, cores: Option<f32>) -> (Frame, Option<Reason>) {
+        self.wall_ms += 1_000;
+        let frame = self.frame(reads, cores);
+        let reason = self.run(|sources, _, monitor| {
+            monitor.observe(sources, &frame, &|_| Affinity::default(), true).commands
+        });
+        (frame, reason)
+    }
+
+    /// Runs one step with this load, and returns the reason of the decision that it led to.
+    fn step(&mut self, reads: f32, cores: Option<f32>) -> Option<Reason> {
+        let (frame, reaction) = self.measure(reads, cores);
+        self.models.observe(&self.sampler.push(&frame).unwrap());
+        // Per-series fits run before LSTM training, so this job limit skips most of the slow LSTM updates.
+        let mut jobs = 0..self.models.series.engine.backlog();
+        self.models.series.engine.train(&mut || jobs.next().is_some());
+        self.models.forecast();
+        let planned = self.run(|sources, models, monitor| {
+            let mut round = Round::run(sources, models, &monitor.gauges.servers, true);
+            let commands = round.commands(sources, models, &monitor.gauges);
+            monitor.set_forecast(round.into_load_map());
+            commands
+        });
+        planned.or(reaction)
+    }
+
+    /// The number of segments that each server leads.
+    fn primaries(&self) -> Vec<u32> {
+        (1..=4).map(|id| self.model.log.state.index.load(ServerId(id)).primaries).collect()
+    }
+
+    fn today(&self) -> Day {
+        self.model.log.state.predict.days.get(&0).copied().unwrap_or_default()
     }
 
     fn primary(&self) -> ServerId {
@@ -149,6 +195,7 @@ fn moved_ahead() -> Site {
     site.set(Mode::Auto);
     let reasons: Vec<_> = (0..16).filter_map(|_| site.step(QUIET, None)).collect();
     assert_eq!((reasons, site.primary()), (vec![Reason::Predicted], FAST));
+    assert_eq!(site.last_decision().recommendation.moves.len(), 1, "the cold segment stays");
     site
 }
 
@@ -170,6 +217,79 @@ fn a_steady_load_stays_and_a_sustained_overload_moves() {
     assert!((0..150).all(|_| site.step(55.0, None).is_none()));
     let reasons: Vec<_> = (0..4).map(|_| site.step(PEAK, None)).collect();
     assert_eq!(reasons, [None, None, Some(Reason::Reactive), None]);
+}
+
+#[test]
+fn an_overloaded_server_sheds_primaries_without_a_forecast_and_the_gain_is_recorded() {
+    let mut site = Site::with_shares(Mode::Auto, 5, &[1.0 / 6.0; 6]);
+    assert!((0..5).all(|_| site.measure(60.0, None).1.is_none()));
+    let reasons: Vec<_> = (0..20).map(|_| site.measure(140.0, None).1).collect();
+    assert_eq!(reasons[..2], [None, Some(Reason::Reactive)]);
+    assert_eq!((reasons.iter().flatten().count(), site.primaries()), (1, vec![2, 2, 2, 0]));
+
+    let row = site.last_decision();
+    assert_eq!((row.migration, row.paid), (None, Some(true)));
+    let outcome: Outcome = serde_json::from_str(row.outcome.as_ref().unwrap()).unwrap();
+    let [before, after] = [Evidence::of(row).before, outcome.after].map(Option::unwrap);
+    assert_eq!((before.utilisation, before.p99_seconds), (Some(1.0), Some(0.9)));
+    assert!(after.utilisation < Some(0.55) && after.p99_seconds == Some(0.01), "{after:?}");
+
+    for reads in [10.0, 140.0] {
+        (0..12).for_each(|_| assert_eq!(site.measure(reads, None).1, None));
+    }
+    let Day { prevented, handovers, overloaded_ms, bytes, .. } = site.today();
+    assert_eq!((prevented, handovers, overloaded_ms, bytes), (2, 4, 2_000, 0));
+}
+
+#[test]
+fn the_fast_loop_obeys_the_mode() {
+    for (mode, decisions) in [(Mode::Off, 0), (Mode::Shadow, 2), (Mode::Approve, 1)] {
+        let mut site = Site::with_shares(mode, 6, &[1.0 / 6.0; 6]);
+        assert_eq!(
+            (0..7).filter_map(|_| site.measure(140.0, None).1).count(),
+            decisions,
+            "{mode:?}"
+        );
+        assert_eq!(site.primaries(), [6, 0, 0, 0]);
+    }
+}
+
+#[test]
+fn a_steady_load_within_its_slo_causes_no_move() {
+    let moves = |slo: Option<u64>| {
+        let mut site = Site::with_shares(Mode::Auto, 7, &[1.0 / 6.0; 6]);
+        if let Some(p99_us) = slo {
+            site.model
+                .log
+                .state
+                .slo
+                .volumes
+                .insert(VOLUME, Slo { p99_us: Some(p99_us), ..Slo::default() });
+        }
+        (0..200).filter_map(|step| site.step(if step < 150 { 90.0 } else { QUIET }, None)).count()
+    };
+    assert_eq!(moves(Some(500_000)), 0);
+    assert!(moves(None) > 0);
+}
+
+#[test]
+fn estimates_and_segment_shares_survive_a_restart() {
+    let (mut site, dir) = (Site::new(Mode::Off, 8), tempfile::tempdir().unwrap());
+    (0..5).for_each(|_| assert_eq!(site.step(60.0, None), None));
+    let shares = BTreeMap::from([(1, site.models.volumes[&VOLUME].profile.shares.clone())]);
+    Memory { capacities: site.monitor.gauges.capacities.clone(), shares }.save(dir.path());
+
+    let (mut loaded, mut restarted) = (Memory::load(dir.path()), Site::new(Mode::Off, 8));
+    restarted.monitor.gauges.capacities = loaded.capacities;
+    restarted.step(1.0, None);
+    let estimate = |site: &Site| site.monitor.gauges.servers[&ServerId(1)].estimate.basis.name();
+    assert_eq!(estimate(&restarted), "measured");
+    let profile = &mut restarted.models.volumes.get_mut(&VOLUME).unwrap().profile;
+    profile.shares = loaded.shares.remove(&1).unwrap();
+    assert_eq!(profile.segment_shares(), site.models.volumes[&VOLUME].profile.segment_shares());
+
+    std::fs::write(dir.path().join("planner.json"), "{\"capacities\": [").unwrap();
+    assert!(Memory::load(dir.path()).shares.is_empty());
 }
 
 #[test]

@@ -31,15 +31,17 @@ enum Field {
     Reads,
     Writes,
     Bytes,
+    WriteBytes,
     /// An index into a program's resources.
     Resource(usize),
 }
 
-const METRICS: [(&str, Field); 8] = [
+const METRICS: [(&str, Field); 9] = [
     ("volume_read_iops", Field::Reads),
     ("volume_write_iops", Field::Writes),
     ("volume_read_bytes_per_second", Field::Bytes),
     ("volume_write_bytes_per_second", Field::Bytes),
+    ("volume_write_bytes_per_second", Field::WriteBytes),
     ("program_cpu_cores", Field::Resource(0)),
     ("program_memory_bytes", Field::Resource(1)),
     ("program_received_bytes_per_second", Field::Resource(2)),
@@ -67,6 +69,9 @@ async fn read(
                         &mut sample.volumes.entry(id).or_default().writes
                     }
                     (Field::Bytes, Some(id), _) => &mut sample.volumes.entry(id).or_default().bytes,
+                    (Field::WriteBytes, Some(id), _) => {
+                        &mut sample.volumes.entry(id).or_default().write_bytes
+                    }
                     (&Field::Resource(index), _, Some(name)) => {
                         &mut sample.programs.entry(name.clone()).or_default()[index]
                     }

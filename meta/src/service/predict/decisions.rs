@@ -6,12 +6,12 @@ use super::{actor, affinity};
 use crate::{
     node::{
         Node,
-        predictor::decide::{self, Evidence},
+        predictor::{
+            decide::{self, Evidence},
+            ledger::{Measured, Outcome},
+        },
     },
-    predict::{
-        forecast::Model,
-        planner::{Destination, Outcome},
-    },
+    predict::{forecast::Model, planner::Destination},
     service::{failure::Failure, migration},
     state::{
         State,
@@ -43,18 +43,25 @@ pub(super) async fn approve_decision(node: &Node, request: rpc::DecisionRequest)
     node.linearized().await?;
     node.check_decides()?;
     let id = request.id;
+    let actor = actor(&request.actor);
     let wanted = {
         let state = &node.live.read().state;
         let row = find(state, id)?;
         match row.status {
-            Status::Pending => decide::request(state, &row.recommendation, &actor(&request.actor)),
-            Status::Started => return Ok(decision(state, row)),
+            Status::Pending if !row.recommendation.is_handover() => {
+                Some(decide::request(state, &row.recommendation, &actor))
+            }
+            Status::Pending | Status::Started => None,
             _ => return Err(wrong_status(row, "approve").into()),
         }
     };
-    migration::await_heartbeats(node).await;
-    let start = Box::new(migration::plan(node, &wanted)?);
-    node.propose(Command::Predict(Op::Approve { id, start })).await?;
+    if let Some(wanted) = wanted {
+        migration::await_heartbeats(node).await;
+        let start = Box::new(migration::plan(node, &wanted)?);
+        node.propose(Command::Predict(Op::Approve { id, start })).await?;
+    } else if find(&node.live.read().state, id)?.status == Status::Pending {
+        node.propose(Command::Predict(Op::ApproveHandover { id, actor })).await?;
+    }
     show(node, id)
 }
 
@@ -66,7 +73,24 @@ pub(super) async fn veto_decision(node: &Node, request: rpc::DecisionRequest) ->
 
 fn show(node: &Node, id: u64) -> Shown {
     let state = &node.live.read().state;
-    Ok(decision(state, find(state, id)?))
+    let row = find(state, id)?;
+    let moves = row.recommendation.moves.iter().map(|planned| rpc::SegmentMove {
+        index: planned.index,
+        source: ids(&planned.source),
+        target: ids(&planned.target),
+    });
+    Ok(rpc::Decision { moves: moves.collect(), ..decision(state, row) })
+}
+
+fn ids(servers: &[ServerId]) -> Vec<u64> {
+    servers.iter().map(|server| server.0).collect()
+}
+
+fn measured(load: Measured) -> rpc::MeasuredLoad {
+    rpc::MeasuredLoad {
+        p99_seconds: load.p99_seconds.map(f64::from),
+        utilisation: load.utilisation.map(f64::from),
+    }
 }
 
 fn decision(state: &State, row: &DecisionRow) -> rpc::Decision {
@@ -74,8 +98,8 @@ fn decision(state: &State, row: &DecisionRow) -> rpc::Decision {
     let outcome = row.outcome.as_ref().and_then(|json| serde_json::from_str::<Outcome>(json).ok());
     let outcome = outcome.unwrap_or_default();
     let migration = row.migration.and_then(|id| state.migrations.get(id));
-    let ids = |servers: &[ServerId]| servers.iter().map(|server| server.0).collect();
-    let was_measured = migration.is_some() && !outcome.actual.is_empty();
+    let was_measured =
+        (migration.is_some() || row.status == Status::Started) && !outcome.actual.is_empty();
     rpc::Decision {
         id: row.id,
         volume: state.volumes.get(&advice.volume).map_or(&row.volume_name, |v| &v.name).clone(),
@@ -94,7 +118,15 @@ fn decision(state: &State, row: &DecisionRow) -> rpc::Decision {
         realised_gain_seconds: was_measured.then_some(outcome.realised_gain_seconds),
         paid: row.paid,
         explanation: Some(explanation(&evidence, &outcome)),
-        ..rpc::Decision::default()
+        action: if advice.is_handover() || advice.bytes == 0 { "handover" } else { "copy" }
+            .to_owned(),
+        segments: match advice.moves.len() {
+            0 => migration.map_or(0, |migration| migration.segments),
+            count => count as u32,
+        },
+        moves: Vec::new(),
+        before: evidence.before.map(measured),
+        after: outcome.after.filter(|_| was_measured).map(measured),
     }
 }
 

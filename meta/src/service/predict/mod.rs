@@ -2,19 +2,18 @@
 
 mod decisions;
 mod forecasts;
+mod status;
 
 use tidewater_proto::rpc::{self, predictions_server};
 
 use self::{
     decisions::{approve_decision, get_decision, list_decisions, veto_decision},
     forecasts::{get_forecast, list_backtests, list_scores},
+    status::{get_predict_report, get_predict_status},
 };
 use super::{failure::Failure, unary_service};
 use crate::{
-    node::{
-        Node,
-        predictor::{decide::migration_speed, models::Models},
-    },
+    node::{Node, predictor::models::Models},
     predict::affinity::Affinity,
     state::{
         command::Command,
@@ -54,43 +53,6 @@ async fn read_models<T: Send + 'static>(
     node.predictor.read(read).await.ok_or(Failure::Stopping)
 }
 
-async fn get_predict_status(node: &Node, _: rpc::Empty) -> Result<rpc::PredictStatus, Failure> {
-    node.linearized().await?;
-    let of_models = read_models(node, |models| {
-        let engine = &models.series.engine;
-        let counts = engine.counts();
-        rpc::PredictStatus {
-            steps: models.steps,
-            volumes: models.volumes.len() as u32,
-            series: (engine.memory_bytes() / engine.config().series_bytes()) as u32,
-            series_refused: models.series.refused as u32,
-            memory_bytes: engine.memory_bytes() as u64,
-            training_backlog: engine.backlog() as u32,
-            fits: counts.fits,
-            lstm_updates: counts.lstm_updates,
-            drifts: counts.drifts,
-            retrain_requests: counts.requests,
-            ..rpc::PredictStatus::default()
-        }
-    });
-    let of_models = of_models.await?;
-    let state = &node.live.read().state;
-    let settings = state.predict_settings();
-    Ok(rpc::PredictStatus {
-        mode: settings.mode.name().to_owned(),
-        interval_ms: settings.interval_ms,
-        cooldown_ms: settings.cooldown_ms,
-        probation_ms: settings.probation_ms,
-        budget_bytes_per_day: settings.budget_bytes_per_day,
-        budget_left_bytes: state.budget_left(node.wall_ms()),
-        react_only: settings.react_only,
-        upgraded: state.check_upgraded().is_ok(),
-        pending_decisions: state.pending_decisions().count() as u32,
-        copy_bytes_per_second: migration_speed(state).0 as u64,
-        ..of_models
-    })
-}
-
 async fn set_predict_settings(
     node: &Node,
     request: rpc::SetPredictSettingsRequest,
@@ -117,12 +79,4 @@ async fn retrain_models(
 ) -> Result<rpc::PredictStatus, Failure> {
     node.propose(Command::Predict(Op::Retrain { actor: actor(&request.actor) })).await?;
     get_predict_status(node, rpc::Empty {}).await
-}
-
-async fn get_predict_report(
-    node: &Node,
-    _: rpc::PredictReportRequest,
-) -> Result<rpc::PredictReport, Failure> {
-    node.linearized().await?;
-    Ok(rpc::PredictReport::default())
 }

@@ -1,10 +1,11 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Applies the planner's commands. The checks here enforce INV-PLAN whatever the leader proposes.
 
+mod handover;
 #[cfg(test)]
 mod tests;
 
-use tidewater_proto::ids::VolumeId;
+use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId};
 
 use super::{Step, events::Note, migration};
 use crate::state::{
@@ -12,8 +13,8 @@ use crate::state::{
     migration::{self as migrations, Spec, Start},
     outcome::{Applied, Outcome, Rejected},
     predict::{
-        Choices, DAY_MS, DecisionRow, INTERVALS_MS, Mode, Op, Recommendation, Standing, Status,
-        Totals,
+        Choices, DAY_MS, DAYS_MAX, Day, DecisionRow, INTERVALS_MS, Mode, Op, Recommendation,
+        Standing, Status, Totals,
     },
     rows::EventKind,
     slo,
@@ -37,6 +38,12 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         }
         Op::Decide { recommendation, start } => decide(step, recommendation, start),
         Op::Approve { id, start } => approve(step, *id, start),
+        Op::HandOver { recommendation } => handover::decide(step, recommendation),
+        Op::ApproveHandover { id, actor } => handover::approve(step, *id, actor),
+        Op::Tally(day) => {
+            tally(step, *day);
+            Ok(Applied::Done)
+        }
         Op::Veto { id, actor } => veto(step, *id, actor),
         Op::Settle { id, outcome, paid } => settle(step, *id, outcome, *paid),
     }
@@ -62,6 +69,20 @@ fn update_totals(step: &mut Step<'_>, change: impl FnOnce(&mut Totals)) {
     let mut totals = step.state.predict_totals();
     change(&mut totals);
     step.state.predict.totals.insert(Single, totals);
+}
+
+/// Adds to the present day's record, and drops the records that are too old.
+fn tally(step: &mut Step<'_>, added: Day) {
+    if step.state.feature_level() < SEGMENT_PLANNING {
+        return;
+    }
+    let (days, today) = (&mut step.state.predict.days, step.now_ms / DAY_MS);
+    days.insert(today, days.get(&today).copied().unwrap_or_default().plus(added));
+    // Counting rows instead of comparing dates keeps a wrong clock from erasing the report.
+    if days.len() as u64 > DAYS_MAX {
+        let farthest = days.iter().map(|(&day, _)| day).max_by_key(|day| day.abs_diff(today));
+        farthest.and_then(|day| days.remove(&day));
+    }
 }
 
 fn update_standing(step: &mut Step<'_>, volume: VolumeId, change: impl FnOnce(&mut Standing)) {
@@ -124,12 +145,17 @@ pub(super) fn expire_pending(step: &mut Step<'_>, selected: impl Fn(&DecisionRow
 fn enter(step: &mut Step<'_>, mut row: DecisionRow, status: Status, actor: &str) {
     row.status = status;
     let (volume, now_ms) = (row.recommendation.volume, Some(step.now_ms));
-    match status {
-        Status::Shadow => update_standing(step, volume, |standing| standing.shadowed_ms = now_ms),
-        Status::Started | Status::Vetoed => {
-            update_standing(step, volume, |standing| standing.acted_ms = now_ms);
+    let vetoed_ms = now_ms.filter(|_| step.state.feature_level() >= SEGMENT_PLANNING);
+    match (status, row.recommendation.is_handover()) {
+        (Status::Shadow, false) => update_standing(step, volume, |s| s.shadowed_ms = now_ms),
+        (Status::Shadow, true) => {
+            update_standing(step, volume, |s| s.shadowed_handover_ms = now_ms)
         }
-        Status::Pending | Status::Expired => {}
+        (Status::Started, false) => update_standing(step, volume, |s| s.acted_ms = now_ms),
+        (Status::Vetoed, _) => {
+            update_standing(step, volume, |s| (s.acted_ms, s.vetoed_ms) = (now_ms, vetoed_ms));
+        }
+        (Status::Started | Status::Pending | Status::Expired, _) => {}
     }
     let note = Note {
         actor,
@@ -148,6 +174,10 @@ fn admit(step: &Step<'_>, volume: VolumeId, start: &Start) -> Result<u64, Reject
     }
     let (migration, _) = migration::prepare(step.state, start)?;
     let (name, bytes) = (migration.volume_name, migration.bytes);
+    let is_pinned = step.state.migrations.homes.contains(&volume);
+    if is_pinned && step.state.feature_level() >= SEGMENT_PLANNING {
+        return Err(Rejected::conflict(format!("volume {name:?} is pinned")));
+    }
     if let wait_ms @ 1.. = step.state.cooldown_left_ms(volume, step.now_ms) {
         let seconds = wait_ms.div_ceil(1_000);
         return Err(Rejected::conflict(format!("volume {name:?} is in cooldown for {seconds} s")));
@@ -173,13 +203,24 @@ fn launch(step: &mut Step<'_>, mut row: DecisionRow, start: &Start) -> Outcome {
     let now_ms = step.now_ms;
     let spent = step.state.budget_spent(now_ms).saturating_add(row.recommendation.bytes);
     update_totals(step, |totals| (totals.spent_bytes, totals.spent_ms) = (spent, now_ms));
+    tally(step, Day { migrations: 1, bytes: row.recommendation.bytes, ..Day::default() });
     enter(step, row, Status::Started, &start.actor);
     Ok(Applied::Done)
 }
 
 fn decide(step: &mut Step<'_>, recommendation: &Recommendation, start: &Start) -> Outcome {
+    let bytes = admit(step, recommendation.volume, start)?;
+    let recommendation = Recommendation { bytes, ..recommendation.clone() };
+    record(step, recommendation, |step, row| launch(step, row, start))
+}
+
+/// Stores a new decision as the mode requires. In auto mode, `carry_out` starts it.
+fn record(
+    step: &mut Step<'_>,
+    recommendation: Recommendation,
+    carry_out: impl FnOnce(&mut Step<'_>, DecisionRow) -> Outcome,
+) -> Outcome {
     let volume = recommendation.volume;
-    let bytes = admit(step, volume, start)?;
     let pending: Vec<_> = step.state.pending_decisions().map(|r| r.recommendation.volume).collect();
     if pending.contains(&volume) || pending.len() >= PENDING_MAX {
         return Err(Rejected::conflict("earlier decisions are waiting for approval"));
@@ -187,7 +228,7 @@ fn decide(step: &mut Step<'_>, recommendation: &Recommendation, start: &Start) -
     let id = step.state.predict_totals().decisions + 1;
     let row = DecisionRow {
         id,
-        recommendation: Recommendation { bytes, ..recommendation.clone() },
+        recommendation,
         volume_name: step.state.volumes.get(&volume).map(|v| v.name.clone()).unwrap_or_default(),
         status: Status::Pending,
         created_ms: step.now_ms,
@@ -199,7 +240,7 @@ fn decide(step: &mut Step<'_>, recommendation: &Recommendation, start: &Start) -
         Mode::Off => return Err(Rejected::conflict("the planner is off")),
         Mode::Shadow => enter(step, row, Status::Shadow, ACTOR),
         Mode::Approve => enter(step, row, Status::Pending, ACTOR),
-        Mode::Auto => _ = launch(step, row, start)?,
+        Mode::Auto => _ = carry_out(step, row)?,
     }
     update_totals(step, |totals| totals.decisions = id);
     if let Some(oldest) = id.checked_sub(DECISIONS_MAX as u64) {
@@ -212,7 +253,7 @@ fn approve(step: &mut Step<'_>, id: u64, start: &Start) -> Outcome {
     let mut row = find(step.state, id)?.clone();
     match row.status {
         Status::Started => return Ok(Applied::Unchanged),
-        Status::Pending => {}
+        Status::Pending if !row.recommendation.is_handover() => {}
         _ => return Err(wrong_status(&row, "approve")),
     }
     row.recommendation.bytes = admit(step, row.recommendation.volume, start)?;
@@ -228,6 +269,7 @@ fn veto(step: &mut Step<'_>, id: u64, actor: &str) -> Outcome {
             let (actor, cause) = (actor.to_owned(), format!("decision {} was vetoed", row.id));
             migration::apply(step, &migrations::Op::RollBack { id, actor, cause })?;
         }
+        (Status::Started, None) => handover::undo(step, &row, actor)?,
         _ => return Err(wrong_status(&row, "veto")),
     }
     enter(step, row, Status::Vetoed, actor);
@@ -241,7 +283,7 @@ fn settle(step: &mut Step<'_>, id: u64, outcome: &str, paid: Option<bool>) -> Ou
     }
     row.outcome = Some(outcome.to_owned());
     row.paid = paid.filter(|_| row.status == Status::Started);
-    if let Some(paid) = row.paid {
+    if let Some(paid) = row.paid.filter(|_| !row.recommendation.is_handover()) {
         update_standing(step, row.recommendation.volume, |standing| {
             standing.strikes = if paid { 0 } else { standing.strikes.saturating_add(1) };
         });

@@ -1,17 +1,22 @@
 use proptest::prelude::*;
-use tidewater_proto::ids::{Revision, SegmentId, ServerId};
+use tidewater_proto::{
+    ids::{Revision, SegmentId, ServerId},
+    record::SegmentRecord,
+};
 
 use super::*;
 use crate::{
     state::{
         apply::apply,
-        command::{Command, CreateSegment, InitCluster, Proposal},
+        command::{Command, CreateSegment, CreateVolume, InitCluster, Proposal},
         migration::{Home, Move, Phase, Reason},
+        predict::SegmentMove,
     },
-    testing::{MIB, World, volume},
+    testing::{self, MIB, World, volume},
 };
 
 const VOLUMES: u64 = 3;
+const REPLICATED: VolumeId = VolumeId(VOLUMES + 1);
 
 /// Single-replica volumes on server 1, with a cooldown of 100 ms and a budget of two moves.
 fn world(mode: Mode) -> World {
@@ -61,6 +66,7 @@ fn decide(volume: u64) -> Op {
         targets: vec![ServerId(2)],
         bytes: 0,
         evidence: String::new(),
+        moves: Vec::new(),
     };
     Op::Decide { recommendation, start: start(volume).into() }
 }
@@ -164,4 +170,82 @@ proptest! {
             }
         }
     }
+}
+
+/// One volume with `segments` segments on servers 1 and 2, all led by server 1.
+fn replicated(mode: Mode, segments: u32) -> World {
+    let mut world = world(mode);
+    world
+        .run(Command::CreateVolume(CreateVolume { size_bytes: 2_048 * MIB, ..volume("r", 2) }))
+        .unwrap();
+    for index in 0..segments {
+        let segment = SegmentId { volume: REPLICATED, index };
+        world.state.put_segment(SegmentRecord { segment, ..testing::record(&[1, 2]) });
+    }
+    world
+}
+
+fn hand_over(indexes: std::ops::Range<u32>) -> Op {
+    let (source, target) = (vec![ServerId(1), ServerId(2)], vec![ServerId(2), ServerId(1)]);
+    let moves =
+        indexes.map(|index| SegmentMove { index, source: source.clone(), target: target.clone() });
+    let Op::Decide { recommendation, .. } = decide(REPLICATED.0) else { unreachable!() };
+    Op::HandOver { recommendation: Recommendation { moves: moves.collect(), ..recommendation } }
+}
+
+/// The number of segments that server 2 leads, after it has activated them.
+fn handed_over(world: &mut World) -> u32 {
+    let records: Vec<_> =
+        world.state.segments_of(REPLICATED, 0).map(|r| SegmentRecord::clone(r)).collect();
+    for record in records {
+        world
+            .state
+            .put_segment(SegmentRecord { active: Some((record.epoch, record.token)), ..record });
+    }
+    world.state.index.load(ServerId(2)).primaries
+}
+
+#[test]
+fn handovers_are_rate_limited_whatever_the_leader_proposes() {
+    let mut world = replicated(Mode::Auto, 1_100);
+    run(&mut world, 0, hand_over(0..1_000)).unwrap();
+    let refusal = run(&mut world, 1_000, hand_over(1_000..1_100)).unwrap_err();
+    assert!(refusal.to_string().contains("too many primaries"), "{refusal}");
+    assert!(run(&mut world, 4_000, hand_over(0..10)).is_err(), "these have moved already");
+    run(&mut world, 4_000, hand_over(990..1_100)).unwrap();
+    assert_eq!(handed_over(&mut world), 1_100);
+    assert_eq!(world.state.predict.days.get(&0).unwrap().handovers, 1_100);
+    assert_eq!(world.state.cooldown_left_ms(REPLICATED, 4_000), 0);
+}
+
+#[test]
+fn a_handover_waits_for_approval_and_a_veto_undoes_it() {
+    let mut world = replicated(Mode::Approve, 4);
+    assert_eq!(run(&mut world, 0, hand_over(0..2)), Ok(Applied::Id(1)));
+    assert!(run(&mut world, 0, Op::Approve { id: 1, start: start(1).into() }).is_err());
+    assert_eq!(handed_over(&mut world), 0);
+    run(&mut world, 1, Op::ApproveHandover { id: 1, actor: String::new() }).unwrap();
+    assert_eq!(handed_over(&mut world), 2);
+    run(&mut world, 2, Op::Veto { id: 1, actor: String::new() }).unwrap();
+    assert_eq!(handed_over(&mut world), 0);
+    assert!(run(&mut world, 101, hand_over(0..2)).is_err(), "a veto starts the cooldown");
+    assert_eq!(run(&mut world, 102, hand_over(0..2)), Ok(Applied::Id(2)));
+}
+
+#[test]
+fn a_pinned_volume_is_not_migrated() {
+    let mut world = world(Mode::Auto);
+    world.state.migrations.homes.insert(VolumeId(1), Home::Anywhere);
+    assert!(run(&mut world, 0, decide(1)).unwrap_err().to_string().contains("is pinned"));
+}
+
+#[test]
+fn the_report_keeps_the_days_nearest_to_the_present() {
+    let mut world = world(Mode::Auto);
+    for day in [5_000].into_iter().chain(0..DAYS_MAX).chain([DAYS_MAX - 1]) {
+        run(&mut world, day * DAY_MS, Op::Tally(Day { prevented: 1, ..Day::default() })).unwrap();
+    }
+    let days: Vec<_> =
+        world.state.predict.days.iter().map(|(&n, day)| (n, day.prevented)).collect();
+    assert_eq!((days.len() as u64, days[0], days[89]), (DAYS_MAX, (0, 1), (89, 2)));
 }

@@ -1,0 +1,263 @@
+//! Runs the fast loop and the planning loop on live telemetry.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::{sync::broadcast::error::RecvError, task::JoinError};
+
+use super::{
+    input::Sources,
+    isolation::isolated,
+    lock,
+    memory::Memory,
+    models::Models,
+    monitor::Monitor,
+    published::Published,
+    round::Round,
+    sample::{Sample, Sampler},
+    training::Allowance,
+    warm,
+};
+use crate::{
+    health::load_map::LoadMap,
+    node::{Node, group::Group},
+    state::{
+        command::{Command, Proposal},
+        predict::Op,
+    },
+    telemetry::Frame,
+};
+
+/// The pause after a loop has failed.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
+/// How long `health` reports a failure of a loop.
+const WARNING_TIME: Duration = Duration::from_hours(1);
+/// The least time between two writes of the [`Memory`].
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Runs on every meta node until it stops.
+pub(crate) async fn run(node: Arc<Node>) {
+    let shared = Arc::clone(&node);
+    let restore = move || {
+        lock(&shared.predictor.monitor).gauges.capacities =
+            Memory::load(&shared.config.dir).capacities;
+    };
+    drop(isolated(restore).await);
+    tokio::join!(
+        supervise(&node, "PLANNER_FAILED", "planning loop", || plan_at_one_interval(&node)),
+        supervise(&node, "MONITOR_FAILED", "fast loop", || monitor(&node)),
+    );
+}
+
+/// Runs a loop again whenever it returns, and reports its failures.
+async fn supervise<F>(node: &Node, code: &'static str, name: &str, work: impl Fn() -> F)
+where
+    F: Future<Output = Result<(), JoinError>>,
+{
+    while !node.closing.is_cancelled() {
+        let mut running = std::pin::pin!(work());
+        let result = tokio::select! {
+            result = &mut running => result,
+            () = tokio::time::sleep(WARNING_TIME) => {
+                node.warnings.set(code, []);
+                running.await
+            }
+        };
+        if let Err(error) = result {
+            tracing::error!(%error, "the planner's {name} failed and starts afresh");
+            let message = format!("the planner's {name} failed and started afresh: {error}");
+            node.warnings.set(code, [(format!("meta node {}", node.id), message)]);
+            node.closing.run_until_cancelled(tokio::time::sleep(RESTART_DELAY)).await;
+        }
+    }
+}
+
+fn with_sources<T>(node: &Node, work: impl FnOnce(&Sources<'_>) -> T) -> T {
+    let detector = node.detector().clone();
+    let round_trips = |host: &str| {
+        let times = node.telemetry.round_trips(host).into_iter();
+        times.map(|(server, time)| (server, time.as_secs_f64())).collect()
+    };
+    work(&Sources {
+        live: &node.live,
+        detector: &detector,
+        now: node.now(),
+        wall_ms: node.wall_ms(),
+        stored_bytes: &|segment| node.telemetry.stored_bytes(segment),
+        round_trips: &round_trips,
+    })
+}
+
+/// The term in which this node led when a loop last asked.
+#[derive(Default)]
+struct Tenure(Option<u64>);
+
+impl Tenure {
+    /// Whether the node has led since the last call, and so has heard from every server.
+    fn continues(&mut self, node: &Node) -> bool {
+        let term = node.raft.led_term();
+        std::mem::replace(&mut self.0, term) == term && term.is_some()
+    }
+}
+
+/// Handles frames until the node stops.
+async fn monitor(node: &Arc<Node>) -> Result<(), JoinError> {
+    let (mut frames, mut tenure) = (node.telemetry.subscribe(), Tenure::default());
+    while let Some(frame) = node.closing.run_until_cancelled(frames.recv()).await {
+        let Ok(frame) = frame else { continue };
+        let (shared, leads) = (Arc::clone(node), tenure.continues(node) && frames.is_empty());
+        match isolated(move || observe(&shared, &frame, leads)).await {
+            Ok(commands) => propose(node, commands).await,
+            Err(error) => {
+                let shared = Arc::clone(node);
+                isolated(move || *lock(&shared.predictor.monitor) = Monitor::default()).await?;
+                return Err(error);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn observe(node: &Node, frame: &Frame, leads: bool) -> Vec<Op> {
+    let predictor = &node.predictor;
+    let affinities: BTreeMap<_, _> = {
+        let mut published = lock(&predictor.published);
+        published.add_newcomers(frame);
+        frame.volumes.keys().filter_map(|id| Some((*id, published.volumes.get(id)?.0))).collect()
+    };
+    let affinity = |id| affinities.get(&id).copied().unwrap_or_default();
+    let mut monitor = lock(&predictor.monitor);
+    let reaction = with_sources(node, |sources| monitor.observe(sources, frame, &affinity, leads));
+    if let Some(map) = reaction.load_map {
+        node.detector().set_load_map(map);
+    }
+    reaction.commands
+}
+
+/// The state of the blocking part of the planning loop.
+#[derive(Default)]
+struct Worker {
+    allowance: Allowance,
+    /// The count of retraining requests at the last step.
+    retrains: Option<u64>,
+    tenure: Tenure,
+    saved: Option<Instant>,
+}
+
+impl Worker {
+    /// Runs one step and returns the commands to propose. A step that `is_stale` only updates the models.
+    fn step(&mut self, node: &Node, sample: &Sample, is_stale: bool) -> Vec<Op> {
+        let predictor = &node.predictor;
+        let step = {
+            let mut models = predictor.models();
+            models.observe(sample);
+            let state = &node.live.read().state;
+            models.prune(|id| state.volumes.contains(&id));
+            let retrains = state.predict_totals().retrains;
+            if self.retrains.replace(retrains).is_some_and(|seen| seen != retrains) {
+                models.series.engine.retrain();
+            }
+            Duration::from_millis(models.interval_ms)
+        };
+        self.allowance.train(predictor, step, &node.closing);
+        let mut models = predictor.models();
+        models.forecast();
+        let commands = plan(node, &mut models, self.tenure.continues(node) && !is_stale);
+        if !models.volumes.is_empty() && self.saved.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
+            self.saved = Some(Instant::now());
+            let shares = models.volumes.iter().map(|(id, v)| (id.0, v.profile.shares.clone()));
+            let capacities = lock(&predictor.monitor).gauges.capacities.clone();
+            let memory = Memory { capacities, shares: shares.collect() };
+            drop(models);
+            memory.save(&node.config.dir);
+        }
+        commands
+    }
+}
+
+/// Publishes the models' outlooks and the load that they imply, and returns the commands of a node that `leads`.
+fn plan(node: &Node, models: &mut Models, leads: bool) -> Vec<Op> {
+    let predictor = &node.predictor;
+    *lock(&predictor.published) = Published::of(models);
+    // The fast loop must not wait for the round, so the round gets a copy of its measurements.
+    let gauges = lock(&predictor.monitor).gauges.servers.clone();
+    with_sources(node, |sources| {
+        let mut round = Round::run(sources, models, &gauges, leads);
+        let held = round.held();
+        for (id, volume) in &mut models.volumes {
+            volume.outlook.hold = held.get(id).copied();
+        }
+        let mut monitor = lock(&predictor.monitor);
+        let commands = round.commands(sources, models, &monitor.gauges);
+        monitor.gauges.period_ms = round.period_ms;
+        let map = monitor.set_forecast(round.into_load_map());
+        node.detector().set_load_map(map);
+        commands
+    })
+}
+
+/// Gives the rebuilt models the segment shares that were saved, and publishes their forecast.
+fn resume(node: &Node) {
+    let (mut saved, mut models) = (Memory::load(&node.config.dir).shares, node.predictor.models());
+    for (id, volume) in &mut models.volumes {
+        volume.profile.shares = saved.remove(&id.0).unwrap_or_default();
+    }
+    models.update_outlooks();
+    // A forecast of the servers' load needs their estimates, and the first frame may be seconds away.
+    let mut monitor = lock(&node.predictor.monitor);
+    if monitor.gauges.servers.is_empty() {
+        monitor.gauges.observe(&node.live.read().state, &Frame::default(), &LoadMap::default());
+    }
+    drop(monitor);
+    plan(node, &mut models, false);
+}
+
+/// Builds new models and runs steps until the interval changes or the node stops.
+async fn plan_at_one_interval(node: &Arc<Node>) -> Result<(), JoinError> {
+    let interval = || node.live.read().state.predict_settings().interval_ms;
+    let (step_ms, mut frames) = (interval(), node.telemetry.subscribe());
+    let shared = Arc::clone(node);
+    isolated(move || *shared.predictor.models() = Models::new(step_ms)).await?;
+    let loaded_ms = warm::load(node, step_ms).await?;
+    if loaded_ms.is_some() {
+        let shared = Arc::clone(node);
+        isolated(move || resume(&shared)).await?;
+    }
+    let (mut sampler, mut worker) = (Sampler::new(step_ms, loaded_ms), Worker::default());
+    let mut changed = node.live.watch();
+    while interval() == step_ms {
+        let frame = tokio::select! {
+            frame = frames.recv() => match frame {
+                Ok(frame) => frame,
+                Err(RecvError::Lagged(_) | RecvError::Closed) => continue,
+            },
+            Ok(()) = changed.changed() => continue,
+            () = node.closing.cancelled() => break,
+        };
+        if let Some(sample) = sampler.push(&frame) {
+            let is_stale = frames.len() as u64 * frame.interval_ms > step_ms;
+            let shared = Arc::clone(node);
+            let step = move || (worker.step(&shared, &sample, is_stale), worker);
+            let commands;
+            (commands, worker) = isolated(step).await?;
+            propose(node, commands).await;
+        }
+    }
+    Ok(())
+}
+
+async fn propose(node: &Node, commands: Vec<Op>) {
+    if commands.is_empty() {
+        return;
+    }
+    let now_ms = node.wall_ms();
+    let proposal = |op| Proposal { now_ms, command: Command::Predict(op) };
+    let proposed = node.raft.propose_all(commands.into_iter().map(proposal).collect());
+    let outcomes = node.closing.run_until_cancelled(proposed).await.unwrap_or_default();
+    for rejected in outcomes.into_iter().filter_map(Result::err) {
+        tracing::info!(%rejected, "a planner decision was rejected");
+    }
+}
