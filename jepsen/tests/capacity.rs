@@ -54,7 +54,7 @@ fn a_slow_device_is_measured_before_its_overload_and_then_sheds_primaries() {
         (Seat::Chunkserver(index), FaultyDisk::mount(&at, &beneath, index as u64).expect("mounted"))
     };
     let disks: BTreeMap<_, _> = (0..SERVERS).map(mount).collect();
-    let cluster = Cluster::start(ClusterSpec {
+    let mut cluster = Cluster::start(ClusterSpec {
         metas: 1,
         chunkservers: SERVERS,
         segment_bytes: SEGMENT_BYTES,

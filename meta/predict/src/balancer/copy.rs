@@ -113,8 +113,8 @@ pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) -
 /// Replaces the overloaded server in one set, and returns the gain.
 fn replace(draft: &mut Draft<'_>, key: Key, overload: &Overload, goal: &Goal) -> Result<f32, Hold> {
     draft.count_replicas(key.volume());
-    let (source, weights) = (overload.server, goal.weights());
-    let search = Search { draft, key, source, overload, weights, purpose: Purpose::Relief };
+    let source = overload.server;
+    let search = Search { draft, key, source, overload, goal, purpose: Purpose::Relief };
     let offers = search.run();
     let Some(offer) = chosen(&offers) else {
         return Err(if is_queued(&offers) { Hold::Queued } else { Hold::NoDestination });

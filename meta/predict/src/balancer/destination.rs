@@ -1,11 +1,11 @@
 //! Chooses the server that receives a replica, by gain, failure domains, striping and proximity.
 
 use super::{
-    Members,
+    Goal, Members,
     draft::{Draft, Key, shares_on},
     handover::{DISTANCE_PENALTY, LOAD_PENALTY},
     overload::Overload,
-    table::{Weights, highest},
+    table::highest,
 };
 use crate::planner::{Destination, Verdict};
 
@@ -48,7 +48,7 @@ pub(super) struct Search<'a> {
     pub(super) key: Key,
     pub(super) source: usize,
     pub(super) overload: &'a Overload,
-    pub(super) weights: &'a Weights,
+    pub(super) goal: &'a Goal,
     pub(super) purpose: Purpose,
 }
 
@@ -127,13 +127,13 @@ impl Search<'_> {
 
     /// Computes the offer's gain, and returns its obstacle if the gain does not justify the move.
     fn weigh(&self, offer: &mut Offer) -> Option<Verdict> {
-        let (relief, harm) = self.draft.effect(self.key, &offer.to, self.weights);
+        let (relief, harm) = self.draft.effect(self.key, &offer.to, self.goal.weights());
         offer.gain = relief - harm;
         let fits = match self.purpose {
             Purpose::Eviction => offer.utilisation <= self.draft.table.limit(offer.server),
             _ => offer.gain > NET_SHARE_MIN * relief,
         };
-        (!fits || self.draft.backfires(self.key, &offer.to, self.source))
+        (!fits || self.draft.backfires(self.key, &offer.to, self.source, self.goal))
             .then_some(Verdict::NoHeadroom)
     }
 

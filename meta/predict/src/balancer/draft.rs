@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Cluster, Members, Policy, Segment, Timeline, Volume,
+    Cluster, Goal, Members, Policy, Segment, Timeline, Volume,
     overload::Overload,
     table::{Shares, Table, Weights},
-    timeline::{MARGIN_STEPS, PAYBACK_STEPS},
+    timeline::IMMINENT_STEPS,
 };
 use crate::planner::{Destination, Hold, Reason};
 
@@ -210,17 +210,19 @@ impl<'a> Draft<'a> {
         changes.fold((0.0, 0.0), |(relief, harm), c| (relief - c.min(0.0), harm + c.max(0.0)))
     }
 
-    /// Whether moving the segment's load from `source` to `to` would soon overload a server more than it
-    /// relieves `source`. Such a move would undo one that was made for an imminent peak.
-    pub(super) fn backfires(&self, key: Key, to: &Members, source: usize) -> bool {
+    /// Whether moving the segment's load from `source` to `to` would soon overload its receiver. A lasting move that
+    /// does so would undo a timed one. A timed move may do so if the receiver ends up better off than `source` was.
+    pub(super) fn backfires(&self, key: Key, to: &Members, source: usize, goal: &Goal) -> bool {
         let (table, from, volume) = (&self.table, self.members(key), key.volume());
         let mut receivers = transfers(self.segment(key), &from, to).filter(|t| t.0 != source);
         receivers.any(|(server, shares)| {
-            (1..=MARGIN_STEPS + PAYBACK_STEPS).any(|slot| {
+            (1..=IMMINENT_STEPS).any(|slot| {
                 let (old, new) =
                     (table.row(server)[slot], table.with(server, volume, shares, slot));
-                let allowed = (table.row(source)[slot] / table.limit(source)).max(1.0);
-                new > old + 0.05 && new > allowed * table.limit_with(server, volume)
+                let relieved = if goal.is_timed() { table.row(source)[slot] } else { 0.0 };
+                let allowed = (relieved / table.limit(source)).max(1.0);
+                let noticeable = if goal.is_timed() { 0.05 } else { 0.0 };
+                new > old + noticeable && new > allowed * table.limit_with(server, volume)
             })
         })
     }
@@ -281,7 +283,7 @@ impl<'a> Draft<'a> {
     pub(super) fn defer(&mut self, first: usize, hold: Hold) {
         for position in first..self.journal.len() {
             self.journal[position].deferred = true;
-            self.hold(self.journal[position].key.volume(), hold);
+            self.held.insert(self.journal[position].key.volume(), hold);
         }
     }
 

@@ -102,7 +102,8 @@ fn offer(draft: &Draft<'_>, key: Key, overload: &Overload, goal: &Goal) -> Optio
         }
         let (relief, harm) = draft.effect(key, &to, goal.weights());
         let gain = relief - harm;
-        let pays = gain > NET_SHARE_MIN * relief && !draft.backfires(key, &to, overload.server);
+        let pays =
+            gain > NET_SHARE_MIN * relief && !draft.backfires(key, &to, overload.server, goal);
         pays.then(|| {
             let penalty = DISTANCE_PENALTY * draft.distance(volume, server)
                 + LOAD_PENALTY * utilisation(draft, key, server, overload).min(1.0);

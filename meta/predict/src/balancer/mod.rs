@@ -49,14 +49,14 @@ const ASSESSMENTS_MAX: usize = 1_000_000;
 enum Goal {
     /// The whole period.
     Lasting(Weights),
-    /// Only the steps up to the end of one overload, whose window ends before this step.
+    /// Only the steps up to the end of one overload, which are those before this step.
     Timed(Weights, usize),
 }
 
 impl Goal {
     fn timed(overload: &Overload, timeline: &Timeline) -> Self {
-        let steps = (1..overload.steps.end).map(|step| (step, timeline.step_seconds as f32));
-        Self::Timed(Weights::of(steps), overload.steps.end)
+        let end = overload.steps.end.max(timeline::IMMINENT_STEPS + 1);
+        Self::Timed(Weights::of((1..end).map(|step| (step, timeline.step_seconds as f32))), end)
     }
 
     fn weights(&self) -> &Weights {

@@ -68,9 +68,9 @@ pub(super) fn make(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) -> u
 /// Moves the segment to its best destination and evicts replicas from there until it fits. Returns the gain.
 fn vacate_for(draft: &mut Draft<'_>, key: Key, overload: &Overload, goal: &Goal) -> Option<f32> {
     draft.count_replicas(key.volume());
-    let (source, weights, first) = (overload.server, goal.weights(), draft.journal.len());
+    let (source, first) = (overload.server, draft.journal.len());
     let purpose = Purpose::ReliefIfVacated;
-    let offer = chosen(&Search { draft, key, source, overload, weights, purpose }.run())?;
+    let offer = chosen(&Search { draft, key, source, overload, goal, purpose }.run())?;
     let full = offer.server;
     if draft.cluster().servers[full].migrations > 0 {
         // A running migration may be making this room already.
@@ -89,7 +89,7 @@ fn vacate_for(draft: &mut Draft<'_>, key: Key, overload: &Overload, goal: &Goal)
             continue;
         }
         let purpose = Purpose::Eviction;
-        let search = Search { draft, key: other, source: full, overload, weights, purpose };
+        let search = Search { draft, key: other, source: full, overload, goal, purpose };
         let offers = search.run();
         let Some(eviction) = chosen(&offers) else { continue };
         let destinations = search.explain(&offers);

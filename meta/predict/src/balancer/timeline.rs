@@ -18,6 +18,8 @@ pub const SUSTAIN: usize = 3;
 pub(super) const PAYBACK_STEPS: usize = 6;
 /// Steps to leave between the end of a move and the peak.
 pub(super) const MARGIN_STEPS: usize = 3;
+/// The steps that every timed move is judged over, and that lasting moves must not overload.
+pub(super) const IMMINENT_STEPS: usize = MARGIN_STEPS + PAYBACK_STEPS;
 const CYCLES: usize = 3;
 /// A longer period is pooled into this many slots.
 const CYCLE_SLOTS_MAX: usize = 112;
@@ -50,7 +52,7 @@ pub struct Timeline {
 impl Timeline {
     /// A timeline that assumes that the present load lasts.
     pub fn reactive(step_seconds: f64) -> Self {
-        Self { step_seconds, near: PAYBACK_STEPS + MARGIN_STEPS, span: 0, stride: 1 }
+        Self { step_seconds, near: IMMINENT_STEPS, span: 0, stride: 1 }
     }
 
     /// A timeline that covers the longest of `periods`, and at least a `day`. Both are in steps.

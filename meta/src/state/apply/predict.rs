@@ -149,7 +149,7 @@ fn enter(step: &mut Step<'_>, mut row: DecisionRow, status: Status, actor: &str)
     match (status, row.recommendation.is_handover()) {
         (Status::Shadow, false) => update_standing(step, volume, |s| s.shadowed_ms = now_ms),
         (Status::Shadow, true) => {
-            update_standing(step, volume, |s| s.shadowed_handover_ms = now_ms)
+            update_standing(step, volume, |s| s.shadowed_handover_ms = now_ms);
         }
         (Status::Started, false) => update_standing(step, volume, |s| s.acted_ms = now_ms),
         (Status::Vetoed, _) => {
