@@ -8,10 +8,11 @@ use super::{
     Accuracy, Context, Forecaster, INDICATORS, Model, Quantiles, Regimes,
     baseline::{LastValue, Smoothing},
     drift::Drift,
-    gate::{Entries, Gate},
+    gate::{Entries, FIXED_MAX, Gate},
     hmm::Hmm,
     lstm::{self, Memory, Network},
     ridge::Ridge,
+    samples::{EXACT_MAX, Samples},
     seasonal::{Season, Seasonal},
     signal::Signal,
 };
@@ -19,6 +20,10 @@ use super::{
 const SAMPLES_MIN: usize = 8;
 /// Steps between scheduled fits of a mature series. A young series is fitted more often.
 const REFIT_STEPS: usize = 72;
+/// The history holds three weeks if a day has at most this many steps.
+const WEEKLY_DAY_MAX: usize = 288;
+/// The heap memory of the fitted parameters for one horizon.
+const PARAMETER_BYTES: usize = 176;
 
 /// Identifies a series. The caller chooses the numbering.
 pub type SeriesKey = u64;
@@ -27,10 +32,11 @@ pub type SeriesKey = u64;
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The horizons that are trained and backtested, in steps: ascending, positive, at least one.
+    /// The backtest of a horizon from 13 to 48 also covers the shorter ones down to half of it.
     pub horizons: Vec<usize>,
     /// Steps per day, if the history can hold two days.
     pub day: Option<usize>,
-    /// Samples kept per series.
+    /// Samples kept per series. A weekly rhythm needs two weeks of them.
     pub history: usize,
     /// The memory for all series. Further series are refused.
     pub memory_bytes: usize,
@@ -45,10 +51,11 @@ impl Config {
     pub fn new(step: Duration) -> Self {
         let day = (86_400.0 / step.as_secs_f64().max(1e-3)).round() as usize;
         let day = (2..=1440).contains(&day).then_some(day);
+        let days = |day| if day <= WEEKLY_DAY_MAX { 21 } else { 3 };
         Self {
-            horizons: vec![1, 3, 6, 12],
+            horizons: vec![1, 3, 6, 12, 24, 48],
             day,
-            history: day.map_or(2048, |day| (3 * day).max(2048)),
+            history: day.map_or(0, |day| days(day) * day).max(EXACT_MAX),
             memory_bytes: 160 << 20,
             lstm_updates: 40,
             seed: 1,
@@ -57,9 +64,14 @@ impl Config {
 
     /// Estimates the memory of one series.
     pub fn series_bytes(&self) -> usize {
-        let gate = |horizon| size_of::<Gate>() + horizon * size_of::<Entries>() + 256;
+        let gate = |&horizon| Gate::bytes(horizon) + PARAMETER_BYTES;
         let fixed = 2 * (size_of::<Models>() + size_of::<Signal>());
-        fixed + self.history * size_of::<f32>() + self.horizons.iter().map(gate).sum::<usize>()
+        fixed + Samples::bytes(self.history) + self.horizons.iter().map(gate).sum::<usize>()
+    }
+
+    /// Returns the steps per week, if the history can hold two weeks.
+    pub(super) fn week(&self) -> Option<usize> {
+        self.day.map(|day| 7 * day).filter(|week| 2 * week <= self.history)
     }
 
     pub(super) fn hour(&self) -> Option<usize> {
@@ -113,20 +125,33 @@ impl Models {
         [&mut self.smoothing, &mut self.ridge, &mut self.hmm]
     }
 
-    fn entries(&self, context: &Context<'_>, horizon: usize) -> Entries {
-        let raw = Model::ALL.map(|model| {
-            let forecaster: &dyn Forecaster = match model {
-                Model::Last => &LastValue,
-                Model::Smoothing => &self.smoothing,
-                Model::Seasonal => &Seasonal,
-                Model::Ridge => &self.ridge,
-                Model::Hmm => &self.hmm,
-                Model::Lstm => &self.lstm,
-                Model::Blend => return None,
-            };
-            forecaster.forecast(context, horizon)
-        });
-        self.gates[context.config.nearest(horizon)].complete(context.signal, &raw)
+    fn gate(&self, horizon: usize) -> &Gate {
+        Gate::judging(&self.gates, horizon)
+    }
+
+    /// Returns one model's uncalibrated forecast.
+    fn entry(&self, context: &Context<'_>, model: Model, horizon: usize) -> Option<Quantiles> {
+        let forecaster: &dyn Forecaster = match model {
+            Model::Last => &LastValue,
+            Model::Smoothing => &self.smoothing,
+            Model::Seasonal => &Seasonal,
+            Model::Ridge => &self.ridge,
+            Model::Hmm => &self.hmm,
+            Model::Lstm => &self.lstm,
+            Model::Blend => {
+                return self.entries(context, self.gate(horizon), horizon)[model as usize];
+            }
+        };
+        forecaster.forecast(context, horizon)?.bounded(context.signal.ceiling())
+    }
+
+    /// Returns all uncalibrated forecasts, blended by the ranks in `gate`.
+    fn entries(&self, context: &Context<'_>, gate: &Gate, horizon: usize) -> Entries {
+        let single =
+            |model| (model != Model::Blend).then(|| self.entry(context, model, horizon))?;
+        let mut entries = Model::ALL.map(single);
+        entries[Model::Blend as usize] = gate.blend(&entries);
+        entries
     }
 }
 
@@ -185,10 +210,16 @@ impl Engine {
     /// Advances every series by one step. `sample` returns `None` for a gap.
     pub fn observe(&mut self, sample: &dyn Fn(SeriesKey) -> Option<f32>) {
         self.step += usize::from(!self.signals.is_empty());
+        // A change shows more clearly several steps ahead, but a long horizon reports it late.
+        let watched = self.config.nearest(FIXED_MAX);
         for ((&key, signal), models) in self.signals.iter_mut().zip(self.models.values_mut()) {
             signal.push(sample(key));
-            // A change shows most clearly at the longest horizon, which is scored last.
-            let error = models.gates.iter_mut().fold(None, |_, gate| gate.score(signal));
+            let mut error = None;
+            for (index, gate) in models.gates.iter_mut().enumerate() {
+                error = gate.score(signal).filter(|_| index == watched).or(error);
+            }
+            let failing = models.gates[0].failing();
+            models.gates.iter_mut().for_each(|gate| gate.barred = failing);
             if let Some(age) = error.and_then(|error| models.drift.observe(error)) {
                 signal.regime_age = age;
                 models.due = models.due.min(self.step);
@@ -236,11 +267,16 @@ impl Engine {
             return;
         };
         signal.rescale();
-        signal.season = Season::detect(signal, self.config.day);
+        signal.season = Season::detect(signal, &self.config);
         models.due = self.step + (signal.regime_age / 8).clamp(SAMPLES_MIN, REFIT_STEPS);
         let context = models.context(key, &self.signals, &self.config);
         for model in models.trainable() {
             model.fit(&context);
+        }
+        if let Some(season) = context.season() {
+            for gate in &mut models.gates {
+                gate.backfill(context.signal, season);
+            }
         }
         self.counts.fits += 1;
     }
@@ -290,9 +326,10 @@ impl Engine {
             if context.signal.len() == 0 {
                 continue;
             }
-            for (index, &horizon) in self.config.horizons.iter().enumerate() {
-                let entries = models.entries(&context, horizon);
-                models.gates[index].submit(context.signal, &entries);
+            for index in 0..models.gates.len() {
+                let Some(horizon) = models.gates[index].wanted() else { continue };
+                let entries = models.entries(&context, &models.gates[index], horizon);
+                models.gates[index].submit(context.signal, horizon, &entries);
             }
         }
     }
@@ -342,24 +379,29 @@ pub struct View<'a> {
 
 impl View<'_> {
     fn gate(&self, horizon: usize) -> &Gate {
-        &self.models.gates[self.context.config.nearest(horizon)]
+        self.models.gate(horizon)
     }
 
     /// Returns one model's calibrated forecast, or `None` if the model has none.
     pub fn forecast_of(&self, model: Model, horizon: usize) -> Option<Quantiles> {
-        let submitted = self.gate(horizon).submitted(horizon);
-        submitted.unwrap_or_else(|| self.models.entries(&self.context, horizon))[model as usize]
+        let entry = self.models.entry(&self.context, model, horizon)?;
+        Some(self.gate(horizon).calibrate(self.context.signal, model, entry))
     }
 
     /// Returns the leading model's forecast.
     pub fn forecast(&self, horizon: usize) -> Quantiles {
-        let last = Quantiles::point(self.context.signal.filled(0));
-        self.forecast_of(self.leader(horizon), horizon).unwrap_or(last)
+        let (gate, signal) = (self.gate(horizon), self.context.signal);
+        let entries = self.models.entries(&self.context, gate, horizon);
+        let leader = gate.leader(signal, &entries);
+        let entry = entries[leader as usize].unwrap_or(Quantiles::point(signal.filled(0)));
+        gate.calibrate(signal, leader, entry)
     }
 
-    /// Returns the model that leads the backtest: [`Model::Last`] if the gate abstains.
+    /// Returns the best model in the backtest whose forecast for `horizon` the gate admits:
+    /// [`Model::Last`] if the gate abstains.
     pub fn leader(&self, horizon: usize) -> Model {
-        self.gate(horizon).leader()
+        let gate = self.gate(horizon);
+        gate.leader(self.context.signal, &self.models.entries(&self.context, gate, horizon))
     }
 
     /// Returns a model's backtest result, once enough of its forecasts have been scored.
@@ -382,7 +424,8 @@ impl View<'_> {
         self.context.signal.season.map(|season| season.period)
     }
 
-    /// Returns up to `count` recent samples, oldest first.
+    /// Returns up to `count` recent samples, oldest first. In a history of more than 2,048
+    /// samples, all but the newest 600 are rounded by up to 0.4 %.
     pub fn history(&self, count: usize) -> Vec<Option<f32>> {
         let signal = self.context.signal;
         (0..count.min(signal.len())).rev().map(|age| signal.get(age)).collect()

@@ -1,13 +1,19 @@
 //! The rolling backtest of one series at one horizon. It picks a model and calibrates quantiles.
+//!
+//! A gate for more than [`FIXED_MAX`] steps varies the horizon of the forecasts that it scores. At a
+//! fixed horizon that is a multiple of the period, the last value would be unbeatable, and the gate
+//! would abstain for all the steps that it judges.
 
-use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
-use serde::{Deserialize, Serialize};
+use super::{
+    Accuracy, MODELS, Model, Quantiles,
+    record::{EVALUATIONS_MIN, Origin, Record},
+    samples::Half,
+    seasonal::Season,
+    signal::Signal,
+};
 
-use super::{MODELS, Model, Quantiles, signal::Signal};
-
-/// A model needs this many scored forecasts before it may lead.
-const EVALUATIONS_MIN: u32 = 8;
 /// A model leads only while its error is below this share of the last value's.
 const MARGIN: f32 = 0.97;
 /// The blend varies less than a single model, which must beat it by this factor to lead.
@@ -16,146 +22,199 @@ const BLEND_ADVANTAGE: f32 = 0.9;
 const BLEND_SHARPNESS: i32 = 12;
 /// The backtest remembers about this many steps, or two periods if that is more.
 const MEMORY: usize = 72;
-/// The number of steps in the short backtest, which removes a model that has stopped working.
-const SHORT_MEMORY: f32 = 24.0;
-const CALIBRATION_RATE: f32 = 0.3;
+/// The longest horizon of the planner that is backtested on its own.
+pub(super) const FIXED_MAX: usize = 12;
+/// The longest horizon of the planner.
+const VARIED_MAX: usize = 48;
+/// A gate with a varying horizon skips steps so that no more forecasts than this are pending.
+const PENDING_MAX: usize = 24;
 
 /// One forecast per model, indexed by [`Model`].
 pub(super) type Entries = [Option<Quantiles>; MODELS];
 
-/// A model's recent out-of-sample performance on one series.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Accuracy {
-    /// Absolute error divided by that of the last value on the same steps.
-    pub relative_error: f32,
-    /// Share of values at or below the forecast 90th percentile.
-    pub coverage90: f32,
+/// A forecast whose outer quantiles are rounded distances from the median, which is NaN if absent.
+#[derive(Clone, Copy)]
+struct Packed {
+    p50: f32,
+    below: Half,
+    above: Half,
 }
 
-/// Decayed absolute errors of a model and of the last value over the same steps.
-#[derive(Clone, Copy, Default)]
-struct Loss {
-    model: f32,
-    last: f32,
-}
-
-impl Loss {
-    fn add(&mut self, keep: f32, model: f32, last: f32) {
-        *self = Self { model: self.model * keep + model, last: self.last * keep + last };
+impl Packed {
+    fn new(forecast: Option<Quantiles>) -> Self {
+        let Quantiles { p20, p50, p90 } = forecast.unwrap_or_default();
+        let [below, above] = [p50 - p20, p90 - p50].map(Half::away_from_zero);
+        Self { p50: forecast.map_or(f32::NAN, |_| p50), below, above }
     }
 
-    fn ratio(self) -> f32 {
-        ((self.model + 1e-12) / (self.last + 1e-12)).clamp(1e-3, 1e3)
+    fn get(self) -> Option<Quantiles> {
+        let Self { p50, below, above } = self;
+        (!p50.is_nan()).then(|| Quantiles { p20: p50 - below.get(), p50, p90: p50 + above.get() })
     }
 }
 
-#[derive(Clone, Copy, Default)]
-struct Record {
-    evaluations: u32,
-    long: Loss,
-    /// Sums the square roots of the errors, so that one burst does not decide it.
-    short: Loss,
-    coverage: f32,
-    /// Recent absolute error on the scaled series: the unit of the two corrections.
-    error: f32,
-    lower: f32,
-    upper: f32,
-}
-
-impl Record {
-    fn calibrate(&self, signal: &Signal, raw: Quantiles) -> Quantiles {
-        // A point forecast starts with a band that suits roughly normal errors.
-        let (lower, upper) = if raw.p90 > raw.p20 { (0.0, 0.0) } else { (-0.8, 1.6) };
-        let shift =
-            |value, by: f32| signal.scale.invert(signal.scale.apply(value) + by * self.error);
-        let (p20, p90) = (shift(raw.p20, lower + self.lower), shift(raw.p90, upper + self.upper));
-        Quantiles { p20, p90, ..raw }.bounded(signal.ceiling()).unwrap_or(raw)
-    }
-
-    /// Moves each outer quantile towards its nominal coverage.
-    fn track_band(&mut self, forecast: Quantiles, actual: f32, scaled_error: f32) {
-        let covered = f32::from(actual <= forecast.p90);
-        let below = f32::from(actual < forecast.p20);
-        self.coverage += (covered - self.coverage) / self.evaluations.min(200) as f32;
-        self.error += (scaled_error - self.error) / self.evaluations.min(24) as f32;
-        self.upper = (self.upper + CALIBRATION_RATE * (0.9 - covered)).clamp(-2.0, 8.0);
-        self.lower = (self.lower + CALIBRATION_RATE * (0.2 - below)).clamp(-8.0, 2.0);
-    }
-
-    /// Returns the relative error that ranks this model, once it has enough evaluations.
-    fn rank(&self) -> Option<f32> {
-        // A share of the long loss keeps a quiet spell from deciding the short backtest.
-        let mut recent = self.short;
-        recent.add(1.0, (0.02 * self.long.model).sqrt(), (0.02 * self.long.last).sqrt());
-        let rank = f32::midpoint(self.long.ratio(), recent.ratio());
-        (self.evaluations >= EVALUATIONS_MIN).then_some(rank)
-    }
+/// The forecasts of one step, whose target has not arrived.
+struct Pending {
+    /// The gate's clock at the target.
+    due: u32,
+    origin: Origin,
+    leader: Model,
+    forecasts: [Packed; MODELS],
 }
 
 pub(super) struct Gate {
     horizon: usize,
-    /// Forecasts whose targets have not arrived, oldest first. One entry per step.
-    pending: VecDeque<Entries>,
+    /// Counts steps, and wraps.
+    clock: u32,
+    /// Whether the last of `pending` is from this step.
+    has_submitted: bool,
+    pending: Vec<Pending>,
     records: [Record; MODELS],
-    leader: Model,
-    /// Consecutive samples above the leader's 90th percentile.
+    /// The seasonal model's period, and the number of steps on which that period has been scored.
+    seasonal: (usize, usize),
+    /// The models that keep failing at the shortest horizon, where a change shows first.
+    pub(super) barred: [bool; MODELS],
+    /// Consecutive scored samples above the leader's 90th percentile.
     pub(super) misses: usize,
+}
+
+/// Returns the horizons that the gate for `horizon` scores.
+fn span(horizon: usize) -> RangeInclusive<usize> {
+    let varies = (FIXED_MAX + 1..=VARIED_MAX).contains(&horizon);
+    if varies { (horizon / 2).max(FIXED_MAX) + 1..=horizon } else { horizon..=horizon }
+}
+
+/// Returns the number of steps between the forecasts that the gate for `horizon` scores.
+fn stride(horizon: usize) -> usize {
+    if horizon <= VARIED_MAX { horizon.div_ceil(PENDING_MAX) } else { 1 }
+}
+
+/// Returns the share of its errors that the long backtest retains over `steps`.
+fn retention(signal: &Signal, steps: usize) -> f32 {
+    let memory = signal.season.map_or(0, |season| 2 * season.period).max(MEMORY);
+    1.0 - steps as f32 / memory as f32
 }
 
 impl Gate {
     pub(super) fn new(horizon: usize) -> Self {
-        let pending = vec![[None; MODELS]; horizon].into();
         Self {
             horizon,
-            pending,
+            clock: 0,
+            has_submitted: false,
+            pending: Vec::with_capacity(horizon.div_ceil(stride(horizon))),
             records: [Record::default(); MODELS],
-            leader: Model::Last,
+            seasonal: (0, 0),
+            barred: [false; MODELS],
             misses: 0,
         }
+    }
+
+    /// Returns the memory of the gate for `horizon`.
+    pub(super) fn bytes(horizon: usize) -> usize {
+        size_of::<Self>() + horizon.div_ceil(stride(horizon)) * size_of::<Pending>()
+    }
+
+    /// Returns the gate that scores `horizon`, or else the nearest one. `gates` is not empty.
+    pub(super) fn judging(gates: &[Self], horizon: usize) -> &Self {
+        let distance = |gate: &&Self| {
+            let span = span(gate.horizon);
+            horizon.abs_diff(horizon.clamp(*span.start(), *span.end()))
+        };
+        gates.iter().min_by_key(distance).unwrap_or(&gates[0])
+    }
+
+    /// Returns the `index`th horizon to score. The golden ratio spreads the horizons evenly, and
+    /// never falls into step with a period of the series.
+    fn nth_horizon(&self, index: u32) -> usize {
+        let width = self.horizon + 1 - span(self.horizon).start();
+        self.horizon - ((u64::from(index.wrapping_mul(0x9e37_79b9)) * width as u64) >> 32) as usize
+    }
+
+    /// Returns the horizon of the forecasts to submit at this step, if any.
+    pub(super) fn wanted(&self) -> Option<usize> {
+        let stride = stride(self.horizon) as u32;
+        self.clock.is_multiple_of(stride).then(|| self.nth_horizon(self.clock / stride))
     }
 
     /// Advances one step and scores the forecasts of the newest sample. Returns the leader's
     /// scaled error.
     pub(super) fn score(&mut self, signal: &Signal) -> Option<f32> {
-        let entries = self.pending.pop_front()?;
-        self.pending.push_back([None; MODELS]);
-        let actual = signal.get(0)?;
-        let last_error = (entries[Model::Last as usize]?.p50 - actual).abs();
-        let memory = signal.season.map_or(0, |season| 2 * season.period).max(MEMORY);
-        let scaled = signal.scale.apply(actual);
-        let scaled_error = |forecast: Quantiles| (signal.scale.apply(forecast.p50) - scaled).abs();
-        for (record, forecast) in self.records.iter_mut().zip(entries) {
-            let Some(forecast) = forecast else { continue };
-            let error = (forecast.p50 - actual).abs();
-            record.evaluations = record.evaluations.saturating_add(1);
-            record.long.add(1.0 - 1.0 / memory as f32, error, last_error);
-            record.short.add(1.0 - 1.0 / SHORT_MEMORY, error.sqrt(), last_error.sqrt());
-            record.track_band(forecast, actual, scaled_error(forecast));
+        (self.clock, self.has_submitted) = (self.clock.wrapping_add(1), false);
+        let (clock, stride, mut led) = (self.clock, stride(self.horizon), None);
+        let keep = retention(signal, stride);
+        for pending in self.pending.extract_if(.., |pending| pending.due == clock) {
+            let Some(actual) = signal.get(0) else { continue };
+            let forecasts = pending.forecasts.map(Packed::get);
+            for (record, forecast) in self.records.iter_mut().zip(forecasts) {
+                if let Some(forecast) = forecast {
+                    record.score(signal, pending.origin, forecast, actual, keep);
+                }
+            }
+            self.seasonal.1 += forecasts[Model::Seasonal as usize].map_or(0, |_| stride);
+            led = forecasts[pending.leader as usize].zip(Some(actual));
         }
-        let led = entries[self.leader as usize]?;
+        let (led, actual) = led?;
         self.misses = if actual > led.p90 { self.misses + 1 } else { 0 };
-        Some(scaled_error(led))
+        Some(signal.scale.distance(led.p50, actual))
     }
 
-    /// Records this step's forecasts and picks the leader among the models that made one.
-    pub(super) fn submit(&mut self, signal: &Signal, entries: &Entries) {
-        self.pending[self.horizon - 1] = *entries;
-        if signal.is_unprecedented() {
-            self.leader = Model::Last;
+    /// Scores the seasonal model on the history, unless it has been scored on a whole period of
+    /// `season`. Otherwise a new or reloaded rhythm would miss one more peak before it could lead.
+    pub(super) fn backfill(&mut self, signal: &Signal, season: Season) {
+        if self.seasonal.0 != season.period {
+            self.seasonal = (season.period, 0);
+        }
+        if self.seasonal.1 >= season.period + self.horizon {
             return;
         }
-        let contenders = Model::ALL.into_iter().filter_map(|model| {
-            entries[model as usize]?;
-            let rank = self.records[model as usize].rank().filter(|&rank| rank < MARGIN)?;
-            Some((model, if model == Model::Blend { rank * BLEND_ADVANTAGE } else { rank }))
-        });
-        self.leader =
-            contenders.min_by(|a, b| a.1.total_cmp(&b.1)).map_or(Model::Last, |best| best.0);
+        let (mut record, keep) = (Record::default(), retention(signal, 1));
+        let steps = (season.period + self.horizon).max(MEMORY);
+        for target in (0..steps).rev() {
+            let horizon = self.nth_horizon(target as u32);
+            let forecast = season.hindcast(signal, target + horizon, horizon);
+            if let Some((forecast, actual)) = forecast.zip(signal.get(target)) {
+                let forecast = record.calibrate(signal, Quantiles::point(forecast));
+                record.score(signal, Origin::at(signal, target + horizon), forecast, actual, keep);
+            }
+        }
+        let scored = record.evaluations as usize;
+        if record.evaluations >= EVALUATIONS_MIN && scored > self.seasonal.1 {
+            (self.records[Model::Seasonal as usize], self.seasonal.1) = (record, scored);
+        }
     }
 
-    /// Adds the blend to the models' raw forecasts, and calibrates all of them.
-    pub(super) fn complete(&self, signal: &Signal, raw: &Entries) -> Entries {
-        let mut entries = raw.map(|entry| entry?.bounded(signal.ceiling()));
+    /// Records this step's uncalibrated forecasts for `horizon`, replacing any earlier ones.
+    pub(super) fn submit(&mut self, signal: &Signal, horizon: usize, entries: &Entries) {
+        if std::mem::replace(&mut self.has_submitted, true) {
+            self.pending.pop();
+        }
+        let calibrated = |model| entries[model as usize].map(|q| self.calibrate(signal, model, q));
+        self.pending.push(Pending {
+            due: self.clock.wrapping_add(horizon as u32),
+            origin: Origin::at(signal, 0),
+            leader: self.leader(signal, entries),
+            forecasts: Model::ALL.map(calibrated).map(Packed::new),
+        });
+    }
+
+    /// Returns the best model whose entry is admitted, or [`Model::Last`].
+    pub(super) fn leader(&self, signal: &Signal, entries: &Entries) -> Model {
+        if signal.is_unprecedented() {
+            return Model::Last;
+        }
+        let origin = Origin::at(signal, 0);
+        let contenders = Model::ALL.into_iter().filter_map(|model| {
+            let (forecast, record) = (entries[model as usize]?, &self.records[model as usize]);
+            let rank = record.rank().filter(|&rank| rank < MARGIN)?;
+            let rank = if model == Model::Blend { rank * BLEND_ADVANTAGE } else { rank };
+            let is_barred = self.barred[model as usize];
+            (!is_barred && record.admits(signal, origin, forecast.p50)).then_some((model, rank))
+        });
+        contenders.min_by(|a, b| a.1.total_cmp(&b.1)).map_or(Model::Last, |best| best.0)
+    }
+
+    /// Returns the mean of the other models' medians, weighted by their ranks.
+    pub(super) fn blend(&self, entries: &Entries) -> Option<Quantiles> {
         let (mut sum, mut total) = (0.0, 0.0);
         for (entry, record) in entries.iter().zip(&self.records) {
             if let (Some(forecast), Some(rank)) = (entry, record.rank()) {
@@ -164,34 +223,24 @@ impl Gate {
                 total += weight;
             }
         }
-        entries[Model::Blend as usize] =
-            (total > 0.0).then(|| Quantiles::point((sum / total) as f32));
-        std::array::from_fn(|model| Some(self.records[model].calibrate(signal, entries[model]?)))
+        (total > 0.0).then(|| Quantiles::point((sum / total) as f32))
+    }
+
+    pub(super) fn calibrate(&self, signal: &Signal, model: Model, raw: Quantiles) -> Quantiles {
+        self.records[model as usize].calibrate(signal, raw)
+    }
+
+    /// Returns which models have failed for so long that longer horizons should not wait for their own evidence.
+    pub(super) fn failing(&self) -> [bool; MODELS] {
+        self.records.each_ref().map(Record::keeps_failing)
     }
 
     /// Discounts the evidence from before a drift.
     pub(super) fn discount(&mut self) {
-        for record in &mut self.records {
-            record.long.add(0.25, 0.0, 0.0);
-        }
-    }
-
-    /// Returns this step's forecasts if this gate is for exactly `horizon`.
-    pub(super) fn submitted(&self, horizon: usize) -> Option<Entries> {
-        self.pending
-            .back()
-            .filter(|entries| horizon == self.horizon && entries[0].is_some())
-            .copied()
-    }
-
-    pub(super) fn leader(&self) -> Model {
-        self.leader
+        self.records.iter_mut().for_each(Record::discount);
     }
 
     pub(super) fn accuracy(&self, model: Model) -> Option<Accuracy> {
-        let record = &self.records[model as usize];
-        let accuracy =
-            Accuracy { relative_error: record.long.ratio(), coverage90: record.coverage };
-        record.rank().map(|_| accuracy)
+        self.records[model as usize].accuracy()
     }
 }

@@ -40,7 +40,7 @@ impl Forecaster for Memory {
 fn push_inputs(context: &Context<'_>, age: usize, inputs: &mut Vec<f32>) {
     let signal = context.signal;
     let day = context.config.day.map(Season::new);
-    let season = signal.season.or(day);
+    let season = context.season();
     // The constant stands in for the bias vectors, which saves two operations per cell step.
     inputs.extend([1.0, signal.scaled(age), f32::from(signal.get(age).is_none())]);
     inputs.push(context.seasonal(season, age, 0));

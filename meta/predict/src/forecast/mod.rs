@@ -10,15 +10,17 @@ mod engine;
 mod gate;
 mod hmm;
 mod lstm;
+mod record;
 mod ridge;
+mod samples;
 mod seasonal;
 mod signal;
 #[cfg(test)]
 mod tests;
 
 pub use engine::{Config, Engine, SeriesKey, TrainingCounts, View};
-pub use gate::Accuracy;
 pub use hmm::Regimes;
+pub use record::Accuracy;
 use serde::{Deserialize, Serialize};
 use signal::Context;
 

@@ -44,7 +44,7 @@ impl<'a> Inputs<'a> {
         row.extend(median(&mut std::array::from_fn::<_, 7, _>(|lag| recent[lag])));
         row.push(recent.iter().sum::<f32>() / LOOKBACK as f32);
         let day = context.config.day.map(Season::new);
-        let season = context.signal.season.or(day);
+        let season = context.season();
         row.push(context.seasonal(season, age, horizon));
         row.push(context.seasonal(season, age, 0));
         row.push(context.seasonal(day, age, horizon));

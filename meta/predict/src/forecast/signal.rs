@@ -2,9 +2,7 @@
 //!
 //! Samples are addressed by age: 0 is the newest.
 
-use std::collections::VecDeque;
-
-use super::{Config, INDICATORS, seasonal::Season};
+use super::{Config, INDICATORS, samples::Samples, seasonal::Season};
 use crate::{RATE_MAX, mean, quantile};
 
 /// The number of recent samples that the per-series models are fitted to.
@@ -27,15 +25,18 @@ impl Scale {
     pub(super) fn invert(self, scaled: f32) -> f32 {
         self.centre + scaled.clamp(-SCALED_MAX, SCALED_MAX).sinh() * self.spread
     }
+
+    pub(super) fn distance(self, a: f32, b: f32) -> f32 {
+        (self.apply(a) - self.apply(b)).abs()
+    }
 }
 
 pub(super) struct Signal {
     /// Newest first. A gap repeats the preceding value with its sign bit set.
-    samples: VecDeque<f32>,
-    limit: usize,
+    samples: Samples,
     peak: f32,
-    /// The peak at the time of the last fit.
-    fitted_peak: f32,
+    /// The lowest and the highest sample at the time of the last fit.
+    fitted: (f32, f32),
     pub(super) scale: Scale,
     pub(super) season: Option<Season>,
     /// Steps since the last detected drift, or since the first sample.
@@ -45,19 +46,18 @@ pub(super) struct Signal {
 impl Signal {
     pub(super) fn new(limit: usize) -> Self {
         let scale = Scale { centre: 0.0, spread: 1.0 };
-        let samples = VecDeque::with_capacity(limit);
-        Self { samples, limit, peak: 0.0, fitted_peak: 0.0, scale, season: None, regime_age: 0 }
+        let samples = Samples::new(limit);
+        Self { samples, peak: 0.0, fitted: (0.0, 0.0), scale, season: None, regime_age: 0 }
     }
 
     /// Appends a sample. An invalid value is a gap, and gaps before the first value are dropped.
     pub(super) fn push(&mut self, value: Option<f32>) {
         let sample = match value.filter(|value| (0.0..=RATE_MAX).contains(value)) {
             Some(value) => value.abs(),
-            None if self.samples.is_empty() => return,
+            None if self.len() == 0 => return,
             None => -self.filled(0),
         };
-        self.samples.truncate(self.limit - 1);
-        self.samples.push_front(sample);
+        self.samples.push(sample);
         self.peak = self.peak.max(sample);
         self.regime_age += 1;
     }
@@ -68,12 +68,12 @@ impl Signal {
 
     /// Returns a measured value, or `None` for a gap.
     pub(super) fn get(&self, age: usize) -> Option<f32> {
-        self.samples.get(age).copied().filter(|sample| sample.is_sign_positive())
+        self.samples.get(age).filter(|sample| sample.is_sign_positive())
     }
 
     /// Returns the last value known at `age`. This is a model input, never a training target.
     pub(super) fn filled(&self, age: usize) -> f32 {
-        self.samples.get(age).or(self.samples.back()).map_or(0.0, |sample| sample.abs())
+        self.samples.get(age.min(self.len().saturating_sub(1))).map_or(0.0, f32::abs)
     }
 
     pub(super) fn scaled(&self, age: usize) -> f32 {
@@ -86,20 +86,27 @@ impl Signal {
         ages.map(|age| self.get(age).map(|value| self.scale.apply(value))).collect()
     }
 
+    pub(super) fn peak(&self) -> f32 {
+        self.peak
+    }
+
     /// Returns the limit on forecasts, which contains a model that diverges.
     pub(super) fn ceiling(&self) -> f32 {
         1.5 * self.peak
     }
 
-    /// Whether the newest value is well above all that the models were fitted to. Their record says
+    /// Whether the newest value is well outside all that the models were fitted to. Their record says
     /// nothing about such a load.
     pub(super) fn is_unprecedented(&self) -> bool {
-        self.filled(0) > 1.25 * self.fitted_peak
+        let (low, high) = self.fitted;
+        let margin = 0.25 * (high - low);
+        !((low - margin).max(0.5 * low)..=high + margin).contains(&self.filled(0))
     }
 
     pub(super) fn rescale(&mut self) {
-        self.peak = self.samples.iter().fold(0.0, |peak, sample| sample.abs().max(peak));
-        self.fitted_peak = self.peak;
+        let all = (0..self.len()).map(|age| self.filled(age));
+        self.fitted = all.fold((RATE_MAX, 0.0), |(low, high), v| (v.min(low), v.max(high)));
+        self.peak = self.fitted.1;
         let mut values: Vec<_> =
             (0..self.len()).filter_map(|age| self.get(age)).take(FIT_WINDOW).collect();
         let Some(centre) = quantile(&mut values, 0.5) else { return };
@@ -116,6 +123,11 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// Returns the detected season, or else the day.
+    pub(super) fn season(&self) -> Option<Season> {
+        self.signal.season.or(self.config.day.map(Season::new))
+    }
+
     /// Returns the scaled seasonal forecast made at `age`, or the series median if there is none.
     pub(super) fn seasonal(&self, season: Option<Season>, age: usize, horizon: usize) -> f32 {
         let value = season.and_then(|season| season.forecast(self.signal, age, horizon));

@@ -53,7 +53,7 @@ fn finds_a_noisy_day_but_no_period_in_noise_or_a_trend() {
             signal.push(random.random_bool(0.9).then_some(value));
         }
         signal.rescale();
-        Season::detect(&signal, Some(288)).map(|season| season.period)
+        Season::detect(&signal, &Config::new(Duration::from_mins(5))).map(|season| season.period)
     };
     assert_eq!(period(|step| 1.0 + (step / 288.0 * std::f32::consts::TAU).sin()), Some(288));
     assert_eq!(period(|_| 1.0), None);
@@ -166,5 +166,167 @@ fn invalid_and_extreme_samples_leave_forecasts_finite() {
         feed(&mut engine, [values[random.random_range(0..values.len())]]);
         let Quantiles { p20, p50, p90 } = engine.view(0).unwrap().forecast(4);
         assert!(0.0 <= p20 && p20 <= p50 && p50 <= p90 && p90.is_finite());
+    }
+}
+
+/// Feeds `values` and returns the gated error divided by the last value's, for the forecasts made
+/// from step `from` on.
+fn relative_errors<const N: usize>(
+    engine: &mut Engine,
+    values: &[Option<f32>],
+    from: usize,
+    horizons: [usize; N],
+) -> [f32; N] {
+    assert!(engine.track(0, [None; INDICATORS]));
+    let mut sums = [(0.0, 0.0); N];
+    for (step, &value) in values.iter().enumerate() {
+        engine.observe(&|_| value);
+        engine.train(&mut || true);
+        engine.forecast();
+        let Some(view) = engine.view(0).filter(|_| step >= from) else { continue };
+        for (horizon, (gated, last)) in horizons.into_iter().zip(&mut sums) {
+            if let Some(&Some(actual)) = values.get(step + horizon) {
+                *gated += (view.forecast(horizon).p50 - actual).abs();
+                *last += (view.forecast_of(Model::Last, horizon).unwrap().p50 - actual).abs();
+            }
+        }
+    }
+    sums.map(|(gated, last)| gated / last)
+}
+
+fn engine_at(minutes: usize) -> Engine {
+    Engine::new(Config { lstm_updates: 0, ..Config::new(Duration::from_mins(minutes as u64)) })
+}
+
+/// Four weeks of load with a peak from 09:00 to 12:00 on the days for which `is_busy` holds.
+fn calendar(minutes: usize, noise: f32, is_busy: fn(usize) -> bool) -> Vec<Option<f32>> {
+    let mut random = random(minutes as u64);
+    let sample = |minute: usize| {
+        let is_peak = is_busy(minute / 1440 % 7) && (9..12).contains(&(minute / 60 % 24));
+        Some(if is_peak { 1003.0 } else { 101.3 } * (1.0 + noise * random.random_range(-1.0..1.0)))
+    };
+    (0..28 * 1440).step_by(minutes).map(sample).collect()
+}
+
+#[test]
+fn a_reloaded_history_forecasts_the_next_weekly_peak() {
+    let (mut engine, values) = (engine_at(5), calendar(5, 0.1, |day| day == 3));
+    let (loaded, live) = values.split_at(24 * 288);
+    feed(&mut engine, []);
+    for &value in loaded {
+        engine.observe(&|_| value);
+    }
+    // The peak starts 109 steps after the last loaded one.
+    feed(&mut engine, live[..80].iter().flatten().copied());
+    let view = engine.view(0).unwrap();
+    let peak: Vec<_> = (1..=48).filter(|&step| view.forecast(step).p50 > 800.0).collect();
+    assert_eq!(peak, (29..=48).collect::<Vec<_>>());
+
+    let history = view.history(3 * view.period().unwrap());
+    assert_eq!(history.len(), 21 * 288);
+    for (kept, original) in history.iter().rev().zip(values[..24 * 288 + 80].iter().rev()) {
+        assert!((kept.unwrap() / original.unwrap() - 1.0).abs() < 0.004);
+    }
+}
+
+#[test]
+fn rounded_samples_keep_their_gaps() {
+    let mut signal = Signal::new(3000);
+    let value = |step: usize| (step % 7 > 0).then_some((step % 200) as f32);
+    (1..=4000).for_each(|step| signal.push(value(step)));
+    assert_eq!(signal.len(), 3000);
+    assert!((0..3000).all(|age| signal.get(age) == value(4000 - age)));
+}
+
+#[test]
+fn the_default_memory_holds_seven_series_for_1000_volumes() {
+    let config = Config::new(Duration::from_mins(5));
+    assert!(config.memory_bytes / config.series_bytes() >= 7000, "{}", config.series_bytes());
+}
+
+#[test]
+fn three_jittered_periods_place_the_peaks_of_48_steps() {
+    for period in 30..=60 {
+        let mut random = random(period as u64);
+        let start = random.random_range(2..period - 12);
+        let is_peak = |step: usize, [rise, fall]: [usize; 2]| {
+            (start + rise..start + 8 + fall).contains(&(step % period))
+        };
+        // A shift of the whole first or last peak would fit the adjacent period equally well.
+        let (late, delays) = [(0, [1, 0]), (1, [1, 1]), (2, [0, 1])][period % 3];
+        let sample = |step| {
+            let delays = if step / period == late { delays } else { [0, 0] };
+            random.random_range(0.9..1.1) * if is_peak(step, delays) { 500.0 } else { 20.0 }
+        };
+        let mut engine =
+            Engine::new(Config { lstm_updates: 0, ..Config::new(Duration::from_secs(1)) });
+        feed(&mut engine, (0..3 * period).map(sample));
+        let view = engine.view(0).unwrap();
+        assert_eq!(view.period(), Some(period), "start {start}, late {late}");
+        for horizon in 4..=48 {
+            let expected = [0, 1].map(|shift| is_peak(3 * period + horizon - 1, [shift; 2]));
+            let is_high = view.forecast(horizon).p50 > 250.0;
+            assert!(
+                expected.contains(&is_high),
+                "period {period}, start {start}, horizon {horizon}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_horizon_that_equals_the_period_does_not_silence_its_gate() {
+    let mut engine = engine_at(60);
+    feed(&mut engine, (0..200).map(|step| if step % 24 < 4 { 500.0 } else { 20.0 }));
+    let view = engine.view(0).unwrap();
+    for horizon in 13..=48 {
+        assert_eq!(view.forecast(horizon).p50 > 250.0, (199 + horizon) % 24 < 4, "{horizon}");
+    }
+}
+
+#[test]
+fn long_horizons_are_judged_by_their_own_errors() {
+    // On a ramp, the seasonal error is constant, while the last value's grows with the horizon.
+    let mut engine = engine_at(60);
+    feed(&mut engine, (0..48).map(|step| step as f32));
+    assert!(engine.view(0).unwrap().accuracy(Model::Last, 12).is_some());
+    assert!(engine.view(0).unwrap().accuracy(Model::Last, 25).is_none());
+    feed(&mut engine, (48..400).map(|step| step as f32));
+    let errors = [6, 12, 13].map(|horizon| error(&engine, Model::Seasonal, horizon));
+    assert!(errors[0] > 1.5 * errors[1] && errors[1] > 1.3 * errors[2], "{errors:?}");
+}
+
+/// Varied load that turns into `after` at step 200. `after` receives noise from -1 to 1.
+fn changing(seed: u64, after: fn(usize, f32) -> Option<f32>) -> Vec<Option<f32>> {
+    let (mut random, mut is_burst) = (random(seed), false);
+    let sample = |step: usize| {
+        let noise = random.random_range(-1.0..1.0);
+        is_burst ^= random.random_bool(if is_burst { 0.3 } else { 0.08 });
+        let before = match seed % 3 {
+            0 => 100.0 + 50.0 * noise,
+            1 => 100.0 + 80.0 * (step as f32 / 48.0 * std::f32::consts::TAU).sin() + 10.0 * noise,
+            _ => (1.0 + 0.3 * noise) * if is_burst { 900.0 } else { 50.0 },
+        };
+        if step < 200 { Some(before) } else { after(step, noise) }
+    };
+    (0..360).map(sample).collect()
+}
+
+#[test]
+fn a_series_that_goes_quiet_is_forecast_about_as_well_as_by_its_last_value() {
+    type Shape = fn(usize, f32) -> Option<f32>;
+    let shapes: [(&str, Shape); 6] = [
+        ("idle", |step, _| Some(if step % 50 == 49 { 0.1 } else { 0.0 })),
+        ("flat", |step, _| Some(if step % 50 == 49 { 70.1 } else { 70.0 })),
+        ("lower", |_, noise| Some(2.0 + noise)),
+        ("higher", |_, noise| Some(2000.0 + noise)),
+        ("gaps", |step, noise| (step % 40 < 20).then_some(5.0 + noise)),
+        ("spikes", |_, noise| Some(if noise > 0.97 { 500.0 } else { 10.0 + 0.01 * noise })),
+    ];
+    for (name, after) in shapes {
+        for seed in 0..6 {
+            let errors = relative_errors(&mut engine_at(30), &changing(seed, after), 216, [1, 2]);
+            assert!(errors.iter().all(|&error| error <= 1.5), "{name}, seed {seed}: {errors:?}");
+        }
     }
 }

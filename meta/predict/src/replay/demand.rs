@@ -78,6 +78,7 @@ impl Tally {
     }
 }
 
+/// Finds the resource series of the same program. The order of the series breaks ties, never their names.
 fn indicators(trace: &Trace, own: &Series) -> [Option<SeriesKey>; INDICATORS] {
     ["cpu", "mem", "net"].map(|resource| {
         let leads = |other: &Series| {
@@ -97,8 +98,10 @@ pub(super) fn evaluate(
 ) -> Scores {
     let lead = trace.lead_steps();
     let scored = if lead > 1 { vec![1, lead] } else { vec![1] };
-    let horizons = [&scored[..], &[2 * lead]].concat();
-    let config = Config { horizons, seed, memory_bytes: usize::MAX, ..Config::new(trace.step) };
+    let mut config = Config { seed, memory_bytes: usize::MAX, ..Config::new(trace.step) };
+    if let Err(index) = config.horizons.binary_search(&lead) {
+        config.horizons.insert(index, lead);
+    }
     let mut engine = Engine::new(config);
     let tallies_at = |&horizon| trace.series.iter().map(|s| Tally::new(s, horizon)).collect();
     let mut tallies: Vec<Vec<Tally>> = scored.iter().map(tallies_at).collect();

@@ -103,10 +103,9 @@ impl Models {
         self.series.engine.view(key)
     }
 
-    /// The longest backtested horizon, in steps.
-    pub(crate) fn longest_horizon(&self) -> usize {
-        self.series.engine.config().horizons.last().copied().unwrap_or(1)
-    }
+    /// The horizon in steps of the displayed model, the burst probability and the persistence score. Further ahead,
+    /// the HMM has mostly forgotten the present regime.
+    pub(crate) const REPORTED_HORIZON: usize = 12;
 
     /// Drops the volumes for which `exists` is false, and whatever has been silent for the entire history.
     pub(super) fn prune(&mut self, exists: impl Fn(VolumeId) -> bool) {

@@ -30,7 +30,7 @@ pub(crate) struct Outlook {
     pub(crate) peak_step: Option<usize>,
     /// The period in steps of the busier of reads and writes.
     pub(crate) period: Option<usize>,
-    /// The leading model of that series at the longest horizon.
+    /// The leading model of that series at [`Models::REPORTED_HORIZON`].
     pub(crate) model: Option<Model>,
     /// The busiest segments with their expected shares of the requests.
     pub(super) segments: Vec<(u32, f32)>,
@@ -55,9 +55,8 @@ impl Models {
 
     /// Derives the outlooks and scores from the newest forecasts.
     pub(super) fn update_outlooks(&mut self) {
-        let horizon = self.longest_horizon();
         for volume in self.volumes.values_mut() {
-            volume.outlook = outlook(&self.series.engine, volume, horizon);
+            volume.outlook = outlook(&self.series.engine, volume);
         }
         let heat = HeatScale::new(self.volumes.values().map(|v| v.outlook.demand.peak()).collect());
         let resources = self.resource_ranks();
@@ -102,7 +101,7 @@ fn history(engine: &Engine, volume: &VolumeModel, count: usize) -> Vec<Option<f3
 }
 
 /// Everything but the score terms that compare volumes.
-fn outlook(engine: &Engine, volume: &VolumeModel, longest_horizon: usize) -> Outlook {
+fn outlook(engine: &Engine, volume: &VolumeModel) -> Outlook {
     let profile = &volume.profile;
     let mut outlook = Outlook {
         affinity: Affinity {
@@ -126,8 +125,8 @@ fn outlook(engine: &Engine, volume: &VolumeModel, longest_horizon: usize) -> Out
     outlook.demand = outlook.parts[0].combined(&outlook.parts[1], 1.0);
     let busier = if profile.write_fraction() > 0.5 { &writes } else { &reads };
     outlook.period = busier.period();
-    outlook.model = Some(busier.leader(longest_horizon));
-    if let Some(regimes) = busier.regimes(longest_horizon) {
+    outlook.model = Some(busier.leader(Models::REPORTED_HORIZON));
+    if let Some(regimes) = busier.regimes(Models::REPORTED_HORIZON) {
         outlook.affinity.persistence = 1.0 - regimes.idle;
     }
     let levels = history(engine, volume, QUIET_STEPS).into_iter().flatten().collect();

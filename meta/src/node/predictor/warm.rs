@@ -1,7 +1,7 @@
 //! Rebuilds the models from the telemetry history, after a restart or a change of the interval.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -19,8 +19,9 @@ use crate::{
     },
 };
 
-/// The number of steps that are read at a time.
-const PAGE_STEPS: u64 = 64;
+/// The number of steps that are read at a time. They fill whole hours at every interval that [`uses_hourly_means`].
+const PAGE_STEPS: u64 = 60;
+const HOUR_MS: u64 = 3_600_000;
 /// The newest steps are also forecast, which gives the backtest its evidence. Their number is this many forecasts
 /// of one series, within the bounds below.
 const BACKTEST_FORECASTS: usize = 100_000;
@@ -48,6 +49,28 @@ const METRICS: [(&str, Field); 9] = [
     ("program_sent_bytes_per_second", Field::Resource(2)),
 ];
 
+/// Whether hourly means may stand in for steps. At shorter intervals they would teach the models a staircase.
+fn uses_hourly_means(step_ms: u64) -> bool {
+    step_ms >= HOUR_MS / 12 && HOUR_MS.is_multiple_of(step_ms)
+}
+
+/// Returns the starts of the steps that the point at `start_ms` covers, given the `starts` of all points before `to_ms`.
+///
+/// A full store drops its minutes and keeps one mean per hour, which still holds the daily and weekly rhythms.
+fn covered_steps(
+    starts: &BTreeSet<u64>,
+    start_ms: u64,
+    to_ms: u64,
+    step_ms: u64,
+) -> impl Iterator<Item = u64> + use<> {
+    let end_ms = start_ms + HOUR_MS;
+    let is_hourly = uses_hourly_means(step_ms)
+        && start_ms.is_multiple_of(HOUR_MS)
+        && end_ms <= to_ms
+        && starts.range(start_ms + 1..end_ms).next().is_none();
+    (start_ms..if is_hourly { end_ms } else { start_ms + 1 }).step_by(step_ms as usize)
+}
+
 /// Reads the steps that start from `from_ms` up to `to_ms`, keyed by their start.
 async fn read(
     node: &Node,
@@ -55,13 +78,19 @@ async fn read(
     step_ms: u64,
 ) -> Result<BTreeMap<u64, Sample>, history::Error> {
     let mut samples = BTreeMap::<u64, Sample>::new();
+    let mut starts = BTreeSet::new();
     for (metric, field) in METRICS {
         let query =
             Query { metric: metric.to_owned(), labels: Vec::new(), from_ms, to_ms, step_ms };
-        for series in telemetry::query(node, query).await? {
+        let found = telemetry::query(node, query).await?;
+        starts.extend(found.iter().flat_map(|series| &series.points).map(|point| point.0));
+        for series in found {
             let volume =
                 series.labels.get("volume_id").and_then(|id| id.parse().ok()).map(VolumeId);
-            for (start_ms, value) in series.points {
+            let points = series.points.iter().flat_map(|&(start_ms, value)| {
+                covered_steps(&starts, start_ms, to_ms, step_ms).map(move |step| (step, value))
+            });
+            for (start_ms, value) in points {
                 let sample = samples.entry(start_ms).or_default();
                 let sum = match (&field, volume, series.labels.get("program")) {
                     (Field::Reads, Some(id), _) => &mut sample.volumes.entry(id).or_default().reads,
@@ -99,6 +128,7 @@ pub(super) async fn load(node: &Arc<Node>, step_ms: u64) -> Result<Option<u64>, 
     });
     let end_ms = node.wall_ms() / step_ms * step_ms;
     let first_ms = end_ms.saturating_sub(steps.await? as u64 * step_ms);
+    let first_ms = first_ms - if uses_hourly_means(step_ms) { first_ms % HOUR_MS } else { 0 };
     let (mut previous_ms, mut loaded_ms) = (None, None);
     for from_ms in (first_ms..end_ms).step_by((PAGE_STEPS * step_ms) as usize) {
         let page = (from_ms, end_ms.min(from_ms + PAGE_STEPS * step_ms));
@@ -154,5 +184,27 @@ fn attribute(node: &Node, sample: &mut Sample) {
         let holder = state.attachments_of(id).min_by_key(|a| a.mode == AttachMode::ReadOnly);
         let requests = volume.requests();
         volume.programs.extend(holder.map(|holder| (holder.holder.program.clone(), requests)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_hourly_mean_covers_its_hour_unless_finer_points_exist() {
+        const MINUTE_MS: u64 = 60_000;
+        let starts = [0, 60, 80, 140, 180].map(|minute| minute * MINUTE_MS).into();
+        let covered = |minute: u64, step: u64| -> Vec<_> {
+            let steps =
+                covered_steps(&starts, minute * MINUTE_MS, 200 * MINUTE_MS, step * MINUTE_MS);
+            steps.map(|start_ms| start_ms / MINUTE_MS).collect()
+        };
+        assert_eq!(covered(0, 20), [0, 20, 40]);
+        assert_eq!(covered(0, 5).len(), 12);
+        assert_eq!(covered(0, 1), [0]);
+        for minute in [60, 80, 140, 180] {
+            assert_eq!(covered(minute, 20), [minute]);
+        }
     }
 }

@@ -95,7 +95,7 @@ pub(super) async fn get_forecast(
 fn forecast(models: &Models, id: VolumeId, history_steps: usize) -> rpc::VolumeForecast {
     let unseen = VolumeModel::default();
     let volume = models.volumes.get(&id).unwrap_or(&unseen);
-    let (step_ms, horizon) = (models.interval_ms, models.longest_horizon());
+    let (step_ms, horizon) = (models.interval_ms, Models::REPORTED_HORIZON);
     let values = models.history(volume, history_steps);
     let history = values.iter().zip((0..values.len() as u64).rev()).filter_map(|(value, age)| {
         let time_ms = models.time_ms.checked_sub(age * step_ms)?;
