@@ -184,14 +184,18 @@ impl<'a> Draft<'a> {
             || claims.contains_key(&volume)
     }
 
-    /// Counts the volume's replicas on each server, for [`Self::replicas_on`].
+    /// Counts the volume's replicas on each server, for [`Self::replicas_on`]. Deferred changes may never happen, and
+    /// do not count.
     pub(super) fn count_replicas(&mut self, volume: usize) {
         if self.stripes.contains_key(&volume) {
             return;
         }
         let mut counts = BTreeMap::new();
         for segment in 0..self.cluster().volumes[volume].segments.len() as u32 {
-            for &server in self.members(Key { volume: volume as u32, segment }).iter() {
+            let key = Key { volume: volume as u32, segment };
+            let changes = self.changes.get(&key).into_iter().flatten().map(|&i| &self.journal[i]);
+            let last = changes.rev().find(|change| !change.deferred);
+            for &server in last.map_or(self.segment(key).members, |change| change.to).iter() {
                 *counts.entry(server as usize).or_default() += 1;
             }
         }
@@ -274,6 +278,7 @@ impl<'a> Draft<'a> {
     /// Undoes the changes from position `first` of the journal on.
     pub(super) fn undo(&mut self, first: usize) {
         for change in self.journal.split_off(first).iter().rev() {
+            self.stripes.remove(&change.key.volume());
             self.changes.entry(change.key).or_default().pop();
             self.account(change, false);
         }
@@ -282,9 +287,15 @@ impl<'a> Draft<'a> {
     /// Leaves the changes from position `first` of the journal on to a later round.
     pub(super) fn defer(&mut self, first: usize, hold: Hold) {
         for position in first..self.journal.len() {
-            self.journal[position].deferred = true;
-            self.held.insert(self.journal[position].key.volume(), hold);
+            self.defer_one(position, hold);
         }
+    }
+
+    pub(super) fn defer_one(&mut self, position: usize, hold: Hold) {
+        let volume = self.journal[position].key.volume();
+        self.journal[position].deferred = true;
+        self.stripes.remove(&volume);
+        self.held.insert(volume, hold);
     }
 
     fn account(&mut self, change: &Change, forward: bool) {

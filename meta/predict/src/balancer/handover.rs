@@ -17,8 +17,11 @@ const RELIEVED: f32 = 0.6;
 const NET_SHARE_MIN: f32 = 0.15;
 /// Segments that gain less than this share of the best one stay.
 const TAIL_SHARE: f32 = 0.1;
-/// The gain, in steps at saturation, that a server's handovers must reach together.
-const GAIN_MIN: f32 = 0.05;
+/// A server's handovers must together lower its peak by this share of its limit. Less is lost in the noise of the
+/// forecast, and chasing that would never end.
+const RELIEF_MIN: f32 = 0.1;
+/// Or they must gain this many steps at saturation.
+const GAIN_ENOUGH: f32 = 1.0;
 /// The number of a server's busiest primaries that are considered.
 const CANDIDATES_MAX: usize = 1_024;
 /// The share of its rank that the most distant server loses.
@@ -42,7 +45,7 @@ pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) {
     // The bits of positive floats sort as the floats do.
     let ranked = |key| Some((offer(draft, key, overload, goal)?.rank.to_bits(), key));
     let mut queue: BinaryHeap<_> = candidates(draft, server).filter_map(ranked).collect();
-    let (mut total, mut best) = (0.0, 0.0_f32);
+    let (mut total, mut best, peak) = (0.0, 0.0_f32, goal.peak(&draft.table, server));
     while let Some((_, key)) = queue.pop()
         && draft.handovers < draft.policy.handovers
         && goal.exceeds(&draft.table, server, RELIEVED)
@@ -53,14 +56,18 @@ pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) {
             queue.push((offer.rank.to_bits(), key));
             continue;
         }
-        if offer.gain < TAIL_SHARE * best && !goal.exceeds(&draft.table, server, 1.0) {
+        if offer.gain < TAIL_SHARE * best {
             break;
         }
         (total, best) = (total + offer.gain, best.max(offer.gain));
         let destinations = assess(draft, key, &offer.to, overload);
         draft.apply(key, offer.to, overload).destinations = destinations;
     }
-    if total < GAIN_MIN * draft.timeline().step_seconds as f32 {
+    let relief = (peak - goal.peak(&draft.table, server)) / draft.table.limit(server);
+    let is_worthwhile = relief >= RELIEF_MIN
+        || total >= GAIN_ENOUGH * draft.timeline().step_seconds as f32
+        || draft.handovers == draft.policy.handovers && total > 0.0 && first == 0;
+    if !is_worthwhile {
         draft.undo(first);
     } else if goal.is_timed() && overload.steps.start > MARGIN_STEPS {
         draft.defer(first, Hold::TooEarly);

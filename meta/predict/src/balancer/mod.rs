@@ -68,13 +68,17 @@ impl Goal {
         matches!(self, Self::Timed(..))
     }
 
-    /// Whether `server` exceeds `share` of its limit at any time that the goal covers.
-    fn exceeds(&self, table: &Table<'_>, server: usize, share: f32) -> bool {
-        let peak = match self {
+    /// The highest utilisation of `server` in the time that the goal covers.
+    fn peak(&self, table: &Table<'_>, server: usize) -> f32 {
+        match self {
             Self::Lasting(_) => table.peak(server),
             Self::Timed(_, end) => table::highest(table.row(server)[1..*end].iter().copied()),
-        };
-        peak > share * table.limit(server) || table.strained(server).is_some()
+        }
+    }
+
+    /// Whether `server` exceeds `share` of its limit in that time.
+    fn exceeds(&self, table: &Table<'_>, server: usize, share: f32) -> bool {
+        self.peak(table, server) > share * table.limit(server) || table.strained(server).is_some()
     }
 
     /// Whether it also does so in the window of `overload`.

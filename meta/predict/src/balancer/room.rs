@@ -1,5 +1,7 @@
 //! Moves quiet replicas off a full server that the segments of a coming peak need.
 
+use std::collections::BTreeSet;
+
 use super::{
     Goal,
     copy::{GAIN_MIN, RELIEVED, bytes_from, candidates, restriction},
@@ -49,8 +51,7 @@ pub(super) fn make(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) -> u
         Hold::AwaitingRoom
     };
     for &position in wanted.iter().filter(|_| evicted_bytes > 0) {
-        draft.journal[position].deferred = true;
-        draft.held.insert(draft.journal[position].key.volume(), hold);
+        draft.defer_one(position, hold);
     }
     searches += draft.journal.len() - first;
     if hold == Hold::AwaitingRoom && evicted_bytes > 0 {
@@ -115,8 +116,13 @@ fn quiet_replicas(draft: &Draft<'_>, wanted: Key, server: usize, overload: &Over
         highest((0..overload.steps.end).map(|step| read * reads[step] + write * writes[step]))
     };
     let (busy, needed) = (rate(wanted, overload.server), draft.segment(wanted).bytes);
+    // A migration has one reason, so a volume that is being relieved does not also give way.
+    let relieved =
+        draft.journal.iter().filter(|c| c.room_for.is_none() && c.replacement().is_some());
+    let relieved: BTreeSet<_> = relieved.map(|change| change.key.volume()).collect();
     let merit = |&key: &Key| {
         let is_movable = key.volume() != wanted.volume()
+            && !relieved.contains(&key.volume())
             && draft.members(key).contains(&(server as u32))
             && restriction(draft, key, server).is_none();
         let rate = is_movable.then(|| rate(key, server)).filter(|&rate| rate < QUIET * busy)?;

@@ -8,7 +8,10 @@
 //!
 //! Earlier cycles keep what a median loses: how peaks shift, and which volumes burst together.
 
-use crate::{forecast::View, planner::Demand};
+use crate::{
+    forecast::{Model, View},
+    planner::Demand,
+};
 
 /// The number of steps that are forecast one by one.
 pub const HORIZON: usize = 48;
@@ -135,6 +138,19 @@ impl Timeline {
             let age = (cycle + 1) * period - 1 - (step - 1) % period;
             history.len().checked_sub(age + 1).and_then(|index| history[index])
         };
+        if view.period() == Some(period) && history.len() >= 2 * period {
+            // A peak under way is not expected to outlast the earlier ones. Only the load beyond them persists.
+            let usual = |step| (0..CYCLES).filter_map(|c| earlier(c, step)).fold(0.0, f32::max);
+            let ages = period..period + SUSTAIN;
+            let then = ages.filter_map(|age| history[history.len().checked_sub(age + 1)?]);
+            let surplus = (demand.sustained - then.fold(0.0, f32::max)).max(0.0);
+            for (step, load) in path.iter_mut().enumerate().skip(1) {
+                let is_flat = matches!(view.leader(step), Model::Last | Model::Smoothing);
+                if is_flat || step > IMMINENT_STEPS {
+                    *load = load.min(usual(step) + surplus);
+                }
+            }
+        }
         for cycle in 0..CYCLES {
             for first in (1..=self.span).step_by(self.stride) {
                 let steps = first..(first + self.stride).min(self.span + 1);

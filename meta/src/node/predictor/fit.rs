@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 const COSTS: usize = 3;
 /// The pull of a cost towards its prior, relative to the whole evidence. It decides where the samples cannot, as
 /// when all requests have one size.
-const RIDGE: f64 = 0.01;
+const RIDGE: f64 = 0.003;
 /// No cost falls below this share of its prior.
 const FLOOR: f64 = 1e-4;
 const SWEEPS: usize = 40;

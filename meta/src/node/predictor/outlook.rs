@@ -16,8 +16,6 @@ use crate::predict::{
 const QUIET_STEPS: usize = 288;
 /// A peak is at least this multiple of the quiet level.
 const PEAK_FACTOR: f32 = 2.0;
-/// A segment is heating up if its forecast share is this multiple of its past share. Less may be noise.
-const HEATING: f32 = 1.5;
 
 /// What is expected of one volume.
 #[derive(Debug, Default)]
@@ -34,8 +32,6 @@ pub(crate) struct Outlook {
     pub(crate) model: Option<Model>,
     /// The busiest segments with their expected shares of the requests.
     pub(super) segments: Vec<(u32, f32)>,
-    /// Their expected shares of the reads and of the writes.
-    pub(super) shares: BTreeMap<u32, [f32; 2]>,
     /// Why the last planning round did not move the volume.
     pub(crate) hold: Option<Hold>,
 }
@@ -111,7 +107,6 @@ fn outlook(engine: &Engine, volume: &VolumeModel) -> Outlook {
             ..Affinity::default()
         },
         segments: profile.segments(),
-        shares: profile.segment_shares(),
         ..Outlook::default()
     };
     let Some([Some(reads), Some(writes)]) = volume.keys.map(|keys| keys.map(|k| engine.view(k)))
@@ -136,13 +131,7 @@ fn outlook(engine: &Engine, volume: &VolumeModel) -> Outlook {
     let peak = outlook.demand.peak().max(f32::MIN_POSITIVE);
     for (index, share) in &mut outlook.segments {
         if let Some(&(_, key)) = volume.segments.iter().find(|(other, _)| other == index) {
-            let expected = (series_peak(engine, key) / peak).min(1.0);
-            if expected > HEATING * *share
-                && let Some(shares) = outlook.shares.get_mut(index)
-            {
-                *shares = shares.map(|part| (part * expected / share.max(1e-6)).min(1.0));
-                *share = expected;
-            }
+            *share = share.max((series_peak(engine, key) / peak).min(1.0));
         }
     }
     outlook

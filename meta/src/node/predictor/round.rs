@@ -116,7 +116,7 @@ fn activity<'a>(models: &Models, volume: &'a VolumeModel, timeline: &Timeline) -
     Activity {
         load,
         request_bytes: profile.sizes(),
-        hot: outlook.shares.clone(),
+        hot: profile.segment_shares(),
         affinity: outlook.affinity,
         program: volume.program(),
         meets: Box::new(move |slo| profile.recent.iter().any(|step| meets(slo, step))),

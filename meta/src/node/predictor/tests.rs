@@ -43,7 +43,7 @@ struct Site {
 impl Site {
     /// A site whose reads all go to one of two segments, so that no handover helps.
     fn new(mode: Mode, seed: u64) -> Self {
-        Self::with_shares(mode, seed, &[0.99, 0.01])
+        Self::with_shares(mode, seed, &[0.999, 0.001])
     }
 
     fn with_shares(mode: Mode, seed: u64, shares: &[f64]) -> Self {
@@ -303,7 +303,11 @@ fn a_cpu_rise_of_the_program_moves_its_volume_before_an_aperiodic_burst() {
                 let reads = if step >= rise + 6 { PEAK } else { QUIET };
                 let cores = if (rise..rise + 6).contains(&step) { 3.0 } else { 0.2 };
                 let reason = site.step(reads, is_profiled.then_some(cores));
-                decided |= reason == Some(Reason::Predicted) && (rise..rise + 4).contains(&step);
+                // Recurring bursts justify a move in any case. Only the indicator tells when the next begins.
+                if reason == Some(Reason::Predicted) && (rise..rise + 4).contains(&step) {
+                    let peak_step = Evidence::of(site.last_decision()).explanation.peak_step;
+                    decided |= (step + peak_step).abs_diff(rise + 6) <= 2;
+                }
             }
             early += usize::from(decided && burst >= 7);
         }

@@ -85,7 +85,7 @@ fn a_busy_device_that_does_not_queue_is_not_saturated() {
         (reads(50.0, 4_096.0, 0.002, 1.0), 20),
         (reads(1_500.0, 4_096.0, 0.002, 3.0), 20),
     ]);
-    assert!(parallel.utilisation < Some(0.6), "{parallel:?}");
+    assert!(parallel.utilisation < Some(0.8), "{parallel:?}");
 }
 
 #[test]

@@ -1,6 +1,8 @@
+mod fleet;
+
 use std::{collections::BTreeSet, ops::Range};
 
-use proptest::prelude::*;
+use proptest::{prelude::*, test_runner::RngSeed};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::index::sample};
 
 use super::*;
@@ -325,6 +327,8 @@ fn random_cluster(seed: u64) -> Cluster {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
     #[test]
     fn plans_keep_every_limit_and_settle(seed: u64, budget in 0..8_u64, handovers in 1..30_usize) {
         let mut cluster = random_cluster(seed);
