@@ -18,8 +18,8 @@ use super::{
 const MARGIN: f32 = 0.97;
 /// The blend varies less than a single model, which must beat it by this factor to lead.
 const BLEND_ADVANTAGE: f32 = 0.9;
-/// A model with 10 % more error than the best has about a third of its weight in the blend.
-const BLEND_SHARPNESS: i32 = 12;
+/// A model with 10 % more error than the best has about a seventh of its weight in the blend.
+const BLEND_SHARPNESS: i32 = 20;
 /// The backtest remembers about this many steps, or two periods if that is more.
 const MEMORY: usize = 72;
 /// The longest horizon of the planner that is backtested on its own.
@@ -163,6 +163,10 @@ impl Gate {
     pub(super) fn backfill(&mut self, signal: &Signal, season: Season) {
         if self.seasonal.0 != season.period {
             self.seasonal = (season.period, 0);
+            // Forecasts from the previous period say nothing about this one.
+            for pending in &mut self.pending {
+                pending.forecasts[Model::Seasonal as usize] = Packed::new(None);
+            }
         }
         if self.seasonal.1 >= season.period + self.horizon {
             return;

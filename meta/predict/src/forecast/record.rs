@@ -24,7 +24,7 @@ const JUMP_SIZES: [f32; 2] = [1.0 / 64.0, 1.0 / 8.0];
 const JUMP_RATE: f32 = 0.25;
 const DRIFT_RATE: f32 = 0.1;
 /// Forecasts within the recent movement are refused once they lose this share of their distance.
-const LOSS_MAX: f32 = 0.3;
+const LOSS_MAX: f32 = 0.4;
 /// A forecast fails if its error exceeds this multiple of the last value's.
 const FAILURE_RATIO: f32 = 8.0;
 /// A model is refused after this many consecutive failures, until a forecast does not fail.
@@ -56,11 +56,12 @@ impl Origin {
         Self { last, range: high - low }
     }
 
-    /// Returns the size class of `forecast` if it is a jump.
+    /// Returns the class of `forecast`, by size and direction, if it is a jump.
     fn jump(self, signal: &Signal, forecast: f32) -> Option<usize> {
         let distance = (forecast - self.last).abs();
         let size = || JUMP_SIZES.iter().filter(|&share| distance > share * signal.peak()).count();
-        (distance > JUMP_RANGES * self.range).then(size)
+        (distance > JUMP_RANGES * self.range)
+            .then(|| 2 * size() + usize::from(forecast > self.last))
     }
 }
 
@@ -92,9 +93,9 @@ pub(super) struct Record {
     error: f32,
     lower: f32,
     upper: f32,
-    /// The recent gain of jumps by size. A gain is the error saved, divided by the forecast's
+    /// The recent gain of jumps by class. A gain is the error saved, divided by the forecast's
     /// distance from the last value, so it lies between -1 and 1.
-    jump_gains: [f32; JUMP_SIZES.len() + 1],
+    jump_gains: [f32; 2 * (JUMP_SIZES.len() + 1)],
     /// The recent gain of all other forecasts.
     gain: f32,
     failures: u8,
@@ -130,7 +131,7 @@ impl Record {
         let distance = (forecast.p50 - origin.last).abs();
         if distance > 0.0 {
             let (mean, rate) = match origin.jump(signal, forecast.p50) {
-                Some(size) => (&mut self.jump_gains[size], JUMP_RATE),
+                Some(class) => (&mut self.jump_gains[class], JUMP_RATE),
                 None => (&mut self.gain, DRIFT_RATE),
             };
             *mean += rate * (((last_error - error) / distance).clamp(-1.0, 1.0) - *mean);
@@ -160,7 +161,7 @@ impl Record {
     pub(super) fn admits(&self, signal: &Signal, origin: Origin, forecast: f32) -> bool {
         self.failures < FAILURES_MAX
             && match origin.jump(signal, forecast) {
-                Some(size) => self.jump_gains[size] > 0.0,
+                Some(class) => self.jump_gains[class] > 0.0,
                 None => self.gain > -LOSS_MAX || (forecast - origin.last).abs() <= 0.0,
             }
     }

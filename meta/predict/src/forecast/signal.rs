@@ -7,6 +7,8 @@ use crate::{RATE_MAX, mean, quantile};
 
 /// The number of recent samples that the per-series models are fitted to.
 pub(super) const FIT_WINDOW: usize = 576;
+/// A new level stays unprecedented for this many steps, until forecasts made at it have been scored.
+const UNTESTED_STEPS: usize = 16;
 const SCALED_MAX: f32 = 9.0;
 
 /// A transform that is linear near the median and logarithmic in the tails. It keeps bursts from
@@ -35,7 +37,7 @@ pub(super) struct Signal {
     /// Newest first. A gap repeats the preceding value with its sign bit set.
     samples: Samples,
     peak: f32,
-    /// The lowest and the highest sample at the time of the last fit.
+    /// The lowest and the highest sample at the time of the last fit, but for the untested ones.
     fitted: (f32, f32),
     pub(super) scale: Scale,
     pub(super) season: Option<Season>,
@@ -104,9 +106,13 @@ impl Signal {
     }
 
     pub(super) fn rescale(&mut self) {
-        let all = (0..self.len()).map(|age| self.filled(age));
-        self.fitted = all.fold((RATE_MAX, 0.0), |(low, high), v| (v.min(low), v.max(high)));
-        self.peak = self.fitted.1;
+        let range = |ages: std::ops::Range<usize>| {
+            let values = ages.map(|age| self.filled(age));
+            values.fold((RATE_MAX, 0.0), |(low, high), v| (v.min(low), v.max(high)))
+        };
+        let recent = (self.len() / 4).min(UNTESTED_STEPS);
+        let (newer, older) = (range(0..recent), range(recent..self.len()));
+        (self.fitted, self.peak) = (older, f32::max(newer.1, older.1));
         let mut values: Vec<_> =
             (0..self.len()).filter_map(|age| self.get(age)).take(FIT_WINDOW).collect();
         let Some(centre) = quantile(&mut values, 0.5) else { return };

@@ -209,6 +209,21 @@ fn calendar(minutes: usize, noise: f32, is_busy: fn(usize) -> bool) -> Vec<Optio
 }
 
 #[test]
+fn forecasts_the_third_week_of_a_weekly_rhythm() {
+    type IsBusy = fn(usize) -> bool;
+    let shapes: [(IsBusy, usize); 3] = [(|_| true, 1), (|day| day == 3, 7), (|day| day < 5, 7)];
+    for minutes in [5, 30, 60] {
+        for (shape, (is_busy, days)) in shapes.into_iter().enumerate() {
+            let (mut engine, day) = (engine_at(minutes), 1440 / minutes);
+            let values = calendar(minutes, 0.0, is_busy);
+            let errors = relative_errors(&mut engine, &values[..21 * day], 14 * day, [3, 12, 40]);
+            assert_eq!(engine.view(0).unwrap().period(), Some(days * day));
+            assert!(errors.iter().all(|&e| e < 0.01), "{minutes} min, shape {shape}: {errors:?}");
+        }
+    }
+}
+
+#[test]
 fn a_reloaded_history_forecasts_the_next_weekly_peak() {
     let (mut engine, values) = (engine_at(5), calendar(5, 0.1, |day| day == 3));
     let (loaded, live) = values.split_at(24 * 288);
@@ -232,7 +247,7 @@ fn a_reloaded_history_forecasts_the_next_weekly_peak() {
 #[test]
 fn rounded_samples_keep_their_gaps() {
     let mut signal = Signal::new(3000);
-    let value = |step: usize| (step % 7 > 0).then_some((step % 200) as f32);
+    let value = |step: usize| (!step.is_multiple_of(7)).then_some((step % 200) as f32);
     (1..=4000).for_each(|step| signal.push(value(step)));
     assert_eq!(signal.len(), 3000);
     assert!((0..3000).all(|age| signal.get(age) == value(4000 - age)));
@@ -328,5 +343,27 @@ fn a_series_that_goes_quiet_is_forecast_about_as_well_as_by_its_last_value() {
             let errors = relative_errors(&mut engine_at(30), &changing(seed, after), 216, [1, 2]);
             assert!(errors.iter().all(|&error| error <= 1.5), "{name}, seed {seed}: {errors:?}");
         }
+    }
+}
+
+#[test]
+fn two_bursts_do_not_predict_a_third() {
+    let level =
+        |step| if (70..75).contains(&step) || (130..135).contains(&step) { 500.0 } else { 10.0 };
+    let mut engine = Engine::new(config());
+    feed(&mut engine, (0..186).map(level));
+    let view = engine.view(0).unwrap();
+    assert_eq!(view.period(), Some(60));
+    assert!((1..30).all(|horizon| view.forecast(horizon).p50 < 20.0));
+}
+
+#[test]
+fn a_refit_does_not_make_a_new_level_familiar() {
+    let mut engine = Engine::new(config());
+    feed(&mut engine, rhythm(30, 120, 13));
+    for _ in 0..12 {
+        engine.retrain();
+        feed(&mut engine, [2000.0]);
+        assert_eq!(engine.view(0).unwrap().leader(6), Model::Last);
     }
 }

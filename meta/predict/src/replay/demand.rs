@@ -161,3 +161,30 @@ fn row(tallies: &[Tally], column: usize, horizon_seconds: serde_json::Number) ->
             / tallies.iter().map(|tally| tally.samples).sum::<usize>() as f32,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rand::{Rng, SeedableRng, rngs::StdRng};
+
+    use super::*;
+
+    #[test]
+    fn scores_do_not_depend_on_names() {
+        let scores = |programs: [&str; 2], metrics: [&str; 2]| {
+            let mut random = StdRng::seed_from_u64(1);
+            let series = (0..4).map(|index| Series {
+                program: programs[index / 2].into(),
+                metric: metrics[index % 2].into(),
+                start: 0,
+                values: (0..60).map(|_| Some(random.random_range(0.0..100.0))).collect(),
+            });
+            let trace = Trace { step: Duration::from_mins(30), series: series.collect() };
+            evaluate(&trace, 1, &mut |_, _| ()).rows
+        };
+        let rows = scores(["a", "b"], ["cpu", "ops"]);
+        assert!(!rows.is_empty());
+        assert_eq!(rows, scores(["z", "y"], ["used_cpu", "iops"]));
+    }
+}
