@@ -89,7 +89,11 @@ fn veto_handovers(cluster: &Cluster) {
 
 /// Replaces the fields that may be null with a number, so that the pinned shape does not depend on timing.
 fn steady(mut value: Value) -> Value {
-    const NULLABLE: [&str; 11] = [
+    const NULLABLE: [&str; 15] = [
+        "p99Seconds",
+        "utilization",
+        "peakServer",
+        "peakUtilization",
         "nextPeakMs",
         "periodMs",
         "burstProbability",
@@ -108,6 +112,7 @@ fn steady(mut value: Value) -> Value {
             for (name, field) in fields {
                 *field = match field.take() {
                     Value::Null if name == "paid" => true.into(),
+                    _ if name == "waitingFor" => vec!["anything"].into(),
                     Value::Null if NULLABLE.contains(&name.as_str()) => 0.into(),
                     other => steady(other),
                 };
@@ -146,6 +151,8 @@ fn a_volume_moves_on_a_forecast_of_its_next_peak() {
     let migration = fixture.migrations().into_iter().find(|migration| migration["decision"] == id);
     assert_eq!(migration.expect("the decision has a migration")["reason"], "predicted");
     assert!(fixture.is_on_fast_server());
+    assert!(explained["before"]["utilization"].as_f64() > Some(0.8), "{explained:#}");
+    assert!(explained["after"]["p99Seconds"].is_number(), "{explained:#}");
     pin("predict", "explain decision", &steady(explained));
 
     let shown = fixture.ok("predict show shop");
@@ -155,8 +162,8 @@ fn a_volume_moves_on_a_forecast_of_its_next_peak() {
         assert!(fixture.ok(view)["items"][0]["affinity"].as_f64() > Some(40.0), "{view}");
     }
     pin("predict", "predict show", &steady(shown));
-    let report =
-        fixture.await_output("predict report", |report| report.to_string().contains("ytesMoved"));
+    let report = fixture
+        .await_output("predict report", |report| report["total"]["bytesMoved"].as_u64() > Some(0));
     pin("predict", "predict report", &steady(report));
     for command in ["predict status", "predict models", "predict accuracy", "predict retrain"] {
         pin("predict", command, &steady(fixture.ok(command)));
