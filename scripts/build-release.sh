@@ -1,9 +1,13 @@
 #!/usr/bin/env bash
-# Builds the `tidewater` binary of the last release from git history, once, and prints its path.
+# Builds the `tidewater` binary of a release from git history, once, and prints its path. The default is the first one.
 # The build is unoptimised, which suits the compatibility tests. With --optimised it suits benchmarks.
 set -euo pipefail
 
 commit=a992f4f
+if [[ ${1:-} =~ ^[0-9a-f]{7,40}$ ]]; then
+  commit=$1
+  shift
+fi
 root=$(cd "$(dirname "$0")/.." && pwd)
 home=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}/release-$commit
 
@@ -21,7 +25,7 @@ case "$*" in
     home=$home-optimised
     ;;
   *)
-    echo "usage: $0 [--optimised]" >&2
+    echo "usage: $0 [COMMIT] [--optimised]" >&2
     exit 2
     ;;
 esac

@@ -1,11 +1,21 @@
 #!/usr/bin/env bash
-# Upgrades a cluster of the last release one process at a time, while a released gateway serves verified I/O.
+# Upgrades a cluster of a release one process at a time, while a released gateway serves verified I/O.
 #
-#   scripts/upgrade-test.sh NEW_BINARY
+#   scripts/upgrade-test.sh NEW_BINARY [RELEASE]
+#
+# RELEASE is a commit to build, or the path of its binary. Without it, each release is tested in turn.
 set -euo pipefail
 
 new=${1:?path of the new tidewater binary}
-old=$("$(dirname "$0")/build-release.sh")
+if [ $# = 1 ]; then
+  for release in a992f4f 5b81c25; do
+    echo "from $release"
+    "$0" "$new" $release
+  done
+  exit
+fi
+old=$2
+[ -x "$old" ] || old=$("$(dirname "$0")/build-release.sh" "$2")
 # shellcheck source=scripts/local-cluster.sh
 . "$(dirname "$0")/local-cluster.sh"
 
@@ -26,6 +36,18 @@ refused() {
     return 1
   fi
 }
+is_led_by() {
+  "$new" cluster transfer-leader "$1"
+  [[ $("$new" cluster info -o json) = *"\"leader\": $1"* ]]
+}
+# Whether all meta nodes report the same hash of the replicated state.
+states_agree() {
+  local endpoint hashes
+  hashes=$(for endpoint in ${TIDEWATER_ENDPOINT//,/ }; do
+    "$new" cluster info --endpoint "$endpoint" -o json | grep stateHash || echo "$endpoint"
+  done)
+  [ "$(sort -u <<<"$hashes" | wc -l)" = 1 ]
+}
 replace() {
   halt TERM "$2"
   start "$1" "$2"
@@ -39,25 +61,47 @@ stored
 workload &
 pid_of[workload]=$!
 
+# The first release has no upgrade commands and none of the features of level 1.
+has_level_1=false
+if "$old" cluster upgrade status >/dev/null 2>&1; then has_level_1=true; fi
+migrate() {
+  "$1" volume migrate v --to "$2" --probation 2s --wait -o name >/dev/null
+  retry "$old" health
+  echo "migrated to $2"
+}
+
 for name in chunkserver-1 meta-1; do
   replace "$new" $name
   replace "$old" $name
   echo "upgraded and downgraded $name"
 done
-for name in chunkserver-{1,2} meta-{1,2,3} chunkserver-{3,4,5}; do
+for name in chunkserver-{1,2,3} meta-{1,2,3} chunkserver-{4,5}; do
   refused "$new" cluster upgrade finalize
   replace "$new" "$name"
   echo "upgraded $name"
+  if $has_level_1 && [ "$name" = meta-2 ]; then
+    # A new leader must keep the features of level 1 working, with old chunkservers and an old follower.
+    retry is_led_by 2
+    "$old" snapshot create v@mixed >/dev/null
+    migrate "$old" s1,s2,s3
+    retry states_agree
+  fi
 done
-refused "$new" volume migrate v --to s3,s4,s5
+$has_level_1 || refused "$new" volume migrate v --to s3,s4,s5
+refused "$new" volume unpin v
 "$new" cluster upgrade finalize
 
 # The released gateway and CLI must cope with the larger replica sets of a migration.
-for servers in s3,s4,s5 s1,s2,s3; do
-  "$new" volume migrate v --to $servers --probation 2s --wait -o name >/dev/null
-  retry "$old" health
-  echo "migrated to $servers"
-done
+for servers in s3,s4,s5 s1,s2,s3; do migrate "$new" $servers; done
+"$new" volume unpin v >/dev/null
+
+halt TERM meta-1
+start "$old" meta-1
+retry grep -q 'malformed' "$work/meta-1.log"
+refused wait "${pid_of[meta-1]}"
+start "$new" meta-1
+retry states_agree
+echo "the released meta node refuses the finalized directory"
 touch "$work/finish"
 wait "${pid_of[workload]}"
 unset "pid_of[workload]"
