@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Archives small data directories written by the last release. cli/tests/cluster/upgrade.rs opens them, and repeats
+# Archives small data directories written by commit a992f4f. cli/tests/cluster/upgrade.rs opens them, and repeats
 # the writes below to know their contents.
 #
 #   scripts/write-fixture.sh cli/tests/fixtures/a992f4f.tar.gz

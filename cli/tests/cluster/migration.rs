@@ -159,7 +159,7 @@ fn the_commands_of_the_guide_move_a_volume() {
         let pin = |f: &Fixture| f.ok("volume list")["items"][0]["pin"].clone();
         let unpins = command.contains("unpin");
         if unpins {
-            assert_eq!(pin(&f), serde_json::json!({ "servers": [], "tier": "ssd" }));
+            assert_eq!(pin(&f), serde_json::json!({ "servers": [], "tier": null }));
         }
         let printed = f.ok(command.trim_start_matches("tidewater "));
         if unpins {

@@ -1,4 +1,6 @@
-//! Data directories written by commit a992f4f open intact. `scripts/write-fixture.sh` created the archive.
+//! Data directories written by released commits open intact. `scripts/write-fixture.sh` created a992f4f's archive.
+
+mod level_1;
 
 use std::{fs, process::Command};
 
@@ -33,18 +35,24 @@ fn stored() -> Vec<u8> {
     data
 }
 
-#[test]
-fn released_data_opens_and_new_features_wait_for_finalize() {
-    let spec = ClusterSpec { metas: 1, chunkservers: 3, ..four_servers(8 << 20) };
+/// A stopped cluster whose data directories come from the archive of `commit`.
+fn unpack(commit: &str, spec: ClusterSpec) -> Cluster {
     let mut cluster = Cluster::start(spec).unwrap();
     cluster.kill_all().unwrap();
     for seat in cluster.seats() {
         fs::remove_dir_all(cluster.folder().join(seat.to_string())).unwrap();
     }
-    // The archive has two chunkservers. The third joins as a new server.
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/a992f4f.tar.gz");
-    let tar = Command::new("tar").args(["-xzf", archive, "-C"]).arg(cluster.folder()).status();
+    let archive = format!("{}/tests/fixtures/{commit}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    let tar = Command::new("tar").args(["-xzf", &archive, "-C"]).arg(cluster.folder()).status();
     assert!(tar.unwrap().success());
+    cluster
+}
+
+#[test]
+fn released_data_opens_and_new_features_wait_for_finalize() {
+    // The archive has two chunkservers. The third joins as a new server.
+    let spec = ClusterSpec { metas: 1, chunkservers: 3, ..four_servers(8 << 20) };
+    let mut cluster = unpack("a992f4f", spec);
     cluster.start_all().unwrap();
     let gateway = cluster.add_gateway(&[export()]).unwrap();
     let check_data = |cluster: &mut Cluster| {

@@ -1,0 +1,178 @@
+//! A level-1 cluster written by commit 5b81c25. `scripts/write-fixture-level-1.sh` created the archive.
+
+use std::{fs, ops::Range};
+
+use serde_json::{Value, json};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Companion, Seat};
+use tidewater_client::{BlockDeviceExt as _, Open};
+
+use super::{KIB, MIB, unpack};
+use crate::{
+    migration::run,
+    scene::{HEAL_LIMIT, four_servers},
+    telemetry::await_output,
+};
+
+fn ok(cluster: &Cluster, command: &str) -> Value {
+    run(cluster, command).expect_code(0).json()
+}
+
+/// The values of `field` in the list that `command` prints.
+fn column(cluster: &Cluster, command: &str, field: &str) -> Value {
+    ok(cluster, command)["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|item| item[field].clone())
+        .collect()
+}
+
+fn written(mut data: Vec<u8>, writes: &[(u8, Range<usize>)]) -> Vec<u8> {
+    for (byte, range) in writes {
+        data[range.clone()].fill(*byte);
+    }
+    data
+}
+
+/// The script's writes, by volume or snapshot.
+fn stored(name: &str) -> Vec<u8> {
+    match name {
+        "v@first" => written(vec![0; 16 * MIB], &[(1, 0..2 * MIB), (2, 9 * MIB..10 * MIB)]),
+        "v@second" => written(
+            stored("v@first"),
+            &[(3, 4 * KIB..12 * KIB), (0, 9 * MIB..10 * MIB), (4, 12 * MIB..13 * MIB)],
+        ),
+        "v" => written(stored("v@second"), &[(6, 512..KIB)]),
+        "clone" => written(stored("v@first"), &[(5, MIB..MIB + 64 * KIB)]),
+        "coded" => {
+            let chunks = [11, 12, 13, 14, 0, 0, 0, 0].map(|byte| vec![byte; MIB]);
+            written(chunks.concat(), &[(15, 3 * MIB..3 * MIB + 4 * KIB)])
+        }
+        "pinned" | "planned" | "moving" => written(vec![0; 4 * MIB], &[(7, 0..3 * MIB)]),
+        "counter" => written(vec![0; MIB], &[(3, 0..1)]),
+        _ => unreachable!("the fixture has no {name}"),
+    }
+}
+
+fn assert_holds(cluster: &Cluster, name: &str, expected: &[u8]) {
+    let (volume, open) = match name.split_once('@') {
+        Some((volume, snapshot)) => (volume, Open::read_only().snapshot(snapshot)),
+        None => (name, Open::read_only()),
+    };
+    cluster.block_on(async {
+        let volume = cluster.control().volume(volume).open(open).await.unwrap();
+        for (index, expected) in expected.chunks(MIB).enumerate() {
+            let found = volume.read_at((index * MIB) as u64, MIB as u32).await.unwrap();
+            assert!(found == expected, "chunk {index} of {name} differs");
+        }
+        volume.close().await.unwrap();
+    });
+}
+
+fn check_data(cluster: &Cluster) {
+    for name in ["v", "v@first", "v@second", "clone", "coded", "pinned", "moving", "counter"] {
+        assert_holds(cluster, name, &stored(name));
+    }
+    assert_eq!(column(cluster, "snapshot list", "name"), json!(["first", "second"]));
+    assert_eq!(ok(cluster, "volume show clone")["parent"], "v@first");
+    await_output(cluster, "volume show coded", |volume| {
+        let coding = &volume["erasure"];
+        coding["scheme"] == "2+2" && coding["codedBytes"] == 3 * MIB && coding["degradedBases"] == 0
+    });
+}
+
+/// Restores both backups, to volumes whose names start with `prefix`.
+fn check_backups(cluster: &Cluster, prefix: &str) {
+    let repo = format!("--repo {}", cluster.folder().join("backups").display());
+    ok(cluster, &format!("backup verify {repo}"));
+    let ids = column(cluster, &format!("backup list {repo}"), "id");
+    for (index, snapshot) in ["v@first", "v@second"].into_iter().enumerate() {
+        let (id, name) = (ids[index].as_str().unwrap(), format!("{prefix}-{index}"));
+        ok(cluster, &format!("backup restore {id} {name} {repo}"));
+        assert_holds(cluster, &name, &stored(snapshot));
+    }
+}
+
+/// Compares the history with the answer that the released binary gave.
+fn check_history(cluster: &Cluster) {
+    let read = |name| fs::read_to_string(cluster.folder().join(name)).unwrap();
+    let expected: Value = serde_json::from_str(&read("history.json")).unwrap();
+    let query = "metrics query volume_read_iops --volume planned --since 2h --step 1h --until";
+    let found = ok(cluster, &format!("{query} {}", read("written").trim()));
+    assert!(expected["items"][0]["points"][0]["value"].as_f64() > Some(0.0), "{expected}");
+    assert_eq!(found["items"], expected["items"]);
+}
+
+/// Starts a standby, which takes over from the instance that the fixture or an earlier call left behind.
+fn check_program(cluster: &Cluster, instance: &str) {
+    let before = ok(cluster, "program show counter")["failover"]["generation"].as_u64();
+    let _standby = Companion::start(cluster, instance, &["__counter", instance], None).unwrap();
+    let shown = await_output(cluster, "program show counter", |shown| {
+        shown["failover"]["phase"] == "serving" && shown["failover"]["activeInstance"] == instance
+    });
+    let program = &shown["failover"];
+    assert!(program["generation"].as_u64() > before, "{program}");
+    assert_eq!(
+        (&program["volumes"], &program["tcpPorts"]),
+        (&json!(["counter"]), &json!(["counter"]))
+    );
+}
+
+fn pin(cluster: &Cluster, volume: &str) -> Value {
+    ok(cluster, &format!("volume show {volume}"))["pin"]["servers"].clone()
+}
+
+fn check_running_migration(cluster: &Cluster) {
+    let migration = ok(cluster, "migration show 3");
+    assert!(migration["state"] == "probation" && migration["paused"] == true, "{migration}");
+}
+
+#[test]
+fn level_1_cluster_keeps_its_data_and_features_across_finalize() {
+    let mut cluster = unpack("5b81c25", ClusterSpec { metas: 1, ..four_servers(8 << 20) });
+    // With the default retention, the fixture's history would expire in about a year.
+    let config = cluster.folder().join(format!("{}.toml", Seat::Meta(0)));
+    let settings = fs::read_to_string(&config).unwrap();
+    fs::write(config, format!("history-retention = \"36500d\"\n{settings}")).unwrap();
+    cluster.start_all().unwrap();
+    cluster.await_full_redundancy(1, HEAL_LIMIT).unwrap();
+
+    let status = await_output(&cluster, "cluster upgrade status", |s| s["state"] == "ready");
+    assert_eq!(status["level"], 1, "{status}");
+    check_history(&cluster);
+    check_program(&cluster, "b");
+    check_data(&cluster);
+    check_backups(&cluster, "before");
+    check_running_migration(&cluster);
+    assert_eq!(
+        column(&cluster, "migration list", "reason"),
+        json!(["manual", "reactive", "manual"])
+    );
+    assert!(pin(&cluster, "pinned") == json!([2]) && pin(&cluster, "planned").is_array());
+    assert!(run(&cluster, "volume unpin pinned").expect_code(4).stderr.contains("level 2"));
+
+    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], 2);
+    assert_eq!((pin(&cluster, "pinned"), pin(&cluster, "planned")), (json!([2]), Value::Null));
+    assert_eq!(
+        column(&cluster, "event list --kind volume-unpinned", "subject"),
+        json!(["planned"])
+    );
+    assert_eq!(ok(&cluster, "predict status")["mode"], "approve");
+    assert_eq!(ok(&cluster, "explain decision 1")["migrationState"], "done");
+    check_running_migration(&cluster);
+    ok(&cluster, "migration resume 3");
+    await_output(&cluster, "migration show 3", |migration| migration["state"] == "done");
+    assert_eq!(pin(&cluster, "moving"), json!([3]));
+    ok(&cluster, "volume unpin pinned");
+
+    cluster.kill_all().unwrap();
+    cluster.start_all().unwrap();
+    cluster.await_full_redundancy(1, HEAL_LIMIT).unwrap();
+    assert_eq!(pin(&cluster, "pinned"), Value::Null);
+    check_history(&cluster);
+    check_program(&cluster, "c");
+    check_data(&cluster);
+    check_backups(&cluster, "after");
+    // Last, because reading it would change the hourly mean of a fixture that was written in this hour.
+    assert_holds(&cluster, "planned", &stored("planned"));
+}
