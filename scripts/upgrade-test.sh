@@ -40,13 +40,14 @@ is_led_by() {
   "$new" cluster transfer-leader "$1"
   [[ $("$new" cluster info -o json) = *"\"leader\": $1"* ]]
 }
-# Whether all meta nodes report the same hash of the replicated state.
+# Whether all meta nodes have the same replicated state. Only the leader reports its hash, so each leads in turn.
 states_agree() {
-  local endpoint hashes
-  hashes=$(for endpoint in ${TIDEWATER_ENDPOINT//,/ }; do
-    "$new" cluster info --endpoint "$endpoint" -o json | grep stateHash || echo "$endpoint"
-  done)
-  [ "$(sort -u <<<"$hashes" | wc -l)" = 1 ]
+  local number hashes=()
+  for number in 1 2 3; do
+    retry is_led_by $number || return
+    hashes+=("$("$new" cluster info -o json | grep stateHash)") || return
+  done
+  [ "${hashes[0]}" = "${hashes[1]}" ] && [ "${hashes[0]}" = "${hashes[2]}" ]
 }
 replace() {
   halt TERM "$2"
