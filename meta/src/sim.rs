@@ -5,6 +5,7 @@
 
 mod erasure;
 mod migration;
+mod planner;
 mod snapshot;
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
@@ -21,7 +22,7 @@ use crate::{
         fleet,
         slowness::Limits,
     },
-    node::config::defaults,
+    node::{config::defaults, predictor::inline::InlinePredictor},
     schedule::{Planner, Timeouts, plan::plan, snapshot::Cuts},
     state::{
         State,
@@ -95,6 +96,8 @@ pub struct SimMeta {
     detector: Detector,
     planner: Planner,
     cuts: Cuts,
+    /// Created with the first interval of load.
+    predictor: Option<Box<InlinePredictor>>,
     /// Incremented on each leader change.
     term: u64,
     timeouts: Timeouts,
@@ -175,6 +178,7 @@ impl SimMeta {
             detector: Detector::new(waits.server_dead_after_ms, now),
             planner: Planner::default(),
             cuts: Cuts::default(),
+            predictor: None,
             term: 0,
             timeouts: Timeouts::from(waits),
         };

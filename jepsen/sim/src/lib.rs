@@ -15,6 +15,7 @@
 //! | `application` | the client workload |
 //! | `nemesis` | random faults |
 //! | `migration` | migrations, faults aimed at their states, and the INV-MIG checker |
+//! | `planner` | a skewed load on which the production planner hands over and copies segments |
 //! | `snapshot` | snapshots under a chain of dependent writes, and the INV-SNAP checker |
 //! | `erasure` | encoding and thawing, faults aimed at bases, and the INV-CODED checker |
 //! | `check` | invariant checks |
@@ -43,6 +44,7 @@ mod migration;
 mod mutant;
 mod nemesis;
 mod net;
+mod planner;
 mod queue;
 mod random;
 mod server;
@@ -63,6 +65,7 @@ pub use content::Layout;
 pub use erasure::CodingCoverage;
 pub use migration::Coverage;
 pub use mutant::Mutant;
+pub use planner::Decisions;
 pub use settings::Settings;
 pub use trace::Trace;
 pub use world::World;

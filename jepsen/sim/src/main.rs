@@ -78,11 +78,11 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
         let erasure = if args.erasure { " --erasure" } else { "" };
         format!("\n  FAILED {why}\n  again: {}{flag}{erasure}", plan.command())
     };
-    let (seed, coverage) = (plan.seed, world.coverage());
+    let (seed, coverage, decisions) = (plan.seed, world.coverage(), world.decisions());
     let coding =
         if args.erasure { format!("\n  {}", world.coding_coverage()) } else { String::new() };
     println!(
-        "seed {seed}: {hours:.3} h in {took:.1?}\n  {world:?}\n  {tally}\n  {coverage}{coding}{verdict}"
+        "seed {seed}: {hours:.3} h in {took:.1?}\n  {world:?}\n  {tally}\n  {coverage}; {decisions}{coding}{verdict}"
     );
     Ok(Sum { hours, operations: tally.operations, faults: tally.faults, failed })
 }

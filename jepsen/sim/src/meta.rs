@@ -307,6 +307,7 @@ impl World {
         self.meta.commits += 1;
         self.trace.line(self.queue.now(), || format!("commit {command:?}: {outcome:?}"));
         if outcome.is_ok() && !self.erasure.purged {
+            self.decisions.observe(command);
             self.observe_migration(command);
             if self.erasure.enabled {
                 self.observe_bases();

@@ -27,6 +27,7 @@ use crate::{
     mutant::Mutant,
     nemesis::Ending,
     net::{LinkKey, Net},
+    planner::Decisions,
     queue::{MS, Micros, Queue, SECOND},
     random::Random,
     server::Server,
@@ -63,6 +64,7 @@ pub(crate) enum Event {
     Commit { term: u64, command: Command, then: Then },
     Follow(Arc<SegmentRecord>),
     Plan,
+    Telemetry,
     Elected(u64),
     Answer { client: u32, ask: u64, answer: Answer },
     Route { client: u32, route: Route },
@@ -91,6 +93,7 @@ pub struct World {
     pub(crate) servers: BTreeMap<ServerId, Server>,
     pub(crate) meta: Meta,
     pub(crate) migrations: Migrations,
+    pub(crate) decisions: Decisions,
     pub(crate) snapshots: Snapshots,
     pub(crate) erasure: Erasure,
     pub(crate) clients: Vec<Client>,
@@ -167,6 +170,7 @@ impl World {
             servers,
             meta,
             migrations: Migrations::new(seed),
+            decisions: Decisions::default(),
             snapshots: Snapshots::default(),
             erasure: Erasure::default(),
             clients,
@@ -185,6 +189,10 @@ impl World {
         }
         if codes {
             world.start_coding();
+        }
+        // Planted bugs and coding scenarios are found at known seeds, which a change of the planner would shift.
+        if mutant.is_none() && !codes {
+            world.start_planner();
         }
         if migrates {
             world.queue.put(10 * SECOND, Event::Migration(Step::Start));
@@ -293,6 +301,7 @@ impl World {
             Event::Commit { term, command, then } => self.commit(term, &command, then),
             Event::Follow(record) => self.follow(record),
             Event::Plan => self.plan(),
+            Event::Telemetry => self.report_load(),
             Event::Elected(term) => self.elected(term),
             Event::Answer { client, ask, answer } => self.answered(client, ask, answer),
             Event::Route { client, route } => self.routed(client, route),

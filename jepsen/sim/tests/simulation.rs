@@ -2,24 +2,24 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tidewater_sim::{CodingCoverage, Coverage, Mutant, Plan, World, run, run_world};
+use tidewater_sim::{CodingCoverage, Coverage, Decisions, Mutant, Plan, World, run, run_world};
 
 fn minutes(minutes: u64) -> Duration {
     Duration::from_mins(minutes)
 }
 
-fn must_pass(seed: u64, simulated: Duration) -> Coverage {
+fn must_pass(seed: u64, simulated: Duration) -> (Coverage, Decisions) {
     let plan = Plan { seed, simulated, mutant: None };
     let mut world = World::new(seed, None, false);
     match run_world(&mut world, simulated) {
         Ok(tally) => {
-            println!("seed {seed}: {tally}");
+            println!("seed {seed}: {tally}; {}", world.decisions());
             let seconds = simulated.as_secs();
             assert!(tally.operations > 3 * seconds, "seed {seed}: too few operations");
             assert!(tally.faults * 100 > seconds, "seed {seed}: too few faults");
             assert!(tally.tier_moves * 10 > seconds, "seed {seed}: too few tier moves");
             assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
-            world.coverage().clone()
+            (world.coverage().clone(), world.decisions())
         }
         Err(failure) => panic!("{failure}\nagain: {}", plan.command()),
     }
@@ -46,10 +46,16 @@ fn a_seed_gives_the_same_trace_twice_byte_for_byte() {
 
 #[test]
 fn fixed_seeds_keep_every_promise() {
-    let mut coverage = Coverage::default();
+    let (mut coverage, mut handovers, mut copies) = (Coverage::default(), 0, 0);
     for seed in 1..=8 {
-        coverage.merge(&must_pass(seed, minutes(15)));
+        let (covered, decisions) = must_pass(seed, minutes(15));
+        coverage.merge(&covered);
+        (handovers, copies) = (handovers + decisions.handovers, copies + decisions.copies);
     }
+    assert!(
+        handovers >= 16 && copies >= 16,
+        "the planner made {handovers} handovers, {copies} copies"
+    );
     println!("{coverage}");
     assert!(coverage.done >= 16 && coverage.rolled_back >= 16, "{coverage}");
     assert!(coverage.missing().is_empty(), "not exercised: {:?}", coverage.missing());

@@ -7,6 +7,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `tasks` | runs the two loops |
+//! | `inline` | runs them in virtual time, for the simulator |
 //! | `monitor` | one frame of the fast loop |
 //! | `usage`, `gauges`, `highs` | the measured load of each server and volume |
 //! | `device`, `capacity`, `fit` | what each server can sustain |
@@ -26,6 +27,7 @@ mod device;
 mod fit;
 mod gauges;
 mod highs;
+pub(crate) mod inline;
 pub(crate) mod input;
 pub(crate) mod isolation;
 pub(crate) mod ledger;
