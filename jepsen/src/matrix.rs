@@ -16,8 +16,9 @@ use tidewater_cli::cluster::{PARENT_VARIABLE, wait_until};
 use crate::{
     checker::{CHECKERS, Rank},
     command::own_program,
+    history::DecisionsOf,
     nemesis::{Nemesis, Reach},
-    report::{Faults, TALLY_FILE, Tally, name, version},
+    report::{DECISIONS_FILE, Faults, TALLY_FILE, Tally, name, version},
     workload::Workload,
 };
 
@@ -28,6 +29,8 @@ const CHANGES_MIN_PERCENT: usize = 50;
 const BLOCKS_MIN: usize = 1000;
 /// Minimum amount of data that is erasure-coded, in MiB.
 const CODED_MIB_MIN: usize = 200;
+/// Minimum number of planner decisions that hand over primaries, and of those that copy.
+const DECISIONS_MIN: usize = 10;
 const FAULTS_MIN: usize = 300;
 const OF_A_KIND_MIN: usize = 10;
 const TOTAL_POWER_CUTS_MIN: usize = 10;
@@ -88,6 +91,7 @@ struct Run {
 pub fn matrix(spec: &MatrixSpec, mut say: impl FnMut(&str)) -> Rank {
     let begun = Instant::now();
     let (mut sum, mut table, mut details) = (Tally::default(), HEAD.to_owned(), String::new());
+    let mut decisions = DecisionsOf::default();
     say(&table);
     for ((workload, nemesis, part), number) in RUNS.into_iter().zip(0..) {
         let run = Run {
@@ -104,6 +108,9 @@ pub fn matrix(spec: &MatrixSpec, mut say: impl FnMut(&str)) -> Rank {
                     details += &run.said();
                 }
                 sum.add(tally);
+                let DecisionsOf { handovers, copies } = run.decisions();
+                decisions.handovers += handovers;
+                decisions.copies += copies;
                 row
             }
             Err(error) => {
@@ -115,14 +122,14 @@ pub fn matrix(spec: &MatrixSpec, mut say: impl FnMut(&str)) -> Rank {
         say(&row);
         table += &row;
     }
-    let mut results = details + &text(&sum);
+    let mut results = details + &text(&sum, decisions);
     let took = begun.elapsed().as_secs();
     writeln!(results, "took         {took} s, version {}", version()).expect("a string");
     say(&results);
     if let Err(error) = fs::write(spec.folder.join(RESULTS_FILE), table + &results) {
         say(&format!("{RESULTS_FILE}: {error}\n"));
     }
-    rank(&sum)
+    rank(&sum, decisions)
 }
 
 /// Header of the results table.
@@ -176,6 +183,11 @@ impl Run {
         read(&self.folder).context("the run did not finish")
     }
 
+    fn decisions(&self) -> DecisionsOf {
+        let text = fs::read_to_string(self.folder.join(DECISIONS_FILE)).unwrap_or_default();
+        DecisionsOf::read(&text).unwrap_or_default()
+    }
+
     /// The run's captured output.
     fn said(&self) -> String {
         let said = fs::read(self.folder.join(OUTPUT_FILE)).unwrap_or_default();
@@ -194,9 +206,13 @@ fn read(folder: &Path) -> anyhow::Result<Tally> {
 }
 
 /// The worst verdict, and at best unknown if a coverage minimum was missed.
-fn rank(sum: &Tally) -> Rank {
+fn rank(sum: &Tally, decisions: DecisionsOf) -> Rank {
     let worst = sum.rank.unwrap_or(Rank::Unknown);
-    if totals(sum).iter().all(Total::is_reached) { worst } else { worst.max(Rank::Unknown) }
+    if totals(sum, decisions).iter().all(Total::is_reached) {
+        worst
+    } else {
+        worst.max(Rank::Unknown)
+    }
 }
 
 /// Every fault kind that the runs can inject, whether or not they got to it.
@@ -204,7 +220,7 @@ fn kinds() -> BTreeSet<&'static str> {
     RUNS.iter().flat_map(|(_, nemesis, _)| nemesis.kinds(Reach::ALL)).collect()
 }
 
-fn totals(sum: &Tally) -> Vec<Total> {
+fn totals(sum: &Tally, decisions: DecisionsOf) -> Vec<Total> {
     let changes = 100 * sum.changes / sum.operations.max(1);
     let total = |name: &str, found, wanted| Total { name: name.to_owned(), found, wanted };
     let mut totals = vec![
@@ -212,6 +228,8 @@ fn totals(sum: &Tally) -> Vec<Total> {
         total("writes and compares, %", changes, CHANGES_MIN_PERCENT),
         total("blocks", sum.blocks, BLOCKS_MIN),
         total("MiB erasure-coded", sum.coded_mib, CODED_MIB_MIN),
+        total("planner handovers", decisions.handovers, DECISIONS_MIN),
+        total("planner copies", decisions.copies, DECISIONS_MIN),
         total("faults that showed", sum.all_faults().felt, FAULTS_MIN),
     ];
     let of_kind = |kind| total(&format!("  {kind}"), sum.of_kind(kind).felt, OF_A_KIND_MIN);
@@ -228,15 +246,15 @@ fn totals(sum: &Tally) -> Vec<Total> {
     totals
 }
 
-fn text(sum: &Tally) -> String {
+fn text(sum: &Tally, decisions: DecisionsOf) -> String {
     let mut out = String::new();
-    write_text(&mut out, sum).expect("writing to a string does not fail");
+    write_text(&mut out, sum, decisions).expect("writing to a string does not fail");
     out
 }
 
-fn write_text(out: &mut String, sum: &Tally) -> std::fmt::Result {
+fn write_text(out: &mut String, sum: &Tally, decisions: DecisionsOf) -> std::fmt::Result {
     writeln!(out, "\n{sum}")?;
-    for total in totals(sum) {
+    for total in totals(sum, decisions) {
         let missed = if total.is_reached() { "" } else { "  MISSED" };
         let Total { name, found, wanted } = &total;
         writeln!(out, "{name:<28} {found:>9}  of at least {wanted}{missed}")?;
@@ -246,7 +264,7 @@ fn write_text(out: &mut String, sum: &Tally) -> std::fmt::Result {
     for (kind, why) in &sum.left_out {
         writeln!(out, "not covered  {kind} ({why})")?;
     }
-    writeln!(out, "verdict      {}", rank(sum))
+    writeln!(out, "verdict      {}", rank(sum, decisions))
 }
 
 /// A coverage count and its required minimum.
@@ -289,18 +307,22 @@ mod tests {
             rank: Some(Rank::Valid),
             ..Tally::default()
         };
-        assert_eq!(rank(&sum), Rank::Valid, "{}", text(&sum));
+        let decisions = DecisionsOf { handovers: DECISIONS_MIN, copies: DECISIONS_MIN };
+        assert_eq!(rank(&sum, DecisionsOf { copies: 0, ..decisions }), Rank::Unknown);
+        assert_eq!(rank(&sum, decisions), Rank::Valid, "{}", text(&sum, decisions));
         sum.faults.insert("pause".to_owned(), felt(OF_A_KIND_MIN - 1));
-        assert_eq!(rank(&sum), Rank::Unknown);
-        assert!(text(&sum).lines().any(|l| l.contains("pause") && l.ends_with("MISSED")));
+        assert_eq!(rank(&sum, decisions), Rank::Unknown);
+        assert!(
+            text(&sum, decisions).lines().any(|l| l.contains("pause") && l.ends_with("MISSED"))
+        );
         sum.faults.insert("pause".to_owned(), felt(35));
         let led = sum.judged.remove("led");
-        assert_eq!(rank(&sum), Rank::Unknown, "nobody looked who leads");
+        assert_eq!(rank(&sum, decisions), Rank::Unknown, "nobody looked who leads");
         sum.judged.extend(led.map(|runs| ("led".to_owned(), runs)));
         sum.changes -= 1 + OPERATIONS_MIN / 100;
-        assert_eq!(rank(&sum), Rank::Unknown, "mostly reads");
+        assert_eq!(rank(&sum, decisions), Rank::Unknown, "mostly reads");
         sum.rank = Some(Rank::Invalid);
-        assert_eq!(rank(&sum), Rank::Invalid);
+        assert_eq!(rank(&sum, decisions), Rank::Invalid);
     }
 
     #[test]

@@ -10,16 +10,18 @@ use std::{
 
 use anyhow::Context as _;
 use tidewater_cli::cluster::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat};
+use tidewater_client::rpc::Tier;
 
 use crate::{
     checker::{Rank, Verdict, judge},
     clients::Clients,
     final_checks,
-    history::{Event, Op, Stage, write_edn},
+    history::{DecisionsOf, Event, Op, Stage, write_edn},
     memory, meta_load,
     nemesis::{
-        Bite, CLOCK_PROBE_FILTER, Clocks, Disks, FaultLayers, Injector, Nemesis, Network, Reach,
-        Users, bites, encode_and_thaw, migrate, move_tiers, plan, unfelt,
+        ADDED_LATENCY, Bite, CLOCK_PROBE_FILTER, Clocks, Disks, FaultLayers, Injector, Nemesis,
+        Network, Reach, Users, bites, drive_planner, encode_and_thaw, migrate, move_tiers, plan,
+        unfelt,
     },
     net::{Net, Place, Proxies, can_cut},
     primary_history,
@@ -236,6 +238,9 @@ fn start(
         capacity_bytes: DEVICE_BYTES,
         ..DeviceSpec::default()
     };
+    let devices = [("d0", Tier::Nvme), ("d1", Tier::Ssd)].map(device);
+    let slow =
+        devices.clone().map(|device| DeviceSpec { added_latency: Some(ADDED_LATENCY), ..device });
     let rest = ClusterSpec::default();
     let cluster = Cluster::start(ClusterSpec {
         metas: METAS,
@@ -246,12 +251,8 @@ fn start(
         slow_hold: Some(SLOW_HOLD),
         journal_bytes: JOURNAL_BYTES,
         scrub_bytes_per_second: Some(SCRUB_BYTES_PER_SECOND),
-        devices: [
-            ("d0", tidewater_client::rpc::Tier::Nvme),
-            ("d1", tidewater_client::rpc::Tier::Ssd),
-        ]
-        .map(device)
-        .into(),
+        devices: devices.into(),
+        devices_of: spec.nemesis.migrates().then(|| (0, slow.to_vec())).into_iter().collect(),
         parent: Some(spec.folder.clone()),
         hosts: hosts.unwrap_or_default(),
         relay: proxies.map(Proxies::relay),
@@ -331,6 +332,8 @@ fn work(
         }
         let operator = || migrate(recorder, &endpoints, spec.seed, &stop);
         let operator = spec.nemesis.migrates().then(|| scope.spawn(operator));
+        let planner =
+            scope.spawn(|| drive_planner(recorder, &endpoints, spec.nemesis.migrates(), &stop));
         let coder = || encode_and_thaw(recorder, &endpoints, &stop);
         let coder = spec.nemesis.codes().then(|| scope.spawn(coder));
         let now = || Duration::from_nanos(recorder.now());
@@ -352,12 +355,15 @@ fn work(
         recorder.nemesis(Op::Stage, Stage::Healed.name());
         stop.store(true, Ordering::Relaxed);
         let worked = load.join();
+        // Before the wait for recovery, so that no migration starts after it.
+        let planned = planner.join().map_err(|_| anyhow::anyhow!("the planner's driver panicked"));
         let whole = injector.await_healthy(if lies { LOST_LIMIT } else { RECOVERY_TIMEOUT });
         settled.store(true, Ordering::Relaxed);
         for observer in observers.into_iter().chain(operator).chain(coder) {
             let seen = observer.join().map_err(|_| anyhow::anyhow!("an observer panicked"))?;
             trouble.extend(seen.err().map(|error| format!("observer failed: {error:#}")));
         }
+        planned??;
         worked.map_err(|_| anyhow::anyhow!("a client panicked"))??;
         anyhow::Ok(whole)
     })?;
@@ -412,6 +418,7 @@ fn write(folder: &Path, spec: &RunSpec, outcome: &Outcome) -> anyhow::Result<()>
     for (name, content) in [
         ("history.edn", edn),
         (report::TALLY_FILE, serde_json::to_vec(&report::Tally::of(outcome))?),
+        (report::DECISIONS_FILE, DecisionsOf::last(&outcome.events).to_string().into_bytes()),
         ("summary.txt", report::summary(spec, outcome).into_bytes()),
         ("report.html", report::html(spec, outcome).into_bytes()),
     ] {

@@ -6,7 +6,7 @@ use tidewater_cli::cluster::Folder;
 use tidewater_jepsen::{
     checker::{Rank, Verdict},
     disk::can_mount,
-    history::{CodedOf, Event, Op, Value, read_json},
+    history::{CodedOf, DecisionsOf, Event, Op, Value, read_json},
     nemesis::{Bite, Nemesis, can_jump},
     report,
     run::{Outcome, RunSpec, run_until},
@@ -93,15 +93,16 @@ fn registers_are_linearizable_while_chunkservers_are_killed() {
 
 #[test]
 fn registers_are_linearizable_through_migrations_and_rollbacks_under_faults() {
-    let has_both: Goal = |events| {
+    let has_all: Goal = |events| {
         let heals = || events.iter().filter(|event| event.op == Op::Heal);
         let ended =
             |state| heals().any(|e| matches!(&e.value, Value::Text(text) if text.contains(state)));
-        ended("> done") && ended("> rolled-back")
+        let decisions = DecisionsOf::last(events);
+        ended("> done") && ended("> rolled-back") && decisions.handovers > 0 && decisions.copies > 0
     };
     let (outcome, _folder) =
-        valid_until(Workload::Registers, Nemesis::Migrations, 10, Some(has_both));
-    assert!(has_both(&outcome.events), "{:?}", outcome.bites);
+        valid_until(Workload::Registers, Nemesis::Migrations, 10, Some(has_all));
+    assert!(has_all(&outcome.events), "{:?}", outcome.bites);
     let (moves, faults): (Vec<_>, Vec<_>) =
         outcome.bites.iter().partition(|bite| bite.kind() == "migrate");
     let overlaps =

@@ -15,7 +15,9 @@ mod tests;
 pub use edn::write_edn;
 pub use event::{Event, Kind, Op, Process, Stage, Value};
 pub use json::{ReadError, read_json, write_json};
-pub use observations::{CodedOf, ContentOf, LogOf, MemoryOf, ReignOf, StateOf, StoreOf, noted};
+pub use observations::{
+    CodedOf, ContentOf, DecisionsOf, LogOf, MemoryOf, ReignOf, StateOf, StoreOf, noted,
+};
 pub use operation::{
     Action, Malformed, Operation, RegisterValue, UNWRITTEN, final_reads, registers,
 };

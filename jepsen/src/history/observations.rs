@@ -237,6 +237,35 @@ impl fmt::Display for CodedOf {
     }
 }
 
+/// Running totals of the planner's decisions that were carried out; a value of an [`Op::State`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DecisionsOf {
+    /// Decisions that handed over primaries.
+    pub handovers: usize,
+    /// Decisions that started a migration.
+    pub copies: usize,
+}
+
+impl DecisionsOf {
+    /// Parses the [`Display`](fmt::Display) form. Returns `None` for any other text.
+    pub fn read(text: &str) -> Option<Self> {
+        let (handovers, copies) = text.strip_suffix(" copies")?.split_once(" handovers, ")?;
+        Some(Self { handovers: handovers.parse().ok()?, copies: copies.parse().ok()? })
+    }
+
+    /// The totals at the end of a history.
+    pub fn last(events: &[Event]) -> Self {
+        noted(events, Op::State, Self::read).last().unwrap_or_default()
+    }
+}
+
+impl fmt::Display for DecisionsOf {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} handovers, {} copies", self.handovers, self.copies)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -264,5 +293,8 @@ mod tests {
         assert_eq!(ReignOf::read("v1.12 e5 by s2"), None);
         let memory = MemoryOf { server: "chunkserver-1".to_owned(), kib: 9 };
         assert_eq!(MemoryOf::read(&memory.to_string()), Some(memory));
+        let decisions = DecisionsOf { handovers: 3, copies: 2 };
+        assert_eq!(DecisionsOf::read(&decisions.to_string()), Some(decisions));
+        assert_eq!(StateOf::read(&decisions.to_string()), None);
     }
 }

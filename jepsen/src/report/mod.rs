@@ -7,7 +7,7 @@ mod tally;
 mod text;
 
 pub use html::html;
-pub(crate) use tally::TALLY_FILE;
+pub(crate) use tally::{DECISIONS_FILE, TALLY_FILE};
 pub use tally::{Faults, Tally};
 pub use text::summary;
 pub(crate) use text::{blocks, changes, name, operations, version};

@@ -9,6 +9,8 @@ use crate::{checker::Rank, history::CodedOf, run::Outcome};
 
 /// Name of the statistics file in a run's directory.
 pub(crate) const TALLY_FILE: &str = "tally.json";
+/// Name of the file that counts the planner's decisions.
+pub(crate) const DECISIONS_FILE: &str = "decisions.txt";
 
 /// Numbers of one run, or of several.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

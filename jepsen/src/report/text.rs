@@ -6,7 +6,7 @@ use clap::ValueEnum;
 
 use super::figures::{End, Figures, points};
 use crate::{
-    history::{CodedOf, Event, MemoryOf, Op, Stage, StoreOf, noted},
+    history::{CodedOf, DecisionsOf, Event, MemoryOf, Op, Stage, StoreOf, noted},
     nemesis::{Bite, unfelt},
     run::{LeftOut, Outcome, RunSpec},
 };
@@ -108,6 +108,7 @@ fn write_summary(out: &mut String, spec: &RunSpec, outcome: &Outcome) -> std::fm
     if spec.nemesis.codes() {
         writeln!(out, "erasure      at least {}", CodedOf::last(&outcome.events))?;
     }
+    writeln!(out, "planner      {}", DecisionsOf::last(&outcome.events))?;
     for store in stores(&outcome.events).filter(|store| store.findings > 0) {
         writeln!(out, "data dir     {store}")?;
     }

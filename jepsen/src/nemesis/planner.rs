@@ -1,0 +1,100 @@
+//! Runs the planner in auto mode throughout a run, gives it cause to act, and counts its decisions.
+//!
+//! Request rates differ too much between machines to overload a server reliably. Instead, one chunkserver is too
+//! slow for the volume's SLO at any rate. The SLO comes and goes, so that replicas and primaries return to that server.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::{Duration, Instant},
+};
+
+use tidewater_client::{Cluster, MetaCode, rpc};
+
+use crate::{
+    history::{DecisionsOf, Op},
+    recorder::Recorder,
+    workload::VOLUME,
+};
+
+/// The time that the slow server's devices add to each operation.
+pub(crate) const ADDED_LATENCY: Duration = Duration::from_millis(10);
+const SLO_P99: Duration = Duration::from_millis(8);
+/// Seconds with the SLO, and seconds of the whole cycle.
+const CYCLE: (u64, u64) = (7, 11);
+const ACTOR: &str = "jepsen";
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const STOP_ATTEMPTS: usize = 5;
+
+/// Keeps the planner in auto mode until `stop` is set. Sets the SLO only if the cluster `has_slow_server`.
+pub(crate) fn drive_planner(
+    recorder: &Recorder,
+    endpoints: &[String],
+    has_slow_server: bool,
+    stop: &AtomicBool,
+) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let cluster = Cluster::builder().endpoints(endpoints).timeout(CALL_TIMEOUT).build()?;
+    runtime.block_on(async {
+        let (begun, mut counted) = (Instant::now(), DecisionsOf::default());
+        let (mut is_on, mut has_slo, mut last_id) = (false, false, 0);
+        // Failures are routine under faults. The next poll repeats the call.
+        while !stop.load(Ordering::Relaxed) {
+            is_on = is_on || set_mode(&cluster, "auto").await;
+            let wants_slo = has_slow_server && begun.elapsed().as_secs() % CYCLE.1 < CYCLE.0;
+            if wants_slo != has_slo && set_slo(&cluster, wants_slo).await {
+                has_slo = wants_slo;
+            }
+            if has_slo {
+                // The operator's migrations pin the volume.
+                let request =
+                    rpc::UnpinVolumeRequest { volume: VOLUME.to_owned(), actor: ACTOR.to_owned() };
+                drop(cluster.unpin_volume(request).await);
+            }
+            let listed = cluster.list_decisions(rpc::Empty {}).await.unwrap_or_default().decisions;
+            let before = last_id;
+            for decision in listed.iter().filter(|d| d.id > before && d.state == "started") {
+                counted.handovers += usize::from(decision.migration.is_none());
+                counted.copies += usize::from(decision.migration.is_some());
+                last_id = last_id.max(decision.id);
+            }
+            if last_id > before {
+                recorder.nemesis(Op::State, counted.to_string());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        // The final reads choose the primaries themselves.
+        for _ in 0..STOP_ATTEMPTS {
+            if set_mode(&cluster, "off").await {
+                break;
+            }
+        }
+    });
+    Ok(())
+}
+
+async fn set_mode(cluster: &Cluster, mode: &str) -> bool {
+    let request = rpc::SetPredictSettingsRequest {
+        mode: Some(mode.to_owned()),
+        interval_ms: Some(1_000),
+        cooldown_ms: Some(0),
+        probation_ms: Some(500),
+        actor: ACTOR.to_owned(),
+        ..Default::default()
+    };
+    cluster.set_predict_settings(request).await.is_ok()
+}
+
+async fn set_slo(cluster: &Cluster, is_wanted: bool) -> bool {
+    let (volume, actor) = (VOLUME.to_owned(), ACTOR.to_owned());
+    if is_wanted {
+        let slo =
+            rpc::Slo { volume, p99_us: Some(SLO_P99.as_micros() as u64), ..Default::default() };
+        cluster.set_slo(rpc::SetSloRequest { slo: Some(slo), actor }).await.is_ok()
+    } else {
+        let cleared =
+            cluster.clear_slo(rpc::ClearSloRequest { volume, actor, ..Default::default() });
+        // An earlier call may have cleared it without an answer.
+        cleared.await.err().is_none_or(|error| error.code == MetaCode::NotFound)
+    }
+}
