@@ -6,6 +6,7 @@ mod maintenance;
 mod migration;
 mod predict;
 pub(crate) mod snapshot;
+mod space;
 mod telemetry;
 mod tiering;
 mod upgrade;

@@ -252,7 +252,8 @@ impl SimMeta {
     /// Builds a segment's initial placement, or returns `None` if too few servers are available.
     pub fn place(&self, segment: SegmentId, now: Millis) -> Option<Command> {
         let volume = self.state.volumes.get(&segment.volume)?;
-        let placed = fleet::place_for(&self.state, &self.detector, now, volume, false);
+        let placed =
+            fleet::place_for(&self.state, &self.detector, now, volume, segment.index, false);
         let servers = placed.ok()?;
         Some(Command(Entry::CreateSegment(CreateSegment { segment, servers })))
     }

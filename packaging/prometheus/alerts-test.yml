@@ -12,6 +12,7 @@ tests:
       - { series: 'tidewater_servers{state="alive"}', values: 3x20 2x20 }
       - { series: 'tidewater_device_failed', values: 0x20 1x20 }
       - { series: 'tidewater_device_bytes{kind="used"}', values: 50x20 90x20 }
+      - { series: 'tidewater_time_to_full_seconds{scope="cluster", name="all"}', values: 9000000x20 86400x20 }
       - { series: 'tidewater_shards_low_on_space', values: 0x20 1x20 }
       - { series: 'tidewater_mended_blocks_total', values: 0x20 0+1x20 }
       - { series: 'tidewater_rotten_given_up_total', values: 0x20 0+1x20 }
@@ -29,6 +30,7 @@ tests:
           - { labels: '{alertname="TidewaterChunkserverDown", severity="warning"}', value: 1 }
           - { labels: '{alertname="TidewaterDeviceFailed", severity="warning"}', value: 1 }
           - { labels: '{alertname="TidewaterCapacityHigh", severity="warning"}', value: 1 }
+          - { labels: '{alertname="TidewaterFillingUp", severity="warning"}', value: 1 }
           - { labels: '{alertname="TidewaterOutOfSpace", severity="critical"}', value: 1 }
           - { labels: '{alertname="TidewaterCorruptionRepaired", severity="warning"}', value: 1 }
           - { labels: '{alertname="TidewaterBlocksLost", severity="critical"}', value: 1 }

@@ -37,6 +37,11 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: 'A chunkserver is more than 80 % full.' }
+      - alert: TidewaterFillingUp
+        expr: 'min by (scope, name) (tidewater_time_to_full_seconds{scope!="server"}) < 14 * 86400'
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: 'A tier or the cluster is forecast to be full within 14 days.' }
       - alert: TidewaterOutOfSpace
         expr: 'tidewater_shards_low_on_space > 0'
         for: 1m

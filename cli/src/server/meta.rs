@@ -1,6 +1,6 @@
 //! A meta node and its metrics.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError, TelemetryConfig};
 use tidewater_proto::tls::Role;
@@ -70,8 +70,9 @@ async fn serve(
 ) -> Result<(), Failure> {
     let stop = stop_signal()?;
     let mut node = MetaNode::start_with_telemetry(config, telemetry).await?;
-    let source = node.metrics_source();
-    let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, move || text(&source()));
+    let (source, times_to_full) = (node.metrics_source(), node.time_to_full_source());
+    let exported =
+        metrics::serve(metrics_listen, DEFAULT_METRICS, move || text(&source(), &times_to_full()));
     let ended = tokio::select! {
         () = stop => Ok(()),
         error = node.failed() => Err(error.into()),
@@ -81,7 +82,7 @@ async fn serve(
     ended
 }
 
-fn text(m: &MetaMetrics) -> String {
+fn text(m: &MetaMetrics, times_to_full: &[(&str, String, Duration)]) -> String {
     let mut out = Exposition::default();
     metrics::build_info(&mut out, "meta");
     let gauges = [
@@ -114,5 +115,10 @@ fn text(m: &MetaMetrics) -> String {
     bases.sample(&[("state", "placed")], m.bases as f64);
     bases.sample(&[("state", "degraded")], m.bases_degraded as f64);
     bases.sample(&[("state", "unreadable")], m.bases_unreadable as f64);
+    let help = "Forecast time until a growing server, tier or cluster refuses new data.";
+    let full = out.family("tidewater_time_to_full_seconds", Kind::Gauge, help);
+    for (scope, name, time) in times_to_full {
+        full.sample(&[("scope", scope), ("name", name)], time.as_secs_f64());
+    }
     out.finish()
 }

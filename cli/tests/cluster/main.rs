@@ -57,6 +57,7 @@ mod streams;
 mod telemetry;
 mod testing;
 mod tiering;
+mod time_to_full;
 mod tool;
 mod up;
 mod upgrade;

@@ -10,7 +10,7 @@ use std::{
 use tidewater_proto::ids::{RunId, ServerId};
 
 use crate::{
-    health::{load_map::LoadMap, slowness::Edge},
+    health::{headroom::Headroom, load_map::LoadMap, slowness::Edge, space::SpaceMap},
     state::rows::Device,
 };
 
@@ -80,8 +80,9 @@ pub(crate) struct Detector {
     older_levels: BTreeMap<ServerId, u32>,
     /// Latest latency sample per (observer, subject): its arrival time and its value in microseconds.
     latencies: BTreeMap<(ServerId, ServerId), (Millis, u64)>,
-    /// Every meta node forecasts, so the map stays valid when this node becomes the leader.
-    load_map: Arc<LoadMap>,
+    /// Every meta node forecasts, so both forecasts stay valid when this node becomes the leader.
+    headroom: Headroom,
+    space_map: Arc<SpaceMap>,
 }
 
 impl Detector {
@@ -96,7 +97,8 @@ impl Detector {
             joining: BTreeSet::new(),
             older_levels: BTreeMap::new(),
             latencies: BTreeMap::new(),
-            load_map: Arc::default(),
+            headroom: Headroom::default(),
+            space_map: Arc::default(),
         }
     }
 
@@ -144,12 +146,28 @@ impl Detector {
     }
 
     pub(crate) fn set_load_map(&mut self, map: Arc<LoadMap>) {
-        self.load_map = map;
+        self.headroom.set_map(map);
     }
 
     /// The latest forecast, which is empty until the predictor has published one.
     pub(crate) fn load_map(&self) -> &Arc<LoadMap> {
-        &self.load_map
+        self.headroom.map()
+    }
+
+    pub(crate) fn headroom(&self) -> &Headroom {
+        &self.headroom
+    }
+
+    pub(crate) fn headroom_mut(&mut self) -> &mut Headroom {
+        &mut self.headroom
+    }
+
+    pub(crate) fn set_space_map(&mut self, map: Arc<SpaceMap>) {
+        self.space_map = map;
+    }
+
+    pub(crate) fn space_map(&self) -> &Arc<SpaceMap> {
+        &self.space_map
     }
 
     /// The servers whose release does not support feature level `level`.

@@ -4,18 +4,20 @@
 use std::collections::BTreeMap;
 
 use tidewater_proto::{
-    ids::{ReplicaId, ServerId},
+    ids::{ReplicaId, SegmentId, ServerId},
     record::{SegmentRecord, SetChange},
 };
 
 use crate::{
     health::{
         detector::{Detector, Liveness, Millis},
+        headroom::Heat,
         partition,
     },
     schedule::{
         erasure::status::awaits_rebuild,
         placement::{self, Candidate, Needs, NoPlacement},
+        steering::steer,
     },
     state::{
         State,
@@ -76,6 +78,9 @@ fn select(state: &State, detector: &Detector, keep: impl Fn(&ServerRow) -> bool)
             used_percent: (used as f64 / capacity.max(1) as f64 * 100.0) as u32,
             copies: state.index.load(row.id),
             load_percent: (load.clamp(0.0, 1.0) * 100.0) as u32,
+            heat: Heat::Cool,
+            primary_heat: Heat::Cool,
+            filling: detector.space_map().filling.contains(&row.id),
             slow: row.slow,
             low: detector.beat(row.id).is_some_and(|beat| beat.low),
         }
@@ -100,6 +105,7 @@ pub(crate) fn place(
     state: &State,
     detector: &Detector,
     now: Millis,
+    segment: SegmentId,
     replicas: u8,
     full: bool,
 ) -> Result<Vec<ServerId>, Unplaced> {
@@ -111,6 +117,7 @@ pub(crate) fn place(
     if !full {
         up.retain(|candidate| detector.judge(candidate.server, now) == Liveness::Alive);
     }
+    steer(state, detector.headroom(), segment, &mut up);
     pick(&up).map_err(|none| {
         let if_all_were_up = pick(&among(state, detector, |_| true));
         if_all_were_up.map_or(Unplaced::NoRoom(none), |_| Unplaced::ServersDown(none))
@@ -171,8 +178,10 @@ pub(crate) fn place_for(
     detector: &Detector,
     now: Millis,
     volume: &VolumeRow,
+    index: u32,
     full: bool,
 ) -> Result<Vec<ServerId>, Unplaced> {
+    let segment = SegmentId { volume: volume.id, index };
     let at_home = state.migrations.home(volume.id).and_then(|home| {
         let is_home = |server| match home {
             Home::Servers(servers) => servers.contains(&server),
@@ -181,10 +190,11 @@ pub(crate) fn place_for(
         };
         let mut usable = candidates(state, detector, now);
         usable.retain(|candidate| is_home(candidate.server) && !candidate.low && !candidate.slow);
+        steer(state, detector.headroom(), segment, &mut usable);
         placement::pick(&usable, volume.replicas.into(), Needs::of(state)).ok()
     });
     let preferred = at_home.or_else(|| place_despite_drain(state, detector, now, volume.replicas));
-    preferred.map_or_else(|| place(state, detector, now, volume.replicas, full), Ok)
+    preferred.map_or_else(|| place(state, detector, now, segment, volume.replicas, full), Ok)
 }
 
 /// A full replica set that includes draining servers, if the cluster is too small for one without them. Redundancy
@@ -216,7 +226,7 @@ mod tests {
             command::{Command, RegisterServer, UpdateServer},
             rows::Topology,
         },
-        testing::{World, record, register},
+        testing::{World, record, register, segment},
     };
 
     #[test]
@@ -247,7 +257,7 @@ mod tests {
         let mut detector = Detector::new(1_000, 0);
         detector.lead(1, 5_000);
         let place = |detector: &Detector, now, full| {
-            let placed = place(&world.state, detector, now, 3, full);
+            let placed = place(&world.state, detector, now, segment(0), 3, full);
             placed.map(|mut servers| {
                 servers.sort_unstable();
                 servers.into_iter().map(|server| server.0).collect::<Vec<_>>()
@@ -296,7 +306,7 @@ mod tests {
         for id in [1, 3] {
             detector.heard(ServerId(id), 10, Heartbeat::default());
         }
-        let placed = place(&world.state, &detector, 20, 3, false);
+        let placed = place(&world.state, &detector, 20, segment(0), 3, false);
         assert!(matches!(placed, Err(Unplaced::ServersDown(_))), "{placed:?}");
     }
 
@@ -310,7 +320,7 @@ mod tests {
         world.run(Command::UpdateServer(drain)).expect("accepted");
         let mut detector = Detector::new(1_000, 0);
         (1..=3).for_each(|id| detector.heard(ServerId(id), 10, Heartbeat::default()));
-        let placed = place(&world.state, &detector, 20, 3, false);
+        let placed = place(&world.state, &detector, 20, segment(0), 3, false);
         assert_eq!(placed.map(|servers| servers.len()), Ok(2));
     }
 
@@ -325,7 +335,7 @@ mod tests {
         world.run(Command::RegisterServer(register(4, 4))).expect("registered");
         let mut detector = Detector::new(1_000, 0);
         (1..=3).for_each(|id| detector.heard(ServerId(id), 10, Heartbeat::default()));
-        let placed = place(&world.state, &detector, 20, 3, true);
+        let placed = place(&world.state, &detector, 20, segment(0), 3, true);
         assert_eq!(placed.map(|servers| servers.len()), Ok(3));
     }
 
@@ -333,7 +343,8 @@ mod tests {
     fn there_is_no_room_only_if_there_would_be_none_with_every_server_up() {
         let (detector, now) = (Detector::new(1_000, 0), 10_000);
         let why = |servers: u64| {
-            place(&World::new(servers).state, &detector, now, 3, false).expect_err("all are down")
+            place(&World::new(servers).state, &detector, now, segment(0), 3, false)
+                .expect_err("all are down")
         };
         let none = NoPlacement { wanted: 3, found: 0, need_bytes: 1 << 20 };
         assert_eq!(why(1), Unplaced::NoRoom(none));

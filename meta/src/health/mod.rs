@@ -1,10 +1,13 @@
-//! Chunkserver health as seen by the leader: liveness, network partitions, slowness and lost replicas.
+//! Chunkserver health as seen by the leader: liveness, network partitions, slowness, lost replicas, and forecast
+//! load and space.
 
 pub(crate) mod detector;
 pub(crate) mod fleet;
+pub(crate) mod headroom;
 pub(crate) mod lineage;
 pub(crate) mod load_map;
 pub(crate) mod lost;
 pub(crate) mod partition;
 pub(crate) mod slowness;
+pub(crate) mod space;
 pub(crate) mod warnings;

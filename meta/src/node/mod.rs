@@ -15,6 +15,7 @@ pub(crate) mod metrics;
 mod placement;
 pub(crate) mod predictor;
 pub(crate) mod snapshot;
+mod space;
 pub(crate) mod tiering;
 
 use std::{
@@ -285,6 +286,7 @@ impl MetaNode {
             (tokio::spawn(snapshot::run(Arc::clone(&node))), "volume snapshots"),
             (tokio::spawn(telemetry::run(Arc::clone(&node))), "telemetry"),
             (tokio::spawn(predictor::run(Arc::clone(&node))), "predictor"),
+            (tokio::spawn(space::run(Arc::clone(&node))), "space forecast"),
             (tokio::spawn(tiering::run(Arc::clone(&node))), "tiering"),
             (tokio::spawn(erasure::run(Arc::clone(&node))), "erasure coding"),
             (tokio::spawn(failover::run(Arc::clone(&node))), "failover"),
@@ -309,6 +311,23 @@ impl MetaNode {
     pub fn metrics_source(&self) -> impl Fn() -> MetaMetrics + Send + Sync + 'static {
         let node = Arc::downgrade(&self.node);
         move || node.upgrade().map(|node| MetaMetrics::of(&node)).unwrap_or_default()
+    }
+
+    /// Like [`metrics_source`](Self::metrics_source), for the time until each growing server, tier and the cluster
+    /// is full. Each entry has the scope (`server`, `tier` or `cluster`), the name and the time.
+    pub fn time_to_full_source(
+        &self,
+    ) -> impl Fn() -> Vec<(&'static str, String, Duration)> + Send + Sync + 'static {
+        let node = Arc::downgrade(&self.node);
+        move || {
+            let map = node.upgrade().map(|node| Arc::clone(node.detector().space_map()));
+            let map = map.unwrap_or_default();
+            let times = map.usages.iter().filter_map(|(scope, &usage)| {
+                let (kind, name) = scope.labels();
+                Some((kind, name, map.time_to_full(usage)?))
+            });
+            times.collect()
+        }
     }
 
     /// Waits for a fatal error and returns it.

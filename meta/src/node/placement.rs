@@ -14,8 +14,9 @@ use crate::{
     },
     service::{self, failure::Failure},
     state::{
+        State,
         command::Command,
-        migration::{Op, Phase},
+        migration::{Op, Phase, Reason},
         outcome::Applied,
     },
 };
@@ -27,11 +28,19 @@ const RESCAN_INTERVAL: Millis = 30_000;
 const CALM: Millis = 60_000;
 /// The pause after a rebalancing migration was rolled back.
 const BACKOFF: Millis = 10 * 60_000;
+/// Telemetry frames until the used space shows a migration. The first may hold older reports.
+const FRAMES_TO_SETTLE: u64 = 2;
 
 #[derive(Default)]
 struct Rebalancer {
     /// The revision and time of the last scan.
     scanned: Option<(Revision, Millis)>,
+    /// The first generation of the forecast of space that includes the last migration.
+    space_generation: u64,
+    /// Whether a server was filling at the last scan.
+    was_filling: bool,
+    /// Whether a filling server had replicas that can move at the last scan.
+    wants_space: bool,
     /// The last time that a segment needed repair or the set of servers changed.
     disturbed: Millis,
     servers_hash: u64,
@@ -69,11 +78,17 @@ impl Rebalancer {
         if is_degraded || self.servers_hash != state.servers.hash() {
             (self.disturbed, self.servers_hash) = (now, state.servers.hash());
         }
+        let space = Arc::clone(node.detector().space_map());
         if let Some(ended) = self.started.and_then(|id| state.migrations.history.get(&id)) {
             self.started = None;
+            self.space_generation = space.generation + FRAMES_TO_SETTLE;
             self.resumes = if ended.phase == Phase::Done { now } else { now + BACKOFF };
         }
-        let goals = [(Goal::SeparateHosts, node.config.repair_delay_ms), (Goal::EvenOut, CALM)];
+        let delay = node.config.repair_delay_ms;
+        let goals = [(Goal::SeparateHosts, delay), (Goal::FreeSpace, delay), (Goal::EvenOut, CALM)];
+        // The generation starts again with a new interval.
+        self.space_generation = self.space_generation.min(space.generation + FRAMES_TO_SETTLE);
+        let is_filling = !space.filling.is_empty();
         let disturbed = self.disturbed;
         let due_at = |time: Millis| goals.iter().filter(move |(_, calm)| time >= disturbed + calm);
         let is_current = self.scanned.is_some_and(|(revision, at)| {
@@ -81,9 +96,11 @@ impl Rebalancer {
                 && now < at + RESCAN_INTERVAL
                 && due_at(at).count() == due_at(now).count()
         });
-        if is_current {
+        // The forecast changes without the state, so the search for space repeats until it finds nothing to move.
+        if is_current && is_filling == self.was_filling && !self.wants_space {
             return None;
         }
+        self.was_filling = is_filling;
         let due: Vec<_> = due_at(now).map(|&(goal, _)| goal).collect();
         self.scanned = Some((view.revision(), now));
 
@@ -93,10 +110,67 @@ impl Rebalancer {
         drains.extend(erasure::status::blocked_drains(state, &candidates));
         node.warnings.set("DRAIN_BLOCKED", drains);
         node.warnings.set("REPLICAS_SHARE_HOST", rebalance::shared_hosts(state));
-        let is_idle = state.index.unsettled.is_empty() && state.migrations.running.len() == 0;
-        if !is_idle || now < self.resumes || state.check_upgraded().is_err() {
+        let stored_bytes = |segment| node.telemetry.stored_bytes(segment);
+        let blocked = rebalance::filling::blocked(state, &detector, now, &stored_bytes);
+        self.wants_space = blocked.len() < space.filling.len();
+        node.warnings.set("NODE_FILLING", blocked);
+        if now < self.resumes || state.check_upgraded().is_err() {
             return None;
         }
-        due.into_iter().find_map(|goal| rebalance::plan(state, &detector, now, goal))
+        let may_start = |goal: &Goal| {
+            may_start(state, *goal)
+                && (*goal != Goal::FreeSpace || space.generation >= self.space_generation)
+        };
+        let plan = |goal| rebalance::plan(state, &detector, now, goal, &stored_bytes);
+        due.into_iter().filter(may_start).find_map(plan)
+    }
+}
+
+/// Rebalancing migrations run one at a time. Only a filling server cannot wait for other migrations to end.
+fn may_start(state: &State, goal: Goal) -> bool {
+    let mut running = state.migrations.running.iter();
+    match goal {
+        Goal::FreeSpace => running.all(|(_, row)| row.spec.reason != Reason::Rebalance),
+        Goal::SeparateHosts | Goal::EvenOut => {
+            state.index.unsettled.is_empty() && running.next().is_none()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidewater_proto::ids::{ServerId, VolumeId};
+
+    use super::*;
+    use crate::{
+        schedule::migration::{
+            request::{self, Destination},
+            tests::Model,
+        },
+        state::migration::Spec,
+    };
+
+    #[test]
+    fn only_a_filling_server_is_relieved_during_another_migration() {
+        for (reason, expected) in [(Reason::Predicted, true), (Reason::Rebalance, false)] {
+            let Model { mut log, detector, now, .. } = Model::new(4, 1);
+            let request = Request {
+                spec: Spec {
+                    volume: VolumeId(1),
+                    reason,
+                    decision: None,
+                    probation_ms: 0,
+                    request: 0,
+                },
+                actor: String::new(),
+                destination: Destination::Servers([2, 3, 4].map(ServerId).into()),
+                segments: None,
+                primary: None,
+            };
+            let start = request::plan(&log.state, &detector, now, &request, &|_| None).unwrap();
+            log.run(Command::Migration(Op::Start(start))).unwrap();
+            let found = [Goal::FreeSpace, Goal::EvenOut].map(|goal| may_start(&log.state, goal));
+            assert_eq!(found, [expected, false]);
+        }
     }
 }

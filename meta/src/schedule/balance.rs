@@ -1,17 +1,20 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Balances primaries across servers. A restarted server has lost all its primaries, and would otherwise
-//! never serve reads again.
+//! never serve reads again. Cold segments move first, and loaded ones only where the forecast leaves headroom.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeSet};
 
 use tidewater_proto::{
     ids::{SegmentId, ServerId},
     record::{SegmentRecord, SetChange},
 };
 
-use super::{Command, World, change_set};
+use super::{Command, World, change_set, handover};
 use crate::{
-    health::detector::{Liveness, Millis},
+    health::{
+        detector::{Liveness, Millis},
+        headroom::Part,
+    },
     state::rows::ServerRow,
 };
 
@@ -24,6 +27,8 @@ const AFTER_TROUBLE: Millis = 60 * 60 * 1_000;
 /// Minimum difference in primary counts for a handover. The difference must also reach a quarter of the
 /// target's count.
 const SPREAD: u32 = 4;
+/// A server has lost its primaries if another has this many times more.
+const LOST_FACTOR: u32 = 4;
 
 /// Leader-local balancing state. Losing it only delays balancing.
 #[derive(Clone, Debug, Default)]
@@ -33,6 +38,8 @@ pub(super) struct Balance {
     given: Option<SegmentId>,
     /// Earliest time of the next attempt.
     due: Millis,
+    /// Servers that lost their primaries and have not yet caught up with the others.
+    returning: BTreeSet<ServerId>,
 }
 
 impl Balance {
@@ -62,7 +69,7 @@ impl Balance {
         if !is_calm || is_settling || world.now < (since + CALM).max(self.due) {
             return None;
         }
-        let found = unequal(world);
+        let found = unequal(world, &mut self.returning);
         self.given = found.as_ref().map(|(segment, _)| *segment);
         // An unsuccessful search may scan every segment, so repeat it less often.
         self.due = world.now + if found.is_some() { PAUSE } else { CALM };
@@ -76,7 +83,7 @@ fn lacks_copies(record: &SegmentRecord) -> bool {
 }
 
 /// Finds a handover that reduces the imbalance, starting from the server with the most primaries.
-fn unequal(world: &World<'_>) -> Option<(SegmentId, Command)> {
+fn unequal(world: &World<'_>, returning: &mut BTreeSet<ServerId>) -> Option<(SegmentId, Command)> {
     let leads = |server: ServerId| world.state.index.load(server).primaries;
     let is_there = |server: &ServerId| {
         let row = world.state.servers.get(server);
@@ -87,22 +94,40 @@ fn unequal(world: &World<'_>) -> Option<(SegmentId, Command)> {
     servers.sort_by_key(|server| Reverse(leads(*server)));
     let least = servers.last().map(|server| leads(*server))?;
     let is_less = |few: u32, many: u32| few + SPREAD.max(few / 4) <= many;
+    let most = leads(servers[0]);
+    returning.extend(servers.iter().filter(|&&server| LOST_FACTOR * leads(server) < most));
+    returning.retain(|&server| is_less(leads(server), most));
+    let headroom = world.headroom;
     for server in servers.iter().copied().take_while(|server| is_less(least, leads(*server))) {
+        let mut coldest = None;
         for segment in world.state.index.on_server(server) {
             let record = world.state.segment(segment)?;
             let is_pinned = world.state.migrations.pins(segment.volume);
             if is_pinned || record.primary_member().server != server || !record.is_active() {
                 continue;
             }
-            let successors = record.members.iter().filter(|m| is_there(&m.server));
-            let successor = successors.min_by_key(|m| leads(m.server))?;
-            if is_less(leads(successor.server), leads(server)) {
-                let change = SetChange::Handover { to: successor.replica };
-                return Some((
-                    segment,
-                    change_set(record, change, "balancing primaries across servers"),
-                ));
+            let load = headroom.load(segment, Part::Reads, server);
+            if coldest.is_some_and(|(least, _, _)| least <= load) {
+                continue;
             }
+            let may_lead = |to: ServerId| {
+                let transfer = handover(record, to);
+                let is_returning = || returning.contains(&to) && headroom.admits_return(transfer);
+                is_there(&to)
+                    && is_less(leads(to), leads(server))
+                    && (headroom.admits(transfer) || is_returning())
+            };
+            let successors = record.members.iter().filter(|m| may_lead(m.server));
+            if let Some(successor) = successors.min_by_key(|m| leads(m.server)) {
+                coldest = Some((load, record, successor.replica));
+                if headroom.is_negligible(segment, Part::Reads, server) {
+                    break;
+                }
+            }
+        }
+        if let Some((_, record, to)) = coldest {
+            let reason = "balancing primaries across servers";
+            return Some((record.segment, change_set(record, SetChange::Handover { to }, reason)));
         }
     }
     None

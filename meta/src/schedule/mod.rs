@@ -14,6 +14,7 @@ pub(crate) mod plan;
 pub(crate) mod rebalance;
 pub(crate) mod repair;
 pub(crate) mod snapshot;
+pub(crate) mod steering;
 #[cfg(test)]
 mod tests;
 mod trash;
@@ -29,7 +30,10 @@ use tidewater_proto::{
 pub(crate) use self::world::{Timeouts, World};
 use self::{balance::Balance, migration::Reconciler, repair::Repair, trash::TrashExpiry};
 use crate::{
-    health::slowness::Slowness,
+    health::{
+        headroom::{Part, Transfer},
+        slowness::Slowness,
+    },
     state::{
         State,
         apply::{attachments::is_fenced, restore::missing},
@@ -52,6 +56,8 @@ pub(crate) struct Planner {
     migrations: Reconciler,
     trash: TrashExpiry,
     balance: Balance,
+    /// The load that the previous plan assigned, until the detector has recorded it.
+    transfers: Vec<Transfer>,
 }
 
 impl Planner {
@@ -73,6 +79,7 @@ impl Planner {
         commands.truncate(COMMANDS_MAX);
         commands.extend(self.trash.plan(world).into_iter().take(TRASH_COMMANDS_MAX));
         commands.extend(self.balance.plan(world));
+        self.transfers = commands.iter().filter_map(|c| transfer_of(world.state, c)).collect();
         commands
     }
 
@@ -112,6 +119,30 @@ fn ready_attachments(state: &State) -> Vec<Command> {
         .filter(|a| is_fenced(state, a.volume, a.token))
         .map(|a| Command::AttachReady { session: a.session, token: a.token })
         .collect()
+}
+
+/// The load that `command` assigns to a server, if any.
+fn transfer_of(state: &State, command: &Command) -> Option<Transfer> {
+    match *command {
+        Command::ChangeSet(ChangeSet {
+            segment,
+            change: SetChange::Replace { to } | SetChange::Handover { to },
+            ..
+        }) => {
+            let record = state.segment(segment)?;
+            Some(handover(record, record.member(to)?.server))
+        }
+        Command::AddLearner(AddLearner { segment, source: LearnerSource::Spare(to), .. }) => {
+            Some(Transfer { segment, part: Part::Writes, from: None, to })
+        }
+        _ => None,
+    }
+}
+
+/// The load that moves if the member on `to` becomes the primary.
+fn handover(record: &SegmentRecord, to: ServerId) -> Transfer {
+    let from = Some(record.primary_member().server);
+    Transfer { segment: record.segment, part: Part::Reads, from, to }
 }
 
 fn change_set(record: &SegmentRecord, change: SetChange, reason: &str) -> Command {

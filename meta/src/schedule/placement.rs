@@ -3,13 +3,16 @@
 //!
 //! Replicas never share a host, unless the cluster has only one. Servers that are low on space or slow are
 //! used only as a last resort. Other servers are ranked by how few replicas share their region, zone and
-//! rack, then by load and disk usage in 25% buckets, then by replica count.
+//! rack, then by load, forecast load and disk usage in 25% buckets, then by replica count.
 
 use std::cmp::Reverse;
 
 use tidewater_proto::ids::ServerId;
 
-use crate::state::{State, index::CopyCount, rows::Topology};
+use crate::{
+    health::headroom::Heat,
+    state::{State, index::CopyCount, rows::Topology},
+};
 
 /// Minimum free space needed to start a replica.
 const COPY_BYTES_MIN: u64 = 64 << 20;
@@ -27,6 +30,12 @@ pub(crate) struct Candidate {
     pub(crate) copies: CopyCount,
     /// Serving capacity in use.
     pub(crate) load_percent: u32,
+    /// The forecast load with the replica in question, and with that replica as the primary. Both are `Cool` until
+    /// a caller that knows the segment sets them.
+    pub(crate) heat: Heat,
+    pub(crate) primary_heat: Heat,
+    /// Forecast to be full soon, and much sooner than its peers.
+    pub(crate) filling: bool,
     /// Far slower than its peers.
     pub(crate) slow: bool,
     /// So low on space that it refuses new data.
@@ -55,8 +64,10 @@ struct Score {
     slow: bool,
     /// Number of replicas in the same region, zone or rack. Wider failure domains weigh more.
     shared: u32,
-    /// The greater of load and disk usage, in 25% buckets.
+    filling: bool,
+    /// The greatest of load, forecast load and disk usage, in 25% buckets.
     pressure: u32,
+    heat: Heat,
     /// Replicas already being rebuilt on the server.
     learners: u32,
     copies: u32,
@@ -77,7 +88,10 @@ fn score(candidate: &Candidate, taken: &[&Topology]) -> Score {
         shared: shared(4, |t| (&t.region, "", ""))
             + shared(2, |t| (&t.region, &t.zone, ""))
             + shared(1, |t| (&t.region, &t.zone, &t.rack)),
-        pressure: candidate.load_quarter().max(candidate.used_percent / QUARTER_PERCENT),
+        filling: candidate.filling,
+        pressure: (candidate.load_quarter().max(candidate.heat as u32))
+            .max(candidate.used_percent / QUARTER_PERCENT),
+        heat: candidate.heat,
         learners: candidate.copies.learners,
         copies: candidate.copies.copies,
         load_percent: candidate.load_percent,
@@ -125,7 +139,8 @@ pub(crate) fn pick_one(
     candidates.iter().filter(free).map(|c| score(c, taken)).min().map(|best| best.server)
 }
 
-/// Picks `wanted` servers. The first is the primary, chosen by lowest load and then by fewest primaries.
+/// Picks `wanted` servers. The first is the primary, chosen by lowest present or forecast load and then by fewest
+/// primaries.
 pub(crate) fn pick(
     candidates: &[Candidate],
     wanted: usize,
@@ -141,7 +156,8 @@ pub(crate) fn pick(
             None => return Err(NoPlacement { wanted, found: picked.len(), need_bytes }),
         }
     }
-    picked.sort_by_key(|c| (c.slow, c.load_quarter(), c.copies.primaries));
+    picked
+        .sort_by_key(|c| (c.slow, c.load_quarter().max(c.primary_heat as u32), c.copies.primaries));
     Ok(picked.into_iter().map(|c| c.server).collect())
 }
 
@@ -172,6 +188,9 @@ mod tests {
             used_percent: 0,
             copies: CopyCount { copies, primaries: copies, learners: 0 },
             load_percent: 0,
+            heat: Heat::Cool,
+            primary_heat: Heat::Cool,
+            filling: false,
             slow: false,
             low: false,
         }

@@ -36,9 +36,13 @@ pub(crate) fn plan(
     let edges = detector.edges(now);
     let servers_of = state.servers.iter().map(|(&id, _)| id);
     let low = servers_of.filter(|&id| detector.beat(id).is_some_and(|beat| beat.low)).collect();
+    for transfer in planner.transfers.drain(..) {
+        detector.headroom_mut().record(transfer);
+    }
+    let headroom = &detector.headroom().clone();
     drop(detector);
     let (servers, spares, edges) = (&servers, spares.as_slice(), edges.as_slice());
-    let world = World { state, servers, spares, now, timeouts, edges, low: &low };
+    let world = World { state, servers, spares, now, timeouts, edges, low: &low, headroom };
     batch::pack(state, planner.plan(&world))
 }
 

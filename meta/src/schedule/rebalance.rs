@@ -1,13 +1,16 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Finds poorly placed replicas and plans the migrations that fix them.
 //!
-//! Replicas that share a host are separated first. Then replica counts are evened out, in proportion to capacity,
-//! among the servers of each tier.
+//! Replicas that share a host are separated first. Then servers that will soon be full are relieved. Last, replica
+//! counts are evened out, in proportion to capacity, among the servers of each tier. Only the first goal may exceed a
+//! server's forecast headroom.
+
+pub(crate) mod filling;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
-    ids::{ServerId, VolumeId},
+    ids::{SegmentId, ServerId, VolumeId},
     record::SegmentRecord,
 };
 
@@ -19,6 +22,8 @@ use crate::{
     health::{
         detector::{Detector, Millis},
         fleet,
+        headroom::{Headroom, Part, Transfer},
+        space::{CLUSTER_HORIZON, Scope, SpaceMap, Usage},
     },
     state::{
         State,
@@ -33,11 +38,17 @@ const BATCH: usize = 16;
 const IMBALANCE: f64 = 1.2;
 /// The number of least loaded servers that are considered as the destination of each replica.
 const CHOICES: usize = 16;
+/// Above this fraction of its space, a server receives replicas for their count only from fuller servers.
+const ROOMY: f64 = 0.5;
+
+/// Returns the size of one replica of a segment, if telemetry has reported it.
+type Sizes<'a> = &'a dyn Fn(SegmentId) -> Option<u64>;
 
 /// Which problems a round may fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Goal {
     SeparateHosts,
+    FreeSpace,
     EvenOut,
 }
 
@@ -46,6 +57,7 @@ struct Server<'a> {
     replicas: f64,
     capacity: f64,
     free_bytes: u64,
+    usage: Usage,
 }
 
 impl Server<'_> {
@@ -72,100 +84,198 @@ fn shared_domains(at: &Topology, peers: &[&Topology]) -> [usize; 3] {
     [1, 2, 3].map(|n| peers.iter().filter(|peer| path(peer)[..n] == path(at)[..n]).count())
 }
 
-/// The next rebalancing migration, if one would help.
-pub(crate) fn plan(state: &State, detector: &Detector, now: Millis, goal: Goal) -> Option<Request> {
-    let segment_bytes = state.cluster()?.segment_bytes;
-    let own_host = Needs::of(state).own_host;
-    let eligible = fleet::candidates(state, detector, now).into_iter().filter(|c| !c.slow);
-    let mut servers = BTreeMap::new();
-    for candidate in eligible {
-        let row = state.servers.get(&candidate.server)?;
-        let working = row.devices.iter().filter(|device| !device.failed);
-        let capacity = working.map(|device| device.capacity_bytes as f64).sum::<f64>().max(1.0);
-        let free_bytes = if candidate.low { 0 } else { usable_bytes(row, detector) };
-        let replicas = candidate.copies.copies.into();
-        servers.insert(row.id, Server { row, replicas, capacity, free_bytes });
-    }
-    let mut round = Round { state, goal, own_host, segment_bytes, servers, by_load: Vec::new() };
-    round.sort();
-    let mut volumes = state.volumes.iter().filter(|&(&id, volume)| {
-        volume.trashed.is_none() && (goal == Goal::SeparateHosts || !state.migrations.pins(id))
-    });
-    volumes.find_map(|(&volume, _)| round.volume(volume))
+/// The load that moves if `to` replaces the member on `from`.
+fn transfer(record: &SegmentRecord, from: ServerId, to: ServerId) -> Transfer {
+    let part = if record.primary_member().server == from { Part::Both } else { Part::Writes };
+    Transfer { segment: record.segment, part, from: Some(from), to }
 }
 
+fn request(volume: VolumeId, targets: BTreeMap<u32, Vec<ServerId>>) -> Request {
+    let reason = Reason::Rebalance;
+    Request {
+        spec: Spec { volume, reason, decision: None, probation_ms: 0, request: 0 },
+        actor: reason.name().to_owned(),
+        destination: Destination::Exact(targets),
+        segments: None,
+        primary: None,
+    }
+}
+
+/// The next rebalancing migration, if one would help.
+pub(crate) fn plan(
+    state: &State,
+    detector: &Detector,
+    now: Millis,
+    goal: Goal,
+    stored_bytes: Sizes<'_>,
+) -> Option<Request> {
+    let mut round = Round::new(state, detector, now, goal, stored_bytes)?;
+    let mut search = |cold_only: bool| {
+        let mut volumes = state.volumes.iter().filter(|&(&id, volume)| {
+            volume.trashed.is_none() && (goal == Goal::SeparateHosts || !state.migrations.pins(id))
+        });
+        volumes.find_map(|(&volume, _)| round.volume(volume, cold_only))
+    };
+    let has_load = !detector.load_map().volumes.is_empty();
+    match goal {
+        Goal::FreeSpace => filling::plan(&mut round),
+        Goal::EvenOut if has_load => search(true).or_else(|| search(false)),
+        Goal::EvenOut | Goal::SeparateHosts => search(false),
+    }
+}
+
+/// The servers as they will be after the moves planned so far.
 struct Round<'a> {
     state: &'a State,
     goal: Goal,
     /// The cluster has several hosts, so replicas must not share one.
     own_host: bool,
     segment_bytes: u64,
+    stored_bytes: Sizes<'a>,
+    space: &'a SpaceMap,
+    headroom: Headroom,
     servers: BTreeMap<ServerId, Server<'a>>,
-    /// The servers with room for a segment, least loaded first.
+    /// The servers with free space, fewest replicas per byte of capacity first.
     by_load: Vec<ServerId>,
 }
 
-impl Round<'_> {
+impl<'a> Round<'a> {
+    fn new(
+        state: &'a State,
+        detector: &'a Detector,
+        now: Millis,
+        goal: Goal,
+        stored_bytes: Sizes<'a>,
+    ) -> Option<Self> {
+        let (space, reserved) = (detector.space_map(), state.reserved_bytes());
+        let mut servers = BTreeMap::new();
+        for candidate in fleet::candidates(state, detector, now).into_iter().filter(|c| !c.slow) {
+            let row = state.servers.get(&candidate.server)?;
+            let working = row.devices.iter().filter(|device| !device.failed);
+            let capacity = working.map(|device| device.capacity_bytes as f64).sum::<f64>().max(1.0);
+            let reserved = reserved.get(&row.id).copied().unwrap_or_default();
+            let usable = if candidate.low { 0 } else { usable_bytes(row, detector) };
+            let server = Server {
+                row,
+                replicas: candidate.copies.copies.into(),
+                capacity,
+                free_bytes: usable.saturating_sub(reserved),
+                usage: space.usage(Scope::Server(row.id)).with(reserved, 0.0),
+            };
+            servers.insert(row.id, server);
+        }
+        let mut round = Self {
+            state,
+            goal,
+            own_host: Needs::of(state).own_host,
+            segment_bytes: state.cluster()?.segment_bytes,
+            stored_bytes,
+            space,
+            headroom: detector.headroom().clone(),
+            servers,
+            by_load: Vec::new(),
+        };
+        round.sort();
+        Some(round)
+    }
+
     fn sort(&mut self) {
         let servers = &self.servers;
-        let roomy = servers.values().filter(|server| server.free_bytes >= self.segment_bytes);
+        let roomy = servers.values().filter(|server| server.free_bytes > 0);
         self.by_load = roomy.map(|server| server.row.id).collect();
         self.by_load.sort_by(|a, b| servers[a].load(1.0).total_cmp(&servers[b].load(1.0)));
     }
 
-    fn volume(&mut self, volume: VolumeId) -> Option<Request> {
+    fn size(&self, segment: SegmentId) -> u64 {
+        (self.stored_bytes)(segment).unwrap_or(self.segment_bytes)
+    }
+
+    fn volume(&mut self, volume: VolumeId, cold_only: bool) -> Option<Request> {
         let records = self.state.segments_of(volume, 0);
-        let targets =
-            records.filter_map(|record| Some((record.segment.index, self.segment(record)?)));
+        let targets = records
+            .filter_map(|record| Some((record.segment.index, self.segment(record, cold_only)?)));
         let targets: BTreeMap<_, _> = targets.take(BATCH).collect();
-        let reason = Reason::Rebalance;
-        (!targets.is_empty()).then(|| Request {
-            spec: Spec { volume, reason, decision: None, probation_ms: 0, request: 0 },
-            actor: reason.name().to_owned(),
-            destination: Destination::Exact(targets),
-            segments: None,
-            primary: None,
-        })
+        (!targets.is_empty()).then(|| request(volume, targets))
     }
 
     /// Replaces one replica of the segment and returns the new set.
-    fn segment(&mut self, record: &SegmentRecord) -> Option<Vec<ServerId>> {
+    fn segment(&mut self, record: &SegmentRecord, cold_only: bool) -> Option<Vec<ServerId>> {
         let mut target = placement_of(record);
         let members = target.iter().map(|id| self.servers.get(id));
         let mut members = members.collect::<Option<Vec<_>>>()?;
+        members.retain(|from| {
+            let Transfer { segment, part, .. } = transfer(record, from.row.id, from.row.id);
+            !cold_only || self.headroom.is_negligible(segment, part, from.row.id)
+        });
         members.sort_by(|a, b| b.load(0.0).total_cmp(&a.load(0.0)));
         let (from, to) =
             members.iter().find_map(|from| Some((from.row.id, self.destination(record, from)?)))?;
         *target.iter_mut().find(|server| **server == from)? = to;
-        self.servers.get_mut(&from)?.replicas -= 1.0;
-        let receiver = self.servers.get_mut(&to)?;
-        receiver.replicas += 1.0;
-        receiver.free_bytes -= self.segment_bytes;
-        self.sort();
+        self.assign(record, from, to);
         Some(target)
+    }
+
+    /// Accounts for the move of a replica.
+    fn assign(&mut self, record: &SegmentRecord, from: ServerId, to: ServerId) {
+        let (bytes, growth) = (self.size(record.segment), self.space.growth_of(record.segment));
+        if let Some(source) = self.servers.get_mut(&from) {
+            source.replicas -= 1.0;
+            source.usage = source.usage.without(bytes, growth);
+        }
+        if let Some(receiver) = self.servers.get_mut(&to) {
+            receiver.replicas += 1.0;
+            receiver.free_bytes = receiver.free_bytes.saturating_sub(bytes);
+            receiver.usage = receiver.usage.with(bytes, growth);
+        }
+        self.headroom.record(transfer(record, from, to));
+        self.sort();
+    }
+
+    fn collides(&self, at: &Server<'_>, peers: &[&Topology]) -> bool {
+        self.own_host && shares_host(&at.row.topology, peers)
+    }
+
+    /// Whether `to` has space for a replica of the segment, holds none, and shares no host with `peers`.
+    fn can_hold(&self, record: &SegmentRecord, peers: &[&Topology], to: &Server<'_>) -> bool {
+        !self.collides(to, peers)
+            && record.copies().all(|copy| copy.server != to.row.id)
+            && to.free_bytes >= self.size(record.segment).max(1)
+    }
+
+    /// Whether `to` would stay far from having to give up replicas for lack of space.
+    fn stays_roomy(&self, segment: SegmentId, from: &Server<'_>, to: &Server<'_>) -> bool {
+        let after = to.usage.with(self.size(segment), self.space.growth_of(segment));
+        let tier = to.row.tier().map(|tier| self.space.usage(Scope::Tier(tier)));
+        let is_unreported = after.capacity_bytes == 0;
+        is_unreported
+            || after.hours_left() >= tier.unwrap_or_default().hours_left().min(CLUSTER_HORIZON)
+                && after.used_fraction() <= from.usage.used_fraction().max(ROOMY)
     }
 
     fn destination(&self, record: &SegmentRecord, from: &Server<'_>) -> Option<ServerId> {
         let peers = peers(self.state, record, from.row.id);
-        let collides = |at: &Server<'_>| self.own_host && shares_host(&at.row.topology, &peers);
         let domains = |at: &Server<'_>| shared_domains(&at.row.topology, &peers);
-        let is_free =
-            |to: &&Server<'_>| !collides(to) && record.copies().all(|c| c.server != to.row.id);
+        let is_free = |to: &&Server<'_>| self.can_hold(record, &peers, to);
+        let is_suitable = |to: &Server<'_>| {
+            self.headroom.admits(transfer(record, from.row.id, to.row.id))
+                && self.stays_roomy(record.segment, from, to)
+        };
         let servers = self.by_load.iter().map(|id| &self.servers[id]);
-        let found = match self.goal {
-            Goal::SeparateHosts if !collides(from) => None,
-            Goal::SeparateHosts => servers
-                .filter(is_free)
-                .min_by_key(|to| (to.row.tier() != from.row.tier(), domains(to))),
+        let found = if self.goal == Goal::EvenOut {
             // Stopping before the loads cross over keeps a replica from moving back.
-            Goal::EvenOut => servers
+            servers
                 .take_while(|to| to.load(1.0) <= from.load(-1.0))
                 .filter(|to| to.row.tier() == from.row.tier())
                 .take(CHOICES)
+                .filter(|to| from.load(0.0) > IMBALANCE * to.load(0.0))
                 .filter(is_free)
-                .find(|to| {
-                    from.load(0.0) > IMBALANCE * to.load(0.0) && domains(to) <= domains(from)
-                }),
+                .find(|to| domains(to) <= domains(from) && is_suitable(to))
+        } else if self.collides(from, &peers) {
+            servers
+                .filter(is_free)
+                .min_by_key(|to| (to.row.tier() != from.row.tier(), domains(to), !is_suitable(to)))
+        } else {
+            None
         };
         found.map(|server| server.row.id)
     }
@@ -240,7 +350,7 @@ mod tests {
     fn settle(model: &mut Model, goal: Goal) -> Vec<u32> {
         for _ in 0..10 {
             let (state, detector, now) = (&model.log.state, &model.detector, model.now);
-            let Some(request) = plan(state, detector, now, goal) else {
+            let Some(request) = plan(state, detector, now, goal, &|_| None) else {
                 return state.servers.iter().map(|(&id, _)| state.index.load(id).copies).collect();
             };
             let start = request::plan(state, detector, now, &request, &|_| None).unwrap();

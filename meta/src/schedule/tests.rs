@@ -1,11 +1,15 @@
 //! Tests of the commands planned for each segment condition.
 
 mod convergence;
+mod load;
 mod marked;
 mod scale;
 mod trash;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
+};
 
 use tidewater_proto::{
     ids::{Epoch, ReplicaId, RunId, Token, VolumeId},
@@ -24,6 +28,7 @@ use super::{
 use crate::{
     health::{
         detector::{Liveness, Millis},
+        headroom::{Headroom, Heat},
         slowness::{Edge, Limits},
     },
     state::{
@@ -37,6 +42,7 @@ const TIMEOUTS: Timeouts =
 const SLOW: Limits = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
 const NOW: Millis = 100_000;
 static NONE: BTreeSet<ServerId> = BTreeSet::new();
+static NO_FORECAST: LazyLock<Headroom> = LazyLock::new(Headroom::default);
 
 /// Liveness of servers 1 to 6. `dead` lists server ids with their downtime.
 fn servers(dead: &[(u64, Millis)]) -> BTreeMap<ServerId, Liveness> {
@@ -57,6 +63,9 @@ fn spares(servers: &BTreeMap<ServerId, Liveness>) -> Vec<Candidate> {
             used_percent: 0,
             copies: CopyCount::default(),
             load_percent: 0,
+            heat: Heat::Cool,
+            primary_heat: Heat::Cool,
+            filling: false,
             slow: false,
             low: false,
         })
@@ -69,7 +78,16 @@ fn world<'a>(
     spares: &'a [Candidate],
     now: Millis,
 ) -> World<'a> {
-    World { state, servers, spares, now, timeouts: TIMEOUTS, edges: &[], low: &NONE }
+    World {
+        state,
+        servers,
+        spares,
+        now,
+        timeouts: TIMEOUTS,
+        edges: &[],
+        low: &NONE,
+        headroom: &NO_FORECAST,
+    }
 }
 
 /// Plans for one record in a cluster of six servers.

@@ -9,6 +9,7 @@ use super::placement::Candidate;
 use crate::{
     health::{
         detector::{Liveness, Millis},
+        headroom::Headroom,
         slowness::{Edge, Limits},
     },
     state::{State, rows::ServerRow},
@@ -40,6 +41,7 @@ pub(crate) struct World<'a> {
     pub(crate) edges: &'a [Edge],
     /// Servers that are low on space and reject new data.
     pub(crate) low: &'a BTreeSet<ServerId>,
+    pub(crate) headroom: &'a Headroom,
 }
 
 impl World<'_> {

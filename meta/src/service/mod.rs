@@ -17,6 +17,7 @@ mod security;
 mod segments;
 mod servers;
 mod snapshot;
+mod space;
 mod telemetry;
 mod tiering;
 mod upgrade;
@@ -293,6 +294,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     replica_sets::register(node, &mut routes);
     security::register(node, &mut routes);
     snapshot::register(node, &mut routes);
+    space::register(node, &mut routes);
     telemetry::register(node, &mut routes);
     tiering::register(node, &mut routes);
     upgrade::register(node, &mut routes);

@@ -149,7 +149,11 @@ fn place(node: &Node, segment: SegmentId, full: bool) -> Result<Vec<ServerId>, F
     let view = node.live.read();
     let volume = view.state.volumes.get(&segment.volume);
     let volume = volume.ok_or(Rejected::UnknownVolumeId { id: segment.volume })?;
-    Ok(fleet::place_for(&view.state, &node.detector(), node.now(), volume, full)?)
+    let mut detector = node.detector();
+    let servers =
+        fleet::place_for(&view.state, &detector, node.now(), volume, segment.index, full)?;
+    detector.headroom_mut().record_placement(segment, &servers);
+    Ok(servers)
 }
 
 async fn active(node: &Node, segment: SegmentId) -> Result<rpc::Segment, Failure> {

@@ -8,6 +8,7 @@ mod replay;
 mod replay_html;
 mod report;
 mod show;
+mod space;
 mod status;
 
 use std::time::Duration;
@@ -52,6 +53,8 @@ pub(crate) enum Verb {
     Models(models::Args),
     /// Compare the models over all series
     Accuracy(models::Args),
+    /// Show how fast servers, tiers and the cluster fill, and when they will be full
+    Space,
     /// Train every model again, within the usual CPU limit
     Retrain,
     /// Evaluate the forecasters and the planner on a recorded trace, without a cluster
@@ -66,6 +69,7 @@ pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
         Noun::Predict(Verb::Show(args)) => show::run(context, args).await,
         Noun::Predict(Verb::Models(args)) => models::leaders(context, args).await,
         Noun::Predict(Verb::Accuracy(args)) => models::accuracy(context, args).await,
+        Noun::Predict(Verb::Space) => space::run(context).await,
         Noun::Predict(Verb::Retrain) => status::retrain(context).await,
         Noun::Predict(Verb::Replay(args)) => replay::run(context.output, &args),
         Noun::Decision(verb) => decision::run(context, verb).await,

@@ -60,7 +60,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Failovers/ListSupervisedPrograms Predictions/GetPredictStatus Predictions/ListScores Predictions/GetForecast
          Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision Predictions/GetPredictReport
          Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules
-         Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap",
+         Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap Space/ListSpaceForecasts",
     ),
 ];
 

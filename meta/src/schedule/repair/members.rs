@@ -10,8 +10,11 @@ use tidewater_proto::{
 
 use super::{kept, may_shrink, spares::SparePool};
 use crate::{
-    health::detector::Liveness,
-    schedule::{World, change_set},
+    health::{
+        detector::Liveness,
+        headroom::{Headroom, Part},
+    },
+    schedule::{World, change_set, handover},
     state::command::{ChangeSet, Command},
 };
 
@@ -24,11 +27,13 @@ pub(super) struct MemberPlanner<'a> {
     world: &'a World<'a>,
     /// Primaries assigned to each server in this round.
     primaries: BTreeMap<ServerId, u32>,
+    /// Includes the load of those primaries.
+    headroom: Headroom,
 }
 
 impl<'a> MemberPlanner<'a> {
     pub(super) fn new(world: &'a World<'a>) -> Self {
-        Self { world, primaries: BTreeMap::new() }
+        Self { world, primaries: BTreeMap::new(), headroom: world.headroom.clone() }
     }
 
     /// Counts planned primary moves, so that a failed server's primaries do not all go to one successor.
@@ -39,14 +44,23 @@ impl<'a> MemberPlanner<'a> {
                 && let Some(successor) = record.member(*to)
             {
                 *self.primaries.entry(successor.server).or_default() += 1;
+                self.headroom.record(handover(record, successor.server));
             }
         }
     }
 
-    /// Number of primaries on a server, including those assigned by this plan.
-    fn primary_count(&self, server: ServerId) -> u32 {
+    /// Ranks a successor, best first: by forecast load, then by primaries, including those assigned by this plan.
+    /// Small differences in load do not count for a cold segment, so that cold primaries spread evenly.
+    fn rank(&self, record: &SegmentRecord, server: ServerId) -> (u32, u32) {
+        let (segment, headroom) = (record.segment, &self.headroom);
+        let is_cold = |m: &Member| headroom.is_negligible(segment, Part::Reads, m.server);
+        let load = if record.members.iter().all(is_cold) {
+            headroom.heat_with(segment, Part::Reads, server) as u32
+        } else {
+            (100.0 * headroom.peak_with(segment, Part::Reads, server)) as u32
+        };
         let given = self.primaries.get(&server).copied().unwrap_or_default();
-        self.world.state.index.load(server).primaries + given
+        (load, self.world.state.index.load(server).primaries + given)
     }
 
     /// Whether the set can drop `leaving`. Suspect members do not count as alive, because they may have lost
@@ -63,7 +77,7 @@ impl<'a> MemberPlanner<'a> {
         }
         let successor =
             |m: &&Member| self.world.may_stay(m.server) && !self.world.is_dead(m.server);
-        let rank = |m: &&Member| self.primary_count(m.server);
+        let rank = |m: &&Member| self.rank(record, m.server);
         let leads = self.world.is_draining(record.primary_member().server);
         let to = record.members.iter().filter(successor).min_by_key(rank).filter(|_| leads);
         let change = if let Some(to) = to {
@@ -80,11 +94,11 @@ impl<'a> MemberPlanner<'a> {
         Some(change_set(record, change, "a replacement replica has joined"))
     }
 
-    /// Moves the primary to a live member, preferring healthy servers with few primaries.
+    /// Moves the primary to a live member, preferring healthy servers with headroom and few primaries.
     pub(super) fn replace_primary(&self, record: &SegmentRecord, reason: &str) -> Option<Command> {
         let rank = |m: &&Member| {
             let late = self.world.liveness(m.server) != Liveness::Alive;
-            (late, !self.world.may_stay(m.server), self.primary_count(m.server), m.server)
+            (late, !self.world.may_stay(m.server), self.rank(record, m.server), m.server)
         };
         let live = |m: &&Member| m.replica != record.primary && !self.world.is_dead(m.server);
         let to = record.members.iter().filter(live).min_by_key(rank)?.replica;
@@ -120,7 +134,7 @@ impl<'a> MemberPlanner<'a> {
         if self.world.is_slow(record.primary_member().server) {
             let successor =
                 |m: &&Member| !self.world.is_slow(m.server) && !self.world.is_dead(m.server);
-            let rank = |m: &&Member| self.primary_count(m.server);
+            let rank = |m: &&Member| self.rank(record, m.server);
             let to = record.members.iter().filter(successor).min_by_key(rank)?.replica;
             let change =
                 if may_leave { SetChange::Replace { to } } else { SetChange::Handover { to } };

@@ -10,6 +10,7 @@ use tidewater_proto::{
 
 use super::{kept, spare_backoff::SpareBackoff};
 use crate::{
+    health::headroom::{Headroom, Part, Transfer},
     schedule::{
         World, add_learner,
         placement::{Candidate, Needs, pick_one},
@@ -32,6 +33,8 @@ pub(super) struct SparePool<'a> {
     spares: Vec<&'a Candidate>,
     /// Learners added to each server in this round.
     learners: BTreeMap<ServerId, u32>,
+    /// Includes the load of those learners.
+    headroom: Headroom,
     /// Set once every spare is at its learner limit, to skip the search for thousands of waiting segments.
     all_are_busy: bool,
     backoff: &'a mut SpareBackoff,
@@ -41,7 +44,14 @@ impl<'a> SparePool<'a> {
     pub(super) fn new(world: &'a World<'a>, backoff: &'a mut SpareBackoff) -> Self {
         // A replica on a full server would either never catch up or cause the segment's writes to fail.
         let spares = world.spares.iter().filter(|spare| !spare.slow && !spare.low).collect();
-        Self { world, spares, learners: BTreeMap::new(), all_are_busy: false, backoff }
+        Self {
+            world,
+            spares,
+            learners: BTreeMap::new(),
+            headroom: world.headroom.clone(),
+            all_are_busy: false,
+            backoff,
+        }
     }
 
     pub(super) fn all_are_busy(&self) -> bool {
@@ -102,7 +112,8 @@ impl<'a> SparePool<'a> {
             let avoided = self.backoff.holds(key, is_filled, self.world.now);
             if !holds && !avoided && learners < busy {
                 let copies = CopyCount { learners, ..candidate.copies };
-                free.push(Candidate { copies, ..candidate.clone() });
+                let heat = self.headroom.heat_with(record.segment, Part::Writes, candidate.server);
+                free.push(Candidate { copies, heat, ..candidate.clone() });
             }
         }
         let holders = record.members.iter().chain(&record.learners);
@@ -127,6 +138,8 @@ impl<'a> SparePool<'a> {
         self.all_are_busy = picked.is_empty() && are_busy;
         let add = |server: ServerId| {
             *self.learners.entry(server).or_default() += 1;
+            let (segment, part) = (record.segment, Part::Writes);
+            self.headroom.record(Transfer { segment, part, from: None, to: server });
             self.backoff.begun(record.segment, server, self.world.now);
             add_learner(record, LearnerSource::Spare(server), "member is gone")
         };

@@ -119,6 +119,8 @@ pub(super) fn of(path: &str) -> Option<Rule> {
             or_program!(USE, |s, r: AttachmentRequest| s.session(r.session))
         }
 
+        ("Space", "ListSpaceForecasts") => only(READ),
+
         ("Telemetry", "ReportServer" | "RelayReport") => only(SERVER),
         ("Telemetry", "ReportResources") => {
             or_program!(USE, |s, r: ResourceReport| s.program(&r.program))

@@ -171,7 +171,8 @@ impl Audited {
             Timeouts { dead_after: 1_000, repair_delay: 30_000, activation: 5_000, slow };
         let (state, spares) = (&self.world.state, &[][..]);
         let (now, edges, low) = (ms, &[][..], &BTreeSet::new());
-        let seen = Seen { state, servers: &servers, spares, now, timeouts, edges, low };
+        let headroom = &crate::health::headroom::Headroom::default();
+        let seen = Seen { state, servers: &servers, spares, now, timeouts, edges, low, headroom };
         for command in planner.plan(&seen) {
             self.run(&command);
         }

@@ -1,0 +1,40 @@
+//! The `Space` gRPC service.
+
+use std::sync::Arc;
+
+use tidewater_proto::rpc::{self, space_server};
+
+use super::{failure::Failure, unary_service};
+use crate::{
+    health::space::{Scope, Usage},
+    node::Node,
+};
+
+const DAY_MS: f64 = 86_400_000.0;
+
+unary_service! {
+    space_server::Space, space_server::SpaceServer<Service>;
+    list_space_forecasts(Empty) -> ListSpaceForecastsReply;
+}
+
+async fn list_space_forecasts(
+    node: &Node,
+    _: rpc::Empty,
+) -> Result<rpc::ListSpaceForecastsReply, Failure> {
+    node.linearized().await?;
+    node.live.read().state.check_upgraded()?;
+    let map = Arc::clone(node.detector().space_map());
+    let forecast = |(scope, &usage): (&Scope, &Usage)| {
+        let (kind, name) = scope.labels();
+        rpc::SpaceForecast {
+            scope: kind.to_owned(),
+            name,
+            used_bytes: usage.used_bytes,
+            capacity_bytes: usage.capacity_bytes,
+            growth_bytes_per_day: usage.growth.map(|g| (g * DAY_MS / map.hour_ms as f64) as i64),
+            time_to_full_ms: map.time_to_full(usage).map(|time| time.as_millis() as u64),
+            history_ms: usage.hours as u64 * map.hour_ms,
+        }
+    };
+    Ok(rpc::ListSpaceForecastsReply { forecasts: map.usages.iter().map(forecast).collect() })
+}
