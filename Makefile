@@ -23,13 +23,13 @@ rocksdb = rocksdb="$$(scripts/rocksdb.sh)"; eval "$$rocksdb"
 linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/debian/*))
 
 help:
-	echo "make demo    build in release and run the demo cluster under load and faults"
+	echo "make demo    build in release and watch the planner balance ten volumes, through two faults; about 5 minutes"
 	echo "make test    all tests (unit, integration, documentation)"
 	echo "make lint    formatting, clippy, licences and advisories"
 	echo "make build   release build"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local)"
 	echo "make deb     build a Debian package with systemd units"
-	echo "make jepsen  the standard fault tests, some 30 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
+	echo "make jepsen  the standard fault tests, some 40 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
 	echo "make upgrade-test  rolling upgrade from each release, under load"
 	echo "make bench   the tables of docs/results.md, about 90 minutes; all of it short: make bench ARGS=--quick"
@@ -113,6 +113,7 @@ jepsen: build
 	scripts/deps.sh build test
 	$(rocksdb)
 	$(if $(ARGS),,cargo test --release --workspace --locked --test failover -- --ignored --test-threads 1)
+	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo::)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
 
 upgrade-test: build

@@ -62,6 +62,11 @@ pub(crate) fn draw(load: &rpc::VolumeForecast, width: usize, height: usize) -> V
     (0..height).rev().map(line).chain([axis, legend]).collect()
 }
 
+/// Draws one bar for each value. Values of `top` and more fill the line's height.
+pub(crate) fn sparkline(values: impl Iterator<Item = f32>, top: f32) -> String {
+    values.map(|value| EIGHTHS[((value / top * 8.0).round() as usize).clamp(1, 8)]).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -78,5 +83,10 @@ mod tests {
         };
         assert_eq!(draw(&load, 80, 2)[..2], ["    110 │ ▇  ░▓", "        │▁█ █▓▓▓"]);
         assert_eq!(draw(&rpc::VolumeForecast::default(), 80, 2).len(), 4);
+    }
+
+    #[test]
+    fn a_sparkline_clamps_its_bars() {
+        assert_eq!(sparkline([0.0, 20.0, 40.0, 99.0, f32::NAN].into_iter(), 40.0), "▁▄██▁");
     }
 }

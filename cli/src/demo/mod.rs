@@ -4,10 +4,13 @@
 mod deadline;
 mod failover;
 mod faults;
+mod fleet;
 mod load;
+mod observer;
 pub(crate) mod pattern;
 mod predict;
 mod report;
+mod script;
 mod tiering;
 mod trace;
 
@@ -57,10 +60,10 @@ pub(crate) struct DemoArgs {
     /// Print an NBD URI and serve until interrupted, without load or faults
     #[arg(long)]
     serve: bool,
-    /// What to demonstrate [default: predict, or faults with --size or --seconds]
+    /// What to demonstrate [default: fleet, or faults with --size or --seconds]
     #[arg(long, value_enum, conflicts_with = "serve")]
     scenario: Option<Scenario>,
-    /// Take the load of the predict scenario from a series CSV, as read by `predict replay`
+    /// Take the load of the fleet or predict scenario from a series CSV, as read by `predict replay`
     #[arg(long, value_name = "FILE", conflicts_with_all = ["serve", "size", "seconds"])]
     trace: Option<PathBuf>,
     /// Size of the volume (default 1GiB, with --serve 8GiB)
@@ -79,7 +82,9 @@ pub(crate) struct DemoArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Scenario {
-    /// Learn the daily rhythm of two programs and move their volumes ahead of each peak
+    /// Learn the rhythms of ten volumes on equal servers, and separate the segments whose peaks collide
+    Fleet,
+    /// Learn the daily rhythm of two programs and move a replica to a fast server ahead of each peak
     Predict,
     /// Kill and pause servers under load, and check every read
     Faults,
@@ -96,7 +101,7 @@ pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
         return serve(args, size);
     }
     let has_fault_flags = args.size.is_some() || args.seconds.is_some();
-    let default = if has_fault_flags { Scenario::Faults } else { Scenario::Predict };
+    let default = if has_fault_flags { Scenario::Faults } else { Scenario::Fleet };
     let scenario = args.scenario.unwrap_or(default);
     if scenario != Scenario::Faults && has_fault_flags {
         return Err(Failure::new(
@@ -104,10 +109,11 @@ pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
             "only the faults scenario takes --size or --seconds",
         ));
     }
-    if scenario != Scenario::Predict && args.trace.is_some() {
-        return Err(Failure::new(Code::Usage, "only the predict scenario takes --trace"));
+    if !matches!(scenario, Scenario::Fleet | Scenario::Predict) && args.trace.is_some() {
+        return Err(Failure::new(Code::Usage, "only the fleet and predict scenarios take --trace"));
     }
     match scenario {
+        Scenario::Fleet => fleet::run(args),
         Scenario::Predict => predict::run(args),
         Scenario::Failover => failover::run(args),
         Scenario::Faults => run_with_faults(args, size),

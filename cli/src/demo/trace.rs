@@ -1,4 +1,4 @@
-//! Turns a recorded series trace into the load of the predict scenario.
+//! Turns a recorded series trace into the load of the fleet or predict scenario.
 
 use std::{collections::BTreeMap, fs::File, path::Path};
 
@@ -6,12 +6,16 @@ use tidewater_meta::predict::replay::{self, Trace};
 
 use crate::{
     failure::{Code, Failure},
-    harness::contention::{PEAK_RATE, Program},
+    harness::contention::{PEAK_RATE, Program, fleet},
 };
 
 /// A week at 48 steps per day.
 const STEPS_MAX: usize = 336;
 const STEPS_MIN: usize = 60;
+/// Load is cut off at this multiple of a series' high level.
+const LEVEL_MAX: f64 = 1.5;
+/// The most that the programs of a fleet ask of all servers together, at the 95th percentile.
+const FLEET_UTILISATION: f64 = 0.6;
 const NAMES: [&str; 2] = ["first", "second"];
 
 /// The load taken from a trace.
@@ -23,7 +27,10 @@ pub(super) struct Recorded {
     pub(super) learning_steps: usize,
 }
 
-pub(super) fn read(path: &Path) -> Result<Recorded, Failure> {
+pub(super) fn read(
+    path: &Path,
+    choose: fn(&Trace) -> Result<Recorded, String>,
+) -> Result<Recorded, Failure> {
     let fail = |cause: String| Failure::new(Code::Usage, format!("{}: {cause}", path.display()));
     let mut file = File::open(path).map_err(|error| fail(error.to_string()))?;
     let trace = replay::read(&mut file).map_err(|error| fail(error.to_string()))?;
@@ -65,8 +72,16 @@ fn rhythm(load: &[f64]) -> f64 {
     (load.len() / 6..=load.len() / 2).map(|lag| at(lag) - at(lag / 2).max(0.0)).fold(0.0, f64::max)
 }
 
-/// Picks the most periodic program, and the most periodic one that peaks at other times.
-fn choose(trace: &Trace) -> Result<Recorded, String> {
+/// One series as a candidate for a program.
+struct Candidate {
+    name: String,
+    /// The load relative to its high level.
+    levels: Vec<f64>,
+}
+
+/// Returns the series with the most periodic first, and the number of learning steps. A series' high level is its
+/// `percentile` in those steps.
+fn rank(trace: &Trace, percentile: usize) -> Result<(Vec<Candidate>, usize), String> {
     let loads = loads(trace);
     let steps = loads.values().next().map_or(0, Vec::len);
     if steps < STEPS_MIN {
@@ -76,23 +91,60 @@ fn choose(trace: &Trace) -> Result<Recorded, String> {
     }
     let learning_steps = steps * 3 / 7;
     let scale = |(name, load): (String, Vec<f64>)| {
-        let mut sorted = load[..learning_steps].to_vec();
-        sorted.sort_by(f64::total_cmp);
-        let high = Some(sorted[learning_steps * 9 / 10]).filter(|&high| high > 0.0)?;
-        let rates: Vec<_> = load.iter().map(|value| PEAK_RATE * (value / high).min(1.5)).collect();
-        Some((rhythm(&rates[..learning_steps]), name, rates))
+        let high = Some(level(&load[..learning_steps], percentile)).filter(|&high| high > 0.0)?;
+        let levels: Vec<_> = load.iter().map(|value| (value / high).min(LEVEL_MAX)).collect();
+        Some((rhythm(&levels[..learning_steps]), Candidate { name, levels }))
     };
     let mut ranked: Vec<_> = loads.into_iter().filter_map(scale).collect();
+    if ranked.is_empty() {
+        return Err("no series has load in the first 3/7 of the trace".to_owned());
+    }
     ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let first = ranked.first().ok_or("no series has load in the first 3/7 of the trace")?;
-    let overlap = |rates: &[f64]| correlation(&first.2[..learning_steps], &rates[..learning_steps]);
-    let second = ranked[1..].iter().find(|other| overlap(&other.2) <= 0.0).or(ranked.get(1));
-    let (programs, sources) = (NAMES.into_iter().zip([first].into_iter().chain(second)))
-        .map(|(name, (_, source, rates))| {
-            (Program { name: name.to_owned(), rates: rates.clone() }, source.clone())
-        })
-        .unzip();
-    Ok(Recorded { programs, sources, learning_steps })
+    Ok((ranked.into_iter().map(|(_, candidate)| candidate).collect(), learning_steps))
+}
+
+fn level(load: &[f64], percentile: usize) -> f64 {
+    let mut sorted = load.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    sorted[load.len() * percentile / 100]
+}
+
+/// Makes a program of each name and candidate, with `high_rate` requests per second at its high level.
+fn record<'a>(
+    chosen: impl Iterator<Item = (String, &'a Candidate)>,
+    high_rate: f64,
+    learning_steps: usize,
+) -> Recorded {
+    let program = |(name, candidate): (String, &Candidate)| {
+        let rates = candidate.levels.iter().map(|level| high_rate * level).collect();
+        (Program { name, rates }, candidate.name.clone())
+    };
+    let (programs, sources) = chosen.map(program).unzip();
+    Recorded { programs, sources, learning_steps }
+}
+
+/// Picks the most periodic program, and the most periodic one that peaks at other times.
+pub(super) fn choose_pair(trace: &Trace) -> Result<Recorded, String> {
+    let (ranked, learning_steps) = rank(trace, 90)?;
+    let first = &ranked[0];
+    let peaks_apart = |other: &&Candidate| {
+        correlation(&first.levels[..learning_steps], &other.levels[..learning_steps]) <= 0.0
+    };
+    let second = ranked[1..].iter().find(peaks_apart).or(ranked.get(1));
+    let chosen = NAMES.map(str::to_owned).into_iter().zip([first].into_iter().chain(second));
+    Ok(record(chosen, PEAK_RATE, learning_steps))
+}
+
+/// Picks the most periodic programs. They are scaled down if their sum would leave the cluster no room to balance.
+pub(super) fn choose_fleet(trace: &Trace) -> Result<Recorded, String> {
+    let (mut ranked, learning_steps) = rank(trace, 95)?;
+    ranked.truncate(fleet::PROGRAMS_MAX);
+    let sum = |step: usize| ranked.iter().map(|candidate| candidate.levels[step]).sum();
+    let sums: Vec<f64> = (0..learning_steps).map(sum).collect();
+    let room = FLEET_UTILISATION * f64::from(fleet::IOPS) * fleet::SERVERS as f64;
+    let high_rate = fleet::PEAK_RATE.min(room / level(&sums, 95));
+    let names = (1..).map(|number| format!("v{number}"));
+    Ok(record(names.zip(&ranked), high_rate, learning_steps))
 }
 
 #[cfg(test)]
@@ -116,10 +168,23 @@ mod tests {
 
     #[test]
     fn picks_periodic_programs_that_peak_apart_and_refuses_a_short_trace() {
-        let recorded = choose(&trace(339)).unwrap();
+        let recorded = choose_pair(&trace(339)).unwrap();
         assert_eq!(recorded.sources, ["clean", "opposite"]);
         assert_eq!(recorded.programs[0].peaks(100).collect::<Vec<_>>(), [0, 48, 96]);
         assert_eq!((recorded.learning_steps, recorded.programs[1].rates.len()), (144, 336));
-        assert!(choose(&trace(30)).is_err());
+        assert!(choose_pair(&trace(30)).is_err());
+    }
+
+    #[test]
+    fn fleet_takes_ten_programs_and_scales_simultaneous_peaks_to_fit() {
+        let mut trace = trace(339);
+        let peak = |recorded: &Recorded| recorded.programs[0].rates[0].round();
+        let few = choose_fleet(&trace).unwrap();
+        assert_eq!((few.programs.len(), peak(&few)), (4, fleet::PEAK_RATE));
+        let clean = trace.series[0].clone();
+        trace.series =
+            (0..12).map(|n| Series { program: n.to_string(), ..clean.clone() }).collect();
+        let many = choose_fleet(&trace).unwrap();
+        assert_eq!((many.programs.len(), peak(&many)), (10, 22.0));
     }
 }

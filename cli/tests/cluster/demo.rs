@@ -9,9 +9,17 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use tidewater_cli::{harness::wait_until, nbd_client::NbdClient};
+use tidewater_cli::{
+    harness::{
+        Cluster, Seat,
+        contention::{self, Spec, fleet},
+        wait_until,
+    },
+    nbd_client::NbdClient,
+};
+use tidewater_proto::rpc;
 
-use crate::tool::finish;
+use crate::{binary::tidewater, tool::finish};
 
 const START_LIMIT: Duration = Duration::from_mins(1);
 /// Generous: a killed process ends only when the disk has taken what was on the way to it.
@@ -238,4 +246,74 @@ fn the_demo_passes_its_checks_within_two_minutes() {
     let slowest = text.split(" slowest ").skip(1).filter_map(|rest| rest.split_whitespace().next());
     let slowest: Vec<f64> = slowest.map(|ms| ms.parse().expect("milliseconds")).collect();
     assert!(slowest.iter().any(|ms| *ms > 0.0), "no operation took any time:\n{text}");
+}
+
+/// The primary of each volume's hot segment.
+fn hot_primaries(cluster: &Cluster) -> Vec<Seat> {
+    let listed = cluster.control().list_volumes(rpc::ListVolumesRequest::default());
+    let primary = |volume: &rpc::Volume| {
+        let mut led = cluster.led(volume.id).expect("listed").into_iter();
+        led.find(|(_, segments)| segments.contains(&fleet::HOT_SEGMENT)).expect("placed").0
+    };
+    cluster.block_on(listed).expect("listed").volumes.iter().map(primary).collect()
+}
+
+#[test]
+fn colliding_fleet_volumes_miss_their_slo_until_a_handover_separates_them() {
+    let programs = ["shop", "search"].map(|name| fleet::daily(name, 1, 0..1)).into();
+    let spec = Spec { metas: 1, parent: None, step: Duration::from_millis(500), programs, seed: 1 };
+    let (mut cluster, mut load) = fleet::start(&spec).expect("started");
+    wait_until("both volumes to miss their SLO", DEMO_LIMIT, || {
+        let misses = load.with_report(|report| report.misses(fleet::SLO));
+        let has_missed = |program| misses.iter().any(|miss| miss.1 == program);
+        if has_missed(0) && has_missed(1) { Ok(()) } else { Err(format!("{misses:?}")) }
+    })
+    .expect("one server cannot sustain both");
+    assert_eq!(hot_primaries(&cluster), [Seat::Chunkserver(3); 2]);
+
+    contention::set_mode(&cluster, "auto", false).expect("set");
+    let separated = cluster.await_condition("a handover", DEMO_LIMIT, |cluster| {
+        let primaries = hot_primaries(cluster);
+        if primaries[0] == primaries[1] { Err(format!("{primaries:?}")) } else { Ok(()) }
+    });
+    separated.expect("the planner acts");
+    let decisions = cluster.block_on(cluster.control().list_decisions(rpc::Empty {}));
+    let first = &decisions.expect("listed").decisions[0];
+    assert_eq!((first.action.as_str(), first.bytes), ("handover", 0), "{first:?}");
+    let report = load.finish();
+    assert_eq!(report.wrong, None);
+    assert!(report.bytes_verified > 2 * contention::VOLUME_BYTES);
+}
+
+#[test]
+fn a_trace_is_refused_if_it_is_missing_or_the_scenario_takes_none() {
+    for (scenario, cause) in [("fleet", "missing.csv"), ("tiering", "take --trace")] {
+        let ran = tidewater(&["demo", "--scenario", scenario, "--trace", "missing.csv"]);
+        let errors = ran.expect_code(2).stderr;
+        assert!(errors.contains(cause), "{errors}");
+    }
+}
+
+/// Runs a whole scenario, which fails by itself if it cannot show all that it should.
+fn expect_lines(args: &[&str], parts: &[&str]) {
+    let mut demo = Command::new(env!("CARGO_BIN_EXE_tidewater"));
+    let output = demo.arg("demo").args(args).stdin(Stdio::null()).output().expect("it runs");
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
+    let faults = ["the meta leader", "the destination", "rolled-back", "data check PASS"];
+    for part in parts.iter().chain(&faults) {
+        assert!(text.contains(part), "{part:?} is not in\n{text}");
+    }
+}
+
+#[test]
+#[ignore = "long; `make jepsen` runs it"]
+fn the_default_demo_balances_a_fleet_through_two_faults() {
+    expect_lines(&[], &["period 48s", "handover   decision", "moved      migration"]);
+}
+
+#[test]
+#[ignore = "long; `make jepsen` runs it"]
+fn the_predict_demo_moves_replicas_ahead_of_their_peaks() {
+    expect_lines(&["--scenario", "predict"], &["needs the room", "s before the peak"]);
 }

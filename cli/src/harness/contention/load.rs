@@ -4,12 +4,14 @@
 //! so each one reaches the device. The others write and read back blocks of a log at the end of the volume.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant, SystemTime},
 };
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use futures::future::try_join_all;
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
 use tokio::{runtime::Runtime, sync::mpsc, task::JoinHandle};
@@ -27,6 +29,26 @@ const READ_BYTES: usize = 32 << 10;
 const SLOTS: usize = 64;
 const DESTAGE_WAIT: Duration = Duration::from_secs(4);
 const IO_LIMIT: Duration = Duration::from_mins(1);
+
+/// How a program's requests are distributed over its volume.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Mix {
+    /// The offset at which the hot end of the table starts.
+    pub(super) hot_start: usize,
+    /// The share of table reads that go to the hot end. The others go anywhere.
+    pub(super) hot_share: f64,
+    /// One request in this many writes to the log, and half as many read it.
+    pub(super) write_every: u64,
+}
+
+impl Mix {
+    const EVEN: Self = Self { hot_start: 0, hot_share: 0.0, write_every: 10 };
+
+    fn table_offset(self, random: &mut StdRng) -> usize {
+        let start = if random.random_bool(self.hot_share) { self.hot_start } else { 0 };
+        random.random_range(start / READ_BYTES..TABLE_BYTES / READ_BYTES) * READ_BYTES
+    }
+}
 
 /// One answered request.
 #[derive(Clone, Copy, Debug)]
@@ -54,10 +76,22 @@ impl Report {
     /// The p99 latency of the selected requests, if there are any.
     pub fn p99(&self, selected: impl Fn(&Timing) -> bool) -> Option<Duration> {
         let timings = self.timings.iter().filter(|timing| selected(timing));
-        let mut latencies: Vec<_> = timings.map(|timing| timing.latency).collect();
-        let rank = (latencies.len() * 99).div_ceil(100).checked_sub(1)?;
-        Some(*latencies.select_nth_unstable(rank).1)
+        p99(timings.map(|timing| timing.latency).collect())
     }
+
+    /// Each step and program index for which the p99 latency exceeded `slo`.
+    pub fn misses(&self, slo: Duration) -> BTreeSet<(usize, usize)> {
+        let mut latencies: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for timing in &self.timings {
+            latencies.entry((timing.step, timing.program)).or_default().push(timing.latency);
+        }
+        latencies.into_iter().filter_map(|(key, all)| (p99(all)? > slo).then_some(key)).collect()
+    }
+}
+
+fn p99(mut latencies: Vec<Duration>) -> Option<Duration> {
+    let rank = (latencies.len() * 99).div_ceil(100).checked_sub(1)?;
+    Some(*latencies.select_nth_unstable(rank).1)
 }
 
 #[derive(Default)]
@@ -86,6 +120,7 @@ struct Client {
     program: Program,
     volume: Volume,
     table: Bytes,
+    mix: Mix,
     seed: u64,
     shared: Arc<Mutex<Shared>>,
 }
@@ -104,31 +139,34 @@ impl Load {
     ///
     /// Fails if a volume cannot be opened or filled.
     pub fn prepare(endpoints: &[String], spec: &Spec) -> Result<Self, Failure> {
+        Self::with_mix(endpoints, spec, Mix::EVEN)
+    }
+
+    pub(super) fn with_mix(endpoints: &[String], spec: &Spec, mix: Mix) -> Result<Self, Failure> {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.context("cannot start the load")?;
         let cluster = tidewater_client::Cluster::builder().endpoints(endpoints).timeout(IO_LIMIT);
         let (cluster, shared) = (cluster.build()?, Arc::<Mutex<Shared>>::default());
-        let mut clients = Vec::new();
-        for (index, program) in spec.programs.iter().cloned().enumerate() {
+        let open = async |(index, program): (usize, &Program)| {
             let seed = spec.seed.wrapping_add(index as u64);
             let mut data = vec![0; TABLE_BYTES];
             StdRng::seed_from_u64(seed).fill_bytes(&mut data);
             let table = Bytes::from(data);
-            let volume = runtime.block_on(async {
-                let options = Open::exclusive().program(&program.name, "1").io_timeout(IO_LIMIT);
-                let volume = cluster.volume(&program.name).open(options).await?;
-                for at in (0..TABLE_BYTES).step_by(CHUNK) {
-                    volume.write_at(at as u64, table.slice(at..at + CHUNK)).await?;
-                }
-                volume.write_zeroes(TABLE_BYTES as u64..VOLUME_BYTES).await?;
-                anyhow::Ok(volume)
-            });
+            let volume = open_and_fill(&cluster, &program.name, &table).await;
             let volume = volume.with_context(|| format!("cannot fill volume {}", program.name))?;
-            let shared = Arc::clone(&shared);
-            clients.push(Arc::new(Client { index, program, volume, table, seed, shared }));
-        }
+            let (program, shared) = (program.clone(), Arc::clone(&shared));
+            anyhow::Ok(Arc::new(Client { index, program, volume, table, mix, seed, shared }))
+        };
+        let clients = runtime.block_on(try_join_all(spec.programs.iter().enumerate().map(open)))?;
         // New data is served from memory, which would hide the device limits. Idle servers destage after a zeroing.
+        for client in &clients {
+            let zeroed =
+                runtime.block_on(client.volume.write_zeroes(TABLE_BYTES as u64..VOLUME_BYTES));
+            zeroed.with_context(|| {
+                format!("cannot clear the log of volume {}", client.program.name)
+            })?;
+        }
         std::thread::sleep(DESTAGE_WAIT);
         let begun = (Instant::now(), SystemTime::now());
         Ok(Self { shared, clients, tasks: Vec::new(), step: spec.step, begun, runtime })
@@ -170,6 +208,19 @@ impl Load {
     }
 }
 
+async fn open_and_fill(
+    cluster: &tidewater_client::Cluster,
+    name: &str,
+    table: &Bytes,
+) -> anyhow::Result<Volume> {
+    let options = Open::exclusive().program(name, "1").io_timeout(IO_LIMIT);
+    let volume = cluster.volume(name).open(options).await?;
+    for at in (0..TABLE_BYTES).step_by(CHUNK) {
+        volume.write_at(at as u64, table.slice(at..at + CHUNK)).await?;
+    }
+    Ok(volume)
+}
+
 impl Client {
     async fn run(self: Arc<Self>, begun: Instant, step_length: Duration) {
         let (release, mut free) = mpsc::channel(SLOTS);
@@ -186,13 +237,13 @@ impl Client {
             let pause = Duration::from_secs_f64(1.0 / self.program.rate(step).max(1.0));
             due = (due + pause).min(step_length * (step as u32 + 1));
             let Ok(mut slot) = free.try_recv() else { continue };
-            let at = random.random_range(0..TABLE_BYTES / READ_BYTES) * READ_BYTES;
+            let (at, every) = (self.mix.table_offset(&mut random), self.mix.write_every);
             let (client, release) = (Arc::clone(&self), release.clone());
             tokio::spawn(async move {
                 let issued = Instant::now();
-                let result = match number % 20 {
-                    0 | 10 => client.write_log(&mut slot).await,
-                    5 => client.read_log(&slot).await,
+                let result = match number % (2 * every) {
+                    turn if turn % every == 0 => client.write_log(&mut slot).await,
+                    turn if turn == every / 2 => client.read_log(&slot).await,
                     _ => client.check(at, &client.table[at..at + READ_BYTES]).await,
                 };
                 let timing = Timing { program: client.index, step, latency: issued.elapsed() };
@@ -249,5 +300,21 @@ impl Client {
         }
         lock(&self.shared).report.bytes_verified += expected.len() as u64;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misses_are_counted_per_step_and_program() {
+        let timing =
+            |(program, step, ms)| Timing { program, step, latency: Duration::from_millis(ms) };
+        let mut timings =
+            [(0, 0, 9), (1, 0, 11), (1, 0, 12), (0, 1, 11), (0, 2, 11)].map(timing).to_vec();
+        timings.extend([timing((0, 2, 1)); 99]);
+        let report = Report { timings, ..Report::default() };
+        assert_eq!(report.misses(Duration::from_millis(10)), [(0, 1), (1, 0)].into());
     }
 }

@@ -2,7 +2,10 @@
 //!
 //! Three slow servers hold every volume at the start. One fast server has room for one volume. The slow servers are
 //! slow through device limits and the request rates are low, so a busy machine does not change the picture.
+//!
+//! [`fleet`] runs the same kind of load on equal servers.
 
+pub mod fleet;
 mod load;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
@@ -26,6 +29,8 @@ pub const SLO: Duration = Duration::from_millis(250);
 /// The fast server.
 pub const FAST: Seat = Seat::Chunkserver(3);
 
+/// The lowest request rate that counts as a peak.
+pub(crate) const OVERLOAD_RATE: f64 = 1.2 * SLOW_IOPS as f64;
 const PLACEMENT_LIMIT: Duration = Duration::from_mins(2);
 
 /// A program, which uses one volume of the same name.
@@ -51,7 +56,7 @@ impl Program {
 
     /// Whether the load in `step` is more than a slow server sustains.
     pub fn is_peak(&self, step: usize) -> bool {
-        self.rate(step) >= 1.2 * f64::from(SLOW_IOPS)
+        self.rate(step) >= OVERLOAD_RATE
     }
 
     /// The first step of each peak that starts before step `end`.
@@ -86,17 +91,11 @@ pub fn start(spec: &Spec) -> Result<(Cluster, Load), Failure> {
     // Migrations leave a tenth of a server free, so a second volume does not fit.
     let fast = DeviceSpec { capacity_bytes: 2 * VOLUME_BYTES, ..DeviceSpec::default() };
     let mut cluster = Cluster::start(ClusterSpec {
-        metas: spec.metas,
         chunkservers: 4,
         segment_bytes: VOLUME_BYTES,
-        journal_bytes: 64 << 20,
         devices: vec![slow],
         devices_of: BTreeMap::from([(3, vec![fast])]),
-        repair_delay: Duration::from_mins(1),
-        slow_hold: Some(Duration::from_secs(3)),
-        scrub_bytes_per_second: Some(0),
-        parent: spec.parent.clone(),
-        ..ClusterSpec::default()
+        ..cluster_spec(spec)
     })?;
     let step_ms = spec.step.as_millis() as u64;
     let settings = rpc::SetPredictSettingsRequest {
@@ -108,7 +107,7 @@ pub fn start(spec: &Spec) -> Result<(Cluster, Load), Failure> {
     };
     cluster.block_on(cluster.control().set_predict_settings(settings))?;
 
-    cordon_fast(&cluster, true)?;
+    cordon(&cluster, FAST, true)?;
     let mut volumes = Vec::new();
     for Program { name, .. } in &spec.programs {
         volumes.push(cluster.create_volume(name, VOLUME_BYTES, 3, rpc::Durability::Sync)?.id);
@@ -116,19 +115,36 @@ pub fn start(spec: &Spec) -> Result<(Cluster, Load), Failure> {
     let mut load = Load::prepare(cluster.endpoints(), spec)?;
     for (volume, Program { name, .. }) in volumes.into_iter().zip(&spec.programs) {
         cluster.await_full_redundancy(volume, PLACEMENT_LIMIT)?;
-        let p99_us = Some(SLO.as_micros() as u64);
-        let slo = Some(rpc::Slo { program: name.clone(), p99_us, ..Default::default() });
-        cluster.block_on(
-            cluster.control().set_slo(rpc::SetSloRequest { slo, ..Default::default() }),
-        )?;
+        set_slo(&cluster, name, SLO)?;
     }
-    cordon_fast(&cluster, false)?;
+    cordon(&cluster, FAST, false)?;
     load.begin();
     Ok((cluster, load))
 }
 
-fn cordon_fast(cluster: &Cluster, cordoned: bool) -> Result<(), Failure> {
-    let server = cluster.server_run(FAST)?.server;
+/// The settings that do not depend on the servers' devices.
+fn cluster_spec(spec: &Spec) -> ClusterSpec {
+    ClusterSpec {
+        metas: spec.metas,
+        journal_bytes: 64 << 20,
+        repair_delay: Duration::from_mins(1),
+        slow_hold: Some(Duration::from_secs(3)),
+        scrub_bytes_per_second: Some(0),
+        parent: spec.parent.clone(),
+        ..ClusterSpec::default()
+    }
+}
+
+fn set_slo(cluster: &Cluster, program: &str, p99: Duration) -> Result<(), Failure> {
+    let p99_us = Some(p99.as_micros() as u64);
+    let slo = Some(rpc::Slo { program: program.to_owned(), p99_us, ..Default::default() });
+    cluster
+        .block_on(cluster.control().set_slo(rpc::SetSloRequest { slo, ..Default::default() }))?;
+    Ok(())
+}
+
+fn cordon(cluster: &Cluster, seat: Seat, cordoned: bool) -> Result<(), Failure> {
+    let server = cluster.server_run(seat)?.server;
     let request = rpc::SetServerRequest { server, cordoned: Some(cordoned), draining: None };
     cluster.block_on(cluster.control().set_server(request))?;
     Ok(())
