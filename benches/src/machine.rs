@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, anyhow};
+use rustix::time::{ClockId, clock_gettime};
 
 /// Ticks of `/proc` in a second: part of Linux's interface, whatever the kernel's own clock does.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -122,13 +123,30 @@ impl Used {
 ///
 /// Fails if a process has exited.
 pub fn memory_mib(pids: &[u32]) -> anyhow::Result<f64> {
-    let of = |pid: &u32| {
-        let text = read(Path::new(&format!("/proc/{pid}/status")))?;
-        let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
-        kib.with_context(|| format!("process {pid} has no VmRSS"))
-    };
-    Ok(pids.iter().map(of).sum::<anyhow::Result<f64>>()? / 1024.0)
+    let kib = pids.iter().map(|&pid| status_kib(pid, "VmRSS")).sum::<anyhow::Result<u64>>()?;
+    Ok(kib as f64 / 1024.0)
+}
+
+/// The CPU time that this process has used.
+pub fn own_cpu_seconds() -> f64 {
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+}
+
+/// The most resident memory that this process has had, in MiB.
+///
+/// # Errors
+///
+/// Fails if `/proc` does not report it.
+pub fn own_peak_mib() -> anyhow::Result<u64> {
+    Ok(status_kib(std::process::id(), "VmHWM")? >> 10)
+}
+
+fn status_kib(pid: u32, field: &str) -> anyhow::Result<u64> {
+    let text = read(Path::new(&format!("/proc/{pid}/status")))?;
+    let line = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+    let kib = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
+    kib.with_context(|| format!("process {pid} has no {field}"))
 }
 
 fn read(path: &Path) -> anyhow::Result<String> {

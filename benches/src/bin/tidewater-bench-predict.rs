@@ -1,12 +1,12 @@
 //! Measures the planner: moves that finish before the peak, SLO violations against reacting, moves under steady
 //! load, and the CPU time and memory of forecasting and planning at scale.
 
-use std::{fs, hint::black_box, thread, time::Duration};
+use std::{hint::black_box, thread, time::Duration};
 
 use anyhow::Context;
 use clap::Parser;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use rustix::time::{ClockId, clock_gettime};
+use tidewater_benches::machine;
 use tidewater_cli::harness::contention::{self, Program, SLO, SLOW_IOPS, Spec};
 use tidewater_meta::predict::{
     affinity::Affinity,
@@ -112,11 +112,6 @@ fn clusters(quick: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn cpu_seconds() -> f64 {
-    let time = clock_gettime(ClockId::ProcessCPUTime);
-    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
-}
-
 /// 1,000 volumes with full histories. Each has reads, writes, two segments, and the CPU, memory and network use of a
 /// program of its own. Every series is fitted once, which is one retraining cycle of 72 steps; `quick` charges that
 /// to 12 steps, and so overstates the cost.
@@ -136,7 +131,7 @@ fn forecasting(quick: bool) -> anyhow::Result<()> {
     for step in 0..history {
         engine.observe(&|key| sample(step, key));
     }
-    let start = cpu_seconds();
+    let start = machine::own_cpu_seconds();
     for step in history..history + steps {
         engine.observe(&|key| sample(step, key));
         engine.train(&mut || true);
@@ -145,17 +140,15 @@ fn forecasting(quick: bool) -> anyhow::Result<()> {
             black_box(engine.view(key).map(|view| Demand::of(&view, HORIZON, 3)));
         }
     }
-    let percent = 100.0 * (cpu_seconds() - start) / steps as f64 / INTERVAL.as_secs_f64();
+    let percent =
+        100.0 * (machine::own_cpu_seconds() - start) / steps as f64 / INTERVAL.as_secs_f64();
     row(
         "forecasting and training for 1,000 volumes",
         &format!("{percent:.2} % of a core"),
         "<= 10 %",
     );
-    let status = fs::read_to_string("/proc/self/status")?;
-    let peak =
-        status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
-    let kib: u64 = peak.context("no VmHWM")?.parse()?;
-    row("peak memory of the models for 1,000 volumes", &format!("{} MiB", kib >> 10), "<= 256 MiB");
+    let mib = machine::own_peak_mib()?;
+    row("peak memory of the models for 1,000 volumes", &format!("{mib} MiB"), "<= 256 MiB");
     Ok(())
 }
 
@@ -206,9 +199,10 @@ fn planning() {
             ..Server::default()
         };
         cluster.servers = (0..1000).map(server).collect();
-        let start = cpu_seconds();
+        let start = machine::own_cpu_seconds();
         let plan = planner::plan(&cluster, &policy);
-        let result = format!("{:.2} s ({} moves)", cpu_seconds() - start, plan.proposals.len());
+        let result =
+            format!("{:.2} s ({} moves)", machine::own_cpu_seconds() - start, plan.proposals.len());
         row(&format!("planning 100,000 volumes on 1,000 servers, {name}"), &result, "< 1 s");
     }
 }
