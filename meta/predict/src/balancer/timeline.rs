@@ -50,22 +50,26 @@ pub struct Timeline {
     span: usize,
     /// Steps per slot in that period.
     pub(super) stride: usize,
+    /// Steps per day, if the history can hold days.
+    day: Option<usize>,
 }
 
 impl Timeline {
     /// A timeline that assumes that the present load lasts.
     pub fn reactive(step_seconds: f64) -> Self {
-        Self { step_seconds, near: IMMINENT_STEPS, span: 0, stride: 1 }
+        Self { step_seconds, near: IMMINENT_STEPS, span: 0, stride: 1, day: None }
     }
 
-    /// A timeline that covers the longest of `periods`, and at least a `day`. Both are in steps.
+    /// A timeline that covers the longest of `periods`. With a `day`, it covers at least that, and only
+    /// periods of whole days count. Both are in steps.
     pub fn predictive(
         step_seconds: f64,
         day: Option<usize>,
         periods: impl IntoIterator<Item = usize>,
     ) -> Self {
-        let span = periods.into_iter().chain(day).max().unwrap_or(HORIZON).max(1);
-        Self { step_seconds, near: HORIZON, span, stride: span.div_ceil(CYCLE_SLOTS_MAX) }
+        let periods = periods.into_iter().filter(|&period| follows_calendar(period, day));
+        let span = periods.chain(day).max().unwrap_or(HORIZON).max(1);
+        Self { step_seconds, near: HORIZON, span, stride: span.div_ceil(CYCLE_SLOTS_MAX), day }
     }
 
     /// The number of slots.
@@ -132,7 +136,8 @@ impl Timeline {
         if self.span == 0 {
             return path;
         }
-        let period = view.period().unwrap_or(self.span);
+        let own = view.period().filter(|&period| follows_calendar(period, self.day));
+        let period = own.or(self.day).unwrap_or(self.span);
         let history = view.history(CYCLES * period);
         let earlier = |cycle: usize, step: usize| {
             let age = (cycle + 1) * period - 1 - (step - 1) % period;
@@ -158,5 +163,24 @@ impl Timeline {
             }
         }
         path
+    }
+}
+
+/// Among many irregular series, some always show a period by chance. Repeating each at its own period would
+/// combine bursts that never met, so earlier cycles are whole days. The forecast steps follow any period.
+fn follows_calendar(period: usize, day: Option<usize>) -> bool {
+    day.is_none_or(|day| period.is_multiple_of(day))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_periods_of_whole_days_lengthen_the_timeline() {
+        let span = |day, periods: [usize; 2]| Timeline::predictive(1800.0, day, periods).period();
+        assert_eq!(span(Some(48), [12, 92]), Some(48));
+        assert_eq!(span(Some(48), [336, 350]), Some(336));
+        assert_eq!(span(None, [12, 92]), Some(92));
     }
 }
