@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Replays recorded traces and prints the results as Markdown.
+# Replays recorded traces and prints the forecast scores, the fleet results and the tiering results as Markdown.
 #
 #   scripts/eval.sh TIDEWATER_BINARY TRACE_DIRECTORY [--quick]
 #

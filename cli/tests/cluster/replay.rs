@@ -50,6 +50,9 @@ fn replay_reports_the_same_for_a_long_and_a_wide_export() {
     let policies = report["migration"].as_array().expect("a list");
     let policies: Vec<_> = policies.iter().map(|row| &row["policy"]).collect();
     assert_eq!(policies, ["none", "reactive", "predictive", "oracle"]);
+    let fleet = report["fleet"].as_array().expect("a list");
+    let policies: Vec<_> = fleet.iter().map(|row| &row["policy"]).collect();
+    assert_eq!(policies, ["striped", "reactive", "predictive", "oracle"]);
 
     let rows = samples().map(|(time, [db, web])| {
         let time = jiff::Timestamp::from_second(time).expect("in range");
@@ -84,6 +87,17 @@ fn replay_names_bad_input_and_keeps_the_trace() {
 }
 
 #[test]
+fn replay_says_why_no_fleet_was_simulated() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let single = long().replace("web,ops", "<b>db,cpu");
+    let report = replay(directory.path(), &single, &["-o", "json"]).expect_code(0).json();
+    assert_eq!(report["fleet"], Value::Array(Vec::new()));
+    let cause = report["fleet_skipped"].as_str().expect("a cause");
+    let table = replay(directory.path(), &single, &[]).expect_code(0).stdout;
+    assert!(cause.contains("two programs") && table.contains(cause), "{table}");
+}
+
+#[test]
 fn the_replay_guide_and_the_evaluation_script_run() {
     if !have(&["bash", "awk"]) {
         return;
@@ -92,13 +106,27 @@ fn the_replay_guide_and_the_evaluation_script_run() {
     let series = directory.path().join("series");
     fs::create_dir(&series).expect("writable");
     fs::write(series.join("load.csv"), long()).expect("writable");
-    let shell = Shell::new(&series);
+    let samples = directory.path().join("docs/samples");
+    fs::create_dir_all(&samples).expect("writable");
+    fs::copy(markdown::root().join("docs/samples/fleet.csv"), samples.join("fleet.csv"))
+        .expect("copied");
+    fs::write(directory.path().join("load.csv"), long()).expect("writable");
+    let shell = Shell::new(directory.path());
     for command in section(REPLAY) {
         shell.run(&command);
     }
-    let page = fs::read_to_string(series.join("report.html")).expect("written");
+    let printed = shell.printed();
+    let overload = |policy: &str| {
+        let cell = |line: &str| line.strip_prefix(policy)?.split_once('%')?.0.trim().parse().ok();
+        printed.lines().find_map(cell).unwrap_or_else(|| panic!("no {policy} row:\n{printed}"))
+    };
+    let [striped, reactive, predictive]: [f64; 3] =
+        ["striped", "reactive", "predictive"].map(overload);
+    assert!(predictive < reactive && reactive < striped, "{printed}");
+    let page = fs::read_to_string(directory.path().join("report.html")).expect("written");
     assert_eq!(page.matches("<svg").count(), 2, "{page}");
     assert!(page.contains("&lt;b&gt;db ops") && !page.contains("<b>db"), "{page}");
+    assert!(page.contains("<td>striped<td>"), "{page}");
 
     let script = file(&markdown::root(), "scripts/eval.sh");
     let traces = file(directory.path(), "");

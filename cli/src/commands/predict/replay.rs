@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tidewater_meta::predict::replay::{self, DemandRow, PolicyRow, ReadError, Report};
+use tidewater_meta::predict::replay::{self, DemandRow, Evaluation, FleetRow, ReadError, Report};
 
 use super::replay_html;
 use crate::{
@@ -21,10 +21,6 @@ const STRAY_SAMPLES: usize = 5;
 
 pub(super) const DEMAND_NOTE: &str = "Forecast error on the last 40% of each series. \
     A MASE below 1 beats the last value's error on the first 60%.";
-pub(super) const MIGRATION_NOTE: &str =
-    "Simulated servers that carry this load, with one volume per program.";
-pub(super) const NO_MIGRATION_NOTE: &str =
-    "No migration was simulated: that needs two programs whose series overlap in time.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -35,7 +31,7 @@ pub(crate) struct Args {
     /// Also write a self-contained report with plots
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Seed of the LSTM's initial weights
+    /// Seed of the LSTM's initial weights and of the simulated layouts
     #[arg(long, default_value_t = 1)]
     seed: u64,
     #[command(flatten)]
@@ -60,26 +56,28 @@ pub(crate) fn run(output: Output, args: &Args) -> Result<(), Failure> {
     // Open the page first, so that a wrong path fails before the long part.
     let page = args.html.as_deref().map(|path| create_page(path, &args.file)).transpose()?;
     let progress = Progress::start("replaying");
-    let report = replay::replay(&trace, args.seed, &mut |done| progress.set(done));
+    let evaluation = replay::evaluate(&trace, args.seed, &mut |done| progress.set(done));
     drop(progress);
     if let Some(mut page) = page {
-        let html = replay_html::page(&name, &report);
+        let html = replay_html::page(&name, &evaluation, output.sizes());
         page.write_all(html.as_bytes()).context("write the --html file")?;
     }
     if output.format != Format::Table {
-        return output.one(&report);
+        return output.one(&evaluation);
     }
+    let report = &evaluation.report;
     let note = |text: &str| if output.headers { line(text) } else { Ok(()) };
-    note(&summary(&report))?;
+    note(&summary(report))?;
     if !report.demand.is_empty() {
         note(&format!("\n{DEMAND_NOTE}\n"))?;
         output.list(&report.demand)?;
     }
-    if report.migration.is_empty() {
-        return note(&format!("\n{NO_MIGRATION_NOTE}"));
+    note(&format!("\n{}", fleet_note(&evaluation)))?;
+    if evaluation.fleet.is_empty() {
+        return Ok(());
     }
-    note(&format!("\n{MIGRATION_NOTE}\n"))?;
-    output.list(&report.migration)
+    note("")?;
+    output.list(&evaluation.fleet)
 }
 
 /// A mistyped name splits a few rows off into a series of their own, and leaves gaps in the real one.
@@ -139,25 +137,45 @@ pub(super) fn demand_cells(row: &DemandRow) -> Vec<String> {
     names.into_iter().chain(figures.map(|figure| format!("{figure:.3}"))).collect()
 }
 
-pub(super) fn policy_cells(row: &PolicyRow) -> Vec<String> {
+/// Says what was simulated, or why nothing was.
+pub(super) fn fleet_note(evaluation: &Evaluation) -> String {
+    let Some(setup) = &evaluation.fleet_setup else {
+        let cause = evaluation.fleet_skipped.as_deref().unwrap_or_default();
+        return format!("No fleet was simulated: {cause}.");
+    };
+    let round = serde_json::Number::from_f64(setup.round_seconds);
+    let round = round.filter(|_| setup.round_seconds.fract() > 0.0);
+    format!(
+        "{} striped volumes on {} equal servers, planned every {}; the mean of {} layouts.\n\
+         The reactive policy did best with {}.",
+        setup.volumes,
+        setup.servers,
+        duration(&round.unwrap_or((setup.round_seconds as u64).into())),
+        setup.layouts,
+        setup.reactive_basis,
+    )
+}
+
+pub(super) fn fleet_cells(row: &FleetRow, sizes: Sizes) -> Vec<String> {
     vec![
         row.policy.to_owned(),
-        format!("{:.0}", row.violation_minutes_per_day),
-        format!("{:.1}", row.moves_per_day),
-        format!("{:.0}%", 100.0 * row.wins_over_reactive),
+        format!("{:.3}%", 100.0 * row.overload_share),
+        format!("{:.2}", row.capacity_needed),
+        format!("{:.1}", row.handovers_per_day),
+        sizes.show(row.bytes_per_day.round() as u64),
     ]
 }
 
-impl Item for Report {
+impl Item for Evaluation {
     const KIND: &'static str = "Replay";
     const COLUMNS: &'static [&'static str] = &["SERIES"];
 
     fn name(&self) -> String {
-        summary(self)
+        summary(&self.report)
     }
 
     fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![summary(self)]
+        vec![summary(&self.report)]
     }
 }
 
@@ -175,16 +193,16 @@ impl Item for DemandRow {
     }
 }
 
-impl Item for PolicyRow {
-    const KIND: &'static str = "ReplayPolicy";
+impl Item for FleetRow {
+    const KIND: &'static str = "ReplayFleet";
     const COLUMNS: &'static [&'static str] =
-        &["POLICY", "VIOLATION MIN/DAY", "MOVES/DAY", "BEATS REACTIVE"];
+        &["POLICY", "OVERLOAD", "CAPACITY NEEDED", "HANDOVERS/DAY", "COPIED/DAY"];
 
     fn name(&self) -> String {
         self.policy.to_owned()
     }
 
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        policy_cells(self)
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        fleet_cells(self, sizes)
     }
 }

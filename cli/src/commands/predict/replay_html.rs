@@ -1,11 +1,9 @@
 //! Renders a replay as one HTML page with inline SVG, and without scripts or external resources.
 
-use tidewater_meta::predict::replay::{DemandRow, Plot, PolicyRow, Report};
+use tidewater_meta::predict::replay::{DemandRow, Evaluation, FleetRow, Plot, Report};
 
-use super::replay::{
-    DEMAND_NOTE, MIGRATION_NOTE, NO_MIGRATION_NOTE, demand_cells, duration, policy_cells, summary,
-};
-use crate::output::Item;
+use super::replay::{DEMAND_NOTE, demand_cells, duration, fleet_cells, fleet_note, summary};
+use crate::output::{Item, Sizes};
 
 const WIDTH: f32 = 900.0;
 const HEIGHT: f32 = 150.0;
@@ -22,19 +20,19 @@ path { fill: none; stroke-linejoin: round; stroke-linecap: round }
 .band { fill: #2b7bd633 } .median { stroke: #2b7bd6; stroke-width: 1.5 }
 .actual { stroke: currentColor }";
 
-pub(super) fn page(file: &str, report: &Report) -> String {
+pub(super) fn page(file: &str, evaluation: &Evaluation, sizes: Sizes) -> String {
+    let report = &evaluation.report;
     let title = format!("Replay of {}", escape(file));
     let demand = report.demand.iter();
     let demand = demand.map(|r| (demand_cells(r), f64::from(r.mase_median), r.model == "gated"));
     let demand = table(DemandRow::COLUMNS, "MASE MEDIAN", &demand.collect::<Vec<_>>());
-    let policies = report.migration.iter();
-    let policies: Vec<_> = policies
-        .map(|r| (policy_cells(r), r.violation_minutes_per_day, r.policy == "predictive"))
+    let policies: Vec<_> = (evaluation.fleet.iter())
+        .map(|r| (fleet_cells(r, sizes), r.overload_share, r.policy == "predictive"))
         .collect();
-    let migration = if policies.is_empty() {
-        format!("<p>{NO_MIGRATION_NOTE}</p>")
+    let fleet = if policies.is_empty() {
+        String::new()
     } else {
-        format!("<p>{MIGRATION_NOTE}</p>\n{}", table(PolicyRow::COLUMNS, "VIOLATIONS", &policies))
+        table(FleetRow::COLUMNS, "OVERLOAD", &policies)
     };
     let ahead =
         report.demand.last().map(|row| format!(", {} ahead", duration(&row.horizon_seconds)));
@@ -44,12 +42,13 @@ pub(super) fn page(file: &str, report: &Report) -> String {
          <meta name=\"viewport\" content=\"width=device-width\">\n\
          <title>{title}</title>\n<style>\n{STYLE}\n</style>\n\
          <h1>{title}</h1>\n<p>{summary}</p>\n\
-         <h2>Migration policies</h2>\n{migration}\n\
+         <h2>Fleet</h2>\n<p>{note}</p>\n{fleet}\n\
          <h2>Models</h2>\n<p>{DEMAND_NOTE}</p>\n{demand}\n\
          <h2>Forecasts{ahead}</h2>\n\
          <p>The thin line is the recorded value. The blue line is the gated median forecast, and \
          the band spans its 20th to 90th percentile.</p>\n{plots}</html>\n",
         summary = summary(report),
+        note = escape(&fleet_note(evaluation)),
         ahead = ahead.unwrap_or_default(),
     )
 }

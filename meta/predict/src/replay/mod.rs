@@ -2,17 +2,23 @@
 
 mod cells;
 mod demand;
+mod fleet;
 mod grid;
+mod order;
 mod reader;
 mod simulation;
+mod strategy;
 #[cfg(test)]
 mod tests;
+mod workload;
 
 pub use demand::{DemandRow, Plot};
 pub use grid::{Series, Trace};
 pub use reader::{ReadError, read};
 use serde::Serialize;
-pub use simulation::PolicyRow;
+pub use simulation::{FleetRow, FleetSetup, PolicyRow};
+use simulation::{Results, simulate};
+use workload::Workload;
 
 /// The results of a replay.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -25,27 +31,59 @@ pub struct Report {
     pub step_seconds: serde_json::Number,
     /// Forecast accuracy by horizon and model.
     pub demand: Vec<DemandRow>,
-    /// The migration simulation by policy. Empty unless two comparable series overlap in time.
+    /// The fleet simulation by policy. Empty unless two programs overlap in time.
     pub migration: Vec<PolicyRow>,
     /// Forecast against outcome for a sample of the series.
     #[serde(skip)]
     pub plots: Vec<Plot>,
 }
 
-/// Replays `trace`. `seed` initialises the LSTM, and `progress` receives the fraction completed.
+/// A [`Report`] with the full results of the fleet simulation.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct Evaluation {
+    /// The forecast scores.
+    #[serde(flatten)]
+    pub report: Report,
+    /// The results by policy. Empty if nothing was simulated.
+    pub fleet: Vec<FleetRow>,
+    /// What was simulated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fleet_setup: Option<FleetSetup>,
+    /// Why nothing was simulated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fleet_skipped: Option<String>,
+}
+
+/// Returns the [`Report`] of [`evaluate`].
 pub fn replay(trace: &Trace, seed: u64, progress: &mut dyn FnMut(f64)) -> Report {
-    let mut recording = simulation::Recording::new(trace);
-    let scores = demand::evaluate(trace, seed, &mut |step, engine| {
-        recording.capture(step, engine);
-        progress(0.9 * step as f64 / trace.steps() as f64);
-    });
-    Report {
+    evaluate(trace, seed, progress).report
+}
+
+/// Replays `trace`. `seed` initialises the LSTM and chooses the simulated layouts, and `progress`
+/// receives the fraction completed. Program names and the order of the series affect no figure.
+pub fn evaluate(trace: &Trace, seed: u64, progress: &mut dyn FnMut(f64)) -> Evaluation {
+    let trace = &order::by_content(trace);
+    let steps = trace.steps() as f64;
+    let scores = demand::evaluate(trace, seed, &mut |step, _| progress(0.5 * step as f64 / steps));
+    let report = Report {
         series: trace.series.len(),
         series_scored: scores.series,
         step_seconds: trace.seconds(1),
         demand: scores.rows,
-        migration: recording.simulate(&mut |done| progress(0.9 + 0.1 * done)),
+        migration: Vec::new(),
         plots: scores.plots,
+    };
+    match Workload::new(trace) {
+        Ok(workload) => {
+            let Results { setup, fleet, migration } =
+                simulate(&workload, seed, &mut |done| progress(0.5 + 0.5 * done));
+            let report = Report { migration, ..report };
+            Evaluation { report, fleet, fleet_setup: Some(setup), fleet_skipped: None }
+        }
+        Err(cause) => {
+            Evaluation { report, fleet: Vec::new(), fleet_setup: None, fleet_skipped: Some(cause) }
+        }
     }
 }
 

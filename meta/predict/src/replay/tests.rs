@@ -1,9 +1,13 @@
 use std::{io::Write, time::Duration};
 
 use flate2::{Compression, write::GzEncoder};
-use proptest::prelude::*;
+use proptest::{prelude::*, test_runner::RngSeed};
+use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
-use super::*;
+use super::{
+    strategy::{Basis, Observer, Strategy},
+    *,
+};
 
 const HEADER: &str = "timestamp_s,program,metric,value";
 
@@ -116,6 +120,76 @@ fn forecasts_do_not_depend_on_later_samples() {
     let (original, changed) = (forecasts(&rhythms()), forecasts(&changed));
     assert_eq!(original[..62], changed[..62]);
     assert_ne!(original[62], changed[62]);
+}
+
+#[test]
+fn only_the_oracle_depends_on_later_samples() {
+    let mut changed = rhythms();
+    for series in &mut changed.series {
+        series.values[50..].fill(Some(5000.0));
+    }
+    let observers = [rhythms(), changed].map(|trace| {
+        let mut observer = Observer::new(&Workload::new(&trace).unwrap(), 1);
+        (0..50).for_each(|_| observer.observe());
+        observer
+    });
+    let is_same = |strategy| {
+        let [original, changed] =
+            observers.each_ref().map(|o| format!("{:?}", o.outlook(strategy)));
+        original == changed
+    };
+    assert!(Basis::ALL.map(Strategy::Reactive).into_iter().all(is_same));
+    assert!(is_same(Strategy::Predictive) && !is_same(Strategy::Oracle));
+}
+
+#[test]
+fn servers_are_sized_by_the_training_part() {
+    let mut grown = rhythms();
+    for series in &mut grown.series {
+        series.values[42..].fill(Some(5000.0));
+    }
+    let fleet = evaluate(&grown, 1, &mut |_| ()).fleet;
+    assert!(fleet.iter().all(|row| row.overload_share > 0.99), "{fleet:?}");
+}
+
+/// Programs of unequal length and magnitude with gaps, which all cover steps 10 to 35. The first runs far longer.
+fn ragged(random: &mut StdRng) -> Trace {
+    let mut series = Vec::new();
+    for program in 0..random.random_range(2..6) {
+        let start = random.random_range(0..10);
+        let end = if program == 0 { 120 } else { random.random_range(36..50) };
+        let scale = random.random_range(1.0..100.0_f32);
+        for metric in ["read_ops", "write_ops"] {
+            let mut sample = || random.random_bool(0.9).then(|| scale * random.random::<f32>());
+            let values = (start..end).map(|_| sample()).collect();
+            series.push(Series {
+                program: program.to_string(),
+                metric: metric.into(),
+                start,
+                values,
+            });
+        }
+    }
+    Trace { step: Duration::from_mins(30), series }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 3, max_shrink_iters: 0, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn ragged_series_give_the_same_figures_under_any_names_and_order(seed: u64) {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut trace = ragged(&mut random);
+        let figures = |trace: &Trace| serde_json::to_value(evaluate(trace, 1, &mut |_| ())).unwrap();
+        let original = figures(&trace);
+        prop_assert_eq!(original["fleet"].as_array().unwrap().len(), 4);
+        prop_assert_eq!(&original["fleet_setup"]["volumes"], trace.series.len() / 2);
+        trace.series.shuffle(&mut random);
+        for series in &mut trace.series {
+            series.program = (9 - series.program.parse::<u8>().unwrap()).to_string();
+        }
+        prop_assert_eq!(figures(&trace), original);
+    }
 }
 
 proptest! {
