@@ -154,7 +154,7 @@ fn filling_server_is_reported_if_nothing_can_move() {
     let obstacles: [fn(&mut Model); 4] = [
         |model| model.log.state.migrations.homes.insert(segment(0).volume, Home::Anywhere),
         |model| {
-            model.log.state.servers.get_mut(&ServerId(4)).unwrap().topology.host = "host-2".into()
+            model.log.state.servers.get_mut(&ServerId(4)).unwrap().topology.host = "host-2".into();
         },
         |model| model.log.state.servers.get_mut(&SMALL).unwrap().topology.zone = "own".into(),
         |model| model.detector.set_load_map(Arc::new(load_map(&[0.45; 4], &[[0.0, 0.1]; 6]))),

@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::index::sample};
 
 use super::*;
 use crate::{
-    forecast::{Config, Engine},
+    forecast::{Config, Engine, View},
     planner::Demand,
 };
 
@@ -64,7 +64,7 @@ fn run(seed: u64) -> Vec<(usize, usize)> {
             continue;
         }
         let views: Vec<_> = (0..=VOLUMES as u64).map(|key| engine.view(key).unwrap()).collect();
-        let timeline = Timeline::predictive(1.0, None, views.iter().filter_map(|v| v.period()));
+        let timeline = Timeline::predictive(1.0, None, views.iter().filter_map(View::period));
         let mut loads = [0.0; 6];
         for ((volume, view), rate) in cluster.volumes.iter_mut().zip(&views).zip(rates) {
             let demand = Demand::of(view, HORIZON, SUSTAIN);

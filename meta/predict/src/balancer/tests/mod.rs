@@ -182,7 +182,7 @@ fn a_volume_whose_peak_exceeds_one_server_is_spread() {
 #[test]
 fn a_volume_of_ten_tebibytes_is_helped_within_the_default_budget() {
     let sets: Vec<_> = (0..10_240).map(|i| [i % 12, (i + 4) % 12, (i + 8) % 12]).collect();
-    let share = |index: usize| if index % 1_200 == 0 { 0.08 } else { 0.28 / 10_231.0 };
+    let share = |index: usize| if index.is_multiple_of(1_200) { 0.08 } else { 0.28 / 10_231.0 };
     let layout: Vec<_> = sets.iter().enumerate().map(|(i, set)| (&set[..], share(i))).collect();
     let volumes = vec![volume(daily(0, 30..38, 0.0, 130.0), &layout)];
     let mut cluster = Cluster { servers: servers(12), volumes };

@@ -95,7 +95,9 @@ fn capacity_follows_limits_caching_and_lasting_saturation() {
     {
         let estimates = learned(&[(phase, 9)]);
         assert_eq!(estimates[0].basis, basis);
-        estimates.into_iter().for_each(|estimate| assert_capacity(estimate, 0.0, 98.0..=102.0));
+        for estimate in estimates {
+            assert_capacity(estimate, 0.0, 98.0..=102.0);
+        }
     }
     let journalled = Requests { writes: 12.0, ..Requests::default() };
     let [secondary, _] = learned(&[(Second { requests: journalled, ..limited(0.0, 0.0) }, 200)]);
