@@ -314,6 +314,7 @@ fn work(
     let mut injector = Injector::new(cluster, layers, users, recorder);
     let lies = spec.nemesis == Nemesis::LyingDisks;
     let (mut trouble, settled) = (Vec::new(), AtomicBool::new(false));
+    let planners_turn = AtomicBool::new(spec.nemesis.migrates());
     let whole = std::thread::scope(|scope| {
         let load = scope.spawn(|| spec.workload.run(&context));
         let observers = [
@@ -330,10 +331,9 @@ fn work(
             // Start ignoring syncs only now, so that a power cut rolls back to a valid but stale state.
             injector.lie();
         }
-        let operator = || migrate(recorder, &endpoints, spec.seed, &stop);
+        let operator = || migrate(recorder, &endpoints, spec.seed, &planners_turn, &stop);
         let operator = spec.nemesis.migrates().then(|| scope.spawn(operator));
-        let planner =
-            scope.spawn(|| drive_planner(recorder, &endpoints, spec.nemesis.migrates(), &stop));
+        let planner = scope.spawn(|| drive_planner(recorder, &endpoints, &planners_turn, &stop));
         let coder = || encode_and_thaw(recorder, &endpoints, &stop);
         let coder = spec.nemesis.codes().then(|| scope.spawn(coder));
         let now = || Duration::from_nanos(recorder.now());

@@ -28,10 +28,13 @@ const PROBATION_MS: std::ops::Range<u64> = 500..2_000;
 const REVERSIBLE: [&str; 5] = ["planned", "copying", "verifying", "switching", "probation"];
 
 /// Runs migrations until `stop` is set. The last one may still be running then.
+///
+/// Each completed move sets `planners_turn`, and the next one waits until that is cleared.
 pub(crate) fn migrate(
     recorder: &Recorder,
     endpoints: &[String],
     seed: u64,
+    planners_turn: &AtomicBool,
     stop: &AtomicBool,
 ) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -40,13 +43,16 @@ pub(crate) fn migrate(
     runtime.block_on(async {
         let mut rolls_back = random.random::<bool>();
         while !stop.load(Ordering::Relaxed) {
-            if let Some(migration) = start(&cluster, &mut random).await {
+            if !planners_turn.load(Ordering::Relaxed)
+                && let Some(migration) = start(&cluster, &mut random).await
+            {
                 let (id, in_flight) = (migration.id, recorder.in_flight());
                 let text = format!("{KIND} the volume (migration {id})");
                 recorder.nemesis(Op::Fault, format!("{text}; {in_flight} in flight"));
                 let state = REVERSIBLE[random.random_range(0..REVERSIBLE.len())];
                 let last = follow(&cluster, migration, rolls_back.then_some(state), stop).await;
                 rolls_back = last.state == "done";
+                planners_turn.store(rolls_back, Ordering::Relaxed);
                 let states: Vec<_> = last.transitions.into_iter().map(|step| step.state).collect();
                 let (states, hits) = (states.join(" > "), last.segment_count);
                 recorder.nemesis(Op::Heal, format!("{END}{text}; {states}; {hits} hits"));

@@ -1,7 +1,8 @@
 //! Runs the planner in auto mode throughout a run, gives it cause to act, and counts its decisions.
 //!
 //! Request rates differ too much between machines to overload a server reliably. Instead, one chunkserver is too
-//! slow for the volume's SLO at any rate. The SLO comes and goes, so that replicas and primaries return to that server.
+//! slow for the volume's SLO at any rate. The planner and the operator take turns, because a volume has one migration
+//! at a time. The SLO applies only in the planner's turn, and the operator's moves return replicas to that server.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -17,31 +18,34 @@ use crate::{
 };
 
 /// The time that the slow server's devices add to each operation.
-pub(crate) const ADDED_LATENCY: Duration = Duration::from_millis(10);
-const SLO_P99: Duration = Duration::from_millis(8);
-/// Seconds with the SLO, and seconds of the whole cycle.
-const CYCLE: (u64, u64) = (7, 11);
+pub(crate) const ADDED_LATENCY: Duration = Duration::from_millis(5);
+const SLO_P99: Duration = Duration::from_millis(5);
+/// The planner's turn ends with its first copy, or after this long.
+const TURN_MAX: Duration = Duration::from_secs(20);
 const ACTOR: &str = "jepsen";
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STOP_ATTEMPTS: usize = 5;
 
-/// Keeps the planner in auto mode until `stop` is set. Sets the SLO only if the cluster `has_slow_server`.
+/// Keeps the planner in auto mode until `stop` is set. Clears `planners_turn` when its turn ends.
 pub(crate) fn drive_planner(
     recorder: &Recorder,
     endpoints: &[String],
-    has_slow_server: bool,
+    planners_turn: &AtomicBool,
     stop: &AtomicBool,
 ) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let cluster = Cluster::builder().endpoints(endpoints).timeout(CALL_TIMEOUT).build()?;
     runtime.block_on(async {
-        let (begun, mut counted) = (Instant::now(), DecisionsOf::default());
+        let (mut turn_began, mut counted) = (Instant::now(), DecisionsOf::default());
         let (mut is_on, mut has_slo, mut last_id) = (false, false, 0);
         // Failures are routine under faults. The next poll repeats the call.
         while !stop.load(Ordering::Relaxed) {
             is_on = is_on || set_mode(&cluster, "auto").await;
-            let wants_slo = has_slow_server && begun.elapsed().as_secs() % CYCLE.1 < CYCLE.0;
+            let wants_slo = planners_turn.load(Ordering::Relaxed);
+            if !wants_slo {
+                turn_began = Instant::now();
+            }
             if wants_slo != has_slo && set_slo(&cluster, wants_slo).await {
                 has_slo = wants_slo;
             }
@@ -52,7 +56,7 @@ pub(crate) fn drive_planner(
                 drop(cluster.unpin_volume(request).await);
             }
             let listed = cluster.list_decisions(rpc::Empty {}).await.unwrap_or_default().decisions;
-            let before = last_id;
+            let (before, copies) = (last_id, counted.copies);
             for decision in listed.iter().filter(|d| d.id > before && d.state == "started") {
                 counted.handovers += usize::from(decision.migration.is_none());
                 counted.copies += usize::from(decision.migration.is_some());
@@ -60,6 +64,9 @@ pub(crate) fn drive_planner(
             }
             if last_id > before {
                 recorder.nemesis(Op::State, counted.to_string());
+            }
+            if wants_slo && (counted.copies > copies || turn_began.elapsed() > TURN_MAX) {
+                planners_turn.store(false, Ordering::Relaxed);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
