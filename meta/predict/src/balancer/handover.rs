@@ -64,7 +64,12 @@ pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) {
         draft.apply(key, offer.to, overload).destinations = destinations;
     }
     let relief = (peak - goal.peak(&draft.table, server)) / draft.table.limit(server);
+    // A measured overload is no forecast error, so any relief that ends it is enough.
+    let ends_measured_overload = draft.timeline().period().is_none()
+        && peak > draft.table.limit(server)
+        && !goal.exceeds(&draft.table, server, 1.0);
     let is_worthwhile = relief >= RELIEF_MIN
+        || ends_measured_overload
         || total >= GAIN_ENOUGH * draft.timeline().step_seconds as f32
         || draft.handovers == draft.policy.handovers && total > 0.0 && first == 0;
     if !is_worthwhile {

@@ -293,6 +293,18 @@ fn measured_load_alone_leads_to_reactive_handovers() {
     assert_eq!(plan(&cluster, &timeline, &policy).proposals[0].reason, Reason::Reactive);
 }
 
+#[test]
+fn a_small_handover_is_made_only_if_it_ends_a_measured_overload() {
+    let timeline = Timeline::reactive(10.0);
+    let proposals = |reads| {
+        let layout = [(&[0][..], 0.97), (&[0, 1][..], 0.03)];
+        let volumes = vec![volume(timeline.steady(reads, 0.0), &layout)];
+        let policy = Policy { migrations: 0, ..policy() };
+        plan(&Cluster { servers: servers(2), volumes }, &timeline, &policy).proposals.len()
+    };
+    assert_eq!([proposals(81.0), proposals(84.0)], [1, 0]);
+}
+
 fn random_cluster(seed: u64) -> Cluster {
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster { servers: servers(random.random_range(3..12)), volumes: Vec::new() };
