@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidewater_proto::feature_level::SEGMENT_PLANNING;
 use tokio::{sync::broadcast::error::RecvError, task::JoinError};
 
 use super::{
@@ -166,7 +167,9 @@ impl Worker {
         let mut models = predictor.models();
         models.forecast();
         let commands = plan(node, &mut models, self.tenure.continues(node) && !is_stale);
-        if !models.volumes.is_empty() && self.saved.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
+        let may_save = node.live.read().state.feature_level() >= SEGMENT_PLANNING;
+        let is_due = self.saved.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL);
+        if may_save && is_due && !models.volumes.is_empty() {
             self.saved = Some(Instant::now());
             let shares = models.volumes.iter().map(|(id, v)| (id.0, v.profile.shares.clone()));
             let capacities = lock(&predictor.monitor).gauges.capacities.clone();
