@@ -14,6 +14,11 @@ use crate::planner::Hold;
 pub(super) const RELIEVED: f32 = 0.85;
 /// The gain, in steps at saturation, that a server's copies must reach together.
 pub(super) const GAIN_MIN: f32 = 0.6;
+/// Together they must also lower the overload by this share of the limit. A token move would only put its volume
+/// into cooldown.
+const RELIEF_MIN: f32 = 0.1;
+/// This many are exempt, because a large and evenly loaded volume needs several migrations.
+const MANY_REPLICAS: usize = 32;
 /// The most replicas that one migration replaces.
 const REPLICAS_MAX: usize = 512;
 /// Segments that gain less per byte than this share of the best one stay.
@@ -101,7 +106,13 @@ pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) -
     if first == draft.journal.len() {
         return assessed;
     }
-    if gain < GAIN_MIN * draft.timeline().step_seconds as f32 + own_load(draft, first) {
+    let row = draft.table.row(source);
+    let relief = overload.utilisation - highest(overload.window.slots().map(|slot| row[slot]));
+    let is_noticeable = relief >= RELIEF_MIN * draft.table.limit(source)
+        || draft.journal.len() - first >= MANY_REPLICAS
+        || draft.table.strained(source).is_some();
+    let due = GAIN_MIN * draft.timeline().step_seconds as f32 + own_load(draft, first);
+    if gain < due || !is_noticeable {
         draft.defer(first, Hold::NoPayback);
         draft.undo(first);
     } else if !is_due(draft, first, overload, goal, &before) {

@@ -143,6 +143,15 @@ fn write_load_counts_on_every_replica_and_only_hot_segments_are_copied() {
 }
 
 #[test]
+fn a_light_neighbour_of_an_overload_is_not_copied() {
+    let volumes = vec![
+        volume(daily(0, 20..30, 150.0, 0.0), &[(&[0], 1.0)]),
+        volume(daily(0, 20..30, 0.0, 5.0), &[(&[0], 1.0)]),
+    ];
+    assert_eq!(round(&mut Cluster { servers: servers(3), volumes }).proposals, []);
+}
+
+#[test]
 fn request_size_counts() {
     let mut cluster = colliding(20.0, 0.0, 0);
     cluster.servers.iter_mut().for_each(|server| server.cost.byte = 2e-8);
