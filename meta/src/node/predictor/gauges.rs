@@ -48,6 +48,12 @@ impl Gauge {
         self.usage.requests.utilisation(self.estimate.cost)
     }
 
+    /// The same, or the measured utilisation of an overloaded server if that is higher.
+    pub(super) fn present(&self) -> f32 {
+        let measured = self.estimate.utilisation.filter(|_| self.overloaded_ms > 0);
+        self.explained().max(measured.unwrap_or(0.0))
+    }
+
     /// The utilisation that running copies cause.
     pub(super) fn background(&self) -> f32 {
         let measured = self.estimate.utilisation.filter(|_| self.usage.is_copying);

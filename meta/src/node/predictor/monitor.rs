@@ -78,7 +78,7 @@ impl Monitor {
         let policy = policy.filter(|_| self.gauges.servers.values().any(is_overloaded));
         let is_surprise = |(id, gauge): (&ServerId, &Gauge)| {
             let forecast = self.forecast.servers.get(id);
-            gauge.explained() > forecast.map_or(0.0, |(outlook, _)| outlook.peak) + SURPRISE
+            gauge.present() > forecast.map_or(0.0, |(outlook, _)| outlook.peak) + SURPRISE
         };
         if policy.is_none() && !self.gauges.servers.iter().any(is_surprise) {
             return reaction;
@@ -106,11 +106,10 @@ impl Monitor {
         reaction
     }
 
-    /// Stores the planning loop's forecast, and returns it for publishing.
+    /// Stores the planning loop's forecast. Returns it for publishing, raised to the servers' present load.
     pub(super) fn set_forecast(&mut self, map: LoadMap) -> Arc<LoadMap> {
-        self.generation += 1;
-        self.forecast = Arc::new(LoadMap { generation: self.generation, ..map });
-        Arc::clone(&self.forecast)
+        self.forecast = Arc::new(map);
+        self.with_present_load(Input::default())
     }
 
     fn activity<'a>(
@@ -159,7 +158,7 @@ impl Monitor {
         let server = |(&id, gauge): (&ServerId, &Gauge)| {
             let unknown = Outlook { peak: 0.0, limit: gauge.limit };
             let outlook = self.forecast.servers.get(&id).map_or(unknown, |(outlook, _)| *outlook);
-            let peak = outlook.peak.max(gauge.explained());
+            let peak = outlook.peak.max(gauge.present());
             (id, (Outlook { peak, ..outlook }, gauge.estimate.cost))
         };
         let servers: BTreeMap<_, _> = self.gauges.servers.iter().map(server).collect();

@@ -11,6 +11,7 @@ use super::{
     monitor::Monitor, round::Round, sample::Sampler,
 };
 use crate::{
+    health::load_map::LoadMap,
     node::live::{Live, View},
     schedule::migration::tests::Model,
     state::{
@@ -239,6 +240,15 @@ fn an_overloaded_server_sheds_primaries_without_a_forecast_and_the_gain_is_recor
     }
     let Day { prevented, handovers, overloaded_ms, bytes, .. } = site.today();
     assert_eq!((prevented, handovers, overloaded_ms, bytes), (2, 4, 2_000, 0));
+}
+
+#[test]
+fn a_forecast_that_misses_a_present_overload_is_published_with_it() {
+    let mut site = Site::new(Mode::Off, 9);
+    site.step(PEAK, None);
+    let forecast = LoadMap::clone(&site.monitor.forecast);
+    assert!(forecast.servers[&ServerId(1)].0.peak < 0.1);
+    assert!(site.monitor.set_forecast(forecast).servers[&ServerId(1)].0.peak >= 1.0);
 }
 
 #[test]
