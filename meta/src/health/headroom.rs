@@ -175,8 +175,8 @@ impl Headroom {
         }
         let (load, peak) = (self.load(segment, part, to), self.peak_with(segment, part, to));
         if load <= NEGLIGIBLE {
-            // Negligible loads add up.
-            return load <= IDLE || peak <= EXCEPTION_MAX;
+            // Negligible loads add up. An idle segment may be used at any time, so no overloaded server gets one.
+            return peak <= if load <= IDLE { 1.0 } else { EXCEPTION_MAX };
         }
         let cost = |server| self.utilization(segment, part, server);
         let known = from.filter(|&from| self.limit(from).is_some());
@@ -226,7 +226,8 @@ pub(crate) mod tests {
             ("nears the limit", &[2.0, 0.75], 0.1, false, false),
             ("negligible", &[0.0, 0.7], 0.0005, true, true),
             ("negligible, near the limit", &[0.0, 0.9], 0.0005, false, false),
-            ("idle", &[0.0, 2.0], 0.0, true, true),
+            ("idle", &[0.0, 0.95], 0.0, true, true),
+            ("idle, above the limit", &[0.0, 1.1], 0.0, false, false),
             ("receiver without a forecast", &[0.3], 0.1, false, false),
             ("no forecast", &[], 0.1, true, true),
         ] {
