@@ -35,8 +35,15 @@ pub const SLO: Duration = Duration::from_millis(500);
 pub const PROGRAMS_MAX: usize = HOMES.len();
 
 const SEGMENT_BYTES: u64 = VOLUME_BYTES / SEGMENTS as u64;
-const MIX: Mix =
-    Mix { hot_start: (VOLUME_BYTES - SEGMENT_BYTES) as usize, hot_share: 0.9, write_every: 40 };
+/// A client repeats an unanswered request about once a second. The requests of two programs must therefore number
+/// well under [`IOPS`], or the repeats alone keep an overloaded server saturated.
+const SLOTS: usize = 20;
+const MIX: Mix = Mix {
+    hot_start: (VOLUME_BYTES - SEGMENT_BYTES) as usize,
+    hot_share: 0.9,
+    write_every: 40,
+    slots: SLOTS,
+};
 /// The chunkservers of each program's hot segment at the start, with the primary first.
 const HOMES: [[usize; 3]; 10] = [
     [3, 4, 0],

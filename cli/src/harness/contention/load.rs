@@ -25,8 +25,6 @@ use crate::{
 const CHUNK: usize = 1 << 20;
 const TABLE_BYTES: usize = VOLUME_BYTES as usize - CHUNK;
 const READ_BYTES: usize = 32 << 10;
-/// Requests in flight per program. A request that is due while all are in use is dropped.
-const SLOTS: usize = 64;
 const DESTAGE_WAIT: Duration = Duration::from_secs(4);
 const IO_LIMIT: Duration = Duration::from_mins(1);
 
@@ -39,10 +37,12 @@ pub(super) struct Mix {
     pub(super) hot_share: f64,
     /// One request in this many writes to the log, and half as many read it.
     pub(super) write_every: u64,
+    /// Requests in flight. A request that is due while all are in use is dropped.
+    pub(super) slots: usize,
 }
 
 impl Mix {
-    const EVEN: Self = Self { hot_start: 0, hot_share: 0.0, write_every: 10 };
+    const EVEN: Self = Self { hot_start: 0, hot_share: 0.0, write_every: 10, slots: 64 };
 
     fn table_offset(self, random: &mut StdRng) -> usize {
         let start = if random.random_bool(self.hot_share) { self.hot_start } else { 0 };
@@ -223,8 +223,8 @@ async fn open_and_fill(
 
 impl Client {
     async fn run(self: Arc<Self>, begun: Instant, step_length: Duration) {
-        let (release, mut free) = mpsc::channel(SLOTS);
-        for block in 0..SLOTS {
+        let (release, mut free) = mpsc::channel(self.mix.slots);
+        for block in 0..self.mix.slots {
             release.try_send(Slot { block, version: 0 }).expect("the channel has room for all");
         }
         let (mut random, mut due) = (StdRng::seed_from_u64(!self.seed), Duration::ZERO);
