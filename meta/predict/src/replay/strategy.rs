@@ -67,7 +67,9 @@ impl Observer {
     pub(super) fn observe(&mut self) {
         let round = self.observed;
         // A volume's history starts with its first request.
-        for (volume, _) in self.volumes.iter().enumerate().filter(|(_, v)| v[round] != [0.0; 2]) {
+        for (volume, _) in
+            self.volumes.iter().enumerate().filter(|(_, v)| v[round][0] + v[round][1] > 0.0)
+        {
             for key in keys(volume) {
                 self.engine.track(key, [None; INDICATORS]);
             }
