@@ -107,6 +107,9 @@ enum Noun {
     /// Back up volumes to a directory or S3, and restore them
     #[command(subcommand)]
     Backup(backup::Verb),
+    /// List and cancel long operations
+    #[command(subcommand)]
+    Job(crate::commands::job::Verb),
     /// Inspect, pause and roll back volume migrations
     #[command(subcommand)]
     Migration(migration::Verb),
@@ -300,6 +303,7 @@ fn run_verb(global: &Global, noun: Noun) -> Result<(), Failure> {
             Noun::Backup(verb) => Box::pin(backup::run(&context, verb)).await,
             Noun::Attach(verb) => attach::run(&context, verb).await,
             Noun::Event(verb) => event::run(&context, verb).await,
+            Noun::Job(verb) => crate::commands::job::run(&context, verb).await,
             Noun::Migration(verb) => migration::run(&context, verb).await,
             Noun::Snapshot(verb) => snapshot::run(&context, verb).await,
             Noun::Telemetry(noun) => telemetry::run(&context, noun).await,

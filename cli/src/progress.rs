@@ -28,6 +28,11 @@ impl Progress {
         Self { task, bar, last_line: Cell::new(Instant::now()) }
     }
 
+    /// Reports that `done` of `total` units are complete.
+    pub(crate) fn set_part(&self, done: u64, total: u64) {
+        self.set(done as f64 / total.max(1) as f64);
+    }
+
     /// Reports the completed fraction, from 0 to 1.
     pub(crate) fn set(&self, done: f64) {
         if let Some(bar) = &self.bar {

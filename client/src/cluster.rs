@@ -2,9 +2,13 @@
 
 mod erasure;
 mod failover;
+mod flatten;
+mod import;
+mod jobs;
 mod maintenance;
 mod migration;
 mod predict;
+mod rollback;
 pub(crate) mod snapshot;
 mod space;
 mod telemetry;

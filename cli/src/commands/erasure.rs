@@ -210,8 +210,8 @@ async fn wait(
     mut current: rpc::CodingStatus,
 ) -> Result<rpc::CodingStatus, Failure> {
     let (progress, total) = (Progress::start(task.name()), task.remaining(&current));
-    let name = current.volume.clone();
-    let hint = format!("{} continues; see `tidewater volume show {name}`", task.name());
+    let (name, cancelled) = (current.volume.clone(), current.cancelled_revision);
+    let hint = format!("{} continues; see `tidewater job list`", task.name());
     let work =
         |s: &rpc::CodingStatus| (task.remaining(s), s.bases, s.coded_bytes, s.fragment_bytes);
     let (mut advanced, mut has_warned) = (Instant::now(), false);
@@ -224,6 +224,9 @@ async fn wait(
             Err(error) if error.is_transient() && !is_stalled => continue,
             Err(error) => return Err(Failure::from(error).hint(hint)),
         };
+        if current.cancelled_revision != cancelled {
+            return Err(Failure::new(Code::Conflict, format!("{} was cancelled", task.name())));
+        }
         let obstacle = task.obstacle(&current);
         if work(&current) != before {
             advanced = Instant::now();

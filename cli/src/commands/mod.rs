@@ -12,6 +12,7 @@ mod erasure;
 pub(crate) mod event;
 pub(crate) mod failover;
 pub(crate) mod health;
+pub(crate) mod job;
 mod maintenance;
 pub(crate) mod migration;
 pub(crate) mod node;

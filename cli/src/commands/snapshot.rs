@@ -1,17 +1,18 @@
 //! `tidewater snapshot` and `tidewater volume flatten`: snapshots, their schedules and clones.
 
-use std::{io::IsTerminal as _, time::Duration};
+use std::time::Duration;
 
 use clap::Subcommand;
 use serde::Serialize;
-use tidewater_client::{SnapshotError, gateway::GatewayError};
+use tidewater_client::{Kind, MetaCode, SnapshotError, gateway::GatewayError};
 use tidewater_proto::rpc;
 
 use crate::{
     commands::{ConfirmArgs, Context, volume},
     failure::{Code, Failure},
     output::{Item, Sizes, time},
-    units::{ByteSize, Span},
+    progress::Progress,
+    units::Span,
 };
 
 /// `VOLUME@NAME`. A volume name may contain `@`, but a snapshot name may not.
@@ -81,6 +82,9 @@ pub(crate) enum Verb {
         /// The snapshot to restore
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: Label,
+        /// Keep no copy of the overwritten data: needs less space, but cannot be cancelled
+        #[arg(long)]
+        no_undo: bool,
         #[command(flatten)]
         confirmation: ConfirmArgs,
     },
@@ -125,6 +129,20 @@ impl From<SnapshotError> for Failure {
             SnapshotError::Meta(error) => error.into(),
             SnapshotError::Open(error) => GatewayError::Open(error).into(),
             SnapshotError::Io(error) => error.into(),
+            SnapshotError::Cancelled => Self::new(Code::Conflict, error.to_string())
+                .hint("`tidewater job list` and `tidewater event list` show what happened"),
+            SnapshotError::NotRolledBack(ref cause) => {
+                Self { message: error.to_string(), ..cause.clone().into() }
+            }
+            SnapshotError::Unfinished(cause) => {
+                let cause = Self::from(*cause);
+                let message = format!(
+                    "the rollback is unfinished, and the volume cannot be attached: {cause}"
+                );
+                Self::new(cause.code, message).hint(
+                    "repeat the command, or see `tidewater job list` and `tidewater job cancel --help`",
+                )
+            }
             other => anyhow::Error::from(other).into(),
         }
     }
@@ -163,17 +181,13 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
                 ranges.iter().map(|r| RangeView { offset: r.start, bytes: r.end - r.start });
             output.list(&views.collect::<Vec<_>>())
         }
-        Verb::Rollback { snapshot, confirmation } => {
+        Verb::Rollback { snapshot, no_undo, confirmation } => {
             let found = cluster.get_snapshot(snapshot.clone().into()).await?;
             let Label { volume, name } = snapshot;
             let since = time(found.created_ms);
             let question = format!("Discard all changes to volume {volume} since {since}?");
             confirmation.confirm(&question, &volume)?;
-            let mut progress = Progress::default();
-            cluster
-                .roll_back_volume(&volume, &name, |done, total| progress.show(done, total))
-                .await?;
-            drop(progress);
+            roll_back(context, &volume, &name, no_undo).await?;
             output.done()
         }
         Verb::Clone { snapshot: Label { volume, name: snapshot }, name } => {
@@ -184,9 +198,32 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     }
 }
 
+async fn roll_back(
+    context: &Context,
+    volume: &str,
+    name: &str,
+    no_undo: bool,
+) -> Result<(), Failure> {
+    let progress = Progress::start("rolling back");
+    let show = |done, total| progress.set_part(done, total);
+    if no_undo {
+        return Ok(context.cluster.roll_back_volume_without_undo(volume, name, show).await?);
+    }
+    context.cluster.roll_back_volume(volume, name, show).await.map_err(|error| match &error {
+        SnapshotError::Meta(refusal)
+            if refusal.code == MetaCode::NoRoom || refusal.message.contains("not enough space") =>
+        {
+            Failure::from(error).hint("--no-undo needs less space, but cannot be cancelled")
+        }
+        SnapshotError::NotRolledBack(cause) if cause.kind == Kind::Corrupt => Failure::from(error)
+            .hint("if the damage is in the live volume, use --no-undo; otherwise choose another snapshot"),
+        _ => error.into(),
+    })
+}
+
 pub(super) async fn flatten(context: &Context, name: &str) -> Result<(), Failure> {
-    let mut progress = Progress::default();
-    context.cluster.flatten_volume(name, |done, total| progress.show(done, total)).await?;
+    let progress = Progress::start("flattening");
+    context.cluster.flatten_volume(name, |done, total| progress.set_part(done, total)).await?;
     drop(progress);
     volume::show(context, &volume::get(context, name).await?)
 }
@@ -214,31 +251,6 @@ async fn schedule(context: &Context, verb: ScheduleVerb) -> Result<(), Failure> 
 
 fn list(context: &Context, reply: rpc::ListSnapshotsReply) -> Result<(), Failure> {
     context.output.list(&reply.snapshots.into_iter().map(SnapshotView::from).collect::<Vec<_>>())
-}
-
-/// A progress line on a terminal's standard error.
-#[derive(Default)]
-struct Progress {
-    percent: Option<u64>,
-}
-
-impl Progress {
-    fn show(&mut self, done: u64, total: u64) {
-        let percent = Some(done * 100 / total.max(1));
-        if std::io::stderr().is_terminal()
-            && std::mem::replace(&mut self.percent, percent) != percent
-        {
-            eprint!("\r{} of {}\x1b[K", ByteSize(done), ByteSize(total));
-        }
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if self.percent.is_some() {
-            eprintln!();
-        }
-    }
 }
 
 #[derive(Serialize)]

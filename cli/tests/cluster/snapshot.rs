@@ -2,6 +2,7 @@
 
 mod database;
 mod faults;
+pub(crate) mod jobs;
 
 use std::{fs, os::unix::fs::FileExt as _, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Snapshots and clones. Comparing, rolling back and flattening run in the client, over the data plane.
+//! Snapshots and clones. Comparisons run in the client, over the data plane.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -10,12 +10,10 @@ use tidewater_proto::{
 };
 
 use super::Cluster;
-use crate::{
-    BlockDevice as _, BlockDeviceExt as _, BlockError, CloseError, Open, OpenError, Volume,
-};
+use crate::{BlockDevice as _, BlockError, CloseError, Open, OpenError, Volume};
 
 /// Segments queried, or chunks restored, at a time.
-const PARALLEL: usize = 16;
+pub(super) const PARALLEL: usize = 16;
 
 super::service_calls! {
     snapshots_client::SnapshotsClient:
@@ -49,6 +47,15 @@ pub enum SnapshotError {
     /// The operation succeeded, but its attachment was not released.
     #[error(transparent)]
     Close(#[from] CloseError),
+    /// The job was cancelled, another client took it over, or its attachment expired.
+    #[error("the job was cancelled or taken over, or its attachment expired")]
+    Cancelled,
+    /// A rollback failed, and the volume has the contents that it had before.
+    #[error("the rollback failed, and the volume is unchanged: {0}")]
+    NotRolledBack(BlockError),
+    /// A rollback, or its cancellation, stopped midway. The volume refuses attachments until one of them finishes.
+    #[error("the rollback is unfinished, and the volume cannot be attached: {0}")]
+    Unfinished(Box<SnapshotError>),
 }
 
 /// The space that a volume's snapshots hold on each replica, counted in chunks.
@@ -65,12 +72,12 @@ pub struct SnapshotUsage {
     pub stored_bytes: u64,
 }
 
-fn conflict(message: String) -> SnapshotError {
+pub(super) fn conflict(message: String) -> SnapshotError {
     MetaError { code: MetaCode::Conflict, message }.into()
 }
 
 /// Closes `volume`, even after an error: a leaked attachment would block the volume's deletion.
-async fn closing<T>(
+pub(super) async fn closing<T>(
     volume: &Volume,
     work: impl Future<Output = Result<T, SnapshotError>>,
 ) -> Result<T, SnapshotError> {
@@ -82,7 +89,7 @@ async fn closing<T>(
 }
 
 /// The marked chunks of a segment, numbered within the volume. See `LocalVolume::map_segment`.
-async fn marked_chunks(
+pub(super) async fn marked_chunks(
     volume: &Volume,
     segment: u32,
     of: Option<&rpc::Snapshot>,
@@ -102,22 +109,6 @@ async fn marked_chunks(
             Ok(chunks)
         })
         .await
-}
-
-/// Makes one chunk of `volume` equal to the snapshot, which ends earlier if the volume has grown since.
-async fn restore_chunk(volume: &Volume, snapshot: &Volume, chunk: u64) -> Result<(), BlockError> {
-    let start = chunk * CHUNK_BYTES;
-    let end = (start + CHUNK_BYTES).min(volume.info().size_bytes);
-    let mut data = vec![0; (end - start) as usize];
-    let within = snapshot.info().size_bytes.clamp(start, end) - start;
-    if within > 0 {
-        snapshot.read_into(start, &mut data[..within as usize]).await?;
-    }
-    if data.iter().all(|&byte| byte == 0) {
-        volume.discard(start..end).await
-    } else {
-        volume.write_at(start, data).await
-    }
 }
 
 impl Cluster {
@@ -224,89 +215,15 @@ impl Cluster {
         closing(opened, add_up).await
     }
 
-    /// Makes a volume's contents equal to one of its snapshots. Later snapshots are kept. `progress` receives the
-    /// bytes restored so far and the total.
-    ///
-    /// Once started, the rollback must finish before the volume can be attached again. If it fails or is
-    /// cancelled, call this method again.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the volume is attached, a segment is unavailable, or there is no space to preserve the
-    /// overwritten chunks for later snapshots.
-    pub async fn roll_back_volume(
-        &self,
-        volume: &str,
-        snapshot: &str,
-        mut progress: impl FnMut(u64, u64),
-    ) -> Result<(), SnapshotError> {
-        let target = self.readable(volume, snapshot).await?;
-        let reader = self.tool("rollback").take_over_own().snapshot(snapshot);
-        let source = self.volume(volume).open(reader).await?;
-        let restore = async {
-            let writer = Open::exclusive().program("tidewater", "rollback").roll_back_to(snapshot);
-            let opened = self.volume(volume).open(writer).await?;
-            let copy = async {
-                let chunks = self.changed_chunks(&opened, None, &target).await?;
-                let (mut done, total) = (0, chunks.len() as u64 * CHUNK_BYTES);
-                let copies =
-                    stream::iter(chunks).map(|chunk| restore_chunk(&opened, &source, chunk));
-                let mut copies = copies.buffer_unordered(PARALLEL);
-                while copies.try_next().await?.is_some() {
-                    done += CHUNK_BYTES;
-                    progress(done, total);
-                }
-                opened.flush().await?;
-                self.finish(&opened, true).await
-            };
-            closing(&opened, copy).await
-        };
-        closing(&source, restore).await
-    }
-
-    /// Copies all inherited data into a clone and removes its link to the parent snapshot. The clone may stay in
-    /// use. `progress` receives the bytes of the volume processed so far and the total.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the volume is not a clone or has snapshots, a segment is unavailable, or space runs out. The
-    /// volume then remains a clone, and the call can be repeated.
-    pub async fn flatten_volume(
-        &self,
-        volume: &str,
-        mut progress: impl FnMut(u64, u64),
-    ) -> Result<(), SnapshotError> {
-        let row = self.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await?;
-        if row.parent.is_empty() {
-            return Err(conflict(format!("volume {volume:?} is not a clone")));
-        }
-        let request = rpc::ListSnapshotsRequest { volume: volume.to_owned() };
-        if !self.list_snapshots(request).await?.snapshots.is_empty() {
-            return Err(conflict(format!(
-                "delete the snapshots of {volume:?} before flattening it"
-            )));
-        }
-        let reader = Open::read_only().program("tidewater", "flatten").take_over_own();
-        let opened = self.volume(volume).open(reader).await?;
-        let copy = async {
-            let size = opened.info().size_bytes;
-            for segment in 0..size.div_ceil(row.segment_bytes) {
-                let index = segment as u32;
-                opened
-                    .in_session(move |local| async move { local.copy_up_segment(index).await })
-                    .await?;
-                progress(((segment + 1) * row.segment_bytes).min(size), size);
-            }
-            self.finish(&opened, false).await
-        };
-        closing(&opened, copy).await
-    }
-
-    fn tool(&self, name: &str) -> Open {
+    pub(super) fn tool(&self, name: &str) -> Open {
         Open::read_only().program("tidewater", name).io_timeout(self.patience.total)
     }
 
-    async fn readable(&self, volume: &str, name: &str) -> Result<rpc::Snapshot, SnapshotError> {
+    pub(super) async fn readable(
+        &self,
+        volume: &str,
+        name: &str,
+    ) -> Result<rpc::Snapshot, SnapshotError> {
         let request = rpc::SnapshotRequest { volume: volume.to_owned(), name: name.to_owned() };
         let snapshot = self.get_snapshot(request).await?;
         if snapshot.state() == rpc::SnapshotState::Ready {
@@ -316,22 +233,10 @@ impl Cluster {
         }
     }
 
-    async fn finish(&self, volume: &Volume, is_rollback: bool) -> Result<(), SnapshotError> {
-        let session = volume.in_session(|local| async move { Ok(local.session_id().0) }).await?;
-        let call = |channel| async move {
-            let mut client = rpc::snapshots_client::SnapshotsClient::new(channel);
-            let request = rpc::AttachmentRequest { session };
-            if is_rollback {
-                client.finish_rollback(request).await
-            } else {
-                client.finish_flatten(request).await
-            }
-        };
-        self.meta.call_service(self.patience, call).await?;
-        Ok(())
-    }
-
-    async fn placed_segments(&self, volume: &Volume) -> Result<Vec<rpc::Segment>, SnapshotError> {
+    pub(super) async fn placed_segments(
+        &self,
+        volume: &Volume,
+    ) -> Result<Vec<rpc::Segment>, SnapshotError> {
         let volume = volume.in_session(|local| async move { Ok(local.id().0) }).await?;
         let mut all: Vec<rpc::Segment> = Vec::new();
         loop {

@@ -83,6 +83,8 @@ pub(crate) struct Detector {
     /// Every meta node forecasts, so both forecasts stay valid when this node becomes the leader.
     headroom: Headroom,
     space_map: Arc<SpaceMap>,
+    /// The space that jobs other than migrations have yet to fill.
+    reserved: BTreeMap<ServerId, u64>,
 }
 
 impl Detector {
@@ -99,7 +101,17 @@ impl Detector {
             latencies: BTreeMap::new(),
             headroom: Headroom::default(),
             space_map: Arc::default(),
+            reserved: BTreeMap::new(),
         }
+    }
+
+    pub(crate) fn set_reserved(&mut self, reserved: BTreeMap<ServerId, u64>) {
+        self.reserved = reserved;
+    }
+
+    /// The bytes on `server` that jobs other than migrations have yet to fill.
+    pub(crate) fn reserved(&self, server: ServerId) -> u64 {
+        self.reserved.get(&server).copied().unwrap_or_default()
     }
 
     /// Starts leadership in `term` and gives every server a full failure timeout. Idempotent within a term,

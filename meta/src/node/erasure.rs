@@ -56,7 +56,11 @@ fn plan(node: &Node, reviews: bool) -> Vec<Proposal> {
     if state.restoring().is_some() {
         return Vec::new();
     }
-    let candidates = fleet::candidates(state, &node.detector(), now);
+    let mut candidates = fleet::candidates(state, &node.detector(), now);
+    for candidate in &mut candidates {
+        let reserved = node.detector().reserved(candidate.server);
+        candidate.free_bytes = candidate.free_bytes.saturating_sub(reserved);
+    }
     if reviews {
         let is_coded = |segment| state.segment(segment).is_some_and(|r| !r.coding.is_empty());
         node.coding.lock().retain(|&segment, _| is_coded(segment));

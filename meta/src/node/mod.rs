@@ -8,6 +8,7 @@ mod erasure;
 pub(crate) mod failover;
 pub(crate) mod feed;
 pub(crate) mod group;
+pub(crate) mod jobs;
 mod leader;
 pub(crate) mod live;
 mod membership;
@@ -114,6 +115,7 @@ pub(crate) struct Node<G = Raft> {
     pub(crate) warnings: Warnings,
     pub(crate) peers: Arc<Peers>,
     pub(crate) snapshotter: snapshot::Snapshotter,
+    pub(crate) jobs: jobs::Jobs,
     pub(crate) telemetry: telemetry::Telemetry,
     pub(crate) predictor: predictor::Predictor,
     pub(crate) tiering: tiering::Tiering,
@@ -144,6 +146,7 @@ impl<G> Node<G> {
             closing: CancellationToken::new(),
             warnings: Warnings::default(),
             snapshotter: snapshot::Snapshotter::default(),
+            jobs: jobs::Jobs::default(),
             peers: Arc::default(),
             predictor: predictor::Predictor::default(),
             tiering: tiering::Tiering::default(),
@@ -284,6 +287,7 @@ impl MetaNode {
             (tokio::spawn(change_log::run(Arc::clone(&node))), "change log"),
             (tokio::spawn(placement::run(Arc::clone(&node))), "placement"),
             (tokio::spawn(snapshot::run(Arc::clone(&node))), "volume snapshots"),
+            (tokio::spawn(jobs::run(Arc::clone(&node))), "jobs"),
             (tokio::spawn(telemetry::run(Arc::clone(&node))), "telemetry"),
             (tokio::spawn(predictor::run(Arc::clone(&node))), "predictor"),
             (tokio::spawn(space::run(Arc::clone(&node))), "space forecast"),

@@ -8,6 +8,7 @@
 mod balance;
 pub(crate) mod erasure;
 pub(crate) mod failover;
+pub(crate) mod jobs;
 pub(crate) mod migration;
 pub(crate) mod placement;
 pub(crate) mod plan;

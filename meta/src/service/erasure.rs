@@ -9,17 +9,12 @@ use tidewater_proto::{
 use super::{failure::Failure, unary_service};
 use crate::{
     health::fleet,
-    node::Node,
+    node::{Node, jobs::Admission},
     schedule::{
         erasure::{placement::Pool, reports, status},
-        migration::request::usable_bytes,
+        jobs::JobId,
     },
-    state::{
-        command::Command,
-        erasure::Op,
-        outcome::Rejected,
-        rows::{ServerRow, VolumeRow},
-    },
+    state::{command::Command, erasure::Op, job, outcome::Rejected, rows::VolumeRow},
 };
 
 /// Maximum reports per request.
@@ -60,13 +55,25 @@ fn statuses(node: &Node, name: Option<&str>) -> Result<Vec<rpc::CodingStatus>, R
 }
 
 async fn change(node: &Node, volume: &str, op: Op) -> Result<rpc::CodingStatus, Failure> {
-    if matches!(op, Op::Thaw { .. } | Op::SetPolicy { policy: None, .. }) {
-        node.linearized().await?;
-        let (view, detector) = (node.live.read(), node.detector().clone());
-        if let Some(row) = view.state.volume_named(volume) {
-            let free_bytes = |server: &ServerRow| usable_bytes(server, &detector);
-            status::check_room_to_thaw(&view.state, row, &node.coding.lock(), free_bytes)?;
+    let admission = Admission::acquire(node).await?;
+    let row = node.live.read().state.volume_named(volume).cloned();
+    match (&op, &row) {
+        (Op::Thaw { .. } | Op::SetPolicy { policy: None, .. }, Some(row)) => {
+            admission.check(Some(&JobId::Thaw(row.id)), |sources, others| {
+                let records = sources.state.segments_of(row.id, 0).map(AsRef::as_ref);
+                sources.admit("thaw", &sources.thaw_growth(records).into(), others)
+            })?;
         }
+        (Op::Encode { .. }, Some(row)) => {
+            let own = JobId::Encode(row.id);
+            admission.check(Some(&own), |sources, others| sources.admit_encode(row, others))?;
+            // Otherwise the order would wait for the thaw, which may lack the space to finish.
+            match node.propose(Command::Job(job::Op::CancelThaw { volume: row.id })).await {
+                Ok(_) | Err(Failure::Rejected(_)) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+        _ => {}
     }
     node.propose(Command::Erasure(op)).await?;
     Ok(statuses(node, Some(volume))?.pop().unwrap_or_default())

@@ -10,7 +10,7 @@ use tidewater_proto::{
 
 use super::{failure::Failure, unary_service};
 use crate::{
-    node::Node,
+    node::{Node, jobs::Admission},
     schedule::migration::request::{self, Destination, Request},
     state::{
         State,
@@ -82,7 +82,7 @@ fn parse(state: &State, request: &rpc::StartMigrationRequest) -> Result<Request,
 }
 
 /// Waits until every chunkserver has either reported to this leader or been declared dead.
-pub(super) async fn await_heartbeats(node: &Node) {
+pub(crate) async fn await_heartbeats(node: &Node) {
     let is_pending = || {
         let (view, now) = (node.live.read(), node.now());
         let detector = node.detector();
@@ -121,6 +121,7 @@ async fn start_once(
     let parsed = parse(&node.live.read().state, request)?;
     await_heartbeats(node).await;
     crate::telemetry::refresh_sizes(node, parsed.spec.volume).await;
+    let _admission = Admission::acquire(node).await?;
     let start = plan(node, &parsed)?;
     {
         // Refuses an impossible request before it reaches the log.

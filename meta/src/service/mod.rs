@@ -8,6 +8,7 @@ mod consensus;
 mod erasure;
 mod failover;
 pub(crate) mod failure;
+mod jobs;
 mod lineage;
 mod maintenance;
 pub(crate) mod migration;
@@ -288,6 +289,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     let mut routes = Routes::builder();
     erasure::register(node, &mut routes);
     failover::register(node, &mut routes);
+    jobs::register(node, &mut routes);
     maintenance::register(node, &mut routes);
     migration::register(node, &mut routes);
     predict::register(node, &mut routes);

@@ -14,8 +14,8 @@ use crate::{
         detector::{Heartbeat, Liveness},
         fleet,
     },
-    node::Node,
-    schedule::migration::verification,
+    node::{Node, jobs::Admission},
+    schedule::{jobs::JobId, migration::verification},
     state::{
         apply::restore::is_awaited,
         command::{Command, RegisterServer, ReportCopies, UpdateServer},
@@ -205,8 +205,22 @@ pub(super) async fn set(
     let server = ServerId(request.server);
     let rpc::SetServerRequest { cordoned, draining, .. } = request;
     let update = UpdateServer { cordoned, draining, ..UpdateServer::of(server) };
+    let _admission =
+        if draining == Some(true) { Some(admit_drain(node, server).await?) } else { None };
     node.propose(Command::UpdateServer(update)).await?;
     Ok(rpc::Empty {})
+}
+
+async fn admit_drain(node: &Node, server: ServerId) -> Result<Admission<'_>, Failure> {
+    let admission = Admission::acquire(node).await?;
+    admission.check(Some(&JobId::Drain(server)), |sources, others| {
+        let row = sources.state.servers.get(&server).ok_or(Rejected::UnknownServer { server })?;
+        // Repair moves the replicas of a server that is down in any case.
+        let is_down = sources.detector.judge(server, sources.now).is_dead();
+        let bytes = if is_down { 0 } else { sources.used_bytes(row) };
+        sources.admit("drain", &sources.spread(others, Some(server), bytes, 1), others)
+    })?;
+    Ok(admission)
 }
 
 pub(super) async fn remove(

@@ -14,8 +14,10 @@ use super::{failure::Failure, unary_service};
 use crate::{
     node::{
         Node,
+        jobs::Admission,
         tiering::{Reports, orders},
     },
+    schedule::jobs::JobId,
     state::{
         State,
         command::Command,
@@ -194,10 +196,13 @@ async fn drain_device(
 ) -> Result<rpc::Empty, Failure> {
     let rpc::DrainDeviceRequest { server, device, cancel, actor } = request;
     let server = ServerId(server);
-    node.linearized().await?;
+    let admission = Admission::acquire(node).await?;
     if !cancel {
+        let own = JobId::DeviceDrain(server, device.clone());
+        let reserved = admission.check(Some(&own), |_, others| Ok(others.get(&server).copied()))?;
         let view = node.live.read();
         let (used, free) = node.tiering.lock().drain_space(&view.state, server, &device);
+        let free = free.saturating_sub(reserved.unwrap_or_default());
         let has_others = view.state.servers.get(&server).is_some_and(|row| row.devices.len() > 1);
         if has_others && used > free {
             let (used, free) = (used >> 20, free >> 20);

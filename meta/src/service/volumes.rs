@@ -15,7 +15,7 @@ use crate::{
 const REPLICAS_DEFAULT: u8 = 3;
 
 /// Proposes a change of a volume and answers with the volume.
-async fn change(node: &Node, command: Command) -> Result<rpc::Volume, Failure> {
+pub(super) async fn change(node: &Node, command: Command) -> Result<rpc::Volume, Failure> {
     let applied = node.propose(command).await?;
     let Applied::Volume(id) = applied else { return Err(Failure::Unexpected { applied }) };
     let view = node.live.read();
@@ -27,14 +27,17 @@ pub(super) async fn create(
     node: &Node,
     request: rpc::CreateVolumeRequest,
 ) -> Result<rpc::Volume, Failure> {
+    change(node, Command::CreateVolume(parse(request))).await
+}
+
+pub(super) fn parse(request: rpc::CreateVolumeRequest) -> CreateVolume {
     let durability = request.durability().into();
     let replicas = match request.replicas {
         0 => REPLICAS_DEFAULT,
         replicas => u8::try_from(replicas).unwrap_or(u8::MAX),
     };
     let (name, size_bytes) = (request.name, request.size_bytes);
-    let args = CreateVolume { name, size_bytes, replicas, durability };
-    change(node, Command::CreateVolume(args)).await
+    CreateVolume { name, size_bytes, replicas, durability }
 }
 
 pub(super) async fn list(

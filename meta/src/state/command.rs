@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    erasure, failover, migration, predict,
+    erasure, failover, job, migration, predict,
     rows::{AttachMode, Device, Holder, Instance, Topology, is_default},
     slo, snapshot, tiering,
 };
@@ -61,6 +61,7 @@ pub(crate) enum Command {
     SetReplicas { name: String, replicas: u8 },
     Batch(Vec<Command>),
     By { actor: String, command: Box<Command> },
+    Job(job::Op),
     Migration(migration::Op),
     Snapshot(snapshot::Op),
     Slo(slo::Op),
@@ -229,6 +230,7 @@ impl Command {
             Self::SetReplicas { .. } => DATA_SERVICES,
             Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),
             Self::By { command, .. } => command.required_level().max(DATA_SERVICES),
+            Self::Job(op) => op.required_level(),
             Self::Migration(op) => op.required_level(),
             Self::Snapshot(op) => op.required_level(),
             Self::Slo(op) => op.required_level(),
@@ -280,6 +282,7 @@ impl Command {
             Self::SetReplicas { .. } => "set-replicas",
             Self::Batch(_) => "batch",
             Self::By { command, .. } => command.name(),
+            Self::Job(_) => "job",
             Self::Migration(_) => "migration",
             Self::Snapshot(_) => "snapshot",
             Self::Slo(_) => "slo",

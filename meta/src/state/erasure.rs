@@ -126,6 +126,8 @@ pub(crate) struct Index {
     pub(crate) unsettled: BTreeSet<SegmentId>,
     /// Segments that have a base.
     pub(crate) coded: BTreeSet<SegmentId>,
+    /// Segments with an order to encode or to thaw.
+    pub(crate) ordered: BTreeSet<SegmentId>,
     /// Total number of bases.
     pub(crate) bases: u64,
     /// Total number of chunk-sized pieces in the fragments of built bases.
@@ -177,6 +179,9 @@ impl Index {
 
     pub(super) fn add(&mut self, record: &SegmentRecord) {
         let needs_repair = |fragment: &Fragment| fragment.damaged || fragment.replacement.is_some();
+        if record.coding.order.is_some() {
+            self.ordered.insert(record.segment);
+        }
         for base in &record.coding.bases {
             self.coded.insert(record.segment);
             self.bases += 1;
@@ -195,6 +200,7 @@ impl Index {
 
     pub(super) fn subtract(&mut self, record: &SegmentRecord) {
         self.coded.remove(&record.segment);
+        self.ordered.remove(&record.segment);
         self.unsettled.remove(&record.segment);
         for base in &record.coding.bases {
             self.bases -= 1;

@@ -7,6 +7,7 @@ pub(crate) mod command;
 pub(crate) mod erasure;
 pub(crate) mod failover;
 pub(crate) mod index;
+pub(crate) mod job;
 pub(crate) mod migration;
 pub(crate) mod outcome;
 pub(crate) mod predict;
@@ -75,6 +76,7 @@ pub(crate) struct State {
     /// Repeats the level from level 2 on. A level-1 release accepts any value in `level` and would then apply
     /// commands differently from its peers, but it refuses a table that it does not know.
     level_guard: Table<Single, u32>,
+    pub(crate) jobs: job::Tables,
     pub(crate) migrations: migration::Tables,
     pub(crate) snapshots: snapshot::Tables,
     pub(crate) slo: slo::Tables,
@@ -111,6 +113,7 @@ impl Default for State {
             copies: Table::new(COPIES),
             level: Table::new(LEVEL),
             level_guard: Table::new(LEVEL_GUARD),
+            jobs: job::Tables::default(),
             migrations: migration::Tables::default(),
             snapshots: snapshot::Tables::default(),
             slo: slo::Tables::default(),
@@ -163,6 +166,7 @@ impl State {
             }
             _ => {
                 self.migrations.load(stored, value, hash)
+                    || self.jobs.load(stored, value, hash)
                     || self.snapshots.load(stored, value, hash)
                     || self.slo.load(stored, value, hash)
                     || self.predict.load(stored, value, hash)
@@ -222,6 +226,7 @@ impl State {
         self.copies.drain(&mut changes, hash);
         self.level.drain(&mut changes, hash);
         self.level_guard.drain(&mut changes, hash);
+        self.jobs.drain(&mut changes, hash);
         self.migrations.drain(&mut changes, hash);
         self.snapshots.drain(&mut changes, hash);
         self.slo.drain(&mut changes, hash);

@@ -39,6 +39,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
         "Meta/InitCluster Meta/AddMetaNode Meta/RemoveMetaNode Meta/TransferLeader Meta/SetServer Meta/RemoveServer
          Meta/FinishRestore Meta/CreateVolume Meta/ResizeVolume Meta/RenameVolume Meta/DeleteVolume
          Meta/RestoreVolume Meta/PurgeVolume Meta/RemoveProgram Meta/MovePrimary Meta/ForceSegment
+         Jobs/CancelJob Jobs/BeginImport Jobs/FinishImport
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Upgrades/FinalizeUpgrade
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
          Migrations/SetReplicas Migrations/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
@@ -49,7 +50,8 @@ const EXPECTED: &[(&[Role], &str)] = &[
     ),
     (
         &[Role::Admin, Role::Server],
-        "Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
+        "Jobs/BeginJob Jobs/LockRollback Jobs/ReportJob
+         Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
          Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten",
     ),
     (
@@ -59,7 +61,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Warnings/ListWarnings Erasure/ListCodingStatus Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos
          Failovers/ListSupervisedPrograms Predictions/GetPredictStatus Predictions/ListScores Predictions/GetForecast
          Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision Predictions/GetPredictReport
-         Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules
+         Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules Jobs/ListJobs
          Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap Space/ListSpaceForecasts",
     ),
 ];
@@ -98,6 +100,10 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Meta/Attach", AttachRequest { volume: format!("{name}@s"), reads_snapshots: true }),
         call!("Failovers/AgentHeartbeat", AgentHeartbeatRequest { program: name }),
         call!("Failovers/ListSupervisedPrograms", SupervisedProgramsRequest { name: name }),
+        call!("Jobs/ListJobs", ListJobsRequest { volume: name }),
+        call!("Jobs/BeginJob", BeginJobRequest { session: session }),
+        call!("Jobs/LockRollback", AttachmentRequest { session: session }),
+        call!("Jobs/ReportJob", JobProgress { session: session }),
         call!("Snapshots/ListSnapshots", ListSnapshotsRequest { volume: name }),
         call!("Snapshots/GetSnapshot", SnapshotRequest { volume: name }),
         call!("Snapshots/FinishRollback", AttachmentRequest { session: session }),

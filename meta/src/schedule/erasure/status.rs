@@ -16,12 +16,7 @@ use super::{
 };
 use crate::{
     schedule::placement::Candidate,
-    state::{
-        State,
-        erasure::pieces,
-        outcome::Rejected,
-        rows::{ServerRow, VolumeRow},
-    },
+    state::{State, erasure::pieces, rows::VolumeRow},
 };
 
 /// The number of undamaged fragments on servers that are up.
@@ -46,14 +41,19 @@ pub(crate) fn count_degraded(state: &State, is_up: impl Fn(ServerId) -> bool) ->
     (degraded, unreadable)
 }
 
+/// The most chunks that a base of `volume` can have.
+pub(crate) fn largest_base(state: &State, volume: &VolumeRow) -> u32 {
+    let segment_bytes = state.cluster().map_or(0, |cluster| cluster.segment_bytes);
+    segment_bytes.min(volume.size_bytes).div_ceil(CHUNK_BYTES) as u32
+}
+
 /// Why no base of `volume` can be placed, if it has a policy.
 pub(crate) fn blocked(state: &State, idle: &Pool<'_>, volume: &VolumeRow) -> Option<String> {
     let scheme = state.erasure.policies.get(&volume.id)?.scheme;
     if let Err(rejected) = check_scheme(state, scheme, volume.replicas) {
         return Some(rejected.to_string());
     }
-    let chunks = state.cluster()?.segment_bytes.min(volume.size_bytes).div_ceil(CHUNK_BYTES);
-    idle.place(scheme, volume.replicas, chunks as u32).is_none().then(|| {
+    idle.place(scheme, volume.replicas, largest_base(state, volume)).is_none().then(|| {
         format!("{scheme} needs {} servers, and too few are up and have room", scheme.width())
     })
 }
@@ -73,6 +73,7 @@ pub(crate) fn of_volume(
         replicas: volume.replicas.into(),
         segments: state.index.placed(volume.id),
         thawed_until_ms: holds.map(|(_, until_ms)| until_ms).max().unwrap_or_default(),
+        cancelled_revision: state.jobs.cancelled.get(&volume.id).copied().unwrap_or_default(),
         ..rpc::CodingStatus::default()
     };
     for record in state.segments_of(volume.id, 0).filter(|record| !record.coding.is_empty()) {
@@ -101,41 +102,6 @@ pub(crate) fn of_volume(
         }
     }
     status
-}
-
-/// Checks that every server has room to thaw `volume`. Space that its fragments will release counts as free.
-pub(crate) fn check_room_to_thaw(
-    state: &State,
-    volume: &VolumeRow,
-    usage: &BTreeMap<SegmentId, Usage>,
-    free_bytes: impl Fn(&ServerRow) -> u64,
-) -> Result<(), Rejected> {
-    let mut growth = BTreeMap::<ServerId, i64>::new();
-    for record in state.segments_of(volume.id, 0) {
-        for base in record.coding.bases.iter().filter(|base| base.state == BaseState::Ready) {
-            let chunks =
-                usage.get(&record.segment).map_or(base.chunks.len(), |u| references(u, base));
-            for member in &record.members {
-                *growth.entry(member.server).or_default() += i64::from(chunks);
-            }
-            for fragment in &base.fragments {
-                *growth.entry(fragment.server).or_default() -= i64::from(base.stripes());
-            }
-        }
-    }
-    for (server, chunks) in growth {
-        let needed = u64::try_from(chunks).unwrap_or_default() * CHUNK_BYTES;
-        let free = state.servers.get(&server).map_or(0, &free_bytes);
-        if needed > free {
-            return Err(Rejected::conflict(format!(
-                "not enough space on {server}: the thaw needs {} MiB and {} MiB are available; add \
-                 capacity, or migrate the volume first",
-                needed >> 20,
-                free >> 20
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Warnings for draining servers whose fragments have nowhere to go.

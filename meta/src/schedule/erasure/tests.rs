@@ -219,16 +219,6 @@ fn usage_ends_an_order_and_drains_the_less_referenced_base_once_the_primary_is_i
 }
 
 #[test]
-fn a_thaw_needs_room_for_its_replicas_less_the_fragments_that_it_frees() {
-    let log = Log::coded(6);
-    let volume = log.state.volume_named("v").expect("created");
-    let check =
-        |mib: u64| status::check_room_to_thaw(&log.state, volume, &BTreeMap::new(), |_| mib << 20);
-    assert_eq!(check(5), Ok(()));
-    assert!(check(4).is_err_and(|why| why.to_string().contains("s1: the thaw needs 5 MiB")));
-}
-
-#[test]
 fn a_near_peak_thaws_a_segment_that_has_room_and_holds_it_until_the_peak_has_passed() {
     let mut log = Log::coded(6);
     let plan = |log: &mut Log, free_bytes, minutes, now_ms| {

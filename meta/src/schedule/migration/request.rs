@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// A migration leaves this fraction of a server's capacity free. Servers refuse new data before they are full.
+/// A job leaves this fraction of a server's capacity free. Servers refuse new data before they are full.
 const HEADROOM_DIVISOR: u64 = 10;
 
 /// Where a volume should move.
@@ -51,7 +51,7 @@ pub(crate) struct Request {
     pub(crate) primary: Option<ServerId>,
 }
 
-/// Free bytes on a server that migrations may use, before reservations.
+/// Free bytes on a server that jobs may use, before reservations.
 pub(crate) fn usable_bytes(row: &ServerRow, detector: &Detector) -> u64 {
     let working = fleet::devices(row, detector).iter().filter(|device| !device.failed);
     let usable = working.map(|device| {
@@ -59,6 +59,11 @@ pub(crate) fn usable_bytes(row: &ServerRow, detector: &Detector) -> u64 {
         limit.saturating_sub(device.used_bytes)
     });
     usable.fold(0, u64::saturating_add)
+}
+
+/// Like [`usable_bytes`], less the reservations of jobs other than migrations.
+fn unreserved_bytes(row: &ServerRow, detector: &Detector) -> u64 {
+    usable_bytes(row, detector).saturating_sub(detector.reserved(row.id))
 }
 
 /// Plans `request`. `stored_bytes` gives a segment's size if telemetry has reported it.
@@ -119,7 +124,7 @@ pub(crate) fn plan(
     let sources = moved.flat_map(|record| &record.members).map(|member| member.server);
     let involved: BTreeSet<_> = pool.servers().chain(sources).collect();
     let rows = involved.iter().filter_map(|server| state.servers.get(server));
-    let free_bytes = rows.map(|row| (row.id, usable_bytes(row, detector))).collect();
+    let free_bytes = rows.map(|row| (row.id, unreserved_bytes(row, detector))).collect();
     Ok(Start { spec: request.spec.clone(), actor: request.actor.clone(), home, moves, free_bytes })
 }
 
@@ -148,7 +153,7 @@ impl Pool {
         candidates.retain_mut(|candidate| {
             let Some(row) = state.servers.get(&candidate.server) else { return false };
             let reserved = reserved.get(&row.id).copied().unwrap_or_default();
-            candidate.free_bytes = usable_bytes(row, detector).saturating_sub(reserved);
+            candidate.free_bytes = unreserved_bytes(row, detector).saturating_sub(reserved);
             let in_tier = row.tier().is_some_and(|tier| *destination == Destination::Tier(tier));
             !row.slow && (in_tier || named.contains(&row.id))
         });

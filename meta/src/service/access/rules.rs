@@ -88,6 +88,15 @@ pub(super) fn of(path: &str) -> Option<Rule> {
             or_program!(USE, |s, r: AgentHeartbeatRequest| s.program(&r.program))
         }
 
+        ("Jobs", "ListJobs") => or_program!(READ, |s, r: ListJobsRequest| s.volume(&r.volume)),
+        ("Jobs", "CancelJob" | "BeginImport") => only(ADMIN),
+        ("Jobs", "BeginJob") => or_program!(USE, |s, r: BeginJobRequest| s.session(r.session)),
+        ("Jobs", "ReportJob") => or_program!(USE, |s, r: JobProgress| s.session(r.session)),
+        ("Jobs", "LockRollback") => {
+            or_program!(USE, |s, r: AttachmentRequest| s.session(r.session))
+        }
+        ("Jobs", "FinishImport") => only(ADMIN),
+
         ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") => only(ADMIN),
 
         ("Migrations", "ListMigrations" | "GetMigration") => only(READ),

@@ -55,6 +55,7 @@ fn tells_of_sets(kind: EventKind) -> bool {
         K::ClusterCreated
         | K::FeatureLevelRaised
         | K::ReplicasChanged
+        | K::JobChanged
         | K::MigrationChanged
         | K::SnapshotChanged
         | K::SloChanged

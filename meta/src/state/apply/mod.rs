@@ -8,6 +8,7 @@ mod cluster;
 pub(crate) mod erasure;
 mod events;
 pub(crate) mod failover;
+pub(crate) mod job;
 pub(crate) mod migration;
 mod pins;
 pub(crate) mod predict;
@@ -110,6 +111,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::SetReplicas { name, replicas } => volumes::set_replicas(step, name, *replicas),
         Command::Batch(commands) => batch::run(step, commands),
         Command::By { actor, command } => events::attribute(step, actor, command),
+        Command::Job(op) => job::apply(step, op),
         Command::Migration(op) => migration::apply(step, op),
         Command::Snapshot(op) => snapshot::apply(step, op),
         Command::Slo(op) => slo::apply(step, op),

@@ -40,7 +40,7 @@ fn check_size(state: &State, size_bytes: u64) -> Result<(), Rejected> {
     Ok(())
 }
 
-fn check_free_name(state: &State, name: &str) -> Result<(), Rejected> {
+pub(super) fn check_free_name(state: &State, name: &str) -> Result<(), Rejected> {
     if !is_name(name) {
         return Err(Rejected::BadName);
     }
@@ -197,6 +197,7 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     // After a restore, a volume in the trash can turn out to have clones.
     snapshot::check_no_clones_of(step.state, &volume)?;
     snapshot::forget_volume(step, id);
+    super::job::forget_volume(step, id);
     migration::cancel(step, id, "the volume was purged");
     step.state.migrations.homes.remove(&id);
     slo::forget_volume(step, id);

@@ -2,6 +2,7 @@
 //! Applies erasure-coding commands: volume policies and orders here, and the life of a base in [`bases`].
 
 pub(crate) mod bases;
+pub(super) mod cancel;
 pub(super) mod restore;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -1,18 +1,18 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Using snapshots: attachments, clones, flattening and rollback.
+//! Using snapshots: attachments, clones and flattening.
 
 use tidewater_proto::{
     ids::{SessionId, VolumeId},
     snapshot::Origin,
 };
 
-use super::{Step, attachments, edit_segments, note, volumes};
+use super::{Step, attachments, edit_segments, note, rollback, volumes};
 use crate::state::{
     State,
     command::{Attach, CreateVolume},
     outcome::{Applied, Outcome, Rejected},
     rows::{AttachMode, VolumeRow},
-    snapshot::{CloneRow, RollbackRow, SnapshotKey, SnapshotRow},
+    snapshot::{CloneRow, SnapshotKey, SnapshotRow},
 };
 
 /// Ancestors of a clone. A read may visit each of them.
@@ -28,18 +28,13 @@ fn readable(state: &State, key: SnapshotKey) -> Result<&SnapshotRow, Rejected> {
     Err(Rejected::conflict(format!("snapshot {:?} {problem}", state.snapshot_label(key))))
 }
 
-fn readable_named(state: &State, volume: &str, name: &str) -> Result<SnapshotKey, Rejected> {
+pub(super) fn readable_named(
+    state: &State,
+    volume: &str,
+    name: &str,
+) -> Result<SnapshotKey, Rejected> {
     let (key, _) = state.snapshot_named(volume, name)?;
     readable(state, key).map(|_| key)
-}
-
-pub(super) fn check_not_rolling_back(state: &State, volume: &VolumeRow) -> Result<(), Rejected> {
-    let Some(rollback) = state.snapshots.rollbacks.get(&volume.id) else { return Ok(()) };
-    let label = state.snapshot_label(SnapshotKey { volume: volume.id, id: rollback.snapshot });
-    Err(Rejected::conflict(format!(
-        "the rollback to {label:?} is unfinished; wait for it, or resume it with `tidewater snapshot \
-         rollback`"
-    )))
 }
 
 fn is_retry(state: &State, args: &Attach) -> bool {
@@ -51,7 +46,7 @@ pub(in crate::state::apply) fn attach_plain(step: &mut Step<'_>, args: &Attach) 
     if let Some(volume) =
         step.state.volume_named(&args.volume).filter(|_| !is_retry(step.state, args))
     {
-        check_not_rolling_back(step.state, volume)?;
+        rollback::check_unlocked(step.state, volume)?;
         if step.state.snapshots.clones.contains(&volume.id) {
             let name = &volume.name;
             return Err(Rejected::conflict(format!(
@@ -88,51 +83,17 @@ pub(super) fn attach(
         return attachments::attach(step, &reader, key.id);
     }
     if roll_back_to.is_empty() {
-        check_not_rolling_back(state, &volume)?;
+        rollback::check_unlocked(state, &volume)?;
         return attachments::attach(step, args, 0);
     }
     let key = readable_named(state, name, roll_back_to)?;
-    begin_rollback(step, args, key)
-}
-
-fn begin_rollback(step: &mut Step<'_>, args: &Attach, key: SnapshotKey) -> Outcome {
-    let earlier = step.state.snapshots.rollbacks.get(&key.volume).map(|row| row.session);
-    let user = step
-        .state
-        .attachments_of(key.volume)
-        .find(|row| row.snapshot == 0 && !row.is_probe() && Some(row.session) != earlier);
-    if let Some(user) = user {
-        return Err(attachments::held_by(user));
-    }
-    // Fence an earlier attempt, which may still be running.
-    let writer = Attach { mode: AttachMode::Exclusive, take_over: true, ..args.clone() };
-    let applied = attachments::attach(step, &writer, 0)?;
-    if let Applied::Session(session) = applied {
-        step.state
-            .snapshots
-            .rollbacks
-            .insert(key.volume, RollbackRow { snapshot: key.id, session });
-        note(step, "operator", step.state.snapshot_label(key), "rollback started");
-    }
-    Ok(applied)
+    rollback::attach(step, args, key)
 }
 
 /// The volume whose live contents `session` has attached.
-fn volume_of(state: &State, session: SessionId) -> Result<VolumeId, Rejected> {
+pub(super) fn volume_of(state: &State, session: SessionId) -> Result<VolumeId, Rejected> {
     let row = state.attachments.get(&session).filter(|row| row.snapshot == 0);
     row.map(|row| row.volume).ok_or(Rejected::UnknownSession { session })
-}
-
-pub(super) fn finish_rollback(step: &mut Step<'_>, session: SessionId) -> Outcome {
-    let volume = volume_of(step.state, session)?;
-    let rollback = step.state.snapshots.rollbacks.get(&volume).copied();
-    let Some(rollback) = rollback.filter(|row| row.session == session) else {
-        return Ok(Applied::Unchanged);
-    };
-    step.state.snapshots.rollbacks.remove(&volume);
-    let label = step.state.snapshot_label(SnapshotKey { volume, id: rollback.snapshot });
-    note(step, "operator", label, "rollback finished");
-    Ok(Applied::Done)
 }
 
 pub(super) fn clone(step: &mut Step<'_>, volume: &str, snapshot: &str, name: &str) -> Outcome {
@@ -164,6 +125,7 @@ pub(super) fn finish_flatten(step: &mut Step<'_>, session: SessionId) -> Outcome
         return Err(Rejected::conflict("a clone with snapshots cannot be flattened"));
     }
     flatten(step, volume, "operator");
+    step.state.jobs.rows.remove(&volume);
     Ok(Applied::Done)
 }
 

@@ -3,6 +3,7 @@
 
 mod access;
 mod reconcile;
+pub(super) mod rollback;
 #[cfg(test)]
 mod tests;
 
@@ -43,7 +44,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::Attach { attach, snapshot, roll_back_to } => {
             access::attach(step, attach, snapshot, roll_back_to)
         }
-        Op::FinishRollback { session } => access::finish_rollback(step, *session),
+        Op::FinishRollback { session } => rollback::finish(step, *session),
         Op::FinishFlatten { session } => access::finish_flatten(step, *session),
         Op::SetSchedule { volume, schedule } => set_schedule(step, volume, *schedule),
         Op::Reconcile(reports) => Ok(reconcile::run(step, reports)),
@@ -87,9 +88,11 @@ pub(crate) fn check_begin(state: &State, args: &Begin) -> Result<Vec<VolumeRow>,
         if existing.is_some_and(|(key, _)| !snapshots.cuts.contains(&key.id)) {
             return Err(Rejected::SnapshotExists { name: format!("{volume}@{name}") });
         }
-        access::check_not_rolling_back(state, &row)?;
+        rollback::check_unlocked(state, &row)?;
         let mut sets = state.segments_of(row.id, 0).map(|record| &record.snapshots);
-        if snapshots.of(row.id).count() >= SNAPSHOTS_MAX {
+        // A volume at the limit can still be rolled back.
+        let is_undo = state.jobs.pending_undo(row.id).is_some_and(|undo| undo == *name);
+        if snapshots.of(row.id).count() >= SNAPSHOTS_MAX + usize::from(is_undo) {
             let limit =
                 format!("volume {volume:?} has {SNAPSHOTS_MAX} snapshots; delete one first");
             Err(Rejected::conflict(limit))
@@ -163,12 +166,21 @@ fn remove(step: &mut Step<'_>, key: SnapshotKey) {
 
 fn delete(step: &mut Step<'_>, volume: &str, name: &str, actor: &str) -> Outcome {
     let (key, _) = step.state.snapshot_named(volume, name)?;
+    delete_key(step, key, actor)
+}
+
+fn delete_key(step: &mut Step<'_>, key: SnapshotKey, actor: &str) -> Outcome {
     let label = step.state.snapshot_label(key);
     if step.state.snapshots.cuts.contains(&key.id) {
         return Err(Rejected::conflict(format!("snapshot {label:?} is still being created")));
     }
     if step.state.snapshots.rollbacks.get(&key.volume).is_some_and(|row| row.snapshot == key.id) {
         return Err(Rejected::conflict(format!("a rollback to {label:?} is unfinished")));
+    }
+    if step.state.jobs.undo(key.volume) == Some(key.id) {
+        return Err(Rejected::conflict(format!(
+            "snapshot {label:?} is needed to undo an unfinished rollback; see `tidewater job list`"
+        )));
     }
     check_no_clones(step.state, &format!("snapshot {label:?}"), |parent| parent == key)?;
     let readers = step.state.attachments_of(key.volume).filter(|row| row.snapshot == key.id);

@@ -1,0 +1,107 @@
+//! Creates a volume that gets its name only once it has all its data.
+
+use tidewater_proto::{
+    meta_client::{MetaCode, MetaError},
+    rpc,
+};
+
+use super::{
+    Cluster,
+    jobs::{Reporter, call, session_of},
+    snapshot::SnapshotError,
+};
+use crate::{BlockDeviceExt as _, Volume};
+
+/// Includes the start of the final name, for the operator's benefit.
+fn temporary_name(name: &str) -> String {
+    let start: String = name.chars().take(48).collect();
+    format!("{start}.restoring-{:08x}", rand::random::<u32>())
+}
+
+impl Cluster {
+    /// Creates a volume under a temporary name, has `fill` write to it, and then gives it its name. Returns the
+    /// volume, which keeps the temporary name if another volume has taken the final one meanwhile.
+    ///
+    /// The operation is listed as a `restore` job, and reserves space for `data_bytes`. `fill` receives the volume
+    /// and a function to call with the bytes written so far. The incomplete volume is purged after an error or a
+    /// cancellation and, from feature level 2, after a crash of this process.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is taken, space is short, the job is cancelled, or `fill` fails.
+    pub async fn import_volume<E: From<SnapshotError>>(
+        &self,
+        request: rpc::CreateVolumeRequest,
+        data_bytes: u64,
+        fill: impl AsyncFnOnce(&Volume, &dyn Fn(u64)) -> Result<(), E>,
+    ) -> Result<rpc::Volume, E> {
+        let name = request.name.clone();
+        let (temporary, is_recorded) =
+            self.begin_import(request, data_bytes).await.map_err(SnapshotError::from)?;
+        let import = async {
+            let opened = self.volume(&temporary.name).open(self.job_writer("restore"));
+            let volume = opened.await.map_err(SnapshotError::from)?;
+            let work = async {
+                let session = session_of(&volume).await.map_err(SnapshotError::from)?;
+                let job = Reporter::new(self, is_recorded.then_some(session));
+                // The first report ties the job to this attachment.
+                job.send().await.map_err(SnapshotError::from)?;
+                job.run(fill(&volume, &|done| job.set(done))).await?;
+                volume.flush().await.map_err(SnapshotError::from)?;
+                let named = if is_recorded {
+                    call!(self, finish_import, rpc::AttachmentRequest { session }).await
+                } else {
+                    self.rename_import(&temporary, name).await
+                };
+                Ok::<_, E>(named.map_err(SnapshotError::from)?)
+            };
+            let result = work.await;
+            if let Err(error) = volume.close().await {
+                tracing::debug!(%error, "cannot detach an imported volume");
+            }
+            result
+        };
+        let result = import.await;
+        if result.is_err()
+            && let Err(error) = self.discard_import(&temporary).await
+            && error.code != MetaCode::NotFound
+            && !is_recorded
+        {
+            tracing::warn!(%error, "the incomplete volume {} remains", temporary.name);
+        }
+        result
+    }
+
+    /// Returns the temporary volume, and whether the cluster has recorded the job.
+    async fn begin_import(
+        &self,
+        volume: rpc::CreateVolumeRequest,
+        data_bytes: u64,
+    ) -> Result<(rpc::Volume, bool), MetaError> {
+        let temporary_name = temporary_name(&volume.name);
+        if !self.jobs_of("").await?.tracks_client_jobs {
+            let request = rpc::CreateVolumeRequest { name: temporary_name, ..volume };
+            return Ok((self.create_volume(request).await?, false));
+        }
+        let request = rpc::BeginImportRequest { volume: Some(volume), temporary_name, data_bytes };
+        Ok((call!(self, begin_import, request).await?, true))
+    }
+
+    async fn rename_import(
+        &self,
+        volume: &rpc::Volume,
+        to: String,
+    ) -> Result<rpc::Volume, MetaError> {
+        match self.rename_volume(rpc::RenameVolumeRequest { name: volume.name.clone(), to }).await {
+            Err(error) if !error.is_transient() => Ok(volume.clone()),
+            renamed => renamed,
+        }
+    }
+
+    /// Finds the volume by its temporary name, so a volume that was completed after all is safe.
+    async fn discard_import(&self, volume: &rpc::Volume) -> Result<(), MetaError> {
+        let request = rpc::DeleteVolumeRequest { name: volume.name.clone(), keep_seconds: 0 };
+        self.delete_volume(request).await?;
+        self.purge_volume(rpc::PurgeVolumeRequest { id: volume.id }).await.map(drop)
+    }
+}

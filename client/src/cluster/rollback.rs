@@ -1,0 +1,274 @@
+//! Rolls a volume back by writing the chunks in which it differs from a snapshot. See docs/internals/jobs.md.
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
+
+use super::{
+    Cluster,
+    jobs::{Reporter, call, or_cancelled, session_of},
+    snapshot::{PARALLEL, SnapshotError, closing, marked_chunks},
+};
+use crate::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Volume};
+
+/// How a rollback protects the volume's current contents.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    /// Takes an undo snapshot.
+    WithUndo,
+    /// Reads all the data first, so that a damaged snapshot changes nothing.
+    Verified,
+    /// Like `Verified`, on a cluster that cannot record jobs.
+    Unrecorded,
+    /// An earlier attempt has locked the volume.
+    Resumed { is_recorded: bool },
+}
+
+/// The chunks to restore, and the space that doing so takes.
+#[derive(Default)]
+struct Plan {
+    chunks: Vec<u64>,
+    growth: Vec<rpc::SegmentGrowth>,
+}
+
+/// Reads a chunk of the snapshot, which ends earlier than the volume if that has grown since.
+async fn read_chunk(snapshot: &Volume, size_bytes: u64, chunk: u64) -> Result<Vec<u8>, BlockError> {
+    let start = chunk * CHUNK_BYTES;
+    let end = (start + CHUNK_BYTES).min(size_bytes);
+    let mut data = vec![0; (end - start) as usize];
+    let within = snapshot.info().size_bytes.clamp(start, end) - start;
+    if within > 0 {
+        snapshot.read_into(start, &mut data[..within as usize]).await?;
+    }
+    Ok(data)
+}
+
+/// Reads the chunks from `snapshot`, and writes them to `volume` if there is one.
+async fn copy(
+    chunks: &[u64],
+    (snapshot, size_bytes): (&Volume, u64),
+    volume: Option<&Volume>,
+    mut progress: impl FnMut(u64),
+) -> Result<(), SnapshotError> {
+    let restore = |index: usize| async move {
+        let start = chunks[index] * CHUNK_BYTES;
+        let data = read_chunk(snapshot, size_bytes, chunks[index]).await?;
+        match volume {
+            None => Ok(()),
+            Some(volume) if data.iter().all(|&byte| byte == 0) => {
+                volume.discard(start..start + data.len() as u64).await
+            }
+            Some(volume) => volume.write_at(start, data).await,
+        }
+    };
+    let mut copies = stream::iter(0..chunks.len()).map(restore).buffer_unordered(PARALLEL);
+    let mut done = 0;
+    while copies.try_next().await?.is_some() {
+        done += CHUNK_BYTES;
+        progress(done);
+    }
+    if let Some(volume) = volume {
+        volume.flush().await?;
+    }
+    Ok(())
+}
+
+impl Cluster {
+    /// Makes a volume's contents equal to one of its snapshots. Later snapshots are kept. `progress` receives the
+    /// bytes restored so far and the total.
+    ///
+    /// The rollback first reserves its space and takes an undo snapshot, which it deletes at the end. If it then meets
+    /// corrupt data or runs out of space, it restores the earlier contents. After any other interruption, the volume
+    /// refuses attachments until this method or [`cancel_job`](Self::cancel_job) is called and succeeds. Below feature
+    /// level 2, the method behaves like [`roll_back_volume_without_undo`](Self::roll_back_volume_without_undo).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the volume is attached, a segment is unavailable, data is corrupt, or space is short. The error is
+    /// [`SnapshotError::Unfinished`] if the volume is known to remain locked.
+    pub async fn roll_back_volume(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        progress: impl FnMut(u64, u64),
+    ) -> Result<(), SnapshotError> {
+        self.roll_back(volume, snapshot, Start::WithUndo, progress).await
+    }
+
+    /// Like [`roll_back_volume`](Self::roll_back_volume), without the undo snapshot. It needs less space and works if
+    /// the live volume is corrupt, but cannot be cancelled once it writes. It reads all the data before that.
+    ///
+    /// # Errors
+    ///
+    /// As for [`roll_back_volume`](Self::roll_back_volume).
+    pub async fn roll_back_volume_without_undo(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        progress: impl FnMut(u64, u64),
+    ) -> Result<(), SnapshotError> {
+        self.roll_back(volume, snapshot, Start::Verified, progress).await
+    }
+
+    async fn roll_back(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        wanted: Start,
+        mut progress: impl FnMut(u64, u64),
+    ) -> Result<(), SnapshotError> {
+        let listed = self.jobs_of(volume).await?;
+        let is_recorded = listed.tracks_client_jobs;
+        let start = match listed.jobs.iter().any(|job| job.locks_volume) {
+            true => Start::Resumed { is_recorded },
+            false if is_recorded => wanted,
+            false => Start::Unrecorded,
+        };
+        let Err(error) = self.attempt(volume, snapshot, start, &mut progress).await else {
+            return Ok(());
+        };
+        let error = or_cancelled(error);
+        let Ok(rpc::ListJobsReply { jobs, .. }) = self.jobs_of(volume).await else {
+            return Err(error);
+        };
+        match (error, jobs.iter().find(|job| job.locks_volume)) {
+            (SnapshotError::Io(cause), None) if start != Start::Unrecorded => {
+                Err(SnapshotError::NotRolledBack(cause))
+            }
+            (error @ SnapshotError::Cancelled, _) | (error, None) => Err(error),
+            // A repeat would fail in the same way. After an outage, in contrast, the undo would fail too.
+            (SnapshotError::Io(cause), Some(job))
+                if matches!(cause.kind, Kind::Corrupt | Kind::NoSpace)
+                    && !job.undo_snapshot.is_empty() =>
+            {
+                self.undo_rollback(job, progress).await?;
+                Err(SnapshotError::NotRolledBack(cause))
+            }
+            (error, Some(_)) => Err(SnapshotError::Unfinished(Box::new(error))),
+        }
+    }
+
+    /// Takes over a rollback and rolls its volume back to the undo snapshot.
+    pub(super) async fn undo_rollback(
+        &self,
+        job: &rpc::Job,
+        mut progress: impl FnMut(u64, u64),
+    ) -> Result<(), SnapshotError> {
+        let start = Start::Resumed { is_recorded: true };
+        match self.attempt(&job.subject, &job.undo_snapshot, start, &mut progress).await {
+            Err(error @ SnapshotError::Io(_)) => Err(SnapshotError::Unfinished(Box::new(error))),
+            result => result,
+        }
+    }
+
+    async fn attempt(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        start: Start,
+        progress: &mut impl FnMut(u64, u64),
+    ) -> Result<(), SnapshotError> {
+        let target = self.readable(volume, snapshot).await?;
+        let reader = self.tool("rollback").take_over_own().snapshot(snapshot);
+        let source = self.volume(volume).open(reader).await?;
+        let result = async {
+            if start == Start::Unrecorded {
+                self.verify_unrecorded(&source, &target).await?;
+            }
+            let writer = match start {
+                Start::WithUndo | Start::Verified => self.job_writer("rollback").take_over_own(),
+                Start::Unrecorded | Start::Resumed { .. } => {
+                    self.job_writer("rollback").roll_back_to(snapshot)
+                }
+            };
+            let opened = self.volume(volume).open(writer).await?;
+            closing(&opened, self.overwrite(&opened, &source, &target, start, progress)).await
+        };
+        let result = result.await;
+        // Finishing an undo deletes the snapshot, which ends this attachment.
+        drop(source.close().await);
+        result
+    }
+
+    /// Reads the data of a rollback before its attachment locks the volume.
+    async fn verify_unrecorded(
+        &self,
+        source: &Volume,
+        target: &rpc::Snapshot,
+    ) -> Result<(), SnapshotError> {
+        let chunks = self.plan(source, target, Start::WithUndo).await?.chunks;
+        copy(&chunks, (source, source.info().size_bytes), None, |_| {}).await
+    }
+
+    async fn overwrite(
+        &self,
+        volume: &Volume,
+        source: &Volume,
+        target: &rpc::Snapshot,
+        start: Start,
+        progress: &mut impl FnMut(u64, u64),
+    ) -> Result<(), SnapshotError> {
+        let session = session_of(volume).await?;
+        let Plan { chunks, growth } = self.plan(volume, target, start).await?;
+        let total_bytes = chunks.len() as u64 * CHUNK_BYTES;
+        let source = (source, volume.info().size_bytes);
+        let is_recorded =
+            !matches!(start, Start::Unrecorded | Start::Resumed { is_recorded: false });
+        let job = Reporter::new(self, is_recorded.then_some(session));
+        if is_recorded {
+            let (snapshot, no_undo) = (target.name.clone(), start != Start::WithUndo);
+            let request = rpc::BeginJobRequest { session, snapshot, no_undo, total_bytes, growth };
+            call!(self, begin_job, request).await?;
+        }
+        if start == Start::Verified {
+            job.run(copy(&chunks, source, None, |done| job.set(done))).await?;
+            job.set(0);
+        }
+        if matches!(start, Start::WithUndo | Start::Verified) {
+            call!(self, lock_rollback, rpc::AttachmentRequest { session }).await?;
+        }
+        let report = |done| {
+            job.set(done);
+            progress(done, total_bytes);
+        };
+        job.run(copy(&chunks, source, Some(volume), report)).await?;
+        let request = rpc::AttachmentRequest { session };
+        call!(self, snapshots_client::SnapshotsClient, finish_rollback, request).await?;
+        Ok(())
+    }
+
+    async fn plan(
+        &self,
+        volume: &Volume,
+        target: &rpc::Snapshot,
+        start: Start,
+    ) -> Result<Plan, SnapshotError> {
+        let newest = if start == Start::WithUndo {
+            None
+        } else {
+            let request = rpc::ListSnapshotsRequest { volume: target.volume.clone() };
+            let mut all = self.list_snapshots(request).await?.snapshots;
+            all.retain(|snapshot| snapshot.state() == rpc::SnapshotState::Ready);
+            all.pop()
+        };
+        let newest = newest.as_ref();
+        let of_segment = |rpc::Segment { index, .. }| async move {
+            let changed = marked_chunks(volume, index, None, Some(target)).await?;
+            let mut new = changed.len();
+            // A chunk is overwritten in place if it holds data that no snapshot shares.
+            if newest.is_some() && new > 0 {
+                let unshared = marked_chunks(volume, index, None, newest).await?;
+                let stored = marked_chunks(volume, index, None, None).await?;
+                new -= unshared.intersection(&stored).filter(|c| changed.contains(c)).count();
+            }
+            Ok::<_, BlockError>((changed, rpc::SegmentGrowth { index, chunks: new as u32 }))
+        };
+        let segments = self.placed_segments(volume).await?;
+        let mut planned = stream::iter(segments).map(of_segment).buffered(PARALLEL);
+        let mut plan = Plan::default();
+        while let Some((chunks, growth)) = planned.try_next().await? {
+            plan.chunks.extend(chunks);
+            plan.growth.extend(Some(growth).filter(|growth| growth.chunks > 0));
+        }
+        Ok(plan)
+    }
+}

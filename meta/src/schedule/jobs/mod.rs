@@ -1,0 +1,147 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Describes every long operation in one form, whichever part of the state it comes from.
+
+mod list;
+pub(crate) mod progress;
+pub(crate) mod space;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeMap, fmt, str::FromStr};
+
+use tidewater_proto::{
+    erasure::Usage,
+    ids::{SegmentId, ServerId, VolumeId},
+};
+
+use self::space::Growth;
+use crate::{
+    health::detector::{Detector, Millis},
+    state::{State, outcome::Rejected},
+};
+
+/// The leader's knowledge, from which jobs are derived.
+pub(crate) struct Sources<'a> {
+    pub(crate) state: &'a State,
+    pub(crate) detector: &'a Detector,
+    /// The latest report of each coded segment's primary.
+    pub(crate) usage: &'a BTreeMap<SegmentId, Usage>,
+    pub(crate) now: Millis,
+}
+
+/// A job's kind and subject. A subject has at most one job of each kind, so the id needs no counter.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum JobId {
+    Rollback(VolumeId),
+    Flatten(VolumeId),
+    Restore(VolumeId),
+    Encode(VolumeId),
+    Thaw(VolumeId),
+    Migration(u64),
+    Drain(ServerId),
+    DeviceDrain(ServerId, String),
+}
+
+impl JobId {
+    pub(crate) fn kind(&self) -> &'static str {
+        match self {
+            Self::Rollback(_) => "rollback",
+            Self::Flatten(_) => "flatten",
+            Self::Restore(_) => "restore",
+            Self::Encode(_) => "encode",
+            Self::Thaw(_) => "thaw",
+            Self::Migration(_) => "migration",
+            Self::Drain(_) | Self::DeviceDrain(..) => "drain",
+        }
+    }
+}
+
+impl fmt::Display for JobId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = self.kind();
+        match self {
+            Self::Rollback(volume)
+            | Self::Flatten(volume)
+            | Self::Restore(volume)
+            | Self::Encode(volume)
+            | Self::Thaw(volume) => write!(f, "{kind}-{volume}"),
+            Self::Migration(id) => write!(f, "{kind}-{id}"),
+            Self::Drain(server) => write!(f, "{kind}-{server}"),
+            Self::DeviceDrain(server, device) => write!(f, "{kind}-{server}/{device}"),
+        }
+    }
+}
+
+impl FromStr for JobId {
+    type Err = Rejected;
+
+    fn from_str(text: &str) -> Result<Self, Rejected> {
+        let parse = || {
+            let (head, device) = text.split_once('/').map_or((text, None), |(h, d)| (h, Some(d)));
+            let head = head.trim().to_ascii_lowercase();
+            let (kind, subject) = head.split_once('-')?;
+            let number = |prefix| subject.strip_prefix(prefix).unwrap_or(subject).parse().ok();
+            let (volume, server) = (number("v").map(VolumeId), number("s").map(ServerId));
+            match (kind, device) {
+                ("rollback", None) => volume.map(Self::Rollback),
+                ("flatten", None) => volume.map(Self::Flatten),
+                ("restore", None) => volume.map(Self::Restore),
+                ("encode", None) => volume.map(Self::Encode),
+                ("thaw", None) => volume.map(Self::Thaw),
+                ("migration", None) => number("").map(Self::Migration),
+                ("drain", None) => server.map(Self::Drain),
+                ("drain", Some(device)) => Some(Self::DeviceDrain(server?, device.to_owned())),
+                _ => None,
+            }
+        };
+        parse().ok_or_else(|| {
+            let shown: String = text.chars().take(80).collect();
+            Rejected::invalid(format!(
+                "{shown:?} is not a job id; `tidewater job list` shows the ids"
+            ))
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Status {
+    Running,
+    Paused,
+    /// A rollback whose client is gone. It waits for an operator.
+    Interrupted,
+    Cancelling,
+    /// See [`progress::Tracker`].
+    Stuck,
+}
+
+impl Status {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Paused => "paused",
+            Self::Interrupted => "interrupted",
+            Self::Cancelling => "cancelling",
+            Self::Stuck => "stuck",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Job {
+    pub(crate) id: JobId,
+    pub(crate) subject: String,
+    pub(crate) volume: Option<VolumeId>,
+    pub(crate) status: Status,
+    pub(crate) remaining: u64,
+    /// At least `remaining`. The tracker raises it for jobs whose initial size is not recorded.
+    pub(crate) total: u64,
+    pub(crate) unit: &'static str,
+    pub(crate) detail: String,
+    /// A known cause that can keep the job from advancing.
+    pub(crate) obstacle: Option<String>,
+    /// The job is waiting as planned, so a lack of progress means nothing.
+    pub(crate) is_waiting: bool,
+    /// The space that the job has yet to fill.
+    pub(crate) reserved: Growth,
+    pub(crate) started_ms: Option<u64>,
+}

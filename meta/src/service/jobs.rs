@@ -1,0 +1,221 @@
+//! The `Jobs` gRPC service.
+
+use std::sync::Arc;
+
+use tidewater_proto::{
+    feature_level::SEGMENT_PLANNING,
+    ids::SessionId,
+    rpc::{self, jobs_server},
+};
+
+use super::{failure::Failure, run_to_completion, unary_service, volumes};
+use crate::{
+    node::{
+        Node,
+        jobs::{self, Admission},
+        snapshot,
+    },
+    schedule::jobs::{Job, JobId, space::Demand},
+    state::{
+        State,
+        apply::job::of_session,
+        command::{Command, CreateVolume, UpdateServer},
+        job::{Op, Plan},
+        migration,
+        outcome::Rejected,
+        snapshot::{Begin, SnapshotKey},
+        tiering,
+    },
+};
+
+unary_service! {
+    jobs_server::Jobs, jobs_server::JobsServer<Service>;
+    list_jobs(ListJobsRequest) -> ListJobsReply;
+    cancel_job(CancelJobRequest) -> Empty;
+    begin_job(BeginJobRequest) -> Empty;
+    lock_rollback(AttachmentRequest) -> Empty;
+    begin_import(BeginImportRequest) -> Volume;
+    finish_import(AttachmentRequest) -> Volume;
+    report_job(JobProgress) -> Empty;
+}
+
+async fn run(node: &Node, op: Op) -> Result<rpc::Empty, Failure> {
+    node.propose(Command::Job(op)).await.map(|_| rpc::Empty {})
+}
+
+fn describe(state: &State, job: Job) -> rpc::Job {
+    let locked = match job.id {
+        JobId::Rollback(volume) => Some(volume).filter(|id| state.snapshots.rollbacks.contains(id)),
+        _ => None,
+    };
+    let undo = locked.and_then(|volume| {
+        state.snapshots.rows.get(&SnapshotKey { volume, id: state.jobs.undo(volume)? })
+    });
+    rpc::Job {
+        id: job.id.to_string(),
+        kind: job.id.kind().to_owned(),
+        subject: job.subject,
+        state: job.status.name().to_owned(),
+        done: job.total.saturating_sub(job.remaining),
+        total: job.total,
+        unit: job.unit.to_owned(),
+        detail: job.detail,
+        reserved_bytes: job.reserved.into_values().fold(0, u64::saturating_add),
+        started_ms: job.started_ms,
+        locks_volume: locked.is_some(),
+        undo_snapshot: undo.map(|row| row.name.clone()).unwrap_or_default(),
+    }
+}
+
+async fn list_jobs(
+    node: &Node,
+    rpc::ListJobsRequest { volume: name }: rpc::ListJobsRequest,
+) -> Result<rpc::ListJobsReply, Failure> {
+    node.linearized().await?;
+    let mut all = jobs::list(node);
+    let state = &node.live.read().state;
+    if !name.is_empty() {
+        let id = state.volume_named(&name).map(|row| row.id);
+        let id = id.ok_or(Rejected::UnknownVolume { name })?;
+        all.retain(|job| job.volume == Some(id));
+    }
+    Ok(rpc::ListJobsReply {
+        jobs: all.into_iter().map(|job| describe(state, job)).collect(),
+        tracks_client_jobs: state.check_level(SEGMENT_PLANNING).is_ok(),
+    })
+}
+
+async fn cancel_job(
+    node: &Node,
+    rpc::CancelJobRequest { id, force }: rpc::CancelJobRequest,
+) -> Result<rpc::Empty, Failure> {
+    let id: JobId = id.parse()?;
+    node.linearized().await?;
+    if jobs::list(node).iter().all(|job| job.id != id) {
+        return Err(Rejected::not_found(format!("no job {id}; it may have finished")).into());
+    }
+    let actor = "operator".to_owned();
+    let command = match id {
+        JobId::Rollback(volume) | JobId::Flatten(volume) | JobId::Restore(volume) => {
+            Command::Job(Op::Cancel { volume, force })
+        }
+        JobId::Encode(volume) => Command::Job(Op::CancelEncode { volume }),
+        JobId::Thaw(volume) => Command::Job(Op::CancelThaw { volume }),
+        JobId::Migration(id) => {
+            let cause = "cancelled by an operator".to_owned();
+            Command::Migration(migration::Op::RollBack { id, actor, cause })
+        }
+        JobId::Drain(server) => Command::UpdateServer(UpdateServer {
+            cordoned: Some(false),
+            ..UpdateServer::of(server)
+        }),
+        JobId::DeviceDrain(server, device) => {
+            Command::Tiering(tiering::Op::Drain { server, device, draining: false, actor })
+        }
+    };
+    node.propose(command).await.map(|_| rpc::Empty {})
+}
+
+fn plan(total_bytes: u64, demand: Demand) -> Plan {
+    let growth = demand.growth.into_iter().filter(|&(_, bytes)| bytes > 0).collect();
+    Plan { total_bytes, growth }
+}
+
+async fn begin_job(node: &Node, request: rpc::BeginJobRequest) -> Result<rpc::Empty, Failure> {
+    let rpc::BeginJobRequest { session, snapshot, no_undo, total_bytes, growth } = request;
+    let session = SessionId(session);
+    let admission = Admission::acquire(node).await?;
+    let attached = node.live.read().state.attachments.get(&session).map(|row| row.volume);
+    let id = attached.ok_or(Rejected::UnknownSession { session })?;
+    let own = if snapshot.is_empty() { JobId::Flatten(id) } else { JobId::Rollback(id) };
+    let demand = admission.check(Some(&own), |sources, others| {
+        let state = sources.state;
+        let volume = state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
+        let demand = sources.write_demand(volume, &growth, others);
+        // A locked volume is of no use, so every attempt to unlock it is worth making.
+        if !state.snapshots.rollbacks.contains(&id) {
+            sources.admit(own.kind(), &demand, others)?;
+        }
+        Ok(demand)
+    })?;
+    let plan = plan(total_bytes, demand);
+    let op = if snapshot.is_empty() {
+        Op::BeginFlatten { session, plan }
+    } else {
+        Op::BeginRollback { session, snapshot, wants_undo: !no_undo, plan }
+    };
+    run(node, op).await
+}
+
+async fn lock_rollback(
+    node: &Arc<Node>,
+    request: rpc::AttachmentRequest,
+) -> Result<rpc::Empty, Failure> {
+    let node = Arc::clone(node);
+    // An abandoned cut would hold writes until it expires.
+    run_to_completion(async move { lock(&node, SessionId(request.session)).await }).await
+}
+
+async fn lock(node: &Node, session: SessionId) -> Result<rpc::Empty, Failure> {
+    node.linearized().await?;
+    let undo = {
+        let state = &node.live.read().state;
+        let (id, _) = of_session(state, session)?;
+        state.volumes.get(&id).map(|row| row.name.clone()).zip(state.jobs.pending_undo(id))
+    };
+    let Some((volume, name)) = undo else { return run(node, Op::LockRollback { session }).await };
+    let (volumes, request) = (vec![volume.clone()], session.0);
+    let args = Begin { volumes, name: name.clone(), hold_ms: 0, scheduled: false, request };
+    snapshot::create(node, args).await?;
+    let locked = run(node, Op::LockRollback { session }).await;
+    if matches!(locked, Err(Failure::Rejected(_))) {
+        // The job may have been cleaned up before its snapshot existed. A snapshot that a lock needs is not deleted.
+        let delete = crate::state::snapshot::Op::Delete { volume, name, actor: "rollback".into() };
+        drop(node.propose(Command::Snapshot(delete)).await);
+    }
+    locked
+}
+
+async fn begin_import(
+    node: &Node,
+    request: rpc::BeginImportRequest,
+) -> Result<rpc::Volume, Failure> {
+    let rpc::BeginImportRequest { volume, temporary_name, data_bytes } = request;
+    let wanted = volumes::parse(volume.unwrap_or_default());
+    let admission = Admission::acquire(node).await?;
+    let earlier = node.live.read().state.volume_named(&temporary_name).map(|row| row.id);
+    let demand = admission.check(earlier.map(JobId::Restore).as_ref(), |sources, others| {
+        let demand = sources.spread(others, None, data_bytes, wanted.replicas);
+        sources.admit("restore", &demand, others).map(|()| demand)
+    })?;
+    let (name, plan) = (wanted.name.clone(), plan(data_bytes, demand));
+    let volume = CreateVolume { name: temporary_name, ..wanted };
+    volumes::change(node, Command::Job(Op::BeginImport { volume, name, plan })).await
+}
+
+async fn finish_import(
+    node: &Node,
+    request: rpc::AttachmentRequest,
+) -> Result<rpc::Volume, Failure> {
+    let session = SessionId(request.session);
+    volumes::change(node, Command::Job(Op::FinishImport { session })).await
+}
+
+async fn report_job(
+    node: &Node,
+    rpc::JobProgress { session, done_bytes }: rpc::JobProgress,
+) -> Result<rpc::Empty, Failure> {
+    let session = SessionId(session);
+    node.linearized().await?;
+    node.check_decides()?;
+    let is_current = {
+        let state = &node.live.read().state;
+        let (_, row) = of_session(state, session)?;
+        row.session.is_some() && row.done_bytes == done_bytes
+    };
+    if is_current {
+        Ok(rpc::Empty {})
+    } else {
+        run(node, Op::Progress { session, done_bytes }).await
+    }
+}

@@ -1,0 +1,188 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Applies the commands of client jobs, and cancellations.
+
+#[cfg(test)]
+mod tests;
+
+use tidewater_proto::ids::{SessionId, VolumeId};
+
+use super::{Step, attachments, erasure::cancel, events::Note, snapshot::rollback, volumes};
+use crate::state::{
+    State,
+    command::{CreateVolume, REPAIR},
+    job::{JobRow, Op, Plan, Task},
+    outcome::{Applied, Outcome, Rejected},
+    rows::EventKind,
+};
+
+pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
+    match op {
+        Op::BeginRollback { session, snapshot, wants_undo, plan } => {
+            rollback::begin(step, *session, snapshot, *wants_undo, plan)
+        }
+        Op::LockRollback { session } => rollback::lock(step, *session),
+        Op::BeginFlatten { session, plan } => begin_flatten(step, *session, plan),
+        Op::BeginImport { volume, name, plan } => begin_import(step, volume, name, plan),
+        Op::FinishImport { session } => finish_import(step, *session),
+        Op::Progress { session, done_bytes } => {
+            let (volume, row) = of_session(step.state, *session)?;
+            let row = JobRow { session: Some(*session), done_bytes: *done_bytes, ..row.clone() };
+            step.state.jobs.rows.insert(volume, row);
+            Ok(Applied::Done)
+        }
+        Op::Abandon { volume, session } => Ok(abandon(step, *volume, *session)),
+        Op::Cancel { volume, force } => cancel_client_job(step, *volume, *force),
+        Op::CancelEncode { volume } => cancel::encode(step, *volume),
+        Op::CancelThaw { volume } => cancel::thaw(step, *volume),
+    }
+}
+
+pub(super) fn note(step: &mut Step<'_>, actor: &str, volume: VolumeId, detail: String) {
+    let subject = step.state.volumes.get(&volume).map(|row| row.name.clone()).unwrap_or_default();
+    step.event(EventKind::JobChanged, Note { actor, reason: "", subject, detail });
+}
+
+fn kind(task: &Task) -> &'static str {
+    match task {
+        Task::PrepareRollback { .. } | Task::Rollback { .. } => "rollback",
+        Task::Flatten => "flatten",
+        Task::Import { .. } => "restore",
+    }
+}
+
+fn attached_volume(state: &State, session: SessionId) -> Result<VolumeId, Rejected> {
+    let row = state.attachments.get(&session).filter(|row| row.snapshot == 0);
+    row.map(|row| row.volume).ok_or(Rejected::UnknownSession { session })
+}
+
+/// The job that `session` runs, or the import on its volume that has no session yet.
+pub(crate) fn of_session(
+    state: &State,
+    session: SessionId,
+) -> Result<(VolumeId, &JobRow), Rejected> {
+    let volume = attached_volume(state, session)?;
+    let row = state.jobs.rows.get(&volume).filter(|row| row.session.is_none_or(|s| s == session));
+    Ok((volume, row.ok_or_else(|| Rejected::not_found(format!("{session} runs no job")))?))
+}
+
+/// Creates a job row, in place of one that has been abandoned.
+pub(super) fn begin(
+    step: &mut Step<'_>,
+    volume: VolumeId,
+    session: Option<SessionId>,
+    task: Task,
+    plan: &Plan,
+) -> Outcome {
+    if let Some(row) = step.state.jobs.rows.get(&volume) {
+        if row.session == session && row.task == task {
+            return Ok(Applied::Unchanged);
+        }
+        if !step.state.is_abandoned(row) || matches!(row.task, Task::Import { .. }) {
+            let kind = kind(&row.task);
+            return Err(Rejected::conflict(format!(
+                "a {kind} of the volume is running; wait for it, or end it with `tidewater job \
+                 cancel {kind}-{volume}`"
+            )));
+        }
+        rollback::remove_job(step, volume);
+    }
+    let row = JobRow { task, session, started_ms: step.now_ms, done_bytes: 0, plan: plan.clone() };
+    step.state.jobs.rows.insert(volume, row);
+    Ok(Applied::Done)
+}
+
+fn begin_flatten(step: &mut Step<'_>, session: SessionId, plan: &Plan) -> Outcome {
+    let volume = attached_volume(step.state, session)?;
+    if !step.state.snapshots.clones.contains(&volume) {
+        return Err(Rejected::conflict("the volume is not a clone"));
+    }
+    begin(step, volume, Some(session), Task::Flatten, plan)
+}
+
+fn begin_import(step: &mut Step<'_>, args: &CreateVolume, name: &str, plan: &Plan) -> Outcome {
+    let task = Task::Import { temporary: args.name.clone(), name: name.to_owned() };
+    if let Some(id) = step.state.volume_named(&args.name).map(|row| row.id)
+        && step.state.jobs.rows.get(&id).is_some_and(|row| row.task == task)
+    {
+        return Ok(Applied::Volume(id));
+    }
+    volumes::check_free_name(step.state, name)?;
+    let applied = volumes::create(step, args)?;
+    if let Applied::Volume(id) = applied {
+        begin(step, id, None, task, plan)?;
+    }
+    Ok(applied)
+}
+
+/// The volume is complete, so it is kept even if it cannot have its name.
+fn finish_import(step: &mut Step<'_>, session: SessionId) -> Outcome {
+    let volume = attached_volume(step.state, session)?;
+    if let Ok((_, JobRow { task: Task::Import { name, .. }, .. })) = of_session(step.state, session)
+    {
+        let name = name.clone();
+        let current = step.state.volumes.get(&volume).map(|row| row.name.clone());
+        step.state.jobs.rows.remove(&volume);
+        drop(volumes::rename(step, &current.unwrap_or_default(), &name));
+    }
+    Ok(Applied::Volume(volume))
+}
+
+fn abandon(step: &mut Step<'_>, volume: VolumeId, session: Option<SessionId>) -> Applied {
+    let row = step.state.jobs.rows.get(&volume).filter(|row| row.session == session);
+    let Some(row) = row.filter(|row| session.is_none() || step.state.is_abandoned(row)) else {
+        return Applied::Unchanged;
+    };
+    let task = row.task.clone();
+    note(step, REPAIR, volume, format!("{} abandoned by its client", kind(&task)));
+    clean_up(step, volume, &task);
+    Applied::Done
+}
+
+fn cancel_client_job(step: &mut Step<'_>, volume: VolumeId, force: bool) -> Outcome {
+    if step.state.snapshots.rollbacks.contains(&volume) {
+        if force {
+            rollback::force_unlock(step, volume);
+            return Ok(Applied::Done);
+        }
+        return Err(Rejected::conflict(if step.state.jobs.undo(volume).is_some() {
+            "the rollback has begun to write, so it must be undone; run `tidewater job cancel` again"
+        } else {
+            "the rollback has overwritten part of the volume and has no undo snapshot; finish it with \
+             `tidewater snapshot rollback`, which accepts any snapshot, or unlock the volume as it is \
+             with `tidewater job cancel --force`"
+        }));
+    }
+    let row = step.state.jobs.rows.get(&volume).cloned();
+    let row = row.ok_or_else(|| Rejected::not_found("the job has ended"))?;
+    note(step, "operator", volume, format!("{} cancelled", kind(&row.task)));
+    if let Some(session) = row.session {
+        // A flatten only reads, so it needs no fencing. The session is unknown if it has already ended.
+        drop(attachments::detach(step, session, row.task != Task::Flatten));
+    }
+    clean_up(step, volume, &row.task);
+    Ok(Applied::Done)
+}
+
+/// Removes an unfinished job that holds no lock, and whatever it created.
+fn clean_up(step: &mut Step<'_>, volume: VolumeId, task: &Task) {
+    rollback::remove_job(step, volume);
+    // A volume that someone has renamed, attached or cloned is in use, and is kept.
+    if let Task::Import { temporary, .. } = task
+        && step.state.volume_named(temporary).is_some_and(|row| row.id == volume)
+        && volumes::delete(step, temporary, 0).is_ok()
+    {
+        drop(volumes::purge(step, volume, None));
+    }
+}
+
+pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
+    step.state.jobs.rows.remove(&volume);
+    step.state.jobs.cancelled.remove(&volume);
+}
+
+/// Forgets the jobs of a metadata backup. An import may have finished since, so cleaning up would destroy data.
+pub(super) fn begin_restore(state: &mut State) {
+    for volume in state.jobs.rows.iter().map(|(&volume, _)| volume).collect::<Vec<_>>() {
+        state.jobs.rows.remove(&volume);
+    }
+}

@@ -1,0 +1,150 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! The lock and the undo snapshot of a rollback.
+//!
+//! ```text
+//! (none) -> prepared -> locked -> (none)
+//!           prepared -----------> (none)
+//! ```
+//!
+//! A volume is locked before its first chunk is overwritten. It is unlocked only when it equals a snapshot, or by
+//! force (INV-JOB).
+
+use tidewater_proto::ids::{SessionId, VolumeId};
+
+use super::{
+    Step,
+    access::{readable_named, volume_of},
+    attachments, note,
+};
+use crate::state::{
+    State,
+    apply::job,
+    command::Attach,
+    job::{JobRow, Plan, Task},
+    outcome::{Applied, Outcome, Rejected},
+    rows::{AttachMode, VolumeRow},
+    snapshot::{RollbackRow, SnapshotKey},
+};
+
+pub(super) fn check_unlocked(state: &State, volume: &VolumeRow) -> Result<(), Rejected> {
+    let Some(rollback) = state.snapshots.rollbacks.get(&volume.id) else { return Ok(()) };
+    let label = state.snapshot_label(SnapshotKey { volume: volume.id, id: rollback.snapshot });
+    Err(Rejected::conflict(format!(
+        "the rollback to {label:?} is unfinished; wait for it, resume it with `tidewater snapshot \
+         rollback`, or end it with `tidewater job cancel rollback-{}`",
+        volume.id
+    )))
+}
+
+/// Fails if a session other than `own` uses the live volume.
+fn check_unused(state: &State, volume: VolumeId, own: Option<SessionId>) -> Result<(), Rejected> {
+    let mut rows = state.attachments_of(volume);
+    let user = rows.find(|row| row.snapshot == 0 && !row.is_probe() && Some(row.session) != own);
+    user.map_or(Ok(()), |user| Err(attachments::held_by(user)))
+}
+
+fn take_lock(step: &mut Step<'_>, key: SnapshotKey, session: SessionId) {
+    step.state.snapshots.rollbacks.insert(key.volume, RollbackRow { snapshot: key.id, session });
+    note(step, "operator", step.state.snapshot_label(key), "rollback started");
+}
+
+/// Attaches and takes the lock in one step. This resumes a rollback, or begins one that cannot be undone.
+pub(super) fn attach(step: &mut Step<'_>, args: &Attach, key: SnapshotKey) -> Outcome {
+    let earlier = step.state.snapshots.rollbacks.get(&key.volume).map(|row| row.session);
+    check_unused(step.state, key.volume, earlier)?;
+    // Fence an earlier attempt, which may still be running.
+    let writer = Attach { mode: AttachMode::Exclusive, take_over: true, ..args.clone() };
+    let applied = attachments::attach(step, &writer, 0)?;
+    if let Applied::Session(session) = applied {
+        take_lock(step, key, session);
+    }
+    Ok(applied)
+}
+
+pub(in crate::state::apply) fn begin(
+    step: &mut Step<'_>,
+    session: SessionId,
+    snapshot: &str,
+    wants_undo: bool,
+    plan: &Plan,
+) -> Outcome {
+    let state = &*step.state;
+    let volume = volume_of(state, session)?;
+    if state.attachments.get(&session).is_none_or(|row| row.mode != AttachMode::Exclusive) {
+        return Err(Rejected::invalid("a rollback needs an exclusive attachment"));
+    }
+    let name = state.volumes.get(&volume).map_or("", |row| &row.name);
+    let key = readable_named(state, name, snapshot)?;
+    check_unused(state, volume, Some(session))?;
+    if state.snapshots.rollbacks.get(&volume).is_none_or(|lock| lock.session != session) {
+        let task = Task::PrepareRollback { snapshot: key.id, wants_undo };
+        return job::begin(step, volume, Some(session), task, plan);
+    }
+    let task = Task::Rollback { undo: state.jobs.undo(volume) };
+    let started_ms = state.jobs.rows.get(&volume).map_or(step.now_ms, |row| row.started_ms);
+    let row =
+        JobRow { task, session: Some(session), started_ms, done_bytes: 0, plan: plan.clone() };
+    step.state.jobs.rows.insert(volume, row);
+    Ok(Applied::Done)
+}
+
+pub(in crate::state::apply) fn lock(step: &mut Step<'_>, session: SessionId) -> Outcome {
+    let state = &*step.state;
+    let (volume, row) = job::of_session(state, session)?;
+    let id = match row.task {
+        Task::PrepareRollback { snapshot, .. } => snapshot,
+        Task::Rollback { .. } => return Ok(Applied::Unchanged),
+        Task::Flatten | Task::Import { .. } => {
+            return Err(Rejected::invalid("the session's job is not a rollback"));
+        }
+    };
+    let key = SnapshotKey { volume, id };
+    if !state.snapshots.rows.contains(&key) {
+        return Err(Rejected::not_found("the snapshot to roll back to has been deleted"));
+    }
+    check_unused(state, volume, Some(session))?;
+    let name = state.volumes.get(&volume).map_or("", |row| &row.name);
+    let undo = state.jobs.pending_undo(volume).map(|undo| readable_named(state, name, &undo));
+    let task = Task::Rollback { undo: undo.transpose()?.map(|undo| undo.id) };
+    let row = JobRow { task, done_bytes: 0, ..row.clone() };
+    step.state.jobs.rows.insert(volume, row);
+    take_lock(step, key, session);
+    Ok(Applied::Done)
+}
+
+pub(super) fn finish(step: &mut Step<'_>, session: SessionId) -> Outcome {
+    let volume = volume_of(step.state, session)?;
+    let rollback = step.state.snapshots.rollbacks.get(&volume).copied();
+    let Some(rollback) = rollback.filter(|row| row.session == session) else {
+        return Ok(Applied::Unchanged);
+    };
+    step.state.snapshots.rollbacks.remove(&volume);
+    let label = step.state.snapshot_label(SnapshotKey { volume, id: rollback.snapshot });
+    let is_undone = step.state.jobs.undo(volume) == Some(rollback.snapshot);
+    note(step, "operator", label, if is_undone { "rollback undone" } else { "rollback finished" });
+    remove_job(step, volume);
+    Ok(Applied::Done)
+}
+
+/// Removes the job row of a volume that is not locked, and its undo snapshot.
+pub(in crate::state::apply) fn remove_job(step: &mut Step<'_>, volume: VolumeId) {
+    let (jobs, snapshots) = (&step.state.jobs, &step.state.snapshots);
+    let pending = || Some(snapshots.named(volume, &jobs.pending_undo(volume)?)?.0.id);
+    let undo = jobs.undo(volume).or_else(pending);
+    step.state.jobs.rows.remove(&volume);
+    let Some(id) = undo else { return };
+    if super::abort(step, id) == Applied::Unchanged {
+        // An undo snapshot that has been cloned stays as an ordinary one.
+        drop(super::delete_key(step, SnapshotKey { volume, id }, "rollback"));
+    }
+}
+
+/// Unlocks a volume as it is, and fences the rollback. The undo snapshot becomes an ordinary one.
+pub(in crate::state::apply) fn force_unlock(step: &mut Step<'_>, volume: VolumeId) {
+    let Some(lock) = step.state.snapshots.rollbacks.remove(&volume) else { return };
+    step.state.jobs.rows.remove(&volume);
+    // The session is unknown if it has already ended.
+    drop(attachments::detach(step, lock.session, true));
+    let label = step.state.snapshot_label(SnapshotKey { volume, id: lock.snapshot });
+    note(step, "operator", label, "rollback ended by force; the volume may be partly overwritten");
+}
