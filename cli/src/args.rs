@@ -255,7 +255,9 @@ fn run(args: Args) -> Result<(), Failure> {
             Ok(())
         }
         Noun::Version => output(&global).one(&crate::version::Version::current()),
-        noun => run_verb(&global, noun),
+        // Mounts, agents and supervisors handle their own signals.
+        noun @ (Noun::Failover(_) | Noun::Telemetry(_)) => run_verb(&global, noun, false),
+        noun => run_verb(&global, noun, true),
     }
 }
 
@@ -268,7 +270,7 @@ pub(crate) fn query(words: &[String]) -> Result<String, Failure> {
     let words = std::iter::once("tidewater").chain(words.iter().map(String::as_str));
     let Args { global, noun } = Args::try_parse_from(words)
         .map_err(|error| Failure::new(Code::Usage, error.kind().to_string()))?;
-    match crate::output::capture(|| run_verb(&global, noun)) {
+    match crate::output::capture(|| run_verb(&global, noun, false)) {
         // `health` prints its findings and then fails.
         (Ok(()) | Err(Failure { code: Code::Unhealthy, .. }), printed) => Ok(printed),
         (Err(failure), _) => Err(failure),
@@ -284,7 +286,7 @@ pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), Failure> {
     }
 }
 
-fn run_verb(global: &Global, noun: Noun) -> Result<(), Failure> {
+fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Failure> {
     let Span(timeout) = global.timeout;
     for endpoint in &global.endpoint {
         check_endpoint(endpoint)?;
@@ -293,7 +295,8 @@ fn run_verb(global: &Global, noun: Noun) -> Result<(), Failure> {
     let cluster = Cluster::builder().endpoints(&global.endpoint).timeout(timeout).build()?;
     let context = Context { cluster, output: output(global), timeout, yes: global.yes };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(anyhow::Error::from)?.block_on(async {
+    let runtime = runtime.map_err(anyhow::Error::from)?;
+    let command = Box::pin(async {
         match noun {
             Noun::Cluster(verb) => cluster_verbs::run(&context, verb).await,
             Noun::Node(verb) => node::run(&context, verb).await,
@@ -324,7 +327,12 @@ fn run_verb(global: &Global, noun: Noun) -> Result<(), Failure> {
             | Noun::Completion { .. }
             | Noun::Version => unreachable!("handled before a connection is made"),
         }
-    })
+    });
+    if handles_signals {
+        runtime.block_on(crate::interrupt::guard(&context.cluster, command))
+    } else {
+        runtime.block_on(command)
+    }
 }
 
 #[cfg(test)]

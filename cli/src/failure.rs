@@ -22,7 +22,7 @@ pub enum Code {
     Unhealthy,
     /// No answer in time; the operation may still take effect.
     TimedOut,
-    /// Ended by SIGINT or SIGTERM.
+    /// Ended by SIGINT, SIGTERM or SIGHUP.
     Interrupted,
 }
 
@@ -134,7 +134,12 @@ impl From<BlockError> for Failure {
     fn from(error: BlockError) -> Self {
         let unanswered = matches!(error.kind, Kind::TimedOut | Kind::Busy);
         let code = if unanswered { Code::Unreachable } else { Code::Other };
-        Self::new(code, error.to_string()).hint("run `tidewater health` to find the cause")
+        let hint = if error.kind == Kind::Fenced {
+            "the command was detached, or was stopped or cut off until its attachment expired; run it again"
+        } else {
+            "run `tidewater health` to find the cause"
+        };
+        Self::new(code, error.to_string()).hint(hint)
     }
 }
 

@@ -8,6 +8,7 @@
 //! | [`units`] | human-readable sizes and durations |
 //! | `args`, `lenient`, `commands` | argument parsing and administrative commands |
 //! | `output`, [`failure`] | tables, JSON and exit codes |
+//! | `interrupt` | signals during administrative commands |
 //! | `backup` | backup repositories in directories and S3 |
 //! | `config`, `server` | server configuration and start-up |
 //! | `file_system` | rejects data directories on in-memory file systems |
@@ -33,6 +34,7 @@ pub mod failure;
 mod file_system;
 pub mod harness;
 mod helper;
+mod interrupt;
 mod lenient;
 mod manual;
 mod metrics;

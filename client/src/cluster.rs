@@ -1,5 +1,6 @@
 //! The control-plane API: cluster administration and opening volumes.
 
+mod attachments;
 mod erasure;
 mod failover;
 mod flatten;
@@ -21,6 +22,7 @@ use tidewater_proto::{
     meta_client::{MetaClient, MetaError, Patience},
     rpc,
 };
+use tokio::sync::watch;
 
 use crate::{open::Open, session::OpenError, volume::Volume};
 
@@ -42,6 +44,8 @@ pub struct Cluster {
     endpoints: Vec<String>,
     meta: Arc<MetaClient>,
     patience: Patience,
+    /// Each expiring attachment subscribes until it has been released.
+    releases: watch::Sender<()>,
 }
 
 /// Configures a [`Cluster`]. Created by [`Cluster::builder`].
@@ -73,7 +77,7 @@ impl ClusterBuilder {
         let meta = Arc::new(MetaClient::new(&self.endpoints)?);
         let per_try = PER_TRY.max(self.timeout / TRIES).min(self.timeout);
         let patience = Patience { per_try, total: self.timeout };
-        Ok(Cluster { endpoints: self.endpoints, meta, patience })
+        Ok(Cluster { endpoints: self.endpoints, meta, patience, releases: watch::Sender::new(()) })
     }
 }
 
@@ -82,6 +86,7 @@ impl ClusterBuilder {
 pub struct VolumeRef {
     endpoints: Vec<String>,
     name: String,
+    releases: watch::Sender<()>,
 }
 
 impl VolumeRef {
@@ -91,7 +96,7 @@ impl VolumeRef {
     ///
     /// Fails if the volume does not exist, has a conflicting attachment, or the cluster is unreachable.
     pub async fn open(self, options: Open) -> Result<Volume, OpenError> {
-        Volume::open(self.endpoints, self.name, options).await
+        Volume::open(self.endpoints, self.name, options, &self.releases).await
     }
 }
 
@@ -233,6 +238,7 @@ impl Cluster {
 
     /// Returns a reference to the volume called `name`, without checking that it exists.
     pub fn volume(&self, name: impl Into<String>) -> VolumeRef {
-        VolumeRef { endpoints: self.endpoints.clone(), name: name.into() }
+        let (endpoints, releases) = (self.endpoints.clone(), self.releases.clone());
+        VolumeRef { endpoints, name: name.into(), releases }
     }
 }

@@ -41,6 +41,7 @@ pub struct Open {
     pub(crate) mode: Mode,
     pub(crate) take_over: bool,
     pub(crate) take_over_own: bool,
+    pub(crate) expiring: bool,
     pub(crate) snapshot: String,
     roll_back_to: String,
     pub(crate) program: String,
@@ -63,6 +64,7 @@ impl Open {
             mode,
             take_over: false,
             take_over_own: false,
+            expiring: false,
             snapshot: String::new(),
             roll_back_to: String::new(),
             program: String::new(),
@@ -104,8 +106,9 @@ impl Open {
         Self { roll_back_to: name.to_owned(), ..self }
     }
 
-    /// The options with which `clone` opens its parent. Each clone has its own instance, so that a take-over
-    /// ends only that clone's earlier attachment. So do its readers, which must not replace its writer.
+    /// The options with which `clone` opens its parent. Below feature level 2 that is a separate attachment, so
+    /// each clone has its own instance, and a take-over ends only that clone's earlier attachment. So do its readers,
+    /// which must not replace its writer.
     pub(crate) fn for_parent(&self, clone: &str, snapshot: &str) -> Self {
         let user = match (self.snapshot.as_str(), self.mode) {
             ("", Mode::Exclusive | Mode::Shared) => clone.to_owned(),
@@ -135,6 +138,19 @@ impl Open {
     #[must_use]
     pub fn take_over_own(self) -> Self {
         Self { take_over_own: true, ..self }
+    }
+
+    /// Ties the attachment to a short task, so that it cannot outlive the task.
+    ///
+    /// The cluster ends the attachment after 12 seconds without a heartbeat, and fences it if it may write. This also
+    /// happens to a process that is stopped or cut off from the meta nodes for that long; its operations then fail
+    /// with [`Fenced`](crate::Kind::Fenced). Expiry needs feature level 2.
+    ///
+    /// Dropping the last handle, or calling [`Cluster::release_expiring`](crate::Cluster::release_expiring), detaches
+    /// at once, without flushing or waiting for operations. Use [`Volume::close`](crate::Volume::close) to keep writes.
+    #[must_use]
+    pub fn expiring(self) -> Self {
+        Self { expiring: true, ..self }
     }
 
     /// Sets the program and instance that own the attachment.
@@ -191,6 +207,8 @@ impl Open {
             take_over: self.take_over,
             take_over_own: self.take_over_own,
             reads_snapshots: true,
+            sends_heartbeats: true,
+            expiring: self.expiring,
             snapshot: self.snapshot.clone(),
             roll_back_to: self.roll_back_to.clone(),
             request,

@@ -10,11 +10,11 @@ use std::{
 
 use futures::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
     task::LocalSet,
     time::Instant,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     device::{BlockDevice, DeviceInfo, Io, IoDone, LocalBlockDevice as _},
@@ -73,7 +73,7 @@ impl Drop for ResultReceiver {
 /// works from any thread or runtime; all clones share one attachment.
 ///
 /// Dropping the last clone flushes and detaches the volume in the background. Call [`close`](Self::close) to
-/// wait for that and observe errors.
+/// wait for that and observe errors. An [expiring](Open::expiring) attachment is released without a flush.
 ///
 /// # Cancel safety
 ///
@@ -90,14 +90,39 @@ pub struct Volume {
     unreported_loss: Arc<AtomicBool>,
     commands: mpsc::Sender<Command>,
     confirmations: mpsc::Sender<ConfirmReply>,
+    /// Releases an expiring attachment when the last handle is dropped.
+    _release: Option<Arc<DropGuard>>,
+}
+
+/// Ends an expiring attachment early. The session's thread holds it until the attachment has been released.
+struct Release {
+    /// Cancelled when the attachment must be released.
+    now: CancellationToken,
+    /// Changes on [`Cluster::release_expiring`](crate::Cluster::release_expiring), which waits for it to be dropped.
+    requests: watch::Receiver<()>,
+}
+
+impl Release {
+    async fn forward_requests(mut self) {
+        if self.requests.changed().await.is_ok() {
+            self.now.cancel();
+        }
+        std::future::pending::<()>().await;
+    }
 }
 
 impl Volume {
     pub(crate) async fn open(
         endpoints: Vec<String>,
         name: String,
-        options: Open,
+        mut options: Open,
+        releases: &watch::Sender<()>,
     ) -> Result<Self, OpenError> {
+        // Clones of the options share their token, and must not end each other.
+        options.given_up = options.given_up.child_token();
+        let now = options.given_up.clone();
+        let guard = options.expiring.then(|| Arc::new(now.clone().drop_guard()));
+        let release = options.expiring.then(|| Release { now, requests: releases.subscribe() });
         let depth = options.queue_depth;
         let stats = Arc::new(VolumeStats::default());
         // The extra capacity is for `Close`, which holds no permit.
@@ -109,7 +134,7 @@ impl Volume {
         std::thread::Builder::new()
             .name(format!("tw-{name:.12}"))
             .spawn(move || {
-                session_thread((receiver, to_confirm), &aborted, opened, async move {
+                session_thread((receiver, to_confirm), (&aborted, release), opened, async move {
                     let volume =
                         LocalVolume::open(&endpoints, &name, &options, session_stats).await?;
                     tokio::task::spawn_local(crate::round_trips::run(endpoints, options.host));
@@ -120,7 +145,16 @@ impl Volume {
         let Opened { info, size_bytes, unreported_loss } =
             result.await.map_err(|_| OpenError::Thread)??;
         let slots = Arc::new(Semaphore::new(depth));
-        Ok(Self { info, size_bytes, stats, slots, unreported_loss, commands, confirmations })
+        Ok(Self {
+            info,
+            size_bytes,
+            stats,
+            slots,
+            unreported_loss,
+            commands,
+            confirmations,
+            _release: guard,
+        })
     }
 
     /// Returns whether a primary accepted the session's token, in a request sent after this call began.
@@ -180,7 +214,11 @@ impl Volume {
         let (reply, result) = oneshot::channel();
         let task = Command::Task(Box::new(move |volume| {
             Box::pin(async move {
-                drop(reply.send(work(volume).await));
+                let result = match work(volume.clone()).await {
+                    Err(error) => Err(volume.explain(error).await),
+                    done => done,
+                };
+                drop(reply.send(result));
                 drop(slot);
             })
         }));
@@ -234,7 +272,7 @@ impl BlockDevice for Volume {
 
 fn session_thread(
     (commands, to_confirm): (mpsc::Receiver<Command>, mpsc::Receiver<ConfirmReply>),
-    aborted: &CancellationToken,
+    (aborted, release): (&CancellationToken, Option<Release>),
     opened: oneshot::Sender<Result<Opened, OpenError>>,
     open: impl Future<Output = Result<LocalVolume, OpenError>>,
 ) {
@@ -247,6 +285,10 @@ fn session_thread(
         }
     };
     LocalSet::new().block_on(&runtime, async move {
+        let released = release.as_ref().map(|release| release.now.clone()).unwrap_or_default();
+        if let Some(release) = release {
+            tokio::task::spawn_local(release.forward_requests());
+        }
         match open.await {
             Err(error) => {
                 if opened.send(Err(error)).is_err() {
@@ -260,7 +302,16 @@ fn session_thread(
                     tracing::debug!("open was abandoned by its caller");
                 }
                 tokio::task::spawn_local(confirm_tokens(volume.clone(), to_confirm));
-                aborted.run_until_cancelled(serve(volume, commands)).await;
+                tokio::select! {
+                    biased;
+                    () = aborted.cancelled() => {}
+                    () = released.cancelled() => {
+                        if let Err(error) = volume.abandon().await {
+                            tracing::debug!(%error, "cannot release the attachment, which will expire");
+                        }
+                    }
+                    () = serve(volume.clone(), commands) => {}
+                }
             }
         }
     });
@@ -311,7 +362,10 @@ async fn run(volume: &LocalVolume, asked: QueuedIo) {
     let QueuedIo { io, since, slot, reply } = asked;
     // Fail an operation that spent its timeout in the queue, instead of starting a second timeout.
     let result = if since.elapsed() < volume.io_timeout() {
-        volume.submit(io).await
+        match volume.submit(io).await {
+            Err(error) => Err(Box::pin(volume.explain(error)).await),
+            done => done,
+        }
     } else {
         let (offset, len) = io.range().unwrap_or_default();
         Err(BlockError::refused(Kind::TimedOut, offset, len))

@@ -32,7 +32,7 @@ use crate::{
             RegisterServer,
         },
         outcome::{Applied, Rejected},
-        rows::{AttachMode, AttachState, Device, Holder, Tier, Topology},
+        rows::{AttachMode, AttachState, Device, Holder, Liveness, Tier, Topology},
     },
 };
 
@@ -155,6 +155,7 @@ impl Command {
             take_over: exclusive,
             take_over_own: false,
             request,
+            liveness: Liveness::Unmonitored,
         }))
     }
 

@@ -63,6 +63,9 @@ pub(crate) struct AttachmentView {
     token: u64,
     ready: bool,
     created: String,
+    /// `None` if the holder sends no heartbeats.
+    heartbeat_age_seconds: Option<u64>,
+    expiring: bool,
 }
 
 impl AttachmentView {
@@ -83,6 +86,8 @@ impl AttachmentView {
             token: a.token,
             ready: a.ready,
             created: time(a.created_ms),
+            heartbeat_age_seconds: a.heartbeat_age_ms.map(|ms| ms / 1_000),
+            expiring: a.expiring,
         }
     }
 
@@ -103,8 +108,18 @@ impl AttachmentView {
 
 impl Item for AttachmentView {
     const KIND: &'static str = "Attachment";
-    const COLUMNS: &'static [&'static str] =
-        &["SESSION", "VOLUME", "MODE", "HOLDER", "HOST", "LOCATION", "TOKEN", "READY", "CREATED"];
+    const COLUMNS: &'static [&'static str] = &[
+        "SESSION",
+        "VOLUME",
+        "MODE",
+        "HOLDER",
+        "HOST",
+        "LOCATION",
+        "TOKEN",
+        "READY",
+        "CREATED",
+        "HEARTBEAT",
+    ];
 
     fn name(&self) -> String {
         self.session.to_string()
@@ -121,6 +136,7 @@ impl Item for AttachmentView {
             self.token.to_string(),
             if self.ready { "yes" } else { "fencing" }.to_owned(),
             self.created.clone(),
+            self.heartbeat_age_seconds.map_or_else(|| "none".to_owned(), |age| format!("{age}s")),
         ]
     }
 }

@@ -20,7 +20,6 @@ use crate::{
     },
     failure::{Code, Failure},
     output::{Format, Item, Sizes, line, time},
-    server::stop_signal,
     units::{ByteSize, Span},
 };
 
@@ -354,8 +353,9 @@ async fn used(context: &Context, name: String) -> Result<UsedView, Failure> {
     if !volume.parent.is_empty() || segments.iter().any(|segment| segment.snapshots.is_some()) {
         return Ok(UsedView::of_snapshots(volume, context.cluster.snapshot_usage(&name).await?));
     }
-    let reader = Open::read_only().program("tidewater", "du").io_timeout(context.timeout);
-    let stop = stop_signal()?;
+    let reader =
+        Open::read_only().program("tidewater", "du").expiring().io_timeout(context.timeout);
+    crate::interrupt::defer();
     let open = context.cluster.volume(&name).open(reader).await.map_err(GatewayError::Open)?;
     let add_up = async {
         let size_bytes = volume.size_bytes;
@@ -370,10 +370,7 @@ async fn used(context: &Context, name: String) -> Result<UsedView, Failure> {
         }
         Ok::<_, Failure>(used)
     };
-    let used = tokio::select! {
-        used = add_up => used,
-        () = stop => Err(Failure::new(Code::Interrupted, "interrupted")),
-    };
+    let used = add_up.await;
     // Close even after an error: a leaked attachment would block deletion of the volume.
     let closed = open.close().await;
     let used = used?;

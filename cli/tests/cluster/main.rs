@@ -22,6 +22,7 @@ mod fragments;
 mod full;
 mod golden;
 mod history;
+mod holders;
 mod image;
 mod inherited;
 mod limited;

@@ -133,7 +133,9 @@ impl Link {
         }
         let report = self.report.borrow().clone();
         let instance = report.instance + PROBE_SUFFIX;
-        let options = Open::read_only().program(report.program, instance).take_over_own();
+        // A killed standby must not leave its probe behind. One that was only cut off attaches again.
+        let options =
+            Open::read_only().program(report.program, instance).take_over_own().expiring();
         let first = volumes.first().ok_or("the program has no volume")?;
         Ok(self.cluster.volume(first).open(options).await?)
     }

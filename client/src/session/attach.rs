@@ -29,6 +29,7 @@ use super::{
     attempts::Attempts,
     dial::Dial,
     environment::{Control, Environment},
+    heartbeat::Heartbeat,
     links::Links,
     map::Map,
     window::Window,
@@ -96,6 +97,11 @@ pub(crate) struct Session<D: Dial> {
     pub(super) snapshot: Option<rpc::Snapshot>,
     /// The snapshot from which a clone inherits.
     pub(super) parent: Option<rpc::Snapshot>,
+    /// Whether the attachment also lets the session read the clone's ancestors.
+    pub(super) covers_ancestors: bool,
+    pub(super) is_expiring: bool,
+    /// Taken on detach.
+    heartbeat: Cell<Option<Heartbeat>>,
     pub(crate) segment_bytes: u64,
     pub(crate) durability: Durability,
     pub(crate) io_timeout: Duration,
@@ -155,7 +161,13 @@ impl<D: Dial> Session<D> {
             return Err(lacks("the snapshot"));
         }
         let session = SessionId(attachment.session);
-        let Environment { dial, control, random, boot_time } = environment;
+        let Environment { dial, control, random, boot_time, heartbeats_to } = environment;
+        let fenced = Arc::<AtomicBool>::default();
+        let heartbeat = heartbeats_to.map(|endpoints| {
+            // Only the primaries fence a user's attachment.
+            let ended = options.expiring.then(|| Arc::clone(&fenced));
+            Heartbeat::start((status.cluster.clone(), endpoints), session, ended)
+        });
         let volume = VolumeId(record.id);
         let attempts = Rc::new(Attempts::default());
         let whose = (volume, session);
@@ -178,11 +190,14 @@ impl<D: Dial> Session<D> {
             read_only: options.mode == Mode::ReadOnly || reply.snapshot.is_some(),
             snapshot: reply.snapshot,
             parent: reply.parent,
+            covers_ancestors: reply.covers_ancestors,
+            is_expiring: options.expiring,
+            heartbeat: Cell::new(heartbeat),
             segment_bytes: record.segment_bytes,
             durability: record.durability().into(),
             io_timeout: options.io_timeout,
             token: Cell::new(Token(attachment.token)),
-            fenced: Arc::default(),
+            fenced,
             control,
             random: RefCell::new(random),
             map,
@@ -240,12 +255,25 @@ impl<D: Dial> Session<D> {
 
     /// Closes all connections and releases the attachment.
     pub(crate) async fn detach(&self) -> Result<(), MetaError> {
+        if self.stop() { Ok(()) } else { self.release(false).await }
+    }
+
+    /// Like [`Self::detach`], but fences the writes that are still in flight, and completes an interrupted detach.
+    pub(super) async fn abandon(&self) -> Result<(), MetaError> {
+        self.stop();
+        self.release(!self.read_only).await
+    }
+
+    /// Ends all activity. Returns whether the session had already ended.
+    fn stop(&self) -> bool {
         self.links.close_all();
         self.background.iter().for_each(AbortHandle::abort);
-        if self.fenced.swap(true, Ordering::Relaxed) {
-            return Ok(());
-        }
-        let request = rpc::DetachRequest { session: self.id.0, ..rpc::DetachRequest::default() };
+        self.heartbeat.take();
+        self.fenced.swap(true, Ordering::Relaxed)
+    }
+
+    async fn release(&self, force: bool) -> Result<(), MetaError> {
+        let request = rpc::DetachRequest { session: self.id.0, force, request: String::new() };
         match self.control.detach(request).await {
             Err(error) if error.code != MetaCode::NotFound => Err(error),
             Ok(_) | Err(_) => Ok(()),

@@ -17,12 +17,13 @@ use super::{
 };
 
 /// Timeouts for status and detach calls.
-const CALL: Patience = Patience { per_try: Duration::from_secs(2), total: Duration::from_secs(10) };
+pub(super) const CALL: Patience =
+    Patience { per_try: Duration::from_secs(2), total: Duration::from_secs(10) };
 /// Attaching waits until every primary has acknowledged the token; dead ones are replaced first.
 const ATTACH: Patience =
     Patience { per_try: Duration::from_secs(15), total: Duration::from_mins(1) };
 /// Token checks time out quickly, because the retry state machine repeats them.
-const CHECK: Patience =
+pub(super) const CHECK: Patience =
     Patience { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
 /// Lookups time out quickly, so that requests fall back to cached routes while meta is down.
 const LOOKUP: Patience =
@@ -108,21 +109,15 @@ pub(crate) struct Environment<D> {
     pub(crate) random: Box<dyn RngCore>,
     /// The lease clock, which includes system suspend.
     pub(crate) boot_time: Box<dyn Fn() -> BootTime>,
+    /// The meta nodes to which the session sends heartbeats, if it has an attachment of its own.
+    pub(crate) heartbeats_to: Option<Vec<String>>,
 }
 
 impl Environment<Sockets> {
     /// Creates the production environment, with real sockets, randomness and clock.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if no endpoint was given.
-    pub(crate) fn real(endpoints: &[String]) -> Result<Self, MetaError> {
-        Ok(Self {
-            dial: Sockets,
-            control: Rc::new(MetaClient::new(endpoints)?),
-            random: Box::new(rand::rng()),
-            boot_time: Box::new(boot_time),
-        })
+    pub(super) fn real(control: Rc<dyn Control>, heartbeats_to: Option<Vec<String>>) -> Self {
+        let (random, boot_time) = (Box::new(rand::rng()), Box::new(boot_time));
+        Self { dial: Sockets, control, random, boot_time, heartbeats_to }
     }
 }
 

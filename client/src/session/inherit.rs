@@ -7,13 +7,17 @@ use futures::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream}
 use tidewater_proto::{
     entry::Payload,
     geometry::CHUNK_BYTES,
+    meta_client::{MetaClient, MetaCode},
     peer::{Action as Ask, Reply},
     rpc,
     snapshot::{LIVE, UNPLACED},
 };
 use tokio::time::{Instant, sleep};
 
-use super::{LocalVolume, OpenError, dial::Dial, environment::Environment, part::PartDone};
+use super::{
+    LocalVolume, OpenError, ancestor::Ancestor, dial::Dial, environment::Environment,
+    part::PartDone,
+};
 use crate::{
     device::{Io, IoDone, LocalBlockDevice as _, Run},
     error::{BlockError, Kind},
@@ -25,12 +29,19 @@ use crate::{
 const COPIES_MAX: usize = 8;
 /// Pause while a primary has yet to learn that its volume was flattened.
 const FLATTEN_PAUSE: Duration = Duration::from_millis(50);
+/// Interval between checks for a flatten while a parent does not answer, as when it has been purged.
+const FLATTEN_CHECK: Duration = Duration::from_secs(2);
+
+/// The client of the meta nodes that a clone shares with its ancestors, and their configured addresses.
+type Meta<'a> = (&'a Rc<MetaClient>, &'a [String]);
 
 /// A clone's session for its parent snapshot.
 pub(super) struct Parent<D: Dial> {
     volume: LocalVolume<D>,
     /// Cleared when the clone turns out to have been flattened, after which the parent may be deleted.
     is_needed: Cell<bool>,
+    /// When a slow read last checked for a flatten.
+    checked: Cell<Instant>,
 }
 
 /// The id under which `segment` knows `snapshot`, or the live volume for `None`.
@@ -66,16 +77,23 @@ impl LocalVolume {
     /// Opens the ancestors of a clone. Detaches the clone if that fails.
     pub(super) fn with_parent<'a>(
         self,
-        endpoints: &'a [String],
+        meta: Meta<'a>,
         name: &'a str,
         options: &'a Open,
     ) -> LocalBoxFuture<'a, Result<Self, OpenError>> {
         Box::pin(async move {
             let Some(link) = self.session.parent.clone() else { return Ok(self) };
-            match Self::open_parent(endpoints, name, options, &link).await {
+            match self.open_parent(meta, name, options, &link).await {
                 Ok(volume) => {
-                    let parent = Parent { volume, is_needed: Cell::new(true) };
+                    let checked = Cell::new(Instant::now());
+                    let parent = Parent { volume, is_needed: Cell::new(true), checked };
                     Ok(Self { parent: Some(Rc::new(parent)), ..self })
+                }
+                // The clone was flattened after it was attached.
+                Err(OpenError::Meta { source, .. })
+                    if source.code == MetaCode::NotFound && self.session.is_standalone().await =>
+                {
+                    Ok(self)
                 }
                 Err(error) => {
                     drop(self.detach().await);
@@ -86,14 +104,20 @@ impl LocalVolume {
     }
 
     async fn open_parent(
-        endpoints: &[String],
+        &self,
+        (meta, endpoints): Meta<'_>,
         clone: &str,
         options: &Open,
         link: &rpc::Snapshot,
     ) -> Result<Self, OpenError> {
         let (name, options) = (&link.volume, options.for_parent(clone, &link.name));
-        let environment = Environment::real(endpoints)
-            .map_err(|source| OpenError::Meta { volume: name.clone(), source })?;
+        let environment = if self.session.covers_ancestors {
+            let request =
+                rpc::AncestorRequest { session: self.session.id.0, volume: link.volume_id };
+            Environment::real(Rc::new(Ancestor { meta: Rc::clone(meta), request }), None)
+        } else {
+            Environment::real(Rc::<MetaClient>::clone(meta), Some(endpoints.to_vec()))
+        };
         let volume = Self::open_in(environment, name, &options, Arc::default()).await?;
         let opened = volume.session.snapshot.as_ref().map(|opened| (opened.volume_id, opened.id));
         if opened != Some((link.volume_id, link.id)) {
@@ -104,7 +128,7 @@ impl LocalVolume {
                 what: "the clone's parent",
             });
         }
-        volume.with_parent(endpoints, name, &options).await
+        volume.with_parent((meta, endpoints), name, &options).await
     }
 }
 
@@ -118,7 +142,8 @@ impl<D: Dial> LocalVolume<D> {
         self.parent.is_some() || self.session.snapshot.is_some()
     }
 
-    /// Detaches the ancestors. A leftover attachment only delays the deletion of the parent volume.
+    /// Ends the ancestors' sessions. Below feature level 2 they have attachments, and a leftover one only delays
+    /// the deletion of the parent volume.
     pub(super) async fn detach_ancestors(&self) {
         let mut next = self.parent.as_deref();
         while let Some(Parent { volume, .. }) = next {
@@ -137,13 +162,31 @@ impl<D: Dial> LocalVolume<D> {
     async fn on_parent(&self, io: Io) -> Result<Option<IoDone>, BlockError> {
         let Some(parent) = self.needed_parent() else { return Ok(None) };
         let submitted: LocalBoxFuture<'_, _> = Box::pin(parent.volume.submit(io));
-        match submitted.await {
-            Ok(done) => Ok(Some(done)),
-            Err(_) if self.session.is_standalone().await => {
-                parent.is_needed.set(false);
-                Ok(None)
+        tokio::select! {
+            biased;
+            result = submitted => match result {
+                Ok(done) => return Ok(Some(done)),
+                Err(error) if parent.is_needed.get() && !self.session.is_standalone().await => return Err(error),
+                Err(_) => {}
+            },
+            () = self.flattened(parent) => {}
+        }
+        if parent.is_needed.replace(false) {
+            self.detach_ancestors().await;
+        }
+        Ok(None)
+    }
+
+    /// Resolves once the clone is known to be flattened. Concurrent callers share their checks.
+    async fn flattened(&self, parent: &Parent<D>) {
+        while parent.is_needed.get() {
+            sleep(FLATTEN_CHECK).await;
+            if parent.checked.get().elapsed() >= FLATTEN_CHECK {
+                parent.checked.set(Instant::now());
+                if self.session.is_standalone().await {
+                    return;
+                }
             }
-            Err(error) => Err(error),
         }
     }
 

@@ -5,10 +5,12 @@
 //! session deterministically in memory.
 
 mod absent;
+mod ancestor;
 mod attach;
 mod attempts;
 mod dial;
 mod environment;
+mod heartbeat;
 mod inherit;
 mod links;
 mod map;

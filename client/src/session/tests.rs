@@ -218,6 +218,7 @@ impl Sim {
             control: Rc::new(self.fake.clone()),
             random: Box::new(StdRng::seed_from_u64(seed)),
             boot_time: Box::new(move || start.elapsed().as_micros() as u64),
+            heartbeats_to: None,
         }
     }
 }

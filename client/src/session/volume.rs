@@ -17,7 +17,7 @@ use tidewater_proto::{
     entry::Payload,
     geometry::SECTOR_BYTES,
     ids::{Position, SessionId, Token, VolumeId},
-    meta_client::MetaError,
+    meta_client::{MetaClient, MetaError},
     peer::{Action as Ask, Reply},
     record::Durability,
 };
@@ -73,10 +73,13 @@ impl LocalVolume {
         options: &Open,
         stats: Arc<VolumeStats>,
     ) -> Result<Self, OpenError> {
-        let environment = Environment::real(endpoints)
+        let meta = MetaClient::new(endpoints)
             .map_err(|source| OpenError::Meta { volume: volume.to_owned(), source })?;
+        let meta = Rc::new(meta);
+        let environment =
+            Environment::real(Rc::<MetaClient>::clone(&meta), Some(endpoints.to_vec()));
         let opened = Self::open_in(environment, volume, options, stats).await?;
-        opened.with_parent(endpoints, volume, options).await
+        opened.with_parent((&meta, endpoints), volume, options).await
     }
 }
 
@@ -151,6 +154,23 @@ impl<D: Dial> LocalVolume<D> {
         let detached = self.session.detach().await;
         self.detach_ancestors().await;
         detached
+    }
+
+    /// Detaches at once, and fences the writes that are in flight.
+    pub(crate) async fn abandon(&self) -> Result<(), MetaError> {
+        let detached = self.session.abandon().await;
+        self.detach_ancestors().await;
+        detached
+    }
+
+    /// Blames an expiring session's error on the end of its attachment, if it has ended. The snapshot or volume may
+    /// have been deleted since, which would otherwise appear as damage.
+    pub(crate) async fn explain(&self, error: BlockError) -> BlockError {
+        if !self.session.is_expiring {
+            return error;
+        }
+        self.check_attachment().await;
+        if self.session.is_fenced() { BlockError { kind: Kind::Fenced, ..error } } else { error }
     }
 
     async fn run(self, io: Io) -> Result<IoDone, BlockError> {

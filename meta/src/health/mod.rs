@@ -4,6 +4,7 @@
 pub(crate) mod detector;
 pub(crate) mod fleet;
 pub(crate) mod headroom;
+pub(crate) mod holders;
 pub(crate) mod lineage;
 pub(crate) mod load_map;
 pub(crate) mod lost;

@@ -9,6 +9,7 @@ pub(crate) mod failover;
 pub(crate) mod feed;
 pub(crate) mod group;
 pub(crate) mod jobs;
+mod holders;
 mod leader;
 pub(crate) mod live;
 mod membership;
@@ -45,6 +46,7 @@ use self::{
 use crate::{
     health::{
         detector::{Detector, Heartbeat, Millis},
+        holders::Holders,
         lineage::Registrations,
         lost::LostReplicas,
         warnings::Warnings,
@@ -124,6 +126,7 @@ pub(crate) struct Node<G = Raft> {
     // Shared between request tasks and the leader loop. These locks are never held across an await.
     detector: Mutex<Detector>,
     absence: Mutex<AbsenceLeases>,
+    holders: Mutex<Holders>,
     lost: Mutex<LostReplicas>,
     registrations: Mutex<Registrations>,
     environment: Box<dyn Environment>,
@@ -153,6 +156,7 @@ impl<G> Node<G> {
             coding: erasure::Usages::default(),
             failover: failover::Failover::default(),
             absence: Mutex::default(),
+            holders: Mutex::default(),
             lost: Mutex::default(),
             registrations: Mutex::default(),
             environment: Box::new(environment),
@@ -176,6 +180,11 @@ impl<G> Node<G> {
 
     pub(crate) fn detector(&self) -> MutexGuard<'_, Detector> {
         self.detector.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Take the view's lock first.
+    pub(crate) fn holders(&self) -> MutexGuard<'_, Holders> {
+        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn lost(&self) -> MutexGuard<'_, LostReplicas> {
@@ -288,6 +297,7 @@ impl MetaNode {
             (tokio::spawn(placement::run(Arc::clone(&node))), "placement"),
             (tokio::spawn(snapshot::run(Arc::clone(&node))), "volume snapshots"),
             (tokio::spawn(jobs::run(Arc::clone(&node))), "jobs"),
+            (tokio::spawn(holders::run(Arc::clone(&node))), "attachment expiry"),
             (tokio::spawn(telemetry::run(Arc::clone(&node))), "telemetry"),
             (tokio::spawn(predictor::run(Arc::clone(&node))), "predictor"),
             (tokio::spawn(space::run(Arc::clone(&node))), "space forecast"),

@@ -190,7 +190,11 @@ async fn run_schedule(node: &Node, due: &Due) -> Result<(), Failure> {
     if due.create {
         let (volumes, name) =
             (vec![due.volume.clone()], format!("auto-{}", node.wall_ms() / 1_000));
-        create(node, Begin { volumes, name, hold_ms: 0, scheduled: true, request: 0 }).await?;
+        create(
+            node,
+            Begin { volumes, name, hold_ms: 0, scheduled: true, request: 0, temporary: false },
+        )
+        .await?;
     }
     Ok(())
 }

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use tidewater_proto::{ids::SessionId, rpc};
+use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::SessionId, rpc};
 
-use super::{failure::Failure, snapshot::describe, wire};
+use super::{failure::Failure, holders, snapshot::describe_contents, wire};
 use crate::{
     node::{Node, live::View},
     state::{
+        State,
         apply::attachments::is_fenced,
         command::{Attach, Command},
         outcome::{Applied, Rejected},
-        rows::{AttachState, Holder},
+        rows::{AttachState, AttachmentRow, Holder, Liveness},
         snapshot::{Op, SnapshotKey},
     },
 };
@@ -25,7 +26,14 @@ pub(super) async fn attach(
     node: &Node,
     request: rpc::AttachRequest,
 ) -> Result<rpc::AttachReply, Failure> {
+    let is_monitored = node.live.read().state.check_level(SEGMENT_PLANNING).is_ok();
+    let liveness = match (request.expiring, request.sends_heartbeats) {
+        (true, _) if is_monitored => Liveness::Expiring,
+        (_, true) if is_monitored => Liveness::Monitored,
+        _ => Liveness::Unmonitored,
+    };
     let args = Attach {
+        liveness,
         mode: wire::mode(request.mode()),
         volume: request.volume,
         holder: Holder {
@@ -53,13 +61,15 @@ pub(super) async fn attach(
         None => Some(Err(Failure::AttachmentEnded)),
         Some(row) => (row.state == AttachState::Ready).then_some(Ok(())),
     };
-    node.wait_until(limit, "primaries to acknowledge the fencing token", ready).await??;
-    reply(&node.live.read(), session)
+    tokio::select! {
+        waited = node.wait_until(limit, "primaries to acknowledge the fencing token", ready) => waited??,
+        never = holders::keep_alive(node, session), if liveness != Liveness::Unmonitored => match never {},
+    }
+    let state = &node.live.read().state;
+    reply(state, state.attachments.get(&session).ok_or(Failure::AttachmentEnded)?)
 }
 
-fn reply(view: &View, session: SessionId) -> Result<rpc::AttachReply, Failure> {
-    let state = &view.state;
-    let row = state.attachments.get(&session).ok_or(Failure::AttachmentEnded)?;
+pub(super) fn reply(state: &State, row: &AttachmentRow) -> Result<rpc::AttachReply, Failure> {
     let id = row.volume;
     let volume = state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
     // Clients do not use the bases, which could make the reply for a large volume exceed the message limit.
@@ -69,8 +79,9 @@ fn reply(view: &View, session: SessionId) -> Result<rpc::AttachReply, Failure> {
         volume: Some(wire::volume(state, volume)),
         segments: records.map(|record| rpc::Segment { coding: None, ..record }).collect(),
         servers: wire::addresses(state),
-        snapshot: describe(state, SnapshotKey { volume: id, id: row.snapshot }),
-        parent: state.snapshots.clones.get(&id).and_then(|clone| describe(state, clone.parent)),
+        snapshot: describe_contents(state, SnapshotKey { volume: id, id: row.snapshot }),
+        parent: state.snapshots.ancestors(id).next().and_then(|key| describe_contents(state, key)),
+        covers_ancestors: state.check_level(SEGMENT_PLANNING).is_ok(),
     })
 }
 
@@ -115,5 +126,7 @@ pub(super) async fn get(
     let view = node.live.read();
     let row = view.state.attachments.get(&session).ok_or(Rejected::UnknownSession { session })?;
     let standalone = !view.state.snapshots.clones.contains(&row.volume);
-    Ok(rpc::Attachment { standalone, ..wire::attachment(row) })
+    let mut attachment = rpc::Attachment { standalone, ..wire::attachment(row) };
+    holders::add_ages(node, &view.state, [&mut attachment]);
+    Ok(attachment)
 }

@@ -85,7 +85,8 @@ impl Node {
                 }
             }
         });
-        Ok(written.await?.map_err(write_failure)?.data?)
+        let outcome = written.await?.map_err(write_failure)?.data;
+        Ok(outcome.map_err(|rejected| super::holders::explain(self, rejected))?)
     }
 
     /// Names the request's authenticated caller as the command's actor, if every meta node can read that.

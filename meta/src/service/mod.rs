@@ -9,6 +9,7 @@ mod erasure;
 mod failover;
 pub(crate) mod failure;
 mod jobs;
+mod holders;
 mod lineage;
 mod maintenance;
 pub(crate) mod migration;
@@ -290,6 +291,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     erasure::register(node, &mut routes);
     failover::register(node, &mut routes);
     jobs::register(node, &mut routes);
+    holders::register(node, &mut routes);
     maintenance::register(node, &mut routes);
     migration::register(node, &mut routes);
     predict::register(node, &mut routes);

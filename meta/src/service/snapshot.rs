@@ -32,7 +32,13 @@ unary_service! {
     report_snapshots(ReportSnapshotsRequest) -> Empty;
 }
 
-pub(super) fn describe(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot> {
+fn describe(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot> {
+    let clones = state.clone_names(|parent| parent == key);
+    Some(rpc::Snapshot { clones, ..describe_contents(state, key)? })
+}
+
+/// Omits the clones, which an image may have by the thousand and which a reader does not need.
+pub(super) fn describe_contents(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot> {
     let row = state.snapshots.rows.get(&key)?;
     let phase = if state.snapshots.cuts.contains(&key.id) {
         rpc::SnapshotState::Creating
@@ -50,7 +56,7 @@ pub(super) fn describe(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot>
         created_ms: row.created_ms,
         state: phase.into(),
         scheduled: row.scheduled,
-        clones: state.clone_names(|parent| parent == key),
+        clones: Vec::new(),
         segment_ranges: row.segments.0.iter().flat_map(|&(first, last)| [first, last]).collect(),
     })
 }
@@ -63,9 +69,19 @@ async fn create_snapshot(
     node: &Arc<Node>,
     request: rpc::CreateSnapshotRequest,
 ) -> Result<rpc::ListSnapshotsReply, Failure> {
+    take(node, request, false).await
+}
+
+pub(super) async fn take(
+    node: &Arc<Node>,
+    request: rpc::CreateSnapshotRequest,
+    temporary: bool,
+) -> Result<rpc::ListSnapshotsReply, Failure> {
     let rpc::CreateSnapshotRequest { volumes, name, request } = request;
-    let (args, driver) =
-        (Begin { volumes, name, hold_ms: 0, scheduled: false, request }, Arc::clone(node));
+    let (args, driver) = (
+        Begin { volumes, name, hold_ms: 0, scheduled: false, request, temporary },
+        Arc::clone(node),
+    );
     // An abandoned cut would hold writes until it expires.
     let id = run_to_completion(async move { snapshot::create(&driver, args).await }).await?;
     let state = &node.live.read().state;

@@ -2,7 +2,7 @@
 
 use tidewater_proto::{ids::VolumeId, rpc};
 
-use super::{failure::Failure, wire};
+use super::{failure::Failure, holders, wire};
 use crate::{
     node::Node,
     state::{
@@ -49,6 +49,7 @@ pub(super) async fn list(
     let rows = view.state.volumes.iter().map(|(_, row)| row);
     let asked = rows.filter(|row| row.trashed.is_some() == request.trash);
     let mut volumes: Vec<_> = asked.map(|row| wire::volume(&view.state, row)).collect();
+    holders::add_ages(node, &view.state, volumes.iter_mut().flat_map(|v| &mut v.attachments));
     volumes.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     Ok(rpc::ListVolumesReply { volumes })
 }
@@ -61,7 +62,9 @@ pub(super) async fn get(
     let view = node.live.read();
     let row = view.state.volume_named(&request.name);
     let row = row.ok_or(Rejected::UnknownVolume { name: request.name })?;
-    Ok(wire::volume(&view.state, row))
+    let mut volume = wire::volume(&view.state, row);
+    holders::add_ages(node, &view.state, &mut volume.attachments);
+    Ok(volume)
 }
 
 pub(super) async fn resize(

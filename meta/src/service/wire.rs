@@ -8,8 +8,8 @@ use super::failure::Failure;
 use crate::state::{
     State,
     rows::{
-        AttachMode, AttachState, AttachmentRow, Device, EventRow, Instance, ProgramRow, Tier,
-        Topology, VolumeRow,
+        AttachMode, AttachState, AttachmentRow, Device, EventRow, Instance, Liveness, ProgramRow,
+        Tier, Topology, VolumeRow,
     },
 };
 
@@ -92,6 +92,8 @@ pub(super) fn attachment(a: &AttachmentRow) -> rpc::Attachment {
         ready: a.state == AttachState::Ready,
         snapshot: a.snapshot,
         standalone: false,
+        heartbeat_age_ms: None,
+        expiring: a.liveness == Liveness::Expiring,
         created_ms: a.created_ms,
     }
 }

@@ -12,7 +12,8 @@ impl Command {
     /// Begins a cut in which the primaries hold writes for at most `hold_ms`.
     pub fn begin_snapshot(volume: &str, name: String, hold_ms: u32) -> Self {
         let volumes = vec![volume.to_owned()];
-        let begin = Begin { volumes, name, hold_ms, scheduled: false, request: 0 };
+        let begin =
+            Begin { volumes, name, hold_ms, scheduled: false, request: 0, temporary: false };
         Self(Entry::Snapshot(Op::Begin(begin)))
     }
 

@@ -7,14 +7,14 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     erasure::FragmentDescription,
-    feature_level::{BASE, DATA_SERVICES, SUPPORTED},
+    feature_level::{BASE, DATA_SERVICES, SEGMENT_PLANNING, SUPPORTED},
     ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{CopyReport, Durability, SetChange},
 };
 
 use super::{
     erasure, failover, job, migration, predict,
-    rows::{AttachMode, Device, Holder, Instance, Topology, is_default},
+    rows::{AttachMode, Device, Holder, Instance, Liveness, Topology, is_default},
     slo, snapshot, tiering,
 };
 
@@ -49,6 +49,7 @@ pub(crate) enum Command {
     Attach(Attach),
     AttachReady { session: SessionId, token: Token },
     Detach { session: SessionId, force: bool },
+    ExpireAttachments { sessions: Vec<SessionId> },
     CreateSegment(CreateSegment),
     ChangeSet(ChangeSet),
     AddLearner(AddLearner),
@@ -138,6 +139,8 @@ pub(crate) struct Attach {
     pub(crate) take_over_own: bool,
     /// Idempotency key chosen by the client, or empty.
     pub(crate) request: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) liveness: Liveness,
 }
 
 /// Places a segment for the first time.
@@ -222,11 +225,13 @@ impl Command {
             Self::InitCluster(_) | Self::RegisterServer(_) | Self::UpdateServer(_) | Self::RemoveServer { .. }
             | Self::CreateVolume(_) | Self::ResizeVolume { .. } | Self::RenameVolume { .. } | Self::DeleteVolume { .. }
             | Self::RestoreVolume { .. } | Self::AgeTrash { .. } | Self::PurgeVolume { .. } | Self::RegisterProgram { .. }
-            | Self::RemoveProgram { .. } | Self::Attach(_) | Self::AttachReady { .. } | Self::Detach { .. }
+            | Self::RemoveProgram { .. } | Self::AttachReady { .. } | Self::Detach { .. }
             | Self::CreateSegment(_) | Self::ChangeSet(_) | Self::AddLearner(_) | Self::Retire { .. }
             | Self::ReportActive { .. } | Self::ReportDeleted { .. } | Self::ReportCopies(_) | Self::FinishRestore { .. }
             // Proposed only once every node supports the new level.
             | Self::RaiseFeatureLevel { .. } => BASE,
+            Self::Attach(args) => args.liveness.required_level(),
+            Self::ExpireAttachments { .. } => SEGMENT_PLANNING,
             Self::SetReplicas { .. } => DATA_SERVICES,
             Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),
             Self::By { command, .. } => command.required_level().max(DATA_SERVICES),
@@ -270,6 +275,7 @@ impl Command {
             Self::Attach(_) => "attach",
             Self::AttachReady { .. } => "attach-ready",
             Self::Detach { .. } => "detach",
+            Self::ExpireAttachments { .. } => "expire-attachments",
             Self::CreateSegment(_) => "create-segment",
             Self::ChangeSet(_) => "change-set",
             Self::AddLearner(_) => "add-learner",

@@ -162,6 +162,28 @@ pub(crate) enum AttachState {
     Ready,
 }
 
+/// What follows when an attachment's holder falls silent. Always `Unmonitored` below feature level 2.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Liveness {
+    /// The holder promised no heartbeats.
+    #[default]
+    Unmonitored,
+    /// The holder is reported, and keeps the attachment.
+    Monitored,
+    /// The attachment ends.
+    Expiring,
+}
+
+impl Liveness {
+    pub(crate) fn required_level(self) -> u32 {
+        match self {
+            Self::Unmonitored => tidewater_proto::feature_level::BASE,
+            Self::Monitored | Self::Expiring => tidewater_proto::feature_level::SEGMENT_PLANNING,
+        }
+    }
+}
+
 /// A client session's attachment to a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AttachmentRow {
@@ -177,6 +199,8 @@ pub(crate) struct AttachmentRow {
     /// The snapshot that the session reads, or 0 for the live volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) snapshot: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) liveness: Liveness,
 }
 
 /// A running instance of a program.

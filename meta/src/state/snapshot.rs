@@ -15,6 +15,7 @@ use super::{
     State,
     command::Attach,
     outcome::Rejected,
+    rows::is_default,
     table::{Key, tables},
 };
 
@@ -59,6 +60,9 @@ pub(crate) struct SnapshotRow {
     pub(crate) scheduled: bool,
     /// The creating client's idempotency key, or 0.
     pub(crate) request: u64,
+    /// The leader deletes the snapshot when it is no longer read.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) temporary: bool,
 }
 
 impl SnapshotRow {
@@ -170,12 +174,15 @@ pub(crate) enum Op {
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         match self {
+            Self::Begin(Begin { temporary: true, .. }) => feature_level::SEGMENT_PLANNING,
+            Self::Attach { attach, .. } => {
+                attach.liveness.required_level().max(feature_level::DATA_SERVICES)
+            }
             Self::Begin(_)
             | Self::Finish { .. }
             | Self::Abort { .. }
             | Self::Delete { .. }
             | Self::Clone { .. }
-            | Self::Attach { .. }
             | Self::FinishRollback { .. }
             | Self::FinishFlatten { .. }
             | Self::SetSchedule { .. }
@@ -192,6 +199,8 @@ pub(crate) struct Begin {
     pub(crate) hold_ms: u32,
     pub(crate) scheduled: bool,
     pub(crate) request: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) temporary: bool,
 }
 
 /// The committed version table of a primary that has finished acting on the record at `revision`.
@@ -236,6 +245,13 @@ impl Tables {
     /// The cut in which `volume` takes part.
     pub(crate) fn cut_of(&self, volume: VolumeId) -> Option<(u64, &CutRow)> {
         self.cuts.iter().find(|(_, cut)| cut.volumes.contains(&volume)).map(|(&id, cut)| (id, cut))
+    }
+
+    /// The snapshots from which `volume` inherits, nearest first.
+    pub(crate) fn ancestors(&self, volume: VolumeId) -> impl Iterator<Item = SnapshotKey> {
+        let parent = move |volume: VolumeId| self.clones.get(&volume).map(|row| row.parent);
+        // A clone is newer than its parent, so the chain has no cycle.
+        std::iter::successors(parent(volume), move |key| parent(key.volume))
     }
 
     fn origin(&self, volume: VolumeId) -> Origin {

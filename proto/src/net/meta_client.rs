@@ -301,7 +301,7 @@ impl MetaClient {
     ) -> Result<News, MetaError> {
         let watch = |mut meta: Grpc<Channel>| async move { meta.watch(request).await };
         let news = self.call(patience, watch).await?;
-        self.learn(patience).await;
+        self.refresh_nodes(patience).await;
         let next = |mut news: Streaming<rpc::WatchReply>| async move {
             let update = news.message().await.map_err(|status| MetaError::from(&status))?;
             Ok(update.map(|update| (update, news)))
@@ -311,7 +311,7 @@ impl MetaClient {
 
     /// Refreshes the list of meta nodes, since a client may outlive all its configured nodes. Ignores errors,
     /// and replies from a node without a leader, which may be new or removed.
-    async fn learn(&self, patience: Patience) {
+    pub async fn refresh_nodes(&self, patience: Patience) {
         let ask = |mut meta: Grpc<Channel>| async move { meta.status(rpc::StatusRequest {}).await };
         if let Ok(status) = self.call(patience, ask).await
             && status.leader.is_some()

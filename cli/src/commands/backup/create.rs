@@ -24,7 +24,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let cluster = &context.cluster;
     let (volume, named) = resolve(cluster, &args.source).await?;
     let repository = Repository::open(&args.location, true).await?;
-    let watch = watcher("backing up")?;
+    let watch = watcher("backing up");
     let work = async |lock: &Lock<'_>| {
         if let Some(snapshot) = &named {
             return copy(cluster, lock, (&volume, snapshot), args.full, &watch).await;
@@ -35,11 +35,13 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
             name: name.clone(),
             request: rand::random(),
         };
-        let taken = cluster.create_snapshot(request).await?.snapshots.pop();
+        let taken = cluster.create_temporary_snapshot(request).await?.snapshots.pop();
         let snapshot = taken.ok_or_else(|| Failure::new(Code::Other, "no snapshot was taken"))?;
         let copied = copy(cluster, lock, (&volume, &snapshot), args.full, &watch).await;
         let request = rpc::SnapshotRequest { volume: volume.name.clone(), name: name.clone() };
-        if let Err(error) = cluster.delete_snapshot(request).await {
+        if let Err(error) = cluster.delete_snapshot(request).await
+            && error.code != MetaCode::NotFound
+        {
             eprintln!("warning: the temporary snapshot {}@{name} remains: {error}", volume.name);
         }
         copied
@@ -81,10 +83,13 @@ async fn copy(
         snapshot_id: snapshot.id,
         snapshot_ms: snapshot.created_ms,
     };
-    let base = if full { Base::Nothing } else { base(cluster, lock, &source, snapshot).await? };
-    let options = Open::read_only().snapshot(&snapshot.name).program("tidewater", "backup");
+    // Attach first: finding the base may take long, and a temporary snapshot lasts only while it has a reader.
+    let options =
+        Open::read_only().snapshot(&snapshot.name).program("tidewater", "backup").expiring();
     let device = cluster.volume(&volume.name).open(options).await.map_err(GatewayError::Open)?;
     let copied = async {
+        let base =
+            if full { Base::Nothing } else { base(cluster, lock, &source, snapshot).await? };
         // The snapshot was opened by name, and the name may have been reused.
         if !is_listed(&snapshots(cluster, &source).await?, &source) {
             return Err(Failure::new(
@@ -95,7 +100,9 @@ async fn copy(
         backup::create(lock, &device, source, base, watch).await
     };
     let copied = copied.await;
-    if let Err(error) = device.close().await {
+    if let Err(error) = device.close().await
+        && copied.is_ok()
+    {
         eprintln!("warning: {error}");
     }
     copied

@@ -4,19 +4,14 @@ mod create;
 mod restore;
 mod view;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
-
 use self::view::BackupView;
 use crate::{
     backup::{self, Access, Location, Lock, Repository, Retention},
     commands::Context,
     failure::{Code, Failure},
+    interrupt,
     output::{Format, line},
     progress::Progress,
-    server::stop_signal,
 };
 
 #[derive(Debug, clap::Subcommand)]
@@ -68,27 +63,18 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     }
 }
 
-/// Shows progress. The first SIGINT or SIGTERM stops the task at its next step, so that it can clean up, and the
-/// second ends the process.
-fn watcher(task: &'static str) -> Result<impl Fn(f64) -> Result<(), Failure>, Failure> {
-    let (first, stopped) = (stop_signal()?, Arc::new(AtomicBool::new(false)));
-    let flag = Arc::clone(&stopped);
-    tokio::spawn(async move {
-        first.await;
-        flag.store(true, Ordering::Relaxed);
-        if let Ok(second) = stop_signal() {
-            second.await;
-            std::process::exit(Code::Interrupted.exit().into());
-        }
-    });
+/// Shows progress. The first signal stops the task at its next step, so that it can clean up, and the second ends
+/// the process.
+fn watcher(task: &'static str) -> impl Fn(f64) -> Result<(), Failure> {
+    interrupt::defer();
     let progress = Progress::start(task);
-    Ok(move |done| {
-        if stopped.load(Ordering::Relaxed) {
+    move |done| {
+        if interrupt::is_requested() {
             return Err(Failure::new(Code::Interrupted, format!("interrupted while {task}")));
         }
         progress.set(done);
         Ok(())
-    })
+    }
 }
 
 async fn list(
@@ -110,7 +96,7 @@ async fn verify(
     location: &Location,
 ) -> Result<(), Failure> {
     let repository = Repository::open(location, false).await?;
-    let verified = backup::verify(&repository, only.as_deref(), &watcher("verifying")?).await?;
+    let verified = backup::verify(&repository, only.as_deref(), &watcher("verifying")).await?;
     context.output.one(&verified)?;
     if context.output.format == Format::Table {
         for damage in &verified.damaged {
@@ -130,7 +116,7 @@ async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
     if !args.dry_run && !removed.is_empty() {
         context.confirm(&format!("Permanently remove the backups {}?", removed.join(", ")))?;
     }
-    let watch = watcher("pruning")?;
+    let watch = watcher("pruning");
     let pruned = if args.dry_run {
         backup::prune(repository, None, removed, &watch).await?
     } else {

@@ -34,7 +34,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
                 .hint("a restore never overwrites a volume; choose another name"));
         }
     }
-    let watch = watcher("restoring")?;
+    let watch = watcher("restoring");
     let flushes = manifest.source.flush_durability;
     let request = rpc::CreateVolumeRequest {
         name: name.clone(),

@@ -44,6 +44,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
          Migrations/SetReplicas Migrations/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
          Failovers/ApplyProgram Failovers/ControlProgram
+         Attachments/CreateTemporarySnapshot
          Predictions/SetPredictSettings Predictions/RetrainModels Predictions/ApproveDecision Predictions/VetoDecision
          Snapshots/CreateSnapshot Snapshots/DeleteSnapshot Snapshots/CloneSnapshot Snapshots/SetSnapshotSchedule
          Tiering/SetTierPolicy Tiering/DrainDevice Erasure/SetErasurePolicy Erasure/EncodeVolume Erasure/ThawVolume",
@@ -52,6 +53,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
         &[Role::Admin, Role::Server],
         "Jobs/BeginJob Jobs/LockRollback Jobs/ReportJob
          Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
+         Attachments/SendHeartbeats Attachments/OpenAncestor Attachments/GetAncestor
          Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten",
     ),
     (
@@ -109,6 +111,10 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Snapshots/FinishRollback", AttachmentRequest { session: session }),
         call!("Snapshots/FinishFlatten", AttachmentRequest { session: session }),
         call!("Meta/GetAttachment", AttachmentRequest { session: session }),
+        call!("Attachments/SendHeartbeats", SessionHeartbeats { sessions: [own.session, session] }),
+        call!("Attachments/OpenAncestor", AncestorRequest { session: session, volume: own.volume }),
+        call!("Attachments/OpenAncestor", AncestorRequest { session: own.session, volume: volume }),
+        call!("Attachments/GetAncestor", AncestorRequest { session: own.session, volume: volume }),
         call!("Meta/FindSegment", SegmentRequest { volume: volume }),
         call!("Meta/EnsureSegment", SegmentRequest { volume: volume }),
         call!("Meta/ListSegments", ListSegmentsRequest { volume: volume }),

@@ -6,7 +6,7 @@ use crate::{
         command::{Active, Attach, Command, CreateSegment},
         failover::{Definition, Op, Policy},
         outcome::{Applied, Outcome, Rejected},
-        rows::{AttachMode, AttachState, Holder},
+        rows::{AttachMode, AttachState, Holder, Liveness},
     },
     testing::{World, volume},
 };
@@ -130,6 +130,7 @@ fn attach(request: &str) -> Command {
         take_over: true,
         take_over_own: false,
         request: request.to_owned(),
+        liveness: Liveness::Unmonitored,
     })
 }
 

@@ -8,7 +8,7 @@ use crate::{
         apply::apply,
         command::{Active, Attach, CreateSegment, Proposal},
         outcome::Rejected,
-        rows::{AttachMode, AttachState, Holder},
+        rows::{AttachMode, AttachState, Holder, Liveness},
     },
     testing::volume,
 };
@@ -103,8 +103,15 @@ fn a_new_leader_resumes_a_fencing_attachment_from_the_state_alone() {
     let mut log = placed();
     let (mode, holder) = (AttachMode::Exclusive, Holder::default());
     let (name, request) = ("v".to_owned(), String::new());
-    let attach =
-        Attach { volume: name, mode, holder, take_over: false, take_over_own: false, request };
+    let attach = Attach {
+        volume: name,
+        mode,
+        holder,
+        take_over: false,
+        take_over_own: false,
+        request,
+        liveness: Liveness::Unmonitored,
+    };
     log.run(Command::Attach(attach)).expect("attach");
     // The primary dies meanwhile.
     settle(&mut log, &[(1, 5_000)]);

@@ -76,6 +76,14 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         }
         ("Meta", "Watch") => or_program!(READ, |s, r: WatchRequest| s.watch(&r)),
 
+        ("Attachments", "SendHeartbeats") => {
+            or_program!(USE, |s, r: SessionHeartbeats| s.heartbeats(&r.sessions))
+        }
+        ("Attachments", "OpenAncestor" | "GetAncestor") => {
+            or_program!(USE, |s, r: AncestorRequest| s.ancestor(r))
+        }
+        ("Attachments", "CreateTemporarySnapshot") => only(ADMIN),
+
         ("Erasure", "SetErasurePolicy" | "EncodeVolume" | "ThawVolume") => only(ADMIN),
         ("Erasure", "ListCodingStatus") => only(READ),
         ("Erasure", "ReportCoding") => only(SERVER),

@@ -70,6 +70,23 @@ impl Scope<'_> {
         }
     }
 
+    /// Ended sessions pass, so that the reply can name them without failing the others.
+    pub(super) fn heartbeats(&self, sessions: &[u64]) -> Result<(), Denial> {
+        let mut rows = sessions.iter().filter_map(|&id| self.state.attachments.get(&SessionId(id)));
+        rows.try_for_each(|row| match row.holder.program.as_str() {
+            "" => self.volume_id(row.volume.0),
+            program => self.program(program),
+        })
+    }
+
+    /// A clone's grant does not extend to its ancestors.
+    pub(super) fn ancestor(&self, request: rpc::AncestorRequest) -> Result<(), Denial> {
+        self.session(request.session)?;
+        let id = VolumeId(request.volume);
+        let row = self.state.volumes.get(&id);
+        self.volume(&row.ok_or(Denial::Absent(Rejected::UnknownVolumeId { id }.into()))?.name)
+    }
+
     pub(super) fn attach(&self, request: &rpc::AttachRequest) -> Result<(), Denial> {
         // `VOLUME@SNAPSHOT` names a snapshot, unless a volume has that name.
         let is_label =

@@ -6,6 +6,7 @@
 //! | exclusive attach | raised |
 //! | shared attach, the last writer was exclusive | raised |
 //! | forced detach, or an attach that takes over | raised |
+//! | expiry of a writer | raised |
 //! | any other attach or detach | kept |
 //!
 //! Read-only attachments are compatible with every mode; an exclusive attachment excludes other writers.
@@ -18,7 +19,7 @@ use crate::state::{
     State,
     command::Attach,
     outcome::{Applied, Limit, Outcome, Rejected},
-    rows::{AttachMode, AttachState, AttachmentRow, EventKind},
+    rows::{AttachMode, AttachState, AttachmentRow, EventKind, Liveness},
 };
 
 const ATTACHMENTS_MAX: usize = 1024;
@@ -51,6 +52,7 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
     }
     // Check for a retry first, because the volume may have been renamed since.
     if let Some(&session) = step.state.index.requests.get(&args.request) {
+        adopt(step, session, args.liveness);
         return Ok(Applied::Session(session));
     }
     let volume = volumes::named(step.state, &args.volume)?;
@@ -90,6 +92,17 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
     Ok(Applied::Session(begin(step, volume.id, args, snapshot)))
 }
 
+/// A promotion creates attachments for an agent of any release, so heartbeats are promised only on adoption.
+fn adopt(step: &mut Step<'_>, session: SessionId, liveness: Liveness) {
+    let attachments = &mut step.state.attachments;
+    if liveness != Liveness::Unmonitored
+        && attachments.get(&session).is_some_and(|row| row.liveness == Liveness::Unmonitored)
+        && let Some(row) = attachments.get_mut(&session)
+    {
+        row.liveness = liveness;
+    }
+}
+
 /// Replaces all writers of a volume with one exclusive attachment.
 pub(super) fn seize(step: &mut Step<'_>, id: VolumeId, args: &Attach) -> SessionId {
     let writers: Vec<_> =
@@ -121,6 +134,7 @@ fn begin(step: &mut Step<'_>, id: VolumeId, args: &Attach, snapshot: u64) -> Ses
         request: args.request.clone(),
         created_ms: step.now_ms,
         snapshot,
+        liveness: args.liveness,
     };
     let detail = format!("{session} {:?} {token}", args.mode).to_lowercase();
     step.event(EventKind::Attached, note(&row, &args.volume, "", detail));
@@ -180,6 +194,24 @@ pub(super) fn detach(step: &mut Step<'_>, session: SessionId, force: bool) -> Ou
         raise_token(step, row.volume);
     }
     Ok(Applied::Done)
+}
+
+/// Ends those of `sessions` that are expiring. A reader's expiry keeps the token: the volume's writer would
+/// otherwise depend on the meta nodes to learn the new one.
+pub(super) fn expire(step: &mut Step<'_>, sessions: &[SessionId]) -> Applied {
+    let mut applied = Applied::Unchanged;
+    for session in sessions {
+        let row = step.state.attachments.get(session);
+        let Some(row) = row.filter(|row| row.liveness == Liveness::Expiring).cloned() else {
+            continue;
+        };
+        end(step, &row, "expired");
+        if !reads(row.mode) {
+            raise_token(step, row.volume);
+        }
+        applied = Applied::Done;
+    }
+    applied
 }
 
 pub(super) fn end(step: &mut Step<'_>, row: &AttachmentRow, reason: &str) {

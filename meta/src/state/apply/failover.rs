@@ -11,7 +11,7 @@ use crate::state::{
     command::Attach,
     failover::{Agent, Definition, Op, Phase, REQUEST_PREFIX, Supervised, Transition},
     outcome::{Applied, Outcome, Rejected},
-    rows::{AttachMode, AttachState, EventKind, Holder, Instance},
+    rows::{AttachMode, AttachState, EventKind, Holder, Instance, Liveness},
 };
 
 const SUPERVISED_MAX: usize = 1_000;
@@ -273,6 +273,7 @@ fn promote(
             take_over: true,
             take_over_own: false,
             request,
+            liveness: Liveness::Unmonitored,
         };
         row.sessions.push(attachments::seize(step, id, &attach));
     }

@@ -19,7 +19,7 @@ use crate::{
         },
         erasure::{self, Change},
         migration,
-        rows::{AttachMode, Holder},
+        rows::{AttachMode, Holder, Liveness},
         table::Single,
     },
     testing::{MIB, register, volume},
@@ -73,7 +73,15 @@ fn step() -> impl Strategy<Value = Step> {
     let server = 1..=SERVERS;
     let attach = (name(), mode, any::<bool>(), 0_u8..6).prop_map(|(volume, mode, take_over, r)| {
         let (holder, request) = (Holder::default(), format!("r{r}"));
-        Command::Attach(Attach { volume, mode, holder, take_over, take_over_own: false, request })
+        Command::Attach(Attach {
+            volume,
+            mode,
+            holder,
+            take_over,
+            take_over_own: false,
+            request,
+            liveness: Liveness::Unmonitored,
+        })
     });
     prop_oneof![
         1 => (name(), 1_u8..=4).prop_map(|(name, replicas)| Step::Fixed(Command::CreateVolume(volume(&name, replicas)))),

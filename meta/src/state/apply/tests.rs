@@ -12,7 +12,7 @@ use crate::{
             LearnerSource, UpdateServer,
         },
         outcome::{Applied, Limit, Outcome, Rejected},
-        rows::{AttachMode, AttachState, AttachmentRow, EventKind, Holder},
+        rows::{AttachMode, AttachState, AttachmentRow, EventKind, Holder, Liveness},
     },
     testing::{MIB, World, register, segment, volume},
 };
@@ -81,6 +81,7 @@ fn attach(world: &mut World, mode: AttachMode, request: &str, take_over: bool) -
         take_over,
         take_over_own: false,
         request,
+        liveness: Liveness::Unmonitored,
     }))
 }
 
@@ -479,6 +480,7 @@ fn an_instance_takes_over_from_an_earlier_run_of_itself_and_from_nobody_else() {
             take_over,
             take_over_own,
             request,
+            liveness: Liveness::Unmonitored,
         }))
     };
     let (writes, reads) = (AttachMode::Exclusive, AttachMode::ReadOnly);

@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     state::{
         command::{Attach, ChangeSet, Command, CreateSegment},
-        rows::{AttachMode, Holder},
+        rows::{AttachMode, Holder, Liveness},
     },
     testing::{MIB, World, member, record, register, segment, volume},
 };
@@ -33,6 +33,7 @@ fn restored() -> World {
             take_over,
             take_over_own: false,
             request,
+            liveness: Liveness::Unmonitored,
         }))
         .expect("attach");
     begin(&mut world.state, 3, 0);
@@ -118,6 +119,7 @@ fn epochs_tokens_and_ids_are_above_all_that_was_told_and_attachments_have_ended(
         take_over: false,
         take_over_own: false,
         request: "r".to_owned(),
+        liveness: Liveness::Unmonitored,
     };
     let again = world.run(Command::Attach(request));
     assert_eq!(again, Ok(Applied::Session(SessionId(counters.session + 1))), "a new session");

@@ -11,7 +11,7 @@ use crate::state::{
     State,
     command::{Attach, CreateVolume},
     outcome::{Applied, Outcome, Rejected},
-    rows::{AttachMode, VolumeRow},
+    rows::{AttachMode, AttachState, AttachmentRow, VolumeRow},
     snapshot::{CloneRow, SnapshotKey, SnapshotRow},
 };
 
@@ -26,6 +26,24 @@ fn readable(state: &State, key: SnapshotKey) -> Result<&SnapshotRow, Rejected> {
         None => "is unknown",
     };
     Err(Rejected::conflict(format!("snapshot {:?} {problem}", state.snapshot_label(key))))
+}
+
+/// The read-only attachment of `volume` that a clone's session implies. It is never stored: the clone already
+/// keeps its ancestors from being deleted, and a derived attachment cannot outlive its session or a flatten.
+pub(crate) fn ancestor_attachment(
+    state: &State,
+    session: SessionId,
+    volume: VolumeId,
+) -> Result<AttachmentRow, Rejected> {
+    let row = state.attachments.get(&session).ok_or(Rejected::UnknownSession { session })?;
+    let key = state.snapshots.ancestors(row.volume).find(|key| key.volume == volume);
+    let key = key.ok_or_else(|| {
+        Rejected::not_found(format!("volume {} does not inherit from volume {volume}", row.volume))
+    })?;
+    readable(state, key)?;
+    let token = state.volumes.get(&volume).ok_or(Rejected::UnknownVolumeId { id: volume })?.token;
+    let (mode, ready) = (AttachMode::ReadOnly, AttachState::Ready);
+    Ok(AttachmentRow { volume, mode, token, state: ready, snapshot: key.id, ..row.clone() })
 }
 
 pub(super) fn readable_named(

@@ -14,6 +14,7 @@ use tidewater_proto::{
     snapshot::{Cut, SnapshotSet},
 };
 
+pub(crate) use self::access::ancestor_attachment;
 pub(super) use self::{access::attach_plain, reconcile::begin_restore};
 use super::{Step, attachments, events::Note, volumes};
 use crate::state::{
@@ -123,6 +124,7 @@ fn begin(step: &mut Step<'_>, args: &Begin) -> Outcome {
             expected,
             scheduled: args.scheduled,
             request: args.request,
+            temporary: args.temporary,
         };
         step.state.snapshots.rows.insert(SnapshotKey { volume: volume.id, id }, row);
         edit_segments(step, volume.id, |_, set| {

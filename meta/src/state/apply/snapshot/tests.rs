@@ -9,7 +9,7 @@ use crate::{
     schedule::snapshot::{Cuts, Progress, due},
     state::{
         command::{Active, Attach, Command, CreateSegment},
-        rows::{AttachMode, Holder},
+        rows::{AttachMode, Holder, Liveness},
         snapshot::TableReport,
     },
     testing::{World, segment, volume},
@@ -66,7 +66,7 @@ impl World {
 fn begin_op(name: &str) -> Op {
     let (volumes, name) = (vec!["v".to_owned()], name.to_owned());
     let scheduled = name.starts_with("auto");
-    Op::Begin(Begin { volumes, name, hold_ms: 1_000, scheduled, request: 0 })
+    Op::Begin(Begin { volumes, name, hold_ms: 1_000, scheduled, request: 0, temporary: false })
 }
 
 fn delete_op(name: &str) -> Op {
@@ -80,7 +80,15 @@ fn clone_op(snapshot: &str) -> Op {
 fn plain(volume: &str) -> Attach {
     let (holder, request) = (Holder::default(), String::new());
     let mode = AttachMode::Shared;
-    Attach { volume: volume.into(), mode, holder, take_over: false, take_over_own: false, request }
+    Attach {
+        volume: volume.into(),
+        mode,
+        holder,
+        take_over: false,
+        take_over_own: false,
+        request,
+        liveness: Liveness::Unmonitored,
+    }
 }
 
 fn attach_op(volume: &str, roll_back_to: &str) -> Op {

@@ -1,0 +1,46 @@
+//! Attachments and snapshots that last no longer than the task that uses them.
+
+use tidewater_proto::{
+    meta_client::{MetaCode, MetaError},
+    rpc::{self, attachments_client::AttachmentsClient},
+};
+
+use super::Cluster;
+
+impl Cluster {
+    /// Releases every [expiring](crate::Open::expiring) attachment that this cluster handle or a clone of it has opened
+    /// or is opening, and waits until the meta nodes have answered or timed out. Their operations fail.
+    ///
+    /// Call it before the process exits, from any runtime. The release continues if the future is dropped.
+    pub async fn release_expiring(&self) {
+        self.releases.send_replace(());
+        self.releases.closed().await;
+    }
+
+    /// Like [`create_snapshot`](Self::create_snapshot), for a snapshot that the caller opens at once and deletes
+    /// afterwards. If the caller dies, the cluster deletes the snapshot after 12 seconds without a reader. Below
+    /// feature level 2, this creates an ordinary snapshot.
+    ///
+    /// # Errors
+    ///
+    /// As for `create_snapshot`.
+    pub async fn create_temporary_snapshot(
+        &self,
+        mut request: rpc::CreateSnapshotRequest,
+    ) -> Result<rpc::ListSnapshotsReply, MetaError> {
+        if request.request == 0 {
+            request.request = rand::random::<u64>() | 1;
+        }
+        let call = |channel| {
+            let request = request.clone();
+            async move { AttachmentsClient::new(channel).create_temporary_snapshot(request).await }
+        };
+        match self.meta.call_service(self.patience, call).await {
+            // Under TLS, an earlier release denies the methods that it does not know.
+            Err(error) if error.code == MetaCode::Unsupported || error.is_denied() => {
+                self.create_snapshot(request).await
+            }
+            answer => answer,
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Sends the heartbeats of all sessions of this process, in one call per cluster and period.
+//!
+//! Each cluster has its own thread, so that a busy or blocked caller does not look dead. The thread exits when the
+//! last session has ended.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use tidewater_proto::{
+    ids::SessionId,
+    meta_client::{MetaClient, Patience},
+    rpc::{self, attachments_client::AttachmentsClient},
+};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+const PERIOD: Duration = Duration::from_secs(2);
+/// A hung node must leave time to reach another one well before an attachment expires.
+const CALL: Patience = Patience { per_try: PERIOD, total: Duration::from_secs(4) };
+/// Periods between refreshes of the list of meta nodes.
+const REFRESH_PERIODS: u64 = 15;
+
+/// A cluster's id and the configured addresses of its meta nodes.
+type Target = (String, Vec<String>);
+
+/// The sessions of one cluster. An expiring session has a flag to set when its attachment has ended.
+type Sessions = BTreeMap<u64, (SessionId, Option<Arc<AtomicBool>>)>;
+
+/// Holds an entry for exactly those clusters whose thread is running.
+static CLUSTERS: Mutex<Clusters> = Mutex::new(Clusters { next: 0, sessions: BTreeMap::new() });
+
+struct Clusters {
+    /// The key of the next registration. Session ids cannot be keys, because an attachment can be adopted again.
+    next: u64,
+    sessions: BTreeMap<Target, Sessions>,
+}
+
+fn clusters() -> MutexGuard<'static, Clusters> {
+    CLUSTERS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Keeps a session's heartbeats going until dropped.
+pub(super) struct Heartbeat {
+    target: Target,
+    key: u64,
+}
+
+impl Heartbeat {
+    /// Starts the heartbeats of `session`. `ended` is set if the leader reports that the attachment has ended.
+    pub(super) fn start(
+        target: Target,
+        session: SessionId,
+        ended: Option<Arc<AtomicBool>>,
+    ) -> Self {
+        let mut clusters = clusters();
+        clusters.next += 1;
+        let key = clusters.next;
+        if !clusters.sessions.contains_key(&target)
+            && let Err(error) = spawn(target.clone())
+        {
+            tracing::warn!(%error, %session, "cannot send heartbeats; the holder will appear dead");
+            return Self { target, key };
+        }
+        clusters.sessions.entry(target.clone()).or_default().insert(key, (session, ended));
+        Self { target, key }
+    }
+}
+
+impl Drop for Heartbeat {
+    fn drop(&mut self) {
+        if let Some(sessions) = clusters().sessions.get_mut(&self.target) {
+            sessions.remove(&self.key);
+        }
+    }
+}
+
+fn spawn(target: Target) -> std::io::Result<()> {
+    let meta = MetaClient::new(&target.1).map_err(std::io::Error::other)?;
+    let (started, result) = std::sync::mpsc::sync_channel(1);
+    std::thread::Builder::new().name("tw-heartbeat".to_owned()).spawn(move || {
+        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                drop(started.send(Ok(())));
+                runtime.block_on(run(&meta, &target));
+            }
+            Err(error) => drop(started.send(Err(error))),
+        }
+    })?;
+    result.recv().map_err(std::io::Error::other)?
+}
+
+async fn run(meta: &MetaClient, target: &Target) {
+    let mut periods = interval_at(Instant::now() + PERIOD, PERIOD);
+    periods.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    for period in 0_u64.. {
+        // The configured nodes may all fail or be replaced while the sessions last.
+        if period % REFRESH_PERIODS == 0 {
+            meta.refresh_nodes(Patience { total: PERIOD, ..CALL }).await;
+        }
+        periods.tick().await;
+        let Some(sessions) = sessions_or_exit(target) else { return };
+        let request = rpc::SessionHeartbeats { cluster: target.0.clone(), sessions };
+        let call = |channel| {
+            let request = request.clone();
+            async move { AttachmentsClient::new(channel).send_heartbeats(request).await }
+        };
+        match meta.call_service(CALL, call).await {
+            Ok(reply) => forget(target, reply.ended),
+            // This includes meta nodes of an earlier release, which may be upgraded at any time.
+            Err(error) => tracing::debug!(%error, "cannot send the heartbeats of attachments"),
+        }
+    }
+}
+
+/// Returns the sessions of `target`. If there are none, removes its entry, and the thread must exit.
+fn sessions_or_exit(target: &Target) -> Option<Vec<u64>> {
+    let mut clusters = clusters();
+    let sessions: Vec<_> = clusters.sessions.get(target)?.values().map(|(id, _)| id.0).collect();
+    if sessions.is_empty() {
+        clusters.sessions.remove(target);
+        return None;
+    }
+    Some(sessions)
+}
+
+fn forget(target: &Target, mut ended: Vec<u64>) {
+    ended.sort_unstable();
+    if let Some(sessions) = clusters().sessions.get_mut(target) {
+        sessions.retain(|_, (session, flag)| {
+            let has_ended = ended.binary_search(&session.0).is_ok();
+            if let Some(flag) = flag.as_ref().filter(|_| has_ended) {
+                flag.store(true, Ordering::Relaxed);
+            }
+            !has_ended
+        });
+    }
+}

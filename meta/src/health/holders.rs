@@ -1,0 +1,169 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Tracks the heartbeats of attachments in the leader's memory, and decides which holders are gone (INV-OWNER).
+//!
+//! Silence counts only while this leader could have heard a heartbeat. A new term, a stall or a loss of quorum
+//! starts a full grace period for every holder.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use tidewater_proto::ids::SessionId;
+
+use super::detector::Millis;
+use crate::state::{
+    State,
+    apply::batch::BATCH_MAX,
+    command::Command,
+    rows::{AttachmentRow, Liveness},
+    snapshot::{Op, SnapshotKey},
+};
+
+/// Silence after which a refusal mentions it. Clients send a heartbeat every 2 s.
+const LATE_AFTER: Millis = 6_000;
+/// Silence after which an expiring attachment ends, and an unread temporary snapshot is deleted.
+const EXPIRE_AFTER: Millis = 12_000;
+/// Silence after which any other holder is reported.
+const DEAD_AFTER: Millis = 30_000;
+/// A longer gap between two reviews means that the leader was stalled or cut off.
+const STALL: Millis = 3_000;
+
+/// The result of one review.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Verdict {
+    /// Commands that end expired attachments and delete abandoned snapshots.
+    pub(crate) commands: Vec<Command>,
+    /// The volume's name and a message for each dead holder.
+    pub(crate) dead: Vec<(String, String)>,
+}
+
+/// When each holder was last heard.
+#[derive(Debug, Default)]
+pub(crate) struct Holders {
+    term: u64,
+    reviewed: Millis,
+    /// The start of the current period of uninterrupted reviews.
+    listening_since: Millis,
+    /// Each session's last heartbeat, or the first review that found it.
+    heard: BTreeMap<SessionId, Millis>,
+    /// The last sign of life from any reader of each temporary snapshot, or the first review that found it.
+    temporary: BTreeMap<SnapshotKey, Millis>,
+}
+
+impl Holders {
+    /// Forgets earlier terms, since which other leaders have received the heartbeats.
+    fn lead(&mut self, term: u64, now: Millis) {
+        if term > self.term {
+            *self = Self { term, reviewed: now, listening_since: now, ..Self::default() };
+        }
+    }
+
+    pub(crate) fn heard(&mut self, term: u64, session: SessionId, now: Millis) {
+        self.lead(term, now);
+        self.heard.insert(session, now);
+    }
+
+    /// The age of the holder's last heartbeat, or `None` if it sends none. A holder that attached below feature
+    /// level 2 is known only from its heartbeats.
+    pub(crate) fn age(&self, term: u64, row: &AttachmentRow, now: Millis) -> Option<Millis> {
+        let heard = self.heard.get(&row.session).filter(|_| term == self.term);
+        let age = heard.map(|&heard| now.saturating_sub(heard));
+        age.or((row.liveness != Liveness::Unmonitored).then_some(0))
+    }
+
+    /// What to tell a caller that `row` obstructs, if its holder is a command or is silent.
+    pub(crate) fn advice(&self, term: u64, row: &AttachmentRow, now: Millis) -> Option<String> {
+        let age = self.age(term, row, now)?;
+        if row.liveness == Liveness::Expiring {
+            return Some(format!(
+                "the holder's last heartbeat was {} s ago, and its attachment expires after {} s of silence",
+                age / 1_000,
+                EXPIRE_AFTER / 1_000
+            ));
+        }
+        (age >= LATE_AFTER).then(|| format!("the holder {}", silence(row, age)))
+    }
+
+    /// Judges every holder. Call it about once a second, each time after a quorum has confirmed `term`.
+    pub(crate) fn review(&mut self, state: &State, term: u64, now: Millis) -> Verdict {
+        self.lead(term, now);
+        if now.saturating_sub(self.reviewed) > STALL {
+            self.listening_since = now;
+        }
+        self.reviewed = now;
+        self.heard.retain(|session, _| state.attachments.contains(session));
+        let (mut expired, mut dead) = (Vec::new(), Vec::new());
+        for (&session, row) in state.attachments.iter() {
+            if row.liveness != Liveness::Unmonitored {
+                self.heard.entry(session).or_insert(now);
+            }
+            let Some(&heard) = self.heard.get(&session) else { continue };
+            let silent = self.silent_for(heard, now);
+            if row.liveness == Liveness::Expiring {
+                expired.extend((silent >= EXPIRE_AFTER).then_some(session));
+            } else if silent >= DEAD_AFTER {
+                dead.extend(report(state, row, now.saturating_sub(heard)));
+            }
+        }
+        let expire = |some: &[SessionId]| Command::ExpireAttachments { sessions: some.to_vec() };
+        let mut commands: Vec<_> = expired.chunks(BATCH_MAX).map(expire).collect();
+        commands.extend(self.abandoned_snapshots(state, now));
+        Verdict { commands, dead }
+    }
+
+    fn silent_for(&self, heard: Millis, now: Millis) -> Millis {
+        now.saturating_sub(heard.max(self.listening_since))
+    }
+
+    fn abandoned_snapshots(&mut self, state: &State, now: Millis) -> Vec<Command> {
+        let (tables, known) = (&state.snapshots, std::mem::take(&mut self.temporary));
+        let mut commands = Vec::new();
+        let rows = tables.rows.iter();
+        for (&key, row) in rows.filter(|(key, row)| row.temporary && !tables.cuts.contains(&key.id))
+        {
+            let readers = || state.attachments_of(key.volume).filter(|a| a.snapshot == key.id);
+            let heard = readers().map(|a| self.heard.get(&a.session).copied().unwrap_or(now));
+            let used = heard.fold(known.get(&key).copied().unwrap_or(now), Millis::max);
+            self.temporary.insert(key, used);
+            let is_abandoned = self.silent_for(used, now) >= EXPIRE_AFTER
+                && readers().all(|reader| reader.liveness == Liveness::Expiring)
+                && !tables.clones.iter().any(|(_, clone)| clone.parent == key)
+                && tables.rollbacks.get(&key.volume).is_none_or(|row| row.snapshot != key.id);
+            let volume = state.volumes.get(&key.volume).filter(|row| row.trashed.is_none());
+            if let Some(volume) = volume.filter(|_| is_abandoned) {
+                let (volume, name) = (volume.name.clone(), row.name.clone());
+                let actor = "expiry".to_owned();
+                commands.push(Command::Snapshot(Op::Delete { volume, name, actor }));
+            }
+        }
+        commands
+    }
+}
+
+fn silence(row: &AttachmentRow, age: Millis) -> String {
+    format!(
+        "has been silent for {} s; if it no longer runs, release the volume with `tidewater attach detach {}`",
+        age / 1_000,
+        row.session.0
+    )
+}
+
+fn report(state: &State, row: &AttachmentRow, age: Millis) -> Option<(String, String)> {
+    let volume = state.volumes.get(&row.volume)?.name.clone();
+    let held = match row.snapshot {
+        0 => format!("volume {volume:?}"),
+        id => {
+            format!("snapshot {:?}", state.snapshot_label(SnapshotKey { volume: row.volume, id }))
+        }
+    };
+    let holder = &row.holder;
+    let message = format!(
+        "program {:?}, instance {:?} on host {:?} holds {held} and {}",
+        holder.program,
+        holder.instance,
+        holder.host,
+        silence(row, age)
+    );
+    Some((volume, message))
+}

@@ -1,0 +1,35 @@
+//! The leader's task that expires the attachments of dead commands and reports other dead holders.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{Node, group::Group as _};
+use crate::health::holders::Verdict;
+
+const TICK: Duration = Duration::from_secs(1);
+
+/// Runs on every meta node until it stops.
+pub(super) async fn run(node: Arc<Node>) {
+    let watch = async {
+        loop {
+            tokio::time::sleep(TICK).await;
+            let Verdict { commands, dead } = review(&node).await.unwrap_or_default();
+            node.warnings.set("HOLDER_DEAD", dead);
+            let proposals = commands.into_iter().map(|command| node.propose(command));
+            for result in futures::future::join_all(proposals).await {
+                if let Err(error) = result {
+                    tracing::debug!(%error, "cannot release what a dead command holds");
+                }
+            }
+        }
+    };
+    node.closing.run_until_cancelled(Box::pin(watch)).await;
+}
+
+/// Returns `None` unless a quorum confirms this leader. Without one, heartbeats are refused.
+async fn review(node: &Node) -> Option<Verdict> {
+    node.raft.led_term()?;
+    let term = node.linearized().await.ok()?;
+    node.check_decides().ok()?;
+    let view = node.live.read();
+    Some(node.holders().review(&view.state, term, node.now()))
+}
