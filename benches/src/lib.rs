@@ -11,6 +11,7 @@
 //! | [`library`] | the same jobs through the client library |
 //! | [`idle`] | idle CPU use |
 //! | [`creation`] | volume creation time |
+//! | [`health`] | `health` and `volume list` with many volumes |
 //! | [`startup`] | chunkserver start-up with a large catalog |
 //! | [`load`], [`gaps`], [`faults`] | failover under a light load |
 //! | [`slow`] | detection of a slow chunkserver |
@@ -24,6 +25,7 @@ pub mod creation;
 pub mod faults;
 pub mod fio;
 pub mod gaps;
+pub mod health;
 pub mod idle;
 pub mod library;
 pub mod load;

@@ -113,11 +113,12 @@ impl From<MetaError> for Failure {
             MetaCode::Unknown => {
                 failure.hint("the operation may have taken effect; check before retrying")
             }
+            MetaCode::NoRoom if error.message.starts_with("limit reached") => {
+                failure.hint("docs/reference/limits.md lists the fixed limits; more space does not raise them")
+            }
             MetaCode::NoRoom => failure.hint("`tidewater node list` shows which servers have free space"),
             MetaCode::Unsupported => failure.hint("upgrade the meta nodes to use this command"),
-            MetaCode::NotFound => failure.hint(
-                "check the name with `tidewater volume list`, `node list`, `program list` or `attach list`",
-            ),
+            MetaCode::NotFound => failure.hint(where_to_look(&error.message)),
             MetaCode::Exists => failure.hint("use the existing object or choose another name"),
             MetaCode::Conflict => failure.hint(
                 "check the current state with `show`, `list` or `attach list`, then retry",
@@ -127,6 +128,16 @@ impl From<MetaError> for Failure {
                 .hint("give --tls-dir (or TIDEWATER_TLS_DIR) a certificate that allows this command"),
             MetaCode::Internal => failure.hint("see the meta leader's log for details"),
         }
+    }
+}
+
+/// The hint for an object that the leader does not know, chosen by the start of the leader's message.
+fn where_to_look(message: &str) -> String {
+    let lists =
+        [("decision ", "decision"), ("migration ", "migration"), ("no snapshot ", "snapshot")];
+    match lists.into_iter().find(|(start, _)| message.starts_with(start)) {
+        Some((_, noun)) => format!("`tidewater {noun} list` shows the {noun}s"),
+        None => "check the name with `tidewater volume list`, `node list`, `program list` or `attach list`".to_owned(),
     }
 }
 

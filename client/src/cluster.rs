@@ -6,6 +6,7 @@ mod failover;
 mod flatten;
 mod import;
 mod jobs;
+mod health;
 mod maintenance;
 mod migration;
 mod predict;

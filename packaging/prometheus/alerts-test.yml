@@ -18,6 +18,9 @@ tests:
       - { series: 'tidewater_rotten_given_up_total', values: 0x20 0+1x20 }
       - { series: 'tidewater_gateway_failed_total', values: 0x20 0+1x20 }
       - { series: 'tidewater_gateway_rejected_total', values: 0x20 0+1x20 }
+      - { series: 'tidewater_health_findings{code="PROGRAM_UNAVAILABLE", severity="error"}', values: 0x20 1x20 }
+      - { series: 'tidewater_health_findings{code="PROGRAM_NO_STANDBY", severity="warning"}', values: 0x20 1x20 }
+      - { series: 'tidewater_health_findings{code="JOB_STUCK", severity="warning"}', values: 0x20 3x20 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 20m, exp_samples: [] }
       - expr: 'count by (alertname, severity) (ALERTS{alertstate="firing"})'
@@ -36,3 +39,27 @@ tests:
           - { labels: '{alertname="TidewaterBlocksLost", severity="critical"}', value: 1 }
           - { labels: '{alertname="TidewaterGatewayErrors", severity="warning"}', value: 1 }
           - { labels: '{alertname="TidewaterGatewayFull", severity="warning"}', value: 1 }
+          - { labels: '{alertname="TidewaterHealthError", severity="critical"}', value: 1 }
+          - { labels: '{alertname="TidewaterHealthWarning", severity="warning"}', value: 2 }
+  # Every process dies. One never started, and one belongs to another product.
+  - interval: 1m
+    input_series:
+      - { series: 'tidewater_raft_is_leader{job="storage", instance="m"}', values: 1x20 stale }
+      - { series: 'tidewater_build_info{job="storage", instance="m", role="meta"}', values: 1x20 stale }
+      - { series: 'tidewater_build_info{job="storage", instance="c", role="chunkserver"}', values: 1x20 stale }
+      - { series: 'tidewater_build_info{job="tidewater", instance="g", role="gateway"}', values: 1x20 stale }
+      - { series: 'up{job="storage", instance="m"}', values: 1x20 0x20 }
+      - { series: 'up{job="storage", instance="c"}', values: 1x20 0x20 }
+      - { series: 'up{job="tidewater", instance="g"}', values: 1x20 0x20 }
+      - { series: 'up{job="tidewater", instance="new"}', values: _x21 0x20 }
+      - { series: 'up{job="web", instance="w"}', values: 0x41 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 20m, exp_samples: [] }
+      - expr: 'count by (alertname, instance, role) (ALERTS{alertstate="firing"})'
+        eval_time: 24m
+        exp_samples:
+          - { labels: '{alertname="TidewaterNoLeader"}', value: 1 }
+          - { labels: '{alertname="TidewaterProcessDown", instance="m", role="meta"}', value: 1 }
+          - { labels: '{alertname="TidewaterProcessDown", instance="c", role="chunkserver"}', value: 1 }
+          - { labels: '{alertname="TidewaterProcessDown", instance="g", role="gateway"}', value: 1 }
+          - { labels: '{alertname="TidewaterProcessDown", instance="new"}', value: 1 }

@@ -3,10 +3,28 @@ groups:
   - name: tidewater
     rules:
       - alert: TidewaterNoLeader
-        expr: 'max(tidewater_raft_is_leader) == 0'
+        expr: 'max(tidewater_raft_is_leader) == 0 or absent(tidewater_raft_is_leader)'
         for: 30s
         labels: { severity: critical }
-        annotations: { summary: 'The metadata cluster has no leader.' }
+        annotations: { summary: 'The metadata cluster has no leader, or no meta node can be scraped.' }
+      # A dead process exports nothing, so it is recognised by its earlier metrics or by the name of its job.
+      - alert: TidewaterProcessDown
+        expr: >-
+          max by (job, instance, role) (max_over_time(tidewater_build_info[1d])) and on (job, instance) up == 0
+          or on (job, instance) up{job=~"tidewater.*"} == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: 'The Tidewater process at {{ $labels.instance }} is down or cannot be scraped.' }
+      - alert: TidewaterHealthError
+        expr: 'max by (code) (tidewater_health_findings{severity="error"}) > 0'
+        for: 30s
+        labels: { severity: critical }
+        annotations: { summary: 'Data or a program is unavailable: `tidewater health` reports {{ $labels.code }}.' }
+      - alert: TidewaterHealthWarning
+        expr: 'max by (code) (tidewater_health_findings{severity="warning"}) > 0'
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: 'Protection is reduced or a task is failing: `tidewater health` reports {{ $labels.code }}.' }
       - alert: TidewaterLeaderFlapping
         expr: 'max(delta(tidewater_raft_term[15m])) > 5'
         for: 1m

@@ -24,6 +24,8 @@ pub mod erasure;
 pub mod feature_level;
 pub mod gate_lease;
 pub mod geometry;
+#[doc(hidden)]
+pub mod health;
 pub mod ids;
 pub mod lineage;
 pub mod net;

@@ -122,6 +122,13 @@ impl SegmentRecord {
         self.active.is_some_and(|(epoch, _)| epoch == self.epoch)
     }
 
+    /// A server that is down and blocks I/O, because the members that are up are fewer than the floor.
+    pub fn awaited(&self, is_down: impl Fn(ServerId) -> bool) -> Option<ServerId> {
+        let mut servers = self.members.iter().map(|member| member.server);
+        let up = servers.clone().filter(|&server| !is_down(server)).count();
+        servers.find(|&server| up < usize::from(self.floor) && is_down(server))
+    }
+
     /// Whether the primary has reported the current epoch and token active.
     pub fn is_active(&self) -> bool {
         self.active.is_some_and(|(epoch, token)| epoch == self.epoch && token >= self.token)

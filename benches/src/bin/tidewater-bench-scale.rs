@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use clap::Parser;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tidewater_benches::{
-    idle,
+    health, idle,
     machine::{Probe, memory_mib},
     startup,
 };
@@ -60,6 +60,10 @@ struct Args {
     /// Measure only the targets, briefly. The catalog has as many chunks, but one block checksum in each
     #[arg(long)]
     quick: bool,
+    /// Only time `health` and `volume list`, with this many volumes of ten segments
+    #[arg(long, value_name = "VOLUMES", num_args = 0..=1, default_missing_value = "10000")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    health: Option<u32>,
     /// Parent directory of the cluster's data
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -68,6 +72,9 @@ struct Args {
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     stop_at_signal()?;
+    if let Some(volumes) = args.health {
+        return health::measure(volumes, args.dir);
+    }
     let runtime = Runtime::new()?;
     println!(
         "| segments per server | idle CPU, busiest chunkserver | idle CPU, busiest meta node \

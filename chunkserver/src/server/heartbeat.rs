@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::{geometry::CHUNK_BYTES, ids::ServerId, rpc};
+use tidewater_proto::{geometry::CHUNK_BYTES, health::of_process, ids::ServerId, rpc};
 
 use super::load::{Busy, LoadMeter};
 use crate::{
@@ -37,7 +37,9 @@ impl HeartbeatStats {
         load: &mut LoadMeter,
     ) -> rpc::HeartbeatRequest {
         let hears = self.hearing.since(now, HEARS);
+        let unreadable = self.counters.iter().flat_map(|shard| shard.unreadable.get()).collect();
         rpc::HeartbeatRequest {
+            health: Some(rpc::ProcessHealth { unreadable, ..of_process() }),
             devices: devices(&self.store),
             hears: hears.iter().map(|server| server.0).collect(),
             load: load.read(now, self.busy()),

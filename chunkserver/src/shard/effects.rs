@@ -224,6 +224,7 @@ impl Shard {
             Purpose::Learner { .. }
                 | Purpose::Coded(Consumer::Build { .. })
                 | Purpose::Scrub
+                | Purpose::Recheck
                 | Purpose::Verify(_)
                 | Purpose::Stream(_)
         );
@@ -290,6 +291,7 @@ impl Shard {
                 self.fragment_scrubbed(replica, read.extent, false);
                 self.scrub.finish(&self.counters);
             }
+            Purpose::Recheck => self.rechecked(replica, read.extent, false),
             Purpose::Probe => {}
         }
     }
@@ -324,6 +326,11 @@ impl Shard {
                 }
                 self.scrub.fail(self.now());
                 self.scrub.finish(&self.counters);
+            }
+            Purpose::Recheck => {
+                let is_lost =
+                    matches!(error, ReadFailure::Store(error) if error.is_of_these_bytes());
+                self.rechecked(replica, read.extent, is_lost);
             }
             Purpose::Probe => {}
         }

@@ -203,6 +203,7 @@ pub struct ShardCounters {
     pub usage: Arc<UsageTable>,
     /// 1 if the shard is so low on space that it takes no new chunks.
     pub low_on_space: std::sync::atomic::AtomicU64,
+    pub(crate) unreadable: background::unreadable::UnreadableReport,
 }
 
 /// Configuration and dependencies for [`Shard::new`].
@@ -358,6 +359,8 @@ enum Purpose {
     },
     /// Background checksum verification.
     Scrub,
+    /// A check of a chunk that block repair could not restore.
+    Recheck,
     /// A migration verification request.
     Verify(Box<rpc::VerifyBody>),
     /// A latency measurement.

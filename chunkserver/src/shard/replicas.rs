@@ -284,6 +284,7 @@ impl Shard {
             for segment in self.missing.clone() {
                 self.report_lost(segment);
             }
+            self.recheck_unreadable();
         }
         self.ticks += 1;
         self.reports.retry();

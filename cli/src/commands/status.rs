@@ -13,7 +13,7 @@ use crate::{
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let status = cluster::status(context).await?;
     let servers = node::list(context).await?;
-    let found = health::check(context, &status, &servers).await?;
+    let found = health::check(context, &status).await?;
     context.output.one(&Status::new(&status, &servers, &found))
 }
 
@@ -22,16 +22,16 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
 struct Status {
     cluster: String,
     /// Number of problems that `tidewater health` reports.
-    findings: usize,
+    findings: u64,
     leader: Option<u64>,
     meta_nodes: usize,
     servers: usize,
     servers_alive: usize,
     tiers: Vec<TierView>,
-    volumes: usize,
-    segments: usize,
-    segments_degraded: usize,
-    segments_inactive: usize,
+    volumes: u64,
+    segments: u64,
+    segments_degraded: u64,
+    segments_inactive: u64,
 }
 
 #[derive(Serialize)]
@@ -43,14 +43,12 @@ struct TierView {
 }
 
 impl Status {
-    fn new(
-        status: &rpc::StatusReply,
-        servers: &[rpc::Server],
-        found: &health::HealthReport,
-    ) -> Self {
+    fn new(status: &rpc::StatusReply, servers: &[rpc::Server], found: &rpc::HealthReport) -> Self {
+        let groups = || found.groups.iter();
+        let count = |code| groups().find(|group| group.code == code).map_or(0, |group| group.total);
         Self {
             cluster: status.cluster.clone(),
-            findings: found.findings.len(),
+            findings: groups().map(|group| group.total).sum(),
             leader: status.leader,
             meta_nodes: status.nodes.len(),
             servers: servers.len(),
@@ -58,8 +56,8 @@ impl Status {
             tiers: tiers(servers),
             volumes: found.volumes,
             segments: found.segments,
-            segments_degraded: found.count("SEGMENT_DEGRADED"),
-            segments_inactive: found.count("SEGMENT_INACTIVE"),
+            segments_degraded: count("SEGMENT_DEGRADED"),
+            segments_inactive: count("SEGMENT_INACTIVE"),
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::{
         ConfirmArgs, Context,
         attach::AttachmentView,
         erasure::{self, CodingView},
+        health,
         migration::PinView,
         node, segment,
     },
@@ -51,9 +52,9 @@ pub(crate) enum Verb {
         #[arg(long, value_enum, default_value_t = DurabilityArg::Sync)]
         durability: DurabilityArg,
     },
-    /// List the volumes
+    /// List the volumes with their health and used space
     List,
-    /// Show a volume and its attachments
+    /// Show a volume, its attachments and its health findings
     Show {
         /// Volume name
         name: String,
@@ -178,11 +179,12 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             show(context, &get(context, &name).await?)
         }
         Verb::Flatten { name } => super::snapshot::flatten(context, &name).await,
-        Verb::List => {
-            let volumes = list(context, false).await?;
-            context.output.list(&volumes.iter().map(VolumeView::from).collect::<Vec<_>>())
+        Verb::List => health::volumes::list(context).await,
+        Verb::Show { name } => {
+            let view = with_coding(context, &name).await?;
+            health::volumes::show(context, &view).await?;
+            show_placement(context, view)
         }
-        Verb::Show { name } => show_with_coding(context, &name).await,
         Verb::Mount(args) => super::failover::mount::mount(context, args).await,
         Verb::Unmount { directory } => super::failover::mount::unmount(context, &directory),
         Verb::Resize { name, size } => resize(context, name, size.0).await,
@@ -207,11 +209,15 @@ pub(super) fn show(context: &Context, volume: &rpc::Volume) -> Result<(), Failur
     context.output.one(&VolumeView::from(volume))
 }
 
-async fn show_with_coding(context: &Context, name: &str) -> Result<(), Failure> {
+async fn with_coding(context: &Context, name: &str) -> Result<VolumeView, Failure> {
     let volume = get(context, name).await?;
     let erasure = erasure::views(context, name).await?.pop();
-    let view = VolumeView { erasure, ..VolumeView::from(&volume) };
-    context.output.one(&view)?;
+    Ok(VolumeView { erasure, ..VolumeView::from(&volume) })
+}
+
+/// Adds the pin and the erasure coding below the table of a volume.
+fn show_placement(context: &Context, view: VolumeView) -> Result<(), Failure> {
+    let name = &view.name;
     if context.output.format != Format::Table {
         return Ok(());
     }
@@ -245,7 +251,9 @@ async fn set(
     if is_lowered {
         coding.apply(context, name).await?;
     }
-    show_with_coding(context, name).await
+    let view = with_coding(context, name).await?;
+    context.output.one(&view)?;
+    show_placement(context, view)
 }
 
 fn check_size(bytes: u64) -> Result<(), Failure> {
@@ -478,8 +486,8 @@ impl Item for UsedView {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct VolumeView {
-    id: u64,
+pub(super) struct VolumeView {
+    pub(super) id: u64,
     name: String,
     size_bytes: u64,
     replicas: u32,
@@ -493,7 +501,7 @@ struct VolumeView {
     purge: Option<String>,
     /// The snapshot from which a clone inherits.
     #[serde(skip_serializing_if = "String::is_empty")]
-    parent: String,
+    pub(super) parent: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pin: Option<PinView>,
     attachments: Vec<AttachmentView>,

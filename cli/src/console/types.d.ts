@@ -53,7 +53,9 @@ interface Attachment {
 
 interface Volume {
   name: string;
+  health: string | null;
   sizeBytes: number;
+  usedBytes: number | null;
   replicas: number;
   attachments: Attachment[];
 }

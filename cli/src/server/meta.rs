@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError, TelemetryConfig};
-use tidewater_proto::tls::Role;
+use tidewater_proto::{rpc::Severity, tls::Role};
 
 use super::{MetaVerb, abort_on_panic, file_or_default, set_up_process, stop_signal};
 use crate::{
@@ -71,8 +71,9 @@ async fn serve(
     let stop = stop_signal()?;
     let mut node = MetaNode::start_with_telemetry(config, telemetry).await?;
     let (source, times_to_full) = (node.metrics_source(), node.time_to_full_source());
-    let exported =
-        metrics::serve(metrics_listen, DEFAULT_METRICS, move || text(&source(), &times_to_full()));
+    let findings = node.findings_source();
+    let render = move || text(&source(), &times_to_full(), &findings());
+    let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, render);
     let ended = tokio::select! {
         () = stop => Ok(()),
         error = node.failed() => Err(error.into()),
@@ -82,7 +83,11 @@ async fn serve(
     ended
 }
 
-fn text(m: &MetaMetrics, times_to_full: &[(&str, String, Duration)]) -> String {
+fn text(
+    m: &MetaMetrics,
+    times_to_full: &[(&str, String, Duration)],
+    findings: &[(&str, Severity, u64)],
+) -> String {
     let mut out = Exposition::default();
     metrics::build_info(&mut out, "meta");
     let gauges = [
@@ -119,6 +124,11 @@ fn text(m: &MetaMetrics, times_to_full: &[(&str, String, Duration)]) -> String {
     let full = out.family("tidewater_time_to_full_seconds", Kind::Gauge, help);
     for (scope, name, time) in times_to_full {
         full.sample(&[("scope", scope), ("name", name)], time.as_secs_f64());
+    }
+    let help = "Health findings by code; only the leader reports them.";
+    let health = out.family("tidewater_health_findings", Kind::Gauge, help);
+    for &(code, severity, total) in findings {
+        health.sample(&[("code", code), ("severity", severity.label())], total as f64);
     }
     out.finish()
 }

@@ -102,6 +102,7 @@ impl Commands {
         self.check("volume trash restore", &[&id]);
         self.check("volume delete", &["x"]);
         self.check("volume trash purge", &[&id, "--confirm", "x"]);
+        crate::telemetry::await_output(&self.cluster, "volume show v", |v| v["usedBytes"].is_u64());
         self.check("volume list", &[]);
         self.check("volume show", &["v"]);
         self.check("volume map", &["v"]);

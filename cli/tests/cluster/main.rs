@@ -21,6 +21,7 @@ mod fio;
 mod fragments;
 mod full;
 mod golden;
+mod health;
 mod history;
 mod holders;
 mod image;

@@ -7,7 +7,10 @@ use std::{
     sync::Arc,
 };
 
-use tidewater_proto::ids::{RunId, ServerId};
+use tidewater_proto::{
+    ids::{RunId, ServerId},
+    rpc,
+};
 
 use crate::{
     health::{headroom::Headroom, load_map::LoadMap, slowness::Edge, space::SpaceMap},
@@ -57,6 +60,7 @@ pub(crate) struct Heartbeat {
     pub(crate) older_level: Option<u32>,
     /// Latencies observed since the previous heartbeat, in microseconds, by observed server.
     pub(crate) latencies: Vec<(ServerId, u64)>,
+    pub(crate) health: rpc::ProcessHealth,
 }
 
 #[derive(Clone, Debug)]

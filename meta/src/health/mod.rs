@@ -1,7 +1,9 @@
-//! Chunkserver health as seen by the leader: liveness, network partitions, slowness, lost replicas, and forecast
-//! load and space.
+//! The cluster's health as seen by the leader: liveness, network partitions, slowness, lost replicas, forecast load
+//! and space, and the findings that operators see.
 
+pub(crate) mod credentials;
 pub(crate) mod detector;
+pub(crate) mod findings;
 pub(crate) mod fleet;
 pub(crate) mod headroom;
 pub(crate) mod holders;

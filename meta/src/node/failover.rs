@@ -62,8 +62,17 @@ fn decide(node: &Node, term: u64) -> Vec<Op> {
     let (state, mut term) = (&view.state, node.failover.lead(term));
     term.supervisors.retain(|name, _| state.failover.programs.contains(name));
     let (mut ops, mut unavailable) = (Vec::new(), Vec::new());
+    let (mut alone, mut paused) = (Vec::new(), Vec::new());
     for (name, row) in state.failover.programs.iter().filter(|_| state.restoring().is_none()) {
         let supervisor = term.supervisors.entry(name.clone()).or_default();
+        if supervisor.lacks_standby(row, node.now()) {
+            let message = "no standby can take over; start an agent on another host";
+            alone.push((name.clone(), message.to_owned()));
+        }
+        if row.paused && row.holder.is_some() {
+            let message = "failover is paused; `tidewater program resume` enables it";
+            paused.push((name.clone(), message.to_owned()));
+        }
         match supervisor.decide(state, row, node.now()) {
             Decision::Propose(transition) => {
                 tracing::info!(program = name, row.generation, ?transition, "program transition");
@@ -82,5 +91,7 @@ fn decide(node: &Node, term: u64) -> Vec<Op> {
         }
     }
     node.warnings.set("PROGRAM_UNAVAILABLE", unavailable);
+    node.warnings.set("PROGRAM_NO_STANDBY", alone);
+    node.warnings.set("PROGRAM_PAUSED", paused);
     ops
 }

@@ -41,6 +41,9 @@ pub(crate) async fn run(node: Arc<Node<impl Group>>) {
             node.detector().lead(term, node.now());
             node.absence().lead(term, node.now());
         }
+        if term.is_none() || leading.is_some_and(|led| Some(led) != term) {
+            node.warnings.end_term();
+        }
         leading = term;
         if leading.is_some() {
             let (now, timeouts) = (node.now(), node.config.timeouts());
@@ -99,6 +102,21 @@ mod tests {
     async fn stop((node, driver): Led) {
         node.closing.cancel();
         driver.await.expect("no panic");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn warnings_of_a_former_term_are_dropped() {
+        let led = lead(&Arc::new(Live::new(View::default())), 1, 0);
+        let codes = || led.0.warnings.all().into_keys().collect::<Vec<_>>();
+        for code in ["JOB_STUCK", "PLANNER_FAILED"] {
+            led.0.warnings.set(code, [Default::default()]);
+        }
+        sleep(10 * TICK).await;
+        assert_eq!(codes(), ["JOB_STUCK", "PLANNER_FAILED"]);
+        led.0.raft.lead(3);
+        sleep(10 * TICK).await;
+        assert_eq!(codes(), ["PLANNER_FAILED"]);
+        stop(led).await;
     }
 
     /// Each leader measures trash time on its own monotonic clock. A leader change loses the unrecorded part,

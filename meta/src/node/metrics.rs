@@ -3,17 +3,13 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver};
-use tidewater_proto::{
-    geometry::CHUNK_BYTES,
-    ids::{SegmentId, ServerId},
-};
+use tidewater_proto::geometry::CHUNK_BYTES;
 
 use crate::{
     health::detector::{Detector, Liveness},
     node::Node,
     raft::Metrics,
     schedule::erasure::status,
-    state::State,
 };
 
 /// A snapshot of a node's metrics. Only the leader reports chunkserver liveness.
@@ -76,8 +72,13 @@ impl MetaMetrics {
         };
         let waiting = |detector: &Detector| {
             let dead = |server| matches!(detector.judge(server, now), Liveness::Dead { .. });
-            let dead = state.servers.iter().map(|(&id, _)| id).filter(|&id| dead(id));
-            dead.flat_map(|server| waits_for(state, server)).collect()
+            let dead: BTreeSet<_> =
+                state.servers.iter().map(|(&id, _)| id).filter(|&id| dead(id)).collect();
+            let segments = dead.iter().flat_map(|&server| state.index.on_server(server));
+            let records = segments.filter_map(|segment| state.segment(segment));
+            let blocked =
+                records.filter(|record| record.awaited(|id| dead.contains(&id)).is_some());
+            blocked.map(|record| record.segment).collect::<BTreeSet<_>>()
         };
         let mut waiting: BTreeSet<_> = detector.as_deref().map(waiting).unwrap_or_default();
         let unsettled = || state.index.unsettled.iter().filter_map(|&s| state.segment(s));
@@ -114,19 +115,9 @@ impl MetaMetrics {
 
 /// Whether this node is the leader with a quorum. openraft leaders do not step down after losing their
 /// quorum.
-fn leads(node: &Node, raft: &Metrics) -> bool {
+pub(super) fn leads(node: &Node, raft: &Metrics) -> bool {
     let voters = raft.membership_config.membership().voter_ids().count();
     let silence = Duration::from_millis(node.raft.config().election_timeout_max) * 2;
     let is_heard = raft.last_quorum_acked.is_some_and(|at| at.elapsed() < silence);
     raft.state.is_leader() && (voters == 1 || is_heard)
-}
-
-/// Segments that cannot drop their member on `server` because the set is at its minimum size.
-fn waits_for(state: &State, server: ServerId) -> impl Iterator<Item = SegmentId> {
-    let records = state.index.on_server(server).filter_map(|segment| state.segment(segment));
-    let waits = records.filter(move |record| {
-        let is_member = record.members.iter().any(|member| member.server == server);
-        is_member && record.members.len() <= usize::from(record.floor)
-    });
-    waits.map(|record| record.segment)
 }

@@ -10,12 +10,14 @@ pub(crate) mod feed;
 pub(crate) mod group;
 pub(crate) mod jobs;
 mod holders;
+pub(crate) mod health;
 mod leader;
 pub(crate) mod live;
 mod membership;
 pub(crate) mod metrics;
 mod placement;
 pub(crate) mod predictor;
+mod schedules;
 pub(crate) mod snapshot;
 mod space;
 pub(crate) mod tiering;
@@ -49,7 +51,7 @@ use crate::{
         holders::Holders,
         lineage::Registrations,
         lost::LostReplicas,
-        warnings::Warnings,
+        warnings::{self, Warnings},
     },
     raft::{
         Raft, acknowledged, backup,
@@ -115,6 +117,7 @@ pub(crate) struct Node<G = Raft> {
     /// Cancelled at shutdown, which interrupts every wait.
     pub(crate) closing: CancellationToken,
     pub(crate) warnings: Warnings,
+    pub(crate) probed: health::peers::Probed,
     pub(crate) peers: Arc<Peers>,
     pub(crate) snapshotter: snapshot::Snapshotter,
     pub(crate) jobs: jobs::Jobs,
@@ -148,6 +151,7 @@ impl<G> Node<G> {
             live,
             closing: CancellationToken::new(),
             warnings: Warnings::default(),
+            probed: health::peers::Probed::default(),
             snapshotter: snapshot::Snapshotter::default(),
             jobs: jobs::Jobs::default(),
             peers: Arc::default(),
@@ -195,12 +199,6 @@ impl<G> Node<G> {
         self.registrations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The health warnings that this node has raised.
-    pub(crate) fn current_warnings(&self) -> Vec<rpc::Warning> {
-        self.warnings.set("DIRECTORY_REFUSED", self.registrations().refusals(self.now()));
-        self.warnings.list()
-    }
-
     /// Records a heartbeat received as leader in `term`, which the leader loop may not have observed yet.
     pub(crate) fn heard(&self, term: u64, server: ServerId, beat: Heartbeat) {
         let (mut detector, now) = (self.detector(), self.now());
@@ -210,6 +208,13 @@ impl<G> Node<G> {
 
     pub(crate) fn absence(&self) -> MutexGuard<'_, AbsenceLeases> {
         self.absence.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Node {
+    /// The first findings of each code that this node has raised.
+    pub(crate) fn current_warnings(&self) -> Vec<rpc::Warning> {
+        warnings::listed(&health::raised(self))
     }
 }
 
@@ -304,6 +309,7 @@ impl MetaNode {
             (tokio::spawn(tiering::run(Arc::clone(&node))), "tiering"),
             (tokio::spawn(erasure::run(Arc::clone(&node))), "erasure coding"),
             (tokio::spawn(failover::run(Arc::clone(&node))), "failover"),
+            (tokio::spawn(health::run(Arc::clone(&node))), "health"),
             (tokio::spawn(close(Arc::clone(&node))), "shutdown"),
         ];
         tracing::info!(node = node.id, %address, "meta node started");
@@ -341,6 +347,21 @@ impl MetaNode {
                 Some((kind, name, map.time_to_full(usage)?))
             });
             times.collect()
+        }
+    }
+
+    /// Like [`metrics_source`](Self::metrics_source), for the number of health findings. There is an entry for each
+    /// code, with its severity, while this node leads, and none otherwise.
+    pub fn findings_source(
+        &self,
+    ) -> impl Fn() -> Vec<(&'static str, rpc::Severity, u64)> + Send + Sync + 'static {
+        let node = Arc::downgrade(&self.node);
+        move || {
+            let leader = node.upgrade().filter(|node| {
+                let raft = node.raft.metrics().borrow_watched().clone();
+                metrics::leads(node, &raft)
+            });
+            leader.map(|node| health::totals(&node)).unwrap_or_default()
         }
     }
 

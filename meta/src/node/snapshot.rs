@@ -1,19 +1,16 @@
-//! The leader's side of volume snapshots: drives cuts and runs the schedules.
+//! The leader's side of volume snapshots: drives cuts.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use futures::{StreamExt as _, stream};
 use tidewater_proto::{ids::VolumeId, rpc};
 use tokio::{sync::watch, time::sleep};
 
 use super::{Node, group::Group as _, live::View};
 use crate::{
-    health::detector::Millis,
-    schedule::snapshot::{Cuts, Due, Progress, deadline, due},
+    schedule::snapshot::{Cuts, Progress, deadline},
     service::failure::Failure,
     state::{
         State,
@@ -31,10 +28,6 @@ const PROPOSALS_MAX: usize = 64;
 /// How long an attempt waits for failovers and for other cuts of the same volumes.
 const READY_TIMEOUT: Duration = Duration::from_secs(7);
 const TICK: Duration = Duration::from_millis(250);
-/// Scheduled snapshots taken at a time.
-const SCHEDULED_MAX: usize = 8;
-/// Pause after a scheduled snapshot has failed, because each attempt holds writes.
-const BACKOFF: Millis = 60_000;
 
 /// Leader-local snapshot state.
 #[derive(Default)]
@@ -140,7 +133,7 @@ async fn attempt(node: &Node, args: Begin) -> Result<(u64, Progress), Failure> {
 
 /// Runs on every meta node until it stops.
 pub(super) async fn run(node: Arc<Node>) {
-    let both = async { tokio::join!(abort_orphans(&node), run_schedules(&node)) };
+    let both = async { tokio::join!(abort_orphans(&node), super::schedules::run(&node)) };
     node.closing.run_until_cancelled(Box::pin(both)).await;
 }
 
@@ -157,44 +150,4 @@ async fn abort_orphans(node: &Node) {
             }
         }
     }
-}
-
-async fn run_schedules(node: &Node) {
-    let mut paused: BTreeMap<VolumeId, Millis> = BTreeMap::new();
-    loop {
-        sleep(TICK).await;
-        if node.raft.led_term().is_none() || node.check_decides().is_err() {
-            continue;
-        }
-        let all = due(&node.live.read().state, node.wall_ms());
-        let ids: BTreeSet<_> = all.iter().map(|due| due.id).collect();
-        paused.retain(|id, until| ids.contains(id) && node.now() < *until);
-        let runs: Vec<_> = all.into_iter().filter(|due| !paused.contains_key(&due.id)).collect();
-        let mut runs = stream::iter(runs)
-            .map(|due| async move { (run_schedule(node, &due).await, due) })
-            .buffer_unordered(SCHEDULED_MAX);
-        while let Some((result, due)) = runs.next().await {
-            if let Err(error) = result {
-                tracing::warn!(volume = due.volume, %error, "scheduled snapshot failed");
-                paused.insert(due.id, node.now() + BACKOFF);
-            }
-        }
-    }
-}
-
-async fn run_schedule(node: &Node, due: &Due) -> Result<(), Failure> {
-    for name in &due.expired {
-        let (volume, name, actor) = (due.volume.clone(), name.clone(), "schedule".to_owned());
-        node.propose(Command::Snapshot(Op::Delete { volume, name, actor })).await?;
-    }
-    if due.create {
-        let (volumes, name) =
-            (vec![due.volume.clone()], format!("auto-{}", node.wall_ms() / 1_000));
-        create(
-            node,
-            Begin { volumes, name, hold_ms: 0, scheduled: true, request: 0, temporary: false },
-        )
-        .await?;
-    }
-    Ok(())
 }

@@ -76,6 +76,7 @@ pub(super) fn status(node: &Node) -> rpc::StatusReply {
         applied: view.revision().0,
         nodes: nodes.collect(),
         supported_level: SUPPORTED,
+        health: Some(tidewater_proto::health::of_process()),
         state_hash: format!("{:016x}", view.state.hash()),
         restore: view.state.restoring().map(|row| restore_status(&view.state, row)),
     }

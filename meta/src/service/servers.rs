@@ -91,6 +91,7 @@ pub(super) async fn heartbeat(
         leaving: request.leaving,
         older_level: older_level(request.supported_level),
         latencies: Vec::new(),
+        health: request.health.unwrap_or_default(),
     };
     let latencies = request.latencies.iter().map(|l| (ServerId(l.server), l.micros.into()));
     let (changed, servers_hash, servers, probe) = {
@@ -175,6 +176,10 @@ pub(super) async fn report_copies(
 
 pub(super) async fn list(node: &Node) -> Result<rpc::ListServersReply, Failure> {
     node.linearized().await?;
+    Ok(rpc::ListServersReply { servers: describe(node) })
+}
+
+pub(crate) fn describe(node: &Node) -> Vec<rpc::Server> {
     let now = node.now();
     let view = node.live.read();
     let detector = node.detector();
@@ -195,7 +200,7 @@ pub(super) async fn list(node: &Node) -> Result<rpc::ListServersReply, Failure> 
             fragments: view.state.index.erasure.count(id).all,
         }
     });
-    Ok(rpc::ListServersReply { servers: servers.collect() })
+    servers.collect()
 }
 
 pub(super) async fn set(

@@ -1,4 +1,4 @@
-//! The `Warnings` gRPC service, which `tidewater health` reads.
+//! The `Warnings` gRPC service, which clients that predate the `Health` service read.
 
 use tidewater_proto::rpc::{self, warnings_server};
 
@@ -12,13 +12,5 @@ unary_service! {
 
 async fn list_warnings(node: &Node, _: rpc::Empty) -> Result<rpc::ListWarningsReply, Failure> {
     node.linearized().await?;
-    let mut warnings = node.current_warnings();
-    warnings.extend(super::security::warnings(node));
-    let level = node.live.read().state.feature_level();
-    warnings.extend(node.detector().below_level(level).map(|server| rpc::Warning {
-        code: "SERVER_OUTDATED".to_owned(),
-        subject: server.to_string(),
-        message: format!("does not support feature level {level}; upgrade or remove it"),
-    }));
-    Ok(rpc::ListWarningsReply { warnings })
+    Ok(rpc::ListWarningsReply { warnings: node.current_warnings() })
 }

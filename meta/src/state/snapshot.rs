@@ -67,7 +67,8 @@ pub(crate) struct SnapshotRow {
 
 impl SnapshotRow {
     pub(crate) fn is_complete(&self) -> bool {
-        self.segments.iter().count() == self.expected as usize
+        let lengths = self.segments.0.iter().map(|&(first, last)| last - first + 1);
+        lengths.sum::<u32>() == self.expected
     }
 }
 

@@ -118,6 +118,17 @@ impl Telemetry {
         lock(&self.collector).sizes.get(&segment).copied()
     }
 
+    /// Bytes that one replica of the volume occupies, if all its segments have been reported.
+    pub(crate) fn volume_bytes(&self, state: &State, volume: VolumeId) -> Option<u64> {
+        let collector = lock(&self.collector);
+        state.segments_of(volume, 0).map(|record| collector.sizes.get(&record.segment)).sum()
+    }
+
+    /// Whether chunkservers are asked for reports.
+    pub(crate) fn is_on(&self, state: &State) -> bool {
+        self.enabled && state.check_upgraded().is_ok()
+    }
+
     /// Round-trip times from the clients on `host`.
     pub(crate) fn round_trips(&self, host: &str) -> BTreeMap<ServerId, Duration> {
         let collector = lock(&self.collector);
@@ -143,7 +154,7 @@ impl Telemetry {
 
     /// Tells `server` how to report. Returns `None` if telemetry is disabled, as it is at feature level 0.
     pub(crate) fn order(&self, state: &State, server: ServerId) -> Option<rpc::TelemetryOrder> {
-        state.check_upgraded().ok().filter(|()| self.enabled)?;
+        self.is_on(state).then_some(())?;
         let watched = probation::watched_volumes(state, server);
         let period_ms = if lock(&self.collector).hurried.contains(&server) {
             1

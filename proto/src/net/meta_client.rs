@@ -130,6 +130,10 @@ impl From<&Status> for MetaError {
             Code::InvalidArgument | Code::OutOfRange => MetaCode::Invalid,
             Code::ResourceExhausted => MetaCode::NoRoom,
             Code::Unimplemented => MetaCode::Unsupported,
+            // Under TLS, a meta node denies a method of a later release before it looks for the handler.
+            Code::PermissionDenied if status.message().ends_with("has no access rule") => {
+                MetaCode::Unsupported
+            }
             Code::DeadlineExceeded => MetaCode::TimedOut,
             Code::Unavailable | Code::Cancelled | Code::Aborted | Code::Unknown => {
                 MetaCode::Unreachable

@@ -6,4 +6,5 @@ pub(super) mod scrub;
 pub(super) mod stream;
 pub(super) mod tiering;
 pub(super) mod transfer;
+pub(super) mod unreadable;
 pub(super) mod verify;

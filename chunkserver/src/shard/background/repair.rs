@@ -24,6 +24,7 @@ use tidewater_proto::{
 };
 use tokio::sync::Notify;
 
+use super::unreadable::Unreadable;
 use crate::{
     replica::Time,
     shard::{
@@ -73,6 +74,7 @@ struct Repair {
 pub(in crate::shard) struct BlockRepair {
     open: Vec<Repair>,
     answers: usize,
+    pub(super) unreadable: Unreadable,
 }
 
 impl BlockRepair {
@@ -125,6 +127,7 @@ impl RepairHandler<'_> {
         }
         let ask = self.others(read.replica);
         if ask.is_empty() {
+            self.state.unreadable.suspect(read.replica, read.extent);
             return self.fail(read, ReadFailure::Store(error));
         }
         if self.state.open.len() >= REPAIRS_MAX {
@@ -221,6 +224,9 @@ impl RepairHandler<'_> {
             self.counters.rotten_given_up.fetch_add(1, Relaxed);
             ReadFailure::Lost
         };
+        if matches!(error, ReadFailure::Away | ReadFailure::Lost) {
+            self.state.unreadable.suspect(replica, wanted);
+        }
         self.actions.push(Action::Fail(waiting, error));
     }
 

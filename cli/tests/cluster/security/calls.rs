@@ -64,7 +64,8 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Failovers/ListSupervisedPrograms Predictions/GetPredictStatus Predictions/ListScores Predictions/GetForecast
          Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision Predictions/GetPredictReport
          Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules Jobs/ListJobs
-         Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap Space/ListSpaceForecasts",
+         Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap Space/ListSpaceForecasts
+         Health/GetHealth Health/ListVolumeHealth",
     ),
 ];
 
@@ -107,6 +108,8 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Jobs/LockRollback", AttachmentRequest { session: session }),
         call!("Jobs/ReportJob", JobProgress { session: session }),
         call!("Snapshots/ListSnapshots", ListSnapshotsRequest { volume: name }),
+        call!("Health/ListVolumeHealth", ListVolumeHealthRequest { volume: name }),
+        call!("Erasure/ListCodingStatus", ListCodingStatusRequest { volume: name }),
         call!("Snapshots/GetSnapshot", SnapshotRequest { volume: name }),
         call!("Snapshots/FinishRollback", AttachmentRequest { session: session }),
         call!("Snapshots/FinishFlatten", AttachmentRequest { session: session }),
@@ -265,6 +268,8 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
         // An empty name would list everybody's.
         ("Failovers/ListSupervisedPrograms", Vec::new()),
         ("Snapshots/ListSnapshots", Vec::new()),
+        ("Health/ListVolumeHealth", Vec::new()),
+        ("Erasure/ListCodingStatus", Vec::new()),
     ]);
     for (row, (method, request)) in forbidden.enumerate() {
         assert_eq!(call(&program, method, request).await, Verdict::Denied, "row {row}: {method}");

@@ -97,6 +97,23 @@ fn certificates_are_reported_renewed_and_revoked_without_a_restart() {
 }
 
 #[test]
+fn servers_that_miss_a_revocation_or_a_reload_are_reported() {
+    let mut site = Site::new(3, 1);
+    site.start_all("require");
+    site.issue("bob", "--role admin");
+    site.shell.run("tidewater cert revoke bob --ca ca; cp ca/ca-crl.pem m1; cp ca/ca-crl.pem m2");
+    site.await_findings("alice", &["REVOCATIONS_DIFFER m3", "REVOCATIONS_DIFFER s1"]);
+    site.shell.run("cp ca/ca-crl.pem m3; echo truncated > c1/ca-crl.pem");
+    site.await_findings("alice", &["CERT_RELOAD_FAILED s1", "REVOCATIONS_DIFFER s1"]);
+    site.shell.run("cp ca/ca-crl.pem c1");
+    site.await_findings("alice", &[]);
+
+    site.issue("db", "--role program --volume db");
+    site.run_as("alice", "volume create db --size 1MiB --replicas 1").expect_code(0);
+    assert_eq!(site.run_as("db", "volume show db -o json").expect_code(0).json()["health"], "ok");
+}
+
+#[test]
 fn an_existing_ca_replaces_the_first_while_the_cluster_runs() {
     if !have(&["bash", "openssl"]) {
         return;

@@ -11,6 +11,7 @@
 //! | `monitor` | one frame of the fast loop |
 //! | `usage`, `gauges`, `highs` | the measured load of each server and volume |
 //! | `device`, `capacity`, `fit` | what each server can sustain |
+//! | `strain` | lasting saturation and SLO violations, for `health` |
 //! | `ledger`, `tally` | the gain of each decision, and of each day |
 //! | `sample` | averages telemetry frames into steps |
 //! | `models`, `profile` | the series and traits of each volume and program |
@@ -39,6 +40,7 @@ mod profile;
 mod published;
 mod round;
 mod sample;
+mod strain;
 mod tally;
 mod tasks;
 #[cfg(test)]

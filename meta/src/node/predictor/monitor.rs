@@ -15,6 +15,7 @@ use super::{
     gauges::{Gauge, Gauges},
     input::{Activity, Input, Sources},
     ledger::Ledger,
+    strain::Strain,
     tally::Tally,
     usage::{self, segments_of},
 };
@@ -37,6 +38,7 @@ pub(crate) struct Monitor {
     pub(crate) gauges: Gauges,
     /// The planning loop's newest forecast.
     pub(crate) forecast: Arc<LoadMap>,
+    pub(super) strain: Strain,
     generation: u64,
     ledger: Ledger,
     tally: Tally,
@@ -63,6 +65,7 @@ impl Monitor {
         let policy = {
             let state = &sources.live.read().state;
             self.gauges.observe(state, frame, &self.forecast);
+            self.strain.observe(state, frame, &self.gauges);
             self.ledger.record(state, frame, &self.gauges);
             let tally = self.tally.record(state, frame, &self.gauges, &self.forecast);
             let decides = leads && decide::is_possible(state);

@@ -132,6 +132,8 @@ fn observe(node: &Node, frame: &Frame, leads: bool) -> Vec<Op> {
     let affinity = |id| affinities.get(&id).copied().unwrap_or_default();
     let mut monitor = lock(&predictor.monitor);
     let reaction = with_sources(node, |sources| monitor.observe(sources, frame, &affinity, leads));
+    node.warnings.set("NODE_SATURATED", monitor.strain.saturated());
+    node.warnings.set("SLO_VIOLATED", monitor.strain.violated(&node.live.read().state));
     if let Some(map) = reaction.load_map {
         node.detector().set_load_map(map);
     }

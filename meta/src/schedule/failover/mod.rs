@@ -90,6 +90,8 @@ pub(crate) struct Supervisor {
     entered: Option<((u64, Phase), Millis)>,
     /// Since when the holder has lacked storage that a standby reaches.
     cut_off_since: Option<Millis>,
+    /// Since when the program has served without a standby.
+    alone_since: Option<Millis>,
 }
 
 impl Supervisor {
@@ -131,6 +133,16 @@ impl Supervisor {
 
     fn standbys(&self, row: &Supervised, now: Millis) -> impl Iterator<Item = &Heard> {
         self.agents().filter(move |heard| heard.obstacle(row, now).is_none())
+    }
+
+    /// Whether the program has served without a standby for as long as an agent may be silent. Call it regularly.
+    pub(crate) fn lacks_standby(&mut self, row: &Supervised, now: Millis) -> bool {
+        let holder = row.holder.as_ref().filter(|_| row.phase == Phase::Serving);
+        let is_alone = holder.is_some_and(|holder| {
+            self.standbys(row, now).all(|heard| heard.report.agent.run == holder.run)
+        });
+        self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(now));
+        self.alone_since.is_some_and(|since| now.saturating_sub(since) >= row.policy.dead_after_ms)
     }
 
     pub(crate) fn decide(&mut self, state: &State, row: &Supervised, now: Millis) -> Decision {

@@ -85,7 +85,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Attachments", "CreateTemporarySnapshot") => only(ADMIN),
 
         ("Erasure", "SetErasurePolicy" | "EncodeVolume" | "ThawVolume") => only(ADMIN),
-        ("Erasure", "ListCodingStatus") => only(READ),
+        ("Erasure", "ListCodingStatus") => {
+            or_program!(READ, |s, r: ListCodingStatusRequest| s.volume(&r.volume))
+        }
         ("Erasure", "ReportCoding") => only(SERVER),
 
         ("Failovers", "ApplyProgram" | "ControlProgram") => only(ADMIN),
@@ -94,6 +96,11 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         }
         ("Failovers", "AgentHeartbeat") => {
             or_program!(USE, |s, r: AgentHeartbeatRequest| s.program(&r.program))
+        }
+
+        ("Health", "GetHealth") => only(READ),
+        ("Health", "ListVolumeHealth") => {
+            or_program!(READ, |s, r: ListVolumeHealthRequest| s.volume(&r.volume))
         }
 
         ("Jobs", "ListJobs") => or_program!(READ, |s, r: ListJobsRequest| s.volume(&r.volume)),

@@ -137,6 +137,11 @@ impl Credentials {
         self.state().failure.clone()
     }
 
+    /// The number of revoked certificates, and a hash of them.
+    pub(crate) fn revoked(&self) -> (u32, u64) {
+        self.material().revoked
+    }
+
     /// The certificates that expire soon, among the CAs, this process and its connected peers. Soonest first.
     pub fn expiring(&self) -> Vec<Expiry> {
         let material = self.material();

@@ -1,6 +1,7 @@
 //! Parses a credentials directory into rustls configurations.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -21,6 +22,7 @@ use rustls::{
     server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
     version::TLS13,
 };
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{Identity, LoadError, Role};
 
@@ -123,6 +125,8 @@ pub(super) struct Material {
     pub(super) identity: Arc<Identity>,
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) authorities: Vec<Validity>,
+    /// See [`revoked`].
+    pub(super) revoked: (u32, u64),
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
@@ -138,6 +142,7 @@ impl Material {
         }
         let lists = files.crl.as_ref().map(|file| file.items("revocation list")).transpose()?;
         let lists: Vec<CertificateRevocationListDer> = lists.unwrap_or_default();
+        let revoked = revoked(&lists);
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
             .with_crls(lists)
             .allow_unknown_revocation_status()
@@ -165,7 +170,7 @@ impl Material {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         let (identity, client, server) = (identity.into(), client.into(), server.into());
-        Ok(Self { files, identity, chain, authorities, client, server, verifier })
+        Ok(Self { files, identity, chain, authorities, revoked, client, server, verifier })
     }
 
     /// Checks a certificate chain against the CAs, the revocation lists and the clock.
@@ -189,6 +194,17 @@ impl Material {
         };
         self.files.certificate.error(reason)
     }
+}
+
+/// The number of certificates that `lists` revoke, and a hash of them that ignores order and dates of issue.
+fn revoked(lists: &[CertificateRevocationListDer<'_>]) -> (u32, u64) {
+    let mut hashes = BTreeSet::new();
+    for (_, list) in lists.iter().filter_map(|der| x509_parser::parse_x509_crl(der).ok()) {
+        let issuer = xxh3_64(list.issuer().as_raw());
+        let entries = list.iter_revoked_certificates();
+        hashes.extend(entries.map(|entry| xxh3_64_with_seed(entry.raw_serial(), issuer)));
+    }
+    (hashes.len() as u32, hashes.into_iter().fold(0, u64::wrapping_add))
 }
 
 /// Prefers AES-128-GCM, the fastest suite on processors with AES instructions.

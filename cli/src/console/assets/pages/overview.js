@@ -24,7 +24,6 @@ function device(device) {
 /** @returns {Promise<HTMLElement[]>} */
 export async function overview() {
   const [status, members, nodes] = await Promise.all([get("status"), get("members"), get("nodes")]);
-  // Both commands check every segment, so the second runs only when it has something to list.
   const findings = status.findings > 0 ? (await get("health")).items : [];
   const worst = findings.some((finding) => finding.severity === "error") ? "bad" : "warning";
   const servers = nodes.items.toSorted((a, b) => place(a.topology).localeCompare(place(b.topology)) || a.id - b.id);
@@ -33,7 +32,7 @@ export async function overview() {
     panel(
       "Cluster",
       facts({
-        Health: findings.length === 0 ? toned("good", "OK") : toned(worst, `Findings: ${findings.length}`),
+        Health: findings.length === 0 ? toned("good", "OK") : toned(worst, `Findings: ${status.findings}`),
         Chunkservers: `${status.serversAlive} of ${status.servers} up`,
         Volumes: number(status.volumes),
         Segments: number(status.segments),

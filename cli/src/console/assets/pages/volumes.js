@@ -1,7 +1,7 @@
 // The list of volumes, and one volume's load, forecast, migrations and heat map.
 
 import { get, optional } from "../api.js";
-import { element, facts, heading, link, note, panel, table } from "../dom.js";
+import { element, facts, heading, link, note, panel, table, toned } from "../dom.js";
 import { bytes, latency, MISSING, number, percent, time } from "../format.js";
 import { loadChart } from "../load-chart.js";
 import { migrationTable } from "./migrations.js";
@@ -12,6 +12,15 @@ const TIER_COLOURS = { nvme: "#7b3fe4", ssd: "#1f9ab0", hdd: "#8a949e" };
 
 /** @type {(volume: Volume) => string} */
 const users = ({ attachments }) => attachments.map((one) => `${one.program} (${one.instance})`).join(", ") || MISSING;
+
+/** @type {(volume: Volume) => HTMLElement | string} */
+const health = ({ health }) => {
+  if (!health) return MISSING;
+  return toned(health === "ok" ? "good" : health === "error" ? "bad" : "warning", health);
+};
+
+/** @type {(volume: Volume) => string} */
+const used = ({ usedBytes }) => (usedBytes === null ? MISSING : bytes(usedBytes));
 
 /** @type {(heat: Heat | undefined) => HTMLElement[]} */
 function heatMap(heat) {
@@ -54,7 +63,9 @@ async function detail(name) {
     panel(
       "Summary",
       facts({
+        Health: health(volume),
         Size: bytes(volume.sizeBytes),
+        Used: used(volume),
         Replicas: number(volume.replicas),
         "Attached by": users(volume),
         IOPS: number(forecast?.load),
@@ -80,7 +91,9 @@ export async function volumes(name) {
     listed.items,
     {
       Volume: (volume) => link(volume.name, "volumes", volume.name),
+      Health: health,
       Size: (volume) => bytes(volume.sizeBytes),
+      Used: used,
       Replicas: (volume) => number(volume.replicas),
       "Attached by": users,
       Affinity: (volume) => affinity(load.get(volume.name)?.affinity),

@@ -1,0 +1,108 @@
+//! Tracks the chunks that block repair could not restore, so that heartbeats can report them.
+//!
+//! A failed read only makes its chunks suspect. Each is read again in turn, without repair: a failure confirms the
+//! loss, and a success shows that the chunk was intact, or has been repaired or overwritten.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{Mutex, PoisonError},
+};
+
+use tidewater_proto::{
+    geometry::Extent,
+    ids::{ReplicaId, SegmentId},
+    rpc,
+};
+
+use crate::{
+    shard::{Purpose, ReadJob, Shard},
+    store::chunk_extent,
+};
+
+/// Chunks tracked per shard. The scrub finds the others again once there is room.
+const TRACKED_MAX: usize = 64;
+
+type Chunk = (ReplicaId, u32);
+
+/// A shard's suspect and lost chunks.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct Unreadable {
+    /// In the order of their next checks.
+    queue: VecDeque<Chunk>,
+    confirmed: BTreeMap<Chunk, SegmentId>,
+    is_reading: bool,
+}
+
+/// The confirmed losses of a shard, shared with the control loop.
+#[derive(Debug, Default)]
+pub(crate) struct UnreadableReport(Mutex<Vec<rpc::UnreadableChunk>>);
+
+impl UnreadableReport {
+    pub(crate) fn get(&self) -> Vec<rpc::UnreadableChunk> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Unreadable {
+    pub(super) fn suspect(&mut self, replica: ReplicaId, extent: Extent) {
+        for chunk in extent.chunks().map(|chunk| (replica, chunk)) {
+            if self.queue.len() < TRACKED_MAX && !self.queue.contains(&chunk) {
+                self.queue.push_front(chunk);
+            }
+        }
+    }
+
+    fn forget(&mut self, chunk: Chunk) {
+        self.queue.retain(|other| *other != chunk);
+        self.confirmed.remove(&chunk);
+    }
+
+    fn publish(&self, report: &UnreadableReport) {
+        let chunks = self.confirmed.iter().map(|(&(_, chunk), segment)| rpc::UnreadableChunk {
+            volume: segment.volume.0,
+            index: segment.index,
+            chunk,
+        });
+        *report.0.lock().unwrap_or_else(PoisonError::into_inner) = chunks.collect();
+    }
+}
+
+impl Shard {
+    /// Starts reading the next tracked chunk, and forgets the chunks that are no longer stored.
+    pub(in crate::shard) fn recheck_unreadable(&mut self) {
+        let state = &mut self.repair.unreadable;
+        if state.is_reading || state.queue.is_empty() {
+            return;
+        }
+        for (replica, chunk) in state.queue.clone() {
+            if !self.owned.contains_key(&replica) || self.store.is_hole(replica, chunk) {
+                state.forget((replica, chunk));
+            }
+        }
+        state.publish(&self.counters.unreadable);
+        let Some(&(replica, chunk)) = state.queue.front() else { return };
+        state.queue.rotate_left(1);
+        let Ok(extent) = chunk_extent(chunk, self.segment_bytes) else { return };
+        state.is_reading = true;
+        self.read(ReadJob::new(replica, extent, Purpose::Recheck).once());
+    }
+
+    /// Records the result of the read that [`Self::recheck_unreadable`] started.
+    pub(in crate::shard) fn rechecked(
+        &mut self,
+        replica: ReplicaId,
+        extent: Extent,
+        is_lost: bool,
+    ) {
+        let (state, chunk) = (&mut self.repair.unreadable, (replica, extent.chunks().start));
+        state.is_reading = false;
+        match self.owned.get(&replica).filter(|_| is_lost) {
+            Some(owned) => {
+                state.confirmed.insert(chunk, owned.replica.segment());
+            }
+            None => state.forget(chunk),
+        }
+        state.publish(&self.counters.unreadable);
+    }
+}

@@ -1,0 +1,77 @@
+//! The checks that the CLI runs itself if there is no leader, or the leader has no `Health` service.
+
+use std::collections::BTreeSet;
+
+use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
+use tidewater_client::MetaCode;
+use tidewater_proto::{health::Findings, ids::ServerId, record::SegmentRecord, rpc};
+
+use crate::{
+    commands::{Context, cluster, node, segment, volume},
+    failure::Failure,
+};
+
+/// Volumes whose segments are listed concurrently.
+const LISTINGS_MAX: usize = 16;
+
+pub(super) async fn without_leader(status: &rpc::StatusReply) -> Vec<rpc::FindingGroup> {
+    let mut findings = check_meta_nodes(status).await;
+    let message = "no meta leader; attached volumes keep working, but metadata cannot change";
+    findings.add("META_NO_LEADER", &[], || ("cluster".to_owned(), message.to_owned()));
+    findings.into_groups()
+}
+
+/// Lists every segment, which is slow in a large cluster.
+pub(super) async fn with_older_leader(
+    context: &Context,
+    status: &rpc::StatusReply,
+) -> Result<rpc::HealthReport, Failure> {
+    let servers = node::list(context).await?;
+    let mut findings = check_meta_nodes(status).await;
+    for server in &servers {
+        findings.check_server(server, &[]);
+    }
+    let warnings = match context.cluster.list_warnings(rpc::Empty {}).await {
+        Err(error) if error.code == MetaCode::Unsupported => Vec::new(),
+        reply => reply?.warnings,
+    };
+    for rpc::Warning { code, subject, message } in warnings {
+        findings.add(&code, &[], || (subject, message));
+    }
+    let mut volumes = volume::list(context, false).await?;
+    let mut report = rpc::HealthReport { volumes: volumes.len() as u64, ..Default::default() };
+    if let Some(restore) = &status.restore {
+        findings.add_restore(restore.reported.len(), restore.servers, &[]);
+        return Ok(rpc::HealthReport { groups: findings.into_groups(), ..report });
+    }
+    volumes.extend(volume::list(context, true).await?);
+    let down = servers.iter().filter(|server| !server.alive);
+    let down: BTreeSet<_> = down.map(|server| ServerId(node::id_of(server))).collect();
+    let listings = volumes.iter().map(|volume| segment::all(context, volume.id));
+    let mut listings = stream::iter(listings).buffered(LISTINGS_MAX);
+    for volume in &volumes {
+        let name = volume.deleted_ms.is_none().then_some(volume.name.as_str());
+        for segment in listings.try_next().await?.unwrap_or_default() {
+            let record = SegmentRecord::try_from(&segment).map_err(anyhow::Error::from)?;
+            findings.check_segment(&record, name, &down);
+            report.segments += 1;
+        }
+    }
+    Ok(rpc::HealthReport { groups: findings.into_groups(), ..report })
+}
+
+/// Probes each meta node and reports those that are unreachable or have the wrong id.
+async fn check_meta_nodes(status: &rpc::StatusReply) -> Findings {
+    let answers = join_all(status.nodes.iter().map(|node| cluster::status_of(&node.address))).await;
+    let mut findings = Findings::default();
+    for (node, answer) in status.nodes.iter().zip(answers) {
+        let why = match answer {
+            Ok(status) if status.node == node.id => continue,
+            Ok(status) => format!("a different meta node (m{}) responded", status.node),
+            Err(error) => format!("no response: {error}"),
+        };
+        let (subject, message) = (format!("m{}", node.id), format!("at {}: {why}", node.address));
+        findings.add("META_NODE_DOWN", &[], || (subject, message));
+    }
+    findings
+}

@@ -1,0 +1,98 @@
+//! `tidewater health`: reports each problem in the cluster on one line.
+
+mod fallback;
+pub(super) mod volumes;
+
+use serde::Serialize;
+use tidewater_client::MetaCode;
+use tidewater_proto::rpc;
+
+use super::cluster;
+use crate::{
+    commands::Context,
+    failure::{Code, Failure},
+    output::{Format, Item, Sizes, line},
+};
+
+/// Findings per code in a table. The other formats have all that the leader lists.
+const TABLE_ROWS_MAX: usize = 20;
+
+/// A problem, or a count of the problems of one code that are not listed.
+#[derive(Serialize)]
+struct Finding {
+    code: String,
+    severity: &'static str,
+    subject: String,
+    message: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    omitted: Option<u64>,
+}
+
+pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
+    let status = cluster::status(context).await?;
+    let groups = match check(context, &status).await {
+        Ok(report) => report.groups,
+        // The check needs a quorum, whereas `status` may still name a leader that has lost it.
+        Err(failure) if matches!(failure.code, Code::Unreachable | Code::TimedOut) => {
+            fallback::without_leader(&status).await
+        }
+        Err(failure) => return Err(failure),
+    };
+    match context.output.format {
+        Format::Table if groups.is_empty() => line("OK")?,
+        format => context.output.list(&rows(&groups, format))?,
+    }
+    match groups.iter().map(|group| group.total).sum::<u64>() {
+        0 => Ok(()),
+        total => Err(Failure::new(Code::Unhealthy, format!("{total} findings"))),
+    }
+}
+
+/// Asks the leader for its findings.
+pub(crate) async fn check(
+    context: &Context,
+    status: &rpc::StatusReply,
+) -> Result<rpc::HealthReport, Failure> {
+    match context.cluster.get_health(rpc::Empty {}).await {
+        Err(error) if error.code == MetaCode::Unsupported => {
+            fallback::with_older_leader(context, status).await
+        }
+        report => Ok(report?),
+    }
+}
+
+fn rows(groups: &[rpc::FindingGroup], format: Format) -> Vec<Finding> {
+    let limit = if format == Format::Table { TABLE_ROWS_MAX } else { usize::MAX };
+    let mut rows = Vec::new();
+    for group in groups {
+        let (severity, total) = (group.severity().label(), group.total);
+        let row = |subject, message, omitted| Finding {
+            code: group.code.clone(),
+            severity,
+            subject,
+            message,
+            omitted,
+        };
+        let listed = &group.findings[..group.findings.len().min(limit)];
+        rows.extend(listed.iter().map(|one| row(one.subject.clone(), one.message.clone(), None)));
+        if let omitted @ 1.. = total.saturating_sub(listed.len() as u64) {
+            let message = format!("{omitted} more are not listed; {total} in total");
+            rows.push(row("...".to_owned(), message, Some(omitted)));
+        }
+    }
+    rows
+}
+
+impl Item for Finding {
+    const KIND: &'static str = "Finding";
+    const COLUMNS: &'static [&'static str] = &["CODE", "SEVERITY", "SUBJECT", "MESSAGE"];
+
+    fn name(&self) -> String {
+        self.code.clone()
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        let Self { code, severity, subject, message, .. } = self;
+        vec![code.clone(), (*severity).to_owned(), subject.clone(), message.clone()]
+    }
+}

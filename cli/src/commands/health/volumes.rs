@@ -1,0 +1,120 @@
+//! Adds health, used space and snapshots to the output of `volume list` and `volume show`.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use tidewater_client::MetaCode;
+use tidewater_proto::rpc;
+
+use super::{Finding, rows};
+use crate::{
+    commands::{
+        Context,
+        volume::{self, VolumeView},
+    },
+    failure::Failure,
+    output::{Format, Item, Sizes, line},
+};
+
+/// A volume with its health. The added fields are null if the leader is of an earlier release.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct View<'a> {
+    #[serde(flatten)]
+    volume: &'a VolumeView,
+    health: Option<&'static str>,
+    used_bytes: Option<u64>,
+    snapshots: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    snapshot_names: Option<&'a [String]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    findings: Option<Vec<Finding>>,
+}
+
+impl<'a> View<'a> {
+    fn new(volume: &'a VolumeView, health: Option<&rpc::VolumeHealth>) -> Self {
+        Self {
+            volume,
+            health: health.map(|health| health.severity().label()),
+            used_bytes: health.and_then(|health| health.used_bytes),
+            snapshots: health.map(|health| health.snapshots),
+            snapshot_names: None,
+            findings: None,
+        }
+    }
+}
+
+/// The health of one volume, or with an empty name of all, by id.
+async fn fetch(context: &Context, name: &str) -> Result<BTreeMap<u64, rpc::VolumeHealth>, Failure> {
+    let request = rpc::ListVolumeHealthRequest { volume: name.to_owned() };
+    match context.cluster.list_volume_health(request).await {
+        Err(error) if error.code == MetaCode::Unsupported => Ok(BTreeMap::new()),
+        reply => Ok(reply?.volumes.into_iter().map(|volume| (volume.id, volume)).collect()),
+    }
+}
+
+pub(in crate::commands) async fn list(context: &Context) -> Result<(), Failure> {
+    let volumes: Vec<_> =
+        volume::list(context, false).await?.iter().map(VolumeView::from).collect();
+    let health = fetch(context, "").await?;
+    let views = volumes.iter().map(|volume| View::new(volume, health.get(&volume.id)));
+    context.output.list(&views.collect::<Vec<_>>())
+}
+
+pub(in crate::commands) async fn show(
+    context: &Context,
+    volume: &VolumeView,
+) -> Result<(), Failure> {
+    let (output, health) = (context.output, fetch(context, &volume.name()).await?);
+    let health = health.get(&volume.id);
+    let view = View {
+        snapshot_names: health.map(|health| health.snapshot_names.as_slice()),
+        findings: health.map(|health| rows(&health.groups, output.format)),
+        ..View::new(volume, health)
+    };
+    output.one(&view)?;
+    match view.findings {
+        Some(findings) if output.format == Format::Table && !findings.is_empty() => {
+            line("")?;
+            output.list(&findings)
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Item for View<'_> {
+    const KIND: &'static str = VolumeView::KIND;
+    const COLUMNS: &'static [&'static str] = &[
+        "NAME",
+        "ID",
+        "SIZE",
+        "REPLICAS",
+        "DURABILITY",
+        "SEGMENTS",
+        "CREATED",
+        "DELETED",
+        "OPEN-BY",
+        "HEALTH",
+        "USED",
+        "PARENT",
+        "SNAPSHOTS",
+    ];
+
+    fn name(&self) -> String {
+        self.volume.name()
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        let newest = self.snapshot_names.and_then(<[String]>::last);
+        let newest = newest.map(|name| format!(" (newest: {name})")).unwrap_or_default();
+        let added = [
+            self.health.map(str::to_owned),
+            self.used_bytes.map(|bytes| sizes.show(bytes)),
+            Some(self.volume.parent.clone()).filter(|parent| !parent.is_empty()),
+            self.snapshots.map(|count| format!("{count}{newest}")),
+        ];
+        let mut cells = self.volume.cells(sizes);
+        cells.extend(added.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+        cells
+    }
+}

@@ -1,0 +1,253 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Derives health findings from the replicated state. Segments are found through the indexes, so the cost follows
+//! the number of problems and not the size of the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidewater_proto::{
+    geometry::{CHUNK_BYTES, SNAPSHOT_AREA},
+    health::{Code, Findings},
+    ids::{SegmentId, ServerId, VolumeId},
+    record::SegmentRecord,
+    rpc,
+};
+
+use crate::{
+    schedule::placement::{Candidate, Needs, pick_one},
+    state::State,
+};
+
+/// The segments that can have findings, unsorted and with duplicates.
+pub(crate) fn suspects(state: &State, down: &BTreeSet<ServerId>) -> Vec<SegmentId> {
+    let index = &state.index;
+    let mut segments: Vec<_> =
+        index.unsettled.iter().chain(&index.erasure.unsettled).copied().collect();
+    for &server in down {
+        segments.extend(index.on_server(server));
+        segments.extend(index.erasure.on_server(server, SegmentId::default()));
+    }
+    segments
+}
+
+/// The volumes that have a replica on `server`.
+pub(crate) fn volumes_on(state: &State, server: ServerId) -> Vec<VolumeId> {
+    let from = |volume| {
+        let mut segments = state.index.on_server_from(server, SegmentId { volume, index: 0 });
+        segments.next().map(|segment| segment.volume)
+    };
+    std::iter::successors(from(VolumeId(0)), |last| from(VolumeId(last.0 + 1))).collect()
+}
+
+/// The name of a volume outside the trash.
+fn name_of(state: &State, volume: VolumeId) -> Option<&str> {
+    state.volumes.get(&volume).filter(|row| row.trashed.is_none()).map(|row| row.name.as_str())
+}
+
+/// Checks segments in batches, between which the state may change.
+pub(crate) struct SegmentCheck {
+    pub(crate) down: BTreeSet<ServerId>,
+    spares: Vec<Candidate>,
+    /// Whether a spare exists, by the servers of a replica set.
+    has_spare: BTreeMap<Vec<ServerId>, bool>,
+    without_spare: usize,
+}
+
+impl SegmentCheck {
+    /// `spares` are the servers that are up and not cordoned.
+    pub(crate) fn new(down: BTreeSet<ServerId>, mut spares: Vec<Candidate>) -> Self {
+        spares.retain(|spare| !spare.low);
+        Self { down, spares, has_spare: BTreeMap::new(), without_spare: 0 }
+    }
+
+    pub(crate) fn check(&mut self, findings: &mut Findings, state: &State, batch: &[SegmentId]) {
+        for record in batch.iter().filter_map(|&segment| state.segment(segment)) {
+            findings.check_segment(record, name_of(state, record.segment.volume), &self.down);
+            if record.members.len() + record.learners.len() < record.replicas.into() {
+                self.without_spare += usize::from(!self.has_spare(state, record));
+            }
+        }
+    }
+
+    fn has_spare(&mut self, state: &State, record: &SegmentRecord) -> bool {
+        let holders = record.members.iter().chain(&record.learners).map(|member| member.server);
+        *self.has_spare.entry(holders.collect()).or_insert_with_key(|holders| {
+            let rows = holders.iter().filter_map(|server| state.servers.get(server));
+            let taken: Vec<_> = rows.map(|row| &row.topology).collect();
+            let free = self.spares.iter().filter(|spare| !holders.contains(&spare.server));
+            pick_one(&free.cloned().collect::<Vec<_>>(), &taken, Needs::of(state)).is_some()
+        })
+    }
+
+    pub(crate) fn finish(self, findings: &mut Findings) {
+        if let count @ 1.. = self.without_spare {
+            let message = format!(
+                "no server can take the missing replicas of {count} segments; restart, uncordon or add a \
+                 chunkserver, or free space"
+            );
+            findings.add("REPAIR_BLOCKED", &[], || ("cluster".to_owned(), message));
+        }
+    }
+}
+
+/// The volume that a subject names. A volume's own name may contain `#` and `@`, and a snapshot's name `#`.
+fn volume_of(state: &State, subject: &str) -> Option<VolumeId> {
+    let before = |separator| subject.rsplit_once(separator).map(|(name, _)| name);
+    let mut names = [Some(subject), before('#'), before('@')].into_iter().flatten();
+    names.find_map(|name| state.index.names.get(name)).copied()
+}
+
+/// Adds the findings that a background task has raised.
+pub(crate) fn add_raised(
+    findings: &mut Findings,
+    state: &State,
+    code: &str,
+    found: &[(String, String)],
+) {
+    let names_volume = Code::named(code).is_none_or(|code| code.names_volume);
+    for finding in found {
+        let volume = names_volume.then(|| volume_of(state, &finding.0)).flatten();
+        findings.add(code, volume.as_slice(), || finding.clone());
+    }
+}
+
+/// Adds one finding per segment with chunks that chunkservers can neither read nor repair.
+pub(crate) fn add_unreadable(
+    findings: &mut Findings,
+    state: &State,
+    chunks: &[rpc::UnreadableChunk],
+) {
+    let mut segments = BTreeMap::<_, BTreeSet<_>>::new();
+    for chunk in chunks {
+        let segment = SegmentId { volume: VolumeId(chunk.volume), index: chunk.index };
+        segments.entry(segment).or_default().insert(chunk.chunk);
+    }
+    let segment_bytes = state.cluster().map_or(0, |cluster| cluster.segment_bytes);
+    for (SegmentId { volume, index }, chunks) in segments {
+        let Some((name, &first)) = name_of(state, volume).zip(chunks.first()) else { continue };
+        let place = if SNAPSHOT_AREA.contains(&first) {
+            "in a snapshot; delete the snapshots that cannot be read".to_owned()
+        } else {
+            let offset = u64::from(index) * segment_bytes + u64::from(first) * CHUNK_BYTES;
+            format!("in the MiB at offset {offset}; overwrite or discard it, or restore a backup")
+        };
+        let count = chunks.len();
+        let message =
+            format!("no replica has intact data for blocks of {count} chunks, the first {place}");
+        findings.add("DATA_UNREADABLE", &[volume], || (format!("{name}#{index}"), message));
+    }
+}
+
+/// A subject and a message for each snapshot of `volume` that some of its segments lack.
+pub(crate) fn incomplete_snapshots(state: &State, volume: VolumeId) -> Vec<(String, String)> {
+    let tables = &state.snapshots;
+    let done = tables.of(volume).filter(|(key, _)| !tables.cuts.contains(&key.id));
+    let message = "some segments do not have the snapshot, so it cannot be used; delete it";
+    let incomplete = done.filter(|(_, row)| !row.is_complete());
+    incomplete.map(|(key, _)| (state.snapshot_label(key), message.to_owned())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+
+    use super::*;
+    use crate::{
+        health::{detector::Detector, fleet},
+        state::{
+            command::Command,
+            snapshot::{Ranges, SnapshotKey, SnapshotRow},
+        },
+        testing::{World, record, segment, volume},
+    };
+
+    fn world(servers: u64, volumes: &[&str]) -> World {
+        let mut world = World::new(servers);
+        for name in volumes {
+            world.run(Command::CreateVolume(volume(name, 3))).expect("created");
+        }
+        world
+    }
+
+    fn check(
+        state: &State,
+        down: &BTreeSet<ServerId>,
+        ids: &[SegmentId],
+    ) -> Vec<rpc::FindingGroup> {
+        let mut spares = fleet::if_all_were_up(state, &Detector::new(1_000, 0));
+        spares.retain(|spare| !down.contains(&spare.server));
+        let (mut findings, mut check) =
+            (Findings::default(), SegmentCheck::new(down.clone(), spares));
+        check.check(&mut findings, state, ids);
+        check.finish(&mut findings);
+        findings.into_groups()
+    }
+
+    #[test]
+    fn indexes_yield_the_findings_of_a_full_scan() {
+        for seed in 0..100 {
+            let (mut random, mut world) = (StdRng::seed_from_u64(seed), world(5, &["v"]));
+            let all: Vec<_> = (0..30).map(segment).collect();
+            for &segment in &all {
+                let mut servers = [1, 2, 3, 4, 5];
+                servers.shuffle(&mut random);
+                let base = record(&servers[..random.random_range(2..=4)]);
+                let active = base.active.filter(|_| random.random_bool(0.9));
+                let record = SegmentRecord { segment, replicas: 3, floor: 2, active, ..base };
+                world.state.put_segment(record);
+            }
+            let down = (1..=5).filter(|_| random.random_bool(0.3)).map(ServerId).collect();
+            let indexed = Vec::from_iter(BTreeSet::from_iter(suspects(&world.state, &down)));
+            let [found, scanned] = [&indexed, &all].map(|ids| check(&world.state, &down, ids));
+            assert_eq!(found, scanned, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn repair_is_blocked_only_without_a_spare() {
+        for (servers, is_blocked) in [(3, true), (4, false)] {
+            let mut world = world(servers, &["v"]);
+            world.state.put_segment(SegmentRecord { replicas: 3, ..record(&[1, 2]) });
+            let groups = check(&world.state, &[ServerId(3)].into(), &[segment(0)]);
+            assert_eq!(groups.iter().any(|group| group.code == "REPAIR_BLOCKED"), is_blocked);
+            assert_eq!(volumes_on(&world.state, ServerId(2)), [VolumeId(1)]);
+        }
+    }
+
+    #[test]
+    fn subjects_count_toward_the_volume_that_they_name() {
+        let world = world(0, &["a", "a#1", "b@c"]);
+        for (code, subject, expected) in [
+            ("JOB_STUCK", "a", Some(1)),
+            ("JOB_STUCK", "a#2", Some(1)),
+            ("JOB_STUCK", "a@x#1", Some(1)),
+            ("JOB_STUCK", "a#1", Some(2)),
+            ("JOB_STUCK", "b@c@daily", Some(3)),
+            ("JOB_STUCK", "s1", None),
+            ("PROGRAM_UNAVAILABLE", "a", None),
+        ] {
+            let mut findings = Findings::default();
+            add_raised(&mut findings, &world.state, code, &[(subject.into(), String::new())]);
+            let found = (1..=3).find(|&id| findings.severity_of(VolumeId(id)) != rpc::Severity::Ok);
+            assert_eq!(found, expected, "{code} {subject}");
+        }
+    }
+
+    #[test]
+    fn snapshot_that_lacks_a_segment_is_incomplete() {
+        let (mut world, volume) = (world(0, &["v"]), VolumeId(1));
+        for (id, segments) in [(1, 2), (2, 1)] {
+            let row = SnapshotRow {
+                name: format!("s{id}"),
+                size_bytes: 0,
+                created_ms: 0,
+                segments: Ranges::of(0..segments),
+                expected: 2,
+                scheduled: false,
+                request: 0,
+            };
+            world.state.snapshots.rows.insert(SnapshotKey { volume, id }, row);
+        }
+        let found = incomplete_snapshots(&world.state, volume);
+        assert_eq!(found.iter().map(|(subject, _)| subject).collect::<Vec<_>>(), ["v@s2"]);
+    }
+}

@@ -1,0 +1,167 @@
+//! Gathers the leader's health findings, for the `Health` service and the metrics.
+
+pub(crate) mod peers;
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use tidewater_proto::{
+    health::{CODES, Findings, of_process},
+    ids::{MetaId, ServerId, VolumeId},
+    rpc::{self, Severity},
+};
+use tokio::time::sleep;
+
+use super::{Node, group::Group as _};
+use crate::{
+    health::{
+        credentials,
+        detector::{Detector, Liveness},
+        findings::{self, SegmentCheck},
+        fleet,
+        warnings::Raised,
+    },
+    service,
+    state::State,
+};
+
+const TICK: Duration = Duration::from_secs(2);
+/// Segments or findings handled per hold of the state's lock, so that a review does not delay Raft.
+const BATCH: usize = 2_048;
+/// The same for volumes, each of which may have hundreds of snapshots.
+pub(crate) const VOLUME_BATCH: usize = 64;
+
+/// Runs on every meta node until it stops.
+pub(super) async fn run(node: Arc<Node>) {
+    let probe = async {
+        loop {
+            sleep(TICK).await;
+            if node.raft.led_term().is_some() {
+                peers::probe(&node, peers::Wait::ForAll).await;
+            } else {
+                node.probed.clear();
+            }
+        }
+    };
+    let both = async { tokio::join!(probe, report_incomplete_snapshots(&node)) };
+    node.closing.run_until_cancelled(both).await;
+}
+
+async fn report_incomplete_snapshots(node: &Node) {
+    let (mut scanned, mut found) = (None, Vec::new());
+    loop {
+        sleep(TICK).await;
+        if node.raft.led_term().is_none() {
+            continue;
+        }
+        let mut volumes = Vec::new();
+        {
+            let state = &node.live.read().state;
+            let tables = &state.snapshots;
+            let version = (tables.rows.hash(), tables.cuts.hash(), state.volumes.hash());
+            if scanned.replace(version) != Some(version) {
+                found.clear();
+                volumes.extend(state.index.names.values().copied());
+            }
+        }
+        for batch in volumes.chunks(VOLUME_BATCH) {
+            tokio::task::yield_now().await;
+            let state = &node.live.read().state;
+            found.extend(batch.iter().flat_map(|&id| findings::incomplete_snapshots(state, id)));
+        }
+        node.warnings.set("SNAPSHOT_INCOMPLETE", found.clone());
+    }
+}
+
+/// The reports in the heartbeats of the chunkservers that are up.
+fn reports<'a>(
+    node: &Node,
+    state: &'a State,
+    detector: &'a Detector,
+) -> impl Iterator<Item = (ServerId, &'a rpc::ProcessHealth)> + use<'a> {
+    let now = node.now();
+    let up = state.servers.iter().filter(move |(id, _)| !detector.judge(**id, now).is_dead());
+    up.filter_map(move |(&id, _)| Some((id, &detector.beat(id)?.health)))
+}
+
+/// The findings that a client cannot derive from the lists of servers and segments.
+pub(crate) fn raised(node: &Node) -> Raised {
+    node.warnings.set("DIRECTORY_REFUSED", node.registrations().refusals(node.now()));
+    let mut raised = node.warnings.all();
+    raised.insert("CERT_EXPIRING", service::security::expiring().into());
+    let mut servers =
+        Vec::from_iter(of_process().tls.map(|tls| (MetaId(node.id).to_string(), tls)));
+    servers.extend(node.probed.credentials());
+
+    let view = node.live.read();
+    let (detector, level) = (node.detector(), view.state.feature_level());
+    let reports = reports(node, &view.state, &detector);
+    servers.extend(reports.filter_map(|(id, health)| Some((id.to_string(), health.tls.clone()?))));
+    raised.extend(credentials::check(&servers));
+    let outdated = detector.below_level(level).map(|server| {
+        let message = format!("does not support feature level {level}; upgrade or remove it");
+        (server.to_string(), message)
+    });
+    raised.insert("SERVER_OUTDATED", outdated.collect());
+    raised
+}
+
+/// Runs every check, for the whole cluster or for one volume. It takes longer the more segments have problems.
+pub(crate) fn review(node: &Node, only: Option<VolumeId>) -> Findings {
+    let mut found = Findings::new(only);
+    let mut raised = raised(node);
+    raised.insert("META_NODE_DOWN", node.probed.down().into());
+    for (code, all) in &raised {
+        for batch in all.chunks(BATCH) {
+            findings::add_raised(&mut found, &node.live.read().state, code, batch);
+        }
+    }
+    for server in service::servers::describe(node) {
+        let id = server.address.as_ref().filter(|_| server.low_on_space).map(|at| at.server);
+        let volumes = id.map(|id| findings::volumes_on(&node.live.read().state, ServerId(id)));
+        found.check_server(&server, &volumes.unwrap_or_default());
+    }
+    review_segments(node, only, &mut found);
+    found
+}
+
+fn review_segments(node: &Node, only: Option<VolumeId>, found: &mut Findings) {
+    let (mut check, mut segments) = {
+        let (view, now) = (node.live.read(), node.now());
+        let state = &view.state;
+        if let Some(restore) = state.restoring() {
+            let volumes: Vec<_> = state.index.names.values().copied().collect();
+            return found.add_restore(restore.reported.len(), restore.servers, &volumes);
+        }
+        let detector = node.detector();
+        let servers = state.servers.iter().map(|(&id, _)| id);
+        let down: BTreeSet<_> =
+            servers.filter(|&id| detector.judge(id, now) != Liveness::Alive).collect();
+        let mut spares = fleet::if_all_were_up(state, &detector);
+        spares.retain(|spare| !down.contains(&spare.server));
+        let reports = reports(node, state, &detector);
+        let unreadable: Vec<_> =
+            reports.flat_map(|(_, health)| &health.unreadable).copied().collect();
+        drop(detector);
+
+        findings::add_unreadable(found, state, &unreadable);
+        let segments = match only {
+            Some(volume) => state.segments_of(volume, 0).map(|record| record.segment).collect(),
+            None => findings::suspects(state, &down),
+        };
+        (SegmentCheck::new(down, spares), segments)
+    };
+    // The list consists of a few sorted runs, which a stable sort merges in linear time.
+    segments.sort();
+    segments.dedup();
+    for batch in segments.chunks(BATCH) {
+        check.check(found, &node.live.read().state, batch);
+    }
+    check.finish(found);
+}
+
+/// Every code with its severity and its number of findings.
+pub(super) fn totals(node: &Node) -> Vec<(&'static str, Severity, u64)> {
+    let groups = review(node, None).into_groups();
+    let total = |code| groups.iter().find(|group| group.code == code).map_or(0, |g| g.total);
+    CODES.iter().map(|code| (code.name, code.severity, total(code.name))).collect()
+}

@@ -1,0 +1,87 @@
+//! Probes the other meta nodes for the leader's health findings.
+
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use tidewater_proto::{
+    ids::MetaId,
+    meta_client::endpoint,
+    rpc::{self, meta_client::MetaClient},
+    tls,
+};
+
+use crate::node::Node;
+
+/// Below the three seconds for which a client waits for the leader's answer.
+const TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Replaces the timeout for a node that was down at the last probe, if a client is waiting.
+const BRIEF_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The state of a node's credentials, or the reason why the node counts as down.
+type Answer = Result<Option<rpc::TlsHealth>, String>;
+
+/// The latest answer of each other meta node.
+#[derive(Default)]
+pub(crate) struct Probed(Mutex<BTreeMap<MetaId, Answer>>);
+
+impl Probed {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MetaId, Answer>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn clear(&self) {
+        self.lock().clear();
+    }
+
+    pub(super) fn down(&self) -> Vec<(String, String)> {
+        let answers = self.lock();
+        answers.iter().filter_map(|(id, got)| Some((id.to_string(), got.clone().err()?))).collect()
+    }
+
+    pub(super) fn credentials(&self) -> Vec<(String, rpc::TlsHealth)> {
+        let answers = self.lock();
+        answers.iter().filter_map(|(id, got)| Some((id.to_string(), got.clone().ok()??))).collect()
+    }
+}
+
+/// Which nodes get the full timeout.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wait {
+    ForAll,
+    ForNodesLastUp,
+}
+
+/// Asks every other meta node for its status, and records the answers.
+pub(crate) async fn probe(node: &Node, wait: Wait) {
+    let members = node.raft.metrics().borrow_watched().membership_config.clone();
+    let mut probes = Vec::new();
+    for (&id, member) in members.membership().nodes().filter(|(id, _)| **id != node.id) {
+        let address = node.peers.address(id, &member.addr);
+        let was_down = node.probed.lock().get(&MetaId(id)).is_some_and(Result::is_err);
+        let limit = if was_down && wait == Wait::ForNodesLastUp { BRIEF_TIMEOUT } else { TIMEOUT };
+        probes.push(async move {
+            let answer = match tokio::time::timeout(limit, status(&address)).await {
+                Ok(Ok(status)) if status.node == id => Ok(status.health.and_then(|own| own.tls)),
+                Ok(Ok(other)) => Err(format!("a different meta node (m{}) responded", other.node)),
+                Ok(Err(error)) => Err(format!("no response: {error}")),
+                Err(_) => Err("no response: timed out".to_owned()),
+            };
+            (MetaId(id), answer.map_err(|why| format!("at {address}: {why}")))
+        });
+    }
+    let answers = join_all(probes).await.into_iter().collect();
+    *node.probed.lock() = answers;
+}
+
+/// Makes one attempt, so that a refused connection is reported at once.
+async fn status(address: &str) -> Result<rpc::StatusReply, Box<dyn Error + Send + Sync>> {
+    let channel = tls::grpc::channel(&endpoint(address)?, tls::current()?.as_ref());
+    let reply = MetaClient::new(channel).status(rpc::StatusRequest {}).await;
+    Ok(reply.map_err(|status| status.message().to_owned())?.into_inner())
+}

@@ -1,0 +1,106 @@
+//! Runs the snapshot schedules on the leader, and reports those that fail.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use futures::{StreamExt as _, stream};
+use tidewater_proto::ids::VolumeId;
+use tokio::time::sleep;
+
+use super::{Node, group::Group as _, snapshot::create};
+use crate::{
+    health::detector::Millis,
+    schedule::{
+        retention::Retention,
+        snapshot::{Due, due},
+    },
+    state::{
+        apply::snapshot::check_begin,
+        command::Command,
+        snapshot::{Begin, Op},
+    },
+};
+
+const TICK: Duration = Duration::from_millis(250);
+/// Scheduled snapshots taken at a time.
+const CONCURRENT_MAX: usize = 8;
+/// Pause after a failed cut, because each attempt holds writes.
+const CUT_BACKOFF: Millis = 60_000;
+/// Pause after a failure that held no writes.
+const REFUSAL_BACKOFF: Millis = 2_000;
+
+/// The latest run of a schedule, which failed.
+struct Failed {
+    message: String,
+    retry_at: Millis,
+}
+
+/// Never returns.
+pub(super) async fn run(node: &Node) {
+    let (mut failed, mut retention) = (BTreeMap::<VolumeId, Failed>::new(), Retention::default());
+    loop {
+        sleep(TICK).await;
+        if node.raft.led_term().is_none() || node.check_decides().is_err() {
+            (failed, retention) = Default::default();
+            continue;
+        }
+        let blocked = retention.blocked(&node.live.read().state, node.now());
+        node.warnings.set("SNAPSHOT_RETENTION_BLOCKED", blocked);
+        let mut runs = due(&node.live.read().state, node.wall_ms());
+        let ids: BTreeSet<_> = runs.iter().map(|due| due.id).collect();
+        failed.retain(|id, _| ids.contains(id));
+        report(node, &failed);
+        runs.retain(|due| failed.get(&due.id).is_none_or(|last| node.now() >= last.retry_at));
+        let mut runs = stream::iter(runs)
+            .map(|due| async move { (due.id, run_one(node, &due).await) })
+            .buffer_unordered(CONCURRENT_MAX);
+        // One slow run must not delay the report of the others for long.
+        let mut reported = node.now();
+        while let Some((id, result)) = runs.next().await {
+            match result {
+                Ok(()) => failed.remove(&id),
+                Err(failure) => failed.insert(id, failure),
+            };
+            if node.now() >= reported + REFUSAL_BACKOFF {
+                reported = node.now();
+                report(node, &failed);
+            }
+        }
+    }
+}
+
+fn report(node: &Node, failed: &BTreeMap<VolumeId, Failed>) {
+    let view = node.live.read();
+    let found = failed.iter().filter_map(|(id, failed)| {
+        Some((view.state.volumes.get(id)?.name.clone(), failed.message.clone()))
+    });
+    node.warnings.set("SNAPSHOT_SCHEDULE_FAILING", found);
+}
+
+/// Deletes the expired snapshots and creates the next. A failed deletion does not prevent the snapshot.
+async fn run_one(node: &Node, due: &Due) -> Result<(), Failed> {
+    let failed = |message, backoff| Failed { message, retry_at: node.now() + backoff };
+    let mut deleted = Ok(());
+    for name in &due.expired {
+        let (volume, actor) = (due.volume.clone(), "schedule".to_owned());
+        let delete = Op::Delete { volume, name: name.clone(), actor };
+        if let Err(error) = node.propose(Command::Snapshot(delete)).await {
+            let message = format!("cannot delete the expired snapshot {name:?}: {error}");
+            deleted = Err(failed(message, REFUSAL_BACKOFF));
+            break;
+        }
+    }
+    if due.create {
+        let (volumes, name) =
+            (vec![due.volume.clone()], format!("auto-{}", node.wall_ms() / 1_000));
+        let begin = Begin { volumes, name, hold_ms: 0, scheduled: true, request: 0 };
+        let what = "cannot create the scheduled snapshot";
+        let checked = check_begin(&node.live.read().state, &begin);
+        checked.map_err(|error| failed(format!("{what}: {error}"), REFUSAL_BACKOFF))?;
+        let created = create(node, begin).await;
+        created.map_err(|error| failed(format!("{what}: {error}"), CUT_BACKOFF))?;
+    }
+    deleted
+}

@@ -1,0 +1,103 @@
+//! Collects findings: counts all of them, and keeps the text of the first few.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use super::Code;
+use crate::{
+    ids::VolumeId,
+    rpc::{self, Severity},
+};
+
+/// Findings listed per code.
+pub const LISTED_MAX: usize = 100;
+
+/// The findings of one review.
+#[derive(Debug, Default)]
+pub struct Findings {
+    only: Option<VolumeId>,
+    groups: BTreeMap<String, rpc::FindingGroup>,
+    volumes: BTreeMap<VolumeId, Severity>,
+}
+
+impl Findings {
+    /// Collects all findings, or with `only` those that affect one volume.
+    pub fn new(only: Option<VolumeId>) -> Self {
+        Self { only, ..Self::default() }
+    }
+
+    /// Counts a finding that affects `volumes`. `describe` returns its subject and message, and is called only if
+    /// the finding is listed. An unknown code is a warning.
+    pub fn add(
+        &mut self,
+        code: &str,
+        volumes: &[VolumeId],
+        describe: impl FnOnce() -> (String, String),
+    ) {
+        if self.only.is_some_and(|only| !volumes.contains(&only)) {
+            return;
+        }
+        let group = match self.groups.get_mut(code) {
+            Some(group) => group,
+            None => self.groups.entry(code.to_owned()).or_insert(rpc::FindingGroup {
+                code: code.to_owned(),
+                severity: Code::named(code).map_or(Severity::Warning, |code| code.severity).into(),
+                ..rpc::FindingGroup::default()
+            }),
+        };
+        group.total += 1;
+        if group.findings.len() < LISTED_MAX {
+            let (subject, message) = describe();
+            group.findings.push(rpc::Finding { subject, message });
+        }
+        for &volume in volumes {
+            let worst = self.volumes.entry(volume).or_default();
+            *worst = group.severity().max(*worst);
+        }
+    }
+
+    /// The highest severity among the findings that affect `volume`, listed or not.
+    pub fn severity_of(&self, volume: VolumeId) -> Severity {
+        self.volumes.get(&volume).copied().unwrap_or_default()
+    }
+
+    /// The findings by code, errors first.
+    pub fn into_groups(self) -> Vec<rpc::FindingGroup> {
+        let mut groups: Vec<_> = self.groups.into_values().collect();
+        groups.sort_by_key(|group| Reverse(group.severity));
+        groups
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn collect(only: Option<VolumeId>) -> Findings {
+        let mut findings = Findings::new(only);
+        for id in 0..1_000 {
+            findings.add("JOB_STUCK", &[VolumeId(id)], || (id.to_string(), String::new()));
+        }
+        findings.add("SEGMENT_INACTIVE", &[VolumeId(7)], Default::default);
+        findings.add("FROM_A_LATER_RELEASE", &[VolumeId(7)], Default::default);
+        findings
+    }
+
+    fn totals(findings: Findings) -> Vec<String> {
+        let show = |g: rpc::FindingGroup| format!("{} {}/{}", g.code, g.findings.len(), g.total);
+        findings.into_groups().into_iter().map(show).collect()
+    }
+
+    #[test]
+    fn unlisted_findings_count_toward_totals_and_volumes() {
+        let findings = collect(None);
+        let severities = [7, 999, 1_000].map(|id| findings.severity_of(VolumeId(id)));
+        assert_eq!(severities, [Severity::Error, Severity::Warning, Severity::Ok]);
+        let expected = ["SEGMENT_INACTIVE 1/1", "FROM_A_LATER_RELEASE 1/1", "JOB_STUCK 100/1000"];
+        assert_eq!(totals(findings), expected);
+    }
+
+    #[test]
+    fn other_volumes_do_not_crowd_out_the_selected_one() {
+        assert_eq!(totals(collect(Some(VolumeId(999)))), ["JOB_STUCK 1/1"]);
+    }
+}
