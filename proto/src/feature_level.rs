@@ -7,7 +7,8 @@
 pub const BASE: u32 = 0;
 /// Migrations, snapshots, tiering, erasure coding, telemetry, program failover and batched log entries.
 pub const DATA_SERVICES: u32 = 1;
-/// The planner moves single segments, and only an operator's move pins a volume.
+/// The planner moves single segments, and only an operator's move pins a volume. Snapshots are prepared before
+/// writes are held, and a clone replaces whole chunks without copying them up.
 pub const SEGMENT_PLANNING: u32 = 2;
 /// The highest level that this build supports.
 pub const SUPPORTED: u32 = SEGMENT_PLANNING;

@@ -1,13 +1,21 @@
 //! The part of a segment record that describes snapshots and clones. See docs/internals/snapshots.md.
 
+use std::collections::BTreeMap;
+
+use bytes::{Buf as _, BufMut as _};
 use serde::{Deserialize, Serialize};
 
-use crate::{ids::VolumeId, rpc};
+use crate::{geometry::BLOCK_BYTES, ids::VolumeId, rpc};
 
 /// Stands for the live volume where a request names a snapshot.
 pub const LIVE: u64 = 0;
 /// Stands for a snapshot taken before the segment was placed. Real ids are Raft indices, which are higher.
 pub const UNPLACED: u64 = 1;
+/// Stands for a clone's parent as the base of a map, which then marks the chunks that are no longer inherited.
+/// Older servers refuse it as invalid.
+pub const PARENT: u64 = u64::MAX - 1;
+/// A pseudo-snapshot whose first block holds the segment's [`Usage`]. Older servers refuse it as invalid.
+pub const USAGE: u64 = u64::MAX;
 
 /// The snapshots that a segment's primary must preserve, create or free.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -33,8 +41,51 @@ pub struct Cut {
     pub id: u64,
     /// Number of the volume's segments that the snapshot includes.
     pub segments: u32,
-    /// How long a primary holds writes, at most, after it learns of the cut.
+    /// How long a primary holds writes, at most, after it learns of the cut. 0 while the cut is being prepared.
     pub hold_ms: u32,
+}
+
+impl Cut {
+    /// Whether the primaries only add the snapshot to their version tables, and writes continue.
+    pub fn is_preparing(self) -> bool {
+        self.hold_ms == 0
+    }
+}
+
+/// The chunks that one replica of a segment stores.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// Chunks of the live volume.
+    pub live: u32,
+    /// Chunks that only snapshots see.
+    pub held: u32,
+    /// For each snapshot, the chunks that no other snapshot sees.
+    pub exclusive: BTreeMap<u64, u32>,
+}
+
+impl Usage {
+    /// Encodes the usage as one block, which has room for 340 snapshots.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(BLOCK_BYTES as usize);
+        for word in [self.live, self.held, self.exclusive.len() as u32] {
+            out.put_u32_le(word);
+        }
+        for (&id, &chunks) in &self.exclusive {
+            out.put_u64_le(id);
+            out.put_u32_le(chunks);
+        }
+        out.resize(BLOCK_BYTES as usize, 0);
+        out
+    }
+
+    /// Decodes a block. Returns `None` if it is truncated.
+    pub fn decode(mut block: &[u8]) -> Option<Self> {
+        let mut word = || block.try_get_u32_le().ok();
+        let (live, held, count) = (word()?, word()?, word()?);
+        let entry = |_| Some((block.try_get_u64_le().ok()?, block.try_get_u32_le().ok()?));
+        Some(Self { live, held, exclusive: (0..count).map(entry).collect::<Option<_>>()? })
+    }
 }
 
 /// The source of a segment's unwritten chunks.

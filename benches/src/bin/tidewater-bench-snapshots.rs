@@ -1,11 +1,12 @@
-//! Measures snapshots: how long a cut holds writes, reads with many snapshots, and writes just after one.
+//! Measures snapshots: how long a cut holds writes, discarding a clone, reads with many snapshots, and writes just
+//! after one.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use rand::Rng as _;
 use tidewater_cli::harness::{Cluster, ClusterSpec};
@@ -18,13 +19,28 @@ const BLOCK: u64 = 4096;
 const SEGMENT_BYTES: u64 = 16 * MIB;
 const DEPTH: usize = 32;
 
+/// Volumes of each kind that are discarded.
+const DISCARDS: usize = 5;
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Case {
+    /// Reads and writes of a volume with snapshots
+    Io,
+    /// How long a snapshot of many segments holds writes
+    Hold,
+    /// Discarding a clone and a plain volume
+    Discard,
+}
+
 #[derive(Parser)]
 struct Args {
+    /// The cases to run; all by default
+    cases: Vec<Case>,
     /// Use a smaller volume and shorter runs
     #[arg(long)]
     quick: bool,
     /// Placed segments of the volume whose hold is measured
-    #[arg(long, default_value_t = 1_000)]
+    #[arg(long, default_value_t = 1_024)]
     segments: u64,
     /// Snapshots of the volume whose reads are measured
     #[arg(long, default_value_t = 100)]
@@ -35,13 +51,24 @@ fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let (bytes, window) = if args.quick { (256 * MIB, 2) } else { (2_048 * MIB, 10) };
     let window = Duration::from_secs(window);
-    let spec = ClusterSpec { chunkservers: 3, segment_bytes: SEGMENT_BYTES, ..Default::default() };
-    let cluster = Cluster::start(spec)?;
+    let start = |segment_bytes| {
+        Cluster::start(ClusterSpec { chunkservers: 3, segment_bytes, ..Default::default() })
+    };
+    let runs = |case| args.cases.is_empty() || args.cases.contains(&case);
     println!("| measurement | result | target |\n| --- | --: | --: |");
-    cluster.block_on(async {
-        reads_and_writes(&cluster, bytes, args.snapshots, window).await?;
-        hold(&cluster, args.segments).await
-    })
+    if runs(Case::Io) {
+        let cluster = start(SEGMENT_BYTES)?;
+        cluster.block_on(reads_and_writes(&cluster, bytes, args.snapshots, window))?;
+    }
+    if runs(Case::Hold) {
+        let cluster = start(SEGMENT_BYTES)?;
+        cluster.block_on(hold(&cluster, args.segments))?;
+    }
+    if runs(Case::Discard) {
+        let cluster = start(1_024 * MIB)?;
+        cluster.block_on(discard(&cluster))?;
+    }
+    Ok(())
 }
 
 async fn create(cluster: &Cluster, name: &str, size_bytes: u64) -> anyhow::Result<Volume> {
@@ -63,9 +90,13 @@ async fn snapshot(cluster: &Cluster, volume: &str, name: String) -> anyhow::Resu
 
 /// Writes `len` bytes at every multiple of `step`.
 async fn fill(volume: &Volume, step: u64, len: u64) -> anyhow::Result<()> {
+    fill_until(volume, volume.info().size_bytes, step, len).await
+}
+
+async fn fill_until(volume: &Volume, end: u64, step: u64, len: u64) -> anyhow::Result<()> {
     let mut data = vec![0; len as usize];
     rand::rng().fill(&mut data[..]);
-    let offsets = (0..volume.info().size_bytes).step_by(step as usize);
+    let offsets = (0..end).step_by(step as usize);
     let writes = stream::iter(offsets).map(|offset| volume.write_at(offset, data.clone()));
     Ok(writes.buffer_unordered(DEPTH).try_collect().await?)
 }
@@ -165,5 +196,49 @@ async fn hold(cluster: &Cluster, segments: u64) -> anyhow::Result<()> {
     println!(
         "| write hold, {segments} placed segments | median {median} ms, first {first} ms, worst {worst} ms | at most 100 ms |"
     );
+    Ok(())
+}
+
+/// Discards 4 GiB volumes that read as 64 MiB of data followed by holes. A new clone must also place its first
+/// segment, which the other two kinds have done before the measurement.
+async fn discard(cluster: &Cluster) -> anyhow::Result<()> {
+    const SIZE: u64 = 4_096 * MIB;
+    let filled = async |name: &str| {
+        let volume = create(cluster, name, SIZE).await?;
+        fill_until(&volume, 64 * MIB, MIB, MIB).await?;
+        anyhow::Ok(volume)
+    };
+    let cloned = async |name: String| {
+        let (volume, snapshot) = ("image".to_owned(), "s".to_owned());
+        let request = rpc::CloneSnapshotRequest { volume, snapshot, name: name.clone() };
+        cluster.control().clone_snapshot(request).await?;
+        anyhow::Ok(cluster.control().volume(&name).open(Open::exclusive()).await?)
+    };
+    filled("image").await?.close().await?;
+    snapshot(cluster, "image", "s".to_owned()).await?;
+    let mut times = [const { Vec::new() }; 3];
+    for round in 0..DISCARDS {
+        let plain = filled(&format!("plain-{round}")).await?;
+        let written = cloned(format!("written-{round}")).await?;
+        written.write_at(0, vec![1; BLOCK as usize]).await?;
+        let new = cloned(format!("new-{round}")).await?;
+        for (volume, times) in [plain, written, new].into_iter().zip(&mut times) {
+            sleep(Duration::from_secs(1)).await;
+            let began = Instant::now();
+            volume.discard(0..SIZE).await?;
+            times.push(began.elapsed());
+            let first = volume.read_at(63 * MIB, BLOCK as u32).await?;
+            anyhow::ensure!(first.iter().all(|&byte| byte == 0), "discarded data is still there");
+            volume.close().await?;
+        }
+    }
+    let [plain, written, new] = times.map(|mut times: Vec<Duration>| {
+        times.sort_unstable();
+        times[DISCARDS / 2].as_secs_f64() * 1e3
+    });
+    println!("| discard of a plain 4 GiB volume with 64 MiB of data, median | {plain:.1} ms | |");
+    for (kind, ms) in [("a clone of it in use", written), ("a new clone of it", new)] {
+        println!("| discard of {kind} | {ms:.1} ms ({:.1} times) | at most 3 times |", ms / plain);
+    }
     Ok(())
 }

@@ -440,9 +440,9 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Refuses the writes that wait to be sequenced when a new snapshot appears. They were admitted without
-    /// preserving their chunks for it (INV-SNAP).
-    pub(super) fn refuse_unsequenced(&mut self, out: &mut Vec<Effect<P>>) {
+    /// Refuses the writes that wait to be sequenced. They were admitted without preserving their chunks for a new
+    /// snapshot (INV-SNAP), or would fall between the entries of a clone's clear.
+    pub(crate) fn refuse_unsequenced(&mut self, out: &mut Vec<Effect<P>>) {
         let mut ids: Vec<_> = self.early.drain(..).map(|held| held.id).collect();
         if let Role::Serving(serving) = &mut self.role {
             ids.extend(serving.holds.drain(..).map(|hold| hold.id));

@@ -77,6 +77,11 @@ impl Reports {
         }
     }
 
+    /// Whether the channel is at most half full, so that a burst of reports crowds out no others.
+    pub(super) fn has_room_to_spare(&self) -> bool {
+        2 * self.to_server.capacity() >= self.to_server.max_capacity()
+    }
+
     /// Sends as many buffered reports as the channel accepts.
     pub(super) fn retry(&mut self) {
         for _ in 0..self.kept.len() {

@@ -4,15 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tidewater_proto::{
-    coded::CodedMap,
     entry::Payload,
+    feature_level::SEGMENT_PLANNING,
     ids::{Epoch, OpId, ReplicaId, SegmentId},
     peer::{Action, Refusal, Reply, Request},
+    rpc,
 };
 
 use super::{Shard, ShardReport, admission::payload_bytes};
 use crate::{
-    replica::RequestId,
+    replica::{self, RequestId},
     snapshot::{Context, Keeper, Probe, Step, Stored, TABLE_CHUNK, Verdict},
     store::ShardStore,
 };
@@ -22,6 +23,8 @@ const WAITING_MAX: usize = 8_192;
 const WAITING_BYTES_MAX: usize = 64 << 20;
 /// Chunks that a shard's keepers hold in memory at a time.
 const LARGE_STEPS_MAX: usize = 32;
+/// Segments of a shard that prepare a cut at a time. Client writes share the journal with their headers.
+const PREPARING_MAX: usize = 32;
 /// Set in the ids of requests that the shard makes to its own replicas.
 const INTERNAL: u64 = 1 << 63;
 
@@ -40,6 +43,8 @@ enum Purpose {
     Keeper(Step),
     /// A read on behalf of this client request.
     Client(Probe, Queued),
+    /// A write in place of this client request.
+    Substitute(Step, RequestId),
 }
 
 /// A shard's snapshot state.
@@ -58,6 +63,13 @@ pub(super) struct Snapshots {
     awake: BTreeSet<SegmentId>,
     /// Segments to settle when a large step ends, oldest first.
     starved: VecDeque<SegmentId>,
+    preparing: BTreeSet<SegmentId>,
+    /// Segments to settle when another has prepared its cut.
+    unprepared: BTreeSet<SegmentId>,
+    /// Each segment's latest unsent report. A dropped report would prolong the hold until it is repeated.
+    reports: BTreeMap<SegmentId, rpc::SnapshotReport>,
+    /// The keys of `reports`, oldest first.
+    reporting: VecDeque<SegmentId>,
     waiting: usize,
     waiting_bytes: usize,
 }
@@ -75,18 +87,33 @@ impl Snapshots {
         self.due.append(&mut self.awake);
         self.starved.clear();
     }
+
+    fn start_request(&mut self, segment: SegmentId, term: Epoch, purpose: Purpose) -> RequestId {
+        self.last_request += 1;
+        let id = RequestId(INTERNAL | self.last_request);
+        self.running.insert(id, (segment, term, purpose));
+        id
+    }
+
+    fn may_prepare(&self) -> bool {
+        self.preparing.len() < PREPARING_MAX
+    }
 }
 
-struct Replica<'a>(&'a ShardStore, ReplicaId, &'a CodedMap);
+struct Replica<'a>(&'a ShardStore, &'a replica::Replica<Payload>);
 
 impl Stored for Replica<'_> {
     fn holds(&self, chunk: u32) -> bool {
-        self.0.holds(self.1, chunk) || self.2.base_of(chunk).is_some()
+        self.0.holds(self.1.id(), chunk) || self.1.coded().base_of(chunk).is_some()
     }
 
     fn chunks(&self) -> Vec<u32> {
-        let stored = self.0.chunk_table(self.1).into_iter().map(|(chunk, _)| chunk);
-        stored.chain(self.2.chunks().iter()).collect()
+        let stored = self.0.chunk_table(self.1.id()).into_iter().map(|(chunk, _)| chunk);
+        stored.chain(self.1.coded().chunks().iter()).collect()
+    }
+
+    fn is_current(&self) -> bool {
+        self.1.uncommitted().next().is_none()
     }
 }
 
@@ -112,12 +139,15 @@ impl Shard {
     pub(super) fn is_gated(&self, replica: ReplicaId, request: &Request<Payload>) -> bool {
         let segment = request.segment;
         match request.action {
-            Action::Flush { .. } | Action::Extents { .. } => false,
+            Action::Flush { .. } => false,
+            Action::Extents { extent } => {
+                self.snapshots.kept.get(&segment).is_some_and(|k| k.keeper.is_clearing(extent))
+            }
             Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } | Action::CopyUp { .. } => {
                 true
             }
-            Action::Read { .. } => match self.snapshots.kept.get(&segment) {
-                Some(kept) => !kept.keeper.passes_reads(),
+            Action::Read { extent } => match self.snapshots.kept.get(&segment) {
+                Some(kept) => !kept.keeper.passes_reads() || kept.keeper.is_clearing(extent),
                 None => self.has_snapshot_state(segment, replica),
             },
             Action::Write { .. } | Action::Zero { .. } | Action::Compare { .. } => {
@@ -142,9 +172,19 @@ impl Shard {
                 && let Some(segment) = self.snapshots.starved.pop_front()
             {
                 self.settle(segment, None, None);
+            } else if self.snapshots.may_prepare()
+                && let Some(segment) = self.snapshots.unprepared.pop_first()
+            {
+                self.settle(segment, None, None);
             } else {
-                return;
+                break;
             }
+        }
+        while self.reports.has_room_to_spare()
+            && let Some(segment) = self.snapshots.reporting.pop_front()
+            && let Some(report) = self.snapshots.reports.remove(&segment)
+        {
+            self.report(ShardReport::Snapshots(report));
         }
     }
 
@@ -164,8 +204,13 @@ impl Shard {
                 self.snapshots.large_steps -= usize::from(step.is_large());
                 self.settle(segment, done, None);
             }
+            (Purpose::Substitute(step, id), kept) => {
+                let done = kept.map(|_| (step, reply.clone()));
+                self.reply(id, reply);
+                self.settle(segment, done, None);
+            }
             (Purpose::Client(probe, (id, request)), Some(((replica, _), kept))) => {
-                let stored = Replica(&self.store, replica, self.owned[&replica].replica.coded());
+                let stored = Replica(&self.store, &self.owned[&replica].replica);
                 match kept.keeper.probed(&request.action, probe, reply, &stored) {
                     Some(reply) => self.reply(id, reply),
                     None => self.gate(id, request),
@@ -179,6 +224,7 @@ impl Shard {
     fn settle(&mut self, segment: SegmentId, done: Option<(Step, Reply)>, new: Option<Queued>) {
         let (now, serving) = (self.now(), self.term_of(segment));
         let mut kept = self.snapshots.kept.remove(&segment);
+        self.snapshots.preparing.remove(&segment);
         let is_current = |kept: &Kept| serving.is_some_and(|(_, term)| term == kept.term);
         if let Some(mut ended) = kept.take_if(|kept| !is_current(kept)) {
             for (id, request) in self.take_waiting(&mut ended) {
@@ -205,6 +251,11 @@ impl Shard {
         kept.keeper.end_pass();
         if !kept.waiting.is_empty() {
             self.with_keeper(replica, &mut kept, |keeper, context| keeper.advance(now, context));
+        }
+        if kept.keeper.is_preparing() {
+            self.snapshots.preparing.insert(segment);
+        } else if kept.keeper.wants_to_prepare() && !self.snapshots.may_prepare() {
+            self.snapshots.unprepared.insert(segment);
         }
         let is_idle = kept.waiting.is_empty() && kept.keeper.is_idle();
         if !is_idle {
@@ -254,7 +305,7 @@ impl Shard {
             return self.reply(id, Reply::Refused(refusal));
         }
         let action = &request.action;
-        let is_read = matches!(action, Action::Read { .. });
+        let is_read = matches!(action, Action::Read { .. } | Action::Extents { .. });
         match self.with_keeper(replica, kept, |keeper, context| keeper.judge(action, context)) {
             Verdict::Pass if is_read || self.store.room() => self.pass(replica, id, request),
             Verdict::Pass | Verdict::Wait => {
@@ -270,6 +321,18 @@ impl Shard {
             Verdict::Probe(probe, action) => {
                 self.submit(replica, kept.term, Purpose::Client(probe, (id, request)), action);
             }
+            Verdict::Substitute(step, action) => {
+                if step == Step::Clear {
+                    let mut effects = Vec::new();
+                    if let Some(owned) = self.owned.get_mut(&replica) {
+                        owned.replica.refuse_unsequenced(&mut effects);
+                    }
+                    self.perform(replica, effects);
+                }
+                let purpose = Purpose::Substitute(step, id);
+                let id = self.snapshots.start_request(request.segment, kept.term, purpose);
+                self.pass(replica, id, Request { action, ..request });
+            }
         }
     }
 
@@ -280,9 +343,15 @@ impl Shard {
         kept: &mut Kept,
         call: impl FnOnce(&mut Keeper, &mut Context<'_>) -> T,
     ) -> T {
-        let stored = Replica(&self.store, replica, self.owned[&replica].replica.coded());
+        let stored = Replica(&self.store, &self.owned[&replica].replica);
+        let segment = stored.1.segment();
         let budget = LARGE_STEPS_MAX.saturating_sub(self.snapshots.large_steps);
-        let mut context = Context::new(&stored, budget);
+        let mut context = Context {
+            has_room: self.store.room(),
+            may_prepare: self.snapshots.may_prepare(),
+            may_replace: self.feature_level >= SEGMENT_PLANNING,
+            ..Context::new(&stored, budget)
+        };
         let result = call(&mut kept.keeper, &mut context);
         let Context { requests, report, .. } = context;
         for (step, action) in requests {
@@ -290,7 +359,10 @@ impl Shard {
             self.submit(replica, kept.term, Purpose::Keeper(step), action);
         }
         if let Some(report) = report {
-            self.report(ShardReport::Snapshots(report));
+            if self.snapshots.reports.insert(segment, report).is_none() {
+                self.snapshots.reporting.push_back(segment);
+            }
+            self.turn.notify_one();
         }
         result
     }
@@ -305,9 +377,7 @@ impl Shard {
     ) {
         let owned = &self.owned[&replica].replica;
         let (segment, (epoch, token)) = (owned.segment(), owned.credentials().unwrap_or_default());
-        self.snapshots.last_request += 1;
-        let id = RequestId(INTERNAL | self.snapshots.last_request);
-        self.snapshots.running.insert(id, (segment, term, purpose));
+        let id = self.snapshots.start_request(segment, term, purpose);
         let is_write = matches!(action, Action::Write { .. } | Action::Zero { .. });
         let request = Request { segment, epoch, token, op: OpId::INTERNAL, lowest_open: 0, action };
         if is_write {

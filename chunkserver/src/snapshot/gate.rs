@@ -1,11 +1,13 @@
 //! Decides when a client request may reach the replica, and copies the chunks that it would take from a snapshot.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+use std::collections::BTreeSet;
+
 use tidewater_proto::{
     entry::Payload,
-    geometry::{CHUNK_BYTES, Extent},
+    geometry::{BLOCK_BYTES, CHUNK_BYTES, Extent},
     peer::{Action, Refusal, Reply},
-    snapshot::{LIVE, UNPLACED},
+    snapshot::{LIVE, PARENT, UNPLACED, USAGE},
 };
 
 use super::{
@@ -28,17 +30,20 @@ pub(crate) enum Verdict {
     Answer(Reply),
     /// Submit this action instead, and pass its reply to [`Keeper::probed`].
     Probe(Probe, Action<Payload>),
+    /// Give this action to the replica now, under the request's operation id and token. Its reply goes both to the
+    /// client and to [`Keeper::done`].
+    Substitute(Step, Action<Payload>),
 }
 
 /// The assumption under which a read was started. The table may change while the read runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Probe(Source);
 
-fn is_zero(payload: &Payload) -> bool {
+pub(super) fn is_zero(payload: &Payload) -> bool {
     payload.data.chunks(4096).all(|block| block.iter().fold(0, |any, byte| any | byte) == 0)
 }
 
-fn refuse(refusal: Refusal) -> Verdict {
+pub(super) fn refuse(refusal: Refusal) -> Verdict {
     Verdict::Answer(Reply::Refused(refusal))
 }
 
@@ -55,16 +60,37 @@ impl Keeper {
     /// Judges a request and starts the copies that it must wait for.
     pub(crate) fn judge(&mut self, action: &Action<Payload>, context: &mut Context<'_>) -> Verdict {
         match (action, self.loading) {
+            (
+                Action::Read { extent }
+                | Action::Extents { extent }
+                | Action::MapSnapshot { extent, .. },
+                _,
+            ) if self.is_clearing(*extent) => Verdict::Wait,
             (Action::Flush { .. } | Action::Extents { .. }, _) => Verdict::Pass,
             (Action::Read { .. }, _) if self.passes_reads() => Verdict::Pass,
             (_, Loading::Corrupt { .. }) => refuse(Refusal::Corrupt),
             (_, Loading::Wanted | Loading::Running) => Verdict::Wait,
             (Action::Read { extent }, _) => self.judge_inherited_read(*extent),
-            (Action::Write { extent, .. } | Action::Compare { extent, .. }, _) => {
-                self.judge_change(*extent, false, context)
+            (Action::Write { .. } | Action::Compare { .. } | Action::Zero { .. }, _)
+                if !self.is_synced() || self.holds_writes() =>
+            {
+                Verdict::Wait
             }
-            (Action::Zero { extent, .. }, _) => self.judge_change(*extent, true, context),
+            (Action::Write { extent, data }, _) if self.inherits_any(*extent) => {
+                self.judge_replacement(*extent, Some(data), context)
+            }
+            (Action::Zero { extent, .. }, _) if self.inherits_any(*extent) => {
+                self.judge_replacement(*extent, None, context)
+            }
+            (Action::Compare { extent, .. }, _) if self.inherits_any(*extent) => {
+                Verdict::Answer(Reply::Inherited)
+            }
+            (Action::Write { extent, .. } | Action::Compare { extent, .. }, _) => {
+                self.preserve_shared(*extent, false, context)
+            }
+            (Action::Zero { extent, .. }, _) => self.preserve_shared(*extent, true, context),
             (Action::CopyUp { extent, data }, _) => self.judge_copy_up(*extent, data, context),
+            (Action::ReadSnapshot { snapshot: USAGE, extent }, _) => self.judge_usage(*extent),
             (Action::ReadSnapshot { snapshot, extent }, _) => {
                 self.judge_snapshot_read(*snapshot, *extent)
             }
@@ -93,6 +119,13 @@ impl Keeper {
             (Action::Read { extent }, _) => {
                 self.table.inherits(extent.chunks().start).then_some(Reply::Inherited)
             }
+            (Action::MapSnapshot { extent, .. }, _) if self.is_clearing(*extent) => None,
+            (Action::ReadSnapshot { snapshot: USAGE, extent }, _) => {
+                let mut usage = self.table.usage();
+                let live = stored.chunks().into_iter().filter(|&chunk| chunk < TABLE_CHUNK);
+                usage.live = live.collect::<BTreeSet<_>>().len() as u32;
+                Some(Reply::Data(Payload::new(*extent, usage.encode().into())))
+            }
             // A read may see a write that started after it. Such a write first changes the table.
             (Action::ReadSnapshot { snapshot, extent }, reply) => {
                 let source = self.table.source(*snapshot, extent.chunks().start);
@@ -109,8 +142,23 @@ impl Keeper {
         self.table.snapshots().contains_key(&snapshot)
     }
 
+    fn inherits_any(&self, extent: Extent) -> bool {
+        extent.chunks().any(|chunk| self.table.inherits(chunk))
+    }
+
+    fn judge_usage(&self, extent: Extent) -> Verdict {
+        if (extent.offset(), extent.len()) != (0, BLOCK_BYTES) {
+            refuse(Refusal::Invalid)
+        } else if !self.is_synced() || !self.clearing.chunks.is_empty() {
+            Verdict::Wait
+        } else {
+            let extent = chunks_extent(0, TABLE_CHUNK);
+            Verdict::Probe(Probe(Source::Hole), Action::Extents { extent })
+        }
+    }
+
     fn judge_inherited_read(&self, extent: Extent) -> Verdict {
-        if !extent.chunks().any(|chunk| self.table.inherits(chunk)) {
+        if !self.inherits_any(extent) {
             Verdict::Pass
         } else if extent.chunks().len() > 1 {
             refuse(Refusal::Invalid)
@@ -140,7 +188,7 @@ impl Keeper {
 
     fn map(&self, snapshot: u64, since: Option<u64>, extent: Extent, stored: &dyn Stored) -> Reply {
         let is_known = |id: u64| id == LIVE || id == UNPLACED || self.has(id);
-        if !is_known(snapshot) || !since.is_none_or(is_known) {
+        if !is_known(snapshot) || !since.is_none_or(|id| id == PARENT || is_known(id)) {
             return Reply::Refused(Refusal::Invalid);
         }
         let source = |id: u64, chunk: u32| match self.table.source(id, chunk) {
@@ -155,6 +203,11 @@ impl Keeper {
             let start = (u64::from(chunk) * CHUNK_BYTES).max(extent.offset());
             let bytes = ((u64::from(chunk + 1) * CHUNK_BYTES).min(extent.end()) - start) as u32;
             let marked = match since {
+                // A failover can still undo the copy-up of a busy chunk.
+                Some(PARENT) => {
+                    let is_settled = !self.table.origin().is_clone() || !self.is_busy(chunk);
+                    is_settled && source(snapshot, chunk) != Source::Inherited
+                }
                 Some(since) => source(since, chunk) != source(snapshot, chunk),
                 None => matches!(source(snapshot, chunk), Source::Chunk(_)),
             };
@@ -166,13 +219,13 @@ impl Keeper {
         Reply::Extents(runs)
     }
 
-    fn judge_change(&mut self, extent: Extent, zeroes: bool, context: &mut Context<'_>) -> Verdict {
-        if !self.is_synced() || self.holds_writes() {
-            return Verdict::Wait;
-        }
-        if extent.chunks().any(|chunk| self.table.inherits(chunk)) {
-            return Verdict::Answer(Reply::Inherited);
-        }
+    /// Passes a change once no snapshot needs the stored contents of its chunks.
+    pub(super) fn preserve_shared(
+        &mut self,
+        extent: Extent,
+        zeroes: bool,
+        context: &mut Context<'_>,
+    ) -> Verdict {
         if let Some((_, refusal)) = self.refused.range(extent.chunks()).next() {
             return refuse(refusal.clone());
         }
@@ -194,7 +247,17 @@ impl Keeper {
     }
 
     fn is_busy(&self, chunk: u32) -> bool {
-        self.copying.contains_key(&chunk) || self.is_saving(chunk)
+        self.copying.contains_key(&chunk)
+            || self.is_saving(chunk)
+            || self.clearing.chunks.contains(&chunk)
+    }
+
+    /// The chunks of the snapshot area that a new version may use.
+    pub(super) fn free_chunks(&self) -> impl Iterator<Item = u32> {
+        let is_free = |to: &u32| {
+            !self.sweeping.contains(to) && !self.copying.values().any(|taken| *taken == Some(*to))
+        };
+        self.table.unused_chunks().filter(is_free)
     }
 
     fn may_copy(&self, context: &Context<'_>) -> bool {
@@ -220,10 +283,7 @@ impl Keeper {
             self.copying.remove(&chunk);
             return self.record_version(chunk, None);
         }
-        let is_free = |to: &u32| {
-            !self.sweeping.contains(to) && !self.copying.values().any(|taken| *taken == Some(*to))
-        };
-        let Some(to) = self.table.unused_chunks().find(is_free) else {
+        let Some(to) = self.free_chunks().next() else {
             return self.copy_failed(now, chunk, Reply::Refused(Refusal::NoSpace));
         };
         self.garbage.remove(&to);
@@ -268,7 +328,7 @@ impl Keeper {
         context: &mut Context<'_>,
     ) -> Verdict {
         let chunk = extent.chunks().start;
-        if extent != chunks_extent(chunk, 1) {
+        if extent != chunks_extent(chunk, 1) && (extent.chunks().len() > 1 || !is_zero(data)) {
             return refuse(Refusal::Invalid);
         }
         if !self.is_synced() || self.is_busy(chunk) {
@@ -282,14 +342,12 @@ impl Keeper {
         }
         if !self.is_stored {
             self.save_header();
+        } else if is_zero(data) {
+            // An inherited chunk is never stored, so it is already a hole.
+            self.take_ownership(chunk);
         } else if self.may_copy(context) {
             self.copying.insert(chunk, None);
-            let action = if is_zero(data) {
-                Action::Zero { extent, discard: true }
-            } else {
-                Action::Write { extent, data: data.clone() }
-            };
-            context.submit(Step::CopyUp { chunk }, action);
+            context.submit(Step::CopyUp { chunk }, Action::Write { extent, data: data.clone() });
         }
         Verdict::Wait
     }
@@ -299,7 +357,6 @@ impl Keeper {
             return self.copy_failed(now, chunk, reply);
         }
         self.copying.remove(&chunk);
-        self.table.set_own(chunk);
-        self.unsaved.insert(chunk);
+        self.take_ownership(chunk);
     }
 }

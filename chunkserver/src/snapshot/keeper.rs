@@ -14,11 +14,12 @@ use tidewater_proto::{
     peer::{Action, Refusal, Reply},
     record::{Durability, SegmentRecord},
     rpc,
-    snapshot::{Origin, SnapshotSet},
+    snapshot::{Cut, Origin, SnapshotSet},
 };
 
 use super::{
     Context, Step, chunks_extent,
+    replace::Clearing,
     table::{SNAPSHOTS_MAX, TABLE_CHUNK, Table},
 };
 use crate::replica::Time;
@@ -31,6 +32,8 @@ const CUT_REPEAT: Duration = Duration::from_millis(200);
 const SLOW_REPEAT: Duration = Duration::from_secs(1);
 /// Chunks freed by one entry.
 const SWEEP_MAX: u32 = 256;
+/// Stands in [`Keeper::unsaved`] for the id of a cut being prepared, on which no write depends.
+const PREPARATION: u32 = u32::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Loading {
@@ -45,8 +48,8 @@ pub(super) enum Loading {
 
 /// One round of table writes. Rounds never overlap, so an older block cannot overwrite a newer one.
 #[derive(Debug, Default)]
-struct Save {
-    blocks: BTreeSet<usize>,
+pub(super) struct Save {
+    pub(super) blocks: BTreeSet<usize>,
     /// The chunks that wait for this round.
     chunks: BTreeSet<u32>,
     /// The round drops the table instead of writing blocks.
@@ -54,6 +57,19 @@ struct Save {
     unanswered: usize,
     last: Position,
     failure: Option<Refusal>,
+}
+
+impl Save {
+    pub(super) fn new(blocks: BTreeSet<usize>, chunks: BTreeSet<u32>) -> Self {
+        Self { unanswered: blocks.len(), blocks, chunks, ..Self::default() }
+    }
+}
+
+/// The request that writes one block of the table.
+pub(super) fn table_write(block: usize, data: Vec<u8>) -> Action<Payload> {
+    let offset = u64::from(TABLE_CHUNK) * CHUNK_BYTES + block as u64 * BLOCK_BYTES;
+    let extent = Extent::stored(offset, BLOCK_BYTES).expect("a block of the table");
+    Action::Write { extent, data: Payload::new(extent, data.into()) }
 }
 
 /// The snapshot state of a segment at its serving primary. A new term starts with a new keeper, because the
@@ -77,11 +93,12 @@ pub(crate) struct Keeper {
     /// Chunks with edits that no round has picked up. [`TABLE_CHUNK`] stands for the snapshot list and the
     /// origin, on which every write depends.
     pub(super) unsaved: BTreeSet<u32>,
-    save: Option<Save>,
+    pub(super) save: Option<Save>,
     /// The position of the last completed round.
     pub(super) saved: Position,
-    /// Chunks being copied, each with the chunk of the snapshot area reserved for it, if any.
+    /// Chunks being copied or overwritten, each with the chunk of the snapshot area reserved for it, if any.
     pub(super) copying: BTreeMap<u32, Option<u32>>,
+    pub(super) clearing: Clearing,
     /// Chunks whose copy has just failed permanently. The writes that wait for them get the refusal.
     pub(super) refused: BTreeMap<u32, Refusal>,
     /// A snapshot was dropped or the table was loaded, so some versions may be unreferenced.
@@ -111,6 +128,7 @@ impl Keeper {
             save: None,
             saved: Position::default(),
             copying: BTreeMap::new(),
+            clearing: Clearing::default(),
             refused: BTreeMap::new(),
             needs_pruning: true,
             garbage: BTreeSet::new(),
@@ -128,8 +146,8 @@ impl Keeper {
         (self.revision, self.durability) = (record.revision, record.durability);
         self.reported = None;
         if record.snapshots.cut != self.set.cut {
-            let hold = record.snapshots.cut.map(|cut| Duration::from_millis(cut.hold_ms.into()));
-            self.hold = hold.map(|hold| now.after(hold));
+            let cut = record.snapshots.cut.filter(|cut| !cut.is_preparing());
+            self.hold = cut.map(|cut| now.after(Duration::from_millis(cut.hold_ms.into())));
         }
         if record.snapshots != self.set {
             self.set = record.snapshots.clone();
@@ -145,9 +163,12 @@ impl Keeper {
         if self.loading != Loading::Done {
             return;
         }
-        if self.is_behind && self.save.is_none() {
-            self.follow_record();
+        self.advance_clear(context);
+        // A marker must follow every entry of a clear.
+        if self.is_behind && self.save.is_none() && self.clearing.chunks.is_empty() {
+            self.follow_record(context);
         }
+        self.prepare(context);
         if self.needs_pruning && self.is_synced() {
             self.prune(context);
         }
@@ -161,8 +182,16 @@ impl Keeper {
     /// Handles the reply to a request from [`Context::requests`].
     pub(crate) fn done(&mut self, now: Time, step: Step, reply: Reply, context: &mut Context<'_>) {
         match step {
-            Step::Load => self.loaded(now, &reply),
+            Step::Load => self.loaded(now, &reply, context),
             Step::Save | Step::Flush => self.block_saved(now, step, reply, context),
+            Step::Clear => {
+                if matches!(reply, Reply::Done(_)) {
+                    self.table.clear(self.clearing.chunks.clone());
+                }
+                self.block_saved(now, Step::Save, reply, context);
+            }
+            Step::Zero => self.zeroed(now, &reply),
+            Step::Overwrite { chunk } => self.overwritten(chunk, &reply),
             Step::Sweep => {
                 let swept = std::mem::replace(&mut self.sweeping, 0..0);
                 if !matches!(reply, Reply::Done(_)) {
@@ -178,7 +207,19 @@ impl Keeper {
 
     /// Whether [`advance`](Self::advance) has nothing to do until the next request or record.
     pub(crate) fn is_idle(&self) -> bool {
-        self.is_settled() && self.hold.is_none() && self.paused.is_none() && !self.differs()
+        let has_timer = self.hold.is_some() || self.paused.is_some();
+        let is_preparing = self.set.cut.is_some_and(Cut::is_preparing);
+        self.is_settled() && !has_timer && !is_preparing && !self.differs()
+    }
+
+    /// Whether a cut waits for [`Context::may_prepare`].
+    pub(crate) fn wants_to_prepare(&self) -> bool {
+        self.unprepared_cut().is_some()
+    }
+
+    /// Whether the header that prepares a cut is not yet committed.
+    pub(crate) fn is_preparing(&self) -> bool {
+        self.is_saving(PREPARATION)
     }
 
     /// Whether an idle keeper can be dropped, because the segment has no snapshot state.
@@ -207,6 +248,7 @@ impl Keeper {
             && !self.table.is_dirty()
             && self.save.is_none()
             && self.copying.is_empty()
+            && self.clearing.chunks.is_empty()
             && self.garbage.is_empty()
             && self.sweeping.is_empty()
     }
@@ -245,7 +287,7 @@ impl Keeper {
         }
     }
 
-    fn loaded(&mut self, now: Time, reply: &Reply) {
+    fn loaded(&mut self, now: Time, reply: &Reply, context: &Context<'_>) {
         let table = match reply {
             Reply::Data(payload) => Table::decode(&payload.data),
             Reply::Refused(Refusal::Corrupt) => None,
@@ -256,6 +298,7 @@ impl Keeper {
         };
         if let Some(table) = table {
             (self.table, self.loading, self.is_stored) = (table, Loading::Done, true);
+            self.resume_replacements(context);
         } else {
             tracing::error!(segment = %self.segment, "the version table is corrupt");
             self.loading = Loading::Corrupt { rereading: false };
@@ -265,19 +308,20 @@ impl Keeper {
 
     /// Applies the record to the table. A snapshot is added only during its cut, and removed only if the record
     /// says that it was deleted: after a metadata restore, the table knows better than the record.
-    fn follow_record(&mut self) {
+    fn follow_record(&mut self, context: &Context<'_>) {
         self.is_behind = false;
         let mut changed = false;
         for &id in &self.set.deleted {
             changed |= self.table.remove_snapshot(id);
         }
         self.needs_pruning |= changed;
-        if let Some(cut) = self.set.cut.filter(|cut| self.failed_cut != Some(cut.id))
-            && self.set.live.contains(&cut.id)
-            && !self.table.snapshots().contains_key(&cut.id)
-            && self.table.snapshots().len() < SNAPSHOTS_MAX
+        self.table.set_tentative(self.set.cut.filter(|cut| cut.is_preparing()).map(|cut| cut.id));
+        if let Some(cut) = self.set.cut.filter(|cut| self.set.live.contains(&cut.id))
+            && self.can_list(cut)
+            && (!self.lists(cut) || self.is_preparing() || !context.stored.is_current())
         {
-            // The header's entry is the marker. It commits after every write that the snapshot contains.
+            // The header's entry is the marker. It commits after every write that the snapshot contains. A
+            // prepared segment needs no marker if those writes are already committed.
             self.table.add_snapshot(cut.id, cut.segments);
             changed = true;
         }
@@ -295,6 +339,36 @@ impl Keeper {
         }
     }
 
+    /// Whether the table lists the cut's snapshot, with its current number of segments.
+    fn lists(&self, cut: Cut) -> bool {
+        self.table.snapshots().get(&cut.id) == Some(&cut.segments)
+    }
+
+    fn can_list(&self, cut: Cut) -> bool {
+        let listed = self.table.snapshots();
+        self.failed_cut != Some(cut.id)
+            && (listed.contains_key(&cut.id) || listed.len() < SNAPSHOTS_MAX)
+    }
+
+    fn unprepared_cut(&self) -> Option<Cut> {
+        // A segment that was placed during the preparation has a count of 0, and joins when writes are held.
+        let cut = self.set.cut.filter(|cut| cut.is_preparing() && cut.segments > 0)?;
+        let is_current = self.loading == Loading::Done && !self.is_behind;
+        (is_current && !self.lists(cut) && self.can_list(cut)).then_some(cut)
+    }
+
+    /// Adds a cut's snapshot to the table while writes continue. A table that is about to be written anyway does
+    /// not wait for its turn, so that a restarted cut keeps the table that the abandoned one allocated.
+    fn prepare(&mut self, context: &Context<'_>) {
+        if let Some(cut) = self.unprepared_cut()
+            && self.save.is_none()
+            && (context.may_prepare || self.table.is_dirty())
+        {
+            self.table.add_snapshot(cut.id, cut.segments);
+            self.unsaved.insert(PREPARATION);
+        }
+    }
+
     fn prune(&mut self, context: &Context<'_>) {
         self.needs_pruning = false;
         self.table.prune();
@@ -308,21 +382,20 @@ impl Keeper {
         if self.save.is_some() || !self.table.is_dirty() {
             return;
         }
-        let (blocks, chunks) = (self.table.take_dirty(), std::mem::take(&mut self.unsaved));
-        let drops = self.table.is_void();
-        if drops {
+        if std::mem::take(&mut self.clearing.is_next) {
+            return;
+        }
+        let mut save = Save::new(self.table.take_dirty(), std::mem::take(&mut self.unsaved));
+        if self.table.is_void() {
+            (save.drops, save.unanswered) = (true, 1);
             let extent = chunks_extent(TABLE_CHUNK, 1);
             context.submit(Step::Save, Action::Zero { extent, discard: true });
         } else {
-            for &block in &blocks {
-                let offset = u64::from(TABLE_CHUNK) * CHUNK_BYTES + block as u64 * BLOCK_BYTES;
-                let extent = Extent::stored(offset, BLOCK_BYTES).expect("a block of the table");
-                let data = Payload::new(extent, self.table.encode_block(block).into());
-                context.submit(Step::Save, Action::Write { extent, data });
+            for &block in &save.blocks {
+                context.submit(Step::Save, table_write(block, self.table.encode_block(block)));
             }
         }
-        let unanswered = if drops { 1 } else { blocks.len() };
-        self.save = Some(Save { blocks, chunks, drops, unanswered, ..Save::default() });
+        self.save = Some(save);
     }
 
     fn block_saved(&mut self, now: Time, step: Step, reply: Reply, context: &mut Context<'_>) {
@@ -404,11 +477,13 @@ impl Keeper {
         let (volume, index) = (self.segment.volume.0, self.segment.index);
         let blank = rpc::SnapshotReport { volume, index, ..Default::default() };
         let report = if let Some(cut) = self.set.cut {
-            let no_space = self.failed_cut == Some(cut.id);
-            let is_marked = self.is_synced() && self.table.snapshots().contains_key(&cut.id);
-            ((no_space || is_marked) && is_due(CUT_REPEAT)).then_some(rpc::SnapshotReport {
+            let (no_space, prepared) = (self.failed_cut == Some(cut.id), cut.is_preparing());
+            let is_marked = self.is_synced() && self.lists(cut) && !self.is_preparing();
+            let repeat = if prepared { SLOW_REPEAT } else { CUT_REPEAT };
+            ((no_space || is_marked) && is_due(repeat)).then_some(rpc::SnapshotReport {
                 cut: cut.id,
                 no_space,
+                prepared,
                 ..blank
             })
         } else if is_due(SLOW_REPEAT) && self.is_settled() && self.differs() {

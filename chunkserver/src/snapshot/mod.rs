@@ -10,10 +10,12 @@
 //! | `table` | the version table and its encoding |
 //! | `keeper` | loads and saves the table, follows the segment record, frees deleted versions |
 //! | `gate` | decides when a client request may proceed, and preserves the chunks that it would change |
+//! | `replace` | overwrites and clears whole chunks that a clone inherits, without copying them up |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod gate;
 mod keeper;
+mod replace;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -35,6 +37,8 @@ pub(crate) trait Stored {
     fn holds(&self, chunk: u32) -> bool;
     /// All chunks that have data.
     fn chunks(&self) -> Vec<u32>;
+    /// Whether every entry of the log is committed.
+    fn is_current(&self) -> bool;
 }
 
 /// The purpose of a request that the keeper makes to its own replica.
@@ -54,12 +58,18 @@ pub(crate) enum Step {
     Preserve { chunk: u32, to: u32 },
     /// Writes a clone's inherited contents to the chunk itself.
     CopyUp { chunk: u32 },
+    /// Writes a client's data over an inherited chunk.
+    Overwrite { chunk: u32 },
+    /// Writes the header that commits a client's zeroing of inherited chunks.
+    Clear,
+    /// Zeroes the cleared chunks that the clone had stored.
+    Zero,
 }
 
 impl Step {
     /// Whether the step holds a chunk in memory, and so counts against the shard's budget.
     pub(crate) fn is_large(self) -> bool {
-        !matches!(self, Self::Save | Self::Flush | Self::Sweep)
+        matches!(self, Self::Load | Self::Read { .. } | Self::Preserve { .. } | Self::CopyUp { .. })
     }
 }
 
@@ -68,6 +78,12 @@ pub(crate) struct Context<'a> {
     pub(crate) stored: &'a dyn Stored,
     /// Number of [large](Step::is_large) steps that may still start.
     pub(crate) budget: usize,
+    /// The store can take a client's write now.
+    pub(crate) has_room: bool,
+    /// The shard allows another segment to prepare a cut.
+    pub(crate) may_prepare: bool,
+    /// The feature level allows the table formats that replacing an inherited chunk needs.
+    pub(crate) may_replace: bool,
     /// Requests to submit to the replica. Each reply goes to [`Keeper::done`].
     pub(crate) requests: Vec<(Step, Action<Payload>)>,
     pub(crate) report: Option<rpc::SnapshotReport>,
@@ -75,7 +91,15 @@ pub(crate) struct Context<'a> {
 
 impl<'a> Context<'a> {
     pub(crate) fn new(stored: &'a dyn Stored, budget: usize) -> Self {
-        Self { stored, budget, requests: Vec::new(), report: None }
+        Self {
+            stored,
+            budget,
+            has_room: true,
+            may_prepare: true,
+            may_replace: true,
+            requests: Vec::new(),
+            report: None,
+        }
     }
 
     fn submit(&mut self, step: Step, action: Action<Payload>) {

@@ -4,13 +4,16 @@
 //! changes one block, and any subset of the pending edits is a valid table.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use bytes::{Buf as _, BufMut as _};
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, SNAPSHOT_AREA},
     ids::VolumeId,
-    snapshot::{LIVE, Origin},
+    snapshot::{LIVE, Origin, Usage},
 };
 
 /// The chunk that holds the table.
@@ -27,16 +30,22 @@ const FIRST_VERSION_BLOCK: usize = 1 + CHUNKS / HOLES_PER_BLOCK;
 const VERSION_BYTES: usize = 20;
 const VERSIONS_PER_BLOCK: usize = BLOCK / VERSION_BYTES;
 const VERSIONS_MAX: usize = (CHUNK_BLOCKS - FIRST_VERSION_BLOCK) * VERSIONS_PER_BLOCK;
+/// Set in the stored chunk number of a version that is inherited.
+const INHERITED: u32 = 1 << 31;
+/// Offset of the range being zeroed, in the header.
+const ZEROING_AT: usize = BLOCK - 8;
 
 const _: () = assert!(VERSIONS_MAX < (SNAPSHOT_AREA.end - TABLE_CHUNK) as usize);
-const _: () = assert!(32 + CHUNKS / 8 + 12 * SNAPSHOTS_MAX <= BLOCK);
+const _: () = assert!(32 + CHUNKS / 8 + 12 * SNAPSHOTS_MAX <= ZEROING_AT);
 
 /// The preserved contents of `chunk`, as seen by snapshots with ids in `(after, upto]`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Version {
     chunk: u32,
     after: u64,
     upto: u64,
+    /// The contents are in the parent snapshot, and the version's own chunk is unused.
+    is_inherited: bool,
 }
 
 /// Where a snapshot's view of a chunk is found.
@@ -55,9 +64,13 @@ pub(crate) enum Source {
 pub(crate) struct Table {
     /// Snapshot ids, each with the number of segments that it includes.
     snapshots: BTreeMap<u64, u32>,
+    /// A listed snapshot whose cut is being prepared. It follows the live volume until writes are held. Not stored.
+    tentative: Option<u64>,
     origin: Origin,
-    /// For a clone, the chunks that have been copied up.
+    /// For a clone, the chunks that it no longer inherits.
     own: BTreeSet<u32>,
+    /// Chunks that a client has cleared, but whose data may still be stored.
+    zeroing: Range<u32>,
     /// For each chunk that was a hole when it was preserved, the newest snapshot at that time.
     holes: BTreeMap<u32, u64>,
     /// Version `i` is stored in the `i`-th chunk after the table.
@@ -97,9 +110,13 @@ impl Table {
         newest.map_or(hole, |(&(_, upto), _)| upto.max(hole))
     }
 
+    fn newest(&self) -> Option<u64> {
+        self.snapshots.keys().copied().rfind(|&id| Some(id) != self.tentative)
+    }
+
     /// Whether some snapshot sees the live chunk, which therefore must not change (INV-SNAP).
     pub(super) fn is_shared(&self, chunk: u32) -> bool {
-        self.snapshots.last_key_value().is_some_and(|(&id, _)| id > self.preserved_upto(chunk))
+        self.newest().is_some_and(|id| id > self.preserved_upto(chunk))
     }
 
     /// Resolves a chunk for a snapshot in the table, or for [`LIVE`].
@@ -111,16 +128,37 @@ impl Table {
             return Source::Chunk(chunk);
         }
         let first = self.index.range((chunk, snapshot)..=(chunk, u64::MAX)).next();
-        let covers = |at: &usize| self.versions[*at].is_some_and(|v| v.after < snapshot);
-        first
-            .map(|(_, &at)| at)
-            .filter(covers)
-            .map_or(Source::Hole, |at| Source::Chunk(chunk_of(at)))
+        match first.and_then(|(_, &at)| Some((at, self.versions[at]?))) {
+            Some((_, version)) if version.after >= snapshot => Source::Hole,
+            Some((_, version)) if version.is_inherited => Source::Inherited,
+            Some((at, _)) => Source::Chunk(chunk_of(at)),
+            None => Source::Hole,
+        }
     }
 
     /// The chunks of the snapshot area that hold versions.
     pub(crate) fn version_chunks(&self) -> impl Iterator<Item = u32> {
-        self.index.values().map(|&at| chunk_of(at))
+        self.stored_versions().map(|(at, _)| chunk_of(at))
+    }
+
+    fn stored_versions(&self) -> impl Iterator<Item = (usize, Version)> {
+        let versions = self.index.values().filter_map(|&at| Some((at, self.versions[at]?)));
+        versions.filter(|(_, version)| !version.is_inherited)
+    }
+
+    /// Counts the chunks that the snapshots hold.
+    pub(super) fn usage(&self) -> Usage {
+        let mut usage = Usage::default();
+        let ids = self.snapshots.keys().filter(|&&id| Some(id) != self.tentative);
+        usage.exclusive = ids.map(|&id| (id, 0)).collect();
+        for (_, version) in self.stored_versions() {
+            let mut seen_by = usage.exclusive.range_mut(version.after + 1..=version.upto);
+            if let Some((_, exclusive)) = seen_by.next() {
+                usage.held += 1;
+                *exclusive += u32::from(seen_by.next().is_none());
+            }
+        }
+        usage
     }
 
     /// The chunks of the snapshot area that could take a new version, in ascending order.
@@ -152,19 +190,50 @@ impl Table {
         self.touch_header();
     }
 
+    pub(super) fn set_tentative(&mut self, id: Option<u64>) {
+        self.tentative = id;
+    }
+
+    pub(super) fn zeroing(&self) -> Range<u32> {
+        self.zeroing.clone()
+    }
+
+    /// Stops inheriting `chunks`, and schedules them for zeroing unless all were inherited. Does not mark the
+    /// header for saving: the caller writes [`cleared_header`](Self::cleared_header) first.
+    pub(super) fn clear(&mut self, chunks: Range<u32>) {
+        if chunks.clone().any(|chunk| !self.inherits(chunk)) {
+            self.zeroing = chunks.clone();
+        }
+        self.own.extend(chunks);
+    }
+
+    /// The header as it will be after [`clear`](Self::clear).
+    pub(super) fn cleared_header(&self, chunks: Range<u32>) -> Vec<u8> {
+        let (snapshots, own) = (self.snapshots.clone(), self.own.clone());
+        let mut header = Self { snapshots, origin: self.origin, own, ..Self::default() };
+        header.clear(chunks);
+        header.encode_block(0)
+    }
+
+    pub(super) fn end_zeroing(&mut self) {
+        self.zeroing = 0..0;
+        self.touch_header();
+    }
+
     pub(super) fn touch_header(&mut self) {
         self.dirty.insert(0);
     }
 
     /// Records that the snapshots sharing `chunk` now find its contents in the chunk `to`, or that it was a
-    /// hole. Returns false if no snapshot shares it any longer.
+    /// hole. If the chunk is inherited, `to` only selects the version's record. Returns false if no snapshot
+    /// shares the chunk any longer.
     pub(super) fn preserve(&mut self, chunk: u32, to: Option<u32>) -> bool {
         let after = self.preserved_upto(chunk);
-        let newest = self.snapshots.last_key_value().map(|(&id, _)| id);
-        let Some(upto) = newest.filter(|&id| id > after) else { return false };
+        let Some(upto) = self.newest().filter(|&id| id > after) else { return false };
         if let Some(to) = to {
             let at = (to - chunk_of(0)) as usize;
-            self.insert_version(at, Version { chunk, after, upto });
+            let is_inherited = self.inherits(chunk);
+            self.insert_version(at, Version { chunk, after, upto, is_inherited });
             self.dirty.insert(FIRST_VERSION_BLOCK + at / VERSIONS_PER_BLOCK);
         } else {
             self.holes.insert(chunk, upto);
@@ -218,8 +287,8 @@ impl Table {
         } else {
             let first = (block - FIRST_VERSION_BLOCK) * VERSIONS_PER_BLOCK;
             for version in self.versions.iter().skip(first).take(VERSIONS_PER_BLOCK) {
-                let version = version.unwrap_or(Version { chunk: 0, after: 0, upto: 0 });
-                out.put_u32_le(version.chunk);
+                let version = version.unwrap_or_default();
+                out.put_u32_le(version.chunk | if version.is_inherited { INHERITED } else { 0 });
                 out.put_u64_le(version.after);
                 out.put_u64_le(version.upto);
             }
@@ -248,6 +317,9 @@ impl Table {
             out.put_u64_le(id);
             out.put_u32_le(segments);
         }
+        out.resize(ZEROING_AT, 0);
+        out.put_u32_le(self.zeroing.start);
+        out.put_u32_le(self.zeroing.end);
     }
 
     /// Decodes the table's chunk. Returns `None` if it is malformed.
@@ -259,12 +331,18 @@ impl Table {
         let origin = *origins.get(kind as usize).filter(|_| count <= SNAPSHOTS_MAX)?;
         let (own, mut header) = header.split_at(CHUNKS / 8);
         let is_own = |chunk: &u32| own[*chunk as usize / 8] >> (chunk % 8) & 1 == 1;
+        let mut zeroing = &chunk[ZEROING_AT..];
+        let zeroing = zeroing.get_u32_le()..zeroing.get_u32_le();
+        if zeroing.start > zeroing.end || zeroing.end > TABLE_CHUNK {
+            return None;
+        }
         let mut holes = &chunk[BLOCK..];
         let holes = (0..TABLE_CHUNK).map(|chunk| (chunk, holes.get_u64_le()));
         let mut table = Self {
             snapshots: (0..count).map(|_| (header.get_u64_le(), header.get_u32_le())).collect(),
             origin,
             own: (0..TABLE_CHUNK).filter(is_own).collect(),
+            zeroing,
             holes: holes.filter(|(_, upto)| *upto != 0).collect(),
             ..Self::default()
         };
@@ -276,10 +354,11 @@ impl Table {
             if upto == 0 {
                 continue;
             }
+            let (chunk, is_inherited) = (chunk & !INHERITED, chunk & INHERITED != 0);
             if chunk >= TABLE_CHUNK || after >= upto || table.index.contains_key(&(chunk, upto)) {
                 return None;
             }
-            table.insert_version(at, Version { chunk, after, upto });
+            table.insert_version(at, Version { chunk, after, upto, is_inherited });
         }
         Some(table)
     }

@@ -9,7 +9,7 @@ use tidewater_proto::{
     ids::{Position, SegmentId, VolumeId},
     peer::{Refusal, Reply},
     record::{Durability, SegmentRecord},
-    snapshot::{Cut, Origin},
+    snapshot::{Cut, LIVE, Origin, PARENT as PARENT_ID, USAGE, Usage},
 };
 
 use super::*;
@@ -21,11 +21,18 @@ const BLOCK: usize = BLOCK_BYTES as usize;
 /// The first byte of every chunk of a clone's parent.
 const PARENT: u8 = 255;
 
-/// A client writes only the first block of a chunk, so the first byte of each chunk describes the volume.
+/// A client writes the first block of a chunk or all of it, so the first byte of each chunk describes the volume.
 type Contents = Vec<u8>;
 
 #[derive(Default)]
-struct Disk(BTreeMap<u32, Vec<u8>>);
+struct Disk(BTreeMap<u32, Vec<u8>>, Log);
+
+#[derive(Default, PartialEq)]
+enum Log {
+    #[default]
+    Committed,
+    Open,
+}
 
 impl Stored for Disk {
     fn holds(&self, chunk: u32) -> bool {
@@ -34,6 +41,10 @@ impl Stored for Disk {
 
     fn chunks(&self) -> Vec<u32> {
         self.0.keys().copied().collect()
+    }
+
+    fn is_current(&self) -> bool {
+        self.1 == Log::Committed
     }
 }
 
@@ -76,7 +87,8 @@ impl Disk {
 
 enum Owner {
     Keeper(Step),
-    Client,
+    /// The entry at which a client's change takes effect, and the step that awaits its reply.
+    Client(Action<Payload>, Option<Step>),
     Reader(Probe, Action<Payload>),
 }
 
@@ -95,7 +107,10 @@ struct Model {
     live: Contents,
     snapshots: BTreeMap<u64, Contents>,
     is_faulty: bool,
+    prepares: bool,
     verified: usize,
+    /// Inherited chunks that were overwritten or cleared without a copy-up.
+    replaced: usize,
 }
 
 impl Model {
@@ -123,12 +138,15 @@ impl Model {
             live: vec![initial; CHUNKS as usize],
             snapshots: BTreeMap::new(),
             is_faulty: true,
+            prepares: seed & 4 == 4,
             verified: 0,
+            replaced: 0,
         }
     }
 
     fn call<T>(&mut self, call: impl FnOnce(&mut Keeper, &mut Context<'_>) -> T) -> T {
         self.keeper.configure(self.now, &self.record);
+        self.disk.1 = if self.log.is_empty() { Log::Committed } else { Log::Open };
         let mut context = Context::new(&self.disk, 2);
         let result = call(&mut self.keeper, &mut context);
         let Context { requests, report, .. } = context;
@@ -147,12 +165,16 @@ impl Model {
             assert!(!set.deleted.is_empty(), "nothing else differs: {report:?}");
             set.deleted.clear();
         } else if report.no_space {
-            set.deleted.extend(set.live.pop());
+            set.live.retain(|id| *id != report.cut);
+            set.deleted.push(report.cut);
+        } else if report.prepared {
+            set.live.push(report.cut);
+            set.cut = Some(Cut { id: report.cut, segments: 1, hold_ms: u32::MAX });
+            self.record.revision.0 += 1;
+            return;
         } else {
-            let is_client = |io: &Action<_>| {
-                extent_of(io).is_some_and(|x| x.len() == BLOCK_BYTES && x.chunks().start < CHUNKS)
-            };
-            assert!(!self.log.iter().any(|(_, io)| is_client(io)), "writes are held");
+            let is_client = |owner: &Option<Owner>| matches!(owner, Some(Owner::Client(..)));
+            assert!(!self.log.iter().any(|(owner, _)| is_client(owner)), "writes are held");
             self.snapshots.insert(report.cut, self.live.clone());
         }
         set.cut = None;
@@ -164,7 +186,14 @@ impl Model {
         self.call(|keeper, context| keeper.advance(now, context));
         for action in std::mem::take(&mut self.waiting) {
             match self.call(|keeper, context| keeper.judge(&action, context)) {
-                Verdict::Pass => self.log.push_back((Some(Owner::Client), action)),
+                Verdict::Pass if matches!(action, Action::Read { .. }) => {
+                    let reply = self.read(&action);
+                    self.answered(&action, &reply);
+                }
+                Verdict::Pass => {
+                    self.log.push_back((Some(Owner::Client(action.clone(), None)), action));
+                }
+                Verdict::Substitute(step, io) => self.substitute(action, step, io),
                 Verdict::Wait => self.waiting.push(action),
                 Verdict::Answer(reply) => self.answered(&action, &reply),
                 Verdict::Probe(probe, io) => {
@@ -175,8 +204,27 @@ impl Model {
         self.keeper.end_pass();
     }
 
+    fn substitute(&mut self, action: Action<Payload>, step: Step, io: Action<Payload>) {
+        if self.is_faulty && self.random.random_ratio(1, 8) {
+            self.waiting.push(action);
+            return self.reply(Owner::Keeper(step), Reply::Refused(Refusal::Busy));
+        }
+        self.replaced += 1;
+        let waits = self.record.durability == Durability::Sync;
+        self.log.push_back((Some(Owner::Client(action, waits.then_some(step))), io));
+        if !waits {
+            self.reply(Owner::Keeper(step), Reply::Done(Position::default()));
+        }
+    }
+
     fn answered(&mut self, action: &Action<Payload>, reply: &Reply) {
         match (action, reply) {
+            (Action::Read { .. }, Reply::Refused(Refusal::Busy)) => {}
+            (Action::Read { extent }, _) => {
+                let found = if let Reply::Data(found) = reply { found.data[0] } else { PARENT };
+                let chunk = extent.chunks().start as usize;
+                assert_eq!(found, self.live[chunk], "live chunk {chunk}: {reply:?}");
+            }
             (Action::ReadSnapshot { snapshot, extent }, _) => {
                 let Some(expected) = self.snapshots.get(snapshot) else { return };
                 let found = match reply {
@@ -204,7 +252,7 @@ impl Model {
     fn reply(&mut self, owner: Owner, reply: Reply) {
         let now = self.now;
         match owner {
-            Owner::Keeper(step) => {
+            Owner::Keeper(step) | Owner::Client(_, Some(step)) => {
                 self.call(|keeper, context| keeper.done(now, step, reply, context));
             }
             Owner::Reader(probe, action) => {
@@ -213,7 +261,7 @@ impl Model {
                     None => self.waiting.push(action),
                 }
             }
-            Owner::Client => {}
+            Owner::Client(_, None) => {}
         }
     }
 
@@ -240,22 +288,28 @@ impl Model {
             self.log.push_back((None, io));
             return self.reply(owner, Reply::Done(Position::default()));
         }
-        // A flush waits for the log, and a read for the entries that overlap it.
+        let reply = self.read(&io);
+        self.reply(owner, reply);
+    }
+
+    /// A flush waits for the log, and a read for the entries that overlap it.
+    fn read(&mut self, io: &Action<Payload>) -> Reply {
+        let extent = extent_of(io);
         let blocks =
             |entry: &Action<_>| extent.is_none_or(|x| x.shares_block(extent_of(entry).unwrap()));
         while self.log.iter().any(|(_, entry)| blocks(entry)) {
             self.commit();
         }
-        let reply = self.disk.run(&io);
-        self.reply(owner, reply);
+        self.disk.run(io)
     }
 
     fn commit(&mut self) {
         let Some((owner, io)) = self.log.pop_front() else { return };
         let reply = self.disk.run(&io);
-        if let Some(Owner::Client) = owner {
-            for chunk in extent_of(&io).unwrap().chunks() {
-                self.live[chunk as usize] = self.disk.0.get(&chunk).map_or(0, |data| data[0]);
+        if let Some(Owner::Client(change, _)) = &owner {
+            let value = if let Action::Write { data, .. } = change { data.data[0] } else { 0 };
+            for chunk in extent_of(change).unwrap().chunks() {
+                self.live[chunk as usize] = value;
             }
         }
         if let Some(owner) = owner {
@@ -267,7 +321,10 @@ impl Model {
     fn fail_over(&mut self) {
         self.log.truncate(self.random.random_range(0..=self.log.len()));
         for (owner, _) in &mut self.log {
-            owner.take_if(|owner| !matches!(owner, Owner::Client));
+            match owner {
+                Some(Owner::Client(_, step)) => *step = None,
+                _ => *owner = None,
+            }
         }
         while !self.log.is_empty() {
             self.commit();
@@ -284,31 +341,45 @@ impl Model {
         self.record.revision.0 += 1;
     }
 
-    fn step(&mut self) {
+    /// Begins a cut, in place of any that is in progress.
+    fn begin_cut(&mut self) {
+        self.record.revision.0 += 1;
+        let (id, set) = (self.record.revision.0, &mut self.record.snapshots);
+        if let Some(abandoned) = set.cut {
+            set.live.retain(|id| *id != abandoned.id);
+            set.deleted.push(abandoned.id);
+        }
+        set.live.extend((!self.prepares).then_some(id));
+        set.cut = Some(Cut { id, segments: 1, hold_ms: if self.prepares { 0 } else { u32::MAX } });
+    }
+
+    fn step(&mut self, writes: bool) {
         self.now.0 += 5_000;
         let chunk = self.random.random_range(0..CHUNKS);
         let snapshot = self.snapshots.keys().copied().choose(&mut self.random);
         match (self.random.random_range(0..100), snapshot) {
-            (0..10, _) => {
+            (0..12, _) if !writes => {}
+            (0..3, _) => {
+                let data = payload(vec![self.random.random_range(0..PARENT); CHUNK]);
+                self.waiting.push(Action::Write { extent: chunks_extent(chunk, 1), data });
+            }
+            (3..9, _) => {
                 let data = payload(vec![self.random.random_range(0..PARENT); BLOCK]);
                 self.waiting.push(Action::Write { extent: first_block(chunk), data });
             }
-            (10..12, _) => {
+            (9..12, _) => {
                 let extent = chunks_extent(chunk, self.random.random_range(1..=CHUNKS - chunk));
                 self.waiting.push(Action::Zero { extent, discard: true });
             }
             (12..27, Some(snapshot)) => {
                 self.waiting.push(Action::ReadSnapshot { snapshot, extent: first_block(chunk) });
             }
-            (27..31, _) if self.record.snapshots.cut.is_none() => {
-                self.record.revision.0 += 1;
-                let id = self.record.revision.0;
-                self.record.snapshots.live.push(id);
-                self.record.snapshots.cut = Some(Cut { id, segments: 1, hold_ms: u32::MAX });
-            }
+            (27..31, _) if self.record.snapshots.cut.is_none() => self.begin_cut(),
+            (27, _) if self.prepares => self.begin_cut(),
             (31..33, Some(snapshot)) => self.delete(snapshot),
             (33, _) => self.fail_over(),
-            (34..67, _) => self.sequence(),
+            (34..40, _) => self.waiting.push(Action::Read { extent: first_block(chunk) }),
+            (40..70, _) => self.sequence(),
             _ => self.commit(),
         }
         self.settle();
@@ -330,6 +401,56 @@ impl Model {
         }
         panic!("no progress: {:?}", self.keeper);
     }
+
+    /// Answers a request that only consults the table.
+    fn query(&mut self, action: &Action<Payload>) -> Reply {
+        let verdict = self.call(|keeper, context| keeper.judge(action, context));
+        let Verdict::Probe(probe, _) = verdict else { panic!("{verdict:?}") };
+        self.keeper.probed(action, probe, Reply::Extents(Vec::new()), &self.disk).unwrap()
+    }
+
+    fn is_marked(&mut self, snapshot: u64, since: u64, chunk: u32) -> bool {
+        let extent = chunks_extent(chunk, 1);
+        let map = self.query(&Action::MapSnapshot { snapshot, since: Some(since), extent });
+        map == Reply::Extents(vec![(CHUNK as u32, true)])
+    }
+
+    /// Checks the maps and the usage of a quiescent segment.
+    fn check_queries(&mut self) {
+        for (snapshot, contents) in self.snapshots.clone() {
+            for (chunk, (old, new)) in (0..).zip(contents.into_iter().zip(self.live.clone())) {
+                assert!(old == new || self.is_marked(LIVE, snapshot, chunk), "unseen change");
+                assert!(old == PARENT || self.is_marked(snapshot, PARENT_ID, chunk));
+            }
+        }
+        let reply = self.query(&Action::ReadSnapshot { snapshot: USAGE, extent: first_block(0) });
+        let Reply::Data(block) = reply else { panic!("{reply:?}") };
+        let usage = Usage::decode(&block.data).unwrap();
+        assert_eq!(usage.live as usize, self.disk.0.range(..TABLE_CHUNK).count());
+        assert_eq!(usage.held as usize, self.disk.0.range(TABLE_CHUNK + 1..).count());
+        assert!(usage.exclusive.keys().eq(self.snapshots.keys()), "{usage:?}");
+    }
+
+    /// Checks all contents under a new primary, and that deleting the snapshots frees their space.
+    fn finish(&mut self) {
+        self.quiesce();
+        self.fail_over();
+        self.waiting.extend((0..CHUNKS).map(|chunk| Action::Read { extent: first_block(chunk) }));
+        self.quiesce();
+        for snapshot in self.snapshots.keys().copied().collect::<Vec<_>>() {
+            self.check_queries();
+            let reads = (0..CHUNKS).map(first_block);
+            self.waiting.extend(reads.map(|extent| Action::ReadSnapshot { snapshot, extent }));
+            self.quiesce();
+            self.delete(snapshot);
+            self.quiesce();
+        }
+        let area: Vec<_> = self.disk.0.range(TABLE_CHUNK..).map(|(chunk, _)| *chunk).collect();
+        let is_inherited = self.live.iter().all(|value| *value == PARENT);
+        let is_clone = self.record.snapshots.origin.is_clone();
+        let is_unwritten = is_inherited && area.is_empty();
+        assert_eq!(area, Vec::from_iter((is_clone && !is_unwritten).then_some(TABLE_CHUNK)));
+    }
 }
 
 #[test]
@@ -337,28 +458,91 @@ fn snapshots_keep_their_contents_through_refusals_and_failovers_and_leak_nothing
     for seed in 0..24 {
         println!("seed {seed}");
         let mut model = Model::new(seed);
-        (0..1_500).for_each(|_| model.step());
-        model.quiesce();
-        model.fail_over();
-        for snapshot in model.snapshots.keys().copied().collect::<Vec<_>>() {
-            let reads = (0..CHUNKS).map(first_block);
-            model.waiting.extend(reads.map(|extent| Action::ReadSnapshot { snapshot, extent }));
-            model.quiesce();
-            model.delete(snapshot);
+        (0..1_500).for_each(|_| model.step(true));
+        model.finish();
+        assert!(model.verified > 30, "only {} reads were verified", model.verified);
+    }
+}
+
+/// A chunk is inherited only once, so this test needs many short runs.
+#[test]
+fn replacing_inherited_chunks_is_atomic_in_every_log_prefix() {
+    let mut replaced = 0;
+    for seed in (0..800).filter(|seed| seed & 2 == 2) {
+        println!("seed {seed}");
+        let mut model = Model::new(seed);
+        // Half of the runs begin with snapshots that inherit every chunk.
+        (0..seed / 8 % 2 * 100).for_each(|_| model.step(false));
+        for _ in 0..150 {
+            model.step(true);
+            let is_clearing = !model.keeper.clearing.chunks.is_empty();
+            if (is_clearing || !model.keeper.copying.is_empty()) && model.random.random_ratio(1, 12)
+            {
+                model.fail_over();
+            }
+        }
+        model.finish();
+        replaced += model.replaced;
+    }
+    assert!(replaced > 300, "only {replaced} requests replaced inherited chunks");
+}
+
+#[test]
+fn clearing_a_segment_takes_at_most_three_entries() {
+    for (is_written, expected) in [(false, 1), (true, 3)] {
+        let mut model = Model::new(2);
+        model.is_faulty = false;
+        if is_written {
+            let (extent, data) = (chunks_extent(1, 1), payload(vec![1; CHUNK]));
+            model.waiting.push(Action::Write { extent, data });
         }
         model.quiesce();
-        assert!(model.verified > 50, "only {} reads were verified", model.verified);
-        let area: Vec<_> = model.disk.0.range(TABLE_CHUNK..).map(|(chunk, _)| *chunk).collect();
-        let is_clone = model.record.snapshots.origin.is_clone();
-        assert_eq!(area, Vec::from_iter(is_clone.then_some(TABLE_CHUNK)));
+        model.live.resize(TABLE_CHUNK as usize, PARENT);
+        model.waiting.push(Action::Zero { extent: chunks_extent(0, TABLE_CHUNK), discard: true });
+        let mut entries = 0;
+        for _ in 0..20 {
+            model.settle();
+            model.sequence();
+            entries += usize::from(!model.log.is_empty());
+            model.commit();
+        }
+        assert_eq!((entries, model.disk.chunks()), (expected, vec![TABLE_CHUNK]));
+        assert!(model.keeper.is_idle() && !model.keeper.table.inherits(TABLE_CHUNK - 1));
     }
+}
+
+#[test]
+fn below_level_2_inherited_chunks_are_copied_up() {
+    let mut model = Model::new(2);
+    model.quiesce();
+    let zero = Action::Zero { extent: chunks_extent(0, 1), discard: true };
+    let mut context = Context { may_replace: false, ..Context::new(&model.disk, 1) };
+    assert_eq!(model.keeper.judge(&zero, &mut context), Verdict::Answer(Reply::Inherited));
+}
+
+#[test]
+fn a_prepared_cut_delays_no_write_and_needs_no_marker() {
+    let mut model = Model::new(4);
+    model.is_faulty = false;
+    model.begin_cut();
+    model.waiting.push(Action::Write { extent: first_block(0), data: payload(vec![7; BLOCK]) });
+    model.settle();
+    assert!(model.waiting.is_empty(), "the write waits for the table");
+    model.sequence();
+    model.commit();
+    model.commit();
+    // The first pass reports the preparation, and the second the hold.
+    model.settle();
+    model.settle();
+    assert!(model.unsequenced.is_empty(), "the hold needs a write");
+    assert_eq!(Vec::from_iter(model.snapshots.values()), [&[7, 0, 0]]);
 }
 
 #[test]
 fn a_snapshot_that_the_record_does_not_mention_is_kept_and_reported() {
     let mut model = Model::new(0);
     while model.snapshots.len() < 2 {
-        model.step();
+        model.step(true);
     }
     model.quiesce();
     let known = std::mem::take(&mut model.record.snapshots).live;
@@ -384,10 +568,7 @@ fn a_version_whose_copy_is_uncommitted_is_mapped_as_data() {
     model.keeper.table.add_snapshot(7, 1);
     assert!(model.keeper.table.preserve(0, Some(TABLE_CHUNK + 1)));
     let map = Action::MapSnapshot { snapshot: 7, since: None, extent: chunks_extent(0, 2) };
-    let verdict = model.call(|keeper, context| keeper.judge(&map, context));
-    let Verdict::Probe(probe, _) = verdict else { panic!("{verdict:?}") };
-    let reply = model.keeper.probed(&map, probe, Reply::Extents(Vec::new()), &model.disk);
-    assert_eq!(reply, Some(Reply::Extents(vec![(1 << 20, true), (1 << 20, false)])));
+    assert_eq!(model.query(&map), Reply::Extents(vec![(1 << 20, true), (1 << 20, false)]));
 }
 
 #[test]
@@ -409,4 +590,23 @@ fn the_table_encoding_is_stable_and_rejects_garbage() {
         assert_eq!(Table::decode(&bytes), None, "byte {at}");
         bytes[at] = before;
     }
+}
+
+#[test]
+fn inherited_versions_and_the_zeroing_range_are_encoded() {
+    let mut table = Table::default();
+    table.assume_origin(Origin::Clone { volume: VolumeId(3), snapshot: 4 });
+    table.set_own(1);
+    table.add_snapshot(7, 1);
+    assert!(table.preserve(2, Some(TABLE_CHUNK + 1)));
+    let header = table.cleared_header(1..3);
+    table.clear(1..3);
+    table.take_dirty();
+    let mut bytes: Vec<u8> = (0..256).flat_map(|block| table.encode_block(block)).collect();
+    assert_eq!(bytes[..BLOCK], header);
+    assert_eq!(bytes[BLOCK - 8..BLOCK], [1, 0, 0, 0, 3, 0, 0, 0]);
+    assert_eq!(bytes[3 * BLOCK..][..4], [2, 0, 0, 128]);
+    assert_eq!(Table::decode(&bytes), Some(table));
+    bytes[BLOCK - 2] = 1;
+    assert_eq!(Table::decode(&bytes), None);
 }

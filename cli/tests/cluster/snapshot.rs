@@ -1,5 +1,6 @@
 //! Snapshots and clones on real processes, through the CLI, the library and a gateway.
 
+mod cost;
 mod database;
 mod faults;
 pub(crate) mod jobs;

@@ -1,12 +1,13 @@
 //! Snapshots and clones. Comparisons run in the client, over the data plane.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_proto::{
     geometry::CHUNK_BYTES,
-    meta_client::{MetaCode, MetaError},
+    meta_client::{MetaCode, MetaError, Patience},
     rpc,
+    snapshot::Usage,
 };
 
 use super::Cluster;
@@ -14,6 +15,8 @@ use crate::{BlockDevice as _, BlockError, CloseError, Open, OpenError, Volume};
 
 /// Segments queried, or chunks restored, at a time.
 pub(super) const PARALLEL: usize = 16;
+/// Timeouts after which a snapshot that is still being created is given up.
+const CREATE_TIMEOUTS_MAX: u32 = 64;
 
 super::service_calls! {
     snapshots_client::SnapshotsClient:
@@ -111,9 +114,42 @@ pub(super) async fn marked_chunks(
         .await
 }
 
+/// Measures one segment, in one request if its primary agrees on the list of `snapshots`.
+async fn segment_usage(
+    volume: &Volume,
+    segment: u32,
+    snapshots: &Arc<[rpc::Snapshot]>,
+) -> Result<Usage, BlockError> {
+    if !snapshots.is_empty() {
+        let all = Arc::clone(snapshots);
+        let asked =
+            volume.in_session(move |local| async move { local.segment_usage(segment, &all).await });
+        if let Some(usage) = asked.await? {
+            return Ok(usage);
+        }
+    }
+    let (mut usage, mut changed_before) = (Usage::default(), None);
+    for (i, snapshot) in snapshots.iter().enumerate() {
+        let stored = marked_chunks(volume, segment, Some(snapshot), None).await?;
+        let changed = marked_chunks(volume, segment, snapshots.get(i + 1), Some(snapshot)).await?;
+        // A version is counted at the last snapshot that sees it.
+        let ending: Vec<_> = stored.intersection(&changed).collect();
+        let is_new = |chunk: &u64| {
+            changed_before.as_ref().is_none_or(|set: &BTreeSet<u64>| set.contains(chunk))
+        };
+        usage.held += ending.len() as u32;
+        let exclusive = ending.iter().filter(|chunk| is_new(chunk)).count();
+        usage.exclusive.insert(snapshot.id, exclusive as u32);
+        changed_before = Some(changed);
+    }
+    usage.live = marked_chunks(volume, segment, None, None).await?.len() as u32;
+    Ok(usage)
+}
+
 impl Cluster {
     /// Takes one crash-consistent snapshot of the named volumes, and returns it for each of them. Writes are held
-    /// while the snapshot is taken.
+    /// briefly meanwhile. The call outlasts its timeout for as long as the leader reports that it is still creating
+    /// the snapshot.
     ///
     /// # Errors
     ///
@@ -131,7 +167,25 @@ impl Cluster {
             let request = request.clone();
             async move { client.create_snapshot(request).await }
         };
+        for _ in 1..CREATE_TIMEOUTS_MAX {
+            match self.meta.call_service(self.patience, call).await {
+                Err(error) if error.is_transient() && self.has_begun(&request).await => {}
+                result => return result,
+            }
+        }
         self.meta.call_service(self.patience, call).await
+    }
+
+    /// Whether the leader lists the requested snapshot, in any state.
+    async fn has_begun(&self, request: &rpc::CreateSnapshotRequest) -> bool {
+        let Some(volume) = request.volumes.first() else { return false };
+        let call = |channel| {
+            let mut client = rpc::snapshots_client::SnapshotsClient::new(channel);
+            let asked = rpc::SnapshotRequest { volume: volume.clone(), name: request.name.clone() };
+            async move { client.get_snapshot(asked).await }
+        };
+        let patience = Patience { total: self.patience.per_try, ..self.patience };
+        self.meta.call_service(patience, call).await.is_ok()
     }
 
     /// Returns the byte ranges that may differ between the snapshot `from` and the snapshot `to`, or the live
@@ -178,36 +232,23 @@ impl Cluster {
         let mut all = self.list_snapshots(request).await?.snapshots;
         all.retain(|snapshot| snapshot.state() == rpc::SnapshotState::Ready);
         let opened = self.volume(volume).open(self.tool("du")).await?;
-        let (opened, all) = (&opened, &all);
+        let (opened, all) = (&opened, &Arc::<[rpc::Snapshot]>::from(all));
         let measure = |segment: rpc::Segment| async move {
-            let (mut held, mut exclusive, mut changed_before) = (0, Vec::new(), None);
-            for (i, snapshot) in all.iter().enumerate() {
-                let stored = marked_chunks(opened, segment.index, Some(snapshot), None).await?;
-                let changed = marked_chunks(opened, segment.index, all.get(i + 1), Some(snapshot));
-                let changed = changed.await?;
-                // A version is counted at the last snapshot that sees it.
-                let ending: Vec<_> = stored.intersection(&changed).collect();
-                let is_new = |chunk: &u64| {
-                    changed_before.as_ref().is_none_or(|set: &BTreeSet<u64>| set.contains(chunk))
-                };
-                held += ending.len() as u64;
-                exclusive.push(ending.iter().filter(|chunk| is_new(chunk)).count() as u64);
-                changed_before = Some(changed.clone());
-            }
-            let live = marked_chunks(opened, segment.index, None, None).await?.len() as u64;
-            Ok::<_, BlockError>((segment.members.len() as u64, live, held, exclusive))
+            let usage = segment_usage(opened, segment.index, all).await?;
+            Ok::<_, BlockError>((segment.members.len() as u64, usage))
         };
         let add_up = async {
             let snapshots = all.iter().map(|snapshot| (snapshot.clone(), 0)).collect();
             let mut usage = SnapshotUsage { snapshots, ..SnapshotUsage::default() };
             let segments = self.placed_segments(opened).await?;
             let mut measured = stream::iter(segments).map(measure).buffer_unordered(PARALLEL);
-            while let Some((members, live, held, exclusive)) = measured.try_next().await? {
-                usage.live_bytes += live * CHUNK_BYTES;
-                usage.held_bytes += held * CHUNK_BYTES;
-                usage.stored_bytes += (live + held) * members * CHUNK_BYTES;
-                for ((_, total), chunks) in usage.snapshots.iter_mut().zip(exclusive) {
-                    *total += chunks * CHUNK_BYTES;
+            let bytes = |chunks: u32| u64::from(chunks) * CHUNK_BYTES;
+            while let Some((members, segment)) = measured.try_next().await? {
+                usage.live_bytes += bytes(segment.live);
+                usage.held_bytes += bytes(segment.held);
+                usage.stored_bytes += (bytes(segment.live) + bytes(segment.held)) * members;
+                for (snapshot, total) in &mut usage.snapshots {
+                    *total += segment.exclusive.get(&snapshot.id).copied().map_or(0, bytes);
                 }
             }
             Ok(usage)

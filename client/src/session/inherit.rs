@@ -1,16 +1,16 @@
 //! What a session reads beyond its volume's live segments: an attached snapshot, or the parent of a clone.
 
-use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
 use tidewater_proto::{
     entry::Payload,
-    geometry::CHUNK_BYTES,
+    geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES},
     meta_client::{MetaClient, MetaCode},
     peer::{Action as Ask, Reply},
     rpc,
-    snapshot::{LIVE, UNPLACED},
+    snapshot::{LIVE, PARENT, UNPLACED, USAGE, Usage},
 };
 use tokio::time::{Instant, sleep};
 
@@ -22,6 +22,7 @@ use crate::{
     device::{Io, IoDone, LocalBlockDevice as _, Run},
     error::{BlockError, Kind},
     open::Open,
+    retry::Class,
     split::{Cut, Part},
 };
 
@@ -52,8 +53,29 @@ fn id_at(snapshot: Option<&rpc::Snapshot>, segment: u32) -> u64 {
     if ranges.get(at).is_some_and(|[first, _]| *first <= segment) { snapshot.id } else { UNPLACED }
 }
 
+/// Whether a server refused a request as invalid, as it does with the requests that it predates.
+fn is_unsupported<T>(result: &Result<T, BlockError>) -> bool {
+    result.as_ref().is_err_and(|error| error.kind == Kind::Refused)
+}
+
+fn has_data(runs: &[Run]) -> bool {
+    runs.iter().any(|run| run.data)
+}
+
+/// The chunks that the marked runs touch, given the offset of the first run.
+fn marked_chunks(mut offset: u64, runs: &[Run]) -> BTreeSet<u64> {
+    let mut chunks = BTreeSet::new();
+    for run in runs {
+        if run.data {
+            chunks.extend(offset / CHUNK_BYTES..(offset + run.len).div_ceil(CHUNK_BYTES));
+        }
+        offset += run.len;
+    }
+    chunks
+}
+
 /// Combines two lists of runs that start at the same offset. The result is as long as `own`.
-fn union(own: &[Run], inherited: &[Run]) -> Vec<Run> {
+fn combine(own: &[Run], inherited: &[Run], has_data: fn(bool, bool) -> bool) -> Vec<Run> {
     let mut merged: Vec<Run> = Vec::new();
     let (mut others, mut other) = (inherited.iter().copied(), Run { len: 0, data: false });
     for run in own {
@@ -62,7 +84,7 @@ fn union(own: &[Run], inherited: &[Run]) -> Vec<Run> {
             if other.len == 0 {
                 other = others.next().unwrap_or(Run { len: u64::MAX, data: false });
             }
-            let (len, data) = (left.min(other.len), run.data || other.data);
+            let (len, data) = (left.min(other.len), has_data(run.data, other.data));
             (left, other.len) = (left - len, other.len - len);
             match merged.last_mut() {
                 Some(last) if last.data == data => last.len += len,
@@ -225,6 +247,8 @@ impl<D: Dial> LocalVolume<D> {
     pub(super) async fn read_layered(&self, part: Part) -> Result<Bytes, BlockError> {
         let (Part { segment, extent, .. }, since) = (part, Instant::now());
         loop {
+            // A flatten that ends after the request may have placed the segment.
+            let had_parent = self.needed_parent().is_some();
             let done = match id_at(self.session.snapshot.as_ref(), segment) {
                 UNPLACED => PartDone::Hole,
                 LIVE => self.session.run_part(segment, Some(extent), Ask::Read { extent }).await?,
@@ -241,7 +265,7 @@ impl<D: Dial> LocalVolume<D> {
                 PartDone::Reply(Reply::Data(payload)) => return Ok(payload.data),
                 PartDone::Reply(Reply::Inherited) => false,
                 PartDone::Reply(_) => return Err(self.unexpected_reply(part)),
-                PartDone::Hole if self.needed_parent().is_some() => true,
+                PartDone::Hole if had_parent => true,
                 PartDone::Hole => return Ok(BytesMut::zeroed(extent.len() as usize).freeze()),
             };
             match self.read_parent(self.offset_of(part), extent.len()).await? {
@@ -253,7 +277,7 @@ impl<D: Dial> LocalVolume<D> {
         }
     }
 
-    /// Sends a write, zero or compare. A clone first copies up the chunk if it is inherited.
+    /// Sends a write, zero or compare. A clone copies up the chunk if its primary asks for that.
     ///
     /// An `async fn` would keep another copy of the arguments in every request's future.
     pub(super) fn run_change(
@@ -270,44 +294,95 @@ impl<D: Dial> LocalVolume<D> {
     async fn change_clone(&self, part: Part, ask: Ask<Payload>) -> Result<PartDone, BlockError> {
         let since = Instant::now();
         loop {
-            let done = self.session.run_part(part.segment, Some(part.extent), ask.clone()).await?;
-            let is_inherited = match done {
-                PartDone::Reply(Reply::Inherited) => true,
-                PartDone::Hole => self.needed_parent().is_some(),
-                PartDone::Reply(_) => false,
-            };
-            if !is_inherited {
+            let done = self.send_change(part, ask.clone()).await?;
+            if !matches!(done, PartDone::Reply(Reply::Inherited)) {
                 return Ok(done);
             }
-            if !self.copy_up(self.offset_of(part) / CHUNK_BYTES).await? {
+            let chunk = self.offset_of(part) / CHUNK_BYTES;
+            if !self.copy_up_hole(chunk).await? && !self.copy_up(chunk).await? {
                 self.await_flatten(part, since).await?;
             }
         }
+    }
+
+    /// Sends one change to a clone. Zeroing places a missing segment only if the parent has data in the range.
+    async fn send_change(&self, part: Part, ask: Ask<Payload>) -> Result<PartDone, BlockError> {
+        let Part { segment, extent, .. } = part;
+        let may_skip = matches!(ask, Ask::Zero { .. }) && self.session.map.route(segment).is_none();
+        // If the parent turns out to be gone, the flatten has placed every segment that has data.
+        if may_skip && !has_data(&self.parent_extents(part).await?.unwrap_or_default()) {
+            return self.session.run_part(segment, Some(extent), ask).await;
+        }
+        self.session.run_part_as(Class::Write, segment, Some(extent), ask).await
+    }
+
+    fn part_at(&self, offset: u64, len: u64) -> Part {
+        self.parts(offset, len, Cut::Segments).next().expect("a range has a part")
+    }
+
+    /// Splits a part into its whole chunks, which a clone zeroes without copying, and the pieces around them.
+    pub(super) fn split_at_whole_chunks(&self, part: Part) -> impl Iterator<Item = Part> {
+        let (start, end) = (self.offset_of(part), self.offset_of(part) + part.extent.len());
+        let first = start.next_multiple_of(CHUNK_BYTES).min(end);
+        let last = (end - end % CHUNK_BYTES).max(first);
+        let ranges = [start..first, first..last, last..end].into_iter();
+        ranges.filter(|r| !r.is_empty()).map(move |r| self.part_at(r.start, r.end - r.start))
+    }
+
+    /// Zeroes either whole chunks of one segment, or a piece of one chunk.
+    pub(super) async fn zero_clone(
+        &self,
+        part: Part,
+        discard: bool,
+        fua: bool,
+    ) -> Result<(), BlockError> {
+        let zero = |part: Part| Ask::Zero { extent: part.extent, discard };
+        if part.extent.chunks().len() > 1 {
+            match self.send_change(part, zero(part)).await? {
+                PartDone::Reply(Reply::Done(at)) => return self.acknowledged(part, at, fua).await,
+                PartDone::Hole => return Ok(()),
+                // Below feature level 2, each chunk must be copied up first.
+                PartDone::Reply(Reply::Inherited) => {}
+                PartDone::Reply(_) => return Err(self.unexpected_reply(part)),
+            }
+        }
+        let chunks = self.parts(self.offset_of(part), part.extent.len(), Cut::Chunks);
+        self.all(chunks.map(|chunk| self.change(chunk, zero(chunk), fua))).await.map(drop)
+    }
+
+    /// Copies up a chunk that is a hole in the parent, without transferring it. Returns false if the chunk needs
+    /// [`copy_up`](Self::copy_up).
+    async fn copy_up_hole(&self, chunk: u64) -> Result<bool, BlockError> {
+        let offset = chunk * CHUNK_BYTES;
+        let inherited = self.parent_extents(self.part_at(offset, CHUNK_BYTES)).await?;
+        if inherited.is_none_or(|runs| has_data(&runs)) {
+            return Ok(false);
+        }
+        let sent = self.send_copy(offset, BytesMut::zeroed(SECTOR_BYTES as usize).freeze()).await;
+        if is_unsupported(&sent) { Ok(false) } else { sent.map(|()| true) }
     }
 
     /// Copies a chunk from the parent unless the clone already has it. Returns false if there is no parent.
     async fn copy_up(&self, chunk: u64) -> Result<bool, BlockError> {
         let offset = chunk * CHUNK_BYTES;
         let Some(data) = self.read_parent(offset, CHUNK_BYTES).await? else { return Ok(false) };
-        let part = self.parts(offset, CHUNK_BYTES, Cut::Chunks).next().expect("a chunk is a part");
+        self.send_copy(offset, data).await.map(|()| true)
+    }
+
+    async fn send_copy(&self, offset: u64, data: Bytes) -> Result<(), BlockError> {
+        let part = self.part_at(offset, data.len() as u64);
         let ask = Ask::CopyUp { extent: part.extent, data: Payload::new(part.extent, data) };
         // The primary answers only when the copy is durable, so no flush is owed.
         match self.session.run_part(part.segment, Some(part.extent), ask).await? {
-            PartDone::Reply(Reply::Done(_)) => Ok(true),
+            PartDone::Reply(Reply::Done(_)) => Ok(()),
             PartDone::Reply(_) | PartDone::Hole => Err(self.unexpected_reply(part)),
         }
     }
 
-    /// Copies up every chunk of one segment that has data in the parent.
+    /// Copies up every chunk of one segment that inherits data.
     pub(crate) async fn copy_up_segment(&self, segment: u32) -> Result<(), BlockError> {
         let Some(part) = self.whole_segment(segment) else { return Ok(()) };
-        let (mut offset, mut chunks) = (self.offset_of(part), Vec::new());
-        for run in self.parent_extents(part).await? {
-            if run.data {
-                chunks.extend(offset / CHUNK_BYTES..(offset + run.len).div_ceil(CHUNK_BYTES));
-            }
-            offset += run.len;
-        }
+        let chunks = marked_chunks(self.offset_of(part), &self.inherited_extents(part).await?);
         let copies = stream::iter(chunks).map(|chunk| self.copy_up(chunk));
         copies.buffer_unordered(COPIES_MAX).try_for_each(|_| async { Ok(()) }).await
     }
@@ -318,22 +393,40 @@ impl<D: Dial> LocalVolume<D> {
         self.parts(offset, len, Cut::Segments).next()
     }
 
-    async fn parent_extents(&self, part: Part) -> Result<Vec<Run>, BlockError> {
+    /// The parent's extents, which end with the parent. Returns `None` if there is no parent.
+    async fn parent_extents(&self, part: Part) -> Result<Option<Vec<Run>>, BlockError> {
         let offset = self.offset_of(part);
         let len = self.inherited_len(offset, part.extent.len());
-        if len > 0
-            && let Some(IoDone::Extents(runs)) = self.on_parent(Io::Extents { offset, len }).await?
-        {
-            return Ok(runs);
+        if len == 0 {
+            return Ok(self.needed_parent().map(|_| Vec::new()));
         }
-        Ok(Vec::new())
+        Ok(match self.on_parent(Io::Extents { offset, len }).await? {
+            Some(IoDone::Extents(runs)) => Some(runs),
+            Some(_) | None => None,
+        })
     }
 
-    /// The extents of a snapshot or a clone. A chunk that a clone has zeroed counts as data if the parent has it.
+    /// Marks the chunks that inherit data. With an older server, this includes those that the clone has replaced.
+    async fn inherited_extents(&self, part: Part) -> Result<Vec<Run>, BlockError> {
+        let parent = self.parent_extents(part).await?.unwrap_or_default();
+        let snapshot = id_at(self.session.snapshot.as_ref(), part.segment);
+        if snapshot == UNPLACED || !has_data(&parent) {
+            return Ok(parent);
+        }
+        let ask = Ask::MapSnapshot { snapshot, since: Some(PARENT), extent: part.extent };
+        let own = self.runs(part, ask).await;
+        if is_unsupported(&own) {
+            return Ok(parent);
+        }
+        Ok(combine(&own?, &parent, |is_own, has_data| has_data && !is_own))
+    }
+
+    /// The extents of a snapshot or a clone.
     pub(super) async fn layered_extents(&self, part: Part) -> Result<Vec<Run>, BlockError> {
-        // Ask the parent first: if it is gone, the flatten has finished and the clone has every chunk.
-        let inherited = self.parent_extents(part).await?;
-        Ok(union(&self.map_part(part, self.session.snapshot.as_ref(), None).await?, &inherited))
+        // Ask for the stored chunks last, so that a chunk that is copied up meanwhile appears in one of the lists.
+        let inherited = self.inherited_extents(part).await?;
+        let stored = self.map_part(part, self.session.snapshot.as_ref(), None).await?;
+        Ok(combine(&stored, &inherited, |stored, inherited| stored || inherited))
     }
 
     async fn map_part(
@@ -367,6 +460,26 @@ impl<D: Dial> LocalVolume<D> {
             None => Ok(Vec::new()),
         }
     }
+
+    /// Asks a segment's primary for its usage. Returns `None` if the server is too old to report it, or if its
+    /// snapshots are not exactly those among `snapshots` that include the segment.
+    pub(crate) async fn segment_usage(
+        &self,
+        segment: u32,
+        snapshots: &[rpc::Snapshot],
+    ) -> Result<Option<Usage>, BlockError> {
+        let part = self.part_at(u64::from(segment) * self.session.segment_bytes, BLOCK_BYTES);
+        let ask = Ask::ReadSnapshot { snapshot: USAGE, extent: part.extent };
+        let done = self.session.run_part(segment, Some(part.extent), ask).await;
+        if is_unsupported(&done) {
+            return Ok(None);
+        }
+        let PartDone::Reply(Reply::Data(block)) = done? else { return Ok(None) };
+        let usage = Usage::decode(&block.data).ok_or_else(|| self.unexpected_reply(part))?;
+        let ids = snapshots.iter().map(|snapshot| id_at(Some(snapshot), segment));
+        let is_same = ids.filter(|&id| id != UNPLACED).eq(usage.exclusive.keys().copied());
+        Ok(is_same.then_some(usage))
+    }
 }
 
 #[cfg(test)]
@@ -385,7 +498,7 @@ mod tests {
             let (own, other) = (runs(&own), runs(&other));
             let padded = flat(&other).into_iter().chain(std::iter::repeat(false));
             let expected: Vec<_> = flat(&own).into_iter().zip(padded).map(|(a, b)| a || b).collect();
-            prop_assert_eq!(flat(&union(&own, &other)), expected);
+            prop_assert_eq!(flat(&combine(&own, &other, |a, b| a || b)), expected);
         }
     }
 }

@@ -59,16 +59,26 @@ impl<D: Dial> Session<D> {
     }
 
     /// Sends `ask` to the segment's primary, retrying until it succeeds or fails permanently.
+    pub(crate) fn run_part(
+        self: &Rc<Self>,
+        segment: u32,
+        extent: Option<Extent>,
+        ask: Ask<Payload>,
+    ) -> impl Future<Output = Result<PartDone, BlockError>> {
+        self.run_part_as(class(&ask), segment, extent, ask)
+    }
+
+    /// Like [`run_part`](Self::run_part), but `class` decides whether a missing segment is placed.
     ///
     /// Rare branches are boxed to keep the future small and cheap to move.
-    pub(crate) async fn run_part(
+    pub(super) async fn run_part_as(
         self: &Rc<Self>,
+        class: Class,
         segment: u32,
         extent: Option<Extent>,
         ask: Ask<Payload>,
     ) -> Result<PartDone, BlockError> {
         let deadline = Instant::now() + self.io_timeout;
-        let class = class(&ask);
         let number = if class.is_numbered() { Some(self.open_number(segment).await) } else { None };
         let read = extent.filter(|_| matches!(ask, Ask::Read { .. } | Ask::ReadSnapshot { .. }));
         let (mut retry, mut action) = Retry::new(class, self.map.route(segment));

@@ -267,7 +267,7 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     /// Runs every part to completion, even if some fail. Partial success has the outcome `Unknown`.
-    async fn all(
+    pub(super) async fn all(
         &self,
         parts: impl Iterator<Item = impl Future<Output = Result<(), BlockError>>>,
     ) -> Result<IoDone, BlockError> {
@@ -303,16 +303,23 @@ impl<D: Dial> LocalVolume<D> {
         discard: bool,
         fua: bool,
     ) -> Result<IoDone, BlockError> {
-        // A clone copies up one chunk at a time.
-        let cut = if self.parent.is_some() { Cut::Chunks } else { Cut::Segments };
-        let parts = self.parts(offset, len, cut);
+        let parts = self.parts(offset, len, Cut::Segments);
+        if self.parent.is_some() {
+            let parts = parts.flat_map(|part| self.split_at_whole_chunks(part));
+            return self.all(parts.map(|part| self.zero_clone(part, discard, fua))).await;
+        }
         self.all(
             parts.map(|part| self.change(part, Ask::Zero { extent: part.extent, discard }, fua)),
         )
         .await
     }
 
-    async fn change(&self, part: Part, ask: Ask<Payload>, fua: bool) -> Result<(), BlockError> {
+    pub(super) async fn change(
+        &self,
+        part: Part,
+        ask: Ask<Payload>,
+        fua: bool,
+    ) -> Result<(), BlockError> {
         match self.run_change(part, ask).await? {
             PartDone::Reply(Reply::Done(at)) => self.acknowledged(part, at, fua).await,
             PartDone::Hole => Ok(()),
@@ -322,7 +329,12 @@ impl<D: Dial> LocalVolume<D> {
 
     /// With durability `sync` an acknowledged write is durable; with `flush` it must be remembered,
     /// or flushed now.
-    async fn acknowledged(&self, part: Part, at: Position, fua: bool) -> Result<(), BlockError> {
+    pub(super) async fn acknowledged(
+        &self,
+        part: Part,
+        at: Position,
+        fua: bool,
+    ) -> Result<(), BlockError> {
         if self.session.durability == Durability::Sync {
             return Ok(());
         }

@@ -81,6 +81,9 @@ impl World {
             return;
         }
         let mut operation = self.draw(client, process);
+        if self.cloned.enabled {
+            operation = self.widen(operation);
+        }
         if self.erasure.enabled {
             operation = self.let_chunks_cool(operation);
         }
@@ -147,13 +150,17 @@ impl World {
         let now = self.queue.now();
         let layout = self.settings.layout;
         let (register, span) = (operation.register, operation.span);
+        let exact = (layout.offset(register), span * layout.bytes());
         let (offset, len) = match operation.op {
+            Op::Write | Op::Discard if self.cloned.enabled && !self.snapshots.enabled => {
+                self.whole_chunks(register, span).unwrap_or(exact)
+            }
             Op::Discard => layout.discarded(register, span),
             // A write of an entire chunk needs no thaw. It would erase a link of the snapshot chain.
             Op::Write if self.erasure.enabled && !self.snapshots.enabled => {
                 layout.discarded(register, span)
             }
-            _ => (layout.offset(register), span * layout.bytes()),
+            _ => exact,
         };
         let clears = matches!(operation.op, Op::Zero | Op::Discard);
         let cut = if clears { Cut::Segments } else { Cut::Chunks };

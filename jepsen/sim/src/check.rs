@@ -145,7 +145,9 @@ impl World {
         let shard = shard.ok_or("the server is down")?;
         let mut chunks = Vec::new();
         // Versions take the lowest free chunks of the snapshot area.
-        let area = SNAPSHOT_AREA.take(if self.snapshots.enabled { 16 } else { 0 }).map(u64::from);
+        let area = SNAPSHOT_AREA
+            .take(if self.snapshots.enabled { 16 } else { self.cloned.enabled.into() })
+            .map(u64::from);
         for chunk in (0..SEGMENT_BYTES / CHUNK_BYTES).chain(area) {
             let extent = Extent::stored(chunk * CHUNK_BYTES, CHUNK_BYTES);
             let extent = extent.map_err(|error| error.to_string())?;

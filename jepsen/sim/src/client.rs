@@ -19,6 +19,7 @@ use tidewater_proto::{
 
 use crate::{
     application::Process,
+    clone::Ended,
     meta::{Call, VOLUME_ID, segment},
     mutant::Mutant,
     net::Site,
@@ -140,6 +141,7 @@ fn judge(reply: &Reply, read: Option<Extent>, verifies: bool) -> RetryEvent {
             let sound = whole && (!verifies || payload.verify(extent).is_ok());
             if sound { RetryEvent::Answered } else { RetryEvent::Damaged }
         }
+        (Reply::Inherited, _) => RetryEvent::Answered,
         (Reply::Data(_), None) | (_, Some(_)) => RetryEvent::Damaged,
         (_, None) => RetryEvent::Answered,
     }
@@ -209,10 +211,24 @@ impl World {
         part: Part,
         ask: Ask<Payload>,
     ) -> bool {
-        let deadline = self.queue.now() + IO_TIMEOUT;
+        self.start_run_until(client, process, part, ask, self.queue.now() + IO_TIMEOUT)
+    }
+
+    pub(crate) fn start_run_until(
+        &mut self,
+        client: u32,
+        process: usize,
+        part: Part,
+        ask: Ask<Payload>,
+        deadline: Micros,
+    ) -> bool {
+        let class = match class(&ask) {
+            // Zeroing a clone's inherited data places the segment.
+            Class::Zero if self.cloned.enabled => Class::Write,
+            class => class,
+        };
         let run = self.clients[client as usize].number();
         let Some(session) = self.session(client) else { return false };
-        let class = class(&ask);
         let number = if class.is_numbered() { session.window.open() } else { Some(0) };
         let Some(number) = number else { return false };
         let (retry, action) = Retry::new(class, session.route(part.segment));
@@ -347,6 +363,9 @@ impl World {
             lowest_open: session.window.lowest_open(),
             action: state.ask.clone(),
         };
+        if self.cloned.enabled {
+            self.aim_at_replacement(server, request.segment.index, &request.action);
+        }
         self.queue.put(TRY_TIMEOUT, Event::TryTimedOut { client, id });
         self.send((Site::Client(client), server), true, Frame::Request { id, request });
     }
@@ -512,6 +531,14 @@ impl World {
             session.fenced = true;
         }
         self.tally.tries += u64::from(state.retry.tries());
-        self.part_done(client, state.process, state.part, done);
+        let Run { process, part, ask, deadline, .. } = state;
+        let done = if self.cloned.enabled {
+            self.follow_inheritance(Ended { client, process, part, ask, deadline }, done)
+        } else {
+            Some(done)
+        };
+        if let Some(done) = done {
+            self.part_done(client, process, part, done);
+        }
     }
 }

@@ -17,6 +17,7 @@
 //! | `migration` | migrations, faults aimed at their states, and the INV-MIG checker |
 //! | `planner` | a skewed load on which the production planner hands over and copies segments |
 //! | `snapshot` | snapshots under a chain of dependent writes, and the INV-SNAP checker |
+//! | `clone` | inherited chunks, and faults aimed at their replacement |
 //! | `erasure` | encoding and thawing, faults aimed at bases, and the INV-CODED checker |
 //! | `check` | invariant checks |
 //! | `history`, `content` | operation history for the checkers, register encoding |
@@ -35,6 +36,7 @@ mod application;
 mod check;
 mod client;
 mod clock;
+mod clone;
 mod content;
 mod disk;
 mod erasure;

@@ -36,6 +36,9 @@ struct Args {
     /// Also take snapshots under a chain of dependent writes.
     #[arg(long)]
     snapshots: bool,
+    /// Start the volume as a clone, and aim faults at the replacement of its inherited chunks.
+    #[arg(long)]
+    clone: bool,
     /// Also encode and thaw the volume, on five to seven servers.
     #[arg(long)]
     erasure: bool,
@@ -62,6 +65,9 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
     if snapshots {
         world.take_snapshots();
     }
+    if args.clone {
+        world.start_as_clone();
+    }
     let outcome = run_world(&mut world, plan.simulated);
     if let Some(path) = trace {
         std::fs::write(path, world.trace().lines())?;
@@ -76,7 +82,8 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
     } else {
         let flag = if snapshots { " --snapshots" } else { "" };
         let erasure = if args.erasure { " --erasure" } else { "" };
-        format!("\n  FAILED {why}\n  again: {}{flag}{erasure}", plan.command())
+        let clone = if args.clone { " --clone" } else { "" };
+        format!("\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}", plan.command())
     };
     let (seed, coverage, decisions) = (plan.seed, world.coverage(), world.decisions());
     let coding =

@@ -240,7 +240,7 @@ impl World {
         }
         let opened = server
             .disks
-            .open(id, self.snapshots.enabled || self.erasure.enabled)
+            .open(id, self.snapshots.enabled || self.erasure.enabled || self.cloned.enabled)
             .and_then(|store| ShardStore::open(&store, 0));
         if server.disks.are_off() {
             self.end(id, End::Power(Keep::All));
@@ -402,7 +402,10 @@ impl World {
                 running.expect("alive").verified.insert(result.index, result);
                 return;
             }
-            ShardReport::Snapshots(report) => Call::Snapshots(report),
+            // The metadata does not know the parent of a simulated clone.
+            ShardReport::Snapshots(report) => {
+                Call::Snapshots(rpc::SnapshotReport { origin: None, ..report })
+            }
             ShardReport::Coding(report) => Call::Coding(id, report),
             ShardReport::Failed => {
                 // The process ends; whether it comes back depends on what failed.
@@ -574,7 +577,10 @@ impl World {
             if self.mutant == Some(Mutant::UnheldWrites)
                 && let Some(cut) = &mut record.snapshots.cut
             {
-                cut.hold_ms = 0;
+                cut.hold_ms = cut.hold_ms.min(1);
+            }
+            if self.cloned.enabled {
+                record.snapshots.origin = crate::clone::ORIGIN;
             }
             ShardCommand::Record(record)
         } else {

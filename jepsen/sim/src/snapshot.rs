@@ -217,7 +217,13 @@ impl World {
         }
         self.snapshots.begun += 1;
         let name = format!("s{}", self.snapshots.begun);
-        self.propose(Command::begin_snapshot(VOLUME, name.clone(), HOLD_MS), Then::Nothing);
+        // Every other cut takes the path of feature level 1.
+        let begin = if self.snapshots.begun.is_multiple_of(2) {
+            Command::begin_snapshot(VOLUME, name.clone(), HOLD_MS)
+        } else {
+            Command::prepare_snapshot(VOLUME, name.clone())
+        };
+        self.propose(begin, Then::Nothing);
         let (floor, proposed) = (self.snapshots.acknowledged, Some((self.meta.term, now)));
         let seen = Default::default();
         self.snapshots.kept.push_back(Snapshot { name, floor, ready: None, proposed, seen });
@@ -231,6 +237,17 @@ impl World {
         match self.meta.core.snapshot(VOLUME_ID, &last.name) {
             None => drop(self.snapshots.kept.pop_back()),
             Some((id, true)) => last.ready = Some((id, self.snapshots.acknowledged + 1)),
+            Some((id, false)) if self.meta.core.is_preparing(id) => {
+                let now = self.queue.now();
+                if last.proposed.is_some_and(|(term, _)| term == self.meta.term)
+                    && let Some(next) = self.meta.core.end_preparation(id, HOLD_MS, now / MS)
+                {
+                    // A hold commits before the next poll.
+                    last.proposed = Some((self.meta.term, now));
+                    self.propose(next, Then::Nothing);
+                }
+                return true;
+            }
             Some((id, false)) => {
                 let own = last.proposed.filter(|(term, _)| *term == self.meta.term);
                 let now = self.queue.now() / MS;

@@ -85,6 +85,24 @@ fn snapshots_stay_consistent_under_faults() {
     }
 }
 
+/// A chunk is inherited only once, so the runs are many and short. Every fourth also encodes the volume.
+#[test]
+fn clones_stay_linearizable_while_inherited_chunks_are_replaced() {
+    let mut replacements = 0;
+    for seed in 1..=24 {
+        let plan = Plan { seed, simulated: Duration::from_secs(15), mutant: None };
+        let codes = seed % 4 == 0;
+        let mut world = if codes { World::with_coding } else { World::new }(seed, None, false);
+        world.start_as_clone();
+        let flags = if codes { "--clone --erasure" } else { "--clone" };
+        let outcome = run_world(&mut world, plan.simulated);
+        let tally = outcome.unwrap_or_else(|e| panic!("{e}\nagain: {} {flags}", plan.command()));
+        assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+        replacements += world.clone_replacements();
+    }
+    assert!(replacements >= 24, "only {replacements} requests replaced inherited chunks");
+}
+
 /// Consecutive seeds use 2+2, 3+2 and 4+2.
 fn must_pass_with_coding(
     seeds: std::ops::Range<u64>,

@@ -5,12 +5,12 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::{ids::VolumeId, rpc};
+use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId, rpc};
 use tokio::{sync::watch, time::sleep};
 
 use super::{Node, group::Group as _, live::View};
 use crate::{
-    schedule::snapshot::{Cuts, Progress, deadline},
+    schedule::snapshot::{Cuts, Progress, hold_ms},
     service::failure::Failure,
     state::{
         State,
@@ -21,24 +21,43 @@ use crate::{
     },
 };
 
-/// The longest hold of each attempt at a cut. A hold normally ends much sooner, when the cut is committed.
-const HOLDS_MS: [u32; 3] = [1_000, 2_000, 4_000];
+/// Cuts that may be late before a request fails.
+const ATTEMPTS_MAX: u32 = 3;
 /// Limit on proposals for one request, including those that lose the race against another cut.
 const PROPOSALS_MAX: usize = 64;
-/// How long an attempt waits for failovers and for other cuts of the same volumes.
+/// How long an attempt waits for failovers.
 const READY_TIMEOUT: Duration = Duration::from_secs(7);
+/// Interval between checks of a cut's deadline while no report arrives.
+const DEADLINE_CHECK: Duration = Duration::from_millis(50);
 const TICK: Duration = Duration::from_millis(250);
+
+/// The outcome of a request, once it is known.
+type Decided = Option<Result<u64, Rejected>>;
 
 /// Leader-local snapshot state.
 #[derive(Default)]
 pub(crate) struct Snapshotter {
     cuts: Mutex<Cuts>,
     reported: watch::Sender<()>,
+    /// The requests in progress, by idempotency key. An entry whose sender is gone is stale.
+    requests: Mutex<BTreeMap<u64, watch::Receiver<Decided>>>,
 }
 
 impl Snapshotter {
     fn cuts(&self) -> MutexGuard<'_, Cuts> {
         self.cuts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Registers a request, or returns the channel of the copy that is already in progress.
+    fn claim(&self, request: u64) -> Result<watch::Sender<Decided>, watch::Receiver<Decided>> {
+        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        requests.retain(|_, outcome| outcome.has_changed().is_ok());
+        if let Some(outcome) = requests.get(&request).filter(|_| request != 0) {
+            return Err(outcome.clone());
+        }
+        let (sender, outcome) = watch::channel(None);
+        requests.insert(request, outcome);
+        Ok(sender)
     }
 
     pub(crate) fn report(&self, state: &State, reports: &[rpc::SnapshotReport]) {
@@ -57,43 +76,80 @@ fn created_by(state: &State, args: &Begin) -> Option<u64> {
     (is_ours && !state.snapshots.cuts.contains(&key.id)).then_some(key.id)
 }
 
-/// Whether a cut can begin and has a chance to finish. A cut would hold writes in vain during a failover.
-fn is_ready_for_cut(state: &State, volume: VolumeId) -> bool {
-    state.snapshots.cut_of(volume).is_none()
-        && state.segments_of(volume, 0).all(|record| record.is_served() || record.active.is_none())
+/// Whether a cut has a chance to finish. It would hold writes in vain during a failover.
+fn is_served(state: &State, volume: VolumeId) -> bool {
+    state.segments_of(volume, 0).all(|record| record.is_served() || record.active.is_none())
 }
 
 /// Creates a snapshot and returns its id. `args.hold_ms` is ignored.
+///
+/// A client repeats its request while a slow cut is in progress. Those copies share the outcome of the first.
 pub(crate) async fn create(node: &Node, args: Begin) -> Result<u64, Failure> {
+    let decided = loop {
+        match node.snapshotter.claim(args.request) {
+            Ok(decided) => break decided,
+            Err(mut first) => {
+                let outcome = first.wait_for(Option::is_some).await.map(|found| found.clone());
+                if let Ok(Some(outcome)) = outcome {
+                    return Ok(outcome?);
+                }
+            }
+        }
+    };
+    let result = drive(node, &args).await;
+    match &result {
+        Ok(id) => drop(decided.send_replace(Some(Ok(*id)))),
+        Err(Failure::Rejected(rejected)) => drop(decided.send_replace(Some(Err(rejected.clone())))),
+        Err(_) => {}
+    }
+    result
+}
+
+async fn drive(node: &Node, args: &Begin) -> Result<u64, Failure> {
     let (mut late, mut failed) = (None, 0);
     for _ in 0..PROPOSALS_MAX {
-        let Some(&hold_ms) = HOLDS_MS.get(failed) else { break };
+        if failed >= ATTEMPTS_MAX {
+            break;
+        }
         node.linearized().await?;
+        let mut is_queued = false;
         let ready = |view: &View| {
-            if let Some(id) = created_by(&view.state, &args) {
+            let state = &view.state;
+            if let Some(id) = created_by(state, args) {
                 return Some(Ok(Some(id)));
             }
-            match check_begin(&view.state, &args) {
-                Ok(volumes) => {
-                    volumes.iter().all(|v| is_ready_for_cut(&view.state, v.id)).then_some(Ok(None))
-                }
-                Err(rejected) => Some(Err(rejected)),
-            }
+            let volumes = match check_begin(state, args) {
+                Ok(volumes) => volumes,
+                Err(rejected) => return Some(Err(rejected)),
+            };
+            let are_served = volumes.iter().all(|volume| is_served(state, volume.id));
+            is_queued =
+                are_served && volumes.iter().any(|v| state.snapshots.cut_of(v.id).is_some());
+            (are_served && !is_queued).then_some(Ok(None))
         };
         match node.wait_until(READY_TIMEOUT, "active primaries", ready).await {
             Ok(Ok(Some(id))) => return Ok(id),
             Ok(Ok(None)) => {}
             Ok(Err(rejected)) => return Err(rejected.into()),
+            // Another cut of these volumes either progresses or is aborted.
+            Err(Failure::Waiting { .. }) if is_queued => continue,
             Err(Failure::Waiting { .. }) => break,
             Err(failure) => return Err(failure),
         }
-        match attempt(node, Begin { hold_ms, ..args.clone() }).await {
+        let prepares = node.live.read().state.feature_level() >= SEGMENT_PLANNING;
+        let ended = if prepares {
+            prepared_cut(node, args, &mut failed).await
+        } else {
+            unprepared_cut(node, args, &mut failed).await
+        };
+        match ended {
             Ok((id, Progress::Consistent)) => return Ok(id),
             Ok((_, Progress::NoSpace(segment))) => {
                 return Err(Rejected::NoSpaceForSnapshot { segment }.into());
             }
-            Ok((_, Progress::Late(segment))) => (late, failed) = (segment, failed + 1),
-            Ok((_, Progress::Awaits(_))) | Err(Failure::Rejected(Rejected::NotReady)) => {}
+            Ok((_, Progress::Late(segment))) => late = segment,
+            Ok((_, Progress::Awaits(_) | Progress::Prepared))
+            | Err(Failure::Rejected(Rejected::NotReady)) => {}
             Err(failure) => return Err(failure),
         }
     }
@@ -105,27 +161,81 @@ pub(crate) async fn create(node: &Node, args: Begin) -> Result<u64, Failure> {
     Err(Rejected::conflict(message).into())
 }
 
-async fn attempt(node: &Node, args: Begin) -> Result<(u64, Progress), Failure> {
+fn hold_for(node: &Node, args: &Begin, failed: u32) -> u32 {
+    let state = &node.live.read().state;
+    let volumes = args.volumes.iter().filter_map(|name| state.volume_named(name));
+    hold_ms(volumes.map(|volume| state.segments_of(volume.id, 0).count()).sum(), failed)
+}
+
+/// One attempt below feature level 2, where the primaries write their version tables while they hold writes.
+async fn unprepared_cut(
+    node: &Node,
+    args: &Begin,
+    failed: &mut u32,
+) -> Result<(u64, Progress), Failure> {
+    let hold_ms = hold_for(node, args, *failed);
+    let (id, progress) = run_phase(node, Op::Begin(Begin { hold_ms, ..args.clone() })).await?;
+    *failed += u32::from(matches!(progress, Progress::Late(_)));
+    end(node, id, progress).await
+}
+
+/// Prepares a cut and holds writes for it, and restarts it after a hold that was too short.
+async fn prepared_cut(
+    node: &Node,
+    args: &Begin,
+    failed: &mut u32,
+) -> Result<(u64, Progress), Failure> {
+    let mut prepare = Op::Prepare(args.clone());
+    loop {
+        let (id, progress) = run_phase(node, prepare).await?;
+        if progress != Progress::Prepared {
+            // A stalled segment has already had the time for a failover.
+            *failed = if progress == Progress::Late(None) { *failed + 1 } else { ATTEMPTS_MAX };
+            return end(node, id, progress).await;
+        }
+        let hold = Op::Hold { id, hold_ms: hold_for(node, args, *failed) };
+        let progress = match run_phase(node, hold).await {
+            Ok((_, progress)) => progress,
+            Err(refusal @ Failure::Rejected(_)) => {
+                node.propose(Command::Snapshot(Op::Abort { id })).await?;
+                return Err(refusal);
+            }
+            Err(failure) => return Err(failure),
+        };
+        let is_late = matches!(progress, Progress::Late(_));
+        *failed += u32::from(is_late);
+        if !is_late || *failed >= ATTEMPTS_MAX {
+            return end(node, id, progress).await;
+        }
+        prepare = Op::Restart { id };
+    }
+}
+
+/// Proposes a phase of a cut, and waits until the primaries have completed it or it has failed.
+async fn run_phase(node: &Node, op: Op) -> Result<(u64, Progress), Failure> {
     let mut reported = node.snapshotter.reported.subscribe();
-    let (proposed, hold_ms) = (node.now(), args.hold_ms);
-    let applied = node.propose(Command::Snapshot(Op::Begin(args))).await?;
+    let proposed = node.now();
+    let applied = node.propose(Command::Snapshot(op)).await?;
     let Applied::Id(id) = applied else { return Err(Failure::Unexpected { applied }) };
-    let progress = loop {
+    loop {
         let progress = {
             let view = node.live.read();
-            let cuts = node.snapshotter.cuts();
+            let mut cuts = node.snapshotter.cuts();
+            cuts.observe(&view.state, id, node.now());
             cuts.progress(&view.state, id, proposed, node.now())
         };
         if !matches!(progress, Progress::Awaits(_)) {
-            break progress;
+            return Ok((id, progress));
         }
-        let left = deadline(proposed, hold_ms).saturating_sub(node.now());
         tokio::select! {
             _ = reported.changed() => {}
-            () = sleep(Duration::from_millis(left)) => {}
+            () = sleep(DEADLINE_CHECK) => {}
             () = node.closing.cancelled() => return Err(Failure::Stopping),
         }
-    };
+    }
+}
+
+async fn end(node: &Node, id: u64, progress: Progress) -> Result<(u64, Progress), Failure> {
     let op = if progress == Progress::Consistent { Op::Finish { id } } else { Op::Abort { id } };
     node.propose(Command::Snapshot(op)).await?;
     Ok((id, progress))

@@ -19,15 +19,23 @@ use crate::{
 
 /// Time after its hold at which a cut that nobody finishes is aborted.
 const ORPHAN_GRACE: Millis = 1_000;
+/// A preparation fails when no further segment has reported for this long, which allows for a failover.
+const STALL: Millis = 7_000;
+/// The longest hold of a first attempt is this, plus 1 ms per segment.
+const HOLD_MS_MIN: u32 = 1_000;
+/// Limit on any hold, well below the clients' default I/O timeout.
+const HOLD_MS_MAX: u32 = 16_000;
 
 /// The state of a cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     /// Every marker was committed while all primaries were still holding writes.
     Consistent,
+    /// Every segment has prepared the cut, so the hold can begin.
+    Prepared,
     /// This segment has not reported yet.
     Awaits(SegmentId),
-    /// A hold may have expired before this segment reported, or the cut was aborted.
+    /// A hold may have expired before this segment reported, the preparation stalled, or the cut was aborted.
     Late(Option<SegmentId>),
     /// This segment has no space for its version table.
     NoSpace(SegmentId),
@@ -35,10 +43,13 @@ pub(crate) enum Progress {
 
 #[derive(Debug, Default)]
 struct Reports {
+    prepared: BTreeSet<SegmentId>,
     marked: BTreeSet<SegmentId>,
     no_space: Option<SegmentId>,
-    /// When [`Cuts::orphans`] first saw the cut.
-    seen: Option<Millis>,
+    /// The size of `prepared`, and when [`Cuts::observe`] first saw it. `None` if this node does not drive the cut.
+    advanced: Option<(usize, Millis)>,
+    /// The cut's hold time, and when [`Cuts::orphans`] first saw it.
+    seen: Option<(u32, Millis)>,
 }
 
 /// Reports received for the cuts in progress. A new leader starts empty, and aborts its predecessor's cuts.
@@ -47,8 +58,20 @@ pub(crate) struct Cuts(BTreeMap<u64, Reports>);
 
 /// The time by which every primary must report its snapshot marker. Each holds writes for `hold_ms`, starting
 /// after `proposed`, so all still hold them at this deadline even if their clocks run 10 % fast.
-pub(crate) fn deadline(proposed: Millis, hold_ms: u32) -> Millis {
+fn deadline(proposed: Millis, hold_ms: u32) -> Millis {
     proposed + u64::from(hold_ms) * 9 / 10
+}
+
+/// The longest hold for the cut of `segments` segments, after `failed` attempts. A hold normally ends much sooner.
+pub(crate) fn hold_ms(segments: usize, failed: u32) -> u32 {
+    let first = HOLD_MS_MIN + segments.min(HOLD_MS_MAX as usize) as u32;
+    (first << failed).min(HOLD_MS_MAX)
+}
+
+/// Stores `value` in `slot`, and returns the time since which the slot has had that value.
+fn unchanged_since<T: Copy + Eq>(slot: &mut Option<(T, Millis)>, value: T, now: Millis) -> Millis {
+    slot.take_if(|(known, _)| *known != value);
+    slot.get_or_insert((value, now)).1
 }
 
 impl Cuts {
@@ -60,12 +83,22 @@ impl Cuts {
         let reports = self.0.entry(report.cut).or_default();
         if report.no_space {
             reports.no_space = Some(segment);
+        } else if report.prepared {
+            reports.prepared.insert(segment);
         } else {
             reports.marked.insert(segment);
         }
     }
 
-    /// Judges the cut `id`, whose `Begin` this node proposed no earlier than `proposed` (INV-SNAP).
+    /// Notes that this node drives the cut `id`, and whether its preparation has advanced.
+    pub(crate) fn observe(&mut self, state: &State, id: u64, now: Millis) {
+        if state.snapshots.cuts.contains(&id) {
+            let reports = self.0.entry(id).or_default();
+            unchanged_since(&mut reports.advanced, reports.prepared.len(), now);
+        }
+    }
+
+    /// Judges the cut `id`, whose hold, if any, this node proposed no earlier than `proposed` (INV-SNAP).
     pub(crate) fn progress(
         &self,
         state: &State,
@@ -74,8 +107,9 @@ impl Cuts {
         now: Millis,
     ) -> Progress {
         let Some(cut) = state.snapshots.cuts.get(&id) else { return Progress::Late(None) };
-        let reports = self.0.get(&id);
-        if let Some(segment) = reports.and_then(|reports| reports.no_space) {
+        let none = Reports::default();
+        let reports = self.0.get(&id).unwrap_or(&none);
+        if let Some(segment) = reports.no_space {
             return Progress::NoSpace(segment);
         }
         let mut segments = cut.volumes.iter().flat_map(|&volume| {
@@ -83,7 +117,15 @@ impl Cuts {
             let indices = row.into_iter().flat_map(|row| row.segments.iter());
             indices.map(move |index| SegmentId { volume, index })
         });
-        let missing = segments.find(|s| !reports.is_some_and(|reports| reports.marked.contains(s)));
+        if cut.hold_ms == 0 {
+            let advanced = reports.advanced.map_or(now, |(_, at)| at);
+            return match segments.find(|segment| !reports.prepared.contains(segment)) {
+                None => Progress::Prepared,
+                missing if now >= advanced + STALL => Progress::Late(missing),
+                Some(segment) => Progress::Awaits(segment),
+            };
+        }
+        let missing = segments.find(|segment| !reports.marked.contains(segment));
         if now >= deadline(proposed, cut.hold_ms) {
             return Progress::Late(missing);
         }
@@ -94,8 +136,13 @@ impl Cuts {
     pub(crate) fn orphans(&mut self, state: &State, now: Millis) -> Vec<Command> {
         self.0.retain(|id, _| state.snapshots.cuts.contains(id));
         let overdue = state.snapshots.cuts.iter().filter(|&(&id, cut)| {
-            let seen = *self.0.entry(id).or_default().seen.get_or_insert(now);
-            now >= seen + u64::from(cut.hold_ms) + ORPHAN_GRACE
+            let reports = self.0.entry(id).or_default();
+            let seen = unchanged_since(&mut reports.seen, cut.hold_ms, now);
+            let end = match reports.advanced {
+                Some((_, advanced)) if cut.hold_ms == 0 => advanced + STALL,
+                Some(_) | None => seen + u64::from(cut.hold_ms),
+            };
+            now >= end + ORPHAN_GRACE
         });
         overdue.map(|(&id, _)| Command::Snapshot(Op::Abort { id })).collect()
     }

@@ -17,6 +17,13 @@ impl Command {
         Self(Entry::Snapshot(Op::Begin(begin)))
     }
 
+    /// Begins a cut that is prepared before writes are held.
+    pub fn prepare_snapshot(volume: &str, name: String) -> Self {
+        let volumes = vec![volume.to_owned()];
+        let begin = Begin { volumes, name, hold_ms: 0, scheduled: false, request: 0 };
+        Self(Entry::Snapshot(Op::Prepare(begin)))
+    }
+
     /// Deletes a snapshot.
     pub fn delete_snapshot(volume: &str, name: String) -> Self {
         let (volume, actor) = (volume.to_owned(), "operator".to_owned());
@@ -41,8 +48,24 @@ impl SimMeta {
     /// Builds the command that ends the cut proposed at `proposed`, or returns `None` while it must continue.
     pub fn end_cut(&self, id: u64, proposed: Millis, now: Millis) -> Option<Command> {
         let op = match self.cuts.progress(&self.state, id, proposed, now) {
-            Progress::Awaits(_) => return None,
+            Progress::Awaits(_) | Progress::Prepared => return None,
             Progress::Consistent => Op::Finish { id },
+            Progress::Late(_) | Progress::NoSpace(_) => Op::Abort { id },
+        };
+        Some(Command(Entry::Snapshot(op)))
+    }
+
+    /// Whether the cut `id` is being prepared.
+    pub fn is_preparing(&self, id: u64) -> bool {
+        self.state.snapshots.cuts.get(&id).is_some_and(|cut| cut.hold_ms == 0)
+    }
+
+    /// Builds the command that ends the preparation of a cut, or returns `None` while it must continue.
+    pub fn end_preparation(&mut self, id: u64, hold_ms: u32, now: Millis) -> Option<Command> {
+        self.cuts.observe(&self.state, id, now);
+        let op = match self.cuts.progress(&self.state, id, now, now) {
+            Progress::Awaits(_) | Progress::Consistent => return None,
+            Progress::Prepared => Op::Hold { id, hold_ms },
             Progress::Late(_) | Progress::NoSpace(_) => Op::Abort { id },
         };
         Some(Command(Entry::Snapshot(op)))

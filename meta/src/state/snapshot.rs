@@ -128,6 +128,7 @@ pub(crate) struct Schedule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CutRow {
     pub(crate) volumes: BTreeSet<VolumeId>,
+    /// 0 while the cut is being prepared.
     pub(crate) hold_ms: u32,
 }
 
@@ -135,7 +136,19 @@ pub(crate) struct CutRow {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Op {
+    /// Starts a cut that holds writes at once. Used below feature level 2.
     Begin(Begin),
+    /// Starts a cut in which the primaries write their version tables while writes continue.
+    Prepare(Begin),
+    /// Holds writes for a prepared cut. The snapshot includes the segments that are placed now.
+    Hold {
+        id: u64,
+        hold_ms: u32,
+    },
+    /// Aborts a cut and prepares another for the same snapshot, in one step, so that no version table is dropped.
+    Restart {
+        id: u64,
+    },
     /// Every primary committed its marker while all were holding writes.
     Finish {
         id: u64,
@@ -188,6 +201,9 @@ impl Op {
             | Self::FinishFlatten { .. }
             | Self::SetSchedule { .. }
             | Self::Reconcile(_) => feature_level::DATA_SERVICES,
+            Self::Prepare(_) | Self::Hold { .. } | Self::Restart { .. } => {
+                feature_level::SEGMENT_PLANNING
+            }
         }
     }
 }

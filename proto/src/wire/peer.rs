@@ -390,7 +390,7 @@ pub enum Action<P> {
     },
     /// Gives a clone its own copy of a chunk, unless it already has one.
     CopyUp {
-        /// The entire chunk.
+        /// The entire chunk or, if the parent has a hole there, any part of it.
         extent: Extent,
         /// The chunk's contents in the parent snapshot.
         data: P,

@@ -81,6 +81,20 @@ fn check_data(cluster: &Cluster) {
     });
 }
 
+/// Takes a snapshot and discards a clone of it, which each feature level does in its own way.
+fn check_new_clone(cluster: &Cluster, name: &str) {
+    ok(cluster, &format!("snapshot create clone@{name}"));
+    ok(cluster, &format!("snapshot clone clone@{name} {name}"));
+    cluster.block_on(async {
+        let volume = cluster.control().volume(name).open(Open::exclusive()).await.unwrap();
+        volume.discard(MIB as u64..4 * MIB as u64).await.unwrap();
+        volume.close().await.unwrap();
+    });
+    assert_holds(cluster, name, &written(stored("clone"), &[(0, MIB..4 * MIB)]));
+    ok(cluster, &format!("volume flatten {name}"));
+    ok(cluster, &format!("snapshot delete clone@{name} --confirm clone"));
+}
+
 /// Restores both backups, to volumes whose names start with `prefix`.
 fn check_backups(cluster: &Cluster, prefix: &str) {
     let repo = format!("--repo {}", cluster.folder().join("backups").display());
@@ -143,6 +157,7 @@ fn level_1_cluster_keeps_its_data_and_features_across_finalize() {
     check_program(&cluster, "b");
     check_data(&cluster);
     check_backups(&cluster, "before");
+    check_new_clone(&cluster, "level-1");
     check_running_migration(&cluster);
     assert_eq!(
         column(&cluster, "migration list", "reason"),
@@ -173,6 +188,7 @@ fn level_1_cluster_keeps_its_data_and_features_across_finalize() {
     check_program(&cluster, "c");
     check_data(&cluster);
     check_backups(&cluster, "after");
+    check_new_clone(&cluster, "level-2");
     // Last, because reading it would change the hourly mean of a fixture that was written in this hour.
     assert_holds(&cluster, "planned", &stored("planned"));
 }

@@ -37,7 +37,10 @@ const CLONES_NAMED: usize = 10;
 
 pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     match op {
-        Op::Begin(args) => begin(step, args),
+        Op::Begin(args) => begin(step, args, args.hold_ms),
+        Op::Prepare(args) => begin(step, args, 0),
+        Op::Hold { id, hold_ms } => hold(step, *id, *hold_ms),
+        Op::Restart { id } => restart(step, *id),
         Op::Finish { id } => finish(step, *id),
         Op::Abort { id } => Ok(abort(step, *id)),
         Op::Delete { volume, name, actor } => delete(step, volume, name, actor),
@@ -106,38 +109,82 @@ pub(crate) fn check_begin(state: &State, args: &Begin) -> Result<Vec<VolumeRow>,
     names.into_iter().map(check).collect()
 }
 
-fn begin(step: &mut Step<'_>, args: &Begin) -> Outcome {
+fn begin(step: &mut Step<'_>, args: &Begin, hold_ms: u32) -> Outcome {
     let volumes = check_begin(step.state, args)?;
     if volumes.iter().any(|volume| step.state.snapshots.cut_of(volume.id).is_some()) {
         return Err(Rejected::NotReady);
     }
-    let (id, hold_ms) = (step.revision.0, args.hold_ms);
+    let row = SnapshotRow {
+        name: args.name.clone(),
+        size_bytes: 0,
+        created_ms: 0,
+        segments: Ranges::default(),
+        expected: 0,
+        scheduled: args.scheduled,
+        request: args.request,
+    };
+    Ok(put_cut(step, step.revision.0, &volumes, &row, hold_ms))
+}
+
+/// The volumes of a cut in progress, and the row of one of them.
+fn open_cut(state: &State, id: u64) -> Result<(Vec<VolumeRow>, SnapshotRow), Rejected> {
+    let cut = state.snapshots.cuts.get(&id).ok_or(Rejected::NotReady)?;
+    let volumes = cut.volumes.iter().map(|volume| state.volumes.get(volume).cloned());
+    let row = cut
+        .volumes
+        .first()
+        .and_then(|&volume| state.snapshots.rows.get(&SnapshotKey { volume, id }));
+    volumes.collect::<Option<_>>().zip(row.cloned()).ok_or(Rejected::NotReady)
+}
+
+fn hold(step: &mut Step<'_>, id: u64, hold_ms: u32) -> Outcome {
+    let (volumes, row) = open_cut(step.state, id)?;
+    if hold_ms == 0 || step.state.snapshots.cuts.get(&id).is_some_and(|cut| cut.hold_ms > 0) {
+        return Err(Rejected::NotReady);
+    }
+    // A rollback may have begun during the preparation.
     for volume in &volumes {
+        access::check_not_rolling_back(step.state, volume)?;
+    }
+    Ok(put_cut(step, id, &volumes, &row, hold_ms))
+}
+
+fn restart(step: &mut Step<'_>, id: u64) -> Outcome {
+    let (volumes, row) = open_cut(step.state, id)?;
+    abort(step, id);
+    Ok(put_cut(step, step.revision.0, &volumes, &row, 0))
+}
+
+/// Records the cut `id` of the volumes as they are now. `like` gives the snapshot's name and requester.
+fn put_cut(
+    step: &mut Step<'_>,
+    id: u64,
+    volumes: &[VolumeRow],
+    like: &SnapshotRow,
+    hold_ms: u32,
+) -> Applied {
+    for volume in volumes {
         let placed = step.state.segments_of(volume.id, 0).map(|record| record.segment.index);
         let segments = Ranges::of(placed);
         let expected = segments.iter().count() as u32;
-        let row = SnapshotRow {
-            name: args.name.clone(),
-            size_bytes: volume.size_bytes,
-            created_ms: step.now_ms,
-            segments,
-            expected,
-            scheduled: args.scheduled,
-            request: args.request,
-            temporary: args.temporary,
-        };
+        let (size_bytes, created_ms) = (volume.size_bytes, step.now_ms);
+        let row = SnapshotRow { size_bytes, created_ms, segments, expected, ..like.clone() };
         step.state.snapshots.rows.insert(SnapshotKey { volume: volume.id, id }, row);
+        let cut = Cut { id, segments: expected, hold_ms };
         edit_segments(step, volume.id, |_, set| {
-            set.live.push(id);
-            set.cut = Some(Cut { id, segments: expected, hold_ms });
+            set.live.extend((!cut.is_preparing()).then_some(id));
+            set.cut = Some(cut);
         });
     }
     let volumes = volumes.iter().map(|volume| volume.id).collect();
     step.state.snapshots.cuts.insert(id, CutRow { volumes, hold_ms });
-    Ok(Applied::Id(id))
+    Applied::Id(id)
 }
 
 fn finish(step: &mut Step<'_>, id: u64) -> Outcome {
+    if step.state.snapshots.cuts.get(&id).is_some_and(|cut| cut.hold_ms == 0) {
+        return Err(Rejected::NotReady);
+    }
     let cut = step.state.snapshots.cuts.remove(&id).ok_or(Rejected::NotReady)?;
     for volume in cut.volumes {
         edit_segments(step, volume, |_, set| set.cut = None);
@@ -161,7 +208,8 @@ fn abort(step: &mut Step<'_>, id: u64) -> Applied {
 fn remove(step: &mut Step<'_>, key: SnapshotKey) {
     step.state.snapshots.rows.remove(&key);
     edit_segments(step, key.volume, |_, set| {
-        set.cut.take_if(|cut| cut.id == key.id);
+        let prepared = set.cut.take_if(|cut| cut.id == key.id).filter(|cut| cut.is_preparing());
+        set.deleted.extend(prepared.map(|cut| cut.id));
         set.deleted.extend(set.live.extract_if(.., |id| *id == key.id));
     });
 }

@@ -123,6 +123,63 @@ fn a_cut_is_consistent_only_if_every_marker_is_reported_within_the_hold() {
     assert!(world.record(0).snapshots.is_empty());
 }
 
+fn prepare_op(name: &str) -> Op {
+    let Op::Begin(args) = begin_op(name) else { unreachable!() };
+    Op::Prepare(args)
+}
+
+#[test]
+fn a_preparation_lasts_while_it_advances_and_the_hold_includes_new_segments() {
+    let (mut world, mut cuts) = (World::with_segments(2), Cuts::default());
+    world.snapshot_op(prepare_op("s")).unwrap();
+    let id = world.revision;
+    assert!(world.record(0).snapshots.live.is_empty());
+    assert_eq!(world.snapshot_op(Op::Finish { id }), Err(Rejected::NotReady));
+    let prepared = |index| rpc::SnapshotReport {
+        volume: 1,
+        index,
+        cut: id,
+        prepared: true,
+        ..Default::default()
+    };
+    cuts.observe(&world.state, id, 0);
+    assert_eq!(cuts.orphans(&world.state, 0), []);
+    assert_eq!(cuts.progress(&world.state, id, 0, 7_000), Progress::Late(Some(segment(0))));
+    cuts.report(&world.state, &prepared(0));
+    cuts.observe(&world.state, id, 6_000);
+    assert_eq!(cuts.progress(&world.state, id, 0, 12_000), Progress::Awaits(segment(1)));
+    assert_eq!(cuts.orphans(&world.state, 12_000), []);
+    let mut successor = Cuts::default();
+    assert_eq!([0, 1_000].map(|now| successor.orphans(&world.state, now).len()), [0, 1]);
+    cuts.report(&world.state, &prepared(1));
+    assert_eq!(cuts.progress(&world.state, id, 0, 12_000), Progress::Prepared);
+
+    world.place_active(5);
+    world.snapshot_op(Op::Hold { id, hold_ms: 1_000 }).unwrap();
+    assert_eq!(world.snapshot_op(Op::Hold { id, hold_ms: 2_000 }), Err(Rejected::NotReady));
+    assert_eq!(world.record(5).snapshots.live, [id]);
+    assert_eq!(world.record(0).snapshots.cut, Some(Cut { id, segments: 3, hold_ms: 1_000 }));
+    assert_eq!(cuts.progress(&world.state, id, 12_000, 12_000), Progress::Awaits(segment(0)));
+    assert_eq!(cuts.orphans(&world.state, 12_000), [], "the hold has a deadline of its own");
+
+    world.snapshot_op(Op::Restart { id }).unwrap();
+    let again = world.revision;
+    assert_eq!(world.state.snapshot_named("v", "s").unwrap().0.id, again);
+    world.snapshot_op(Op::Abort { id: again }).unwrap();
+    let freed = SnapshotSet { deleted: vec![id, again], ..SnapshotSet::default() };
+    assert_eq!(world.record(0).snapshots, freed);
+}
+
+#[test]
+fn a_rollback_that_begins_during_the_preparation_prevents_the_hold() {
+    let mut world = World::with_segments(0);
+    world.take("s");
+    world.snapshot_op(prepare_op("t")).unwrap();
+    let id = world.revision;
+    world.snapshot_op(attach_op("v", "s")).unwrap();
+    assert!(world.refusal(Op::Hold { id, hold_ms: 1_000 }).contains("unfinished"));
+}
+
 #[test]
 fn names_are_checked_and_a_volume_named_like_a_snapshot_wins() {
     let mut world = World::with_segments(0);
