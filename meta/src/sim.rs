@@ -246,7 +246,8 @@ impl SimMeta {
 
     /// Runs the planner and returns the commands to propose.
     pub fn plan(&mut self, now: Millis) -> Vec<Command> {
-        let commands = plan(&mut self.planner, &self.state, &mut self.detector, now, self.timeouts);
+        let commands =
+            plan(&mut self.planner, &self.state, &mut self.detector, now, self.timeouts, &|_| None);
         commands.into_iter().chain(self.cuts.orphans(&self.state, now)).map(Command).collect()
     }
 

@@ -140,8 +140,7 @@ impl ControlLoop {
     ) -> Result<(), ServerError> {
         let mut interval = interval(HEARTBEAT);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut known, mut load) =
-            (Peers { feature_level: Some(0), ..Peers::default() }, LoadMeter::default());
+        let (mut known, mut load) = (Peers::default(), LoadMeter::default());
         let mut answered = Instant::now();
         loop {
             let told = leaving.is_cancelled();

@@ -92,13 +92,12 @@ pub(super) fn devices(store: &Store) -> Vec<rpc::Device> {
 }
 
 pub(super) fn device(device: &Device) -> rpc::Device {
-    let (available, capacity) = device.room();
     let bytes = |slots: u32| u64::from(slots) * CHUNK_BYTES;
     rpc::Device {
         name: device.name().to_owned(),
         tier: tier(device.tier()).into(),
-        capacity_bytes: bytes(capacity),
-        used_bytes: bytes(capacity - available),
+        capacity_bytes: bytes(device.room().1),
+        used_bytes: bytes(device.used_slots()),
         failed: device.has_failed(),
     }
 }

@@ -1,34 +1,35 @@
 //! Free-space accounting in chunks. Destaging must never run out of slots, so writes to new chunks are
-//! throttled and then refused before the devices fill.
+//! throttled and then refused before the devices fill. All shards apply the same thresholds to the same pool, so
+//! they stop taking new chunks together.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeSet;
 
-use tidewater_proto::{ids::ReplicaId, peer::Room};
+use tidewater_proto::{
+    geometry::{CHUNK_BYTES, PAYLOAD_BYTES_MAX},
+    ids::ReplicaId,
+    peer::Room,
+};
 
-use crate::store::spare_chunks;
+use crate::store::{Budget, pool::Account, spare_chunks};
 
 /// About `1 / KEPT_SHARE` of the capacity is reserved for in-flight writes, on top of the destage reserve.
 const KEPT_SHARE: u64 = 32;
 /// Maximum new chunks in flight per replica while space is limited.
 const WINDOW_MAX: u64 = 16;
-
-/// A measurement of the store's capacity.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Capacity {
-    /// Chunks that can still be stored.
-    pub(super) free: u64,
-    /// The shard's total capacity in chunks.
-    pub(super) share: u64,
-    /// Number of replicas on the shard.
-    pub(super) copies: u64,
-    /// Chunks per segment.
-    pub(super) segment_chunks: u64,
-}
+/// Most chunks that one entry writes. Every shard may admit an entry at the same instant, against the same free space.
+const ENTRY_CHUNKS_MAX: u64 = PAYLOAD_BYTES_MAX / CHUNK_BYTES + 1;
+/// While space is limited, new chunks are destaged early once they amount to this fraction of the capacity and to
+/// [`UNSTORED_MIN`].
+const UNSTORED_SHARE: u64 = 64;
+const UNSTORED_MIN: u64 = 64;
 
 /// Free space at the last measurement, and the chunks claimed against it.
 #[derive(Debug, Default)]
 pub(super) struct Space {
+    account: Account,
+    /// Whether the other shards' claims count against `free`.
+    is_shared: bool,
     free: u64,
     claimed: BTreeSet<(ReplicaId, u32)>,
     /// Chunks reserved for destaging.
@@ -41,22 +42,35 @@ pub(super) struct Space {
 }
 
 impl Space {
+    pub(super) fn new(account: Account) -> Self {
+        Self { account, ..Self::default() }
+    }
+
     /// Resets the accounting from a measurement and the chunks that uncommitted entries will allocate.
-    pub(super) fn look(&mut self, look: Capacity, claimed: BTreeSet<(ReplicaId, u32)>) {
-        let kept = look.share / KEPT_SHARE;
-        let copies = look.copies.max(1);
-        let window = (kept / copies).clamp(1, WINDOW_MAX).min(look.segment_chunks);
-        self.free = look.free;
+    pub(super) fn look(
+        &mut self,
+        budget: Budget,
+        segment_chunks: u64,
+        claimed: BTreeSet<(ReplicaId, u32)>,
+    ) {
+        let Budget { capacity, shards, .. } = budget;
+        let kept = capacity / KEPT_SHARE;
+        let copies = budget.replicas.max(1);
+        let window = (kept / copies).clamp(1, WINDOW_MAX).min(segment_chunks);
+        self.is_shared = shards > 1;
+        self.free = budget.free;
         self.claimed = claimed;
-        self.slack = spare_chunks(look.share);
+        self.slack = shards * spare_chunks(capacity / shards) + (shards - 1) * ENTRY_CHUNKS_MAX;
         self.low = self.slack + copies * window;
-        self.plenty = self.low + copies * look.segment_chunks;
+        self.plenty = self.low + copies * segment_chunks;
         self.window = window as u32;
     }
 
     /// Reserves space for an unallocated chunk that is about to be written.
     pub(super) fn claim(&mut self, replica: ReplicaId, chunk: u32) {
-        self.claimed.insert((replica, chunk));
+        if self.claimed.insert((replica, chunk)) {
+            self.account.charge();
+        }
     }
 
     /// Whether space is already reserved for the chunk.
@@ -65,7 +79,8 @@ impl Space {
     }
 
     fn left(&self) -> u64 {
-        self.free.saturating_sub(self.claimed.len() as u64)
+        let others = if self.is_shared { self.account.others().slots } else { 0 };
+        self.free.saturating_sub(self.claimed.len() as u64 + others)
     }
 
     /// Number of new chunks that each replica may have in flight.
@@ -74,6 +89,19 @@ impl Space {
             left if left <= self.low => Room::NONE,
             left if left < self.plenty => Room(self.window),
             _ => Room::ANY,
+        }
+    }
+
+    /// Whether new chunks should get their slots now. Until then the devices report too little use, which misleads
+    /// placement and the forecast of space.
+    pub(super) fn hides_use(&self, budget: Budget) -> bool {
+        match self.room() {
+            Room::ANY => false,
+            Room::NONE => budget.unstored > 0,
+            _ => {
+                budget.unstored
+                    >= (budget.capacity / budget.shards / UNSTORED_SHARE).max(UNSTORED_MIN)
+            }
         }
     }
 
@@ -89,15 +117,19 @@ mod tests {
 
     const COPIES: u64 = 10;
 
-    fn look(free: u64) -> Capacity {
-        Capacity { free, share: 16_384, copies: COPIES, segment_chunks: 1_024 }
+    fn budget(free: u64, capacity: u64, replicas: u64) -> Budget {
+        Budget { capacity, shards: 1, replicas, free, unstored: 0, has_surplus: false }
+    }
+
+    fn look(free: u64) -> Budget {
+        budget(free, 16_384, COPIES)
     }
 
     #[test]
     fn room_shrinks_with_what_is_left_and_comes_back() {
         let mut space = Space::default();
         let mut room = |free| {
-            space.look(look(free), BTreeSet::new());
+            space.look(look(free), 1_024, BTreeSet::new());
             (space.room(), space.is_full())
         };
         assert_eq!(room(16_384), (Room::ANY, false));
@@ -114,11 +146,11 @@ mod tests {
             for copies in [1, 3, 100, 1_000] {
                 let mut space = Space::default();
                 let mut free = share;
-                let at = |free| Capacity { free, share, copies, segment_chunks: 1_024 };
-                space.look(at(free), BTreeSet::new());
+                let at = |free| budget(free, share, copies);
+                space.look(at(free), 1_024, BTreeSet::new());
                 while space.room() != Room::NONE {
                     free -= 1;
-                    space.look(at(free), BTreeSet::new());
+                    space.look(at(free), 1_024, BTreeSet::new());
                 }
                 let under_way = copies * u64::from(space.window);
                 let fits = free >= under_way + space.slack || free == share;
@@ -130,7 +162,7 @@ mod tests {
     #[test]
     fn a_claim_counts_once_and_at_once() {
         let mut space = Space::default();
-        space.look(look(256 + 160 + 2), BTreeSet::from([(ReplicaId(1), 7)]));
+        space.look(look(256 + 160 + 2), 1_024, BTreeSet::from([(ReplicaId(1), 7)]));
         assert_eq!(space.room(), Room(16));
         space.claim(ReplicaId(1), 7);
         assert_eq!(space.room(), Room(16), "it was claimed before");
@@ -143,8 +175,7 @@ mod tests {
     fn a_device_without_use_takes_its_first_chunks() {
         let mut space = Space::default();
         for share in [8, 64, 128] {
-            let look = Capacity { free: share, share, copies: 2, segment_chunks: 1 };
-            space.look(look, BTreeSet::new());
+            space.look(budget(share, share, 2), 1, BTreeSet::new());
             assert_ne!(space.room(), Room::NONE, "{share}: {space:?}");
         }
     }

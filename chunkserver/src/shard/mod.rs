@@ -420,6 +420,7 @@ impl Shard {
     /// Creates a shard with the replicas recovered from its store. `clock` is the lease clock.
     pub fn new(parts: ShardParts, clock: Box<dyn Clock>, recovered: Vec<Recovered>) -> Self {
         let ticked_at = clock.now();
+        let space = Space::new(parts.store.account());
         let mut shard = Self {
             index: parts.index,
             cluster: parts.cluster,
@@ -456,7 +457,7 @@ impl Shard {
             users: Users::new(Arc::clone(&parts.counters.usage)),
             telemetry: Recorder::default(),
             counters: parts.counters,
-            space: Space::default(),
+            space,
             announced_room: Room::ANY,
             zeroed: false,
             transfers: Transfers::default(),

@@ -10,7 +10,7 @@ use tidewater_proto::{
     record::{CopyReport, Member, SegmentRecord},
 };
 
-use super::{Owned, Shard, ShardCommand, ShardReport, capacity::Capacity};
+use super::{Owned, Shard, ShardCommand, ShardReport};
 use crate::{
     replica::{Event, FreezePoint, Reason, Replica, Restored},
     store::{Freeze, Recovered, Rest},
@@ -325,17 +325,14 @@ impl Shard {
                 claimed.extend(self.unallocated(id, &entry.change).map(|chunk| (id, chunk)));
             }
         }
-        let look = Capacity {
-            free: self.store.free_chunks(),
-            share: self.store.share_chunks(),
-            copies: self.owned.len() as u64,
-            segment_chunks: self.segment_bytes.div_ceil(CHUNK_BYTES),
-        };
-        self.space.look(look, claimed);
+        let budget = self.store.measure(claimed.len() as u64, self.owned.len() as u64);
+        self.space.look(budget, self.segment_bytes.div_ceil(CHUNK_BYTES), claimed);
+        self.store.resume_destaging();
         self.announce_room();
         let short = self.announced_room != Room::ANY;
         let frees = short && (self.zeroed || self.store.has_slots_to_settle());
-        if frees && !self.store.is_destaging() {
+        let is_due = frees || budget.has_surplus || self.space.hides_use(budget);
+        if is_due && !self.store.is_destaging() {
             self.freeze();
         }
         self.transfer_handler().place_chunks();

@@ -30,6 +30,7 @@ use super::{
     executor::Crew,
     journal::Shape,
     placement::HomeTiers,
+    pool::Pool,
 };
 
 /// Default size of a shard's journal, bytes.
@@ -236,6 +237,7 @@ pub struct Store {
     pub(crate) crew: Crew,
     pub(crate) homes: HomeTiers,
     pub(crate) staging: Staging,
+    pub(crate) pool: Pool,
     /// Held for as long as the store is open.
     _lock: Option<File>,
 }
@@ -293,6 +295,7 @@ impl Store {
         let on = (&ground.devices[..], &ground.time);
         let devices = open_devices(&*catalog, &config, on, &marker, &survey.used)?;
         Ok(Arc::new(Self {
+            pool: Pool::new(config.shards),
             config,
             marker,
             catalog,
@@ -320,10 +323,14 @@ impl Store {
         self.device(id).is_some_and(|device| !device.has_failed())
     }
 
-    /// Each shard's equal share of the working devices' capacity, in chunks.
+    /// The working devices' capacity, in chunks.
+    pub(crate) fn capacity_chunks(&self) -> u64 {
+        self.in_service().map(|d| u64::from(d.room().1)).sum()
+    }
+
+    /// The capacity divided by the number of shards.
     pub(crate) fn share_chunks(&self) -> u64 {
-        let all: u64 = self.in_service().map(|d| u64::from(d.room().1)).sum();
-        all / self.config.shards.max(1) as u64
+        self.capacity_chunks() / self.config.shards.max(1) as u64
     }
 
     /// Whether read latency reflects device health: no device is rate-limited or rotational.

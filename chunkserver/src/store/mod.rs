@@ -8,6 +8,7 @@
 //! | `overlay` | applied changes held in memory |
 //! | `destage` | writes the overlay to slots and the catalog; repairs blocks; moves chunks between devices |
 //! | `placement` | chooses devices for new slots and sizes their reserves |
+//! | `pool` | each shard's claim on the devices |
 //! | `read` | verified slot reads and the read cache |
 //! | [`catalog`] | chunk locations, block checksums and replica state |
 //! | [`device`] | chunk-sized slots, their allocation and rate limits |
@@ -29,6 +30,7 @@ mod fields;
 pub mod journal;
 mod overlay;
 mod placement;
+pub(crate) mod pool;
 mod read;
 mod sizing;
 #[cfg(test)]
@@ -44,6 +46,7 @@ pub use directory::{
     CACHE_BYTES, DeviceConfig, Ground, Identity, JOURNAL_BYTES, LimitsConfig, OVERLAY_BYTES,
     OpenError, READ_THREADS, Store, StoreConfig,
 };
+pub(crate) use engine::Budget;
 pub use engine::{
     ChunkImage, Completion, Failure, MOVES_MAX, ReadError, Ready, Recovered, Rest, ShardStore,
     Ticket, chunk_extent,

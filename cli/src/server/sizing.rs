@@ -15,8 +15,8 @@ use crate::{
 const DEFAULT_SHARD: ([u8; 4], u16) = ([127, 0, 0, 1], 7411);
 /// Most shards that are chosen automatically. Every shard connects to every shard of its peers.
 const AUTO_SHARDS_MAX: u64 = 16;
-/// Least device capacity per automatic shard. Each shard gets an equal share of the devices, and a share of only
-/// a few segments would fill up long before the others.
+/// Least device capacity per automatic shard. A segment belongs to one shard, so a shard with only a few
+/// segments would often be idle, and still take a journal and memory.
 const SHARD_CAPACITY_MIN: u64 = 16 << 30;
 /// Automatic shards fill at most 1/N of the data directory's free space with their journals.
 const JOURNAL_SHARE: u64 = 4;

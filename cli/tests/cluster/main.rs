@@ -49,6 +49,7 @@ mod s3;
 mod scale;
 mod scene;
 mod security;
+mod shared_space;
 mod sharing;
 mod shell;
 mod sizing;

@@ -47,8 +47,9 @@ pub(crate) async fn run(node: Arc<Node<impl Group>>) {
         leading = term;
         if leading.is_some() {
             let (now, timeouts) = (node.now(), node.config.timeouts());
+            let sizes = |segment| node.telemetry.stored_bytes(segment);
             let commands =
-                plan(&mut planner, &node.live.read().state, node.detector(), now, timeouts);
+                plan(&mut planner, &node.live.read().state, node.detector(), now, timeouts, &sizes);
             tokio::select! {
                 () = propose(&node, commands) => {}
                 () = node.closing.cancelled() => return,

@@ -106,11 +106,11 @@ impl Rebalancer {
 
         let detector = node.detector().clone();
         let candidates = fleet::candidates(state, &detector, now);
-        let mut drains = rebalance::blocked_drains(state, &candidates);
+        let stored_bytes = |segment| node.telemetry.stored_bytes(segment);
+        let mut drains = rebalance::blocked_drains(state, &candidates, &stored_bytes);
         drains.extend(erasure::status::blocked_drains(state, &candidates));
         node.warnings.set("DRAIN_BLOCKED", drains);
         node.warnings.set("REPLICAS_SHARE_HOST", rebalance::shared_hosts(state));
-        let stored_bytes = |segment| node.telemetry.stored_bytes(segment);
         let blocked = rebalance::filling::blocked(state, &detector, now, &stored_bytes);
         self.wants_space = blocked.len() < space.filling.len();
         node.warnings.set("NODE_FILLING", blocked);

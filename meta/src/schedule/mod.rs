@@ -15,6 +15,7 @@ pub(crate) mod plan;
 pub(crate) mod rebalance;
 pub(crate) mod repair;
 pub(crate) mod retention;
+pub(crate) mod size;
 pub(crate) mod snapshot;
 pub(crate) mod steering;
 #[cfg(test)]

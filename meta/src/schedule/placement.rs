@@ -123,6 +123,11 @@ impl Needs {
         let own_host = hosts.any(|host| Some(host) != first);
         Self { bytes: segment_bytes.min(COPY_BYTES_MIN), own_host }
     }
+
+    /// The requirements for a replica that already holds `bytes`.
+    pub(crate) fn with_room_for(self, bytes: u64) -> Self {
+        Self { bytes: self.bytes.max(bytes), ..self }
+    }
 }
 
 /// The best server for an additional replica, given the locations of the existing replicas in `taken`.

@@ -8,7 +8,7 @@ use crate::{
         detector::{Detector, Millis},
         fleet,
     },
-    schedule::{Planner, Timeouts, World},
+    schedule::{Planner, Timeouts, World, size::Sizes},
     state::{State, apply::batch, command::Command},
 };
 
@@ -20,6 +20,7 @@ pub(crate) fn plan(
     mut detector: impl DerefMut<Target = Detector>,
     now: Millis,
     timeouts: Timeouts,
+    sizes: Sizes<'_>,
 ) -> Vec<Command> {
     detector.tick(now);
     let servers = fleet::liveness(state, &detector, now);
@@ -42,7 +43,7 @@ pub(crate) fn plan(
     let headroom = &detector.headroom().clone();
     drop(detector);
     let (servers, spares, edges) = (&servers, spares.as_slice(), edges.as_slice());
-    let world = World { state, servers, spares, now, timeouts, edges, low: &low, headroom };
+    let world = World { state, servers, spares, now, timeouts, edges, low: &low, headroom, sizes };
     batch::pack(state, planner.plan(&world))
 }
 
@@ -73,7 +74,8 @@ mod tests {
             let slow = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
             let timeouts =
                 Timeouts { dead_after: 1_000, repair_delay: 30_000, activation: 5_000, slow };
-            let plan = plan(&mut Planner::default(), &log.state, &mut detector, 20, timeouts);
+            let plan =
+                plan(&mut Planner::default(), &log.state, &mut detector, 20, timeouts, &|_| None);
             let to_third = |command: &Command| matches!(command, Command::AddLearner(args) if args.source == LearnerSource::Spare(ServerId(3)));
             assert_eq!(plan.iter().any(to_third), wanted, "{update:?}: {plan:?}");
         }

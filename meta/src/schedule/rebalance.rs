@@ -17,6 +17,7 @@ use tidewater_proto::{
 use super::{
     migration::request::{Destination, Request, usable_bytes},
     placement::{Candidate, Needs, pick_one},
+    size::{self, Sizes},
 };
 use crate::{
     health::{
@@ -40,9 +41,6 @@ const IMBALANCE: f64 = 1.2;
 const CHOICES: usize = 16;
 /// Above this fraction of its space, a server receives replicas for their count only from fuller servers.
 const ROOMY: f64 = 0.5;
-
-/// Returns the size of one replica of a segment, if telemetry has reported it.
-type Sizes<'a> = &'a dyn Fn(SegmentId) -> Option<u64>;
 
 /// Which problems a round may fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +128,6 @@ struct Round<'a> {
     goal: Goal,
     /// The cluster has several hosts, so replicas must not share one.
     own_host: bool,
-    segment_bytes: u64,
     stored_bytes: Sizes<'a>,
     space: &'a SpaceMap,
     headroom: Headroom,
@@ -168,7 +165,6 @@ impl<'a> Round<'a> {
             state,
             goal,
             own_host: Needs::of(state).own_host,
-            segment_bytes: state.cluster()?.segment_bytes,
             stored_bytes,
             space,
             headroom: detector.headroom().clone(),
@@ -187,7 +183,7 @@ impl<'a> Round<'a> {
     }
 
     fn size(&self, segment: SegmentId) -> u64 {
-        (self.stored_bytes)(segment).unwrap_or(self.segment_bytes)
+        size::at_most(self.state, self.stored_bytes, segment)
     }
 
     fn volume(&mut self, volume: VolumeId, cold_only: bool) -> Option<Request> {
@@ -307,9 +303,14 @@ pub(crate) fn shared_hosts(state: &State) -> Vec<(String, String)> {
 }
 
 /// A server name and a message for each draining server with replicas that no server can take.
-pub(crate) fn blocked_drains(state: &State, candidates: &[Candidate]) -> Vec<(String, String)> {
+pub(crate) fn blocked_drains(
+    state: &State,
+    candidates: &[Candidate],
+    sizes: Sizes<'_>,
+) -> Vec<(String, String)> {
     let needs = Needs::of(state);
     let is_blocked = |record: &SegmentRecord| {
+        let needs = needs.with_room_for(size::at_least(sizes, record));
         let replicas = record.members.iter().chain(&record.learners);
         let rows = replicas.filter_map(|replica| state.servers.get(&replica.server));
         let staying: Vec<_> = rows.filter(|row| !row.draining).collect();

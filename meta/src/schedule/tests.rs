@@ -4,6 +4,7 @@ mod convergence;
 mod load;
 mod marked;
 mod scale;
+mod sizes;
 mod trash;
 
 use std::{
@@ -87,6 +88,7 @@ fn world<'a>(
         edges: &[],
         low: &NONE,
         headroom: &NO_FORECAST,
+        sizes: &|_| None,
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{ids::ServerId, record::SegmentRecord};
 
-use super::placement::Candidate;
+use super::{placement::Candidate, size::Sizes};
 use crate::{
     health::{
         detector::{Liveness, Millis},
@@ -42,6 +42,7 @@ pub(crate) struct World<'a> {
     /// Servers that are low on space and reject new data.
     pub(crate) low: &'a BTreeSet<ServerId>,
     pub(crate) headroom: &'a Headroom,
+    pub(crate) sizes: Sizes<'a>,
 }
 
 impl World<'_> {

@@ -19,7 +19,7 @@ use crate::shard::Shard;
 
 /// Pairs of session and segment counted per report (INV-BOUND). Requests to further pairs are left out.
 const FLOWS_MAX: usize = 8_192;
-/// Segments whose size is reported although they were not written.
+/// Primaries whose size is reported although they were not written.
 const IDLE_SIZES: usize = 256;
 /// Replicas of a volume, and chunks of each, that are examined to find the volume's main device.
 const DEVICE_SAMPLE: usize = 64;
@@ -157,7 +157,9 @@ impl Shard {
             std::mem::replace(&mut self.telemetry, fresh);
 
         let start = cursor.map_or(Bound::Unbounded, Bound::Excluded);
-        let idle = self.by_segment.range((start, Bound::Unbounded)).take(IDLE_SIZES);
+        let idle = self.by_segment.range((start, Bound::Unbounded));
+        let leads = |id| self.owned.get(id).is_some_and(|owned| owned.replica.leads());
+        let idle = idle.filter(|&(_, id)| leads(id)).take(IDLE_SIZES);
         let mut sized: Vec<SegmentId> = idle.map(|(&segment, _)| segment).collect();
         self.telemetry.cursor = sized.get(IDLE_SIZES - 1).copied();
 

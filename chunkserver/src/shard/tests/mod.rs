@@ -5,6 +5,7 @@ mod erasure;
 mod fragments;
 mod hello;
 mod net;
+mod pool;
 mod quiescence;
 mod repair;
 mod replicas;

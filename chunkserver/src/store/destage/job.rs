@@ -92,6 +92,8 @@ pub(crate) enum Job {
     },
     /// Abandon the replicas on failed devices.
     GiveUp,
+    /// Retry the job that reported `Starved`. This job is not queued.
+    Resume,
     /// Save the last known state of a lost replica.
     NoteLost {
         replica: ReplicaId,
@@ -177,6 +179,8 @@ pub(crate) enum Report {
     /// These replicas had chunks on a device that failed.
     Lost(Vec<device_failure::Lost>),
     Written,
+    /// The next job found no free slot. No job runs until `Resume`.
+    Starved,
     Failed(Fault),
 }
 

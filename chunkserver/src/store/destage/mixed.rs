@@ -8,7 +8,10 @@
 //! This state is derived from the catalog rows, which are authoritative.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering::Relaxed,
+};
 
 use tidewater_proto::{geometry::CHUNK_BLOCKS, ids::ReplicaId};
 
@@ -53,6 +56,13 @@ impl Mixed {
     pub(crate) fn found(&mut self, replica: ReplicaId, chunk: u32, row: &Mapping) {
         for place in row.mixed() {
             self.enter(place, replica, chunk);
+        }
+    }
+
+    /// Adds the recovered slots to their devices' counts. Call this once, after [`found`](Self::found).
+    pub(crate) fn count_found(&self, store: &Store) {
+        for device in self.slots.keys().filter_map(|place| store.device(place.device)) {
+            device.mixed.fetch_add(1, Relaxed);
         }
     }
 
@@ -120,6 +130,7 @@ impl Mixed {
         }
         let slot = device.allocate().ok()?;
         let place = Place { device: device.id, slot };
+        device.mixed.fetch_add(1, Relaxed);
         self.slots.insert(place, Vec::new());
         self.emptied.insert(place);
         Some(slot)
@@ -158,7 +169,10 @@ impl Mixed {
         for place in self.emptied.extract_if(.., |place| filled(place)) {
             if self.slots.get(&place).is_some_and(Vec::is_empty) {
                 self.slots.remove(&place);
-                store.release(place);
+                if let Some(device) = store.device(place.device) {
+                    device.release(place.slot);
+                    device.mixed.fetch_sub(1, Relaxed);
+                }
             }
         }
         let slots = &self.slots;

@@ -13,6 +13,7 @@ mod job;
 mod mixed;
 mod moves;
 mod plan;
+mod shortage;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -49,10 +50,11 @@ use mixed::Emptying;
 pub(crate) use mixed::Mixed;
 pub(crate) use moves::{Move, Mover, Staged, Staging};
 use plan::{NVME, Plan, plan};
+use shortage::Shortage;
 
 /// Maximum slots that a round allocates or frees between catalog commits.
 const CHUNKS_PER_COMMIT_MAX: u64 = 256;
-/// A commit covers at most 1/N of the shard's capacity, because new slots are allocated before old ones are
+/// A commit covers at most 1/N of the capacity per shard, because new slots are allocated before old ones are
 /// freed.
 const SPARE_SHARE: u64 = 32;
 /// Bytes of chunk data gathered before they are written, sorted.
@@ -66,8 +68,8 @@ const EMPTIED_TOGETHER: usize = 16;
 /// Maximum compaction steps before a job, unless the job is short of slots.
 const EMPTIED_BEFORE: usize = 16;
 
-/// Number of slots that a destage round may allocate before freeing any, for a shard with capacity `share`.
-/// This many are kept free, because other shards may use the rest.
+/// Number of slots that a destage round may allocate before freeing any, given the capacity per shard.
+/// This many are kept free for each shard.
 pub fn spare_chunks(share: u64) -> u64 {
     (share / SPARE_SHARE).clamp(1, CHUNKS_PER_COMMIT_MAX)
 }
@@ -87,6 +89,7 @@ pub(crate) struct Destager {
     emptied: usize,
     /// The next job already ran out of space once and is being retried without mixed slots.
     is_cramped: bool,
+    shortage: Shortage,
     /// Failed devices whose replicas have been abandoned.
     given_up: BTreeSet<u16>,
     broken: bool,
@@ -123,11 +126,15 @@ impl Worker for Destager {
             (Some(Job::PutChunks(puts)), Job::PutChunks(more)) if joins => puts.extend(more),
             (Some(Job::Switch(copies)), Job::Switch(more)) => copies.extend(more),
             (Some(Job::Write(rows)), Job::Write(more)) if joins => rows.extend(more),
+            (_, Job::Resume) => self.shortage.resume(),
             (_, job) => self.jobs.push_back(job),
         }
     }
 
     fn step(&mut self) -> Option<Report> {
+        if self.shortage.is_waiting() {
+            return None;
+        }
         while let Some(job) = self.jobs.pop_front() {
             if self.broken {
                 continue;
@@ -152,7 +159,7 @@ impl Worker for Destager {
             };
             match done {
                 Ok(report) => {
-                    self.is_cramped = false;
+                    (self.is_cramped, self.shortage) = (false, Shortage::default());
                     return Some(report);
                 }
                 Err(fault) => match self.recover_from(fault) {
@@ -187,6 +194,7 @@ impl Destager {
             mixed,
             emptied: 0,
             is_cramped: false,
+            shortage: Shortage::default(),
             given_up,
             broken: false,
         }
@@ -240,6 +248,7 @@ impl Destager {
                 self.store.catalog.write(vec![journal_row(self.shard, *from)])?;
                 Ok(Report::Released(*pass))
             }
+            Job::Resume => unreachable!("`take` does not queue this job"),
             Job::GiveUp => Ok(Report::Lost(self.give_up()?)),
             Job::NoteLost { replica, promised, last } => {
                 self.note_lost(*replica, *promised, *last)?;
@@ -297,7 +306,7 @@ impl Destager {
     }
 
     /// Empties mixed slots after a device filled up. If there are none, the job is retried once, removals
-    /// first.
+    /// first, and then waits for the other shards.
     fn make_any_room(&mut self, full: NoSpace) -> Result<Report, Fault> {
         self.emptied = 0;
         let is_first = !std::mem::replace(&mut self.is_cramped, true);
@@ -306,7 +315,9 @@ impl Destager {
         }
         let emptiest = self.mixed.emptiest(EMPTIED_TOGETHER);
         if emptiest.0.is_empty() && !is_first {
-            return Err(DeviceError::from(full).into());
+            let surplus = self.store.pool.account(self.shard).others().surplus;
+            let waits = self.store.config.shards > 1 && self.shortage.wait(surplus);
+            return if waits { Ok(Report::Starved) } else { Err(DeviceError::from(full).into()) };
         }
         self.empty(&emptiest, false)
     }

@@ -14,7 +14,7 @@ use std::{
     os::fd::{AsRawFd, RawFd},
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::Duration,
 };
@@ -110,6 +110,8 @@ pub struct Device {
     file: Arc<dyn DiskFile>,
     /// Shared by the destagers of all shards, one short step at a time.
     slots: Mutex<Slots>,
+    /// How many of the allocated slots are mixed slots.
+    pub(super) mixed: AtomicU32,
     /// Held while the slot file is being extended, or a hole is being punched or filled.
     growing: Mutex<()>,
     limits: Limits,
@@ -165,6 +167,7 @@ impl Device {
             id: spec.id,
             file,
             slots: Mutex::new(slots),
+            mixed: AtomicU32::new(0),
             growing: Mutex::default(),
             limits: spec.limits,
             bucket: Mutex::default(),
@@ -262,6 +265,12 @@ impl Device {
     pub fn room(&self) -> (u32, u32) {
         let slots = self.slots();
         (slots.available(), slots.capacity())
+    }
+
+    /// Number of allocated slots, except mixed slots, which give way to new chunks.
+    pub(crate) fn used_slots(&self) -> u32 {
+        let (available, capacity) = self.room();
+        (capacity - available).saturating_sub(self.mixed.load(Ordering::Relaxed))
     }
 
     /// Total time with an operation in flight since the device was opened.

@@ -1,23 +1,144 @@
-//! Space accounting for a shard.
+//! Space accounting for a shard: its claim on the [pool](crate::store::pool), and what is left for it.
 
 use std::collections::BTreeSet;
 
-use tidewater_proto::ids::ReplicaId;
+use tidewater_proto::{entry::Change, feature_level::SEGMENT_PLANNING, ids::ReplicaId};
 
-use super::ShardStore;
-use crate::store::overlay::Generation;
+use super::{Recovered, ShardStore};
+use crate::store::{
+    destage::Job,
+    overlay::Generation,
+    pool::{Account, Claim},
+};
+
+/// How a shard draws on the pool.
+#[derive(Debug)]
+pub(super) struct Drawing {
+    account: Account,
+    /// Whether the shard must stay within an equal share of the devices.
+    is_capped: bool,
+    /// Slots charged for direct overwrites since the claim was last published.
+    overwrites: u64,
+    /// The destager waits for other shards to release slots.
+    pub(super) is_starved: bool,
+}
+
+impl Drawing {
+    pub(super) fn new(account: Account) -> Self {
+        Self { account, is_capped: false, overwrites: 0, is_starved: false }
+    }
+
+    /// Below level 2 the server may return to a release whose shards each count on an equal share. If another shard had
+    /// taken that space, they would accept writes that they cannot destage.
+    pub(super) fn set_feature_level(&mut self, level: u32) {
+        self.is_capped = level < SEGMENT_PLANNING;
+    }
+
+    /// Charges the second slot that a chunk holds until its overwrite is destaged.
+    pub(super) fn charge_overwrite(&mut self) {
+        self.overwrites += 1;
+        self.account.charge();
+    }
+
+    /// Refunds the overwrites that must have ended, because the shard has only `reserved` slots.
+    pub(super) fn limit_overwrites(&mut self, reserved: u64) {
+        if self.overwrites > reserved {
+            self.account.refund(self.overwrites - reserved);
+            self.overwrites = reserved;
+        }
+    }
+}
+
+/// The space on which a shard draws, in chunks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Budget {
+    pub(crate) capacity: u64,
+    /// Number of shards that draw on `capacity`.
+    pub(crate) shards: u64,
+    /// Number of replicas on those shards.
+    pub(crate) replicas: u64,
+    /// What this shard leaves free. With several `shards`, the others' claims must still be subtracted.
+    pub(crate) free: u64,
+    /// This shard's new chunks that have no slot yet, and which the devices therefore do not report as used.
+    pub(crate) unstored: u64,
+    /// Whether a destage round must empty mixed slots for the other shards.
+    pub(crate) has_surplus: bool,
+}
 
 impl ShardStore {
-    /// This shard's share of the device capacity, in chunks.
+    /// The device capacity divided by the number of shards, in chunks.
     pub fn share_chunks(&self) -> u64 {
         self.store.share_chunks()
     }
 
-    /// Number of chunks that can still be stored: the shard's share, less reserved slots and chunks with data
+    pub(crate) fn account(&self) -> Account {
+        self.drawing.account.clone()
+    }
+
+    /// The capacity on which this shard draws, in chunks, and the number of shards that do so.
+    pub(super) fn limit(&self) -> (u64, u64) {
+        if self.drawing.is_capped {
+            (self.share_chunks(), 1)
+        } else {
+            (self.store.capacity_chunks(), self.shards() as u64)
+        }
+    }
+
+    /// Number of chunks that can still be stored: the capacity, less all shards' reserved slots and chunks with data
     /// on disk or in memory. Slots held temporarily by a destage round are not counted, because the round
     /// releases them before it would run out of space.
     pub fn free_chunks(&self) -> u64 {
-        let share = self.share_chunks();
+        self.free_beside(self.used_slots().0)
+    }
+
+    fn free_beside(&self, used: u64) -> u64 {
+        let unclaimed =
+            self.store.capacity_chunks().saturating_sub(self.drawing.account.others().slots);
+        unclaimed.min(self.limit().0).saturating_sub(used)
+    }
+
+    /// Publishes the shard's claim and returns its budget. `claimed` is the number of chunks that uncommitted entries
+    /// will allocate.
+    pub(crate) fn measure(&mut self, claimed: u64, replicas: u64) -> Budget {
+        let (used, unstored) = self.used_slots();
+        let free = self.free_beside(used);
+        let surplus = self.mixed_surplus(free);
+        self.drawing.overwrites = 0;
+        self.drawing.account.publish(Claim { slots: used + claimed, replicas, surplus });
+        let (capacity, shards) = self.limit();
+        let (free, replicas) = if shards > 1 {
+            (capacity.saturating_sub(used), replicas + self.drawing.account.others().replicas)
+        } else {
+            (free, replicas)
+        };
+        Budget { capacity, shards, replicas, free, unstored, has_surplus: surplus > 0 }
+    }
+
+    /// Publishes the first claim, so that no shard starts before the others' journals are accounted for.
+    pub(super) fn publish_recovered(&mut self, recovered: &[Recovered]) {
+        let mut new = BTreeSet::new();
+        for &Recovered { replica, ref entries, .. } in recovered {
+            for entry in entries {
+                if let Change::Write { extent, .. } = &entry.change
+                    && self.reserved.place(replica, entry.position).is_none()
+                {
+                    let chunks = extent.chunks().filter(|&chunk| !self.holds(replica, chunk));
+                    new.extend(chunks.map(|chunk| (replica, chunk)));
+                }
+            }
+        }
+        self.measure(new.len() as u64, recovered.len() as u64);
+    }
+
+    /// Lets a destager that has run out of slots try again. Call this five times per second.
+    pub(crate) fn resume_destaging(&mut self) {
+        if std::mem::take(&mut self.drawing.is_starved) {
+            self.destager.give(Job::Resume);
+        }
+    }
+
+    /// The slots that this shard holds or has promised to applied entries, and how many of them are only promised.
+    fn used_slots(&self) -> (u64, u64) {
         let leaving: u64 = self.leaving.values().sum();
         let stored: u64 = self.replicas.values().map(|r| r.chunks.stored).sum();
         let changed = self.layers().flat_map(Generation::iter);
@@ -36,7 +157,8 @@ impl ShardStore {
         let waiting =
             self.replicas.iter().flat_map(|(&id, r)| r.transfer.flushing().map(move |c| (id, c)));
         new.extend(waiting.filter(|&(replica, chunk)| !is_stored(replica, chunk)));
-        share.saturating_sub(stored + leaving + new.len() as u64 + self.reserved.slots() as u64)
+        let new = new.len() as u64;
+        (stored + leaving + new + self.reserved.slots() as u64, new)
     }
 
     /// Whether a chunk holds data after all applied changes, so that writing to it needs no new space.

@@ -5,10 +5,20 @@ use super::ShardStore;
 use crate::store::{destage::Job, device::Reclaim, placement::spared_from_mixing};
 
 impl ShardStore {
-    /// Maximum number of mixed slots: the free space that chunks are unlikely to need soon.
+    /// Maximum number of mixed slots: this shard's part of the free space that chunks are unlikely to need soon.
     pub(super) fn mixed_max(&self) -> usize {
-        let spared = spared_from_mixing(self.share_chunks());
-        self.free_chunks().saturating_sub(spared).min(self.store.mixed_share()) as usize
+        let (capacity, shards) = self.limit();
+        let unneeded = self.free_chunks().saturating_sub(spared_from_mixing(capacity));
+        (unneeded / shards).min(self.store.mixed_share()) as usize
+    }
+
+    /// Number of mixed slots that cannot wait for the shard's next round, with `free` chunks left. Other shards may
+    /// fill the devices while this one is idle. The threshold is above [`mixed_max`](Self::mixed_max), so that a small
+    /// change of the free space starts no round.
+    pub(super) fn mixed_surplus(&self, free: u64) -> u64 {
+        let (capacity, shards) = self.limit();
+        let tolerated = free.saturating_sub(spared_from_mixing(capacity) / 2) / shards;
+        if self.shards() > 1 { (self.mixed as u64).saturating_sub(tolerated) } else { 0 }
     }
 
     /// Whether any mixed slots are in use.

@@ -61,6 +61,8 @@ use super::{
     read::reader::{self, Reader},
 };
 use admission::Admission;
+pub(crate) use capacity::Budget;
+use capacity::Drawing;
 use chunk_index::{ChunkIndex, Mapped};
 pub use completion::{Completion, Failure, ReadError, Ready};
 use read_path::PendingRead;
@@ -178,6 +180,7 @@ pub struct ShardStore {
     retention: Retention,
     admission: Admission,
     reserved: Reservations,
+    drawing: Drawing,
 
     reads: BTreeMap<u64, PendingRead>,
     next_read: u64,
@@ -338,8 +341,10 @@ impl ShardStore {
     }
 
     /// Raises the directory's format version if the cluster's feature level allows it. Start-up then trusts the
-    /// catalog's index, and binaries that do not maintain the index refuse the directory.
+    /// catalog's index, and binaries that do not maintain the index refuse the directory. The level also decides
+    /// whether the shard may exceed an equal share of the devices.
     pub fn set_feature_level(&mut self, level: u32) {
+        self.drawing.set_feature_level(level);
         if level > 0 && self.version < FORMAT_VERSION {
             self.version = FORMAT_VERSION;
             let marker = Marker { version: self.version, ..self.store.marker.clone() };
@@ -607,6 +612,7 @@ impl ShardStore {
                 out.push(Completion::Deleted { replica });
             }
             destage::Report::Written => {}
+            destage::Report::Starved => self.drawing.is_starved = true,
             destage::Report::Released(pass) => self.journal.give(writer::Job::Release(pass)),
             destage::Report::Failed(fault) => self.fail(Failure::Destage(fault), out),
         }

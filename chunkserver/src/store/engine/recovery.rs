@@ -14,7 +14,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Admission, Mapped, PendingImages, Recovered, Replica, Retention, ShardStore, Ticket,
+    Admission, Drawing, Mapped, PendingImages, Recovered, Replica, Retention, ShardStore, Ticket,
     chunk_index::CHUNKS, reservations::Reservations, retention, tiers::Tiers,
 };
 use crate::store::{
@@ -127,6 +127,7 @@ impl ShardStore {
             deferred.clone(),
         );
         let strewn = mixed.len();
+        mixed.count_found(store);
         // The first destage round sets the real limit.
         mixed.limit(usize::MAX);
         let destager = Destager::new(Arc::clone(store), shard, mixed, deferred.clone());
@@ -135,6 +136,7 @@ impl ShardStore {
         (shard.reserved, shard.given_up) = (reserved, given_up);
         (shard.mixed, shard.leaving, shard.left) = (strewn, leaving, left);
         shard.opened_at = opened_at;
+        shard.publish_recovered(&recovered);
         Ok((shard, recovered))
     }
 
@@ -165,6 +167,7 @@ impl ShardStore {
             retention,
             admission: Admission::new(store.config.overlay_bytes, store.shape),
             reserved: Reservations::default(),
+            drawing: Drawing::new(store.pool.account(shard)),
 
             reads: BTreeMap::new(),
             next_read: 0,

@@ -178,15 +178,18 @@ impl ShardStore {
         if let Some(place) = *slot {
             let ticket = self.retention.next();
             self.reserved.add(*replica, entry.position, place, ticket);
+            // The shard has already claimed the slot of a new chunk.
+            if self.holds(*replica, chunk) {
+                self.drawing.charge_overwrite();
+            }
         }
     }
 
     /// Whether another reservation might take a slot that a new chunk in the overlay needs. The device counts such
     /// slots as free. The exact count is slow, and unnecessary while the destage spare covers the reservations.
     fn lacks_unpromised_slots(&self) -> bool {
-        let share = self.share_chunks();
-        self.reserved.len() as u64 + 1 >= spare_chunks(share)
-            && self.free_chunks() <= u64::from(DIRECT_UNITS) * sole_unit(share)
+        self.reserved.len() as u64 + 1 >= spare_chunks(self.share_chunks())
+            && self.free_chunks() <= u64::from(DIRECT_UNITS) * sole_unit(self.limit().0)
     }
 
     /// Notes in the overlay that an applied entry is durable in its slot, so destaging can adopt the slot.
@@ -252,6 +255,7 @@ impl ShardStore {
             self.reserved.leaving.pop_first();
             self.store.release(place);
         }
+        self.drawing.limit_overwrites(self.reserved.slots() as u64);
     }
 }
 

@@ -125,6 +125,8 @@ fn a_restart_knows_whose_blocks_are_in_mixed_slots() {
     let mut driver = Driver::new(world.open().expect("opens").0);
     driver.known = known;
     assert!(driver.store.is_strewn());
+    let chunks = [1, 2].map(|id| driver.store.chunk_count(ReplicaId(id)) as u32);
+    assert_eq!(driver.store.devices()[0].used_slots(), chunks[0] + chunks[1]);
     check(&mut driver);
     // Overwrites and deletions leak no slots.
     driver.store.delete(ReplicaId(1));

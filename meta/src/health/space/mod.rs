@@ -22,7 +22,10 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::ids::{SegmentId, ServerId};
+use tidewater_proto::{
+    geometry::CHUNK_BYTES,
+    ids::{SegmentId, ServerId},
+};
 
 use crate::state::rows::Tier;
 
@@ -35,6 +38,14 @@ const HOURS_MAX: f64 = 10.0 * 365.0 * 24.0;
 /// A server refuses new data with about this fraction of its capacity left.
 const RESERVE_DIVISOR: u64 = 16;
 
+/// An upper estimate of the free space at which a server refuses new data. Half of the usual reserve is for writes in
+/// flight, but these need at least one chunk per replica.
+pub(crate) fn reserve_bytes(capacity_bytes: u64, replicas: u32) -> u64 {
+    let usual = capacity_bytes / RESERVE_DIVISOR;
+    let chunks = u64::from(replicas).min(capacity_bytes / CHUNK_BYTES);
+    usual.max(usual / 2 + chunks * CHUNK_BYTES)
+}
+
 /// The length of an hour of the forecast. Planner intervals under 10 s are for tests and demonstrations, and
 /// compress time.
 pub(crate) fn hour_ms(interval_ms: u64) -> u64 {
@@ -46,6 +57,8 @@ pub(crate) fn hour_ms(interval_ms: u64) -> u64 {
 pub(crate) struct Usage {
     pub(crate) used_bytes: u64,
     pub(crate) capacity_bytes: u64,
+    /// The part of the capacity that new data cannot use.
+    pub(crate) reserve_bytes: u64,
     /// Bytes per hour, or `None` if the evidence is too short.
     pub(crate) growth: Option<f64>,
     /// The hours of evidence.
@@ -55,7 +68,7 @@ pub(crate) struct Usage {
 impl Usage {
     /// Hours until new data is refused. Infinite if use is not known to grow.
     pub(crate) fn hours_left(self) -> f64 {
-        let usable = self.capacity_bytes - self.capacity_bytes / RESERVE_DIVISOR;
+        let usable = self.capacity_bytes.saturating_sub(self.reserve_bytes);
         let free = usable.saturating_sub(self.used_bytes) as f64;
         let hours = self.growth.filter(|&growth| growth >= 1.0).map(|growth| free / growth);
         hours.filter(|&hours| hours < HOURS_MAX).unwrap_or(f64::INFINITY)
@@ -82,6 +95,7 @@ impl Sum for Usage {
         usages.fold(Self::default(), |sum, usage| Self {
             used_bytes: sum.used_bytes.saturating_add(usage.used_bytes),
             capacity_bytes: sum.capacity_bytes.saturating_add(usage.capacity_bytes),
+            reserve_bytes: sum.reserve_bytes.saturating_add(usage.reserve_bytes),
             growth: [sum.growth, usage.growth].into_iter().flatten().reduce(|a, b| a + b),
             hours: sum.hours.max(usage.hours),
         })

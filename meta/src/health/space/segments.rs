@@ -9,7 +9,7 @@ use tidewater_proto::{
 };
 
 use super::trend::DAY;
-use crate::state::State;
+use crate::{schedule::size, state::State};
 
 /// A replica that a server has gained or lost.
 #[derive(Clone, Copy, Debug)]
@@ -89,17 +89,20 @@ impl Segments {
     /// growth of all servers, which unlike them ignores single large writes.
     pub(super) fn end_hour(
         &mut self,
-        segment_bytes: u64,
+        state: &State,
         stored_bytes: &dyn Fn(SegmentId) -> Option<u64>,
         total: f64,
     ) -> BTreeMap<SegmentId, f64> {
         let hours = self.hours.insert(self.hours.unwrap_or_default() + 1);
         let (weight, mut sum) = (1.0 / DAY.min(*hours) as f64, 0.0);
         for known in &mut self.followed {
-            let now = stored_bytes(known.record.segment);
+            let segment = known.record.segment;
+            let now = stored_bytes(segment);
             if let Some((before, now)) = known.bytes.zip(now) {
                 known.growth += weight * (now as f64 - before as f64 - known.growth);
-                if now == before && now >= segment_bytes {
+                // A full segment grows no further, unless its snapshots preserve what is overwritten.
+                let has_snapshots = || state.snapshots.of(segment.volume).next().is_some();
+                if now == before && now >= size::length(state, segment) && !has_snapshots() {
                     known.growth = 0.0;
                 }
             }

@@ -199,3 +199,15 @@ fn moved_replicas_are_not_growth() {
         assert_eq!(usage.growth, Some(0.0), "{scope:?}");
     }
 }
+
+#[test]
+fn many_thin_replicas_bring_the_time_to_full_forward() {
+    const MIB: u64 = 1 << 20;
+    let hours_left = |replicas| {
+        let mut cluster = Cluster::new(&[320 * MIB; 3], &vec![(0, 0); replicas]);
+        cluster.segments[0].1 = MIB;
+        cluster.pass(100);
+        cluster.map().usage(Scope::Server(SMALL)).hours_left().round() as u64
+    };
+    assert_eq!([hours_left(10), hours_left(60)], [200, 150]);
+}

@@ -103,9 +103,7 @@ impl Tracker {
         if is_new_hour {
             let servers = self.series.iter().filter(|(scope, _)| matches!(scope, Scope::Server(_)));
             let total = servers.map(|(_, series)| series.growth.unwrap_or_default().max(0.0)).sum();
-            let segment_bytes = state.cluster().map_or(0, |cluster| cluster.segment_bytes);
-            map.segment_growth =
-                Arc::new(self.segments.end_hour(segment_bytes, stored_bytes, total));
+            map.segment_growth = Arc::new(self.segments.end_hour(state, stored_bytes, total));
         }
         self.map = Arc::new(map);
         Arc::clone(&self.map)
@@ -140,11 +138,16 @@ impl Tracker {
         let (mut usages, mut members) = (BTreeMap::new(), BTreeMap::<Scope, Vec<_>>::new());
         for (id, &(_, Level { used_bytes, capacity_bytes })) in &self.levels {
             let Some(row) = state.servers.get(id) else { continue };
-            let usage = Usage { used_bytes, capacity_bytes, ..Usage::default() };
+            let reserve_bytes = super::reserve_bytes(capacity_bytes, state.index.load(*id).copies);
+            let usage = Usage { used_bytes, capacity_bytes, reserve_bytes, ..Usage::default() };
             let usage = with_trend(Scope::Server(*id), usage);
             usages.insert(Scope::Server(*id), usage);
             // The data of a draining server must fit on the others.
-            let share = if row.draining { Usage { capacity_bytes: 0, ..usage } } else { usage };
+            let share = if row.draining {
+                Usage { capacity_bytes: 0, reserve_bytes: 0, ..usage }
+            } else {
+                usage
+            };
             groups(row).for_each(|group| members.entry(group).or_default().push((row, share)));
         }
         let mut filling = BTreeSet::new();
@@ -154,7 +157,8 @@ impl Tracker {
             let is_filling = |&&(row, own): &&(&ServerRow, Usage)| {
                 let peers = sum.without(own.used_bytes, own.growth.unwrap_or_default());
                 let capacity_bytes = sum.capacity_bytes.saturating_sub(own.capacity_bytes);
-                let peers_left = Usage { capacity_bytes, ..peers }.hours_left();
+                let reserve_bytes = sum.reserve_bytes.saturating_sub(own.reserve_bytes);
+                let peers_left = Usage { capacity_bytes, reserve_bytes, ..peers }.hours_left();
                 !row.draining
                     && capacity_bytes > 0
                     && own.used_fraction() >= FILLING_USED_MIN

@@ -18,7 +18,7 @@ use crate::{
         load_map::VolumePeak,
     },
     node::live::Live,
-    schedule::{migration::request::usable_bytes, placement::Needs},
+    schedule::{migration::request::usable_bytes, placement::Needs, size},
     state::{
         State,
         index::is_settled,
@@ -229,14 +229,11 @@ impl Builder<'_> {
 
     /// The volume's segments without their load, or `None` if one is on a server that has just registered.
     fn segments(&self, state: &State, row: &VolumeRow) -> Option<Vec<Segment>> {
-        let segment_bytes = state.cluster()?.segment_bytes;
         let migration = state.migrations.running.get(&row.id);
         let is_advancing = migration.is_some_and(|migration| migration.phase != Phase::RollingBack);
         let mut segments = Vec::with_capacity(state.index.placed(row.id) as usize);
         for record in state.segments_of(row.id, 0) {
             let index = record.segment.index;
-            let length = row.size_bytes.saturating_sub(u64::from(index) * segment_bytes);
-            let stored = (self.sources.stored_bytes)(record.segment);
             let intent = migration.and_then(|_| state.migrations.intent(record.segment));
             let servers = match intent {
                 Some(intent) if is_advancing => intent.target.clone(),
@@ -247,7 +244,7 @@ impl Builder<'_> {
             segments.push(Segment {
                 index,
                 members: members.collect::<Option<_>>()?,
-                bytes: stored.unwrap_or(length.min(segment_bytes)).max(1),
+                bytes: size::at_most(state, self.sources.stored_bytes, record.segment).max(1),
                 fixed: intent.is_some()
                     || !is_settled(record)
                     || self.resting.contains(&record.segment),

@@ -50,6 +50,7 @@ fn repair(log: &mut Log, planner: &mut FragmentRepair, dead: &[u64], now: Millis
         edges: &[],
         low,
         headroom: detector.headroom(),
+        sizes: &|_| None,
     };
     let commands = planner.plan(&world);
     run_all(log, commands)

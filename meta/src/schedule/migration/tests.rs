@@ -144,7 +144,9 @@ impl Model {
         }
         let timeouts = MetaConfig::new(1, ([127, 0, 0, 1], 1).into(), "".into()).timeouts();
         let state = &self.log.state;
-        for command in plan(&mut self.planner, state, &mut self.detector, self.now, timeouts) {
+        for command in
+            plan(&mut self.planner, state, &mut self.detector, self.now, timeouts, &|_| None)
+        {
             self.commit(command);
         }
     }

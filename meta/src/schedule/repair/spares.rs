@@ -10,10 +10,14 @@ use tidewater_proto::{
 
 use super::{kept, spare_backoff::SpareBackoff};
 use crate::{
-    health::headroom::{Headroom, Part, Transfer},
+    health::{
+        headroom::{Headroom, Part, Transfer},
+        space::reserve_bytes,
+    },
     schedule::{
         World, add_learner,
         placement::{Candidate, Needs, pick_one},
+        size,
     },
     state::{
         State,
@@ -26,6 +30,31 @@ use crate::{
 /// Maximum number of learners catching up on one server.
 pub(crate) const LEARNERS_PER_SERVER_MAX: u32 = 32;
 
+/// Whether a search for spares counts the learners that are catching up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum When {
+    Now,
+    Eventually,
+}
+
+/// The sizes of each server's new learners. The part that they have already received counts twice, which can only delay
+/// a repair until they finish. Migrations reserve the space of their own learners.
+fn incoming_bytes(world: &World<'_>) -> BTreeMap<ServerId, u64> {
+    let (state, mut incoming) = (world.state, BTreeMap::new());
+    if world.spares.iter().all(|spare| spare.copies.learners == 0) {
+        return incoming;
+    }
+    for record in state.index.unsettled.iter().filter_map(|&segment| state.segment(segment)) {
+        for learner in record.learners.iter().filter(|learner| learner.fresh) {
+            let intent = state.migrations.intent(record.segment);
+            if !intent.is_some_and(|intent| intent.is_incoming(learner.server)) {
+                *incoming.entry(learner.server).or_default() += size::at_least(world.sizes, record);
+            }
+        }
+    }
+    incoming
+}
+
 /// The spare servers and learner slots available in one repair round.
 pub(super) struct SparePool<'a> {
     world: &'a World<'a>,
@@ -33,6 +62,8 @@ pub(super) struct SparePool<'a> {
     spares: Vec<&'a Candidate>,
     /// Learners added to each server in this round.
     learners: BTreeMap<ServerId, u32>,
+    /// Bytes that each server's learners, including those, may still have to store.
+    incoming: BTreeMap<ServerId, u64>,
     /// Includes the load of those learners.
     headroom: Headroom,
     /// Set once every spare is at its learner limit, to skip the search for thousands of waiting segments.
@@ -48,6 +79,7 @@ impl<'a> SparePool<'a> {
             world,
             spares,
             learners: BTreeMap::new(),
+            incoming: incoming_bytes(world),
             headroom: world.headroom.clone(),
             all_are_busy: false,
             backoff,
@@ -92,17 +124,19 @@ impl<'a> SparePool<'a> {
     }
 
     fn is_irreplaceable(&self, record: &SegmentRecord, copy: &Member) -> bool {
-        !self.world.is_dead(copy.server) && self.spares_of(record, u32::MAX).pick().is_none()
+        !self.world.is_dead(copy.server)
+            && self.spares_of(record, When::Eventually).pick().is_none()
     }
 
     /// Servers that can take another replica of the segment now. The host of a departing replica may be
     /// reused, but not that of a member that may return soon.
     fn free_servers(&self, record: &SegmentRecord) -> FreeServers<'_> {
-        self.spares_of(record, LEARNERS_PER_SERVER_MAX)
+        self.spares_of(record, When::Now)
     }
 
-    /// Like [`Self::free_servers`], with `busy` as the per-server learner limit.
-    fn spares_of(&self, record: &SegmentRecord, busy: u32) -> FreeServers<'_> {
+    fn spares_of(&self, record: &SegmentRecord, when: When) -> FreeServers<'_> {
+        let busy = if when == When::Now { LEARNERS_PER_SERVER_MAX } else { u32::MAX };
+        let bytes = size::at_least(self.world.sizes, record);
         let mut free: Vec<Candidate> = Vec::new();
         for &candidate in &self.spares {
             let holds = record.copies().any(|copy| copy.server == candidate.server);
@@ -113,7 +147,11 @@ impl<'a> SparePool<'a> {
             if !holds && !avoided && learners < busy {
                 let copies = CopyCount { learners, ..candidate.copies };
                 let heat = self.headroom.heat_with(record.segment, Part::Writes, candidate.server);
-                free.push(Candidate { copies, heat, ..candidate.clone() });
+                let incoming = self.incoming.get(&candidate.server).filter(|_| when == When::Now);
+                let free_bytes = candidate.free_bytes.saturating_sub(*incoming.unwrap_or(&0));
+                // A server that the replica would leave low on space is the last resort.
+                let low = bytes > 0 && free_bytes < bytes + self.reserve_of(candidate);
+                free.push(Candidate { free_bytes, copies, heat, low, ..candidate.clone() });
             }
         }
         let holders = record.members.iter().chain(&record.learners);
@@ -123,7 +161,14 @@ impl<'a> SparePool<'a> {
         let staying = holders.filter(|m| self.world.may_stay(m.server) && may_be_back(m));
         let rows = staying.filter_map(|m| self.world.state.servers.get(&m.server));
         let taken = rows.map(|row| &row.topology).collect();
-        FreeServers { free, taken, needs: Needs::of(self.world.state) }
+        FreeServers { free, taken, needs: Needs::of(self.world.state).with_room_for(bytes) }
+    }
+
+    fn reserve_of(&self, spare: &Candidate) -> u64 {
+        let devices =
+            self.world.state.servers.get(&spare.server).into_iter().flat_map(|row| &row.devices);
+        let working = devices.filter(|device| !device.failed).map(|device| device.capacity_bytes);
+        reserve_bytes(working.fold(0, u64::saturating_add), spare.copies.copies)
     }
 
     /// Adds up to `wanted` learners on the best available spares.
@@ -138,6 +183,7 @@ impl<'a> SparePool<'a> {
         self.all_are_busy = picked.is_empty() && are_busy;
         let add = |server: ServerId| {
             *self.learners.entry(server).or_default() += 1;
+            *self.incoming.entry(server).or_default() += size::at_least(self.world.sizes, record);
             let (segment, part) = (record.segment, Part::Writes);
             self.headroom.record(Transfer { segment, part, from: None, to: server });
             self.backoff.begun(record.segment, server, self.world.now);

@@ -1,0 +1,36 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! The space that a new replica of a segment takes. All planners derive it from the sizes that primaries report, which
+//! include the chunks preserved for snapshots and those that are erasure-coded.
+
+use tidewater_proto::{
+    geometry::{CHUNK_BYTES, SNAPSHOT_AREA},
+    ids::SegmentId,
+    record::SegmentRecord,
+};
+
+use crate::state::State;
+
+/// Returns the size of one replica of a segment, if telemetry has reported it.
+pub(crate) type Sizes<'a> = &'a dyn Fn(SegmentId) -> Option<u64>;
+
+/// The size to assume for a move that can wait. Until it is reported, each snapshot counts as a full copy.
+pub(crate) fn at_most(state: &State, sizes: Sizes<'_>, segment: SegmentId) -> u64 {
+    sizes(segment).unwrap_or_else(|| {
+        let versions = 1 + state.snapshots.of(segment.volume).count() as u64;
+        (length(state, segment) * versions).min(u64::from(SNAPSHOT_AREA.end) * CHUNK_BYTES)
+    })
+}
+
+/// The bytes of the volume that lie in the segment.
+pub(crate) fn length(state: &State, segment: SegmentId) -> u64 {
+    let segment_bytes = state.cluster().map_or(0, |cluster| cluster.segment_bytes);
+    let volume_bytes = state.volumes.get(&segment.volume).map_or(u64::MAX, |row| row.size_bytes);
+    let rest = volume_bytes.saturating_sub(u64::from(segment.index) * segment_bytes);
+    rest.min(segment_bytes)
+}
+
+/// The size to assume for a repair, which must never be refused because of an overestimate.
+pub(crate) fn at_least(sizes: Sizes<'_>, record: &SegmentRecord) -> u64 {
+    let coded: u64 = record.coding.bases.iter().map(|base| u64::from(base.chunks.len())).sum();
+    sizes(record.segment).unwrap_or_default().saturating_sub(coded * CHUNK_BYTES)
+}

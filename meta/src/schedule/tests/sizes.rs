@@ -1,0 +1,55 @@
+//! Repair and drains choose servers by the reported size of a replica.
+
+use super::*;
+
+const GIB: u64 = 1 << 30;
+
+/// The spares that repair chooses for `segments` short segments of `bytes`, given the free GiB of servers 4 to 6.
+fn chosen(log: &mut Log, segments: u32, bytes: Option<u64>, free: [u64; 3]) -> Vec<u64> {
+    for index in 0..segments {
+        log.state.put_segment(SegmentRecord { segment: segment(index), ..short() });
+    }
+    let servers = servers(&[(3, 31_000)]);
+    let mut spares = spares(&servers);
+    for (spare, (copies, free)) in spares[2..].iter_mut().zip((0..).zip(free)) {
+        (spare.free_bytes, spare.copies.copies) = (free * GIB, copies);
+        spare.copies.learners = log.state.index.load(spare.server).learners;
+    }
+    let world = World { sizes: &|_| bytes, ..world(&log.state, &servers, &spares, NOW) };
+    let server = |source| match source {
+        LearnerSource::Spare(server) => server.0,
+        other => panic!("{other:?}"),
+    };
+    learners(&Planner::default().plan(&world)).into_iter().map(server).collect()
+}
+
+#[test]
+fn repair_chooses_a_spare_with_room_for_the_snapshots() {
+    let chosen = |segments, bytes, free| chosen(&mut Log::new(6), segments, bytes, free);
+    assert_eq!(chosen(1, None, [2, 50, 500]), [4]);
+    assert_eq!(chosen(1, Some(40 * GIB), [2, 50, 500]), [6], "server 5 would be low on space");
+    assert_eq!(chosen(1, Some(40 * GIB), [2, 50, 2]), [5]);
+    assert_eq!(chosen(1, Some(40 * GIB), [2, 39, 2]), [0_u64; 0]);
+    assert_eq!(chosen(3, Some(40 * GIB), [2, 90, 2]), [5, 5], "earlier choices count");
+}
+
+#[test]
+fn repair_counts_the_learners_that_are_catching_up() {
+    let mut log = Log::new(6);
+    let learners = vec![tidewater_proto::record::Member { fresh: true, ..member(5) }];
+    log.state.put_segment(SegmentRecord { segment: segment(9), learners, ..short() });
+    assert_eq!(chosen(&mut log, 2, Some(40 * GIB), [2, 90, 2]), [5]);
+}
+
+#[test]
+fn a_drain_is_blocked_by_a_replica_that_fits_nowhere() {
+    let mut log = Log::new(4);
+    log.state.put_segment(record(&[1, 2, 3]));
+    let drain = UpdateServer { draining: Some(true), ..UpdateServer::of(ServerId(3)) };
+    log.run(Command::UpdateServer(drain)).expect("accepted");
+    let spare = Candidate { free_bytes: 10 * GIB, ..spares(&servers(&[]))[3].clone() };
+    let blocked = |gib: u64| {
+        rebalance::blocked_drains(&log.state, std::slice::from_ref(&spare), &|_| Some(gib * GIB))
+    };
+    assert_eq!([blocked(10).len(), blocked(11).len()], [0, 1]);
+}
