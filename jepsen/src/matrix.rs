@@ -45,26 +45,28 @@ const OUTPUT_FILE: &str = "said.txt";
 const RESULTS_FILE: &str = "results.txt";
 
 /// Each run with its part of the time, per mille.
-const RUNS: [(Workload, Nemesis, u32); 19] = [
-    (Workload::Registers, Nemesis::Everything, 60),
-    (Workload::Shared, Nemesis::Everything, 60),
+const RUNS: [(Workload, Nemesis, u32); 21] = [
+    (Workload::Registers, Nemesis::Everything, 55),
+    (Workload::Shared, Nemesis::Everything, 55),
     (Workload::Sectors, Nemesis::Everything, 50),
-    (Workload::Takeover, Nemesis::Everything, 55),
+    (Workload::Takeover, Nemesis::Everything, 50),
     (Workload::Append, Nemesis::Everything, 50),
-    (Workload::Flush, Nemesis::Everything, 55),
-    (Workload::Reshape, Nemesis::Everything, 60),
-    (Workload::Gateway, Nemesis::Everything, 60),
-    (Workload::Gateways, Nemesis::Everything, 60),
-    (Workload::Handover, Nemesis::Everything, 55),
-    (Workload::Database, Nemesis::Everything, 55),
-    (Workload::Filesystem, Nemesis::Everything, 55),
-    (Workload::Handover, Nemesis::LongPauses, 55),
+    (Workload::Flush, Nemesis::Everything, 50),
+    (Workload::Reshape, Nemesis::Everything, 55),
+    (Workload::Gateway, Nemesis::Everything, 55),
+    (Workload::Gateways, Nemesis::Everything, 55),
+    (Workload::Handover, Nemesis::Everything, 50),
+    (Workload::Database, Nemesis::Everything, 50),
+    (Workload::Filesystem, Nemesis::Everything, 50),
+    (Workload::Handover, Nemesis::LongPauses, 50),
     (Workload::Flush, Nemesis::PowerCutAll, 20),
     (Workload::Registers, Nemesis::WrongWrites, 25),
     (Workload::Registers, Nemesis::WrongRows, 25),
-    (Workload::Reshape, Nemesis::Rot, 100),
-    (Workload::Registers, Nemesis::Members, 80),
+    (Workload::Reshape, Nemesis::Rot, 95),
+    (Workload::Registers, Nemesis::Members, 75),
     (Workload::Shared, Nemesis::CutChunkserver, 20),
+    (Workload::Management, Nemesis::Everything, 40),
+    (Workload::Management, Nemesis::Kills, 25),
 ];
 
 /// The standard runs.

@@ -27,7 +27,7 @@ use crate::{
     primary_history,
     recorder::Recorder,
     redundancy, report,
-    workload::{Attachment, Gateway, IO_TIMEOUT, RunContext, VOLUME, Workload},
+    workload::{Attachment, Gateway, IO_TIMEOUT, RunContext, VOLUME, Workload, manage},
 };
 
 /// Time before a missing replica is rebuilt elsewhere. Short, so that repairs overlap faults.
@@ -336,6 +336,8 @@ fn work(
         let planner = scope.spawn(|| drive_planner(recorder, &endpoints, &planners_turn, &stop));
         let coder = || encode_and_thaw(recorder, &endpoints, &stop);
         let coder = spec.nemesis.codes().then(|| scope.spawn(coder));
+        let managers = || manage(&context, spec.nemesis, &settled);
+        let managers = (spec.workload == Workload::Management).then(|| scope.spawn(managers));
         let now = || Duration::from_nanos(recorder.now());
         let until = now() + spec.length;
         let rest = || (until + overtime).saturating_sub(now());
@@ -359,7 +361,7 @@ fn work(
         let planned = planner.join().map_err(|_| anyhow::anyhow!("the planner's driver panicked"));
         let whole = injector.await_healthy(if lies { LOST_LIMIT } else { RECOVERY_TIMEOUT });
         settled.store(true, Ordering::Relaxed);
-        for observer in observers.into_iter().chain(operator).chain(coder) {
+        for observer in observers.into_iter().chain(operator).chain(coder).chain(managers) {
             let seen = observer.join().map_err(|_| anyhow::anyhow!("an observer panicked"))?;
             trouble.extend(seen.err().map(|error| format!("observer failed: {error:#}")));
         }

@@ -6,7 +6,7 @@ use tidewater_cli::cluster::Folder;
 use tidewater_jepsen::{
     checker::{Rank, Verdict},
     disk::can_mount,
-    history::{CodedOf, DecisionsOf, Event, Op, Value, read_json},
+    history::{CodedOf, DecisionsOf, Event, Managed, Op, Value, read_json},
     nemesis::{Bite, Nemesis, can_jump},
     report,
     run::{Outcome, RunSpec, run_until},
@@ -117,6 +117,18 @@ fn registers_are_linearizable_while_they_are_coded_and_thawed_under_faults() {
         valid_until(Workload::Registers, Nemesis::Erasure, 10, Some(has_thawed));
     assert!(has_thawed(&outcome.events), "{}", CodedOf::last(&outcome.events));
     assert!(outcome.bites.iter().any(Bite::bit), "{:?}", outcome.bites);
+}
+
+#[test]
+fn management_commands_match_the_model_while_they_and_servers_are_killed() {
+    let has_variety: Goal = |events| {
+        let counts = Managed::counts(events);
+        counts.len() >= 14 && counts.contains_key("rollback") && counts.contains_key("interrupted")
+    };
+    let (outcome, _folder) =
+        valid_until(Workload::Management, Nemesis::Kills, 10, Some(has_variety));
+    assert!(has_variety(&outcome.events), "{:?}", Managed::counts(&outcome.events));
+    assert!(outcome.verdicts.iter().any(|(checker, _)| *checker == "modelled"));
 }
 
 #[test]

@@ -37,8 +37,8 @@ pub const HEARTBEAT: Duration = Duration::from_millis(200);
 pub(super) const QUIET_MAX: Duration = Duration::from_secs(5);
 /// Time allowed for a metadata leader election before a stopping server gives up on handover.
 const ELECTION_MAX: Duration = Duration::from_secs(3);
-/// Maximum time that a stopping server waits for other servers to take over.
-const LEAVE_MAX: Duration = Duration::from_secs(5);
+/// Maximum time that a stopping server waits for other servers to take over. Meta begins the handover after 1 s.
+const LEAVE_MAX: Duration = Duration::from_secs(6);
 /// Pause before a registration or a watch is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum changes per `ChangeSets` call.

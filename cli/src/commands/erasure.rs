@@ -28,6 +28,9 @@ const REPORT_LIMIT: Duration = Duration::from_secs(10);
 /// A shorter time would code chunks between the writes of one burst.
 const COLD_AFTER_MIN: Duration = Duration::from_secs(1);
 
+/// The scheme that meta gives a volume of up to three replicas.
+const DEFAULT_SCHEME: Scheme = Scheme { data: 4, parity: 2 };
+
 /// The value of a flag that can also turn its setting off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OrOff<T>(Option<T>);
@@ -133,28 +136,116 @@ impl PolicyArgs {
         };
         Ok(scheme.map(|scheme| Policy { scheme, cold_after_ms }))
     }
+}
 
-    /// Changes the volume's policy, if a flag was given.
-    pub(super) async fn apply(&self, context: &Context, name: &str) -> Result<(), Failure> {
-        if self.erasure.is_none() && self.cold_after.is_none() {
+/// A volume's replication factor and erasure policy, which constrain each other.
+#[derive(Clone, Copy, Debug)]
+struct Redundancy {
+    replicas: u32,
+    policy: Option<Policy>,
+}
+
+impl Redundancy {
+    async fn of(context: &Context, name: &str) -> Result<Self, Failure> {
+        let replicas = super::volume::get(context, name).await?.replicas;
+        Ok(Self { replicas, policy: policy_of(&status(context, name).await?) })
+    }
+
+    /// The number of replicas missing to survive as many losses as the scheme.
+    fn shortfall(self) -> u32 {
+        self.policy.map_or(0, |p| (u32::from(p.scheme.parity) + 1).saturating_sub(self.replicas))
+    }
+
+    /// Refuses a change that creates or widens a shortfall.
+    fn check_change(self, wanted: Self, name: &str) -> Result<(), Failure> {
+        let Some(Policy { scheme, .. }) =
+            wanted.policy.filter(|_| wanted.shortfall() > self.shortfall())
+        else {
             return Ok(());
-        }
-        let policy = self.merged(policy_of(&status(context, name).await?))?;
-        // Sending no policy would thaw the volume.
-        if policy.is_some() || self.erasure.is_some() {
-            let (volume, policy) = (name.to_owned(), policy.map(Into::into));
-            context
-                .cluster
-                .set_erasure_policy(rpc::SetErasurePolicyRequest { volume, policy })
-                .await?;
-        }
-        Ok(())
+        };
+        let (replicas, needed) = (wanted.replicas, scheme.parity + 1);
+        let weaker = match replicas {
+            1 => "off".to_owned(),
+            _ => format!("{}+{}", scheme.data, replicas - 1),
+        };
+        let message = format!(
+            "{scheme} needs {needed} replicas, and volume {name:?} would have {replicas}: coded data is lost \
+             with its replica set"
+        );
+        let set = format!("tidewater volume set {name} --replicas");
+        Err(Failure::new(Code::Conflict, message).hint(format!(
+            "run `{set} {needed} --erasure {scheme}` or `{set} {replicas} --erasure {weaker}`"
+        )))
     }
 }
 
+#[derive(Clone, Copy)]
+enum Setting {
+    Replicas,
+    Policy,
+}
+
+impl Setting {
+    async fn store(self, context: &Context, name: &str, of: Redundancy) -> Result<(), MetaError> {
+        let (cluster, volume) = (&context.cluster, name.to_owned());
+        match self {
+            Self::Replicas => {
+                let request = rpc::SetReplicasRequest { volume, replicas: of.replicas };
+                cluster.set_replicas(request).await.map(drop)
+            }
+            Self::Policy => {
+                let policy = of.policy.map(Into::into);
+                let request = rpc::SetErasurePolicyRequest { volume, policy };
+                cluster.set_erasure_policy(request).await.map(drop)
+            }
+        }
+    }
+}
+
+/// Changes a volume's replication factor and erasure policy. If the second change is refused, the first is undone.
+pub(super) async fn set_redundancy(
+    context: &Context,
+    name: &str,
+    replicas: Option<u32>,
+    args: &PolicyArgs,
+) -> Result<(), Failure> {
+    let current = Redundancy::of(context, name).await?;
+    let policy = args.merged(current.policy)?;
+    let wanted = Redundancy { replicas: replicas.unwrap_or(current.replicas), policy };
+    current.check_change(wanted, name)?;
+    // Sending no policy would thaw the volume.
+    let sets_policy = args.erasure.is_some() || args.cold_after.is_some() && policy.is_some();
+    let mut steps = [sets_policy.then_some(Setting::Policy), replicas.map(|_| Setting::Replicas)];
+    // Meta requires a parity fragment per extra replica at every step.
+    if policy.is_some() && wanted.replicas < current.replicas {
+        steps.reverse();
+    }
+    let mut stored: Option<Setting> = None;
+    for step in steps.into_iter().flatten() {
+        if let Err(error) = step.store(context, name, wanted).await {
+            // A thaw cannot be undone, and after a transient error the change may have happened.
+            if let Some(first) = stored.filter(|_| policy.is_some() && !error.is_transient())
+                && let Err(undo) = first.store(context, name, current).await
+            {
+                eprintln!("warning: only part of the change to volume {name:?} was made: {undo}");
+            }
+            return Err(error.into());
+        }
+        stored = Some(step);
+    }
+    Ok(())
+}
+
 pub(super) async fn encode(context: &Context, args: EncodeArgs) -> Result<(), Failure> {
-    let erasure = args.erasure.map(|scheme| OrOff(Some(scheme)));
-    PolicyArgs { erasure, cold_after: None }.apply(context, &args.name).await?;
+    if let Some(scheme) = args.erasure {
+        let flags = PolicyArgs { erasure: Some(OrOff(Some(scheme))), cold_after: None };
+        set_redundancy(context, &args.name, None, &flags).await?;
+    } else {
+        let current = Redundancy::of(context, &args.name).await?;
+        let default = Policy { scheme: DEFAULT_SCHEME, cold_after_ms: None };
+        let wanted = Redundancy { policy: current.policy.or(Some(default)), ..current };
+        current.check_change(wanted, &args.name)?;
+    }
     let request = rpc::EncodeVolumeRequest { volume: args.name };
     let mut status = context.cluster.encode_volume(request).await?;
     if args.wait {
@@ -353,6 +444,26 @@ mod tests {
         let erasure = (!erasure.is_empty()).then(|| erasure.parse().expect("a scheme"));
         let cold_after = (!cold_after.is_empty()).then(|| cold_after.parse().expect("a duration"));
         PolicyArgs { erasure, cold_after }.merged(current).map_err(|failure| failure.code)
+    }
+
+    #[test]
+    fn only_a_growing_shortfall_of_replicas_is_refused() {
+        let of = |(replicas, parity)| {
+            let policy = Policy { scheme: Scheme { data: 4, parity }, cold_after_ms: None };
+            Redundancy { replicas, policy: (parity > 0).then_some(policy) }
+        };
+        for (from, to, is_allowed) in [
+            ((3, 0), (3, 2), true),
+            ((3, 0), (3, 3), false),
+            ((3, 2), (2, 2), false),
+            ((3, 2), (2, 1), true),
+            ((3, 2), (1, 0), true),
+            ((1, 2), (1, 2), true),
+            ((1, 2), (2, 2), true),
+            ((2, 2), (1, 2), false),
+        ] {
+            assert_eq!(of(from).check_change(of(to), "v").is_ok(), is_allowed, "{from:?} {to:?}");
+        }
     }
 
     #[test]

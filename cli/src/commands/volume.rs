@@ -237,19 +237,9 @@ async fn set(
     replicas: Option<u32>,
     coding: &erasure::PolicyArgs,
 ) -> Result<(), Failure> {
-    // A scheme needs a parity fragment per extra replica, so replicas are lowered first and raised last.
-    let current = get(context, name).await?.replicas;
-    let is_lowered = replicas.is_some_and(|replicas| replicas < current);
-    if !is_lowered {
-        coding.apply(context, name).await?;
-    }
+    erasure::set_redundancy(context, name, replicas, coding).await?;
     if let Some(replicas) = replicas {
-        let request = rpc::SetReplicasRequest { volume: name.to_owned(), replicas };
-        context.cluster.set_replicas(request).await?;
         warn_of_few_hosts(context, replicas).await;
-    }
-    if is_lowered {
-        coding.apply(context, name).await?;
     }
     let view = with_coding(context, name).await?;
     context.output.one(&view)?;

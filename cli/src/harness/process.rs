@@ -163,9 +163,8 @@ impl Process {
         self.end()
     }
 
-    /// Like [`stop`](Self::stop), but ignores a signal that interrupts other waits.
-    pub(crate) fn terminate(mut self, limit: Duration) -> Result<(), ClusterError> {
-        self.signal(Signal::TERM)?;
+    /// Waits up to `limit` for the process to exit, ignoring a signal that interrupts other waits.
+    pub(crate) fn await_exit(mut self, limit: Duration) -> Result<(), ClusterError> {
         let start = Instant::now();
         while self.child.try_wait().map_err(ClusterError::process(self.seat))?.is_none() {
             if start.elapsed() > limit {

@@ -6,14 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_client::{
-    BlockDevice, BlockDeviceExt as _, BlockError, DeviceInfo, Io, IoDone, Volume,
-};
+use tidewater_client::{BlockDevice, BlockError, DeviceInfo, Io, IoDone, Volume};
 
 /// A volume that tracks the age of its operations. The kernel bounds their number.
 #[derive(Clone)]
 pub(crate) struct Disk {
-    volume: Volume,
+    pub(super) volume: Volume,
     in_flight: Arc<Mutex<BTreeMap<u64, Instant>>>,
 }
 
@@ -45,24 +43,5 @@ impl Disk {
     /// Age of the oldest operation in flight.
     pub(crate) fn stall(&self) -> Duration {
         self.in_flight().first_key_value().map_or(Duration::ZERO, |(_, since)| since.elapsed())
-    }
-
-    /// Whether the volume holds no data at all. Unlike a search for known signatures, this also protects
-    /// unknown file systems, encrypted volumes and raw data.
-    pub(super) async fn is_blank(&self) -> Result<bool, BlockError> {
-        let (mut offset, size) = (0, self.info().size_bytes);
-        let head = self.volume.read_at(0, size.min(1 << 20) as u32).await?;
-        if head.iter().any(|&byte| byte != 0) {
-            return Ok(false);
-        }
-        while offset < size {
-            match self.volume.submit(Io::Extents { offset, len: size - offset }).await? {
-                IoDone::Extents(runs) if runs.iter().all(|run| !run.data) => {
-                    offset += runs.iter().map(|run| run.len).sum::<u64>();
-                }
-                _ => return Ok(false),
-            }
-        }
-        Ok(true)
     }
 }

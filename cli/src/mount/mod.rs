@@ -5,6 +5,7 @@
 //! holds the file system, because it would deadlock on its own I/O if it were killed as the last user.
 
 pub(crate) mod disk;
+mod format;
 mod fuse;
 mod nbd;
 pub(crate) mod target;
@@ -22,6 +23,7 @@ use tokio::sync::oneshot;
 
 use self::{
     disk::Disk,
+    format::Contents,
     target::{Source, Target},
 };
 use crate::failure::{Code, Failure};
@@ -77,7 +79,7 @@ pub(crate) struct Exports {
 }
 
 impl Exports {
-    /// Serves each disk for mounting at its directory. Formatting is planned only for a disk without any data.
+    /// Serves each disk for mounting at its directory. Only a disk without any data is formatted.
     pub(crate) async fn serve(
         disks: &[(Disk, PathBuf)],
         driver: Driver,
@@ -91,13 +93,7 @@ impl Exports {
             (this.root, this.fuse_ended) = (Some(root), Some(ended));
         }
         for (index, (disk, directory)) in disks.iter().enumerate() {
-            let is_blank = disk.is_blank().await?;
-            if is_blank && !flags.format {
-                anyhow::bail!(
-                    "the volume for {} is empty; --format creates a file system",
-                    directory.display()
-                );
-            }
+            let formatted = prepare(disk, directory, flags.format).await?;
             let source = if driver == Driver::Fuse {
                 Source::File(fuse::name(index))
             } else {
@@ -110,7 +106,7 @@ impl Exports {
             this.targets.push(Target {
                 source,
                 directory: directory.clone(),
-                format: is_blank,
+                formatted,
                 read_only: disk.info().read_only,
                 options: flags.mount_options.clone(),
             });
@@ -137,6 +133,20 @@ impl Exports {
             device.unused().await;
         }
     }
+}
+
+/// Creates a file system if the disk needs one and `may_format` allows it. Returns whether it did.
+async fn prepare(disk: &Disk, directory: &Path, may_format: bool) -> anyhow::Result<bool> {
+    let (state, leftovers) = match format::inspect(&disk.volume).await? {
+        Contents::Data => return Ok(false),
+        Contents::Blank => ("is empty", Vec::new()),
+        Contents::Unfinished(leftovers) => ("holds only an interrupted format", leftovers),
+    };
+    let subject = format!("the volume for {}", directory.display());
+    anyhow::ensure!(may_format, "{subject} {state}; --format creates a file system");
+    let formatted = format::format(&disk.volume, &leftovers).await;
+    formatted.with_context(|| format!("cannot format {subject}"))?;
+    Ok(true)
 }
 
 /// Keeps this thread's allocations, and those of its future threads, from waiting for writeback to the devices

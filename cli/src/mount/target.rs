@@ -1,4 +1,4 @@
-//! Formats and mounts a served volume. This runs in a helper process, never in the one that serves.
+//! Mounts a served volume. This runs in a helper process, never in the one that serves.
 
 use std::{
     ffi::OsString,
@@ -44,7 +44,8 @@ pub(crate) enum Source {
 pub(crate) struct Target {
     pub(super) source: Source,
     pub(crate) directory: PathBuf,
-    pub(crate) format: bool,
+    /// Whether the file system has just been created.
+    pub(crate) formatted: bool,
     pub(super) read_only: bool,
     pub(super) options: Option<String>,
 }
@@ -59,9 +60,6 @@ impl Target {
             }
             Source::Device(path) => (None, path.clone()),
         };
-        if self.format {
-            run(tool("mkfs.ext4").args(["-q", "-b", "4096", "-E", "nodiscard"]).arg(&device))?;
-        }
         let directory = &self.directory;
         fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
         let mut mount = tool("mount");
@@ -72,7 +70,7 @@ impl Target {
     }
 }
 
-fn tool(name: &str) -> Command {
+pub(super) fn tool(name: &str) -> Command {
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     path.push(":/usr/sbin:/sbin");
     let mut command = Command::new(name);
@@ -80,7 +78,7 @@ fn tool(name: &str) -> Command {
     command
 }
 
-fn run(command: &mut Command) -> anyhow::Result<()> {
+pub(super) fn run(command: &mut Command) -> anyhow::Result<()> {
     let name = command.get_program().display().to_string();
     let output = command.output().with_context(|| format!("run {name}"))?;
     let errors = String::from_utf8_lossy(&output.stderr);

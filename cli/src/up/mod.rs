@@ -17,8 +17,6 @@ use crate::{
 use layout::Layout;
 use supervisor::Supervisor;
 
-/// Start-up timeout of each stage. Recovering a large data directory takes most of it.
-const START_LIMIT: Duration = Duration::from_mins(5);
 /// Timeout of one readiness probe.
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 const SEGMENT_BYTES: u64 = 1 << 30;
@@ -76,10 +74,12 @@ fn start(layout: &Layout, supervisor: &mut Supervisor) -> Result<(), Failure> {
     let cluster = Cluster::builder().endpoints([&address]).timeout(PROBE_LIMIT).build()?;
 
     supervisor.start(Seat::Meta(0))?;
-    supervisor.wait("the meta node to lead", START_LIMIT, || {
+    let mut is_new = false;
+    supervisor.wait("the meta node to lead", 0, |_| {
         let status = runtime.block_on(cluster.status(rpc::StatusRequest {}));
         let status = status.map_err(|error| error.to_string())?;
         if status.cluster.is_empty() {
+            is_new = true;
             let node = rpc::MetaNode {
                 id: 1,
                 address: address.clone(),
@@ -97,19 +97,24 @@ fn start(layout: &Layout, supervisor: &mut Supervisor) -> Result<(), Failure> {
         supervisor.start(Seat::Chunkserver(index))?;
     }
     supervisor.start(Seat::Gateway(0))?;
-    supervisor.wait("the chunkservers to register", START_LIMIT, || {
+    // Existing volumes stay available without one server, which the supervisor keeps restarting.
+    let spare = usize::from(!is_new && layout.chunkservers.len() > 1);
+    supervisor.wait("the chunkservers to register", spare, |exited| {
         let listed = runtime.block_on(cluster.list_servers(rpc::Empty {}));
         let servers = listed.map_err(|error| error.to_string())?.servers;
         let is_up = |control: SocketAddr| {
             let alive = servers.iter().filter(|server| server.alive);
             alive.filter_map(|s| s.address.as_ref()).any(|a| a.control == control.to_string())
         };
-        match layout.chunkservers.iter().find(|&&(_, control)| !is_up(control)) {
+        let is_awaited = |&&(index, control): &&(usize, SocketAddr)| {
+            !is_up(control) && !exited.contains(&Seat::Chunkserver(index))
+        };
+        match layout.chunkservers.iter().find(is_awaited) {
             Some(&(index, _)) => Err(format!("{} is not up", Seat::Chunkserver(index))),
             None => Ok(()),
         }
     })?;
-    supervisor.wait("the gateway to accept clients", START_LIMIT, || {
+    supervisor.wait("the gateway to accept clients", spare, |_| {
         std::net::TcpStream::connect(layout.nbd).map(drop).map_err(|error| error.to_string())
     })
 }

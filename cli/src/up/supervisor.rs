@@ -7,6 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::process::Signal;
+
 use super::layout::config_path;
 use crate::{
     failure::Failure,
@@ -16,6 +18,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two starts of a process.
 const RESTART_INTERVAL: Duration = Duration::from_secs(3);
+/// Start-up timeout of each stage. Recovering a large data directory takes most of it.
+const START_LIMIT: Duration = Duration::from_mins(5);
 /// Longer than the gateway's own timeout for flushing and detaching.
 const STOP_LIMIT: Duration = Duration::from_mins(1);
 /// A larger log is emptied, after its contents are copied to a file that ends in `.1`.
@@ -60,19 +64,24 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Waits for a condition, and fails early if a process exits.
+    /// Waits for a condition, which is given the chunkservers that have exited. Fails early if more than
+    /// `spare` of them have, or any other process.
     pub(super) fn wait(
         &mut self,
         what: &str,
-        limit: Duration,
-        mut look: impl FnMut() -> Result<(), String>,
+        spare: usize,
+        mut look: impl FnMut(&[Seat]) -> Result<(), String>,
     ) -> Result<(), Failure> {
-        let waited = wait_until(what, limit, || {
-            let mut running = self.processes.values_mut().filter_map(|(p, _)| p.as_mut());
-            match running.try_for_each(Process::check) {
-                Ok(()) => look().map(Ok),
-                Err(ended) => Ok(Err(ended)),
+        let waited = wait_until(what, START_LIMIT, || {
+            let mut exited = Vec::new();
+            for (&seat, (process, _)) in &mut self.processes {
+                let Some(Err(ended)) = process.as_mut().map(Process::check) else { continue };
+                if exited.len() == spare || !matches!(seat, Seat::Chunkserver(_)) {
+                    return Ok(Err(ended));
+                }
+                exited.push(seat);
             }
+            look(&exited).map(Ok)
         });
         Ok(waited??)
     }
@@ -105,13 +114,22 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Stops the gateway first, so that it can flush and detach, and the meta node last.
+    /// Stops the gateway first, so that it can flush and detach, and the meta node last. The chunkservers stop
+    /// together, or each would leave its replica sets to the others.
     pub(super) fn stop(self) -> Result<(), Failure> {
+        let running = self.processes.into_iter().filter_map(|(seat, (process, _))| {
+            let mut process = process?;
+            process.check().is_ok().then_some((seat, process))
+        });
+        let mut running: Vec<_> = running.collect();
         let mut result = Ok(());
-        for (_, (process, _)) in self.processes.into_iter().rev() {
-            let Some(mut process) = process else { continue };
-            if process.check().is_ok() {
-                result = result.and(process.terminate(STOP_LIMIT));
+        while let Some(role) = running.last().map(|(seat, _)| seat.role()) {
+            let stage: Vec<_> = running.extract_if(.., |(seat, _)| seat.role() == role).collect();
+            for (_, process) in &stage {
+                result = result.and(process.signal(Signal::TERM));
+            }
+            for (_, process) in stage {
+                result = result.and(process.await_exit(STOP_LIMIT));
             }
         }
         Ok(result?)

@@ -42,6 +42,37 @@ fn assert_volume_holds(coded: &mut Coded, volume: &str, data: &[u8]) {
 }
 
 #[test]
+fn scheme_that_outlasts_its_replicas_is_refused_or_reported() {
+    let mut coded = Coded::filled(spec());
+    let settings = |coded: &Coded| {
+        let shown = coded.ok("volume show v");
+        format!("{} {}", shown["replicas"], shown["erasure"]["scheme"].as_str().unwrap_or("off"))
+    };
+    assert_refused(&coded, "volume encode v --erasure 4+3", 4, "--replicas 4 --erasure 4+3");
+    coded.ok("volume encode v --wait");
+    assert_refused(&coded, "volume set v --replicas 1", 4, "--replicas 1 --erasure off");
+    // Both fail at their second step.
+    assert_refused(&coded, "volume set v --replicas 4 --erasure 4+3", 4, "erasure-coded as 4+2");
+    assert_refused(&coded, "volume set v --replicas 2 --erasure 8+1", 4, "needs 9 hosts");
+    assert_eq!(settings(&coded), "3 4+2");
+    coded.ok("volume thaw v");
+    coded.ok("volume set v --replicas 4 --erasure 4+3");
+    assert_eq!(settings(&coded), "4 4+3");
+    coded.ok("volume set v --replicas 3 --erasure 4+2");
+
+    // An older client is not refused.
+    let cluster = &coded.scene.cluster;
+    let request = tidewater_proto::rpc::SetReplicasRequest { volume: VOLUME.into(), replicas: 2 };
+    cluster.block_on(cluster.control().set_replicas(request)).expect("accepted");
+    coded.await_finding("ERASURE_UNDERPROTECTED", true);
+    coded.ok("volume set v --erasure 4+1");
+    coded.await_finding("ERASURE_UNDERPROTECTED", false);
+    coded.ok("volume set v --erasure off");
+    assert_refused(&coded, "volume encode v", 4, "--replicas 2 --erasure 4+1");
+    coded.check();
+}
+
+#[test]
 fn a_coded_volume_halves_its_space_works_without_meta_and_leaves_nothing_when_purged() {
     let mut coded = Coded::filled(spec());
     assert_refused(&coded, "volume set v --erasure 6+2", 4, "needs 8 hosts");

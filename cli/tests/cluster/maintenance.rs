@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use tidewater_cli::{
     harness::{Cluster, ClusterSpec, PARENT_VARIABLE, Ports, Seat, binary, wait_until},
     nbd_client::NbdClient,
@@ -39,6 +40,49 @@ fn serve(cluster: &mut Cluster, replicas: u32) -> NbdClient {
     cluster.create_volume(VOLUME, 64 * SEGMENT_BYTES, replicas, Durability::Sync).unwrap();
     let gateway = cluster.add_gateway(&[export()]).unwrap();
     NbdClient::connect(cluster.address(gateway), VOLUME, IO_LIMIT).unwrap()
+}
+
+fn member_counts(cluster: &Cluster) -> Vec<usize> {
+    cluster.segments(1).unwrap().iter().map(|segment| segment.members.len()).collect()
+}
+
+#[test]
+fn stop_and_staggered_start_of_the_cluster_remove_no_member() {
+    let mut cluster = start(1, 3);
+    let (meta, servers) = (Seat::Meta(0), [0, 1, 2].map(Seat::Chunkserver));
+    let mut nbd = serve(&mut cluster, 3);
+    for index in 0..6 {
+        nbd.write(index * SEGMENT_BYTES, &[7; 4096], true).unwrap();
+    }
+    for stops_meta_first in [false, true] {
+        cluster.await_full_redundancy(1, HEAL_LIMIT).unwrap();
+        if stops_meta_first {
+            cluster.stop(meta).unwrap();
+        }
+        for seat in servers {
+            let pid = Pid::from_raw(cluster.pid(seat).unwrap().cast_signed()).unwrap();
+            kill_process(pid, Signal::TERM).unwrap();
+            thread::sleep(Duration::from_millis(150));
+        }
+        for seat in servers {
+            let has_ended = || cluster.has_ended(seat).then_some(()).ok_or_else(String::new);
+            wait_until("the server to exit", LIMIT, has_ended).unwrap();
+        }
+        cluster.kill_together(&servers).unwrap();
+        if stops_meta_first {
+            cluster.restart(meta).unwrap();
+            cluster.await_leader().unwrap();
+        }
+        for seat in servers {
+            cluster.restart(seat).unwrap();
+            // Longer than a primary waits for a silent member.
+            for _ in 0..20 {
+                assert_eq!(member_counts(&cluster), [3; 6], "after the start of {seat}");
+                thread::sleep(Duration::from_millis(100));
+            }
+        }
+        assert_eq!(first_byte(&mut nbd), 7);
+    }
 }
 
 fn first_byte(nbd: &mut NbdClient) -> u8 {

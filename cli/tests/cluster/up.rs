@@ -110,4 +110,10 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
     shell.run("test $(tidewater node list -o name | wc -l) = 4");
     read_back(nbd);
     assert!(running.stop().success(), "{}", shell.printed());
+
+    // The stop has kept every replica set, so the volume survives a server that cannot start.
+    shell.run("echo damaged > \"$(find . -path '*/chunkserver-2/catalog/CURRENT' | grep .)\"");
+    let running = up(&shell, &start);
+    read_back(nbd);
+    assert!(running.stop().success(), "{}", shell.printed());
 }

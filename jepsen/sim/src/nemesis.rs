@@ -93,7 +93,7 @@ impl World {
     fn stop(&mut self, id: ServerId) {
         self.note_fault(&format!("{id} is told to stop"));
         self.servers.get_mut(&id).expect("known").leave(true);
-        let ends = self.random.within(MS..2 * SECOND);
+        let ends = self.random.within(MS..3 * SECOND);
         self.queue.put(ends, Event::Ends(Ending::Stop(id)));
     }
 

@@ -14,6 +14,7 @@
 //! | [`alike`] | INV-LOG: members hold the same bytes |
 //! | [`agreed`] | INV-META: meta nodes at the same log index have the same state |
 //! | [`bounded`] | INV-BOUND: no process exceeds the memory limit |
+//! | [`modelled`] | management commands do what a model predicts, and leave nothing behind |
 //! | [`progress`] | nothing is stuck: operations end, and the cluster heals |
 //!
 //! An inconclusive check never counts as valid. A malformed history, an abandoned search or a run without
@@ -28,6 +29,7 @@ mod flushed;
 mod indeterminate;
 mod linear;
 mod log_agreement;
+mod modelled;
 mod owned;
 mod progress;
 mod search;
@@ -49,6 +51,7 @@ pub use fence::fence;
 pub use flushed::flushed;
 pub use linear::linear;
 pub use log_agreement::logged;
+pub use modelled::modelled;
 pub use owned::owned;
 pub use progress::progress;
 pub use single_primary::led;
@@ -154,6 +157,8 @@ pub enum Claim {
     CopiesDiffer,
     /// A process exceeded the memory limit.
     TooLarge,
+    /// A management operation had the wrong effect, got stuck or left something behind.
+    ModelDiffers,
 }
 
 impl fmt::Display for Claim {
@@ -171,6 +176,7 @@ impl fmt::Display for Claim {
             Self::TwoPrimaries => "a segment had two primaries at a time",
             Self::LogsDiffer => "the logs of a segment's members differ",
             Self::CopiesDiffer => "the replicas of a segment hold different data",
+            Self::ModelDiffers => "the cluster differs from the model of its management",
             Self::TooLarge => "a process exceeded the memory limit",
         })
     }
@@ -249,7 +255,7 @@ impl fmt::Display for Rank {
 }
 
 /// The names under which [`judge`] gives verdicts.
-pub const CHECKERS: [&str; 13] = [
+pub const CHECKERS: [&str; 14] = [
     "linearizable",
     "durable",
     "flushed",
@@ -263,6 +269,7 @@ pub const CHECKERS: [&str; 13] = [
     "logged",
     "alike",
     "bounded",
+    "modelled",
 ];
 
 /// Every checker's verdict, by name. `longest` is how long an operation may take.
@@ -281,6 +288,9 @@ pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, Verdict)
     verdicts.push(("progress", progress(events, longest)));
     if has(Op::State) {
         verdicts.push(("agreed", agreed(events)));
+    }
+    if has(Op::Manage) {
+        verdicts.push(("modelled", modelled(events)));
     }
     // Omit server checks that had no input, such as only damaged directories or a single replica.
     let of_servers = [

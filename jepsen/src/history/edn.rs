@@ -91,6 +91,7 @@ fn line(
         Op::Reign => "reign",
         Op::Memory => "memory",
         Op::Coded => "coded",
+        Op::Manage => "manage",
     };
     write!(
         out,

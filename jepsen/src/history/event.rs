@@ -74,6 +74,8 @@ pub enum Op {
     Memory,
     /// The data erasure-coded and thawed so far: a [`CodedOf`](super::CodedOf).
     Coded,
+    /// A step of the management workload: a [`Managed`](super::Managed).
+    Manage,
 }
 
 /// An operation's argument or result.

@@ -7,6 +7,7 @@
 mod edn;
 mod event;
 mod json;
+mod managed;
 mod observations;
 mod operation;
 #[cfg(test)]
@@ -15,6 +16,7 @@ mod tests;
 pub use edn::write_edn;
 pub use event::{Event, Kind, Op, Process, Stage, Value};
 pub use json::{ReadError, read_json, write_json};
+pub use managed::Managed;
 pub use observations::{
     CodedOf, ContentOf, DecisionsOf, LogOf, MemoryOf, ReignOf, StateOf, StoreOf, noted,
 };

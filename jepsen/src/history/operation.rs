@@ -214,6 +214,7 @@ fn action(call: &Call<'_>, at: usize) -> Result<Option<(Action, bool)>, Malforme
             | Op::Content
             | Op::Reign
             | Op::Coded
+            | Op::Manage
             | Op::Memory,
             _,
         ) => Err(bad),

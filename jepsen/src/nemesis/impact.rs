@@ -110,6 +110,7 @@ pub fn bites(events: &[Event]) -> Vec<Bite> {
             | Op::Content
             | Op::Reign
             | Op::Coded
+            | Op::Manage
             | Op::Memory => continue,
         };
         let until = event.time;

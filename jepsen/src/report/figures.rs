@@ -91,6 +91,7 @@ impl Figures {
                 | Op::Content
                 | Op::Reign
                 | Op::Coded
+                | Op::Manage
                 | Op::Memory => continue,
             };
             *figures.by_op.entry(name).or_default() += 1;

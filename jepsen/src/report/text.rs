@@ -6,7 +6,7 @@ use clap::ValueEnum;
 
 use super::figures::{End, Figures, points};
 use crate::{
-    history::{CodedOf, DecisionsOf, Event, MemoryOf, Op, Stage, StoreOf, noted},
+    history::{CodedOf, DecisionsOf, Event, Managed, MemoryOf, Op, Stage, StoreOf, noted},
     nemesis::{Bite, unfelt},
     run::{LeftOut, Outcome, RunSpec},
 };
@@ -107,6 +107,11 @@ fn write_summary(out: &mut String, spec: &RunSpec, outcome: &Outcome) -> std::fm
     }
     if spec.nemesis.codes() {
         writeln!(out, "erasure      at least {}", CodedOf::last(&outcome.events))?;
+    }
+    let managed = Managed::counts(&outcome.events);
+    if !managed.is_empty() {
+        let counts: Vec<_> = managed.iter().map(|(kind, n)| format!("{n} {kind}")).collect();
+        writeln!(out, "management   {}", counts.join(", "))?;
     }
     writeln!(out, "planner      {}", DecisionsOf::last(&outcome.events))?;
     for store in stores(&outcome.events).filter(|store| store.findings > 0) {

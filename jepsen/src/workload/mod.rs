@@ -14,6 +14,7 @@
 //! | [`Workload::Database`] | none: transactions of a database | a machine with a mounted ext4, whose disk is a client of a gateway |
 //! | [`Workload::Filesystem`] | none: files | the same |
 //! | [`Workload::Handover`] | 4 blocks over 4 segments | NBD; while the gateway is paused, an attachment that takes over |
+//! | [`Workload::Management`] | 64 blocks over 8 segments, while operators manage other volumes | one exclusive attachment, and the `tidewater` binary |
 
 mod append;
 mod device;
@@ -22,6 +23,7 @@ mod gateway;
 mod handover;
 mod ledger;
 mod machine;
+mod management;
 mod nbd;
 mod remote;
 mod reshape;
@@ -44,6 +46,7 @@ use tidewater_client::{Cluster, Open, Volume, blocking::Disk, rpc};
 
 pub(crate) use device::{Device, Failure, Registers};
 pub(crate) use gateway::{Attachment, Gateway};
+pub(crate) use management::manage;
 use remote::{Remote, Role};
 pub(crate) use takeover::{announce_attach, attach};
 pub(crate) use worker::{Mix, Worker, perform};
@@ -89,6 +92,8 @@ pub enum Workload {
     Filesystem,
     /// NBD reads and writes, with a takeover whenever the gateway is paused
     Handover,
+    /// Registers, and random management commands on other volumes, some of which are killed
+    Management,
 }
 
 /// State shared by all threads of a workload.
@@ -133,7 +138,8 @@ impl Workload {
             | Self::Reshape
             | Self::Gateway
             | Self::Gateways
-            | Self::Handover => 4 * MIB,
+            | Self::Handover
+            | Self::Management => 4 * MIB,
         }
     }
 
@@ -142,7 +148,9 @@ impl Workload {
         match self {
             Self::Append | Self::Database | Self::Filesystem => 128 * MIB,
             Self::Flush => 64 * MIB,
-            Self::Registers | Self::Shared | Self::Gateway | Self::Gateways => 32 * MIB,
+            Self::Registers | Self::Shared | Self::Gateway | Self::Gateways | Self::Management => {
+                32 * MIB
+            }
             Self::Takeover | Self::Handover => 16 * MIB,
             Self::Sectors | Self::Reshape => 8 * MIB,
         }
@@ -159,6 +167,7 @@ impl Workload {
             Self::Registers | Self::Shared | Self::Gateway | Self::Gateways => 1024,
             Self::Takeover | Self::Handover => 4,
             Self::Sectors => 48,
+            Self::Management => 64,
             Self::Database | Self::Filesystem => 0,
         }
     }
@@ -174,6 +183,7 @@ impl Workload {
             Self::Registers | Self::Shared | Self::Gateway | Self::Gateways => {
                 (BLOCK_SECTORS, MIB_SECTORS / 32, BLOCK_SECTORS)
             }
+            Self::Management => (BLOCK_SECTORS, MIB_SECTORS / 2, BLOCK_SECTORS),
             Self::Takeover | Self::Handover => (BLOCK_SECTORS, 4 * MIB_SECTORS, BLOCK_SECTORS),
             // The registers straddle a segment boundary and several block boundaries.
             Self::Sectors => (4 * MIB_SECTORS - 20, 1, 1),
@@ -245,6 +255,10 @@ impl Workload {
         match self {
             Self::Registers => {
                 together(context, &[Open::exclusive()], 8, |number| worker(number, Mix::ALL, 1))
+            }
+            // A light load, which leaves the machine to the operators.
+            Self::Management => {
+                together(context, &[Open::exclusive()], 2, |number| worker(number, Mix::ALL, 1))
             }
             Self::Shared => {
                 std::thread::scope(|threads| {

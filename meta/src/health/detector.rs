@@ -13,7 +13,9 @@ use tidewater_proto::{
 };
 
 use crate::{
-    health::{headroom::Headroom, load_map::LoadMap, slowness::Edge, space::SpaceMap},
+    health::{
+        headroom::Headroom, load_map::LoadMap, restarts::Restarts, slowness::Edge, space::SpaceMap,
+    },
     state::rows::Device,
 };
 
@@ -78,6 +80,7 @@ pub(crate) struct Detector {
     last_tick: Millis,
     term: u64,
     seen: BTreeMap<ServerId, Seen>,
+    restarts: Restarts,
     /// New servers that have an id but have not yet created their data directory.
     joining: BTreeSet<ServerId>,
     /// The [`Heartbeat::older_level`] of each server whose last heartbeat had one.
@@ -100,6 +103,7 @@ impl Detector {
             last_tick: now,
             term: 0,
             seen: BTreeMap::new(),
+            restarts: Restarts::default(),
             joining: BTreeSet::new(),
             older_levels: BTreeMap::new(),
             latencies: BTreeMap::new(),
@@ -126,6 +130,7 @@ impl Detector {
             self.grace_from = now;
             self.last_tick = now;
             self.seen.clear();
+            self.restarts = Restarts::default();
             self.joining.clear();
             self.older_levels.clear();
             self.latencies.clear();
@@ -146,6 +151,15 @@ impl Detector {
         self.joining.insert(server);
     }
 
+    /// Records that a known server has registered a new run. Must precede that run's first [`Self::heard`].
+    pub(crate) fn restarted(&mut self, server: ServerId, now: Millis) {
+        self.restarts.started(server, now);
+    }
+
+    pub(crate) fn restarts(&self) -> &Restarts {
+        &self.restarts
+    }
+
     pub(crate) fn heard(&mut self, server: ServerId, now: Millis, beat: Heartbeat) {
         // Processing a heartbeat shows that this process is not stalled, even if the leader loop is busy.
         self.tick(now);
@@ -158,6 +172,7 @@ impl Detector {
         } else {
             self.older_levels.remove(&server);
         }
+        self.restarts.heard(server, now, beat.leaving);
         self.seen.insert(server, Seen { at: now, beat });
     }
 
@@ -199,6 +214,7 @@ impl Detector {
 
     pub(crate) fn forget(&mut self, server: ServerId) {
         self.seen.remove(&server);
+        self.restarts.forget(server);
         self.older_levels.remove(&server);
         self.joining.remove(&server);
     }

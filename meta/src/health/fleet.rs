@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use tidewater_proto::{
     ids::{ReplicaId, SegmentId, ServerId},
-    record::{SegmentRecord, SetChange},
+    record::{Member, SegmentRecord, SetChange},
 };
 
 use crate::{
@@ -165,6 +165,10 @@ pub(crate) fn judge(
     silent: ReplicaId,
 ) -> Option<SetChange> {
     let are_dead = |server| detector.judge(server, now).is_dead();
+    let is_kept = |m: &Member| detector.restarts().keeps(record, m.server, now, are_dead);
+    if record.member(silent).is_some_and(is_kept) {
+        return None;
+    }
     let hears = |server| {
         let alive = state.servers.contains(&server) && !are_dead(server);
         detector.beat(server).filter(|_| alive).map(|beat| &beat.hears)

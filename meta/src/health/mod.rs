@@ -11,6 +11,7 @@ pub(crate) mod lineage;
 pub(crate) mod load_map;
 pub(crate) mod lost;
 pub(crate) mod partition;
+pub(crate) mod restarts;
 pub(crate) mod slowness;
 pub(crate) mod space;
 pub(crate) mod warnings;

@@ -72,6 +72,7 @@ fn plan(node: &Node, reviews: bool) -> Vec<Proposal> {
             Some((volume.name.clone(), format!("no more data can be coded: {why}")))
         });
         node.warnings.set("ERASURE_POLICY_UNMET", blocked);
+        node.warnings.set("ERASURE_UNDERPROTECTED", status::underprotected(state));
     }
     let commands = forecast::plan(state, &candidates, &node.predictor.coming_peaks(), now_ms);
     batch::pack(state, commands).into_iter().map(|command| Proposal { now_ms, command }).collect()

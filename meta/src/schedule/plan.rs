@@ -41,9 +41,21 @@ pub(crate) fn plan(
         detector.headroom_mut().record(transfer);
     }
     let headroom = &detector.headroom().clone();
+    let restarts = &detector.restarts().clone();
     drop(detector);
     let (servers, spares, edges) = (&servers, spares.as_slice(), edges.as_slice());
-    let world = World { state, servers, spares, now, timeouts, edges, low: &low, headroom, sizes };
+    let world = World {
+        state,
+        servers,
+        restarts,
+        spares,
+        now,
+        timeouts,
+        edges,
+        low: &low,
+        headroom,
+        sizes,
+    };
     batch::pack(state, planner.plan(&world))
 }
 

@@ -3,6 +3,7 @@
 mod convergence;
 mod load;
 mod marked;
+mod restarts;
 mod scale;
 mod sizes;
 mod trash;
@@ -30,6 +31,7 @@ use crate::{
     health::{
         detector::{Liveness, Millis},
         headroom::{Headroom, Heat},
+        restarts::Restarts,
         slowness::{Edge, Limits},
     },
     state::{
@@ -43,6 +45,7 @@ const TIMEOUTS: Timeouts =
 const SLOW: Limits = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
 const NOW: Millis = 100_000;
 static NONE: BTreeSet<ServerId> = BTreeSet::new();
+static NO_RESTARTS: LazyLock<Restarts> = LazyLock::new(Restarts::default);
 static NO_FORECAST: LazyLock<Headroom> = LazyLock::new(Headroom::default);
 
 /// Liveness of servers 1 to 6. `dead` lists server ids with their downtime.
@@ -82,6 +85,7 @@ fn world<'a>(
     World {
         state,
         servers,
+        restarts: &NO_RESTARTS,
         spares,
         now,
         timeouts: TIMEOUTS,

@@ -10,6 +10,7 @@ use crate::{
     health::{
         detector::{Liveness, Millis},
         headroom::Headroom,
+        restarts::Restarts,
         slowness::{Edge, Limits},
     },
     state::{State, rows::ServerRow},
@@ -32,6 +33,7 @@ pub(crate) struct World<'a> {
     pub(crate) state: &'a State,
     /// Every registered server.
     pub(crate) servers: &'a BTreeMap<ServerId, Liveness>,
+    pub(crate) restarts: &'a Restarts,
     /// Servers eligible for a new replica. May be empty when no segment needs repair.
     pub(crate) spares: &'a [Candidate],
     /// The current time on the failure detector's clock.
@@ -53,6 +55,17 @@ impl World<'_> {
 
     pub(super) fn is_dead(&self, server: ServerId) -> bool {
         self.liveness(server).is_dead()
+    }
+
+    /// Whether `server` is stopping, and the other members of its sets may be about to follow.
+    pub(super) fn began_to_stop(&self, server: ServerId) -> bool {
+        self.restarts.began_to_stop(server, self.now)
+    }
+
+    /// Whether the member on `server` stays because its whole set is stopping or starting.
+    pub(super) fn keeps(&self, record: &SegmentRecord, server: ServerId) -> bool {
+        self.began_to_stop(server)
+            || self.restarts.keeps(record, server, self.now, |other| self.is_dead(other))
     }
 
     pub(super) fn is_slow(&self, server: ServerId) -> bool {

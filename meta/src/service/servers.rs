@@ -53,6 +53,7 @@ pub(super) async fn register(
     };
     let (run, devices) = (args.run, args.devices.clone());
     let _admitted = lineage::admit(node, term, &args, &request.recorded_runs).await?;
+    let previous_run = node.live.read().state.servers.get(&ServerId(request.server)).map(|r| r.run);
     let applied = node.propose(Command::RegisterServer(args)).await?;
     let Applied::Server(server) = applied else { return Err(Failure::Unexpected { applied }) };
     // A new server must first create its data directory. It registers again once it is serving.
@@ -60,7 +61,16 @@ pub(super) async fn register(
         node.detector().joining(server);
     } else {
         let older_level = older_level(request.supported_level);
-        node.heard(term, server, Heartbeat { run, devices, older_level, ..Heartbeat::default() });
+        let (mut detector, now) = (node.detector(), node.now());
+        detector.lead(term, now);
+        if previous_run != Some(run) {
+            detector.restarted(server, now);
+        }
+        detector.heard(
+            server,
+            now,
+            Heartbeat { run, devices, older_level, ..Heartbeat::default() },
+        );
     }
     let (cluster, segment_bytes) = (cluster.uuid, cluster.segment_bytes);
     let report_copies = is_awaited(&node.live.read().state, server, run);

@@ -204,7 +204,7 @@ async fn serve(
         volume: args.name.clone(),
         directory: directory.display().to_string(),
         driver,
-        formatted: target.format,
+        formatted: target.formatted,
         pid: std::process::id(),
     };
     // The file system is mounted now, so no failure may stop the server.

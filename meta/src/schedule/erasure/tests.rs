@@ -44,6 +44,7 @@ fn repair(log: &mut Log, planner: &mut FragmentRepair, dead: &[u64], now: Millis
     let world = World {
         state: &log.state,
         servers: &servers,
+        restarts: detector.restarts(),
         spares,
         now,
         timeouts,

@@ -67,6 +67,7 @@ impl<'a> MemberPlanner<'a> {
     /// power at the same time.
     fn can_do_without(&self, record: &SegmentRecord, leaving: ReplicaId) -> bool {
         record.members.len() > usize::from(record.floor)
+            && !record.member(leaving).is_some_and(|m| self.world.keeps(record, m.server))
             && may_shrink(record, leaving, |server| self.world.liveness(server) == Liveness::Alive)
     }
 

@@ -15,6 +15,8 @@
 //! | former member on a slow server, and no spare | `AddLearner` as a passive (`Slow`) learner |
 //! | learner low on space for the repair delay, and a spare exists | `Remove` |
 //! | full set with extra former members or learners | `Retire` |
+//!
+//! A set that stops or starts as a whole keeps its members; see [`crate::health::restarts`].
 
 mod activation;
 pub(super) mod learners;
@@ -124,6 +126,9 @@ impl Round<'_> {
     /// would make other commands stale.
     fn segment(&mut self, record: &SegmentRecord, stuck: bool) -> Vec<Command> {
         let primary = record.primary_member().server;
+        if self.world.began_to_stop(primary) {
+            return Vec::new();
+        }
         if self.world.is_dead(primary) || stuck {
             let reason = match self.world.liveness(primary) {
                 Liveness::Leaving => "primary's server is shutting down",
