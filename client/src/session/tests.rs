@@ -142,9 +142,11 @@ async fn time_and_randomness_keep_the_contract(mut environment: Environment<impl
 
 #[tokio::test]
 async fn the_operating_systems_time_and_randomness_keep_the_contract() {
-    time_and_randomness_keep_the_contract(
-        Environment::real(&["127.0.0.1:1".to_owned()]).expect("an address"),
-    )
+    let meta = tidewater_proto::meta_client::MetaClient::new(&["127.0.0.1:1".to_owned()]);
+    time_and_randomness_keep_the_contract(Environment::real(
+        Rc::new(meta.expect("an address")),
+        None,
+    ))
     .await;
 }
 

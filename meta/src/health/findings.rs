@@ -244,6 +244,7 @@ mod tests {
                 expected: 2,
                 scheduled: false,
                 request: 0,
+                temporary: false,
             };
             world.state.snapshots.rows.insert(SnapshotKey { volume, id }, row);
         }

@@ -42,7 +42,14 @@ fn with_sources<T>(node: &Node, look: impl FnOnce(&Sources<'_>) -> T) -> T {
     let view = node.live.read();
     let detector = node.detector().clone();
     let usage = node.coding.lock();
-    look(&Sources { state: &view.state, detector: &detector, usage: &usage, now: node.now() })
+    let sizes = &|segment| node.telemetry.stored_bytes(segment);
+    look(&Sources {
+        state: &view.state,
+        detector: &detector,
+        usage: &usage,
+        sizes,
+        now: node.now(),
+    })
 }
 
 /// Returns the unfinished jobs, and publishes their reservations to the planners.

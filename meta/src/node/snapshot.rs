@@ -1,6 +1,7 @@
 //! The leader's side of volume snapshots: drives cuts.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };

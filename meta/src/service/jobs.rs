@@ -165,7 +165,14 @@ async fn lock(node: &Node, session: SessionId) -> Result<rpc::Empty, Failure> {
     };
     let Some((volume, name)) = undo else { return run(node, Op::LockRollback { session }).await };
     let (volumes, request) = (vec![volume.clone()], session.0);
-    let args = Begin { volumes, name: name.clone(), hold_ms: 0, scheduled: false, request };
+    let args = Begin {
+        volumes,
+        name: name.clone(),
+        hold_ms: 0,
+        scheduled: false,
+        request,
+        temporary: false,
+    };
     snapshot::create(node, args).await?;
     let locked = run(node, Op::LockRollback { session }).await;
     if matches!(locked, Err(Failure::Rejected(_))) {

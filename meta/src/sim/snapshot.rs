@@ -20,7 +20,8 @@ impl Command {
     /// Begins a cut that is prepared before writes are held.
     pub fn prepare_snapshot(volume: &str, name: String) -> Self {
         let volumes = vec![volume.to_owned()];
-        let begin = Begin { volumes, name, hold_ms: 0, scheduled: false, request: 0 };
+        let begin =
+            Begin { volumes, name, hold_ms: 0, scheduled: false, request: 0, temporary: false };
         Self(Entry::Snapshot(Op::Prepare(begin)))
     }
 

@@ -230,7 +230,7 @@ impl Sources<'_> {
             return None;
         }
         let candidates = fleet::candidates(state, self.detector, self.now);
-        let mut blocked = rebalance::blocked_drains(state, &candidates);
+        let mut blocked = rebalance::blocked_drains(state, &candidates, self.sizes);
         blocked.extend(status::blocked_drains(state, &candidates));
         let subject = server.to_string();
         let obstacle = blocked.into_iter().find(|(of, _)| *of == subject).map(|(_, why)| why);

@@ -15,6 +15,7 @@ use tidewater_proto::{
 };
 
 use self::space::Growth;
+use super::size::Sizes;
 use crate::{
     health::detector::{Detector, Millis},
     state::{State, outcome::Rejected},
@@ -26,6 +27,7 @@ pub(crate) struct Sources<'a> {
     pub(crate) detector: &'a Detector,
     /// The latest report of each coded segment's primary.
     pub(crate) usage: &'a BTreeMap<SegmentId, Usage>,
+    pub(crate) sizes: Sizes<'a>,
     pub(crate) now: Millis,
 }
 

@@ -19,7 +19,13 @@ fn with_room<T>(world: &World, mib: &[u64], look: impl FnOnce(&Sources<'_>) -> T
         (devices[0].capacity_bytes, devices[0].used_bytes) = (1_000 * MIB, (900 - available) * MIB);
         detector.heard(ServerId(id), 0, Heartbeat { devices, ..Heartbeat::default() });
     }
-    look(&Sources { state: &world.state, detector: &detector, usage: &BTreeMap::new(), now: 0 })
+    look(&Sources {
+        state: &world.state,
+        detector: &detector,
+        usage: &BTreeMap::new(),
+        sizes: &|_| None,
+        now: 0,
+    })
 }
 
 fn thawing() -> World {

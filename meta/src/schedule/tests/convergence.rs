@@ -8,7 +8,7 @@ use crate::{
         apply::apply,
         command::{Active, Attach, CreateSegment, Proposal},
         outcome::Rejected,
-        rows::{AttachMode, AttachState, Holder, Liveness},
+        rows::{AttachMode, AttachState, Holder},
     },
     testing::volume,
 };
@@ -110,7 +110,7 @@ fn a_new_leader_resumes_a_fencing_attachment_from_the_state_alone() {
         take_over: false,
         take_over_own: false,
         request,
-        liveness: Liveness::Unmonitored,
+        liveness: crate::state::rows::Liveness::Unmonitored,
     };
     log.run(Command::Attach(attach)).expect("attach");
     // The primary dies meanwhile.

@@ -36,7 +36,8 @@ fn first_removal(absences: [Absence; 3]) -> Option<Millis> {
             let leaving = (absence.stops..absence.exits).contains(&now);
             detector.heard(ServerId(id), now, Heartbeat { leaving, ..Heartbeat::default() });
         }
-        let planned = super::plan::plan(&mut planner, &log.state, &mut detector, now, TIMEOUTS);
+        let planned =
+            super::plan::plan(&mut planner, &log.state, &mut detector, now, TIMEOUTS, &|_| None);
         let shrinks =
             |c: &SetChange| matches!(c, SetChange::Remove { .. } | SetChange::Replace { .. });
         // A member stays silent for a lease after its restart.

@@ -173,7 +173,19 @@ impl Audited {
         let (state, spares) = (&self.world.state, &[][..]);
         let (now, edges, low) = (ms, &[][..], &BTreeSet::new());
         let headroom = &crate::health::headroom::Headroom::default();
-        let seen = Seen { state, servers: &servers, spares, now, timeouts, edges, low, headroom };
+        let (restarts, sizes) = (&crate::health::restarts::Restarts::default(), &|_| None);
+        let seen = Seen {
+            state,
+            servers: &servers,
+            restarts,
+            spares,
+            now,
+            timeouts,
+            edges,
+            low,
+            headroom,
+            sizes,
+        };
         for command in planner.plan(&seen) {
             self.run(&command);
         }

@@ -7,7 +7,7 @@ use crate::{
         apply::restore,
         command::{Attach, Command},
         erasure,
-        rows::{AttachMode, Holder},
+        rows::{AttachMode, Holder, Liveness},
         snapshot::{self, Begin},
     },
     testing::{World, volume},
@@ -23,6 +23,7 @@ fn writer(volume: &str) -> Attach {
         take_over: false,
         take_over_own: false,
         request: String::new(),
+        liveness: Liveness::Expiring,
     }
 }
 
@@ -57,7 +58,8 @@ impl World {
 
     fn add_snapshot(&mut self, name: &str) -> Outcome {
         let (volumes, name) = (vec!["v".to_owned()], name.to_owned());
-        let begin = Begin { volumes, name, hold_ms: 1, scheduled: false, request: 0 };
+        let begin =
+            Begin { volumes, name, hold_ms: 1, scheduled: false, request: 0, temporary: false };
         self.checked(Command::Snapshot(snapshot::Op::Begin(begin)))?;
         self.checked(Command::Snapshot(snapshot::Op::Finish { id: self.revision }))
     }

@@ -122,6 +122,7 @@ fn begin(step: &mut Step<'_>, args: &Begin, hold_ms: u32) -> Outcome {
         expected: 0,
         scheduled: args.scheduled,
         request: args.request,
+        temporary: args.temporary,
     };
     Ok(put_cut(step, step.revision.0, &volumes, &row, hold_ms))
 }
@@ -144,7 +145,7 @@ fn hold(step: &mut Step<'_>, id: u64, hold_ms: u32) -> Outcome {
     }
     // A rollback may have begun during the preparation.
     for volume in &volumes {
-        access::check_not_rolling_back(step.state, volume)?;
+        rollback::check_unlocked(step.state, volume)?;
     }
     Ok(put_cut(step, id, &volumes, &row, hold_ms))
 }
