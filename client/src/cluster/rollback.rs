@@ -1,12 +1,12 @@
 //! Rolls a volume back by writing the chunks in which it differs from a snapshot. See docs/internals/jobs.md.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
+use tidewater_proto::{geometry::CHUNK_BYTES, meta_client::MetaError, rpc};
 
 use super::{
     Cluster,
     jobs::{Reporter, call, or_cancelled, session_of},
-    snapshot::{PARALLEL, SnapshotError, closing, marked_chunks},
+    snapshot::{CREATE_TIMEOUTS_MAX, PARALLEL, SnapshotError, closing, marked_chunks},
 };
 use crate::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Volume};
 
@@ -224,7 +224,7 @@ impl Cluster {
             job.set(0);
         }
         if matches!(start, Start::WithUndo | Start::Verified) {
-            call!(self, lock_rollback, rpc::AttachmentRequest { session }).await?;
+            self.lock(&job, session).await?;
         }
         let report = |done| {
             job.set(done);
@@ -234,6 +234,23 @@ impl Cluster {
         let request = rpc::AttachmentRequest { session };
         call!(self, snapshots_client::SnapshotsClient, finish_rollback, request).await?;
         Ok(())
+    }
+
+    /// The undo snapshot of a large volume can outlast a call's timeout, so this waits while the leader answers.
+    async fn lock(&self, job: &Reporter<'_>, session: u64) -> Result<(), MetaError> {
+        let mut timeouts = 1;
+        loop {
+            match call!(self, lock_rollback, rpc::AttachmentRequest { session }).await {
+                Err(error)
+                    if error.is_transient()
+                        && timeouts < CREATE_TIMEOUTS_MAX
+                        && job.send().await.is_ok() =>
+                {
+                    timeouts += 1
+                }
+                result => return result.map(drop),
+            }
+        }
     }
 
     async fn plan(

@@ -16,7 +16,7 @@ use crate::{BlockDevice as _, BlockError, CloseError, Open, OpenError, Volume};
 /// Segments queried, or chunks restored, at a time.
 pub(super) const PARALLEL: usize = 16;
 /// Timeouts after which a snapshot that is still being created is given up.
-const CREATE_TIMEOUTS_MAX: u32 = 64;
+pub(super) const CREATE_TIMEOUTS_MAX: u32 = 64;
 
 super::service_calls! {
     snapshots_client::SnapshotsClient:

@@ -11,7 +11,10 @@ use tidewater_proto::{
 use super::{failure::Failure, unary_service};
 use crate::{
     node::{Node, jobs::Admission},
-    schedule::migration::request::{self, Destination, Request},
+    schedule::{
+        migration::request::{self, Destination, Request},
+        size,
+    },
     state::{
         State,
         apply::migration::{find, prepare},
@@ -174,6 +177,17 @@ async fn set_replicas(
     request: rpc::SetReplicasRequest,
 ) -> Result<rpc::Empty, Failure> {
     let replicas = u8::try_from(request.replicas).unwrap_or(u8::MAX);
+    let admission = Admission::acquire(node).await?;
+    let row = node.live.read().state.volume_named(&request.volume).cloned();
+    if let Some(row) = row.filter(|row| row.replicas < replicas) {
+        crate::telemetry::refresh_sizes(node, row.id).await;
+        admission.check(None, |sources, others| {
+            let records = sources.state.segments_of(row.id, 0);
+            let bytes = records.map(|record| size::at_least(sources.sizes, record)).sum();
+            let demand = sources.spread(others, None, bytes, replicas - row.replicas);
+            sources.admit("change of replicas", &demand, others)
+        })?;
+    }
     node.propose(Command::SetReplicas { name: request.volume, replicas }).await?;
     Ok(rpc::Empty {})
 }

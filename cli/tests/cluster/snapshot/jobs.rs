@@ -23,7 +23,8 @@ fn one_server(capacity_mib: u64) -> Cluster {
 fn filled(cluster: &Cluster, name: &str, size: usize, replicas: u32) -> Writer {
     cluster.create_volume(name, size as u64, replicas, Durability::Sync).unwrap();
     let mut writer = Writer::open(cluster, name, vec![0; size]);
-    writer.scribble(cluster);
+    // Whole chunks get their slots at once, and so count as used.
+    (0..size).step_by(MIB).for_each(|at| writer.write(cluster, at, MIB));
     writer
 }
 
@@ -278,4 +279,6 @@ fn drain_is_refused_without_room_and_the_guide_cancels_one() {
     ok(&cluster, "node cordon s2");
     refused(&cluster, "node drain s3", 4, "not enough space");
     assert_eq!(ok(&cluster, "node show s3")["cordoned"], false);
+    ok(&cluster, "node cordon s3");
+    refused(&cluster, "volume set v --replicas 4", 4, "not enough space");
 }
