@@ -174,7 +174,7 @@ fn dead_commands_expire_and_dead_users_are_reported() {
     let reported = reported.unwrap();
     assert_eq!(reported.matches("has been silent").count(), 1, "{reported}");
     assert!(reported.contains(&remedy), "{reported}");
-    let refusal = run(cluster, "volume delete gateway").expect_code(4).stderr;
+    let refusal = run(cluster, "volume delete gateway --yes").expect_code(4).stderr;
     assert!(refusal.contains("silent") && refusal.contains(&remedy), "{refusal}");
 
     assert_eq!(items(cluster, "attach list user").len(), 2);
@@ -209,7 +209,7 @@ fn an_open_clone_follows_its_parents_token_and_outlives_it_after_a_flatten() {
 
     run(cluster, "volume flatten vm").expect_code(0);
     for name in ["mid", "base"] {
-        run(cluster, &format!("volume delete {name}")).expect_code(0);
+        run(cluster, &format!("volume delete {name} --yes")).expect_code(0);
         let id = items(cluster, "volume trash list").remove(0)["id"].clone();
         run(cluster, &format!("volume trash purge {id} --confirm {name}")).expect_code(0);
     }
@@ -219,4 +219,34 @@ fn an_open_clone_follows_its_parents_token_and_outlives_it_after_a_flatten() {
     nbd.write(MIB, &[1; 512], true).unwrap();
     let sectors = cluster.block_on(idle.read_at(MIB, 1024)).unwrap();
     assert_eq!(sectors, [[1; 512], [0; 512]].concat());
+}
+
+#[test]
+#[ignore = "takes minutes; set TIDEWATER_CLONES for another count"]
+fn thousands_of_clones_of_one_image_are_open_and_read() {
+    const PER_GATEWAY: usize = 250;
+    let count = std::env::var("TIDEWATER_CLONES").map_or(5_000, |text| text.parse().unwrap());
+    let mut cluster = start(&["image"]);
+    let names: Vec<_> = (0..count).map(|number| format!("vm{number}")).collect();
+    for name in &names {
+        let [volume, snapshot, name] = ["image", "s", name.as_str()].map(str::to_owned);
+        let request = rpc::CloneSnapshotRequest { volume, snapshot, name };
+        cluster.block_on(cluster.control().clone_snapshot(request)).unwrap();
+    }
+    for names in names.chunks(PER_GATEWAY) {
+        let exports: Vec<_> = names.iter().map(|name| ExportSpec::exclusive(name)).collect();
+        let gateway = cluster.add_gateway(&exports).unwrap();
+        for name in names {
+            let connect = || NbdClient::connect(cluster.address(gateway), name, IO_LIMIT);
+            let mut nbd = wait_until(name, LIMIT, || connect().map_err(|e| e.to_string())).unwrap();
+            let mut block = [0; 4096];
+            nbd.read(0, &mut block).unwrap();
+            assert_eq!(block, [7; 4096], "{name}");
+        }
+        println!("{} is open", names[names.len() - 1]);
+    }
+    assert_eq!(items(&cluster, "attach list").len(), count);
+    assert_eq!(items(&cluster, "attach list image").len(), 0);
+    let health = run(&cluster, "health").stdout;
+    assert!(!health.contains("HOLDER_DEAD"), "{health}");
 }
