@@ -44,9 +44,10 @@ pub const TICK: Duration = Duration::from_millis(25);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of a client's program name, which is used as a metric label.
 const PROGRAM_BYTES_MAX: usize = 256;
-/// Connection limits per shard: in total, and for clients.
-const CONNECTIONS_MAX: usize = 2_048;
-const CLIENTS_MAX: usize = 1_024;
+/// Client connections per shard. Every open clone of an image connects to the primaries of the image's segments.
+const CLIENTS_MAX: usize = 8_192;
+/// Connections per shard, including those of peers and those in a handshake.
+const CONNECTIONS_MAX: usize = CLIENTS_MAX + 1_024;
 
 /// Everything a shard's thread starts with.
 pub(crate) struct ShardStart {
