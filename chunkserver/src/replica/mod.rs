@@ -440,15 +440,36 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    fn configure(&mut self, now: Time, record: &SegmentRecord, out: &mut Vec<Effect<P>>) {
-        if self.record.as_ref().is_some_and(|known| record.revision < known.revision) {
-            return;
+    /// Takes a record that differs from the current one only in its snapshots, without the leases and probes of
+    /// [`Event::Configure`]. A cut changes every record of a volume while writes are held. Returns false, and
+    /// does nothing, if the record has other changes.
+    pub(crate) fn configure_snapshots(
+        &mut self,
+        record: &SegmentRecord,
+        out: &mut Vec<Effect<P>>,
+    ) -> bool {
+        let Some(known) = &self.record else { return false };
+        let (revision, snapshot) = (known.revision, known.snapshot);
+        let is_same = *known == RecordView { revision, snapshot, ..record.into() };
+        if is_same && record.revision > revision {
+            self.take_record(record, out);
         }
+        is_same
+    }
+
+    fn take_record(&mut self, record: &SegmentRecord, out: &mut Vec<Effect<P>>) {
         let known = self.record.as_ref().and_then(|known| known.snapshot);
         if record.snapshots.live.last().copied() > known {
             self.refuse_unsequenced(out);
         }
         self.record = Some(record.into());
+    }
+
+    fn configure(&mut self, now: Time, record: &SegmentRecord, out: &mut Vec<Effect<P>>) {
+        if self.record.as_ref().is_some_and(|known| record.revision < known.revision) {
+            return;
+        }
+        self.take_record(record, out);
         if record.epoch < self.promised {
             return;
         }

@@ -106,6 +106,9 @@ impl Shard {
         if known.is_some_and(|known| known.revision > record.revision) {
             return;
         }
+        let changes_snapshots = known.is_some_and(|known| {
+            known.snapshots != record.snapshots && known.coding == record.coding
+        });
         self.records.insert(segment, record.clone());
         self.delete_retired(&record);
         self.take_up(&record);
@@ -116,7 +119,13 @@ impl Shard {
             self.missing.insert(segment);
         }
         if let Some(&id) = self.by_segment.get(&segment) {
-            self.step(id, Event::Configure(record));
+            let mut effects = Vec::new();
+            let owned = self.owned.get_mut(&id).filter(|_| changes_snapshots);
+            if owned.is_some_and(|owned| owned.replica.configure_snapshots(&record, &mut effects)) {
+                self.perform(id, effects);
+            } else {
+                self.step(id, Event::Configure(record));
+            }
             self.wake_snapshots(id);
             self.wake_coding(id);
         }

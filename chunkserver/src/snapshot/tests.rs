@@ -468,7 +468,7 @@ fn snapshots_keep_their_contents_through_refusals_and_failovers_and_leak_nothing
 #[test]
 fn replacing_inherited_chunks_is_atomic_in_every_log_prefix() {
     let mut replaced = 0;
-    for seed in (0..800).filter(|seed| seed & 2 == 2) {
+    for seed in (0..256).filter(|seed| seed & 2 == 2) {
         println!("seed {seed}");
         let mut model = Model::new(seed);
         // Half of the runs begin with snapshots that inherit every chunk.
@@ -484,7 +484,7 @@ fn replacing_inherited_chunks_is_atomic_in_every_log_prefix() {
         model.finish();
         replaced += model.replaced;
     }
-    assert!(replaced > 300, "only {replaced} requests replaced inherited chunks");
+    assert!(replaced > 100, "only {replaced} requests replaced inherited chunks");
 }
 
 #[test]

@@ -50,6 +50,9 @@ fn whole_chunks_of_a_clone_are_replaced_without_copying() {
     assert_eq!(ok(c, "volume show c")["placedSegments"], 2);
     ok(c, "snapshot create c@between");
     let between = clone.data.clone();
+    let range = |first, count| json!({ "offset": first * MIB, "bytes": count * MIB });
+    let changed = ok(c, "snapshot diff c@before --to between");
+    assert_eq!(changed["items"], json!([range(2, 2), range(8, 4)]));
     // The range has inherited chunks, and stored ones that the snapshots share.
     assert_eq!(requests(c, || clone.discard(c, 0, SEGMENT - MIB)), [0, 1]);
     assert_eq!(data_runs(c, &clone.volume, SEGMENT), [(7, false), (1, true)]);
@@ -57,9 +60,6 @@ fn whole_chunks_of_a_clone_are_replaced_without_copying() {
     clone.discard(c, SEGMENT + 4 * MIB + BLOCK, 2 * MIB);
     clone.discard(c, 3 * SEGMENT, MIB);
 
-    let range = |first, count| json!({ "offset": first * MIB, "bytes": count * MIB });
-    let changed = ok(c, "snapshot diff c@before --to between");
-    assert_eq!(changed["items"], json!([range(2, 2), range(8, 4)]));
     let used = ok(c, "volume du c");
     assert_eq!(["dataBytes", "snapshotBytes"].map(|field| mibs(&used[field])), [3, 3], "{used:#}");
     assert_eq!([0, 1].map(|i| mibs(&used["snapshots"][i]["exclusiveBytes"])), [0, 2]);
