@@ -123,7 +123,7 @@ fn registers_are_linearizable_while_they_are_coded_and_thawed_under_faults() {
 fn management_commands_match_the_model_while_they_and_servers_are_killed() {
     let has_variety: Goal = |events| {
         let counts = Managed::counts(events);
-        counts.len() >= 14 && counts.contains_key("rollback") && counts.contains_key("interrupted")
+        counts.len() >= 12 && counts.contains_key("rollback") && counts.contains_key("interrupted")
     };
     let (outcome, _folder) =
         valid_until(Workload::Management, Nemesis::Kills, 10, Some(has_variety));

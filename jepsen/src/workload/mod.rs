@@ -258,7 +258,7 @@ impl Workload {
             }
             // A light load, which leaves the machine to the operators.
             Self::Management => {
-                together(context, &[Open::exclusive()], 2, |number| worker(number, Mix::ALL, 1))
+                together(context, &[Open::exclusive()], 1, |number| worker(number, Mix::ALL, 1))
             }
             Self::Shared => {
                 std::thread::scope(|threads| {

@@ -22,8 +22,6 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The assumed duration of a command that has not succeeded yet.
-const FIRST_GUESS: Duration = Duration::from_millis(150);
 /// Exit code of a Rust panic.
 const PANICKED: i32 = 101;
 pub(super) const NOT_FOUND: i32 = 3;
@@ -32,14 +30,8 @@ pub(super) const NOT_FOUND: i32 = 3;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Interruption {
     pub(super) signal: Signal,
-    pub(super) when: When,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) enum When {
-    /// This fraction of the time that the same command last took.
-    Fraction(f64),
-    After(Duration),
+    /// The delay, as a fraction of the time that the same command last took.
+    pub(super) fraction: f64,
 }
 
 pub(super) struct Reply {
@@ -83,11 +75,9 @@ impl<'a> Cli<'a> {
     /// Runs a command that changes the cluster, and records it.
     pub(super) fn run(&mut self, line: &str, cut: Option<Interruption>) -> Result<Reply, Fault> {
         let verb = line.split(' ').take(2).collect::<Vec<_>>().join(" ");
-        let usual = self.durations.get(&verb).copied().unwrap_or(FIRST_GUESS);
-        let signal = cut.map(|Interruption { signal, when }| match when {
-            When::Fraction(fraction) => (signal, usual.mul_f64(fraction)),
-            When::After(delay) => (signal, delay),
-        });
+        // A command that has not succeeded yet is assumed to be as slow as the slowest.
+        let usual = self.durations.get(&verb).or_else(|| self.durations.values().max());
+        let signal = cut.zip(usual).map(|(cut, usual)| (cut.signal, usual.mul_f64(cut.fraction)));
         let began = Instant::now();
         let (reply, was_signalled) = self.execute(line, signal)?;
         if reply.is_ok() {

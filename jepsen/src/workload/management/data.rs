@@ -29,7 +29,7 @@ impl Data {
         options: Open,
         work: impl AsyncFnOnce(&Volume) -> anyhow::Result<T>,
     ) -> Result<T, Fault> {
-        let options = options.program("jepsen", "operator").io_timeout(IO_TIMEOUT);
+        let options = options.program("jepsen", "operator").expiring().io_timeout(IO_TIMEOUT);
         let result = self.runtime.block_on(async {
             let volume = self.cluster.volume(volume_of(name)).open(options).await?;
             let result = work(&volume).await;

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     Fault,
-    cli::{Interruption, NOT_FOUND, When},
+    cli::{Interruption, NOT_FOUND},
     model::{BLOCK, Image, volume_of},
     operator::Operator,
     retry, text,
@@ -21,7 +21,7 @@ const SNAPSHOTS_MAX: usize = 5;
 /// Volumes stop growing here, in their third segment.
 const BLOCKS_MAX: usize = 10 * CHUNK_BLOCKS;
 /// How long an operator watches a job that runs in the cluster.
-const WATCH_MS: std::ops::Range<u64> = 50..1_000;
+const WATCH_MS: std::ops::Range<u64> = 0..600;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Operation {
@@ -82,11 +82,8 @@ impl Operation {
         let Some(name) = operator.pick(&subjects) else { return Ok(false) };
         match self {
             Self::Create => create(operator)?,
-            Self::Write => {
-                let tag = operator.random.random_range(1..u64::MAX);
-                write(operator, &name, tag)?;
-            }
-            Self::Discard => write(operator, &name, 0)?,
+            Self::Write => write(operator, &name)?,
+            Self::Discard => store(operator, &name, 0)?,
             Self::Resize => resize(operator, &name)?,
             Self::Delete => operator.delete_volume(&name)?,
             Self::Snapshot => snapshot(operator, &name)?,
@@ -143,13 +140,17 @@ fn create(operator: &mut Operator<'_>) -> Result<(), Fault> {
     let line = format!("volume create {name} --size {} --durability {durability}", blocks * BLOCK);
     operator.ensure(&line, &format!("volume show {name}"), exists)?;
     operator.model.images.insert(name.clone(), Image::default().resized(blocks));
-    let tag = operator.random.random_range(1..u64::MAX);
-    write(operator, &name, tag)?;
+    write(operator, &name)?;
     snapshot(operator, &name)
 }
 
+fn write(operator: &mut Operator<'_>, name: &str) -> Result<(), Fault> {
+    let tag = operator.random.random_range(1..u64::MAX);
+    store(operator, name, tag)
+}
+
 /// Writes or, with tag 0, discards up to three chunks. Half of the ranges are whole chunks.
-fn write(operator: &mut Operator<'_>, name: &str, tag: u64) -> Result<(), Fault> {
+fn store(operator: &mut Operator<'_>, name: &str, tag: u64) -> Result<(), Fault> {
     let mut image = operator.model.images[name].clone();
     let unit = if operator.random.random() { CHUNK_BLOCKS } else { 1 };
     let start = operator.random.random_range(0..image.blocks() / unit) * unit;
@@ -201,6 +202,8 @@ fn clone(operator: &mut Operator<'_>, snapshot: String) -> Result<(), Fault> {
 /// An unfinished rollback is repeated or cancelled. It never leaves a mix of the two states.
 fn roll_back(operator: &mut Operator<'_>, snapshot: &str) -> Result<(), Fault> {
     let volume = volume_of(snapshot);
+    // Gives the rollback something to restore.
+    write(operator, volume)?;
     let before = operator.model.images[volume].clone();
     let after = operator.model.images[snapshot].resized(before.blocks());
     let line = format!("snapshot rollback {snapshot} --confirm {volume}");
@@ -252,22 +255,22 @@ fn flatten(operator: &mut Operator<'_>, name: &str) -> Result<bool, Fault> {
 }
 
 /// Starts a job that runs in the cluster, watches it briefly and sometimes cancels the volume's jobs. A refusal
-/// is normal during faults. Returns whether the job was seen to run or to finish.
+/// is normal during faults. Returns whether the job was accepted.
 fn start_job(
     operator: &mut Operator<'_>,
     name: &str,
     verb: &str,
     flags: &str,
 ) -> Result<bool, Fault> {
-    let when = When::After(Duration::from_millis(operator.random.random_range(WATCH_MS)));
-    let cut = Interruption { signal: operator.signal(), when };
-    let reply = operator.cli.run(&format!("volume {verb} {name}{flags} --wait"), Some(cut))?;
+    let (cut, pause) = (operator.interruption(), operator.random.random_range(WATCH_MS));
+    let reply = operator.cli.run(&format!("volume {verb} {name}{flags}"), cut)?;
+    thread::sleep(Duration::from_millis(pause));
     let jobs = operator.jobs(name)?;
     if operator.random.random_bool(0.3) {
         cancel(operator, &jobs)?;
     }
     operator.compare(name)?;
-    Ok(reply.is_ok() || jobs.iter().any(|id| id.starts_with(&verb[..4])))
+    Ok(reply.is_ok())
 }
 
 fn cancel(operator: &mut Operator<'_>, jobs: &[String]) -> Result<(), Fault> {

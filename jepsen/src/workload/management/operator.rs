@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{
     Fault, PREFIX,
-    cli::{Cli, Interruption, When},
+    cli::{Cli, Interruption},
     data::Data,
     model::{Image, Model},
     operations::{DECK, Operation},
@@ -79,13 +79,11 @@ impl<'a> Operator<'a> {
         names.choose(&mut self.random).cloned()
     }
 
-    pub(super) fn signal(&mut self) -> Signal {
-        if self.random.random() { Signal::KILL } else { Signal::INT }
-    }
-
     pub(super) fn interruption(&mut self) -> Option<Interruption> {
-        let (signal, when) = (self.signal(), When::Fraction(self.random.random_range(0.1..1.0)));
-        self.random.random_bool(INTERRUPTED).then_some(Interruption { signal, when })
+        let signal = if self.random.random() { Signal::KILL } else { Signal::INT };
+        // The start of a command is spent connecting.
+        let fraction = self.random.random_range(0.3..1.0);
+        self.random.random_bool(INTERRUPTED).then_some(Interruption { signal, fraction })
     }
 
     /// Runs a command, which may be interrupted, and repeats it until the object that `show` prints satisfies

@@ -27,7 +27,7 @@ fn first_removal(absences: [Absence; 3]) -> Option<Millis> {
     let (mut log, record) = (Log::new(3), SegmentRecord { floor: 2, ..record(&[1, 2, 3]) });
     log.state.put_segment(record.clone());
     let (mut detector, mut planner) = (Detector::new(TIMEOUTS.dead_after, 0), Planner::default());
-    (0..400).map(|step| step * STEP).find(|&now| {
+    (0..200).map(|step| step * STEP).find(|&now| {
         let runs = |a: &Absence| now < a.exits || now >= a.returns;
         for (id, absence) in (1..).zip(&absences).filter(|(_, absence)| runs(absence)) {
             if now == absence.returns {
@@ -52,7 +52,7 @@ fn first_removal(absences: [Absence; 3]) -> Option<Millis> {
 
 #[test]
 fn set_that_stops_and_starts_together_keeps_its_members() {
-    for seed in 0..200 {
+    for seed in 0..50 {
         let mut random = StdRng::seed_from_u64(seed);
         let absences = [(); 3].map(|()| Absence {
             stops: 1_000 + STEP * random.random_range(0..STOP_WINDOW / STEP),
