@@ -30,6 +30,13 @@ fn open(cluster: &Cluster, name: &str, options: Open) -> Volume {
     cluster.block_on(opening).expect("attached")
 }
 
+/// Makes the server destage soon, by discarding a chunk. Reads are served from memory until then.
+fn destage(cluster: &Cluster, volume: &Volume, unused_mib: u64) {
+    let unused = unused_mib * MIB..(unused_mib + 1) * MIB;
+    cluster.block_on(volume.write_at(unused.start, vec![1; 4096])).expect("written");
+    cluster.block_on(volume.discard(unused)).expect("discarded");
+}
+
 fn find<'a>(findings: &'a Value, code: &str) -> Option<&'a Value> {
     findings.as_array()?.iter().find(|finding| finding["code"] == code)
 }
@@ -134,7 +141,9 @@ fn volume_shows_its_space_parent_and_snapshots() {
 fn schedule_at_the_snapshot_limit_is_reported_until_it_runs_again() {
     let cluster = start(small());
     for number in 0..256 {
-        ok(&cluster, &format!("snapshot create v@manual-{number}"));
+        let (volumes, name) = (vec!["v".to_owned()], format!("manual-{number}"));
+        let request = rpc::CreateSnapshotRequest { volumes, name, request: 0 };
+        cluster.block_on(cluster.control().create_snapshot(request)).expect("created");
     }
     ok(&cluster, "snapshot schedule set v --every 1h --keep 3");
     let finding = await_finding(&cluster, "SNAPSHOT_SCHEDULE_FAILING");
@@ -172,6 +181,7 @@ fn unrepairable_block_is_an_error_until_it_is_overwritten() {
         let (id, volume) = (made.expect("created").id, open(&cluster, "v", Open::exclusive()));
         let data: Vec<_> = (0..MIB as u32 / 4).flat_map(u32::to_le_bytes).collect();
         cluster.block_on(volume.write_at(5 * MIB, data.clone())).expect("written");
+        destage(&cluster, &volume, 7);
         cluster.await_full_redundancy(id, LIMIT).expect("replicated");
         for seat in (0..replicas).map(Seat::Chunkserver) {
             damage(&cluster, seat, &data[4096..8192]);
@@ -192,6 +202,9 @@ fn lasting_saturation_slo_violation_and_blocked_retention_are_reported() {
     let cluster = start(ClusterSpec { devices, ..small() });
     ok(&cluster, "predict set --mode off");
     ok(&cluster, "slo set --volume v --p99 1ms");
+    let volume = open(&cluster, "v", Open::exclusive());
+    cluster.block_on(volume.write_at(0, vec![1; 8 * MIB as usize])).expect("written");
+    destage(&cluster, &volume, 15);
     cluster.create_volume("idle", MIB, 1, Durability::Sync).expect("created");
     ok(&cluster, "snapshot schedule set idle --every 3s --keep 1");
     let reader = wait_until("a reader of a scheduled snapshot", LIMIT, || {
@@ -202,12 +215,11 @@ fn lasting_saturation_slo_violation_and_blocked_retention_are_reported() {
     });
     let reader = reader.expect("attached");
 
-    let volume = open(&cluster, "v", Open::exclusive());
-    cluster.block_on(volume.write_at(0, vec![1; 16 * MIB as usize])).expect("written");
     let codes = ["NODE_SATURATED", "SLO_VIOLATED", "SNAPSHOT_RETENTION_BLOCKED"];
-    let read = async |first: u64| {
-        for block in first.. {
-            volume.read_at(block * 257 % 4096 * 4096, 4096).await.expect("read");
+    // These reads are too long for the block cache.
+    let read = async |lane: u64| {
+        loop {
+            volume.read_at(lane * MIB, 128 << 10).await.expect("read");
         }
     };
     let watch = async {
@@ -221,7 +233,7 @@ fn lasting_saturation_slo_violation_and_blocked_retention_are_reported() {
     };
     let is_reported = cluster.block_on(async {
         tokio::select! {
-            _ = futures::future::join_all((0..16).map(|lane| read(lane * 256))) => false,
+            _ = futures::future::join_all((0..8).map(read)) => false,
             watched = tokio::time::timeout(LIMIT, watch) => watched.is_ok(),
         }
     });
