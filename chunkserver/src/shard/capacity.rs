@@ -56,12 +56,14 @@ impl Space {
         let Budget { capacity, shards, .. } = budget;
         let kept = capacity / KEPT_SHARE;
         let copies = budget.replicas.max(1);
-        let window = (kept / copies).clamp(1, WINDOW_MAX).min(segment_chunks);
+        // The reserve uses the unrounded windows, so that a new replica never lowers it.
+        let windows = kept.min(copies * WINDOW_MAX.min(segment_chunks)).max(copies);
+        let window = windows / copies;
         self.is_shared = shards > 1;
         self.free = budget.free;
         self.claimed = claimed;
         self.slack = shards * spare_chunks(capacity / shards) + (shards - 1) * ENTRY_CHUNKS_MAX;
-        self.low = self.slack + copies * window;
+        self.low = self.slack + windows;
         self.plenty = self.low + copies * segment_chunks;
         self.window = window as u32;
     }
@@ -156,6 +158,15 @@ mod tests {
                 let fits = free >= under_way + space.slack || free == share;
                 assert!(fits, "{share} {copies}: {space:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_new_replica_does_not_reopen_a_full_server() {
+        let mut space = Space::default();
+        for replicas in 1..40 {
+            space.look(budget(32, 512, replicas), 16, BTreeSet::new());
+            assert_eq!(space.room(), Room::NONE, "{replicas}");
         }
     }
 

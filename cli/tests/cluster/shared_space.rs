@@ -109,7 +109,7 @@ fn snapshots_of_one_segment_fill_the_device_and_another_shard_reuses_the_space()
     assert!(!write(&mut nbd, other + CHUNK_BYTES, 1), "the claims are recovered");
 
     for name in &snapshots {
-        run(&cluster, &["snapshot", "delete", name]).expect_code(0);
+        run(&cluster, &["snapshot", "delete", name, "--confirm", "v"]).expect_code(0);
     }
     let reused = 1..DEVICE_CHUNKS * 3 / 4;
     for chunk in reused.clone() {
