@@ -16,7 +16,10 @@ use crate::{
         detector::{Detector, Millis},
         fleet,
     },
-    schedule::placement::{Candidate, Needs, pick_one},
+    schedule::{
+        placement::{Candidate, Needs, pick_one},
+        size,
+    },
     state::{
         State,
         apply::{migration::check_idle, segments::segments_of},
@@ -98,9 +101,7 @@ pub(crate) fn plan(
     let mut moves = Vec::new();
     for record in state.segments_of(id, 0).filter(|r| range.contains(&r.segment.index)) {
         let (index, source) = (record.segment.index, placement_of(record));
-        let length = volume.size_bytes.saturating_sub(u64::from(index) * segment_bytes);
-        // With snapshots, a replica can be larger than its segment.
-        let bytes = stored_bytes(record.segment).unwrap_or(length.min(segment_bytes));
+        let bytes = size::at_most(state, stored_bytes, record.segment);
         let target = if let Destination::Exact(targets) = &request.destination {
             let Some(target) = targets.get(&index) else { continue };
             target.clone()
