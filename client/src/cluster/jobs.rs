@@ -141,10 +141,7 @@ impl Cluster {
     /// The jobs of `volume`, or of all volumes. A leader without the service has none, and records none.
     pub(super) async fn jobs_of(&self, volume: &str) -> Result<rpc::ListJobsReply, MetaError> {
         match self.list_jobs(rpc::ListJobsRequest { volume: volume.to_owned() }).await {
-            // Under TLS, an earlier release denies the methods that it does not know.
-            Err(error) if error.code == MetaCode::Unsupported || error.is_denied() => {
-                Ok(rpc::ListJobsReply::default())
-            }
+            Err(error) if error.code == MetaCode::Unsupported => Ok(rpc::ListJobsReply::default()),
             reply => reply,
         }
     }
