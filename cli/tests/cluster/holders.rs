@@ -183,6 +183,19 @@ fn dead_commands_expire_and_dead_users_are_reported() {
 }
 
 #[test]
+fn a_meta_outage_expires_nothing_and_its_failed_detaches_are_repeated() {
+    let mut cluster = start(&["closed", "task"]);
+    let closed = open(&cluster, "closed", Open::exclusive());
+    let task = open(&cluster, "task", Open::exclusive().expiring());
+    cluster.kill(Seat::Meta(0)).unwrap();
+    cluster.block_on(closed.close()).expect_err("no meta node answers");
+    cluster.restart(Seat::Meta(0)).unwrap();
+    await_count(&cluster, "attach list closed", 0);
+    cluster.block_on(task.write_at(0, vec![8; 4096])).unwrap();
+    assert_eq!(items(&cluster, "attach list task").len(), 1);
+}
+
+#[test]
 fn an_open_clone_follows_its_parents_token_and_outlives_it_after_a_flatten() {
     let mut cluster = start(&["base"]);
     for command in ["clone base@s mid", "create mid@s", "clone mid@s vm"] {

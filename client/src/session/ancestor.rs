@@ -1,6 +1,6 @@
 //! The metadata calls of a session that reads a clone's ancestor under the clone's own attachment.
 
-use std::rc::Rc;
+use std::{rc::Rc, time::Duration};
 
 use futures::future::ready;
 use tidewater_proto::{
@@ -8,7 +8,7 @@ use tidewater_proto::{
     rpc::{self, attachments_client::AttachmentsClient},
 };
 
-use super::environment::{Answer, CALL, CHECK, Control};
+use super::environment::{ATTACH, Answer, CHECK, Control};
 
 /// Stands in for the metadata cluster: attaching only describes the ancestor, and there is nothing to detach.
 pub(super) struct Ancestor {
@@ -31,7 +31,7 @@ impl Control for Ancestor {
 
     fn attach(&self, _: rpc::AttachRequest) -> Answer<'_, rpc::AttachReply> {
         let request = self.request;
-        Box::pin(self.meta.call_service(CALL, move |channel| async move {
+        Box::pin(self.meta.call_service(ATTACH, move |channel| async move {
             let mut client =
                 AttachmentsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
             client.open_ancestor(request).await
@@ -47,6 +47,11 @@ impl Control for Ancestor {
         Box::pin(self.meta.call_service(CHECK, move |channel| async move {
             AttachmentsClient::new(channel).get_ancestor(request).await
         }))
+    }
+
+    /// An image rarely changes, and thousands of clones may watch it. Each restart costs the leader three calls.
+    fn watch_quiet_max(&self) -> Duration {
+        Duration::from_mins(1)
     }
 
     forward! {

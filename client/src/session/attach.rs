@@ -29,7 +29,7 @@ use super::{
     attempts::Attempts,
     dial::Dial,
     environment::{Control, Environment},
-    heartbeat::Heartbeat,
+    heartbeat::{self, Heartbeat, Target},
     links::Links,
     map::Map,
     window::Window,
@@ -83,7 +83,7 @@ pub enum CloseError {
     /// Acknowledged writes may not be durable (durability `flush` only), or the handle was already closed.
     #[error("volume was not flushed")]
     Flush(#[source] BlockError),
-    /// Everything is durable, but the attachment stays until someone takes it over.
+    /// Everything is durable, but the attachment stays. The process repeats the detach for as long as it runs.
     #[error("volume was not detached")]
     Detach(#[source] MetaError),
 }
@@ -102,6 +102,8 @@ pub(crate) struct Session<D: Dial> {
     pub(super) is_expiring: bool,
     /// Taken on detach.
     heartbeat: Cell<Option<Heartbeat>>,
+    /// The cluster to which heartbeats go.
+    target: Option<Target>,
     pub(crate) segment_bytes: u64,
     pub(crate) durability: Durability,
     pub(crate) io_timeout: Duration,
@@ -134,6 +136,7 @@ impl<D: Dial> Session<D> {
         let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
         let lacks = |what| OpenError::Malformed { volume: volume.to_owned(), what };
         let status = environment.control.status().await.map_err(failed)?;
+        let target = environment.heartbeats_to.take().map(|to| (status.cluster.clone(), to));
         let request = options.adopt.clone().unwrap_or_else(|| environment.request_name());
         let asked = options.attach_request(volume, request.clone());
         let reply = match attach(&*environment.control, asked, &options.given_up).await {
@@ -142,7 +145,9 @@ impl<D: Dial> Session<D> {
                 if error.is_transient() {
                     // The attachment may exist despite the error. Detach it so that it is not orphaned.
                     let request = rpc::DetachRequest { request, ..rpc::DetachRequest::default() };
-                    drop(environment.control.detach(request).await);
+                    // A late detach must not end a promotion's attachment, which the leader manages.
+                    let target = target.as_ref().filter(|_| options.adopt.is_none());
+                    drop(detach(&*environment.control, target, request).await);
                 }
                 return Err(failed(error));
             }
@@ -161,12 +166,12 @@ impl<D: Dial> Session<D> {
             return Err(lacks("the snapshot"));
         }
         let session = SessionId(attachment.session);
-        let Environment { dial, control, random, boot_time, heartbeats_to } = environment;
+        let Environment { dial, control, random, boot_time, .. } = environment;
         let fenced = Arc::<AtomicBool>::default();
-        let heartbeat = heartbeats_to.map(|endpoints| {
+        let heartbeat = target.clone().map(|target| {
             // Only the primaries fence a user's attachment.
             let ended = options.expiring.then(|| Arc::clone(&fenced));
-            Heartbeat::start((status.cluster.clone(), endpoints), session, ended)
+            Heartbeat::start(target, session, ended)
         });
         let volume = VolumeId(record.id);
         let attempts = Rc::new(Attempts::default());
@@ -193,6 +198,7 @@ impl<D: Dial> Session<D> {
             covers_ancestors: reply.covers_ancestors,
             is_expiring: options.expiring,
             heartbeat: Cell::new(heartbeat),
+            target,
             segment_bytes: record.segment_bytes,
             durability: record.durability().into(),
             io_timeout: options.io_timeout,
@@ -274,11 +280,24 @@ impl<D: Dial> Session<D> {
 
     async fn release(&self, force: bool) -> Result<(), MetaError> {
         let request = rpc::DetachRequest { session: self.id.0, force, request: String::new() };
-        match self.control.detach(request).await {
+        match detach(&*self.control, self.target.as_ref(), request).await {
             Err(error) if error.code != MetaCode::NotFound => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }
     }
+}
+
+/// Requests a detach. Without an answer, it is repeated in the background if there is a `target`.
+async fn detach(
+    control: &dyn Control,
+    target: Option<&Target>,
+    request: rpc::DetachRequest,
+) -> Result<rpc::Empty, MetaError> {
+    let answer = control.detach(request.clone()).await;
+    if let Some(target) = target.filter(|_| answer.as_ref().is_err_and(MetaError::is_transient)) {
+        heartbeat::detach_later(target, request);
+    }
+    answer
 }
 
 /// Requests an attachment. If `given_up` fires, detaches repeatedly until the attach call returns, because

@@ -20,7 +20,7 @@ use super::{
 pub(super) const CALL: Patience =
     Patience { per_try: Duration::from_secs(2), total: Duration::from_secs(10) };
 /// Attaching waits until every primary has acknowledged the token; dead ones are replaced first.
-const ATTACH: Patience =
+pub(super) const ATTACH: Patience =
     Patience { per_try: Duration::from_secs(15), total: Duration::from_mins(1) };
 /// Token checks time out quickly, because the retry state machine repeats them.
 pub(super) const CHECK: Patience =
@@ -57,6 +57,10 @@ pub(crate) trait Control {
     fn ensure_segment(&self, request: rpc::SegmentRequest) -> Answer<'_, rpc::Segment>;
     /// Begins a watch.
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News>;
+    /// A watch is restarted after this much silence, in case its meta node was removed from the cluster.
+    fn watch_quiet_max(&self) -> Duration {
+        Duration::from_secs(10)
+    }
 }
 
 macro_rules! calls {

@@ -1,7 +1,7 @@
 //! Sends the heartbeats of all sessions of this process, in one call per cluster and period.
 //!
-//! Each cluster has its own thread, so that a busy or blocked caller does not look dead. The thread exits when the
-//! last session has ended.
+//! Each cluster has its own thread, so that a busy or blocked caller does not look dead. The thread also repeats
+//! the detaches that failed, and exits when it has nothing left to do.
 
 use std::{
     collections::BTreeMap,
@@ -24,20 +24,51 @@ const PERIOD: Duration = Duration::from_secs(2);
 const CALL: Patience = Patience { per_try: PERIOD, total: Duration::from_secs(4) };
 /// Periods between refreshes of the list of meta nodes.
 const REFRESH_PERIODS: u64 = 15;
+/// Failed detaches kept per cluster. The holders of any others are reported as dead.
+const DETACHES_MAX: usize = 10_000;
+/// Failed detaches repeated per period.
+const DETACHES_AT_ONCE: usize = 32;
 
 /// A cluster's id and the configured addresses of its meta nodes.
-type Target = (String, Vec<String>);
+pub(super) type Target = (String, Vec<String>);
 
 /// The sessions of one cluster. An expiring session has a flag to set when its attachment has ended.
 type Sessions = BTreeMap<u64, (SessionId, Option<Arc<AtomicBool>>)>;
 
 /// Holds an entry for exactly those clusters whose thread is running.
-static CLUSTERS: Mutex<Clusters> = Mutex::new(Clusters { next: 0, sessions: BTreeMap::new() });
+static CLUSTERS: Mutex<Clusters> =
+    Mutex::new(Clusters { next: 0, sessions: BTreeMap::new(), detaches: BTreeMap::new() });
 
 struct Clusters {
     /// The key of the next registration. Session ids cannot be keys, because an attachment can be adopted again.
     next: u64,
     sessions: BTreeMap<Target, Sessions>,
+    detaches: BTreeMap<Target, Vec<rpc::DetachRequest>>,
+}
+
+impl Clusters {
+    /// Returns the sessions of `target`, after starting its thread if necessary.
+    fn running(&mut self, target: &Target) -> Option<&mut Sessions> {
+        if !self.sessions.contains_key(target)
+            && let Err(error) = spawn(target.clone())
+        {
+            tracing::warn!(%error, "cannot send heartbeats; the holder will appear dead");
+            return None;
+        }
+        Some(self.sessions.entry(target.clone()).or_default())
+    }
+}
+
+/// Repeats a detach that got no answer, for as long as this process runs. Otherwise an attachment that nobody uses
+/// would block the volume, even for its former holder.
+pub(super) fn detach_later(target: &Target, request: rpc::DetachRequest) {
+    let mut clusters = clusters();
+    if clusters.running(target).is_some() {
+        let detaches = clusters.detaches.entry(target.clone()).or_default();
+        if detaches.len() < DETACHES_MAX {
+            detaches.push(request);
+        }
+    }
 }
 
 fn clusters() -> MutexGuard<'static, Clusters> {
@@ -60,13 +91,9 @@ impl Heartbeat {
         let mut clusters = clusters();
         clusters.next += 1;
         let key = clusters.next;
-        if !clusters.sessions.contains_key(&target)
-            && let Err(error) = spawn(target.clone())
-        {
-            tracing::warn!(%error, %session, "cannot send heartbeats; the holder will appear dead");
-            return Self { target, key };
+        if let Some(sessions) = clusters.running(&target) {
+            sessions.insert(key, (session, ended));
         }
-        clusters.sessions.entry(target.clone()).or_default().insert(key, (session, ended));
         Self { target, key }
     }
 }
@@ -110,18 +137,46 @@ async fn run(meta: &MetaClient, target: &Target) {
             async move { AttachmentsClient::new(channel).send_heartbeats(request).await }
         };
         match meta.call_service(CALL, call).await {
-            Ok(reply) => forget(target, reply.ended),
+            Ok(reply) => {
+                forget(target, reply.ended);
+                // Only the heartbeat shows that these addresses still belong to the same cluster.
+                repeat_detaches(meta, target).await;
+            }
             // This includes meta nodes of an earlier release, which may be upgraded at any time.
-            Err(error) => tracing::debug!(%error, "cannot send the heartbeats of attachments"),
+            Err(error) => {
+                tracing::debug!(%error, "cannot send the heartbeats of attachments");
+                if !error.is_transient() {
+                    clusters().detaches.remove(target);
+                }
+            }
         }
     }
 }
 
-/// Returns the sessions of `target`. If there are none, removes its entry, and the thread must exit.
+async fn repeat_detaches(meta: &MetaClient, target: &Target) {
+    let due = match clusters().detaches.get_mut(target) {
+        Some(all) => all.split_off(all.len().saturating_sub(DETACHES_AT_ONCE)),
+        None => return,
+    };
+    let repeat = |request: rpc::DetachRequest| async move {
+        let call = |mut client: rpc::meta_client::MetaClient<_>| {
+            let request = request.clone();
+            async move { client.detach(request).await }
+        };
+        let answer = meta.call(Patience { total: PERIOD, ..CALL }, call).await;
+        if answer.is_err_and(|error| error.is_transient()) {
+            detach_later(target, request);
+        }
+    };
+    futures::future::join_all(due.into_iter().map(repeat)).await;
+}
+
+/// Returns the sessions of `target`. If it has no work left, removes its entry, and the thread must exit.
 fn sessions_or_exit(target: &Target) -> Option<Vec<u64>> {
     let mut clusters = clusters();
     let sessions: Vec<_> = clusters.sessions.get(target)?.values().map(|(id, _)| id.0).collect();
-    if sessions.is_empty() {
+    if sessions.is_empty() && clusters.detaches.get(target).is_none_or(Vec::is_empty) {
+        clusters.detaches.remove(target);
         clusters.sessions.remove(target);
         return None;
     }

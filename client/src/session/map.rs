@@ -33,8 +33,6 @@ use super::{
 };
 use crate::retry::Event;
 
-/// A watch is restarted after this much silence, in case its meta node was removed from the cluster.
-const WATCH_QUIET_MAX: Duration = Duration::from_secs(10);
 /// Delay before restarting a watch.
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
 /// Lookups in flight at once.
@@ -173,7 +171,7 @@ impl Map {
         let filter = Some(rpc::watch_request::Filter::Volume(self.volume.0));
         let request = rpc::WatchRequest { from_revision: *revision, filter };
         let mut updates = self.control.watch(request).await?;
-        while let Ok(news) = timeout(WATCH_QUIET_MAX, updates.try_next()).await {
+        while let Ok(news) = timeout(self.control.watch_quiet_max(), updates.try_next()).await {
             let Some(news) = news? else { break };
             self.take(&news.segments, &news.servers);
             // Volumes only grow, so ignore a smaller size from a lagging node.
