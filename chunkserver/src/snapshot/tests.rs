@@ -535,7 +535,7 @@ fn a_prepared_cut_delays_no_write_and_needs_no_marker() {
     model.settle();
     model.settle();
     assert!(model.unsequenced.is_empty(), "the hold needs a write");
-    assert_eq!(Vec::from_iter(model.snapshots.values()), [&[7, 0, 0]]);
+    assert_eq!(model.snapshots.values().collect::<Vec<_>>(), [&[7, 0, 0]]);
 }
 
 #[test]

@@ -35,9 +35,8 @@ impl Cluster {
             let request = request.clone();
             async move { AttachmentsClient::new(channel).create_temporary_snapshot(request).await }
         };
-        match self.meta.call_service(self.patience, call).await {
-            // Under TLS, an earlier release denies the methods that it does not know.
-            Err(error) if error.code == MetaCode::Unsupported || error.is_denied() => {
+        match self.until_created(&request, || self.meta.call_service(self.patience, call)).await {
+            Err(error) if error.code == MetaCode::Unsupported => {
                 self.create_snapshot(request).await
             }
             answer => answer,

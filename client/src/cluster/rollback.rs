@@ -246,7 +246,7 @@ impl Cluster {
                         && timeouts < CREATE_TIMEOUTS_MAX
                         && job.send().await.is_ok() =>
                 {
-                    timeouts += 1
+                    timeouts += 1;
                 }
                 result => return result.map(drop),
             }

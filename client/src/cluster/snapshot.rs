@@ -167,13 +167,24 @@ impl Cluster {
             let request = request.clone();
             async move { client.create_snapshot(request).await }
         };
+        self.until_created(&request, || self.meta.call_service(self.patience, call)).await
+    }
+
+    /// Repeats a call that has timed out, while the leader is still creating its snapshot.
+    pub(super) async fn until_created<
+        F: Future<Output = Result<rpc::ListSnapshotsReply, MetaError>>,
+    >(
+        &self,
+        request: &rpc::CreateSnapshotRequest,
+        call: impl Fn() -> F,
+    ) -> Result<rpc::ListSnapshotsReply, MetaError> {
         for _ in 1..CREATE_TIMEOUTS_MAX {
-            match self.meta.call_service(self.patience, call).await {
-                Err(error) if error.is_transient() && self.has_begun(&request).await => {}
+            match call().await {
+                Err(error) if error.is_transient() && self.has_begun(request).await => {}
                 result => return result,
             }
         }
-        self.meta.call_service(self.patience, call).await
+        call().await
     }
 
     /// Whether the leader lists the requested snapshot, in any state.

@@ -53,6 +53,7 @@ fn with_sources<T>(node: &Node, look: impl FnOnce(&Sources<'_>) -> T) -> T {
 }
 
 /// Returns the unfinished jobs, and publishes their reservations to the planners.
+#[expect(clippy::redundant_closure_for_method_calls, reason = "the method has one lifetime")]
 pub(crate) fn list(node: &Node) -> Vec<Job> {
     let mut jobs = with_sources(node, |sources| sources.jobs());
     node.jobs.tracker().observe(&mut jobs, node.now());
@@ -113,7 +114,7 @@ pub(super) async fn run(node: Arc<Node>) {
             }
         }
     };
-    node.closing.run_until_cancelled(rounds).await;
+    node.closing.run_until_cancelled(Box::pin(rounds)).await;
 }
 
 /// `unclaimed` holds the time at which each import without a session was first seen.

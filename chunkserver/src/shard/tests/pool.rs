@@ -269,7 +269,7 @@ fn random_change(random: &mut StdRng) -> Change<Payload> {
 fn recover(
     disks: &mut Disks,
     members: &mut Vec<Member>,
-    open: Option<(usize, Change<Payload>)>,
+    open: Option<&(usize, Change<Payload>)>,
     seed: u64,
 ) {
     *disks = disks.after_crash(if seed.is_multiple_of(2) { Keep::None } else { Keep::All }, seed);
@@ -278,7 +278,7 @@ fn recover(
     for (shard, (member, before)) in members.iter_mut().zip(before).enumerate() {
         member.content = before.content;
         if member.last.sequence != before.last.sequence {
-            let (writer, change) = open.as_ref().expect("only an open change may differ");
+            let (writer, change) = open.expect("only an open change may differ");
             assert_eq!((shard, member.last.sequence), (*writer, before.last.sequence.next()));
             record(&mut member.content, change);
         }
@@ -312,7 +312,7 @@ fn shards_never_promise_more_than_the_pool_holds() {
                 assert!(!member.has_failed || disks.power.ops() >= crash_at);
                 assert!(members.iter().map(|m| m.content.len() as u64).sum::<u64>() < SLOTS);
             }
-            recover(&mut disks, &mut members, open, seed + life);
+            recover(&mut disks, &mut members, open.as_ref(), seed + life);
         }
         settle(&mut members);
         members[shards - 1].fill();

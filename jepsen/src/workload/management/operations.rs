@@ -314,14 +314,13 @@ fn back_up(operator: &mut Operator<'_>, name: &str) -> Result<(), Fault> {
     let backup = repeat(operator, &format!("backup create {name}"), cut)?;
     let image = operator.model.images[name].clone();
     operator.model.backup = Some((text(&backup, "id").to_owned(), image));
-    // The backup guide leaves the temporary snapshot of a killed backup to the operator.
-    let volume = volume_of(name);
-    for snapshot in retry(|| operator.cli.list(&format!("snapshot list {volume}")))? {
-        if text(&snapshot, "name").starts_with("backup-") {
-            delete_snapshot(operator, &format!("{volume}@{}", text(&snapshot, "name")))?;
-        }
-    }
-    Ok(())
+    // The temporary snapshot of a killed backup expires.
+    let list = format!("snapshot list {}", volume_of(name));
+    retry(|| {
+        let snapshots = operator.cli.list(&list)?;
+        let left = snapshots.iter().find(|snapshot| text(snapshot, "name").starts_with("backup-"));
+        left.map_or(Ok(()), |snapshot| Err(Fault::NotYet(format!("left over: {snapshot}"))))
+    })
 }
 
 /// An unfinished restore is abandoned.

@@ -70,7 +70,9 @@ impl Leader {
         let mut dead = Vec::new();
         for _ in 0..seconds {
             self.now += 1_000;
-            alive.iter().for_each(|&session| self.holders.heard(self.term, session, self.now));
+            for &session in alive {
+                self.holders.heard(self.term, session, self.now);
+            }
             let verdict = self.holders.review(&self.world.state, self.term, self.now);
             for command in verdict.commands {
                 self.world.run(command).unwrap();

@@ -28,6 +28,10 @@ fn with_room<T>(world: &World, mib: &[u64], look: impl FnOnce(&Sources<'_>) -> T
     })
 }
 
+fn jobs(sources: &Sources<'_>) -> Vec<Job> {
+    sources.jobs()
+}
+
 fn thawing() -> World {
     let mut world = World::coded(6);
     world.run(Command::Erasure(Op::Thaw { volume: "v".into() })).unwrap();
@@ -67,8 +71,8 @@ fn drain_reserves_the_data_of_its_server_on_the_others() {
     let mut world = World::coded(7);
     let drain = UpdateServer { draining: Some(true), ..UpdateServer::of(ServerId(1)) };
     world.run(Command::UpdateServer(drain)).unwrap();
-    let jobs = with_room(&world, &[840, 10, 10, 10, 10, 20, 60], |sources| sources.jobs());
-    let [job] = &jobs[..] else { panic!("{jobs:?}") };
+    let listed = with_room(&world, &[840, 10, 10, 10, 10, 20, 60], jobs);
+    let [job] = &listed[..] else { panic!("{listed:?}") };
     assert_eq!((job.id.to_string(), job.remaining), ("drain-s1".to_owned(), 2));
     let shares: Vec<_> = job.reserved.values().map(|bytes| bytes / MIB).collect();
     assert_eq!(shares, [5, 5, 5, 5, 10, 30]);
@@ -76,7 +80,7 @@ fn drain_reserves_the_data_of_its_server_on_the_others() {
 
 #[test]
 fn job_is_stuck_sooner_with_an_obstacle_and_recovers_when_it_advances() {
-    let job = with_room(&thawing(), &[100; 6], |sources| sources.jobs()).remove(0);
+    let job = with_room(&thawing(), &[100; 6], jobs).remove(0);
     let mut tracker = Tracker::default();
     let mut observe = |seconds: u64, mib, obstacle: Option<&str>| {
         let (remaining, obstacle) = (mib * MIB, obstacle.map(str::to_owned));
