@@ -158,7 +158,8 @@ impl From<GatewayError> for Failure {
     fn from(error: GatewayError) -> Self {
         match error {
             GatewayError::Open(OpenError::Meta { volume, source }) => {
-                let attached = source.code == MetaCode::Conflict;
+                let attached =
+                    source.code == MetaCode::Conflict && source.message.contains("attached");
                 let mut failure = Self::from(source);
                 if attached {
                     failure = failure.hint(

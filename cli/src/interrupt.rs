@@ -5,7 +5,11 @@
 
 use std::{
     future::pending,
-    sync::atomic::{AtomicBool, Ordering},
+    io::Write as _,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -23,6 +27,12 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 static DEFERRED: AtomicBool = AtomicBool::new(false);
 static RECEIVED: AtomicBool = AtomicBool::new(false);
+static NOTICE: OnceLock<&'static str> = OnceLock::new();
+
+/// Sets a line for standard error in case a signal ends the command.
+pub(crate) fn set_notice(text: &'static str) {
+    NOTICE.get_or_init(|| text);
+}
 
 /// Lets the command continue after a first signal, so that it can clean up and exit with code 130. Its I/O then fails,
 /// and other work must check [`is_requested`]. A second signal ends the process.
@@ -84,6 +94,9 @@ fn listen(cluster: Cluster) -> std::io::Result<()> {
                 }
                 release(&cluster).await;
                 if !is_deferred {
+                    if let Some(notice) = NOTICE.get() {
+                        writeln!(std::io::stderr(), "\n{notice}").ok();
+                    }
                     die_of(number);
                 }
             }

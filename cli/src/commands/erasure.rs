@@ -237,17 +237,27 @@ pub(super) async fn set_redundancy(
 }
 
 pub(super) async fn encode(context: &Context, args: EncodeArgs) -> Result<(), Failure> {
+    let (current, before) =
+        (Redundancy::of(context, &args.name).await?, status(context, &args.name).await?);
     if let Some(scheme) = args.erasure {
         let flags = PolicyArgs { erasure: Some(OrOff(Some(scheme))), cold_after: None };
         set_redundancy(context, &args.name, None, &flags).await?;
     } else {
-        let current = Redundancy::of(context, &args.name).await?;
         let default = Policy { scheme: DEFAULT_SCHEME, cold_after_ms: None };
         let wanted = Redundancy { policy: current.policy.or(Some(default)), ..current };
         current.check_change(wanted, &args.name)?;
     }
-    let request = rpc::EncodeVolumeRequest { volume: args.name };
-    let mut status = context.cluster.encode_volume(request).await?;
+    let request = rpc::EncodeVolumeRequest { volume: args.name.clone() };
+    let encoded = context.cluster.encode_volume(request).await;
+    // A refusal leaves the policy as it was, unless removing the new one would thaw data.
+    if encoded.as_ref().is_err_and(|error| !error.is_transient())
+        && args.erasure.is_some()
+        && (current.policy.is_some() || before.bases == 0)
+        && let Err(error) = Setting::Policy.store(context, &args.name, current).await
+    {
+        eprintln!("warning: volume {:?} keeps the new scheme: {error}", args.name);
+    }
+    let mut status = encoded?;
     if args.wait {
         status = wait(context, Task::Encode, status).await?;
     }

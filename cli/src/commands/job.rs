@@ -5,10 +5,14 @@ use tidewater_proto::rpc;
 
 use crate::{
     commands::{ConfirmArgs, Context},
-    failure::Failure,
+    failure::{Code, Failure},
+    interrupt,
     output::{Item, Sizes, time},
     progress::Progress,
 };
+
+/// Printed when a signal ends a command that may have locked a volume.
+pub(super) const UNFINISHED_NOTICE: &str = "interrupted; if `tidewater job list` still shows the job, repeat the command or cancel the job";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Verb {
@@ -47,7 +51,15 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
                 cluster.force_cancel_job(&id).await?;
             } else {
                 let progress = Progress::start("undoing");
-                cluster.cancel_job(&id, |done, total| progress.set_part(done, total)).await?;
+                interrupt::set_notice(UNFINISHED_NOTICE);
+                let cancelled =
+                    cluster.cancel_job(&id, |done, total| progress.set_part(done, total));
+                cancelled.await.map_err(|error| match Failure::from(error) {
+                    failure if failure.code == Code::NotFound => failure.hint(
+                        "`tidewater job list` shows the jobs, and `tidewater event list` how they ended",
+                    ),
+                    failure => failure,
+                })?;
             }
             context.output.done()
         }

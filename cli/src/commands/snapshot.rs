@@ -204,6 +204,7 @@ async fn roll_back(
     name: &str,
     no_undo: bool,
 ) -> Result<(), Failure> {
+    crate::interrupt::set_notice(super::job::UNFINISHED_NOTICE);
     let progress = Progress::start("rolling back");
     let show = |done, total| progress.set_part(done, total);
     if no_undo {
@@ -217,6 +218,9 @@ async fn roll_back(
         }
         SnapshotError::NotRolledBack(cause) if cause.kind == Kind::Corrupt => Failure::from(error)
             .hint("if the damage is in the live volume, use --no-undo; otherwise choose another snapshot"),
+        SnapshotError::NotRolledBack(cause) if cause.kind == Kind::NoSpace => {
+            Failure::from(error).hint("other writers took the space; free some, and repeat the command")
+        }
         _ => error.into(),
     })
 }

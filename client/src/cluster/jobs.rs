@@ -11,7 +11,7 @@ use tidewater_proto::{
 };
 
 use super::{Cluster, snapshot::SnapshotError};
-use crate::{BlockError, Kind, Mode, Open, Volume};
+use crate::{BlockError, Kind, Mode, Open, OpenError, Volume};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -120,10 +120,26 @@ impl Cluster {
             Err(error) if error.code == MetaCode::Conflict => error,
             Err(error) => return Err(error.into()),
         };
+        let ended = || {
+            let message = format!("job {id} ended before it could be cancelled");
+            SnapshotError::Meta(MetaError { code: MetaCode::NotFound, message })
+        };
         let jobs = self.list_jobs(rpc::ListJobsRequest::default()).await?.jobs;
         match jobs.iter().find(|job| job.id.eq_ignore_ascii_case(id.trim())) {
-            Some(job) if !job.undo_snapshot.is_empty() => self.undo_rollback(job, progress).await,
-            _ => Err(refusal.into()),
+            Some(job) if !job.undo_snapshot.is_empty() => {
+                self.undo_rollback(job, progress).await.map_err(|error| match error {
+                    // The undo snapshot is deleted when the rollback finishes.
+                    SnapshotError::Meta(cause)
+                    | SnapshotError::Open(OpenError::Meta { source: cause, .. })
+                        if cause.code == MetaCode::NotFound =>
+                    {
+                        ended()
+                    }
+                    other => other,
+                })
+            }
+            None => Err(ended()),
+            Some(_) => Err(refusal.into()),
         }
     }
 

@@ -68,7 +68,7 @@ fn plan(node: &Node, reviews: bool) -> Vec<Proposal> {
         let pool = Pool::idle(state, &fleet::if_all_were_up(state, &node.detector()));
         let volumes = state.erasure.policies.iter().filter_map(|(id, _)| state.volumes.get(id));
         let blocked = volumes.filter(|volume| volume.trashed.is_none()).filter_map(|volume| {
-            let why = status::blocked(state, &pool, volume)?;
+            let why = status::blocked(state, &|id| node.telemetry.stored_bytes(id), &pool, volume)?;
             Some((volume.name.clone(), format!("no more data can be coded: {why}")))
         });
         node.warnings.set("ERASURE_POLICY_UNMET", blocked);

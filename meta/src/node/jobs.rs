@@ -136,12 +136,18 @@ fn report(node: &Node, jobs: &[Job]) {
         )
     });
     node.warnings.set("JOB_STUCK", stuck);
-    let interrupted = with(Status::Interrupted).map(|Job { id, subject, detail, .. }| {
+    let interrupted = with(Status::Interrupted).map(|Job { id, subject, volume, .. }| {
+        let can_undo = volume.is_some_and(|id| node.live.read().state.jobs.undo(id).is_some());
+        let undo = if can_undo {
+            format!(", or undo it with `tidewater job cancel {id}`")
+        } else {
+            String::new()
+        };
         let message = format!(
-            "the rollback {detail} was interrupted, and the volume cannot be attached; repeat \
-             `tidewater snapshot rollback`, or run `tidewater job cancel {id}`"
+            "a rollback was interrupted, and the volume cannot be attached; repeat \
+             `tidewater snapshot rollback`{undo}"
         );
         (subject.clone(), message)
     });
-    node.warnings.set("ROLLBACK_UNFINISHED", interrupted);
+    node.warnings.set("ROLLBACK_UNFINISHED", interrupted.collect::<Vec<_>>());
 }

@@ -326,7 +326,7 @@ pub(crate) fn blocked_drains(
         let records = state.index.on_server(id).filter_map(|segment| state.segment(segment));
         if let count @ 1.. = records.filter(|r| r.copy_on(id).is_some() && is_blocked(r)).count() {
             let message = format!(
-                "the drain cannot finish: no other host has room for {count} replicas; add a \
+                "the drain cannot finish: no other host that is up and not slow has room for {count} replicas; add a \
                  chunkserver, or cancel the drain with `tidewater node uncordon {id}`"
             );
             found.push((id.to_string(), message));

@@ -48,7 +48,8 @@ fn statuses(node: &Node, name: Option<&str>) -> Result<Vec<rpc::CodingStatus>, R
     let is_up = |server| !detector.judge(server, now).is_dead();
     let usage = node.coding.lock();
     let describe = |volume: &VolumeRow| rpc::CodingStatus {
-        blocked: status::blocked(state, &pool, volume).unwrap_or_default(),
+        blocked: status::blocked(state, &|id| node.telemetry.stored_bytes(id), &pool, volume)
+            .unwrap_or_default(),
         ..status::of_volume(state, volume, &usage, is_up)
     };
     Ok(volumes.into_iter().map(describe).collect())
@@ -65,6 +66,7 @@ async fn change(node: &Node, volume: &str, op: Op) -> Result<rpc::CodingStatus, 
             })?;
         }
         (Op::Encode { .. }, Some(row)) => {
+            crate::telemetry::refresh_sizes(node, row.id).await;
             let own = JobId::Encode(row.id);
             admission.check(Some(&own), |sources, others| sources.admit_encode(row, others))?;
             // Otherwise the order would wait for the thaw, which may lack the space to finish.

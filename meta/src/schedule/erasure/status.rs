@@ -15,7 +15,10 @@ use super::{
     reports::references,
 };
 use crate::{
-    schedule::placement::Candidate,
+    schedule::{
+        placement::Candidate,
+        size::{self, Sizes},
+    },
     state::{State, erasure::pieces, rows::VolumeRow},
 };
 
@@ -41,19 +44,26 @@ pub(crate) fn count_degraded(state: &State, is_up: impl Fn(ServerId) -> bool) ->
     (degraded, unreadable)
 }
 
-/// The most chunks that a base of `volume` can have.
-pub(crate) fn largest_base(state: &State, volume: &VolumeRow) -> u32 {
-    let segment_bytes = state.cluster().map_or(0, |cluster| cluster.segment_bytes);
-    segment_bytes.min(volume.size_bytes).div_ceil(CHUNK_BYTES) as u32
+/// The most chunks that a base of `volume` would have now.
+pub(crate) fn largest_base(state: &State, sizes: Sizes<'_>, volume: &VolumeRow) -> u32 {
+    let bytes = state.segments_of(volume.id, 0).map(|record| {
+        sizes(record.segment).unwrap_or(u64::MAX).min(size::length(state, record.segment))
+    });
+    bytes.max().unwrap_or_default().div_ceil(CHUNK_BYTES) as u32
 }
 
 /// Why no base of `volume` can be placed, if it has a policy.
-pub(crate) fn blocked(state: &State, idle: &Pool<'_>, volume: &VolumeRow) -> Option<String> {
+pub(crate) fn blocked(
+    state: &State,
+    sizes: Sizes<'_>,
+    idle: &Pool<'_>,
+    volume: &VolumeRow,
+) -> Option<String> {
     let scheme = state.erasure.policies.get(&volume.id)?.scheme;
     if let Err(rejected) = check_scheme(state, scheme, volume.replicas) {
         return Some(rejected.to_string());
     }
-    idle.place(scheme, volume.replicas, largest_base(state, volume)).is_none().then(|| {
+    idle.place(scheme, volume.replicas, largest_base(state, sizes, volume)).is_none().then(|| {
         format!("{scheme} needs {} servers, and too few are up and have room", scheme.width())
     })
 }

@@ -117,7 +117,10 @@ impl Sources<'_> {
             (true, false) => Status::Running,
         };
         let label = state.snapshot_label(SnapshotKey { volume, id: lock.snapshot });
-        Some(Job { status, detail: format!("to {label}"), ..job })
+        // A client reports once per second, and each attempt counts from zero.
+        let caution =
+            if status == Status::Interrupted { "; any part may have been overwritten" } else { "" };
+        Some(Job { status, detail: format!("to {label}{caution}"), ..job })
     }
 
     fn coding_jobs(&self) -> Vec<Job> {
@@ -148,7 +151,7 @@ impl Sources<'_> {
     fn encode(&self, id: JobId, records: &[&SegmentRecord]) -> Job {
         let (state, volume) = (self.state, records[0].segment.volume);
         let row = state.volumes.get(&volume);
-        let chunks = row.map_or(0, |row| status::largest_base(state, row));
+        let chunks = row.map_or(0, |row| status::largest_base(state, self.sizes, row));
         let bases = records.iter().flat_map(|record| &record.coding.bases);
         let mut reserved = Growth::new();
         for base in bases.filter(|base| base.state == BaseState::Building) {
@@ -160,7 +163,7 @@ impl Sources<'_> {
         Job {
             total: state.index.placed(volume).into(),
             detail: policy.map(|policy| format!("as {}", policy.scheme)).unwrap_or_default(),
-            obstacle: row.and_then(|row| status::blocked(state, &pool, row)),
+            obstacle: row.and_then(|row| status::blocked(state, self.sizes, &pool, row)),
             reserved,
             ..self.of_volume(id, volume, records.len() as u64, "segments")
         }

@@ -82,7 +82,7 @@ impl FromStr for JobId {
             let (head, device) = text.split_once('/').map_or((text, None), |(h, d)| (h, Some(d)));
             let head = head.trim().to_ascii_lowercase();
             let (kind, subject) = head.split_once('-')?;
-            let number = |prefix| subject.strip_prefix(prefix).unwrap_or(subject).parse().ok();
+            let number = |prefix| subject.strip_prefix(prefix)?.parse().ok();
             let (volume, server) = (number("v").map(VolumeId), number("s").map(ServerId));
             match (kind, device) {
                 ("rollback", None) => volume.map(Self::Rollback),

@@ -134,7 +134,7 @@ impl Sources<'_> {
             let reserved = of(others).saturating_sub(of(&migrating));
             candidate.free_bytes = candidate.free_bytes.saturating_sub(reserved);
         }
-        let chunks = largest_base(state, volume);
+        let chunks = largest_base(state, self.sizes, volume);
         let placed = Pool::idle(state, &servers).place(scheme, replicas, chunks);
         if placed.is_some() || state.index.placed(volume.id) == 0 {
             return Ok(());

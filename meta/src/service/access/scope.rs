@@ -45,7 +45,12 @@ impl Scope<'_> {
     }
 
     pub(super) fn volume(&self, name: &str) -> Result<(), Denial> {
-        let denial = || Denial::Forbidden(format!("use volume {name:?}"));
+        let denial = || {
+            Denial::Forbidden(match name {
+                "" => "see all volumes".to_owned(),
+                _ => format!("use volume {name:?}"),
+            })
+        };
         (!name.is_empty() && self.identity.may_use(name)).then_some(()).ok_or_else(denial)
     }
 

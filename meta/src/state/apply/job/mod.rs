@@ -145,11 +145,13 @@ fn cancel_client_job(step: &mut Step<'_>, volume: VolumeId, force: bool) -> Outc
             return Ok(Applied::Done);
         }
         return Err(Rejected::conflict(if step.state.jobs.undo(volume).is_some() {
-            "the rollback has begun to write, so it must be undone; run `tidewater job cancel` again"
+            "the rollback has begun to write, so it must be undone; run `tidewater job cancel` again".to_owned()
         } else {
-            "the rollback has overwritten part of the volume and has no undo snapshot; finish it with \
+            format!(
+                "the rollback has overwritten part of the volume and has no undo snapshot; finish it with \
              `tidewater snapshot rollback`, which accepts any snapshot, or unlock the volume as it is \
-             with `tidewater job cancel --force`"
+             with `tidewater job cancel --force rollback-{volume}`"
+            )
         }));
     }
     let row = step.state.jobs.rows.get(&volume).cloned();
