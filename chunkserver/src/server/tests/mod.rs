@@ -283,7 +283,7 @@ async fn a_server_that_is_told_to_stop_goes_on_until_nobody_needs_it_or_nobody_c
     for (needed, answers, ends) in [
         (Duration::ZERO, true, 0..HEARTBEAT.as_millis()),
         (Duration::from_secs(2), true, 2_000..2_500),
-        (DEADLINE, true, 5_000..5_500),
+        (DEADLINE, true, 6_000..6_500),
         (DEADLINE, false, 2_500..3_500),
     ] {
         let Scene { fake, control_loop, mut reports, to_server: _open, commands: _too } =
