@@ -183,9 +183,13 @@ fn unrepairable_block_is_an_error_until_it_is_overwritten() {
         cluster.block_on(volume.write_at(5 * MIB, data.clone())).expect("written");
         destage(&cluster, &volume, 7);
         cluster.await_full_redundancy(id, LIMIT).expect("replicated");
-        for seat in (0..replicas).map(Seat::Chunkserver) {
+        // A running scrub could repair the first replica before the second is corrupted.
+        let seats = || (0..replicas).map(Seat::Chunkserver);
+        seats().for_each(|seat| cluster.pause(seat).expect("paused"));
+        for seat in seats() {
             damage(&cluster, seat, &data[4096..8192]);
         }
+        seats().for_each(|seat| cluster.resume(seat).expect("resumed"));
         // The scrub finds the block, since no client reads it.
         let finding = await_finding(&cluster, "DATA_UNREADABLE");
         assert!(finding.starts_with("error v#1 ") && finding.contains("5242880"), "{finding}");
