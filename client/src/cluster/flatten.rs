@@ -5,7 +5,7 @@ use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
 use super::{
     Cluster,
-    jobs::{Reporter, call, or_cancelled, session_of},
+    jobs::{Reporter, call, or_cancelled, refused_finish, session_of},
     snapshot::{PARALLEL, SnapshotError, closing, conflict, marked_chunks},
 };
 use crate::{BlockDevice as _, BlockDeviceExt as _, BlockError, Volume};
@@ -95,7 +95,9 @@ impl Cluster {
         };
         job.run(copy).await?;
         let request = rpc::AttachmentRequest { session };
-        call!(self, snapshots_client::SnapshotsClient, finish_flatten, request).await?;
+        call!(self, snapshots_client::SnapshotsClient, finish_flatten, request)
+            .await
+            .map_err(refused_finish)?;
         Ok(())
     }
 }

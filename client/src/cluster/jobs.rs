@@ -48,6 +48,11 @@ pub(super) fn or_cancelled(error: SnapshotError) -> SnapshotError {
     }
 }
 
+/// Explains the refusal of a job's last step, which finds no session after a cancellation.
+pub(super) fn refused_finish(error: MetaError) -> SnapshotError {
+    if error.code == MetaCode::NotFound { SnapshotError::Cancelled } else { error.into() }
+}
+
 /// A job that runs in this process.
 pub(super) struct Reporter<'a> {
     cluster: &'a Cluster,

@@ -5,7 +5,7 @@ use tidewater_proto::{geometry::CHUNK_BYTES, meta_client::MetaError, rpc};
 
 use super::{
     Cluster,
-    jobs::{Reporter, call, or_cancelled, session_of},
+    jobs::{Reporter, call, or_cancelled, refused_finish, session_of},
     snapshot::{CREATE_TIMEOUTS_MAX, PARALLEL, SnapshotError, closing, marked_chunks},
 };
 use crate::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Volume};
@@ -232,7 +232,9 @@ impl Cluster {
         };
         job.run(copy(&chunks, source, Some(volume), report)).await?;
         let request = rpc::AttachmentRequest { session };
-        call!(self, snapshots_client::SnapshotsClient, finish_rollback, request).await?;
+        call!(self, snapshots_client::SnapshotsClient, finish_rollback, request)
+            .await
+            .map_err(refused_finish)?;
         Ok(())
     }
 
