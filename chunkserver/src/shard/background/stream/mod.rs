@@ -16,8 +16,8 @@ use std::{collections::VecDeque, io, sync::Arc};
 use tidewater_proto::{
     entry::Payload,
     feature_level::BASE,
-    ids::{ReplicaId, RunId, Sequence},
-    peer::{PeerMessage, ToPrimary, Wire},
+    ids::{CopyId, ReplicaId, RunId, Sequence},
+    peer::{PeerMessage, Room, ToPrimary, Wire},
     rpc::{self, stream_body::Kind},
 };
 use tokio::sync::Notify;
@@ -210,10 +210,20 @@ impl Shard {
     /// Makes an empty learner ask for a transfer even if the log still has every entry, because entries are
     /// neither compressed nor deduplicated. The primary reacts as it would once the log has been trimmed.
     pub(in crate::shard) fn prefer_stream(&self, wire: Wire) -> Wire {
-        let PeerMessage::Answer(ToPrimary::Mismatch { last, commit: Sequence(0), copy }) =
-            wire.message
-        else {
-            return wire;
+        let copy = match wire.message {
+            PeerMessage::Answer(ToPrimary::Mismatch { last, commit: Sequence(0), copy })
+                if last.sequence == Sequence(0) =>
+            {
+                copy
+            }
+            // A new learner reports its room, which may overtake the primary's first probe.
+            PeerMessage::Answer(ToPrimary::Appended {
+                received: Sequence(0),
+                room,
+                filling: None,
+                ..
+            }) if room != Room::NONE => CopyId::NONE,
+            _ => return wire,
         };
         // A slow server is not sent transfers, but may follow the log.
         let is_eligible = self
@@ -221,7 +231,6 @@ impl Shard {
             .get(&wire.segment)
             .is_some_and(|record| record.joining().any(|learner| learner.replica == wire.from));
         if self.feature_level == BASE
-            || last.sequence != Sequence(0)
             || !is_eligible
             || self.store.stored_chunks(wire.to).is_empty()
         {
