@@ -113,7 +113,7 @@ jepsen: build
 	scripts/deps.sh build test
 	$(rocksdb)
 	$(if $(ARGS),,cargo test --release --workspace --locked --test failover -- --ignored --test-threads 1)
-	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo::)
+	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo:: holders::thousands)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
 
 upgrade-test: build

@@ -94,7 +94,7 @@ pub struct Volume {
     _release: Option<Arc<DropGuard>>,
 }
 
-/// Ends an expiring attachment early. The session's thread holds it until the attachment has been released.
+/// Tells the session's thread to detach an expiring attachment at once. The thread drops this value after detaching.
 struct Release {
     /// Cancelled when the attachment must be released.
     now: CancellationToken,

@@ -215,7 +215,7 @@ async fn with_coding(context: &Context, name: &str) -> Result<VolumeView, Failur
     Ok(VolumeView { erasure, ..VolumeView::from(&volume) })
 }
 
-/// Adds the pin and the erasure coding below the table of a volume.
+/// In table output, prints the volume's placement pin and erasure-coding status after its row.
 fn show_placement(context: &Context, view: VolumeView) -> Result<(), Failure> {
     let name = &view.name;
     if context.output.format != Format::Table {

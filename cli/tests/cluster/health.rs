@@ -1,4 +1,4 @@
-//! Findings of `health`, the health of volumes, and their metrics.
+//! Tests that failures show in `tidewater health`, in the health of each volume, and in the metrics.
 
 use std::fs;
 

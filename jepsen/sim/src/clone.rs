@@ -38,7 +38,7 @@ pub(crate) struct Ended {
 #[derive(Default)]
 pub(crate) struct Cloned {
     pub(crate) enabled: bool,
-    /// The parent's value of each register.
+    /// The value that each test register has in the parent snapshot, which the clone reads until it is overwritten.
     parent: Vec<RegisterValue>,
     /// The changes that wait for a copy-up, by client, process and position in their operation.
     deferred: BTreeMap<(u32, usize, u64), Ask<Payload>>,

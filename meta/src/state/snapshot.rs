@@ -145,7 +145,8 @@ pub(crate) enum Op {
         id: u64,
         hold_ms: u32,
     },
-    /// Aborts a cut and prepares another for the same snapshot, in one step, so that no version table is dropped.
+    /// Retries a snapshot: aborts its cut and prepares a new one atomically. With separate commands, the primaries
+    /// could free their version tables in between, and would have to allocate them again.
     Restart {
         id: u64,
     },

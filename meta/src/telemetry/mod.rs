@@ -124,7 +124,7 @@ impl Telemetry {
         state.segments_of(volume, 0).map(|record| collector.sizes.get(&record.segment)).sum()
     }
 
-    /// Whether chunkservers are asked for reports.
+    /// Whether telemetry is collected: it must be enabled, and needs feature level 1.
     pub(crate) fn is_on(&self, state: &State) -> bool {
         self.enabled && state.check_upgraded().is_ok()
     }

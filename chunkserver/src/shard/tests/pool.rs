@@ -103,7 +103,7 @@ struct Member {
     store: ShardStore,
     space: Space,
     last: Position,
-    /// The byte that fills each block of each chunk with data.
+    /// The expected contents: for each written chunk, the fill byte of each of its 256 blocks.
     content: BTreeMap<u64, [u8; 256]>,
     has_failed: bool,
 }

@@ -31,7 +31,7 @@ pub(super) struct Operator<'a> {
     pub(super) number: u64,
     /// Names are never reused, so a request that arrives late cannot hit a newer object.
     names: u64,
-    /// The rest of the shuffled [`DECK`].
+    /// The operations still to run in this round, which is [`DECK`] in random order.
     deck: Vec<Operation>,
 }
 
@@ -147,7 +147,8 @@ impl<'a> Operator<'a> {
         names.iter().try_for_each(|name| self.compare(name))
     }
 
-    /// Requires that this operator has exactly the model's volumes and snapshots, and no attachments.
+    /// Fails unless the volumes and snapshots with this operator's name prefix match the model, and none is attached
+    /// or in the trash.
     pub(super) fn check_leftovers(&self) -> Result<(), Fault> {
         let own = |line: &str, name: fn(&Value) -> String| {
             let names = self.cli.list(line)?.into_iter().map(|item| name(&item));

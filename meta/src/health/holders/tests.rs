@@ -191,7 +191,7 @@ fn access_to_ancestors_ends_with_the_session_or_the_flatten() {
 }
 
 proptest! {
-    /// Each step is a heartbeat, a stall, an election or an ordinary second.
+    /// Each random step delivers a heartbeat, stalls the leader, starts a new term, or lets one second pass in silence.
     #[test]
     fn an_attachment_expires_after_exactly_one_uninterrupted_period_of_silence(steps in vec(0..24_u8, 0..120)) {
         let mut leader = Leader::new();

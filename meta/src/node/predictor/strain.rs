@@ -1,5 +1,5 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Finds the servers that stay saturated and the volumes that keep missing their SLO.
+//! Detects sustained server saturation and SLO violations for `health`, and ignores short bursts.
 
 use std::collections::BTreeMap;
 

@@ -94,7 +94,7 @@ pub(crate) fn check_begin(state: &State, args: &Begin) -> Result<Vec<VolumeRow>,
         }
         rollback::check_unlocked(state, &row)?;
         let mut sets = state.segments_of(row.id, 0).map(|record| &record.snapshots);
-        // A volume at the limit can still be rolled back.
+        // A rollback's undo snapshot may exceed the snapshot limit by one, so the limit never blocks a rollback.
         let is_undo = state.jobs.pending_undo(row.id).is_some_and(|undo| undo == *name);
         if snapshots.of(row.id).count() >= SNAPSHOTS_MAX + usize::from(is_undo) {
             let limit =
