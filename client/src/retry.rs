@@ -19,6 +19,7 @@ use std::rc::Rc;
 
 use tidewater_proto::{
     ids::{Epoch, ServerId, Token},
+    numeric::Backoff,
     peer::Refusal,
     record::Route,
 };
@@ -450,7 +451,7 @@ impl Retry {
 
     fn pause(&mut self, next: Next, jitter: u64) -> Action {
         self.phase = Phase::Pausing(next);
-        let longest = (PAUSE_MIN_MS << self.pauses.min(16)).min(PAUSE_MAX_MS);
+        let longest = Backoff::new(PAUSE_MIN_MS, PAUSE_MAX_MS).nth(self.pauses);
         self.pauses = self.pauses.saturating_add(1);
         let shortest = longest / 2;
         Action::Pause { ms: shortest + jitter % (longest - shortest + 1) }

@@ -29,6 +29,8 @@ pub mod health;
 pub mod ids;
 pub mod lineage;
 pub mod net;
+#[doc(hidden)]
+pub mod numeric;
 pub mod record;
 pub mod rocks_log;
 pub mod snapshot;

@@ -11,6 +11,7 @@ use std::{ops::Range, time::Duration};
 use tidewater_proto::{
     erasure::{BASES_MAX, Base, BaseState, ChunkSet, FragmentHash, Order, Report, Usage},
     ids::{BaseId, Revision},
+    numeric::Backoff,
 };
 
 use super::{View, selection::Selection};
@@ -22,6 +23,7 @@ const POLL: Duration = Duration::from_millis(20);
 const REPEAT: Duration = Duration::from_secs(1);
 /// Repeats, and attempts after a failed build, back off to this interval.
 const BACKOFF_MAX: Duration = Duration::from_secs(32);
+const BACKOFF: Backoff<Duration> = Backoff::new(REPEAT, BACKOFF_MAX);
 /// Unreadable chunks are left out of bases for this long.
 const UNREADABLE_FOR: Duration = Duration::from_hours(1);
 /// A drain tries its unreadable chunks again after this time.
@@ -197,7 +199,7 @@ impl Job {
             _ => {
                 out.push(Command::Abort(base));
                 self.build = None;
-                self.pause = (self.pause * 2).clamp(REPEAT, BACKOFF_MAX);
+                self.pause = BACKOFF.after(self.pause);
                 self.paused_until = now.after(self.pause);
             }
         }
@@ -310,7 +312,7 @@ impl Outbox {
         }
         if now >= self.due {
             out.extend(self.reports.iter().cloned().map(Command::Report));
-            self.interval = (self.interval * 2).clamp(REPEAT, BACKOFF_MAX);
+            self.interval = BACKOFF.after(self.interval);
             self.due = now.after(self.interval);
         }
         Some(self.due.since(now))

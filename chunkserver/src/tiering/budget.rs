@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tidewater_proto::numeric::TokenBucket;
+
 use super::CHUNK_BYTES;
 
 /// Longest burst that an idle budget saves up.
@@ -33,24 +35,20 @@ impl Pressure {
     }
 }
 
-/// A token bucket. It may go into debt by one swap, so that any positive rate makes progress.
+/// The bytes that moves may use. It may go into debt by one swap, so that any positive rate makes progress.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Budget {
-    bytes: f64,
-    at: Duration,
-}
+pub struct Budget(TokenBucket);
 
 impl Budget {
     /// Adds the bytes earned since the last call, and returns whether a move may start.
     pub fn allows(&mut self, now: Duration, bytes_per_second: u64) -> bool {
         let rate = bytes_per_second as f64;
-        let earned = rate * now.saturating_sub(self.at).as_secs_f64();
-        (self.bytes, self.at) = ((self.bytes + earned).min(rate * BURST_SECONDS), now);
-        self.bytes > 0.0
+        self.0.refill(now, rate, rate * BURST_SECONDS);
+        self.0.balance() > 0.0
     }
 
     /// Pays for the move of one chunk.
     pub fn charge(&mut self) {
-        self.bytes -= CHUNK_BYTES as f64;
+        self.0.take(CHUNK_BYTES as f64);
     }
 }

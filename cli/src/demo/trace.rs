@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fs::File, path::Path};
 
 use tidewater_meta::predict::replay::{self, Trace};
+use tidewater_proto::numeric::{Rank, percentile};
 
 use crate::{
     failure::{Code, Failure},
@@ -103,10 +104,8 @@ fn rank(trace: &Trace, percentile: usize) -> Result<(Vec<Candidate>, usize), Str
     Ok((ranked.into_iter().map(|(_, candidate)| candidate).collect(), learning_steps))
 }
 
-fn level(load: &[f64], percentile: usize) -> f64 {
-    let mut sorted = load.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    sorted[load.len() * percentile / 100]
+fn level(load: &[f64], percent: u8) -> f64 {
+    percentile(&mut load.to_vec(), percent.into(), Rank::Exceeding).unwrap_or(0.0)
 }
 
 /// Makes a program of each name and candidate, with `high_rate` requests per second at its high level.

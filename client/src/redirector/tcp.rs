@@ -2,6 +2,7 @@
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
+use tidewater_proto::numeric::Backoff;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -16,8 +17,8 @@ use crate::relay::{
     wire::{ACCEPTED, Header, Kind},
 };
 
-const RETRY_FIRST: Duration = Duration::from_millis(20);
-const RETRY_MAX: Duration = Duration::from_millis(320);
+const RETRY: Backoff<Duration> =
+    Backoff::new(Duration::from_millis(20), Duration::from_millis(320));
 
 pub(super) struct Port {
     pub(super) name: String,
@@ -66,7 +67,7 @@ impl Port {
 
     /// Retries until a gate accepts. The client's bytes are not read before that, so none is sent twice.
     async fn connect(&self, client: SocketAddr, contacted: SocketAddr) -> (TcpStream, Route) {
-        let (mut routes, mut pause) = (self.routes.clone(), RETRY_FIRST);
+        let (mut routes, mut pause) = (self.routes.clone(), RETRY.nth(0));
         loop {
             let current = *routes.borrow_and_update();
             if let Some(route @ Route { generation, gate }) = current {
@@ -82,7 +83,7 @@ impl Port {
                 }
             }
             tokio::select! {
-                () = sleep(pause) => pause = RETRY_MAX.min(2 * pause),
+                () = sleep(pause) => pause = RETRY.after(pause),
                 Ok(()) = routes.changed() => {}
             }
         }

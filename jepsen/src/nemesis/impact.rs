@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tidewater_proto::numeric::{Rank, percentile};
+
 use super::fault_kind::{component, kind};
 use crate::history::{Event, Kind, Op, Process, Value};
 
@@ -173,8 +175,7 @@ fn bite(spans: &[Span], slow: u64, fault: String, end: String, from: u64, until:
 
 fn slow_ns(spans: &[Span]) -> u64 {
     let mut times: Vec<_> = spans.iter().filter(|s| s.good).map(|s| s.until - s.from).collect();
-    times.sort_unstable();
-    let median = times.get(times.len() / 2).copied().unwrap_or(0);
+    let median = percentile(&mut times, 50.0, Rank::Exceeding).unwrap_or(0);
     (median * SLOW_TIMES).max(SLOW_NS_MIN)
 }
 

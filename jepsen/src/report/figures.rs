@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use tidewater_proto::numeric::Rank;
+
 use crate::history::{Event, Kind, Op, Process, Value};
 
 /// How an operation ended.
@@ -107,7 +109,8 @@ impl Figures {
 
     /// A quantile of the times, milliseconds.
     pub(super) fn quantile_ms(&self, part: f64) -> f64 {
-        let at = (self.times.len().saturating_sub(1) as f64 * part) as usize;
+        let at =
+            Rank::Interpolated.position(self.times.len(), 100.0 * part).unwrap_or(0.0) as usize;
         self.times.get(at).copied().unwrap_or(0) as f64 / 1e6
     }
 

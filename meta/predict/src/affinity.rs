@@ -5,8 +5,7 @@
 //! ```
 
 use serde::{Deserialize, Serialize};
-
-use super::quantile;
+use tidewater_proto::numeric::{Rank, percentile};
 
 /// Requests of this size count as fully sequential.
 const SEQUENTIAL_BYTES: f32 = 1_048_576.0;
@@ -59,8 +58,8 @@ impl HeatScale {
     /// Builds the scale from the non-zero `rates`.
     pub fn new(mut rates: Vec<f32>) -> Self {
         rates.retain(|rate| rate.is_finite() && *rate > 0.0);
-        let mut at = |q| quantile(&mut rates, q).unwrap_or(1.0);
-        Self { median: at(0.5), p99: at(0.99) }
+        let mut at = |percent| percentile(&mut rates, percent, Rank::Closest).unwrap_or(1.0);
+        Self { median: at(50.0), p99: at(99.0) }
     }
 
     /// Returns 0 for no load and 1 from the 99th percentile up.

@@ -17,20 +17,14 @@ pub mod forecast;
 pub mod planner;
 pub mod replay;
 
+use tidewater_proto::numeric::{Rank, percentile};
+
 /// The largest rate accepted from telemetry or a model. Sums of squares of it fit in an `f64`.
 const RATE_MAX: f32 = 1e24;
 
-/// Returns the nearest-rank quantile `q` of `values`, which it reorders.
-fn quantile(values: &mut [f32], q: f32) -> Option<f32> {
-    let rank = (values.len().checked_sub(1)? as f32 * q).round() as usize;
-    Some(*values.select_nth_unstable_by(rank, f32::total_cmp).1)
-}
-
-/// Returns the median of `values`, which it sorts.
+/// Returns the median of `values`, which it reorders.
 fn median(values: &mut [f32]) -> Option<f32> {
-    let lower = values.len().checked_sub(1)? / 2;
-    values.sort_unstable_by(f32::total_cmp);
-    Some(f32::midpoint(values[lower], values[values.len() / 2]))
+    percentile(values, 50.0, Rank::Interpolated)
 }
 
 /// Returns the mean of `values`, or zero if there are none.

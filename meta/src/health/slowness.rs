@@ -16,7 +16,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use tidewater_proto::ids::ServerId;
+use tidewater_proto::{
+    ids::ServerId,
+    numeric::{Backoff, Rank, percentile},
+};
 
 use crate::health::detector::Millis;
 
@@ -134,7 +137,7 @@ impl Slowness {
                 None => recovery.fast,
             };
             let again = self.marks.get(&server).map_or(0, |(count, _)| count.saturating_sub(1));
-            let hold = limits.hold.saturating_mul(1 << again.min(DOUBLINGS_MAX));
+            let hold = Backoff::with_doublings(limits.hold, DOUBLINGS_MAX).nth(again);
             if is_well == Some(true) && recovery.fast >= hold {
                 changes.push((server, false));
             }
@@ -146,11 +149,7 @@ impl Slowness {
 /// The lower-quartile latency of the edges.
 fn quick(edges: impl Iterator<Item = Edge>) -> Option<u64> {
     let mut micros: Vec<u64> = edges.map(|edge| edge.micros).collect();
-    if micros.is_empty() {
-        return None;
-    }
-    let quarter = micros.len() / 4;
-    Some(*micros.select_nth_unstable(quarter).1)
+    percentile(&mut micros, 25.0, Rank::Exceeding)
 }
 
 /// The servers responsible for slow edges, worst first.

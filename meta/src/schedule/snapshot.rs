@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
     ids::{SegmentId, VolumeId},
+    numeric::Backoff,
     rpc,
 };
 
@@ -65,7 +66,7 @@ fn deadline(proposed: Millis, hold_ms: u32) -> Millis {
 /// The longest hold for the cut of `segments` segments, after `failed` attempts. A hold normally ends much sooner.
 pub(crate) fn hold_ms(segments: usize, failed: u32) -> u32 {
     let first = HOLD_MS_MIN + segments.min(HOLD_MS_MAX as usize) as u32;
-    (first << failed).min(HOLD_MS_MAX)
+    Backoff::new(u64::from(first), u64::from(HOLD_MS_MAX)).nth(failed) as u32
 }
 
 /// Stores `value` in `slot`, and returns the time since which the slot has had that value.

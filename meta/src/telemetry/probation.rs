@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use tidewater_proto::{
     ids::{SegmentId, ServerId, VolumeId},
+    numeric::{Rank, percentile},
     rpc,
 };
 
@@ -65,8 +66,7 @@ fn push(latencies: &mut Latencies, key: (ServerId, Measure), p99_us: Option<u64>
 
 fn median(values: &VecDeque<u64>) -> u64 {
     let mut values: Vec<_> = values.iter().copied().collect();
-    let middle = (values.len() - 1) / 2;
-    *values.select_nth_unstable(middle).1
+    percentile(&mut values, 50.0, Rank::Covering).unwrap_or(0)
 }
 
 impl Evidence {

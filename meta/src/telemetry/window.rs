@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use tidewater_proto::{
     ids::{SegmentId, ServerId, VolumeId},
+    numeric::Rank,
     rpc,
 };
 
@@ -42,10 +43,11 @@ impl Buckets {
     }
 
     pub(super) fn percentile(&self, percent: u64) -> Option<u64> {
-        let (rank, mut seen) = ((self.count() * percent).div_ceil(100).max(1), 0);
+        let position = Rank::Covering.position(self.count() as usize, percent as f64)? as u64;
+        let mut seen = 0;
         self.0.iter().find_map(|(&micros, count)| {
             seen += count;
-            (seen >= rank).then_some(u64::from(micros))
+            (seen > position).then_some(u64::from(micros))
         })
     }
 

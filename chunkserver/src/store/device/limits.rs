@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use tidewater_proto::numeric::Pacer;
+
 /// Longest burst that an idle device may save up.
 const BURST: Duration = Duration::from_millis(50);
 
@@ -24,12 +26,9 @@ impl Limits {
     }
 }
 
-/// A token bucket that paces a device's operations. Times are relative to any fixed origin.
+/// Paces a device's operations. Times are relative to any fixed origin.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Bucket {
-    /// Time at which the operations admitted so far would finish at the configured rate.
-    paid: Duration,
-}
+pub struct Bucket(Pacer);
 
 impl Bucket {
     /// Takes one operation of `bytes` at time `now`; returns how long it must wait.
@@ -40,8 +39,8 @@ impl Bucket {
             })
         };
         let cost = per(1, limits.iops).max(per(bytes, limits.bytes_per_second));
-        self.paid = self.paid.max(now.saturating_sub(BURST)) + cost;
-        self.paid.saturating_sub(now) + limits.latency
+        self.0.charge(now, cost, BURST);
+        self.0.delay(now) + limits.latency
     }
 }
 

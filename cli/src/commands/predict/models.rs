@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use tidewater_meta::predict::forecast::Model;
-use tidewater_proto::rpc;
+use tidewater_proto::{
+    numeric::{Rank, percentile},
+    rpc,
+};
 
 use super::{cell, span};
 use crate::{
@@ -64,21 +67,21 @@ fn summarise(backtests: &[rpc::Backtest]) -> Vec<AccuracyView> {
     for (horizon_ms, backtests) in horizons {
         for model in Model::ALL.map(Model::name).into_iter().chain(["gated"]) {
             let is_gate = model == "gated";
-            let mut scored: Vec<_> = (backtests.iter())
+            let scored: Vec<_> = (backtests.iter())
                 .filter_map(|backtest| {
                     let name = if is_gate { &backtest.leader } else { model };
                     backtest.models.iter().find(|accuracy| accuracy.model == name)
                 })
                 .collect();
-            scored.sort_by(|a, b| a.relative_error.total_cmp(&b.relative_error));
+            let mut errors: Vec<_> = scored.iter().map(|score| score.relative_error).collect();
             let coverage = scored.iter().map(|accuracy| accuracy.coverage90).sum::<f32>();
             rows.push(AccuracyView {
                 horizon_ms,
                 model,
                 series: scored.len(),
                 leads: backtests.iter().filter(|b| is_gate || b.leader == model).count(),
-                median_relative_error: scored.get(scored.len() / 2).map(|a| a.relative_error),
-                worst_relative_error: scored.last().map(|accuracy| accuracy.relative_error),
+                median_relative_error: percentile(&mut errors, 50.0, Rank::Exceeding),
+                worst_relative_error: percentile(&mut errors, 100.0, Rank::Exceeding),
                 coverage90: (!scored.is_empty()).then(|| coverage / scored.len() as f32),
             });
         }

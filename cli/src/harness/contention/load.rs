@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
+use tidewater_proto::numeric::{Rank, percentile};
 use tokio::{runtime::Runtime, sync::mpsc, task::JoinHandle};
 
 use super::{Program, Spec, VOLUME_BYTES};
@@ -90,8 +91,7 @@ impl Report {
 }
 
 fn p99(mut latencies: Vec<Duration>) -> Option<Duration> {
-    let rank = (latencies.len() * 99).div_ceil(100).checked_sub(1)?;
-    Some(*latencies.select_nth_unstable(rank).1)
+    percentile(&mut latencies, 99.0, Rank::Covering)
 }
 
 #[derive(Default)]

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use tidewater_proto::numeric::{Rank, percentile};
+
 use super::{
     Members, Move, Proposal,
     draft::{Change, Draft, transfers},
@@ -110,7 +112,7 @@ fn earlier_cycles(draft: &Draft<'_>, volume: usize, step: usize) -> Quantiles {
     let [reads, writes] = draft.table.rates(volume);
     let slots = draft.timeline().cycle_slots_at(step);
     let mut loads: Vec<_> = slots.map(|slot| reads[slot] + writes[slot]).collect();
-    let p50 = crate::median(&mut loads).unwrap_or(0.0);
-    let [p20, p90] = [loads.first(), loads.last()].map(|load| load.copied().unwrap_or(0.0));
+    let [p20, p50, p90] = [0.0, 50.0, 100.0]
+        .map(|percent| percentile(&mut loads, percent, Rank::Interpolated).unwrap_or(0.0));
     Quantiles { p20, p50, p90 }
 }

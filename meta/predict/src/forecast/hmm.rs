@@ -3,9 +3,9 @@
 use std::array::from_fn;
 
 use serde::{Deserialize, Serialize};
+use tidewater_proto::numeric::{Rank, percentile};
 
 use super::{Context, Forecaster, Quantiles, signal::FIT_WINDOW};
-use crate::quantile;
 
 const STATES: usize = 3;
 const SAMPLES_MIN: usize = 24;
@@ -51,7 +51,8 @@ impl Parameters {
         if values.len() < SAMPLES_MIN {
             return None;
         }
-        let (low, high) = (quantile(&mut values, 0.1)?, quantile(&mut values, 0.97)?);
+        let low = percentile(&mut values, 10.0, Rank::Closest)?;
+        let high = percentile(&mut values, 97.0, Rank::Closest)?;
         let mut model = Self {
             means: [low, f32::midpoint(low, high), high],
             deviations: [((high - low) / 4.0).max(DEVIATION_MIN); STATES],

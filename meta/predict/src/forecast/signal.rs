@@ -2,8 +2,10 @@
 //!
 //! Samples are addressed by age: 0 is the newest.
 
+use tidewater_proto::numeric::{Rank, percentile};
+
 use super::{Config, INDICATORS, samples::Samples, seasonal::Season};
-use crate::{RATE_MAX, mean, quantile};
+use crate::{RATE_MAX, mean};
 
 /// The number of recent samples that the per-series models are fitted to.
 pub(super) const FIT_WINDOW: usize = 576;
@@ -115,7 +117,7 @@ impl Signal {
         (self.fitted, self.peak) = (older, f32::max(newer.1, older.1));
         let mut values: Vec<_> =
             (0..self.len()).filter_map(|age| self.get(age)).take(FIT_WINDOW).collect();
-        let Some(centre) = quantile(&mut values, 0.5) else { return };
+        let Some(centre) = percentile(&mut values, 50.0, Rank::Closest) else { return };
         let deviation = mean(values.iter().map(|value| (value - centre).abs()));
         self.scale = Scale { centre, spread: (0.5 * deviation).max(self.peak * 3e-4).max(1e-9) };
     }

@@ -5,6 +5,8 @@ mod compat;
 mod demand;
 mod explain;
 
+use tidewater_proto::numeric::Backoff;
+
 #[doc(hidden)]
 pub use compat::{Cluster, Outcome, Plan, Policy, Proposal, Server, Share, Volume, plan};
 pub use demand::{Demand, Objective};
@@ -16,5 +18,5 @@ const DOUBLINGS_MAX: u32 = 5;
 
 /// Returns the cooldown of a volume whose last `strikes` moves did not pay.
 pub fn cooldown_seconds(base_seconds: u64, strikes: u32) -> u64 {
-    base_seconds.saturating_mul(1 << strikes.min(DOUBLINGS_MAX))
+    Backoff::with_doublings(base_seconds, DOUBLINGS_MAX).nth(strikes)
 }

@@ -7,6 +7,8 @@
 
 use std::collections::VecDeque;
 
+use tidewater_proto::numeric::{Rank, percentile};
+
 pub(crate) const DAY: usize = 24;
 /// The hours that are kept.
 pub(crate) const WINDOW: usize = 7 * DAY;
@@ -26,13 +28,9 @@ pub(crate) struct Trend {
     last: Option<(u64, f64)>,
 }
 
-/// Interpolates between neighbours. `values` must not be empty.
-fn quantile(values: impl Iterator<Item = f64>, fraction: f64) -> f64 {
-    let mut values: Vec<_> = values.collect();
-    values.sort_by(f64::total_cmp);
-    let position = (values.len() - 1) as f64 * fraction;
-    let (below, above) = (values[position as usize], values[position.ceil() as usize]);
-    below + (above - below) * position.fract()
+/// Returns zero if there are no values.
+fn interpolated(values: impl Iterator<Item = f64>, percent: f64) -> f64 {
+    percentile(&mut values.collect::<Vec<_>>(), percent, Rank::Interpolated).unwrap_or(0.0)
 }
 
 impl Trend {
@@ -70,9 +68,9 @@ impl Trend {
         }
         let changes = || self.changes.iter().copied();
         // In a short history a large write cannot be outvoted, so it is cut to an ordinary hour's size.
-        let largest = if hours < MATURE { quantile(changes(), 0.9) } else { f64::INFINITY };
+        let largest = if hours < MATURE { interpolated(changes(), 90.0) } else { f64::INFINITY };
         let clipped: Vec<_> = changes().map(|change| change.min(largest)).collect();
-        let daily = quantile(clipped.windows(DAY).map(|day| day.iter().sum()), 0.5);
+        let daily = interpolated(clipped.windows(DAY).map(|day| day.iter().sum()), 50.0);
         let growth = daily / DAY as f64 + self.surge();
         let has_stopped = changes().rev().take(STOPPED).all(|change| change <= 0.0);
         Some(if has_stopped { growth.min(0.0) } else { growth })
@@ -86,9 +84,9 @@ impl Trend {
         }
         let excess = |hour: usize| {
             let earlier = (1..=hour / DAY).map(|days| self.changes[hour - days * DAY]);
-            self.changes[hour] - quantile(earlier, 0.5)
+            self.changes[hour] - interpolated(earlier, 50.0)
         };
-        quantile((hours - SURGE..hours).map(excess), 0.25).max(0.0)
+        interpolated((hours - SURGE..hours).map(excess), 25.0).max(0.0)
     }
 }
 

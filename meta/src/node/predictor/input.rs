@@ -8,7 +8,10 @@ use tidewater_predict::{
     balancer::{Cluster, Freedom, Load, Segment, Server, Volume},
     planner::Objective,
 };
-use tidewater_proto::ids::{SegmentId, ServerId, VolumeId};
+use tidewater_proto::{
+    ids::{SegmentId, ServerId, VolumeId},
+    numeric::Backoff,
+};
 
 use super::gauges::Gauge;
 use crate::{
@@ -167,7 +170,7 @@ fn resting(state: &State, wall_ms: u64) -> BTreeSet<SegmentId> {
         }
     }
     handovers.retain(|_, (count, age_ms)| {
-        *age_ms < (REST_FRAMES * frame_ms) << (*count - 1).min(DOUBLINGS_MAX)
+        *age_ms < Backoff::with_doublings(REST_FRAMES * frame_ms, DOUBLINGS_MAX).nth(*count - 1)
     });
     handovers.into_keys().collect()
 }

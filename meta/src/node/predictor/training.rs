@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
+use tidewater_proto::numeric::TokenBucket;
 use tokio_util::sync::CancellationToken;
 
 use super::Predictor;
@@ -22,7 +23,7 @@ fn thread_cpu_seconds() -> f64 {
 
 /// The CPU seconds that training may still use. A job that overruns is paid for in later steps.
 #[derive(Debug, Default)]
-pub(super) struct Allowance(f64);
+pub(super) struct Allowance(TokenBucket);
 
 impl Allowance {
     /// Runs the training jobs that are due and affordable in one step. Blocks.
@@ -32,11 +33,12 @@ impl Allowance {
         step: Duration,
         stop: &CancellationToken,
     ) {
-        self.0 = self.0.min(0.0) + CPU_SHARE * step.as_secs_f64();
+        let share = CPU_SHARE * step.as_secs_f64();
+        self.0.add(share, share);
         let (deadline, cpu_before) =
             (Instant::now() + step.mul_f64(DELAY_SHARE), thread_cpu_seconds());
         let is_allowed = || {
-            thread_cpu_seconds() - cpu_before < self.0
+            thread_cpu_seconds() - cpu_before < self.0.balance()
                 && Instant::now() < deadline
                 && !stop.is_cancelled()
         };
@@ -51,6 +53,6 @@ impl Allowance {
             }
             std::thread::sleep(PAUSE);
         }
-        self.0 -= thread_cpu_seconds() - cpu_before;
+        self.0.take(thread_cpu_seconds() - cpu_before);
     }
 }

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidewater_proto::{
     erasure::{Base, BaseId, BaseState, Fragment, Location},
     ids::{ReplicaId, SegmentId, ServerId},
+    numeric::Backoff,
     record::SegmentRecord,
 };
 
@@ -123,7 +124,7 @@ impl FragmentRepair {
             }
             let Some(to) = pool.replace(&base, column, record.replicas, is_lost) else { continue };
             pool.take(&[to]);
-            let pause = (2 * pause).clamp(RETRY_MIN, RETRY_MAX);
+            let pause = Backoff::new(RETRY_MIN, RETRY_MAX).after(pause);
             self.retries.insert((base.id, column), (world.now + pause, pause));
             let (old, reason) = (fragment.id, reason.to_owned());
             changes.push(Change::Replace { base: base.id, column, old, to, reason });

@@ -4,7 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::ids::{Epoch, ReplicaId, RunId};
+use tidewater_proto::{
+    ids::{Epoch, ReplicaId, RunId},
+    numeric::Backoff,
+};
 
 use crate::health::detector::Millis;
 
@@ -50,7 +53,7 @@ impl RejoinBackoff {
             if now.saturating_sub(known.due) > STAYED_AFTER {
                 *known = fresh;
             } else {
-                known.wait = (known.wait * 2).clamp(WAIT_MIN, WAIT_MAX);
+                known.wait = Backoff::new(WAIT_MIN, WAIT_MAX).after(known.wait);
                 (known.added, known.due) = (false, now + known.wait);
             }
         }

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::ids::{SegmentId, ServerId};
+use tidewater_proto::{
+    ids::{SegmentId, ServerId},
+    numeric::Backoff,
+};
 
 use crate::health::detector::Millis;
 
@@ -30,7 +33,7 @@ impl SpareBackoff {
     /// primary would be chosen repeatedly.
     pub(super) fn begun(&mut self, segment: SegmentId, server: ServerId, now: Millis) {
         let pause = self.0.entry((segment, server)).or_default();
-        pause.lasts = (pause.lasts * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+        pause.lasts = Backoff::new(PAUSE_MIN, PAUSE_MAX).after(pause.lasts);
         pause.until = pause.until.max(now + pause.lasts);
     }
 
