@@ -118,6 +118,7 @@ impl Args {
     }
 }
 
+#[allow(unsafe_code, reason = "sets a variable before any thread starts")]
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let plan = Plan::new(&args.only, args.quick)?;

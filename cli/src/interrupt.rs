@@ -2,6 +2,7 @@
 //!
 //! A thread of its own receives the signals, because a command may be blocked on a prompt. After the release, the
 //! signal takes its default action, unless the command has asked to [clean up](defer) first.
+#![allow(unsafe_code, reason = "signal handling has no safe wrapper")]
 
 use std::{
     future::pending,

@@ -1,4 +1,5 @@
 //! Pooled buffers that are aligned for direct I/O and convert to [`Bytes`] without copying.
+#![allow(unsafe_code, reason = "allocates aligned memory")]
 
 use std::{
     alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error},

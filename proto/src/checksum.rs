@@ -1,22 +1,14 @@
 //! End-to-end checksums: xxh3-64 of each block a range touches, over the bytes within the range.
 
-#[cfg(target_arch = "x86_64")]
-mod avx2;
-
-use xxhash_rust::xxh3::xxh3_64;
+use twox_hash::XxHash3_64;
 
 use crate::geometry::{BLOCK_BYTES, Extent};
 
 /// xxh3-64 of `bytes`.
 pub fn sum(bytes: &[u8]) -> u64 {
-    #[cfg(target_arch = "x86_64")]
-    if let Ok(block) = <&[u8; avx2::BYTES]>::try_from(bytes)
-        && is_x86_feature_detected!("avx2")
-    {
-        // SAFETY: the processor supports AVX2.
-        return unsafe { avx2::sum(block) };
-    }
-    xxh3_64(bytes)
+    // `twox_hash` selects its instructions at run time. `xxhash_rust` would use only SSE2 in a portable build,
+    // and every payload block is hashed by the client and by each replica.
+    XxHash3_64::oneshot(bytes)
 }
 
 /// Returns the checksum of an all-zero block, which is how holes read.
@@ -58,6 +50,8 @@ pub fn verify(extent: Extent, data: &[u8], sums: &[u64]) -> Result<(), BadSum> {
 
 #[cfg(test)]
 mod tests {
+    use xxhash_rust::xxh3::xxh3_64;
+
     use super::*;
 
     /// Golden value: a change here is a change of the wire and disk formats.
@@ -84,6 +78,9 @@ mod tests {
             let block = &bytes[bytes.len() - 4096..];
             assert_eq!(sum(block), xxh3_64(block));
             assert_eq!(sum(&bytes), xxh3_64(&bytes));
+            for len in 0..=256 {
+                assert_eq!(sum(&bytes[..len]), xxh3_64(&bytes[..len]));
+            }
         }
     }
 }

@@ -1,4 +1,5 @@
 //! Child processes that are killed on drop, and by the kernel if the benchmark is killed.
+#![allow(unsafe_code, reason = "a hook runs between fork and exec")]
 
 use std::{
     fs::{self, File},

@@ -1,4 +1,5 @@
 //! Scheduler time slices for background threads.
+#![allow(unsafe_code, reason = "sched_setattr has no safe wrapper")]
 
 use std::{io, mem::size_of, time::Duration};
 

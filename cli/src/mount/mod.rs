@@ -158,6 +158,7 @@ pub(crate) fn set_io_flusher(enabled: bool) {
 }
 
 /// Issues an ioctl whose argument is an integer, or the address of a value that outlives the call.
+#[allow(unsafe_code, reason = "ioctl has no safe wrapper")]
 fn ioctl(file: &std::fs::File, request: u32, argument: usize) -> io::Result<i32> {
     use std::os::fd::AsRawFd as _;
     // SAFETY: the descriptor is open, and no request used in this module writes through its argument.

@@ -3,6 +3,7 @@
 //! It mounts the volumes, runs the program and its check, and exchanges JSON lines with the agent over the
 //! socket on its standard output. When it exits, the kernel kills every process and releases every mount in the
 //! namespaces. It exits with the agent.
+#![allow(unsafe_code, reason = "signals every process of the namespace")]
 
 use std::{
     io::{self, BufRead as _, BufReader, Write as _},

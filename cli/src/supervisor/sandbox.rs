@@ -1,4 +1,5 @@
 //! The agent's handle to the namespaces of one generation.
+#![allow(unsafe_code, reason = "unshare has no safe wrapper")]
 
 use std::{
     io,

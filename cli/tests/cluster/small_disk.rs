@@ -1,4 +1,5 @@
 //! Mounts a small file system that tests can fill or fail. Needs root.
+#![allow(unsafe_code, reason = "shuts a file system down with an ioctl")]
 
 use std::{
     fs::{self, File},

@@ -7,6 +7,7 @@
 //!
 //! The switch learns source addresses and floods frames to unknown ones. The [`Wire`] settings of both ports
 //! determine a frame's delay, reordering and duplication.
+#![allow(unsafe_code, reason = "creates tap devices with an ioctl")]
 
 use std::{
     collections::{BTreeMap, BinaryHeap},

@@ -4,6 +4,7 @@
 //! each time the peer consumes a message, so every message sent causes one useless wake-up. This socket is
 //! registered for reading only, and watches for write readiness just while its send buffer is full. TCP sockets need
 //! no such treatment, because Linux signals them only after a write has failed.
+#![allow(unsafe_code, reason = "registers raw descriptors and reads into uninitialised buffers")]
 
 use std::{
     io::{self, IoSlice, Write as _},

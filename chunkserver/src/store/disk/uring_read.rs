@@ -1,5 +1,6 @@
 //! Asynchronous `io_uring` reads for an event loop. Submissions are batched, and an eventfd signals
 //! completions.
+#![allow(unsafe_code, reason = "the kernel writes to submitted buffers")]
 
 use std::{
     io,
@@ -142,7 +143,7 @@ impl Drop for ReadRing {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::FileExt;
+    use std::{io::Write as _, os::unix::fs::FileExt, sync::mpsc, thread, time::Duration};
 
     use super::*;
 
@@ -191,9 +192,19 @@ mod tests {
     #[test]
     fn a_ring_dropped_with_reads_under_way_waits_for_them() {
         let Some(mut ring) = ring() else { return };
-        let file = tempfile::tempfile().expect("a file");
-        file.write_all_at(&[1; 4096], 0).expect("written");
-        ring.push(file.as_raw_fd(), 0, AlignedBuf::stale(4096), 1);
+        let (reader, mut writer) = io::pipe().expect("a pipe");
+        // A read from an empty pipe stays in flight until the other thread writes.
+        ring.push(reader.as_raw_fd(), 0, AlignedBuf::stale(4096), 1);
+        ring.submit(false);
+        let (dropped, has_dropped) = mpsc::channel();
+        let device = thread::spawn(move || {
+            let dropped_early = has_dropped.recv_timeout(Duration::from_millis(200)).is_ok();
+            writer.write_all(&[1; 4096]).expect("written");
+            dropped_early
+        });
         drop(ring);
+        dropped.send(()).ok();
+        assert!(!device.join().expect("no panic"), "the buffer was freed with its read in flight");
+        assert_eq!(rustix::io::ioctl_fionread(&reader), Ok(0), "the read did not complete");
     }
 }

@@ -1,4 +1,5 @@
 //! Many writes at once through `io_uring`: one thread keeps a drive busy.
+#![allow(unsafe_code, reason = "the kernel reads from submitted buffers")]
 
 use std::{cell::RefCell, io, os::fd::AsRawFd};
 

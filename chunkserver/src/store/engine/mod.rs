@@ -473,6 +473,7 @@ impl ShardStore {
     /// # Errors
     ///
     /// Fails if no file descriptor is available.
+    #[allow(unsafe_code, reason = "registers an eventfd with the runtime")]
     pub fn ready(&self) -> io::Result<Ready> {
         let fetched = self.fetcher.signal()?;
         let fetched =

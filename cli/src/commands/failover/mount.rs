@@ -2,6 +2,7 @@
 //!
 //! A server process holds the volume for as long as the file system is mounted, however it is unmounted. It
 //! then detaches the volume and reports the result on a socket that is named after the mount.
+#![allow(unsafe_code, reason = "redirects the standard streams with dup2")]
 
 use std::{
     fs::{self, File},

@@ -246,6 +246,7 @@ impl<S: Send + 'static> Worker<S> {
 
     /// Hands a connection back between requests. It returns as [`Work::Readable`], to this worker unless this
     /// worker has failed by then.
+    #[allow(unsafe_code, reason = "registers a socket with the runtime")]
     pub fn park(&self, connection: Connection<S>) {
         self.shared.pool().let_go(self.id, &connection.stream);
         let (shared, id) = (Arc::clone(&self.shared), self.id);
