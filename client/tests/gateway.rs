@@ -9,7 +9,7 @@ use std::{
     net::SocketAddr,
     rc::Rc,
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use raw::{Client, DEADLINE, READ, WRITE};
@@ -253,22 +253,25 @@ async fn what_comes_late_of_a_connection_that_its_client_gave_up_is_not_done() {
 /// Stale-request detection may delay a live client briefly, but not for its entire burst of writes.
 #[tokio::test]
 async fn a_client_that_writes_much_after_a_silence_is_not_held_up() {
-    const WRITES: u64 = 256;
+    // Enough that a delay for each write would exceed the deadline several times over.
+    const WRITES: u64 = 1_024;
     const BYTES: usize = 64 << 10;
     with_gate(async |_, gateway| {
         let mut client = Client::connect(gateway.address).await;
         sleep(Duration::from_millis(1_100)).await;
         let _newer = Client::connect(gateway.address).await;
-        let (data, begun) = (vec![7; BYTES], Instant::now());
-        for cookie in 0..WRITES {
-            client.send(WRITE, cookie, 0, BYTES as u32, &data).await;
-        }
-        let mut left: BTreeSet<_> = (0..WRITES).collect();
-        while !left.is_empty() {
-            let (cookie, _) = client.reply(0).await;
-            assert!(left.remove(&cookie), "{cookie} is answered twice");
-        }
-        assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+        let data = vec![7; BYTES];
+        within("the writes to be answered", async {
+            for cookie in 0..WRITES {
+                client.send(WRITE, cookie, 0, BYTES as u32, &data).await;
+            }
+            let mut left: BTreeSet<_> = (0..WRITES).collect();
+            while !left.is_empty() {
+                let (cookie, _) = client.reply(0).await;
+                assert!(left.remove(&cookie), "{cookie} is answered twice");
+            }
+        })
+        .await;
     })
     .await;
 }

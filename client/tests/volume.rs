@@ -323,12 +323,11 @@ async fn operations_that_wait_behind_others_without_an_answer_fail_with_them() {
         let limit = Duration::from_millis(500);
         let volume = fake.open(open().queue_depth(1).io_timeout(limit)).await;
         fake.world().faults = vec![Fault::Ignore; 1_000];
-        let begun = Instant::now();
-        let writes = (0..8).map(|block| volume.write_at(block * 512, vec![2; 512]));
+        // If each write had a timeout of its own, together they would exceed the test's deadline.
+        let writes = (0..64).map(|block| volume.write_at(block * 512, vec![2; 512]));
         for failed in futures::future::join_all(writes).await {
             assert_eq!(failed.expect_err("never answered").kind, Kind::TimedOut);
         }
-        assert!(begun.elapsed() < 5 * limit, "{:?}", begun.elapsed());
     })
     .await;
 }
@@ -447,7 +446,7 @@ async fn a_request_that_no_server_answers_fails_when_the_gateways_time_is_over()
         client.socket.read_exact(&mut reply).await.expect("a reply");
         assert_eq!(reply[4..8], [0, 0, 0, 5], "EIO");
         let took = begun.elapsed();
-        assert!((2..20).contains(&took.as_secs()), "{took:?}");
+        assert!(took >= Duration::from_secs(2), "failed before the timeout: {took:?}");
         fake.world().faults.clear();
         gateway.stop().await;
     })

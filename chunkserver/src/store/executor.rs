@@ -288,7 +288,6 @@ fn run<W: Worker, R: From<W::Report>>(mut worker: W, queue: &Queue<W::Job>, inbo
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use super::*;
 
@@ -320,9 +319,12 @@ mod tests {
         let WorkerPool::Shared { worker, queue, .. } = &pool else { panic!("{pool:?}") };
         let (worker, queue) = (worker.clone(), queue.clone());
         let held = worker.lock().expect("lock is not poisoned");
-        pool.give(0);
-        pool.hand_over(&inbox);
-        thread::sleep(Duration::from_millis(50));
+        *queue.lock() = QueueState { jobs: [0].into(), loaded: true, closed: false };
+        queue.ready.notify_one();
+        // The thread clears the flag when it has seen the job.
+        while queue.lock().loaded {
+            thread::yield_now();
+        }
         let queued = queue.lock().jobs.len();
         drop(held);
         assert_eq!(queued, 1, "the thread took a job without holding the worker");

@@ -12,6 +12,7 @@ use tidewater_proto::erasure::Base;
 use crate::{
     migration::run,
     scene::{Scene, VOLUME},
+    telemetry::poll_output,
 };
 
 pub(crate) const MIB: usize = 1 << 20;
@@ -102,11 +103,7 @@ impl Coded {
 
     /// Repeats a command until its JSON output passes `wanted`.
     pub(crate) fn await_output(&mut self, command: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        self.until(command, |cluster| {
-            std::thread::sleep(Duration::from_millis(100));
-            let ran = run(cluster, command);
-            serde_json::from_str(&ran.stdout).ok().filter(&wanted).ok_or(ran.stdout + &ran.stderr)
-        })
+        self.until(command, |cluster| poll_output(cluster, command, &wanted))
     }
 
     /// Waits until `health` has a finding with this code, or until it has none.

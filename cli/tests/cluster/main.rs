@@ -6,6 +6,7 @@ mod binary;
 mod browser;
 mod catchup;
 mod console;
+mod conventions;
 mod crash;
 mod debug;
 mod demo;

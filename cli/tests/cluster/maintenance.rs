@@ -5,7 +5,7 @@ use std::{
     io::Write as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
     time::Duration,
 };
@@ -140,7 +140,7 @@ fn a_copy_of_a_chunkserver_directory_never_replaces_the_original() {
     };
     let current = cluster.server_run(SERVER).unwrap();
     for (name, why) in [("older", "has since run"), ("clone", "is running")] {
-        assert_eq!(shell.code_of(&command(name)), Some(4), "{}", shell.printed());
+        assert_eq!(shell.code_of(&command(name)), Some(4), "INV-STALE: {}", shell.printed());
         let finding = await_finding(&cluster, "DIRECTORY_REFUSED");
         assert!([name, why, "s1"].iter().all(|word| finding.contains(word)), "{finding}");
     }
@@ -156,7 +156,7 @@ fn a_copy_of_a_chunkserver_directory_never_replaces_the_original() {
     // A supervisor keeps restarting the copies after the original has stopped.
     cluster.kill(SERVER).unwrap();
     for name in ["older", "clone"] {
-        assert_eq!(shell.code_of(&command(name)), Some(4), "{}", shell.printed());
+        assert_eq!(shell.code_of(&command(name)), Some(4), "INV-STALE: {}", shell.printed());
     }
     cluster.restart(SERVER).unwrap();
     assert_eq!(first_byte(&mut nbd), 2);
@@ -317,18 +317,24 @@ fn reads_of_unplaced_segments_succeed_across_pauses_of_the_meta_leader() {
     let mut cluster = start(1, 1);
     drop(serve(&mut cluster, 1));
     let (gateway, stop) = (cluster.address(Seat::Gateway(0)), &AtomicBool::new(false));
+    let reads = &AtomicU64::new(0);
     thread::scope(|scope| {
         for reader in 0..12 {
             scope.spawn(move || {
                 let mut nbd = NbdClient::connect(gateway, VOLUME, IO_LIMIT).unwrap();
                 while !stop.load(Ordering::Relaxed) {
                     nbd.read(reader * SEGMENT_BYTES, &mut [0; 512]).expect("a pause is no error");
+                    reads.fetch_add(1, Ordering::Relaxed);
                     thread::sleep(Duration::from_millis(10));
                 }
             });
         }
         let paused = (0..3).try_for_each(|_| {
-            thread::sleep(Duration::from_millis(300));
+            let enough = reads.load(Ordering::Relaxed) + 240;
+            wait_until("the readers to make progress", LIMIT, || {
+                let done = reads.load(Ordering::Relaxed);
+                (done >= enough).then_some(()).ok_or(format!("{done} of {enough} reads"))
+            })?;
             cluster.pause(Seat::Meta(0))?;
             thread::sleep(Duration::from_millis(1_100));
             cluster.resume(Seat::Meta(0))

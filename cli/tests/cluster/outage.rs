@@ -1,18 +1,16 @@
 //! I/O to placed segments continues while all meta nodes are down.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tidewater_cli::{harness::Seat, nbd_client::NbdClient};
 
-use crate::scene::{IO_LIMIT, Scene, VOLUME, median, three_servers};
+use crate::scene::{IO_LIMIT, Scene, VOLUME, keep_serving, three_servers};
 
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Segments placed before the outage; the volume has one more.
 const PLACED: u64 = 4;
 /// Longer than every lease, heartbeat and failure detection timeout.
 const OUTAGE: Duration = Duration::from_secs(6);
-/// Upper bound on the median latency during the outage.
-const USUAL: Duration = Duration::from_secs(1);
 
 fn block(segment: u64, round: u64) -> Vec<u8> {
     (segment ^ (round << 8)).to_le_bytes().repeat(4096 / 8)
@@ -31,24 +29,15 @@ fn io_on_placed_segments_goes_on_while_all_meta_nodes_are_dead() {
     let metas: Vec<_> = (0..cluster.spec().metas).map(Seat::Meta).collect();
     cluster.kill_together(&metas).expect("killed");
     let mut during = NbdClient::connect(server, VOLUME, IO_LIMIT).expect("still accepts");
-    let begun = Instant::now();
-    let (mut round, mut took) = (0, Vec::new());
-    while begun.elapsed() < OUTAGE {
-        round += 1;
+    let round = keep_serving(OUTAGE, |round| {
         for segment in 0..PLACED {
-            let (asked, mut back) = (Instant::now(), vec![0; 4096]);
+            let mut back = vec![0; 4096];
             let offset = segment * SEGMENT_BYTES;
             during.write(offset, &block(segment, round), false).expect("written without meta");
             during.read(offset, &mut back).expect("read without meta");
-            took.push(asked.elapsed());
             assert_eq!(back, block(segment, round), "segment {segment}, round {round}");
         }
-    }
-    let (longest, middle) = (took.iter().max().copied(), median(took));
-    println!(
-        "{round} rounds without a meta node, a write and a read {middle:?}, at most {longest:?}"
-    );
-    assert!(middle < USUAL, "half of the writes and reads took longer than {middle:?}");
+    });
 
     for &meta in &metas {
         cluster.restart(meta).expect("restarted");

@@ -1,6 +1,6 @@
 //! A replica missing beyond the repair delay is replaced. A replica that returns sooner catches up.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tidewater_cli::{
     harness::{Cluster, ClusterSpec, Seat, wait_until},
@@ -11,7 +11,7 @@ use tidewater_proto::rpc;
 use crate::{
     binary::tidewater,
     operations::{FORCE, section},
-    scene::{HEAL_LIMIT, Scene, VOLUME, four_servers, median, move_primary, three_servers},
+    scene::{HEAL_LIMIT, Scene, VOLUME, four_servers, keep_serving, move_primary, three_servers},
     shell::Shell,
 };
 
@@ -239,16 +239,7 @@ fn a_server_with_an_empty_folder_at_the_address_of_one_that_is_gone_serves() {
     cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("active");
     // Peers still try to reach the old server at this address. That must not delay leases for the new server,
     // or reads would stall.
-    check(&mut nbd, 1);
-    let (until, mut rounds) = (Instant::now() + SERVED, Vec::new());
-    while Instant::now() < until {
-        let begun = Instant::now();
-        check(&mut nbd, 1);
-        rounds.push(begun.elapsed());
-    }
-    let (count, middle) = (rounds.len(), median(rounds));
-    println!("{count} rounds of reads, half of them within {middle:?}");
-    assert!(middle < Duration::from_secs(1), "half of {count} rounds took longer than {middle:?}");
+    keep_serving(SERVED, |_| check(&mut nbd, 1));
 }
 
 #[test]

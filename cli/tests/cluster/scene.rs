@@ -1,9 +1,12 @@
 //! Common test fixture: a cluster, a volume with three replicas and a gateway that exports it.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, ExportSpec, Seat},
+    harness::{Cluster, ClusterSpec, ExportSpec, Seat, wait_until},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::{self, Durability};
@@ -14,6 +17,7 @@ pub(crate) const VOLUME: &str = "v";
 pub(crate) const IO_LIMIT: Duration = Duration::from_mins(1);
 /// Timeout for regaining full redundancy, which normally takes seconds.
 pub(crate) const HEAL_LIMIT: Duration = Duration::from_mins(1);
+const ROUNDS_MIN: u64 = 60;
 /// A disk stall can mark a server slow. The default hold would use half of `HEAL_LIMIT`, and all of it after
 /// a second stall.
 const SLOW_HOLD: Duration = Duration::from_secs(3);
@@ -51,10 +55,17 @@ pub(crate) fn move_primary(cluster: &Cluster, volume: u64, index: u32, to: u64) 
     cluster.block_on(cluster.control().move_primary(request)).expect("moved")
 }
 
-/// The median, which ignores outliers caused by other load on the machine.
-pub(crate) fn median(mut times: Vec<Duration>) -> Duration {
-    times.sort_unstable();
-    times[times.len() / 2]
+/// Calls `round` with 1, 2 and so on, for at least `period` and [`ROUNDS_MIN`] times, and returns the count. If
+/// every round waited for a timeout, they would miss the deadline.
+pub(crate) fn keep_serving(period: Duration, mut round: impl FnMut(u64)) -> u64 {
+    let (begun, mut rounds) = (Instant::now(), 0);
+    let served = wait_until("rounds of I/O", HEAL_LIMIT, || {
+        rounds += 1;
+        round(rounds);
+        let is_done = rounds >= ROUNDS_MIN && begun.elapsed() >= period;
+        is_done.then_some(rounds).ok_or(format!("{rounds} rounds"))
+    });
+    served.unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// An export with take-over enabled, so that a killed gateway can reattach.

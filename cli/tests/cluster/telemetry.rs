@@ -18,6 +18,7 @@ use crate::{
 const SEGMENT: u64 = 4 << 20;
 const BLOCK: usize = 4096;
 pub(crate) const LIMIT: Duration = Duration::from_mins(2);
+const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// The sections of the guide that contain commands.
 pub(crate) const GUIDE: [&str; 4] =
     ["Watching load", "Service level objectives", "Profiling programs", "Querying history"];
@@ -38,17 +39,25 @@ pub(crate) fn ok(cluster: &Cluster, command: &str) -> Value {
     run(cluster, command).expect_code(0).json()
 }
 
+/// Runs a command once, and returns its JSON output if that satisfies `wanted`. Otherwise pauses, because a
+/// poll starts a process.
+pub(crate) fn poll_output(
+    cluster: &Cluster,
+    command: &str,
+    wanted: impl Fn(&Value) -> bool,
+) -> Result<Value, String> {
+    let ran = run(cluster, command);
+    let output = serde_json::from_str(&ran.stdout).ok().filter(wanted);
+    output.ok_or(ran.stdout + &ran.stderr).inspect_err(|_| thread::sleep(POLL_PAUSE))
+}
+
 /// Repeats a command until its output satisfies `wanted`.
 pub(crate) fn await_output(
     cluster: &Cluster,
     command: &str,
     wanted: impl Fn(&Value) -> bool,
 ) -> Value {
-    let found = wait_until(command, LIMIT, || {
-        thread::sleep(Duration::from_millis(100));
-        let ran = run(cluster, command);
-        serde_json::from_str(&ran.stdout).ok().filter(&wanted).ok_or(ran.stdout + &ran.stderr)
-    });
+    let found = wait_until(command, LIMIT, || poll_output(cluster, command, &wanted));
     found.unwrap_or_else(|error| panic!("{error}"))
 }
 

@@ -21,7 +21,7 @@ fn packages() -> Vec<PathBuf> {
     entries.filter(|path| path.join("Cargo.toml").is_file()).collect()
 }
 
-fn sources() -> Vec<PathBuf> {
+pub(crate) fn sources() -> Vec<PathBuf> {
     packages().iter().flat_map(|package| files(package, "rs")).collect()
 }
 

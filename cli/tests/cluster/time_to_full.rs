@@ -20,6 +20,7 @@ use crate::{
     migration::run,
     operations::section,
     scene::{IO_LIMIT, VOLUME, export, three_servers},
+    telemetry::poll_output,
 };
 
 pub(crate) const GUIDE: &str = "Time to full";
@@ -38,11 +39,8 @@ fn chunk(index: u64) -> Vec<u8> {
 }
 
 fn await_output(cluster: &mut Cluster, command: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-    let found = cluster.await_condition(command, LIMIT, |cluster| {
-        thread::sleep(Duration::from_millis(250));
-        let ran = run(cluster, command);
-        serde_json::from_str(&ran.stdout).ok().filter(&wanted).ok_or(ran.stdout + &ran.stderr)
-    });
+    let found =
+        cluster.await_condition(command, LIMIT, |cluster| poll_output(cluster, command, &wanted));
     found.unwrap_or_else(|error| panic!("{error}"))
 }
 

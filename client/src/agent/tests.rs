@@ -110,7 +110,10 @@ async fn a_new_connection_waits_for_a_gate_and_an_old_one_is_reset_without_repla
     path.open(2, Protocol::Tcp, far());
     assert!(is_reset(&mut old).await);
     assert!(is_reset(&mut program).await);
-    assert!(timeout(QUIET, path.program.accept()).await.is_err(), "the connection was replayed");
+    assert!(
+        timeout(QUIET, path.program.accept()).await.is_err(),
+        "INV-FLOW: the connection was replayed"
+    );
 }
 
 #[tokio::test]

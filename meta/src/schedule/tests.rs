@@ -554,5 +554,5 @@ fn a_plan_is_bounded() {
     let servers = servers(&[(1, 2_000)]);
     let (state, spares) = (&log.state, &[][..]);
     let world = self::world(state, &servers, spares, NOW);
-    assert_eq!(Planner::default().plan(&world).len(), COMMANDS_MAX);
+    assert_eq!(Planner::default().plan(&world).len(), COMMANDS_MAX, "INV-BOUND: commands per plan");
 }

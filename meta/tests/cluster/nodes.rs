@@ -250,7 +250,11 @@ impl Cluster {
                 if have.applied != want.applied {
                     return None;
                 }
-                assert_eq!(have.state_hash, want.state_hash, "node {index} at {}", have.applied);
+                assert_eq!(
+                    have.state_hash, want.state_hash,
+                    "INV-META: node {index} at {}",
+                    have.applied
+                );
             }
             Some(())
         })

@@ -330,7 +330,10 @@ fn a_member_without_room_is_sent_little_again_until_it_has_some() {
             while world.deliver((B, A), 0) {}
             resent.push(sent(&world, B).len());
         }
-        assert!(resent[0] <= 9 && resent[1..].iter().all(|sent| *sent <= 1), "{resent:?}");
+        assert!(
+            resent[0] <= 9 && resent[1..].iter().all(|sent| *sent <= 1),
+            "INV-BOUND: resends {resent:?}"
+        );
         assert_eq!(world.answer(writes), None, "every commit waits for it");
         world.full.clear();
         world.run_for(timing().repeat * 3);

@@ -127,6 +127,7 @@ fn a_slow_cut_holds_no_writes_and_outlasts_the_timeout() {
     });
     await_output(&mut cluster, "snapshot list v", |list| list["items"][0]["state"] == "creating");
     cluster.block_on(write(elsewhere, 2)).unwrap();
+    // The stall outlasts the command's timeout.
     thread::sleep(Duration::from_secs(3));
     cluster.resume(paused).unwrap();
     creating.join().unwrap().expect_code(0);

@@ -206,7 +206,7 @@ proptest! {
             }
             leader.pass(1, &[session][..usize::from(step == 0)]);
             silent = if step <= 2 { 0 } else { silent + 1_000 };
-            prop_assert_eq!(leader.has(session), silent < EXPIRE_AFTER);
+            prop_assert_eq!(leader.has(session), silent < EXPIRE_AFTER, "INV-OWNER: {} ms of silence", silent);
             if !leader.has(session) {
                 break;
             }

@@ -21,7 +21,7 @@ fn a_rotten_block_is_never_returned_and_stays_rotten_when_its_chunk_moves() {
         let out = completions(store);
         matches!(&out[..], [Completion::Read { tag: 5, result: Err(ReadError::Corrupt) }])
     };
-    assert!(corrupt(&mut driver.store, BLOCK_BYTES));
+    assert!(corrupt(&mut driver.store, BLOCK_BYTES), "INV-SUM: a corrupt block was returned");
     let good = read(&mut driver.store, ReplicaId(1), BLOCK_BYTES, BLOCK_BYTES);
     assert!(good.iter().all(|&b| b == 2), "its neighbour is well");
 

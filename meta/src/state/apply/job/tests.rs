@@ -256,7 +256,7 @@ proptest! {
                 _ => drop(world.job(Op::Cancel { volume: VOLUME, force: false })),
             }
             let is_locked = world.state.snapshots.rollbacks.contains(&VOLUME);
-            prop_assert_eq!(is_locked, world.state.jobs.undo(VOLUME).is_some());
+            prop_assert_eq!(is_locked, world.state.jobs.undo(VOLUME).is_some(), "INV-JOB: the lock and the undo snapshot exist together");
         }
         if world.state.snapshots.rollbacks.contains(&VOLUME) {
             let undo = world.snapshot_names().pop().unwrap();

@@ -148,7 +148,6 @@ fn the_budget_refills_over_a_day() {
 }
 
 proptest! {
-    /// INV-PLAN.
     #[test]
     fn budget_and_cooldown_hold_whatever_is_proposed(
         steps in prop::collection::vec((1..=VOLUMES, prop_oneof![0..150_u64, 0..DAY_MS]), 1..40),
@@ -165,8 +164,8 @@ proptest! {
         prop_assert!(!moves.is_empty());
         for (first, &(volume, began_ms)) in moves.iter().enumerate() {
             for (later, &(other, at_ms)) in (1..).zip(&moves[first + 1..]) {
-                prop_assert!(other != volume || at_ms - began_ms >= 100);
-                prop_assert!(later < 2 + 2 * (at_ms - began_ms) / DAY_MS);
+                prop_assert!(other != volume || at_ms - began_ms >= 100, "INV-PLAN: a move within the cooldown");
+                prop_assert!(later < 2 + 2 * (at_ms - began_ms) / DAY_MS, "INV-PLAN: a move beyond the budget");
             }
         }
     }
