@@ -104,8 +104,8 @@ fn rank(trace: &Trace, percentile: usize) -> Result<(Vec<Candidate>, usize), Str
     Ok((ranked.into_iter().map(|(_, candidate)| candidate).collect(), learning_steps))
 }
 
-fn level(load: &[f64], percent: u8) -> f64 {
-    percentile(&mut load.to_vec(), percent.into(), Rank::Exceeding).unwrap_or(0.0)
+fn level(load: &[f64], percent: usize) -> f64 {
+    percentile(&mut load.to_vec(), percent as f64, Rank::Exceeding).unwrap_or(0.0)
 }
 
 /// Makes a program of each name and candidate, with `high_rate` requests per second at its high level.
