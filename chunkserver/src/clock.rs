@@ -87,11 +87,7 @@ mod tests {
             said.lines().find_map(|line| line.split("now: ").nth(1)?.trim().parse::<u64>().ok())
         });
         let Some(then) = then else {
-            assert!(
-                env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(),
-                "no time namespace: {said:?}"
-            );
-            println!("skipped: no time namespaces here");
+            tidewater_proto::testing::skip(&format!("no time namespace: {said:?}"));
             return;
         };
         let asleep: u64 = ASLEEP.parse().expect("a number");

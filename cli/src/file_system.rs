@@ -86,8 +86,7 @@ mod tests {
         check_on_disk(&disk.path().join("a/b")).expect("will be on a disk");
         check_on_disk(Path::new("not-there/b")).expect("will be below the current folder");
         if !Path::new("/dev/shm").is_dir() {
-            assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "no /dev/shm here");
-            eprintln!("skipped: no /dev/shm here");
+            tidewater_proto::testing::skip("no /dev/shm here");
             return;
         }
         let memory = tempfile::tempdir_in("/dev/shm").expect("a directory");

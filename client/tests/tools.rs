@@ -14,6 +14,7 @@ use tidewater_client::{
     MemDevice,
     gateway::{Export, GatewayMetrics, Listeners, Server},
 };
+use tidewater_proto::testing::skip;
 use tokio::task::LocalSet;
 use tokio_util::sync::CancellationToken;
 
@@ -28,13 +29,6 @@ fn has_tool(name: &str) -> bool {
         skip(&format!("{name} is not installed"));
     }
     found
-}
-
-/// Logs why a test is skipped, or fails if `TIDEWATER_REQUIRE_TOOLS` is set.
-fn skip(why: &str) {
-    let required = env::var_os("TIDEWATER_REQUIRE_TOOLS").is_some();
-    assert!(!required, "{why}, and TIDEWATER_REQUIRE_TOOLS is set");
-    println!("skipped: {why}");
 }
 
 fn run(tool: &str, args: &[&str]) -> Output {

@@ -45,8 +45,8 @@ fn read(disk: &Disk, first: u64, pause: Duration, stop: &AtomicBool) {
 #[test]
 fn a_slow_device_is_measured_before_its_overload_and_then_sheds_primaries() {
     if let Err(why) = can_mount() {
-        assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
-        return eprintln!("skipped: {why}");
+        tidewater_proto::testing::skip(&why);
+        return;
     }
     let folder = Folder::make(None).expect("a disk");
     let mount = |index: usize| {

@@ -72,8 +72,7 @@ fn valid_until(
 /// Whether a prerequisite is met. If not, prints the reason for skipping.
 fn has(needed: Result<(), String>) -> bool {
     let Err(why) = needed else { return true };
-    assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
-    eprintln!("skipped: {why}");
+    tidewater_proto::testing::skip(&why);
     false
 }
 

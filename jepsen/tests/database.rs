@@ -29,8 +29,7 @@ fn has_crashed(events: &[Event]) -> bool {
 /// machine has crashed.
 fn keeps_what_it_committed(workload: Workload, nemesis: Nemesis, length: Duration) {
     if let Err(why) = can_mount_volumes() {
-        assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
-        eprintln!("skipped: {why}");
+        tidewater_proto::testing::skip(&why);
         return;
     }
     let folder = Folder::make(None).expect("a disk");

@@ -26,8 +26,7 @@ struct Scene {
 /// Mounts a disk, or prints the reason for skipping the test.
 fn scene() -> Option<Scene> {
     if let Err(why) = can_mount() {
-        assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
-        eprintln!("skipped: {why}");
+        tidewater_proto::testing::skip(&why);
         return None;
     }
     let folder = tempfile::tempdir().expect("a folder");

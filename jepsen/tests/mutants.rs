@@ -70,8 +70,7 @@ fn every_planted_bug_applies_to_the_sources_and_names_the_tests_that_catch_it() 
                 assert!(output.status.success(), "{}: {said}", patch.display());
             }
             Err(error) => {
-                assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "git: {error}");
-                eprintln!("skipped: git: {error}");
+                tidewater_proto::testing::skip(&format!("git: {error}"));
                 return;
             }
         }

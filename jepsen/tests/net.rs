@@ -24,9 +24,7 @@ const C: Seat = Seat::Chunkserver(0);
 /// Whether networks can be made; a test that needs one says why it is skipped.
 fn is_possible() -> bool {
     let Err(why) = can_cut() else { return true };
-    let required = std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_some();
-    assert!(!required, "{why}, and TIDEWATER_REQUIRE_TOOLS is set");
-    eprintln!("skipped: {why}");
+    tidewater_proto::testing::skip(&why);
     false
 }
 

@@ -37,8 +37,7 @@ fn last_copy(cluster: &mut Cluster, volume: u64) -> rpc::Segment {
 #[test]
 fn what_disks_that_lied_have_left_is_served_once_an_operator_says_so() {
     if let Err(why) = can_mount() {
-        assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
-        eprintln!("skipped: {why}");
+        tidewater_proto::testing::skip(&why);
         return;
     }
     let folder = Folder::make(None).expect("a disk");

@@ -149,8 +149,7 @@ impl Scene {
     /// Starts a cluster with `servers` chunkservers.
     fn of(servers: usize, segment_bytes: u64) -> Option<Self> {
         if let Err(why) = can_mount() {
-            assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
-            eprintln!("skipped: {why}");
+            tidewater_proto::testing::skip(&why);
             return None;
         }
         let folder = Folder::make(None).expect("a disk");

@@ -11,8 +11,7 @@ const SYNC_TIME: Duration = Duration::from_millis(150);
 #[test]
 fn volumes_are_created_while_every_sync_takes_150_ms() {
     if let Err(why) = can_mount() {
-        assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
-        eprintln!("skipped: {why}");
+        tidewater_proto::testing::skip(&why);
         return;
     }
     let folder = Folder::make(None).unwrap();

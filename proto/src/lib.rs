@@ -34,6 +34,8 @@ pub mod numeric;
 pub mod record;
 pub mod rocks_log;
 pub mod snapshot;
+#[doc(hidden)]
+pub mod testing;
 pub mod tiering;
 pub mod wire;
 

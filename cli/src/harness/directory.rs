@@ -94,8 +94,7 @@ mod tests {
     fn a_folder_in_memory_is_refused() {
         let shm = Path::new("/dev/shm");
         if !shm.is_dir() {
-            assert!(env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "no /dev/shm here");
-            eprintln!("skipped: no /dev/shm here");
+            tidewater_proto::testing::skip("no /dev/shm here");
             return;
         }
         assert!(matches!(check_direct_io(shm), Err(ClusterError::NoDirectIo { .. })));

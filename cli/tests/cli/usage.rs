@@ -153,8 +153,7 @@ fn help_is_on_standard_output_and_names_every_noun() {
 fn has_memory_file_system() -> bool {
     let there = std::path::Path::new("/dev/shm").is_dir();
     if !there {
-        assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "no /dev/shm here");
-        eprintln!("skipped: no /dev/shm here");
+        tidewater_proto::testing::skip("no /dev/shm here");
     }
     there
 }

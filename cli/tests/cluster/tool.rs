@@ -8,6 +8,7 @@ use std::{
 };
 
 use tidewater_cli::harness::wait_until;
+pub(crate) use tidewater_proto::testing::skip;
 
 /// Whether all of `programs` are installed; a missing one is reported.
 pub(crate) fn have(programs: &[&str]) -> bool {
@@ -17,13 +18,6 @@ pub(crate) fn have(programs: &[&str]) -> bool {
     }
     skip(&format!("not installed: {missing:?}; `make test` installs them as root"));
     false
-}
-
-/// Logs why a test is skipped, or panics if `TIDEWATER_REQUIRE_TOOLS` is set.
-pub(crate) fn skip(why: &str) {
-    let required = std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_some();
-    assert!(!required, "{why}, and TIDEWATER_REQUIRE_TOOLS is set");
-    eprintln!("skipped: {why}");
 }
 
 /// Whether file systems of one's own can be mounted: as root, with FUSE and loop devices.

@@ -180,8 +180,7 @@ mod tests {
     #[test]
     fn a_program_sees_its_clock_jump_and_others_do_not() {
         if let Err(why) = can_jump() {
-            assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
-            eprintln!("skipped: {why}");
+            tidewater_proto::testing::skip(&why);
             return;
         }
         let folder = tempfile::tempdir().expect("a folder");

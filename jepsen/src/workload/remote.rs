@@ -232,8 +232,7 @@ mod tests {
     #[test]
     fn an_answer_tells_whether_the_clock_of_its_client_is_right() {
         if let Err(why) = can_jump() {
-            assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
-            eprintln!("skipped: {why}");
+            tidewater_proto::testing::skip(&why);
             return;
         }
         let program = own_program().expect("known");

@@ -61,8 +61,7 @@ impl Stage {
         let missing =
             needed.find(|file| !Path::new(file).exists()).map(|file| format!("no {file}"));
         if let Some(why) = missing.or_else(|| can_cut().err()) {
-            assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "{why}");
-            eprintln!("skipped: {why}");
+            tidewater_proto::testing::skip(&why);
             return None;
         }
         let net = Net::new([META].into_iter().chain(STORAGE).chain(INSTANCES.map(host)))

@@ -229,8 +229,7 @@ mod tests {
     #[test]
     fn a_memory_file_system_is_refused() {
         let Ok(dir) = tempfile::tempdir_in("/dev/shm") else {
-            assert!(std::env::var_os("TIDEWATER_REQUIRE_TOOLS").is_none(), "no /dev/shm");
-            eprintln!("skipped: there is no /dev/shm");
+            tidewater_proto::testing::skip("no /dev/shm");
             return;
         };
         let made = RealDisk::open(dir.path()).and_then(|disk| disk.create("a", 4096));
