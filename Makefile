@@ -112,7 +112,7 @@ eval: build
 jepsen: build
 	scripts/deps.sh build test
 	$(rocksdb)
-	$(if $(ARGS),,cargo test --release --workspace --locked --test failover -- --ignored --test-threads 1)
+	$(if $(ARGS),,cargo test --release --workspace --locked --test jepsen -- --ignored --test-threads 1 failover::)
 	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo:: holders::thousands)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
 

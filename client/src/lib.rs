@@ -45,7 +45,7 @@
 //! # }
 //! ```
 
-// Lets the session's unit tests include `tests/fake`, which refers to this crate by name.
+// Lets the session's unit tests include `tests/client/fake`, which refers to this crate by name.
 #[cfg(test)]
 extern crate self as tidewater_client;
 

@@ -1,5 +1,5 @@
 //! Mounting, thread failover, the `program` commands and their guides. The tests with partitions are in
-//! `jepsen/tests/failover`.
+//! `jepsen/tests/jepsen/failover`.
 
 use std::{
     collections::BTreeSet, fs, io::ErrorKind, net::UdpSocket, os::unix::fs::PermissionsExt as _,

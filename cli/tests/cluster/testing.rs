@@ -119,8 +119,10 @@ fn tables_of_states_have_the_rows_of_the_code() {
 #[test]
 fn every_selection_of_tests_that_the_page_shows_selects_some() {
     let functions = functions();
-    let modules: Vec<_> =
-        sources().iter().map(|path| path.to_string_lossy().replace('/', "::")).collect();
+    let modules: Vec<_> = sources()
+        .iter()
+        .map(|path| path.to_string_lossy().replace('/', "::").replace(".rs", "::"))
+        .collect();
     let mut selections = 0;
     for text in quoted("docs/internals/testing.md", "Kinds of tests") {
         let Some(arguments) = text.strip_prefix("cargo nextest run") else { continue };

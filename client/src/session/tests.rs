@@ -40,7 +40,7 @@ use crate::{
 };
 
 #[expect(dead_code, reason = "the tests over sockets use the rest")]
-#[path = "../../tests/fake/mod.rs"]
+#[path = "../../tests/client/fake/mod.rs"]
 mod fake;
 
 use fake::{A, B, Fake, Fault, SESSION, SIZE, server};

@@ -1,7 +1,5 @@
 //! The gateway over devices in memory, with a client that speaks raw NBD.
 
-mod raw;
-
 use std::{
     cell::Cell,
     collections::BTreeSet,
@@ -12,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use raw::{Client, DEADLINE, READ, WRITE};
 use tidewater_client::{
     BlockDevice, BlockDeviceExt as _, BlockError, DeviceInfo, Io, IoDone, Kind, LocalBlockDevice,
     MemDevice, Outcome,
@@ -26,6 +23,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
+
+use crate::raw::{Client, DEADLINE, READ, WRITE};
 
 const DISCONNECT: u16 = 2;
 const FLUSH: u16 = 3;

@@ -8,7 +8,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use crate::stage::{Stage, other, until};
+use super::stage::{Stage, other, until};
 
 const DNSMASQ: &str = "/usr/sbin/dnsmasq";
 /// A query for the TXT record of `who`.

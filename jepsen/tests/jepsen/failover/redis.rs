@@ -10,7 +10,7 @@ use std::{
 use rustix::process::Signal;
 use tidewater_proto::rpc;
 
-use crate::stage::{LIMIT, META, Stage, until};
+use super::stage::{LIMIT, META, Stage, until};
 
 const REDIS: &str = "/usr/bin/redis-server";
 

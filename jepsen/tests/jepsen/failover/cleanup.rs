@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use tidewater_proto::rpc::ProgramPhase;
 
-use crate::stage::{LIMIT, PROGRAM, STORAGE, Stage, status, until};
+use super::stage::{LIMIT, PROGRAM, STORAGE, Stage, status, until};
 
 #[test]
 fn killing_an_agent_during_fsync_leaves_no_process_mount_or_loop_device() {
@@ -61,7 +61,7 @@ fn a_program_that_keeps_crashing_is_restarted_once_per_generation_and_then_fails
         .cluster
         .await_program(PROGRAM, LIMIT, |program| program.phase() == ProgramPhase::Failed);
     assert!(failed.expect("the program fails").reason.contains("exited with code 3"));
-    let second = crate::stage::other(&first);
+    let second = super::stage::other(&first);
     assert!(
         fs::read_to_string(&runs).expect("readable").lines().eq([&*first, &*first, second, second])
     );

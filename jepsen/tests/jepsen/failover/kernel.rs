@@ -5,7 +5,7 @@ use std::{fs, process::Command};
 use tidewater_cli::harness::binary;
 use tidewater_proto::rpc::Durability;
 
-use crate::stage::{Stage, run};
+use super::stage::{Stage, run};
 
 const SCRIPT: &str = r#"
 await() { for _ in $(seq 600); do if eval "$1"; then return; fi; sleep 0.2; done 2>/dev/null; false; }

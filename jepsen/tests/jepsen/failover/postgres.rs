@@ -13,7 +13,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use crate::stage::{LIMIT, META, PROGRAM, STORAGE, Stage, run, until};
+use super::stage::{LIMIT, META, PROGRAM, STORAGE, Stage, run, until};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {

@@ -1,12 +1,7 @@
 //! Volume tests against a fake cluster with injected faults.
 
-mod fake;
-mod raw;
-
 use std::{future::Future, net::SocketAddr, time::Duration};
 
-use fake::{A, B, Fake, Fault, SEGMENT_BYTES, SIZE};
-use raw::{Client, WRITE};
 use tidewater_client::{
     BlockDevice as _, BlockDeviceExt as _, CloseError, Cluster, Io, Kind, Mode, Open, Outcome,
     device::contract,
@@ -20,6 +15,11 @@ use tokio::{
     time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
+
+use crate::{
+    fake::{A, B, Fake, Fault, SEGMENT_BYTES, SIZE},
+    raw::{Client, WRITE},
+};
 
 const DEADLINE: Duration = Duration::from_secs(15);
 

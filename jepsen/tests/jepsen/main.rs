@@ -1,0 +1,12 @@
+//! Tests of the fault injectors, and of clusters under their faults. They share a binary to save link time.
+
+mod capacity;
+mod cluster;
+mod database;
+mod disk;
+mod failover;
+mod mutants;
+mod net;
+mod salvage;
+mod slow;
+mod slow_meta;
