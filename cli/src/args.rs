@@ -16,7 +16,7 @@ use crate::{
     },
     demo,
     failure::{Code, Failure},
-    harness, lenient,
+    launcher, lenient,
     output::{Format, Output},
     server,
     units::Span,
@@ -159,7 +159,7 @@ enum Noun {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    harness::follow_parent();
+    launcher::follow_parent();
     if let Some(code) = crate::helper::run() {
         return code;
     }

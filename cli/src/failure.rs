@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tidewater_client::{BlockError, Kind, MetaCode, MetaError, OpenError, gateway::GatewayError};
 
-use crate::harness::ClusterError;
+use crate::launcher::ClusterError;
 
 /// Error category, which determines the exit code and the `code` field in JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

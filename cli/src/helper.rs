@@ -18,7 +18,7 @@ pub(crate) fn run() -> Option<ExitCode> {
     let work: fn(&str) -> anyhow::Result<()> = match &*role {
         MOUNT => |plan| serde_json::from_str::<Target>(plan)?.mount(),
         INIT => |plan| crate::supervisor::init::run(&serde_json::from_str(plan)?),
-        COUNTER => crate::harness::counter::run,
+        COUNTER => crate::demo::counter::run,
         _ => return None,
     };
     let done = work(&plan).inspect_err(|error| eprintln!("{error:#}"));

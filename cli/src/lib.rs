@@ -2,7 +2,8 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | [`harness`] | starts, kills, pauses and restarts local clusters |
+//! | [`harness`] | local clusters for tests and benchmarks |
+//! | `launcher` | starts local processes and clusters for `up`, the demo and the harness |
 //! | [`nbd_client`] | blocking NBD client for the demo and tests |
 //! | [`block_trace`] | reads block traces for the replay and the benchmarks |
 //! | [`units`] | human-readable sizes and durations |
@@ -35,6 +36,7 @@ mod file_system;
 pub mod harness;
 mod helper;
 mod interrupt;
+mod launcher;
 mod lenient;
 mod manual;
 mod metrics;

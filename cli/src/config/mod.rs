@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_harness_writes_is_read_back() {
+    fn what_the_launcher_writes_is_read_back() {
         let file = ChunkserverFile {
             data_dir: Some("/d".into()),
             meta: vec!["127.0.0.1:7400".to_owned()],

@@ -8,18 +8,16 @@ use tidewater_proto::rpc;
 
 use super::{DEMO_LIMIT, DemoArgs, Watchdog, overdue, report::Screen};
 use crate::{
+    demo::counter::{Counter, NAME},
     failure::{Code, Failure},
-    harness::{
-        self, Cluster, ClusterSpec,
-        counter::{Counter, NAME},
-    },
+    launcher::{self, Cluster, ClusterSpec},
 };
 
 /// Increments between two faults.
 const INCREMENTS: u64 = 50;
 
 pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
-    harness::stop_at_signal()?;
+    launcher::stop_at_signal()?;
     let screen = Screen::lines();
     let watchdog = Watchdog::start(DEMO_LIMIT, overdue).map_err(anyhow::Error::from)?;
     screen.say("tidewater demo: a four-thread counter service with a standby, behind a redirector");
@@ -35,7 +33,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     drop(watchdog);
     match played {
         Ok(()) => Ok(()),
-        Err(_) if harness::is_interrupted() => Err(Failure::new(Code::Interrupted, "interrupted")),
+        Err(_) if launcher::is_interrupted() => Err(Failure::new(Code::Interrupted, "interrupted")),
         Err(error) => {
             cluster.keep_folder();
             Err(Failure::new(Code::Unhealthy, format!("{error:#}"))
@@ -59,7 +57,7 @@ fn play(cluster: &Cluster, screen: &Screen) -> anyhow::Result<()> {
         }
         let value = counter.ask_udp(&udp)?.value;
         ensure!(value == acknowledged, "a datagram read {value} instead of {acknowledged}");
-        ensure!(!harness::is_interrupted());
+        ensure!(!launcher::is_interrupted());
         screen.say(&format!(
             "verified   the counter is {value} over TCP, and on the same UDP socket as ever"
         ));

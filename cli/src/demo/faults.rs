@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{deadline::Deadline, load::Load, report::Screen};
 use crate::{
     failure::{Code, Failure},
-    harness::{Cluster, Seat},
+    launcher::{Cluster, Seat},
 };
 
 /// Undisturbed time before the first fault and after each recovery.

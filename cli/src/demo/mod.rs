@@ -1,6 +1,8 @@
 //! `tidewater demo`: runs a scenario on a local cluster and verifies every read. With `--serve` it only exports a
 //! volume.
 
+pub mod contention;
+pub mod counter;
 mod deadline;
 mod failover;
 mod faults;
@@ -26,7 +28,7 @@ use tidewater_proto::rpc;
 
 use crate::{
     failure::{Code, Failure},
-    harness::{self, Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat},
+    launcher::{self, Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat},
     output::line,
     server::stop_signal,
     units::{ByteSize, Span},
@@ -192,7 +194,7 @@ async fn watch(cluster: &mut Cluster) -> Result<(), Failure> {
 /// Runs the workload, injects faults and prints the verdict.
 fn run_with_faults(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     let seed = args.seed.unwrap_or_else(rand::random);
-    harness::stop_at_signal()?;
+    launcher::stop_at_signal()?;
     let screen = Screen::lines();
     let deadline = Deadline::after(FAULTS_LIMIT);
     let watchdog = Watchdog::start(DEMO_LIMIT, overdue).map_err(anyhow::Error::from)?;

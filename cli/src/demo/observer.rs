@@ -14,11 +14,9 @@ use super::{
     script::{STEP, Script},
 };
 use crate::{
+    demo::contention::{self, Load, Report},
     failure::{Code, Failure},
-    harness::{
-        self, Cluster, ClusterError, Seat,
-        contention::{self, Load, Report},
-    },
+    launcher::{self, Cluster, ClusterError, Seat},
     units::{ByteSize, Span},
 };
 
@@ -32,7 +30,7 @@ const UNDER_WAY: [&str; 4] = ["copying", "verifying", "switching", "probation"];
 pub(super) fn retry<T, E: std::fmt::Display>(
     mut call: impl FnMut() -> Result<T, E>,
 ) -> Result<T, ClusterError> {
-    harness::wait_until("the metadata cluster", OUTAGE_LIMIT, || call().map_err(|e| e.to_string()))
+    launcher::wait_until("the metadata cluster", OUTAGE_LIMIT, || call().map_err(|e| e.to_string()))
 }
 
 /// The decisions that were carried out, by id.
@@ -103,7 +101,7 @@ impl<'a> Observer<'a> {
     /// Waits briefly, and checks the cluster and the data.
     pub(super) fn tick(&mut self) -> Result<(), Failure> {
         thread::sleep(POLL_INTERVAL);
-        if harness::is_interrupted() {
+        if launcher::is_interrupted() {
             return Err(ClusterError::Interrupted.into());
         }
         self.cluster.check_alive()?;

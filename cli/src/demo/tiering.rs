@@ -14,7 +14,7 @@ use super::{
 use crate::{
     commands::tiering::draw_heat,
     failure::{Code, Failure},
-    harness::{self, Cluster, ClusterSpec, DeviceSpec, ExportSpec},
+    launcher::{self, Cluster, ClusterSpec, DeviceSpec, ExportSpec},
     nbd_client::NbdClient,
     units::Span,
 };
@@ -32,7 +32,7 @@ const STEP_LIMIT: Duration = Duration::from_secs(45);
 
 pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     let seed = args.seed.unwrap_or_else(rand::random);
-    harness::stop_at_signal()?;
+    launcher::stop_at_signal()?;
     let screen = Screen::lines();
     screen.say("tidewater demo: hot data moves from HDD to NVMe; every read is checked");
     let nvme = DeviceSpec { name: "nvme".into(), capacity_bytes: NVME_BYTES, ..Default::default() };
@@ -174,7 +174,7 @@ fn heat_map(cluster: &Cluster) -> Result<rpc::HeatMap, Failure> {
 }
 
 fn check_interrupt() -> Result<(), Failure> {
-    if harness::is_interrupted() {
+    if launcher::is_interrupted() {
         Err(Failure::new(Code::Interrupted, "interrupted"))
     } else {
         Ok(())

@@ -6,8 +6,8 @@ use tidewater_meta::predict::replay::{self, Trace};
 use tidewater_proto::numeric::{Rank, percentile};
 
 use crate::{
+    demo::contention::{PEAK_RATE, Program, fleet},
     failure::{Code, Failure},
-    harness::contention::{PEAK_RATE, Program, fleet},
 };
 
 /// A week at 48 steps per day.

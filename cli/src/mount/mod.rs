@@ -119,7 +119,7 @@ impl Exports {
         let mut command = Command::new("/proc/self/exe");
         std::os::unix::process::CommandExt::arg0(&mut command, "tidewater");
         command.arg(role).arg(serde_json::to_string(plan)?);
-        command.env_remove(crate::harness::PARENT_VARIABLE);
+        command.env_remove(crate::launcher::PARENT_VARIABLE);
         command.stdin(self.root.take().map_or_else(Stdio::null, Stdio::from));
         Ok(command)
     }

@@ -4,7 +4,8 @@ use std::io::{self, IsTerminal as _, Write};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::harness::DEFAULT_LOG_FILTER;
+/// Hides openraft's warnings, which are routine during elections and peer failures.
+pub(crate) const DEFAULT_LOG_FILTER: &str = "info,openraft=error";
 
 /// Standard error, except that a line is dropped if its reader has stopped reading.
 struct Lossy;

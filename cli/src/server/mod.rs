@@ -18,6 +18,7 @@ use clap::Subcommand;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
+pub(crate) use self::log::DEFAULT_LOG_FILTER;
 use crate::{
     config::{self, ChunkserverFile, GatewayFile, MetaFile, ModeName, TakeOverName},
     failure::Failure,

@@ -15,7 +15,7 @@ use crate::{
     config::{self, ChunkserverFile, DeviceFile, GatewayFile, JournalFile, MetaFile, required},
     failure::{Code, FREE_ADDRESS, Failure},
     file_system::check_on_disk,
-    harness::Seat,
+    launcher::Seat,
     units::ByteSize,
 };
 

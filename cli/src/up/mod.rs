@@ -10,7 +10,7 @@ use tidewater_proto::rpc;
 
 use crate::{
     failure::Failure,
-    harness::{self, Seat},
+    launcher::{self, Seat},
     output::line,
     units::ByteSize,
 };
@@ -45,7 +45,7 @@ pub(crate) struct UpArgs {
 }
 
 pub(crate) fn run(args: &UpArgs) -> Result<(), Failure> {
-    harness::stop_at_signal()?;
+    launcher::stop_at_signal()?;
     let layout = Layout::prepare(args)?;
     // Otherwise the probes below could mistake another cluster for this one.
     for address in [layout.meta, layout.nbd] {

@@ -12,7 +12,8 @@ use rustix::process::Signal;
 use super::layout::config_path;
 use crate::{
     failure::Failure,
-    harness::{DEFAULT_LOG_FILTER, Process, Seat, is_interrupted, wait_until},
+    launcher::{Process, Seat, binary, is_interrupted, wait_until},
+    server::DEFAULT_LOG_FILTER,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -51,15 +52,7 @@ impl Supervisor {
             args.extend(["--take-over=own", "--instance=up"]);
         }
         let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| DEFAULT_LOG_FILTER.to_owned());
-        let process = Process::start(
-            &crate::harness::binary()?,
-            seat,
-            &args,
-            &self.log(seat),
-            &filter,
-            &[],
-            None,
-        )?;
+        let process = Process::start(&binary()?, seat, &args, &self.log(seat), &filter, &[], None)?;
         self.processes.insert(seat, (Some(process), Instant::now()));
         Ok(())
     }

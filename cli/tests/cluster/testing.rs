@@ -25,6 +25,30 @@ pub(crate) fn sources() -> Vec<PathBuf> {
     packages().iter().flat_map(|package| files(package, "rs")).collect()
 }
 
+#[test]
+fn product_code_does_not_use_the_harness() {
+    let source = root().join("cli/src");
+    let mut product = files(&source, "rs");
+    product
+        .retain(|path| !path.starts_with(source.join("harness")) && *path != source.join("lib.rs"));
+    assert!(product.len() > 50, "too few source files were found");
+    for path in product {
+        let text = fs::read_to_string(&path).expect("UTF-8");
+        for line in text.lines().filter(|line| !line.trim_start().starts_with("//")) {
+            // `compat` may alias the harness for old users of the library.
+            let is_use = line.contains("crate::cluster")
+                || line
+                    .split(|c: char| !c.is_alphanumeric() && c != '_')
+                    .any(|word| word == "harness");
+            assert!(
+                !is_use || path == source.join("compat.rs"),
+                "{}: use `launcher` in {line:?}",
+                path.display()
+            );
+        }
+    }
+}
+
 /// Names of all functions in the workspace, including tests.
 fn functions() -> BTreeSet<String> {
     let mut found = BTreeSet::new();

@@ -25,8 +25,8 @@ use tidewater_client::{Open, Volume, gateway::GatewayError};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
-    harness::PARENT_VARIABLE,
     helper,
+    launcher::PARENT_VARIABLE,
     mount::{
         Driver, Exports, MountFlags,
         disk::Disk,

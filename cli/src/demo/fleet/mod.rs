@@ -18,19 +18,17 @@ use super::{
 };
 use crate::{
     chart,
-    failure::{Code, Failure},
-    harness::{
-        self, Cluster,
-        contention::{
-            Program, Spec, VOLUME_BYTES,
-            fleet::{self, IOPS, PEAK_RATE, PROGRAMS_MAX, SEGMENTS, SERVERS, SLO},
-        },
+    demo::contention::{
+        Program, Spec, VOLUME_BYTES,
+        fleet::{self, IOPS, PEAK_RATE, PROGRAMS_MAX, SEGMENTS, SERVERS, SLO},
     },
+    failure::{Code, Failure},
+    launcher::{self, Cluster},
     units::{ByteSize, Span},
 };
 use summary::Outcome;
 
-/// Each program, with the quarter of the day in which it peaks. The order is that of the harness's collisions.
+/// Each program, with the quarter of the day in which it peaks. The order is that of the collisions in `contention::fleet`.
 const PROGRAMS: [(&str, usize); PROGRAMS_MAX] = [
     ("backup", 0),
     ("index", 0),
@@ -67,7 +65,7 @@ fn script(args: &DemoArgs, screen: &Screen) -> Result<Script, Failure> {
 
 pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     let (seed, screen) = (args.seed.unwrap_or_else(rand::random), Screen::lines());
-    harness::stop_at_signal()?;
+    launcher::stop_at_signal()?;
     screen.say("tidewater demo: segments move before their load arrives; every read is checked");
     let script = script(args, &screen)?;
     let programs = script.programs.clone();
@@ -220,7 +218,7 @@ impl Stage<'_> {
     fn needs_leader_kill(&self) -> bool {
         self.leader_kill_state().is_none_or(|state| state == "rolled-back")
             && self.observer.cluster.seats().all(|seat| {
-                !matches!(seat, harness::Seat::Meta(_)) || self.observer.cluster.is_running(seat)
+                !matches!(seat, launcher::Seat::Meta(_)) || self.observer.cluster.is_running(seat)
             })
     }
 

@@ -4,13 +4,13 @@ use std::{fmt, ops::Range, time::Duration};
 
 use super::Seen;
 use crate::{
+    demo::contention::{Load, Report, fleet::SLO},
     demo::{
         observer::{self, Moves},
         report::Screen,
         script::Script,
     },
     failure::Failure,
-    harness::contention::{Load, Report, fleet::SLO},
     units::ByteSize,
 };
 

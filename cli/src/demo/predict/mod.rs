@@ -13,11 +13,9 @@ use super::{
 };
 use crate::{
     chart,
+    demo::contention::{self, FAST, OVERLOAD_RATE, Program, SLO, SLOW_IOPS, Spec, VOLUME_BYTES},
     failure::{Code, Failure},
-    harness::{
-        self,
-        contention::{self, FAST, OVERLOAD_RATE, Program, SLO, SLOW_IOPS, Spec, VOLUME_BYTES},
-    },
+    launcher::{self},
     units::{ByteSize, Span},
 };
 
@@ -40,7 +38,7 @@ fn script(args: &DemoArgs, screen: &Screen) -> Result<Script, Failure> {
 
 pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     let (seed, screen) = (args.seed.unwrap_or_else(rand::random), Screen::lines());
-    harness::stop_at_signal()?;
+    launcher::stop_at_signal()?;
     screen.say("tidewater demo: replicas move before their load arrives; every read is checked");
     let script = script(args, &screen)?;
     let programs = script.programs.clone();

@@ -2,13 +2,13 @@
 
 use super::Faults;
 use crate::{
+    demo::contention::{Load, Report, SLO},
     demo::{
         observer::{self, Moves},
         report::Screen,
         script::Script,
     },
     failure::Failure,
-    harness::contention::{Load, Report, SLO},
 };
 
 /// Prints the summary. Fails if data was wrong, or if the synthetic load did not show all that it should.

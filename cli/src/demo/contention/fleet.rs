@@ -14,7 +14,7 @@ use super::{Load, PLACEMENT_LIMIT, Program, Spec, VOLUME_BYTES, cordon, load::Mi
 use crate::{
     demo::pattern::BLOCK_BYTES,
     failure::{Code, Failure},
-    harness::{Cluster, ClusterSpec, DeviceSpec, Seat},
+    launcher::{Cluster, ClusterSpec, DeviceSpec, Seat},
 };
 
 /// The number of chunkservers.

@@ -10,12 +10,11 @@ use std::{
 };
 
 use crate::config::{DeviceFile, LimitsFile, TierName};
+use crate::server::DEFAULT_LOG_FILTER;
 use crate::units::{ByteSize, Span};
 
 /// Environment variable that sets `RUST_LOG` for child processes.
 const LOG_VARIABLE: &str = "TIDEWATER_LOG";
-/// Hides openraft's warnings, which are routine during elections and peer failures.
-pub(crate) const DEFAULT_LOG_FILTER: &str = "info,openraft=error";
 
 /// Identifies a process by role and zero-based index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,7 +51,7 @@ impl fmt::Display for Seat {
 /// Network location of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
-    /// Advertised address, which must also be reachable from the harness.
+    /// Advertised address, which must also be reachable from the launcher.
     pub address: IpAddr,
     /// Bind address, if the process is behind a [`Relay`].
     pub listens: Option<IpAddr>,

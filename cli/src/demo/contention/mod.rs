@@ -13,8 +13,10 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 pub use load::{Load, Report, Timing};
 use tidewater_proto::rpc;
 
-use super::{Cluster, ClusterSpec, DeviceSpec, Seat};
-use crate::failure::Failure;
+use crate::{
+    failure::Failure,
+    launcher::{Cluster, ClusterSpec, DeviceSpec, Seat},
+};
 
 /// The size of each volume.
 pub const VOLUME_BYTES: u64 = 16 << 20;

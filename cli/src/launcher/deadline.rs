@@ -9,7 +9,7 @@ use std::{
 use super::ClusterError;
 use crate::{failure::Failure, server::stop_signal};
 
-/// Polling interval. Child processes do not notify the harness of state changes.
+/// Polling interval. Child processes do not notify the launcher of state changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Set once SIGINT or SIGTERM arrives.

@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use tidewater_client::agent::AgentConfig;
 use tidewater_proto::rpc;
 
-use super::{Cluster, Companion, Ports, wait_until};
+use crate::launcher::{Cluster, Companion, Ports, wait_until};
 
 /// Name of the program and of its volume.
 pub const NAME: &str = "counter";

@@ -247,7 +247,7 @@ impl Cluster {
         Ok(fresh)
     }
 
-    /// Runs a future of [`Cluster::control`], which is bound to the harness's runtime.
+    /// Runs a future of [`Cluster::control`], which is bound to the launcher's runtime.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         self.runtime.block_on(future)
     }
@@ -289,7 +289,7 @@ impl Cluster {
         self.processes.get(&seat).ok_or(ClusterError::NotRunning { seat })
     }
 
-    /// Whether the harness has started the process and not yet stopped it.
+    /// Whether the launcher has started the process and not yet stopped it.
     pub fn is_running(&self, seat: Seat) -> bool {
         self.processes.contains_key(&seat)
     }
@@ -355,7 +355,7 @@ impl Cluster {
         self.running(seat)?.signal(Signal::CONT)
     }
 
-    /// Whether the process has exited without being stopped by the harness.
+    /// Whether the process has exited without being stopped by the launcher.
     pub fn has_ended(&mut self, seat: Seat) -> bool {
         self.processes.get_mut(&seat).is_some_and(|process| process.check().is_err())
     }

@@ -1,4 +1,4 @@
-//! Harness queries for leaders, servers, volumes and segment primaries.
+//! Queries for leaders, servers, volumes and segment primaries.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Errors of the cluster harness.
+//! Errors of the launcher.
 
 use std::{io, net::SocketAddr, path::PathBuf, process::ExitStatus, time::Duration};
 
@@ -6,7 +6,7 @@ use tidewater_client::MetaError;
 
 use super::spec::Seat;
 
-/// Failure of the harness, or of a process it runs.
+/// Failure of the launcher, or of a process it runs.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
     /// The data directory is on a file system that keeps files in memory only, or refuses `O_DIRECT`.

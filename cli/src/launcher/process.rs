@@ -1,4 +1,4 @@
-//! A child process that logs to a file and never outlives the harness.
+//! A child process that logs to a file and never outlives the launcher.
 
 use std::{
     env,
@@ -16,21 +16,21 @@ use rustix::process::{Pid, Signal};
 
 use super::{ClusterError, Seat, wait_until};
 
-/// Environment variable that passes the harness's pid to its children; see [`follow_parent`].
+/// Environment variable that passes the launcher's pid to its children; see [`follow_parent`].
 pub const PARENT_VARIABLE: &str = "TIDEWATER_PARENT";
 /// Environment variable that overrides the path of the `tidewater` binary.
 const BINARY_VARIABLE: &str = "TIDEWATER_BIN";
 /// Number of log lines included in an error.
 const LOG_TAIL_LINES: usize = 30;
 
-/// In a child of the harness: asks the kernel for SIGKILL when the harness ends, however it ends.
+/// In a child of the launcher: asks the kernel for SIGKILL when the launcher ends, however it ends.
 pub fn follow_parent() {
     let Some(parent) = env::var(PARENT_VARIABLE).ok().and_then(|text| text.parse::<i32>().ok())
     else {
         return;
     };
     let asked = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
-    // The harness may have ended before the request.
+    // The launcher may have ended before the request.
     let alive = rustix::process::getppid().map(Pid::as_raw_nonzero).map(std::num::NonZero::get);
     if asked.is_err() || alive != Some(parent) {
         eprintln!("exiting because the parent process has exited");
@@ -129,7 +129,7 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(file)
             .stderr(copy)
-            // A Ctrl-C at the terminal is for the harness; it stops the children in order.
+            // A Ctrl-C at the terminal is for the launcher; it stops the children in order.
             .process_group(0);
         let child = spawn_from_lasting_thread(command).map_err(ClusterError::process(seat))?;
         Ok(Self { seat, child, log: log.to_path_buf() })

@@ -19,7 +19,7 @@ use tidewater_proto::rpc;
 
 use super::{Cluster, ClusterError, PARENT_VARIABLE, binary, wait_until};
 
-/// A `tidewater` process that is killed on drop, and when the harness exits.
+/// A `tidewater` process that is killed on drop, and when the launcher exits.
 #[derive(Debug)]
 pub struct Companion {
     child: Child,
