@@ -97,13 +97,13 @@ lint: deps-lint
 # Ceph is installed only for a run that compares with it.
 bench: build
 	scripts/deps.sh build test $(if $(findstring --only,$(ARGS)),$(findstring ceph,$(ARGS)),ceph)
-	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench-scale")
+	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench" scale)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $(ARGS)
 
-# One feature's benchmark, such as `make bench-migration`: benches/src/bin/tidewater-bench-NAME.rs.
+# One feature's benchmark, such as `make bench-migration`: benches/src/features/NAME.rs.
 bench-%: build
 	scripts/deps.sh build test browser
-	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench-$*" $(ARGS)
+	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $* $(ARGS)
 
 TRACES ?= ../shared/traces
 eval: build

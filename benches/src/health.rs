@@ -11,6 +11,12 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, Seat, binary};
 use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
+use crate::table::{
+    self,
+    Column::{Left, Right},
+    print_row,
+};
+
 const SERVERS: usize = 3;
 const SEGMENTS_PER_VOLUME: u32 = 10;
 /// Volumes created at a time.
@@ -35,9 +41,13 @@ pub fn measure(volumes: u32, parent: Option<PathBuf>) -> anyhow::Result<()> {
     cluster.block_on(populate(cluster.endpoints(), volumes))?;
     eprintln!("placed {segments} segments in {:.1?}", begun.elapsed());
 
-    println!("| {volumes} volumes, {segments} segments | command | median | slowest of {RUNS} |");
-    println!("| --- | --- | --: | --: |");
-    println!("| target at 10,000 volumes | `health` | 200 ms | |");
+    let (size, slowest) =
+        (format!("{volumes} volumes, {segments} segments"), format!("slowest of {RUNS}"));
+    println!(
+        "{}",
+        table::header(&[Left(&size), Left("command"), Right("median"), Right(&slowest)])
+    );
+    print_row!["target at 10,000 volumes", "`health`", "200 ms", ""];
     await_inactive(&mut cluster, 0)?;
     time(&cluster, "healthy", "health", 0)?;
     time(&cluster, "healthy", "volume list", 0)?;
@@ -90,6 +100,11 @@ fn time(cluster: &Cluster, state: &str, verb: &str, code: i32) -> anyhow::Result
         ensure!(output.status.code() == Some(code), "`{verb}` failed: {output:?}");
     }
     times.sort_unstable();
-    println!("| {state} | `{verb}` | {} ms | {} ms |", times[RUNS / 2], times[RUNS - 1]);
+    print_row![
+        state,
+        format!("`{verb}`"),
+        format!("{} ms", times[RUNS / 2]),
+        format!("{} ms", times[RUNS - 1])
+    ];
     Ok(())
 }

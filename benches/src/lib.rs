@@ -4,6 +4,8 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
+//! | `command`, `features` | the command line, and its subcommand for each feature |
+//! | `generator`, `table` | the load generator and the table printer |
 //! | [`plan`] | selection of benchmarks |
 //! | [`scene`] | the cluster under test and its prefilled volume |
 //! | [`fio`] | fio jobs and raw disk limits |
@@ -20,11 +22,14 @@
 //! | [`machine`] | CPU, steal and memory accounting |
 //! | [`targets`], [`report`], [`number`] | targets and result tables |
 
+mod command;
 pub mod compare;
 pub mod creation;
 pub mod faults;
+mod features;
 pub mod fio;
 pub mod gaps;
+mod generator;
 pub mod health;
 pub mod idle;
 pub mod library;
@@ -40,5 +45,8 @@ pub mod scene;
 pub mod scrape;
 pub mod slow;
 pub mod startup;
+mod table;
 pub mod targets;
 pub mod windows;
+
+pub use command::main;

@@ -11,13 +11,13 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, ensure};
-use bytes::Bytes;
-use rand::{Rng, SeedableRng, rngs::StdRng};
 use tidewater_client::{BlockDeviceExt as _, Cluster, Open, Volume};
 use tidewater_proto::geometry::BLOCK_BYTES;
-use tokio::time::MissedTickBehavior;
 
-use crate::gaps::{Done, Lane};
+use crate::{
+    gaps::{Done, Lane},
+    generator::{Generator, Mix},
+};
 
 /// Interval between a lane's operations. Keeps the load below one core.
 const PACE: Duration = Duration::from_millis(10);
@@ -161,24 +161,12 @@ async fn work(
     segment_bytes: u64,
 ) -> anyhow::Result<()> {
     let seed = u64::from(lane.segment) << 1 | u64::from(lane.writes);
-    let mut random = StdRng::seed_from_u64(seed);
-    let mut data = vec![0; BLOCK_BYTES as usize];
-    random.fill(&mut data[..]);
-    let data = Bytes::from(data);
-    let mut turn = tokio::time::interval(PACE);
-    turn.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while !shared.stop.load(Ordering::Relaxed) {
-        turn.tick().await;
-        let block = random.random_range(0..segment_bytes / BLOCK_BYTES);
-        let offset = u64::from(lane.segment) * segment_bytes + block * BLOCK_BYTES;
-        let issued_us = shared.now_us();
-        let done = if lane.writes {
-            volume.write_at(offset, data.clone()).await
-        } else {
-            volume.read_at(offset, BLOCK_BYTES as u32).await.map(drop)
-        };
-        done.with_context(|| format!("{lane:?} at {offset}"))?;
-        shared.keep(Done { lane, issued_us, ended_us: shared.now_us() })?;
-    }
-    Ok(())
+    let start = u64::from(lane.segment) * segment_bytes;
+    let mix = Mix::blocks(1, if lane.writes { 0.0 } else { 1.0 });
+    let generator = Generator::new(mix, start..start + segment_bytes, Some(PACE));
+    let record = |issued: Instant| {
+        let issued_us = (issued - shared.begun).as_micros() as u64;
+        shared.keep(Done { lane, issued_us, ended_us: shared.now_us() })
+    };
+    generator.work(&volume, seed, || !shared.stop.load(Ordering::Relaxed), record).await
 }

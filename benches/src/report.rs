@@ -9,6 +9,11 @@ use crate::{
     library::Figures,
     machine::Used,
     number::shown,
+    table::{
+        self,
+        Column::{Left, Right},
+        row,
+    },
     targets::{Target, Unit, Verdict, at_most, target},
 };
 
@@ -106,8 +111,17 @@ impl Report {
             return Ok(());
         }
         writeln!(f, "\n## Limits of the disk, before and after\n")?;
-        writeln!(f, "| limit | IOPS before | IOPS after | MB/s before | MB/s after |")?;
-        writeln!(f, "| --- | --: | --: | --: | --: |")?;
+        writeln!(
+            f,
+            "{}",
+            table::header(&[
+                Left("limit"),
+                Right("IOPS before"),
+                Right("IOPS after"),
+                Right("MB/s before"),
+                Right("MB/s after")
+            ])
+        )?;
         for job in jobs {
             let cell = |jobs: &[Job], value: fn(&Job) -> f64| {
                 let found = jobs.iter().find(|other| other.name == job.name);
@@ -115,12 +129,14 @@ impl Report {
             };
             writeln!(
                 f,
-                "| {} | {} | {} | {} | {} |",
-                job.name,
-                cell(&self.before, |job| job.iops),
-                cell(&self.after, |job| job.iops),
-                cell(&self.before, |job| job.mbps),
-                cell(&self.after, |job| job.mbps)
+                "{}",
+                row![
+                    job.name,
+                    cell(&self.before, |job| job.iops),
+                    cell(&self.after, |job| job.iops),
+                    cell(&self.before, |job| job.mbps),
+                    cell(&self.after, |job| job.mbps)
+                ]
             )?;
         }
         Ok(())
@@ -133,13 +149,23 @@ impl Report {
         writeln!(f, "\n## NBD\n")?;
         writeln!(
             f,
-            "| job | IOPS | min-max | MB/s | p50 us | p99 us | p99.9 us | CPU s / 1,000 operations \
-             (servers + fio) | busy cores (of it others) | steal % | memory of all servers, peak of a chunkserver MiB | \
-             disk KiB per write | ratio to limit | limit |"
-        )?;
-        writeln!(
-            f,
-            "| --- | --: | --: | --: | --: | --: | --: | --: | --: | --: | --: | --: | --: | --- |"
+            "{}",
+            table::header(&[
+                Left("job"),
+                Right("IOPS"),
+                Right("min-max"),
+                Right("MB/s"),
+                Right("p50 us"),
+                Right("p99 us"),
+                Right("p99.9 us"),
+                Right("CPU s / 1,000 operations (servers + fio)"),
+                Right("busy cores (of it others)"),
+                Right("steal %"),
+                Right("memory of all servers, peak of a chunkserver MiB"),
+                Right("disk KiB per write"),
+                Right("ratio to limit"),
+                Left("limit")
+            ])
         )?;
         for job in &self.nbd {
             self.print_job(f, job)?;
@@ -151,34 +177,28 @@ impl Report {
         let latency = |which: usize| {
             job.latency_us.iter().map(|side| shown(side[which])).collect::<Vec<_>>().join(" / ")
         };
-        write!(
+        let target = target(&job.name);
+        let ratio = target.and_then(|target| Some(speed(job, target.unit) / self.limit(target)?));
+        writeln!(
             f,
-            "| {} | {} | {}-{} | {} | {} | {} | {} | {:.3} ({:.3} + {:.3}) | {:.2} ({:.2}) | {:.1} | {}, {} | \
-             {} ",
-            job.name,
-            shown(job.iops),
-            shown(job.iops_range.0),
-            shown(job.iops_range.1),
-            shown(job.mbps),
-            latency(0),
-            latency(1),
-            latency(2),
-            job.cpu(),
-            job.cpu_servers,
-            job.cpu_fio,
-            job.busy_cores,
-            job.others_cores,
-            job.steal_percent,
-            shown(job.memory_mib),
-            shown(job.peak_mib),
-            job.disk_kib_per_write.map_or_else(|| "-".to_owned(), shown)
-        )?;
-        let Some(target) = target(&job.name) else {
-            return writeln!(f, "| - | - |");
-        };
-        let (speed, limit) = (speed(job, target.unit), self.limit(target));
-        let ratio = limit.map_or_else(|| "-".to_owned(), |limit| shown(speed / limit));
-        writeln!(f, "| {ratio} | {} |", target.limit)
+            "{}",
+            row![
+                job.name,
+                shown(job.iops),
+                format!("{}-{}", shown(job.iops_range.0), shown(job.iops_range.1)),
+                shown(job.mbps),
+                latency(0),
+                latency(1),
+                latency(2),
+                format!("{:.3} ({:.3} + {:.3})", job.cpu(), job.cpu_servers, job.cpu_fio),
+                format!("{:.2} ({:.2})", job.busy_cores, job.others_cores),
+                format!("{:.1}", job.steal_percent),
+                format!("{}, {}", shown(job.memory_mib), shown(job.peak_mib)),
+                job.disk_kib_per_write.map_or_else(|| "-".to_owned(), shown),
+                ratio.map_or_else(|| "-".to_owned(), shown),
+                target.map_or("-", |target| target.limit)
+            ]
+        )
     }
 
     /// Prints the CPU consumers of each NBD job, largest first.
@@ -187,14 +207,18 @@ impl Report {
             return Ok(());
         }
         writeln!(f, "\n## Where the time goes\n")?;
-        writeln!(f, "| job | parts of the time of all cores, % |\n| --- | --- |")?;
+        writeln!(
+            f,
+            "{}",
+            table::header(&[Left("job"), Left("parts of the time of all cores, %")])
+        )?;
         self.nbd.iter().try_for_each(|job| {
             let mut parts: Vec<_> =
                 job.time.iter().filter(|(_, part)| *part >= SHOWN_PERCENT).collect();
             parts.sort_by(|a, b| b.1.total_cmp(&a.1));
             let parts: Vec<_> =
                 parts.iter().map(|(who, part)| format!("{who} {part:.0}")).collect();
-            writeln!(f, "| {} | {} |", job.name, parts.join(", "))
+            writeln!(f, "{}", row![job.name, parts.join(", ")])
         })
     }
 
@@ -205,10 +229,21 @@ impl Report {
         writeln!(f, "\n## Client library\n")?;
         writeln!(
             f,
-            "| job | IOPS | min-max | MB/s | p50 us | p99 us | p99.9 us | CPU s / 1,000 operations | \
-             others, steal | memory of all servers MiB | ratio to limit |"
+            "{}",
+            table::header(&[
+                Left("job"),
+                Right("IOPS"),
+                Right("min-max"),
+                Right("MB/s"),
+                Right("p50 us"),
+                Right("p99 us"),
+                Right("p99.9 us"),
+                Right("CPU s / 1,000 operations"),
+                Right("others, steal"),
+                Right("memory of all servers MiB"),
+                Right("ratio to limit")
+            ])
         )?;
-        writeln!(f, "| --- | --: | --: | --: | --: | --: | --: | --: | --: | --: | --: |")?;
         self.library.iter().try_for_each(|figures| {
             let limit = target(figures.name()).and_then(|target| self.limit(target));
             writeln!(f, "{}", figures.row(limit))
@@ -221,15 +256,24 @@ impl Report {
             return Ok(());
         }
         writeln!(f, "\n## Idle, memory, failover, rebuild\n")?;
-        writeln!(f, "| figure | measured | target | verdict | others (cores), steal |")?;
-        writeln!(f, "| --- | --- | --: | --- | --: |")?;
+        writeln!(
+            f,
+            "{}",
+            table::header(&[
+                Left("figure"),
+                Left("measured"),
+                Right("target"),
+                Left("verdict"),
+                Right("others (cores), steal")
+            ])
+        )?;
         for row in rows {
             let (target, verdict) = match &row.target {
                 Some((target, verdict)) => (target.as_str(), verdict.to_string()),
                 None => ("-", "-".to_owned()),
             };
             let Row { what, measured, beside, .. } = &row;
-            writeln!(f, "| {what} | {measured} | {target} | {verdict} | {beside} |")?;
+            writeln!(f, "{}", row![what, measured, target, verdict, beside])?;
         }
         Ok(())
     }
@@ -244,9 +288,9 @@ fn speed(job: &Job, unit: Unit) -> f64 {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "## Machine\n\n| | |\n| --- | --- |")?;
+        writeln!(f, "## Machine\n\n{}", table::header(&[Left(""), Left("")]))?;
         for (what, value) in &self.machine {
-            writeln!(f, "| {what} | {value} |")?;
+            writeln!(f, "{}", row![what, value])?;
         }
         self.comparisons.iter().try_for_each(|table| write!(f, "{table}"))?;
         self.print_limits(f)?;
@@ -259,8 +303,17 @@ impl fmt::Display for Report {
             return Ok(());
         }
         writeln!(f, "\n## Where a target is missed\n")?;
-        writeln!(f, "| figure | measured | target | share of it |\n| --- | --- | --- | --: |")?;
-        missed.iter().try_for_each(|cells| writeln!(f, "| {} |", cells.join(" | ")))
+        writeln!(
+            f,
+            "{}",
+            table::header(&[
+                Left("figure"),
+                Left("measured"),
+                Left("target"),
+                Right("share of it")
+            ])
+        )?;
+        missed.iter().try_for_each(|cells| writeln!(f, "{}", table::line(cells)))
     }
 }
 

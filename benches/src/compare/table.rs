@@ -6,6 +6,11 @@ use std::fmt;
 use crate::{
     fio::Job,
     number::{median, shown},
+    table::{
+        self,
+        Column::{Left, Right},
+        row,
+    },
     targets::{Verdict, at_least, at_most},
 };
 
@@ -152,10 +157,18 @@ impl fmt::Display for Comparison {
         writeln!(f, "\n## {}\n\n{}\n", self.title, self.note)?;
         writeln!(
             f,
-            "| job | throughput (IOPS) | range | target | p99 (us) | server CPU (us per operation) | \
-             disk (KiB per write) | verdict |"
+            "{}",
+            table::header(&[
+                Left("job"),
+                Right("throughput (IOPS)"),
+                Right("range"),
+                Right("target"),
+                Right("p99 (us)"),
+                Right("server CPU (us per operation)"),
+                Right("disk (KiB per write)"),
+                Left("verdict")
+            ])
         )?;
-        writeln!(f, "| --- | --: | --: | --: | --: | --: | --: | --- |")?;
         self.pairs.iter().try_for_each(|pair| {
             let [iops, p99, cpu, disk] =
                 [pair.iops, pair.p99_us, pair.cpu_us, pair.disk_kib].map(cell);
@@ -163,7 +176,8 @@ impl fmt::Display for Comparison {
             let target = pair.goals.throughput.map_or_else(|| "-".to_owned(), |t| t.to_string());
             writeln!(
                 f,
-                "| {name} | {iops} | {low:.2} to {high:.2} | {target} | {p99} | {cpu} | {disk} | {verdict} |"
+                "{}",
+                row![name, iops, format!("{low:.2} to {high:.2}"), target, p99, cpu, disk, verdict]
             )
         })
     }

@@ -7,12 +7,13 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use clap::Parser;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use tidewater_cli::harness::{Cluster, ClusterSpec, Seat};
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
 use tidewater_proto::{erasure::Base, record::SegmentRecord, rpc};
+
+use crate::table::{self, RESULTS, print_row};
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 4096;
@@ -27,8 +28,8 @@ const READS: (usize, Duration) = (2_000, Duration::from_millis(1_500));
 /// Space use counts as settled once it has not changed for this long.
 const SETTLED: Duration = Duration::from_secs(2);
 
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub(crate) struct Args {
     /// Use a volume of 512 MiB instead of 4 GiB
     #[arg(long)]
     quick: bool,
@@ -46,22 +47,25 @@ struct Bench {
     unread: Vec<u64>,
 }
 
-fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let mut bench = Bench::start(args.segment_mib.unwrap_or(if args.quick { 64 } else { 512 }))?;
     let mib = bench.mib() as f64;
-    println!("| measurement | result | target |\n| --- | --: | --: |");
+    println!("{}", table::header(&RESULTS));
     let before = bench.settled_mib(3.0 * mib..f64::MAX)? / mib;
     let replicated = bench.read_latency_us(|_| true)?;
     let replica_rate = bench.rebuild_replicas()?;
-    println!("| replica rebuild | {replica_rate:.0} MiB/s | |");
+    print_row!["replica rebuild", format!("{replica_rate:.0} MiB/s"), ""];
     let print_rate = |what: &str, rate: f64| {
         let share = 100.0 * rate / replica_rate;
-        println!("| {what} | {rate:.0} MiB/s ({share:.0} %) | at least 50 % |");
+        print_row![what, format!("{rate:.0} MiB/s ({share:.0} %)"), "at least 50 %"];
     };
     let print_latency = |what: &str, us: f64, most: u32| {
         let times = us / replicated;
-        println!("| 4 KiB read, {what} | {us:.0} us ({times:.2}x) | at most {most}x |");
+        print_row![
+            format!("4 KiB read, {what}"),
+            format!("{us:.0} us ({times:.2}x)"),
+            format!("at most {most}x")
+        ];
     };
 
     // New processes hold no free memory from the earlier phases, which would hide the growth.
@@ -74,22 +78,29 @@ fn main() -> anyhow::Result<()> {
         anyhow::Ok(peaks.iter().map(|(seat, peak)| peak - idle[seat]).fold(0.0, f64::max))
     };
     print_rate("encoding", bench.encode()?);
-    println!(
-        "| extra memory of a server, encoding | {:.0} MiB | at most 64 MiB |",
-        growth(&bench)?
-    );
+    print_row![
+        "extra memory of a server, encoding",
+        format!("{:.0} MiB", growth(&bench)?),
+        "at most 64 MiB"
+    ];
     let after = bench.settled_mib(mib..3.0 * mib)? / mib;
-    println!("| space for {mib} MiB | {after:.3}x, from {before:.3}x | at most 1.55x |");
+    print_row![
+        format!("space for {mib} MiB"),
+        format!("{after:.3}x, from {before:.3}x"),
+        "at most 1.55x"
+    ];
 
-    println!("| 4 KiB read, replicated and uncached | {replicated:.0} us | |");
+    print_row!["4 KiB read, replicated and uncached", format!("{replicated:.0} us"), ""];
     print_latency("coded", bench.read_latency_us(|_| true)?, 2);
     let (degraded, rate) = bench.lose_fragments()?;
     print_latency("degraded", degraded, 4);
     print_rate("fragment rebuild", rate);
     let grown = growth(&bench)?;
-    println!(
-        "| extra memory of a server, including the rebuild | {grown:.0} MiB | at most 64 MiB |"
-    );
+    print_row![
+        "extra memory of a server, including the rebuild",
+        format!("{grown:.0} MiB"),
+        "at most 64 MiB"
+    ];
     bench.read_latency_us(|_| true).map(drop)
 }
 

@@ -8,17 +8,22 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use clap::Parser;
-use tidewater_benches::{
-    library::{MIXES, Mix, Place, measure},
-    number::median,
-};
 use tidewater_cli::harness::{Cluster, ClusterSpec, Folder, Host, Seat, binary};
 use tidewater_client::{
     BlockDeviceExt as _, Open,
     tls::{self, Credentials, Mode},
 };
 use tidewater_proto::rpc::Durability;
+
+use crate::{
+    library::{MIXES, Mix, Place, measure},
+    number::median,
+    table::{
+        self,
+        Column::{Left, Right},
+        print_row,
+    },
+};
 
 const VOLUME: &str = "bench";
 const MIB: u64 = 1 << 20;
@@ -28,8 +33,8 @@ const CHUNKSERVERS: usize = 3;
 const JOBS: [&str; 3] = ["randread-4k-qd32", "mixed7030-4k-qd32", "randwrite-4k-qd32"];
 const TARGET_PERCENT: f64 = 80.0;
 
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub(crate) struct Args {
     /// Finish within a minute
     #[arg(long)]
     quick: bool,
@@ -41,12 +46,19 @@ struct Side {
     program: Option<Credentials>,
 }
 
-fn main() -> anyhow::Result<()> {
-    let (rounds, seconds) = if Args::parse().quick { (5, 1) } else { (7, 5) };
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
+    let (rounds, seconds) = if args.quick { (5, 1) } else { (7, 5) };
     let directory = Folder::make(None)?;
     let sides = [Side::start(None)?, Side::start(Some(directory.path()))?];
     println!(
-        "| job | plaintext IOPS | TLS IOPS | kept | target |\n| --- | --: | --: | --: | --: |"
+        "{}",
+        table::header(&[
+            Left("job"),
+            Right("plaintext IOPS"),
+            Right("TLS IOPS"),
+            Right("kept"),
+            Right("target")
+        ])
     );
     for job in JOBS {
         let mix = *MIXES.iter().find(|mix| mix.name == job).context("unknown job")?;
@@ -58,7 +70,13 @@ fn main() -> anyhow::Result<()> {
         }
         let [plain, secured] = samples.map(median);
         let kept = 100.0 * secured / plain;
-        println!("| {job} | {plain:.0} | {secured:.0} | {kept:.0} % | {TARGET_PERCENT:.0} % |");
+        print_row![
+            job,
+            format!("{plain:.0}"),
+            format!("{secured:.0}"),
+            format!("{kept:.0} %"),
+            format!("{TARGET_PERCENT:.0} %")
+        ];
     }
     Ok(())
 }

@@ -4,13 +4,8 @@
 use std::{thread, time::Duration};
 
 use anyhow::{Context, ensure};
-use clap::{Parser, ValueEnum};
+use clap::ValueEnum;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::index};
-use tidewater_benches::{
-    gaps::{self, Spread},
-    load::Load,
-    machine,
-};
 use tidewater_cli::harness::{
     Cluster, ClusterSpec,
     contention::{self, Program, Spec, fleet},
@@ -22,6 +17,13 @@ use tidewater_predict::{
     planner::Demand,
 };
 use tidewater_proto::rpc;
+
+use crate::{
+    gaps::{self, Spread},
+    load::Load,
+    machine,
+    table::{self, RESULTS, print_row},
+};
 
 const SERVERS: usize = 1_000;
 const SEGMENTS: usize = 1_000_000;
@@ -41,8 +43,8 @@ enum Part {
     Steady,
 }
 
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub(crate) struct Args {
     /// Measure only these parts
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Part>,
@@ -57,14 +59,9 @@ struct Args {
     handovers: u32,
 }
 
-fn row(measurement: &str, result: &str) {
-    println!("| {measurement} | {result} |");
-}
-
-fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let parts = if args.only.is_empty() { Part::value_variants() } else { &args.only };
-    println!("| measurement | result |\n| --- | --: |");
+    println!("{}", table::header(&RESULTS[..2]));
     // The round comes first, so that the peak memory is its own.
     for part in Part::value_variants().iter().filter(|part| parts.contains(part)) {
         match part {
@@ -186,17 +183,17 @@ fn round(volumes: usize, load: f32) -> anyhow::Result<()> {
     }
     let segments: usize = cluster.volumes.iter().map(|volume| volume.segments.len()).sum();
     let slowest = seconds.iter().copied().fold(0.0, f64::max);
-    row(
-        &format!(
+    print_row![
+        format!(
             "CPU time of a planning round for {segments} segments of {volumes} volumes on {SERVERS} servers"
         ),
-        &format!("{:.2} s for the first, {slowest:.2} s for the slowest of {ROUNDS}", seconds[0]),
-    );
-    row("peak memory, including the input", &format!("{} MiB", machine::own_peak_mib()?));
-    row(
+        format!("{:.2} s for the first, {slowest:.2} s for the slowest of {ROUNDS}", seconds[0]),
+    ];
+    print_row!["peak memory, including the input", format!("{} MiB", machine::own_peak_mib()?)];
+    print_row![
         "servers with a forecast overload before each round",
-        &format!("{overloaded:?}; {} handovers and {} copied segments in all", moves[0], moves[1]),
-    );
+        format!("{overloaded:?}; {} handovers and {} copied segments in all", moves[0], moves[1]),
+    ];
     Ok(())
 }
 
@@ -239,7 +236,7 @@ fn relief() -> anyhow::Result<()> {
         }
         _ => format!("not within {} s", END - CALM_STEPS - ONSET),
     };
-    row("time to relieve a saturated server, with default settings", &result);
+    print_row!["time to relieve a saturated server, with default settings", result];
     Ok(())
 }
 
@@ -277,8 +274,8 @@ fn pause(handovers: u32) -> anyhow::Result<()> {
         let [median, p99] = [0.5, 0.99].map(|share| spread.at(share) as f64 / 1e3);
         format!("median {median:.0} ms, p99 {p99:.0} ms")
     };
-    row(&format!("client pause, {handovers} handovers"), &describe(&moving));
-    row("slowest request in equal windows without a handover", &describe(&resting));
+    print_row![format!("client pause, {handovers} handovers"), describe(&moving)];
+    print_row!["slowest request in equal windows without a handover", describe(&resting)];
     load.finish()
 }
 
@@ -292,9 +289,9 @@ fn steady() -> anyhow::Result<()> {
     thread::sleep(STEP * STEPS);
     let moves: u32 = decisions(&cluster)?.iter().map(|decision| decision.segments).sum();
     let misses = finish(&mut load)?.misses(fleet::SLO).len();
-    row(
-        &format!("segments moved under a steady load, in {STEPS} intervals"),
-        &format!("{moves} ({misses} volume-seconds over the SLO)"),
-    );
+    print_row![
+        format!("segments moved under a steady load, in {STEPS} intervals"),
+        format!("{moves} ({misses} volume-seconds over the SLO)"),
+    ];
     Ok(())
 }

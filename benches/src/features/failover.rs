@@ -11,7 +11,6 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use clap::Parser;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tidewater_cli::harness::{
     Cluster, ClusterSpec, Companion, Ports,
@@ -20,13 +19,15 @@ use tidewater_cli::harness::{
 };
 use tidewater_proto::rpc;
 
+use crate::table::{self, RESULTS, print_row};
+
 const LIMIT: Duration = Duration::from_mins(1);
 const IDLE_CONNECTIONS: u64 = 10_000;
 /// Descriptors that a relaying process needs besides two per connection.
 const SPARE_DESCRIPTORS: u64 = 200;
 
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub(crate) struct Args {
     /// Fewer repetitions, to finish within a minute
     #[arg(long)]
     quick: bool,
@@ -40,10 +41,10 @@ impl Drop for Server {
     }
 }
 
-fn main() -> anyhow::Result<()> {
-    let quick = Args::parse().quick;
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
+    let quick = args.quick;
     let cluster = Cluster::start(ClusterSpec { chunkservers: 3, ..ClusterSpec::default() })?;
-    println!("| measurement | result | target |\n| --- | --: | --: |");
+    println!("{}", table::header(&RESULTS));
     outages(&cluster, if quick { 3 } else { 20 })?;
     redis(&cluster, if quick { 60_000 } else { 1_000_000 })
 }
@@ -85,9 +86,11 @@ fn outages(cluster: &Cluster, rounds: usize) -> anyhow::Result<()> {
         [("an instance dies", deaths, 6), ("a thread hangs", hangs, 2)]
     {
         let (median, worst) = (median(&mut samples), samples[rounds - 1]);
-        println!(
-            "| outage after {what}, {rounds} times | median {median:.2} s, worst {worst:.2} s | {target} s |"
-        );
+        print_row![
+            format!("outage after {what}, {rounds} times"),
+            format!("median {median:.2} s, worst {worst:.2} s"),
+            format!("{target} s")
+        ];
     }
     Ok(())
 }
@@ -161,9 +164,11 @@ fn redis(cluster: &Cluster, requests: u64) -> anyhow::Result<()> {
     drop(hops);
     let (ours, theirs) = (median(&mut ours), median(&mut theirs));
     let share = 100.0 * ours / theirs;
-    println!(
-        "| Redis GET/s, redirector and gate against two HAProxy hops | {ours:.0} against {theirs:.0}: {share:.0} % | 80 % |"
-    );
+    print_row![
+        "Redis GET/s, redirector and gate against two HAProxy hops",
+        format!("{ours:.0} against {theirs:.0}: {share:.0} %"),
+        "80 %"
+    ];
 
     let count = IDLE_CONNECTIONS.min(descriptors.saturating_sub(SPARE_DESCRIPTORS) / 2);
     let resident =
@@ -171,10 +176,12 @@ fn redis(cluster: &Cluster, requests: u64) -> anyhow::Result<()> {
     let before = resident();
     let _connections = (0..count).map(|_| ping(redirected)).collect::<Result<Vec<_>, _>>()?;
     let total = resident();
-    println!(
-        "| memory that {count} idle connections add to redirector and agent, without kernel sockets \
-         | {:.0} MiB ({total:.0} MiB resident in all) | 128 MiB for 10000 |",
-        total - before
-    );
+    print_row![
+        format!(
+            "memory that {count} idle connections add to redirector and agent, without kernel sockets"
+        ),
+        format!("{:.0} MiB ({total:.0} MiB resident in all)", total - before),
+        "128 MiB for 10000"
+    ];
     Ok(())
 }

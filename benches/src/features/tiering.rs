@@ -9,7 +9,6 @@ use std::{
 };
 
 use anyhow::Context;
-use clap::Parser;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tidewater_chunkserver::tiering::{
@@ -22,6 +21,11 @@ use tidewater_cli::{
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
 use tidewater_proto::rpc;
 
+use crate::{
+    generator::{self, Mix},
+    table::{self, RESULTS, print_row},
+};
+
 const MIB: u64 = 1 << 20;
 const VOLUME: &str = "v";
 const LIMIT: Duration = Duration::from_mins(20);
@@ -33,8 +37,8 @@ const GAP_MAX: Duration = Duration::from_millis(10);
 /// Time for a policy to reach the chunkserver.
 const POLICY_DELAY: Duration = Duration::from_millis(1_200);
 
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub(crate) struct Args {
     /// Block traces to replay, such as those of `ms_dtrs` and `cloudphysics_vm`
     traces: Vec<PathBuf>,
     /// Replay 1,000 requests of each trace instead of 20,000, and measure IOPS briefly
@@ -45,10 +49,9 @@ struct Args {
     requests: Option<usize>,
 }
 
-fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let requests = args.requests.unwrap_or(if args.quick { 1_000 } else { 20_000 });
-    println!("| measurement | result | target |\n| --- | --: | --: |");
+    println!("{}", table::header(&RESULTS));
     for path in &args.traces {
         latency(path, requests).with_context(|| path.display().to_string())?;
     }
@@ -140,11 +143,11 @@ fn latency(path: &Path, count: usize) -> anyhow::Result<()> {
         anyhow::Ok((off.join().expect("no panic")?, on?))
     })?;
     let name = path.file_name().unwrap_or_default().display();
-    println!(
-        "| mean read latency, {name}, {} requests on {chunks} MiB | {on:.2} ms on, {off:.2} ms off ({:.2}x) | at most 0.5x |",
-        requests.len(),
-        on / off
-    );
+    print_row![
+        format!("mean read latency, {name}, {} requests on {chunks} MiB", requests.len()),
+        format!("{on:.2} ms on, {off:.2} ms off ({:.2}x)", on / off),
+        "at most 0.5x"
+    ];
     Ok(())
 }
 
@@ -171,22 +174,21 @@ fn iops(rounds: usize) -> anyhow::Result<()> {
     let hdd = DeviceSpec { name: "hdd".to_owned(), tier: rpc::Tier::Hdd, ..Default::default() };
     let (mut cluster, volume) = start(vec![DeviceSpec::default(), hdd], CHUNKS)?;
     fill(&mut cluster, &volume, &(0..CHUNKS).collect::<Vec<_>>())?;
-    let (mut random, mut best) = (StdRng::seed_from_u64(1), [0.0_f64; 2]);
+    let mut best = [0.0_f64; 2];
     for on in [false, true, true, false].into_iter().cycle().take(2 * rounds) {
         set_tiering(&cluster, on)?;
-        let began = Instant::now();
-        let running = (0..).take_while(|_| began.elapsed() < Duration::from_secs(2));
         let reads =
-            running.map(|_| volume.read_at(random.random_range(0..CHUNKS * 256) * 4096, 4096));
-        let counted = stream::iter(reads).buffer_unordered(32).try_fold(0, async |n, _| Ok(n + 1));
-        let rate = f64::from(cluster.block_on(counted)?) / began.elapsed().as_secs_f64();
+            generator::iops(&volume, Mix::blocks(32, 1.0), CHUNKS * MIB, Duration::from_secs(2));
+        let rate = cluster.block_on(reads)?;
         best[usize::from(on)] = best[usize::from(on)].max(rate);
     }
     let [off, on] = best;
     let cost = 100.0 * (1.0 - on / off);
-    println!(
-        "| 4 KiB read IOPS, best of {rounds} | {on:.0} on, {off:.0} off (cost {cost:.1} %) | at most 3 % |"
-    );
+    print_row![
+        format!("4 KiB read IOPS, best of {rounds}"),
+        format!("{on:.0} on, {off:.0} off (cost {cost:.1} %)"),
+        "at most 3 %"
+    ];
     Ok(())
 }
 
@@ -229,10 +231,11 @@ fn policy_cost() {
         let access = Access { segment, offset, bytes: 4096, is_read: true };
         policy.access(Duration::from_micros(10) * number, &access, &Tebibyte);
     }
-    println!(
-        "| CPU per tracked fast-tier request | {} ns | |",
-        (began.elapsed() / ACCESSES).as_nanos()
-    );
+    print_row![
+        "CPU per tracked fast-tier request",
+        format!("{} ns", (began.elapsed() / ACCESSES).as_nanos()),
+        ""
+    ];
     let mib = policy.memory_bytes() as f64 / MIB as f64;
-    println!("| heat records per stored TiB | {mib:.1} MiB | at most 16 MiB |");
+    print_row!["heat records per stored TiB", format!("{mib:.1} MiB"), "at most 16 MiB"];
 }

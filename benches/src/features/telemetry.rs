@@ -1,36 +1,38 @@
 //! Measures what telemetry costs in IOPS, by switching it on and off in one cluster under a saturating load.
 
-use std::{
-    fs, thread,
-    time::{Duration, Instant},
+use std::{fs, thread, time::Duration};
+
+use tidewater_cli::harness::{Cluster, ClusterSpec, Seat};
+use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_proto::rpc;
+
+use crate::{
+    generator::{Mix, iops},
+    table::{
+        self,
+        Column::{Left, Right},
+        print_row,
+    },
 };
 
-use clap::Parser;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use tidewater_cli::harness::{Cluster, ClusterSpec, Seat};
-use tidewater_client::{BlockDeviceExt as _, Open, Volume};
-use tidewater_proto::rpc;
-use tokio::task::JoinSet;
-
 const MIB: u64 = 1 << 20;
-const BLOCK: u64 = 4096;
 /// Small enough for the read cache, because telemetry weighs most where requests are cheapest.
 const VOLUME_BYTES: u64 = 32 * MIB;
-const QUEUE_DEPTH: u64 = 32;
+const QUEUE_DEPTH: usize = 32;
 const WRITE_PERCENTS: [u32; 2] = [0, 30];
 /// Covers a few heartbeats, which carry the switch to the chunkservers.
 const SETTLE: Duration = Duration::from_millis(500);
 const TARGET_PERCENT: f64 = 2.0;
 
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub(crate) struct Args {
     /// Finish within a minute, at the price of a wider error
     #[arg(long)]
     quick: bool,
 }
 
-fn main() -> anyhow::Result<()> {
-    let (pairs, slice) = if Args::parse().quick { (6, 1) } else { (30, 4) };
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
+    let (pairs, slice) = if args.quick { (6, 1) } else { (30, 4) };
     let spec =
         ClusterSpec { metas: 1, chunkservers: 3, segment_bytes: 4 * MIB, ..Default::default() };
     let mut cluster = Cluster::start(spec)?;
@@ -53,15 +55,27 @@ fn main() -> anyhow::Result<()> {
             cluster.await_leader()?;
             thread::sleep(SETTLE);
             for (result, writes) in results.iter_mut().zip(WRITE_PERCENTS) {
-                result[pair][usize::from(enabled)] =
-                    cluster.block_on(iops(&volume, writes, Duration::from_secs(slice)))?;
+                let mix = Mix::blocks(QUEUE_DEPTH, f64::from(100 - writes) / 100.0);
+                result[pair][usize::from(enabled)] = cluster.block_on(iops(
+                    &volume,
+                    mix,
+                    VOLUME_BYTES,
+                    Duration::from_secs(slice),
+                ))?;
             }
         }
     }
+    let load = format!("4 KiB, queue depth {QUEUE_DEPTH}");
     println!(
-        "| 4 KiB, queue depth {QUEUE_DEPTH} | IOPS off | IOPS on | cost, with standard error | target |"
+        "{}",
+        table::header(&[
+            Left(&load),
+            Right("IOPS off"),
+            Right("IOPS on"),
+            Right("cost, with standard error"),
+            Right("target")
+        ])
     );
-    println!("| --- | --: | --: | --: | --: |");
     for (result, writes) in results.iter().zip(WRITE_PERCENTS) {
         let mean =
             |of: &dyn Fn(&[f64; 2]) -> f64| result.iter().map(of).sum::<f64>() / pairs as f64;
@@ -69,31 +83,13 @@ fn main() -> anyhow::Result<()> {
         let cost = |pair: &[f64; 2]| 100.0 * (pair[0] - pair[1]) / off;
         let percent = mean(&cost);
         let error = (mean(&|pair| (cost(pair) - percent).powi(2)) / (pairs - 1) as f64).sqrt();
-        println!(
-            "| {writes} % writes | {off:.0} | {on:.0} | {percent:.1} ± {error:.1} % | at most {TARGET_PERCENT} % |"
-        );
+        print_row![
+            format!("{writes} % writes"),
+            format!("{off:.0}"),
+            format!("{on:.0}"),
+            format!("{percent:.1} ± {error:.1} %"),
+            format!("at most {TARGET_PERCENT} %")
+        ];
     }
     Ok(cluster.block_on(volume.close())?)
-}
-
-async fn iops(volume: &Volume, write_percent: u32, duration: Duration) -> anyhow::Result<f64> {
-    let (start, mut lanes) = (Instant::now(), JoinSet::new());
-    for lane in 0..QUEUE_DEPTH {
-        let (volume, mut random) = (volume.clone(), StdRng::seed_from_u64(lane));
-        lanes.spawn(async move {
-            let mut done = 0_u64;
-            while start.elapsed() < duration {
-                let offset = random.random_range(0..VOLUME_BYTES / BLOCK) * BLOCK;
-                if random.random_ratio(write_percent, 100) {
-                    volume.write_at(offset, vec![2; BLOCK as usize]).await?;
-                } else {
-                    volume.read_at(offset, BLOCK as _).await?;
-                }
-                done += 1;
-            }
-            anyhow::Ok(done)
-        });
-    }
-    let done = lanes.join_all().await.into_iter().sum::<anyhow::Result<u64>>()?;
-    Ok(done as f64 / start.elapsed().as_secs_f64())
 }

@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_mins(2);
 const VOLUMES: usize = 1000;
 const LOADS: usize = 5;
 
-fn main() -> Result<()> {
+pub(super) fn run() -> Result<()> {
     let (folder, mut ports, binary) = (Folder::make(None)?, Ports::claim()?, binary()?);
     let mut address =
         || ports.take().map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], port)));

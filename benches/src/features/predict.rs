@@ -4,9 +4,7 @@
 use std::{hint::black_box, thread, time::Duration};
 
 use anyhow::Context;
-use clap::Parser;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use tidewater_benches::machine;
 use tidewater_cli::harness::contention::{self, Program, SLO, SLOW_IOPS, Spec};
 use tidewater_meta::predict::{
     affinity::Affinity,
@@ -15,14 +13,19 @@ use tidewater_meta::predict::{
 };
 use tidewater_proto::rpc;
 
+use crate::{
+    machine,
+    table::{self, RESULTS, print_row},
+};
+
 const DAY_STEPS: usize = 48;
 const LEARNING_DAYS: usize = 3;
 /// The planner's default interval and its horizon.
 const INTERVAL: Duration = Duration::from_mins(5);
 const HORIZON: usize = 48;
 
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub(crate) struct Args {
     /// Use days of 24 s instead of 48 s, and fewer of them; takes about four minutes
     #[arg(long)]
     quick: bool,
@@ -31,13 +34,8 @@ struct Args {
     cost_only: bool,
 }
 
-fn row(measurement: &str, result: &str, target: &str) {
-    println!("| {measurement} | {result} | {target} |");
-}
-
-fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
-    println!("| measurement | result | target |\n| --- | --: | --: |");
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
+    println!("{}", table::header(&RESULTS));
     // This comes first, so that the peak memory is its own.
     forecasting(args.quick)?;
     planning();
@@ -54,7 +52,7 @@ struct Run {
     violation: Duration,
 }
 
-fn run(programs: &[Program], react_only: bool, quick: bool) -> anyhow::Result<Run> {
+fn observe(programs: &[Program], react_only: bool, quick: bool) -> anyhow::Result<Run> {
     let (step, days) =
         if quick { (Duration::from_millis(500), 4) } else { (Duration::from_secs(1), 8) };
     let steps = LEARNING_DAYS * DAY_STEPS..(LEARNING_DAYS + days) * DAY_STEPS;
@@ -98,17 +96,21 @@ fn clusters(quick: bool) -> anyhow::Result<()> {
     let steady = [Program { name: "steady".to_owned(), rates: vec![0.7 * f64::from(SLOW_IOPS)] }];
     let [predicting, reacting, resting] = thread::scope(|scope| {
         [(&periodic[..], false), (&periodic, true), (&steady, false)]
-            .map(|(programs, react_only)| scope.spawn(move || run(programs, react_only, quick)))
+            .map(|(programs, react_only)| scope.spawn(move || observe(programs, react_only, quick)))
             .map(|thread| thread.join().ok().context("a run panicked")?)
     });
     let (predicting, reacting, resting) = (predicting?, reacting?, resting?);
     let Run { early, moves, violation, .. } = predicting;
     let percent = 100 * early / moves.max(1);
-    row("moves finished before the peak", &format!("{percent} % ({early} of {moves})"), ">= 80 %");
+    print_row![
+        "moves finished before the peak",
+        format!("{percent} % ({early} of {moves})"),
+        ">= 80 %"
+    ];
     let (ours, theirs) = (violation.as_secs_f64(), reacting.violation.as_secs_f64());
     let ratio = format!("{:.2} ({ours:.1} s against {theirs:.1} s)", ours / theirs);
-    row("time in SLO violation, relative to reacting", &ratio, "<= 0.5");
-    row("moves under a steady load", &resting.migrations.to_string(), "0");
+    print_row!["time in SLO violation, relative to reacting", ratio, "<= 0.5"];
+    print_row!["moves under a steady load", resting.migrations, "0"];
     Ok(())
 }
 
@@ -142,13 +144,13 @@ fn forecasting(quick: bool) -> anyhow::Result<()> {
     }
     let percent =
         100.0 * (machine::own_cpu_seconds() - start) / steps as f64 / INTERVAL.as_secs_f64();
-    row(
+    print_row![
         "forecasting and training for 1,000 volumes",
-        &format!("{percent:.2} % of a core"),
+        format!("{percent:.2} % of a core"),
         "<= 10 %",
-    );
+    ];
     let mib = machine::own_peak_mib()?;
-    row("peak memory of the models for 1,000 volumes", &format!("{mib} MiB"), "<= 256 MiB");
+    print_row!["peak memory of the models for 1,000 volumes", format!("{mib} MiB"), "<= 256 MiB"];
     Ok(())
 }
 
@@ -203,6 +205,6 @@ fn planning() {
         let plan = planner::plan(&cluster, &policy);
         let result =
             format!("{:.2} s ({} moves)", machine::own_cpu_seconds() - start, plan.proposals.len());
-        row(&format!("planning 100,000 volumes on 1,000 servers, {name}"), &result, "< 1 s");
+        print_row![format!("planning 100,000 volumes on 1,000 servers, {name}"), result, "< 1 s"];
     }
 }

@@ -2,17 +2,22 @@
 //! after one.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-use clap::{Parser, ValueEnum};
-use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
+use clap::ValueEnum;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::Rng as _;
 use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Open, Volume};
 use tidewater_proto::rpc;
 use tokio::time::sleep;
+
+use crate::{
+    generator::{self, Mix},
+    table::{self, RESULTS, print_row},
+};
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 4096;
@@ -32,8 +37,8 @@ enum Case {
     Discard,
 }
 
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub(crate) struct Args {
     /// The cases to run; all by default
     cases: Vec<Case>,
     /// Use a smaller volume and shorter runs
@@ -47,15 +52,14 @@ struct Args {
     snapshots: u64,
 }
 
-fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let (bytes, window) = if args.quick { (256 * MIB, 2) } else { (2_048 * MIB, 10) };
     let window = Duration::from_secs(window);
     let start = |segment_bytes| {
         Cluster::start(ClusterSpec { chunkservers: 3, segment_bytes, ..Default::default() })
     };
     let runs = |case| args.cases.is_empty() || args.cases.contains(&case);
-    println!("| measurement | result | target |\n| --- | --: | --: |");
+    println!("{}", table::header(&RESULTS));
     if runs(Case::Io) {
         let cluster = start(SEGMENT_BYTES)?;
         cluster.block_on(reads_and_writes(&cluster, bytes, args.snapshots, window))?;
@@ -103,21 +107,8 @@ async fn fill_until(volume: &Volume, end: u64, step: u64, len: u64) -> anyhow::R
 
 /// Random 4 KiB operations per second.
 async fn iops(volume: &Volume, writes: bool, window: Duration) -> anyhow::Result<f64> {
-    let (began, done) = (Instant::now(), AtomicU64::new(0));
-    let lane = || async {
-        while began.elapsed() < window {
-            let offset = rand::random_range(0..volume.info().size_bytes / BLOCK) * BLOCK;
-            if writes {
-                volume.write_at(offset, vec![1; BLOCK as usize]).await?;
-            } else {
-                volume.read_at(offset, BLOCK as u32).await?;
-            }
-            done.fetch_add(1, Relaxed);
-        }
-        anyhow::Ok(())
-    };
-    try_join_all((0..DEPTH).map(|_| lane())).await?;
-    Ok(done.into_inner() as f64 / began.elapsed().as_secs_f64())
+    let mix = Mix::blocks(DEPTH, if writes { 0.0 } else { 1.0 });
+    generator::iops(volume, mix, volume.info().size_bytes, window).await
 }
 
 async fn reads_and_writes(
@@ -147,20 +138,28 @@ async fn reads_and_writes(
         }
     }
     let ([none, many], share) = (sums, 100.0 * sums[1] / sums[0]);
-    println!(
-        "| read IOPS, no snapshot and {snapshots} | {none:.0} and {many:.0} ({share:.0} %) | at least 90 % |"
-    );
+    print_row![
+        format!("read IOPS, no snapshot and {snapshots}"),
+        format!("{none:.0} and {many:.0} ({share:.0} %)"),
+        "at least 90 %"
+    ];
 
     let before = iops(&plain, true, window).await?;
     snapshot(cluster, "plain", "s".to_owned()).await?;
     let after = iops(&plain, true, window).await?;
     fill(&plain, MIB, BLOCK).await?;
     let settled = iops(&plain, true, window).await?;
-    println!("| write IOPS before a snapshot of {} MiB | {before:.0} | |", bytes / MIB);
-    println!(
-        "| write IOPS in the first {window:?} after it | {after:.0} | Ceph's in the same run |"
-    );
-    println!("| write IOPS once every chunk is copied | {settled:.0} | |");
+    print_row![
+        format!("write IOPS before a snapshot of {} MiB", bytes / MIB),
+        format!("{before:.0}"),
+        ""
+    ];
+    print_row![
+        format!("write IOPS in the first {window:?} after it"),
+        format!("{after:.0}"),
+        "Ceph's in the same run"
+    ];
+    print_row!["write IOPS once every chunk is copied", format!("{settled:.0}"), ""];
     Ok(())
 }
 
@@ -193,9 +192,11 @@ async fn hold(cluster: &Cluster, segments: u64) -> anyhow::Result<()> {
     let first = holds[0];
     holds.sort_unstable();
     let (median, worst) = (holds[holds.len() / 2], holds[holds.len() - 1]);
-    println!(
-        "| write hold, {segments} placed segments | median {median} ms, first {first} ms, worst {worst} ms | at most 100 ms |"
-    );
+    print_row![
+        format!("write hold, {segments} placed segments"),
+        format!("median {median} ms, first {first} ms, worst {worst} ms"),
+        "at most 100 ms"
+    ];
     Ok(())
 }
 
@@ -236,9 +237,17 @@ async fn discard(cluster: &Cluster) -> anyhow::Result<()> {
         times.sort_unstable();
         times[DISCARDS / 2].as_secs_f64() * 1e3
     });
-    println!("| discard of a plain 4 GiB volume with 64 MiB of data, median | {plain:.1} ms | |");
+    print_row![
+        "discard of a plain 4 GiB volume with 64 MiB of data, median",
+        format!("{plain:.1} ms"),
+        ""
+    ];
     for (kind, ms) in [("a clone of it in use", written), ("a new clone of it", new)] {
-        println!("| discard of {kind} | {ms:.1} ms ({:.1} times) | at most 3 times |", ms / plain);
+        print_row![
+            format!("discard of {kind}"),
+            format!("{ms:.1} ms ({:.1} times)", ms / plain),
+            "at most 3 times"
+        ];
     }
     Ok(())
 }

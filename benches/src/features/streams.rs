@@ -9,19 +9,22 @@ use std::{
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use clap::Parser;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc;
 
+use crate::{
+    features::migration::migrate,
+    table::{self, RESULTS, print_row},
+};
+
 const MIB: u64 = 1 << 20;
 const LIMIT: Duration = Duration::from_mins(10);
 const REPLICAS: u32 = 3;
-const SIDES: [[u64; 3]; 2] = [[1, 2, 3], [4, 5, 6]];
 
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub(crate) struct Args {
     /// Use an image of 128 MiB instead of 1 GiB
     #[arg(long)]
     quick: bool,
@@ -30,8 +33,7 @@ struct Args {
     files: PathBuf,
 }
 
-fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let size = if args.quick { 128 * MIB } else { 1024 * MIB };
     let spec = ClusterSpec {
         metas: 1,
@@ -46,21 +48,22 @@ fn main() -> anyhow::Result<()> {
     let first = transfer(&mut cluster, "first", &image)?.sent_bytes as f64;
     let second = transfer(&mut cluster, "second", &image)?.sent_bytes as f64;
     let (per_replica, mib) = (first / f64::from(REPLICAS), MIB as f64);
-    println!("| measurement | result | target |\n| --- | --: | --: |");
-    println!(
-        "| ext4 image, and its size with `zstd -1` | {} and {:.1} MiB | |",
-        size / MIB,
-        zstd_bytes / mib
-    );
-    println!(
-        "| sent per replica | {:.1} MiB, {:.3} times `zstd -1` | at most 1.15 |",
-        per_replica / mib,
-        per_replica / zstd_bytes
-    );
-    println!(
-        "| sent for an identical second volume | {:.2} % of the first | at most 2 % |",
-        100.0 * second / first
-    );
+    println!("{}", table::header(&RESULTS));
+    print_row![
+        "ext4 image, and its size with `zstd -1`",
+        format!("{} and {:.1} MiB", size / MIB, zstd_bytes / mib),
+        ""
+    ];
+    print_row![
+        "sent per replica",
+        format!("{:.1} MiB, {:.3} times `zstd -1`", per_replica / mib, per_replica / zstd_bytes),
+        "at most 1.15"
+    ];
+    print_row![
+        "sent for an identical second volume",
+        format!("{:.2} % of the first", 100.0 * second / first),
+        "at most 2 %"
+    ];
 
     let mut random = vec![0; size as usize];
     StdRng::seed_from_u64(1).fill(&mut random[..]);
@@ -70,7 +73,7 @@ fn main() -> anyhow::Result<()> {
     cluster.block_on(cluster.control().set_replicas(request))?;
     cluster.await_full_redundancy(id, LIMIT)?;
     let rate = size as f64 / mib / began.elapsed().as_secs_f64();
-    println!("| rebuild of incompressible data | {rate:.0} MiB/s | |");
+    print_row!["rebuild of incompressible data", format!("{rate:.0} MiB/s"), ""];
     Ok(())
 }
 
@@ -104,23 +107,6 @@ fn ext4_image(directory: &Path, files: &Path, size: u64) -> anyhow::Result<Bytes
     mkfs.args(["-q", "-b", "4096", "-i", "4096", "-d"]).args([&tree, &image]);
     ensure!(mkfs.status().context("run mkfs.ext4")?.success(), "mkfs.ext4 failed");
     Ok(fs::read(image)?.into())
-}
-
-fn migrate(cluster: &mut Cluster, volume: &str, side: usize) -> anyhow::Result<rpc::Migration> {
-    let request = rpc::StartMigrationRequest {
-        volume: volume.to_owned(),
-        servers: SIDES[side].into(),
-        probation_ms: Some(0),
-        ..Default::default()
-    };
-    let id = cluster.block_on(cluster.control().start_migration(request))?.id;
-    let ended = cluster.await_condition("the migration to end", LIMIT, |cluster| {
-        let request = rpc::MigrationRequest { id, ..Default::default() };
-        let shown = cluster.block_on(cluster.control().get_migration(request));
-        shown.ok().filter(|migration| migration.ended_ms.is_some()).ok_or_else(String::new)
-    })?;
-    ensure!(ended.state == "done", "migration {id} ended as {}: {}", ended.state, ended.detail);
-    Ok(ended)
 }
 
 /// Writes all of `image`, including its zeroes, to a new volume on the first side.

@@ -6,20 +6,24 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use clap::Parser;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use tidewater_benches::{gaps::Done, load::Load};
 use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc;
+
+use crate::{
+    gaps::Done,
+    load::Load,
+    table::{self, RESULTS, print_row},
+};
 
 const MIB: u64 = 1 << 20;
 const SEGMENT_BYTES: u64 = 64 * MIB;
 const LIMIT: Duration = Duration::from_mins(10);
 const SIDES: [[u64; 3]; 2] = [[1, 2, 3], [4, 5, 6]];
 
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub(crate) struct Args {
     /// Moves over which the pause at the switch is measured
     #[arg(long, default_value_t = 50)]
     moves: usize,
@@ -28,16 +32,20 @@ struct Args {
     segments: u32,
 }
 
-fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let spec = ClusterSpec { chunkservers: 6, segment_bytes: SEGMENT_BYTES, ..Default::default() };
     let mut cluster = Cluster::start(spec)?;
-    println!("| measurement | result |\n| --- | --: |");
+    println!("{}", table::header(&RESULTS[..2]));
     switch_pause(&mut cluster, args.moves)?;
     rates(&mut cluster, args.segments)
 }
 
-fn migrate(cluster: &mut Cluster, volume: &str, side: usize) -> anyhow::Result<rpc::Migration> {
+/// Migrates a volume to the first or the last three of six servers, and waits until it is there.
+pub(super) fn migrate(
+    cluster: &mut Cluster,
+    volume: &str,
+    side: usize,
+) -> anyhow::Result<rpc::Migration> {
     let request = rpc::StartMigrationRequest {
         volume: volume.to_owned(),
         servers: SIDES[side % 2].into(),
@@ -94,10 +102,10 @@ fn switch_pause(cluster: &mut Cluster, moves: usize) -> anyhow::Result<()> {
     };
     let pauses: Vec<_> = switches.iter().filter_map(pause).collect();
     let [median, p99] = [50, 99].map(|percent| percentile_ms(pauses.clone(), percent));
-    println!(
-        "| pause at the switch, {} moves | median {median:.0} ms, p99 {p99:.0} ms |",
-        pauses.len()
-    );
+    print_row![
+        format!("pause at the switch, {} moves", pauses.len()),
+        format!("median {median:.0} ms, p99 {p99:.0} ms")
+    ];
     load.finish()
 }
 
@@ -140,10 +148,11 @@ fn rates(cluster: &mut Cluster, segments: u32) -> anyhow::Result<()> {
     let rebuild = rate(1, began);
 
     let (share, factor) = (100.0 * migration / rebuild, during / normal);
-    println!("| idle migration, with verification | {migration:.0} MiB/s |");
-    println!("| idle rebuild | {rebuild:.0} MiB/s (migration: {share:.0} %) |");
-    println!(
-        "| client p99, normal and migrating | {normal:.1} and {during:.1} ms ({factor:.1}x) |"
-    );
+    print_row!["idle migration, with verification", format!("{migration:.0} MiB/s")];
+    print_row!["idle rebuild", format!("{rebuild:.0} MiB/s (migration: {share:.0} %)")];
+    print_row![
+        "client p99, normal and migrating",
+        format!("{normal:.1} and {during:.1} ms ({factor:.1}x)")
+    ];
     Ok(())
 }

@@ -8,13 +8,6 @@ use std::{
 };
 
 use anyhow::Context as _;
-use clap::Parser;
-use rand::{Rng, SeedableRng, rngs::StdRng};
-use tidewater_benches::{
-    health, idle,
-    machine::{Probe, memory_mib},
-    startup,
-};
 use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, Seat, stop_at_signal};
 use tidewater_client::{BlockDeviceExt, Open, Volume};
 use tidewater_proto::{
@@ -23,12 +16,20 @@ use tidewater_proto::{
 };
 use tokio::{runtime::Runtime, task::JoinSet};
 
+use crate::{
+    generator::{Mix, iops},
+    health, idle,
+    machine::{Probe, memory_mib},
+    startup,
+    table::{self, Column::Right, print_row, row},
+};
+
 const VOLUME: &str = "scale";
 const SERVERS: usize = 3;
 const VICTIM: Seat = Seat::Chunkserver(0);
 /// Random writes stay within this many bytes of the first segment.
 const HOT_BYTES: u64 = 256 << 20;
-const RATE_DEPTH: u64 = 16;
+const RATE_DEPTH: usize = 16;
 const TOUCH_DEPTH: usize = 32;
 const SETTLE_LIMIT: Duration = Duration::from_mins(1);
 const HEAL_LIMIT: Duration = Duration::from_mins(5);
@@ -36,9 +37,8 @@ const HEAL_LIMIT: Duration = Duration::from_mins(5);
 const HEAL_POLL: Duration = Duration::from_millis(500);
 static BLOCK: [u8; BLOCK_BYTES as usize] = [0x5a; BLOCK_BYTES as usize];
 
-/// Measures three chunkservers that each hold every segment of a large volume
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub(crate) struct Args {
     /// Segments per server; each count gets a new cluster
     #[arg(long, value_delimiter = ',', default_value = "1000,10000,30000")]
     #[arg(default_value_if("quick", "true", "10000"))]
@@ -69,34 +69,51 @@ struct Args {
     dir: Option<PathBuf>,
 }
 
-fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     stop_at_signal()?;
     if let Some(volumes) = args.health {
-        return health::measure(volumes, args.dir);
+        return health::measure(volumes, args.dir.clone());
     }
     let runtime = Runtime::new()?;
     println!(
-        "| segments per server | idle CPU, busiest chunkserver | idle CPU, busiest meta node \
-         | memory per chunkserver | 4 KiB write IOPS, before -> after \
-         | all written after a kill | healthy after the restart |"
+        "{}",
+        table::header(&[
+            Right("segments per server"),
+            Right("idle CPU, busiest chunkserver"),
+            Right("idle CPU, busiest meta node"),
+            Right("memory per chunkserver"),
+            Right("4 KiB write IOPS, before -> after"),
+            Right("all written after a kill"),
+            Right("healthy after the restart")
+        ])
     );
-    println!("| --: | --: | --: | --: | --: | --: | --: |");
-    println!("| target at 10,000 | 5 % | | | 80 % | 10 s | 60 s |");
+    print_row!["target at 10,000", "5 %", "", "", "80 %", "10 s", "60 s"];
     for &segments in &args.segments {
         let row = measure(&args, &runtime, segments);
         println!("{}", row.with_context(|| format!("measuring {segments} segments"))?);
     }
     if args.catalog_gib > 0 {
         let blocks = if args.quick { 1 } else { (CHUNK_BYTES / BLOCK_BYTES) as usize };
-        let start =
-            startup::measure(args.catalog_gib, blocks, args.dir).context("measuring start-up")?;
+        let start = startup::measure(args.catalog_gib, blocks, args.dir.clone())
+            .context("measuring start-up")?;
         println!(
-            "\n| data | checksums per chunk | catalog files | start-up, cold cache | target at 4,096 GiB |"
+            "\n{}",
+            table::header(&[
+                Right("data"),
+                Right("checksums per chunk"),
+                Right("catalog files"),
+                Right("start-up, cold cache"),
+                Right("target at 4,096 GiB")
+            ])
         );
-        println!("| --: | --: | --: | --: | --: |");
         let (mib, seconds) = (start.catalog_bytes >> 20, start.took.as_secs_f64());
-        println!("| {} GiB | {blocks} | {mib} MiB | {seconds:.1} s | 10 s |", args.catalog_gib);
+        print_row![
+            format!("{} GiB", args.catalog_gib),
+            blocks,
+            format!("{mib} MiB"),
+            format!("{seconds:.1} s"),
+            "10 s"
+        ];
     }
     Ok(())
 }
@@ -118,14 +135,17 @@ fn measure(args: &Args, runtime: &Runtime, segments: u64) -> anyhow::Result<Stri
     let time = Duration::from_secs(args.seconds);
     let touch = || runtime.block_on(touch_all(&volume, segments, args.keep_every));
 
+    let write_rate =
+        |time| runtime.block_on(iops(&volume, Mix::blocks(RATE_DEPTH, 0.0), HOT_BYTES, time));
+
     // Warm up, so that the baseline does not pay for placement and allocation.
-    runtime.block_on(write_rate(&volume, time / 2))?;
-    let before = runtime.block_on(write_rate(&volume, time))?;
+    write_rate(time / 2)?;
+    let before = write_rate(time)?;
     eprintln!("placed {segments} segments in {:.1?}", touch()?);
     await_health(&mut cluster, id)?;
     idle::settle(&mut cluster, SETTLE_LIMIT)?;
-    let idle = idle_cost(&cluster, time)?;
-    let after = runtime.block_on(write_rate(&volume, time))?;
+    let [chunkserver, meta, memory] = idle_cost(&cluster, time)?;
+    let after = write_rate(time)?;
 
     cluster.kill(VICTIM)?;
     let failover = touch()?.as_secs_f64();
@@ -134,13 +154,19 @@ fn measure(args: &Args, runtime: &Runtime, segments: u64) -> anyhow::Result<Stri
     cluster.restart(VICTIM)?;
     await_health(&mut cluster, id)?;
     let (healed, kept) = (restarted.elapsed().as_secs_f64(), 100.0 * after / before);
-    Ok(format!(
-        "| {segments} | {idle} | {before:.0} -> {after:.0} ({kept:.0} %) | {failover:.1} s | {healed:.1} s |"
-    ))
+    Ok(row![
+        segments,
+        chunkserver,
+        meta,
+        memory,
+        format!("{before:.0} -> {after:.0} ({kept:.0} %)"),
+        format!("{failover:.1} s"),
+        format!("{healed:.1} s")
+    ])
 }
 
 /// The table's cells for idle CPU and memory.
-fn idle_cost(cluster: &Cluster, time: Duration) -> anyhow::Result<String> {
+fn idle_cost(cluster: &Cluster, time: Duration) -> anyhow::Result<[String; 3]> {
     let seats = cluster.running_by_pid();
     let (chunkservers, metas): (Vec<u32>, Vec<u32>) =
         seats.keys().partition(|pid| matches!(seats[pid], Seat::Chunkserver(_)));
@@ -153,25 +179,7 @@ fn idle_cost(cluster: &Cluster, time: Duration) -> anyhow::Result<String> {
         100.0 * seconds.fold(0.0, f64::max) / used.time.as_secs_f64()
     });
     let memory = memory_mib(&chunkservers)? / SERVERS as f64;
-    Ok(format!("{chunkserver:.1} % | {meta:.1} % | {memory:.0} MiB"))
-}
-
-async fn write_rate(volume: &Arc<Volume>, time: Duration) -> anyhow::Result<f64> {
-    let (begun, mut writers) = (Instant::now(), JoinSet::new());
-    for seed in 0..RATE_DEPTH {
-        let volume = Arc::clone(volume);
-        writers.spawn(async move {
-            let (mut random, mut writes) = (StdRng::seed_from_u64(seed), 0_u32);
-            while begun.elapsed() < time {
-                let offset = random.random_range(0..HOT_BYTES / BLOCK_BYTES) * BLOCK_BYTES;
-                volume.write_at(offset, &BLOCK[..]).await?;
-                writes += 1;
-            }
-            anyhow::Ok(writes)
-        });
-    }
-    let writes = writers.join_all().await.into_iter().sum::<anyhow::Result<u32>>()?;
-    Ok(f64::from(writes) / begun.elapsed().as_secs_f64())
+    Ok([format!("{chunkserver:.1} %"), format!("{meta:.1} %"), format!("{memory:.0} MiB")])
 }
 
 /// Writes one block to every segment. Returns the time taken, including the discards.

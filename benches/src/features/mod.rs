@@ -1,0 +1,61 @@
+//! The subcommands of `tidewater-bench`, one for each feature. `make bench-NAME` runs one.
+
+mod balance;
+mod console;
+mod erasure;
+mod failover;
+mod migration;
+mod predict;
+mod scale;
+mod snapshots;
+mod streams;
+mod telemetry;
+mod tiering;
+mod tls;
+
+#[derive(clap::Subcommand)]
+pub(crate) enum Feature {
+    /// The segment planner: a large round, relief of a saturated server, and handover pauses
+    Balance(balance::Args),
+    /// Start-up of `tidewater up`, and the console's page loads
+    Console,
+    /// Erasure coding: space, encoding and rebuild rates, memory and read latency
+    Erasure(erasure::Args),
+    /// Program failover: outages, and the cost of the redirector and gate
+    Failover(failover::Args),
+    /// Migrations: the pause at the switch, the rate, and client latency
+    Migration(migration::Args),
+    /// The volume planner: early moves, SLO violations, and the cost of forecasts
+    Predict(predict::Args),
+    /// Three chunkservers that each hold every segment of a large volume
+    Scale(scale::Args),
+    /// Snapshots: write holds, clone discards, reads and writes
+    Snapshots(snapshots::Args),
+    /// The bytes that a migration sends
+    Streams(streams::Args),
+    /// The cost of telemetry in IOPS
+    Telemetry(telemetry::Args),
+    /// Tiering: read latency, and the cost of heat tracking
+    Tiering(tiering::Args),
+    /// IOPS with and without TLS
+    Tls(tls::Args),
+}
+
+impl Feature {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
+        match self {
+            Self::Balance(args) => balance::run(args),
+            Self::Console => console::run(),
+            Self::Erasure(args) => erasure::run(args),
+            Self::Failover(args) => failover::run(args),
+            Self::Migration(args) => migration::run(args),
+            Self::Predict(args) => predict::run(args),
+            Self::Scale(args) => scale::run(args),
+            Self::Snapshots(args) => snapshots::run(args),
+            Self::Streams(args) => streams::run(args),
+            Self::Telemetry(args) => telemetry::run(args),
+            Self::Tiering(args) => tiering::run(args),
+            Self::Tls(args) => tls::run(args),
+        }
+    }
+}
