@@ -15,7 +15,7 @@
 //! | `file_system` | rejects data directories on in-memory file systems |
 //! | `up` | persistent single-machine cluster |
 //! | `console` | read-only web console |
-//! | `mount`, `supervisor`, `helper` | mounted volumes, supervised programs and their helper processes |
+//! | `helper` | the helper processes of mounts, supervised programs and the demo |
 //! | `metrics` | Prometheus endpoint |
 //! | `demo` | verified workload with fault injection |
 //!
@@ -40,12 +40,10 @@ mod launcher;
 mod lenient;
 mod manual;
 mod metrics;
-mod mount;
 pub mod nbd_client;
 mod output;
 mod progress;
 mod server;
-mod supervisor;
 pub mod units;
 mod up;
 mod version;

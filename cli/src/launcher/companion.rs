@@ -108,7 +108,7 @@ impl Drop for Companion {
 ///
 /// Fails without `CAP_SYS_ADMIN`.
 pub fn isolate_mounts(folder: &Path) -> io::Result<()> {
-    crate::supervisor::unshare(libc::CLONE_NEWNS)?;
+    tidewater_mount::unshare_mounts()?;
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     let (table, parent) =
         (fs::read_to_string("/proc/thread-self/mounts")?, folder.parent().unwrap_or(folder));

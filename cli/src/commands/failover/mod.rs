@@ -1,13 +1,16 @@
 //! Commands for mounting volumes, controlling supervised programs and redirecting their traffic.
 
+pub(crate) mod agent;
 pub(crate) mod mount;
 pub(crate) mod program;
+mod values;
 
 use std::{net::SocketAddr, path::PathBuf};
 
 use tidewater_client::redirector::{Redirector, RedirectorConfig};
 
-use crate::{commands::Context, failure::Failure, server, supervisor::Named, units::Span};
+use self::values::{Named, pairs};
+use crate::{commands::Context, failure::Failure, server, units::Span};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Noun {
@@ -50,8 +53,6 @@ pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
     let Noun::Redirector(RedirectorVerb::Run(args)) = noun;
     server::set_up_process();
     let stop = server::stop_signal()?;
-    let pairs =
-        |ports: Vec<Named<_>>| ports.into_iter().map(|port| (port.name, port.value)).collect();
     let mut config = RedirectorConfig::new(args.name);
     (config.tcp, config.udp) = (pairs(args.tcp), pairs(args.udp));
     (config.max_connections, config.max_flows) =

@@ -1,48 +1,74 @@
 //! `tidewater volume mount` and `unmount`.
-//!
-//! A server process holds the volume for as long as the file system is mounted, however it is unmounted. It
-//! then detaches the volume and reports the result on a socket that is named after the mount.
 #![allow(unsafe_code, reason = "redirects the standard streams with dup2")]
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, Read as _, Write as _},
     os::{
         fd::{AsFd as _, AsRawFd as _, OwnedFd},
-        linux::net::SocketAddrExt as _,
-        unix::net::{SocketAddr, UnixListener, UnixStream},
+        unix::net::UnixStream,
     },
     path::{Path, PathBuf},
     process::Command,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::Context as _;
-use rustix::mount::UnmountFlags;
 use serde::Serialize;
 use tidewater_client::{Open, Volume, gateway::GatewayError};
+use tidewater_mount::{
+    ConfigError, Driver, Error, MountPoint, Options, Waiters, set_io_flusher, unmount_directory,
+};
 
 use crate::{
     commands::Context,
     failure::{Code, Failure},
     helper,
     launcher::PARENT_VARIABLE,
-    mount::{
-        Driver, Exports, MountFlags,
-        disk::Disk,
-        set_io_flusher,
-        target::{may_be_orphan, mounted_device},
-    },
     output::{Item, Sizes},
     server,
 };
 
 /// Marks the background server, which reports success on the socket that is its standard input.
 const SERVER_VARIABLE: &str = "TIDEWATER_MOUNT_SERVER";
-const CLOSED: &str = "closed";
-/// Time allowed for the previous server to detach the volume after a plain `umount`.
-const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
-const CLAIM_POLL: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum DriverName {
+    /// The kernel's NBD driver
+    Nbd,
+    /// A loop device on a FUSE file
+    Fuse,
+}
+
+/// Flags shared by `volume mount` and `agent run`.
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct MountFlags {
+    /// Create an ext4 file system on a volume that holds no data at all
+    #[arg(long)]
+    format: bool,
+    /// Comma-separated options for mount(8)
+    #[arg(long, value_name = "OPTIONS")]
+    mount_options: Option<String>,
+    /// Block device driver [default: nbd if its module is loaded, otherwise fuse]
+    #[arg(long, value_enum)]
+    driver: Option<DriverName>,
+}
+
+impl MountFlags {
+    /// Selects the driver, and checks that this process can use it.
+    pub(super) fn driver(&self) -> Result<Driver, Error> {
+        Driver::select(self.driver.map(|name| match name {
+            DriverName::Nbd => Driver::Nbd,
+            DriverName::Fuse => Driver::Fuse,
+        }))
+    }
+
+    pub(super) fn options(&self, driver: Driver) -> Options {
+        let mut options = Options::new(driver, helper::command);
+        (options.format, options.mount_options) = (self.format, self.mount_options.clone());
+        options
+    }
+}
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct MountArgs {
@@ -85,36 +111,6 @@ impl Item for MountView {
     }
 }
 
-fn socket_name(directory: &Path, device: &str) -> io::Result<SocketAddr> {
-    let hash = blake3::hash(directory.as_os_str().as_encoded_bytes()).to_hex();
-    SocketAddr::from_abstract_name(format!("tidewater-mount-{device}-{}", &hash[..32]))
-}
-
-/// Binds a name that the server holds until it has detached or died. A mount takes over the attachment of an
-/// earlier mount at the same directory, which must not fence a file system that is still in use.
-async fn claim(args: &MountArgs, directory: &Path) -> Result<UnixListener, Failure> {
-    let key = blake3::hash(format!("{} {}", args.read_only, args.name).as_bytes()).to_hex();
-    let began = Instant::now();
-    loop {
-        let bound =
-            socket_name(directory, &key[..16]).and_then(|name| UnixListener::bind_addr(&name));
-        if !bound.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
-            return Ok(bound.context("claim the mount")?);
-        }
-        if began.elapsed() >= CLAIM_TIMEOUT {
-            let message = format!(
-                "an earlier mount at {} still uses volume {:?}",
-                directory.display(),
-                args.name
-            );
-            return Err(Failure::new(Code::Conflict, message).hint(
-                "close its open files, and unmount its bind mounts in every mount namespace",
-            ));
-        }
-        tokio::time::sleep(CLAIM_POLL).await;
-    }
-}
-
 pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Failure> {
     let driver = args.flags.driver()?;
     let is_server = std::env::var_os(SERVER_VARIABLE).is_some();
@@ -122,30 +118,19 @@ pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Fail
         return Ok(start_server()?);
     }
     set_io_flusher(true);
-    let shown = args.directory.display();
-    let directory =
-        fs::create_dir_all(&args.directory).and_then(|()| args.directory.canonicalize());
-    let directory = directory.with_context(|| format!("create {shown}"))?;
-    if mounted_device(&directory).context("read the mount table")?.is_some() {
-        return Err(Failure::new(Code::Conflict, format!("{shown} is already a mount point")));
-    }
-    let claimed = claim(&args, &directory).await?;
+    let point = MountPoint::claim(&args.name, &args.directory, args.read_only).await?;
     let options = if args.read_only { Open::read_only() } else { Open::exclusive() };
     // An outage must stall I/O instead of failing it, or the file system would shut down.
     let options = options
-        .program("mount", directory.to_string_lossy())
+        .program("mount", point.directory().to_string_lossy())
         .take_over_own()
         .io_timeout(Duration::MAX);
     let volume =
         context.cluster.volume(&args.name).open(options).await.map_err(GatewayError::from)?;
-    let served = serve(context, &args, (&volume, &directory), driver, is_server).await;
+    let served = serve(context, &args, (&volume, &point), driver, is_server).await;
     let closed = volume.close().await.context("close the volume");
-    drop(claimed);
-    let listener = served?;
-    let result = closed.as_ref().map_or_else(|error| format!("{error:#}"), |()| CLOSED.to_owned());
-    while let Ok((mut waiter, _)) = listener.accept() {
-        drop(waiter.write_all(result.as_bytes()));
-    }
+    drop(point);
+    served?.report(closed.as_ref().err().map(|error| format!("{error:#}")).as_deref());
     Ok(closed?)
 }
 
@@ -177,35 +162,21 @@ fn daemonize() -> io::Result<()> {
     UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?).write_all(&[1])
 }
 
-/// Mounts, and serves until the file system is unmounted. Returns the socket on which `unmount` waits.
+/// Mounts, and serves until the file system is unmounted.
 async fn serve(
     context: &Context,
     args: &MountArgs,
-    (volume, directory): (&Volume, &Path),
+    (volume, point): (&Volume, &MountPoint),
     driver: Driver,
     is_server: bool,
-) -> Result<UnixListener, Failure> {
+) -> Result<Waiters, Failure> {
     let mut stop = Box::pin(server::stop_signal()?);
-    let disks = [(Disk::new(volume.clone()), directory.to_path_buf())];
-    let mut exports = Exports::serve(&disks, driver, &args.flags).await?;
-    let target = exports.targets[0].clone();
-    let helper = exports.helper(helper::MOUNT, &target).map_err(anyhow::Error::from)?;
-    let output = tokio::task::spawn_blocking(|| { helper }.output()).await;
-    let output = output.map_err(anyhow::Error::from)?.context("start the mount helper")?;
-    if !output.status.success() {
-        return Err(Failure::new(Code::Other, String::from_utf8_lossy(&output.stderr).trim()));
-    }
-    let listen = || {
-        let device = mounted_device(directory)?.unwrap_or_default();
-        let listener = UnixListener::bind_addr(&socket_name(directory, &device)?)?;
-        listener.set_nonblocking(true).map(|()| listener)
-    };
-    let listener = listen().context("listen for unmount requests");
+    let mut mount = point.mount(volume, &args.flags.options(driver)).await?;
     let view = MountView {
         volume: args.name.clone(),
-        directory: directory.display().to_string(),
+        directory: point.directory().display().to_string(),
         driver,
-        formatted: target.formatted,
+        formatted: mount.is_formatted(),
         pid: std::process::id(),
     };
     // The file system is mounted now, so no failure may stop the server.
@@ -213,67 +184,67 @@ async fn serve(
     if is_server {
         drop(daemonize());
     }
-    let mut unused = std::pin::pin!(exports.unused());
+    let mut unused = Box::pin(mount.unused());
     loop {
         tokio::select! {
-            () = &mut unused => return Ok(listener?),
+            () = &mut unused => break,
             () = &mut stop => {
                 stop = Box::pin(server::stop_signal()?);
-                let directory = directory.to_path_buf();
+                let directory = point.directory().to_path_buf();
                 let unmounted = tokio::task::spawn_blocking(move || unmount_directory(&directory));
-                if let Ok(Err(failure)) = unmounted.await {
-                    eprintln!("{failure}");
+                if let Ok(Err(error)) = unmounted.await {
+                    eprintln!("{error}");
                 }
             }
         }
     }
-}
-
-fn unmount_directory(directory: &Path) -> Result<(), Failure> {
-    rustix::mount::unmount(directory, UnmountFlags::empty()).map_err(|error| {
-        let message = format!("cannot unmount {}: {error}", directory.display());
-        if error == rustix::io::Errno::BUSY {
-            Failure::new(Code::Conflict, message)
-                .hint("stop the processes that use the file system")
-        } else {
-            Failure::new(Code::Other, message)
-        }
-    })
+    drop(unused);
+    Ok(mount.finish()?)
 }
 
 pub(crate) fn unmount(context: &Context, directory: &Path) -> Result<(), Failure> {
-    let directory = directory.canonicalize().or_else(|_| std::path::absolute(directory));
-    let directory = directory.context("resolve the directory")?;
-    let not_ours =
-        || Failure::new(Code::NotFound, format!("no volume is mounted at {}", directory.display()));
-    let device =
-        mounted_device(&directory).context("read the mount table")?.ok_or_else(not_ours)?;
-    let server = socket_name(&directory, &device).and_then(|name| UnixStream::connect_addr(&name));
-    if server.is_err() && !may_be_orphan(&device) {
-        return Err(not_ours());
-    }
-    unmount_directory(&directory)?;
-    let Ok(mut server) = server else {
-        return Err(Failure::new(
-            Code::Other,
-            "unmounted, but the mount's server had died: unsynced writes are lost",
-        )
-        .hint("mount the volume at the same directory again, or run `tidewater attach detach`"));
-    };
-    let mut result = String::new();
-    let read = server
-        .set_read_timeout(Some(context.timeout))
-        .and_then(|()| server.read_to_string(&mut result));
-    match read {
-        Ok(_) if result == CLOSED => context.output.done(),
-        Ok(_) => Err(Failure::new(
-            Code::Other,
-            format!("unmounted, but the volume was not closed: {result}"),
-        )),
-        Err(_) => Err(Failure::new(
-            Code::TimedOut,
-            "unmounted here, but the volume is still attached",
-        )
-        .hint("it is detached once no bind mount or other mount namespace uses the file system")),
+    tidewater_mount::unmount(directory, context.timeout)?;
+    context.output.done()
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let (code, hint) = match &error {
+            Error::NotRoot => (Code::Usage, None),
+            Error::NoDriver => {
+                (Code::Usage, Some("load the nbd module, or the fuse and loop modules"))
+            }
+            Error::AlreadyMounted(_) => (Code::Conflict, None),
+            Error::StillInUse { .. } => (
+                Code::Conflict,
+                Some("close its open files, and unmount its bind mounts in every mount namespace"),
+            ),
+            Error::NotMounted(_) => (Code::NotFound, None),
+            Error::Unmount { error, .. } if error.kind() == io::ErrorKind::ResourceBusy => {
+                (Code::Conflict, Some("stop the processes that use the file system"))
+            }
+            Error::ServerDied => (
+                Code::Other,
+                Some(
+                    "mount the volume at the same directory again, or run `tidewater attach detach`",
+                ),
+            ),
+            Error::StillAttached => (
+                Code::TimedOut,
+                Some(
+                    "it is detached once no bind mount or other mount namespace uses the file system",
+                ),
+            ),
+            Error::Unkillable => (
+                Code::Other,
+                Some("find the blocked process on this host before restarting the agent"),
+            ),
+            Error::Config(ConfigError::ZeroTime) => (Code::Usage, None),
+            // These messages start with a setting, which is named like its flag.
+            Error::Config(error) => return Self::new(Code::Usage, format!("--{error}")),
+            _ => (Code::Other, None),
+        };
+        let message = format!("{:#}", anyhow::Error::from(error));
+        Self { code, message, hint: hint.map(str::to_owned) }
     }
 }

@@ -7,13 +7,13 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tidewater_client::MetaCode;
+use tidewater_mount::lease_volume;
 use tidewater_proto::rpc::{self, ProgramAction, ProgramPhase};
 
 use crate::{
     commands::{Context, node::TopologyView},
     failure::{Code, Failure},
     output::{Item, Sizes},
-    supervisor::lease_volume,
     units::Span,
 };
 

@@ -34,7 +34,7 @@ enum Verb {
     /// Sample a process, a cgroup or a command; the default without a subcommand
     Profile(Profile),
     /// Run a program on its mounted volumes, as the active instance or a standby; needs root
-    Run(Box<crate::supervisor::RunArgs>),
+    Run(Box<crate::commands::failover::agent::RunArgs>),
 }
 
 #[derive(Debug, clap::Args)]
@@ -60,7 +60,7 @@ struct Profile {
 pub(super) async fn run(context: &Context, agent: Agent) -> Result<(), Failure> {
     match agent.verb.unwrap_or(Verb::Profile(agent.profile)) {
         Verb::Profile(args) => profile(context, args).await,
-        Verb::Run(args) => crate::supervisor::run(context, *args).await,
+        Verb::Run(args) => crate::commands::failover::agent::run(context, *args).await,
     }
 }
 

@@ -22,7 +22,7 @@ use tokio::{
     time::sleep,
 };
 
-use super::{disk::Disk, ioctl};
+use crate::{disk::Disk, sys::ioctl};
 
 // From linux/nbd.h.
 const SET_SOCK: u32 = 0xab00;
@@ -42,13 +42,13 @@ const IN_FLIGHT_MAX: usize = 128;
 const POLL: Duration = Duration::from_millis(20);
 
 /// A connected NBD device. Dropping it closes the socket, which fails its I/O and frees it.
-pub(super) struct Device {
-    pub(super) path: PathBuf,
+pub(crate) struct Device {
+    pub(crate) path: PathBuf,
     _server: JoinSet<io::Result<()>>,
 }
 
 impl Device {
-    pub(super) async fn serve(disk: Disk) -> io::Result<Self> {
+    pub(crate) async fn serve(disk: Disk) -> io::Result<Self> {
         let (ours, kernels) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         let (info, mut server) = (disk.info(), JoinSet::new());
@@ -75,7 +75,7 @@ impl Device {
         Ok(Self { path: Path::new("/dev").join(name), _server: server })
     }
 
-    pub(super) async fn unused(&self) {
+    pub(crate) async fn unused(&self) {
         loop {
             let path = self.path.clone();
             if !tokio::task::spawn_blocking(move || is_mounted(&path)).await.unwrap_or(true) {

@@ -9,11 +9,14 @@ use std::{
     process::{Command, Stdio},
 };
 
-use anyhow::Context as _;
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use super::{fuse, ioctl};
+use crate::{
+    error::{Context as _, Error, Result},
+    fuse,
+    sys::ioctl,
+};
 
 // From linux/loop.h.
 const LOOP_CTL_GET_FREE: u32 = 0x4c82;
@@ -42,16 +45,16 @@ pub(crate) enum Source {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Target {
-    pub(super) source: Source,
+    pub(crate) source: Source,
     pub(crate) directory: PathBuf,
     /// Whether the file system has just been created.
     pub(crate) formatted: bool,
-    pub(super) read_only: bool,
-    pub(super) options: Option<String>,
+    pub(crate) read_only: bool,
+    pub(crate) options: Option<String>,
 }
 
 impl Target {
-    pub(crate) fn mount(&self) -> anyhow::Result<()> {
+    pub(crate) fn mount(&self) -> Result<()> {
         let (_held, device) = match &self.source {
             Source::File(name) => {
                 let (held, path) =
@@ -61,16 +64,15 @@ impl Target {
             Source::Device(path) => (None, path.clone()),
         };
         let directory = &self.directory;
-        fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+        fs::create_dir_all(directory).context(format!("create {}", directory.display()))?;
         let mut mount = tool("mount");
         mount.args(["-n", if self.read_only { "-r" } else { "-w" }]);
         mount.args(self.options.iter().flat_map(|options| ["-o", options]));
-        run(mount.arg(&device).arg(directory))
-            .context("cannot mount the volume; one that holds data is never formatted")
+        run(mount.arg(&device).arg(directory)).map_err(|error| Error::Mount(error.into()))
     }
 }
 
-pub(super) fn tool(name: &str) -> Command {
+pub(crate) fn tool(name: &str) -> Command {
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     path.push(":/usr/sbin:/sbin");
     let mut command = Command::new(name);
@@ -78,12 +80,11 @@ pub(super) fn tool(name: &str) -> Command {
     command
 }
 
-pub(super) fn run(command: &mut Command) -> anyhow::Result<()> {
+pub(crate) fn run(command: &mut Command) -> Result<()> {
     let name = command.get_program().display().to_string();
-    let output = command.output().with_context(|| format!("run {name}"))?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{name} failed: {}", errors.trim());
-    Ok(())
+    let output = command.output().context(format!("run {name}"))?;
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    if output.status.success() { Ok(()) } else { Err(Error::Tool { name, stderr }) }
 }
 
 /// Attaches a loop device that the kernel frees when its last user, the mount or this process, is gone.

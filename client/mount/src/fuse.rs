@@ -22,22 +22,22 @@ use rustix::mount::{
 use tidewater_client::{Io, IoDone};
 use tokio::{runtime::Handle, sync::oneshot};
 
-use super::disk::Disk;
+use crate::disk::Disk;
 
 /// Prefix of the file names, by which `volume unmount` recognises a loop device.
-pub(super) const PREFIX: &str = "tidewater-";
+pub(crate) const PREFIX: &str = "tidewater-";
 /// Inode of the first file. The root has inode 1.
 const FIRST_FILE: u64 = 2;
 /// Attributes never change.
 const CACHED: Duration = Duration::from_hours(24);
 const IN_FLIGHT_MAX: u16 = 128;
 
-pub(super) fn name(index: usize) -> String {
+pub(crate) fn name(index: usize) -> String {
     format!("{PREFIX}{index}")
 }
 
 /// Returns the root directory, and a receiver that resolves once the root and all files are closed.
-pub(super) fn serve(disks: Vec<Disk>) -> io::Result<(OwnedFd, oneshot::Receiver<()>)> {
+pub(crate) fn serve(disks: Vec<Disk>) -> io::Result<(OwnedFd, oneshot::Receiver<()>)> {
     let device = OwnedFd::from(File::options().read(true).write(true).open("/dev/fuse")?);
     let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
     let fd = device.as_raw_fd().to_string();

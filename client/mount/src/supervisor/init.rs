@@ -15,14 +15,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, ensure};
 use rustix::{
     mount::{MountFlags, MountPropagationFlags, UnmountFlags},
     process::{Pid, Signal, WaitOptions, WaitStatus},
 };
 use serde::{Deserialize, Serialize};
 
-use crate::mount::{set_io_flusher, target::Target};
+use crate::{
+    error::{Context as _, Error, Result},
+    sys::{set_io_flusher, unshare},
+    target::Target,
+};
 
 const TICK: Duration = Duration::from_millis(20);
 /// Interval between checks until one has passed.
@@ -57,11 +60,13 @@ pub(super) enum Event {
     Failed(String),
 }
 
-pub(crate) fn run(plan: &Plan) -> anyhow::Result<()> {
+pub(crate) fn run(plan: &Plan) -> Result<()> {
     // Anywhere else, `kill(-1)` would reach the whole machine.
     let is_isolated =
         rustix::process::getpid() == Pid::INIT && rustix::process::getppid().is_none();
-    ensure!(is_isolated, "this helper runs only in its own PID namespace");
+    if !is_isolated {
+        return Err(Error::Helper("this helper runs only in its own PID namespace".to_owned()));
+    }
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     let agent = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
     agent.set_read_timeout(Some(TICK))?;
@@ -73,7 +78,7 @@ pub(crate) fn run(plan: &Plan) -> anyhow::Result<()> {
         next_check: Instant::now(),
         passed: false,
     };
-    let last = init.serve().map_or_else(|e| Event::Failed(format!("{e:#}")), |()| Event::Unmounted);
+    let last = init.serve().map_or_else(|e| Event::Failed(e.with_causes()), |()| Event::Unmounted);
     init.emit(&last)
 }
 
@@ -88,14 +93,15 @@ struct Init<'a> {
 }
 
 impl Init<'_> {
-    fn emit(&mut self, event: &Event) -> anyhow::Result<()> {
-        Ok(self.agent.write_all((serde_json::to_string(event)? + "\n").as_bytes())?)
+    fn emit(&mut self, event: &Event) -> Result<()> {
+        Ok(self.agent.write_all(
+            (serde_json::to_string(event).map_err(io::Error::from)? + "\n").as_bytes(),
+        )?)
     }
 
-    fn serve(&mut self) -> anyhow::Result<()> {
+    fn serve(&mut self) -> Result<()> {
         set_io_flusher(false);
-        super::sandbox::unshare(libc::CLONE_NEWNS | libc::CLONE_NEWIPC)
-            .context("create namespaces")?;
+        unshare(libc::CLONE_NEWNS | libc::CLONE_NEWIPC).context("create namespaces")?;
         rustix::mount::mount_change(
             "/",
             MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC,
@@ -108,8 +114,10 @@ impl Init<'_> {
             (BufReader::new(self.agent), String::new(), false);
         while !stopping || self.program.is_some() {
             match orders.read_line(&mut line) {
-                Ok(0) => anyhow::bail!("the agent has exited"),
-                Ok(_) => match serde_json::from_str(&std::mem::take(&mut line))? {
+                Ok(0) => return Err(Error::Helper("the agent has exited".to_owned())),
+                Ok(_) => match serde_json::from_str(&std::mem::take(&mut line))
+                    .map_err(io::Error::from)?
+                {
                     Order::Start => {
                         self.program = Some(spawn(&self.plan.command)?);
                         (self.next_check, self.passed) = (Instant::now(), false);
@@ -130,7 +138,7 @@ impl Init<'_> {
         }
         for Target { directory, .. } in self.plan.targets.iter().rev() {
             rustix::mount::unmount(directory, UnmountFlags::empty())
-                .with_context(|| format!("unmount {}", directory.display()))?;
+                .context(format!("unmount {}", directory.display()))?;
         }
         Ok(())
     }
@@ -142,7 +150,7 @@ impl Init<'_> {
         }
     }
 
-    fn reap(&mut self) -> anyhow::Result<()> {
+    fn reap(&mut self) -> Result<()> {
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
             if self.check.is_some_and(|(check, _)| check == pid) {
                 let passed = status.exit_status() == Some(0);
@@ -165,7 +173,7 @@ impl Init<'_> {
         Ok(())
     }
 
-    fn run_check(&mut self) -> anyhow::Result<()> {
+    fn run_check(&mut self) -> Result<()> {
         let now = Instant::now();
         match (self.check, &self.plan.check) {
             (Some((check, deadline)), _) if now >= deadline => {
@@ -188,11 +196,12 @@ impl Init<'_> {
 }
 
 /// Starts the program with both of its outputs on the agent's standard error.
-fn spawn(command: &[String]) -> anyhow::Result<Pid> {
-    let (name, args) = command.split_first().context("no command")?;
+fn spawn(command: &[String]) -> Result<Pid> {
+    let (name, args) =
+        command.split_first().ok_or_else(|| Error::Helper("no command".to_owned()))?;
     let mut command = Command::new(name);
     let child = command.args(args).stdin(Stdio::null()).stdout(io::stderr()).spawn();
-    Ok(Pid::from_child(&child.with_context(|| format!("run {name}"))?))
+    Ok(Pid::from_child(&child.context(format!("run {name}"))?))
 }
 
 fn describe(status: WaitStatus) -> String {

@@ -4,9 +4,8 @@
 //! superblock replaces it, block 0 holds a [`Marker`] that accounts for every other block with data. A volume
 //! with a block that the marker does not account for has been used since, and is left alone.
 
-use std::{fs::File, os::unix::fs::FileExt as _};
+use std::{fs::File, io, os::unix::fs::FileExt as _};
 
-use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rustix::{
     fs::{MemfdFlags, SeekFrom},
@@ -15,7 +14,10 @@ use rustix::{
 use tidewater_client::{BlockDevice, BlockDeviceExt as _, BlockError, Io, IoDone};
 use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
 
-use super::target::{run, tool};
+use crate::{
+    error::{Context as _, Error, Result},
+    target::{run, tool},
+};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 const MAGIC: &[u8; 32] = b"tidewater: unfinished format v1\n";
@@ -88,7 +90,7 @@ fn chain(digest: u64, &stamp: &Stamp) -> u64 {
 
 /// What a volume holds.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Contents {
+pub(crate) enum Contents {
     Blank,
     /// Only these blocks of an interrupted format.
     Unfinished(Vec<Stamp>),
@@ -97,7 +99,7 @@ pub(super) enum Contents {
 
 /// Classifies a volume by all its data. Unlike a search for known signatures, this also protects unknown file
 /// systems, encrypted volumes and raw data.
-pub(super) async fn inspect(volume: &impl BlockDevice) -> Result<Contents, BlockError> {
+pub(crate) async fn inspect(volume: &impl BlockDevice) -> Result<Contents, BlockError> {
     let head = volume.read_at(0, BLOCK as u32).await?;
     let marker = Marker::decode(&head);
     if marker.is_none() && stamp(0, &head).is_some() {
@@ -135,9 +137,10 @@ pub(super) async fn inspect(volume: &impl BlockDevice) -> Result<Contents, Block
 }
 
 /// Creates ext4 on a volume whose only data are the `leftovers` of an interrupted format.
-pub(super) async fn format(volume: &impl BlockDevice, leftovers: &[Stamp]) -> anyhow::Result<()> {
+pub(crate) async fn format(volume: &impl BlockDevice, leftovers: &[Stamp]) -> Result<()> {
     let size = volume.info().size_bytes;
-    let image = tokio::task::spawn_blocking(move || Image::ext4(size)).await??;
+    let image =
+        tokio::task::spawn_blocking(move || Image::ext4(size)).await.map_err(io::Error::from)??;
     install(volume, &image, leftovers).await
 }
 
@@ -149,13 +152,13 @@ struct Image {
 }
 
 impl Image {
-    fn file(size: u64) -> anyhow::Result<File> {
+    fn file(size: u64) -> io::Result<File> {
         let file = File::from(rustix::fs::memfd_create("format", MemfdFlags::CLOEXEC)?);
         file.set_len(size)?;
         Ok(file)
     }
 
-    fn ext4(size: u64) -> anyhow::Result<Self> {
+    fn ext4(size: u64) -> Result<Self> {
         let file = Self::file(size).context("cannot create a file system image in memory")?;
         // The volume reads as zeroes, so neither the inode tables nor the journal need clearing.
         let options = ["-q", "-F", "-b", "4096", "-E", "lazy_itable_init=1,lazy_journal_init=1"];
@@ -163,7 +166,7 @@ impl Image {
         Self::index(file)
     }
 
-    fn index(file: File) -> anyhow::Result<Self> {
+    fn index(file: File) -> Result<Self> {
         let (mut image, mut offset) = (Self { file, stamps: Vec::new() }, BLOCK_BYTES);
         loop {
             offset = match rustix::fs::seek(&image.file, SeekFrom::Data(offset)) {
@@ -176,18 +179,14 @@ impl Image {
         }
     }
 
-    fn block(&self, offset: u64) -> anyhow::Result<Vec<u8>> {
+    fn block(&self, offset: u64) -> Result<Vec<u8>> {
         let mut block = vec![0; BLOCK];
         self.file.read_exact_at(&mut block, offset)?;
         Ok(block)
     }
 }
 
-async fn install(
-    volume: &impl BlockDevice,
-    image: &Image,
-    leftovers: &[Stamp],
-) -> anyhow::Result<()> {
+async fn install(volume: &impl BlockDevice, image: &Image, leftovers: &[Stamp]) -> Result<()> {
     // Erasing runs backwards through the same states as writing, so it can be interrupted too.
     for marker in Marker::of_batches(leftovers).into_iter().rev() {
         write_batch(volume, marker, |_| Ok(vec![0; BLOCK])).await?;
@@ -201,12 +200,12 @@ async fn install(
 async fn write_batch(
     volume: &impl BlockDevice,
     marker: Marker,
-    block: impl Fn(u64) -> anyhow::Result<Vec<u8>>,
-) -> anyhow::Result<()> {
+    block: impl Fn(u64) -> Result<Vec<u8>>,
+) -> Result<()> {
     volume.write_at_fua(0, marker.encode()).await?;
     let block = &block;
     let write = |[offset, _]: Stamp| async move {
-        anyhow::Ok(volume.write_at(offset, block(offset)?).await?)
+        Ok::<_, Error>(volume.write_at(offset, block(offset)?).await?)
     };
     let writes = stream::iter(marker.batch).map(write);
     writes.buffer_unordered(WRITES_IN_FLIGHT).try_collect::<()>().await?;

@@ -14,12 +14,12 @@ use tidewater_client::agent::{Active, Backend, Protocol};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    RunArgs,
+    config::Config,
     init::{Event, Order},
     probe::probe,
     sandbox::Sandbox,
 };
-use crate::mount::disk::Disk;
+use crate::disk::Disk;
 
 const TICK: Duration = Duration::from_millis(50);
 /// An operation that takes this long means that the storage, not the program, is slow.
@@ -42,7 +42,7 @@ impl Socket<'_> {
 }
 
 pub(super) struct Health<'a> {
-    args: &'a RunArgs,
+    config: &'a Config,
     active: &'a Active,
     disks: Vec<Disk>,
     sockets: Vec<Socket<'a>>,
@@ -53,30 +53,31 @@ pub(super) struct Health<'a> {
 }
 
 impl<'a> Health<'a> {
-    pub(super) fn new(args: &'a RunArgs, active: &'a Active, disks: Vec<Disk>) -> Self {
-        let proxied = |port| args.proxy_protocol.contains(port);
-        let tcp = args
+    pub(super) fn new(config: &'a Config, active: &'a Active, disks: Vec<Disk>) -> Self {
+        let proxied = |port| config.proxy_protocol.contains(port);
+        let tcp = config
             .tcp
             .iter()
-            .map(|to| (to, if proxied(&to.name) { Protocol::TcpProxyV2 } else { Protocol::Tcp }));
-        let udp = args.udp.iter().map(|to| (to, Protocol::Udp));
-        let sockets = tcp.chain(udp).map(|(to, protocol)| {
-            let probes = if protocol == Protocol::Udp { &args.udp_probe } else { &args.tcp_probe };
+            .map(|to| (to, if proxied(&to.0) { Protocol::TcpProxyV2 } else { Protocol::Tcp }));
+        let udp = config.udp.iter().map(|to| (to, Protocol::Udp));
+        let sockets = tcp.chain(udp).map(|((port, address), protocol)| {
+            let probes =
+                if protocol == Protocol::Udp { &config.udp_probes } else { &config.tcp_probes };
             Socket {
-                port: &to.name,
+                port,
                 protocol,
-                address: to.value,
+                address: *address,
                 request: probes
                     .iter()
-                    .find(|probe| probe.name == to.name)
-                    .map(|probe| &probe.value.0[..]),
-                backend: active.add_backend(protocol, &to.name, to.value),
+                    .find(|(probed, _)| probed == port)
+                    .map(|(_, request)| &request[..]),
+                backend: active.add_backend(protocol, port, *address),
                 answers: Cell::new(false),
             }
         });
         let sockets = sockets.collect();
         Self {
-            args,
+            config,
             active,
             disks,
             sockets,
@@ -110,7 +111,7 @@ impl<'a> Health<'a> {
             }
             pending::<()>().await;
         });
-        let (mut passes, mut unhealthy_for) = (self.args.check.is_none(), Duration::ZERO);
+        let (mut passes, mut unhealthy_for) = (self.config.check.is_none(), Duration::ZERO);
         let mut ticks = tokio::time::interval(TICK);
         // Counting ticks keeps a pause of the agent itself from being blamed on the program.
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -155,11 +156,11 @@ impl<'a> Health<'a> {
                 }
             }
             let limit = if self.started.get() {
-                self.args.unhealthy_after
+                self.config.unhealthy_after
             } else {
-                self.args.start_timeout
+                self.config.start_timeout
             };
-            if unhealthy_for > limit.0 {
+            if unhealthy_for > limit {
                 break problem;
             }
         };
@@ -188,7 +189,7 @@ impl<'a> Health<'a> {
         loop {
             let began = Instant::now();
             let probed = probe(socket.protocol, socket.address, socket.request);
-            let answers = matches!(timeout(self.args.probe_timeout.0, probed).await, Ok(Ok(())));
+            let answers = matches!(timeout(self.config.probe_timeout, probed).await, Ok(Ok(())));
             if answers || self.stalled_at.get() < began {
                 let answered = socket.answers.replace(answers);
                 // Without a sibling, the connections have nowhere better to go.
@@ -198,7 +199,7 @@ impl<'a> Health<'a> {
                     socket.backend.reset();
                 }
             }
-            sleep(if self.started.get() { self.args.check_interval.0 } else { TICK }).await;
+            sleep(if self.started.get() { self.config.check_interval } else { TICK }).await;
         }
     }
 }

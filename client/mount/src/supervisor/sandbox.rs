@@ -1,5 +1,4 @@
 //! The agent's handle to the namespaces of one generation.
-#![allow(unsafe_code, reason = "unshare has no safe wrapper")]
 
 use std::{
     io,
@@ -8,7 +7,6 @@ use std::{
     thread,
 };
 
-use anyhow::Context as _;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
@@ -20,6 +18,10 @@ use tokio::{
 };
 
 use super::init::{Event, Order};
+use crate::{
+    error::{Context as _, Result},
+    sys::unshare,
+};
 
 pub(super) struct Sandbox {
     /// Process id of the init process, outside its namespace.
@@ -30,14 +32,9 @@ pub(super) struct Sandbox {
     gone: oneshot::Receiver<()>,
 }
 
-pub(crate) fn unshare(flags: libc::c_int) -> io::Result<()> {
-    // SAFETY: `unshare` takes no pointers, and no caller unshares the descriptor table.
-    if unsafe { libc::unshare(flags) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
 impl Sandbox {
     /// Runs `init` as the first process of a new PID namespace.
-    pub(super) async fn start(mut init: Command) -> anyhow::Result<Self> {
+    pub(super) async fn start(mut init: Command) -> Result<Self> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         // A Ctrl-C at the terminal is for the agent, which stops the program in order.
@@ -58,7 +55,10 @@ impl Sandbox {
             }
             drop(running);
         })?;
-        let (pid, pidfd) = spawned.await?.context("create the program's PID namespace")?;
+        let (pid, pidfd) = spawned
+            .await
+            .map_err(io::Error::other)?
+            .context("create the program's PID namespace")?;
         let (events, orders) = UnixStream::from_std(ours)?.into_split();
         Ok(Self { pid, pidfd, orders, events: BufReader::new(events).lines(), gone })
     }

@@ -11,7 +11,7 @@ use tidewater_client::{BlockDevice, BlockError, DeviceInfo, Io, IoDone, Volume};
 /// A volume that tracks the age of its operations. The kernel bounds their number.
 #[derive(Clone)]
 pub(crate) struct Disk {
-    pub(super) volume: Volume,
+    pub(crate) volume: Volume,
     in_flight: Arc<Mutex<BTreeMap<u64, Instant>>>,
 }
 
@@ -28,7 +28,7 @@ impl Disk {
         self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) async fn submit(self, io: Io) -> Result<IoDone, BlockError> {
+    pub(crate) async fn submit(self, io: Io) -> Result<IoDone, BlockError> {
         let id = {
             let mut in_flight = self.in_flight();
             let id = in_flight.last_key_value().map_or(0, |(id, _)| id + 1);

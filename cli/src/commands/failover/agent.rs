@@ -1,0 +1,177 @@
+//! `tidewater agent run`: supervises an unmodified program on mounted volumes.
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use anyhow::Context as _;
+use tidewater_client::agent::{Agent, AgentConfig, StartError};
+use tidewater_mount::{Config, Driver, set_io_flusher, supervise};
+use tidewater_proto::rpc;
+use tokio::sync::watch;
+
+use super::{
+    mount::MountFlags,
+    values::{Escaped, Named, pairs},
+};
+use crate::{
+    commands::Context,
+    failure::{Code, FREE_ADDRESS, Failure},
+    server,
+    units::Span,
+};
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+#[value(rename_all = "UPPER")]
+#[repr(i32)]
+enum StopSignal {
+    Term = libc::SIGTERM,
+    Int = libc::SIGINT,
+    Quit = libc::SIGQUIT,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RunArgs {
+    /// Program name, as in `program apply`
+    name: String,
+    /// Id of this instance
+    #[arg(long)]
+    instance: String,
+    /// Gate address for redirectors [default: any port of the address that reaches the meta nodes]
+    #[arg(long)]
+    listen: Option<SocketAddr>,
+    /// Mount one of the program's volumes, visible only to the program
+    #[arg(long, value_name = "VOLUME=DIR")]
+    mount: Vec<Named<PathBuf>>,
+    #[command(flatten)]
+    mounting: MountFlags,
+    /// Where the program listens for a TCP port; repeat the port for each worker
+    #[arg(long, value_name = "PORT=ADDRESS")]
+    tcp: Vec<Named<SocketAddr>>,
+    /// Where the program listens for a UDP port; repeat the port for each worker
+    #[arg(long, value_name = "PORT=ADDRESS")]
+    udp: Vec<Named<SocketAddr>>,
+    /// Send client addresses to this TCP port in a PROXY protocol v2 header
+    #[arg(long, value_name = "PORT")]
+    proxy_protocol: Vec<String>,
+    /// Shell command that succeeds while the program is healthy
+    #[arg(long, value_name = "COMMAND")]
+    check: Option<String>,
+    /// Request that each worker of a TCP port must answer; \r, \n and \xNN are escapes
+    #[arg(long, value_name = "PORT=TEXT")]
+    tcp_probe: Vec<Named<Escaped>>,
+    /// Datagram that each worker of a UDP port must answer
+    #[arg(long, value_name = "PORT=TEXT")]
+    udp_probe: Vec<Named<Escaped>>,
+    /// Pause between checks, and between probes
+    #[arg(long, default_value = "500ms")]
+    check_interval: Span,
+    /// Time allowed for one check
+    #[arg(long, default_value = "3s")]
+    check_timeout: Span,
+    /// Time allowed for one probe
+    #[arg(long, default_value = "1s")]
+    probe_timeout: Span,
+    /// Kill the program after it has been unhealthy for this long
+    #[arg(long, default_value = "5s")]
+    unhealthy_after: Span,
+    /// Time allowed to become healthy, including recovery
+    #[arg(long, default_value = "10m")]
+    start_timeout: Span,
+    /// Local restarts before a failover
+    #[arg(long, default_value_t = 1)]
+    restarts: u32,
+    /// Signal that stops the program
+    #[arg(long, value_enum, default_value_t = StopSignal::Term)]
+    stop_signal: StopSignal,
+    /// Maximum number of TCP connections through the gate
+    #[arg(long, default_value_t = 16_384, value_parser = clap::value_parser!(u32).range(1..))]
+    max_connections: u32,
+    /// Maximum number of UDP flows through the gate
+    #[arg(long, default_value_t = 4_096, value_parser = clap::value_parser!(u32).range(1..))]
+    max_flows: u32,
+    /// Host of this instance [default: the host name]
+    #[arg(long)]
+    host: Option<String>,
+    /// Rack of this instance
+    #[arg(long, default_value = "")]
+    rack: String,
+    /// Zone of this instance
+    #[arg(long, default_value = "")]
+    zone: String,
+    /// Region of this instance
+    #[arg(long, default_value = "")]
+    region: String,
+    /// The program and its arguments; it must stay in the foreground
+    #[arg(last = true, required = true)]
+    command: Vec<String>,
+}
+
+impl RunArgs {
+    fn into_config(self, driver: Driver) -> Config {
+        let mut config = Config::new(self.instance, self.command, self.mounting.options(driver));
+        config.mounts = pairs(self.mount);
+        (config.tcp, config.udp) = (pairs(self.tcp), pairs(self.udp));
+        (config.tcp_probes, config.udp_probes) = (pairs(self.tcp_probe), pairs(self.udp_probe));
+        config.proxy_protocol = self.proxy_protocol;
+        (config.check, config.check_interval) = (self.check, self.check_interval.0);
+        (config.check_timeout, config.probe_timeout) = (self.check_timeout.0, self.probe_timeout.0);
+        (config.unhealthy_after, config.start_timeout) =
+            (self.unhealthy_after.0, self.start_timeout.0);
+        (config.restarts, config.stop_signal) = (self.restarts, self.stop_signal as i32);
+        config
+    }
+}
+
+impl From<StartError> for Failure {
+    fn from(error: StartError) -> Self {
+        match error {
+            StartError::Meta(error) => error.into(),
+            StartError::Listen { .. } => {
+                Self::new(Code::Usage, error.to_string()).hint(FREE_ADDRESS)
+            }
+            _ => Self::new(Code::Usage, error.to_string()),
+        }
+    }
+}
+
+pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure> {
+    let driver = if args.mount.is_empty() { Driver::Nbd } else { args.mounting.driver()? };
+    if !rustix::process::geteuid().is_root() {
+        return Err(Failure::new(Code::Usage, "an agent needs root to create namespaces"));
+    }
+    server::set_up_process();
+    set_io_flusher(true);
+    let (signal, (stop, mut stopping)) = (server::stop_signal()?, watch::channel(false));
+    tokio::spawn(async move {
+        signal.await;
+        stop.send_replace(true);
+    });
+    let listen = match args.listen {
+        Some(listen) => listen,
+        None => local_address(context).await.context("find this host's address; set --listen")?,
+    };
+    let mut config = AgentConfig::new(&args.name, &args.instance, listen);
+    config.topology = rpc::Topology {
+        host: args.host.clone().unwrap_or_else(server::host_name),
+        rack: args.rack.clone(),
+        zone: args.zone.clone(),
+        region: args.region.clone(),
+    };
+    (config.max_connections, config.max_flows) =
+        (args.max_connections as usize, args.max_flows as usize);
+    let mut agent = tokio::select! {
+        joined = Agent::join(&context.cluster, config) => joined?,
+        _ = stopping.changed() => return Ok(()),
+    };
+    let ended = supervise(&context.cluster, &mut agent, &args.into_config(driver), stopping).await;
+    agent.leave().await;
+    Ok(ended?)
+}
+
+/// The local address from which this host reaches the first meta node. No packet is sent.
+async fn local_address(context: &Context) -> anyhow::Result<SocketAddr> {
+    let endpoint = context.cluster.endpoints().first().context("no endpoint")?;
+    let meta = tokio::net::lookup_host(endpoint).await?.next().context("no address")?;
+    let socket = std::net::UdpSocket::bind(if meta.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+    socket.connect(meta)?;
+    Ok((socket.local_addr()?.ip(), 0).into())
+}

@@ -1,0 +1,73 @@
+//! Argument types of the agent and the redirector.
+
+use std::{fmt::Display, str::FromStr};
+
+/// An argument of the form `NAME=VALUE`.
+#[derive(Clone, Debug)]
+pub(super) struct Named<T> {
+    pub(super) name: String,
+    pub(super) value: T,
+}
+
+impl<T: FromStr<Err: Display>> FromStr for Named<T> {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+        Ok(Self { name: name.to_owned(), value: value.parse().map_err(|e| format!("{e}"))? })
+    }
+}
+
+/// Converts arguments to the pairs that the libraries take.
+pub(super) fn pairs<T: Into<U>, U>(list: Vec<Named<T>>) -> Vec<(String, U)> {
+    list.into_iter().map(|named| (named.name, named.value.into())).collect()
+}
+
+/// Bytes written with the escapes `\r`, `\n`, `\\` and `\xNN`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Escaped(Vec<u8>);
+
+impl FromStr for Escaped {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
+        let hex = |digit: &u8| char::from(*digit).to_digit(16).map(|digit| digit as u8);
+        loop {
+            let (byte, len) = match rest {
+                [] => return Ok(Self(bytes)),
+                [b'\\', b'r', ..] => (Some(b'\r'), 2),
+                [b'\\', b'n', ..] => (Some(b'\n'), 2),
+                [b'\\', b'\\', ..] => (Some(b'\\'), 2),
+                [b'\\', b'x', high, low, ..] => {
+                    (hex(high).zip(hex(low)).map(|(h, l)| h << 4 | l), 4)
+                }
+                [byte, ..] => (Some(*byte).filter(|&byte| byte != b'\\'), 1),
+            };
+            bytes.push(byte.ok_or(r"the escapes are \r, \n, \\ and \xNN")?);
+            rest = &rest[len..];
+        }
+    }
+}
+
+impl From<Escaped> for Vec<u8> {
+    fn from(escaped: Escaped) -> Self {
+        escaped.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_byte_can_be_escaped_and_bad_escapes_are_refused() {
+        for byte in 0..=u8::MAX {
+            let parsed = format!(r"é\x{byte:02x}\r\n\\").parse();
+            assert_eq!(parsed, Ok(Escaped(vec![0xc3, 0xa9, byte, b'\r', b'\n', b'\\'])));
+        }
+        for bad in [r"\", r"\q", r"\x1", r"\xzz", r"\x+1"] {
+            assert!(bad.parse::<Escaped>().is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Supervises an unmodified program on mounted volumes.
+
+pub(crate) mod config;
+mod health;
+pub(crate) mod init;
+mod probe;
+mod sandbox;
+
+use std::{path::PathBuf, time::Duration};
+
+use tidewater_client::{
+    Cluster,
+    agent::{Active, Agent, Ended},
+    profile::Target,
+};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use self::{config::Config, health::Health, sandbox::Sandbox};
+use crate::{
+    disk::Disk,
+    error::{Error, Result},
+    exports::Exports,
+    helper,
+};
+
+/// An instance whose processes outlive this time cannot safely be promoted again.
+const CLEANUP_TIMEOUT: Duration = Duration::from_mins(1);
+/// Pause before each restart beyond the limit, while no failover is possible.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// Runs the program whenever the agent is promoted, until `stopping` becomes true. The caller then makes the agent
+/// leave.
+pub async fn supervise(
+    cluster: &Cluster,
+    agent: &mut Agent,
+    config: &Config,
+    stopping: watch::Receiver<bool>,
+) -> Result<()> {
+    Supervisor { cluster, config, stopping }.run(agent).await
+}
+
+struct Supervisor<'a> {
+    cluster: &'a Cluster,
+    config: &'a Config,
+    stopping: watch::Receiver<bool>,
+}
+
+impl Supervisor<'_> {
+    async fn signalled(&self) {
+        drop(self.stopping.clone().wait_for(|&stopping| stopping).await);
+    }
+
+    async fn run(&self, agent: &mut Agent) -> Result<()> {
+        self.config.check_against(&agent.spec())?;
+        loop {
+            tracing::info!(gate = %agent.address(), "standing by");
+            let active = tokio::select! {
+                biased;
+                () = self.signalled() => return Ok(()),
+                active = agent.promoted() => active,
+            };
+            tracing::info!(generation = active.generation(), "promoted");
+            // The definition may have changed while the program was stopped.
+            self.config.check_against(active.spec())?;
+            self.serve(active).await?;
+        }
+    }
+
+    /// Runs one generation, and cleans up after it.
+    async fn serve(&self, active: Active) -> Result<()> {
+        let disk = |(volume, directory): &(String, PathBuf)| {
+            Some((Disk::new(active.volume(volume)?.clone()), directory.clone()))
+        };
+        let disks: Vec<_> = self.config.mounts.iter().filter_map(disk).collect();
+        let started = tokio::select! {
+            started = self.start(&active, &disks) => started,
+            () = self.signalled() => return Ok(()),
+        };
+        let (_exports, mut sandbox) = match started {
+            Ok(started) => started,
+            Err(error) => {
+                let why = error.with_causes();
+                tracing::error!("cannot start the program: {why}");
+                active.fail(&why);
+                return Ok(());
+            }
+        };
+        let profiler = self.cluster.profile(
+            &active.spec().name,
+            &self.config.instance,
+            Target::Pid(sandbox.pid),
+        );
+        let profiler =
+            profiler.inspect_err(|error| tracing::warn!(%error, "cannot sample the program"));
+        let health =
+            Health::new(self.config, &active, disks.into_iter().map(|(disk, _)| disk).collect());
+        let asked = tokio::select! {
+            why = self.keep_running(&active, &health, &mut sandbox) => Err(why),
+            ended = active.ended() => if ended == Ended::Stop { Ok(()) } else { Err(ended.to_string()) },
+            () = self.signalled() => Ok(()),
+        };
+        health.withdraw();
+        drop((health, profiler));
+        let stopped = match asked {
+            Ok(()) => stop(&active, &mut sandbox).await,
+            failed => failed,
+        };
+        // Either branch closes the volumes. A process that is blocked in fsync survives SIGKILL until then.
+        match stopped {
+            Ok(()) => match active.release().await {
+                Ok(()) => tracing::info!("released the volumes"),
+                Err(error) => tracing::error!(%error, "cannot flush the volumes"),
+            },
+            Err(why) => {
+                tracing::warn!(generation = active.generation(), "generation ended: {why}");
+                active.fail(&why);
+            }
+        }
+        timeout(CLEANUP_TIMEOUT, sandbox.destroy()).await.map_err(|_| Error::Unkillable)
+    }
+
+    async fn start(
+        &self,
+        active: &Active,
+        disks: &[(Disk, PathBuf)],
+    ) -> Result<(Exports, Sandbox)> {
+        let config = self.config;
+        let mut exports = Exports::serve(disks, &config.mounting).await?;
+        let plan = init::Plan {
+            targets: exports.targets.clone(),
+            command: config.command.clone(),
+            stop_signal: config.stop_signal,
+            check: config.check.clone(),
+            check_interval: config.check_interval,
+            check_timeout: config.check_timeout,
+        };
+        let mut init = exports.helper(helper::INIT, &plan)?;
+        init.env("TIDEWATER_INSTANCE", &config.instance);
+        init.env("TIDEWATER_GENERATION", active.generation().to_string());
+        let sandbox = Sandbox::start(init).await?;
+        tracing::info!(pid = sandbox.pid, "created the program's namespaces");
+        Ok((exports, sandbox))
+    }
+
+    /// Restarts the program until a failover is due, and returns the reason.
+    async fn keep_running(
+        &self,
+        active: &Active,
+        health: &Health<'_>,
+        sandbox: &mut Sandbox,
+    ) -> String {
+        let (stable, mut restarts) = (Duration::from_millis(active.spec().stable_after_ms), 0);
+        loop {
+            let why = match health.run_once(sandbox).await {
+                Ok(why) => why,
+                Err(fatal) => return fatal,
+            };
+            health.reset();
+            if health.healthy_for() >= stable {
+                restarts = 0;
+            }
+            if restarts >= self.config.restarts {
+                if active.can_fail_over() {
+                    return why;
+                }
+                sleep(RESTART_PAUSE).await;
+            }
+            restarts = restarts.saturating_add(1);
+            tracing::warn!("restarting: {why}");
+        }
+    }
+}
+
+async fn stop(active: &Active, sandbox: &mut Sandbox) -> Result<(), String> {
+    let limit = Duration::from_millis(active.spec().stop_timeout_ms);
+    match active.lost().run_until_cancelled(timeout(limit, sandbox.stop())).await {
+        Some(Ok(stopped)) => stopped,
+        Some(Err(_)) => Err("the program did not stop in time".to_owned()),
+        None => Err(Ended::Lost.to_string()),
+    }
+}

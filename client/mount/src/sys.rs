@@ -1,0 +1,30 @@
+//! System calls that the drivers and the supervisor share.
+#![allow(unsafe_code, reason = "ioctl and unshare have no safe wrappers")]
+
+use std::io;
+
+/// Keeps this thread's allocations, and those of its future threads, from waiting for writeback to the devices
+/// that they serve. This needs `CAP_SYS_RESOURCE`; without it, memory pressure can stall the mount.
+pub fn set_io_flusher(enabled: bool) {
+    if let Err(error) = rustix::process::configure_io_flusher_behavior(enabled) {
+        tracing::debug!(%error, "cannot set PR_SET_IO_FLUSHER");
+    }
+}
+
+/// Issues an ioctl whose argument is an integer, or the address of a value that outlives the call.
+pub(crate) fn ioctl(file: &std::fs::File, request: u32, argument: usize) -> io::Result<i32> {
+    use std::os::fd::AsRawFd as _;
+    // SAFETY: the descriptor is open, and no request used in this crate writes through its argument.
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), request.into(), argument) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
+}
+
+/// Moves the calling thread to a new mount namespace. This needs `CAP_SYS_ADMIN`.
+pub fn unshare_mounts() -> io::Result<()> {
+    unshare(libc::CLONE_NEWNS)
+}
+
+pub(crate) fn unshare(flags: libc::c_int) -> io::Result<()> {
+    // SAFETY: `unshare` takes no pointers, and no caller unshares the descriptor table.
+    if unsafe { libc::unshare(flags) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
