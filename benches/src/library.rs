@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use tidewater_client::{BlockDeviceExt, Cluster, Open, Volume};
+use tidewater_client::{BlockDeviceExt, Cluster, Open};
 
 use crate::{
     generator::{histogram, saturate},

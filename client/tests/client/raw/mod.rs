@@ -20,7 +20,6 @@ pub(crate) struct Client {
     /// Export size from the handshake.
     pub(crate) size_bytes: u64,
     /// Transmission flags.
-    #[allow(dead_code)] // not every test that speaks raw NBD looks at them
     pub(crate) flags: u16,
 }
 
