@@ -125,6 +125,7 @@ impl Args {
 }
 
 /// Runs the command line of this process, which must have no other thread yet.
+#[allow(unsafe_code, reason = "sets a variable before any thread starts")]
 pub fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     if let Some(feature) = &args.feature {
