@@ -31,7 +31,7 @@ help:
 	echo "make deb     build a Debian package with systemd units"
 	echo "make jepsen  the standard fault tests, some 40 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
-	echo "make upgrade-test  rolling upgrade from each release, under load"
+	echo "make upgrade-test  Rust API compatibility, and a rolling upgrade from each release under load"
 	echo "make bench   the tables of docs/results.md, about 90 minutes; all of it short: make bench ARGS=--quick"
 	echo "make bench-NAME  one feature's benchmark; docs/results.md has the names"
 	echo "make eval    forecast accuracy on the traces in TRACES, as Markdown; one trace: make eval ARGS=--quick"
@@ -118,6 +118,8 @@ jepsen: build
 
 upgrade-test: build
 	scripts/deps.sh build test
+	$(rocksdb)
+	scripts/check-api.sh
 	exec scripts/upgrade-test.sh "$(CARGO_TARGET_DIR)/release/tidewater"
 
 mutants: deps-test

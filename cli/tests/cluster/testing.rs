@@ -177,7 +177,8 @@ fn every_selection_of_tests_that_the_page_shows_selects_some() {
 
 fn directory_of(package: &str, text: &str) -> PathBuf {
     let name = package.strip_prefix("tidewater-").unwrap_or(package);
-    let mut directories = [root().join(name), root().join("jepsen").join(name)].into_iter();
+    let mut directories =
+        ["", "jepsen", "client"].map(|parent| root().join(parent).join(name)).into_iter();
     let found = directories.find(|directory| directory.join("Cargo.toml").is_file());
     found.unwrap_or_else(|| panic!("{text}: no package {package}"))
 }

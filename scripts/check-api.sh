@@ -1,0 +1,96 @@
+#!/usr/bin/env bash
+# Checks that code written for a release still compiles against the crates of this checkout.
+#
+#   scripts/check-api.sh [COMMIT]
+#
+# Each crate of the release becomes a user of the current crates: its library, binaries, tests and examples are
+# type-checked, with one more example that imports every item that the crate exported. The only errors allowed
+# come from new fields and variants, where the README permits them.
+set -euo pipefail
+
+commit=${1:-5b81c25}
+root=$(cd "$(dirname "$0")/.." && pwd)
+cache=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}
+export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+git -C "$root" archive "$commit" | tar -x -C "$work"
+cd "$work"
+
+# Prints an import of each public item of the module in file $1, whose path is $2. Relies on rustfmt's layout.
+imports() {
+  local directory=${1%.rs} name
+  [[ $1 != */lib.rs && $1 != */mod.rs ]] || directory=${1%/*}
+  {
+    sed -nE 's/^pub ((const |async |unsafe )*fn|const|enum|mod|static|struct|trait|type) (\w+).*/\3/p' "$1"
+    awk '/^pub use /, /;/' "$1" | { grep -oP '\b(?!self\b|_\b)\w+(?=[,;}])' || true; }
+  } | sed "s/.*/use $2::& as _;/"
+  sed -nE 's/^pub mod (\w+);/\1/p' "$1" | while read -r name; do
+    if [ -e "$directory/$name.rs" ]; then
+      imports "$directory/$name.rs" "$2::$name"
+    else
+      imports "$directory/$name/mod.rs" "$2::$name"
+    fi
+  done
+}
+
+# Turns the released crate in directory $1 into a package without a library that depends on its successor. No
+# released target then depends on another, so an error in one does not hide the errors of the rest.
+convert() {
+  local package
+  package=$(sed -nE '0,/^name = /s/^name = "(.*)"/\1/p' "$1/Cargo.toml")
+  sed -i -e "0,/^name = .*/s//name = \"released-$package\"\nautolib = false\nbuild = false/" \
+    -e '/^\[lints\]/,/^$/d' \
+    -e "/^\[dependencies\]/a $package = { path = \"$root/$1\" }" "$1/Cargo.toml"
+  imports "$1/src/lib.rs" "${package//-/_}" >"$1/imports.rs"
+  for source in imports src/lib; do
+    # The protocol crate is the lowest layer, and its library uses no other.
+    [ "$1/$source" != proto/src/lib ] || continue
+    printf '\n[[example]]\nname = "%s"\npath = "%s.rs"\ncrate-type = ["lib"]\n' "${source#*/}" $source
+  done >>"$1/Cargo.toml"
+}
+
+# Prints the fields and variants of each type below directory $1 that users can build or match exhaustively.
+shapes() {
+  find "$1" -name '*.rs' -exec awk '
+    /^#\[non_exhaustive/ { open = 1 }
+    /^pub (struct|enum) .*\{$/ { shape = $2 " " $3; next }
+    /^}/ { if (shape != "" && !open) print shape; shape = ""; open = 0 }
+    shape == "" || /^ *(\/\/|#\[|\)\]|")/ { next }
+    shape ~ /^struct/ && /^    (pub\(.*\) )?[a-z_0-9]+:/ { open = 1 }
+    match($0, /^ +(pub [a-z_0-9]+:|[a-z_0-9]+:|[A-Z][A-Za-z0-9]*)/) { $0 = substr($0, 1, RLENGTH); shape = shape " " $NF }
+  ' {} +
+}
+
+if grown=$(shapes client/src | grep -vxFf <(shapes "$root/client/src")); then
+  printf 'these exhaustive types of the client library have changed since %s:\n%s\n' "$commit" "$grown" >&2
+  exit 1
+fi
+
+members=$(grep '^members = ' Cargo.toml)
+for member in $(tr -d '[]",' <<<"${members#*=}"); do convert "$member"; done
+# With the current dependencies and profiles, the build directory can be shared. Dropped dependencies are added back.
+dropped=$(awk -F' = ' 'NR == FNR { current[$1]; next } /^\[/ { section = $0 }
+  section == "[workspace.dependencies]" && NF > 1 && !($1 in current)' "$root/Cargo.toml" Cargo.toml)
+{
+  printf '[workspace]\nresolver = "3"\n%s\n' "$members"
+  sed -n -e "s|path = \"|&$root/|" -e '/^\[workspace\./,$p' "$root/Cargo.toml" |
+    awk -v dropped="$dropped" '{ print } $0 == "[workspace.dependencies]" { print dropped }'
+} >Cargo.toml
+cp "$root/Cargo.lock" .
+
+status=0
+cargo check --workspace --bins --tests --examples --keep-going --quiet --color never --message-format short \
+  2>cargo.log || status=$?
+# A match without the new variants, a pattern without the new fields, and an initializer without them.
+additions='error\[E(0004|0027|0063)\]'
+errors=$(grep -E '(^|: )error[[:]' cargo.log | grep -v '^error: could not compile .released-' | sort -u || true)
+if breaks=$(printf %s "$errors" | grep -vE "^[^/].*: $additions"); then
+  printf 'code written for %s no longer compiles:\n%s\n' "$commit" "$breaks" >&2
+  exit 1
+elif [ $status != 0 ] && [ -z "$errors" ]; then
+  cat cargo.log >&2
+  exit 1
+fi
+echo "PASS: the $(find . -name imports.rs -exec cat {} + | wc -l) exports of $commit and its code compile," \
+  "except for $(printf %s "$errors" | grep -c . || true) exhaustive uses of types that may grow"
