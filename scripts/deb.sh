@@ -16,8 +16,10 @@ chmod 0755 "$stage"
 "$root/scripts/install.sh" "$binary" "$stage/usr"
 gzip -9n "$stage"/usr/share/man/man1/*.1
 cat "$root/LICENSE-MIT" >"$stage/usr/share/doc/tidewater/copyright"
-install -D -m 0644 -t "$stage/lib/systemd/system" "$root"/packaging/systemd/*.service
+install -D -m 0644 -t "$stage/lib/systemd/system" "$root"/packaging/systemd/*
 install -D -m 0644 -t "$stage/etc/tidewater" "$root"/packaging/config/*
+# It holds the credentials of the repository. systemd reads it as root.
+chmod 0600 "$stage/etc/tidewater/backup.env"
 install -D -m 0755 -t "$stage/DEBIAN" "$root"/packaging/debian/{postinst,prerm}
 (cd "$stage" && find etc -type f -printf '/%p\n' | sort) >"$stage/DEBIAN/conffiles"
 
@@ -30,7 +32,7 @@ Version: $version
 Architecture: $architecture
 Maintainer: ${DEBFULLNAME:-Tidewater maintainers} <${DEBEMAIL:-root@localhost}>
 Installed-Size: $(du -sk "$stage" | cut -f 1)
-Depends: adduser, libc6 (>= ${libc#glibc }), libgcc-s1, libstdc++6
+Depends: adduser, libc6 (>= ${libc#glibc }), libgcc-s1, libstdc++6, procps
 Suggests: e2fsprogs, fuse3, libnbd-bin, nbd-client
 Section: admin
 Priority: optional

@@ -25,6 +25,11 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: 'Protection is reduced or a task is failing: `tidewater health` reports {{ $labels.code }}.' }
+      - alert: TidewaterBackupOverdue
+        expr: 'max by (volume) (tidewater_backup_overdue) > 0'
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: 'The expected backup of volume {{ $labels.volume }} is overdue.' }
       - alert: TidewaterLeaderFlapping
         expr: 'max(delta(tidewater_raft_term[15m])) > 5'
         for: 1m
