@@ -1,6 +1,7 @@
 //! The control-plane API: cluster administration and opening volumes.
 
 mod attachments;
+mod backups;
 mod erasure;
 mod failover;
 mod flatten;

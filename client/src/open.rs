@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidewater_proto::rpc;
+use tidewater_proto::{rpc, tls};
 use tokio_util::sync::CancellationToken;
 
 /// Default queue depth, at which throughput levels off for typical block clients.
@@ -157,6 +157,20 @@ impl Open {
     #[must_use]
     pub fn program(self, program: impl Into<String>, instance: impl Into<String>) -> Self {
         Self { program: program.into(), instance: instance.into(), ..self }
+    }
+
+    /// Like [`program`](Self::program), for a tool that works on the volumes of any program.
+    ///
+    /// A program's certificate acts only in its own name. With one, the attachment belongs to that program, and to the
+    /// instance `TOOL:INSTANCE`, which keeps it apart from the program's own instances.
+    #[must_use]
+    pub fn tool(self, tool: &str, instance: impl Into<String>) -> Self {
+        // Unusable credentials are reported by the first connection.
+        let identity = tls::current().ok().flatten().map(|credentials| credentials.identity());
+        match identity.filter(|identity| identity.role == tls::Role::Program) {
+            Some(own) => self.program(own.name.as_str(), format!("{tool}:{}", instance.into())),
+            None => self.program(tool, instance),
+        }
     }
 
     /// Sets this client's location in the cluster topology.

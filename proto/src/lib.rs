@@ -25,6 +25,8 @@ pub mod feature_level;
 pub mod gate_lease;
 pub mod geometry;
 #[doc(hidden)]
+pub mod grants;
+#[doc(hidden)]
 pub mod health;
 pub mod ids;
 pub mod lineage;

@@ -267,6 +267,9 @@ struct SnapshotView {
     state: &'static str,
     created: String,
     scheduled: bool,
+    /// The program that created the snapshot.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    owner: String,
     clones: Vec<String>,
 }
 
@@ -278,8 +281,8 @@ impl From<rpc::Snapshot> for SnapshotView {
             rpc::SnapshotState::Incomplete => "incomplete",
         };
         let created = time(snapshot.created_ms);
-        let rpc::Snapshot { id, volume, name, size_bytes, scheduled, clones, .. } = snapshot;
-        Self { id, volume, name, size_bytes, state, created, scheduled, clones }
+        let rpc::Snapshot { id, volume, name, size_bytes, scheduled, owner, clones, .. } = snapshot;
+        Self { id, volume, name, size_bytes, state, created, scheduled, owner, clones }
     }
 }
 

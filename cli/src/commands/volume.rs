@@ -351,8 +351,7 @@ async fn used(context: &Context, name: String) -> Result<UsedView, Failure> {
     if !volume.parent.is_empty() || segments.iter().any(|segment| segment.snapshots.is_some()) {
         return Ok(UsedView::of_snapshots(volume, context.cluster.snapshot_usage(&name).await?));
     }
-    let reader =
-        Open::read_only().program("tidewater", "du").expiring().io_timeout(context.timeout);
+    let reader = Open::read_only().tool("tidewater", "du").expiring().io_timeout(context.timeout);
     crate::interrupt::defer();
     let open = context.cluster.volume(&name).open(reader).await.map_err(GatewayError::Open)?;
     let add_up = async {

@@ -3,7 +3,10 @@
 use std::{path::Path, time::Duration};
 
 use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError, TelemetryConfig};
-use tidewater_proto::{rpc::Severity, tls::Role};
+use tidewater_proto::{
+    rpc::{BackupStatus, Severity},
+    tls::Role,
+};
 
 use super::{MetaVerb, abort_on_panic, file_or_default, set_up_process, stop_signal};
 use crate::{
@@ -71,8 +74,8 @@ async fn serve(
     let stop = stop_signal()?;
     let mut node = MetaNode::start_with_telemetry(config, telemetry).await?;
     let (source, times_to_full) = (node.metrics_source(), node.time_to_full_source());
-    let findings = node.findings_source();
-    let render = move || text(&source(), &times_to_full(), &findings());
+    let (findings, backups) = (node.findings_source(), node.backups_source());
+    let render = move || text(&source(), &times_to_full(), &findings(), &backups());
     let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, render);
     let ended = tokio::select! {
         () = stop => Ok(()),
@@ -87,6 +90,7 @@ fn text(
     m: &MetaMetrics,
     times_to_full: &[(&str, String, Duration)],
     findings: &[(&str, Severity, u64)],
+    backups: &[(String, BackupStatus)],
 ) -> String {
     let mut out = Exposition::default();
     metrics::build_info(&mut out, "meta");
@@ -129,6 +133,18 @@ fn text(
     let health = out.family("tidewater_health_findings", Kind::Gauge, help);
     for &(code, severity, total) in findings {
         health.sample(&[("code", code), ("severity", severity.label())], total as f64);
+    }
+    let help = "Unix time of the snapshot in a volume's last backup; only the leader reports it.";
+    let last = out.family("tidewater_backup_timestamp_seconds", Kind::Gauge, help);
+    for (volume, status) in backups {
+        if let Some(backup) = &status.last {
+            last.sample(&[("volume", volume.as_str())], (backup.snapshot_ms / 1_000) as f64);
+        }
+    }
+    let help = "Whether a volume's expected backup is overdue; only the leader reports it.";
+    let overdue = out.family("tidewater_backup_overdue", Kind::Gauge, help);
+    for (volume, status) in backups.iter().filter(|(_, status)| status.every_ms > 0) {
+        overdue.sample(&[("volume", volume.as_str())], f64::from(u8::from(status.overdue)));
     }
     out.finish()
 }

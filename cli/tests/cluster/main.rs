@@ -49,6 +49,7 @@ mod rot;
 mod s3;
 mod scale;
 mod scene;
+mod scheduled_backups;
 mod security;
 mod shared_space;
 mod sharing;

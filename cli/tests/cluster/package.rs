@@ -1,6 +1,6 @@
 //! Builds the Debian package around the test binary, unpacks it outside the checkout and uses its contents.
 
-use std::{fs, path::Path};
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 
 use tidewater_cli::harness::{Folder, binary};
 
@@ -45,11 +45,15 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
         "usr/share/man/man1/tidewater-volume-create.1.gz",
         "usr/share/bash-completion/completions/tidewater",
         "usr/share/tidewater/alerts.yml",
+        "lib/systemd/system/tidewater-backup@.service",
+        "lib/systemd/system/tidewater-backup@.timer",
         "usr/share/doc/tidewater/docs/reference/configuration.md",
     ] {
         assert!(root.join(path).is_file(), "{path}");
     }
     assert!(read("DEBIAN/conffiles").contains("/etc/tidewater/meta.toml\n"));
+    let secrets = fs::metadata(root.join("etc/tidewater/backup.env")).expect("packaged");
+    assert_eq!(secrets.permissions().mode() & 0o777, 0o600);
     let installed = format!("{here}/root/usr/bin/tidewater");
     let libraries = run("env", &["-u", "LD_LIBRARY_PATH", "ldd", &installed]);
     for path in libraries.lines().filter_map(|line| line.split(" => ").nth(1)) {

@@ -268,7 +268,7 @@ impl Cluster {
     }
 
     pub(super) fn tool(&self, name: &str) -> Open {
-        Open::read_only().program("tidewater", name).expiring().io_timeout(self.patience.total)
+        Open::read_only().tool("tidewater", name).expiring().io_timeout(self.patience.total)
     }
 
     pub(super) async fn readable(

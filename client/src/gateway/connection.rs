@@ -19,6 +19,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    access::Access,
     export::{Answer, Export, errno},
     metrics::{GatewayMetrics, OpenSession},
     on_demand::Catalog,
@@ -72,6 +73,8 @@ pub(crate) enum Ended {
     HandshakeTimeout,
     #[error("the export was withdrawn")]
     Withdrawn,
+    #[error("the client's certificate no longer grants the volume")]
+    GrantLost,
     #[error("connection continues on its export's event loop")]
     Moving,
     #[error("gateway is stopping")]
@@ -88,6 +91,7 @@ struct Client<R: Incoming> {
     sizer: BufferSizer,
     out: Outbox,
     heard: Heard,
+    access: Access,
 }
 
 /// The client's latest input, as far as it matters for recognising abandoned requests.
@@ -114,6 +118,7 @@ struct Connection<R: Incoming, D, F> {
     heard: Heard,
     session: Session,
     sizer: BufferSizer,
+    access: Access,
     /// The exports offered in the handshake. Emptied once the client has chosen.
     offered: Vec<Rc<Export<D>>>,
     catalog: Option<Catalog<D>>,
@@ -161,8 +166,10 @@ pub(super) async fn serve<R: Incoming, D: LocalBlockDevice>(
     stop: CancellationToken,
     greeted: Option<Greeted>,
 ) -> Ended {
-    let caller = greeted.as_ref().map_or(&Caller::Trusted, |greeted| &greeted.caller);
-    let ((mut session, offered), catalog) = (server.session(caller), server.catalog(caller));
+    let caller = greeted.as_ref().map_or(Caller::Trusted, |greeted| greeted.caller.clone());
+    let access = Access::of(caller, server.names.clone()).await;
+    let (mut session, offered) = server.session(&access);
+    let catalog = server.catalog(&access, &offered);
     if catalog.is_some() {
         session.resolve_on_demand();
     }
@@ -172,7 +179,7 @@ pub(super) async fn serve<R: Incoming, D: LocalBlockDevice>(
     let metrics = server.metrics().clone();
     let heard = Heard { at: Instant::now(), accepted: metrics.accepted(), is_late: false };
     let (sizer, out) = Default::default();
-    let client = Client { reader, writer, session, sizer, out, heard };
+    let client = Client { reader, writer, session, sizer, out, heard, access };
     let mut connection = Connection::new(client, metrics, execute::<D>);
     (connection.offered, connection.catalog) = (offered, catalog);
     match connection.run(&stop).await {
@@ -192,7 +199,7 @@ where
         metrics: GatewayMetrics,
         execute: fn(Rc<Export<D>>, Request) -> F,
     ) -> Self {
-        let Client { reader, writer, session, sizer, out, heard } = client;
+        let Client { reader, writer, session, sizer, out, heard, access } = client;
         Self {
             reader,
             writer,
@@ -200,6 +207,7 @@ where
             heard,
             session,
             sizer,
+            access,
             offered: Vec::new(),
             catalog: None,
             export: None,
@@ -214,7 +222,7 @@ where
     /// Serves the rest of the connection on the event loop of the chosen export. No request has started yet, and
     /// the open session keeps the export from closing in between.
     async fn move_home(self, stop: CancellationToken) -> Ended {
-        let Self { reader, writer, metrics, heard, session, sizer, export, out, .. } = self;
+        let Self { reader, writer, metrics, heard, session, sizer, access, export, out, .. } = self;
         let (export, open) = export.expect("a connection moves after it has chosen an export");
         let home = export.home().expect("only an export with a home makes a connection move");
         let served = home.call(move |export| async move {
@@ -222,7 +230,7 @@ where
                 Ok(halves) => halves,
                 Err(error) => return Ended::Io(error),
             };
-            let client = Client { reader, writer, session, sizer, out, heard };
+            let client = Client { reader, writer, session, sizer, out, heard, access };
             let mut connection = Connection::new(client, metrics, execute);
             connection.export = Some((export, open));
             let outcome = connection.run(&stop).await;
@@ -253,7 +261,7 @@ where
         // When the first reply was sent after the input became suspect.
         let mut told = None::<Instant>;
         let (mut stopped, mut undecided) = (pin!(stop.cancelled()), pin!(sleep(HANDSHAKE_MAX)));
-        let mut withdrawn = pin!(Fuse::terminated());
+        let (mut withdrawn, mut lost) = (pin!(Fuse::terminated()), Fuse::terminated());
         loop {
             // Buffered requests may have been superseded by newer ones on another connection.
             let others = self.metrics.connections() > 1;
@@ -300,9 +308,11 @@ where
                 }
                 Next::Close(why) => return Ok(Ended::Closed(why)),
                 Next::Withdrawn => return Ok(Ended::Withdrawn),
+                Next::GrantLost => return Ok(Ended::GrantLost),
             };
             if let Some((export, _)) = self.export.as_ref().filter(|_| withdrawn.is_terminated()) {
                 withdrawn.set(export.disconnected().clone().cancelled_owned().fuse());
+                lost = self.access.lost(export).fuse();
             }
             // Stay suspicious until the partly received request is consumed.
             is_late &= !self.session.input().is_empty();
@@ -338,6 +348,7 @@ where
                 }
                 () = &mut stopped => return Ok(Ended::Stopping),
                 () = &mut withdrawn => return Ok(Ended::Withdrawn),
+                () = &mut lost => return Ok(Ended::GrantLost),
                 () = &mut undecided, if self.export.is_none() => return Ok(Ended::HandshakeTimeout),
             }
         }
@@ -378,6 +389,10 @@ where
                     let export = std::mem::take(&mut self.offered).swap_remove(export);
                     if export.disconnected().is_cancelled() {
                         return Next::Withdrawn;
+                    }
+                    // The volume may have been renamed during the handshake.
+                    if !self.access.allows(&export) {
+                        return Next::GrantLost;
                     }
                     let (session, moves) =
                         (OpenSession::new(export.counters()), export.home().is_some());
@@ -491,6 +506,7 @@ enum Next {
     Move,
     Close(Close),
     Withdrawn,
+    GrantLost,
 }
 
 fn is_loss(finished: &Finished) -> bool {

@@ -4,7 +4,10 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES};
+use tidewater_proto::{
+    geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES},
+    ids::VolumeId,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -32,6 +35,8 @@ pub struct Export<D> {
     description: String,
     /// Volume and program, for metrics.
     user: (String, String),
+    /// Set if the device is a volume of the cluster, or a snapshot of one.
+    volume_id: Option<VolumeId>,
     device: D,
     lock: RangeLock,
     counters: Arc<ExportCounters>,
@@ -84,6 +89,7 @@ impl<D: LocalBlockDevice> Export<D> {
             name,
             description,
             user,
+            volume_id: None,
             device,
             lock,
             counters,
@@ -118,7 +124,15 @@ impl<D: LocalBlockDevice> Export<D> {
         self.home.as_ref()
     }
 
-    /// The name that certificates must grant.
+    pub(super) fn of_volume(self, id: VolumeId) -> Self {
+        Self { volume_id: Some(id), ..self }
+    }
+
+    pub(super) fn volume_id(&self) -> Option<VolumeId> {
+        self.volume_id
+    }
+
+    /// The name that certificates must grant if the export has no [volume id](Self::volume_id).
     pub(super) fn volume(&self) -> &str {
         &self.user.0
     }

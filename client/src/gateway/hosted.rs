@@ -60,13 +60,14 @@ pub(super) async fn open(
         let volume = LocalVolume::open(&endpoints, &own_config.volume, &options, own_stats).await?;
         let (id, info) = (volume.id(), volume.info());
         let (size_bytes, fenced) = (volume.size_bytes(), volume.fenced());
-        let export = export_of(&own_config, volume);
+        let export = export_of(&own_config, volume).of_volume(id);
         let (link, home) = (export.link(), Remote::here(Rc::new(export)));
         Ok::<_, OpenError>((SessionView { home, id, info, size_bytes, fenced }, link))
     });
     let (session, link) = attached.await.ok_or(OpenError::Thread)??;
-    let home = session.home.clone();
-    Ok(export_of(config, Hosted { session, stats, _assignment: assignment }).served_at(home, link))
+    let (home, id) = (session.home.clone(), session.id);
+    let hosted = Hosted { session, stats, _assignment: assignment };
+    Ok(export_of(config, hosted).of_volume(id).served_at(home, link))
 }
 
 fn export_of<D: LocalBlockDevice>(config: &ExportConfig, device: D) -> Export<D> {

@@ -4,6 +4,7 @@
 //! loop, which runs its volume's session and, after the handshake, all of its connections. A request is therefore
 //! handled where it is read, without a task of its own and without a hop to another thread.
 
+mod access;
 mod config;
 mod connection;
 mod export;
@@ -21,9 +22,10 @@ mod transport;
 use std::{error::Error, future::Future, num::NonZeroUsize, rc::Rc, sync::Arc, time::Duration};
 
 use futures::future::join_all;
+use tidewater_proto::{grants::VolumeNames, meta_client::MetaClient, tls};
 use tokio::{
     sync::mpsc,
-    task::LocalSet,
+    task::{LocalSet, spawn_local},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -222,6 +224,7 @@ impl Gateway {
         let mut server = Server::new(Vec::new(), self.config.max_connections, self.metrics.clone());
         let (demand, demands) = mpsc::channel(1);
         server.demands = self.template.is_some().then_some(demand);
+        server.names = self.follow_names();
         let server = Rc::new(server);
         tokio::pin!(shutdown);
         let loops = Loops::new(self.threads);
@@ -261,6 +264,15 @@ impl Gateway {
         let detached = join_all(attached.iter().map(|export| export.device().detach()));
         drop(timeout(DETACH_MAX, detached).await);
         Err(GatewayError::Unanswered)
+    }
+
+    /// Under TLS, keeps the names that grants refer to current for as long as the gateway's `LocalSet` runs. Unusable
+    /// credentials or endpoints are reported when the exports attach.
+    fn follow_names(&self) -> Option<VolumeNames> {
+        tls::current().ok()??;
+        let (names, meta) = (VolumeNames::default(), MetaClient::new(&self.config.endpoints).ok()?);
+        spawn_local(names.clone().follow(meta));
+        Some(names)
     }
 
     /// Attaches the volume of an export, unless `stop` comes first.

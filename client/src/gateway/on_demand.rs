@@ -2,10 +2,9 @@
 
 use std::rc::Rc;
 
-use tidewater_proto::tls::Caller;
 use tokio::sync::{mpsc, oneshot};
 
-use super::Export;
+use super::{Export, access::Access};
 use crate::nbd::{ExportInfo, Lookup};
 
 /// Receives a result, or the reason for a refusal, which is sent to the NBD client.
@@ -22,7 +21,9 @@ pub(super) enum Demand<D> {
 /// One connection's access to on-demand exports.
 pub(super) struct Catalog<D> {
     pub(super) demands: mpsc::Sender<Demand<D>>,
-    pub(super) caller: Caller,
+    pub(super) access: Access,
+    /// The names of the attached exports that the client may use. They can differ from the names of their volumes.
+    pub(super) offered: Vec<String>,
 }
 
 /// The exports that answer one handshake option.
@@ -38,24 +39,28 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
             Lookup::Named(name) if name.is_empty() => {
                 Err("there is no default export; name a volume".to_owned())
             }
-            Lookup::Named(name) if !self.may_use(&name) => Err("no such export".to_owned()),
+            Lookup::Named(name)
+                if !self.offered.contains(&name) && !self.access.may_demand(&name) =>
+            {
+                Err("no such export".to_owned())
+            }
             Lookup::Named(name) => {
                 let export = self.ask(|reply| Demand::Export(name, reply)).await?;
-                if !self.may_use(export.volume()) {
+                if !self.access.allows(&export) {
                     return Err("no such export".to_owned());
                 }
                 Ok(Found { infos: vec![export.info(false)], exports: vec![export] })
             }
             Lookup::All => {
-                let names = self.ask(Demand::Names).await?.into_iter();
-                let infos = names.filter(|name| self.may_use(name)).map(listed).collect();
+                let mut names = match self.access.granted_volumes().await {
+                    Some(names) => names,
+                    None => self.ask(Demand::Names).await?,
+                };
+                names.retain(|name| self.access.matches(name));
+                let infos = names.into_iter().map(listed).collect();
                 Ok(Found { infos, exports: Vec::new() })
             }
         }
-    }
-
-    fn may_use(&self, volume: &str) -> bool {
-        super::server::may_use(&self.caller, volume)
     }
 
     async fn ask<T>(&self, demand: impl FnOnce(Reply<T>) -> Demand<D>) -> Result<T, String> {

@@ -11,8 +11,9 @@ use std::{
 };
 
 use tidewater_proto::{
+    grants::VolumeNames,
     socket,
-    tls::{self, Caller, Mode},
+    tls::{self, Mode},
     unix,
 };
 use tokio::{
@@ -24,6 +25,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    access::Access,
     connection::{self, Ended},
     export::Export,
     metrics::GatewayMetrics,
@@ -181,6 +183,8 @@ pub struct Server<D> {
     surplus: Rc<()>,
     /// Set if clients may ask for any volume.
     pub(super) demands: Option<mpsc::Sender<Demand<D>>>,
+    /// Set if the exports are volumes of a cluster that uses TLS.
+    pub(super) names: Option<VolumeNames>,
 }
 
 impl<D: LocalBlockDevice> Server<D> {
@@ -195,6 +199,7 @@ impl<D: LocalBlockDevice> Server<D> {
             metrics,
             surplus,
             demands: None,
+            names: None,
         };
         for export in exports {
             export.show_in(&server.metrics);
@@ -218,18 +223,20 @@ impl<D: LocalBlockDevice> Server<D> {
         self.exports.borrow_mut().retain(|offered| !Rc::ptr_eq(offered, export));
     }
 
-    /// Creates an NBD session for the exports that `caller` may use, and returns the exports to which its indices refer.
-    pub(crate) fn session(&self, caller: &Caller) -> (Session, Vec<Rc<Export<D>>>) {
+    /// Creates an NBD session for the exports that `access` allows, and returns the exports to which its indices refer.
+    pub(super) fn session(&self, access: &Access) -> (Session, Vec<Rc<Export<D>>>) {
         let mut exports = self.exports();
         let sole = exports.len() == 1 && self.planned.get() <= 1;
-        exports.retain(|export| may_use(caller, export.volume()));
+        exports.retain(|export| access.allows(export));
         let offered = exports.iter().map(|export| export.info(sole)).collect();
         (Session::new(offered, Limits::default()), exports)
     }
 
-    /// Returns `caller`'s access to on-demand exports, if the gateway has them.
-    pub(super) fn catalog(&self, caller: &Caller) -> Option<Catalog<D>> {
-        self.demands.clone().map(|demands| Catalog { demands, caller: caller.clone() })
+    /// Returns a client's view of the on-demand exports, if the gateway has them.
+    pub(super) fn catalog(&self, access: &Access, offered: &[Rc<Export<D>>]) -> Option<Catalog<D>> {
+        let demands = self.demands.clone()?;
+        let offered = offered.iter().map(|export| export.name().to_owned()).collect();
+        Some(Catalog { demands, access: access.clone(), offered })
     }
 
     pub(crate) fn metrics(&self) -> &GatewayMetrics {
@@ -333,14 +340,6 @@ impl<D: LocalBlockDevice> Server<D> {
             tracing::debug!(%ended, "connection ended");
             drop(open);
         });
-    }
-}
-
-pub(super) fn may_use(caller: &Caller, volume: &str) -> bool {
-    match caller {
-        Caller::Trusted => true,
-        Caller::Anonymous => false,
-        Caller::Certified(identity) => identity.may_use(volume),
     }
 }
 

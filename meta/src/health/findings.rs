@@ -245,6 +245,7 @@ mod tests {
                 scheduled: false,
                 request: 0,
                 temporary: false,
+                owner: String::new(),
             };
             world.state.snapshots.rows.insert(SnapshotKey { volume, id }, row);
         }

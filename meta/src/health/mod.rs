@@ -1,6 +1,7 @@
 //! The cluster's health as seen by the leader: liveness, network partitions, slowness, lost replicas, forecast load
 //! and space, and the findings that operators see.
 
+pub(crate) mod backups;
 pub(crate) mod credentials;
 pub(crate) mod detector;
 pub(crate) mod findings;

@@ -365,6 +365,23 @@ impl MetaNode {
         }
     }
 
+    /// Like [`metrics_source`](Self::metrics_source), for each volume with a recorded or an expected backup. There are
+    /// no entries unless this node leads.
+    pub fn backups_source(
+        &self,
+    ) -> impl Fn() -> Vec<(String, rpc::BackupStatus)> + Send + Sync + 'static {
+        let node = Arc::downgrade(&self.node);
+        move || {
+            let Some(node) = node.upgrade() else { return Vec::new() };
+            let raft = node.raft.metrics().borrow_watched().clone();
+            if !metrics::leads(&node, &raft) {
+                return Vec::new();
+            }
+            let view = node.live.read();
+            crate::health::backups::statuses(&view.state, node.wall_ms())
+        }
+    }
+
     /// Waits for a fatal error and returns it.
     pub async fn failed(&mut self) -> MetaError {
         let raft = raft_failed(&self.node);

@@ -95,8 +95,7 @@ async fn run_one(node: &Node, due: &Due) -> Result<(), Failed> {
     if due.create {
         let (volumes, name) =
             (vec![due.volume.clone()], format!("auto-{}", node.wall_ms() / 1_000));
-        let begin =
-            Begin { volumes, name, hold_ms: 0, scheduled: true, request: 0, temporary: false };
+        let begin = Begin { volumes, name, scheduled: true, ..Begin::default() };
         let what = "cannot create the scheduled snapshot";
         let checked = check_begin(&node.live.read().state, &begin);
         checked.map_err(|error| failed(format!("{what}: {error}"), REFUSAL_BACKOFF))?;

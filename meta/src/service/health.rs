@@ -9,6 +9,7 @@ use tidewater_proto::{
 
 use super::{failure::Failure, unary_service};
 use crate::{
+    health::backups,
     node::{
         Node,
         health::{VOLUME_BATCH, peers, review},
@@ -73,6 +74,7 @@ fn describe(node: &Node, only: Option<VolumeId>) -> Vec<rpc::VolumeHealth> {
                 severity: findings.severity_of(id).into(),
                 used_bytes: node.telemetry.volume_bytes(state, id),
                 snapshots: snapshots().count() as u32,
+                backup: state.backups.rows.get(&id).map(|row| backups::status(row, node.wall_ms())),
                 snapshot_names: listed.map(|(_, row)| row.name.clone()).collect(),
                 groups: Vec::new(),
             }

@@ -8,7 +8,7 @@ use tidewater_proto::{
     rpc::{self, jobs_server},
 };
 
-use super::{failure::Failure, run_to_completion, unary_service, volumes};
+use super::{access, failure::Failure, run_to_completion, unary_service, volumes};
 use crate::{
     node::{
         Node,
@@ -78,6 +78,10 @@ async fn list_jobs(
         let id = state.volume_named(&name).map(|row| row.id);
         let id = id.ok_or(Rejected::UnknownVolume { name })?;
         all.retain(|job| job.volume == Some(id));
+    }
+    if let Some(program) = access::program() {
+        let volume = |job: &Job| state.volumes.get(&job.volume?);
+        all.retain(|job| volume(job).is_some_and(|row| program.may_use(&row.name)));
     }
     Ok(rpc::ListJobsReply {
         jobs: all.into_iter().map(|job| describe(state, job)).collect(),
@@ -165,14 +169,8 @@ async fn lock(node: &Node, session: SessionId) -> Result<rpc::Empty, Failure> {
     };
     let Some((volume, name)) = undo else { return run(node, Op::LockRollback { session }).await };
     let (volumes, request) = (vec![volume.clone()], session.0);
-    let args = Begin {
-        volumes,
-        name: name.clone(),
-        hold_ms: 0,
-        scheduled: false,
-        request,
-        temporary: false,
-    };
+    let owner = access::owner();
+    let args = Begin { volumes, name: name.clone(), request, owner, ..Begin::default() };
     snapshot::create(node, args).await?;
     let locked = run(node, Op::LockRollback { session }).await;
     if matches!(locked, Err(Failure::Rejected(_))) {

@@ -3,6 +3,7 @@
 pub(crate) mod absence;
 pub(crate) mod access;
 mod attachments;
+mod backups;
 mod cluster;
 mod consensus;
 mod erasure;
@@ -289,6 +290,7 @@ impl Meta for MetaService {
 /// The gRPC services other than `Meta` and `Raft`. Each feature has its own, so the released `Meta` trait is stable.
 pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     let mut routes = Routes::builder();
+    backups::register(node, &mut routes);
     erasure::register(node, &mut routes);
     failover::register(node, &mut routes);
     jobs::register(node, &mut routes);

@@ -6,7 +6,7 @@ use tidewater_proto::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{failure::Failure, unary_service};
+use super::{access, failure::Failure, unary_service};
 use crate::node::Node;
 
 unary_service! {
@@ -19,14 +19,20 @@ async fn get_volume_names(
     request: rpc::VolumeNamesRequest,
 ) -> Result<rpc::VolumeNames, Failure> {
     node.linearized().await?;
-    let view = node.live.read();
-    let volumes = || view.state.volumes.iter().filter(|(_, row)| row.trashed.is_none());
-    let hash = volumes().fold(1, |hash: u64, (id, row)| {
-        hash.wrapping_add(xxh3_64_with_seed(row.name.as_bytes(), id.0))
+    let (program, state) = (access::program(), &node.live.read().state);
+    let is_visible = |id| {
+        program.as_ref().is_none_or(|program| access::check_grants(state, program, id).is_ok())
+    };
+    let volumes = || state.index.names.iter().filter(|(_, id)| is_visible(**id));
+    let parent = |id| state.snapshots.clones.get(&id).map(|row| row.parent.volume.0);
+    let hash = volumes().fold(1, |hash: u64, (name, &id)| {
+        let seed = id.0 ^ parent(id).unwrap_or(0).rotate_left(32);
+        hash.wrapping_add(xxh3_64_with_seed(name.as_bytes(), seed))
     });
     let mut reply = rpc::VolumeNames { hash, ..rpc::VolumeNames::default() };
     if hash != request.hash {
-        reply.names.extend(volumes().map(|(id, row)| (id.0, row.name.clone())));
+        reply.names.extend(volumes().map(|(name, id)| (id.0, name.clone())));
+        reply.parents.extend(volumes().filter_map(|(_, &id)| Some((id.0, parent(id)?))));
     }
     Ok(reply)
 }

@@ -7,7 +7,7 @@ use tidewater_proto::{
     rpc::{self, snapshots_server},
 };
 
-use super::{failure::Failure, run_to_completion, unary_service, wire};
+use super::{access, failure::Failure, run_to_completion, unary_service, wire};
 use crate::{
     node::{Node, snapshot},
     state::{
@@ -33,8 +33,11 @@ unary_service! {
 }
 
 fn describe(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot> {
-    let clones = state.clone_names(|parent| parent == key);
-    Some(rpc::Snapshot { clones, ..describe_contents(state, key)? })
+    let (program, snapshot) = (access::program(), describe_contents(state, key)?);
+    let is_visible = |name: &String| program.as_ref().is_none_or(|program| program.may_use(name));
+    let mut clones = state.clone_names(|parent| parent == key);
+    clones.retain(is_visible);
+    is_visible(&snapshot.volume).then(|| rpc::Snapshot { clones, ..snapshot })
 }
 
 /// Omits the clones, which an image may have by the thousand and which a reader does not need.
@@ -56,6 +59,7 @@ pub(super) fn describe_contents(state: &State, key: SnapshotKey) -> Option<rpc::
         created_ms: row.created_ms,
         state: phase.into(),
         scheduled: row.scheduled,
+        owner: row.owner.clone(),
         clones: Vec::new(),
         segment_ranges: row.segments.0.iter().flat_map(|&(first, last)| [first, last]).collect(),
     })
@@ -78,10 +82,8 @@ pub(super) async fn take(
     temporary: bool,
 ) -> Result<rpc::ListSnapshotsReply, Failure> {
     let rpc::CreateSnapshotRequest { volumes, name, request } = request;
-    let (args, driver) = (
-        Begin { volumes, name, hold_ms: 0, scheduled: false, request, temporary },
-        Arc::clone(node),
-    );
+    let (owner, driver) = (access::owner(), Arc::clone(node));
+    let args = Begin { volumes, name, request, temporary, owner, ..Begin::default() };
     // An abandoned cut would hold writes until it expires.
     let id = run_to_completion(async move { snapshot::create(&driver, args).await }).await?;
     let state = &node.live.read().state;
@@ -124,7 +126,11 @@ async fn delete_snapshot(
     request: rpc::SnapshotRequest,
 ) -> Result<rpc::Empty, Failure> {
     let rpc::SnapshotRequest { volume, name } = request;
-    run(node, Op::Delete { volume, name, actor: "operator".to_owned() }).await
+    let op = match access::program() {
+        Some(program) => Op::DeleteOwn { volume, name, owner: program.name.clone() },
+        None => Op::Delete { volume, name, actor: "operator".to_owned() },
+    };
+    run(node, op).await
 }
 
 async fn clone_snapshot(

@@ -12,16 +12,14 @@ impl Command {
     /// Begins a cut in which the primaries hold writes for at most `hold_ms`.
     pub fn begin_snapshot(volume: &str, name: String, hold_ms: u32) -> Self {
         let volumes = vec![volume.to_owned()];
-        let begin =
-            Begin { volumes, name, hold_ms, scheduled: false, request: 0, temporary: false };
+        let begin = Begin { volumes, name, hold_ms, ..Begin::default() };
         Self(Entry::Snapshot(Op::Begin(begin)))
     }
 
     /// Begins a cut that is prepared before writes are held.
     pub fn prepare_snapshot(volume: &str, name: String) -> Self {
         let volumes = vec![volume.to_owned()];
-        let begin =
-            Begin { volumes, name, hold_ms: 0, scheduled: false, request: 0, temporary: false };
+        let begin = Begin { volumes, name, ..Begin::default() };
         Self(Entry::Snapshot(Op::Prepare(begin)))
     }
 

@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    erasure, failover, job, migration, predict,
+    backup, erasure, failover, job, migration, predict,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Topology, is_default},
     slo, snapshot, tiering,
 };
@@ -63,6 +63,7 @@ pub(crate) enum Command {
     Batch(Vec<Command>),
     By { actor: String, command: Box<Command> },
     Job(job::Op),
+    Backup(backup::Op),
     Migration(migration::Op),
     Snapshot(snapshot::Op),
     Slo(slo::Op),
@@ -236,6 +237,7 @@ impl Command {
             Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),
             Self::By { command, .. } => command.required_level().max(DATA_SERVICES),
             Self::Job(op) => op.required_level(),
+            Self::Backup(op) => op.required_level(),
             Self::Migration(op) => op.required_level(),
             Self::Snapshot(op) => op.required_level(),
             Self::Slo(op) => op.required_level(),
@@ -289,6 +291,7 @@ impl Command {
             Self::Batch(_) => "batch",
             Self::By { command, .. } => command.name(),
             Self::Job(_) => "job",
+            Self::Backup(_) => "backup",
             Self::Migration(_) => "migration",
             Self::Snapshot(_) => "snapshot",
             Self::Slo(_) => "slo",

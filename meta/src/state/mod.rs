@@ -3,6 +3,7 @@
 //! thing that changes it.
 
 pub(crate) mod apply;
+pub(crate) mod backup;
 pub(crate) mod command;
 pub(crate) mod erasure;
 pub(crate) mod failover;
@@ -77,6 +78,7 @@ pub(crate) struct State {
     /// commands differently from its peers, but it refuses a table that it does not know.
     level_guard: Table<Single, u32>,
     pub(crate) jobs: job::Tables,
+    pub(crate) backups: backup::Tables,
     pub(crate) migrations: migration::Tables,
     pub(crate) snapshots: snapshot::Tables,
     pub(crate) slo: slo::Tables,
@@ -114,6 +116,7 @@ impl Default for State {
             level: Table::new(LEVEL),
             level_guard: Table::new(LEVEL_GUARD),
             jobs: job::Tables::default(),
+            backups: backup::Tables::default(),
             migrations: migration::Tables::default(),
             snapshots: snapshot::Tables::default(),
             slo: slo::Tables::default(),
@@ -167,6 +170,7 @@ impl State {
             _ => {
                 self.migrations.load(stored, value, hash)
                     || self.jobs.load(stored, value, hash)
+                    || self.backups.load(stored, value, hash)
                     || self.snapshots.load(stored, value, hash)
                     || self.slo.load(stored, value, hash)
                     || self.predict.load(stored, value, hash)
@@ -227,6 +231,7 @@ impl State {
         self.level.drain(&mut changes, hash);
         self.level_guard.drain(&mut changes, hash);
         self.jobs.drain(&mut changes, hash);
+        self.backups.drain(&mut changes, hash);
         self.migrations.drain(&mut changes, hash);
         self.snapshots.drain(&mut changes, hash);
         self.slo.drain(&mut changes, hash);

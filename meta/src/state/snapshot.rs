@@ -63,6 +63,9 @@ pub(crate) struct SnapshotRow {
     /// The leader deletes the snapshot when it is no longer read.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) temporary: bool,
+    /// The program whose certificate created the snapshot and may delete it. Empty for admins and schedules.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) owner: String,
 }
 
 impl SnapshotRow {
@@ -162,6 +165,12 @@ pub(crate) enum Op {
         name: String,
         actor: String,
     },
+    /// Deletes a snapshot only if `owner` created it. The name may have been reused since the request was authorised.
+    DeleteOwn {
+        volume: String,
+        name: String,
+        owner: String,
+    },
     Clone {
         volume: String,
         snapshot: String,
@@ -189,7 +198,9 @@ pub(crate) enum Op {
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         match self {
-            Self::Begin(Begin { temporary: true, .. }) => feature_level::SEGMENT_PLANNING,
+            Self::Begin(args) if args.temporary || !args.owner.is_empty() => {
+                feature_level::SEGMENT_PLANNING
+            }
             Self::Attach { attach, .. } => {
                 attach.liveness.required_level().max(feature_level::DATA_SERVICES)
             }
@@ -202,15 +213,16 @@ impl Op {
             | Self::FinishFlatten { .. }
             | Self::SetSchedule { .. }
             | Self::Reconcile(_) => feature_level::DATA_SERVICES,
-            Self::Prepare(_) | Self::Hold { .. } | Self::Restart { .. } => {
-                feature_level::SEGMENT_PLANNING
-            }
+            Self::Prepare(_)
+            | Self::Hold { .. }
+            | Self::Restart { .. }
+            | Self::DeleteOwn { .. } => feature_level::SEGMENT_PLANNING,
         }
     }
 }
 
 /// Starts a cut.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Begin {
     pub(crate) volumes: Vec<String>,
     pub(crate) name: String,
@@ -219,6 +231,9 @@ pub(crate) struct Begin {
     pub(crate) request: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) temporary: bool,
+    /// See [`SnapshotRow::owner`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) owner: String,
 }
 
 /// The committed version table of a primary that has finished acting on the record at `revision`.

@@ -34,6 +34,7 @@ const fn of_volume(name: &'static str, severity: Severity) -> Code {
 
 /// Every code, sorted by name. docs/guides/monitoring.md explains them.
 pub const CODES: &[Code] = &[
+    of_volume("BACKUP_OVERDUE", Warning),
     of_volume("BASE_DEGRADED", Warning),
     of_volume("BASE_UNREADABLE", Error),
     general("CERT_EXPIRING", Warning),

@@ -48,6 +48,14 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     };
     let backup = Lock::hold(&repository, Access::Backup, false, work).await?;
     drop(watch);
+    let source = &backup.manifest.source;
+    let request = rpc::RecordBackupRequest {
+        volume: source.volume_id,
+        backup: backup.id.clone(),
+        snapshot_id: source.snapshot_id,
+        snapshot_ms: source.snapshot_ms,
+    };
+    super::tracking::record(cluster, request).await;
     context.output.one(&BackupView::from(backup))
 }
 
@@ -84,8 +92,7 @@ async fn copy(
         snapshot_ms: snapshot.created_ms,
     };
     // Attach first: finding the base may take long, and a temporary snapshot lasts only while it has a reader.
-    let options =
-        Open::read_only().snapshot(&snapshot.name).program("tidewater", "backup").expiring();
+    let options = Open::read_only().snapshot(&snapshot.name).tool("tidewater", "backup").expiring();
     let device = cluster.volume(&volume.name).open(options).await.map_err(GatewayError::Open)?;
     let copied = async {
         let base =

@@ -2,6 +2,7 @@
 
 mod create;
 mod restore;
+pub(super) mod tracking;
 mod view;
 
 use self::view::BackupView;
@@ -18,6 +19,8 @@ use crate::{
 pub(crate) enum Verb {
     /// Back up a volume or a snapshot, storing only the chunks that the repository lacks
     Create(create::Args),
+    /// Make `health` warn when a volume has no recent backup
+    Expect(tracking::ExpectArgs),
     /// List the complete backups, oldest first
     List {
         /// Only backups of this volume
@@ -56,6 +59,7 @@ pub(crate) struct PruneArgs {
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Create(args) => create::run(context, args).await,
+        Verb::Expect(args) => tracking::expect(context, args).await,
         Verb::List { volume, location } => list(context, volume, &location).await,
         Verb::Restore(args) => restore::run(context, args).await,
         Verb::Verify { backup, location } => verify(context, backup, &location).await,

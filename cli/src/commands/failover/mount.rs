@@ -122,7 +122,7 @@ pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Fail
     let options = if args.read_only { Open::read_only() } else { Open::exclusive() };
     // An outage must stall I/O instead of failing it, or the file system would shut down.
     let options = options
-        .program("mount", point.directory().to_string_lossy())
+        .tool("mount", point.directory().to_string_lossy())
         .take_over_own()
         .io_timeout(Duration::MAX);
     let volume =

@@ -10,6 +10,7 @@ use super::{Finding, rows};
 use crate::{
     commands::{
         Context,
+        backup::tracking::StatusView,
         volume::{self, VolumeView},
     },
     failure::Failure,
@@ -26,6 +27,8 @@ struct View<'a> {
     used_bytes: Option<u64>,
     snapshots: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    backup: Option<StatusView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     snapshot_names: Option<&'a [String]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     findings: Option<Vec<Finding>>,
@@ -38,6 +41,7 @@ impl<'a> View<'a> {
             health: health.map(|health| health.severity().label()),
             used_bytes: health.and_then(|health| health.used_bytes),
             snapshots: health.map(|health| health.snapshots),
+            backup: health.and_then(|health| health.backup.as_ref()).map(StatusView::from),
             snapshot_names: None,
             findings: None,
         }
@@ -73,6 +77,9 @@ pub(in crate::commands) async fn show(
         ..View::new(volume, health)
     };
     output.one(&view)?;
+    if let Some(backup) = view.backup.as_ref().filter(|_| output.format == Format::Table) {
+        line(&format!("\n{backup}"))?;
+    }
     match view.findings {
         Some(findings) if output.format == Format::Table && !findings.is_empty() => {
             line("")?;

@@ -26,12 +26,12 @@ use crate::markdown::{files, root};
 /// The roles that may make any request to a method. Programs also have the methods in [`scoped`].
 const EXPECTED: &[(&[Role], &str)] = &[
     (&Role::ALL, "Meta/Status"),
-    (&[Role::Admin, Role::Server, Role::Program], "Telemetry/ReportRoundTrips"),
+    (&[Role::Admin, Role::Server, Role::Program], "Telemetry/ReportRoundTrips Security/GetVolumeNames"),
     (
         &[Role::Server],
         "Raft/Append Raft/Vote Raft/PreVote Raft/TransferLeader Raft/Snapshot
          Meta/RegisterServer Meta/Heartbeat Meta/ChangeSet Meta/ReportActive Meta/ReportDeleted Meta/ReportCopies
-         ReplicaSets/ChangeSets Security/GetVolumeNames Telemetry/ReportServer Telemetry/RelayReport
+         ReplicaSets/ChangeSets Telemetry/ReportServer Telemetry/RelayReport
          Snapshots/ReportSnapshots Tiering/ReportTiers Erasure/ReportCoding",
     ),
     (
@@ -44,14 +44,14 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
          Migrations/SetReplicas Migrations/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
          Failovers/ApplyProgram Failovers/ControlProgram
-         Attachments/CreateTemporarySnapshot
+         Attachments/CreateTemporarySnapshot Backups/ExpectBackups
          Predictions/SetPredictSettings Predictions/RetrainModels Predictions/ApproveDecision Predictions/VetoDecision
          Snapshots/CreateSnapshot Snapshots/DeleteSnapshot Snapshots/CloneSnapshot Snapshots/SetSnapshotSchedule
          Tiering/SetTierPolicy Tiering/DrainDevice Erasure/SetErasurePolicy Erasure/EncodeVolume Erasure/ThawVolume",
     ),
     (
         &[Role::Admin, Role::Server],
-        "Jobs/BeginJob Jobs/LockRollback Jobs/ReportJob
+        "Jobs/BeginJob Jobs/LockRollback Jobs/ReportJob Backups/RecordBackup
          Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
          Attachments/SendHeartbeats Attachments/OpenAncestor Attachments/GetAncestor
          Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten",
@@ -93,6 +93,7 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
     }
     let Object { name, volume, session } = *about;
     let reader = rpc::AttachMode::ReadOnly;
+    let both = [own.name, name].map(str::to_owned);
     vec![
         call!("Meta/GetVolume", GetVolumeRequest { name: name }),
         call!("Meta/RegisterProgram", RegisterProgramRequest { name: name }),
@@ -104,6 +105,13 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Failovers/AgentHeartbeat", AgentHeartbeatRequest { program: name }),
         call!("Failovers/ListSupervisedPrograms", SupervisedProgramsRequest { name: name }),
         call!("Jobs/ListJobs", ListJobsRequest { volume: name }),
+        call!("Jobs/CancelJob", CancelJobRequest { id: format!("rollback-v{volume}") }),
+        call!("Backups/RecordBackup", RecordBackupRequest { volume: volume }),
+        call!("Backups/ExpectBackups", ExpectBackupsRequest { volume: name }),
+        call!("Tiering/GetHeatMap", HeatMapRequest { volume: name }),
+        call!("Snapshots/CreateSnapshot", CreateSnapshotRequest { volumes: both.clone() }),
+        call!("Attachments/CreateTemporarySnapshot", CreateSnapshotRequest { volumes: both }),
+        call!("Snapshots/DeleteSnapshot", SnapshotRequest { volume: name }),
         call!("Jobs/BeginJob", BeginJobRequest { session: session }),
         call!("Jobs/LockRollback", AttachmentRequest { session: session }),
         call!("Jobs/ReportJob", JobProgress { session: session }),
@@ -180,7 +188,7 @@ impl Decoder for Raw {
     }
 }
 
-fn channel(site: &Site, caller: &Caller) -> Channel {
+pub(super) fn channel(site: &Site, caller: &Caller) -> Channel {
     let (address, caller) = (site.metas[0], caller.clone());
     let connector = tower::service_fn(move |_| {
         let caller = caller.clone();
@@ -268,6 +276,10 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
         // An empty name would list everybody's.
         ("Failovers/ListSupervisedPrograms", Vec::new()),
         ("Snapshots/ListSnapshots", Vec::new()),
+        (
+            "Jobs/CancelJob",
+            rpc::CancelJobRequest { id: "drain-s1".into(), force: false }.encode_to_vec(),
+        ),
         ("Health/ListVolumeHealth", Vec::new()),
         ("Erasure/ListCodingStatus", Vec::new()),
     ]);

@@ -5,6 +5,7 @@ mod callers;
 mod calls;
 mod certificates;
 mod frames;
+mod grants;
 mod nbd;
 mod site;
 mod transition;

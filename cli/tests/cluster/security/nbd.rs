@@ -8,11 +8,11 @@ use serde_json::Value;
 use super::site::{PLAINTEXT, Site};
 use crate::tool::have;
 
-fn uri(port: u16, export: &str, who: &str) -> String {
+pub(super) fn uri(port: u16, export: &str, who: &str) -> String {
     format!("'nbds://127.0.0.1:{port}/{export}?tls-certificates={who}'")
 }
 
-fn qemu(port: u16, export: &str, who: &str) -> String {
+pub(super) fn qemu(port: u16, export: &str, who: &str) -> String {
     format!(
         "--object tls-creds-x509,id=t,endpoint=client,dir={who} \
          --image-opts driver=nbd,host=127.0.0.1,port={port},export={export},tls-creds=t"
@@ -20,7 +20,7 @@ fn qemu(port: u16, export: &str, who: &str) -> String {
 }
 
 /// Asserts that a command fails, and that it prints `message`.
-fn fails(site: &Site, command: &str, message: &str) {
+pub(super) fn fails(site: &Site, command: &str, message: &str) {
     let code = site.shell.code_of(&format!("{command} > failed 2>&1"));
     let printed = fs::read_to_string(site.path("failed")).expect("readable");
     assert!(code != Some(0) && printed.contains(message), "{command}: {code:?}\n{printed}");

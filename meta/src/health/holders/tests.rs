@@ -55,7 +55,7 @@ impl Leader {
 
     fn snapshot(&mut self, volume: &str, name: &str, temporary: bool) {
         let (volumes, name) = (vec![volume.to_owned()], name.to_owned());
-        let begin = Begin { volumes, name, hold_ms: 1, scheduled: false, request: 0, temporary };
+        let begin = Begin { volumes, name, hold_ms: 1, temporary, ..Begin::default() };
         self.snapshot_op(Op::Begin(begin)).unwrap();
         self.snapshot_op(Op::Finish { id: self.world.revision }).unwrap();
     }

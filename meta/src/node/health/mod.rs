@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use super::{Node, group::Group as _};
 use crate::{
     health::{
-        credentials,
+        backups, credentials,
         detector::{Detector, Liveness},
         findings::{self, SegmentCheck},
         fleet,
@@ -93,6 +93,7 @@ pub(crate) fn raised(node: &Node) -> Raised {
     servers.extend(node.probed.credentials());
 
     let view = node.live.read();
+    raised.insert("BACKUP_OVERDUE", backups::overdue(&view.state, node.wall_ms()).into());
     let (detector, level) = (node.detector(), view.state.feature_level());
     let reports = reports(node, &view.state, &detector);
     servers.extend(reports.filter_map(|(id, health)| Some((id.to_string(), health.tls.clone()?))));

@@ -13,6 +13,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use tidewater_proto::tls::{Caller, Identity, Role};
 use tonic::{Status, body::Body, codegen::http};
 
+pub(super) use self::scope::check_grants;
 use self::scope::{Denial, Scope};
 use crate::node::Node;
 
@@ -26,6 +27,16 @@ tokio::task_local! {
 /// The authenticated caller of the request that this task serves. `None` in plaintext and in background tasks.
 pub(crate) fn caller() -> Option<Arc<Identity>> {
     CALLER.try_with(Clone::clone).ok().flatten()
+}
+
+/// The [`caller`], if it is a program. Handlers leave out of their replies what it is not granted.
+pub(super) fn program() -> Option<Arc<Identity>> {
+    caller().filter(|caller| caller.role == Role::Program)
+}
+
+/// The name of the calling program, or the empty name. It owns the snapshots that the request creates.
+pub(super) fn owner() -> String {
+    program().map(|program| program.name.clone()).unwrap_or_default()
 }
 
 /// Makes the current [`caller`] visible to a future that runs in another task.
@@ -96,7 +107,7 @@ async fn authorize(
         return Ok(request);
     }
     let Some(check) = rule.program.filter(|_| identity.role == Role::Program) else {
-        return Err(denied(&format!("call {method}")));
+        return Err(denied(&format!("call {method}; that needs {}", rule.needs())));
     };
     let (head, body) = request.into_parts();
     let body = Limited::new(body, REQUEST_BYTES_MAX).collect().await;

@@ -16,6 +16,16 @@ pub(super) struct Rule {
     pub(super) program: Option<Check>,
 }
 
+impl Rule {
+    /// The certificates that may call the method, for a denial.
+    pub(super) fn needs(self) -> String {
+        let roles: Vec<_> = self.roles.iter().map(|role| role.name()).collect();
+        let or =
+            if self.program.is_some() { ", or a program's certificate with a grant" } else { "" };
+        format!("the role {}{or}", roles.join(" or "))
+    }
+}
+
 const ADMIN: &[Role] = &[Role::Admin];
 const SERVER: &[Role] = &[Role::Server];
 /// Roles that may use any volume and act for any program.
@@ -58,7 +68,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Meta", "CreateVolume" | "ResizeVolume" | "RenameVolume") => only(ADMIN),
         ("Meta", "DeleteVolume" | "RestoreVolume" | "PurgeVolume") => only(ADMIN),
         ("Meta", "MovePrimary" | "ForceSegment" | "RemoveProgram") => only(ADMIN),
-        ("Meta", "GetVolume") => or_program!(READ, |s, r: GetVolumeRequest| s.volume(&r.name)),
+        ("Meta", "GetVolume") => or_program!(READ, |s, r: GetVolumeRequest| s.lookup(&r.name)),
         ("Meta", "RegisterProgram") => {
             or_program!(USE, |s, r: RegisterProgramRequest| s.program(&r.name))
         }
@@ -82,7 +92,16 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Attachments", "OpenAncestor" | "GetAncestor") => {
             or_program!(USE, |s, r: AncestorRequest| s.ancestor(r))
         }
-        ("Attachments", "CreateTemporarySnapshot") => only(ADMIN),
+        ("Attachments", "CreateTemporarySnapshot") => {
+            or_program!(ADMIN, |s, r: CreateSnapshotRequest| s.volumes(&r.volumes))
+        }
+
+        ("Backups", "RecordBackup") => {
+            or_program!(USE, |s, r: RecordBackupRequest| s.volume_id(r.volume))
+        }
+        ("Backups", "ExpectBackups") => {
+            or_program!(ADMIN, |s, r: ExpectBackupsRequest| s.volume(&r.volume))
+        }
 
         ("Erasure", "SetErasurePolicy" | "EncodeVolume" | "ThawVolume") => only(ADMIN),
         ("Erasure", "ListCodingStatus") => {
@@ -103,8 +122,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
             or_program!(READ, |s, r: ListVolumeHealthRequest| s.volume(&r.volume))
         }
 
-        ("Jobs", "ListJobs") => or_program!(READ, |s, r: ListJobsRequest| s.volume(&r.volume)),
-        ("Jobs", "CancelJob" | "BeginImport") => only(ADMIN),
+        ("Jobs", "ListJobs") => or_program!(READ, |s, r: ListJobsRequest| s.jobs(&r.volume)),
+        ("Jobs", "CancelJob") => or_program!(ADMIN, |s, r: CancelJobRequest| s.cancel(&r.id)),
+        ("Jobs", "BeginImport") => only(ADMIN),
         ("Jobs", "BeginJob") => or_program!(USE, |s, r: BeginJobRequest| s.session(r.session)),
         ("Jobs", "ReportJob") => or_program!(USE, |s, r: JobProgress| s.session(r.session)),
         ("Jobs", "LockRollback") => {
@@ -126,11 +146,16 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("ReplicaSets", "ChangeSets") => only(SERVER),
 
-        ("Security", "GetVolumeNames") => only(SERVER),
+        ("Security", "GetVolumeNames") => only(&[Role::Admin, Role::Server, Role::Program]),
 
-        // Snapshots must survive a program that destroys its own data.
-        ("Snapshots", "CreateSnapshot" | "DeleteSnapshot" | "CloneSnapshot") => only(ADMIN),
-        ("Snapshots", "SetSnapshotSchedule") => only(ADMIN),
+        ("Snapshots", "CreateSnapshot") => {
+            or_program!(ADMIN, |s, r: CreateSnapshotRequest| s.volumes(&r.volumes))
+        }
+        // The snapshots of admins and schedules must survive a program that destroys its own data.
+        ("Snapshots", "DeleteSnapshot") => {
+            or_program!(ADMIN, |s, r: SnapshotRequest| s.delete_snapshot(&r))
+        }
+        ("Snapshots", "CloneSnapshot" | "SetSnapshotSchedule") => only(ADMIN),
         ("Snapshots", "ListSnapshotSchedules") => only(READ),
         ("Snapshots", "ReportSnapshots") => only(SERVER),
         ("Snapshots", "ListSnapshots") => {
@@ -155,7 +180,8 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Telemetry", "SetSlo" | "ClearSlo") => only(ADMIN),
 
         ("Tiering", "ReportTiers") => only(SERVER),
-        ("Tiering", "ListTierPolicies" | "GetTierStatus" | "GetHeatMap") => only(READ),
+        ("Tiering", "ListTierPolicies" | "GetTierStatus") => only(READ),
+        ("Tiering", "GetHeatMap") => or_program!(READ, |s, r: HeatMapRequest| s.volume(&r.volume)),
         ("Tiering", "SetTierPolicy" | "DrainDevice") => only(ADMIN),
 
         ("Upgrades", "GetUpgradeStatus") => only(READ),

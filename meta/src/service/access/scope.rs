@@ -1,20 +1,22 @@
 //! Checks that a program's request concerns only its own name and its granted volumes.
 
 use tidewater_proto::{
+    grants,
     ids::{SessionId, VolumeId},
     rpc,
     tls::Identity,
 };
 
 use crate::{
+    schedule::jobs::JobId,
     service::failure::Failure,
-    state::{State, outcome::Rejected},
+    state::{State, outcome::Rejected, snapshot::SnapshotKey},
 };
 
 /// Why a program's request is not passed to its handler.
 #[derive(Debug)]
 pub(super) enum Denial {
-    /// The request is outside the certificate's grants. Holds what the program may not do.
+    /// The request is outside the certificate's grants. Holds what the program may not do, and what that needs.
     Forbidden(String),
     /// The object does not exist. The handler must not run, because the id may be assigned in the meantime.
     Absent(Failure),
@@ -37,28 +39,76 @@ pub(super) fn decode<R: prost::Message + Default>(body: &[u8]) -> Result<R, Deni
     message.ok_or_else(|| Denial::Forbidden("send a malformed request".to_owned()))
 }
 
+/// Applies [`grants::check`] to the replicated state.
+pub(in crate::service) fn check_grants(
+    state: &State,
+    identity: &Identity,
+    volume: VolumeId,
+) -> Result<(), VolumeId> {
+    grants::check(identity, volume, |id| {
+        let parent = state.snapshots.clones.get(&id).map(|row| row.parent.volume);
+        Some((state.volumes.get(&id)?.name.as_str(), parent))
+    })
+}
+
+fn forbidden(action: &str, needs: &str) -> Denial {
+    Denial::Forbidden(format!("{action}; that needs {needs}"))
+}
+
 impl Scope<'_> {
     /// An empty name is refused here and in [`volume`](Self::volume), because listings take it to mean "all".
     pub(super) fn program(&self, name: &str) -> Result<(), Denial> {
-        let denial = || Denial::Forbidden(format!("act as program {name:?}"));
+        let denial = || match name {
+            "" => forbidden("see all programs", "the role viewer or admin"),
+            _ => forbidden(&format!("act as program {name:?}"), "a certificate with that name"),
+        };
         (name == self.identity.name).then_some(()).ok_or_else(denial)
     }
 
     pub(super) fn volume(&self, name: &str) -> Result<(), Denial> {
-        let denial = || {
-            Denial::Forbidden(match name {
-                "" => "see all volumes".to_owned(),
-                _ => format!("use volume {name:?}"),
-            })
+        let denial = || match name {
+            "" => forbidden("see all volumes", "the role viewer or admin, so name a volume"),
+            _ => forbidden(&format!("use volume {name:?}"), "a grant on the volume"),
         };
         (!name.is_empty() && self.identity.may_use(name)).then_some(()).ok_or_else(denial)
+    }
+
+    pub(super) fn volumes(&self, names: &[String]) -> Result<(), Denial> {
+        names.iter().try_for_each(|name| self.volume(name))
+    }
+
+    /// The volume of `name` if that is a `VOLUME@SNAPSHOT`, which it is unless a volume has that name.
+    fn labelled<'n>(&self, name: &'n str) -> Option<&'n str> {
+        let (volume, _) = name.rsplit_once('@')?;
+        self.state.volume_named(name).is_none().then_some(volume)
+    }
+
+    /// Clients recognise a snapshot's label by finding no volume of that name.
+    pub(super) fn lookup(&self, name: &str) -> Result<(), Denial> {
+        if self.labelled(name).is_some_and(|volume| self.volume(volume).is_ok()) {
+            return Err(Denial::Absent(Rejected::UnknownVolume { name: name.to_owned() }.into()));
+        }
+        self.volume(name)
+    }
+
+    /// Reading or writing a clone also needs its ancestors.
+    fn contents(&self, name: &str) -> Result<(), Denial> {
+        self.volume(name)?;
+        let Some(row) = self.state.volume_named(name) else { return Ok(()) };
+        check_grants(self.state, self.identity, row.id).map_err(|ancestor| {
+            let ancestor = self.state.volumes.get(&ancestor).map_or("", |row| &row.name);
+            forbidden(
+                &format!("use volume {ancestor:?}, from which the clone {name:?} inherits"),
+                "a grant on both volumes, or an admin to flatten the clone",
+            )
+        })
     }
 
     pub(super) fn volume_id(&self, id: u64) -> Result<(), Denial> {
         let id = VolumeId(id);
         match self.state.volumes.get(&id) {
             Some(row) if self.identity.may_use(&row.name) => Ok(()),
-            Some(_) => Err(Denial::Forbidden(format!("use volume {id}"))),
+            Some(_) => Err(forbidden(&format!("use volume {id}"), "a grant on the volume")),
             None => Err(Denial::Absent(Rejected::UnknownVolumeId { id }.into())),
         }
     }
@@ -93,11 +143,8 @@ impl Scope<'_> {
     }
 
     pub(super) fn attach(&self, request: &rpc::AttachRequest) -> Result<(), Denial> {
-        // `VOLUME@SNAPSHOT` names a snapshot, unless a volume has that name.
-        let is_label =
-            request.snapshot.is_empty() && self.state.volume_named(&request.volume).is_none();
-        let label = request.volume.rsplit_once('@').filter(|_| is_label);
-        self.volume(label.map_or(&request.volume, |(volume, _)| volume))?;
+        let labelled = self.labelled(&request.volume).filter(|_| request.snapshot.is_empty());
+        self.contents(labelled.unwrap_or(&request.volume))?;
         if !request.program.is_empty() {
             self.program(&request.program)?;
         }
@@ -114,11 +161,50 @@ impl Scope<'_> {
         self.session(session.ok_or(Denial::Absent(Failure::AttachmentEnded))?.0)
     }
 
+    pub(super) fn delete_snapshot(&self, request: &rpc::SnapshotRequest) -> Result<(), Denial> {
+        self.volume(&request.volume)?;
+        let found = self.state.snapshot_named(&request.volume, &request.name);
+        let (key, row) = found.map_err(|rejected| Denial::Absent(rejected.into()))?;
+        let why = if row.owner != self.identity.name {
+            "which it did not create"
+        } else if self.state.clone_names(|of| of == key).iter().any(|c| !self.identity.may_use(c)) {
+            // The handler's refusal would name them.
+            "which has clones outside its grants"
+        } else {
+            return Ok(());
+        };
+        let label = self.state.snapshot_label(key);
+        Err(forbidden(&format!("delete snapshot {label:?}, {why}"), "the role admin"))
+    }
+
+    /// Without a volume, the handler lists the jobs of the granted volumes.
+    pub(super) fn jobs(&self, volume: &str) -> Result<(), Denial> {
+        if volume.is_empty() { Ok(()) } else { self.volume(volume) }
+    }
+
+    /// A program may cancel a rollback or a flatten of a granted volume, unless the job is known to be another's. An
+    /// interrupted job has no attachment, and is recognised by its undo snapshot.
+    pub(super) fn cancel(&self, id: &str) -> Result<(), Denial> {
+        let id: JobId = id.parse().map_err(|error: Rejected| Denial::Absent(error.into()))?;
+        let foreign =
+            || forbidden(&format!("cancel job {id}, which it did not start"), "the role admin");
+        let (JobId::Rollback(volume) | JobId::Flatten(volume)) = id else { return Err(foreign()) };
+        self.volume_id(volume.0)?;
+        let state = self.state;
+        let session = state.snapshots.rollbacks.get(&volume).map(|lock| lock.session);
+        let session = session.or_else(|| state.jobs.rows.get(&volume)?.session);
+        let runner = session.and_then(|session| state.attachments.get(&session));
+        let undo = state.jobs.undo(volume);
+        let undo = undo.and_then(|id| state.snapshots.rows.get(&SnapshotKey { volume, id }));
+        let starter = runner.map(|row| &row.holder.program).or(undo.map(|row| &row.owner));
+        if starter.is_none_or(|name| *name == self.identity.name) { Ok(()) } else { Err(foreign()) }
+    }
+
     pub(super) fn watch(&self, request: &rpc::WatchRequest) -> Result<(), Denial> {
         match request.filter {
             Some(rpc::watch_request::Filter::Volume(id)) => self.volume_id(id),
             Some(rpc::watch_request::Filter::Server(_)) | None => {
-                Err(Denial::Forbidden("watch a server".to_owned()))
+                Err(forbidden("watch a server", "the role viewer, server or admin"))
             }
         }
     }

@@ -56,6 +56,7 @@ fn tells_of_sets(kind: EventKind) -> bool {
         | K::FeatureLevelRaised
         | K::ReplicasChanged
         | K::JobChanged
+        | K::BackupChanged
         | K::MigrationChanged
         | K::SnapshotChanged
         | K::SloChanged

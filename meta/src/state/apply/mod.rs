@@ -3,6 +3,7 @@
 //! nothing.
 
 pub(crate) mod attachments;
+mod backup;
 pub(crate) mod batch;
 mod cluster;
 pub(crate) mod erasure;
@@ -113,6 +114,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Batch(commands) => batch::run(step, commands),
         Command::By { actor, command } => events::attribute(step, actor, command),
         Command::Job(op) => job::apply(step, op),
+        Command::Backup(op) => backup::apply(step, op),
         Command::Migration(op) => migration::apply(step, op),
         Command::Snapshot(op) => snapshot::apply(step, op),
         Command::Slo(op) => slo::apply(step, op),

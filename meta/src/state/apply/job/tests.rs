@@ -58,8 +58,7 @@ impl World {
 
     fn add_snapshot(&mut self, name: &str) -> Outcome {
         let (volumes, name) = (vec!["v".to_owned()], name.to_owned());
-        let begin =
-            Begin { volumes, name, hold_ms: 1, scheduled: false, request: 0, temporary: false };
+        let begin = Begin { volumes, name, hold_ms: 1, ..Begin::default() };
         self.checked(Command::Snapshot(snapshot::Op::Begin(begin)))?;
         self.checked(Command::Snapshot(snapshot::Op::Finish { id: self.revision }))
     }

@@ -24,8 +24,13 @@ use crate::state::{
     snapshot::{Begin, CutRow, Op, Ranges, Schedule, SnapshotKey, SnapshotRow},
 };
 
-/// Snapshots per volume. A segment's version table has room for somewhat more.
+/// Snapshots of admins and schedules per volume.
 const SNAPSHOTS_MAX: usize = 256;
+/// Snapshots of programs per volume. They are counted apart, so that a program cannot use up the others. A segment's
+/// version table has room for somewhat more than both.
+const OWNED_MAX: usize = 32;
+/// Names that the cluster generates. A program that took one first would make a schedule or a rollback fail.
+const RESERVED_PREFIXES: [&str; 3] = ["auto-", "before-rollback-", "recovered-"];
 /// Deleted snapshots per segment whose space is not yet free.
 const DELETED_MAX: usize = 1_024;
 /// Volumes in one cut.
@@ -44,6 +49,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::Finish { id } => finish(step, *id),
         Op::Abort { id } => Ok(abort(step, *id)),
         Op::Delete { volume, name, actor } => delete(step, volume, name, actor),
+        Op::DeleteOwn { volume, name, owner } => delete_own(step, volume, name, owner),
         Op::Clone { volume, snapshot, name } => access::clone(step, volume, snapshot, name),
         Op::Attach { attach, snapshot, roll_back_to } => {
             access::attach(step, attach, snapshot, roll_back_to)
@@ -96,11 +102,22 @@ pub(crate) fn check_begin(state: &State, args: &Begin) -> Result<Vec<VolumeRow>,
         let mut sets = state.segments_of(row.id, 0).map(|record| &record.snapshots);
         // A rollback's undo snapshot may exceed the snapshot limit by one, so the limit never blocks a rollback.
         let is_undo = state.jobs.pending_undo(row.id).is_some_and(|undo| undo == *name);
-        if snapshots.of(row.id).count() >= SNAPSHOTS_MAX + usize::from(is_undo) {
-            let limit =
-                format!("volume {volume:?} has {SNAPSHOTS_MAX} snapshots; delete one first");
+        let is_owned = !args.owner.is_empty();
+        let (most, deleted_most, whose) = if is_owned {
+            (OWNED_MAX, DELETED_MAX / 2, " that programs created")
+        } else {
+            (SNAPSHOTS_MAX, DELETED_MAX, "")
+        };
+        let alike = snapshots.of(row.id).filter(|(_, other)| other.owner.is_empty() != is_owned);
+        let reserved = RESERVED_PREFIXES.into_iter().find(|&prefix| name.starts_with(prefix));
+        if let Some(prefix) = reserved.filter(|_| is_owned && !is_undo) {
+            Err(Rejected::invalid(format!(
+                "snapshot names that start with {prefix:?} need the role admin; choose another name"
+            )))
+        } else if alike.count() >= most + usize::from(is_undo) {
+            let limit = format!("volume {volume:?} has {most} snapshots{whose}; delete one first");
             Err(Rejected::conflict(limit))
-        } else if sets.any(|set| set.deleted.len() >= DELETED_MAX) {
+        } else if sets.any(|set| set.deleted.len() >= deleted_most) {
             Err(Rejected::conflict(format!("volume {volume:?} is still freeing deleted snapshots")))
         } else {
             Ok(row)
@@ -123,6 +140,7 @@ fn begin(step: &mut Step<'_>, args: &Begin, hold_ms: u32) -> Outcome {
         scheduled: args.scheduled,
         request: args.request,
         temporary: args.temporary,
+        owner: args.owner.clone(),
     };
     Ok(put_cut(step, step.revision.0, &volumes, &row, hold_ms))
 }
@@ -218,6 +236,17 @@ fn remove(step: &mut Step<'_>, key: SnapshotKey) {
 fn delete(step: &mut Step<'_>, volume: &str, name: &str, actor: &str) -> Outcome {
     let (key, _) = step.state.snapshot_named(volume, name)?;
     delete_key(step, key, actor)
+}
+
+fn delete_own(step: &mut Step<'_>, volume: &str, name: &str, owner: &str) -> Outcome {
+    let (key, row) = step.state.snapshot_named(volume, name)?;
+    if row.owner != owner {
+        let label = step.state.snapshot_label(key);
+        return Err(Rejected::conflict(format!(
+            "program {owner:?} did not create snapshot {label:?}; deleting it needs the role admin"
+        )));
+    }
+    delete_key(step, key, owner)
 }
 
 fn delete_key(step: &mut Step<'_>, key: SnapshotKey, actor: &str) -> Outcome {

@@ -84,6 +84,7 @@ fn adopt(step: &mut Step<'_>, key: SnapshotKey, index: u32, expected: u32) {
             scheduled: false,
             request: 0,
             temporary: false,
+            owner: String::new(),
         };
         step.state.snapshots.rows.insert(key, row);
         note(step, REPAIR, step.state.snapshot_label(key), "found on the chunkservers");

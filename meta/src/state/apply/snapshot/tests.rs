@@ -66,7 +66,7 @@ impl World {
 fn begin_op(name: &str) -> Op {
     let (volumes, name) = (vec!["v".to_owned()], name.to_owned());
     let scheduled = name.starts_with("auto");
-    Op::Begin(Begin { volumes, name, hold_ms: 1_000, scheduled, request: 0, temporary: false })
+    Op::Begin(Begin { volumes, name, hold_ms: 1_000, scheduled, ..Begin::default() })
 }
 
 fn delete_op(name: &str) -> Op {
@@ -259,4 +259,43 @@ fn retention_spares_manual_snapshots_and_those_in_use() {
     let [soon, later] = [500, 5_000].map(|ms| due(&world.state, ms).remove(0));
     assert_eq!((soon.create, later.create), (false, true));
     assert_eq!(soon.expired, ["auto-2"]);
+}
+
+fn owned_op(name: &str) -> Op {
+    let (volumes, name, owner) = (vec!["v".to_owned()], name.to_owned(), "db".to_owned());
+    Op::Begin(Begin { volumes, name, hold_ms: 1_000, owner, ..Begin::default() })
+}
+
+#[test]
+fn programs_have_their_own_snapshot_limit_and_delete_only_their_own() {
+    let mut world = World::with_segments(1);
+    for name in ["auto-1", "before-rollback-7"] {
+        assert!(world.refusal(owned_op(name)).contains("role admin"), "{name}");
+    }
+    for index in 0..super::OWNED_MAX {
+        world.snapshot_op(owned_op(&format!("own-{index}"))).unwrap();
+        world.snapshot_op(Op::Finish { id: world.revision }).unwrap();
+    }
+    assert!(world.refusal(owned_op("more")).contains("32 snapshots that programs created"));
+    for index in 0..super::SNAPSHOTS_MAX {
+        world.take(&format!("s{index}"));
+    }
+    assert!(world.refusal(begin_op("more")).contains("256 snapshots"));
+
+    let delete = |name: &str, owner: &str| Op::DeleteOwn {
+        volume: "v".into(),
+        name: name.into(),
+        owner: owner.into(),
+    };
+    assert!(world.refusal(delete("s0", "db")).contains("did not create"));
+    assert!(world.refusal(delete("own-0", "web")).contains("did not create"));
+    world.snapshot_op(delete("own-0", "db")).unwrap();
+    world.snapshot_op(owned_op("more")).unwrap();
+}
+
+#[test]
+fn programs_create_no_snapshots_below_feature_level_2() {
+    let mut world = World::at_level(1, 1);
+    world.run(Command::CreateVolume(volume("v", 1))).unwrap();
+    assert!(world.refusal(owned_op("s")).contains("feature level 2"));
 }

@@ -1,0 +1,98 @@
+//! Applies the grants of an NBD client's certificate.
+//!
+//! The cluster sees only the gateway's certificate, so the gateway decides for its clients. It uses the same function
+//! and the same volume names as the chunkservers.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use futures::future::LocalBoxFuture;
+use tidewater_proto::{
+    grants::VolumeNames,
+    tls::{self, Caller, Identity, Role},
+};
+
+use super::Export;
+use crate::device::LocalBlockDevice;
+
+/// How long a program's handshake waits for current names. During an outage, it then uses the last known ones.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What one client may use.
+#[derive(Clone)]
+pub(super) struct Access {
+    caller: Caller,
+    /// `None` if the exports are not volumes, or the cluster withholds the names. Grants then match the configured
+    /// names.
+    names: Option<VolumeNames>,
+}
+
+impl Access {
+    pub(super) async fn of(caller: Caller, names: Option<VolumeNames>) -> Self {
+        let mut access = Self { caller, names };
+        if let Some((_, names)) = access.program() {
+            names.refresh(REFRESH_TIMEOUT).await;
+        }
+        access.names.take_if(|names| names.is_withheld());
+        access
+    }
+
+    /// The client's identity if it is a program, and the names that its grants are checked against.
+    fn program(&self) -> Option<(&Arc<Identity>, &VolumeNames)> {
+        match &self.caller {
+            Caller::Certified(identity) if identity.role == Role::Program => {
+                Some((identity, self.names.as_ref()?))
+            }
+            Caller::Certified(_) | Caller::Trusted | Caller::Anonymous => None,
+        }
+    }
+
+    pub(super) fn allows<D: LocalBlockDevice>(&self, export: &Export<D>) -> bool {
+        match self.program().zip(export.volume_id()) {
+            Some(((identity, names), id)) => names.allows(identity, id),
+            None => self.matches(export.volume()),
+        }
+    }
+
+    /// Whether the client may have the volume or snapshot `name` attached on demand.
+    pub(super) fn may_demand(&self, name: &str) -> bool {
+        match self.program() {
+            Some((identity, names)) => {
+                names.resolve(name).is_some_and(|id| names.allows(identity, id))
+            }
+            None => self.matches(name),
+        }
+    }
+
+    /// Whether the client's role or grants cover `name`, whatever volume that refers to.
+    pub(super) fn matches(&self, name: &str) -> bool {
+        match &self.caller {
+            Caller::Trusted => true,
+            Caller::Anonymous => false,
+            Caller::Certified(identity) => identity.may_use(name),
+        }
+    }
+
+    /// The volumes to list if grants limit the client or the gateway, which then may not list all volumes.
+    pub(super) async fn granted_volumes(&self) -> Option<Vec<String>> {
+        if let Some((identity, names)) = self.program() {
+            return Some(names.usable(identity));
+        }
+        let (own, names) = (tls::current().ok()??.identity(), self.names.as_ref()?);
+        if own.role != Role::Program {
+            return None;
+        }
+        names.refresh(REFRESH_TIMEOUT).await;
+        Some(names.usable(&own))
+    }
+
+    /// Resolves once a rename has taken `export` out of the client's grants.
+    pub(super) fn lost<D: LocalBlockDevice>(
+        &self,
+        export: &Export<D>,
+    ) -> LocalBoxFuture<'static, ()> {
+        match self.program().zip(export.volume_id()) {
+            Some(((identity, names), id)) => Box::pin(names.grant(Arc::clone(identity), id).lost()),
+            None => Box::pin(pending()),
+        }
+    }
+}

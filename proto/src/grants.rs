@@ -1,0 +1,236 @@
+//! Decides whether a certificate may read and write a volume. Meta nodes, chunkservers and gateways all call
+//! [`check`], so a grant means the same on every path.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{Notify, watch},
+    time::{sleep, timeout},
+};
+
+use crate::{
+    ids::VolumeId,
+    meta_client::{MetaClient, MetaCode, Patience, RESPONSE_BYTES_MAX},
+    rpc::{self, security_client::SecurityClient},
+    tls::{Identity, Role},
+};
+
+/// Longest and shortest interval between refreshes of the volume names.
+const REFRESH_MAX: Duration = Duration::from_secs(1);
+const REFRESH_MIN: Duration = Duration::from_millis(50);
+const CALL: Patience = Patience { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
+
+/// Checks that `identity` may use `volume` and its snapshots. A program needs a grant on the volume's current name and,
+/// for a clone, on the name of each ancestor, whose data the clone exposes.
+///
+/// `lookup` returns the name of a volume and the id of its parent, or `None` if the volume is unknown.
+///
+/// # Errors
+///
+/// Returns the first volume that is unknown or not granted.
+pub fn check<'a>(
+    identity: &Identity,
+    volume: VolumeId,
+    lookup: impl Fn(VolumeId) -> Option<(&'a str, Option<VolumeId>)>,
+) -> Result<(), VolumeId> {
+    if matches!(identity.role, Role::Admin | Role::Server) {
+        return Ok(());
+    }
+    // A clone is newer than its parent, so the chain has no cycle.
+    let mut next = Some(volume);
+    while let Some(id) = next {
+        (_, next) = lookup(id).filter(|(name, _)| identity.may_use(name)).ok_or(id)?;
+    }
+    Ok(())
+}
+
+fn allows(known: &rpc::VolumeNames, identity: &Identity, volume: VolumeId) -> bool {
+    let lookup = |VolumeId(id)| {
+        Some((known.names.get(&id)?.as_str(), known.parents.get(&id).copied().map(VolumeId)))
+    };
+    check(identity, volume, lookup).is_ok()
+}
+
+/// Counts the requests for the names.
+#[derive(Clone, Copy, Default)]
+struct Rounds {
+    begun: u64,
+    ended: u64,
+    is_withheld: bool,
+}
+
+/// A process's view of the names and parents of the volumes. Clones share it.
+#[derive(Clone, Default)]
+pub struct VolumeNames {
+    known: watch::Sender<rpc::VolumeNames>,
+    rounds: watch::Sender<Rounds>,
+    wanted: Arc<Notify>,
+}
+
+impl VolumeNames {
+    /// Keeps the names current, and never returns. The last known names stay in use while the meta nodes are
+    /// unreachable.
+    pub async fn follow(self, meta: MetaClient) {
+        let mut hash = 0;
+        loop {
+            self.rounds.send_modify(|rounds| rounds.begun += 1);
+            let call = |channel| async move {
+                let mut client =
+                    SecurityClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+                client.get_volume_names(rpc::VolumeNamesRequest { hash }).await
+            };
+            let mut is_refused = false;
+            match meta.call_service(CALL, call).await {
+                Ok(reply) if reply.hash == hash => {}
+                Ok(reply) => {
+                    hash = reply.hash;
+                    self.known.send_replace(reply);
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "cannot refresh the volume names");
+                    is_refused = error.is_denied() || error.code == MetaCode::Unsupported;
+                }
+            }
+            self.rounds.send_modify(|rounds| {
+                rounds.ended += 1;
+                rounds.is_withheld = hash == 0 && (rounds.is_withheld || is_refused);
+            });
+            sleep(REFRESH_MIN).await;
+            timeout(REFRESH_MAX, self.wanted.notified()).await.unwrap_or_default();
+        }
+    }
+
+    /// Waits, for at most `limit`, for the end of a request that begins after this call.
+    pub async fn refresh(&self, limit: Duration) {
+        let mut rounds = self.rounds.subscribe();
+        let begun = rounds.borrow().begun;
+        self.wanted.notify_one();
+        let ended = async { rounds.wait_for(|rounds| rounds.ended > begun).await.is_ok() };
+        timeout(limit, ended).await.unwrap_or_default();
+    }
+
+    /// Whether the leader has never supplied the names and refuses to. Earlier releases supply them only to servers.
+    pub fn is_withheld(&self) -> bool {
+        self.rounds.borrow().is_withheld
+    }
+
+    /// Whether `identity` may use `volume` now.
+    pub fn allows(&self, identity: &Identity, volume: VolumeId) -> bool {
+        allows(&self.known.borrow(), identity, volume)
+    }
+
+    /// The names of the volumes that `identity` may use, sorted.
+    pub fn usable(&self, identity: &Identity) -> Vec<String> {
+        let known = self.known.borrow();
+        let usable = known.names.iter().filter(|(id, _)| allows(&known, identity, VolumeId(**id)));
+        let mut names: Vec<_> = usable.map(|(_, name)| name.clone()).collect();
+        names.sort();
+        names
+    }
+
+    /// The volume that an attach request for `name` reaches. `VOLUME@SNAPSHOT` names a snapshot, unless a volume has
+    /// that name.
+    pub fn resolve(&self, name: &str) -> Option<VolumeId> {
+        let known = self.known.borrow();
+        let find = |name: &str| {
+            known
+                .names
+                .iter()
+                .find(|(_, other)| other.as_str() == name)
+                .map(|(&id, _)| VolumeId(id))
+        };
+        find(name).or_else(|| find(name.rsplit_once('@')?.0))
+    }
+
+    /// Tracks the right of `identity` to use `volume`.
+    pub fn grant(&self, identity: Arc<Identity>, volume: VolumeId) -> Grant {
+        let mut known = self.known.subscribe();
+        let holds = allows(&known.borrow_and_update(), &identity, volume);
+        Grant { identity, volume, known, holds }
+    }
+}
+
+/// The right of one certificate to use one volume. It changes with renames and flattens.
+pub struct Grant {
+    identity: Arc<Identity>,
+    volume: VolumeId,
+    known: watch::Receiver<rpc::VolumeNames>,
+    holds: bool,
+}
+
+impl Grant {
+    /// Whether the certificate may address `volume` now. Cheap enough to call for every request.
+    pub fn covers(&mut self, volume: VolumeId) -> bool {
+        if self.known.has_changed().unwrap_or(false) {
+            self.holds = allows(&self.known.borrow_and_update(), &self.identity, self.volume);
+        }
+        self.holds && volume == self.volume
+    }
+
+    /// Resolves once the certificate may no longer use the volume.
+    pub async fn lost(mut self) {
+        let is_lost = |known: &rpc::VolumeNames| !allows(known, &self.identity, self.volume);
+        if self.known.wait_for(is_lost).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    /// Volume 3 is a clone of volume 2, which is a clone of volume 1.
+    fn chain(names: [&str; 3]) -> rpc::VolumeNames {
+        let names = (1..).zip(names.map(str::to_owned)).collect();
+        rpc::VolumeNames { hash: 1, names, parents: [(3, 2), (2, 1)].into() }
+    }
+
+    fn web() -> Arc<Identity> {
+        Arc::new(Identity::new("web", Role::Program, vec!["web/*".into()]))
+    }
+
+    #[test]
+    fn clone_needs_a_grant_on_every_ancestor() {
+        let view = VolumeNames::default();
+        for (names, usable) in [
+            (["web/a", "web/b", "web/c"], &["web/a", "web/b", "web/c"][..]),
+            (["secret", "web/b", "web/c"], &[]),
+            (["web/a", "secret", "web/c"], &["web/a"]),
+            (["web/a", "web/b", "secret"], &["web/a", "web/b"]),
+        ] {
+            view.known.send_replace(chain(names));
+            assert_eq!(view.usable(&web()), usable, "{names:?}");
+        }
+        assert!(!view.allows(&web(), VolumeId(4)), "an unknown volume");
+        assert!(view.allows(&Identity::new("a", Role::Admin, Vec::new()), VolumeId(4)));
+        assert!(!view.allows(&Identity::new("v", Role::Viewer, vec!["*".into()]), VolumeId(1)));
+    }
+
+    #[test]
+    fn grant_follows_renames_and_flattens() {
+        let (view, clone) = (VolumeNames::default(), VolumeId(3));
+        view.known.send_replace(chain(["web/a", "web/b", "web/c"]));
+        let mut grant = view.grant(web(), clone);
+        let mut lost = Box::pin(view.grant(web(), clone).lost());
+        assert!(grant.covers(clone) && !grant.covers(VolumeId(2)));
+        assert!(lost.as_mut().now_or_never().is_none());
+
+        view.known.send_replace(chain(["secret", "web/b", "web/c"]));
+        assert!(!grant.covers(clone));
+        assert!(lost.now_or_never().is_some());
+
+        view.known.send_modify(|known| known.parents.clear());
+        assert!(grant.covers(clone));
+    }
+
+    #[test]
+    fn volume_name_takes_precedence_over_snapshot_label() {
+        let view = VolumeNames::default();
+        view.known.send_replace(chain(["db", "db@x", "c"]));
+        let ids = ["db", "db@s", "db@x", "db@x@s", "d@s"].map(|name| view.resolve(name));
+        assert_eq!(ids, [Some(1), Some(1), Some(2), Some(2), None].map(|id| id.map(VolumeId)));
+    }
+}
