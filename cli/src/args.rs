@@ -243,7 +243,7 @@ fn run(args: Args) -> Result<(), Failure> {
         Noun::Meta(verb) => server::run_meta(verb),
         Noun::Chunkserver(verb) => server::run_chunkserver(verb),
         Noun::Gateway(verb) => server::run_gateway(verb, &global.endpoint),
-        Noun::Cert(verb) => cert::run(output(&global), verb),
+        Noun::Cert(verb) => cert::run(output(&global), verb, &global.endpoint, global.timeout.0),
         Noun::Debug(verb) => debug::run(output(&global), verb),
         Noun::Completion { shell } => {
             clap_complete::generate(

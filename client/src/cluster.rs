@@ -11,6 +11,7 @@ mod jobs;
 mod maintenance;
 mod migration;
 mod predict;
+mod revocations;
 mod rollback;
 pub(crate) mod snapshot;
 mod space;
@@ -23,6 +24,7 @@ use std::{sync::Arc, time::Duration};
 use tidewater_proto::{
     meta_client::{MetaClient, MetaError, Patience},
     rpc,
+    tls::Subscriber,
 };
 use tokio::sync::watch;
 
@@ -76,7 +78,7 @@ impl ClusterBuilder {
     ///
     /// Returns [`Invalid`](crate::MetaCode::Invalid) if there are no endpoints or one is malformed.
     pub fn build(self) -> Result<Cluster, MetaError> {
-        let meta = Arc::new(MetaClient::new(&self.endpoints)?);
+        let meta = Arc::new(MetaClient::subscribed(&self.endpoints, Subscriber::Client)?);
         let per_try = PER_TRY.max(self.timeout / TRIES).min(self.timeout);
         let patience = Patience { per_try, total: self.timeout };
         Ok(Cluster { endpoints: self.endpoints, meta, patience, releases: watch::Sender::new(()) })

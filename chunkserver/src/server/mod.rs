@@ -246,14 +246,16 @@ async fn start(
     Ok((control_loop, reports))
 }
 
-/// Sets up authorisation. Under TLS, a task follows the volume names until `shutdown`.
+/// Sets up authorisation. Under TLS, a task follows the volume names and revocation lists until `shutdown`.
 fn start_access(
     config: &ChunkserverConfig,
     shutdown: &CancellationToken,
 ) -> Result<Access, MetaError> {
     let access = Access::new(tls::current()?);
-    if access.credentials.is_some() {
-        let names = access.clone().follow_names(MetaClient::new(&config.meta)?);
+    if let Some(credentials) = &access.credentials {
+        credentials.cache_in(&config.store.dir);
+        let meta = MetaClient::subscribed(&config.meta, tls::Subscriber::Chunkserver)?;
+        let names = access.clone().follow_names(meta);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(names));
     }
     Ok(access)

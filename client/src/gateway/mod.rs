@@ -219,6 +219,9 @@ impl Gateway {
         if listeners.is_empty() {
             return Err(ListenError::Nothing.into());
         }
+        // This fails only for bad endpoints or credentials, which opening an export reports.
+        let _subscribed =
+            MetaClient::subscribed(&self.config.endpoints, tls::Subscriber::Gateway).ok();
         let (more, reloads) = (self.more.take(), self.reloads.take());
         let stop = CancellationToken::new();
         let mut server = Server::new(Vec::new(), self.config.max_connections, self.metrics.clone());

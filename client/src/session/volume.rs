@@ -73,7 +73,7 @@ impl LocalVolume {
         options: &Open,
         stats: Arc<VolumeStats>,
     ) -> Result<Self, OpenError> {
-        let meta = MetaClient::new(endpoints)
+        let meta = MetaClient::subscribed(endpoints, tidewater_proto::tls::Subscriber::Client)
             .map_err(|source| OpenError::Meta { volume: volume.to_owned(), source })?;
         let meta = Rc::new(meta);
         let environment =

@@ -12,6 +12,7 @@ pub(crate) mod lineage;
 pub(crate) mod load_map;
 pub(crate) mod lost;
 pub(crate) mod partition;
+pub(crate) mod processes;
 pub(crate) mod restarts;
 pub(crate) mod slowness;
 pub(crate) mod space;

@@ -17,6 +17,7 @@ mod membership;
 pub(crate) mod metrics;
 mod placement;
 pub(crate) mod predictor;
+mod revocations;
 mod schedules;
 pub(crate) mod snapshot;
 mod space;
@@ -51,6 +52,7 @@ use crate::{
         holders::Holders,
         lineage::Registrations,
         lost::LostReplicas,
+        processes::Processes,
         warnings::{self, Warnings},
     },
     raft::{
@@ -126,11 +128,14 @@ pub(crate) struct Node<G = Raft> {
     pub(crate) tiering: tiering::Tiering,
     pub(crate) coding: erasure::Usages,
     pub(crate) failover: failover::Failover,
+    /// Held while revocation lists are merged and proposed.
+    pub(crate) publishing: tokio::sync::Mutex<()>,
     // Shared between request tasks and the leader loop. These locks are never held across an await.
     detector: Mutex<Detector>,
     absence: Mutex<AbsenceLeases>,
     holders: Mutex<Holders>,
     lost: Mutex<LostReplicas>,
+    processes: Mutex<Processes>,
     registrations: Mutex<Registrations>,
     environment: Box<dyn Environment>,
 }
@@ -162,6 +167,8 @@ impl<G> Node<G> {
             absence: Mutex::default(),
             holders: Mutex::default(),
             lost: Mutex::default(),
+            processes: Mutex::default(),
+            publishing: tokio::sync::Mutex::default(),
             registrations: Mutex::default(),
             environment: Box::new(environment),
         }
@@ -193,6 +200,10 @@ impl<G> Node<G> {
 
     pub(crate) fn lost(&self) -> MutexGuard<'_, LostReplicas> {
         self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn processes(&self) -> MutexGuard<'_, Processes> {
+        self.processes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn registrations(&self) -> MutexGuard<'_, Registrations> {
@@ -275,6 +286,10 @@ impl MetaNode {
             address: config.listen,
             source: std::io::Error::other(error),
         })?;
+        if let Some(credentials) = &credentials {
+            credentials.cache_in(&config.dir);
+            revocations::adopt(credentials, &live, 0);
+        }
         let snapshots = machine.snapshots();
         let raft_config = Arc::new(config.raft().map_err(ConfigError::from)?);
         let network = Factory {
@@ -309,6 +324,7 @@ impl MetaNode {
             (tokio::spawn(tiering::run(Arc::clone(&node))), "tiering"),
             (tokio::spawn(erasure::run(Arc::clone(&node))), "erasure coding"),
             (tokio::spawn(failover::run(Arc::clone(&node))), "failover"),
+            (tokio::spawn(revocations::run(Arc::clone(&node))), "revocation lists"),
             (tokio::spawn(health::run(Arc::clone(&node))), "health"),
             (tokio::spawn(close(Arc::clone(&node))), "shutdown"),
         ];

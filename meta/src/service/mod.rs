@@ -17,7 +17,8 @@ mod maintenance;
 pub(crate) mod migration;
 mod predict;
 mod replica_sets;
-pub(crate) mod security;
+mod revocations;
+mod security;
 mod segments;
 pub(crate) mod servers;
 mod snapshot;
@@ -300,6 +301,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     migration::register(node, &mut routes);
     predict::register(node, &mut routes);
     replica_sets::register(node, &mut routes);
+    revocations::register(node, &mut routes);
     security::register(node, &mut routes);
     snapshot::register(node, &mut routes);
     space::register(node, &mut routes);

@@ -1,9 +1,6 @@
-//! The `Security` gRPC service, and the health warnings about certificates.
+//! The `Security` gRPC service.
 
-use tidewater_proto::{
-    rpc::{self, security_server},
-    tls,
-};
+use tidewater_proto::rpc::{self, security_server};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{access, failure::Failure, unary_service};
@@ -35,14 +32,4 @@ async fn get_volume_names(
         reply.parents.extend(volumes().filter_map(|(_, &id)| Some((id.0, parent(id)?))));
     }
     Ok(reply)
-}
-
-/// A subject and a message for each certificate that expires soon, among this node's and those of its peers.
-pub(crate) fn expiring() -> Vec<(String, String)> {
-    let Ok(Some(credentials)) = tls::current() else { return Vec::new() };
-    let expiring = credentials.expiring().into_iter().map(|expiry| {
-        let at = jiff::Timestamp::from_second(expiry.at_seconds).unwrap_or_default();
-        (expiry.subject, format!("the certificate is valid until {at}; replace it"))
-    });
-    expiring.collect()
 }

@@ -14,6 +14,7 @@ use tidewater_proto::{
 
 use super::{
     backup, erasure, failover, job, migration, predict,
+    revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Topology, is_default},
     slo, snapshot, tiering,
 };
@@ -60,6 +61,7 @@ pub(crate) enum Command {
     FinishRestore { without: Vec<ServerId> },
     RaiseFeatureLevel { level: u32 },
     SetReplicas { name: String, replicas: u8 },
+    PublishRevocations(Publish),
     Batch(Vec<Command>),
     By { actor: String, command: Box<Command> },
     Job(job::Op),
@@ -232,7 +234,7 @@ impl Command {
             // Proposed only once every node supports the new level.
             | Self::RaiseFeatureLevel { .. } => BASE,
             Self::Attach(args) => args.liveness.required_level(),
-            Self::ExpireAttachments { .. } => SEGMENT_PLANNING,
+            Self::ExpireAttachments { .. } | Self::PublishRevocations(_) => SEGMENT_PLANNING,
             Self::SetReplicas { .. } => DATA_SERVICES,
             Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),
             Self::By { command, .. } => command.required_level().max(DATA_SERVICES),
@@ -256,6 +258,7 @@ impl Command {
                 | Self::UpdateServer(_)
                 | Self::ReportCopies(_)
                 | Self::FinishRestore { .. }
+                | Self::PublishRevocations(_)
         )
     }
 
@@ -288,6 +291,7 @@ impl Command {
             Self::FinishRestore { .. } => "finish-restore",
             Self::RaiseFeatureLevel { .. } => "raise-feature-level",
             Self::SetReplicas { .. } => "set-replicas",
+            Self::PublishRevocations(_) => "publish-revocations",
             Self::Batch(_) => "batch",
             Self::By { command, .. } => command.name(),
             Self::Job(_) => "job",

@@ -12,6 +12,7 @@ pub(crate) mod job;
 pub(crate) mod migration;
 pub(crate) mod outcome;
 pub(crate) mod predict;
+pub(crate) mod revocations;
 pub(crate) mod rows;
 pub(crate) mod slo;
 pub(crate) mod snapshot;
@@ -82,6 +83,7 @@ pub(crate) struct State {
     pub(crate) migrations: migration::Tables,
     pub(crate) snapshots: snapshot::Tables,
     pub(crate) slo: slo::Tables,
+    pub(crate) revocations: revocations::Tables,
     pub(crate) predict: predict::Tables,
     pub(crate) tiering: tiering::Tables,
     pub(crate) erasure: erasure::Tables,
@@ -120,6 +122,7 @@ impl Default for State {
             migrations: migration::Tables::default(),
             snapshots: snapshot::Tables::default(),
             slo: slo::Tables::default(),
+            revocations: revocations::Tables::default(),
             predict: predict::Tables::default(),
             tiering: tiering::Tables::default(),
             erasure: erasure::Tables::default(),
@@ -173,6 +176,7 @@ impl State {
                     || self.backups.load(stored, value, hash)
                     || self.snapshots.load(stored, value, hash)
                     || self.slo.load(stored, value, hash)
+                    || self.revocations.load(stored, value, hash)
                     || self.predict.load(stored, value, hash)
                     || self.tiering.load(stored, value, hash)
                     || self.erasure.load(stored, value, hash)
@@ -235,6 +239,7 @@ impl State {
         self.migrations.drain(&mut changes, hash);
         self.snapshots.drain(&mut changes, hash);
         self.slo.drain(&mut changes, hash);
+        self.revocations.drain(&mut changes, hash);
         self.predict.drain(&mut changes, hash);
         self.tiering.drain(&mut changes, hash);
         self.erasure.drain(&mut changes, hash);

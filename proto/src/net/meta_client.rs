@@ -6,13 +6,13 @@ use std::{
     fmt,
     future::Future,
     iter,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use crate::{
     rpc::{self, meta_client::MetaClient as Grpc},
-    tls::{self, Credentials, grpc::HandshakeError},
+    tls::{self, Credentials, Subscriber, Subscription, grpc::HandshakeError},
 };
 use futures::{
     StreamExt as _,
@@ -184,6 +184,7 @@ pub type News = LocalBoxStream<'static, Result<rpc::WatchReply, MetaError>>;
 pub struct MetaClient {
     /// Shared by concurrent calls. The lock is never held across an await.
     nodes: Mutex<Nodes>,
+    _subscription: Option<Arc<Subscription>>,
 }
 
 struct Nodes {
@@ -272,6 +273,25 @@ impl MetaClient {
     ///
     /// `Invalid` if there are none, one is malformed, or the credentials cannot be loaded.
     pub fn new(endpoints: &[String]) -> Result<Self, MetaError> {
+        Self::with_credentials(endpoints, tls::current()?)
+    }
+
+    /// Like [`new`](Self::new). Under TLS, the process also follows the cluster's revocation lists while the client
+    /// exists.
+    #[doc(hidden)]
+    pub fn subscribed(endpoints: &[String], subscriber: Subscriber) -> Result<Self, MetaError> {
+        let credentials = tls::current()?;
+        let subscription = credentials.as_ref().map(|tls| tls.subscribe(endpoints, subscriber));
+        Ok(Self {
+            _subscription: subscription.transpose()?,
+            ..Self::with_credentials(endpoints, credentials)?
+        })
+    }
+
+    pub(crate) fn with_credentials(
+        endpoints: &[String],
+        credentials: Option<Credentials>,
+    ) -> Result<Self, MetaError> {
         if endpoints.is_empty() {
             let message = "at least one meta node address is required".to_owned();
             return Err(MetaError { code: MetaCode::Invalid, message });
@@ -284,9 +304,8 @@ impl MetaClient {
             endpoint(address)?;
         }
         let given = addresses.len();
-        let credentials = tls::current()?;
         let nodes = Nodes { addresses, given, current: 0, channels: BTreeMap::new(), credentials };
-        Ok(Self { nodes: Mutex::new(nodes) })
+        Ok(Self { nodes: Mutex::new(nodes), _subscription: None })
     }
 
     fn nodes(&self) -> std::sync::MutexGuard<'_, Nodes> {

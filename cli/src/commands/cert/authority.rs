@@ -1,10 +1,10 @@
-//! The files of a certificate authority: its certificate and key, its revocation list, and `issued/SERIAL.pem`.
+//! The files of a certificate authority: its certificate and key, its revocation lists, and `issued/SERIAL.pem`.
 
 use std::{
-    collections::BTreeMap,
-    fmt::{Display, Write as _},
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
     fs::{self, File},
-    io::Write as _,
+    io::{Read as _, Write as _},
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
     path::{Path, PathBuf},
     time::Duration,
@@ -12,16 +12,17 @@ use std::{
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
-    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    PublicKeyData as _, RevokedCertParams, SanType, SerialNumber,
+    DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PublicKeyData,
+    RevokedCertParams, SanType, SerialNumber,
 };
-use rustls::pki_types::{
-    CertificateDer, CertificateRevocationListDer, ServerName, pem::PemObject as _,
+use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject as _};
+use tidewater_proto::tls::{
+    CA_FILE, CRL_FILE, Identity, Role, key_pair_files,
+    pki::{self, Revocations},
 };
-use tidewater_proto::tls::{CA_FILE, CRL_FILE, Identity, Role, key_pair_files};
-use x509_parser::{extensions::ParsedExtension, parse_x509_certificate, parse_x509_crl};
+use x509_parser::parse_x509_crl;
 
-use super::Certificate;
+use super::{Certificate, chain, serial::hex, signer::Signer};
 use crate::failure::{Code, Failure};
 
 const KEY_FILE: &str = "ca-key.pem";
@@ -29,6 +30,10 @@ const ISSUED: &str = "issued";
 /// Certificates start to be valid this long before they are issued, to allow for clock differences.
 const BACKDATE_SECONDS: i64 = 60 * 60;
 const LIFETIME_MAX: Duration = Duration::from_hours(100 * 365 * 24);
+const DAY_SECONDS: i64 = 24 * 60 * 60;
+/// Keeps a certificate and its intermediates well below the 64 KiB of a TLS handshake message.
+const CHAIN_BYTES_MAX: usize = 48 << 10;
+const FILE_BYTES_MAX: u64 = 64 << 20;
 const PUBLIC: u32 = 0o644;
 const PRIVATE: u32 = 0o600;
 
@@ -42,10 +47,11 @@ macro_rules! time {
 /// An open CA directory. The lock keeps concurrent commands from losing each other's revocations.
 pub(super) struct Authority {
     directory: PathBuf,
-    issuer: Issuer<'static, KeyPair>,
-    subject: Vec<u8>,
-    key_id: KeyIdMethod,
-    expires: i64,
+    signer: Signer,
+    /// The certificates in `ca-cert.pem`.
+    trusted: Vec<pki::Certificate>,
+    /// The CA's certificate, followed by those of its issuers that `ca-cert.pem` holds.
+    chain: Vec<pki::Certificate>,
     _lock: File,
 }
 
@@ -55,11 +61,21 @@ struct Revoked {
     number: u64,
     /// Time of revocation by serial number.
     serials: BTreeMap<Vec<u8>, i64>,
-    /// The PEM lists of other CAs in the same file.
-    others: String,
+    /// The lists of other CAs in the same file.
+    others: Revocations,
 }
 
-fn unusable(path: &Path, reason: impl Display) -> Failure {
+/// The certificates to revoke.
+pub(super) enum Selection {
+    /// All that were issued to this name.
+    Name(String),
+    /// A serial number without leading zeros, which need not be on record.
+    Serial(Vec<u8>),
+    /// The first certificate in this file.
+    File(PathBuf),
+}
+
+pub(super) fn unusable(path: &Path, reason: impl Display) -> Failure {
     Failure::new(Code::Other, format!("cannot use {}: {reason}", path.display()))
 }
 
@@ -97,11 +113,38 @@ fn read(path: &Path) -> Result<String, Failure> {
     fs::read_to_string(path).map_err(|error| unusable(path, error))
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("writes to a string");
-        text
-    })
+/// Reads the certificates of a PEM file, or the one of a DER file. There is at least one.
+fn read_certificates(path: &Path) -> Result<Vec<pki::Certificate>, Failure> {
+    let found = read_lists(path)?.authorities().to_vec();
+    if found.is_empty() { Err(unusable(path, "it holds no certificate")) } else { Ok(found) }
+}
+
+/// Reads the revocation lists and certificates in a file.
+pub(super) fn read_lists(path: &Path) -> Result<Revocations, Failure> {
+    let mut bytes = Vec::new();
+    let read =
+        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| unusable(path, error))? as u64 > FILE_BYTES_MAX {
+        return Err(unusable(path, format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20)));
+    }
+    Revocations::parse(&bytes).map_err(|reason| unusable(path, reason))
+}
+
+/// Converts a `--host` value. Brackets and a final dot belong to URLs and DNS queries, not to certificates.
+fn host_name(host: &str) -> Result<SanType, Failure> {
+    let invalid = || {
+        Failure::new(Code::Usage, format!("invalid host {host:?}"))
+            .hint("give a host name or an IP address, without a port or a wildcard")
+    };
+    let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let bare = bare.or_else(|| host.strip_suffix('.')).unwrap_or(host);
+    match ServerName::try_from(bare) {
+        Ok(ServerName::IpAddress(address)) => Ok(SanType::IpAddress(address.into())),
+        Ok(_) if !bare.ends_with('.') => {
+            Ok(SanType::DnsName(bare.try_into().map_err(|_| invalid())?))
+        }
+        Ok(_) | Err(_) => Err(invalid()),
+    }
 }
 
 /// Parameters with a random serial number, valid for `lifetime` but not after `limit`.
@@ -121,27 +164,39 @@ fn parameters(name: &str, lifetime: Duration, limit: i64) -> Result<CertificateP
     Ok(parameters)
 }
 
-/// Describes a certificate and returns its serial number. One without a role is a CA.
-fn describe(der: &[u8], revoked: &Revoked) -> anyhow::Result<(Certificate, Vec<u8>)> {
-    let (_, parsed) = parse_x509_certificate(der)?;
-    let (name, role, volumes) = match Identity::of_certificate(der) {
+/// Describes a certificate.
+fn describe(certificate: &pki::Certificate, revoked: &Revoked) -> Certificate {
+    let (name, role, volumes) = match Identity::of_certificate(&certificate.der) {
         Ok(identity) => (identity.name, identity.role.name(), identity.volumes),
-        Err(_) => (parsed.subject().to_string().escape_debug().to_string(), "ca", Vec::new()),
+        Err(_) if certificate.is_ca => (certificate.name.clone(), "ca", Vec::new()),
+        Err(_) => (certificate.name.clone(), "unknown", Vec::new()),
     };
-    let (serial, until) = (parsed.raw_serial(), parsed.validity().not_after.timestamp());
-    let state = match until < now() {
-        _ if revoked.serials.contains_key(serial) => "revoked",
+    let state = match certificate.until < now() {
+        _ if revoked.serials.contains_key(&certificate.serial) => "revoked",
         true => "expired",
         false => "valid",
     };
-    let expires = jiff::Timestamp::from_second(until)?.to_string();
-    Ok((Certificate { name, role, volumes, serial: hex(serial), expires, state }, serial.to_vec()))
+    let (serial, expires) = (hex(&certificate.serial), chain::date(certificate.until));
+    Certificate { name, role, volumes, serial, expires, state, published: None }
+}
+
+/// Describes a revoked certificate of which only the serial number is known.
+fn describe_unrecorded(serial: &[u8]) -> Certificate {
+    Certificate {
+        name: String::new(),
+        role: "unknown",
+        volumes: Vec::new(),
+        serial: hex(serial),
+        expires: String::new(),
+        state: "revoked",
+        published: None,
+    }
 }
 
 impl Authority {
     /// Creates a CA with an empty revocation list.
     pub(super) fn create(directory: &Path, lifetime: Duration) -> Result<Certificate, Failure> {
-        // Revocation lists are matched to CAs by name, so two CAs must never share one.
+        // QEMU and libnbd match revocation lists to CAs by name, so two CAs must never share one.
         let name = format!("Tidewater CA {}", hex(&rand::random::<[u8; 6]>()));
         let mut parameters = parameters(&name, lifetime, i64::MAX)?;
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -158,8 +213,9 @@ impl Authority {
         write(&files[0], &key.serialize_pem(), PRIVATE)?;
         write(&files[1], &certificate.pem(), PUBLIC)?;
         drop(locked);
-        Self::open(directory)?.store(&Revoked::default())?;
-        Ok(describe(certificate.der(), &Revoked::default())?.0)
+        let authority = Self::open(directory)?;
+        authority.store(&Revoked::default())?;
+        Ok(describe(&authority.chain[0], &Revoked::default()))
     }
 
     /// Opens a CA. The key must belong to one of the certificates in `ca-cert.pem`.
@@ -171,28 +227,46 @@ impl Authority {
         }
         let locked = lock(directory)?;
         let key = KeyPair::from_pem(&read(&key_path)?).map_err(|error| {
-            unusable(&key_path, error).hint("the key must be unencrypted and in PKCS#8 format")
+            unusable(&key_path, error).hint(
+                "the key must be P-256, P-384, Ed25519, or RSA of 2048 to 4096 bits, unencrypted and in PKCS#8 \
+                 format; `openssl pkcs8 -topk8 -nocrypt` converts other formats",
+            )
         })?;
-        for der in CertificateDer::pem_slice_iter(read(&ca_path)?.as_bytes()) {
-            let der = der.map_err(|error| unusable(&ca_path, error))?;
-            let (_, parsed) = parse_x509_certificate(&der).map_err(|e| unusable(&ca_path, e))?;
-            if !parsed.is_ca() || *parsed.public_key().subject_public_key.data != *key.der_bytes() {
-                continue;
-            }
-            let key_id = parsed.iter_extensions().find_map(|e| match e.parsed_extension() {
-                ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
-                _ => None,
-            });
-            return Ok(Self {
-                directory: directory.to_owned(),
-                issuer: Issuer::from_ca_cert_der(&der, key).map_err(|e| unusable(&ca_path, e))?,
-                subject: parsed.subject().as_raw().to_vec(),
-                key_id: key_id.map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified),
-                expires: parsed.validity().not_after.timestamp(),
-                _lock: locked,
-            });
+        let trusted = read_certificates(&ca_path)?;
+        let chain = chain::of_key(key.der_bytes(), &trusted, now());
+        let Some(own) = chain.first() else {
+            let reason = format!("it holds no CA certificate for the key in {KEY_FILE}");
+            return Err(unusable(&ca_path, reason));
+        };
+        if !own.is_ca {
+            let reason = format!("{} is not a CA: its basic constraints lack CA:TRUE", own.name);
+            return Err(unusable(&ca_path, reason));
         }
-        Err(unusable(&ca_path, format!("it holds no CA certificate for the key in {KEY_FILE}")))
+        let signer = Signer::new(own, key);
+        Ok(Self { directory: directory.to_owned(), signer, trusted, chain, _lock: locked })
+    }
+
+    /// The time at which the first certificate of the CA's chain expires.
+    fn expires(&self) -> i64 {
+        self.chain.iter().map(|link| link.until).min().unwrap_or_default()
+    }
+
+    fn cannot_issue(&self, reason: impl Display) -> Failure {
+        unusable(&self.directory.join(CA_FILE), reason).hint("no certificate was issued")
+    }
+
+    /// Refuses a lifetime that ends more than a day after the CA's. Signing shortens any lifetime to the CA's.
+    pub(super) fn check_lifetime(&self, lifetime: Duration) -> Result<(), Failure> {
+        chain::check(&self.chain, now()).map_err(|reason| self.cannot_issue(reason))?;
+        if lifetime.as_secs() <= (self.expires() - now() + DAY_SECONDS).unsigned_abs() {
+            return Ok(());
+        }
+        let message = format!(
+            "--valid-for outlasts the CA, which expires at {}",
+            chain::date(self.expires())
+        );
+        Err(Failure::new(Code::Usage, message)
+            .hint("shorten or omit --valid-for, or replace the CA"))
     }
 
     /// Issues a certificate with a new key, and writes a credentials directory.
@@ -203,22 +277,40 @@ impl Authority {
         lifetime: Duration,
         out: &Path,
     ) -> Result<Certificate, Failure> {
-        if self.expires <= now() {
-            return Err(unusable(&self.directory.join(CA_FILE), "the CA has expired"));
-        }
         check_replaceable(out, identity)?;
-        let mut parameters = parameters(&identity.name, lifetime, self.expires)?;
+        let key = KeyPair::generate().map_err(anyhow::Error::from)?;
+        let (described, certificate) = self.sign(identity, hosts, lifetime, &key)?;
+        let trusted: String = self.trusted.iter().map(pki::Certificate::pem).collect();
+        write(&out.join(CA_FILE), &trusted, PUBLIC)?;
+        // The directory may hold revocations that this CA lacks: those of an earlier CA, or of a copy of this one.
+        let mut lists = self.lists()?;
+        lists.merge(&read_lists(&out.join(CRL_FILE)).unwrap_or_default());
+        if !lists.is_empty() {
+            write(&out.join(CRL_FILE), &lists.lists_pem(), PUBLIC)?;
+        }
+        let [certificate_file, key_file] = key_pair_files(identity.role);
+        write(&out.join(key_file), &key.serialize_pem(), PRIVATE)?;
+        write(&out.join(certificate_file), &certificate, PUBLIC)?;
+        Ok(described)
+    }
+
+    /// Certifies a public key, verifies the result as a peer would, and records it. Returns its description, and the
+    /// PEM of the certificate and its intermediate CAs.
+    pub(super) fn sign(
+        &self,
+        identity: &Identity,
+        hosts: &[String],
+        lifetime: Duration,
+        key: &impl PublicKeyData,
+    ) -> Result<(Certificate, String), Failure> {
+        chain::check(&self.chain, now()).map_err(|reason| self.cannot_issue(reason))?;
+        let mut parameters = parameters(&identity.name, lifetime, self.expires())?;
         for uri in identity.uris() {
             let uri = uri.try_into().map_err(anyhow::Error::from)?;
             parameters.subject_alt_names.push(SanType::URI(uri));
         }
         for host in hosts {
-            let invalid = || Failure::new(Code::Usage, format!("invalid host {host:?}"));
-            parameters.subject_alt_names.push(match ServerName::try_from(host.as_str()) {
-                Ok(ServerName::IpAddress(address)) => SanType::IpAddress(address.into()),
-                Ok(_) => SanType::DnsName(host.as_str().try_into().map_err(|_| invalid())?),
-                Err(_) => return Err(invalid()),
-            });
+            parameters.subject_alt_names.push(host_name(host)?);
         }
         parameters.is_ca = IsCa::ExplicitNoCa;
         parameters.use_authority_key_identifier_extension = true;
@@ -226,49 +318,79 @@ impl Authority {
         if identity.role == Role::Server || !hosts.is_empty() {
             parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let key = KeyPair::generate().map_err(anyhow::Error::from)?;
-        let certificate = parameters.signed_by(&key, &self.issuer).map_err(anyhow::Error::from)?;
-        let (described, _) = describe(certificate.der(), &self.revoked()?)?;
-        // Record the certificate before releasing it, so that it can always be revoked.
-        let record = self.directory.join(ISSUED).join(format!("{}.pem", described.serial));
-        write(&record, &certificate.pem(), PUBLIC)?;
-        for name in [CA_FILE, CRL_FILE] {
-            if self.directory.join(name).exists() {
-                write(&out.join(name), &read(&self.directory.join(name))?, PUBLIC)?;
-            }
+        let mut presented = vec![self.signer.certificate(&parameters, key)?];
+        presented.extend(self.chain.iter().filter(|link| !link.is_issued_by(link)).cloned());
+        if presented.iter().map(|link| link.der.len()).sum::<usize>() > CHAIN_BYTES_MAX {
+            return Err(Failure::new(
+                Code::Usage,
+                "the certificate would not fit in a TLS handshake",
+            )
+            .hint("give fewer --host and --volume options"));
         }
-        let [certificate_file, key_file] = key_pair_files(identity.role);
-        write(&out.join(key_file), &key.serialize_pem(), PRIVATE)?;
-        write(&out.join(certificate_file), &certificate.pem(), PUBLIC)?;
-        Ok(described)
+        Identity::of_certificate(&presented[0].der)
+            .map_err(|why| Failure::new(Code::Usage, why))?;
+        let lists = self.lists()?;
+        // The holder trusts all of `ca-cert.pem`. A peer that trusts only the root applies more constraints.
+        for roots in [&self.trusted[..], &self.chain[self.chain.len() - 1..]] {
+            chain::verify(&presented, roots, &lists).map_err(|reason| self.cannot_issue(reason))?;
+        }
+        let described = describe(&presented[0], &self.revoked()?);
+        // Record the certificate before releasing it, so that it can always be revoked by name.
+        self.record(&presented[0])?;
+        Ok((described, presented.iter().map(pki::Certificate::pem).collect()))
     }
 
-    /// The issued certificates, by name and expiry.
+    fn record(&self, certificate: &pki::Certificate) -> Result<(), Failure> {
+        let name = format!("{}.pem", hex(&certificate.serial));
+        write(&self.directory.join(ISSUED).join(name), &certificate.pem(), PUBLIC)
+    }
+
+    /// The recorded certificates by name and expiry, followed by the other revoked serial numbers.
     pub(super) fn list(&self) -> Result<Vec<Certificate>, Failure> {
-        Ok(self.issued(&self.revoked()?)?.into_iter().map(|(described, _)| described).collect())
+        let (revoked, issued) = (self.revoked()?, self.issued()?);
+        let recorded: BTreeSet<_> = issued.iter().map(|issued| &issued.serial).collect();
+        let unrecorded = revoked.serials.keys().filter(|serial| !recorded.contains(serial));
+        let described = issued.iter().map(|issued| describe(issued, &revoked));
+        Ok(described.chain(unrecorded.map(|serial| describe_unrecorded(serial))).collect())
     }
 
     /// Revokes the selected certificates and returns them.
-    pub(super) fn revoke(
-        &self,
-        is_selected: impl Fn(&Certificate) -> bool,
-    ) -> Result<Vec<Certificate>, Failure> {
-        let (mut revoked, mut selected) = (self.revoked()?, Vec::new());
-        for (certificate, serial) in self.issued(&revoked)? {
-            if is_selected(&certificate) {
-                revoked.serials.entry(serial).or_insert_with(now);
-                selected.push(Certificate { state: "revoked", ..certificate });
+    pub(super) fn revoke(&self, selection: &Selection) -> Result<Vec<Certificate>, Failure> {
+        let own = &self.chain[0];
+        chain::check_signs_lists(own)
+            .map_err(|why| unusable(&self.directory.join(CA_FILE), why))?;
+        let (mut revoked, mut selected) = (self.revoked()?, self.issued()?);
+        let mut unrecorded = None;
+        match selection {
+            Selection::Name(name) => selected.retain(|c| describe(c, &revoked).name == *name),
+            Selection::Serial(serial) => {
+                selected.retain(|certificate| certificate.serial == *serial);
+                unrecorded = selected.is_empty().then_some(serial);
+            }
+            Selection::File(path) => {
+                let certificate = read_certificates(path)?.remove(0);
+                if !certificate.is_issued_by(own) || certificate.key == own.key {
+                    let message = format!("{} was not issued by {}", path.display(), own.name);
+                    return Err(Failure::new(Code::NotFound, message)
+                        .hint("give the directory of the certificate's direct issuer with --ca"));
+                }
+                self.record(&certificate)?;
+                selected = vec![certificate];
             }
         }
-        if selected.is_empty() {
-            return Err(Failure::new(Code::NotFound, "this CA has issued no such certificate")
-                .hint("`tidewater cert list` shows names and serial numbers"));
+        if selected.is_empty() && unrecorded.is_none() {
+            return Err(Failure::new(Code::NotFound, "this CA has no record of such a certificate")
+                .hint("`tidewater cert list` shows the names; revoke other certificates with --serial or --cert"));
+        }
+        for serial in selected.iter().map(|certificate| &certificate.serial).chain(unrecorded) {
+            revoked.serials.entry(serial.clone()).or_insert_with(now);
         }
         self.store(&revoked)?;
-        Ok(selected)
+        let described = selected.iter().map(|certificate| describe(certificate, &revoked));
+        Ok(described.chain(unrecorded.map(|serial| describe_unrecorded(serial))).collect())
     }
 
-    fn issued(&self, revoked: &Revoked) -> Result<Vec<(Certificate, Vec<u8>)>, Failure> {
+    fn issued(&self) -> Result<Vec<pki::Certificate>, Failure> {
         let (directory, mut issued) = (self.directory.join(ISSUED), Vec::new());
         if !directory.exists() {
             return Ok(issued);
@@ -276,39 +398,45 @@ impl Authority {
         for entry in fs::read_dir(&directory).map_err(|error| unusable(&directory, error))? {
             let path = entry.map_err(|error| unusable(&directory, error))?.path();
             if path.extension().is_some_and(|extension| extension == "pem") {
-                let der = CertificateDer::from_pem_file(&path).map_err(|e| unusable(&path, e))?;
-                issued.push(describe(&der, revoked).map_err(|error| unusable(&path, error))?);
+                issued.push(read_certificates(&path)?.remove(0));
             }
         }
-        issued.sort_by(|(a, _), (b, _)| (&a.name, &a.expires).cmp(&(&b.name, &b.expires)));
+        issued.sort_by_cached_key(|c| (describe(c, &Revoked::default()).name, c.until));
         Ok(issued)
     }
 
-    fn revoked(&self) -> Result<Revoked, Failure> {
-        let (path, mut revoked) = (self.directory.join(CRL_FILE), Revoked::default());
+    /// The lists in `ca-crl.pem`, with the certificates in `ca-cert.pem`.
+    fn lists(&self) -> Result<Revocations, Failure> {
+        let path = self.directory.join(CRL_FILE);
         if !path.exists() {
-            return Ok(revoked);
+            return Ok(Revocations::default().with_authorities(&self.trusted));
         }
-        let text = read(&path)?;
-        // Rewriting an empty or truncated file would forget its revocations.
-        if text.trim().is_empty() {
-            return Err(unusable(&path, "the file is empty"));
+        let lists = read_lists(&path)?.with_authorities(&self.trusted);
+        // Rewriting an empty or damaged file would forget its revocations.
+        if lists.is_empty() {
+            return Err(unusable(&path, "it holds no revocation list"));
         }
-        for block in text.trim().split_inclusive("-----END X509 CRL-----") {
-            let der = CertificateRevocationListDer::from_pem_slice(block.as_bytes());
-            let der = der.map_err(|error| unusable(&path, error))?;
-            let (_, list) = parse_x509_crl(&der).map_err(|error| unusable(&path, error))?;
-            if list.issuer().as_raw() != self.subject {
-                revoked.others += block.trim();
-                revoked.others.push('\n');
-                continue;
-            }
-            let number = list.crl_number().and_then(|number| u64::try_from(number).ok());
+        lists.check_signatures().map_err(|reason| unusable(&path, reason))?;
+        Ok(lists)
+    }
+
+    /// The CA's own lists, and those of other CAs.
+    pub(super) fn own_and_other_lists(&self) -> Result<(Revocations, Revocations), Failure> {
+        Ok(self.lists()?.partition(&self.chain[0]))
+    }
+
+    fn revoked(&self) -> Result<Revoked, Failure> {
+        let (own, others) = self.own_and_other_lists()?;
+        let mut revoked = Revoked { others, ..Revoked::default() };
+        for list in own.lists() {
+            let (_, parsed) = parse_x509_crl(list.der()).map_err(anyhow::Error::from)?;
+            let number = parsed.crl_number().and_then(|number| u64::try_from(number).ok());
             revoked.number = revoked.number.max(number.unwrap_or_default());
-            for entry in list.iter_revoked_certificates() {
-                revoked
-                    .serials
-                    .insert(entry.raw_serial().to_vec(), entry.revocation_date.timestamp());
+            for entry in parsed.iter_revoked_certificates() {
+                let serial = pki::serial_number(entry.raw_serial());
+                if list.revokes(&serial) {
+                    revoked.serials.insert(serial, entry.revocation_date.timestamp());
+                }
             }
         }
         Ok(revoked)
@@ -324,15 +452,14 @@ impl Authority {
         };
         let list = CertificateRevocationListParams {
             this_update: time!(now() - BACKDATE_SECONDS),
-            next_update: time!(self.expires),
+            next_update: time!(self.chain[0].until.max(now() + DAY_SECONDS)),
             crl_number: revoked.number.saturating_add(1).into(),
             issuing_distribution_point: None,
             revoked_certs: revoked.serials.iter().map(entry).collect(),
-            key_identifier_method: self.key_id.clone(),
+            key_identifier_method: self.signer.key_id.clone(),
         };
-        let pem = list.signed_by(&self.issuer).and_then(|list| list.pem());
-        let pem = pem.map_err(|error| unusable(&self.directory.join(CA_FILE), error))?;
-        write(&self.directory.join(CRL_FILE), &(pem + &revoked.others), PUBLIC)
+        let pem = self.signer.list(&list)?.lists_pem() + &revoked.others.lists_pem();
+        write(&self.directory.join(CRL_FILE), &pem, PUBLIC)
     }
 }
 

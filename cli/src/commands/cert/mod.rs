@@ -1,14 +1,21 @@
-//! `tidewater cert`: a certificate authority in a directory. These commands do not contact the cluster.
+//! `tidewater cert`: a certificate authority in a directory. Only publishing a revocation list contacts the cluster.
 
 mod authority;
+mod chain;
+mod publish;
+mod serial;
+mod signer;
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
 use tidewater_proto::tls::{Identity, Role};
 
-use self::authority::Authority;
+use self::{
+    authority::{Authority, Selection},
+    publish::Publisher,
+};
 use crate::{
     failure::{Code, Failure},
     output::{Item, Output, Sizes},
@@ -18,6 +25,7 @@ use crate::{
 /// Limits that keep a certificate well below the 64 KiB of a TLS handshake message.
 const NAME_BYTES_MAX: usize = 255;
 const NAMES_BYTES_MAX: usize = 16 << 10;
+const LIFETIME: Duration = Duration::from_hours(365 * 24);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -44,23 +52,38 @@ pub(crate) enum Verb {
         /// Host name or IP address that NBD clients or browsers connect to (repeatable)
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
-        /// Lifetime of the certificate, limited by that of the CA
-        #[arg(long, default_value = "365d")]
-        valid_for: Span,
+        /// Lifetime of the certificate, limited by that of the CA (default 365d)
+        #[arg(long)]
+        valid_for: Option<Span>,
         /// Directory to write; an earlier certificate of the same name and role is replaced
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
-    /// Add certificates to the CA's revocation list, which must then be copied to the servers
+    /// Add certificates to the CA's revocation list, and publish it if an admin's certificate is in use
     Revoke {
         /// Revoke every certificate issued to this name
-        #[arg(required_unless_present = "serial", conflicts_with = "serial")]
+        #[arg(required_unless_present_any = ["serial", "cert"], conflicts_with_all = ["serial", "cert"])]
         name: Option<String>,
         #[command(flatten)]
         ca: CaArg,
-        /// Revoke only the certificate with this serial number
-        #[arg(long)]
+        /// Revoke only the certificate with this hexadecimal serial number, whichever tool issued it
+        #[arg(long, conflicts_with = "cert")]
         serial: Option<String>,
+        /// Revoke only the certificate in this file, whichever tool issued it
+        #[arg(long, value_name = "FILE")]
+        cert: Option<PathBuf>,
+        /// Do not contact the cluster
+        #[arg(long)]
+        no_publish: bool,
+    },
+    /// Send revocation lists to the cluster, which distributes them to every process
+    Publish {
+        /// Files with revocation lists, and with the certificates of any intermediate CAs that signed them
+        #[arg(value_name = "FILE", required_unless_present = "ca", conflicts_with = "ca")]
+        files: Vec<PathBuf>,
+        /// Publish the lists of the certificate authority in this directory
+        #[arg(long, value_name = "DIR")]
+        ca: Option<PathBuf>,
     },
     /// List the certificates that a CA has issued
     List {
@@ -98,26 +121,49 @@ struct Certificate {
     serial: String,
     expires: String,
     state: &'static str,
+    /// After `cert revoke`, whether the cluster has the new list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    published: Option<bool>,
 }
 
-pub(crate) fn run(output: Output, verb: Verb) -> Result<(), Failure> {
+pub(crate) fn run(
+    output: Output,
+    verb: Verb,
+    endpoints: &[String],
+    timeout: Duration,
+) -> Result<(), Failure> {
+    let publisher = Publisher { endpoints, timeout };
     match verb {
         Verb::Init { ca, valid_for } => output.one(&Authority::create(&ca.ca, valid_for.0)?),
         Verb::Issue { name, ca, role, volumes, hosts, valid_for, out } => {
             let identity = identity(name, role, volumes)?;
-            output.one(&Authority::open(&ca.ca)?.issue(&identity, &hosts, valid_for.0, &out)?)
+            let authority = Authority::open(&ca.ca)?;
+            if let Some(Span(lifetime)) = valid_for {
+                authority.check_lifetime(lifetime)?;
+            }
+            let lifetime = valid_for.map_or(LIFETIME, |span| span.0);
+            output.one(&authority.issue(&identity, &hosts, lifetime, &out)?)
         }
-        Verb::Revoke { name, ca, serial } => {
-            let revoked = Authority::open(&ca.ca)?.revoke(|certificate| {
-                name.as_ref() == Some(&certificate.name)
-                    || serial.as_ref().is_some_and(|s| s.eq_ignore_ascii_case(&certificate.serial))
-            })?;
-            if !output.format.is_json() {
-                let list = ca.ca.join(tidewater_proto::tls::CRL_FILE);
-                eprintln!("to take effect, copy {} to every TLS directory", list.display());
+        Verb::Revoke { name, ca, serial, cert, no_publish } => {
+            let selection = match (serial, cert) {
+                (Some(serial), _) => Selection::Serial(serial::parse(&serial)?),
+                (None, Some(path)) => Selection::File(path),
+                (None, None) => Selection::Name(name.unwrap_or_default()),
+            };
+            let mut revoked = Authority::open(&ca.ca)?.revoke(&selection)?;
+            if revoked.iter().any(|certificate| certificate.expires.is_empty()) {
+                eprintln!(
+                    "warning: this CA has no record of the serial number; check it for typing errors"
+                );
+            }
+            let published = publisher.after_revoking(&ca.ca, no_publish)?;
+            for certificate in &mut revoked {
+                certificate.published = Some(published);
             }
             output.list(&revoked)
         }
+        Verb::Publish { ca: Some(ca), .. } => output.one(&publisher.authority(&ca)?),
+        Verb::Publish { files, ca: None } => output.one(&publisher.files(&files)?),
         Verb::List { ca } => output.list(&Authority::open(&ca.ca)?.list()?),
     }
 }
@@ -130,6 +176,9 @@ fn identity(name: String, role: RoleName, volumes: Vec<String>) -> Result<Identi
                 "invalid name {text:?}: use 1 to {NAME_BYTES_MAX} bytes without control characters"
             ));
         }
+    }
+    if let Some(grant) = volumes.iter().find(|v| v.strip_suffix('*').unwrap_or(v).contains('*')) {
+        return usage(format!("invalid grant {grant:?}: * matches only at the end"));
     }
     let role = match role {
         RoleName::Admin => Role::Admin,
@@ -157,7 +206,7 @@ impl Item for Certificate {
     }
 
     fn cells(&self, _: Sizes) -> Vec<String> {
-        let Self { name, role, volumes, serial, expires, state } = self.clone();
+        let Self { name, role, volumes, serial, expires, state, .. } = self.clone();
         vec![name, role.to_owned(), volumes.join(","), serial, expires, state.to_owned()]
     }
 }

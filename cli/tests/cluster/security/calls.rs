@@ -26,6 +26,8 @@ use crate::markdown::{files, root};
 /// The roles that may make any request to a method. Programs also have the methods in [`scoped`].
 const EXPECTED: &[(&[Role], &str)] = &[
     (&Role::ALL, "Meta/Status"),
+    (&Role::ALL, "Revocations/SyncRevocations"),
+    (&[Role::Admin, Role::Server], "Revocations/PublishRevocations"),
     (&[Role::Admin, Role::Server, Role::Program], "Telemetry/ReportRoundTrips Security/GetVolumeNames"),
     (
         &[Role::Server],

@@ -1,12 +1,14 @@
 //! Clusters under TLS: roles, NBD, and the life of certificates.
 
 mod agent;
+mod authorities;
 mod callers;
 mod calls;
 mod certificates;
 mod frames;
 mod grants;
 mod nbd;
+mod revocation;
 mod site;
 mod transition;
 

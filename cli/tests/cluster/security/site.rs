@@ -95,6 +95,14 @@ impl Site {
         self.running.insert(name.to_owned(), server);
     }
 
+    pub(super) fn pid(&self, name: &str) -> u32 {
+        self.running[name].pid()
+    }
+
+    pub(super) fn kill(&mut self, name: &str) {
+        self.running.remove(name).expect("running");
+    }
+
     /// Starts all servers and initialises the cluster.
     pub(super) fn start_all(&mut self, mode: &str) {
         let servers = self.servers();

@@ -8,13 +8,15 @@ use tidewater_proto::{
     health::{CODES, Findings, of_process},
     ids::{MetaId, ServerId, VolumeId},
     rpc::{self, Severity},
+    tls,
 };
 use tokio::time::sleep;
 
 use super::{Node, group::Group as _};
 use crate::{
     health::{
-        backups, credentials,
+        backups,
+        credentials::{self, Reporter},
         detector::{Detector, Liveness},
         findings::{self, SegmentCheck},
         fleet,
@@ -83,21 +85,38 @@ fn reports<'a>(
     up.filter_map(move |(&id, _)| Some((id, &detector.beat(id)?.health)))
 }
 
+/// The findings about the certificates and revocation lists of every process that reports.
+fn check_credentials(node: &Node) -> Raised {
+    let mut servers =
+        Vec::from_iter(of_process().tls.map(|tls| (MetaId(node.id).to_string(), tls)));
+    servers.extend(node.probed.credentials());
+    let hosts = node.processes().hosts().map(str::to_owned).collect();
+    let (published_hash, unsubscribed) = {
+        let (view, detector) = (node.live.read(), node.detector());
+        let reports = reports(node, &view.state, &detector);
+        servers.extend(reports.filter_map(|(id, own)| Some((id.to_string(), own.tls.clone()?))));
+        (view.state.revocations.hash(), credentials::unsubscribed(&view.state, &hosts))
+    };
+    let mut all: Vec<_> =
+        servers.into_iter().map(|(name, tls)| Reporter::server(name, tls)).collect();
+    all.extend(node.processes().reporters(node.now()));
+    let seen = tls::current().ok().flatten().map(|own| own.expiring()).unwrap_or_default();
+    let seen: Vec<_> = seen.into_iter().map(Into::into).collect();
+    let mut raised = credentials::check(&all, &seen, published_hash);
+    if let Some(lacking) = raised.get_mut("REVOCATIONS_DIFFER") {
+        *lacking = lacking.iter().cloned().chain(unsubscribed).collect();
+    }
+    raised
+}
+
 /// The findings that a client cannot derive from the lists of servers and segments.
 pub(crate) fn raised(node: &Node) -> Raised {
     node.warnings.set("DIRECTORY_REFUSED", node.registrations().refusals(node.now()));
     let mut raised = node.warnings.all();
-    raised.insert("CERT_EXPIRING", service::security::expiring().into());
-    let mut servers =
-        Vec::from_iter(of_process().tls.map(|tls| (MetaId(node.id).to_string(), tls)));
-    servers.extend(node.probed.credentials());
+    raised.extend(check_credentials(node));
 
     let view = node.live.read();
-    raised.insert("BACKUP_OVERDUE", backups::overdue(&view.state, node.wall_ms()).into());
     let (detector, level) = (node.detector(), view.state.feature_level());
-    let reports = reports(node, &view.state, &detector);
-    servers.extend(reports.filter_map(|(id, health)| Some((id.to_string(), health.tls.clone()?))));
-    raised.extend(credentials::check(&servers));
     let outdated = detector.below_level(level).map(|server| {
         let message = format!("does not support feature level {level}; upgrade or remove it");
         (server.to_string(), message)

@@ -146,6 +146,10 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("ReplicaSets", "ChangeSets") => only(SERVER),
 
+        // Servers return the lists that a restore from an older backup has lost.
+        ("Revocations", "PublishRevocations") => only(USE),
+        ("Revocations", "SyncRevocations") => only(ANY),
+
         ("Security", "GetVolumeNames") => only(&[Role::Admin, Role::Server, Role::Program]),
 
         ("Snapshots", "CreateSnapshot") => {

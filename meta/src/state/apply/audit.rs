@@ -60,6 +60,7 @@ fn tells_of_sets(kind: EventKind) -> bool {
         | K::MigrationChanged
         | K::SnapshotChanged
         | K::SloChanged
+        | K::RevocationsPublished
         | K::PredictChanged
         | K::DecisionChanged
         | K::TierPolicyChanged

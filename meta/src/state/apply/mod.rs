@@ -15,6 +15,7 @@ mod pins;
 pub(crate) mod predict;
 mod programs;
 pub(crate) mod restore;
+mod revocations;
 pub(crate) mod segments;
 pub(crate) mod servers;
 pub(crate) mod sets;
@@ -111,6 +112,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::FinishRestore { without } => restore::finish(step, without),
         Command::RaiseFeatureLevel { level } => Ok(cluster::raise_level(step, *level)),
         Command::SetReplicas { name, replicas } => volumes::set_replicas(step, name, *replicas),
+        Command::PublishRevocations(args) => revocations::publish(step, args),
         Command::Batch(commands) => batch::run(step, commands),
         Command::By { actor, command } => events::attribute(step, actor, command),
         Command::Job(op) => job::apply(step, op),

@@ -3,7 +3,8 @@
 use std::{
     collections::BTreeSet,
     fmt,
-    path::PathBuf,
+    panic::AssertUnwindSafe,
+    path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicBool, Ordering},
@@ -18,14 +19,20 @@ use rustls::{
 };
 
 use super::{
-    Identity, LoadError,
-    material::{Files, Material, Validity},
+    Identity, LoadError, cache,
+    certificate::Certificate,
+    material::{Files, Material},
+    revocations::{Revocations, published_hash},
+    subscription::Subscriptions,
 };
+use crate::rpc;
 
 /// Interval between checks of the directory and of the peers' expiry.
 const RELOAD: Duration = Duration::from_secs(1);
 /// A certificate is reported this long before it expires, or in the last third of a shorter life.
 const EXPIRY_NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
+/// Expiring certificates in one report to the meta leader.
+const REPORTED_MAX: usize = 16;
 
 /// How a server treats plaintext. The two permissive modes exist for enabling TLS one server at a time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,6 +55,31 @@ pub struct Expiry {
     pub at_seconds: i64,
     /// `ROLE:NAME`, or `ca`.
     pub subject: String,
+    /// The distinguished name of a CA, and otherwise empty.
+    pub authority: String,
+}
+
+impl Expiry {
+    /// Describes `certificate` if it expires soon. One without a `holder` is a CA.
+    fn of(certificate: &Certificate, holder: Option<&Identity>, now: i64) -> Option<Self> {
+        let Certificate { from, until, name, .. } = certificate;
+        (until - now <= EXPIRY_NOTICE_SECONDS.min((until - from) / 3)).then(|| Self {
+            at_seconds: *until,
+            subject: holder.map_or_else(|| "ca".to_owned(), ToString::to_string),
+            authority: if holder.is_some() { String::new() } else { name.clone() },
+        })
+    }
+
+    fn in_chain(chain: &[Certificate], holder: &Identity, now: i64) -> impl Iterator<Item = Self> {
+        let numbered = chain.iter().enumerate();
+        numbered.filter_map(move |(at, link)| Self::of(link, (at == 0).then_some(holder), now))
+    }
+}
+
+impl From<Expiry> for rpc::ExpiringCertificate {
+    fn from(Expiry { at_seconds, subject, authority }: Expiry) -> Self {
+        Self { at_seconds, subject, authority }
+    }
 }
 
 /// A certificate, its key, the trusted CAs and their revocation lists, kept current from a directory.
@@ -60,19 +92,31 @@ struct Shared {
     directory: PathBuf,
     mode: Mode,
     state: Mutex<State>,
+    /// Held while the material is replaced, so that a reload and a publication cannot undo each other. Take it first.
+    received: Mutex<Received>,
+    /// The wrapper keeps [`Credentials`] unwind safe. The fields inside are only ever replaced as a whole.
+    subscriptions: AssertUnwindSafe<Subscriptions>,
+}
+
+/// The lists that the cluster has distributed.
+struct Received {
+    lists: Revocations,
+    /// A server's data directory, which holds a copy in addition to the TLS directory.
+    data_directory: Option<PathBuf>,
 }
 
 struct State {
     material: Arc<Material>,
     failure: Option<LoadError>,
     peers: Vec<Weak<Peer>>,
+    /// Identifies the last publication that was adopted.
+    published_hash: u64,
 }
 
 /// The verified other end of an open connection.
 pub(super) struct Peer {
     pub(super) identity: Arc<Identity>,
-    chain: Vec<CertificateDer<'static>>,
-    validity: Validity,
+    pub(super) chain: Vec<Certificate>,
     /// The material that the chain was last verified against.
     verified: Mutex<Arc<Material>>,
     /// Whether the connection also ends when this process's certificate is replaced.
@@ -96,10 +140,22 @@ impl Credentials {
         let directory = directory.into();
         // The process may change its working directory later.
         let directory = std::path::absolute(&directory).unwrap_or(directory);
-        let material = Material::parse(Files::read(&directory)?)?;
-        material.verify(&material.chain).map_err(|error| material.blame(&error))?;
-        let state = State { material: material.into(), failure: None, peers: Vec::new() };
-        let shared = Arc::new(Shared { directory, mode, state: state.into() });
+        let lists = cache::read(&directory);
+        let material = Material::parse(Files::read(&directory)?, lists.clone())?;
+        material.verifier.verify(&material.chain).map_err(|error| material.blame(&error))?;
+        let state = State {
+            material: material.into(),
+            failure: None,
+            peers: Vec::new(),
+            published_hash: 0,
+        };
+        let shared = Arc::new(Shared {
+            directory,
+            mode,
+            state: state.into(),
+            received: Received { lists, data_directory: None }.into(),
+            subscriptions: AssertUnwindSafe::default(),
+        });
         let weak = Arc::downgrade(&shared);
         let watch = move || {
             loop {
@@ -137,23 +193,112 @@ impl Credentials {
         self.state().failure.clone()
     }
 
-    /// The number of revoked certificates, and a hash of them.
-    pub(crate) fn revoked(&self) -> (u32, u64) {
-        self.material().revoked
+    /// Describes the credentials for the meta leader.
+    pub(crate) fn health(&self) -> rpc::TlsHealth {
+        let (published_hash, (revoked, revoked_hash)) = {
+            let state = self.state();
+            (state.published_hash, state.material.revoked)
+        };
+        let expiring = self.own_expiring().into_iter().take(REPORTED_MAX);
+        rpc::TlsHealth {
+            revoked,
+            revoked_hash,
+            reload_failure: self.reload_failure().map(|e| e.to_string()).unwrap_or_default(),
+            accepts_plaintext: self.mode() != Mode::Require,
+            published_hash,
+            expiring: expiring.map(Into::into).collect(),
+        }
     }
 
-    /// The certificates that expire soon, among the CAs, this process and its connected peers. Soonest first.
+    /// The certificates that expire soon, among the trusted CAs and the chains of this process and its connected peers.
+    /// Soonest first.
     pub fn expiring(&self) -> Vec<Expiry> {
+        let (mut due, now) = (self.own_expiring(), now_seconds());
+        for peer in self.peers() {
+            due.extend(Expiry::in_chain(&peer.chain, &peer.identity, now));
+        }
+        due.into_iter().collect()
+    }
+
+    fn own_expiring(&self) -> BTreeSet<Expiry> {
+        let (material, now) = (self.material(), now_seconds());
+        let roots = material.verifier.roots.iter().filter_map(|root| Expiry::of(root, None, now));
+        roots.chain(Expiry::in_chain(&material.chain, &material.identity, now)).collect()
+    }
+
+    /// The process's certificate, followed by its intermediate CAs.
+    #[doc(hidden)]
+    pub fn chain(&self) -> Vec<Certificate> {
+        self.material().chain.clone()
+    }
+
+    /// Keeps the lists that a trusted CA or one of its intermediates signed, and returns the issuers of the others.
+    #[doc(hidden)]
+    pub fn trusted(&self, lists: Revocations) -> (Revocations, Vec<String>) {
         let material = self.material();
-        let own = (material.identity.to_string(), Validity::of(&material.chain[0]));
-        let authorities = material.authorities.iter().map(|&validity| ("ca".to_owned(), validity));
-        let peers = self.peers().into_iter().map(|peer| (peer.identity.to_string(), peer.validity));
-        let now = now_seconds();
-        let due = authorities.chain([own]).chain(peers).filter(|(_, Validity { from, until })| {
-            until - now <= EXPIRY_NOTICE_SECONDS.min((until - from) / 3)
-        });
-        let due = due.map(|(subject, validity)| Expiry { at_seconds: validity.until, subject });
-        due.collect::<BTreeSet<_>>().into_iter().collect()
+        lists.with_authorities(&material.chain[1..]).trusted_by(&material.verifier.roots)
+    }
+
+    /// Enforces the lists that the cluster has published, and returns them. Open connections follow within a second.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `pem` is malformed.
+    #[doc(hidden)]
+    pub fn adopt(&self, pem: &str) -> Result<Revocations, LoadError> {
+        let lists = Revocations::parse(pem.as_bytes())
+            .map_err(|reason| self.error(format!("the cluster's revocation lists: {reason}")))?;
+        self.enforce(&lists)?;
+        self.state().published_hash = published_hash(pem);
+        Ok(lists)
+    }
+
+    /// Also caches the cluster's lists in a server's data directory, and enforces those that are already there.
+    #[doc(hidden)]
+    pub fn cache_in(&self, directory: &Path) {
+        self.lock_received().data_directory = Some(directory.to_owned());
+        if let Err(error) = self.enforce(&cache::read(directory)) {
+            tracing::warn!(%error, "ignoring the cached revocation lists");
+        }
+    }
+
+    fn enforce(&self, lists: &Revocations) -> Result<(), LoadError> {
+        let mut received = self.lock_received();
+        if !lists.missing_from(&received.lists).is_empty() {
+            let old = self.material();
+            let mut all = old.verifier.revocations.clone();
+            all.merge(lists);
+            let new = Material::parse(old.files.clone(), all)?;
+            tracing::info!(revoked = new.revoked.0, "adopted the cluster's revocation lists");
+            self.state().material = new.into();
+            received.lists.merge(lists);
+        }
+        // The TLS directory is often read-only.
+        cache::extend(&self.0.directory, lists).ok();
+        if let Some(directory) = &received.data_directory
+            && let Err(error) = cache::extend(directory, lists)
+        {
+            let directory = directory.display();
+            tracing::warn!(%directory, %error, "cannot cache the revocation lists");
+        }
+        Ok(())
+    }
+
+    /// Every list that this process has received from a cluster, now or before a restart.
+    pub(super) fn received(&self) -> Revocations {
+        self.lock_received().lists.clone()
+    }
+
+    pub(super) fn subscriptions(&self) -> &Subscriptions {
+        &self.0.subscriptions
+    }
+
+    pub(super) fn error(&self, reason: String) -> LoadError {
+        LoadError { path: self.0.directory.clone(), reason }
+    }
+
+    fn lock_received(&self) -> MutexGuard<'_, Received> {
+        self.0.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -170,11 +315,11 @@ impl Credentials {
         material: Arc<Material>,
         chain: Option<&[CertificateDer<'static>]>,
     ) -> Result<Arc<Peer>, &'static str> {
-        let chain = chain.unwrap_or_default().to_vec();
+        let chain = chain.unwrap_or_default().iter().map(|der| Certificate::parse(der));
+        let chain: Vec<_> = chain.collect::<Option<_>>().ok_or("a certificate is malformed")?;
         let leaf = chain.first().ok_or("the peer sent no certificate")?;
         let peer = Arc::new(Peer {
-            identity: Identity::of_certificate(leaf)?.into(),
-            validity: Validity::of(leaf),
+            identity: Identity::of_certificate(&leaf.der)?.into(),
             chain,
             verified: material.into(),
             ends_on_renewal: false.into(),
@@ -195,17 +340,19 @@ impl Credentials {
 
     /// Adopts changed files. Files that cannot be used leave the previous ones in effect.
     fn reload(&self) {
+        let _replacing = self.lock_received();
         let old = self.material();
         let loaded = Files::read(&self.0.directory).and_then(|files| {
             if files == old.files {
                 return Ok(None);
             }
-            let new = Material::parse(files)?;
+            // Earlier lists stay in force, in case the file was overwritten with a stale copy.
+            let new = Material::parse(files, old.verifier.revocations.clone())?;
             if new.identity.role != old.identity.role {
                 let reason = format!("the role changed to {}", new.identity.role.name());
-                return Err(LoadError { path: self.0.directory.clone(), reason });
+                return Err(self.error(reason));
             }
-            match new.verify(&new.chain) {
+            match new.verifier.verify(&new.chain) {
                 // A revocation list takes effect even if it names this process.
                 Err(Error::InvalidCertificate(
                     CertificateError::Revoked | CertificateError::ExpiredContext { .. },
@@ -236,12 +383,12 @@ impl Credentials {
         for peer in self.peers() {
             let mut verified = peer.verified.lock().unwrap_or_else(PoisonError::into_inner);
             let before = std::mem::replace(&mut *verified, Arc::clone(&material));
-            if Arc::ptr_eq(&before, &material) && now <= peer.validity.until {
+            if Arc::ptr_eq(&before, &material) && peer.chain.iter().all(|link| now <= link.until) {
                 continue;
             }
             let is_renewed =
                 before.chain != material.chain && peer.ends_on_renewal.load(Ordering::Relaxed);
-            match material.verify(&peer.chain) {
+            match material.verifier.verify(&peer.chain) {
                 Err(error) => tracing::warn!(peer = %peer.identity, %error, "closing a connection"),
                 Ok(()) if is_renewed => {}
                 Ok(()) => continue,

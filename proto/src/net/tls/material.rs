@@ -1,30 +1,25 @@
 //! Parses a credentials directory into rustls configurations.
 
 use std::{
-    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig,
-    SignatureScheme,
-    client::{
-        Resumption,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    crypto::{CryptoProvider, ring},
-    pki_types::{
-        CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
-        pem::PemObject,
-    },
-    server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
+    CertificateError, ClientConfig, Error, ServerConfig,
+    client::Resumption,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    server::NoServerSessionStorage,
     version::TLS13,
 };
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::{Identity, LoadError, Role};
+use super::{
+    Identity, LoadError, Role,
+    certificate::Certificate,
+    revocations::Revocations,
+    verifier::{Verifier, provider},
+};
 
 /// The trusted CA certificates. File names follow the layout that QEMU and libnbd expect.
 pub const CA_FILE: &str = "ca-cert.pem";
@@ -65,6 +60,24 @@ impl PemFile {
             Err(error) => Err(self.error(error)),
         }
     }
+
+    fn certificates(&self) -> Result<Vec<Certificate>, LoadError> {
+        let parse = |der: &CertificateDer<'_>| {
+            Certificate::parse(der).ok_or_else(|| self.error("it holds a malformed certificate"))
+        };
+        self.items::<CertificateDer>("certificate")?.iter().map(parse).collect()
+    }
+
+    /// Reads at least one list, and checks the signatures of those that `authorities` issued.
+    fn revocations(&self, authorities: &[Certificate]) -> Result<Revocations, LoadError> {
+        let lists = Revocations::parse(&self.bytes).map_err(|reason| self.error(reason))?;
+        if lists.is_empty() {
+            return Err(self.error("it holds no PEM revocation list"));
+        }
+        let lists = lists.with_authorities(authorities);
+        lists.check_signatures().map_err(|reason| self.error(reason))?;
+        Ok(lists)
+    }
 }
 
 /// The contents of a credentials directory.
@@ -96,95 +109,56 @@ impl Files {
     }
 }
 
-/// A certificate's validity period, in Unix seconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Validity {
-    pub(super) from: i64,
-    pub(super) until: i64,
-}
-
-impl Validity {
-    /// A malformed certificate counts as expired.
-    pub(super) fn of(der: &[u8]) -> Self {
-        x509_parser::parse_x509_certificate(der).map_or(
-            Self { from: 0, until: 0 },
-            |(_, parsed)| {
-                let validity = parsed.validity();
-                Self {
-                    from: validity.not_before.timestamp(),
-                    until: validity.not_after.timestamp(),
-                }
-            },
-        )
-    }
-}
-
 /// One loaded version of a credentials directory.
 pub(super) struct Material {
     pub(super) files: Files,
     pub(super) identity: Arc<Identity>,
-    pub(super) chain: Vec<CertificateDer<'static>>,
-    pub(super) authorities: Vec<Validity>,
-    /// See [`revoked`].
+    pub(super) chain: Vec<Certificate>,
+    /// See [`Revocations::digest`].
     pub(super) revoked: (u32, u64),
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
-    verifier: Arc<dyn ClientCertVerifier>,
+    pub(super) verifier: Arc<Verifier>,
 }
 
 impl Material {
-    pub(super) fn parse(files: Files) -> Result<Self, LoadError> {
+    /// The result enforces `revocations` in addition to the lists in `files`.
+    pub(super) fn parse(files: Files, mut revocations: Revocations) -> Result<Self, LoadError> {
         let provider = provider();
-        let (mut roots, mut authorities) = (RootCertStore::empty(), Vec::new());
-        for certificate in files.ca.items::<CertificateDer>("certificate")? {
-            authorities.push(Validity::of(&certificate));
-            roots.add(certificate).map_err(|error| files.ca.error(error))?;
+        let (roots, chain) = (files.ca.certificates()?, files.certificate.certificates()?);
+        if let Some(file) = &files.crl {
+            revocations.merge(&file.revocations(&[&roots[..], &chain[1..]].concat())?);
         }
-        let lists = files.crl.as_ref().map(|file| file.items("revocation list")).transpose()?;
-        let lists: Vec<CertificateRevocationListDer> = lists.unwrap_or_default();
-        let revoked = revoked(&lists);
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
-            .with_crls(lists)
-            .allow_unknown_revocation_status()
-            .build()
-            .map_err(|error| files.crl.as_ref().unwrap_or(&files.ca).error(error))?;
-        let chain = files.certificate.items::<CertificateDer>("certificate")?;
+        let revoked = revocations.digest();
+        let verifier = Arc::new(Verifier::new(roots, revocations).map_err(|e| files.ca.error(e))?);
         let identity =
-            Identity::of_certificate(&chain[0]).map_err(|e| files.certificate.error(e))?;
+            Identity::of_certificate(&chain[0].der).map_err(|e| files.certificate.error(e))?;
+        let ders: Vec<_> = chain.iter().map(|certificate| certificate.der.clone()).collect();
         let key = files.key.items::<PrivateKeyDer>("private key")?.remove(0);
         let mut client = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])
             .expect("the provider supports TLS 1.3")
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(ServerRole(Arc::clone(&verifier))))
-            .with_client_auth_cert(chain.clone(), key.clone_key())
+            .with_custom_certificate_verifier(Arc::<Verifier>::clone(&verifier))
+            .with_client_auth_cert(ders.clone(), key.clone_key())
             .map_err(|error| files.key.error(error))?;
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .expect("the provider supports TLS 1.3")
-            .with_client_cert_verifier(Arc::clone(&verifier))
-            .with_single_cert(chain.clone(), key)
+            .with_client_cert_verifier(Arc::<Verifier>::clone(&verifier))
+            .with_single_cert(ders, key)
             .map_err(|error| files.key.error(error))?;
         // A resumed session would skip the expiry and revocation checks.
         client.resumption = Resumption::disabled();
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         let (identity, client, server) = (identity.into(), client.into(), server.into());
-        Ok(Self { files, identity, chain, authorities, revoked, client, server, verifier })
+        Ok(Self { files, identity, chain, revoked, client, server, verifier })
     }
 
-    /// Checks a certificate chain against the CAs, the revocation lists and the clock.
-    pub(super) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
-        let (leaf, rest) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-        self.verifier.verify_client_cert(leaf, rest, UnixTime::now()).map(|_| ())
-    }
-
-    /// Explains why [`verify`](Self::verify) rejected the process's own certificate.
+    /// Explains why the verifier rejected the process's own certificate.
     pub(super) fn blame(&self, error: &Error) -> LoadError {
         let reason = match error {
-            Error::InvalidCertRevocationList(_) => {
-                return self.files.crl.as_ref().unwrap_or(&self.files.ca).error(error);
-            }
             Error::InvalidCertificate(CertificateError::Revoked) => "it has been revoked",
             Error::InvalidCertificate(CertificateError::ExpiredContext { .. }) => "it has expired",
             Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
@@ -193,75 +167,5 @@ impl Material {
             other => return self.files.certificate.error(other),
         };
         self.files.certificate.error(reason)
-    }
-}
-
-/// The number of certificates that `lists` revoke, and a hash of them that ignores order and dates of issue.
-fn revoked(lists: &[CertificateRevocationListDer<'_>]) -> (u32, u64) {
-    let mut hashes = BTreeSet::new();
-    for (_, list) in lists.iter().filter_map(|der| x509_parser::parse_x509_crl(der).ok()) {
-        let issuer = xxh3_64(list.issuer().as_raw());
-        let entries = list.iter_revoked_certificates();
-        hashes.extend(entries.map(|entry| xxh3_64_with_seed(entry.raw_serial(), issuer)));
-    }
-    (hashes.len() as u32, hashes.into_iter().fold(0, u64::wrapping_add))
-}
-
-/// Prefers AES-128-GCM, the fastest suite on processors with AES instructions.
-#[expect(
-    deprecated,
-    reason = "ring lacks post-quantum key exchange, but builds without extra tools"
-)]
-fn provider() -> Arc<CryptoProvider> {
-    use ring::cipher_suite::{
-        TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256,
-    };
-    let cipher_suites =
-        vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
-    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
-}
-
-/// Accepts a server whose certificate is valid and has the server role. Host names are not compared: all servers are
-/// trusted equally, and the Raft and data-plane handshakes check which one answered.
-#[derive(Debug)]
-struct ServerRole(Arc<dyn ClientCertVerifier>);
-
-impl ServerCertVerifier for ServerRole {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        self.0.verify_client_cert(leaf, intermediates, now)?;
-        match Identity::of_certificate(leaf) {
-            Ok(identity) if identity.role == Role::Server => Ok(ServerCertVerified::assertion()),
-            Ok(identity) => Err(Error::General(format!("the peer is {identity}, not a server"))),
-            Err(reason) => Err(Error::General(reason.to_owned())),
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
     }
 }

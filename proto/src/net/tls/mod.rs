@@ -3,11 +3,16 @@
 //! A process has one identity: the [`Credentials`] passed to [`install`], or else those in the directory named by
 //! [`DIR_VARIABLE`]. Without either, it uses plaintext. `docs/guides/security.md` describes the directory and roles.
 
+mod cache;
+mod certificate;
 mod credentials;
 pub mod grpc;
 mod identity;
 mod material;
+mod revocations;
 mod stream;
+mod subscription;
+mod verifier;
 
 use std::{
     path::PathBuf,
@@ -18,6 +23,18 @@ pub use credentials::{Credentials, Expiry, Mode};
 pub use identity::{Caller, Identity, Role};
 pub use material::{CA_FILE, CRL_FILE, key_pair_files};
 pub use stream::{Stream, Transport};
+#[doc(hidden)]
+pub use subscription::{Subscriber, Subscription};
+
+/// Certificates and revocation lists, for Tidewater's own CA and meta nodes.
+#[doc(hidden)]
+pub mod pki {
+    pub use super::{
+        certificate::{Certificate, serial_number},
+        revocations::{LOCKOUT_ADVICE, List, PUBLISHED_BYTES_MAX, Revocations, published_hash},
+        verifier::Verifier,
+    };
+}
 
 /// Environment variable that names the default credentials directory.
 pub const DIR_VARIABLE: &str = "TIDEWATER_TLS_DIR";

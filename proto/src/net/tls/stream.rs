@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::{Caller, Credentials, Mode, credentials::Peer};
+use super::{Caller, Credentials, Mode, certificate::Certificate, credentials::Peer};
 
 /// Time for a peer to complete its handshake, and the lifetime of an anonymous connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,6 +77,9 @@ impl Credentials {
     }
 
     async fn accept_buffered(&self, io: impl Transport) -> io::Result<Stream> {
+        timeout(HANDSHAKE_TIMEOUT, self.subscriptions().ready())
+            .await
+            .map_err(|_| io::Error::other("the cluster's revocation lists have not arrived yet"))?;
         let material = self.material();
         let handshake = Box::pin(TlsAcceptor::from(Arc::clone(&material.server)).accept(io));
         let mut tls = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
@@ -117,6 +120,15 @@ impl Stream {
             Trust::Trusted => Caller::Trusted,
             Trust::Anonymous { .. } => Caller::Anonymous,
             Trust::Certified(peer) => Caller::Certified(Arc::clone(&peer.identity)),
+        }
+    }
+
+    /// The peer's certificate, followed by its intermediate CAs. Empty in plaintext.
+    #[doc(hidden)]
+    pub fn peer_chain(&self) -> &[Certificate] {
+        match &self.trust {
+            Trust::Certified(peer) => &peer.chain,
+            Trust::Trusted | Trust::Anonymous { .. } => &[],
         }
     }
 

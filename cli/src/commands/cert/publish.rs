@@ -1,0 +1,148 @@
+//! Sends revocation lists to the cluster.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use serde::Serialize;
+use tidewater_client::{Cluster, MetaCode};
+use tidewater_proto::{
+    rpc,
+    tls::{
+        self, CRL_FILE, Role,
+        pki::{LOCKOUT_ADVICE, PUBLISHED_BYTES_MAX, Revocations},
+    },
+};
+
+use super::authority::{Authority, read_lists};
+use crate::{
+    args::check_endpoint,
+    failure::{Code, Failure},
+    output::{Item, Sizes},
+};
+
+/// The cluster to publish to.
+pub(super) struct Publisher<'a> {
+    pub(super) endpoints: &'a [String],
+    pub(super) timeout: Duration,
+}
+
+/// The cluster's lists after a publication, as printed.
+#[derive(Debug, Serialize)]
+pub(super) struct Publication {
+    revoked: u32,
+    added: u32,
+}
+
+impl Publisher<'_> {
+    /// Publishes the lists in `paths`. Fails if the cluster leaves one out.
+    pub(super) fn files(&self, paths: &[PathBuf]) -> Result<Publication, Failure> {
+        let mut lists = Revocations::default();
+        for path in paths {
+            lists.merge(&read_lists(path)?);
+        }
+        self.send_all(&lists)
+    }
+
+    /// Publishes the lists of a CA directory. Those of other CAs may be left out, since they may have been retired.
+    pub(super) fn authority(&self, directory: &Path) -> Result<Publication, Failure> {
+        let (own, others) = Authority::open(directory)?.own_and_other_lists()?;
+        if own.is_empty() || others.is_empty() {
+            return self.send_all(if own.is_empty() { &others } else { &own });
+        }
+        let first = self.send_all(&own)?;
+        let second = self.send(&others)?;
+        for issuer in second.ignored {
+            eprintln!("warning: left out the list of {issuer}, which the cluster does not trust");
+        }
+        Ok(Publication { revoked: second.revoked, added: first.added + second.added })
+    }
+
+    /// Publishes a CA's new list if that is possible, and otherwise warns. Returns whether it was published.
+    ///
+    /// A CA may be offline, so only a list that would lock out the quorum is an error. It must not be copied either.
+    pub(super) fn after_revoking(&self, directory: &Path, skip: bool) -> Result<bool, Failure> {
+        let reason = match tls::current() {
+            _ if skip => "--no-publish was given".to_owned(),
+            Ok(Some(own)) if own.identity().role == Role::Admin => {
+                match self.authority(directory) {
+                    Ok(_) => return Ok(true),
+                    Err(failure) if failure.message.ends_with(LOCKOUT_ADVICE) => {
+                        let list = directory.join(CRL_FILE);
+                        return Err(failure.hint(format!(
+                            "{} has the revocation, but the cluster does not",
+                            list.display()
+                        )));
+                    }
+                    Err(failure) => failure.message,
+                }
+            }
+            Ok(_) => "publishing needs an admin's certificate in --tls-dir".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let (ca, list) = (directory.display(), directory.join(CRL_FILE));
+        eprintln!(
+            "warning: the revocation is NOT in effect, because the cluster has not received it: {reason}\n\
+             hint: run `tidewater cert publish --ca {ca}`, or copy {} to every TLS directory",
+            list.display()
+        );
+        Ok(false)
+    }
+
+    fn send_all(&self, lists: &Revocations) -> Result<Publication, Failure> {
+        let rpc::PublishRevocationsReply { revoked, added, ignored } = self.send(lists)?;
+        if ignored.is_empty() {
+            return Ok(Publication { revoked, added });
+        }
+        let message = format!(
+            "the list of {} was not published: it is not signed by a CA that the cluster trusts",
+            ignored.join(" and of ")
+        );
+        Err(Failure::new(Code::Usage, message).hint(
+            "for the list of an intermediate CA, also give the file with that CA's certificate",
+        ))
+    }
+
+    fn send(&self, lists: &Revocations) -> Result<rpc::PublishRevocationsReply, Failure> {
+        let pem = lists.pem();
+        if lists.is_empty() {
+            return Err(Failure::new(Code::Usage, "found no revocation list to publish")
+                .hint("`tidewater cert revoke` and `openssl ca -gencrl` create lists"));
+        }
+        if pem.len() > PUBLISHED_BYTES_MAX {
+            let limit = PUBLISHED_BYTES_MAX >> 10;
+            let message = format!("the lists exceed the {limit} KiB that a cluster stores");
+            return Err(Failure::new(Code::Usage, message)
+                .hint("copy them to each TLS directory as ca-crl.pem instead"));
+        }
+        for endpoint in self.endpoints {
+            check_endpoint(endpoint)?;
+        }
+        tls::current()?;
+        let cluster = Cluster::builder().endpoints(self.endpoints).timeout(self.timeout).build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let sent = cluster.publish_revocations(rpc::PublishRevocationsRequest { pem });
+        runtime.map_err(anyhow::Error::from)?.block_on(sent).map_err(|error| {
+            // These messages say what to do, so the general hint would mislead.
+            if error.code == MetaCode::Conflict {
+                Failure::new(Code::Conflict, error.message)
+            } else {
+                error.into()
+            }
+        })
+    }
+}
+
+impl Item for Publication {
+    const KIND: &'static str = "Publication";
+    const COLUMNS: &'static [&'static str] = &["REVOKED", "ADDED"];
+
+    fn name(&self) -> String {
+        self.revoked.to_string()
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        vec![self.revoked.to_string(), self.added.to_string()]
+    }
+}

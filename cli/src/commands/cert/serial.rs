@@ -1,0 +1,60 @@
+//! Serial numbers as text.
+
+use std::fmt::Write as _;
+
+use tidewater_proto::tls::pki::serial_number;
+
+use crate::failure::{Code, Failure};
+
+/// RFC 5280 allows 20 bytes, and some CAs exceed that.
+const DIGITS_MAX: usize = 128;
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").expect("writes to a string");
+        text
+    })
+}
+
+/// Reads a serial number as `cert list`, openssl or certtool prints it.
+pub(super) fn parse(text: &str) -> Result<Vec<u8>, Failure> {
+    let lower = text.to_ascii_lowercase().replace(|c: char| c == ':' || c.is_whitespace(), "");
+    let number = lower.strip_prefix("serial=").unwrap_or(&lower);
+    // `openssl x509 -text` prints a small number as `4096 (0x1000)`.
+    let number = number.strip_suffix(')').and_then(|n| n.split_once('(')).map_or(number, |n| n.1);
+    let digits = number.strip_prefix("0x").unwrap_or(number).chars().map(|c| c.to_digit(16));
+    let digits = digits.collect::<Option<Vec<_>>>().filter(|d| (1..=DIGITS_MAX).contains(&d.len()));
+    let digits = digits.ok_or_else(|| {
+        Failure::new(Code::Usage, format!("invalid serial number {text:?}")).hint(
+            "give hexadecimal digits, as `openssl x509 -noout -serial` prints them, or use --cert",
+        )
+    })?;
+    let byte = |pair: &[u32]| pair.iter().fold(0_u32, |byte, digit| byte * 16 + digit) as u8;
+    Ok(serial_number(&digits.rchunks(2).rev().map(byte).collect::<Vec<_>>()))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn serial_is_read_in_every_printed_form() {
+        for text in ["a0f", "0A0F", "00:0a:0f", " serial=0A0F\n", "0xA0F", "2575 (0xa0f)", "0a 0f"]
+        {
+            assert_eq!(parse(text).ok(), Some(vec![0x0a, 0x0f]), "{text}");
+        }
+        assert_eq!(parse("00").ok(), Some(vec![0]));
+        for text in ["", ":", "0x", "bob", "-1", "é", &"1".repeat(129)] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn printed_serial_round_trips(bytes in prop::collection::vec(any::<u8>(), 1..24)) {
+            prop_assert_eq!(parse(&hex(&bytes)).ok(), Some(serial_number(&bytes)));
+        }
+    }
+}

@@ -1,0 +1,117 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! The latest TLS reports of gateways and clients, which the cluster does not register.
+
+use std::collections::BTreeMap;
+
+use tidewater_proto::rpc::{ProcessReport, TlsHealth};
+
+use super::{
+    credentials::{Kind, Reporter},
+    detector::Millis,
+};
+
+/// Silence after which a process may have exited, so that only its revocation lists are still checked.
+const SILENT_MS: Millis = 5_000;
+/// Silence after which a process is forgotten. By then, its attachments are reported as silent.
+const FORGOTTEN_MS: Millis = 30_000;
+const PROCESSES_MAX: usize = 20_000;
+const EXPIRING_MAX: usize = 16;
+const TEXT_BYTES_MAX: usize = 512;
+
+/// The part of a process's identity that survives a restart.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Service {
+    host: String,
+    caller: String,
+    is_gateway: bool,
+}
+
+struct Heard {
+    first: Millis,
+    last: Millis,
+    tls: TlsHealth,
+}
+
+/// Reports by service and process id.
+#[derive(Default)]
+pub(crate) struct Processes {
+    reports: BTreeMap<(Service, u32), Heard>,
+    pruned: Millis,
+}
+
+impl Processes {
+    pub(crate) fn heard(&mut self, caller: String, report: ProcessReport, now: Millis) {
+        if now.saturating_sub(self.pruned) >= SILENT_MS {
+            self.pruned = now;
+            self.reports.retain(|_, heard| now.saturating_sub(heard.last) < FORGOTTEN_MS);
+        }
+        let ProcessReport { mut host, pid, is_gateway, tls } = report;
+        // Whether a gateway admits plaintext NBD clients is its owner's choice.
+        let mut tls = TlsHealth { accepts_plaintext: false, ..tls.unwrap_or_default() };
+        tls.expiring.truncate(EXPIRING_MAX);
+        tls.expiring.shrink_to_fit();
+        let names = tls.expiring.iter_mut().flat_map(|due| [&mut due.subject, &mut due.authority]);
+        for text in names.chain([&mut host, &mut tls.reload_failure]) {
+            *text = text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, "?");
+        }
+        let key = (Service { host, caller, is_gateway }, pid);
+        let first = self.reports.get(&key).map(|heard| heard.first);
+        if first.is_some() || self.reports.len() < PROCESSES_MAX {
+            self.reports.insert(key, Heard { first: first.unwrap_or(now), last: now, tls });
+        }
+    }
+
+    /// The processes that may still run. One that fell silent before a similar one started was restarted.
+    pub(crate) fn reporters(&self, now: Millis) -> Vec<Reporter> {
+        let mut started = BTreeMap::<&Service, Millis>::new();
+        for ((service, _), heard) in &self.reports {
+            let latest = started.entry(service).or_default();
+            *latest = heard.first.max(*latest);
+        }
+        let reporters = self.reports.iter().filter_map(|((service, pid), heard)| {
+            let silence = now.saturating_sub(heard.last);
+            let is_restarted = silence >= SILENT_MS && started[service] > heard.last;
+            if is_restarted || silence >= FORGOTTEN_MS {
+                return None;
+            }
+            let Service { host, caller, is_gateway } = service;
+            let (label, kind) =
+                if *is_gateway { ("gateway", Kind::Server) } else { ("client", Kind::Client) };
+            Some(Reporter {
+                name: format!("{label} {caller} on {host}, pid {pid}"),
+                kind: if silence >= SILENT_MS { Kind::Silent } else { kind },
+                tls: heard.tls.clone(),
+            })
+        });
+        reporters.collect()
+    }
+
+    /// The hosts from which a process has reported.
+    pub(crate) fn hosts(&self) -> impl Iterator<Item = &str> {
+        self.reports.keys().map(|(service, _)| service.host.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silent_process_is_listed_until_it_restarts_or_is_forgotten() {
+        let mut processes = Processes::default();
+        let mut report = |host: &str, pid, now| {
+            let report = ProcessReport { host: host.to_owned(), pid, is_gateway: true, tls: None };
+            processes.heard("server:g".to_owned(), report, now);
+        };
+        report("a", 1, 0);
+        report("b\n", 1, 0);
+        report("a", 2, SILENT_MS);
+        let listed = |now| -> Vec<_> {
+            processes.reporters(now).into_iter().map(|found| (found.name, found.kind)).collect()
+        };
+        let restarted = "gateway server:g on a, pid 2".to_owned();
+        let stalled = "gateway server:g on b?, pid 1".to_owned();
+        assert_eq!(listed(SILENT_MS), [(restarted.clone(), Kind::Server), (stalled, Kind::Silent)]);
+        assert_eq!(listed(FORGOTTEN_MS), [(restarted, Kind::Silent)]);
+    }
+}

@@ -1,0 +1,43 @@
+//! Enforces the published revocation lists in a meta node's own process.
+
+use std::sync::Arc;
+
+use tidewater_proto::tls::{self, Credentials};
+
+use super::{Node, live::Live};
+
+/// Adopts the lists in the applied state unless their hash is `known`, and returns their hash.
+pub(super) fn adopt(credentials: &Credentials, live: &Live, known: u64) -> u64 {
+    let (hash, pem) = {
+        let lists = &live.read().state.revocations;
+        if lists.hash() == known {
+            return known;
+        }
+        (lists.hash(), lists.pem().to_owned())
+    };
+    if let Err(error) = credentials.adopt(&pem) {
+        tracing::error!(%error, "cannot enforce the published revocation lists");
+    }
+    hash
+}
+
+/// Runs on every meta node until it stops.
+pub(super) async fn run(node: Arc<Node>) {
+    let Ok(Some(credentials)) = tls::current() else { return };
+    let follow = async {
+        let (mut applied, mut known) = (node.live.watch(), 0);
+        loop {
+            if node.live.read().state.revocations.hash() != known {
+                // Adopting syncs the cache files.
+                let (credentials, live) = (credentials.clone(), Arc::clone(&node.live));
+                let adopted =
+                    tokio::task::spawn_blocking(move || adopt(&credentials, &live, known));
+                known = adopted.await.unwrap_or(known);
+            }
+            if applied.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    node.closing.run_until_cancelled(follow).await;
+}

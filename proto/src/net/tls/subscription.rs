@@ -1,0 +1,190 @@
+//! Keeps a process's revocation lists in step with those of its cluster, and reports the process to the meta leader.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError, Weak},
+    time::Duration,
+};
+
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use super::{Credentials, Role, revocations::Revocations};
+use crate::{
+    meta_client::{MetaClient, MetaError, Patience},
+    rpc::{self, revocations_client::RevocationsClient},
+};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Replaces [`INTERVAL`] while a server's clients are waiting for its first answer.
+const FIRST_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between refreshes of the meta nodes' addresses, and between offers of lists that the cluster left out.
+const REFRESH: Duration = Duration::from_secs(30);
+const TIMEOUTS: Patience =
+    Patience { per_try: Duration::from_secs(2), total: Duration::from_secs(7) };
+
+/// What a subscribed process does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Subscriber {
+    /// Accepts no TLS connections.
+    #[default]
+    Client,
+    /// Accepts NBD clients.
+    Gateway,
+    /// Accepts data-plane connections, and reports in its heartbeats.
+    Chunkserver,
+}
+
+/// Keeps the process subscribed to a cluster. All subscriptions to the same endpoints share one thread.
+#[derive(Debug)]
+pub struct Subscription {
+    endpoints: Vec<String>,
+}
+
+/// The subscriptions of one set of credentials.
+#[derive(Default)]
+pub(super) struct Subscriptions {
+    active: Mutex<Vec<Weak<Subscription>>>,
+    progress: watch::Sender<Progress>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Progress {
+    subscriber: Subscriber,
+    has_answer: bool,
+}
+
+impl Subscriptions {
+    /// Waits until the process may accept connections. A server that was down during a publication would otherwise
+    /// admit revoked certificates when it starts.
+    pub(super) async fn ready(&self) {
+        let mut progress = self.progress.subscribe();
+        progress.wait_for(|now| now.has_answer || now.subscriber == Subscriber::Client).await.ok();
+    }
+}
+
+impl Credentials {
+    /// Enforces the revocation lists of the cluster at `endpoints`, and follows them until the result is dropped.
+    /// From now on, a server accepts TLS connections only once the cluster has answered.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an endpoint is malformed, or the thread cannot be started.
+    #[doc(hidden)]
+    pub fn subscribe(
+        &self,
+        endpoints: &[String],
+        subscriber: Subscriber,
+    ) -> Result<Arc<Subscription>, MetaError> {
+        let subscriptions = self.subscriptions();
+        if subscriber != Subscriber::Client {
+            subscriptions.progress.send_modify(|progress| progress.subscriber = subscriber);
+        }
+        let mut active = subscriptions.active.lock().unwrap_or_else(PoisonError::into_inner);
+        active.retain(|subscription| subscription.strong_count() > 0);
+        let same = active.iter().filter_map(Weak::upgrade).find(|s| s.endpoints == endpoints);
+        if let Some(subscription) = same {
+            return Ok(subscription);
+        }
+        let subscription = Arc::new(Subscription { endpoints: endpoints.to_vec() });
+        let follower = Follower {
+            meta: MetaClient::with_credentials(endpoints, Some(self.clone()))?,
+            credentials: self.clone(),
+            hash: 0,
+            published: None,
+        };
+        let weak = Arc::downgrade(&subscription);
+        // The runtime is built on its own thread, because dropping one inside another runtime panics.
+        let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime.block_on(follower.run(weak)),
+            Err(error) => tracing::error!(%error, "cannot follow the cluster's revocation lists"),
+        };
+        let started = std::thread::Builder::new().name("tls-revocations".to_owned()).spawn(run);
+        started.map_err(|error| self.error(format!("cannot start a thread: {error}")))?;
+        active.push(Arc::downgrade(&subscription));
+        Ok(subscription)
+    }
+}
+
+struct Follower {
+    meta: MetaClient,
+    credentials: Credentials,
+    hash: u64,
+    /// The cluster's lists, once it has answered.
+    published: Option<Revocations>,
+}
+
+impl Follower {
+    async fn run(mut self, subscription: Weak<Subscription>) {
+        let progress = self.credentials.subscriptions().progress.clone();
+        let (started, mut refreshed) = (Instant::now(), Instant::now());
+        while subscription.strong_count() > 0 {
+            let Progress { subscriber, has_answer } = *progress.borrow();
+            let is_reported = match subscriber {
+                // A short command would be gone before anyone could act on a finding.
+                Subscriber::Client => started.elapsed() >= INTERVAL,
+                Subscriber::Gateway => true,
+                Subscriber::Chunkserver => false,
+            };
+            let synced = self.sync(is_reported.then_some(subscriber)).await;
+            if let Err(error) = &synced {
+                tracing::debug!(%error, "cannot fetch the cluster's revocation lists");
+            }
+            // A cluster of an earlier release refuses the call, and has no lists.
+            let is_answered = !synced.as_ref().is_err_and(MetaError::is_transient);
+            if is_answered && !has_answer {
+                progress.send_modify(|progress| progress.has_answer = true);
+            }
+            let is_due = synced.is_ok() && refreshed.elapsed() >= REFRESH;
+            if is_due {
+                refreshed = Instant::now();
+                self.meta.refresh_nodes(TIMEOUTS).await;
+            }
+            if is_due || synced == Ok(true) {
+                self.offer_missing().await;
+            }
+            let is_awaited = !has_answer && subscriber != Subscriber::Client;
+            sleep(if is_awaited { FIRST_INTERVAL } else { INTERVAL }).await;
+        }
+    }
+
+    /// Returns whether the cluster's lists are new to this process.
+    async fn sync(&mut self, report_as: Option<Subscriber>) -> Result<bool, MetaError> {
+        let process = report_as.map(|subscriber| rpc::ProcessReport {
+            host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            pid: std::process::id(),
+            is_gateway: subscriber == Subscriber::Gateway,
+            tls: Some(rpc::TlsHealth { published_hash: self.hash, ..self.credentials.health() }),
+        });
+        let request = rpc::SyncRevocationsRequest { hash: self.hash, process };
+        let call = |channel| {
+            let request = request.clone();
+            async move { RevocationsClient::new(channel).sync_revocations(request).await }
+        };
+        let reply = self.meta.call_service(TIMEOUTS, call).await?;
+        if reply.hash == self.hash && self.published.is_some() {
+            return Ok(false);
+        }
+        self.published = Some(self.credentials.adopt(&reply.pem)?);
+        self.hash = reply.hash;
+        Ok(true)
+    }
+
+    /// Returns earlier publications to a cluster whose metadata was restored from before them.
+    async fn offer_missing(&self) {
+        let Some(published) = &self.published else { return };
+        let missing = self.credentials.received().missing_from(published);
+        if missing.is_empty() || self.credentials.identity().role != Role::Server {
+            return;
+        }
+        let call = |channel| {
+            let request = rpc::PublishRevocationsRequest { pem: missing.pem() };
+            async move { RevocationsClient::new(channel).publish_revocations(request).await }
+        };
+        if let Err(error) = self.meta.call_service(TIMEOUTS, call).await {
+            tracing::debug!(%error, "the cluster did not take back its revocation lists");
+        }
+    }
+}
