@@ -251,9 +251,7 @@ impl Engine {
             self.lstm_backlog = self.config.lstm_updates;
             self.lstm_due = self.step + (self.step / 4).clamp(lstm::WINDOW, 24 * REFIT_STEPS);
         }
-        if let Err(error) = self.train_lstm(allowed) {
-            self.reset_lstm(&error);
-        }
+        self.train_lstm(allowed);
     }
 
     fn due(&self) -> impl Iterator<Item = (usize, SeriesKey)> {
@@ -281,9 +279,9 @@ impl Engine {
         self.counts.fits += 1;
     }
 
-    fn train_lstm(&mut self, allowed: &mut dyn FnMut() -> bool) -> candle_core::Result<()> {
+    fn train_lstm(&mut self, allowed: &mut dyn FnMut() -> bool) {
         if self.lstm_backlog == 0 {
-            return Ok(());
+            return;
         }
         let contexts =
             self.models.iter().map(|(&key, m)| m.context(key, &self.signals, &self.config));
@@ -291,22 +289,9 @@ impl Engine {
             .filter(|c| c.signal.len() > lstm::WINDOW && c.signal.ceiling() > 0.0)
             .collect();
         while self.lstm_backlog > 0 && !pool.is_empty() && allowed() {
-            let network = match &mut self.network {
-                Some(network) => network,
-                None => self.network.insert(Network::new(&self.config)?),
-            };
-            network.train(&pool)?;
+            self.network.get_or_insert_with(|| Network::new(&self.config)).train(&pool);
             self.lstm_backlog -= 1;
             self.counts.lstm_updates += 1;
-        }
-        Ok(())
-    }
-
-    fn reset_lstm(&mut self, error: &candle_core::Error) {
-        tracing::warn!(%error, "the LSTM failed and will be trained from scratch");
-        (self.network, self.lstm_backlog) = (None, 0);
-        for models in self.models.values_mut() {
-            models.lstm = Memory::default();
         }
     }
 
@@ -316,10 +301,7 @@ impl Engine {
             let mut all: Vec<_> = (self.models.iter_mut())
                 .map(|(&key, m)| (m.context(key, &self.signals, &self.config), &mut m.lstm))
                 .collect();
-            let mut batches = all.chunks_mut(lstm::INFERENCE_BATCH);
-            if let Err(error) = batches.try_for_each(|batch| network.advance(batch)) {
-                self.reset_lstm(&error);
-            }
+            all.chunks_mut(lstm::INFERENCE_BATCH).for_each(|batch| network.advance(batch));
         }
         for (&key, models) in &mut self.models {
             let context = models.context(key, &self.signals, &self.config);

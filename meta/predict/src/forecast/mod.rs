@@ -11,6 +11,7 @@ mod gate;
 mod hmm;
 mod lstm;
 mod record;
+mod recurrent;
 mod ridge;
 mod samples;
 mod seasonal;
