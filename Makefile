@@ -23,7 +23,7 @@ rocksdb = rocksdb="$$(scripts/rocksdb.sh)"; eval "$$rocksdb"
 linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/debian/*))
 
 help:
-	echo "make demo    build in release and watch the planner balance ten volumes, through two faults; about 5 minutes"
+	echo "make demo    build, and watch the planner balance ten volumes, through two faults; about 5 minutes"
 	echo "make test    all tests (unit, integration, documentation)"
 	echo "make lint    formatting, clippy, licences and advisories"
 	echo "make build   release build"
@@ -53,8 +53,10 @@ binary: deps-build
 	$(rocksdb)
 	cargo build --release --workspace --locked --bin tidewater
 
-demo: binary
-	exec "$(CARGO_TARGET_DIR)/release/tidewater" demo $(ARGS)
+demo: deps-build
+	$(rocksdb)
+	cargo build --profile demo --workspace --locked --bin tidewater
+	exec "$(CARGO_TARGET_DIR)/demo/tidewater" demo $(ARGS)
 
 install: binary
 	scripts/deps.sh package
