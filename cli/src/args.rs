@@ -133,6 +133,11 @@ enum Noun {
     /// Create a certificate authority, and issue and revoke certificates
     #[command(subcommand)]
     Cert(cert::Verb),
+    /// Create, list and delete the tokens that add machines
+    #[command(subcommand, alias = "token")]
+    JoinToken(crate::commands::join_token::Verb),
+    /// Add this machine to a cluster with a join token
+    Join(Box<crate::join::JoinArgs>),
     /// Read the audit log
     #[command(subcommand)]
     Event(event::Verb),
@@ -229,8 +234,8 @@ fn run(args: Args) -> Result<(), Failure> {
         return Err(Failure::new(Code::Usage, "`tidewater up` does not support TLS")
             .hint("omit --tls-dir, or run the servers separately; see docs/guides/deploy.md"));
     }
-    if matches!(noun, Noun::Demo(_) | Noun::Up(_)) {
-        // These commands start a cluster of their own, which does not know the user's CA.
+    if matches!(noun, Noun::Demo(_) | Noun::Up(_) | Noun::Join(_)) {
+        // These commands start a cluster of their own, which does not know the user's CA, or have no certificate yet.
         tls::install(None);
     } else if let Some(directory) = &global.tls_dir {
         tls::install(Some(tls::Credentials::load(directory, tls::Mode::Require)?));
@@ -238,6 +243,7 @@ fn run(args: Args) -> Result<(), Failure> {
     match noun {
         Noun::Demo(args) => demo::run(&args),
         Noun::Up(args) => crate::up::run(&args),
+        Noun::Join(args) => crate::join::run(&args, global.tls_dir.as_deref(), global.timeout.0, output(&global)),
         Noun::Console(verb) => crate::console::run(verb, &global.endpoint),
         Noun::Man { directory } => crate::manual::write(Args::command(), &directory),
         Noun::Meta(verb) => server::run_meta(verb),
@@ -307,6 +313,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Attach(verb) => attach::run(&context, verb).await,
             Noun::Event(verb) => event::run(&context, verb).await,
             Noun::Job(verb) => crate::commands::job::run(&context, verb).await,
+            Noun::JoinToken(verb) => crate::commands::join_token::run(&context, verb).await,
             Noun::Migration(verb) => migration::run(&context, verb).await,
             Noun::Snapshot(verb) => snapshot::run(&context, verb).await,
             Noun::Telemetry(noun) => telemetry::run(&context, noun).await,
@@ -317,6 +324,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Health => health::run(&context).await,
             Noun::Demo(_)
             | Noun::Up(_)
+            | Noun::Join(_)
             | Noun::Console(_)
             | Noun::Man { .. }
             | Noun::Meta(_)

@@ -13,6 +13,7 @@
 //! | `backup` | backup repositories in directories and S3 |
 //! | `config`, `server` | server configuration and start-up |
 //! | `file_system` | rejects data directories on in-memory file systems |
+//! | `join` | join tokens, and setting up a machine with one |
 //! | `up` | persistent single-machine cluster |
 //! | `console` | read-only web console |
 //! | `helper` | the helper processes of mounts, supervised programs and the demo |
@@ -37,6 +38,7 @@ pub mod harness;
 mod helper;
 mod interrupt;
 mod launcher;
+mod join;
 mod lenient;
 mod manual;
 mod metrics;

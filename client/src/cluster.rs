@@ -8,6 +8,7 @@ mod flatten;
 mod health;
 mod import;
 mod jobs;
+mod join;
 mod maintenance;
 mod migration;
 mod predict;

@@ -13,6 +13,7 @@ pub(crate) mod event;
 pub(crate) mod failover;
 pub(crate) mod health;
 pub(crate) mod job;
+pub(crate) mod join_token;
 mod maintenance;
 pub(crate) mod migration;
 pub(crate) mod node;

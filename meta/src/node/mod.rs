@@ -11,6 +11,7 @@ pub(crate) mod group;
 pub(crate) mod health;
 mod holders;
 pub(crate) mod jobs;
+mod join;
 mod leader;
 pub(crate) mod live;
 mod membership;
@@ -317,6 +318,7 @@ impl MetaNode {
             (tokio::spawn(placement::run(Arc::clone(&node))), "placement"),
             (tokio::spawn(snapshot::run(Arc::clone(&node))), "volume snapshots"),
             (tokio::spawn(jobs::run(Arc::clone(&node))), "jobs"),
+            (tokio::spawn(join::run(Arc::clone(&node))), "join tokens"),
             (tokio::spawn(holders::run(Arc::clone(&node))), "attachment expiry"),
             (tokio::spawn(telemetry::run(Arc::clone(&node))), "telemetry"),
             (tokio::spawn(predictor::run(Arc::clone(&node))), "predictor"),
@@ -503,7 +505,8 @@ async fn serve(
     let raft = RaftServer::new(raft)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let incoming = tls::grpc::incoming(accept::incoming(listener), credentials);
+    let sockets = join::divert(Arc::clone(&node), accept::incoming(listener), credentials.clone());
+    let incoming = tls::grpc::incoming(sockets, credentials);
     let guarded = Arc::clone(&node);
     let access = move |inner| Authorized { node: Arc::clone(&guarded), inner };
     Server::builder()

@@ -260,6 +260,7 @@ pub(super) async fn remove_node(
         }
         tokio::time::sleep(HEARD_WITHIN / 20).await;
     }
+    super::join::retire_meta_id(node, request.id).await?;
     let change =
         if voter { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) };
     let remove = || node.raft.change_membership(change.clone(), false);

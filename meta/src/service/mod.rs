@@ -12,6 +12,7 @@ pub(crate) mod failure;
 mod health;
 mod holders;
 mod jobs;
+pub(crate) mod join;
 mod lineage;
 mod maintenance;
 pub(crate) mod migration;
@@ -295,6 +296,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     erasure::register(node, &mut routes);
     failover::register(node, &mut routes);
     jobs::register(node, &mut routes);
+    join::register(node, &mut routes);
     holders::register(node, &mut routes);
     health::register(node, &mut routes);
     maintenance::register(node, &mut routes);

@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    backup, erasure, failover, job, migration, predict,
+    backup, erasure, failover, job, join, migration, predict,
     revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Topology, is_default},
     slo, snapshot, tiering,
@@ -25,7 +25,7 @@ pub(crate) const REPAIR: &str = "repair";
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Proposal {
-    /// Unix time on the proposer's clock. For display only; no decision depends on it.
+    /// Unix time on the proposer's clock. For display, and for the expiry of join tokens.
     pub(crate) now_ms: u64,
     pub(crate) command: Command,
 }
@@ -66,6 +66,7 @@ pub(crate) enum Command {
     By { actor: String, command: Box<Command> },
     Job(job::Op),
     Backup(backup::Op),
+    Join(join::Op),
     Migration(migration::Op),
     Snapshot(snapshot::Op),
     Slo(slo::Op),
@@ -240,6 +241,7 @@ impl Command {
             Self::By { command, .. } => command.required_level().max(DATA_SERVICES),
             Self::Job(op) => op.required_level(),
             Self::Backup(op) => op.required_level(),
+            Self::Join(op) => op.required_level(),
             Self::Migration(op) => op.required_level(),
             Self::Snapshot(op) => op.required_level(),
             Self::Slo(op) => op.required_level(),
@@ -296,6 +298,7 @@ impl Command {
             Self::By { command, .. } => command.name(),
             Self::Job(_) => "job",
             Self::Backup(_) => "backup",
+            Self::Join(_) => "join",
             Self::Migration(_) => "migration",
             Self::Snapshot(_) => "snapshot",
             Self::Slo(_) => "slo",

@@ -9,6 +9,7 @@ pub(crate) mod erasure;
 pub(crate) mod failover;
 pub(crate) mod index;
 pub(crate) mod job;
+pub(crate) mod join;
 pub(crate) mod migration;
 pub(crate) mod outcome;
 pub(crate) mod predict;
@@ -80,6 +81,7 @@ pub(crate) struct State {
     level_guard: Table<Single, u32>,
     pub(crate) jobs: job::Tables,
     pub(crate) backups: backup::Tables,
+    pub(crate) join: join::Tables,
     pub(crate) migrations: migration::Tables,
     pub(crate) snapshots: snapshot::Tables,
     pub(crate) slo: slo::Tables,
@@ -119,6 +121,7 @@ impl Default for State {
             level_guard: Table::new(LEVEL_GUARD),
             jobs: job::Tables::default(),
             backups: backup::Tables::default(),
+            join: join::Tables::default(),
             migrations: migration::Tables::default(),
             snapshots: snapshot::Tables::default(),
             slo: slo::Tables::default(),
@@ -174,6 +177,7 @@ impl State {
                 self.migrations.load(stored, value, hash)
                     || self.jobs.load(stored, value, hash)
                     || self.backups.load(stored, value, hash)
+                    || self.join.load(stored, value, hash)
                     || self.snapshots.load(stored, value, hash)
                     || self.slo.load(stored, value, hash)
                     || self.revocations.load(stored, value, hash)
@@ -236,6 +240,7 @@ impl State {
         self.level_guard.drain(&mut changes, hash);
         self.jobs.drain(&mut changes, hash);
         self.backups.drain(&mut changes, hash);
+        self.join.drain(&mut changes, hash);
         self.migrations.drain(&mut changes, hash);
         self.snapshots.drain(&mut changes, hash);
         self.slo.drain(&mut changes, hash);

@@ -5,6 +5,7 @@ mod chain;
 mod publish;
 mod serial;
 mod signer;
+pub(crate) mod in_memory;
 
 use std::{path::PathBuf, time::Duration};
 

@@ -44,6 +44,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Jobs/CancelJob Jobs/BeginImport Jobs/FinishImport
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Upgrades/FinalizeUpgrade
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
+         JoinTokens/CreateJoinToken JoinTokens/ListJoinTokens JoinTokens/DeleteJoinToken
          Migrations/SetReplicas Migrations/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
          Failovers/ApplyProgram Failovers/ControlProgram
          Attachments/CreateTemporarySnapshot Backups/ExpectBackups

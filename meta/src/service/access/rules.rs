@@ -132,6 +132,8 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         }
         ("Jobs", "FinishImport") => only(ADMIN),
 
+        ("JoinTokens", "CreateJoinToken" | "ListJoinTokens" | "DeleteJoinToken") => only(ADMIN),
+
         ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") => only(ADMIN),
 
         ("Migrations", "ListMigrations" | "GetMigration") => only(READ),

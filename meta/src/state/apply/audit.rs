@@ -57,6 +57,7 @@ fn tells_of_sets(kind: EventKind) -> bool {
         | K::ReplicasChanged
         | K::JobChanged
         | K::BackupChanged
+        | K::JoinTokenChanged
         | K::MigrationChanged
         | K::SnapshotChanged
         | K::SloChanged

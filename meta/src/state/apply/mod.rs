@@ -10,6 +10,7 @@ pub(crate) mod erasure;
 mod events;
 pub(crate) mod failover;
 pub(crate) mod job;
+pub(crate) mod join;
 pub(crate) mod migration;
 mod pins;
 pub(crate) mod predict;
@@ -117,6 +118,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::By { actor, command } => events::attribute(step, actor, command),
         Command::Job(op) => job::apply(step, op),
         Command::Backup(op) => backup::apply(step, op),
+        Command::Join(op) => join::apply(step, op),
         Command::Migration(op) => migration::apply(step, op),
         Command::Snapshot(op) => snapshot::apply(step, op),
         Command::Slo(op) => slo::apply(step, op),

@@ -69,6 +69,7 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
     keep_trash(state);
     super::snapshot::begin_restore(state);
     super::job::begin_restore(state);
+    super::join::forget_all(state);
     super::failover::restored(state);
     state.restore.insert(Single, RestoreRow { servers, ..RestoreRow::default() });
 }

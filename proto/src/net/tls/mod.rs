@@ -8,6 +8,8 @@ mod certificate;
 mod credentials;
 pub mod grpc;
 mod identity;
+#[doc(hidden)]
+pub mod join;
 mod material;
 mod revocations;
 mod stream;

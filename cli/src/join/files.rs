@@ -1,0 +1,105 @@
+//! Durable files and directories that belong to the account which uses them.
+
+use std::{
+    fmt::Display,
+    fs::{self, File},
+    io::{self, Write as _},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown, fchown},
+    path::Path,
+    process::Command,
+};
+
+use crate::failure::{Code, Failure};
+
+pub(super) const PUBLIC: u32 = 0o644;
+pub(super) const PRIVATE: u32 = 0o600;
+
+/// A user and the user's primary group.
+#[derive(Clone, Debug)]
+pub(super) struct Account {
+    pub(super) name: String,
+    pub(super) uid: u32,
+    pub(super) gid: u32,
+}
+
+impl Account {
+    /// Asks `id`, which also knows the users of a directory service.
+    pub(super) fn find(name: &str) -> Option<Self> {
+        let number = |flag: &str| -> Option<u32> {
+            let output = Command::new("id").args([flag, "--", name]).output().ok()?;
+            String::from_utf8(output.stdout).ok()?.trim().parse().ok()
+        };
+        Some(Self { name: name.to_owned(), uid: number("-u")?, gid: number("-g")? })
+    }
+}
+
+pub(super) fn failed(action: &str, path: &Path, reason: impl Display) -> Failure {
+    Failure::new(Code::Other, format!("cannot {action} {}: {reason}", path.display()))
+        .hint("correct the cause, then run this command again on this machine")
+}
+
+/// Returns `None` if the file does not exist.
+pub(super) fn read(path: &Path) -> Result<Option<String>, Failure> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(failed("read", path, error)),
+    }
+}
+
+/// Creates the missing directories of `path` so that everyone can pass through them, whatever the umask.
+pub(super) fn create_public(path: &Path) -> Result<(), Failure> {
+    let missing: Vec<_> = path.ancestors().take_while(|ancestor| !ancestor.is_dir()).collect();
+    for directory in missing.into_iter().rev() {
+        let created = fs::create_dir(directory)
+            .and_then(|()| fs::set_permissions(directory, fs::Permissions::from_mode(0o755)))
+            .and_then(|()| sync_parent(directory));
+        created.map_err(|error| failed("create", directory, error))?;
+    }
+    Ok(())
+}
+
+/// Creates a directory, or takes over an empty one, for `owner` alone. One with contents keeps its mode.
+pub(super) fn create_private(path: &Path, owner: Option<&Account>) -> Result<(), Failure> {
+    create_public(path)?;
+    let restricted = fs::read_dir(path).and_then(|mut entries| {
+        if entries.next().is_none() {
+            fs::set_permissions(path, fs::Permissions::from_mode(0o700))?;
+        }
+        owner.map_or(Ok(()), |owner| chown(path, Some(owner.uid), Some(owner.gid)))
+    });
+    restricted.map_err(|error| failed("prepare", path, error))
+}
+
+/// Replaces a file atomically and durably. Without an `owner`, an existing file keeps its own.
+///
+/// The temporary file has a fixed name, so a repeated join removes what a killed one left.
+pub(super) fn write(
+    path: &Path,
+    contents: &str,
+    mode: u32,
+    owner: Option<&Account>,
+) -> Result<(), Failure> {
+    let temporary = path.with_added_extension("new");
+    let previous = fs::metadata(path).ok().map(|old| (old.uid(), old.gid()));
+    let written = (|| {
+        fs::remove_file(&temporary).ok();
+        let mut file = File::options().write(true).create_new(true).mode(PRIVATE).open(&temporary)?;
+        if let Some((uid, gid)) = owner.map(|owner| (owner.uid, owner.gid)).or(previous) {
+            fchown(&file, Some(uid), Some(gid))?;
+        }
+        file.set_permissions(fs::Permissions::from_mode(mode))?;
+        file.write_all(contents.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)?;
+        sync_parent(path)
+    })();
+    written.map_err(|error| {
+        fs::remove_file(&temporary).ok();
+        failed("write", path, error)
+    })
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+}

@@ -1,0 +1,120 @@
+//! Sends the steps of a join to the meta leader.
+
+use std::{collections::VecDeque, io, net::IpAddr, time::Duration};
+
+use tidewater_client::{MetaCode, MetaError};
+use tidewater_proto::{
+    rpc::{self, join_request::Step},
+    tls::join,
+};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep, timeout},
+};
+use tonic::Status;
+
+use super::token::{Token, sha256};
+use crate::failure::{Code, Failure};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Leaves time to try another node if one hangs. Every step is safe to repeat.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The pause between two rounds over the meta nodes.
+const ROUND_PAUSE: Duration = Duration::from_millis(200);
+
+/// The cluster, as seen by the holder of a token and a claim.
+pub(super) struct Remote<'a> {
+    pub(super) token: &'a Token,
+    pub(super) claim: Vec<u8>,
+    pub(super) endpoints: Vec<String>,
+}
+
+impl Remote<'_> {
+    /// Retries until `limit` has passed. Returns the reply, and this machine's address on the route to the leader.
+    pub(super) async fn send(
+        &self,
+        step: Step,
+        meta_address: &str,
+        limit: Duration,
+    ) -> Result<(rpc::JoinReply, IpAddr), Failure> {
+        let request = rpc::JoinRequest {
+            step: step.into(),
+            id: self.token.id(),
+            proof: self.token.proof().into(),
+            claim: self.claim.clone().into(),
+            meta_address: meta_address.to_owned(),
+        };
+        let began = Instant::now();
+        loop {
+            let mut queue: VecDeque<_> = self.endpoints.iter().cloned().collect();
+            let (mut problems, mut are_all_foreign) = (Vec::new(), true);
+            while let Some(endpoint) = queue.pop_front() {
+                let problem = match self.exchange(&endpoint, &request).await {
+                    Ok((reply, local)) if reply.code == 0 => return Ok((reply, local)),
+                    Ok((reply, _)) => {
+                        let error = MetaError::from(&Status::new(reply.code.into(), reply.message));
+                        if !error.is_transient() {
+                            return Err(refused(error, step));
+                        }
+                        // Followers may point at each other during an election, so redirects are bounded.
+                        if !reply.leader.is_empty() && problems.len() < self.endpoints.len() {
+                            queue.push_front(reply.leader);
+                        }
+                        are_all_foreign = false;
+                        error.message
+                    }
+                    Err(error) => {
+                        let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+                        are_all_foreign &= tls.is_some();
+                        describe(&error)
+                    }
+                };
+                problems.push(format!("{endpoint}: {problem}"));
+            }
+            let problems = problems.join("; ");
+            if are_all_foreign {
+                let message = format!("cannot authenticate the cluster, so the token was not sent: {problems}");
+                return Err(Failure::new(Code::Other, message)
+                    .hint("check that the token is for this cluster, and that this machine's clock is right"));
+            }
+            if began.elapsed() >= limit {
+                return Err(Failure::new(Code::Unreachable, format!("cannot reach the meta leader: {problems}"))
+                    .hint("check the network and the meta nodes, then run this command again"));
+            }
+            sleep(ROUND_PAUSE).await;
+        }
+    }
+
+    async fn exchange(
+        &self,
+        endpoint: &str,
+        request: &rpc::JoinRequest,
+    ) -> io::Result<(rpc::JoinReply, IpAddr)> {
+        let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint)).await??;
+        socket.set_nodelay(true)?;
+        let local = socket.local_addr()?.ip().to_canonical();
+        let is_pinned = |der: &[u8]| self.token.pins.contains(&sha256(der));
+        let reply = Box::pin(join::exchange(socket, is_pinned, request));
+        Ok((timeout(EXCHANGE_TIMEOUT, reply).await??, local))
+    }
+}
+
+fn describe(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+            "it closed the connection; it may be busy, or lack TLS or support for join tokens".to_owned()
+        }
+        io::ErrorKind::TimedOut => "no answer in time".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
+fn refused(error: MetaError, step: Step) -> Failure {
+    let is_final = matches!(error.code, MetaCode::NotFound | MetaCode::Conflict)
+        && (step != Step::AddMetaNode || error.message.contains("join token"));
+    Failure::from(error).hint(if is_final {
+        "ask an administrator for a new token from `tidewater join-token create`"
+    } else {
+        "correct the cause, then run this command again; --address chooses this machine's address"
+    })
+}

@@ -1,0 +1,177 @@
+//! The `JoinTokens` gRPC service, and the steps that a joining machine requests.
+
+use std::{net::IpAddr, sync::Arc};
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use ring::digest::{SHA256, digest};
+use tidewater_proto::{
+    feature_level::SEGMENT_PLANNING,
+    rpc::{self, join_request::Step, join_tokens_server},
+    tls::{self, join::SEALED_BYTES_MAX},
+};
+use tonic::Status;
+
+use super::{cluster, failure::Failure, run_to_completion, unary_service, upgrade};
+use crate::{
+    node::Node,
+    state::{
+        command::Command,
+        join::{Claimant, Digest, Invitation, Op, Stage, TokenRow, unknown},
+        outcome::Rejected,
+    },
+};
+
+unary_service! {
+    join_tokens_server::JoinTokens, join_tokens_server::JoinTokensServer<Service>;
+    create_join_token(CreateJoinTokenRequest) -> JoinToken;
+    list_join_tokens(Empty) -> JoinTokenList;
+    delete_join_token(JoinTokenRequest) -> JoinToken;
+}
+
+async fn create_join_token(
+    node: &Node,
+    request: rpc::CreateJoinTokenRequest,
+) -> Result<rpc::JoinToken, Failure> {
+    let rpc::CreateJoinTokenRequest { id, name, role, serial, adds_meta_node, ttl_ms, verifier, sealed } =
+        request;
+    if !matches!(tls::current(), Ok(Some(_))) {
+        return Err(Rejected::conflict("join tokens need a cluster that uses TLS").into());
+    }
+    let verifier = Digest::try_from(verifier.as_ref())
+        .map_err(|_| Failure::Invalid { field: "verifier", reason: "must be a SHA-256 hash" })?;
+    if !(1..=SEALED_BYTES_MAX).contains(&sealed.len()) {
+        return Err(Failure::Invalid { field: "sealed", reason: "must have 1 byte to 2 MiB" });
+    }
+    let invitation = Box::new(Invitation { name, role, serial, adds_meta_node, verifier, sealed });
+    node.propose(Command::Join(Op::Create { id: id.clone(), invitation, ttl_ms })).await?;
+    Ok(describe(node, &id, &row(node, &id)?))
+}
+
+async fn list_join_tokens(node: &Node, _: rpc::Empty) -> Result<rpc::JoinTokenList, Failure> {
+    node.linearized().await?;
+    let view = node.live.read();
+    view.state.cluster().ok_or(Rejected::NoCluster)?;
+    view.state.check_level(SEGMENT_PLANNING)?;
+    let tokens = view.state.join.tokens.iter().map(|(id, row)| describe(node, id, row));
+    let mut tokens: Vec<_> = tokens.collect();
+    tokens.sort_by_key(|token| token.expires_ms);
+    Ok(rpc::JoinTokenList { tokens })
+}
+
+async fn delete_join_token(
+    node: &Node,
+    request: rpc::JoinTokenRequest,
+) -> Result<rpc::JoinToken, Failure> {
+    node.propose(Command::Join(Op::Delete { id: request.id.clone() })).await?;
+    Ok(describe(node, &request.id, &row(node, &request.id)?))
+}
+
+fn row(node: &Node, id: &str) -> Result<TokenRow, Rejected> {
+    node.live.read().state.join.tokens.get(&id.to_owned()).cloned().ok_or_else(|| unknown(id))
+}
+
+fn describe(node: &Node, id: &str, row: &TokenRow) -> rpc::JoinToken {
+    rpc::JoinToken {
+        id: id.to_owned(),
+        name: row.invitation.name.clone(),
+        role: row.invitation.role.clone(),
+        serial: row.invitation.serial.clone(),
+        state: row.stage_at(node.wall_ms()).name().to_owned(),
+        expires_ms: row.expires_ms,
+        claimed_from: row.claimant.as_ref().map(|claimant| claimant.from.clone()).unwrap_or_default(),
+        meta_id: row.meta_id.unwrap_or_default(),
+    }
+}
+
+/// Records that meta node `id` is leaving. A node with an empty disk must never get an id that has voted.
+pub(super) async fn retire_meta_id(node: &Node, id: u64) -> Result<(), Failure> {
+    let is_possible = node.live.read().state.check_level(SEGMENT_PLANNING).is_ok();
+    if is_possible && node.check_decides().is_ok() {
+        node.propose(Command::Join(Op::RetireMetaId { id })).await?;
+    }
+    Ok(())
+}
+
+/// Answers a machine that has no certificate.
+pub(crate) async fn answer(
+    node: &Arc<Node>,
+    request: rpc::JoinRequest,
+    from: IpAddr,
+) -> rpc::JoinReply {
+    let failure = match perform(node, request, from).await {
+        Ok(reply) => return reply,
+        Err(failure) => failure,
+    };
+    let leader = match &failure {
+        Failure::NotLeader { leader } => leader.clone().unwrap_or_default(),
+        _ => String::new(),
+    };
+    let status = Status::from(failure);
+    let (code, message) = (status.code() as i32, status.message().to_owned());
+    rpc::JoinReply { code, message, leader, ..rpc::JoinReply::default() }
+}
+
+fn sha256(bytes: &[u8]) -> Digest {
+    digest(&SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// The id and address of each meta node.
+fn members(node: &Node) -> Vec<(u64, String)> {
+    let config = node.raft.metrics().borrow_watched().membership_config.clone();
+    config.membership().nodes().map(|(&id, member)| (id, member.addr.clone())).collect()
+}
+
+async fn perform(
+    node: &Arc<Node>,
+    request: rpc::JoinRequest,
+    from: IpAddr,
+) -> Result<rpc::JoinReply, Failure> {
+    node.linearized().await?;
+    let (id, claim) = (request.id.clone(), sha256(&request.claim));
+    // Nothing is proposed for a request that cannot succeed, so a stranger cannot grow the log.
+    let known = row(node, &id)?;
+    if known.invitation.verifier != sha256(&request.proof) {
+        return Err(unknown(&id).into());
+    }
+    match (request.step(), known.admit(&id, &claim, node.wall_ms())?) {
+        (Step::Claim, Stage::Unused) => {
+            let claimant = Claimant { digest: claim, from: from.to_canonical().to_string() };
+            let highest_member = members(node).into_iter().map(|(id, _)| id).max().unwrap_or(0);
+            let op = Op::Claim { id: id.clone(), claimant, highest_member };
+            node.propose(Command::Join(op)).await?;
+        }
+        (Step::AddMetaNode, Stage::Joining) => {
+            let refusal = || Rejected::conflict(format!("join token {id} allows no meta node"));
+            let meta_id = known.meta_id.ok_or_else(refusal)?;
+            add_meta_node(node, meta_id, request.meta_address.clone()).await?;
+        }
+        (Step::Finish, Stage::Joining) => {
+            node.propose(Command::Join(Op::Finish { id: id.clone(), claim })).await?;
+        }
+        // Repetitions by the machine that claimed the token.
+        (Step::Claim, Stage::Joining) | (Step::AddMetaNode | Step::Finish, Stage::Used) => {}
+        (_, stage) => {
+            return Err(Rejected::conflict(format!("join token {id} is {}", stage.name())).into());
+        }
+    }
+    let TokenRow { invitation, meta_id, .. } = row(node, &id)?;
+    let cluster = node.live.read().state.cluster().ok_or(Rejected::NoCluster)?.uuid.clone();
+    Ok(rpc::JoinReply {
+        sealed: if request.step() == Step::Claim { invitation.sealed } else { String::new() },
+        cluster,
+        endpoints: members(node).into_iter().map(|(_, address)| address).collect(),
+        meta_id: meta_id.unwrap_or_default(),
+        ..rpc::JoinReply::default()
+    })
+}
+
+async fn add_meta_node(node: &Arc<Node>, id: u64, address: String) -> Result<(), Failure> {
+    cluster::check_address(&address)?;
+    // Otherwise the machine would wait minutes for a learner that cannot catch up.
+    if upgrade::level_of(&address).await.is_none() {
+        let why = "the leader cannot reach it; check the address and the firewall".to_owned();
+        return Err(Failure::NoNewNode { id, address, why });
+    }
+    let (node, request) = (Arc::clone(node), rpc::AddMetaNodeRequest { id, address });
+    run_to_completion(async move { cluster::add_node(&node, request).await }).await.map(drop)
+}

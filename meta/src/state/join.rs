@@ -1,0 +1,143 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Join tokens. Table tags 120 to 124 are reserved for them.
+//!
+//! Rows hold only hashes of what a machine presents, and a directory that the cluster cannot decrypt. Like a
+//! certificate's, a token's lifetime is measured on the wall clock, here that of the leader.
+
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+use tidewater_proto::feature_level;
+
+use super::{
+    outcome::Rejected,
+    table::{Single, tables},
+};
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
+pub(crate) const TTLS_MS: RangeInclusive<u64> = 1_000..=7 * DAY_MS;
+/// How long the machine that claimed a token may repeat its join.
+pub(crate) const RESUME_MS: u64 = DAY_MS;
+/// How long an ended token stays listed.
+pub(crate) const LISTED_MS: u64 = DAY_MS;
+pub(crate) const TOKENS_MAX: usize = 10_000;
+
+tables! {
+    tokens: String => TokenRow = 120,
+    /// The highest meta node id that a token has assigned or that has left the cluster.
+    last_meta_id: Single => u64 = 121,
+}
+
+/// A SHA-256 hash.
+pub(crate) type Digest = [u8; 32];
+
+/// What the administrator supplies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Invitation {
+    pub(crate) name: String,
+    pub(crate) role: String,
+    pub(crate) serial: String,
+    pub(crate) adds_meta_node: bool,
+    pub(crate) verifier: Digest,
+    /// Empty once the token has ended.
+    pub(crate) sealed: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Stage {
+    Unused,
+    /// Claimed by a machine that has not finished.
+    Joining,
+    Used,
+    Expired,
+    Deleted,
+}
+
+impl Stage {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Unused => "unused",
+            Self::Joining => "joining",
+            Self::Used => "used",
+            Self::Expired => "expired",
+            Self::Deleted => "deleted",
+        }
+    }
+
+    pub(crate) fn is_open(self) -> bool {
+        matches!(self, Self::Unused | Self::Joining)
+    }
+}
+
+/// The machine that claimed a token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Claimant {
+    /// The hash of its random claim.
+    pub(crate) digest: Digest,
+    /// Its IP address, for the audit trail.
+    pub(crate) from: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TokenRow {
+    pub(crate) invitation: Invitation,
+    pub(crate) stage: Stage,
+    /// The end of the time for a claim.
+    pub(crate) expires_ms: u64,
+    /// When an open token expires, or an ended one is forgotten.
+    pub(crate) due_ms: u64,
+    pub(crate) claimant: Option<Claimant>,
+    pub(crate) meta_id: Option<u64>,
+}
+
+impl TokenRow {
+    /// The stage, counting an expiry that the leader has yet to record.
+    pub(crate) fn stage_at(&self, now_ms: u64) -> Stage {
+        if self.stage.is_open() && now_ms >= self.due_ms { Stage::Expired } else { self.stage }
+    }
+
+    /// Returns the stage if the holder of this claim may use the token.
+    pub(crate) fn admit(&self, id: &str, claim: &Digest, now_ms: u64) -> Result<Stage, Rejected> {
+        let refused = |why: &str| Err(Rejected::conflict(format!("join token {id} {why}")));
+        match (&self.claimant, self.stage_at(now_ms)) {
+            (Some(other), _) if other.digest != *claim => {
+                refused(&format!("has already been used, from {}", other.from))
+            }
+            (_, Stage::Expired) => refused("has expired"),
+            (_, Stage::Deleted) => refused("has been deleted"),
+            (_, stage) => Ok(stage),
+        }
+    }
+}
+
+pub(crate) fn unknown(id: &str) -> Rejected {
+    Rejected::not_found(format!("no join token {id:?}; it may have expired"))
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Op {
+    Create { id: String, invitation: Box<Invitation>, ttl_ms: u64 },
+    /// Proposed only for a request that has proved that it holds the token.
+    Claim { id: String, claimant: Claimant, highest_member: u64 },
+    Finish { id: String, claim: Digest },
+    Delete { id: String },
+    /// Expires and forgets the tokens that are due.
+    Sweep,
+    /// Keeps tokens from assigning the id of a meta node that is leaving.
+    RetireMetaId { id: u64 },
+}
+
+impl Op {
+    pub(crate) fn required_level(&self) -> u32 {
+        match self {
+            Self::Create { .. }
+            | Self::Claim { .. }
+            | Self::Finish { .. }
+            | Self::Delete { .. }
+            | Self::Sweep
+            | Self::RetireMetaId { .. } => feature_level::SEGMENT_PLANNING,
+        }
+    }
+}
