@@ -7,6 +7,7 @@ mod calls;
 mod certificates;
 mod frames;
 mod grants;
+mod join;
 mod nbd;
 mod revocation;
 mod site;
