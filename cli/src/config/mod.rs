@@ -19,7 +19,7 @@ pub(crate) use count::Count;
 pub(crate) use gateway::{ExportFile, GatewayFile, ModeName, TakeOverName};
 pub(crate) use meta::MetaFile;
 use serde::de::DeserializeOwned;
-pub(crate) use tls::{TlsFile, warn_of_plaintext};
+pub(crate) use tls::{TlsFile, TlsModeName, warn_of_plaintext};
 
 use crate::failure::{Code, Failure};
 

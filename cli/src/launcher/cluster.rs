@@ -20,11 +20,13 @@ use super::{
 use crate::{
     config::{
         ChunkserverFile, ExportFile, GatewayFile, JournalFile, MetaFile, ModeName, TakeOverName,
-        TlsFile, TopologyFile,
+        TlsFile, TlsModeName, TopologyFile,
     },
     units::{ByteSize, Span},
 };
 
+/// Environment variable that names the TLS directory of the servers. It applies only if this process uses TLS itself.
+pub const SERVER_TLS_VARIABLE: &str = "TIDEWATER_SERVER_TLS_DIR";
 /// Start-up timeout, generous because test machines are busy.
 pub(super) const START_LIMIT: Duration = Duration::from_mins(1);
 /// Timeout for a graceful shutdown.
@@ -136,7 +138,7 @@ impl Cluster {
                 shards: None,
                 memory: None,
                 cache_size: self.spec.cache_bytes.map(ByteSize),
-                tls: TlsFile::default(),
+                tls: server_tls(None),
                 advertise: (reached != listens).then_some(reached),
                 metrics_listen: Some(place.metrics),
                 scrub_bytes_per_second: self.spec.scrub_bytes_per_second.map(ByteSize),
@@ -165,6 +167,7 @@ impl Cluster {
             metrics_listen: Some(place.metrics),
             repair_delay: Some(Span(self.spec.repair_delay)),
             slow_hold: self.spec.slow_hold.map(Span),
+            tls: server_tls(None),
             ..MetaFile::default()
         };
         write_toml(&place.config, &file)
@@ -506,7 +509,8 @@ impl Cluster {
             meta: self.endpoints().to_vec(),
             listen: Some(place.listen),
             unix: place.socket.clone(),
-            tls: TlsFile::default(),
+            // The harness's own NBD client has no TLS.
+            tls: server_tls(Some(TlsModeName::Prefer)),
             metrics_listen: Some(place.metrics),
             io_timeout: None,
             threads: None,
@@ -555,6 +559,12 @@ impl Drop for Cluster {
             eprintln!("cannot stop the cluster: {error}");
         }
     }
+}
+
+fn server_tls(mode: Option<TlsModeName>) -> TlsFile {
+    let has_tls = matches!(tidewater_proto::tls::current(), Ok(Some(_)));
+    let dir = std::env::var_os(SERVER_TLS_VARIABLE).filter(|_| has_tls).map(PathBuf::from);
+    TlsFile { mode: mode.filter(|_| dir.is_some()), dir }
 }
 
 /// Waits for the NBD greeting. Connecting is not enough: a gateway listens before its volumes are open.

@@ -13,7 +13,7 @@ mod ports;
 mod process;
 mod spec;
 
-pub use cluster::{Cluster, ServerRun};
+pub use cluster::{Cluster, SERVER_TLS_VARIABLE, ServerRun};
 pub use companion::{Companion, isolate_mounts};
 pub use deadline::{is_interrupted, stop_at_signal, wait_until};
 pub use directory::{Folder, check_direct_io};

@@ -13,7 +13,7 @@ use tidewater_cli::{
 };
 use tidewater_proto::rpc::Durability;
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     browser::Browser,
     operations::section,
     scene::{IO_LIMIT, four_servers},
@@ -53,6 +53,9 @@ pub(crate) fn request(port: u16, line: &str, headers: &str) -> String {
 
 #[test]
 fn the_console_checks_the_host_and_the_password_and_only_reads() {
+    if reran_on_tls() {
+        return;
+    }
     let (cluster, mut shell) = cluster(0);
     let port = shell.port();
     let exposed = format!("tidewater console run --listen 0.0.0.0:{port}");
@@ -90,7 +93,7 @@ fn the_console_checks_the_host_and_the_password_and_only_reads() {
 
 #[test]
 fn the_console_follows_a_cluster_from_empty_to_disconnected() {
-    if !have(&["chromium", "chromedriver"]) {
+    if reran_on_tls() || !have(&["chromium", "chromedriver"]) {
         return;
     }
     let (mut cluster, mut shell) = cluster(2);

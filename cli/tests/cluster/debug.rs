@@ -13,7 +13,7 @@ use tidewater_cli::{
     nbd_client::NbdClient,
 };
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     binary::tidewater,
     operations::{CHECK, REBUILD, section},
     scene::{HEAL_LIMIT, IO_LIMIT, Scene, three_servers},
@@ -109,6 +109,9 @@ fn full() -> (Scene, NbdClient) {
 
 #[test]
 fn the_folders_of_a_cluster_that_was_killed_are_clean_and_a_byte_that_rots_is_found() {
+    if reran_on_tls() {
+        return;
+    }
     let (mut scene, _nbd) = full();
     let running = folder(&scene, Seat::Chunkserver(0));
     let running = running.to_str().expect("UTF-8").to_owned();
@@ -193,7 +196,7 @@ fn the_folders_of_a_cluster_that_was_killed_are_clean_and_a_byte_that_rots_is_fo
 
 #[test]
 fn a_cluster_without_metadata_and_backup_is_rebuilt_from_its_chunkservers_folders() {
-    if !have(&["bash"]) {
+    if reran_on_tls() || !have(&["bash"]) {
         return;
     }
     let (mut scene, _) = full();

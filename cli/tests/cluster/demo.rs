@@ -31,19 +31,10 @@ const DEMO_LIMIT: Duration = Duration::from_mins(2);
 const LOAD: &str = " load  ";
 
 /// A running `demo --serve`, killed on drop.
-pub(crate) struct Served {
+struct Served {
     child: Child,
-    pub(crate) uri: String,
+    uri: String,
     folder: tempfile::TempDir,
-}
-
-impl Served {
-    /// Sends SIGTERM and expects a clean exit.
-    pub(crate) fn stop(mut self) {
-        signal(&self.child, Signal::TERM);
-        let status = finish(&mut self.child, "the demo to stop", STOP_LIMIT);
-        assert!(status.success(), "{status}");
-    }
 }
 
 impl Drop for Served {
@@ -54,7 +45,7 @@ impl Drop for Served {
     }
 }
 
-pub(crate) fn serve(size: &str) -> Served {
+fn serve(size: &str) -> Served {
     let folder = tempfile::tempdir().expect("a directory");
     let mut child = Command::new(env!("CARGO_BIN_EXE_tidewater"))
         .args(["demo", "--serve", "--size", size, "--dir"])

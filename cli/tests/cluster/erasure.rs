@@ -14,7 +14,7 @@ use tidewater_proto::{
     rpc,
 };
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     erasure_scene::{BYTES, Coded, LIMIT, MIB, assert_holds, noise, spec},
     golden::pin,
     migration::run,
@@ -74,6 +74,9 @@ fn scheme_that_outlasts_its_replicas_is_refused_or_reported() {
 
 #[test]
 fn a_coded_volume_halves_its_space_works_without_meta_and_leaves_nothing_when_purged() {
+    if reran_on_tls() {
+        return;
+    }
     let mut coded = Coded::filled(spec());
     assert_refused(&coded, "volume set v --erasure 6+2", 4, "needs 8 hosts");
     assert_refused(&coded, "volume set v --erasure 4+1", 2, "at least 2 parity fragments");

@@ -16,7 +16,7 @@ use tidewater_cli::harness::{
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc::{Durability, ProgramPhase};
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     binary::{Ran, tidewater},
     golden::pin,
     markdown::page,
@@ -76,7 +76,7 @@ impl Drop for Mounts {
 
 #[test]
 fn a_volume_is_formatted_only_on_request_and_never_over_data() {
-    if !can_mount() || !have(&["mkfs.ext4", "mount", "umount", "bash"]) {
+    if reran_on_tls() || !can_mount() || !have(&["mkfs.ext4", "mount", "umount", "bash"]) {
         return;
     }
     let cluster = start();
@@ -245,7 +245,7 @@ fn the_failover_demo_loses_no_increment() {
 
 #[test]
 fn the_postgresql_guide_runs() {
-    if !can_mount() || !have(&["mkfs.ext4", "bash", "runuser", "setpriv", "psql", "pg_ctlcluster"])
+    if reran_on_tls() || !can_mount() || !have(&["mkfs.ext4", "bash", "runuser", "setpriv", "psql", "pg_ctlcluster"])
     {
         return;
     }

@@ -34,6 +34,7 @@ mod markdown;
 mod migration;
 mod mounted;
 mod observe;
+mod on_tls;
 mod operations;
 mod outage;
 mod overload;

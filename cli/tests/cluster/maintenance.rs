@@ -17,7 +17,7 @@ use tidewater_cli::{
 };
 use tidewater_proto::rpc::Durability;
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     binary::tidewater,
     golden,
     migration::run,
@@ -217,6 +217,9 @@ fn a_meta_node_with_an_older_or_empty_directory_stops_and_is_reported() {
 
 #[test]
 fn all_meta_nodes_move_to_new_addresses_together() {
+    if reran_on_tls() {
+        return;
+    }
     let mut cluster = start(3, 0);
     cluster.create_volume(VOLUME, 4096, 1, Durability::Sync).unwrap();
     (0..3).for_each(|index| cluster.await_caught_up(Seat::Meta(index), HEAL_LIMIT).unwrap());

@@ -16,7 +16,7 @@ use tidewater_cli::{
 };
 use tidewater_proto::rpc::Tier;
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     binary::{Ran, tidewater},
     golden,
     rot::damage,
@@ -152,6 +152,9 @@ pub(crate) const SECTION: &str = "Moving a volume";
 
 #[test]
 fn the_commands_of_the_guide_move_a_volume() {
+    if reran_on_tls() {
+        return;
+    }
     let mut f = Fixture::start(spec(1, &[ssd(), ssd(), ssd()]));
     let servers = [3, 4, 5].map(|at| format!("s{}", f.ids[at])).join(",");
     for command in crate::operations::section(SECTION) {

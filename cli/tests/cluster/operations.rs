@@ -1,5 +1,5 @@
 //! Runs the commands in docs/guides, section by section. Server procedures run on a cluster that the
-//! guides' own commands start; the rest run on harness clusters.
+//! guides' own commands start; the rest run on harness clusters. All of these clusters require TLS.
 
 use std::path::Path;
 
@@ -8,6 +8,7 @@ use tidewater_proto::rpc;
 
 use crate::{
     markdown::{GUIDES, Section, Shown, page, pages, sections},
+    on_tls::{reran_on_tls, tls_directory, with_certificates},
     shell::{Background, Shell},
     tool::have,
 };
@@ -21,7 +22,19 @@ const PAGE_DIRECTORY: &str = "/var/lib/tidewater";
 const PAGE_PORTS: [u16; 12] =
     [7401, 7402, 7403, 7404, 7411, 7412, 7421, 7422, 7431, 7432, 7400, 10_809];
 
-const START: &str = "Starting a cluster";
+/// The deployment guide's machines, and the local addresses that stand in for them.
+const PAGE_MACHINES: [(&str, u16); 5] = [
+    ("10.0.0.1:7400", 7401),
+    ("10.0.0.2:7400", 7402),
+    ("10.0.0.3:7400", 7403),
+    ("10.0.0.1:7410", 7411),
+    ("10.0.0.1:7411", 7412),
+];
+/// The id of a join token in the deployment guide.
+const PAGE_TOKEN_ID: &str = "5f0c93d1a7e2";
+
+/// Sections of the deployment guide, in order.
+const DEPLOY: [&str; 5] = ["Starting a cluster", "Adding servers", "Adding clients", "Managing join tokens", "Exporting a volume"];
 const REPLACE: &str = "Replacing a meta node";
 /// Run by `restore.rs`.
 pub(crate) const RESTORE: &str = "Backing up and restoring metadata";
@@ -41,7 +54,7 @@ pub(crate) const BACKUP_SECTIONS: [&str; 3] =
     ["Creating backups", "Restoring a backup", "Verifying and pruning backups"];
 /// Run by `replay.rs`.
 pub(crate) const REPLAY: &str = "Replaying a trace";
-/// Sections of the security guide, which continue on the cluster of [`START`].
+/// Sections of the security guide, which continue on the cluster of [`DEPLOY`].
 const SECURITY: [&str; 5] = [
     "Roles",
     "NBD over TLS",
@@ -64,11 +77,27 @@ fn shown() -> Vec<Section> {
     all.filter(|section| !section.commands.is_empty()).collect()
 }
 
-/// The commands of the one guide section with this title.
+/// Whether a section's test needs no certificates from [`reran_on_tls`].
+fn needs_no_certificates(title: &str) -> bool {
+    let has_own = DEPLOY.contains(&title) || SECURITY.contains(&title) || [REPLACE, REMOVE].contains(&title);
+    // A replay has no cluster, and `up` has no TLS.
+    has_own || [REPLAY, crate::up::SECTION].contains(&title)
+}
+
+/// The commands of the one guide section with this title. Panics if the test would run them without TLS.
 pub(crate) fn section_commands(title: &str) -> Vec<Shown> {
+    commands_on_tls(title).unwrap_or_else(|| panic!("the test of {title:?} must start with `reran_on_tls`"))
+}
+
+fn commands_on_tls(title: &str) -> Option<Vec<Shown>> {
     let mut found: Vec<_> = shown().into_iter().filter(|section| section.title == title).collect();
     assert_eq!(found.len(), 1, "guide sections titled {title:?} that contain commands");
-    found.remove(0).commands
+    let commands = found.remove(0).commands;
+    if needs_no_certificates(title) {
+        return Some(commands);
+    }
+    let moved = |shown: Shown| Some(Shown { text: with_certificates(&shown.text)?, ..shown });
+    commands.into_iter().map(moved).collect()
 }
 
 /// Like [`section_commands`], but returns only the command lines.
@@ -78,8 +107,18 @@ pub(crate) fn section(title: &str) -> Vec<String> {
 
 #[test]
 fn every_guide_section_with_commands_is_run() {
-    for Section { title, .. } in shown() {
-        let by_hand = [START, REPLACE, RESTORE, REMOVE, CHECK, REBUILD, FORCE, NBD_CLIENTS];
+    for Section { title, commands } in shown() {
+        // This process has no TLS, so a test like this one must be refused the commands.
+        assert_eq!(commands_on_tls(&title).is_some(), needs_no_certificates(&title), "{title:?}");
+        for Shown { text, .. } in commands {
+            let starts_server = ["meta run ", "chunkserver run ", "gateway run "].iter().any(|verb| text.contains(verb));
+            let has_certificate = text.contains(" --tls-dir ") || text.contains(" --config ");
+            assert!(has_certificate || !starts_server, "{title:?} starts a server without TLS: {text}");
+        }
+        if DEPLOY.contains(&title.as_str()) {
+            continue;
+        }
+        let by_hand = [REPLACE, RESTORE, REMOVE, CHECK, REBUILD, FORCE, NBD_CLIENTS];
         if [crate::migration::SECTION, crate::up::SECTION, crate::console::SECTION]
             .contains(&title.as_str())
         {
@@ -113,6 +152,8 @@ struct ByHand {
     /// Servers and the commands that started them.
     running: Vec<(String, Background)>,
     chunkservers: usize,
+    /// The first machine, and those that have joined.
+    machines: usize,
 }
 
 impl ByHand {
@@ -124,12 +165,14 @@ impl ByHand {
             directory: directory.to_str().expect("UTF-8").to_owned(),
             running: Vec::new(),
             chunkservers: 0,
+            machines: 1,
         }
     }
 
     /// Substitutes the test's directory and ports into a command.
     fn ours(&self, text: &str) -> String {
-        let moved = text.replace(PAGE_DIRECTORY, &self.directory);
+        let local = |text: String, (machine, port): (&str, u16)| text.replace(machine, &format!("127.0.0.1:{port}"));
+        let moved = PAGE_MACHINES.into_iter().fold(text.replace(PAGE_DIRECTORY, &self.directory), local);
         let place = |text: String, (theirs, ours): &(u16, u16)| {
             text.replace(&format!("127.0.0.1:{theirs}"), &format!("127.0.0.1:{ours}"))
                 .replace(&format!("port={theirs}"), &format!("port={ours}"))
@@ -149,6 +192,12 @@ impl ByHand {
             self.shell.set("TIDEWATER_ENDPOINT", value);
         } else if let Some(value) = ours.strip_prefix("export TIDEWATER_TLS_DIR=") {
             self.shell.set("TIDEWATER_TLS_DIR", value);
+        } else if ours.contains(" join-token create ") {
+            self.shell.run(&format!("{ours} --timeout 1m > token"));
+        } else if ours.contains(PAGE_TOKEN_ID) {
+            self.shell.run(&ours.replace(PAGE_TOKEN_ID, "$(cat token)"));
+        } else if ours.starts_with("tidewater join ") {
+            self.join(&ours.replace("TOKEN", "$(cat token)"));
         } else if ours.contains(" gateway run ") {
             self.running.push((ours.clone(), self.shell.start(&ours)));
             // The first write places a segment.
@@ -169,6 +218,24 @@ impl ByHand {
             // Retry, because the servers may still be starting.
             self.shell.await_code(&ours, 0);
         }
+    }
+
+    /// Runs a `join` command as the next machine, which has no certificate and knows no endpoint.
+    fn join(&mut self, text: &str) {
+        self.machines += 1;
+        let at = self.machines;
+        let flags = format!("--config-dir etc{at} --data-dir data{at} --timeout 1m");
+        let mut command = format!("env -u TIDEWATER_ENDPOINT -u TIDEWATER_TLS_DIR {text} {flags}");
+        if at > 3 {
+            return self.shell.run(&command);
+        }
+        command += &self.ours(&format!(
+            " --meta-listen 127.0.0.1:740{at} --shard-listen 127.0.0.1:74{at}2 --host node{at} > joined{at}"
+        ));
+        let servers = self.shell.start(&command);
+        self.running.push((command, servers));
+        self.shell.await_code(&format!("grep -w joined joined{at}"), 0);
+        self.chunkservers += 1;
     }
 
     /// Waits for a new chunkserver to register, because ids are assigned in registration order.
@@ -200,7 +267,12 @@ fn the_commands_for_servers_start_a_cluster_and_replace_its_parts() {
     }
     let directory = tempfile::tempdir().expect("a directory");
     let mut cluster = ByHand::new(directory.path());
-    cluster.run(START);
+    for title in DEPLOY {
+        cluster.run(title);
+    }
+    cluster.await_servers(3);
+    cluster.shell.run("test $(tidewater cluster members -o jsonl | grep -c '\"voter\":true') = 3");
+    cluster.shell.run("{ TIDEWATER_TLS_DIR= tidewater node list 2>&1 || true; } | grep 'requires a TLS certificate'");
     for title in SECURITY {
         cluster.run(title);
     }
@@ -225,7 +297,7 @@ fn the_commands_for_servers_start_a_cluster_and_replace_its_parts() {
 
 #[test]
 fn the_commands_for_a_working_cluster_run() {
-    if !have(&["bash"]) {
+    if reran_on_tls() || !have(&["bash", "nbdcopy"]) {
         return;
     }
     for title in ON_ANY {
@@ -236,7 +308,8 @@ fn the_commands_for_a_working_cluster_run() {
         let mut running = Vec::new();
         if [ATTACH, INSPECT].contains(&title) {
             cluster.create_volume(VOLUME, 1 << 30, 3, rpc::Durability::Sync).expect("created");
-            running.push(shell.serve(&format!("tidewater gateway run --export {VOLUME}"), VOLUME));
+            let gateway = format!("tidewater gateway run --export {VOLUME} --tls-dir {}", tls_directory("node1"));
+            running.push(shell.serve(&gateway, VOLUME));
         }
         for text in section(title) {
             if text.contains(" gateway run ") {

@@ -9,7 +9,7 @@ use tidewater_cli::harness::{
 };
 use tidewater_proto::rpc;
 
-use crate::{binary::tidewater, golden::pin, migration::run, operations::section, shell::Shell};
+use crate::{on_tls::reran_on_tls, binary::tidewater, golden::pin, migration::run, operations::section, shell::Shell};
 
 /// The sections of the prediction guide that run after a predicted move.
 pub(crate) const GUIDE: [&str; 3] = ["Reading forecasts", "Reviewing decisions", "Planner modes"];
@@ -125,6 +125,9 @@ fn steady(mut value: Value) -> Value {
 
 #[test]
 fn a_volume_moves_on_a_forecast_of_its_next_peak() {
+    if reran_on_tls() {
+        return;
+    }
     let mut fixture = Fixture::start(Program::daily("shop", 30, 8..15));
     let shadowed = fixture.await_decision(0, "shadow", "predicted");
     assert!(fixture.migrations().is_empty() && !fixture.is_on_fast_server());

@@ -3,10 +3,12 @@
 use std::{fs, path::Path};
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
-use tidewater_cli::harness::wait_until;
+use tidewater_cli::harness::{Cluster, ClusterSpec, wait_until};
+use tidewater_proto::rpc::Durability;
 
 use crate::{
-    demo,
+    on_tls::{reran_on_tls, tls_directory},
+    scene::four_servers,
     markdown::{Shown, commands, page, root},
     operations::{NBD_CLIENTS, section_commands},
     shell::{LIMIT, Shell},
@@ -15,6 +17,7 @@ use crate::{
 
 /// Tests boot no virtual machine; qemu-io opens its block device instead.
 const MACHINE: &str = "qemu-system-x86_64";
+const VOLUME: &str = "prod/db-01";
 const IMAGE_BYTES: usize = 16 << 20;
 const VOLUME_BYTES: u64 = 8 << 30;
 
@@ -23,9 +26,9 @@ const VOLUME_BYTES: u64 = 8 << 30;
 enum Way {
     /// As a dry run, because make may be running this test.
     Make,
-    /// Starts the demo cluster that block clients use.
+    /// By the tests of the demo.
     Serve,
-    /// In a shell with `$URI` set.
+    /// In a shell with `$URI` and `$LOCAL_URI` set.
     BlockClient,
     /// Only the block device is opened.
     Machine,
@@ -41,8 +44,11 @@ fn way(text: &str) -> Way {
 }
 
 fn shown(wanted: Way) -> Vec<Shown> {
-    let all = commands(&page("README.md")).into_iter().chain(section_commands(NBD_CLIENTS));
-    let found: Vec<_> = all.filter(|c| way(&c.text) == wanted).collect();
+    let mut all = commands(&page("README.md"));
+    if wanted != Way::Make {
+        all.extend(section_commands(NBD_CLIENTS));
+    }
+    let found: Vec<_> = all.into_iter().filter(|c| way(&c.text) == wanted).collect();
     assert!(!found.is_empty(), "no {wanted:?} command is documented");
     found
 }
@@ -70,26 +76,12 @@ fn the_volumes_guide_quotes_the_example_program() {
     );
 }
 
-/// Reads from the command's `-blockdev` with qemu-io, substituting the gateway and export of `uri`.
-fn open_as_the_machine_does(text: &str, uri: &str) {
-    let (_, rest) = text.split_once(" -blockdev ").expect("a block device");
-    let options = rest.split_whitespace().next().expect("with options");
-    let (server, export) = uri.strip_prefix("nbd://").and_then(|u| u.split_once('/')).expect("URI");
-    let (host, port) = server.split_once(':').expect("an address");
-    let mut replaced = 0;
-    let ours: Vec<_> = options
-        .split(',')
-        .map(|option| match option.split_once('=').expect("key and value") {
-            ("server.host", _) => ("server.host", host),
-            ("server.port", _) => ("server.port", port),
-            ("export", _) => ("export", export),
-            other => other,
-        })
-        .inspect(|(key, _)| replaced += usize::from(["server.port", "export"].contains(key)))
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
-    assert_eq!(replaced, 2, "{options} names a server and an export");
-    run("qemu-io", &["--image-opts", &ours.join(","), "-c", "read 0 4k"]);
+/// Reads from the command's `-blockdev` with qemu-io, through the gateway at `port`.
+fn open_as_the_machine_does(text: &str, port: u16) {
+    let value = |flag: &str| text.split_whitespace().skip_while(|word| *word != flag).nth(1).expect(flag);
+    let options = value("-blockdev").replace("server.port=10809", &format!("server.port={port}"));
+    assert_ne!(options, value("-blockdev"), "the command names the gateway's port");
+    run("qemu-io", &["--object", value("-object"), "--image-opts", &options, "-c", "read 0 4k"]);
 }
 
 /// Unmounts the examples' mount points on drop, even after a failure.
@@ -107,7 +99,7 @@ impl Drop for Mounts<'_> {
 
 #[test]
 fn the_readme_commands_for_block_clients_run() {
-    if !have(&[
+    if reran_on_tls() || !have(&[
         "bash",
         "qemu-img",
         "nbdcopy",
@@ -123,14 +115,23 @@ fn the_readme_commands_for_block_clients_run() {
     let mounts = can_mount();
     let serve = shown(Way::Serve);
     assert_eq!(serve[0].text, "tidewater demo --serve --size 8GiB");
-    let served = demo::serve("8GiB");
+    let spec = ClusterSpec { metas: 1, chunkservers: 1, ..four_servers(64 << 20) };
+    let cluster = Cluster::start(spec).expect("the cluster starts");
+    cluster.create_volume(VOLUME, VOLUME_BYTES, 1, Durability::Sync).expect("created");
     let directory = tempfile::tempdir().expect("a directory");
     let mut image = vec![0; IMAGE_BYTES];
     StdRng::seed_from_u64(5).fill_bytes(&mut image);
     fs::write(directory.path().join("disk.img"), &image).expect("written");
     let undo = Mounts(directory.path());
     let mut shell = Shell::new(directory.path());
-    shell.set("URI", &*served.uri);
+    let (port, tls) = (shell.port(), tls_directory("db"));
+    shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+    shell.set("URI", format!("nbds://127.0.0.1:{port}/{VOLUME}?tls-certificates={tls}"));
+    shell.set("LOCAL_URI", format!("nbd+unix:///{VOLUME}?socket=nbd.sock"));
+    let _gateway = shell.start(&format!(
+        "tidewater gateway run --export {VOLUME} --program db --tls-dir {tls} --listen 127.0.0.1:{port} --unix nbd.sock"
+    ));
+    shell.await_code("nbdinfo \"$URI\"", 0);
     for Shown { needs_root, text } in shown(Way::BlockClient) {
         if needs_root && !mounts {
             continue;
@@ -146,7 +147,6 @@ fn the_readme_commands_for_block_clients_run() {
     }
     drop(undo);
     for Shown { text, .. } in shown(Way::Machine) {
-        open_as_the_machine_does(&text, &served.uri);
+        open_as_the_machine_does(&text, port);
     }
-    served.stop();
 }

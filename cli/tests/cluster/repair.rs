@@ -8,7 +8,7 @@ use tidewater_cli::{
 };
 use tidewater_proto::rpc;
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     binary::tidewater,
     operations::{FORCE, section},
     scene::{HEAL_LIMIT, Scene, VOLUME, four_servers, keep_serving, move_primary, three_servers},
@@ -103,6 +103,9 @@ fn new_segments_are_written_while_one_of_three_servers_is_away() {
 /// Uses the commands from the disaster recovery guide.
 #[test]
 fn a_segment_whose_other_copies_are_gone_goes_on_from_one_by_force() {
+    if reran_on_tls() {
+        return;
+    }
     let (mut cluster, volume, mut nbd) = start(three_servers(SEGMENT_BYTES));
     let mut shell = Shell::new(cluster.folder());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));

@@ -7,7 +7,7 @@ use tidewater_cli::{
     nbd_client::NbdClient,
 };
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     operations::{RESTORE, section},
     scene::{Scene, three_servers},
     shell::{Background, LIMIT, Shell},
@@ -78,7 +78,7 @@ impl Restore {
 
 #[test]
 fn a_cluster_restored_from_a_backup_goes_on_with_all_that_was_acknowledged_since() {
-    if !have(&["bash"]) {
+    if reran_on_tls() || !have(&["bash"]) {
         return;
     }
     let mut scene = Scene::start(three_servers(SEGMENT_BYTES), SEGMENTS * SEGMENT_BYTES);

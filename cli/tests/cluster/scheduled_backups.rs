@@ -6,7 +6,7 @@ use serde_json::Value;
 use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_proto::rpc::Durability;
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     binary::tidewater, golden, markdown::page, operations::section, shell::Shell, tool::have,
 };
 
@@ -21,12 +21,12 @@ fn script(unit: &str, settings: &str) -> String {
     let commands = commands.join("\n").replace("%I", VOLUME).replace("/usr/bin/", "");
     let commands = commands.replace("/var/lib/tidewater-backup", ".");
     let defaults = page("packaging/config/backup.env");
-    format!("set -a\n{defaults}\nunset TIDEWATER_TLS_DIR\n{settings}\n{commands}")
+    format!("set -a\nown=$TIDEWATER_TLS_DIR\n{defaults}\nTIDEWATER_TLS_DIR=$own\n{settings}\n{commands}")
 }
 
 #[test]
 fn packaged_services_back_up_and_prune_and_health_reports_a_missing_backup() {
-    if !have(&["bash", "flock", "grep"]) {
+    if reran_on_tls() || !have(&["bash", "flock", "grep"]) {
         return;
     }
     let spec = ClusterSpec { metas: 1, chunkservers: 1, ..ClusterSpec::default() };

@@ -8,12 +8,9 @@ use std::{
     time::Duration,
 };
 
-use tidewater_cli::{
-    cluster::{PARENT_VARIABLE, Ports, binary, wait_until},
-    nbd_client::NbdClient,
-};
+use tidewater_cli::harness::{PARENT_VARIABLE, Ports, binary, wait_until};
 
-use crate::tool::{command, finish};
+use crate::{on_tls::tls_directory, tool::{command, finish}};
 
 pub(crate) const LIMIT: Duration = Duration::from_mins(2);
 
@@ -122,16 +119,12 @@ impl Shell {
         assert!(!first.is_empty(), "{text} printed nothing");
     }
 
-    /// Starts a gateway on a reserved port and writes one block, which places the first segment.
+    /// Starts a gateway on a reserved port and writes one block over TLS, which places the first segment.
     pub(crate) fn serve(&mut self, text: &str, volume: &str) -> Background {
         let port = self.port();
         let child = self.start(&format!("{text} --listen 127.0.0.1:{port}"));
-        let mut nbd = wait_until("the gateway", LIMIT, || {
-            let server = ([127, 0, 0, 1], port).into();
-            NbdClient::connect(server, volume, LIMIT).map_err(|e| e.to_string())
-        })
-        .expect("the gateway accepts connections");
-        nbd.write(0, &[1; 4096], true).expect("written");
+        let uri = format!("nbds://127.0.0.1:{port}/{volume}?tls-certificates={}", tls_directory("alice"));
+        self.await_code(&format!("head -c 4096 /dev/urandom | nbdcopy --flush - '{uri}'"), 0);
         child
     }
 }

@@ -16,7 +16,7 @@ use tidewater_cli::{
 use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Open, Volume};
 use tidewater_proto::rpc::{self, Durability};
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     binary::tidewater,
     golden::pin,
     migration::run,
@@ -437,7 +437,7 @@ fn a_metadata_restore_recovers_later_snapshots_and_refuses_deleted_ones() {
 
 #[test]
 fn the_commands_of_the_snapshot_guide_run() {
-    if !have(&["bash"]) {
+    if reran_on_tls() || !have(&["bash"]) {
         return;
     }
     let cluster = Cluster::start(spec(3)).unwrap();

@@ -11,7 +11,7 @@ use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, Seat, wait_until}
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc::{Durability, Tier};
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     golden::pin, migration::run, operations::section, scene::four_servers, shell::Shell, tool::have,
 };
 
@@ -188,7 +188,7 @@ fn probation_compares_a_new_primary_with_the_programs_slo_and_with_the_source() 
 
 #[test]
 fn the_commands_of_the_guide_run() {
-    if !have(&["bash"]) {
+    if reran_on_tls() || !have(&["bash"]) {
         return;
     }
     let cluster = start(small());

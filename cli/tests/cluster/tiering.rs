@@ -7,7 +7,7 @@ use serde_json::Value;
 use tidewater_cli::harness::{ClusterSpec, DeviceSpec, Seat};
 use tidewater_proto::rpc::Tier;
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     binary::tidewater,
     golden::pin,
     migration::run,
@@ -170,6 +170,9 @@ fn policies_are_enforced_refused_or_reported() {
 
 #[test]
 fn a_drain_empties_a_device_through_a_crash_and_the_guide_works() {
+    if reran_on_tls() {
+        return;
+    }
     let mut fixture = Fixture::start();
     let seat = Seat::Chunkserver(0);
     let id = fixture.scene.cluster.server_run(seat).unwrap().server;

@@ -14,7 +14,7 @@ use tidewater_cli::{
 };
 use tidewater_proto::rpc::Durability;
 
-use crate::{
+use crate::{on_tls::reran_on_tls, 
     binary::tidewater,
     golden::pin,
     migration::run,
@@ -46,6 +46,9 @@ fn await_output(cluster: &mut Cluster, command: &str, wanted: impl Fn(&Value) ->
 
 #[test]
 fn filling_server_is_forecast_reported_and_relieved() {
+    if reran_on_tls() {
+        return;
+    }
     let small = vec![DeviceSpec { capacity_bytes: 256 * MIB, ..DeviceSpec::default() }];
     let spec = ClusterSpec {
         metas: 1,

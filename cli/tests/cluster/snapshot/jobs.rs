@@ -6,7 +6,7 @@ use tidewater_client::SnapshotError;
 use tokio::sync::Notify;
 
 use super::*;
-use crate::{erasure_scene, rot::slots};
+use crate::{on_tls::reran_on_tls, erasure_scene, rot::slots};
 
 /// The section of the guide whose commands run here.
 pub(crate) const GUIDE: &str = "Listing and cancelling jobs";
@@ -261,7 +261,7 @@ fn thaw_encode_migration_and_drain_are_listed_and_cancelled() {
 
 #[test]
 fn drain_is_refused_without_room_and_the_guide_cancels_one() {
-    if !have(&["bash"]) {
+    if reran_on_tls() || !have(&["bash"]) {
         return;
     }
     let mut cluster = Cluster::start(spec(3)).unwrap();
