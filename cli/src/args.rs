@@ -243,7 +243,9 @@ fn run(args: Args) -> Result<(), Failure> {
     match noun {
         Noun::Demo(args) => demo::run(&args),
         Noun::Up(args) => crate::up::run(&args),
-        Noun::Join(args) => crate::join::run(&args, global.tls_dir.as_deref(), global.timeout.0, output(&global)),
+        Noun::Join(args) => {
+            crate::join::run(&args, global.tls_dir.as_deref(), global.timeout.0, output(&global))
+        }
         Noun::Console(verb) => crate::console::run(verb, &global.endpoint),
         Noun::Man { directory } => crate::manual::write(Args::command(), &directory),
         Noun::Meta(verb) => server::run_meta(verb),

@@ -63,7 +63,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             context.output.list(&list.tokens.into_iter().map(TokenView::from).collect::<Vec<_>>())
         }
         Verb::Delete { id } => {
-            let id = Token::parse(&id).map_or_else(|_| id.trim().to_lowercase(), |token| token.id());
+            let id =
+                Token::parse(&id).map_or_else(|_| id.trim().to_lowercase(), |token| token.id());
             let deleted = context.cluster.delete_join_token(rpc::JoinTokenRequest { id }).await;
             let deleted = deleted.map_err(|error| match error.code {
                 MetaCode::NotFound | MetaCode::Conflict => {
@@ -82,14 +83,21 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     }
 }
 
-async fn create(context: &Context, subject: &Subject, run: &[ServerName], ttl: Span) -> Result<(), Failure> {
+async fn create(
+    context: &Context,
+    subject: &Subject,
+    run: &[ServerName],
+    ttl: Span,
+) -> Result<(), Failure> {
     let usage = |message: &str| Failure::new(Code::Usage, message);
     let identity = subject.identity()?;
     let is_server = identity.role == Role::Server;
     let runs_meta = run.contains(&ServerName::Meta);
     let runs_chunkserver = run.contains(&ServerName::Chunkserver) || is_server && run.is_empty();
     if (runs_meta || runs_chunkserver) && (!is_server || run.contains(&ServerName::None)) {
-        return Err(usage("--run meta and --run chunkserver need --role server, and exclude --run none"));
+        return Err(usage(
+            "--run meta and --run chunkserver need --role server, and exclude --run none",
+        ));
     }
     if !(Duration::from_secs(1)..=TTL_MAX).contains(&ttl.0) {
         return Err(usage("--ttl must be from 1s to 7d"));
@@ -106,7 +114,10 @@ async fn create(context: &Context, subject: &Subject, run: &[ServerName], ttl: S
     let authorities = issued.files.get(CA_FILE).map_or("", String::as_str);
     let token = Token {
         secret: new_secret(),
-        pins: CertificateDer::pem_slice_iter(authorities.as_bytes()).flatten().map(|der| sha256(&der)).collect(),
+        pins: CertificateDer::pem_slice_iter(authorities.as_bytes())
+            .flatten()
+            .map(|der| sha256(&der))
+            .collect(),
         endpoints: status.nodes.into_iter().map(|node| node.address).collect(),
         name: identity.name,
         role: identity.role.name().to_owned(),
@@ -150,14 +161,18 @@ async fn check_accepted(
     let mut reason = String::new();
     let leader = Some(&status.leader_address).filter(|address| !address.is_empty());
     for address in context.cluster.endpoints().iter().chain(leader) {
-        let channel = tls::grpc::channel(&endpoint(address)?.timeout(context.timeout), Some(credentials));
+        let channel =
+            tls::grpc::channel(&endpoint(address)?.timeout(context.timeout), Some(credentials));
         match MetaClient::new(channel).status(rpc::StatusRequest {}).await {
             Ok(_) => return Ok(()),
             Err(status) => reason = MetaError::from(&status).message,
         }
     }
-    Err(Failure::new(Code::Usage, format!("the new certificate does not work with this cluster: {reason}"))
-        .hint("--ca must be a CA that the cluster trusts"))
+    Err(Failure::new(
+        Code::Usage,
+        format!("the new certificate does not work with this cluster: {reason}"),
+    )
+    .hint("--ca must be a CA that the cluster trusts"))
 }
 
 #[derive(Serialize)]
@@ -178,7 +193,8 @@ struct TokenView {
 
 impl From<rpc::JoinToken> for TokenView {
     fn from(token: rpc::JoinToken) -> Self {
-        let rpc::JoinToken { id, name, role, serial, state, expires_ms, claimed_from, meta_id } = token;
+        let rpc::JoinToken { id, name, role, serial, state, expires_ms, claimed_from, meta_id } =
+            token;
         Self {
             id,
             name,
@@ -195,7 +211,8 @@ impl From<rpc::JoinToken> for TokenView {
 
 impl Item for TokenView {
     const KIND: &'static str = "JoinToken";
-    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "ROLE", "STATE", "EXPIRES", "FROM", "SERIAL"];
+    const COLUMNS: &'static [&'static str] =
+        &["ID", "NAME", "ROLE", "STATE", "EXPIRES", "FROM", "SERIAL"];
 
     fn name(&self) -> String {
         self.id.clone()
@@ -203,7 +220,8 @@ impl Item for TokenView {
 
     fn cells(&self, _: Sizes) -> Vec<String> {
         let from = self.claimed_from.as_deref().unwrap_or("-");
-        let cells: [&str; 7] = [&self.id, &self.name, &self.role, &self.state, &self.expires, from, &self.serial];
+        let cells: [&str; 7] =
+            [&self.id, &self.name, &self.role, &self.state, &self.expires, from, &self.serial];
         cells.map(str::to_owned).into()
     }
 }

@@ -12,7 +12,7 @@ pub use crate::{
     demo::{contention, counter},
     launcher::{
         Cluster, ClusterError, ClusterSpec, Companion, DeviceSpec, ExportMode, ExportSpec, Folder,
-        Host, PARENT_VARIABLE, Ports, Relay, SERVER_TLS_VARIABLE, Seat, ServerRun, binary, check_direct_io,
-        follow_parent, is_interrupted, isolate_mounts, stop_at_signal, wait_until,
+        Host, PARENT_VARIABLE, Ports, Relay, SERVER_TLS_VARIABLE, Seat, ServerRun, binary,
+        check_direct_io, follow_parent, is_interrupted, isolate_mounts, stop_at_signal, wait_until,
     },
 };

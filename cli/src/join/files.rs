@@ -84,7 +84,8 @@ pub(super) fn write(
     let previous = fs::metadata(path).ok().map(|old| (old.uid(), old.gid()));
     let written = (|| {
         fs::remove_file(&temporary).ok();
-        let mut file = File::options().write(true).create_new(true).mode(PRIVATE).open(&temporary)?;
+        let mut file =
+            File::options().write(true).create_new(true).mode(PRIVATE).open(&temporary)?;
         if let Some((uid, gid)) = owner.map(|owner| (owner.uid, owner.gid)).or(previous) {
             fchown(&file, Some(uid), Some(gid))?;
         }

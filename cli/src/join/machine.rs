@@ -53,9 +53,13 @@ fn default_directory(system: &str, in_home: &str) -> PathBuf {
 impl Machine {
     pub(super) fn new(args: &JoinArgs, tls: Option<&Path>, token: &Token) -> Result<Self, Failure> {
         let config = args.config_dir.clone();
-        let config = absolute(&config.unwrap_or_else(|| default_directory(SYSTEM_CONFIG, ".config/tidewater")))?;
+        let config = absolute(
+            &config.unwrap_or_else(|| default_directory(SYSTEM_CONFIG, ".config/tidewater")),
+        )?;
         let data = args.data_dir.clone();
-        let data = absolute(&data.unwrap_or_else(|| default_directory(SYSTEM_DATA, ".local/share/tidewater")))?;
+        let data = absolute(
+            &data.unwrap_or_else(|| default_directory(SYSTEM_DATA, ".local/share/tidewater")),
+        )?;
         // The console runs as the package's user too. The keys of administrators and programs stay with root.
         let is_service = token.is_server() || token.role == Role::Viewer.name();
         let owner = match &args.user {
@@ -74,7 +78,8 @@ impl Machine {
     /// Creates the configuration directory, and keeps other joins out of it until the file is dropped.
     pub(super) fn lock(&self) -> Result<File, Failure> {
         files::create_public(&self.config)?;
-        let file = File::open(&self.config).map_err(|error| files::failed("open", &self.config, error))?;
+        let file =
+            File::open(&self.config).map_err(|error| files::failed("open", &self.config, error))?;
         file.try_lock().map_err(|error| {
             Failure::new(Code::Conflict, format!("cannot lock {}: {error}", self.config.display()))
                 .hint("another `tidewater join` is running on this machine; wait for it")
@@ -136,7 +141,8 @@ impl Machine {
             return conflict("a certificate authority");
         }
         for role in [Role::Server, Role::Program] {
-            let Ok(der) = CertificateDer::from_pem_file(self.tls.join(key_pair_files(role)[0])) else {
+            let Ok(der) = CertificateDer::from_pem_file(self.tls.join(key_pair_files(role)[0]))
+            else {
                 continue;
             };
             let trusted = fs::read(self.tls.join(CA_FILE)).unwrap_or_default();

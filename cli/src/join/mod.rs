@@ -99,7 +99,8 @@ pub(crate) fn run(
     let token = &Token::parse(&read_token(args)?)?;
     let machine = &Machine::new(args, tls_directory, token)?;
     let lock = machine.lock()?;
-    let mut join = Join { args, token, machine, progress: Progress::load(&machine.config, token)?, timeout };
+    let mut join =
+        Join { args, token, machine, progress: Progress::load(&machine.config, token)?, timeout };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(anyhow::Error::from)?.block_on(async {
         let (stop, mut running) = (stop_signal()?, Running::default());
@@ -136,14 +137,17 @@ fn read_token(args: &JoinArgs) -> Result<String, Failure> {
     let mut text = String::new();
     let read = match (given.filter(|text| text != "-"), file) {
         (Some(text), _) => return Ok(text),
-        (None, Some(path)) => File::open(path).and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_string(&mut text)),
+        (None, Some(path)) => {
+            File::open(path).and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_string(&mut text))
+        }
         (None, None) if io::stdin().is_terminal() => {
             eprint!("Join token: ");
             io::stdin().lock().take(TOKEN_BYTES_MAX).read_line(&mut text)
         }
         (None, None) => io::stdin().take(TOKEN_BYTES_MAX).read_to_string(&mut text),
     };
-    let source = file.map_or_else(|| "standard input".to_owned(), |path| path.display().to_string());
+    let source =
+        file.map_or_else(|| "standard input".to_owned(), |path| path.display().to_string());
     let reason = match read {
         Ok(_) if !text.trim().is_empty() => return Ok(text),
         Ok(_) => "it is empty".to_owned(),
@@ -206,14 +210,19 @@ impl<'a> Join<'a> {
     }
 
     fn remote(&self, endpoints: &[String]) -> Remote<'a> {
-        Remote { token: self.token, claim: self.progress.claim.clone(), endpoints: endpoints.to_vec() }
+        Remote {
+            token: self.token,
+            claim: self.progress.claim.clone(),
+            endpoints: endpoints.to_vec(),
+        }
     }
 
     /// Claims the token and writes the TLS directory.
     async fn claim(&mut self) -> Result<Admission, Failure> {
         self.machine.check(self.args, self.token)?;
         self.progress.store()?;
-        let (reply, address) = self.remote(&self.token.endpoints).send(Step::Claim, "", self.timeout).await?;
+        let (reply, address) =
+            self.remote(&self.token.endpoints).send(Step::Claim, "", self.timeout).await?;
         let rpc::JoinReply { sealed, cluster, endpoints, meta_id, .. } = reply;
         let contents = self.token.open(&sealed).ok_or_else(|| {
             Failure::new(Code::Other, "cannot decrypt the certificate that the cluster sent")
@@ -243,11 +252,17 @@ impl<'a> Join<'a> {
             remote.send(Step::AddMetaNode, &address, START_TIMEOUT).await?;
         }
         if self.token.runs_chunkserver && start != Start::None {
-            let address = settings::chunkserver_address(&self.machine.config_file(Service::Chunkserver))?;
-            let cluster = Cluster::builder().endpoints(&admission.endpoints).timeout(self.timeout).build()?;
-            let is_ours = |server: &rpc::Server| server.address.as_ref().is_some_and(|a| a.control == address);
+            let address =
+                settings::chunkserver_address(&self.machine.config_file(Service::Chunkserver))?;
+            let cluster =
+                Cluster::builder().endpoints(&admission.endpoints).timeout(self.timeout).build()?;
+            let is_ours = |server: &rpc::Server| {
+                server.address.as_ref().is_some_and(|a| a.control == address)
+            };
             let is_up = async || match cluster.list_servers(rpc::Empty {}).await {
-                Ok(list) if list.servers.iter().any(|server| server.alive && is_ours(server)) => Ok(()),
+                Ok(list) if list.servers.iter().any(|server| server.alive && is_ours(server)) => {
+                    Ok(())
+                }
                 Ok(_) => Err(format!("the cluster lists no live chunkserver at {address}")),
                 Err(error) => Err(error.to_string()),
             };
@@ -259,13 +274,19 @@ impl<'a> Join<'a> {
     }
 }
 
-async fn await_server(what: &str, check: impl AsyncFn() -> Result<(), String>) -> Result<(), Failure> {
+async fn await_server(
+    what: &str,
+    check: impl AsyncFn() -> Result<(), String>,
+) -> Result<(), Failure> {
     eprintln!("waiting for {what}");
     let began = tokio::time::Instant::now();
     while let Err(reason) = check().await {
         if began.elapsed() >= START_TIMEOUT {
-            return Err(Failure::new(Code::TimedOut, format!("timed out waiting for {what}: {reason}"))
-                .hint("correct the cause in the server's log, then run this command again"));
+            return Err(Failure::new(
+                Code::TimedOut,
+                format!("timed out waiting for {what}: {reason}"),
+            )
+            .hint("correct the cause in the server's log, then run this command again"));
         }
         tokio::time::sleep(POLL).await;
     }
@@ -287,7 +308,8 @@ struct Joined {
 
 impl Item for Joined {
     const KIND: &'static str = "Join";
-    const COLUMNS: &'static [&'static str] = &["NAME", "ROLE", "CLUSTER", "STATE", "SERVERS", "CONFIG-DIR", "TLS-DIR"];
+    const COLUMNS: &'static [&'static str] =
+        &["NAME", "ROLE", "CLUSTER", "STATE", "SERVERS", "CONFIG-DIR", "TLS-DIR"];
 
     fn name(&self) -> String {
         self.name.clone()

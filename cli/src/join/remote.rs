@@ -64,7 +64,8 @@ impl Remote<'_> {
                         error.message
                     }
                     Err(error) => {
-                        let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+                        let tls =
+                            error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
                         are_all_foreign &= tls.is_some();
                         describe(&error)
                     }
@@ -73,13 +74,18 @@ impl Remote<'_> {
             }
             let problems = problems.join("; ");
             if are_all_foreign {
-                let message = format!("cannot authenticate the cluster, so the token was not sent: {problems}");
+                let message = format!(
+                    "cannot authenticate the cluster, so the token was not sent: {problems}"
+                );
                 return Err(Failure::new(Code::Other, message)
                     .hint("check that the token is for this cluster, and that this machine's clock is right"));
             }
             if began.elapsed() >= limit {
-                return Err(Failure::new(Code::Unreachable, format!("cannot reach the meta leader: {problems}"))
-                    .hint("check the network and the meta nodes, then run this command again"));
+                return Err(Failure::new(
+                    Code::Unreachable,
+                    format!("cannot reach the meta leader: {problems}"),
+                )
+                .hint("check the network and the meta nodes, then run this command again"));
             }
             sleep(ROUND_PAUSE).await;
         }
@@ -102,7 +108,8 @@ impl Remote<'_> {
 fn describe(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-            "it closed the connection; it may be busy, or lack TLS or support for join tokens".to_owned()
+            "it closed the connection; it may be busy, or lack TLS or support for join tokens"
+                .to_owned()
         }
         io::ErrorKind::TimedOut => "no answer in time".to_owned(),
         _ => error.to_string(),

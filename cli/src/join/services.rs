@@ -44,7 +44,8 @@ impl Service {
 
     /// The command that runs the server without systemd.
     pub(super) fn command_line(self, machine: &Machine) -> String {
-        let user = machine.owner.as_ref().map(|owner| format!("runuser -u {} -- ", quoted(&owner.name)));
+        let user =
+            machine.owner.as_ref().map(|owner| format!("runuser -u {} -- ", quoted(&owner.name)));
         let file = quoted(&machine.config_file(self).to_string_lossy());
         format!("{}tidewater {} run --config {file}", user.unwrap_or_default(), self.name())
     }
@@ -63,11 +64,17 @@ pub(super) enum Start {
 
 impl Start {
     /// Chooses systemd if it has units that read this machine's configuration files.
-    pub(super) async fn choose(wanted: Option<Self>, machine: &Machine, token: &Token) -> Result<Self, Failure> {
+    pub(super) async fn choose(
+        wanted: Option<Self>,
+        machine: &Machine,
+        token: &Token,
+    ) -> Result<Self, Failure> {
         match wanted {
             Some(start @ (Self::Foreground | Self::None)) => Ok(start),
             Some(Self::Systemd) => check_units(machine, token).await.map(|()| Self::Systemd),
-            None if Path::new(SYSTEMD_RUNS).exists() && check_units(machine, token).await.is_ok() => {
+            None if Path::new(SYSTEMD_RUNS).exists()
+                && check_units(machine, token).await.is_ok() =>
+            {
                 Ok(Self::Systemd)
             }
             None => Ok(Self::Foreground),
@@ -79,8 +86,11 @@ async fn check_units(machine: &Machine, token: &Token) -> Result<(), Failure> {
     for service in Service::of(token) {
         let (unit, file) = (service.unit(), machine.config_file(service));
         if !systemctl(&["cat", &unit]).await?.contains(&*file.to_string_lossy()) {
-            return Err(Failure::new(Code::Usage, format!("{unit} does not read {}", file.display()))
-                .hint("omit --config-dir, or use --start foreground"));
+            return Err(Failure::new(
+                Code::Usage,
+                format!("{unit} does not read {}", file.display()),
+            )
+            .hint("omit --config-dir, or use --start foreground"));
         }
     }
     Ok(())
@@ -93,8 +103,9 @@ async fn systemctl(args: &[&str]) -> Result<String, Failure> {
     if !output.status.success() {
         let reason = String::from_utf8_lossy(&output.stderr);
         let message = format!("`systemctl {}` failed: {}", args.join(" "), reason.trim());
-        return Err(Failure::new(Code::Other, message)
-            .hint("install the Debian package and run this command as root, or use --start foreground"));
+        return Err(Failure::new(Code::Other, message).hint(
+            "install the Debian package and run this command as root, or use --start foreground",
+        ));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -123,7 +134,8 @@ impl Running {
                 self.units.push(unit);
             }
             Start::Foreground => {
-                let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
+                let mut command =
+                    Command::new(std::env::current_exe().context("cannot find this program")?);
                 command
                     .args([service.name(), "run", "--config"])
                     .arg(machine.config_file(service))
@@ -135,7 +147,9 @@ impl Running {
                 if let Some(owner) = &machine.owner {
                     command.uid(owner.uid).gid(owner.gid);
                 }
-                let child = command.spawn().with_context(|| format!("cannot start the {} server", service.name()))?;
+                let child = command
+                    .spawn()
+                    .with_context(|| format!("cannot start the {} server", service.name()))?;
                 self.children.push((service, child));
             }
             Start::None => {}
@@ -153,14 +167,18 @@ impl Running {
             tokio::time::sleep(POLL).await;
             for (service, child) in &mut self.children {
                 if let Ok(Some(status)) = child.try_wait() {
-                    return Failure::new(Code::Other, format!("`tidewater {} run` ended with {status}", service.name()))
-                        .hint("correct the cause in its log above, then run this command again");
+                    return Failure::new(
+                        Code::Other,
+                        format!("`tidewater {} run` ended with {status}", service.name()),
+                    )
+                    .hint("correct the cause in its log above, then run this command again");
                 }
             }
             for unit in &self.units {
                 if systemctl(&["is-active", unit]).await.is_err() {
-                    return Failure::new(Code::Other, format!("{unit} has stopped"))
-                        .hint(format!("correct the cause in `journalctl -u {unit}`, then run this command again"));
+                    return Failure::new(Code::Other, format!("{unit} has stopped")).hint(format!(
+                        "correct the cause in `journalctl -u {unit}`, then run this command again"
+                    ));
                 }
             }
         }

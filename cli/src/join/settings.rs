@@ -89,7 +89,8 @@ impl Settings<'_> {
     }
 
     fn meta(&self, table: &mut Table) {
-        let listen = self.args.meta_listen.unwrap_or_else(|| self.listen(table.get("listen"), META_PORT));
+        let listen =
+            self.args.meta_listen.unwrap_or_else(|| self.listen(table.get("listen"), META_PORT));
         set(table, "id", self.admission.meta_id.cast_signed());
         set(table, "cluster", self.admission.cluster.clone());
         set(table, "listen", listen.to_string());
@@ -99,11 +100,13 @@ impl Settings<'_> {
     }
 
     fn needs_advertise(&self, table: &Table, listen: SocketAddr) -> bool {
-        listen.ip().is_unspecified() && (self.args.address.is_some() || !table.contains_key("advertise"))
+        listen.ip().is_unspecified()
+            && (self.args.address.is_some() || !table.contains_key("advertise"))
     }
 
     fn chunkserver(&self, table: &mut Table, endpoints: &[String]) {
-        let configured = table.get("shard-listen").and_then(Value::as_array).cloned().unwrap_or_default();
+        let configured =
+            table.get("shard-listen").and_then(Value::as_array).cloned().unwrap_or_default();
         let mut shards = self.args.shard_listen.clone();
         if shards.is_empty() {
             shards.extend(configured.iter().map(|old| self.listen(Some(old), SHARD_PORT)));
@@ -150,9 +153,11 @@ impl Settings<'_> {
         let tls = self.machine.tls.to_string_lossy();
         let variables = [(ENDPOINT_VARIABLE, endpoints), (DIR_VARIABLE, &*tls)];
         let is_replaced = |line: &&str| {
-            line.split_once('=').is_some_and(|(old, _)| variables.iter().any(|(name, _)| *name == old))
+            line.split_once('=')
+                .is_some_and(|(old, _)| variables.iter().any(|(name, _)| *name == old))
         };
-        let mut lines: Vec<_> = old.lines().filter(|line| !is_replaced(line)).map(str::to_owned).collect();
+        let mut lines: Vec<_> =
+            old.lines().filter(|line| !is_replaced(line)).map(str::to_owned).collect();
         lines.extend(variables.map(|(name, value)| format!("{name}={}", quoted(value))));
         files::write(&path, &(lines.join("\n") + "\n"), mode_of(&path), None)
     }

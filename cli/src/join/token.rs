@@ -104,7 +104,8 @@ impl Token {
     }
 
     pub(crate) fn id(&self) -> String {
-        let id = self.derive("id")[..ID_BYTES].iter().fold(0, |id, &byte| id << 8 | u64::from(byte));
+        let id =
+            self.derive("id")[..ID_BYTES].iter().fold(0, |id, &byte| id << 8 | u64::from(byte));
         format!("{id:012x}")
     }
 
@@ -113,14 +114,17 @@ impl Token {
     }
 
     fn key(&self) -> LessSafeKey {
-        LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &self.derive("seal")).expect("a 32-byte key"))
+        LessSafeKey::new(
+            UnboundKey::new(&AES_256_GCM, &self.derive("seal")).expect("a 32-byte key"),
+        )
     }
 
     /// Encrypts `files`, and binds them to every field of the token.
     pub(crate) fn seal(&self, files: &Files) -> String {
         let nonce: [u8; NONCE_LEN] = rand::random();
         let mut bytes = serde_json::to_vec(files).expect("strings serialize");
-        let (unique, bound) = (Nonce::assume_unique_for_key(nonce), Aad::from(self.encode_to_vec()));
+        let (unique, bound) =
+            (Nonce::assume_unique_for_key(nonce), Aad::from(self.encode_to_vec()));
         self.key().seal_in_place_append_tag(unique, bound, &mut bytes).expect("far below 64 GiB");
         URL_SAFE_NO_PAD.encode([nonce.as_slice(), bytes.as_slice()].concat())
     }
@@ -129,7 +133,8 @@ impl Token {
     pub(crate) fn open(&self, sealed: &str) -> Option<Files> {
         let mut bytes = URL_SAFE_NO_PAD.decode(sealed).ok()?;
         let (nonce, rest) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
-        let (nonce, bound) = (Nonce::assume_unique_for_key(*nonce), Aad::from(self.encode_to_vec()));
+        let (nonce, bound) =
+            (Nonce::assume_unique_for_key(*nonce), Aad::from(self.encode_to_vec()));
         let plain = self.key().open_in_place(nonce, bound, rest).ok()?;
         let files: Files = serde_json::from_slice(plain).ok()?;
         files.keys().all(|name| !name.contains('/') && !name.starts_with('.')).then_some(files)
@@ -143,15 +148,17 @@ mod tests {
     use super::*;
 
     fn token() -> impl Strategy<Value = Token> {
-        (any::<[u8; SECRET_BYTES]>(), ".{1,20}", any::<bool>()).prop_map(|(secret, name, runs_meta)| Token {
-            secret: secret.to_vec(),
-            pins: vec![sha256(b"ca")],
-            endpoints: vec!["10.0.0.1:7400".to_owned(), "[fd00::2]:7400".to_owned()],
-            name,
-            role: "server".to_owned(),
-            runs_meta,
-            runs_chunkserver: true,
-        })
+        (any::<[u8; SECRET_BYTES]>(), ".{1,20}", any::<bool>()).prop_map(
+            |(secret, name, runs_meta)| Token {
+                secret: secret.to_vec(),
+                pins: vec![sha256(b"ca")],
+                endpoints: vec!["10.0.0.1:7400".to_owned(), "[fd00::2]:7400".to_owned()],
+                name,
+                role: "server".to_owned(),
+                runs_meta,
+                runs_chunkserver: true,
+            },
+        )
     }
 
     proptest! {

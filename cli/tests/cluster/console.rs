@@ -13,8 +13,9 @@ use tidewater_cli::{
 };
 use tidewater_proto::rpc::Durability;
 
-use crate::{on_tls::reran_on_tls, 
+use crate::{
     browser::Browser,
+    on_tls::reran_on_tls,
     operations::section,
     scene::{IO_LIMIT, four_servers},
     shell::{Background, Shell},

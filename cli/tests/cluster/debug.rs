@@ -13,8 +13,9 @@ use tidewater_cli::{
     nbd_client::NbdClient,
 };
 
-use crate::{on_tls::reran_on_tls, 
+use crate::{
     binary::tidewater,
+    on_tls::reran_on_tls,
     operations::{CHECK, REBUILD, section},
     scene::{HEAL_LIMIT, IO_LIMIT, Scene, three_servers},
     shell::Shell,

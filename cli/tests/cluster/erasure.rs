@@ -14,10 +14,11 @@ use tidewater_proto::{
     rpc,
 };
 
-use crate::{on_tls::reran_on_tls, 
+use crate::{
     erasure_scene::{BYTES, Coded, LIMIT, MIB, assert_holds, noise, spec},
     golden::pin,
     migration::run,
+    on_tls::reran_on_tls,
     operations::section,
     scene::{IO_LIMIT, VOLUME},
     shell::{Background, Shell},

@@ -16,10 +16,11 @@ use tidewater_cli::harness::{
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc::{Durability, ProgramPhase};
 
-use crate::{on_tls::reran_on_tls, 
+use crate::{
     binary::{Ran, tidewater},
     golden::pin,
     markdown::page,
+    on_tls::reran_on_tls,
     operations::section,
     shell::{LIMIT, Shell},
     telemetry::await_output,
@@ -245,7 +246,9 @@ fn the_failover_demo_loses_no_increment() {
 
 #[test]
 fn the_postgresql_guide_runs() {
-    if reran_on_tls() || !can_mount() || !have(&["mkfs.ext4", "bash", "runuser", "setpriv", "psql", "pg_ctlcluster"])
+    if reran_on_tls()
+        || !can_mount()
+        || !have(&["mkfs.ext4", "bash", "runuser", "setpriv", "psql", "pg_ctlcluster"])
     {
         return;
     }

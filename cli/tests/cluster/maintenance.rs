@@ -17,10 +17,11 @@ use tidewater_cli::{
 };
 use tidewater_proto::rpc::Durability;
 
-use crate::{on_tls::reran_on_tls, 
+use crate::{
     binary::tidewater,
     golden,
     migration::run,
+    on_tls::reran_on_tls,
     operations::{MOVE_METAS, section},
     scene::{HEAL_LIMIT, IO_LIMIT, VOLUME, export, four_servers},
     shell::{LIMIT, Shell},

@@ -16,9 +16,10 @@ use tidewater_cli::{
 };
 use tidewater_proto::rpc::Tier;
 
-use crate::{on_tls::reran_on_tls, 
+use crate::{
     binary::{Ran, tidewater},
     golden,
+    on_tls::reran_on_tls,
     rot::damage,
     scene::{Scene, four_servers},
 };

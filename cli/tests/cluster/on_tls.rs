@@ -57,14 +57,19 @@ pub(crate) fn reran_on_tls() -> bool {
         .status()
         .expect("the test binary runs");
     let printed = fs::read_to_string(path).expect("readable");
-    assert!(status.success() && printed.contains(" 1 passed;"), "{test} on TLS: {status}\n{printed}");
+    assert!(
+        status.success() && printed.contains(" 1 passed;"),
+        "{test} on TLS: {status}\n{printed}"
+    );
     true
 }
 
 /// Points a command at this process's certificates. Returns `None` outside [`reran_on_tls`].
 pub(crate) fn with_certificates(text: &str) -> Option<String> {
     let root = env::var(VARIABLE).ok()?;
-    let moved = |text: String, name| text.replace(&format!("{GUIDE_DIRECTORY}/{name}"), &format!("{root}/{name}"));
+    let moved = |text: String, name| {
+        text.replace(&format!("{GUIDE_DIRECTORY}/{name}"), &format!("{root}/{name}"))
+    };
     Some(["ca", "tls/"].into_iter().fold(text.to_owned(), moved))
 }
 

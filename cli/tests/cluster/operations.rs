@@ -34,7 +34,13 @@ const PAGE_MACHINES: [(&str, u16); 5] = [
 const PAGE_TOKEN_ID: &str = "5f0c93d1a7e2";
 
 /// Sections of the deployment guide, in order.
-const DEPLOY: [&str; 5] = ["Starting a cluster", "Adding servers", "Adding clients", "Managing join tokens", "Exporting a volume"];
+const DEPLOY: [&str; 5] = [
+    "Starting a cluster",
+    "Adding servers",
+    "Adding clients",
+    "Managing join tokens",
+    "Exporting a volume",
+];
 const REPLACE: &str = "Replacing a meta node";
 /// Run by `restore.rs`.
 pub(crate) const RESTORE: &str = "Backing up and restoring metadata";
@@ -79,14 +85,16 @@ fn shown() -> Vec<Section> {
 
 /// Whether a section's test needs no certificates from [`reran_on_tls`].
 fn needs_no_certificates(title: &str) -> bool {
-    let has_own = DEPLOY.contains(&title) || SECURITY.contains(&title) || [REPLACE, REMOVE].contains(&title);
+    let has_own =
+        DEPLOY.contains(&title) || SECURITY.contains(&title) || [REPLACE, REMOVE].contains(&title);
     // A replay has no cluster, and `up` has no TLS.
     has_own || [REPLAY, crate::up::SECTION].contains(&title)
 }
 
 /// The commands of the one guide section with this title. Panics if the test would run them without TLS.
 pub(crate) fn section_commands(title: &str) -> Vec<Shown> {
-    commands_on_tls(title).unwrap_or_else(|| panic!("the test of {title:?} must start with `reran_on_tls`"))
+    commands_on_tls(title)
+        .unwrap_or_else(|| panic!("the test of {title:?} must start with `reran_on_tls`"))
 }
 
 fn commands_on_tls(title: &str) -> Option<Vec<Shown>> {
@@ -111,9 +119,14 @@ fn every_guide_section_with_commands_is_run() {
         // This process has no TLS, so a test like this one must be refused the commands.
         assert_eq!(commands_on_tls(&title).is_some(), needs_no_certificates(&title), "{title:?}");
         for Shown { text, .. } in commands {
-            let starts_server = ["meta run ", "chunkserver run ", "gateway run "].iter().any(|verb| text.contains(verb));
+            let starts_server = ["meta run ", "chunkserver run ", "gateway run "]
+                .iter()
+                .any(|verb| text.contains(verb));
             let has_certificate = text.contains(" --tls-dir ") || text.contains(" --config ");
-            assert!(has_certificate || !starts_server, "{title:?} starts a server without TLS: {text}");
+            assert!(
+                has_certificate || !starts_server,
+                "{title:?} starts a server without TLS: {text}"
+            );
         }
         if DEPLOY.contains(&title.as_str()) {
             continue;
@@ -171,8 +184,11 @@ impl ByHand {
 
     /// Substitutes the test's directory and ports into a command.
     fn ours(&self, text: &str) -> String {
-        let local = |text: String, (machine, port): (&str, u16)| text.replace(machine, &format!("127.0.0.1:{port}"));
-        let moved = PAGE_MACHINES.into_iter().fold(text.replace(PAGE_DIRECTORY, &self.directory), local);
+        let local = |text: String, (machine, port): (&str, u16)| {
+            text.replace(machine, &format!("127.0.0.1:{port}"))
+        };
+        let moved =
+            PAGE_MACHINES.into_iter().fold(text.replace(PAGE_DIRECTORY, &self.directory), local);
         let place = |text: String, (theirs, ours): &(u16, u16)| {
             text.replace(&format!("127.0.0.1:{theirs}"), &format!("127.0.0.1:{ours}"))
                 .replace(&format!("port={theirs}"), &format!("port={ours}"))
@@ -308,7 +324,10 @@ fn the_commands_for_a_working_cluster_run() {
         let mut running = Vec::new();
         if [ATTACH, INSPECT].contains(&title) {
             cluster.create_volume(VOLUME, 1 << 30, 3, rpc::Durability::Sync).expect("created");
-            let gateway = format!("tidewater gateway run --export {VOLUME} --tls-dir {}", tls_directory("node1"));
+            let gateway = format!(
+                "tidewater gateway run --export {VOLUME} --tls-dir {}",
+                tls_directory("node1")
+            );
             running.push(shell.serve(&gateway, VOLUME));
         }
         for text in section(title) {

@@ -9,7 +9,10 @@ use tidewater_cli::harness::{
 };
 use tidewater_proto::rpc;
 
-use crate::{on_tls::reran_on_tls, binary::tidewater, golden::pin, migration::run, operations::section, shell::Shell};
+use crate::{
+    binary::tidewater, golden::pin, migration::run, on_tls::reran_on_tls, operations::section,
+    shell::Shell,
+};
 
 /// The sections of the prediction guide that run after a predicted move.
 pub(crate) const GUIDE: [&str; 3] = ["Reading forecasts", "Reviewing decisions", "Planner modes"];

@@ -7,10 +7,10 @@ use tidewater_cli::harness::{Cluster, ClusterSpec, wait_until};
 use tidewater_proto::rpc::Durability;
 
 use crate::{
-    on_tls::{reran_on_tls, tls_directory},
-    scene::four_servers,
     markdown::{Shown, commands, page, root},
+    on_tls::{reran_on_tls, tls_directory},
     operations::{NBD_CLIENTS, section_commands},
+    scene::four_servers,
     shell::{LIMIT, Shell},
     tool::{can_mount, command, have, run},
 };
@@ -78,7 +78,8 @@ fn the_volumes_guide_quotes_the_example_program() {
 
 /// Reads from the command's `-blockdev` with qemu-io, through the gateway at `port`.
 fn open_as_the_machine_does(text: &str, port: u16) {
-    let value = |flag: &str| text.split_whitespace().skip_while(|word| *word != flag).nth(1).expect(flag);
+    let value =
+        |flag: &str| text.split_whitespace().skip_while(|word| *word != flag).nth(1).expect(flag);
     let options = value("-blockdev").replace("server.port=10809", &format!("server.port={port}"));
     assert_ne!(options, value("-blockdev"), "the command names the gateway's port");
     run("qemu-io", &["--object", value("-object"), "--image-opts", &options, "-c", "read 0 4k"]);
@@ -99,17 +100,19 @@ impl Drop for Mounts<'_> {
 
 #[test]
 fn the_readme_commands_for_block_clients_run() {
-    if reran_on_tls() || !have(&[
-        "bash",
-        "qemu-img",
-        "nbdcopy",
-        "nbdinfo",
-        "nbdfuse",
-        "fio",
-        "mkfs.ext4",
-        "fstrim",
-        "qemu-io",
-    ]) {
+    if reran_on_tls()
+        || !have(&[
+            "bash",
+            "qemu-img",
+            "nbdcopy",
+            "nbdinfo",
+            "nbdfuse",
+            "fio",
+            "mkfs.ext4",
+            "fstrim",
+            "qemu-io",
+        ])
+    {
         return;
     }
     let mounts = can_mount();

@@ -8,8 +8,9 @@ use tidewater_cli::{
 };
 use tidewater_proto::rpc;
 
-use crate::{on_tls::reran_on_tls, 
+use crate::{
     binary::tidewater,
+    on_tls::reran_on_tls,
     operations::{FORCE, section},
     scene::{HEAL_LIMIT, Scene, VOLUME, four_servers, keep_serving, move_primary, three_servers},
     shell::Shell,

@@ -7,7 +7,8 @@ use tidewater_cli::{
     nbd_client::NbdClient,
 };
 
-use crate::{on_tls::reran_on_tls, 
+use crate::{
+    on_tls::reran_on_tls,
     operations::{RESTORE, section},
     scene::{Scene, three_servers},
     shell::{Background, LIMIT, Shell},

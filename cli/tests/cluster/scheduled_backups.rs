@@ -6,8 +6,9 @@ use serde_json::Value;
 use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_proto::rpc::Durability;
 
-use crate::{on_tls::reran_on_tls, 
-    binary::tidewater, golden, markdown::page, operations::section, shell::Shell, tool::have,
+use crate::{
+    binary::tidewater, golden, markdown::page, on_tls::reran_on_tls, operations::section,
+    shell::Shell, tool::have,
 };
 
 pub(crate) const GUIDE: &str = "Scheduling backups";
@@ -21,7 +22,9 @@ fn script(unit: &str, settings: &str) -> String {
     let commands = commands.join("\n").replace("%I", VOLUME).replace("/usr/bin/", "");
     let commands = commands.replace("/var/lib/tidewater-backup", ".");
     let defaults = page("packaging/config/backup.env");
-    format!("set -a\nown=$TIDEWATER_TLS_DIR\n{defaults}\nTIDEWATER_TLS_DIR=$own\n{settings}\n{commands}")
+    format!(
+        "set -a\nown=$TIDEWATER_TLS_DIR\n{defaults}\nTIDEWATER_TLS_DIR=$own\n{settings}\n{commands}"
+    )
 }
 
 #[test]

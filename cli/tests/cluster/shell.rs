@@ -10,7 +10,10 @@ use std::{
 
 use tidewater_cli::harness::{PARENT_VARIABLE, Ports, binary, wait_until};
 
-use crate::{on_tls::tls_directory, tool::{command, finish}};
+use crate::{
+    on_tls::tls_directory,
+    tool::{command, finish},
+};
 
 pub(crate) const LIMIT: Duration = Duration::from_mins(2);
 
@@ -123,7 +126,8 @@ impl Shell {
     pub(crate) fn serve(&mut self, text: &str, volume: &str) -> Background {
         let port = self.port();
         let child = self.start(&format!("{text} --listen 127.0.0.1:{port}"));
-        let uri = format!("nbds://127.0.0.1:{port}/{volume}?tls-certificates={}", tls_directory("alice"));
+        let uri =
+            format!("nbds://127.0.0.1:{port}/{volume}?tls-certificates={}", tls_directory("alice"));
         self.await_code(&format!("head -c 4096 /dev/urandom | nbdcopy --flush - '{uri}'"), 0);
         child
     }

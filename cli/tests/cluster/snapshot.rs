@@ -16,11 +16,12 @@ use tidewater_cli::{
 use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Open, Volume};
 use tidewater_proto::rpc::{self, Durability};
 
-use crate::{on_tls::reran_on_tls, 
+use crate::{
     binary::tidewater,
     golden::pin,
     migration::run,
     observe::metric,
+    on_tls::reran_on_tls,
     operations::{SNAPSHOTS, section},
     scene::{IO_LIMIT, three_servers},
     shell::Shell,

@@ -11,8 +11,9 @@ use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, Seat, wait_until}
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc::{Durability, Tier};
 
-use crate::{on_tls::reran_on_tls, 
-    golden::pin, migration::run, operations::section, scene::four_servers, shell::Shell, tool::have,
+use crate::{
+    golden::pin, migration::run, on_tls::reran_on_tls, operations::section, scene::four_servers,
+    shell::Shell, tool::have,
 };
 
 const SEGMENT: u64 = 4 << 20;

@@ -7,11 +7,12 @@ use serde_json::Value;
 use tidewater_cli::harness::{ClusterSpec, DeviceSpec, Seat};
 use tidewater_proto::rpc::Tier;
 
-use crate::{on_tls::reran_on_tls, 
+use crate::{
     binary::tidewater,
     golden::pin,
     migration::run,
     observe::metric,
+    on_tls::reran_on_tls,
     operations::section,
     scene::{Scene, three_servers},
     shell::Shell,

@@ -14,10 +14,11 @@ use tidewater_cli::{
 };
 use tidewater_proto::rpc::Durability;
 
-use crate::{on_tls::reran_on_tls, 
+use crate::{
     binary::tidewater,
     golden::pin,
     migration::run,
+    on_tls::reran_on_tls,
     operations::section,
     scene::{IO_LIMIT, VOLUME, export, three_servers},
     telemetry::poll_output,

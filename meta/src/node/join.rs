@@ -65,7 +65,8 @@ pub(super) async fn run(node: Arc<Node>) {
         loop {
             tokio::time::sleep(TICK).await;
             let now_ms = node.wall_ms();
-            let is_due = node.live.read().state.join.tokens.iter().any(|(_, row)| row.due_ms <= now_ms);
+            let is_due =
+                node.live.read().state.join.tokens.iter().any(|(_, row)| row.due_ms <= now_ms);
             if is_due
                 && node.raft.led_term().is_some()
                 && let Err(error) = node.propose(Command::Join(Op::Sweep)).await

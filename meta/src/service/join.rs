@@ -32,8 +32,16 @@ async fn create_join_token(
     node: &Node,
     request: rpc::CreateJoinTokenRequest,
 ) -> Result<rpc::JoinToken, Failure> {
-    let rpc::CreateJoinTokenRequest { id, name, role, serial, adds_meta_node, ttl_ms, verifier, sealed } =
-        request;
+    let rpc::CreateJoinTokenRequest {
+        id,
+        name,
+        role,
+        serial,
+        adds_meta_node,
+        ttl_ms,
+        verifier,
+        sealed,
+    } = request;
     if !matches!(tls::current(), Ok(Some(_))) {
         return Err(Rejected::conflict("join tokens need a cluster that uses TLS").into());
     }
@@ -78,7 +86,11 @@ fn describe(node: &Node, id: &str, row: &TokenRow) -> rpc::JoinToken {
         serial: row.invitation.serial.clone(),
         state: row.stage_at(node.wall_ms()).name().to_owned(),
         expires_ms: row.expires_ms,
-        claimed_from: row.claimant.as_ref().map(|claimant| claimant.from.clone()).unwrap_or_default(),
+        claimed_from: row
+            .claimant
+            .as_ref()
+            .map(|claimant| claimant.from.clone())
+            .unwrap_or_default(),
         meta_id: row.meta_id.unwrap_or_default(),
     }
 }

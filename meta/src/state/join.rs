@@ -118,15 +118,30 @@ pub(crate) fn unknown(id: &str) -> Rejected {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Op {
-    Create { id: String, invitation: Box<Invitation>, ttl_ms: u64 },
+    Create {
+        id: String,
+        invitation: Box<Invitation>,
+        ttl_ms: u64,
+    },
     /// Proposed only for a request that has proved that it holds the token.
-    Claim { id: String, claimant: Claimant, highest_member: u64 },
-    Finish { id: String, claim: Digest },
-    Delete { id: String },
+    Claim {
+        id: String,
+        claimant: Claimant,
+        highest_member: u64,
+    },
+    Finish {
+        id: String,
+        claim: Digest,
+    },
+    Delete {
+        id: String,
+    },
     /// Expires and forgets the tokens that are due.
     Sweep,
     /// Keeps tokens from assigning the id of a meta node that is leaving.
-    RetireMetaId { id: u64 },
+    RetireMetaId {
+        id: u64,
+    },
 }
 
 impl Op {

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::Context as _;
 use tidewater_proto::tls::{Credentials, Identity, Mode};
 
-use super::{Authority, CaArg, RoleName, identity};
+use super::{Authority, CaArg, LIFETIME, RoleName, identity};
 use crate::{failure::Failure, join::token::Files, units::Span};
 
 /// The certificate that a join token delivers.
@@ -24,9 +24,9 @@ pub(crate) struct Subject {
     /// Host name or IP address that NBD clients connect to (repeatable)
     #[arg(long = "host", value_name = "HOST")]
     hosts: Vec<String>,
-    /// Lifetime of the certificate, limited by that of the CA
-    #[arg(long, default_value = "365d")]
-    valid_for: Span,
+    /// Lifetime of the certificate, at most that of the CA (default 365d)
+    #[arg(long)]
+    valid_for: Option<Span>,
 }
 
 pub(crate) struct Issued {
@@ -43,15 +43,22 @@ impl Subject {
 
     pub(crate) fn issue(&self) -> Result<Issued, Failure> {
         let authority = Authority::open(&self.ca.ca)?;
+        if let Some(Span(lifetime)) = self.valid_for {
+            authority.check_lifetime(lifetime)?;
+        }
+        let lifetime = self.valid_for.map_or(LIFETIME, |span| span.0);
         // The key passes through the CA's directory, which is private, and not through a shared one.
         let out = tempfile::tempdir_in(&self.ca.ca)
             .with_context(|| format!("cannot write to {}", self.ca.ca.display()))?;
-        let certificate = authority.issue(&self.identity()?, &self.hosts, self.valid_for.0, out.path())?;
+        let certificate = authority.issue(&self.identity()?, &self.hosts, lifetime, out.path())?;
         let read = || -> std::io::Result<Files> {
             let mut files = Files::new();
             for entry in fs::read_dir(out.path())? {
                 let entry = entry?;
-                files.insert(entry.file_name().to_string_lossy().into_owned(), fs::read_to_string(entry.path())?);
+                files.insert(
+                    entry.file_name().to_string_lossy().into_owned(),
+                    fs::read_to_string(entry.path())?,
+                );
             }
             Ok(files)
         };

@@ -2,10 +2,10 @@
 
 mod authority;
 mod chain;
+pub(crate) mod in_memory;
 mod publish;
 mod serial;
 mod signer;
-pub(crate) mod in_memory;
 
 use std::{path::PathBuf, time::Duration};
 

@@ -24,7 +24,8 @@ fn text(site: &Site, name: &str) -> String {
 
 /// Creates a token, and returns its id and its text.
 fn create(site: &Site, arguments: &str) -> (String, String) {
-    let command = format!("join-token create {arguments} --ca {} -o json --timeout 1m", text(site, "ca"));
+    let command =
+        format!("join-token create {arguments} --ca {} -o json --timeout 1m", text(site, "ca"));
     let created = site.run_as("alice", &command).expect_code(0).json();
     pin("join", "join-token create", &created);
     let field = |name: &str| created[name].as_str().expect("a string").to_owned();
@@ -33,7 +34,16 @@ fn create(site: &Site, arguments: &str) -> (String, String) {
 
 /// Joins the machine whose configuration directory is `machine`.
 fn join(site: &Site, machine: &str, token: &str) -> Ran {
-    tidewater(&["join", token, "--config-dir", &text(site, machine), "-o", "json", "--timeout", "1m"])
+    tidewater(&[
+        "join",
+        token,
+        "--config-dir",
+        &text(site, machine),
+        "-o",
+        "json",
+        "--timeout",
+        "1m",
+    ])
 }
 
 #[track_caller]
@@ -44,7 +54,8 @@ fn assert_refused(ran: Ran, code: i32, reason: &str) {
 
 fn await_state(site: &Site, id: &str, state: &str) {
     site.until("alice", "join-token list -o jsonl", |ran| {
-        let mut tokens = ran.stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+        let mut tokens =
+            ran.stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
         tokens.any(|token| token["id"] == id && token["state"] == state)
     });
 }
@@ -61,21 +72,35 @@ fn a_token_admits_one_machine_until_it_expires_or_is_deleted() {
 
     let joined = join(&site, "web", &used).expect_code(0).json();
     assert_eq!((&joined["state"], &joined["role"]), (&"joined".into(), &"program".into()));
-    assert_eq!(join(&site, "web", &used).expect_code(0).json(), joined, "the same machine may repeat");
+    assert_eq!(
+        join(&site, "web", &used).expect_code(0).json(),
+        joined,
+        "the same machine may repeat"
+    );
     let key = site.path("web/tls/web/client-key.pem");
     assert_eq!(key.metadata().expect("written").mode() & 0o777, 0o600);
     site.run_as("alice", "volume create web/a --size 1MiB --replicas 1").expect_code(0);
-    site.shell.run("unset TIDEWATER_ENDPOINT; set -a; . web/web.env; tidewater snapshot list web/a");
+    site.shell
+        .run("unset TIDEWATER_ENDPOINT; set -a; . web/web.env; tidewater snapshot list web/a");
     assert_refused(site.run_as("web/tls/web", "join-token list"), 1, "permission denied");
     let key = fs::read_to_string(key).expect("readable");
     let secret = key.lines().nth(2).expect("a line of the key");
-    assert_eq!(site.shell.code_of(&format!("grep -rqF -e '{secret}' -e '{open}' m?.data ca")), Some(1));
+    assert_eq!(
+        site.shell.code_of(&format!("grep -rqF -e '{secret}' -e '{open}' m?.data ca")),
+        Some(1)
+    );
     let removed = site.run_as("alice", &format!("join-token delete {deleted_id} -o json"));
     pin("join", "join-token delete", &removed.expect_code(0).json());
-    assert_refused(site.run_as("alice", &format!("join-token delete {used_id}")), CONFLICT, "cert revoke");
+    assert_refused(
+        site.run_as("alice", &format!("join-token delete {used_id}")),
+        CONFLICT,
+        "cert revoke",
+    );
     await_state(&site, &expired_id, "expired");
 
-    let leader = site.until("alice", "cluster info -o json", |ran| ran.code == 0 && ran.json()["leader"].is_u64());
+    let leader = site.until("alice", "cluster info -o json", |ran| {
+        ran.code == 0 && ran.json()["leader"].is_u64()
+    });
     site.kill(&format!("m{}", leader.json()["leader"]));
     assert_refused(join(&site, "second", &used), CONFLICT, "already been used");
     assert_refused(join(&site, "second", &expired), CONFLICT, "has expired");
@@ -92,7 +117,10 @@ fn a_token_admits_one_machine_until_it_expires_or_is_deleted() {
          wait; test $(ls -d race?/tls | wc -l) = 1; test $(ls race?/join-*.json | wc -l) = 3
          tidewater --tls-dir race?/tls/bob --timeout 1m join-token list",
     );
-    let events = site.run_as("alice", "event list --kind join-token-changed --timeout 1m").expect_code(0).stdout;
+    let events = site
+        .run_as("alice", "event list --kind join-token-changed --timeout 1m")
+        .expect_code(0)
+        .stdout;
     for recorded in ["admin:alice", "created;", "claimed;", "used;", "deleted;", "expired;"] {
         assert!(events.contains(recorded), "{recorded}:\n{events}");
     }
@@ -118,7 +146,9 @@ fn a_token_is_bound_to_its_cluster_and_does_not_survive_a_restore() {
 
     site.kill("m1");
     let flags = format!("--listen {} --metrics-listen 127.0.0.1:0", site.metas[0]);
-    let foreign = site.shell.start(&format!("tidewater meta run --id 1 --data-dir f {flags} --tls-dir foreign"));
+    let foreign = site
+        .shell
+        .start(&format!("tidewater meta run --id 1 --data-dir f {flags} --tls-dir foreign"));
     assert_refused(join(&site, "bob", &token), 1, "the token was not sent");
     drop(foreign);
 
@@ -155,7 +185,9 @@ fn a_join_continues_after_a_full_disk_and_after_a_kill() {
     site.shell.run(&format!("{command} --start none -o json | grep awaiting-meta-node"));
     let unfinished = fs::read(site.path(&format!("etc/join-{id}.json"))).expect("readable");
     let killed = site.shell.start(&command);
-    site.until("alice", "cluster members", |ran| ran.stdout.contains("m2") && !ran.stdout.contains("learner"));
+    site.until("alice", "cluster members", |ran| {
+        ran.stdout.contains("m2") && !ran.stdout.contains("learner")
+    });
     drop(killed);
     site.shell.await_code("! grep -qsa \"$PWD/etc/[a-z]*.toml\" /proc/[0-9]*/cmdline", 0);
     // The join may have finished before the kill. It must also cope with a lost record of that.
@@ -166,7 +198,9 @@ fn a_join_continues_after_a_full_disk_and_after_a_kill() {
     site.until("alice", "node list -o jsonl", |ran| ran.stdout.contains("\"alive\":true"));
     site.shell.await_code("grep -w joined joined", 0);
     assert!(running.stop().success());
-    assert!(fs::read_to_string(site.path("etc/chunkserver.toml")).expect("readable").contains("64MiB"));
+    assert!(
+        fs::read_to_string(site.path("etc/chunkserver.toml")).expect("readable").contains("64MiB")
+    );
 }
 
 /// Stands in for systemd. It records its calls, and the test starts the servers that it is asked for.
@@ -192,7 +226,8 @@ fn a_join_starts_the_packaged_units_and_never_reuses_a_meta_id() {
         packaged.display()
     ));
     fs::write(site.path("bin/systemctl"), SYSTEMCTL).expect("writable");
-    fs::set_permissions(site.path("bin/systemctl"), fs::Permissions::from_mode(0o755)).expect("changed");
+    fs::set_permissions(site.path("bin/systemctl"), fs::Permissions::from_mode(0o755))
+        .expect("changed");
     let is_root = rustix::process::geteuid().is_root();
     let user = if is_root { "--user nobody" } else { "" };
     let meta = site.shell.port();
@@ -206,7 +241,8 @@ fn a_join_starts_the_packaged_units_and_never_reuses_a_meta_id() {
     });
     await_state(&site, &id, "used");
     site.shell.await_code("grep -q tlsDir joined", 0);
-    let joined: Value = serde_json::from_slice(&fs::read(site.path("joined")).expect("readable")).expect("JSON");
+    let joined: Value =
+        serde_json::from_slice(&fs::read(site.path("joined")).expect("readable")).expect("JSON");
     pin("join", "join", &joined);
     assert_eq!(joined["metaId"], 3);
     site.shell.run(&format!(

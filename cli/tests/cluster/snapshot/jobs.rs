@@ -6,7 +6,7 @@ use tidewater_client::SnapshotError;
 use tokio::sync::Notify;
 
 use super::*;
-use crate::{on_tls::reran_on_tls, erasure_scene, rot::slots};
+use crate::{erasure_scene, on_tls::reran_on_tls, rot::slots};
 
 /// The section of the guide whose commands run here.
 pub(crate) const GUIDE: &str = "Listing and cancelling jobs";

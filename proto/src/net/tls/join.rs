@@ -7,7 +7,9 @@
 
 use std::{io, net::Ipv4Addr, sync::Arc};
 
-use rustls::{CertificateError, ClientConfig, Error, ServerConfig, pki_types::ServerName, version::TLS13};
+use rustls::{
+    CertificateError, ClientConfig, Error, ServerConfig, pki_types::ServerName, version::TLS13,
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -47,7 +49,8 @@ pub async fn serve<F: Future<Output = rpc::JoinReply>>(
         return Err(io::Error::other("unknown join protocol"));
     }
     let material = credentials.material();
-    let certificates = material.verifier.roots.iter().map(|root| root.der.to_vec().into()).collect();
+    let certificates =
+        material.verifier.roots.iter().map(|root| root.der.to_vec().into()).collect();
     send(&mut socket, &rpc::JoinAuthorities { certificates }).await?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
