@@ -28,7 +28,7 @@ flags=""
 cpu_has() { for flag; do grep -qw "$flag" /proc/cpuinfo || return 1; done; }
 if [ "$(uname -m)" = x86_64 ] && cpu_has cx16 lahf_lm popcnt ssse3 sse4_1 sse4_2; then
   flags="-march=x86-64-v2"
-  if cpu_has abm avx avx2 bmi1 bmi2 f16c fma movbe xsave; then flags="-march=x86-64-v3"; fi
+  if [ "${TIDEWATER_ROCKSDB:-}" != source ] && cpu_has abm avx avx2 bmi1 bmi2 f16c fma movbe xsave; then flags="-march=x86-64-v3"; fi
   if cpu_has pclmulqdq; then flags="$flags -mpclmul"; fi
 fi
 
