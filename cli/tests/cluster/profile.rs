@@ -6,11 +6,12 @@ use std::{
     net::{TcpListener, TcpStream},
     os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
+use serde_json::Value;
 use tidewater_cli::harness::{Cluster, Ports, binary, wait_until};
 use tidewater_client::profile::{Sampler, Target};
 
@@ -39,6 +40,39 @@ fn signal(server: &Server, signal: Signal) {
 pub(crate) fn postgres_directory() -> Option<PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").ok()?.flatten();
     versions.map(|version| version.path().join("bin")).find(|bin| bin.join("pgbench").exists())
+}
+
+#[test]
+fn forked_workers_share_memory_and_may_outnumber_the_descriptors() {
+    const SERVER: &str = "import os, sys
+data = os.urandom(128 << 20)
+for _ in range(80):
+    if not os.fork(): break
+else: open(sys.argv[1], 'w')
+os.read(0, 1)";
+    if !have(&["python3", "prlimit"]) {
+        return;
+    }
+    let cluster = start(small());
+    ok(&cluster, "predict set --mode shadow --interval 500ms");
+    let forked = cluster.folder().join("forked");
+    let mut agent = command("prlimit", &["--nofile=48"]);
+    agent.arg(binary().unwrap()).args(["--timeout", "60s", "agent", "--program", "prefork", "--"]);
+    // The server and its workers exit when the test closes their input.
+    agent.args(["python3", "-c", SERVER]).arg(&forked).stdin(Stdio::piped());
+    agent.env("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+    let _agent = Server::start(agent, &cluster.folder().join("agent.log"));
+    wait_until("the forks", LIMIT, || fs::metadata(&forked).map_err(|e| e.to_string())).unwrap();
+    let query = "metrics query program_memory_bytes --program prefork --since 10m --step 500ms";
+    let since = jiff::Timestamp::now();
+    let mebibytes = |list: &Value| -> Vec<f64> {
+        let points = list["items"][0]["points"].as_array().into_iter().flatten();
+        let time = |point: &Value| point["time"].as_str()?.parse::<jiff::Timestamp>().ok();
+        let later = points.filter(|point| time(point) > Some(since));
+        later.map(|point| number(&point["value"]) / MIB as f64).collect()
+    };
+    let found = mebibytes(&await_output(&cluster, query, |list| mebibytes(list).len() >= 8));
+    assert!((120.0..400.0).contains(found.last().unwrap()), "{found:?}");
 }
 
 #[test]

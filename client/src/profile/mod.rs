@@ -13,12 +13,17 @@
 //! # }
 //! ```
 
+mod memory;
 mod network;
 mod processes;
 mod sampler;
 mod sockets;
 
-use std::{io, path::PathBuf, time::Duration};
+use std::{
+    io,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
 use tidewater_proto::rpc;
 use tokio_util::task::AbortOnDropHandle;
@@ -29,6 +34,8 @@ use crate::Cluster;
 /// Bounds on the time between samples. The cluster chooses the period within them.
 const PERIOD_MIN: Duration = Duration::from_millis(100);
 const PERIOD_MAX: Duration = Duration::from_secs(2);
+/// A slow sample lengthens the period to this many times its duration.
+const PAUSE_FACTOR: u32 = 10;
 const NAME_BYTES_MAX: usize = 255;
 
 /// The processes that form a program instance.
@@ -97,8 +104,10 @@ async fn report(
     let (mut period, mut is_failing) = (PERIOD_MIN, false);
     loop {
         tokio::time::sleep(period).await;
+        let began = Instant::now();
         let usage;
         (usage, sampler) = tokio::task::spawn_blocking(move || (sampler.sample(), sampler)).await?;
+        let least = PAUSE_FACTOR * began.elapsed();
         let Some(usage) = usage? else { return Ok(()) };
         let report = rpc::ResourceReport {
             elapsed_us: usage.elapsed.as_micros() as u64,
@@ -114,6 +123,6 @@ async fn report(
         }
         is_failing = reply.is_err();
         let ordered = reply.map_or(PERIOD_MAX, |reply| Duration::from_millis(reply.period_ms));
-        period = ordered.clamp(PERIOD_MIN, PERIOD_MAX);
+        period = ordered.max(least).clamp(PERIOD_MIN, PERIOD_MAX);
     }
 }

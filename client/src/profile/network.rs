@@ -4,7 +4,7 @@
 //! members' own TCP sockets count, so that the host's traffic is never charged to one program.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs::{self, File},
     os::unix::fs::MetadataExt as _,
 };
@@ -40,20 +40,21 @@ fn namespace_of(process: impl std::fmt::Display) -> Option<u64> {
 }
 
 impl Counters {
-    pub(super) fn read(members: &[Process], all: &Table) -> Self {
-        let mut namespaces = BTreeMap::<u64, Vec<&Process>>::new();
-        for member in members {
-            if let Some(namespace) = namespace_of(member.pid) {
-                namespaces.entry(namespace).or_default().push(member);
+    /// Opens one process at a time, because a program may have more processes than the sampler has descriptors.
+    pub(super) fn read(members: &Table, all: &Table) -> Self {
+        let mut namespaces = BTreeMap::<u64, Vec<i32>>::new();
+        for &pid in members.keys() {
+            if let Some(namespace) = namespace_of(pid) {
+                namespaces.entry(namespace).or_default().push(pid);
             }
         }
         let own = namespace_of("thread-self");
-        let pids: BTreeSet<_> = members.iter().map(|member| member.pid).collect();
         let mut counters = Self::default();
         for (namespace, inside) in namespaces {
             // The sampler's own namespace may be the host's, with users that a pid namespace hides.
             let is_foreign = Some(namespace) != own;
-            let is_shared = |pid: &i32| !pids.contains(pid) && namespace_of(pid) == Some(namespace);
+            let is_shared =
+                |pid: &i32| !members.contains_key(pid) && namespace_of(pid) == Some(namespace);
             if is_foreign && !all.keys().any(is_shared) {
                 counters.read_interfaces(namespace, inside[0]);
             } else if let Err(error) = counters.read_sockets(&inside, is_foreign) {
@@ -63,8 +64,9 @@ impl Counters {
         counters
     }
 
-    fn read_interfaces(&mut self, namespace: u64, process: &Process) {
-        for (name, device) in process.dev_status().unwrap_or_default() {
+    fn read_interfaces(&mut self, namespace: u64, pid: i32) {
+        let devices = Process::new(pid).and_then(|process| process.dev_status());
+        for (name, device) in devices.unwrap_or_default() {
             if name != "lo" {
                 let bytes = Bytes { received: device.recv_bytes, sent: device.sent_bytes };
                 self.sources.insert(Source::Interface(namespace, name), bytes);
@@ -72,11 +74,11 @@ impl Counters {
         }
     }
 
-    fn read_sockets(&mut self, inside: &[&Process], is_foreign: bool) -> std::io::Result<()> {
-        let open = || File::open(format!("/proc/{}/ns/net", inside[0].pid));
+    fn read_sockets(&mut self, inside: &[i32], is_foreign: bool) -> std::io::Result<()> {
+        let open = || File::open(format!("/proc/{}/ns/net", inside[0]));
         let all = sockets::counters(is_foreign.then(open).transpose()?.as_ref())?;
-        for descriptor in inside.iter().filter_map(|process| process.fd().ok()).flatten().flatten()
-        {
+        let processes = inside.iter().filter_map(|&pid| Process::new(pid).ok()?.fd().ok());
+        for descriptor in processes.flatten().flatten() {
             if let FDTarget::Socket(inode) = descriptor.target {
                 self.sources.extend(all.get(&inode).map(|&bytes| (Source::Socket(inode), bytes)));
             }

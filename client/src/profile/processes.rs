@@ -1,4 +1,4 @@
-//! Finds the processes of a target, and sums their CPU time and memory.
+//! Finds the processes of a target, and sums their CPU time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,16 +7,17 @@ use std::{
     time::Duration,
 };
 
-use procfs::process::{Process, Stat};
+use procfs::process::Stat;
 
 /// One process at one time.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Entry {
-    parent: i32,
+    pub(super) parent: i32,
     /// Distinguishes the process from a later one with the same pid.
-    started: u64,
+    pub(super) started: u64,
     /// CPU time of the process and of the children that it has reaped.
-    ticks: u64,
+    pub(super) ticks: u64,
+    pub(super) resident_bytes: u64,
     pub(super) is_zombie: bool,
 }
 
@@ -26,7 +27,13 @@ pub(super) type Table = BTreeMap<i32, Entry>;
 impl From<Stat> for Entry {
     fn from(stat: Stat) -> Self {
         let ticks = stat.utime + stat.stime + (stat.cutime + stat.cstime).max(0) as u64;
-        Self { parent: stat.ppid, started: stat.starttime, ticks, is_zombie: stat.state == 'Z' }
+        Self {
+            parent: stat.ppid,
+            started: stat.starttime,
+            ticks,
+            resident_bytes: stat.rss * procfs::page_size(),
+            is_zombie: stat.state == 'Z',
+        }
     }
 }
 
@@ -96,17 +103,6 @@ pub(super) fn ticks_between(before: &Table, now: &Table) -> u64 {
     now.values().map(|entry| entry.ticks).sum::<u64>().saturating_sub(counted)
 }
 
-/// Resident bytes. Shared memory and mapped files count once, at their largest size in any one member.
-pub(super) fn memory_bytes(members: &[Process]) -> u64 {
-    let (mut private, mut shared, mut files) = (0, 0, 0);
-    for status in members.iter().filter_map(|process| process.status().ok()) {
-        private += status.rssanon.unwrap_or(0);
-        shared = shared.max(status.rssshmem.unwrap_or(0));
-        files = files.max(status.rssfile.unwrap_or(0));
-    }
-    (private + shared + files) * 1024
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -114,7 +110,7 @@ mod tests {
     /// Builds a table from pid, parent, start time and ticks.
     fn table(rows: &[(i32, i32, u64, u64)]) -> Table {
         let row = |&(pid, parent, started, ticks): &(i32, i32, u64, u64)| {
-            (pid, Entry { parent, started, ticks, is_zombie: false })
+            (pid, Entry { parent, started, ticks, ..Entry::default() })
         };
         rows.iter().map(row).collect()
     }

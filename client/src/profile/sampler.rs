@@ -10,6 +10,7 @@ use procfs::process::Process;
 
 use super::{
     Target,
+    memory::Meter,
     network::Counters,
     processes::{self, Table},
 };
@@ -22,7 +23,7 @@ pub struct Usage {
     pub elapsed: Duration,
     /// User and system time, including that of children that have exited.
     pub cpu: Duration,
-    /// Resident memory at the time of the sample.
+    /// Resident memory at the time of the sample. Pages that processes share count once.
     pub memory_bytes: u64,
     /// Network bytes received.
     pub received_bytes: u64,
@@ -36,6 +37,7 @@ pub struct Sampler {
     cgroup: Option<PathBuf>,
     members: Table,
     cgroup_cpu: Option<Duration>,
+    memory: Meter,
     network: Counters,
     sampled: Instant,
 }
@@ -62,7 +64,8 @@ impl Sampler {
             }
         };
         let (network, sampled) = (Counters::default(), Instant::now());
-        let mut sampler = Self { cgroup, members, cgroup_cpu: None, network, sampled };
+        let mut sampler =
+            Self { cgroup, members, cgroup_cpu: None, memory: Meter::new(), network, sampled };
         sampler.sample()?;
         Ok(sampler)
     }
@@ -92,13 +95,12 @@ impl Sampler {
             let ticks = processes::ticks_between(&self.members, &members);
             Duration::from_micros(ticks * 1_000_000 / procfs::ticks_per_second())
         };
-        let open: Vec<_> = members.keys().filter_map(|&pid| Process::new(pid).ok()).collect();
-        let network = Counters::read(&open, &all);
+        let network = Counters::read(&members, &all);
         let bytes = network.since(&self.network);
         let usage = Usage {
             elapsed: now - self.sampled,
             cpu,
-            memory_bytes: processes::memory_bytes(&open),
+            memory_bytes: self.memory.bytes(&members, now - self.sampled),
             received_bytes: bytes.received,
             sent_bytes: bytes.sent,
         };
