@@ -4,6 +4,7 @@ use std::{
     fs,
     path::Path,
     process::{Child, Command},
+    time::Instant,
 };
 
 use serde_json::Value;
@@ -104,7 +105,7 @@ fn the_embedded_history_survives_a_leader_change_and_a_restart_and_its_loss_is_h
     assert!(points(&ok(&cluster, &before)).is_empty());
 }
 
-/// Starts a cluster whose database is down, then starts the database, and finally restarts the meta node.
+/// Starts a cluster whose database is down, then starts the database, and finally restarts both.
 fn check_external(keys: &str, database: impl Fn(&Path) -> Command) {
     let mut cluster = start(small());
     let config = cluster.folder().join("meta-1.toml");
@@ -117,7 +118,9 @@ fn check_external(keys: &str, database: impl Fn(&Path) -> Command) {
     assert!(run(&cluster, RATIO).expect_code(4).stderr.contains("history is unavailable"));
 
     let outage = format!("metrics query server_read_iops --until {}", jiff::Timestamp::now());
-    let _server = Server::start(database(cluster.folder()), &cluster.folder().join("database.log"));
+    let directory = cluster.folder().to_owned();
+    let start_database = || Server::start(database(&directory), &directory.join("database.log"));
+    let server = start_database();
     let point = await_point(&cluster);
     assert!(!points(&ok(&cluster, &outage)).is_empty(), "the buffered samples were delivered");
     await_output(&cluster, "health", |health| !warns(health));
@@ -128,18 +131,40 @@ fn check_external(keys: &str, database: impl Fn(&Path) -> Command) {
     cluster.restart(Seat::Meta(0)).unwrap();
     assert!(points(&ok(&cluster, RATIO)).contains(&point), "{point} was loaded back");
     assert!(!cluster.folder().join("meta-1/history").exists());
+
+    // After a power cut, the meta node is up before the database.
+    await_output(&cluster, "predict status", |status| number(&status["steps"]) >= 60.0);
+    cluster.kill(Seat::Meta(0)).unwrap();
+    drop(server);
+    let restarted = Instant::now();
+    cluster.restart(Seat::Meta(0)).unwrap();
+    let is_not_loaded = |health: &Value| health.to_string().contains("HISTORY_NOT_LOADED");
+    await_output(&cluster, "health", is_not_loaded);
+    let _server = start_database();
+    await_output(&cluster, "health", |health| !is_not_loaded(health));
+    await_output(&cluster, "predict status", |status| {
+        let live_steps_max = restarted.elapsed().as_secs_f64() * 4.0 + 1.0;
+        number(&status["steps"]) > live_steps_max
+    });
 }
 
 #[test]
 fn history_is_written_to_prometheus_and_loaded_back() {
-    if !have(&["prometheus"]) {
+    // The bcrypt hash of `pa#ss/@`.
+    const USERS: &str =
+        "basic_auth_users:\n  tw: '$2b$04$GetwCxdimwBHg0SoMCHfguEzxym0zm8iiwkrRKy2BhftndOAzbmsC'\n";
+    let program = std::env::var("TIDEWATER_PROMETHEUS").unwrap_or_else(|_| "prometheus".to_owned());
+    if !have(&[&program]) {
         return;
     }
     let mut ports = Ports::claim().unwrap();
     let address = format!("127.0.0.1:{}", ports.take().unwrap());
-    check_external(&format!("history = 'prometheus'\nhistory-url = 'http://{address}'"), |dir| {
+    let url = format!("http://tw:pa%23ss%2F%40@{address}");
+    check_external(&format!("history = 'prometheus'\nhistory-url = '{url}'"), |dir| {
         fs::write(dir.join("prometheus.yml"), "").unwrap();
-        let mut server = command("prometheus", &["--web.enable-remote-write-receiver"]);
+        fs::write(dir.join("web.yml"), USERS).unwrap();
+        let mut server = command(&program, &["--web.enable-remote-write-receiver"]);
+        server.args(["--web.config.file", "web.yml"]);
         server.args(["--web.listen-address", &address, "--config.file", "prometheus.yml"]);
         server.args(["--storage.tsdb.path", "prometheus"]).current_dir(dir);
         server

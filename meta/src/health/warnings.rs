@@ -11,9 +11,10 @@ use tidewater_proto::{
 };
 
 /// Codes that followers keep current too. All others end with the leadership term in which they were raised.
-const OUTLAST_TERM: [&str; 8] = [
+const OUTLAST_TERM: &[&str] = &[
     "CLUSTER_FILLING",
     "HISTORY_INCOMPLETE",
+    "HISTORY_NOT_LOADED",
     "META_NODE_STALE",
     "MONITOR_FAILED",
     "NODE_SATURATED",

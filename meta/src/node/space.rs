@@ -13,8 +13,11 @@ use crate::{
     },
     state::State,
     telemetry::{
-        self, Frame,
-        history::{self, Query},
+        Frame,
+        history::{
+            self, Query,
+            reload::{self, Unread},
+        },
     },
 };
 
@@ -27,15 +30,28 @@ async fn follow(node: &Arc<Node>) {
     let mut frames = node.telemetry.subscribe();
     // The tracker, and the length of its hours.
     let mut current: Option<(Tracker, u64)> = None;
+    let (mut recovery, mut has_recovered) = (Box::pin(reload::await_recovery(node, None)), false);
     loop {
-        let Ok(frame) = frames.recv().await else { continue };
+        let frame = tokio::select! {
+            frame = frames.recv() => frame,
+            () = &mut recovery, if !has_recovered => {
+                has_recovered = true;
+                continue;
+            }
+        };
+        let Ok(frame) = frame else { continue };
         if frame.servers.is_empty() {
             continue;
         }
         let hour_ms = hour_ms(node.live.read().state.predict_settings().interval_ms);
-        let mut tracker = match current.take() {
-            Some((tracker, length)) if length == hour_ms => tracker,
-            _ => restore(node, hour_ms, frame.time_ms / hour_ms).await,
+        let mut tracker = match current.take().filter(|(_, length)| *length == hour_ms) {
+            Some((tracker, _)) if !has_recovered => tracker,
+            previous => {
+                let (restored, unread) = restore(node, hour_ms, frame.time_ms / hour_ms).await;
+                let previous = previous.filter(|_| unread.is_some());
+                (recovery, has_recovered) = (Box::pin(reload::await_recovery(node, unread)), false);
+                previous.map_or(restored, |(tracker, _)| tracker)
+            }
         };
         let node = Arc::clone(node);
         let step = tokio::task::spawn_blocking(move || {
@@ -74,14 +90,15 @@ fn levels(state: &State, frame: &Frame) -> BTreeMap<ServerId, Level> {
     levels
 }
 
-/// A tracker that has seen the recorded hours before `hour`. The history does not show which data was moved.
-async fn restore(node: &Node, hour_ms: u64, hour: u64) -> Tracker {
+/// A tracker that has seen the recorded hours before `hour`, up to the query that failed, if any. The history does not
+/// show which data was moved.
+async fn restore(node: &Node, hour_ms: u64, hour: u64) -> (Tracker, Option<Box<Unread>>) {
     let mut tracker = Tracker::new(hour_ms);
     for first in (hour.saturating_sub(WINDOW as u64)..hour).step_by(DAY) {
         let (from_ms, to_ms) = (first * hour_ms, hour.min(first + DAY as u64) * hour_ms);
         let metric = "device_used_bytes".to_owned();
         let query = Query { metric, labels: Vec::new(), from_ms, to_ms, step_ms: hour_ms };
-        match telemetry::query(node, query).await {
+        match reload::read(node, query).await {
             Ok(series) => {
                 let state = &node.live.read().state;
                 // The mean of an hour stands for the level at its end.
@@ -89,13 +106,13 @@ async fn restore(node: &Node, hour_ms: u64, hour: u64) -> Tracker {
                     tracker.sample(state, start_ms / hour_ms + 1, used);
                 }
             }
-            Err(error) => {
-                tracing::warn!(%error, "cannot load the history of used space");
-                break;
+            Err(unread) => {
+                tracing::warn!(error = %unread.error, "cannot load the history of used space");
+                return (tracker, Some(unread));
             }
         }
     }
-    tracker
+    (tracker, None)
 }
 
 /// Sums the series of devices by time and server.

@@ -49,6 +49,7 @@ pub const CODES: &[Code] = &[
     of_volume("ERASURE_POLICY_UNMET", Warning),
     of_volume("ERASURE_UNDERPROTECTED", Warning),
     general("HISTORY_INCOMPLETE", Warning),
+    general("HISTORY_NOT_LOADED", Warning),
     general("HISTORY_UNREACHABLE", Warning),
     of_volume("HOLDER_DEAD", Warning),
     of_volume("JOB_STUCK", Warning),

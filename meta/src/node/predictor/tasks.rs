@@ -29,7 +29,7 @@ use crate::{
         command::{Command, Proposal},
         predict::Op,
     },
-    telemetry::Frame,
+    telemetry::{Frame, history::reload},
 };
 
 /// The pause after a loop has failed.
@@ -220,18 +220,42 @@ fn resume(node: &Node) {
     plan(node, &mut models, false);
 }
 
+/// Builds new models from the history. If the node `has_models` at this interval, a failed or empty load keeps them.
+async fn rebuild(
+    node: &Arc<Node>,
+    step_ms: u64,
+    has_models: bool,
+) -> Result<warm::Loaded, JoinError> {
+    let shared = Arc::clone(node);
+    let replace = move || std::mem::replace(&mut *shared.predictor.models(), Models::new(step_ms));
+    let previous = isolated(move || Some(replace()).filter(|_| has_models)).await?;
+    let mut loaded = warm::load(node, step_ms).await?;
+    let problem = loaded.unread.as_ref().map(|unread| {
+        tracing::warn!(error = %unread.error, "cannot load the history");
+        let message = format!("forecasts use only the load seen since the start: {}", unread.error);
+        (format!("meta node {}", node.id), message)
+    });
+    node.warnings.set("HISTORY_NOT_LOADED", problem);
+    let shared = Arc::clone(node);
+    let is_incomplete = loaded.unread.is_some() || loaded.end_ms.is_none();
+    if let Some(previous) = previous.filter(|_| is_incomplete) {
+        loaded.end_ms = None;
+        isolated(move || *shared.predictor.models() = previous).await?;
+    } else if loaded.end_ms.is_some() {
+        isolated(move || resume(&shared)).await?;
+    }
+    Ok(loaded)
+}
+
 /// Builds new models and runs steps until the interval changes or the node stops.
+///
+/// While the history is unreadable, the models learn from live telemetry. They are rebuilt when it is back.
 async fn plan_at_one_interval(node: &Arc<Node>) -> Result<(), JoinError> {
     let interval = || node.live.read().state.predict_settings().interval_ms;
     let (step_ms, mut frames) = (interval(), node.telemetry.subscribe());
-    let shared = Arc::clone(node);
-    isolated(move || *shared.predictor.models() = Models::new(step_ms)).await?;
-    let loaded_ms = warm::load(node, step_ms).await?;
-    if loaded_ms.is_some() {
-        let shared = Arc::clone(node);
-        isolated(move || resume(&shared)).await?;
-    }
-    let (mut sampler, mut worker) = (Sampler::new(step_ms, loaded_ms), Worker::default());
+    let loaded = rebuild(node, step_ms, false).await?;
+    let (mut sampler, mut worker) = (Sampler::new(step_ms, loaded.end_ms), Worker::default());
+    let mut recovery = Box::pin(reload::await_recovery(node, loaded.unread));
     let mut changed = node.live.watch();
     while interval() == step_ms {
         let frame = tokio::select! {
@@ -239,6 +263,16 @@ async fn plan_at_one_interval(node: &Arc<Node>) -> Result<(), JoinError> {
                 Ok(frame) => frame,
                 Err(RecvError::Lagged(_) | RecvError::Closed) => continue,
             },
+            () = &mut recovery => {
+                // The history covers the frames that are waiting.
+                frames = node.telemetry.subscribe();
+                let loaded = rebuild(node, step_ms, true).await?;
+                if loaded.end_ms.is_some() {
+                    sampler = Sampler::new(step_ms, loaded.end_ms);
+                }
+                recovery = Box::pin(reload::await_recovery(node, loaded.unread));
+                continue;
+            }
             Ok(()) = changed.changed() => continue,
             () = node.closing.cancelled() => break,
         };

@@ -13,9 +13,9 @@ use super::{sample::Sample, training::Allowance};
 use crate::{
     node::Node,
     state::rows::AttachMode,
-    telemetry::{
-        self,
-        history::{self, Query},
+    telemetry::history::{
+        Query,
+        reload::{self, Unread},
     },
 };
 
@@ -76,13 +76,13 @@ async fn read(
     node: &Node,
     (from_ms, to_ms): (u64, u64),
     step_ms: u64,
-) -> Result<BTreeMap<u64, Sample>, history::Error> {
+) -> Result<BTreeMap<u64, Sample>, Box<Unread>> {
     let mut samples = BTreeMap::<u64, Sample>::new();
     let mut starts = BTreeSet::new();
     for (metric, field) in METRICS {
         let query =
             Query { metric: metric.to_owned(), labels: Vec::new(), from_ms, to_ms, step_ms };
-        let found = telemetry::query(node, query).await?;
+        let found = reload::read(node, query).await?;
         starts.extend(found.iter().flat_map(|series| &series.points).map(|point| point.0));
         for series in found {
             let volume =
@@ -117,8 +117,16 @@ async fn read(
     Ok(samples)
 }
 
-/// Feeds the recorded steps to the node's new models. Returns the end of the last one.
-pub(super) async fn load(node: &Arc<Node>, step_ms: u64) -> Result<Option<u64>, JoinError> {
+/// The result of [`load`].
+pub(super) struct Loaded {
+    /// The end of the last step.
+    pub(super) end_ms: Option<u64>,
+    /// The query whose failure cut the load short.
+    pub(super) unread: Option<Box<Unread>>,
+}
+
+/// Feeds the recorded steps to the node's new models.
+pub(super) async fn load(node: &Arc<Node>, step_ms: u64) -> Result<Loaded, JoinError> {
     let frame_ms = node.live.read().state.telemetry_interval_ms();
     // A frame is recorded at its end, so a step of a single frame appears to start where it ends.
     let length_ms = if step_ms > frame_ms { step_ms } else { 0 };
@@ -136,9 +144,9 @@ pub(super) async fn load(node: &Arc<Node>, step_ms: u64) -> Result<Option<u64>, 
             page = read(node, page, step_ms) => page,
             () = node.closing.cancelled() => break,
         };
-        let Ok(page) = page.inspect_err(|error| tracing::warn!(%error, "cannot load the history"))
-        else {
-            break;
+        let page = match page {
+            Ok(page) => page,
+            Err(unread) => return Ok(Loaded { end_ms: loaded_ms, unread: Some(unread) }),
         };
         let mut samples = Vec::new();
         for (start_ms, mut sample) in page {
@@ -153,7 +161,7 @@ pub(super) async fn load(node: &Arc<Node>, step_ms: u64) -> Result<Option<u64>, 
         let shared = Arc::clone(node);
         super::isolation::isolated(move || replay(&shared, samples, step_ms, end_ms)).await?;
     }
-    Ok(loaded_ms)
+    Ok(Loaded { end_ms: loaded_ms, unread: None })
 }
 
 /// Blocks, and pauses after each step to leave CPU time for the rest of the node.

@@ -1,11 +1,15 @@
-//! An external time-series database: the HTTP client, and the buffer that bridges outages.
+//! An external time-series database: its HTTP client, and the meaning of its errors.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 use ureq::{Agent, Body, RequestBuilder, http::Response, tls::TlsConfig, typestate::WithBody};
 
-use super::{HistoryBackend, Query, Series, influx, prometheus, samples::Sample};
+use super::{
+    HistoryBackend, Query, Series, config::split_credentials, influx, prometheus, samples::Sample,
+};
 
 /// Distinguishes these series from the metrics that Prometheus scrapes from the servers.
 pub(super) const PREFIX: &str = "tidewater_history_";
@@ -15,8 +19,6 @@ pub(super) const CLUSTER_LABEL: &str = "cluster";
 const TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_BYTES_MAX: u64 = 64 << 20;
 const MESSAGE_CHARS_MAX: usize = 200;
-/// Limit on unsent batches (INV-BOUND). The oldest are dropped first.
-const BACKLOG_BYTES_MAX: usize = 16 << 20;
 /// Samples per request.
 const BATCH_SAMPLES: usize = 5_000;
 
@@ -37,13 +39,23 @@ impl HttpError {
 
     /// Whether the server refused the samples themselves, so that sending them again cannot succeed.
     pub(super) fn is_final(&self) -> bool {
-        matches!(self.status, Some(400 | 413 | 422))
+        // The excepted codes concern the credentials, the server's settings or its load.
+        self.status.is_some_and(|status| {
+            (400..500).contains(&status) && !matches!(status, 401..=408 | 421 | 425 | 429)
+        })
+    }
+
+    /// Whether the server is unreachable or asks for a pause, so that no other batch would fare better.
+    pub(super) fn is_outage(&self) -> bool {
+        matches!(self.status, None | Some(429 | 503))
     }
 }
 
 pub(super) struct Http {
     agent: Agent,
+    /// Has no credentials, so that no error or log line can reveal them.
     url: String,
+    authorization: Option<String>,
 }
 
 type Sent = Result<Response<Body>, ureq::Error>;
@@ -58,11 +70,21 @@ impl Http {
             .http_status_as_error(false)
             .max_redirects(0)
             .proxy(None);
-        Self { agent: config.build().new_agent(), url: url.trim_end_matches('/').to_owned() }
+        let (url, credentials) = split_credentials(url.trim_end_matches('/'));
+        let authorization = credentials.map(|credentials| {
+            let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+            let pair: Vec<u8> = percent_decode_str(&format!("{user}:{password}")).collect();
+            format!("Basic {}", BASE64_STANDARD.encode(pair))
+        });
+        Self { agent: config.build().new_agent(), url, authorization }
     }
 
     pub(super) fn post(&self, path: &str) -> RequestBuilder<WithBody> {
-        self.agent.post(format!("{}{path}", self.url))
+        let request = self.agent.post(format!("{}{path}", self.url));
+        match &self.authorization {
+            Some(value) => request.header("authorization", value),
+            None => request,
+        }
     }
 
     /// Returns the body of a successful response.
@@ -100,7 +122,7 @@ impl External {
         }
     }
 
-    /// Names the database in messages. The URL is left out because it may hold a password.
+    /// Names the database in messages.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Prometheus(_) => "Prometheus",
@@ -128,61 +150,5 @@ impl External {
             Self::Prometheus(http) => prometheus::query(http, cluster, query),
             Self::InfluxDb(http, database) => influx::query(http, database, cluster, query),
         }
-    }
-}
-
-/// Encoded batches that wait for the database, oldest first.
-#[derive(Debug, Default)]
-pub(super) struct Backlog {
-    batches: VecDeque<Vec<u8>>,
-    pub(super) bytes: usize,
-    /// Batches lost to the size limit since the backlog was last empty.
-    pub(super) dropped: u64,
-}
-
-impl Backlog {
-    pub(super) fn push(&mut self, mut batch: Vec<u8>) {
-        batch.shrink_to_fit();
-        self.bytes += batch.len();
-        self.batches.push_back(batch);
-        self.trim();
-    }
-
-    /// Returns a batch that could not be sent.
-    pub(super) fn put_back(&mut self, batch: Vec<u8>) {
-        self.bytes += batch.len();
-        self.batches.push_front(batch);
-        self.trim();
-    }
-
-    pub(super) fn pop(&mut self) -> Option<Vec<u8>> {
-        let Some(batch) = self.batches.pop_front() else {
-            self.dropped = 0;
-            return None;
-        };
-        self.bytes -= batch.len();
-        Some(batch)
-    }
-
-    fn trim(&mut self) {
-        while self.bytes > BACKLOG_BYTES_MAX && self.pop().is_some() {
-            self.dropped += 1;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_full_backlog_drops_its_oldest_batches() {
-        let mut backlog = Backlog::default();
-        (0..20).for_each(|fill| backlog.push(vec![fill; 1 << 20]));
-        assert_eq!((backlog.bytes, backlog.dropped), (BACKLOG_BYTES_MAX, 4));
-        let oldest = backlog.pop().expect("not empty");
-        backlog.put_back(oldest);
-        let fills: Vec<_> = std::iter::from_fn(|| backlog.pop()).map(|batch| batch[0]).collect();
-        assert_eq!(fills, (4..20).collect::<Vec<_>>());
     }
 }

@@ -3,19 +3,21 @@
 //!
 //! Every meta node writes its own embedded store. With an external database, only the leader writes.
 
+mod backlog;
 mod config;
 mod embedded;
 mod external;
 mod influx;
 mod local;
 mod prometheus;
+pub(crate) mod reload;
 mod samples;
 
 use std::{
     collections::BTreeMap,
     path::Path,
     sync::{Arc, Mutex},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use tokio::{
@@ -25,7 +27,8 @@ use tokio::{
 
 pub use self::config::{HistoryBackend, HistoryConfig};
 use self::{
-    external::{Backlog, External},
+    backlog::{Backlog, Sender, Sent},
+    external::External,
     local::Local,
     samples::Sampler,
 };
@@ -42,6 +45,8 @@ const LABELS: [&str; 7] =
     ["volume", "volume_id", "segment", "program", "instance", "server", "device"];
 /// Pause before an external database is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long `health` reports samples that an external database never received.
+const LOSS_WARNING_TIME: Duration = Duration::from_mins(5);
 
 pub(crate) type Labels = BTreeMap<String, String>;
 
@@ -187,7 +192,8 @@ async fn sample(node: &Node, backlog: &Arc<Mutex<Backlog>>, queued: &Notify) {
         // A database that falls behind loses frames.
         let Ok(frame) = frames.recv().await else { continue };
         let database = Arc::clone(&node.telemetry.history.database);
-        let writes = matches!(*database, Database::Local(_)) || node.check_leads().is_ok();
+        let is_local = matches!(*database, Database::Local(_));
+        let writes = is_local || node.check_leads().is_ok();
         if frame.servers.is_empty() || !writes {
             continue;
         }
@@ -213,43 +219,54 @@ async fn sample(node: &Node, backlog: &Arc<Mutex<Backlog>>, queued: &Notify) {
             )),
             Err(error) => Some(error.to_string()),
         };
-        warn(node, "HISTORY_INCOMPLETE", problem);
-        queued.notify_one();
+        if is_local {
+            warn(node, "HISTORY_INCOMPLETE", problem);
+        } else {
+            queued.notify_one();
+        }
     }
 }
 
 /// Sends the backlog to the external database, in order.
-async fn send(node: &Node, backlog: &Mutex<Backlog>, queued: &Notify) {
+async fn send(node: &Node, backlog: &Arc<Mutex<Backlog>>, queued: &Notify) {
+    let Database::External(external) = &*node.telemetry.history.database else {
+        return std::future::pending().await;
+    };
+    let (name, sender) = (external.name(), Arc::new(Mutex::new(Sender::default())));
+    let mut last_loss: Option<(Instant, String)> = None;
     loop {
-        let batch = lock(backlog).pop();
-        let Some(batch) = batch else {
-            queued.notified().await;
-            continue;
-        };
         let database = Arc::clone(&node.telemetry.history.database);
+        let (sender, shared) = (Arc::clone(&sender), Arc::clone(backlog));
         let sent = blocking(move || match &*database {
-            Database::External(external) => {
-                external.write(&batch).err().map(|error| (external.name(), error, batch))
-            }
-            Database::Local(_) => None,
+            Database::External(external) => lock(&sender).send(&shared, |b| external.write(b)),
+            Database::Local(_) => Sent::Nothing,
         });
-        let Ok(Some((name, error, batch))) = sent.await else {
-            warn(node, "HISTORY_UNREACHABLE", None);
-            continue;
+        let sent = sent.await.unwrap_or(Sent::Nothing);
+        let (kib, dropped) = {
+            let backlog = lock(backlog);
+            (backlog.bytes.div_ceil(1024), backlog.dropped)
         };
-        if error.is_final() {
-            warn(node, "HISTORY_UNREACHABLE", Some(format!("{name} refused samples: {error}")));
-            continue;
+        if let Sent::Refused(error) = &sent {
+            last_loss = Some((Instant::now(), format!("{name} refused samples: {error}")));
+        } else if dropped > 0 {
+            let message = format!("{dropped} batches did not fit in the buffer for {name}");
+            last_loss = Some((Instant::now(), message));
         }
-        let message = {
-            let mut backlog = lock(backlog);
-            backlog.put_back(batch);
-            let (kib, dropped) = (backlog.bytes.div_ceil(1024), backlog.dropped);
-            format!(
-                "cannot write to {name}: {error}; {kib} KiB buffered, {dropped} batches dropped"
-            )
-        };
-        warn(node, "HISTORY_UNREACHABLE", Some(message));
-        tokio::time::sleep(RETRY_PAUSE).await;
+        last_loss.take_if(|(at, _)| at.elapsed() > LOSS_WARNING_TIME);
+        warn(node, "HISTORY_INCOMPLETE", last_loss.as_ref().map(|(_, message)| message.clone()));
+        match sent {
+            Sent::Nothing => queued.notified().await,
+            Sent::Accepted => warn(node, "HISTORY_UNREACHABLE", None),
+            Sent::Refused(error) => {
+                warn(node, "HISTORY_UNREACHABLE", Some(format!("{name} refused samples: {error}")));
+            }
+            Sent::Failed(error) => {
+                let message = format!(
+                    "cannot write to {name}: {error}; {kib} KiB buffered, {dropped} batches dropped"
+                );
+                warn(node, "HISTORY_UNREACHABLE", Some(message));
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        }
     }
 }

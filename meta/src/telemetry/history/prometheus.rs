@@ -88,11 +88,12 @@ pub(super) fn query(http: &Http, cluster: &str, query: &Query) -> Result<Vec<Ser
         |(name, value): (&str, &str)| format!("{name}={}", serde_json::Value::from(value));
     let matchers: Vec<_> = labels.chain([(CLUSTER_LABEL, cluster)]).map(matcher).collect();
     // Prometheus looks back from the evaluation time, so each step is evaluated at its last millisecond.
-    let back = query.step_ms - 1;
+    // A range excludes its start in version 3, where this is exact. Version 2 adds the millisecond before the step.
+    let (back, range) = (query.step_ms - 1, query.step_ms);
     let (metric, matchers) = (&query.metric, matchers.join(","));
     let seconds = |ms: u64| format!("{}.{:03}", ms / 1_000, ms % 1_000);
     let form = [
-        ("query", format!("avg_over_time({PREFIX}{metric}{{{matchers}}}[{back}ms])")),
+        ("query", format!("avg_over_time({PREFIX}{metric}{{{matchers}}}[{range}ms])")),
         ("start", seconds(query.from_ms + back)),
         ("end", seconds(query.to_ms - 1 + back)),
         ("step", format!("{}ms", query.step_ms)),

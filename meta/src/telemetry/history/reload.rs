@@ -1,0 +1,38 @@
+//! Lets a task that rebuilds its state from the history try again when the database is back.
+
+use std::time::Instant;
+
+use super::{Error, Query, RETRY_PAUSE, Series};
+use crate::node::Node;
+
+/// A slow failure is followed by a pause this many times as long, which spares an overloaded database.
+const PAUSE_FACTOR: u32 = 5;
+
+/// A query that failed.
+#[derive(Debug)]
+pub(crate) struct Unread {
+    query: Query,
+    pub(crate) error: Error,
+}
+
+/// Runs a query, and keeps it if it fails.
+pub(crate) async fn read(node: &Node, query: Query) -> Result<Vec<Series>, Box<Unread>> {
+    let found = super::query(node, query.clone()).await;
+    found.map_err(|error| Box::new(Unread { query, error }))
+}
+
+/// Returns when the failed query succeeds. Never returns if there is none, or if the query itself is at fault.
+pub(crate) async fn await_recovery(node: &Node, unread: Option<Box<Unread>>) {
+    let is_temporary = |error: &Error| matches!(error, Error::Unavailable(_) | Error::Store(_));
+    let Some(unread) = unread.filter(|unread| is_temporary(&unread.error)) else {
+        return std::future::pending().await;
+    };
+    loop {
+        let began = Instant::now();
+        if super::query(node, unread.query.clone()).await.is_ok() {
+            // The leader needs this long to start sending the samples that it buffered.
+            return tokio::time::sleep(2 * RETRY_PAUSE).await;
+        }
+        tokio::time::sleep(RETRY_PAUSE.max(PAUSE_FACTOR * began.elapsed())).await;
+    }
+}
