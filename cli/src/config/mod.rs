@@ -4,37 +4,23 @@
 
 mod chunkserver;
 mod count;
+mod file;
 mod gateway;
 pub(crate) mod lenient;
 mod meta;
 mod telemetry;
 mod tls;
 
-use std::path::Path;
-
 pub(crate) use chunkserver::{
     ChunkserverFile, DeviceFile, JournalFile, LimitsFile, TierName, TopologyFile,
 };
 pub(crate) use count::Count;
+pub(crate) use file::{read, read_text};
 pub(crate) use gateway::{ExportFile, GatewayFile, ModeName, TakeOverName};
 pub(crate) use meta::MetaFile;
-use serde::de::DeserializeOwned;
 pub(crate) use tls::{TlsFile, TlsModeName, warn_of_plaintext};
 
 use crate::failure::{Code, Failure};
-
-/// Reads and checks a configuration file.
-///
-/// # Errors
-///
-/// `Usage`, with the file, line and key.
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
-    let shown = path.display();
-    let text = std::fs::read_to_string(path)
-        .map_err(|e| Failure::config(format!("cannot read {shown}: {e}")))?;
-    toml::from_str(&text)
-        .map_err(|e| Failure::config(format!("{shown}: {}", e.to_string().trim_end())))
-}
 
 /// Unwraps a mandatory setting, or returns a usage error that names `key`.
 pub(crate) fn required<T>(value: Option<T>, key: &str) -> Result<T, Failure> {
@@ -46,6 +32,8 @@ pub(crate) fn required<T>(value: Option<T>, key: &str) -> Result<T, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use serde::de::DeserializeOwned;
+
     use super::*;
 
     fn parse<T: DeserializeOwned + std::fmt::Debug>(text: &str) -> Result<T, String> {

@@ -1,7 +1,6 @@
 //! Decides who may use the console, and sets the browser's security headers.
 
 use std::{
-    fs,
     net::{IpAddr, SocketAddr},
     path::Path,
     sync::Arc,
@@ -71,8 +70,7 @@ impl Access {
 
 fn read_password(path: &Path) -> Result<blake3::Hash, Failure> {
     let shown = path.display();
-    let text = fs::read_to_string(path)
-        .map_err(|error| Failure::new(Code::Usage, format!("cannot read {shown}: {error}")))?;
+    let text = crate::config::read_text(path)?;
     let password = text.trim_start_matches('\u{feff}').trim();
     if password.len() < PASSWORD_BYTES_MIN {
         let message = format!("the password in {shown} is shorter than {PASSWORD_BYTES_MIN} bytes");

@@ -114,10 +114,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 }
 
 async fn apply(context: &Context, path: &Path) -> Result<rpc::SupervisedProgram, Failure> {
-    let invalid =
-        |error: &dyn std::fmt::Display| Failure::config(format!("{}: {error}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| invalid(&error))?;
-    let mut file: ProgramFile = toml::from_str(&text).map_err(|error| invalid(&error))?;
+    let mut file: ProgramFile = crate::config::read(path)?;
     if file.volumes.is_empty() {
         let name = lease_volume(&file.name);
         let servers = context.cluster.list_servers(rpc::Empty {}).await?.servers.len();
