@@ -1,20 +1,25 @@
 //! Reads block traces: Tidewater's CSV, MSR Cambridge CSV, and fio's iolog versions 2 and 3, plain or gzipped.
 
 use std::{
-    collections::BTreeMap,
-    io::{self, BufRead, BufReader, Cursor, Read},
+    collections::{BTreeMap, HashSet},
+    io::{self, Cursor, Read},
 };
 
-use flate2::read::MultiGzDecoder;
 pub use tidewater_chunkserver::tiering::replay::Request;
+use tidewater_meta::predict::replay::{
+    ReadError,
+    text::{self, Row, Rows, SEPARATORS, quoted},
+};
 
-const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// Bytes examined to recognise the format.
 const PREFIX_BYTES: u64 = 64 << 10;
-const LINE_BYTES_MAX: u64 = 8 << 10;
-/// Limits on the input. A request counts once for each 1 MiB chunk that it touches.
-const LINES_MAX: u64 = 100_000_000;
-const ACCESSES_MAX: u64 = 30_000_000;
+/// The format must show in this many non-blank lines at the start.
+const TITLE_LINES_MAX: usize = 50;
+/// Limits that keep a replay below 2 GiB of memory. A request counts once for each 1 MiB chunk that it touches.
+const MIB_MAX: u64 = 512;
+const ACCESSES_MAX: u64 = 10_000_000;
+/// Aligned ranges of 1 GiB in which a request starts.
+const SEGMENTS_MAX: usize = 1 << 20;
 const VOLUMES_MAX: usize = 65_536;
 const REQUEST_BYTES_MAX: u64 = 1 << 30;
 const OFFSET_MAX: u64 = 1 << 60;
@@ -42,20 +47,27 @@ pub enum TraceError {
     Empty,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Format {
-    /// The positions of [`COLUMNS`].
-    Tidewater([Option<usize>; 5]),
-    Msr {
-        has_header: bool,
-    },
-    Iolog {
-        has_times: bool,
-    },
+impl From<ReadError> for TraceError {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Invalid { line, cause } => Self::Line { line, problem: cause },
+            ReadError::Io(error) => Self::Io(error),
+            other => Self::Io(io::Error::other(other)),
+        }
+    }
 }
 
-fn fields(line: &str) -> Vec<&str> {
-    line.split(',').map(|field| field.trim().trim_matches('"')).collect()
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Format {
+    Csv(u8, Layout),
+    Iolog { has_times: bool },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Layout {
+    /// The positions of [`COLUMNS`].
+    Tidewater([Option<usize>; 5]),
+    Msr,
 }
 
 fn direction(op: &str) -> Option<bool> {
@@ -63,64 +75,54 @@ fn direction(op: &str) -> Option<bool> {
     is(["r", "read"]).then_some(true).or(is(["w", "write"]).then_some(false))
 }
 
+/// Returns the layout of which `row` is the header.
+fn header(row: &Row) -> Option<Layout> {
+    let is = |cell: &str, name: &str| {
+        cell.bytes().map(|b| if b == b' ' { b'_' } else { b.to_ascii_lowercase() }).eq(name.bytes())
+    };
+    let column = |name: &str| row.cells().position(|cell| is(cell, name));
+    if column("offset_bytes").is_some() {
+        return Some(Layout::Tidewater(COLUMNS.map(column)));
+    }
+    (is(row.cell(3), "type") && is(row.cell(4), "offset")).then_some(Layout::Msr)
+}
+
 fn recognise(line: &str) -> Option<Format> {
-    let line = line.trim_start_matches('\u{feff}').trim();
-    let fields = fields(line);
-    let column = |name: &str| fields.iter().position(|field| field.eq_ignore_ascii_case(name));
     match line {
         "fio version 2 iolog" => Some(Format::Iolog { has_times: false }),
         "fio version 3 iolog" => Some(Format::Iolog { has_times: true }),
-        _ if column("offset_bytes").is_some() => Some(Format::Tidewater(COLUMNS.map(column))),
-        _ if fields.len() < 6 => None,
-        _ if column("type") == Some(3) && column("offset") == Some(4) => {
-            Some(Format::Msr { has_header: true })
-        }
-        _ => (direction(fields[3]).is_some() && fields[4].parse::<u64>().is_ok())
-            .then_some(Format::Msr { has_header: false }),
+        _ => SEPARATORS.into_iter().find_map(|separator| {
+            let row = Row::parse(line, separator)?;
+            let is_msr = direction(row.cell(3)).is_some()
+                && [0, 2, 4, 5].iter().all(|&column| row.cell(column).parse::<u64>().is_ok());
+            Some(Format::Csv(separator, header(&row).or(is_msr.then_some(Layout::Msr))?))
+        }),
     }
+}
+
+/// Returns the format, and the number and offset of the line that shows it.
+fn find_format(text: &str) -> Option<(Format, u64, usize)> {
+    let mut lines = text::lines(text).map_while(Result::ok).take(TITLE_LINES_MAX);
+    lines.find_map(|(line, start, content)| Some((recognise(content)?, line, start)))
 }
 
 /// Returns whether `input` starts like a block trace, and a reader of the whole input.
 pub fn sniff(mut input: impl Read) -> io::Result<(bool, impl Read)> {
-    let mut prefix = Vec::new();
+    let (mut prefix, mut plain) = (Vec::new(), Vec::new());
     input.by_ref().take(PREFIX_BYTES).read_to_end(&mut prefix)?;
-    let mut text = Vec::new();
-    if prefix.starts_with(&GZIP_MAGIC) {
-        // The prefix may end in the middle of the stream. The full read reports real errors.
-        drop(MultiGzDecoder::new(&prefix[..]).take(LINE_BYTES_MAX).read_to_end(&mut text));
-    } else {
-        text.clone_from(&prefix);
+    // The prefix may end in the middle of a gzip stream. The full read reports real errors.
+    drop(text::decompressed(&prefix[..])?.take(PREFIX_BYTES).read_to_end(&mut plain));
+    // It may also end within a character, and the rest would then not be read as UTF-8.
+    if let Some(error) = str::from_utf8(&plain).err().filter(|error| error.error_len().is_none()) {
+        plain.truncate(error.valid_up_to());
     }
-    let text = String::from_utf8_lossy(&text);
-    let is_block = text.lines().find(|line| !line.trim().is_empty()).and_then(recognise).is_some();
-    Ok((is_block, Cursor::new(prefix).chain(input)))
+    Ok((find_format(&text::decode(plain)).is_some(), Cursor::new(prefix).chain(input)))
 }
 
 /// Reads a trace. The requests are in time order, starting at 0.
 pub fn read(input: impl Read) -> Result<Vec<Request>, TraceError> {
-    let mut input = BufReader::new(input);
-    let mut magic = Vec::new();
-    input.by_ref().take(2).read_to_end(&mut magic)?;
-    let (is_gzip, input) = (magic == GZIP_MAGIC, Cursor::new(magic).chain(input));
-    let mut input: Box<dyn BufRead> = if is_gzip {
-        Box::new(BufReader::new(MultiGzDecoder::new(input)))
-    } else {
-        Box::new(input)
-    };
-    let (mut parser, mut bytes) = (Parser::default(), Vec::new());
-    for line in 1.. {
-        bytes.clear();
-        if input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes)? == 0 {
-            break;
-        }
-        let parsed = if bytes.len() as u64 == LINE_BYTES_MAX || line > LINES_MAX {
-            Err(format!("a trace has at most {LINES_MAX} lines of under {LINE_BYTES_MAX} bytes"))
-        } else {
-            parser.line(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').trim())
-        };
-        parsed.map_err(|problem| TraceError::Line { line, problem })?;
-    }
-    let mut requests = parser.requests;
+    let mut requests = parse(&text::read(input, MIB_MAX)?)?;
+    requests.shrink_to_fit();
     requests.sort_by_key(|request| request.time_us);
     let start_us = requests.first().ok_or(TraceError::Empty)?.time_us;
     for request in &mut requests {
@@ -129,71 +131,81 @@ pub fn read(input: impl Read) -> Result<Vec<Request>, TraceError> {
     Ok(requests)
 }
 
+fn parse(text: &str) -> Result<Vec<Request>, TraceError> {
+    let at = |line| move |problem| TraceError::Line { line, problem };
+    let unknown = || at(1)("this is not a known block trace format".to_owned());
+    let (format, first_line, start) = find_format(text).ok_or_else(unknown)?;
+    let mut parser = Parser::default();
+    match format {
+        Format::Csv(separator, layout) => {
+            let mut rows = Rows::new(&text[start..], separator, first_line);
+            while let Some(row) = rows.advance()? {
+                // Concatenated files repeat the header.
+                let is_exempt = || header(row) == Some(layout) || row.cell(0).starts_with('#');
+                if let Some(problem) = parser.row(row, layout).err().filter(|_| !is_exempt()) {
+                    return Err(at(row.line())(problem));
+                }
+            }
+        }
+        Format::Iolog { has_times } => {
+            for found in text::lines(text) {
+                let (line, _, content) = found?;
+                // Jobs that share a log each write the header.
+                if line > first_line && !content.starts_with("fio version ") {
+                    parser.iolog(content, has_times).map_err(at(line))?;
+                }
+            }
+        }
+    }
+    Ok(parser.requests)
+}
+
 #[derive(Default)]
 struct Parser {
-    format: Option<Format>,
     requests: Vec<Request>,
     volumes: BTreeMap<String, u32>,
+    segments: HashSet<(u32, u64)>,
     accesses: u64,
     /// The clock of an iolog without timestamps.
     now_us: u64,
 }
 
 fn number(what: &str, text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| format!("{what} {text:?} is not a whole number of at least 0"))
+    text.parse().map_err(|_| format!("{what} {} is not a whole number of at least 0", quoted(text)))
 }
 
 impl Parser {
-    fn line(&mut self, line: &str) -> Result<(), String> {
-        if line.is_empty() {
-            return Ok(());
-        }
-        let Some(format) = self.format else {
-            let format = recognise(line).ok_or("this is not a known block trace format")?;
-            self.format = Some(format);
-            return if format == (Format::Msr { has_header: false }) {
-                self.line(line)
-            } else {
-                Ok(())
-            };
-        };
-        match format {
-            Format::Tidewater(positions) => {
-                let fields = fields(line);
+    fn row(&mut self, row: &Row, layout: Layout) -> Result<(), String> {
+        match layout {
+            Layout::Tidewater(positions) => {
                 let field = |column: usize| {
-                    let found = positions[column].and_then(|at| fields.get(at).copied());
+                    let found = positions[column].filter(|&at| at < row.width());
+                    let found = found.map(|at| row.cell(at));
                     found.ok_or_else(|| format!("column {} is missing", COLUMNS[column]))
                 };
                 self.push(number("time", field(0)?)?, field(1)?, [field(2)?, field(3)?, field(4)?])
             }
-            Format::Msr { .. } => {
-                let [time, host, disk, op, offset, length, ..] = fields(line)[..] else {
-                    return Err("expected time, host, disk, type, offset and size".to_owned());
-                };
-                // Windows file time counts 100 ns.
-                self.push(
-                    number("time", time)? / 10,
-                    &format!("{host},{disk}"),
-                    [op, offset, length],
-                )
+            Layout::Msr if row.width() < 6 => {
+                Err("expected time, host, disk, type, offset and size".to_owned())
             }
-            Format::Iolog { has_times } => self.iolog(line, has_times),
+            Layout::Msr => {
+                let [time, host, disk, op, offset, length] =
+                    [0, 1, 2, 3, 4, 5].map(|c| row.cell(c));
+                // Windows file time counts 100 ns.
+                let time_us = number("time", time)? / 10;
+                self.push(time_us, &format!("{host},{disk}"), [op, offset, length])
+            }
         }
     }
 
     fn iolog(&mut self, line: &str, has_times: bool) -> Result<(), String> {
         let mut words: Vec<_> = line.split_whitespace().collect();
-        // Jobs that share a log each write the header.
-        if recognise(line) == self.format {
-            return Ok(());
-        }
         if has_times {
             self.now_us = number("time", words.remove(0))?;
         }
         match words[..] {
-            [_, .., "add" | "open" | "close"] | [_, .., "sync" | "datasync" | "trim", _, _] => {
-                Ok(())
-            }
+            [_, .., "add" | "open" | "close" | "unlink"]
+            | [_, .., "sync" | "datasync" | "sync_file_range" | "trim", _, _] => Ok(()),
             [_, .., "wait", micros, _] | [_, .., "wait", micros] => {
                 self.now_us = self.now_us.saturating_add(number("wait", micros)?);
                 Ok(())
@@ -214,7 +226,7 @@ impl Parser {
         [op, offset, length]: [&str; 3],
     ) -> Result<(), String> {
         let is_read =
-            direction(op).ok_or_else(|| format!("{op:?} is neither a read nor a write"))?;
+            direction(op).ok_or_else(|| format!("{} is neither a read nor a write", quoted(op)))?;
         let (offset, bytes) = (number("offset", offset)?, number("length", length)?);
         if offset > OFFSET_MAX || bytes > REQUEST_BYTES_MAX {
             return Err("the offset exceeds 1 EiB or the length exceeds 1 GiB".to_owned());
@@ -228,9 +240,13 @@ impl Parser {
         if volume == next {
             self.volumes.insert(name.to_owned(), next);
         }
-        if self.accesses > ACCESSES_MAX || self.volumes.len() > VOLUMES_MAX {
+        self.segments.insert((volume, offset >> 30));
+        if self.accesses > ACCESSES_MAX
+            || self.segments.len() > SEGMENTS_MAX
+            || self.volumes.len() > VOLUMES_MAX
+        {
             return Err(format!(
-                "the trace exceeds {ACCESSES_MAX} chunk accesses or {VOLUMES_MAX} volumes; replay a part of it"
+                "the trace exceeds {ACCESSES_MAX} chunk accesses, {SEGMENTS_MAX} segments of 1 GiB or {VOLUMES_MAX} volumes; replay a part of it"
             ));
         }
         self.requests.push(Request { time_us, offset, bytes: bytes as u32, volume, is_read });
@@ -246,12 +262,13 @@ mod tests {
 
     use super::*;
 
-    const SAME: [&str; 5] = [
+    const SAME: [&str; 6] = [
+        "\u{feff}A title\r\nvolume;op;timestamp_us;offset_bytes;length_bytes\r\n\"a;1\";R;5;4096;512\r\n\"a;2\";W;3005;0;8192",
         "timestamp_us,program,volume,op,offset_bytes,length_bytes\n5,p,a,R,4096,512\n3005,p,b,W,0,8192\n",
         "128166372000000000,web,0,Read,4096,512,9\r\n128166372000030000,web,1,Write,0,8192,9\r\n",
         "Timestamp,Hostname,DiskNumber,Type,Offset,Size,ResponseTime\n0,a,0,Read,4096,512,9\n30000,b,0,Write,0,8192,9",
         "fio version 2 iolog\n/a add\n/a open\n/a read 4096 512\n/a wait 2000 0\n/a b write 0 8192\n/a close\n",
-        "fio version 3 iolog\n1 /a add\n10 /a read 4096 512\n20 /a sync 0 0\n3010 /b write 0 8192\n",
+        "fio version 3 iolog\n1 /a add\n10 /a read 4096 512\n20 /a sync 0 0\n30 /a sync_file_range 0 0\n3010 /b write 0 8192\n",
     ];
 
     #[test]
@@ -278,9 +295,10 @@ mod tests {
             ("9,p,a,X,0,1", "line 4: \"X\" is neither"),
             ("9,p,a,R,-1,1", "line 4: offset \"-1\""),
             ("9,p,a,R,18446744073709551615,1", "line 4: the offset exceeds"),
+            (&"x".repeat(2 << 20), "line 4: the row exceeds 1 MiB"),
             ("9,p,a", "line 4: column op is missing"),
         ] {
-            let error = read(format!("{}{line}", SAME[0]).as_bytes()).unwrap_err().to_string();
+            let error = read(format!("{}{line}", SAME[1]).as_bytes()).unwrap_err().to_string();
             assert!(error.starts_with(problem), "{error}");
         }
         assert!(matches!(read(&b"fio version 2 iolog\n"[..]), Err(TraceError::Empty)));

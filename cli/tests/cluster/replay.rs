@@ -69,9 +69,9 @@ fn replay_names_bad_input_and_keeps_the_trace() {
     let error = replay(directory.path(), &ambiguous, &[]).expect_code(2).stderr;
     assert!(error.contains("load.csv: line 96: ") && error.contains("ambiguous"), "{error}");
     for (row, cause) in [
-        ("Total,web,ops,1", "time \"Total\""),
+        ("Later,web,ops,1", "time \"Later\""),
         ("1767312000,web,ops,#DIV/0!", "not a number"),
-        ("1767312000,web,ops,\"1,013.25\"", "thousands separators"),
+        ("1767312000,web,ops,\"1,013\"", "--decimal-mark"),
     ] {
         let error =
             replay(directory.path(), &format!("{}{row}\n", long()), &[]).expect_code(2).stderr;
@@ -84,6 +84,31 @@ fn replay_names_bad_input_and_keeps_the_trace() {
     replay(directory.path(), &long(), &["--html", &trace]).expect_code(2);
     assert_eq!(fs::read_to_string(trace).expect("readable"), long());
     tidewater(&["predict", "replay", &file(directory.path(), "absent")]).expect_code(3);
+}
+
+#[test]
+fn replay_says_what_it_read_and_takes_options_for_ambiguous_files() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut totals = [0.0; 2];
+    let rows = samples().map(|(time, loads)| {
+        totals = [0, 1].map(|i| totals[i] + 1800.0 * f64::from(loads[i]));
+        let time = jiff::Timestamp::from_second(time + 3600).expect("in range");
+        format!("{},{},{}\n", time.strftime("%m/%d/%Y %H:%M"), totals[0], totals[1])
+    });
+    let content = format!("Time,prod/db-01,prod/web-01\n{}Total,1,1\n", rows.collect::<String>());
+    let error = replay(directory.path(), &content, &[]).expect_code(2).stderr;
+    assert!(error.contains("--date-order"), "{error}");
+    let printed =
+        replay(directory.path(), &content, &["--date-order", "mdy"]).expect_code(0).stdout;
+    for expected in [
+        "Read 2 programs: prod/db-01, prod/web-01.",
+        "steps of 30m over 23.0 hours, from 2026-01-01T01:30:00Z to 2026-01-02T00:30:00Z",
+        "Converted cumulative counters to rates per second: 2 series",
+        "the first on line 49",
+        "2 striped volumes",
+    ] {
+        assert!(printed.contains(expected), "{expected}:\n{printed}");
+    }
 }
 
 #[test]

@@ -21,6 +21,8 @@ const SEGMENT_CHUNKS: u64 = 1_024;
 const TICK: Duration = Duration::from_millis(25);
 /// Ticks that follow each request. Longer gaps are skipped.
 const TICKS_AFTER_REQUEST: u32 = 40;
+/// Requests between two reports of progress.
+const PROGRESS_REQUESTS: usize = 64;
 
 /// One request of a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,24 +96,38 @@ trait Contender {
 
 /// Replays `requests`, which must be in time order.
 pub fn replay(requests: &[Request], setup: Setup) -> Outcome {
+    replay_with_progress(requests, setup, &|_| ())
+}
+
+/// Like [`replay`], and passes the fraction completed to `progress`.
+pub fn replay_with_progress(requests: &[Request], setup: Setup, progress: &dyn Fn(f64)) -> Outcome {
     let mut ids: Vec<ChunkId> = requests.iter().flat_map(Request::chunks).collect();
     ids.sort_unstable();
     ids.dedup();
+    ids.shrink_to_fit();
     let index = |id: ChunkId| ids.partition_point(|other| *other < id);
     let accesses: Vec<usize> = requests.iter().flat_map(Request::chunks).map(index).collect();
     let capacity = ((ids.len() as f64 * setup.fast_share).ceil() as usize).min(ids.len());
-    let score = |name, contender: &mut dyn Contender| {
+    // Each policy covers `share` of the progress.
+    let mut done = 0.0;
+    let mut score = |name, share: f64, contender: &mut dyn Contender| {
         let mut tier = FastTier::new(ids.len(), capacity, setup);
-        let hit_ratio = run(requests, &accesses, contender, &mut tier);
+        let report = |part: f64| progress(done + share * part);
+        let hit_ratio = run(requests, &accesses, contender, &mut tier, &report);
+        done += share;
         Score { name, hit_ratio, bytes_moved: tier.moves * CHUNK_BYTES }
     };
-    let scores = vec![
-        score("tidewater", &mut Production::new(&ids, capacity, setup.delay)),
-        score("static", &mut Static),
-        score("lru", &mut Reactive::lru(ids.len())),
-        score("lfu", &mut Reactive::lfu(ids.len())),
-        score("oracle", &mut Oracle::new(requests, &accesses, ids.len(), setup.delay)),
-    ];
+    // Separate statements free each policy's memory before the next one runs.
+    let mut scores =
+        vec![score("tidewater", 0.6, &mut Production::new(&ids, capacity, setup.delay))];
+    scores.push(score("static", 0.1, &mut Static));
+    scores.push(score("lru", 0.1, &mut Reactive::lru(ids.len())));
+    scores.push(score("lfu", 0.1, &mut Reactive::lfu(ids.len())));
+    scores.push(score(
+        "oracle",
+        0.1,
+        &mut Oracle::new(requests, &accesses, ids.len(), setup.delay),
+    ));
     let bytes = |chunks: usize| chunks as u64 * CHUNK_BYTES;
     Outcome { data_bytes: bytes(ids.len()), fast_bytes: bytes(capacity), scores }
 }
@@ -122,9 +138,13 @@ fn run(
     mut accesses: &[usize],
     contender: &mut dyn Contender,
     tier: &mut FastTier,
+    progress: &dyn Fn(f64),
 ) -> f64 {
     let (mut hits, mut scored) = (0, 0);
     for (number, request) in requests.iter().enumerate() {
+        if number.is_multiple_of(PROGRESS_REQUESTS) {
+            progress(number as f64 / requests.len() as f64);
+        }
         let (now, chunks);
         (now, (chunks, accesses)) = (request.time(), accesses.split_at(request.chunks().count()));
         if number >= requests.len() / 2 {

@@ -6,6 +6,7 @@ mod models;
 mod outlook;
 mod replay;
 mod replay_html;
+mod replay_input;
 mod report;
 mod show;
 mod space;

@@ -10,14 +10,12 @@ use std::{
 use anyhow::Context as _;
 use tidewater_meta::predict::replay::{self, DemandRow, Evaluation, FleetRow, ReadError, Report};
 
-use super::replay_html;
+use super::{replay_html, replay_input};
 use crate::{
     failure::{Code, Failure},
     output::{Format, Item, Output, Sizes, line},
     progress::Progress,
 };
-
-const STRAY_SAMPLES: usize = 5;
 
 pub(super) const DEMAND_NOTE: &str = "Forecast error on the last 40% of each series. \
     A MASE below 1 beats the last value's error on the first 60%.";
@@ -25,8 +23,8 @@ pub(super) const DEMAND_NOTE: &str = "Forecast error on the last 40% of each ser
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// CSV file, plain or gzipped, or - for standard input. Its columns are either
-    /// `timestamp_s,program,metric,value`, or a time and one column per series. A block trace
-    /// evaluates tiering instead
+    /// `timestamp_s,program,metric,value`, or a time and one column per series. The output of
+    /// `sadf -d` and `iostat -x -t` works too. A block trace evaluates tiering instead
     file: PathBuf,
     /// Also write a self-contained report with plots
     #[arg(long, value_name = "FILE")]
@@ -34,6 +32,8 @@ pub(crate) struct Args {
     /// Seed of the LSTM's initial weights and of the simulated layouts
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    #[command(flatten)]
+    series: replay_input::Args,
     #[command(flatten)]
     block: crate::commands::tiering::replay::Args,
 }
@@ -47,16 +47,17 @@ pub(crate) fn run(output: Output, args: &Args) -> Result<(), Failure> {
     } else if is_block {
         return crate::commands::tiering::replay::run(output, &name, input, &args.block);
     }
-    let trace = replay::read(&mut input).map_err(|error| match error {
-        ReadError::Io(error) => Failure::new(Code::Other, format!("read {name}: {error}")),
-        error => Failure::new(Code::Usage, format!("{name}: {error}"))
-            .hint("docs/guides/replay.md describes the accepted formats"),
-    })?;
-    warn_of_strays(&trace);
+    let input =
+        replay::read_with(&mut input, args.series.options()).map_err(|error| match error {
+            ReadError::Io(error) => Failure::new(Code::Other, format!("read {name}: {error}")),
+            error => Failure::new(Code::Usage, format!("{name}: {error}"))
+                .hint("docs/guides/replay.md describes the accepted formats"),
+        })?;
+    replay_input::describe(output, &input)?;
     // Open the page first, so that a wrong path fails before the long part.
     let page = args.html.as_deref().map(|path| create_page(path, &args.file)).transpose()?;
     let progress = Progress::start("replaying");
-    let evaluation = replay::evaluate(&trace, args.seed, &mut |done| progress.set(done));
+    let evaluation = replay::evaluate(&input.trace, args.seed, &mut |done| progress.set(done));
     drop(progress);
     if let Some(mut page) = page {
         let html = replay_html::page(&name, &evaluation, output.sizes());
@@ -78,19 +79,6 @@ pub(crate) fn run(output: Output, args: &Args) -> Result<(), Failure> {
     }
     note("")?;
     output.list(&evaluation.fleet)
-}
-
-/// A mistyped name splits a few rows off into a series of their own, and leaves gaps in the real one.
-fn warn_of_strays(trace: &replay::Trace) {
-    for series in
-        trace.series.iter().filter(|s| s.values.iter().flatten().count() < STRAY_SAMPLES).take(10)
-    {
-        let name = format!("{} {}", series.program, series.metric);
-        eprintln!(
-            "warning: series {:?} has fewer than {STRAY_SAMPLES} samples; is its name misspelt?",
-            name.trim()
-        );
-    }
 }
 
 fn open(path: &Path) -> Result<Box<dyn Read>, Failure> {

@@ -3,12 +3,13 @@
 use std::io::Read;
 
 use serde::Serialize;
-use tidewater_chunkserver::tiering::replay::{Score, Setup, replay};
+use tidewater_chunkserver::tiering::replay::{Score, Setup, replay_with_progress};
 
 use crate::{
     block_trace::{self, TraceError},
     failure::{Code, Failure},
     output::{Format, Item, Output, Sizes, line},
+    progress::Progress,
     units::{ByteSize, Span},
 };
 
@@ -43,7 +44,9 @@ pub(crate) fn run(
         delay: args.promotion_delay.0,
         bytes_per_second: args.move_rate.0,
     };
-    let outcome = replay(&requests, setup);
+    let progress = Progress::start("replaying");
+    let outcome = replay_with_progress(&requests, setup, &|done| progress.set(done));
+    drop(progress);
     let row = |&Score { name, hit_ratio, bytes_moved }| PolicyRow {
         name,
         hit_ratio: (hit_ratio * 1e4).round() / 1e4,

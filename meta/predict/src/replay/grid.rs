@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::reader::{ReadError, SAMPLES_MAX, invalid};
+use super::input::{ReadError, invalid};
 use crate::mean;
 
+pub(super) const SAMPLES_MAX: usize = 5_000_000;
 const STEPS_MAX: i64 = 1_000_000;
 /// Spreadsheet day numbers from 1995 to 2064, when mistaken for seconds.
 const SERIAL_DATES_MS: std::ops::Range<i64> = 35_000_000..60_000_000;
@@ -14,9 +15,13 @@ pub(super) const SAMPLES_MIN: usize = 20;
 #[derive(Clone, Copy)]
 pub(super) struct Sample {
     pub(super) ms: i64,
-    pub(super) value: f32,
+    /// In double precision, because a counter's increase is far smaller than its value.
+    pub(super) value: f64,
     pub(super) line: u32,
 }
+
+/// The samples of each program and metric.
+pub(super) type Samples = BTreeMap<(String, String), Vec<Sample>>;
 
 /// One metric of one program.
 #[derive(Clone, Debug, PartialEq)]
@@ -67,16 +72,10 @@ impl Trace {
         if hour <= most.min(360) { hour.max(1) } else { most.clamp(1, 12) }
     }
 
-    /// Rounds each sample to the nearest step and averages the samples that share one.
-    pub(super) fn align(
-        mut all: BTreeMap<(String, String), Vec<Sample>>,
-        header_line: u64,
-    ) -> Result<Self, ReadError> {
+    /// Rounds each of the [sorted](sort) samples to the nearest step, and averages the samples that share one.
+    pub(super) fn align(all: Samples, header_line: u64) -> Result<Self, ReadError> {
         let (mut intervals, mut longest) = (Vec::new(), 0);
-        for samples in all.values_mut() {
-            samples.sort_by(|a, b| a.ms.cmp(&b.ms).then(a.value.total_cmp(&b.value)));
-            samples.dedup_by_key(|sample| (sample.ms, sample.value.to_bits()));
-            check_conflicts(samples)?;
+        for samples in all.values() {
             intervals.extend(samples.windows(2).map(|p| p[1].ms - p[0].ms).filter(|&ms| ms > 0));
             longest = longest.max(samples.len());
         }
@@ -111,7 +110,7 @@ impl Trace {
             let mut values = Vec::new();
             for group in samples.chunk_by(|a, b| index(a) == index(b)) {
                 values.resize(index(&group[0]), None);
-                values.push(Some(mean(group.iter().map(|sample| sample.value))));
+                values.push(Some(mean(group.iter().map(|sample| sample.value as f32))));
             }
             Series { program, metric, start: steps(samples[0].ms - origin) as usize, values }
         });
@@ -119,14 +118,20 @@ impl Trace {
     }
 }
 
-/// A clock change repeats a few times. Many repeats mean that several series share one name.
-fn check_conflicts(samples: &[Sample]) -> Result<(), ReadError> {
+/// Puts the samples of a series in time order, and removes duplicates.
+pub(super) fn sort(samples: &mut Vec<Sample>) -> Result<(), ReadError> {
+    samples.sort_by(|a, b| a.ms.cmp(&b.ms).then(a.value.total_cmp(&b.value)));
+    samples.dedup_by_key(|sample| (sample.ms, sample.value.to_bits()));
+    // A clock change repeats a few times. Many repeats mean that several series share one name.
     let conflicts: Vec<_> = samples.windows(2).filter(|pair| pair[0].ms == pair[1].ms).collect();
     if conflicts.len() <= samples.len() / 100 {
         return Ok(());
     }
     let (a, b) = (conflicts[0][0].line, conflicts[0][1].line);
-    let cause = format!("line {} has another value for the same series and time", a.min(b));
+    let cause = format!(
+        "line {} has another value for the same series and time; if a column distinguishes them, name it `program`",
+        a.min(b)
+    );
     Err(invalid(a.max(b).into(), cause))
 }
 

@@ -1,20 +1,21 @@
 //! Runs the production forecasters and planner over a recorded trace, without look-ahead.
 
-mod cells;
 mod demand;
 mod fleet;
 mod grid;
+mod input;
 mod order;
-mod reader;
 mod simulation;
 mod strategy;
 #[cfg(test)]
 mod tests;
+#[doc(hidden)]
+pub mod text;
 mod workload;
 
 pub use demand::{DemandRow, Plot};
 pub use grid::{Series, Trace};
-pub use reader::{ReadError, read};
+pub use input::{DateOrder, Input, ReadError, ReadOptions, read, read_with};
 use serde::Serialize;
 pub use simulation::{FleetRow, FleetSetup, PolicyRow};
 use simulation::{Results, simulate};

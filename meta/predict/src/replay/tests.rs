@@ -1,6 +1,5 @@
-use std::{io::Write, time::Duration};
+use std::time::Duration;
 
-use flate2::{Compression, write::GzEncoder};
 use proptest::{prelude::*, test_runner::RngSeed};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
@@ -8,83 +7,6 @@ use super::{
     strategy::{Basis, Observer, Strategy},
     *,
 };
-
-const HEADER: &str = "timestamp_s,program,metric,value";
-
-/// Thirty samples five minutes apart, with a gap at the fourth.
-fn file(header: &str, row: impl Fn(i64, f32) -> String) -> String {
-    let rows = (0..30).filter(|&i| i != 3).map(|i| row(1_700_000_000 + 300 * i, i as f32 + 0.5));
-    format!("{header}\n{}\n", rows.collect::<Vec<_>>().join("\n"))
-}
-
-fn clean() -> String {
-    file(HEADER, |time, value| format!("{time},db,ops,{value}"))
-}
-
-fn parse(content: impl AsRef<[u8]>) -> Result<Trace, String> {
-    read(&mut content.as_ref()).map_err(|error| error.to_string())
-}
-
-#[test]
-fn variants_of_a_file_give_the_same_trace() {
-    let expected = parse(clean()).unwrap();
-    assert_eq!(expected.step, Duration::from_mins(5));
-    assert_eq!(expected.series[0].values[2..5], [Some(2.5), None, Some(4.5)]);
-    let date = |time| jiff::Timestamp::from_second(time).unwrap();
-    let reversed = clean().lines().rev().collect::<Vec<_>>().join("\n");
-    let variants = [
-        clean().replace(',', "\t"),
-        clean().replace(',', ";").replace('.', ","),
-        format!("\u{feff}{}", clean().replace('\n', "\r\n\r\n")),
-        format!("Disk load, by time\nDate,2026-01-31\n,,,\n{}", clean()),
-        format!("{HEADER}\n{reversed}"),
-        format!("{}1700000900,db,ops,NaN\n", clean()),
-        file("Value | METRIC | Time | Program", |t, v| format!("{v} | ops | {} | db", date(t))),
-        file("sep=,\n\"Time\",\"db ops\"", |t, v| format!("{},{v}", date(t).strftime("%F %T"))),
-        file("time,db/ops,note", |t, v| format!("{t},{v},checked")),
-        file("db/ops,time", |t, v| format!("{v},{t}000")),
-    ];
-    for variant in variants {
-        assert_eq!(parse(&variant).as_ref(), Ok(&expected), "{variant}");
-    }
-    let mut zipped = GzEncoder::new(Vec::new(), Compression::fast());
-    zipped.write_all(clean().as_bytes()).unwrap();
-    let zipped = zipped.finish().unwrap();
-    assert_eq!(parse(&zipped), Ok(expected));
-    assert!(parse(&zipped[..zipped.len() - 9]).is_err());
-}
-
-#[test]
-fn errors_name_the_line_and_the_cause() {
-    let long = "x".repeat(2 << 20);
-    let rows = [
-        ("01/02/2024 10:00,db,ops,1", "ambiguous"),
-        ("1700009000,db,ops,\"1,234\"", "ambiguous"),
-        ("1700009000,db,ops,1,5", "5 fields"),
-        ("1700009000,db,ops,12 MB", "not a number"),
-        ("1700009000,db,ops,inf", "outside"),
-        ("1700009000,,ops,1", "is empty"),
-        ("1700000000,db,ops,7", "line 2 has another value"),
-        ("5,db,ops,7", "too many steps"),
-        (&long, "exceeds 1 MiB"),
-    ];
-    for (row, cause) in rows {
-        let error = parse(format!("{}\n{row}\n", clean())).unwrap_err();
-        assert!(error.starts_with("line 32: ") && error.contains(cause), "{error}");
-    }
-    let serial = file("time,ops", |t, v| format!("{},{v}", 25_569.0 + t as f64 / 86_400.0));
-    assert!(parse(serial).unwrap_err().contains("spreadsheet day numbers"));
-    let headers = [
-        ("", "no header"),
-        ("date,time,a", "more than one"),
-        ("time,a,A", "twice"),
-        (HEADER, "0 samples"),
-    ];
-    for (header, cause) in headers {
-        let error = parse(header).unwrap_err();
-        assert!(error.starts_with("line 1: ") && error.contains(cause), "{error}");
-    }
-}
 
 /// Six programs that peak every 12 steps, in different phases.
 fn rhythms() -> Trace {
@@ -189,17 +111,5 @@ proptest! {
             series.program = (9 - series.program.parse::<u8>().unwrap()).to_string();
         }
         prop_assert_eq!(figures(&trace), original);
-    }
-}
-
-proptest! {
-    #[test]
-    fn a_damaged_file_is_read_or_refused_by_line(at in 0..600_usize, junk in "[-0-9e,;.\"\r\n é]{1,12}") {
-        let mut content = clean();
-        content.insert_str(at, &junk);
-        match parse(content) {
-            Ok(trace) => prop_assert!(trace.series.iter().all(|series| series.values[0].is_some())),
-            Err(error) => prop_assert!(error.starts_with("line "), "{error}"),
-        }
     }
 }

@@ -116,7 +116,7 @@ fn metric_ranks(trace: &Trace) -> BTreeMap<&str, (bool, usize, Reverse<usize>)> 
 /// Selects the series that make up one program's load.
 fn parts<'a>(program: &'a [Series], ranks: &BTreeMap<&str, impl Ord>) -> Vec<Part<'a>> {
     let part = |series: &'a Series, weight: f32| {
-        let reads = match ["read", "write"].map(|word| series.metric.contains(word)) {
+        let reads = match ["read", "writ"].map(|word| series.metric.contains(word)) {
             [true, false] => 1.0,
             [false, true] => 0.0,
             _ => READ_SHARE,
@@ -125,11 +125,13 @@ fn parts<'a>(program: &'a [Series], ranks: &BTreeMap<&str, impl Ord>) -> Vec<Par
     };
     let io = |series: &'a Series| {
         let has = |word| series.metric.contains(word);
-        if has("ops") || ["reads", "writes"].contains(&series.metric.as_str()) {
-            return Some(part(series, 1.0));
+        if has("bytes") && (has("read") || has("writ")) {
+            return Some(part(series, REQUEST_BYTES.recip()));
         }
-        let is_transfer = has("bytes") && (has("read") || has("write"));
-        is_transfer.then(|| part(series, REQUEST_BYTES.recip()))
+        let is_other = ["merged", "time", "latency"].into_iter().any(has);
+        let is_direction = matches!(&*series.metric, "read" | "write");
+        let is_count = has("ops") || is_direction || (has("reads") || has("writes")) && !is_other;
+        is_count.then(|| part(series, 1.0))
     };
     let mut parts: Vec<_> = program.iter().filter_map(io).collect();
     if parts.is_empty() {
