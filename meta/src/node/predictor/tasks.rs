@@ -29,7 +29,10 @@ use crate::{
         command::{Command, Proposal},
         predict::Op,
     },
-    telemetry::{Frame, history::reload},
+    telemetry::{
+        Frame,
+        history::reload::{self, Unread},
+    },
 };
 
 /// The pause after a loop has failed.
@@ -148,6 +151,8 @@ struct Worker {
     retrains: Option<u64>,
     tenure: Tenure,
     saved: Option<Instant>,
+    /// Whether the history is still to be loaded. The saved [`Memory`] then knows more than the models.
+    awaits_history: bool,
 }
 
 impl Worker {
@@ -171,7 +176,7 @@ impl Worker {
         let commands = plan(node, &mut models, self.tenure.continues(node) && !is_stale);
         let may_save = node.live.read().state.feature_level() >= SEGMENT_PLANNING;
         let is_due = self.saved.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL);
-        if may_save && is_due && !models.volumes.is_empty() {
+        if may_save && is_due && !self.awaits_history && !models.volumes.is_empty() {
             self.saved = Some(Instant::now());
             let shares = models.volumes.iter().map(|(id, v)| (id.0, v.profile.shares.clone()));
             let capacities = lock(&predictor.monitor).gauges.capacities.clone();
@@ -255,6 +260,7 @@ async fn plan_at_one_interval(node: &Arc<Node>) -> Result<(), JoinError> {
     let (step_ms, mut frames) = (interval(), node.telemetry.subscribe());
     let loaded = rebuild(node, step_ms, false).await?;
     let (mut sampler, mut worker) = (Sampler::new(step_ms, loaded.end_ms), Worker::default());
+    worker.awaits_history = loaded.unread.as_deref().is_some_and(Unread::is_temporary);
     let mut recovery = Box::pin(reload::await_recovery(node, loaded.unread));
     let mut changed = node.live.watch();
     while interval() == step_ms {
@@ -270,6 +276,7 @@ async fn plan_at_one_interval(node: &Arc<Node>) -> Result<(), JoinError> {
                 if loaded.end_ms.is_some() {
                     sampler = Sampler::new(step_ms, loaded.end_ms);
                 }
+                worker.awaits_history = loaded.unread.as_deref().is_some_and(Unread::is_temporary);
                 recovery = Box::pin(reload::await_recovery(node, loaded.unread));
                 continue;
             }

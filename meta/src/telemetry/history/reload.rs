@@ -15,16 +15,22 @@ pub(crate) struct Unread {
     pub(crate) error: Error,
 }
 
+impl Unread {
+    /// Whether the database is at fault, and not the query.
+    pub(crate) fn is_temporary(&self) -> bool {
+        matches!(self.error, Error::Unavailable(_) | Error::Store(_))
+    }
+}
+
 /// Runs a query, and keeps it if it fails.
 pub(crate) async fn read(node: &Node, query: Query) -> Result<Vec<Series>, Box<Unread>> {
     let found = super::query(node, query.clone()).await;
     found.map_err(|error| Box::new(Unread { query, error }))
 }
 
-/// Returns when the failed query succeeds. Never returns if there is none, or if the query itself is at fault.
+/// Returns when the failed query succeeds. Never returns unless there is a temporary failure.
 pub(crate) async fn await_recovery(node: &Node, unread: Option<Box<Unread>>) {
-    let is_temporary = |error: &Error| matches!(error, Error::Unavailable(_) | Error::Store(_));
-    let Some(unread) = unread.filter(|unread| is_temporary(&unread.error)) else {
+    let Some(unread) = unread.filter(|unread| unread.is_temporary()) else {
         return std::future::pending().await;
     };
     loop {

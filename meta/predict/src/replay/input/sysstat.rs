@@ -31,11 +31,11 @@ pub(super) fn is_read_requests(column: &str) -> bool {
     matches!(column, "r/s" | "rtps")
 }
 
-/// Removes idle devices, and CPU use unless there is nothing else: a host would count as one more program.
+/// Removes idle devices, and keeps the best of disks, hosts' totals and CPU use: a host would count as one more program.
 pub(super) fn keep_active(all: &mut Samples, notes: &mut Vec<String>) -> Result<(), &'static str> {
-    if all.keys().any(|(_, metric)| metric != "cpu") {
-        all.retain(|(_, metric), _| metric != "cpu");
-    }
+    let rank = |(owner, metric): &(String, String)| (metric != "cpu", owner.contains('/'));
+    let best = all.keys().map(rank).max();
+    all.retain(|key, _| Some(rank(key)) == best);
     let mut idle: BTreeSet<_> = all.keys().map(|(device, _)| device.clone()).collect();
     for ((device, _), samples) in &*all {
         if samples.iter().any(|sample| sample.value > 0.0) {

@@ -34,6 +34,8 @@ const SUMMARIES: [&str; 11] = [
     "min",
     "max",
 ];
+/// Every activity of `sadf` that has a useful metric has one among this many columns.
+const SADF_COLUMNS_MAX: usize = 8;
 const TABLES_MAX: usize = 100_000;
 /// Columns without numbers that get a note.
 const NOTES_MAX: usize = 5;
@@ -222,7 +224,9 @@ impl Table {
             scan.sysstat_line.get_or_insert(self.names.line());
             // Restarts and comments have no interval. CPU -1 is the mean of all processors.
             let is_one_processor = self.names.cell(3) == "CPU" && row.cell(3) != "-1";
-            if matches!(row.cell(1), "-1" | "0") || is_one_processor {
+            let mut names = self.names.cells().take(SADF_COLUMNS_MAX);
+            let is_other_activity = names.all(|name| sysstat::metric(name, false).is_none());
+            if matches!(row.cell(1), "-1" | "0") || is_one_processor || is_other_activity {
                 return Ok(());
             }
         }

@@ -205,8 +205,11 @@ fn sadf_gives_one_program_per_active_disk() {
     });
     let processors =
         file("# hostname;interval;timestamp;CPU;%user", |t, _| format!("h;300;{t};-1;9,00"));
+    let totals = file("# hostname;interval;timestamp;tps", |t, _| format!("h;300;{t};9,00"));
+    let interrupts = "# hostname;interval;timestamp;INTR;CPU*\nh;300;1700000000;sum;9,00;4,00\n";
     let restart = "h;-1;2023-11-14 22:00:00 UTC;LINUX-RESTART\t(2 CPU)\n";
-    let trace = parse(format!("{restart}{processors}{restart}{disks}")).unwrap();
+    let trace =
+        parse(format!("{restart}{processors}{totals}{restart}{interrupts}{disks}")).unwrap();
     assert_eq!(keys(&trace), ["h/sda|ops", "h/sda|read_bytes"]);
     assert_eq!([0, 1].map(|index| trace.series[index].values[1]), [Some(1.5), Some(2048.0)]);
     assert_eq!(keys(&parse(processors).unwrap()), ["h|cpu"]);
