@@ -141,6 +141,24 @@ fn where_to_look(message: &str) -> String {
     }
 }
 
+impl From<tidewater_backup::Error> for Failure {
+    fn from(error: tidewater_backup::Error) -> Self {
+        use tidewater_backup::ErrorKind;
+        if let Some(cause) = error.device {
+            return (*cause).into();
+        }
+        let code = match error.kind {
+            ErrorKind::Invalid => Code::Usage,
+            ErrorKind::NotFound => Code::NotFound,
+            ErrorKind::Conflict => Code::Conflict,
+            ErrorKind::Damaged => Code::Unhealthy,
+            ErrorKind::Interrupted => Code::Interrupted,
+            _ => Code::Other,
+        };
+        Self { code, message: error.message, hint: error.hint }
+    }
+}
+
 impl From<BlockError> for Failure {
     fn from(error: BlockError) -> Self {
         let unanswered = matches!(error.kind, Kind::TimedOut | Kind::Busy);

@@ -10,7 +10,6 @@
 //! | `args`, `lenient`, `commands` | argument parsing and administrative commands |
 //! | `output`, [`failure`] | tables, JSON and exit codes |
 //! | `interrupt` | signals during administrative commands |
-//! | `backup` | backup repositories in directories and S3 |
 //! | `config`, `server` | server configuration and start-up |
 //! | `file_system` | rejects data directories on in-memory file systems |
 //! | `join` | join tokens, and setting up a machine with one |
@@ -23,7 +22,6 @@
 //! Data goes to standard output; progress, prompts and errors to standard error.
 
 mod args;
-mod backup;
 pub mod block_trace;
 mod chart;
 mod commands;

@@ -1,10 +1,10 @@
 //! `backup create`: chooses the snapshot, and the earlier backup that limits what must be read.
 
+use tidewater_backup::{self as backup, Access, Backup, Base, Lock, Source, Watcher};
 use tidewater_client::{Cluster, MetaCode, Open, gateway::GatewayError, rpc};
 
-use super::{view::BackupView, watcher};
+use super::{Location, view::BackupView, watcher};
 use crate::{
-    backup::{self, Access, Backup, Base, Location, Lock, Repository, Source, Watcher},
     commands::Context,
     failure::{Code, Failure},
 };
@@ -23,7 +23,7 @@ pub(crate) struct Args {
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let cluster = &context.cluster;
     let (volume, named) = resolve(cluster, &args.source).await?;
-    let repository = Repository::open(&args.location, true).await?;
+    let repository = args.location.open(true).await?;
     let watch = watcher("backing up");
     let work = async |lock: &Lock<'_>| {
         if let Some(snapshot) = &named {
@@ -104,7 +104,7 @@ async fn copy(
                 "the snapshot was deleted before it was read",
             ));
         }
-        backup::create(lock, &device, source, base, watch).await
+        Ok(backup::create(lock, &device, source, base, watch).await?)
     };
     let copied = copied.await;
     if let Err(error) = device.close().await

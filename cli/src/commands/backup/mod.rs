@@ -1,13 +1,18 @@
 //! `tidewater backup`.
 
+mod args;
 mod create;
 mod restore;
 pub(super) mod tracking;
 mod view;
 
-use self::view::BackupView;
+use tidewater_backup::{self as backup, Access, Error, ErrorKind, Lock, Retention};
+
+use self::{
+    args::{Location, RetentionArgs},
+    view::BackupView,
+};
 use crate::{
-    backup::{self, Access, Location, Lock, Repository, Retention},
     commands::Context,
     failure::{Code, Failure},
     interrupt,
@@ -45,7 +50,7 @@ pub(crate) enum Verb {
 #[derive(Debug, clap::Args)]
 pub(crate) struct PruneArgs {
     #[command(flatten)]
-    retention: Retention,
+    retention: RetentionArgs,
     /// Report what would be removed, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -69,12 +74,12 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 
 /// Shows progress. The first signal stops the task at its next step, so that it can clean up, and the second ends
 /// the process.
-fn watcher(task: &'static str) -> impl Fn(f64) -> Result<(), Failure> {
+fn watcher(task: &'static str) -> impl Fn(f64) -> Result<(), Error> {
     interrupt::defer();
     let progress = Progress::start(task);
     move |done| {
         if interrupt::is_requested() {
-            return Err(Failure::new(Code::Interrupted, format!("interrupted while {task}")));
+            return Err(Error::new(ErrorKind::Interrupted, format!("interrupted while {task}")));
         }
         progress.set(done);
         Ok(())
@@ -86,12 +91,12 @@ async fn list(
     volume: Option<String>,
     location: &Location,
 ) -> Result<(), Failure> {
-    let mut catalog = Repository::open(location, false).await?.catalog().await?;
+    let mut catalog = location.open(false).await?.catalog().await?;
     catalog
         .backups
         .retain(|b| volume.as_ref().is_none_or(|name| *name == b.manifest.source.volume));
     context.output.list(&catalog.backups.into_iter().map(BackupView::from).collect::<Vec<_>>())?;
-    catalog.damaged.pop().map_or(Ok(()), |(_, failure)| Err(failure))
+    catalog.damaged.pop().map_or(Ok(()), |(_, failure)| Err(failure.into()))
 }
 
 async fn verify(
@@ -99,7 +104,7 @@ async fn verify(
     only: Option<String>,
     location: &Location,
 ) -> Result<(), Failure> {
-    let repository = Repository::open(location, false).await?;
+    let repository = location.open(false).await?;
     let verified = backup::verify(&repository, only.as_deref(), &watcher("verifying")).await?;
     context.output.one(&verified)?;
     if context.output.format == Format::Table {
@@ -115,8 +120,9 @@ async fn verify(
 }
 
 async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
-    let repository = &Repository::open(&args.location, false).await?;
-    let removed = args.retention.select(repository, &repository.catalog().await?)?;
+    let repository = &args.location.open(false).await?;
+    let removed =
+        Retention::from(args.retention).select(repository, &repository.catalog().await?)?;
     if !args.dry_run && !removed.is_empty() {
         context.confirm(&format!("Permanently remove the backups {}?", removed.join(", ")))?;
     }

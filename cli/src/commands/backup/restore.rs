@@ -1,10 +1,10 @@
 //! `backup restore`. The volume gets its name only once it is complete.
 
+use tidewater_backup as backup;
 use tidewater_client::{MetaCode, Volume, rpc};
 
-use super::{view::RestoreView, watcher};
+use super::{Location, view::RestoreView, watcher};
 use crate::{
-    backup::{self, Location, Repository},
     commands::Context,
     failure::{Code, Failure},
 };
@@ -23,7 +23,7 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
-    let repository = Repository::open(&args.location, false).await?;
+    let repository = args.location.open(false).await?;
     let backup = repository.find(&args.backup).await?;
     let (cluster, manifest, name) = (&context.cluster, &backup.manifest, args.volume);
     match cluster.get_volume(rpc::GetVolumeRequest { name: name.clone() }).await {
@@ -48,7 +48,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
             report((done * data_bytes as f64) as u64);
             watch(done)
         };
-        backup::restore(&repository, &backup, volume, &watch).await
+        backup::restore(&repository, &backup, volume, &watch).await.map_err(Failure::from)
     };
     let restored = cluster.import_volume(request, data_bytes, fill).await?;
     drop(watch);

@@ -1,11 +1,9 @@
 //! The output of the backup commands.
 
 use serde::Serialize;
+use tidewater_backup::{Backup, Pruned, Verified};
 
-use crate::{
-    backup::{Backup, Pruned, Verified},
-    output::{Item, Sizes, time},
-};
+use crate::output::{Item, Sizes, time};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]

@@ -1,12 +1,11 @@
-use std::{cell::Cell, fs, path::PathBuf};
+use std::{cell::Cell, fs, path::PathBuf, time::Duration};
 
 use proptest::prelude::*;
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;
 use tidewater_client::{BlockDevice, BlockDeviceExt as _, MemDevice};
 
-use super::{format::Manifest, repository::object_path, *};
-use crate::{failure::Code, units::Span};
+use crate::{format::Manifest, repository::object_path, *};
 
 const MIB: u64 = 1 << 20;
 /// Two indexes, and a short last chunk.
@@ -54,7 +53,7 @@ impl Fixture {
         device: &MemDevice,
         base: Base,
         watch: Watcher<'_>,
-    ) -> Result<Backup, Failure> {
+    ) -> Result<Backup, Error> {
         let work =
             async |lock: &Lock<'_>| create(lock, device, Source::default(), base, watch).await;
         Lock::hold(&self.repository, Access::Backup, false, work).await
@@ -64,7 +63,7 @@ impl Fixture {
         self.watched(device, base, QUIET).await.unwrap()
     }
 
-    async fn prune(&self, removed: &[&Backup], force: bool) -> Result<Pruned, Failure> {
+    async fn prune(&self, removed: &[&Backup], force: bool) -> Result<Pruned, Error> {
         let removed = removed.iter().map(|backup| backup.id.clone()).collect();
         let work =
             async |lock: &Lock<'_>| prune(&self.repository, Some(lock), removed, QUIET).await;
@@ -121,8 +120,11 @@ async fn an_interrupted_backup_is_not_listed_and_its_chunks_are_reused() {
     let f = Fixture::new().await;
     let disk = device(&[(0, 1), (1024, 2)]).await;
     let stop =
-        |done| if done > 0.9 { Err(Failure::new(Code::Interrupted, "stop")) } else { Ok(()) };
-    assert_eq!(f.watched(&disk, Base::Objects, &stop).await.unwrap_err().code, Code::Interrupted);
+        |done| if done > 0.9 { Err(Error::new(ErrorKind::Interrupted, "stop")) } else { Ok(()) };
+    assert_eq!(
+        f.watched(&disk, Base::Objects, &stop).await.unwrap_err().kind,
+        ErrorKind::Interrupted
+    );
     assert_eq!(f.repository.catalog().await.unwrap().backups, []);
     let backup = f.create(&disk, Base::Objects).await;
     assert!(backup.manifest.added_bytes < 4096, "{backup:?}");
@@ -218,13 +220,14 @@ async fn retention_applies_per_volume_and_keeps_the_newest_backup() {
     });
     let catalog = repository::Catalog { backups: backups.into(), damaged: Vec::new() };
     let select = |keep_last, within: Option<&str>, volume: Option<&str>, ids: &[&str]| {
-        let keep_within = within.map(|text| text.parse::<Span>().unwrap());
+        let keep_within =
+            within.map(|text| Duration::from_hours(24 * text[..1].parse::<u64>().unwrap()));
         let backups = ids.iter().map(|&id| id.to_owned()).collect();
         let retention =
             Retention { keep_last, keep_within, volume: volume.map(str::to_owned), backups };
         retention
             .select(&f.repository, &catalog)
-            .map_or_else(|e| format!("{:?}", e.code), |ids| ids.join(" "))
+            .map_or_else(|e| format!("{:?}", e.kind), |ids| ids.join(" "))
     };
     assert_eq!(select(None, None, None, &[]), "");
     assert_eq!(select(Some(1), None, None, &[]), "a3 a9 b8");

@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Context as _;
 use object_store::{
     BackoffConfig, ClientOptions, ObjectStore, RetryConfig, StaticCredentialProvider,
     aws::{AmazonS3Builder, AwsCredential},
@@ -16,7 +15,7 @@ use object_store::{
     prefix::PrefixStore,
 };
 
-use crate::failure::{Code, Failure};
+use crate::{Error, ErrorKind};
 
 /// Long enough for all concurrent uploads to share a link of 1 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(3);
@@ -24,33 +23,36 @@ const REQUEST_TIMEOUT: Duration = Duration::from_mins(3);
 const FIRST_BACKOFF: Duration = Duration::from_millis(400);
 
 /// Where a repository is.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Location {
+#[derive(Debug)]
+pub struct Location {
     /// Repository: a directory, or `s3://BUCKET/PREFIX` with credentials in `AWS_ACCESS_KEY_ID` and
     /// `AWS_SECRET_ACCESS_KEY`
-    #[arg(long, env = "TIDEWATER_BACKUP_REPO", value_name = "LOCATION")]
-    pub(super) repo: String,
+    pub repo: String,
     /// URL of an S3-compatible server [default: Amazon S3 in `AWS_REGION`]
-    #[arg(long, env = "AWS_ENDPOINT_URL", value_name = "URL")]
-    pub(super) s3_endpoint: Option<String>,
+    pub s3_endpoint: Option<String>,
 }
 
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-fn usage(message: impl Into<String>) -> Failure {
-    Failure::new(Code::Usage, message)
+fn usage(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Invalid, message)
 }
 
 impl Location {
+    /// Names a repository, and optionally its S3 server.
+    pub fn new(repo: &str, s3_endpoint: Option<&str>) -> Self {
+        Self { repo: repo.to_owned(), s3_endpoint: s3_endpoint.map(str::to_owned) }
+    }
+
     /// The repository's directory, unless it is remote.
-    pub(super) fn directory(&self) -> Option<PathBuf> {
+    pub(crate) fn directory(&self) -> Option<PathBuf> {
         let path = self.repo.strip_prefix("file://").unwrap_or(&self.repo);
         (!path.contains("://") && !path.starts_with("s3:") && !path.is_empty()).then(|| path.into())
     }
 
-    pub(super) fn connect(&self, create: bool) -> Result<Arc<dyn ObjectStore>, Failure> {
+    pub(crate) fn connect(&self, create: bool) -> Result<Arc<dyn ObjectStore>, Error> {
         match (self.directory(), self.repo.strip_prefix("s3://")) {
             (Some(directory), _) => local(&directory, create),
             (None, Some(path)) => self.s3(path),
@@ -59,7 +61,7 @@ impl Location {
         }
     }
 
-    fn s3(&self, path: &str) -> Result<Arc<dyn ObjectStore>, Failure> {
+    fn s3(&self, path: &str) -> Result<Arc<dyn ObjectStore>, Error> {
         let is_name = |text: &str| {
             !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
         };
@@ -104,20 +106,21 @@ impl Location {
                 url.ok_or_else(|| usage("the S3 endpoint must be an http:// or https:// URL"))?;
             builder = builder.with_allow_http(url.scheme() == "http").with_endpoint(url);
         }
-        let store = builder.build().context("create the S3 client")?;
+        let store =
+            builder.build().map_err(|e| Error::storage(format!("create the S3 client: {e}")))?;
         Ok(Arc::new(PrefixStore::new(store, prefix)))
     }
 }
 
-fn local(directory: &Path, create: bool) -> Result<Arc<dyn ObjectStore>, Failure> {
+fn local(directory: &Path, create: bool) -> Result<Arc<dyn ObjectStore>, Error> {
     let name = directory.display();
     if create {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-        created.with_context(|| format!("create the repository {name}"))?;
+        created.map_err(|e| Error::storage(format!("create the repository {name}: {e}")))?;
     } else if !directory.is_dir() {
-        return Err(Failure::new(Code::NotFound, format!("repository {name} does not exist")));
+        return Err(Error::new(ErrorKind::NotFound, format!("repository {name} does not exist")));
     }
-    let store =
-        LocalFileSystem::new_with_prefix(directory).with_context(|| format!("open {name}"))?;
+    let store = LocalFileSystem::new_with_prefix(directory)
+        .map_err(|e| Error::storage(format!("open {name}: {e}")))?;
     Ok(Arc::new(store.with_fsync(true)))
 }

@@ -7,43 +7,33 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Context as _;
 use blake3::Hash;
 use futures::future::join_all;
 use serde::Serialize;
 
-use super::{
+use crate::Error;
+use crate::{
     CONCURRENCY, Lock, Repository, Watcher,
     format::Backup,
     repository::{Catalog, MANIFESTS, OBJECTS, manifest_path, object_path},
 };
-use crate::{failure::Failure, units::Span};
 
 /// Selects the backups to remove. The default removes none.
-#[derive(Debug, Default, clap::Args)]
-#[command(group(clap::ArgGroup::new("rule").multiple(true)))]
-pub(crate) struct Retention {
+#[derive(Debug, Default)]
+pub struct Retention {
     /// Keep the newest N backups of each volume, and remove the others
-    #[arg(long, value_name = "N", group = "rule", value_parser = clap::value_parser!(u32).range(1..))]
-    pub(super) keep_last: Option<u32>,
+    pub keep_last: Option<u32>,
     /// Keep backups of snapshots younger than this, and each volume's newest backup; remove the others
-    #[arg(long, value_name = "DURATION", group = "rule")]
-    pub(super) keep_within: Option<Span>,
+    pub keep_within: Option<Duration>,
     /// Apply --keep-last and --keep-within only to this volume
-    #[arg(long, requires = "rule")]
-    pub(super) volume: Option<String>,
+    pub volume: Option<String>,
     /// Remove this backup; may be repeated
-    #[arg(long = "backup", value_name = "ID")]
-    pub(super) backups: Vec<String>,
+    pub backups: Vec<String>,
 }
 
 impl Retention {
     /// Returns the ids to remove. A backup that either rule keeps is kept.
-    pub(crate) fn select(
-        &self,
-        repository: &Repository,
-        catalog: &Catalog,
-    ) -> Result<Vec<String>, Failure> {
+    pub fn select(&self, repository: &Repository, catalog: &Catalog) -> Result<Vec<String>, Error> {
         let is_known = |id: &&String| {
             catalog.backups.iter().any(|b| b.id == **id)
                 || catalog.damaged.iter().any(|d| d.0 == **id)
@@ -65,7 +55,7 @@ impl Retention {
             let rank = newer.entry((&source.cluster, &source.volume)).or_insert(0);
             *rank += 1;
             let age = Duration::from_millis(now_ms.saturating_sub(source.snapshot_ms));
-            let is_young = self.keep_within.is_some_and(|Span(limit)| age < limit);
+            let is_young = self.keep_within.is_some_and(|limit| age < limit);
             if has_rule && *rank > self.keep_last.unwrap_or(1) && !is_young {
                 removed.push(id.clone());
             }
@@ -79,21 +69,21 @@ impl Retention {
 /// What a prune removed, or would remove.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Pruned {
-    pub(crate) dry_run: bool,
-    pub(crate) removed_backups: Vec<String>,
-    pub(crate) kept_backups: usize,
-    pub(crate) removed_objects: usize,
-    pub(crate) freed_bytes: u64,
+pub struct Pruned {
+    pub dry_run: bool,
+    pub removed_backups: Vec<String>,
+    pub kept_backups: usize,
+    pub removed_objects: usize,
+    pub freed_bytes: u64,
 }
 
 /// Removes the backups in `removed` and all garbage. Without a lock, only reports what it would remove.
-pub(crate) async fn prune(
+pub async fn prune(
     repository: &Repository,
     lock: Option<&Lock<'_>>,
     removed: Vec<String>,
     watch: Watcher<'_>,
-) -> Result<Pruned, Failure> {
+) -> Result<Pruned, Error> {
     let Catalog { backups: mut kept, damaged } = repository.catalog().await?;
     // Nothing is garbage for certain while the references of a remaining backup are unknown.
     if let Some((_, failure)) = damaged.into_iter().find(|(id, _)| !removed.contains(id)) {
@@ -107,7 +97,8 @@ pub(crate) async fn prune(
             repository.delete(&manifest_path(id)).await?;
         }
         if let Some(directory) = &repository.directory {
-            tidy(directory).with_context(|| format!("repository {}", repository.name))?;
+            tidy(directory)
+                .map_err(|e| Error::storage(format!("repository {}: {e}", repository.name)))?;
         }
     }
     let dry_run = lock.is_none();
@@ -142,7 +133,7 @@ async fn references(
     repository: &Repository,
     backups: &[Backup],
     watch: Watcher<'_>,
-) -> Result<HashSet<Hash>, Failure> {
+) -> Result<HashSet<Hash>, Error> {
     let indexes = backups.iter().flat_map(|backup| backup.manifest.indexes.values());
     let indexes: HashSet<_> = indexes.map(|index| index.hash).collect();
     let mut live = indexes.clone();

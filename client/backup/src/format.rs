@@ -6,88 +6,88 @@ use blake3::Hash;
 use serde::{Deserialize, Serialize};
 use tidewater_proto::geometry::{SECTOR_BYTES, VOLUME_BYTES_MAX};
 
-pub(super) const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 /// Part of the format, and independent of the cluster's chunk size.
-pub(super) const CHUNK_BYTES: u64 = 1 << 20;
+pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
 const INDEX_CHUNKS: usize = 1024;
-pub(super) const INDEX_SPAN: u64 = INDEX_CHUNKS as u64 * CHUNK_BYTES;
+pub(crate) const INDEX_SPAN: u64 = INDEX_CHUNKS as u64 * CHUNK_BYTES;
 const ZSTD_LEVEL: i32 = 3;
 const ID_HASH_DIGITS: usize = 16;
 
 /// The snapshot that a backup was taken from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Source {
-    pub(crate) cluster: String,
-    pub(crate) volume: String,
-    pub(crate) volume_id: u64,
-    pub(crate) replicas: u32,
+pub struct Source {
+    pub cluster: String,
+    pub volume: String,
+    pub volume_id: u64,
+    pub replicas: u32,
     /// The volume's durability is `flush` instead of `sync`.
-    pub(crate) flush_durability: bool,
-    pub(crate) snapshot: String,
-    pub(crate) snapshot_id: u64,
+    pub flush_durability: bool,
+    pub snapshot: String,
+    pub snapshot_id: u64,
     /// Unix milliseconds.
-    pub(crate) snapshot_ms: u64,
+    pub snapshot_ms: u64,
 }
 
 /// A manifest's reference to the index of one GiB.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct IndexRef {
+pub(crate) struct IndexRef {
     #[serde(with = "hex")]
-    pub(super) hash: Hash,
+    pub(crate) hash: Hash,
     /// Uncompressed size of the chunks that the index lists.
-    pub(super) data_bytes: u64,
+    pub(crate) data_bytes: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Manifest {
-    pub(super) format: u32,
-    pub(crate) source: Source,
+pub struct Manifest {
+    pub(crate) format: u32,
+    pub source: Source,
     /// Unix milliseconds.
-    pub(crate) created_ms: u64,
-    pub(crate) size_bytes: u64,
+    pub created_ms: u64,
+    pub size_bytes: u64,
     /// Bytes read from the snapshot.
-    pub(crate) read_bytes: u64,
+    pub read_bytes: u64,
     /// Compressed size of the objects that this backup added.
-    pub(crate) added_bytes: u64,
+    pub added_bytes: u64,
     /// By offset in GiB. A GiB without data has no index.
-    pub(super) indexes: BTreeMap<u64, IndexRef>,
+    pub(crate) indexes: BTreeMap<u64, IndexRef>,
 }
 
 /// A complete backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Backup {
+pub struct Backup {
     /// The creation time and a prefix of the manifest's hash.
-    pub(crate) id: String,
-    pub(crate) manifest: Manifest,
+    pub id: String,
+    pub manifest: Manifest,
 }
 
 mod hex {
     use blake3::Hash;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    pub(super) fn serialize<S: Serializer>(hash: &Hash, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(hash: &Hash, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_str(&hash.to_hex())
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Hash, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Hash, D::Error> {
         Hash::from_hex(String::deserialize(from)?).map_err(D::Error::custom)
     }
 }
 
 impl Manifest {
-    pub(crate) fn data_bytes(&self) -> u64 {
+    pub fn data_bytes(&self) -> u64 {
         self.indexes.values().map(|index| index.data_bytes).sum()
     }
 
     /// Returns the backup's id and the stored manifest.
-    pub(super) fn encode(&self) -> (String, Vec<u8>) {
+    pub(crate) fn encode(&self) -> (String, Vec<u8>) {
         let stored = serde_json::to_vec_pretty(self).expect("a manifest is serialisable");
         let time = jiff::Timestamp::from_millisecond(self.created_ms.cast_signed());
         let time = time.unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
         (format!("{time}-{}", &blake3::hash(&stored).to_hex()[..ID_HASH_DIGITS]), stored)
     }
 
-    pub(super) fn decode(id: &str, stored: &[u8]) -> Result<Self, String> {
+    pub(crate) fn decode(id: &str, stored: &[u8]) -> Result<Self, String> {
         if !id.ends_with(&blake3::hash(stored).to_hex()[..ID_HASH_DIGITS]) {
             return Err("its content does not match the hash in its name".to_owned());
         }
@@ -106,7 +106,7 @@ impl Manifest {
 }
 
 /// Whether `text` has the form of a backup id.
-pub(super) fn is_id(text: &str) -> bool {
+pub(crate) fn is_id(text: &str) -> bool {
     text.split_once('-').is_some_and(|(time, hash)| {
         (time.len(), hash.len()) == (16, ID_HASH_DIGITS)
             && time.chars().chain(hash.chars()).all(|c| c.is_ascii_alphanumeric())
@@ -114,31 +114,31 @@ pub(super) fn is_id(text: &str) -> bool {
 }
 
 /// The chunks of one GiB that hold data, by their position in it.
-pub(super) type Index = BTreeMap<u64, Hash>;
+pub(crate) type Index = BTreeMap<u64, Hash>;
 
-pub(super) fn encode_index(index: &Index) -> Vec<u8> {
+pub(crate) fn encode_index(index: &Index) -> Vec<u8> {
     let hash = |position: u64| index.get(&position).map_or([0; 32], |hash| *hash.as_bytes());
     (0..INDEX_CHUNKS as u64).flat_map(hash).collect()
 }
 
-pub(super) fn decode_index(data: &[u8]) -> Option<Index> {
+pub(crate) fn decode_index(data: &[u8]) -> Option<Index> {
     let entries = (0..).zip(data.as_chunks::<32>().0).filter(|(_, hash)| **hash != [0; 32]);
     let entries = entries.map(|(position, hash)| (position, Hash::from_bytes(*hash)));
     (data.len() == INDEX_CHUNKS * 32).then(|| entries.collect())
 }
 
 /// The offset and length of a chunk. The length is 0 beyond the end of the volume.
-pub(super) fn chunk_range(size_bytes: u64, index: u64, position: u64) -> (u64, u64) {
+pub(crate) fn chunk_range(size_bytes: u64, index: u64, position: u64) -> (u64, u64) {
     let offset = index * INDEX_SPAN + position * CHUNK_BYTES;
     (offset, size_bytes.saturating_sub(offset).min(CHUNK_BYTES))
 }
 
-pub(super) fn compress(data: &[u8]) -> std::io::Result<Vec<u8>> {
+pub(crate) fn compress(data: &[u8]) -> std::io::Result<Vec<u8>> {
     zstd::bulk::compress(data, ZSTD_LEVEL)
 }
 
 /// Returns an object's content, or `None` unless it has `hash`.
-pub(super) fn decompress(stored: &[u8], hash: Hash) -> Option<Vec<u8>> {
+pub(crate) fn decompress(stored: &[u8], hash: Hash) -> Option<Vec<u8>> {
     let data = zstd::bulk::decompress(stored, CHUNK_BYTES as usize).ok()?;
     (blake3::hash(&data) == hash).then_some(data)
 }

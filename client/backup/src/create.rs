@@ -6,21 +6,20 @@ use std::{
     ops::Range,
 };
 
-use anyhow::Context as _;
 use blake3::Hash;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_client::{BlockDevice, BlockDeviceExt as _};
 
-use super::{
+use crate::{
     CONCURRENCY, Lock, Repository, Watcher,
     format::{self, Backup, CHUNK_BYTES, INDEX_SPAN, Index, IndexRef, Manifest, Source, VERSION},
     repository::{compute, manifest_path, object_path},
 };
-use crate::failure::{Code, Failure};
+use crate::{Error, ErrorKind};
 
 /// How much of the repository's content a new backup relies on.
-pub(crate) enum Base {
+pub enum Base {
     /// Read the entire device, and trust the objects that exist.
     Objects,
     /// Read only the ranges that may differ from this backup, which has the same size and was found under the lock.
@@ -43,11 +42,7 @@ impl Plan {
         }
     }
 
-    async fn of(
-        device: &impl BlockDevice,
-        base: &Base,
-        watch: Watcher<'_>,
-    ) -> Result<Self, Failure> {
+    async fn of(device: &impl BlockDevice, base: &Base, watch: Watcher<'_>) -> Result<Self, Error> {
         let (mut plan, size) = (Self::default(), device.info().size_bytes);
         if let Base::Backup(_, changed) = base {
             for range in changed.iter().filter(|range| range.start < size) {
@@ -83,38 +78,39 @@ struct Uploader<'a> {
 
 impl Uploader<'_> {
     /// Stores `data` unless the repository has it. Returns `None` for zeroes, which are not stored.
-    async fn store(&self, data: Bytes) -> Result<Option<Hash>, Failure> {
+    async fn store(&self, data: Bytes) -> Result<Option<Hash>, Error> {
         let content = data.clone();
         let hash = compute(move || content.iter().any(|&b| b != 0).then(|| blake3::hash(&content)));
         let Some(hash) = hash.await else { return Ok(None) };
         let is_new = self.claimed.borrow_mut().insert(hash);
         if is_new && !self.is_stored(hash).await? {
-            let stored =
-                compute(move || format::compress(&data)).await.context("compress a chunk")?;
+            let stored = compute(move || format::compress(&data))
+                .await
+                .map_err(|e| Error::storage(format!("compress a chunk: {e}")))?;
             self.added_bytes.update(|added| added + stored.len() as u64);
             self.repository.put(&object_path(hash), stored).await?;
         }
         Ok(Some(hash))
     }
 
-    async fn is_stored(&self, hash: Hash) -> Result<bool, Failure> {
+    async fn is_stored(&self, hash: Hash) -> Result<bool, Error> {
         if !self.distrusts {
             return self.repository.exists(&object_path(hash)).await;
         }
         match self.repository.object(hash).await {
-            Err(failure) if failure.code == Code::Unhealthy => Ok(false),
+            Err(failure) if failure.kind == ErrorKind::Damaged => Ok(false),
             result => result.map(|_| true),
         }
     }
 }
 
-pub(crate) async fn create(
+pub async fn create(
     lock: &Lock<'_>,
     device: &impl BlockDevice,
     source: Source,
     base: Base,
     watch: Watcher<'_>,
-) -> Result<Backup, Failure> {
+) -> Result<Backup, Error> {
     let (repository, size_bytes) = (lock.repository, device.info().size_bytes);
     let Plan(plan) = Plan::of(device, &base, watch).await?;
     let planned_bytes = plan.values().map(BTreeSet::len).sum::<usize>() as u64 * CHUNK_BYTES;
@@ -137,7 +133,7 @@ pub(crate) async fn create(
         let copy = |position| async move {
             let (offset, len) = range(position);
             let hash = uploader.store(device.read_at(offset, len as u32).await?).await?;
-            Ok::<_, Failure>((position, hash))
+            Ok::<_, Error>((position, hash))
         };
         let positions = positions.into_iter().map(u64::from);
         let mut copied = stream::iter(positions).map(copy).buffer_unordered(CONCURRENCY);
@@ -168,7 +164,7 @@ pub(crate) async fn create(
 
 /// A prune removes a broken lock before it lists the manifests. If the lock outlives the write, every later prune
 /// therefore sees this manifest.
-async fn publish(lock: &Lock<'_>, manifest: Manifest) -> Result<Backup, Failure> {
+async fn publish(lock: &Lock<'_>, manifest: Manifest) -> Result<Backup, Error> {
     let (id, stored) = manifest.encode();
     let path = manifest_path(&id);
     lock.check().await?;

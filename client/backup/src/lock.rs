@@ -10,8 +10,8 @@ use object_store::{ObjectMeta, path::Path};
 use rustix::{io::Errno, process};
 use serde::{Deserialize, Serialize};
 
-use super::Repository;
-use crate::failure::{Code, Failure};
+use crate::Repository;
+use crate::{Error, ErrorKind};
 
 const LOCKS: &str = "locks";
 const LOCK_BYTES_MAX: u64 = 4096;
@@ -20,7 +20,7 @@ const HEARTBEAT: Duration = Duration::from_mins(1);
 const STALE_SECONDS: i64 = 30 * 60;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub enum Access {
     /// Shared with other backups.
     Backup,
     /// Exclusive.
@@ -54,8 +54,8 @@ impl Owner {
 }
 
 /// A held lock on a repository.
-pub(crate) struct Lock<'a> {
-    pub(crate) repository: &'a Repository,
+pub struct Lock<'a> {
+    pub repository: &'a Repository,
     path: Path,
 }
 
@@ -66,12 +66,12 @@ fn heartbeat_path(lock: &Path) -> Path {
 
 impl<'a> Lock<'a> {
     /// Runs `work` under the lock. `force` breaks all other locks.
-    pub(crate) async fn hold<T>(
+    pub async fn hold<T, E: From<Error>>(
         repository: &'a Repository,
         access: Access,
         force: bool,
-        work: impl AsyncFnOnce(&Self) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+        work: impl AsyncFnOnce(&Self) -> Result<T, E>,
+    ) -> Result<T, E> {
         let extension = if access == Access::Prune { "prune" } else { "backup" };
         let path = format!("{LOCKS}/{:032x}.{extension}", rand::random::<u128>()).into();
         let lock = Self { repository, path };
@@ -97,13 +97,13 @@ impl<'a> Lock<'a> {
         }
     }
 
-    async fn remove(&self, lock: &Path) -> Result<(), Failure> {
+    async fn remove(&self, lock: &Path) -> Result<(), Error> {
         self.repository.delete(&heartbeat_path(lock)).await?;
         self.repository.delete(lock).await
     }
 
-    async fn acquire(&self, access: Access, force: bool) -> Result<(), Failure> {
-        let owner = serde_json::to_vec(&Owner::current()).map_err(anyhow::Error::from)?;
+    async fn acquire(&self, access: Access, force: bool) -> Result<(), Error> {
+        let owner = serde_json::to_vec(&Owner::current()).map_err(Error::storage)?;
         self.repository.put(&self.path, owner).await?;
         let files = self.repository.list(LOCKS).await?;
         let modified = |path: &Path| {
@@ -132,7 +132,7 @@ impl<'a> Lock<'a> {
                     "a {holder} is in progress in repository {}: process {pid} on {host:?}, last active {age} s ago",
                     self.repository.name
                 );
-                return Err(Failure::new(Code::Conflict, message).hint(
+                return Err(Error::new(ErrorKind::Conflict, message).hint(
                     "retry when it has finished; if that process no longer runs, use `tidewater backup prune --break-locks`",
                 ));
             }
@@ -142,14 +142,14 @@ impl<'a> Lock<'a> {
     }
 
     /// Fails if the lock has been broken.
-    pub(super) async fn check(&self) -> Result<(), Failure> {
+    pub(crate) async fn check(&self) -> Result<(), Error> {
         if self.repository.exists(&self.path).await? { Ok(()) } else { Err(self.lost()) }
     }
 
-    fn lost(&self) -> Failure {
+    fn lost(&self) -> Error {
         let message =
             format!("{} has disappeared from repository {}", self.path, self.repository.name);
-        Failure::new(Code::Conflict, message)
+        Error::new(ErrorKind::Conflict, message)
             .hint("another process broke the lock; run the command again")
     }
 }

@@ -4,6 +4,7 @@
 //! them. Every listed backup is therefore complete (INV-BACKUP).
 
 mod create;
+mod error;
 mod format;
 mod location;
 mod lock;
@@ -13,18 +14,17 @@ mod repository;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use create::{Base, create};
-pub(crate) use format::{Backup, Source};
-pub(crate) use location::Location;
-pub(crate) use lock::{Access, Lock};
-pub(crate) use prune::{Pruned, Retention, prune};
-pub(crate) use read::{Verified, restore, verify};
-pub(crate) use repository::Repository;
-
-use crate::failure::Failure;
+pub use create::{Base, create};
+pub use error::{Error, ErrorKind};
+pub use format::{Backup, Source};
+pub use location::Location;
+pub use lock::{Access, Lock};
+pub use prune::{Pruned, Retention, prune};
+pub use read::{Verified, restore, verify};
+pub use repository::Repository;
 
 /// Chunks that are read, compressed or transferred at a time.
 const CONCURRENCY: usize = 16;
 
 /// Receives the completed fraction of an operation, and stops the operation by returning an error.
-pub(crate) type Watcher<'a> = &'a dyn Fn(f64) -> Result<(), Failure>;
+pub type Watcher<'a> = &'a dyn Fn(f64) -> Result<(), Error>;

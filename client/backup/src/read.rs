@@ -7,24 +7,24 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 use tidewater_client::{BlockDevice, BlockDeviceExt as _};
 
-use super::{
+use crate::{
     CONCURRENCY, Repository, Watcher,
     format::{self, Backup},
     repository::{damaged, manifest_path, object_path},
 };
-use crate::failure::{Code, Failure};
+use crate::{Error, ErrorKind};
 
-fn misfit(hash: Hash) -> Failure {
+fn misfit(hash: Hash) -> Error {
     damaged(&object_path(hash), "not of the length that its position requires")
 }
 
 /// Writes a backup's data to a device of its size that reads as zeroes.
-pub(crate) async fn restore(
+pub async fn restore(
     repository: &Repository,
     Backup { manifest, .. }: &Backup,
     device: &impl BlockDevice,
     watch: Watcher<'_>,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let (mut done, total) = (0_u64, manifest.data_bytes());
     for (&number, index) in &manifest.indexes {
         let copy = |(position, hash)| async move {
@@ -49,35 +49,35 @@ pub(crate) async fn restore(
 /// The result of a verification.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Verified {
-    pub(crate) backups: usize,
+pub struct Verified {
+    pub backups: usize,
     /// Distinct chunks that were read.
-    pub(crate) chunks: usize,
-    pub(crate) damaged: Vec<Damage>,
+    pub chunks: usize,
+    pub damaged: Vec<Damage>,
 }
 
 /// A missing or corrupt file, and the backups that need it.
 #[derive(Debug, Serialize)]
-pub(crate) struct Damage {
-    pub(crate) object: String,
-    pub(crate) problem: String,
-    pub(crate) backups: Vec<String>,
+pub struct Damage {
+    pub object: String,
+    pub problem: String,
+    pub backups: Vec<String>,
 }
 
 /// Separates damage, which a verification reports, from errors that end it.
-fn finding<T>(result: Result<T, Failure>) -> Result<Result<T, String>, Failure> {
+fn finding<T>(result: Result<T, Error>) -> Result<Result<T, String>, Error> {
     match result {
-        Err(failure) if failure.code == Code::Unhealthy => Ok(Err(failure.message)),
+        Err(failure) if failure.kind == ErrorKind::Damaged => Ok(Err(failure.message)),
         result => result.map(Ok),
     }
 }
 
 /// Reads every object of one backup, or of all, and checks it against its hash.
-pub(crate) async fn verify(
+pub async fn verify(
     repository: &Repository,
     only: Option<&str>,
     watch: Watcher<'_>,
-) -> Result<Verified, Failure> {
+) -> Result<Verified, Error> {
     let (backups, unreadable) = if let Some(wanted) = only {
         (vec![repository.find(wanted).await?], Vec::new())
     } else {
