@@ -14,6 +14,7 @@ use crate::{
     s3,
     scene::four_servers,
     shell::Shell,
+    small_disk::SmallDisk,
     tool::{file, have},
 };
 
@@ -191,6 +192,57 @@ fn a_backup_to_s3_is_incremental_and_needs_explicit_credentials() {
     assert!(site.json("backup list", 1).to_string().contains("403"));
     site.shell.set("AWS_SECRET_ACCESS_KEY", "");
     assert!(site.json("backup list", 2).to_string().contains("no credentials"));
+}
+
+#[test]
+fn backups_follow_a_renamed_volume_and_a_reused_name_loses_none() {
+    if !have(&["bash"]) {
+        return;
+    }
+    let mut site = Site::with_volume();
+    site.shell.set("TIDEWATER_BACKUP_REPO", "repository");
+    site.json(&format!("snapshot create {VOLUME}@early"), 0);
+    site.write(VOLUME, 0, 4096);
+    site.json(&format!("backup create {VOLUME}"), 0);
+    let early = site.json(&format!("backup create {VOLUME}@early"), 0);
+    site.json(&format!("volume rename {VOLUME} archive"), 0);
+    site.cluster.create_volume(VOLUME, SIZE as u64, 1, Durability::Sync).expect("created");
+    site.json(&format!("backup create {VOLUME}"), 0);
+    let pruned = site.json("backup prune --keep-last 1 --yes", 0);
+    assert_eq!(pruned["removedBackups"], Value::from(vec![early["id"].clone()]));
+
+    site.json("backup create archive", 0);
+    assert_eq!(site.count("backup list --volume archive"), 2);
+    site.json("backup restore archive old", 0);
+    site.assert_content("old", &site.data);
+    site.json(&format!("backup restore {VOLUME} new"), 0);
+    site.assert_content("new", &vec![0; SIZE]);
+}
+
+#[test]
+fn a_prune_frees_a_disk_without_blocks_or_inodes() {
+    if !have(&["bash"]) || !SmallDisk::can_be_had() {
+        return;
+    }
+    let mut site = Site::with_volume();
+    let point = site.cluster.folder().join("disk");
+    fs::create_dir(&point).expect("created");
+    let disk = SmallDisk::under(point.clone(), "16M");
+    site.shell.set("TIDEWATER_BACKUP_REPO", "disk/repository");
+    site.json(&format!("backup create {VOLUME}"), 0);
+    site.write(VOLUME, 6 * MIB, 3 * MIB);
+    site.json(&format!("backup create {VOLUME}"), 0);
+    let temporary = format!("{}#1", largest_file(&point.join("repository/objects")).display());
+    fs::write(&temporary, "unfinished").expect("writable");
+    disk.fill();
+    let full = (0..).find_map(|number| fs::write(point.join(format!("{number}")), "").err());
+    assert_eq!(full.expect("finite").kind(), std::io::ErrorKind::StorageFull);
+
+    assert!(site.json(&format!("backup create {VOLUME}"), 1).to_string().contains("No space"));
+    assert_eq!(site.json("backup prune --keep-last 1 --yes", 0)["removedObjects"], 4);
+    assert!(!Path::new(&temporary).exists());
+    site.json(&format!("backup create {VOLUME}"), 0);
+    site.json("backup verify", 0);
 }
 
 #[test]

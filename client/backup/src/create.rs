@@ -12,13 +12,16 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_client::{BlockDevice, BlockDeviceExt as _};
 
 use crate::{
-    CONCURRENCY, Lock, Repository, Watcher,
-    format::{self, Backup, CHUNK_BYTES, INDEX_SPAN, Index, IndexRef, Manifest, Source, VERSION},
-    repository::{compute, manifest_path, object_path},
+    CONCURRENCY, Error, ErrorKind, History, Lock, Watcher, blocking,
+    format::{self, Backup, CHUNK_BYTES, INDEX_SPAN, Index, IndexRef, Manifest, VERSION},
+    repository::{
+        SPARES, manifest_path, new_spare_path, object_directory, object_path, pending_path,
+    },
 };
-use crate::{Error, ErrorKind};
 
 /// How much of the repository's content a new backup relies on.
+#[derive(Debug)]
+#[non_exhaustive]
 pub enum Base {
     /// Read the entire device, and trust the objects that exist.
     Objects,
@@ -69,10 +72,12 @@ impl Plan {
 }
 
 struct Uploader<'a> {
-    repository: &'a Repository,
+    lock: &'a Lock<'a>,
     distrusts: bool,
     /// Objects of the current index that are stored or being stored.
     claimed: RefCell<HashSet<Hash>>,
+    /// The directories of the objects that other processes wrote, and perhaps did not sync.
+    reused: RefCell<BTreeSet<String>>,
     added_bytes: Cell<u64>,
 }
 
@@ -80,34 +85,66 @@ impl Uploader<'_> {
     /// Stores `data` unless the repository has it. Returns `None` for zeroes, which are not stored.
     async fn store(&self, data: Bytes) -> Result<Option<Hash>, Error> {
         let content = data.clone();
-        let hash = compute(move || content.iter().any(|&b| b != 0).then(|| blake3::hash(&content)));
+        let hash =
+            blocking(move || content.iter().any(|&b| b != 0).then(|| blake3::hash(&content)));
         let Some(hash) = hash.await else { return Ok(None) };
         let is_new = self.claimed.borrow_mut().insert(hash);
-        if is_new && !self.is_stored(hash).await? {
-            let stored = compute(move || format::compress(&data))
-                .await
-                .map_err(|e| Error::storage(format!("compress a chunk: {e}")))?;
-            self.added_bytes.update(|added| added + stored.len() as u64);
-            self.repository.put(&object_path(hash), stored).await?;
+        if !is_new {
+            return Ok(Some(hash));
+        }
+        let path = object_path(hash);
+        if self.is_stored(&path, hash).await? {
+            self.reused.borrow_mut().insert(object_directory(hash));
+        } else {
+            self.upload(&path, data.clone()).await?;
+        }
+        if self.lock.is_condemned(&path) && !self.has_spare(hash).await? {
+            self.upload(&new_spare_path(hash), data).await?;
         }
         Ok(Some(hash))
     }
 
-    async fn is_stored(&self, hash: Hash) -> Result<bool, Error> {
+    async fn upload(&self, path: &str, data: Bytes) -> Result<(), Error> {
+        let stored = blocking(move || format::compress(&data)).await;
+        let stored = stored.map_err(|e| Error::storage(format!("cannot compress {path}: {e}")))?;
+        self.added_bytes.update(|added| added + stored.len() as u64);
+        self.lock.repository.store.put(path, stored).await
+    }
+
+    async fn is_stored(&self, path: &str, hash: Hash) -> Result<bool, Error> {
         if !self.distrusts {
-            return self.repository.exists(&object_path(hash)).await;
+            return self.lock.repository.store.exists(path).await;
         }
-        match self.repository.object(hash).await {
-            Err(failure) if failure.kind == ErrorKind::Damaged => Ok(false),
+        match self.lock.repository.object_at(path, hash).await {
+            Err(error) if error.kind == ErrorKind::Damaged => Ok(false),
             result => result.map(|_| true),
         }
     }
+
+    async fn has_spare(&self, hash: Hash) -> Result<bool, Error> {
+        for path in self.lock.repository.spares(hash).await? {
+            if !self.lock.is_condemned(&path) && self.is_stored(&path, hash).await? {
+                self.reused.borrow_mut().insert(SPARES.to_owned());
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn sync_reused(&self) -> Result<(), Error> {
+        let Some(root) = self.lock.repository.store.directory() else { return Ok(()) };
+        for directory in self.reused.take() {
+            root.sync(&directory).await?;
+        }
+        Ok(())
+    }
 }
 
+/// Backs up `device`, which holds the snapshot that `history` was read for.
 pub async fn create(
     lock: &Lock<'_>,
     device: &impl BlockDevice,
-    source: Source,
+    history: History,
     base: Base,
     watch: Watcher<'_>,
 ) -> Result<Backup, Error> {
@@ -115,8 +152,13 @@ pub async fn create(
     let Plan(plan) = Plan::of(device, &base, watch).await?;
     let planned_bytes = plan.values().map(BTreeSet::len).sum::<usize>() as u64 * CHUNK_BYTES;
     let distrusts = matches!(base, Base::Nothing);
-    let uploader =
-        &Uploader { repository, distrusts, claimed: RefCell::default(), added_bytes: Cell::new(0) };
+    let uploader = &Uploader {
+        lock,
+        distrusts,
+        reused: RefCell::default(),
+        claimed: RefCell::default(),
+        added_bytes: Cell::new(0),
+    };
     let mut indexes = match base {
         Base::Backup(earlier, _) => earlier.manifest.indexes,
         Base::Objects | Base::Nothing => BTreeMap::new(),
@@ -148,30 +190,39 @@ pub async fn create(
         indexes.extend(hash.map(|hash| (number, IndexRef { hash, data_bytes })));
         uploader.claimed.borrow_mut().clear();
     }
-    let created_ms = jiff::Timestamp::now().as_millisecond().cast_unsigned();
-    let added_bytes = uploader.added_bytes.get();
+    uploader.sync_reused().await?;
+    let (generation, sequence) = history.next();
     let manifest = Manifest {
         format: VERSION,
-        source,
-        created_ms,
+        source: history.source.clone(),
+        generation,
+        sequence,
+        created_ms: crate::now_ms(),
         size_bytes,
         read_bytes,
-        added_bytes,
+        added_bytes: uploader.added_bytes.get(),
         indexes,
     };
-    publish(lock, manifest).await
+    let (id, stored) = manifest.encode();
+    let backup = Backup { id, manifest };
+    history.write(repository, &backup).await?;
+    publish(lock, &backup.id, stored).await?;
+    Ok(backup)
 }
 
-/// A prune removes a broken lock before it lists the manifests. If the lock outlives the write, every later prune
-/// therefore sees this manifest.
-async fn publish(lock: &Lock<'_>, manifest: Manifest) -> Result<Backup, Error> {
-    let (id, stored) = manifest.encode();
-    let path = manifest_path(&id);
-    lock.check().await?;
-    lock.repository.put(&path, stored).await?;
-    if let Err(failure) = lock.check().await {
-        lock.repository.delete(&path).await?;
-        return Err(failure);
+/// Writes a manifest. A prune that takes the lock over after the first check finds the pending marker, and revokes the
+/// backup unless it also finds the manifest.
+async fn publish(lock: &Lock<'_>, id: &str, manifest: Vec<u8>) -> Result<(), Error> {
+    let (repository, pending) = (lock.repository, [pending_path(id)]);
+    repository.store.put(&pending[0], Vec::new()).await?;
+    if let Err(error) = lock.check().await {
+        repository.release(&pending).await.ok();
+        return Err(error);
     }
-    Ok(Backup { id, manifest })
+    // After a failure the marker stays: the manifest may still arrive, or a prune's listing may have missed it.
+    repository.store.put(&manifest_path(id), manifest).await?;
+    lock.check().await?;
+    // A marker that remains only makes the retention rules keep one more backup.
+    repository.release(&pending).await.ok();
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! The stored form of objects, indexes and manifests.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 use blake3::Hash;
 use serde::{Deserialize, Serialize};
@@ -16,14 +16,21 @@ const ID_HASH_DIGITS: usize = 16;
 
 /// The snapshot that a backup was taken from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Source {
+    /// The cluster's id, which survives a restore of its metadata.
     pub cluster: String,
+    /// The volume's name at the time.
     pub volume: String,
+    /// Identifies the volume within its cluster.
     pub volume_id: u64,
+    /// The volume's replication factor.
     pub replicas: u32,
     /// The volume's durability is `flush` instead of `sync`.
     pub flush_durability: bool,
+    /// The snapshot's name.
     pub snapshot: String,
+    /// An index in the cluster's log, and so higher for a later snapshot of any volume.
     pub snapshot_id: u64,
     /// Unix milliseconds.
     pub snapshot_ms: u64,
@@ -38,12 +45,21 @@ pub(crate) struct IndexRef {
     pub(crate) data_bytes: u64,
 }
 
+/// Describes an entire volume at one snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     pub(crate) format: u32,
+    /// The snapshot.
     pub source: Source,
+    /// How often the volume's snapshot ids had gone back before this backup.
+    #[serde(default)]
+    pub(crate) generation: u64,
+    /// Counts the volume's backups, and orders those of the same snapshot.
+    #[serde(default)]
+    pub(crate) sequence: u64,
     /// Unix milliseconds.
     pub created_ms: u64,
+    /// The volume's size.
     pub size_bytes: u64,
     /// Bytes read from the snapshot.
     pub read_bytes: u64,
@@ -55,10 +71,44 @@ pub struct Manifest {
 
 /// A complete backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Backup {
     /// The creation time and a prefix of the manifest's hash.
     pub id: String,
+    /// The backup's description.
     pub manifest: Manifest,
+}
+
+/// Identifies a volume, whatever its names have been.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct VolumeKey<'a> {
+    pub(crate) cluster: &'a str,
+    id: u64,
+}
+
+impl Source {
+    pub(crate) fn volume_key(&self) -> VolumeKey<'_> {
+        VolumeKey { cluster: &self.cluster, id: self.volume_id }
+    }
+}
+
+impl Backup {
+    pub(crate) fn volume_key(&self) -> VolumeKey<'_> {
+        self.manifest.source.volume_key()
+    }
+
+    /// Sorts a cluster's backups oldest first. The id starts with a date, but decides only between equal contents.
+    pub(crate) fn order(&self) -> (&str, u64, u64, u64, &str) {
+        let Manifest { source, generation, sequence, .. } = &self.manifest;
+        (&source.cluster, *generation, source.snapshot_id, *sequence, &self.id)
+    }
+}
+
+impl fmt::Display for Backup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Source { cluster, volume, volume_id, .. } = &self.manifest.source;
+        write!(f, "{} of {volume} (volume {volume_id} in cluster {cluster})", self.id)
+    }
 }
 
 mod hex {
@@ -75,6 +125,7 @@ mod hex {
 }
 
 impl Manifest {
+    /// The uncompressed size of the chunks that are not all zeroes.
     pub fn data_bytes(&self) -> u64 {
         self.indexes.values().map(|index| index.data_bytes).sum()
     }
@@ -82,8 +133,7 @@ impl Manifest {
     /// Returns the backup's id and the stored manifest.
     pub(crate) fn encode(&self) -> (String, Vec<u8>) {
         let stored = serde_json::to_vec_pretty(self).expect("a manifest is serialisable");
-        let time = jiff::Timestamp::from_millisecond(self.created_ms.cast_signed());
-        let time = time.unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
+        let time = id_time(self.created_ms);
         (format!("{time}-{}", &blake3::hash(&stored).to_hex()[..ID_HASH_DIGITS]), stored)
     }
 
@@ -100,9 +150,21 @@ impl Manifest {
             && *size_bytes <= VOLUME_BYTES_MAX
             && size_bytes.is_multiple_of(SECTOR_BYTES)
             && indexes.iter().all(is_inside)
-            && ![&source.volume, &source.snapshot].iter().any(|s| s.contains(char::is_control));
+            && ![&source.cluster, &source.volume, &source.snapshot]
+                .iter()
+                .any(|s| s.contains(char::is_control));
         if is_valid { Ok(manifest) } else { Err("it has invalid fields".to_owned()) }
     }
+}
+
+/// The first part of the id of a backup created at `time_ms`.
+pub(crate) fn id_time(time_ms: u64) -> String {
+    let time = jiff::Timestamp::from_millisecond(time_ms.cast_signed());
+    time.unwrap_or_default().strftime("%Y%m%dT%H%M%SZ").to_string()
+}
+
+pub(crate) fn json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("the repository's records are serialisable")
 }
 
 /// Whether `text` has the form of a backup id.

@@ -1,30 +1,48 @@
-//! Backups of block devices in a content-addressed repository. docs/reference/formats.md has the format.
+//! Backups of block devices in a content-addressed repository, in a directory or an S3 bucket.
 //!
-//! A manifest is written only after every object that it references is durable, and is deleted before any of
-//! them. Every listed backup is therefore complete (INV-BACKUP).
+//! Every listed backup is complete (INV-BACKUP): a manifest is written only after every object that it references is
+//! durable, and is deleted before any of them. docs/internals/backup.md explains how this holds when processes crash
+//! or stall, and docs/reference/formats.md has the format.
 
+mod catalog;
 mod create;
 mod error;
 mod format;
+mod history;
 mod location;
 mod lock;
 mod prune;
 mod read;
 mod repository;
+mod retention;
+mod store;
 #[cfg(test)]
 mod tests;
 
+pub use catalog::{Catalog, Found};
 pub use create::{Base, create};
 pub use error::{Error, ErrorKind};
-pub use format::{Backup, Source};
+pub use format::{Backup, Manifest, Source};
+pub use history::History;
 pub use location::Location;
 pub use lock::{Access, Lock};
-pub use prune::{Pruned, Retention, prune};
-pub use read::{Verified, restore, verify};
+pub use prune::{Pruned, prune};
+pub use read::{Damage, Verified, restore, verify};
 pub use repository::Repository;
+pub use retention::Retention;
 
 /// Chunks that are read, compressed or transferred at a time.
 const CONCURRENCY: usize = 16;
 
 /// Receives the completed fraction of an operation, and stops the operation by returning an error.
 pub type Watcher<'a> = &'a dyn Fn(f64) -> Result<(), Error>;
+
+/// This host's Unix time.
+fn now_ms() -> u64 {
+    jiff::Timestamp::now().as_millisecond().max(0).cast_unsigned()
+}
+
+/// Runs hashing, compression or file I/O without stalling the transfers.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.expect("blocking work does not panic")
+}

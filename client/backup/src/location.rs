@@ -1,126 +1,125 @@
-//! Opens the directory or S3 bucket that holds a repository.
+//! Parses the location of a repository, and the environment that configures S3.
 
-use std::{
-    fs::DirBuilder,
-    os::unix::fs::DirBuilderExt,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
+use std::{collections::BTreeMap, fmt, io::Read as _, path::Path};
+
+use crate::{
+    Error, ErrorKind,
+    store::{Bucket, BucketConfig, Directory, Store},
 };
-
-use object_store::{
-    BackoffConfig, ClientOptions, ObjectStore, RetryConfig, StaticCredentialProvider,
-    aws::{AmazonS3Builder, AwsCredential},
-    local::LocalFileSystem,
-    prefix::PrefixStore,
-};
-
-use crate::{Error, ErrorKind};
-
-/// Long enough for all concurrent uploads to share a link of 1 Mbit/s.
-const REQUEST_TIMEOUT: Duration = Duration::from_mins(3);
-/// With ten retries, a request outlasts an outage of several seconds.
-const FIRST_BACKOFF: Duration = Duration::from_millis(400);
 
 /// Where a repository is.
-#[derive(Debug)]
 pub struct Location {
-    /// Repository: a directory, or `s3://BUCKET/PREFIX` with credentials in `AWS_ACCESS_KEY_ID` and
-    /// `AWS_SECRET_ACCESS_KEY`
-    pub repo: String,
-    /// URL of an S3-compatible server [default: Amazon S3 in `AWS_REGION`]
-    pub s3_endpoint: Option<String>,
+    pub(crate) repo: String,
+    pub(crate) s3_endpoint: Option<String>,
+    /// The non-empty `AWS_*` variables.
+    pub(crate) variables: BTreeMap<String, String>,
 }
 
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+/// Omits the credentials.
+impl fmt::Debug for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Location").field("repo", &self.repo).finish_non_exhaustive()
+    }
 }
 
-fn usage(message: impl Into<String>) -> Error {
+fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, message)
 }
 
+fn is_name(text: &str) -> bool {
+    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+}
+
 impl Location {
-    /// Names a repository, and optionally its S3 server.
+    /// Names a directory or `s3://BUCKET/PREFIX`. The `AWS_*` environment variables supply the other S3 settings.
     pub fn new(repo: &str, s3_endpoint: Option<&str>) -> Self {
-        Self { repo: repo.to_owned(), s3_endpoint: s3_endpoint.map(str::to_owned) }
-    }
-
-    /// The repository's directory, unless it is remote.
-    pub(crate) fn directory(&self) -> Option<PathBuf> {
-        let path = self.repo.strip_prefix("file://").unwrap_or(&self.repo);
-        (!path.contains("://") && !path.starts_with("s3:") && !path.is_empty()).then(|| path.into())
-    }
-
-    pub(crate) fn connect(&self, create: bool) -> Result<Arc<dyn ObjectStore>, Error> {
-        match (self.directory(), self.repo.strip_prefix("s3://")) {
-            (Some(directory), _) => local(&directory, create),
-            (None, Some(path)) => self.s3(path),
-            (None, None) => Err(usage(format!("unsupported repository {:?}", self.repo))
-                .hint("use a directory or s3://BUCKET/PREFIX")),
+        let text = |value: &str| Some(value.trim().to_owned()).filter(|value| !value.is_empty());
+        let variables = std::env::vars_os().filter_map(|(name, value)| {
+            let name = name.into_string().ok().filter(|name| name.starts_with("AWS_"))?;
+            Some((name, text(value.to_str()?)?))
+        });
+        Self {
+            repo: repo.to_owned(),
+            s3_endpoint: s3_endpoint.and_then(text),
+            variables: variables.collect(),
         }
     }
 
-    fn s3(&self, path: &str) -> Result<Arc<dyn ObjectStore>, Error> {
-        let is_name = |text: &str| {
-            !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
-        };
+    pub(crate) fn connect(&self, create: bool) -> Result<Store, Error> {
+        if let Some(path) = self.repo.strip_prefix("s3://") {
+            return Ok(Store::Bucket(Box::new(Bucket::connect(&self.bucket(path)?)?)));
+        }
+        let path = self.repo.strip_prefix("file://").unwrap_or(&self.repo);
+        if path.contains("://") || path.starts_with("s3:") || path.is_empty() {
+            return Err(invalid(format!("unsupported repository {:?}", self.repo))
+                .hint("use a directory or s3://BUCKET/PREFIX"));
+        }
+        Directory::open(Path::new(path), create).map(Store::Directory)
+    }
+
+    /// The value of the first of `names` that is set.
+    fn variable(&self, names: &[&str]) -> Option<String> {
+        names.iter().find_map(|name| self.variables.get(*name)).cloned()
+    }
+
+    fn bucket(&self, path: &str) -> Result<BucketConfig, Error> {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         let prefix = object_store::path::Path::parse(prefix).ok().filter(|_| is_name(bucket));
-        let prefix =
-            prefix.ok_or_else(|| usage(format!("invalid bucket or prefix in {:?}", self.repo)))?;
-        let keys = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY"));
+        let prefix = prefix
+            .ok_or_else(|| invalid(format!("invalid bucket or prefix in {:?}", self.repo)))?;
+        let keys =
+            self.variable(&["AWS_ACCESS_KEY_ID"]).zip(self.variable(&["AWS_SECRET_ACCESS_KEY"]));
         let (key_id, secret_key) = keys.ok_or_else(|| {
-            usage(format!("no credentials for {}", self.repo)).hint(
+            invalid(format!("no credentials for {}", self.repo)).hint(
                 "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; profiles and instance roles are not used",
             )
         })?;
-        let token = variable("AWS_SESSION_TOKEN");
-        let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
+        let token = self.variable(&["AWS_SESSION_TOKEN"]);
+        let region = self.variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]);
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
         // The client panics on values that do not fit in a header or URL.
         let is_header = |text: &String| text.chars().all(|c| c.is_ascii_graphic());
         if !is_name(&region) || !token.iter().chain([&key_id]).all(is_header) {
-            return Err(usage(
+            return Err(invalid(
                 "AWS_ACCESS_KEY_ID, AWS_SESSION_TOKEN or AWS_REGION has invalid characters",
             ));
         }
-        #[expect(deprecated, reason = "ring is the only provider in the build")]
-        let provider = rustls::crypto::ring::default_provider();
-        // Fails only if a provider is already installed.
-        provider.install_default().ok();
-        // Without an explicit provider, the client would query the instance metadata service.
-        let credentials =
-            StaticCredentialProvider::new(AwsCredential { key_id, secret_key, token });
-        let backoff = BackoffConfig { init_backoff: FIRST_BACKOFF, ..BackoffConfig::default() };
-        let mut builder = AmazonS3Builder::new()
-            .with_credentials(Arc::new(credentials))
-            .with_bucket_name(bucket)
-            .with_region(region)
-            .with_client_options(ClientOptions::new().with_timeout(REQUEST_TIMEOUT))
-            .with_retry(RetryConfig { backoff, ..RetryConfig::default() });
-        if let Some(endpoint) = &self.s3_endpoint {
-            let url = reqwest::Url::parse(endpoint).ok();
-            let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
-            let url =
-                url.ok_or_else(|| usage("the S3 endpoint must be an http:// or https:// URL"))?;
-            builder = builder.with_allow_http(url.scheme() == "http").with_endpoint(url);
-        }
-        let store =
-            builder.build().map_err(|e| Error::storage(format!("create the S3 client: {e}")))?;
-        Ok(Arc::new(PrefixStore::new(store, prefix)))
+        Ok(BucketConfig {
+            name: self.repo.clone(),
+            bucket: bucket.to_owned(),
+            prefix,
+            region,
+            key_id,
+            secret_key,
+            token,
+            endpoint: self.endpoint()?,
+            authorities: self.authorities()?,
+        })
     }
-}
 
-fn local(directory: &Path, create: bool) -> Result<Arc<dyn ObjectStore>, Error> {
-    let name = directory.display();
-    if create {
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-        created.map_err(|e| Error::storage(format!("create the repository {name}: {e}")))?;
-    } else if !directory.is_dir() {
-        return Err(Error::new(ErrorKind::NotFound, format!("repository {name} does not exist")));
+    fn endpoint(&self) -> Result<Option<reqwest::Url>, Error> {
+        let variable = || self.variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
+        let Some(text) = self.s3_endpoint.clone().or_else(variable) else { return Ok(None) };
+        let url = reqwest::Url::parse(&text).ok();
+        let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
+        url.map(Some).ok_or_else(|| invalid("the S3 endpoint must be an http:// or https:// URL"))
     }
-    let store = LocalFileSystem::new_with_prefix(directory)
-        .map_err(|e| Error::storage(format!("open {name}: {e}")))?;
-    Ok(Arc::new(store.with_fsync(true)))
+
+    fn authorities(&self) -> Result<Vec<object_store::Certificate>, Error> {
+        /// Debian's bundle of all public authorities takes 220 KiB.
+        const BYTES_MAX: u64 = 16 << 20;
+        let Some(path) = self.variable(&["AWS_CA_BUNDLE"]) else { return Ok(Vec::new()) };
+        let unusable = |cause: &dyn fmt::Display| {
+            invalid(format!("cannot use AWS_CA_BUNDLE {path}: {cause}"))
+                .hint("name a PEM file with the certificate of the S3 server's authority")
+        };
+        let mut pem = Vec::new();
+        std::fs::File::open(&path)
+            .and_then(|file| file.take(BYTES_MAX).read_to_end(&mut pem))
+            .map_err(|error| unusable(&error))?;
+        match object_store::Certificate::from_pem_bundle(&pem) {
+            Ok(found) if !found.is_empty() => Ok(found),
+            Ok(_) | Err(_) => Err(unusable(&"the file has no valid certificate")),
+        }
+    }
 }

@@ -1,166 +1,190 @@
 //! Removes backups, and then the objects that no backup references.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    fs, io,
-    path::Path,
-    time::Duration,
-};
+use std::collections::{BTreeSet, HashSet};
 
 use blake3::Hash;
-use futures::future::join_all;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 
-use crate::Error;
 use crate::{
-    CONCURRENCY, Lock, Repository, Watcher,
-    format::Backup,
-    repository::{Catalog, MANIFESTS, OBJECTS, manifest_path, object_path},
+    Backup, CONCURRENCY, Catalog, Error, Lock, Repository, Watcher,
+    history::HISTORIES,
+    repository::{
+        MANIFESTS, MARKER, OBJECTS, hash_at, manifest_path, pending_path, released_path,
+        revoked_path,
+    },
+    store::{BATCH_MAX, Directory},
 };
-
-/// Selects the backups to remove. The default removes none.
-#[derive(Debug, Default)]
-pub struct Retention {
-    /// Keep the newest N backups of each volume, and remove the others
-    pub keep_last: Option<u32>,
-    /// Keep backups of snapshots younger than this, and each volume's newest backup; remove the others
-    pub keep_within: Option<Duration>,
-    /// Apply --keep-last and --keep-within only to this volume
-    pub volume: Option<String>,
-    /// Remove this backup; may be repeated
-    pub backups: Vec<String>,
-}
-
-impl Retention {
-    /// Returns the ids to remove. A backup that either rule keeps is kept.
-    pub fn select(&self, repository: &Repository, catalog: &Catalog) -> Result<Vec<String>, Error> {
-        let is_known = |id: &&String| {
-            catalog.backups.iter().any(|b| b.id == **id)
-                || catalog.damaged.iter().any(|d| d.0 == **id)
-        };
-        if let Some(id) = self.backups.iter().find(|id| !is_known(id)) {
-            return Err(repository.unknown(id));
-        }
-        let mut removed = self.backups.clone();
-        let now_ms = jiff::Timestamp::now().as_millisecond().cast_unsigned();
-        let has_rule = self.keep_last.is_some() || self.keep_within.is_some();
-        let mut newer = BTreeMap::new();
-        for Backup { id, manifest } in catalog.backups.iter().rev() {
-            let source = &manifest.source;
-            if self.backups.contains(id)
-                || self.volume.as_ref().is_some_and(|v| *v != source.volume)
-            {
-                continue;
-            }
-            let rank = newer.entry((&source.cluster, &source.volume)).or_insert(0);
-            *rank += 1;
-            let age = Duration::from_millis(now_ms.saturating_sub(source.snapshot_ms));
-            let is_young = self.keep_within.is_some_and(|limit| age < limit);
-            if has_rule && *rank > self.keep_last.unwrap_or(1) && !is_young {
-                removed.push(id.clone());
-            }
-        }
-        removed.sort();
-        removed.dedup();
-        Ok(removed)
-    }
-}
 
 /// What a prune removed, or would remove.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct Pruned {
+    /// Whether nothing was changed.
     pub dry_run: bool,
+    /// The ids of the removed backups.
     pub removed_backups: Vec<String>,
+    /// The number of backups that remain.
     pub kept_backups: usize,
+    /// The number of chunks and indexes removed.
     pub removed_objects: usize,
+    /// The stored size of the removed objects.
     pub freed_bytes: u64,
+    /// The selected backups that the server refused to delete. They remain complete.
+    pub retained_backups: Vec<String>,
+    /// The number of unreferenced objects that the server refused to delete.
+    pub retained_objects: usize,
 }
 
-/// Removes the backups in `removed` and all garbage. Without a lock, only reports what it would remove.
+/// Removes the backups in `removed` and all garbage. `catalog` must have been read under the lock. Without a lock, only
+/// reports what it would remove.
 pub async fn prune(
     repository: &Repository,
     lock: Option<&Lock<'_>>,
+    mut catalog: Catalog,
     removed: Vec<String>,
     watch: Watcher<'_>,
 ) -> Result<Pruned, Error> {
-    let Catalog { backups: mut kept, damaged } = repository.catalog().await?;
-    // Nothing is garbage for certain while the references of a remaining backup are unknown.
-    if let Some((_, failure)) = damaged.into_iter().find(|(id, _)| !removed.contains(id)) {
-        return Err(failure);
-    }
-    kept.retain(|backup| !removed.contains(&backup.id));
-    let live = references(repository, &kept, watch).await?;
+    let mut removed: BTreeSet<_> = removed.into_iter().collect();
+    let kept = catalog.backups.iter().filter(|backup| !removed.contains(&backup.id));
+    let mut live = HashSet::new();
+    add_references(repository, kept, &mut live, watch).await?;
+    let mut pruned = Pruned { dry_run: lock.is_none(), ..Pruned::default() };
+    check_readable(&mut catalog, &removed)?;
     if let Some(lock) = lock {
-        lock.check().await?;
-        for id in &removed {
-            repository.delete(&manifest_path(id)).await?;
-        }
-        if let Some(directory) = &repository.directory {
-            tidy(directory)
-                .map_err(|e| Error::storage(format!("repository {}: {e}", repository.name)))?;
-        }
+        let retained = remove_manifests(lock, &catalog, &removed).await?;
+        removed.retain(|id| !retained.contains(id));
+        check_readable(&mut catalog, &removed)?;
+        let backups = catalog.backups.iter().filter(|backup| retained.contains(&backup.id));
+        add_references(repository, backups, &mut live, &|_| watch(0.5)).await?;
+        pruned.retained_backups = retained.into_iter().collect();
+        remove_leftovers(lock, &catalog).await?;
     }
-    let dry_run = lock.is_none();
-    let mut pruned =
-        Pruned { dry_run, removed_backups: removed, kept_backups: kept.len(), ..Pruned::default() };
-    let mut garbage = Vec::new();
-    let mut files = repository.store.list(Some(&OBJECTS.into()));
-    while let Some(file) = futures::StreamExt::next(&mut files).await {
-        let file = file.map_err(|error| repository.failed(&error))?;
-        let hash = file.location.filename().and_then(|name| Hash::from_hex(name).ok());
-        if let Some(hash) = hash.filter(|&h| object_path(h) == file.location && !live.contains(&h))
-        {
-            garbage.push(hash);
-            pruned.freed_bytes += file.size;
+    pruned.kept_backups = catalog.backups.iter().filter(|b| !removed.contains(&b.id)).count();
+    pruned.removed_backups = removed.into_iter().collect();
+
+    let (mut garbage, mut temporary) = (Vec::new(), Vec::new());
+    let scan = repository.store.scan(OBJECTS, |files| {
+        for file in files {
+            if Directory::temporary_for(&file.path).and_then(hash_at).is_some() {
+                temporary.push(file.path);
+            } else if hash_at(&file.path).is_some_and(|hash| !live.contains(&hash)) {
+                garbage.push((file.path, file.bytes));
+            }
         }
-        watch(0.5)?;
-    }
+        watch(0.5)
+    });
+    scan.await?;
     pruned.removed_objects = garbage.len();
+    pruned.freed_bytes = garbage.iter().map(|(_, bytes)| bytes).sum();
     let Some(lock) = lock else { return Ok(pruned) };
-    for (number, batch) in garbage.chunks(CONCURRENCY).enumerate() {
-        watch(0.5 + 0.5 * (number * CONCURRENCY) as f64 / garbage.len() as f64)?;
+    if !temporary.is_empty() {
         lock.check().await?;
-        // Every deletion must have ended before the lock is released, even after an error.
-        let delete = |&hash| async move { repository.delete(&object_path(hash)).await };
-        join_all(batch.iter().map(delete)).await.into_iter().collect::<Result<(), _>>()?;
+    }
+    delete_all(repository, &temporary).await?;
+    for (number, batch) in garbage.chunks(BATCH_MAX).enumerate() {
+        watch(0.5 + 0.5 * (number * BATCH_MAX) as f64 / garbage.len() as f64)?;
+        let paths: Vec<_> = batch.iter().map(|(path, _)| path.clone()).collect();
+        let retained: HashSet<_> = lock.delete_objects(&paths).await?.into_iter().collect();
+        for (_, bytes) in batch.iter().filter(|(path, _)| retained.contains(path)) {
+            pruned.retained_objects += 1;
+            pruned.removed_objects -= 1;
+            pruned.freed_bytes -= bytes;
+        }
     }
     Ok(pruned)
 }
 
-/// Returns every object that `backups` need.
-async fn references(
-    repository: &Repository,
-    backups: &[Backup],
-    watch: Watcher<'_>,
-) -> Result<HashSet<Hash>, Error> {
-    let indexes = backups.iter().flat_map(|backup| backup.manifest.indexes.values());
-    let indexes: HashSet<_> = indexes.map(|index| index.hash).collect();
-    let mut live = indexes.clone();
-    for (number, &hash) in indexes.iter().enumerate() {
-        live.extend(repository.index(hash).await?.into_values());
-        watch(0.5 * number as f64 / indexes.len() as f64)?;
-    }
-    Ok(live)
+/// Nothing is garbage for certain while the references of a remaining backup are unknown.
+fn check_readable(catalog: &mut Catalog, removed: &BTreeSet<String>) -> Result<(), Error> {
+    let remaining = catalog.damaged.iter().position(|(id, _)| !removed.contains(id));
+    remaining.map_or(Ok(()), |position| Err(catalog.damaged.swap_remove(position).1))
 }
 
-/// Makes the removal of manifests durable, and deletes the `HASH#N` files that interrupted writes leave behind.
-fn tidy(directory: &Path) -> io::Result<()> {
-    let (manifests, objects) = (directory.join(MANIFESTS), directory.join(OBJECTS));
-    if manifests.is_dir() {
-        fs::File::open(manifests)?.sync_all()?;
-    }
-    for group in
-        (0..=u8::MAX).map(|byte| objects.join(format!("{byte:02x}"))).filter(|g| g.is_dir())
-    {
-        for file in fs::read_dir(group)? {
-            let file = file?;
-            let name = file.file_name();
-            let stem = name.to_str().and_then(|name| name.split_once('#'));
-            if stem.is_some_and(|(hash, _)| Hash::from_hex(hash).is_ok()) {
-                fs::remove_file(file.path())?;
-            }
-        }
+/// Adds every object that `backups` need to `live`.
+async fn add_references<'a>(
+    repository: &Repository,
+    backups: impl Iterator<Item = &'a Backup>,
+    live: &mut HashSet<Hash>,
+    watch: Watcher<'_>,
+) -> Result<(), Error> {
+    let indexes = backups.flat_map(|backup| backup.manifest.indexes.values());
+    let indexes: HashSet<_> = indexes.map(|index| index.hash).collect();
+    live.extend(&indexes);
+    let (mut done, total) = (0_usize, indexes.len());
+    let mut read =
+        stream::iter(indexes).map(|hash| repository.index(hash)).buffer_unordered(CONCURRENCY);
+    while let Some(index) = read.try_next().await? {
+        live.extend(index.into_values());
+        done += 1;
+        watch(0.5 * done as f64 / total as f64)?;
     }
     Ok(())
+}
+
+/// Deletes files in batches, and returns those that the server retains.
+async fn delete_all(repository: &Repository, paths: &[String]) -> Result<HashSet<String>, Error> {
+    let mut retained = HashSet::new();
+    for batch in paths.chunks(BATCH_MAX) {
+        retained.extend(repository.store.delete(batch).await?);
+    }
+    Ok(retained)
+}
+
+/// Durably unlists the backups in `removed`, and those whose manifests may yet be written. Returns the ids that the
+/// server retains.
+async fn remove_manifests(
+    lock: &Lock<'_>,
+    catalog: &Catalog,
+    removed: &BTreeSet<String>,
+) -> Result<BTreeSet<String>, Error> {
+    let (repository, store) = (lock.repository, &lock.repository.store);
+    let is_kept = |id: &str| catalog.paths.contains(&manifest_path(id)) && !removed.contains(id);
+    let pending = catalog.ids(".pending").filter(|id| catalog.is_pending(id));
+    let revoked: Vec<_> = pending.filter(|id| !is_kept(id) && !catalog.is_revoked(id)).collect();
+    if !removed.is_empty() || !revoked.is_empty() {
+        lock.check().await?;
+    }
+    let paths: Vec<_> = removed.iter().map(String::as_str).map(manifest_path).collect();
+    let retained = delete_all(repository, &paths).await?;
+    let is_retained = |id: &str| retained.contains(&manifest_path(id));
+    for id in revoked.into_iter().filter(|id| !is_retained(id)) {
+        if let Some(directory) = store.directory() {
+            directory.rename(&pending_path(id), &revoked_path(id)).await?;
+        } else {
+            store.put(&revoked_path(id), Vec::new()).await?;
+        }
+    }
+    // An interrupted prune may have deleted manifests too.
+    if let Some(directory) = store.directory() {
+        directory.sync(MANIFESTS).await?;
+    }
+    Ok(removed.iter().filter(|id| is_retained(id)).cloned().collect())
+}
+
+/// Deletes the markers that have no further use, and the temporary files outside the object directories.
+async fn remove_leftovers(lock: &Lock<'_>, catalog: &Catalog) -> Result<(), Error> {
+    let mut paths = Vec::new();
+    for id in catalog.ids(".revoked") {
+        paths.extend([manifest_path(id), pending_path(id)]);
+    }
+    for id in catalog.ids(".pending.released") {
+        let pending = pending_path(id);
+        paths.push(if catalog.paths.contains(&pending) {
+            pending
+        } else {
+            released_path(&pending)
+        });
+    }
+    paths.retain(|path| catalog.paths.contains(path));
+    if let Some(directory) = lock.repository.store.directory() {
+        let is_temporary = |path: &String| Directory::temporary_for(path).is_some();
+        paths.extend(catalog.paths.iter().filter(|path| is_temporary(path)).cloned());
+        paths.extend(directory.paths(HISTORIES).await?.into_iter().filter(is_temporary));
+        let root = directory.paths("").await?.into_iter();
+        paths.extend(root.filter(|path| Directory::temporary_for(path) == Some(MARKER)));
+    }
+    delete_all(lock.repository, &paths).await?;
+    lock.delete_leftovers().await
 }

@@ -8,11 +8,10 @@ use serde::Serialize;
 use tidewater_client::{BlockDevice, BlockDeviceExt as _};
 
 use crate::{
-    CONCURRENCY, Repository, Watcher,
+    CONCURRENCY, Error, ErrorKind, Repository, Watcher,
     format::{self, Backup},
     repository::{damaged, manifest_path, object_path},
 };
-use crate::{Error, ErrorKind};
 
 fn misfit(hash: Hash) -> Error {
     damaged(&object_path(hash), "not of the length that its position requires")
@@ -49,18 +48,25 @@ pub async fn restore(
 /// The result of a verification.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct Verified {
+    /// The number of backups that were checked.
     pub backups: usize,
     /// Distinct chunks that were read.
     pub chunks: usize,
+    /// The missing and corrupt files.
     pub damaged: Vec<Damage>,
 }
 
 /// A missing or corrupt file, and the backups that need it.
 #[derive(Debug, Serialize)]
+#[non_exhaustive]
 pub struct Damage {
+    /// The file's path in the repository.
     pub object: String,
+    /// What is wrong with the file.
     pub problem: String,
+    /// The ids of the backups that need the file.
     pub backups: Vec<String>,
 }
 
@@ -79,7 +85,7 @@ pub async fn verify(
     watch: Watcher<'_>,
 ) -> Result<Verified, Error> {
     let (backups, unreadable) = if let Some(wanted) = only {
-        (vec![repository.find(wanted).await?], Vec::new())
+        (vec![repository.find(wanted).await?.backup], Vec::new())
     } else {
         let catalog = repository.catalog().await?;
         (catalog.backups, catalog.damaged)
@@ -124,18 +130,18 @@ pub async fn verify(
             watch(done as f64 / total as f64)?;
         }
         // A backup that was pruned meanwhile is not damaged.
-        if problems.is_empty() || !repository.exists(&manifest_path(id)).await? {
+        if problems.is_empty() || !repository.store.exists(&manifest_path(id)).await? {
             continue;
         }
         for (hash, problem) in problems {
-            let object = object_path(hash).to_string();
+            let object = object_path(hash);
             let damage = Damage { object: object.clone(), problem, backups: Vec::new() };
             found.entry(object).or_insert(damage).backups.push(id.clone());
         }
     }
     let backups = backups.len() + unreadable.len();
     let manifests = unreadable.into_iter().map(|(id, failure)| Damage {
-        object: manifest_path(&id).to_string(),
+        object: manifest_path(&id),
         problem: failure.message,
         backups: vec![id],
     });

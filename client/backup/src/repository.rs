@@ -1,22 +1,20 @@
-//! Reads and writes the files of a repository.
-
-use std::{path::PathBuf, sync::Arc};
+//! Opens a repository, and reads its objects and manifests.
 
 use blake3::Hash;
-use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, path::Path};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    CONCURRENCY, Location,
-    format::{self, Backup, CHUNK_BYTES, Index, Manifest, VERSION},
+    Backup, Error, ErrorKind, Location, Manifest, blocking,
+    format::{self, CHUNK_BYTES, Index, VERSION},
+    store::{Store, file_name},
 };
-use crate::{Error, ErrorKind};
 
-const MARKER: &str = "repository.json";
+pub(crate) const MARKER: &str = "repository.json";
 pub(crate) const MANIFESTS: &str = "backups";
 pub(crate) const OBJECTS: &str = "objects";
+pub(crate) const SPARES: &str = "objects/spares";
+/// An object needs a further spare only if a prune that deletes its spare is interrupted.
+const SPARES_MAX: usize = 64;
 /// The manifest of the largest volume takes about 9 MiB.
 const MANIFEST_BYTES_MAX: u64 = 32 << 20;
 
@@ -25,48 +23,65 @@ struct Marker {
     format: u32,
 }
 
-/// An open repository. A file that is missing or corrupt fails with [`ErrorKind::Damaged`].
+/// An open repository.
+#[derive(Debug)]
 pub struct Repository {
-    pub(crate) store: Arc<dyn ObjectStore>,
+    pub(crate) store: Store,
     pub(crate) name: String,
-    pub(crate) directory: Option<PathBuf>,
 }
 
-/// The backups of a repository.
-pub struct Catalog {
-    /// Oldest snapshot first.
-    pub backups: Vec<Backup>,
-    /// The ids of unreadable manifests, with the cause.
-    pub damaged: Vec<(String, Error)>,
+pub(crate) fn object_directory(hash: Hash) -> String {
+    format!("{OBJECTS}/{:02x}", hash.as_bytes()[0])
 }
 
-pub(crate) fn object_path(hash: Hash) -> Path {
-    let hex = hash.to_hex();
-    format!("{OBJECTS}/{}/{hex}", &hex[..2]).into()
+pub(crate) fn object_path(hash: Hash) -> String {
+    format!("{}/{hash}", object_directory(hash))
 }
 
-pub(crate) fn manifest_path(id: &str) -> Path {
-    format!("{MANIFESTS}/{id}.json").into()
+/// A name for an object that no prune can have selected for deletion.
+pub(crate) fn new_spare_path(hash: Hash) -> String {
+    format!("{SPARES}/{hash}.{:016x}", rand::random::<u64>())
 }
 
-pub(crate) fn damaged(path: &Path, problem: &str) -> Error {
+/// The hash of the object or spare at `path`, or `None` for any other file.
+pub(crate) fn hash_at(path: &str) -> Option<Hash> {
+    let hash = Hash::from_hex(file_name(path).get(..64)?).ok()?;
+    let is_spare = || {
+        let suffix = path.strip_prefix(&format!("{SPARES}/{hash}."));
+        suffix.is_some_and(|suffix| u64::from_str_radix(suffix, 16).is_ok())
+    };
+    (path == object_path(hash) || is_spare()).then_some(hash)
+}
+
+pub(crate) fn manifest_path(id: &str) -> String {
+    format!("{MANIFESTS}/{id}.json")
+}
+
+/// Exists while a process may still write the manifest.
+pub(crate) fn pending_path(id: &str) -> String {
+    format!("{MANIFESTS}/{id}.pending")
+}
+
+/// Hides the manifest, which a stalled process may write after a prune has deleted its objects.
+pub(crate) fn revoked_path(id: &str) -> String {
+    format!("{MANIFESTS}/{id}.revoked")
+}
+
+/// Stands for the deletion of the file at `path`, if the server refuses that.
+pub(crate) fn released_path(path: &str) -> String {
+    format!("{path}.released")
+}
+
+pub(crate) fn damaged(path: &str, problem: &str) -> Error {
     Error::new(ErrorKind::Damaged, format!("{path} is {problem}"))
         .hint("`tidewater backup verify` lists the affected backups")
-}
-
-/// Runs hashing or compression without stalling the transfers.
-pub(crate) async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.expect("hashing and compression do not panic")
 }
 
 impl Repository {
     /// Opens a repository, and initialises it first if `create` is set and there is none.
     pub async fn open(location: &Location, create: bool) -> Result<Self, Error> {
         let (store, name) = (location.connect(create)?, location.repo.clone());
-        let repository = Self { store, name, directory: location.directory() };
-        let (path, name) = (Path::from(MARKER), &repository.name);
-        match repository.get(&path, CHUNK_BYTES).await?.map(|found| serde_json::from_slice(&found))
-        {
+        match store.get(MARKER, CHUNK_BYTES).await?.map(|found| serde_json::from_slice(&found)) {
             Some(Ok(Marker { format: VERSION })) => {}
             Some(Ok(Marker { format })) => {
                 let message = format!(
@@ -78,78 +93,52 @@ impl Repository {
                 let hint = format!(
                     "if {name} is a backup repository, the file must contain {{\"format\":{VERSION}}}"
                 );
-                return Err(damaged(&path, "corrupt").hint(hint));
+                return Err(damaged(MARKER, "corrupt").hint(hint));
             }
-            None if create => {
-                let marker =
-                    serde_json::to_vec(&Marker { format: VERSION }).map_err(Error::storage)?;
-                repository.put(&path, marker).await?;
-            }
+            None if create => store.put(MARKER, format::json(&Marker { format: VERSION })).await?,
             None => {
                 let message = format!("{name} is not a backup repository: it has no {MARKER}");
                 return Err(Error::new(ErrorKind::NotFound, message));
             }
         }
-        Ok(repository)
+        Ok(Self { store, name })
     }
 
-    pub(crate) fn failed(&self, error: &object_store::Error) -> Error {
-        // The client's message omits the root cause of a connection failure.
-        let (mut text, root) = (
-            error.to_string(),
-            std::iter::successors(std::error::Error::source(error), |e| e.source()).last(),
-        );
-        if let Some(cause) =
-            root.map(ToString::to_string).filter(|cause| !text.contains(cause.as_str()))
-        {
-            text = format!("{text}: {cause}");
+    /// Deletes lock files or pending markers, or marks them as released if the server retains them.
+    pub(crate) async fn release(&self, paths: &[String]) -> Result<(), Error> {
+        for path in self.store.delete(paths).await? {
+            self.store.put(&released_path(&path), Vec::new()).await?;
         }
-        let text = text.replace(char::is_control, " ");
-        Error::new(ErrorKind::Storage, format!("repository {}: {text}", self.name))
+        Ok(())
     }
 
-    /// Maps a missing file to `None`.
-    fn found<T>(&self, result: object_store::Result<T>) -> Result<Option<T>, Error> {
-        match result {
-            Ok(found) => Ok(Some(found)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.failed(&error)),
-        }
+    /// Reads one file of an object and checks it against the hash.
+    pub(crate) async fn object_at(&self, path: &str, hash: Hash) -> Result<Vec<u8>, Error> {
+        let stored = self.store.get(path, 2 * CHUNK_BYTES).await?;
+        let stored = stored.ok_or_else(|| damaged(path, "missing"))?;
+        let data = blocking(move || format::decompress(&stored, hash)).await;
+        data.ok_or_else(|| damaged(path, "corrupt"))
     }
 
-    pub(crate) async fn get(&self, path: &Path, bytes_max: u64) -> Result<Option<Bytes>, Error> {
-        match self.found(self.store.get(path).await)? {
-            Some(file) if file.meta.size > bytes_max => Err(damaged(path, "too large")),
-            Some(file) => self.found(file.bytes().await),
-            None => Ok(None),
-        }
+    pub(crate) async fn spares(&self, hash: Hash) -> Result<Vec<String>, Error> {
+        let mut paths = self.store.list_after(SPARES, &hash.to_hex(), SPARES_MAX).await?;
+        paths.retain(|path| hash_at(path) == Some(hash));
+        Ok(paths)
     }
 
-    pub(crate) async fn exists(&self, path: &Path) -> Result<bool, Error> {
-        Ok(self.found(self.store.head(path).await)?.is_some())
-    }
-
-    /// Writes a file atomically and durably.
-    pub(crate) async fn put(&self, path: &Path, content: Vec<u8>) -> Result<(), Error> {
-        self.store.put(path, content.into()).await.map(drop).map_err(|error| self.failed(&error))
-    }
-
-    pub(crate) async fn delete(&self, path: &Path) -> Result<(), Error> {
-        self.found(self.store.delete(path).await).map(drop)
-    }
-
-    pub(crate) async fn list(&self, directory: &str) -> Result<Vec<ObjectMeta>, Error> {
-        let files = self.store.list(Some(&directory.into())).try_collect().await;
-        files.map_err(|error| self.failed(&error))
-    }
-
-    /// Reads an object and checks it against its hash.
+    /// Reads an object, or else one of its spares.
     pub(crate) async fn object(&self, hash: Hash) -> Result<Vec<u8>, Error> {
-        let path = object_path(hash);
-        let stored = self.get(&path, 2 * CHUNK_BYTES).await?;
-        let stored = stored.ok_or_else(|| damaged(&path, "missing"))?;
-        let data = compute(move || format::decompress(&stored, hash)).await;
-        data.ok_or_else(|| damaged(&path, "corrupt"))
+        let damage = match self.object_at(&object_path(hash), hash).await {
+            Err(error) if error.kind == ErrorKind::Damaged => error,
+            result => return result,
+        };
+        for path in self.spares(hash).await? {
+            match self.object_at(&path, hash).await {
+                Err(error) if error.kind == ErrorKind::Damaged => {}
+                result => return result,
+            }
+        }
+        Err(damage)
     }
 
     pub(crate) async fn index(&self, hash: Hash) -> Result<Index, Error> {
@@ -157,9 +146,12 @@ impl Repository {
         index.ok_or_else(|| damaged(&object_path(hash), "not an index"))
     }
 
-    async fn backup(&self, id: &str) -> Result<Option<Backup>, Error> {
+    /// Reads a manifest, which may be revoked.
+    pub(crate) async fn manifest(&self, id: &str) -> Result<Option<Backup>, Error> {
         let path = manifest_path(id);
-        let Some(stored) = self.get(&path, MANIFEST_BYTES_MAX).await? else { return Ok(None) };
+        let Some(stored) = self.store.get(&path, MANIFEST_BYTES_MAX).await? else {
+            return Ok(None);
+        };
         let manifest = Manifest::decode(id, &stored).map_err(|cause| {
             damaged(&path, &format!("corrupt: {cause}"))
                 .hint(format!("`tidewater backup prune --backup {id}` removes the backup"))
@@ -167,57 +159,16 @@ impl Repository {
         Ok(Some(Backup { id: id.to_owned(), manifest }))
     }
 
-    pub async fn catalog(&self) -> Result<Catalog, Error> {
-        let files = self.list(MANIFESTS).await?;
-        let ids = files.iter().filter_map(|file| file.location.filename()?.strip_suffix(".json"));
-        let load = |id: String| async move {
-            let backup = self.backup(&id).await;
-            (id, backup)
-        };
-        let mut loaded = stream::iter(ids.filter(|id| format::is_id(id)).map(str::to_owned))
-            .map(load)
-            .buffered(CONCURRENCY);
-        let mut catalog = Catalog { backups: Vec::new(), damaged: Vec::new() };
-        while let Some((id, result)) = loaded.next().await {
-            match result {
-                Ok(backup) => catalog.backups.extend(backup),
-                Err(failure) if failure.kind == ErrorKind::Damaged => {
-                    catalog.damaged.push((id, failure));
-                }
-                Err(failure) => return Err(failure),
-            }
+    /// Reads a backup if it is listed.
+    pub(crate) async fn backup(&self, id: &str) -> Result<Option<Backup>, Error> {
+        if !format::is_id(id) || self.store.exists(&revoked_path(id)).await? {
+            return Ok(None);
         }
-        catalog.backups.sort_by_key(|b| (b.manifest.source.snapshot_ms, b.manifest.created_ms));
-        Ok(catalog)
-    }
-
-    /// Finds a backup by its id, or the latest backup of the volume with that name.
-    pub async fn find(&self, wanted: &str) -> Result<Backup, Error> {
-        if format::is_id(wanted)
-            && let Some(backup) = self.backup(wanted).await?
-        {
-            return Ok(backup);
-        }
-        let Catalog { mut backups, mut damaged } = self.catalog().await?;
-        backups.retain(|backup| backup.manifest.source.volume == wanted);
-        let by_id = "name a backup by its id, from `tidewater backup list`";
-        if let Some((_, failure)) = damaged.pop() {
-            // The unreadable manifest may be the latest one.
-            return Err(failure.hint(by_id));
-        }
-        let latest = backups.pop().ok_or_else(|| self.unknown(wanted))?;
-        if backups.iter().any(|b| b.manifest.source.cluster != latest.manifest.source.cluster) {
-            let message = format!("several clusters have backups of a volume {wanted:?}");
-            return Err(Error::new(ErrorKind::Conflict, message).hint(by_id));
-        }
-        Ok(latest)
+        self.manifest(id).await
     }
 
     pub(crate) fn unknown(&self, wanted: &str) -> Error {
-        Error::new(
-            ErrorKind::NotFound,
-            format!("repository {} has no backup {wanted:?}", self.name),
-        )
-        .hint("`tidewater backup list` shows the backups")
+        let message = format!("repository {} has no backup {wanted:?}", self.name);
+        Error::new(ErrorKind::NotFound, message).hint("`tidewater backup list` shows the backups")
     }
 }

@@ -11,8 +11,8 @@ pub(crate) struct Location {
     /// `AWS_SECRET_ACCESS_KEY`
     #[arg(long, env = "TIDEWATER_BACKUP_REPO", value_name = "LOCATION")]
     repo: String,
-    /// URL of an S3-compatible server [default: Amazon S3 in `AWS_REGION`]
-    #[arg(long, env = "AWS_ENDPOINT_URL", value_name = "URL")]
+    /// URL of an S3-compatible server [default: `AWS_ENDPOINT_URL`, or else Amazon S3 in `AWS_REGION`]
+    #[arg(long, env = "AWS_ENDPOINT_URL_S3", value_name = "URL")]
     s3_endpoint: Option<String>,
 }
 
@@ -30,7 +30,7 @@ pub(super) struct RetentionArgs {
     /// Keep the newest N backups of each volume, and remove the others
     #[arg(long, value_name = "N", group = "rule", value_parser = clap::value_parser!(u32).range(1..))]
     keep_last: Option<u32>,
-    /// Keep backups of snapshots younger than this, and each volume's newest backup; remove the others
+    /// Keep backups younger than this, and each volume's newest backup; remove the others
     #[arg(long, value_name = "DURATION", group = "rule")]
     keep_within: Option<Span>,
     /// Apply --keep-last and --keep-within only to this volume

@@ -1,6 +1,8 @@
 //! `backup create`: chooses the snapshot, and the earlier backup that limits what must be read.
 
-use tidewater_backup::{self as backup, Access, Backup, Base, Lock, Source, Watcher};
+use std::collections::BTreeMap;
+
+use tidewater_backup::{self as backup, Access, Backup, Base, History, Lock, Source, Watcher};
 use tidewater_client::{Cluster, MetaCode, Open, gateway::GatewayError, rpc};
 
 use super::{Location, view::BackupView, watcher};
@@ -8,6 +10,9 @@ use crate::{
     commands::Context,
     failure::{Code, Failure},
 };
+
+/// How far a follower's log index is assumed to lag at most. A restore of the metadata skips far more.
+const FOLLOWER_LAG_MAX: u64 = 1 << 24;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -81,22 +86,24 @@ async fn copy(
     full: bool,
     watch: Watcher<'_>,
 ) -> Result<Backup, Failure> {
-    let source = Source {
-        cluster: cluster.status(rpc::StatusRequest::default()).await?.cluster,
-        volume: volume.name.clone(),
-        volume_id: snapshot.volume_id,
-        replicas: volume.replicas,
-        flush_durability: volume.durability() == rpc::Durability::Flush,
-        snapshot: snapshot.name.clone(),
-        snapshot_id: snapshot.id,
-        snapshot_ms: snapshot.created_ms,
-    };
+    let mut source = Source::default();
+    source.cluster = cluster.status(rpc::StatusRequest::default()).await?.cluster;
+    source.volume.clone_from(&volume.name);
+    source.volume_id = snapshot.volume_id;
+    source.replicas = volume.replicas;
+    source.flush_durability = volume.durability() == rpc::Durability::Flush;
+    source.snapshot.clone_from(&snapshot.name);
+    source.snapshot_id = snapshot.id;
+    source.snapshot_ms = snapshot.created_ms;
     // Attach first: finding the base may take long, and a temporary snapshot lasts only while it has a reader.
     let options = Open::read_only().snapshot(&snapshot.name).tool("tidewater", "backup").expiring();
     let device = cluster.volume(&volume.name).open(options).await.map_err(GatewayError::Open)?;
     let copied = async {
-        let base =
-            if full { Base::Nothing } else { base(cluster, lock, &source, snapshot).await? };
+        let mut history = History::read(lock, source.clone()).await?;
+        let status = cluster.status(rpc::StatusRequest::default()).await?;
+        let lag = if status.leader == Some(status.node) { 0 } else { FOLLOWER_LAG_MAX };
+        history.observe_log(status.applied + lag);
+        let base = base(cluster, lock, &mut history, (&source, snapshot), full).await?;
         // The snapshot was opened by name, and the name may have been reused.
         if !is_listed(&snapshots(cluster, &source).await?, &source) {
             return Err(Failure::new(
@@ -104,7 +111,7 @@ async fn copy(
                 "the snapshot was deleted before it was read",
             ));
         }
-        Ok(backup::create(lock, &device, source, base, watch).await?)
+        Ok(backup::create(lock, &device, history, base, watch).await?)
     };
     let copied = copied.await;
     if let Err(error) = device.close().await
@@ -129,18 +136,17 @@ fn is_listed(snapshots: &[rpc::Snapshot], source: &Source) -> bool {
 async fn base(
     cluster: &Cluster,
     lock: &Lock<'_>,
-    source: &Source,
-    snapshot: &rpc::Snapshot,
+    history: &mut History,
+    (source, snapshot): (&Source, &rpc::Snapshot),
+    full: bool,
 ) -> Result<Base, Failure> {
     let existing = snapshots(cluster, source).await?;
-    let is_usable = |Backup { manifest, .. }: &Backup| {
-        let earlier = &manifest.source;
-        (&earlier.cluster, manifest.size_bytes) == (&source.cluster, snapshot.size_bytes)
-            && earlier.snapshot_id < source.snapshot_id
-            && is_listed(&existing, earlier)
-    };
-    let Some(earlier) = lock.repository.catalog().await?.backups.into_iter().rfind(is_usable)
-    else {
+    let existing: BTreeMap<_, _> = existing.iter().map(|s| (s.id, s.created_ms)).collect();
+    history.retain(&existing);
+    if full {
+        return Ok(Base::Nothing);
+    }
+    let Some(earlier) = history.base(lock, &existing, snapshot.size_bytes).await? else {
         return Ok(Base::Objects);
     };
     let from = &earlier.manifest.source;

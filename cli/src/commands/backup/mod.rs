@@ -28,7 +28,7 @@ pub(crate) enum Verb {
     Expect(tracking::ExpectArgs),
     /// List the complete backups, oldest first
     List {
-        /// Only backups of this volume
+        /// Only backups of the volumes that have had this name
         #[arg(long)]
         volume: Option<String>,
         #[command(flatten)]
@@ -54,7 +54,7 @@ pub(crate) struct PruneArgs {
     /// Report what would be removed, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Remove the locks of other processes. A running backup then fails; no other prune may be running
+    /// Remove the locks of other processes. A running backup or prune then fails
     #[arg(long, conflicts_with = "dry_run")]
     break_locks: bool,
     #[command(flatten)]
@@ -92,10 +92,11 @@ async fn list(
     location: &Location,
 ) -> Result<(), Failure> {
     let mut catalog = location.open(false).await?.catalog().await?;
-    catalog
-        .backups
-        .retain(|b| volume.as_ref().is_none_or(|name| *name == b.manifest.source.volume));
-    context.output.list(&catalog.backups.into_iter().map(BackupView::from).collect::<Vec<_>>())?;
+    let backups = match volume {
+        Some(name) => catalog.of_volumes_named(&name),
+        None => std::mem::take(&mut catalog.backups),
+    };
+    context.output.list(&backups.into_iter().map(BackupView::from).collect::<Vec<_>>())?;
     catalog.damaged.pop().map_or(Ok(()), |(_, failure)| Err(failure.into()))
 }
 
@@ -121,19 +122,36 @@ async fn verify(
 
 async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
     let repository = &args.location.open(false).await?;
-    let removed =
-        Retention::from(args.retention).select(repository, &repository.catalog().await?)?;
-    if !args.dry_run && !removed.is_empty() {
-        context.confirm(&format!("Permanently remove the backups {}?", removed.join(", ")))?;
+    let retention = Retention::from(args.retention);
+    // The question comes before the lock, so that a prompt does not hold up backups.
+    let mut confirmed = None;
+    if !args.dry_run && !context.yes && retention.can_remove() {
+        let removed = retention.select(repository, &repository.catalog().await?)?;
+        if !removed.is_empty() {
+            context.confirm(&format!("Permanently remove the backups {}?", removed.join(", ")))?;
+        }
+        confirmed = Some(removed);
     }
     let watch = watcher("pruning");
+    let run = async |lock: Option<&Lock<'_>>| {
+        let catalog = repository.catalog().await?;
+        let mut removed = retention.select(repository, &catalog)?;
+        removed.retain(|id| confirmed.as_ref().is_none_or(|ids| ids.binary_search(id).is_ok()));
+        backup::prune(repository, lock, catalog, removed, &watch).await
+    };
     let pruned = if args.dry_run {
-        backup::prune(repository, None, removed, &watch).await?
+        run(None).await?
     } else {
-        let work =
-            async |lock: &Lock<'_>| backup::prune(repository, Some(lock), removed, &watch).await;
+        let work = async |lock: &Lock<'_>| run(Some(lock)).await;
         Lock::hold(repository, Access::Prune, args.break_locks, work).await?
     };
     drop(watch);
+    let (backups, objects) = (pruned.retained_backups.len(), pruned.retained_objects);
+    if backups + objects > 0 {
+        eprintln!(
+            "warning: the server refused to delete {backups} backups and {objects} objects; \
+             prune again when their retention has ended, or check the bucket's policy"
+        );
+    }
     context.output.one(&pruned)
 }

@@ -24,7 +24,10 @@ pub(crate) struct Args {
 
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let repository = args.location.open(false).await?;
-    let backup = repository.find(&args.backup).await?;
+    let backup::Found { backup, others, .. } = repository.find(&args.backup).await?;
+    for other in others {
+        eprintln!("note: restoring {backup}, not {other}, which has had the same name");
+    }
     let (cluster, manifest, name) = (&context.cluster, &backup.manifest, args.volume);
     match cluster.get_volume(rpc::GetVolumeRequest { name: name.clone() }).await {
         Err(error) if error.code == MetaCode::NotFound => {}

@@ -11,6 +11,7 @@ pub(super) struct BackupView {
     id: String,
     cluster: String,
     volume: String,
+    volume_id: u64,
     snapshot: String,
     snapshot_time: String,
     created: String,
@@ -21,7 +22,7 @@ pub(super) struct BackupView {
 }
 
 impl From<Backup> for BackupView {
-    fn from(Backup { id, manifest }: Backup) -> Self {
+    fn from(Backup { id, manifest, .. }: Backup) -> Self {
         Self {
             id,
             snapshot_time: time(manifest.source.snapshot_ms),
@@ -32,6 +33,7 @@ impl From<Backup> for BackupView {
             added_bytes: manifest.added_bytes,
             cluster: manifest.source.cluster,
             volume: manifest.source.volume,
+            volume_id: manifest.source.volume_id,
             snapshot: manifest.source.snapshot,
         }
     }
@@ -40,7 +42,7 @@ impl From<Backup> for BackupView {
 impl Item for BackupView {
     const KIND: &'static str = "Backup";
     const COLUMNS: &'static [&'static str] =
-        &["ID", "VOLUME", "SNAPSHOT", "TAKEN", "SIZE", "DATA", "ADDED"];
+        &["ID", "VOLUME", "SNAPSHOT", "TAKEN", "SIZE", "DATA", "ADDED", "VOLUME ID"];
 
     fn name(&self) -> String {
         self.id.clone()
@@ -50,7 +52,7 @@ impl Item for BackupView {
         let texts =
             [&self.id, &self.volume, &self.snapshot, &self.snapshot_time].map(String::clone);
         let bytes = [self.size_bytes, self.data_bytes, self.added_bytes].map(|b| sizes.show(b));
-        texts.into_iter().chain(bytes).collect()
+        texts.into_iter().chain(bytes).chain([self.volume_id.to_string()]).collect()
     }
 }
 

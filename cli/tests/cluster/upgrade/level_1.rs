@@ -107,6 +107,21 @@ fn check_backups(cluster: &Cluster, prefix: &str) {
     }
 }
 
+/// Adds a backup that builds on a released one, and prunes the released ones.
+fn check_pruning(cluster: &Cluster) {
+    let repo = format!("--repo {}", cluster.folder().join("backups").display());
+    let released = column(cluster, &format!("backup list {repo}"), "id");
+    let pruned = ok(cluster, &format!("backup prune --keep-last 1 --yes {repo}"));
+    assert_eq!(pruned["removedBackups"], Value::from(&released[..1]));
+    ok(cluster, &format!("backup restore v pruned {repo}"));
+    assert_holds(cluster, "pruned", &stored("v@second"));
+    let new = ok(cluster, &format!("backup create v {repo}"));
+    assert!(new["readBytes"].as_u64() < new["dataBytes"].as_u64(), "{new:#}");
+    let pruned = ok(cluster, &format!("backup prune --keep-last 1 --yes {repo}"));
+    assert_eq!(pruned["removedBackups"], Value::from(&released[1..]));
+    ok(cluster, &format!("backup verify {repo}"));
+}
+
 /// Compares the history with the answer that the released binary gave.
 fn check_history(cluster: &Cluster) {
     let read = |name| fs::read_to_string(cluster.folder().join(name)).unwrap();
@@ -188,6 +203,7 @@ fn level_1_cluster_keeps_its_data_and_features_across_finalize() {
     check_program(&cluster, "c");
     check_data(&cluster);
     check_backups(&cluster, "after");
+    check_pruning(&cluster);
     check_new_clone(&cluster, "level-2");
     // Last, because reading it would change the hourly mean of a fixture that was written in this hour.
     assert_holds(&cluster, "planned", &stored("planned"));

@@ -1,11 +1,21 @@
-use std::{cell::Cell, fs, path::PathBuf, time::Duration};
+//! Tests of the engine on directories, and on a mock of S3 that injects faults.
+
+mod locks;
+mod mock;
+mod order;
+mod s3;
+
+use std::{cell::Cell, collections::BTreeMap, fs, path::PathBuf};
 
 use proptest::prelude::*;
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;
 use tidewater_client::{BlockDevice, BlockDeviceExt as _, MemDevice};
 
-use crate::{format::Manifest, repository::object_path, *};
+use crate::{
+    Access, Backup, Base, Error, ErrorKind, History, Location, Lock, Manifest, Pruned, Repository,
+    Source, Watcher, create, format, prune, repository::object_path, restore, verify,
+};
 
 const MIB: u64 = 1 << 20;
 /// Two indexes, and a short last chunk.
@@ -40,12 +50,22 @@ impl Fixture {
         Self { directory, repository }
     }
 
+    /// The fixture's directory stays empty.
+    async fn at(location: &Location) -> Self {
+        let repository = Repository::open(location, true).await.unwrap();
+        Self { directory: tempfile::tempdir().unwrap(), repository }
+    }
+
     fn location(directory: &TempDir) -> Location {
-        Location { repo: directory.path().to_str().unwrap().to_owned(), s3_endpoint: None }
+        Location {
+            repo: directory.path().to_str().unwrap().to_owned(),
+            s3_endpoint: None,
+            variables: BTreeMap::new(),
+        }
     }
 
     fn file(&self, seed: u64) -> PathBuf {
-        self.directory.path().join(object_path(blake3::hash(&noise(seed))).as_ref())
+        self.directory.path().join(object_path(blake3::hash(&noise(seed))))
     }
 
     async fn watched(
@@ -54,8 +74,9 @@ impl Fixture {
         base: Base,
         watch: Watcher<'_>,
     ) -> Result<Backup, Error> {
-        let work =
-            async |lock: &Lock<'_>| create(lock, device, Source::default(), base, watch).await;
+        let work = async |lock: &Lock<'_>| {
+            create(lock, device, History::read(lock, Source::default()).await?, base, watch).await
+        };
         Lock::hold(&self.repository, Access::Backup, false, work).await
     }
 
@@ -65,14 +86,16 @@ impl Fixture {
 
     async fn prune(&self, removed: &[&Backup], force: bool) -> Result<Pruned, Error> {
         let removed = removed.iter().map(|backup| backup.id.clone()).collect();
-        let work =
-            async |lock: &Lock<'_>| prune(&self.repository, Some(lock), removed, QUIET).await;
+        let work = async |lock: &Lock<'_>| {
+            prune(&self.repository, Some(lock), self.repository.catalog().await?, removed, QUIET)
+                .await
+        };
         Lock::hold(&self.repository, Access::Prune, force, work).await
     }
 
     async fn assert_restores(&self, backup: &Backup, expected: &MemDevice) {
         let restored = MemDevice::new(expected.info().size_bytes);
-        let backup = self.repository.find(&backup.id).await.unwrap();
+        let backup = self.repository.find(&backup.id).await.unwrap().backup;
         restore(&self.repository, &backup, &restored, QUIET).await.unwrap();
         for offset in [0, 1, 2, 3, 4, 1023, 1024, 1025].map(|chunk| chunk * MIB) {
             let len = (SIZE - offset).min(MIB) as u32;
@@ -103,7 +126,15 @@ async fn backups_store_equal_chunks_once_and_survive_the_pruning_of_their_base()
     );
     f.assert_restores(&first, &old).await;
 
-    let dry = prune(&f.repository, None, vec![first.id.clone()], QUIET).await.unwrap();
+    let dry = prune(
+        &f.repository,
+        None,
+        f.repository.catalog().await.unwrap(),
+        vec![first.id.clone()],
+        QUIET,
+    )
+    .await
+    .unwrap();
     assert!(dry.removed_objects == 3 && f.file(2).exists(), "{dry:?}");
     let foreign = f.file(1).with_file_name("notes.txt");
     let partial = PathBuf::from(format!("{}#1", f.file(1).display()));
@@ -139,24 +170,15 @@ async fn a_prune_and_a_backup_exclude_each_other_and_a_broken_lock_fails_the_bac
     let refused = Lock::hold(&f.repository, Access::Prune, false, during_prune).await.unwrap_err();
     assert!(refused.message.contains("a prune is in progress"), "{refused}");
 
-    for expires in [false, true] {
-        let during_backup = async |lock: &Lock<'_>| {
-            assert!(
-                f.prune(&[], false).await.unwrap_err().message.contains("a backup is in progress")
-            );
-            for file in fs::read_dir(f.directory.path().join("locks")).unwrap().filter(|_| expires)
-            {
-                let file = fs::File::open(file.unwrap().path()).unwrap();
-                file.set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
-            }
-            f.prune(&[], !expires).await.unwrap();
-            create(lock, &disk, Source::default(), Base::Objects, QUIET).await
-        };
-        let broken =
-            Lock::hold(&f.repository, Access::Backup, false, during_backup).await.unwrap_err();
-        assert!(broken.message.contains("disappeared"), "{broken}");
-        assert_eq!(f.repository.catalog().await.unwrap().backups, []);
-    }
+    let during_backup = async |lock: &Lock<'_>| {
+        assert!(f.prune(&[], false).await.unwrap_err().message.contains("a backup is in progress"));
+        f.prune(&[], true).await.unwrap();
+        let history = History::read(lock, Source::default()).await?;
+        create(lock, &disk, history, Base::Objects, QUIET).await
+    };
+    let broken = Lock::hold(&f.repository, Access::Backup, false, during_backup).await.unwrap_err();
+    assert!(broken.message.contains("disappeared"), "{broken}");
+    assert_eq!(f.repository.catalog().await.unwrap().backups, []);
     assert_eq!(f.prune(&[], false).await.unwrap().removed_objects, 2);
 }
 
@@ -202,40 +224,14 @@ fn manifest(volume: &str, snapshot_ms: u64) -> Manifest {
     Manifest {
         format: 1,
         source: Source { volume: volume.to_owned(), snapshot_ms, ..Source::default() },
+        generation: 0,
+        sequence: 0,
         created_ms: snapshot_ms,
         size_bytes: SIZE,
         read_bytes: 0,
         added_bytes: 0,
         indexes: [(1, format::IndexRef { hash: blake3::hash(b"x"), data_bytes: 5 })].into(),
     }
-}
-
-#[tokio::test]
-async fn retention_applies_per_volume_and_keeps_the_newest_backup() {
-    let f = Fixture::new().await;
-    let now = jiff::Timestamp::now().as_millisecond().cast_unsigned();
-    let backups = [("a", 9), ("b", 8), ("b", 7), ("a", 3), ("a", 1)].map(|(volume, days)| Backup {
-        id: format!("{volume}{days}"),
-        manifest: manifest(volume, now - days * 86_400_000),
-    });
-    let catalog = repository::Catalog { backups: backups.into(), damaged: Vec::new() };
-    let select = |keep_last, within: Option<&str>, volume: Option<&str>, ids: &[&str]| {
-        let keep_within =
-            within.map(|text| Duration::from_hours(24 * text[..1].parse::<u64>().unwrap()));
-        let backups = ids.iter().map(|&id| id.to_owned()).collect();
-        let retention =
-            Retention { keep_last, keep_within, volume: volume.map(str::to_owned), backups };
-        retention
-            .select(&f.repository, &catalog)
-            .map_or_else(|e| format!("{:?}", e.kind), |ids| ids.join(" "))
-    };
-    assert_eq!(select(None, None, None, &[]), "");
-    assert_eq!(select(Some(1), None, None, &[]), "a3 a9 b8");
-    assert_eq!(select(Some(1), None, Some("b"), &[]), "b8");
-    assert_eq!(select(None, Some("5d"), None, &[]), "a9 b8");
-    assert_eq!(select(Some(2), Some("2d"), None, &[]), "a9");
-    assert_eq!(select(Some(1), None, Some("a"), &["a1"]), "a1 a9");
-    assert_eq!(select(None, None, None, &["a2"]), "NotFound");
 }
 
 proptest! {

@@ -1,0 +1,137 @@
+//! Lists the backups of a repository, and resolves volume names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt as _, stream};
+
+use crate::{
+    Backup, CONCURRENCY, Error, ErrorKind, Repository,
+    format::{self, VolumeKey},
+    repository::{MANIFESTS, pending_path, released_path, revoked_path},
+    store::file_name,
+};
+
+/// The backups of a repository.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Catalog {
+    /// By cluster, and then oldest snapshot first.
+    pub backups: Vec<Backup>,
+    /// The ids of unreadable manifests, with the cause.
+    pub damaged: Vec<(String, Error)>,
+    /// The paths of the manifests and their markers.
+    pub(crate) paths: BTreeSet<String>,
+}
+
+/// The backup that an id or a volume name stands for.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Found {
+    /// The chosen backup.
+    pub backup: Backup,
+    /// The newest backup of each other volume that has had the name.
+    pub others: Vec<Backup>,
+}
+
+impl Catalog {
+    /// The ids of the files that end in `suffix`.
+    pub(crate) fn ids<'a>(&'a self, suffix: &'a str) -> impl Iterator<Item = &'a str> {
+        let ids = self.paths.iter().filter_map(move |path| file_name(path).strip_suffix(suffix));
+        ids.filter(|id| format::is_id(id))
+    }
+
+    /// Whether the process that created the backup may still write its manifest.
+    pub(crate) fn is_pending(&self, id: &str) -> bool {
+        let path = pending_path(id);
+        self.paths.contains(&path) && !self.paths.contains(&released_path(&path))
+    }
+
+    pub(crate) fn is_revoked(&self, id: &str) -> bool {
+        self.paths.contains(&revoked_path(id))
+    }
+
+    /// The newest backup of every volume that has a backup under `name`, in the catalog's order.
+    fn ever_named(&self, name: &str) -> Vec<&Backup> {
+        let named = self.backups.iter().filter(|backup| backup.manifest.source.volume == name);
+        let mut newest: BTreeMap<_, _> = named.map(|b| (b.volume_key(), b)).collect();
+        for backup in &self.backups {
+            newest.entry(backup.volume_key()).and_modify(|newest| *newest = backup);
+        }
+        let mut newest: Vec<_> = newest.into_values().collect();
+        newest.sort_by_key(|backup| backup.order());
+        newest
+    }
+
+    /// Like [`Self::ever_named`], but a volume that has been renamed counts only if no other has the name.
+    pub(crate) fn named(&self, name: &str) -> Vec<&Backup> {
+        let (current, former): (Vec<_>, Vec<_>) =
+            self.ever_named(name).into_iter().partition(|b| b.manifest.source.volume == name);
+        if current.is_empty() { former } else { current }
+    }
+
+    /// All backups of the volumes that have a backup under `name`.
+    pub fn of_volumes_named(&self, name: &str) -> Vec<Backup> {
+        let volumes: BTreeSet<VolumeKey<'_>> =
+            self.ever_named(name).into_iter().map(Backup::volume_key).collect();
+        self.backups.iter().filter(|b| volumes.contains(&b.volume_key())).cloned().collect()
+    }
+
+    /// Chooses the newest backup among the volumes called `name`, if their backups can be ordered.
+    pub(crate) fn resolve(&self, name: &str) -> Result<Option<Found>, Error> {
+        let candidates = self.named(name);
+        let Some(&newest) = candidates.last() else { return Ok(None) };
+        let is_comparable = |other: &&Backup| {
+            let (a, b) = (&other.manifest, &newest.manifest);
+            (&a.source.cluster, a.generation) == (&b.source.cluster, b.generation)
+        };
+        // Several volumes that have all given up the name have equal claims to it.
+        let is_current = newest.manifest.source.volume == name;
+        if candidates.len() > 1 && !(is_current && candidates.iter().all(is_comparable)) {
+            let choices: Vec<_> = candidates.iter().map(ToString::to_string).collect();
+            let message = format!(
+                "several clusters or volumes have backups under the name {name:?}; the newest of each: {}",
+                choices.join("; ")
+            );
+            return Err(Error::new(ErrorKind::Conflict, message).hint("name a backup by its id"));
+        }
+        let others = self.ever_named(name).into_iter().filter(|other| other.id != newest.id);
+        Ok(Some(Found { backup: newest.clone(), others: others.cloned().collect() }))
+    }
+}
+
+impl Repository {
+    /// Reads every manifest.
+    pub async fn catalog(&self) -> Result<Catalog, Error> {
+        let paths = self.store.list(MANIFESTS).await?.into_iter().map(|file| file.path).collect();
+        let mut catalog = Catalog { paths, ..Catalog::default() };
+        let ids = catalog.ids(".json").filter(|id| !catalog.is_revoked(id));
+        let ids: Vec<_> = ids.map(str::to_owned).collect();
+        let load = |id: String| async move {
+            let backup = self.manifest(&id).await;
+            (id, backup)
+        };
+        let mut loaded = stream::iter(ids).map(load).buffered(CONCURRENCY);
+        while let Some((id, result)) = loaded.next().await {
+            match result {
+                Ok(backup) => catalog.backups.extend(backup),
+                Err(error) if error.kind == ErrorKind::Damaged => catalog.damaged.push((id, error)),
+                Err(error) => return Err(error),
+            }
+        }
+        catalog.backups.sort_by(|a, b| a.order().cmp(&b.order()));
+        Ok(catalog)
+    }
+
+    /// Finds a backup by its id, or the newest backup of the volume with that name.
+    pub async fn find(&self, wanted: &str) -> Result<Found, Error> {
+        if let Some(backup) = self.backup(wanted).await? {
+            return Ok(Found { backup, others: Vec::new() });
+        }
+        let mut catalog = self.catalog().await?;
+        if let Some((_, error)) = catalog.damaged.pop() {
+            // The unreadable manifest may be the newest one.
+            return Err(error.hint("name a backup by its id, from `tidewater backup list`"));
+        }
+        catalog.resolve(wanted)?.ok_or_else(|| self.unknown(wanted))
+    }
+}

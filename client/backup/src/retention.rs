@@ -1,0 +1,96 @@
+//! Selects the backups that a prune removes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use crate::{Backup, Catalog, Error, Repository};
+
+/// How far the pruning host's clock is believed beyond the snapshot of a cluster's newest backup.
+const CLOCK_LEAD_MAX_MS: u64 = 60_000;
+
+/// The rules of a prune. A backup that either rule keeps is kept, and the default removes none.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Retention {
+    /// Keep this many of each volume's newest backups.
+    pub keep_last: Option<u32>,
+    /// Keep each volume's newest backup, and the backups younger than this.
+    pub keep_within: Option<Duration>,
+    /// Apply the rules only to the volumes with this name.
+    pub volume: Option<String>,
+    /// Remove these backups, whatever the rules say.
+    pub backups: Vec<String>,
+}
+
+impl Retention {
+    /// Whether any rule or backup is given.
+    pub fn can_remove(&self) -> bool {
+        self.has_rule() || !self.backups.is_empty()
+    }
+
+    fn has_rule(&self) -> bool {
+        self.keep_last.is_some() || self.keep_within.is_some()
+    }
+
+    /// Returns the ids to remove, sorted.
+    pub fn select(&self, repository: &Repository, catalog: &Catalog) -> Result<Vec<String>, Error> {
+        let listed = catalog.backups.iter().map(|backup| &backup.id);
+        let known: BTreeSet<_> = listed.chain(catalog.damaged.iter().map(|(id, _)| id)).collect();
+        match self.backups.iter().find(|id| !known.contains(id)) {
+            Some(id) => Err(repository.unknown(id)),
+            None => Ok(self.select_at(catalog, crate::now_ms())),
+        }
+    }
+
+    pub(crate) fn select_at(&self, catalog: &Catalog, now_ms: u64) -> Vec<String> {
+        let mut removed: BTreeSet<&String> = self.backups.iter().collect();
+        let chosen: Option<BTreeSet<_>> = self
+            .volume
+            .as_ref()
+            .map(|name| catalog.named(name).into_iter().map(Backup::volume_key).collect());
+        let has_rule = self.has_rule();
+        let (mut volumes, mut newest_ms) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        for backup in catalog.backups.iter().filter(|b| has_rule && !removed.contains(&b.id)) {
+            let (key, manifest) = (backup.volume_key(), &backup.manifest);
+            newest_ms.insert(key.cluster, manifest.source.snapshot_ms);
+            if chosen.as_ref().is_none_or(|chosen| chosen.contains(&key)) {
+                // A cluster whose log went back may have given the id to another volume.
+                volumes.entry((key, manifest.generation)).or_default().push(backup);
+            }
+        }
+        for ((key, _), backups) in volumes {
+            let now_ms = now_ms.min(newest_ms[key.cluster].saturating_add(CLOCK_LEAD_MAX_MS));
+            removed.extend(self.expired(catalog, &backups, now_ms).into_iter().map(|b| &b.id));
+        }
+        removed.into_iter().cloned().collect()
+    }
+
+    /// Applies the rules to one volume's backups, which are oldest first.
+    fn expired<'a>(
+        &self,
+        catalog: &Catalog,
+        backups: &[&'a Backup],
+        now_ms: u64,
+    ) -> Vec<&'a Backup> {
+        let is_young = |time_ms: u64| {
+            let age = Duration::from_millis(now_ms.saturating_sub(time_ms));
+            self.keep_within.is_some_and(|limit| age < limit)
+        };
+        // A pending backup may yet be revoked, so it displaces no other.
+        let mut confirmed =
+            (0..backups.len()).rev().filter(|&n| !catalog.is_pending(&backups[n].id));
+        let by_count = confirmed.nth(self.keep_last.unwrap_or(1).max(1) as usize - 1).unwrap_or(0);
+        // Every backup after a young one is young, whatever its own date is. A date in the future proves nothing.
+        let by_age = backups.iter().position(|backup| {
+            let taken_ms = backup.manifest.source.snapshot_ms;
+            taken_ms <= now_ms && is_young(taken_ms)
+        });
+        let older = &backups[..by_count.min(by_age.unwrap_or(usize::MAX))];
+        // The two dates come from different clocks.
+        let is_old =
+            |b: &&Backup| !is_young(b.manifest.source.snapshot_ms.max(b.manifest.created_ms));
+        older.iter().copied().filter(is_old).collect()
+    }
+}
