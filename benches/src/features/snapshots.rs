@@ -1,5 +1,7 @@
 //! Measures snapshots: how long a cut holds writes, discarding a clone, reads with many snapshots, and writes just
-//! after one.
+//! after one. Also measures backups.
+
+mod backups;
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -35,6 +37,8 @@ enum Case {
     Hold,
     /// Discarding a clone and a plain volume
     Discard,
+    /// A small backup in a large repository, and the requests of a prune
+    Backup,
 }
 
 #[derive(clap::Args)]
@@ -71,6 +75,10 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     if runs(Case::Discard) {
         let cluster = start(1_024 * MIB)?;
         cluster.block_on(discard(&cluster))?;
+    }
+    if runs(Case::Backup) {
+        backups::beside_others(&start(1_024 * MIB)?)?;
+        backups::prune_requests()?;
     }
     Ok(())
 }

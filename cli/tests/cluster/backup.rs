@@ -195,6 +195,22 @@ fn a_backup_to_s3_is_incremental_and_needs_explicit_credentials() {
 }
 
 #[test]
+fn a_backup_to_a_locked_bucket_survives_a_faulty_https_proxy() {
+    let Some(weed) = s3::binary().filter(|_| have(&["bash"])) else { return };
+    let mut site = Site::with_volume();
+    let directory = site.cluster.folder().to_owned();
+    let (_server, port) = s3::start(&weed, &mut site.shell, &directory);
+    let proxy = s3::proxy::start(port, &directory.join("authority.pem"));
+    site.shell.set("TIDEWATER_BACKUP_REPO", format!("s3://{}", s3::LOCKED_BUCKET));
+    site.shell.set("AWS_ENDPOINT_URL_S3", format!("https://127.0.0.1:{proxy}"));
+    assert!(site.json("backup list", 1).to_string().contains("AWS_CA_BUNDLE"));
+    site.shell.set("AWS_CA_BUNDLE", "authority.pem");
+    let id = site.back_up_twice();
+    site.json(&format!("backup restore {id} copy"), 0);
+    site.assert_content("copy", &site.data);
+}
+
+#[test]
 fn backups_follow_a_renamed_volume_and_a_reused_name_loses_none() {
     if !have(&["bash"]) {
         return;

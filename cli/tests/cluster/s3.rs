@@ -1,5 +1,7 @@
 //! A `SeaweedFS` server on the loopback address.
 
+pub(crate) mod proxy;
+
 use std::{env, fs, path::PathBuf};
 
 use crate::{
@@ -8,6 +10,8 @@ use crate::{
 };
 
 pub(crate) const BUCKET: &str = "backups";
+/// Has versioning and Object Lock.
+pub(crate) const LOCKED_BUCKET: &str = "locked";
 const KEY_ID: &str = "tidewater-test";
 const SECRET: &str = "tidewater-test-secret";
 
@@ -26,12 +30,12 @@ pub(crate) fn binary() -> Option<PathBuf> {
     found
 }
 
-/// Starts a server with [`BUCKET`], and sets the endpoint and credentials of `shell` to it.
+/// Starts a server with both buckets, and sets the endpoint and credentials of `shell` to it. Also returns its port.
 pub(crate) fn start(
     weed: &std::path::Path,
     shell: &mut Shell,
     directory: &std::path::Path,
-) -> Background {
+) -> (Background, u16) {
     let identity = serde_json::json!({ "identities": [{
         "name": "test",
         "credentials": [{ "accessKey": KEY_ID, "secretKey": SECRET }],
@@ -45,6 +49,8 @@ pub(crate) fn start(
         .join(" ");
     for (variable, value) in [
         ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{}", s3.0).as_str()),
+        ("AWS_ENDPOINT_URL_S3", ""),
+        ("AWS_CA_BUNDLE", ""),
         ("AWS_ACCESS_KEY_ID", KEY_ID),
         ("AWS_SECRET_ACCESS_KEY", SECRET),
         ("AWS_SESSION_TOKEN", ""),
@@ -68,5 +74,6 @@ pub(crate) fn start(
     // Uploads fail until the volume server has registered its 32 volumes.
     shell.await_code(&format!("echo volume.list | {admin} | grep 'volume:[0-9]*/32'"), 0);
     shell.run(&format!("echo s3.bucket.create -name {BUCKET} | {admin}"));
-    server
+    shell.run(&format!("echo s3.bucket.create -name {LOCKED_BUCKET} -withLock | {admin}"));
+    (server, s3.0)
 }

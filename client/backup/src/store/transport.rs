@@ -21,12 +21,13 @@ use object_store::{
     },
 };
 use reqwest::Method;
+use tidewater_proto::numeric::Backoff;
 use tokio::time::Instant;
 
 const RETRIES_MAX: u32 = 10;
 /// With ten retries, a request outlasts an outage of at least 35 s.
-const FIRST_DELAY: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 200 });
-const DELAY_MAX: Duration = Duration::from_secs(15);
+const DELAYS: Backoff<Duration> =
+    Backoff::new(Duration::from_millis(if cfg!(test) { 1 } else { 200 }), Duration::from_secs(15));
 /// A signature is valid for 15 minutes.
 const RETRY_TIME_MAX: Duration = Duration::from_mins(10);
 const BODY_BYTES_MAX: usize = 64 << 20;
@@ -146,14 +147,14 @@ fn causes<'a>(
 fn elements<'a>(xml: &'a str, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
     let (open, close) = (format!("<{name}>"), format!("</{name}>"));
     let starts = xml.split(open.as_str()).skip(1);
-    let contents = starts.filter_map(|rest| Some(rest.split_once(close.as_str())?.0));
+    let contents = starts.filter_map(|tail| Some(tail.split_once(close.as_str())?.0));
     contents.collect::<Vec<_>>().into_iter()
 }
 
 /// The name of a document's root element, and whether the document is complete.
 fn root(xml: &str) -> Option<(&str, bool)> {
     let xml = xml.trim();
-    let xml = xml.strip_prefix("<?").and_then(|rest| rest.split_once("?>")).map_or(xml, |s| s.1);
+    let xml = xml.strip_prefix("<?").and_then(|tail| tail.split_once("?>")).map_or(xml, |s| s.1);
     let element = xml.trim_start().strip_prefix('<')?;
     let name = element.split(|c: char| !c.is_ascii_alphanumeric()).next()?;
     let is_empty = element.ends_with("/>") && !element.contains('<');
@@ -207,7 +208,7 @@ impl Retries {
         if self.count == RETRIES_MAX || self.started.elapsed() > RETRY_TIME_MAX {
             return false;
         }
-        let delay = (FIRST_DELAY * (1 << self.count)).min(DELAY_MAX);
+        let delay = DELAYS.nth(self.count);
         self.count += 1;
         let delay = delay.mul_f64(rand::random_range(0.5..1.0));
         tokio::time::sleep(delay).await;

@@ -92,7 +92,7 @@ impl Bucket {
 
     fn delete_batch(&mut self, request: &str) -> Response<Body> {
         let mut xml = "<DeleteResult>".to_owned();
-        for (path, _) in request.split("<Key>p/").skip(1).filter_map(|rest| rest.split_once('<')) {
+        for (path, _) in request.split("<Key>p/").skip(1).filter_map(|tail| tail.split_once('<')) {
             if let Some(code) = self.delete(path) {
                 write!(xml, "<Error><Key>p/{path}</Key><Code>{code}</Code></Error>").unwrap();
             }
