@@ -10,6 +10,7 @@ use tidewater_proto::rpc::Durability;
 
 use crate::{
     golden,
+    on_tls::reran_on_tls,
     operations::{BACKUP_SECTIONS, section},
     s3,
     scene::four_servers,
@@ -263,7 +264,7 @@ fn a_prune_frees_a_disk_without_blocks_or_inodes() {
 
 #[test]
 fn the_backup_guide_runs() {
-    if !have(&["bash"]) {
+    if reran_on_tls() || !have(&["bash"]) {
         return;
     }
     let site = Site::with_volume();
