@@ -112,13 +112,13 @@ fn check_pruning(cluster: &Cluster) {
     let repo = format!("--repo {}", cluster.folder().join("backups").display());
     let released = column(cluster, &format!("backup list {repo}"), "id");
     let pruned = ok(cluster, &format!("backup prune --keep-last 1 --yes {repo}"));
-    assert_eq!(pruned["removedBackups"], Value::from(&released[..1]));
+    assert_eq!(pruned["removedBackups"], Value::from(&released.as_array().expect("a list")[..1]));
     ok(cluster, &format!("backup restore v pruned {repo}"));
     assert_holds(cluster, "pruned", &stored("v@second"));
     let new = ok(cluster, &format!("backup create v {repo}"));
     assert!(new["readBytes"].as_u64() < new["dataBytes"].as_u64(), "{new:#}");
     let pruned = ok(cluster, &format!("backup prune --keep-last 1 --yes {repo}"));
-    assert_eq!(pruned["removedBackups"], Value::from(&released[1..]));
+    assert_eq!(pruned["removedBackups"], Value::from(&released.as_array().expect("a list")[1..]));
     ok(cluster, &format!("backup verify {repo}"));
 }
 

@@ -116,6 +116,7 @@ pub(crate) fn raised(node: &Node) -> Raised {
     raised.extend(check_credentials(node));
 
     let view = node.live.read();
+    raised.insert("BACKUP_OVERDUE", backups::overdue(&view.state, node.wall_ms()).into());
     let (detector, level) = (node.detector(), view.state.feature_level());
     let outdated = detector.below_level(level).map(|server| {
         let message = format!("does not support feature level {level}; upgrade or remove it");
