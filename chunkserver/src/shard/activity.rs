@@ -34,9 +34,16 @@ pub(super) struct Activity {
     patrol_due: Time,
     /// Number of primaries, awake or not.
     pub(super) primaries: u64,
+    ticked_at: Time,
+    /// Time of the last detected event-loop stall.
+    stalled_at: Time,
 }
 
 impl Activity {
+    pub(super) fn new(now: Time) -> Self {
+        Self { ticked_at: now, ..Self::default() }
+    }
+
     /// Must follow every change to a replica. `led` is whether it was a primary before the change.
     pub(super) fn observe(&mut self, replica: &Replica<Payload>, led: bool, now: Time) {
         self.primaries = self.primaries + u64::from(replica.leads()) - u64::from(led);
@@ -52,16 +59,33 @@ impl Activity {
 }
 
 impl Shard {
+    /// Detects an event-loop stall, such as blocking I/O or suspension, and extends peer timeouts so that
+    /// queued replies are read first.
+    pub(super) fn detect_stall(&mut self) {
+        let (now, activity) = (self.local.now(), &mut self.replicas.activity);
+        let before = std::mem::replace(&mut activity.ticked_at, now);
+        let silence = self.local.timing.silence;
+        // Extend at most once per silence timeout, so that repeated stalls cannot hide a dead peer.
+        if now.since(before) < silence / 4 || now.since(activity.stalled_at) < silence {
+            return;
+        }
+        activity.stalled_at = now;
+        let ids: Vec<_> = activity.awake().collect();
+        for id in ids {
+            self.step(id, Event::StoodStill);
+        }
+    }
+
     pub(super) fn tick_awake(&mut self) {
-        let (now, mut spent) = (self.now(), 0);
-        for _ in 0..self.activity.queue.len() {
-            let Some(id) = self.activity.queue.pop_front() else { break };
-            let Some(owned) = self.owned.get(&id).filter(|o| !o.replica.is_quiescent(now)) else {
-                self.activity.awake.remove(&id);
+        let (now, mut spent) = (self.local.now(), 0);
+        for _ in 0..self.replicas.activity.queue.len() {
+            let Some(id) = self.replicas.activity.queue.pop_front() else { break };
+            let Some(replica) = self.replicas.get(id).filter(|r| !r.is_quiescent(now)) else {
+                self.replicas.activity.awake.remove(&id);
                 continue;
             };
-            spent += if owned.replica.leads() { PRIMARY_COST } else { 1 };
-            self.activity.queue.push_back(id);
+            spent += if replica.leads() { PRIMARY_COST } else { 1 };
+            self.replicas.activity.queue.push_back(id);
             self.tick_replica(id);
             if spent >= TICK_BUDGET {
                 break;
@@ -72,16 +96,16 @@ impl Shard {
     /// Ticks quiescent replicas in turn at a fixed rate. This finds faults that no event announces, such as a
     /// partition between two servers that both reach the metadata cluster.
     pub(super) fn patrol(&mut self) {
-        let now = self.now();
-        if now < self.activity.patrol_due {
+        let now = self.local.now();
+        if now < self.replicas.activity.patrol_due {
             return;
         }
         for _ in 0..PATROL_STEP {
-            let after = self.activity.patrolled.map_or(Bound::Unbounded, Bound::Excluded);
-            let next = self.owned.range((after, Bound::Unbounded)).next();
-            self.activity.patrolled = next.map(|(&id, _)| id);
-            let Some(id) = self.activity.patrolled else {
-                self.activity.patrol_due = now.after(PATROL_PAUSE);
+            let after = self.replicas.activity.patrolled.map_or(Bound::Unbounded, Bound::Excluded);
+            let next = self.replicas.owned.range((after, Bound::Unbounded)).next();
+            self.replicas.activity.patrolled = next.map(|(&id, _)| id);
+            let Some(id) = self.replicas.activity.patrolled else {
+                self.replicas.activity.patrol_due = now.after(PATROL_PAUSE);
                 return;
             };
             self.tick_replica(id);
@@ -90,7 +114,7 @@ impl Shard {
 
     fn tick_replica(&mut self, id: ReplicaId) {
         // Skip retired replicas: their peers may already be deleted, which is not a failure.
-        if !self.retired.contains_key(&id) {
+        if !self.replicas.retired.contains_key(&id) {
             self.step(id, Event::Tick);
         }
     }

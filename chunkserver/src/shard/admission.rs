@@ -11,8 +11,8 @@ use tidewater_proto::{
     peer::{Action, Refusal, Request},
 };
 
+use super::local::Local;
 use crate::{
-    clock::Clock,
     replica::{Replica, RequestId, Time},
     store::ShardStore,
 };
@@ -65,12 +65,12 @@ impl Admission {
         &mut self,
         replica: &Replica<Payload>,
         store: &ShardStore,
-        clock: &dyn Clock,
+        local: &Local,
     ) -> bool {
         if store.has_room_to_spare() {
             return false;
         }
-        let (id, now) = (replica.id(), clock.now());
+        let (id, now) = (replica.id(), local.now());
         let first = replica.uncommitted().next().map(|entry| entry.position.sequence);
         let unchanged = self.oldest_uncommitted.remove(&id).filter(|(at, _)| Some(*at) == first);
         let oldest = unchanged.or(first.map(|first| (first, now)));

@@ -16,7 +16,7 @@ use super::{
     stats::latency::entry_bytes,
 };
 use crate::{
-    replica::{Effect, Event, Persist},
+    replica::{Effect, Event, Persist, Replica},
     store::{ChunkImage, Completion, ReadError, Record, Ticket},
 };
 
@@ -27,12 +27,12 @@ const REPAIR_WAIT_MAX: Duration = Duration::from_mins(5);
 impl Shard {
     /// Delivers an event to a replica and executes the resulting effects.
     pub(super) fn step(&mut self, id: ReplicaId, event: Event<Payload>) {
-        let now = self.now();
-        let Some(owned) = self.owned.get_mut(&id) else { return };
+        let now = self.local.now();
+        let Some(owned) = self.replicas.owned.get_mut(&id) else { return };
         let mut effects = Vec::new();
         let led = owned.replica.leads();
         owned.replica.step(now, event, &mut effects);
-        self.activity.observe(&owned.replica, led, now);
+        self.replicas.activity.observe(&owned.replica, led, now);
         self.perform(id, effects);
     }
 
@@ -82,11 +82,11 @@ impl Shard {
                 self.read(ReadJob::new(id, extent, purpose));
             }
             Effect::Propose { epoch, change, reason } => {
-                let segment = self.segment_of(id);
+                let segment = self.replicas[id].segment();
                 self.report(ShardReport::Propose { segment, epoch, change, reason });
             }
             Effect::Active { epoch, token } => {
-                let segment = self.segment_of(id);
+                let segment = self.replicas[id].segment();
                 self.report(ShardReport::Active { segment, epoch, token });
                 self.wake_snapshots(id);
                 self.wake_coding(id);
@@ -97,14 +97,14 @@ impl Shard {
             }
             Effect::AwaitTurn { learner } => {
                 self.pace.push(Wanted { replica: id, learner });
-                self.turn.notify_one();
+                self.local.wake();
             }
             Effect::ReadChunk { learner, copy, chunk, since } => {
                 self.read_chunk(id, (learner, copy), (chunk, since));
             }
             Effect::BeginCopy { at, have, live, follow, own } => {
                 let (live, follow) = (live.into_iter().collect(), follow.into_iter().collect());
-                if self.owned.contains_key(&id) {
+                if self.replicas.has(id) {
                     self.transfer_handler().begin(id, have, own, Incoming { at, live, follow });
                 }
             }
@@ -115,16 +115,11 @@ impl Shard {
         }
     }
 
-    fn segment_of(&self, id: ReplicaId) -> tidewater_proto::ids::SegmentId {
-        self.owned[&id].replica.segment()
-    }
-
     fn persist(&mut self, id: ReplicaId, persist: Persist<Payload>) {
-        let Some(owned) = self.owned.get(&id) else { return };
-        let segment = owned.replica.segment();
+        let Some(segment) = self.replicas.get(id).map(Replica::segment) else { return };
         if let Persist::Entry { entry, .. } = &persist {
             if entry.change.extent().is_some() {
-                self.pace.serve(self.now());
+                self.pace.serve(self.local.now());
             }
             let new: Vec<u32> = self.unallocated(id, &entry.change).collect();
             for chunk in new {
@@ -143,15 +138,15 @@ impl Shard {
                 Record::Promise { replica: id, segment, epoch, token }
             }
         };
-        let Some(Owned { persists, .. }) = self.owned.get_mut(&id) else { return };
+        let Some(Owned { persists, .. }) = self.replicas.owned.get_mut(&id) else { return };
         *persists += 1;
         let count = *persists;
         self.journaling_bytes += bytes;
         let ticket = self.store.append(record);
         self.time_record(ticket);
-        let (volume, since) = (segment.volume, self.now());
+        let (volume, since) = (segment.volume, self.local.now());
         self.journaled.push_back(Journaled { ticket, replica: id, count, bytes, volume, since });
-        self.turn.notify_one();
+        self.local.wake();
     }
 
     /// Handles completed store operations.
@@ -199,7 +194,7 @@ impl Shard {
 
     fn durable(&mut self, ticket: Ticket) {
         self.time_durable(ticket);
-        let now = self.now();
+        let now = self.local.now();
         let mut ready: BTreeMap<ReplicaId, u64> = BTreeMap::new();
         while self.journaled.front().is_some_and(|j| j.ticket <= ticket) {
             let Some(journaled) = self.journaled.pop_front() else { break };
@@ -228,7 +223,7 @@ impl Shard {
                 | Purpose::Verify(_)
                 | Purpose::Stream(_)
         );
-        let aside = can_wait && self.pace.has_clients(self.now());
+        let aside = can_wait && self.pace.has_clients(self.local.now());
         let lossy = read.lossy;
         let is_scrub = matches!(read.purpose, Purpose::Scrub);
         let is_client = matches!(read.purpose, Purpose::Client(_));
@@ -248,7 +243,7 @@ impl Shard {
         if is_client {
             self.store.note_client_read(replica, extent);
         }
-        self.turn.notify_one();
+        self.local.wake();
     }
 
     fn read_done(&mut self, tag: u64, result: Result<Payload, ReadError>) {
@@ -277,7 +272,7 @@ impl Shard {
                 self.step(replica, Event::Compared { id, equal });
             }
             Purpose::Learner { learner, copy, chunk, changed, .. } => {
-                let counter = &self.counters.copied_bytes;
+                let counter = &self.local.counters.copied_bytes;
                 counter.fetch_add(found.data.len() as u64, std::sync::atomic::Ordering::Relaxed);
                 let image = Some(found);
                 self.step(replica, Event::CopyRead { learner, copy, chunk, changed, image });
@@ -289,7 +284,7 @@ impl Shard {
             Purpose::Verify(request) => self.verify_read(*request, Ok(&found)),
             Purpose::Scrub => {
                 self.fragment_scrubbed(replica, read.extent, false);
-                self.scrub.finish(&self.counters);
+                self.scrub.finish(&self.local.counters);
             }
             Purpose::Recheck => self.rechecked(replica, read.extent, false),
             Purpose::Probe => {}
@@ -307,7 +302,7 @@ impl Shard {
             }
             // Skip the lost blocks so that the rest of the chunk is still replicated.
             Purpose::Learner { since, .. }
-                if error.is_loss(since.map(|at| self.now().since(at))) =>
+                if error.is_loss(since.map(|at| self.local.now().since(at))) =>
             {
                 self.read(ReadJob { lossy: true, ..read });
             }
@@ -324,8 +319,8 @@ impl Shard {
                 if matches!(error, ReadFailure::Store(error) if error.is_of_these_bytes()) {
                     self.fragment_scrubbed(replica, read.extent, true);
                 }
-                self.scrub.fail(self.now());
-                self.scrub.finish(&self.counters);
+                self.scrub.fail(self.local.now());
+                self.scrub.finish(&self.local.counters);
             }
             Purpose::Recheck => {
                 let is_lost =

@@ -20,7 +20,7 @@ const LOOK: u64 = 0;
 impl Shard {
     /// The shard's replicas in id order.
     pub fn copies(&self) -> impl Iterator<Item = &Replica<Payload>> {
-        self.owned.values().map(|owned| &owned.replica)
+        self.replicas.owned.values().map(|owned| &owned.replica)
     }
 
     /// The ids of all replicas and fragments in the store, including damaged ones.

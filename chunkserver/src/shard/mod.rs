@@ -7,6 +7,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `runtime` | the shard's thread and tasks |
+//! | `local` | identity, settings, clock and handshakes |
 //! | `channels` | commands from and reports to the control loop |
 //! | `replicas` | creating, configuring and deleting replicas |
 //! | `activity` | timer ticks for the replicas that are not quiescent |
@@ -30,6 +31,7 @@ mod effects;
 mod erasure;
 mod fragments;
 mod inspect;
+mod local;
 mod net;
 mod replicas;
 mod runtime;
@@ -39,7 +41,7 @@ mod stats;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     io,
     rc::Rc,
     sync::Arc,
@@ -60,7 +62,6 @@ use crate::{
     replica::{Effect, Reason, Replica, RequestId, Time, Timing},
     store::{Ready, Recovered, ShardStore, Ticket},
 };
-use activity::Activity;
 use admission::Admission;
 use background::{
     pace::Pace, repair::BlockRepair, scrub::Scrub, stream::Streams, tiering::Tiering,
@@ -69,7 +70,9 @@ use background::{
 use capacity::Space;
 use channels::Reports;
 use fragments::Fragments;
+use local::Local;
 use net::{clients::OpenRequests, peers::Peers};
+use replicas::Replicas;
 use snapshots::Snapshots;
 use stats::{latency::Stopwatches, telemetry::Recorder, usage::Users};
 
@@ -255,18 +258,9 @@ struct Journaled {
 
 /// State of the shard; only its own thread touches it.
 pub struct Shard {
-    index: usize,
-    cluster: String,
-    server: ServerId,
-    run: RunId,
-    timing: Timing,
-    segment_bytes: u64,
-    /// Limits the frames and formats in use. It is 0 until a heartbeat reply raises it.
-    feature_level: u32,
-    clock: Box<dyn Clock>,
+    local: Local,
     store: ShardStore,
-    owned: BTreeMap<ReplicaId, Owned>,
-    activity: Activity,
+    replicas: Replicas,
     /// Effects postponed by [`Self::perform`] because they may step a replica again.
     deferred: VecDeque<(ReplicaId, Effect<Payload>)>,
     running_deferred: bool,
@@ -274,30 +268,16 @@ pub struct Shard {
     journaled: VecDeque<Journaled>,
     /// Total payload size of `journaled`.
     journaling_bytes: u64,
-    by_segment: BTreeMap<SegmentId, ReplicaId>,
-    records: BTreeMap<SegmentId, SegmentRecord>,
     peers: Peers,
     open: OpenRequests,
     admission: Admission,
     snapshots: Snapshots,
     erasure: erasure::Erasure,
-    /// The replica that the store is currently deleting.
-    deleting: Option<(ReplicaId, SegmentId)>,
-    /// Replicas queued for deletion.
-    retired: BTreeMap<ReplicaId, SegmentId>,
-    /// Last known state of each lost replica, kept until its id is retired.
-    lost: BTreeMap<ReplicaId, CopyReport>,
-    /// Segments whose local member may have lost its data.
-    missing: BTreeSet<SegmentId>,
     jobs: Jobs,
     pace: Pace,
     reports: Reports,
-    /// Notified when [`Self::end_turn`] has work to do.
-    turn: Rc<Notify>,
-    hearing: Arc<Hearing>,
     latencies: Arc<Latencies>,
     watches: Stopwatches,
-    counters: Arc<ShardCounters>,
     users: Users,
     telemetry: Recorder,
     space: Space,
@@ -313,9 +293,6 @@ pub struct Shard {
     tiering: Tiering,
     verifier: Verifier,
     ticks: u64,
-    ticked_at: Time,
-    /// Time of the last detected event-loop stall.
-    stalled_at: Time,
 }
 
 /// A read of the store.
@@ -419,64 +396,55 @@ impl Jobs {
 impl Shard {
     /// Creates a shard with the replicas recovered from its store. `clock` is the lease clock.
     pub fn new(parts: ShardParts, clock: Box<dyn Clock>, recovered: Vec<Recovered>) -> Self {
-        let ticked_at = clock.now();
-        let space = Space::new(parts.store.account());
+        let ShardParts { index, cluster, server, run, timing, segment_bytes, counters, .. } = parts;
         let mut shard = Self {
-            index: parts.index,
-            cluster: parts.cluster,
-            server: parts.server,
-            run: parts.run,
-            timing: parts.timing,
-            segment_bytes: parts.segment_bytes,
-            clock,
+            replicas: Replicas::new(clock.now()),
+            space: Space::new(parts.store.account()),
             store: parts.store,
-            owned: BTreeMap::new(),
-            activity: Activity::default(),
             deferred: VecDeque::new(),
             running_deferred: false,
             journaled: VecDeque::new(),
             journaling_bytes: 0,
-            by_segment: BTreeMap::new(),
-            records: BTreeMap::new(),
-            peers: Peers::default(),
+            peers: Peers::new(parts.hearing),
             open: OpenRequests::default(),
             admission: Admission::default(),
             snapshots: Snapshots::default(),
             erasure: erasure::Erasure::default(),
-            deleting: None,
-            retired: BTreeMap::new(),
-            lost: BTreeMap::new(),
-            missing: BTreeSet::new(),
             jobs: Jobs::default(),
             pace: Pace::new(parts.rebuild),
             reports: Reports::new(parts.reports),
-            turn: Rc::new(Notify::new()),
-            hearing: parts.hearing,
             latencies: parts.latencies,
             watches: Stopwatches::default(),
-            users: Users::new(Arc::clone(&parts.counters.usage)),
+            users: Users::new(Arc::clone(&counters.usage)),
             telemetry: Recorder::default(),
-            counters: parts.counters,
-            space,
-            announced_room: Room::ANY,
-            zeroed: false,
             transfers: Transfers::default(),
-            streams: Streams::new(parts.run),
-            fragments: Fragments::new(parts.run),
+            streams: Streams::new(run),
+            fragments: Fragments::new(run),
             repair: BlockRepair::default(),
             scrub: Scrub::new(parts.scrub),
             tiering: Tiering::default(),
             verifier: Verifier::default(),
+            announced_room: Room::ANY,
+            zeroed: false,
             ticks: 0,
-            feature_level: 0,
-            ticked_at,
-            stalled_at: Time::default(),
+            local: Local {
+                index,
+                cluster,
+                server,
+                run,
+                timing,
+                segment_bytes,
+                feature_level: 0,
+                clock,
+                counters,
+                turn: Rc::default(),
+            },
         };
         for found in recovered {
             shard.recover(found);
         }
-        let start = shard.run.0 as usize % shard.owned.len().max(1);
-        if let Some(&before) = shard.owned.keys().take(start).next_back() {
+        let start = run.0 as usize % shard.replicas.owned.len().max(1);
+        if let Some(&before) = shard.replicas.owned.keys().take(start).next_back() {
             shard.scrub.start_after(before);
         }
         shard.refresh_space();
@@ -485,7 +453,7 @@ impl Shard {
 
     /// Notified when [`end_turn`](Self::end_turn) has something to do.
     pub fn turn(&self) -> Rc<Notify> {
-        Rc::clone(&self.turn)
+        Rc::clone(&self.local.turn)
     }
 
     /// Ends an event-loop iteration by submitting its journal records and lease messages in batches.
@@ -498,7 +466,7 @@ impl Shard {
         self.advance_streams();
         self.advance_verifications();
         self.promote_queued();
-        self.send_leases();
+        self.peers.send_leases();
         self.store.submit();
         if self.open.len() == 1 || self.open.len() == 0 && self.fragments.has_lone_read() {
             self.store.submit_read();
@@ -525,10 +493,6 @@ impl Shard {
     /// If the operating system cannot set up the notification.
     pub fn completions(&self) -> io::Result<Ready> {
         self.store.ready()
-    }
-
-    fn now(&self) -> Time {
-        self.clock.now()
     }
 
     fn report(&mut self, report: ShardReport) {

@@ -1,18 +1,22 @@
 //! Replica lifecycle: recovery, creation, configuration, periodic work and deletion.
 
-use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Index,
+    sync::atomic::Ordering::Relaxed,
+};
 
 use tidewater_proto::{
     entry::{Change, Payload},
     geometry::CHUNK_BYTES,
-    ids::{Position, ReplicaId, SegmentId},
+    ids::{Position, ReplicaId, SegmentId, VolumeId},
     peer::{Room, ToPrimary, Wire},
     record::{CopyReport, Member, SegmentRecord},
 };
 
-use super::{Owned, Shard, ShardCommand, ShardReport};
+use super::{Owned, Shard, ShardCommand, ShardReport, activity::Activity};
 use crate::{
-    replica::{Event, FreezePoint, Reason, Replica, Restored},
+    replica::{Event, FreezePoint, Reason, Replica, Restored, Time},
     store::{Freeze, Recovered, Rest},
 };
 
@@ -29,6 +33,71 @@ const TICKS_PER_TIDYING: u64 = 2;
 const TICKS_PER_IDLE_TRIM: u64 = 80;
 const TICKS_PER_BUSY_TRIM: u64 = 1_200;
 
+/// The shard's replicas and the records of their segments. Features borrow it immutably, so none can step a replica.
+#[derive(Default)]
+pub(super) struct Replicas {
+    pub(super) owned: BTreeMap<ReplicaId, Owned>,
+    pub(super) by_segment: BTreeMap<SegmentId, ReplicaId>,
+    pub(super) records: BTreeMap<SegmentId, SegmentRecord>,
+    pub(super) activity: Activity,
+    /// The replica that the store is currently deleting.
+    pub(super) deleting: Option<(ReplicaId, SegmentId)>,
+    /// Replicas queued for deletion.
+    pub(super) retired: BTreeMap<ReplicaId, SegmentId>,
+    /// Last known state of each lost replica, kept until its id is retired.
+    lost: BTreeMap<ReplicaId, CopyReport>,
+    /// Segments whose local member may have lost its data.
+    missing: BTreeSet<SegmentId>,
+}
+
+impl Index<ReplicaId> for Replicas {
+    type Output = Replica<Payload>;
+
+    fn index(&self, id: ReplicaId) -> &Self::Output {
+        &self.owned[&id].replica
+    }
+}
+
+impl Replicas {
+    pub(super) fn new(now: Time) -> Self {
+        Self { activity: Activity::new(now), ..Self::default() }
+    }
+
+    pub(super) fn has(&self, id: ReplicaId) -> bool {
+        self.owned.contains_key(&id)
+    }
+
+    pub(super) fn get(&self, id: ReplicaId) -> Option<&Replica<Payload>> {
+        self.owned.get(&id).map(|owned| &owned.replica)
+    }
+
+    /// The replica, unless it is waiting for a transfer to complete its data.
+    pub(super) fn complete(&self, id: ReplicaId) -> Option<&Replica<Payload>> {
+        self.get(id).filter(|replica| !replica.is_being_filled())
+    }
+
+    pub(super) fn of_segment(&self, segment: SegmentId) -> Option<&Replica<Payload>> {
+        self.get(*self.by_segment.get(&segment)?)
+    }
+
+    pub(super) fn of_volume(&self, volume: VolumeId) -> impl Iterator<Item = &Replica<Payload>> {
+        let segments = SegmentId { volume, index: 0 }..=SegmentId { volume, index: u32::MAX };
+        self.by_segment.range(segments).filter_map(|(_, &id)| self.get(id))
+    }
+
+    pub(super) fn record_of(&self, id: ReplicaId) -> Option<&SegmentRecord> {
+        self.records.get(&self.get(id)?.segment())
+    }
+
+    /// Describes all replicas, including lost ones, for a restored metadata cluster.
+    fn describe(&self) -> Vec<CopyReport> {
+        let owned = self.owned.values().map(|owned| owned.replica.report(None));
+        let with_record =
+            |r: CopyReport| CopyReport { record: self.records.get(&r.segment).cloned(), ..r };
+        owned.chain(self.lost.values().cloned()).map(with_record).collect()
+    }
+}
+
 impl Shard {
     /// Loads a replica found on disk. A damaged replica is reported as lost until it is due to be rebuilt.
     pub(super) fn recover(&mut self, found: Recovered) {
@@ -39,7 +108,7 @@ impl Shard {
         if found.damaged {
             let left = found.left;
             tracing::error!(replica = %id, %segment, ?left, "replica marked lost: damaged journal or catalog, or missing device");
-            self.lost.insert(id, lost_at_start(&found));
+            self.replicas.lost.insert(id, lost_at_start(&found));
             return;
         }
         self.own(restored(found));
@@ -47,9 +116,10 @@ impl Shard {
 
     fn own(&mut self, restored: Restored<Payload>) {
         let (id, segment) = (restored.id, restored.segment);
-        let (replica, effects) = Replica::restore(restored, self.run, self.timing, self.now());
-        self.owned.insert(id, Owned { replica, persists: 0 });
-        self.by_segment.insert(segment, id);
+        let (replica, effects) =
+            Replica::restore(restored, self.local.run, self.local.timing, self.local.now());
+        self.replicas.owned.insert(id, Owned { replica, persists: 0 });
+        self.replicas.by_segment.insert(segment, id);
         self.tiering.add(segment);
         self.perform(id, effects);
         self.step(id, Event::Room(self.announced_room));
@@ -61,12 +131,14 @@ impl Shard {
             ShardCommand::Record(record) => self.record(record),
             ShardCommand::Gone(segment) => {
                 // Keep the data. Only an explicitly retired replica is deleted.
-                self.records.remove(&segment);
+                self.replicas.records.remove(&segment);
             }
             ShardCommand::Retired(segment, replica) => self.delete(segment, replica),
-            ShardCommand::Servers(servers) => self.learn_servers(servers),
+            ShardCommand::Servers(servers) => {
+                self.peers.learn_servers(servers, &self.replicas, self.local.server)
+            }
             ShardCommand::FeatureLevel(level) => {
-                self.feature_level = level;
+                self.local.feature_level = level;
                 self.store.set_feature_level(level);
             }
             ShardCommand::Verify(orders) => self.order_verifications(orders),
@@ -82,45 +154,35 @@ impl Shard {
             ShardCommand::TellCopies(answer) => {
                 // The restored cluster may need replicas retired after its backup. It will retire unneeded
                 // ones again.
-                self.retired.clear();
-                if answer.send(self.copy_reports()).is_err() {
+                self.replicas.retired.clear();
+                if answer.send(self.replicas.describe()).is_err() {
                     tracing::debug!("replica list request was cancelled");
                 }
             }
         }
     }
 
-    /// Describes all replicas, including lost ones, for a restored metadata cluster.
-    fn copy_reports(&self) -> Vec<CopyReport> {
-        let owned = self.owned.values().map(|owned| owned.replica.report(None));
-        let told = |copy: CopyReport| {
-            let record = self.records.get(&copy.segment).cloned();
-            CopyReport { record, ..copy }
-        };
-        owned.chain(self.lost.values().cloned()).map(told).collect()
-    }
-
     fn record(&mut self, record: SegmentRecord) {
         let segment = record.segment;
-        let known = self.records.get(&segment);
+        let known = self.replicas.records.get(&segment);
         if known.is_some_and(|known| known.revision > record.revision) {
             return;
         }
         let changes_snapshots = known.is_some_and(|known| {
             known.snapshots != record.snapshots && known.coding == record.coding
         });
-        self.records.insert(segment, record.clone());
+        self.replicas.records.insert(segment, record.clone());
         self.delete_retired(&record);
         self.take_up(&record);
         self.create_fresh(&record);
-        self.peers.connect_to(&record, self.server);
+        self.peers.connect_to(&record, self.local.server);
         self.fragments.observe(&record);
         if self.lost_member(segment).is_some() {
-            self.missing.insert(segment);
+            self.replicas.missing.insert(segment);
         }
-        if let Some(&id) = self.by_segment.get(&segment) {
+        if let Some(&id) = self.replicas.by_segment.get(&segment) {
             let mut effects = Vec::new();
-            let owned = self.owned.get_mut(&id).filter(|_| changes_snapshots);
+            let owned = self.replicas.owned.get_mut(&id).filter(|_| changes_snapshots);
             if owned.is_some_and(|owned| owned.replica.configure_snapshots(&record, &mut effects)) {
                 self.perform(id, effects);
             } else {
@@ -140,11 +202,12 @@ impl Shard {
             (Rest::IsFilled, record.joining().collect())
         };
         // Ignore older records, which may predate the replica's promotion to member.
-        let is_free = |id: &ReplicaId| self.lost.get(id).is_some_and(|l| l.epoch <= record.epoch);
+        let is_free =
+            |id: &ReplicaId| self.replicas.lost.get(id).is_some_and(|l| l.epoch <= record.epoch);
         let Some(id) = copies.iter().map(|m| m.replica).find(is_free) else { return };
         match self.store.take_up(id, rest) {
             Ok(Some(found)) => {
-                self.lost.remove(&id);
+                self.replicas.lost.remove(&id);
                 self.own(Restored { salvaged: rest == Rest::IsAll, ..restored(found) });
             }
             Ok(None) => {}
@@ -153,17 +216,16 @@ impl Shard {
     }
 
     fn create_fresh(&mut self, record: &SegmentRecord) {
-        let mine = |m: &&Member| m.server == self.server && m.fresh;
+        let mine = |m: &&Member| m.server == self.local.server && m.fresh;
         let fresh = record.members.iter().chain(&record.learners).find(mine).map(|m| m.replica);
-        let missing =
-            |id: &ReplicaId| !self.owned.contains_key(id) && !self.store.has_given_up(*id);
+        let missing = |id: &ReplicaId| !self.replicas.has(*id) && !self.store.has_given_up(*id);
         let Some(id) = fresh.filter(missing) else { return };
         self.store.create_deferred(id, record.segment);
         self.own(Restored::empty(id, record.segment));
     }
 
     fn delete_retired(&mut self, record: &SegmentRecord) {
-        let mine = record.retired.iter().filter(|m| m.server == self.server);
+        let mine = record.retired.iter().filter(|m| m.server == self.local.server);
         let retired: Vec<ReplicaId> = mine.map(|m| m.replica).collect();
         for id in retired {
             self.delete(record.segment, id);
@@ -173,29 +235,30 @@ impl Shard {
     /// Queues a retired replica for deletion. Idempotent. Deletions run one at a time because a purged volume
     /// may have thousands of replicas, and client writes would queue behind them.
     fn delete(&mut self, segment: SegmentId, id: ReplicaId) {
-        if self.deleting.is_none_or(|(deleting, _)| deleting != id) {
-            self.retired.insert(id, segment);
+        if self.replicas.deleting.is_none_or(|(deleting, _)| deleting != id) {
+            self.replicas.retired.insert(id, segment);
             self.delete_next();
         }
     }
 
     fn delete_next(&mut self) {
-        if self.deleting.is_some() {
+        if self.replicas.deleting.is_some() {
             return;
         }
-        self.deleting = self.retired.pop_first();
-        let Some((id, _)) = self.deleting else { return };
+        self.replicas.deleting = self.replicas.retired.pop_first();
+        let Some((id, _)) = self.replicas.deleting else { return };
         self.disown(id);
-        self.lost.remove(&id);
+        self.replicas.lost.remove(&id);
         self.transfers.discard_chunks(id);
         self.fragments.delete(id);
         self.store.delete(id);
-        self.turn.notify_one();
+        self.local.wake();
     }
 
     /// Reports a completed deletion and starts the next.
     pub(super) fn deleted(&mut self, id: ReplicaId) {
-        if let Some((_, segment)) = self.deleting.take_if(|(deleting, _)| *deleting == id) {
+        if let Some((_, segment)) = self.replicas.deleting.take_if(|(deleting, _)| *deleting == id)
+        {
             self.report(ShardReport::Deleted { segment, replica: id });
         }
         self.delete_next();
@@ -204,11 +267,11 @@ impl Shard {
     /// Marks a replica as lost after a device failure. Peers that address it receive `Lost`.
     pub(super) fn lose(&mut self, id: ReplicaId) {
         self.fragments.lose(id);
-        if let Some(Owned { replica, .. }) = self.owned.get(&id) {
+        if let Some(replica) = self.replicas.get(id) {
             let lost =
                 CopyReport { lost: true, last: replica.freeze_point().at, ..replica.report(None) };
             self.store.note_lost(id, (lost.epoch, lost.token), lost.last);
-            self.lost.insert(id, lost);
+            self.replicas.lost.insert(id, lost);
         }
         let Some(segment) = self.disown(id) else { return };
         tracing::error!(replica = %id, %segment, "replica lost in a device failure");
@@ -217,14 +280,14 @@ impl Shard {
 
     /// Stops a replica and fails its pending requests.
     fn disown(&mut self, id: ReplicaId) -> Option<SegmentId> {
-        let Owned { replica, .. } = self.owned.remove(&id)?;
-        self.activity.primaries -= u64::from(replica.leads());
+        let Owned { replica, .. } = self.replicas.owned.remove(&id)?;
+        self.replicas.activity.primaries -= u64::from(replica.leads());
         self.transfers.forget(id);
         self.admission.forget(id);
         self.wake_coding(id);
         let segment = replica.segment();
-        if self.by_segment.get(&segment) == Some(&id) {
-            self.by_segment.remove(&segment);
+        if self.replicas.by_segment.get(&segment) == Some(&id) {
+            self.replicas.by_segment.remove(&segment);
             self.tiering.remove(segment);
         }
         self.perform(id, replica.end());
@@ -233,20 +296,28 @@ impl Shard {
 
     /// The segment's member on this server, if its data is missing.
     fn lost_member(&self, segment: SegmentId) -> Option<ReplicaId> {
-        let member =
-            self.records.get(&segment)?.members.iter().find(|m| m.server == self.server)?;
+        let members = &self.replicas.records.get(&segment)?.members;
+        let member = members.iter().find(|m| m.server == self.local.server)?;
         self.has_lost(segment, member.replica).then_some(member.replica)
+    }
+
+    /// Whether the record places replica `id` on this server but its data is missing.
+    pub(super) fn has_lost(&self, segment: SegmentId, id: ReplicaId) -> bool {
+        let record = self.replicas.records.get(&segment);
+        let named = record.and_then(|r| r.copies().find(|m| m.replica == id));
+        let local = named.filter(|m| m.server == self.local.server);
+        local.is_some_and(|m| !m.fresh || self.store.has_given_up(id)) && !self.replicas.has(id)
     }
 
     /// Reports a lost primary to the metadata cluster, and any other lost member to its primary. Followers do
     /// not poll their primary, and a quiescent primary rarely polls its members.
     fn report_lost(&mut self, segment: SegmentId) {
         let Some(replica) = self.lost_member(segment) else {
-            self.missing.remove(&segment);
+            self.replicas.missing.remove(&segment);
             return;
         };
-        self.missing.insert(segment);
-        let SegmentRecord { primary, epoch, .. } = self.records[&segment];
+        self.replicas.missing.insert(segment);
+        let SegmentRecord { primary, epoch, .. } = self.replicas.records[&segment];
         let partly = self.store.has_left(replica);
         if replica == primary {
             let reason = Reason::of_loss(partly);
@@ -258,84 +329,58 @@ impl Shard {
         }
     }
 
-    /// Whether the record places replica `id` on this server but its data is missing.
-    pub(super) fn has_lost(&self, segment: SegmentId, id: ReplicaId) -> bool {
-        let record = self.records.get(&segment);
-        let named = record.and_then(|r| r.copies().find(|m| m.replica == id));
-        let had = |m: &Member| m.server == self.server && (!m.fresh || self.store.has_given_up(id));
-        named.is_some_and(had) && !self.owned.contains_key(&id)
-    }
-
-    /// Detects an event-loop stall, such as blocking I/O or suspension, and extends peer timeouts so that
-    /// queued replies are read first.
-    pub(super) fn detect_stall(&mut self) {
-        let now = self.now();
-        let before = std::mem::replace(&mut self.ticked_at, now);
-        let silence = self.timing.silence;
-        // Extend at most once per silence timeout, so that repeated stalls cannot hide a dead peer.
-        if now.since(before) < silence / 4 || now.since(self.stalled_at) < silence {
-            return;
-        }
-        self.stalled_at = now;
-        let ids: Vec<_> = self.activity.awake().collect();
-        for id in ids {
-            self.step(id, Event::StoodStill);
-        }
-    }
-
     pub(super) fn tick_replicas(&mut self) {
         if self.ticks.is_multiple_of(TICKS_PER_SPACE_CHECK) {
             self.refresh_space();
-            self.users.sweep(self.now());
+            self.users.sweep(self.local.now());
             self.return_space();
         }
         if self.ticks.is_multiple_of(TICKS_PER_LOSS_REPORT) {
-            for segment in self.missing.clone() {
+            for segment in self.replicas.missing.clone() {
                 self.report_lost(segment);
             }
             self.recheck_unreadable();
         }
         self.ticks += 1;
         self.reports.retry();
-        self.pace.adjust(self.now(), self.open.len());
+        self.pace.adjust(self.local.now(), self.open.len());
         self.expire_repair_requests();
         self.scrub();
         // A read-only workload would not otherwise reveal a slow journal.
-        if self.ticks.is_multiple_of(TICKS_PER_PROBE) && self.pace.has_clients(self.now()) {
+        if self.ticks.is_multiple_of(TICKS_PER_PROBE) && self.pace.has_clients(self.local.now()) {
             self.probe_journal();
         }
-        if self.ticks.is_multiple_of(TICKS_PER_TIDYING) && self.pace.is_idle(self.now()) {
+        if self.ticks.is_multiple_of(TICKS_PER_TIDYING) && self.pace.is_idle(self.local.now()) {
             self.store.tidy();
         }
-        self.counters.rebuild_rate.store(self.pace.rate(), Relaxed);
+        self.local.counters.rebuild_rate.store(self.pace.rate(), Relaxed);
         self.tick_awake();
         self.patrol();
-        self.peers.send_keepalives(self.now());
-        self.counters.replicas.store(self.owned.len() as u64, Relaxed);
-        self.counters.primaries.store(self.activity.primaries, Relaxed);
+        self.peers.send_keepalives(self.local.now());
+        self.local.counters.replicas.store(self.replicas.owned.len() as u64, Relaxed);
+        self.local.counters.primaries.store(self.replicas.activity.primaries, Relaxed);
     }
 
     /// Frees the slots of trimmed chunks, and returns free slots to the host.
     fn return_space(&mut self) {
-        let idle = !self.pace.has_clients(self.now());
+        let idle = !self.pace.has_clients(self.local.now());
         let period = if idle { TICKS_PER_IDLE_TRIM } else { TICKS_PER_BUSY_TRIM };
         if self.zeroed && self.ticks.is_multiple_of(period) && !self.store.is_destaging() {
             self.freeze();
         }
-        self.store.reclaim(self.pace.is_idle(self.now()));
+        self.store.reclaim(self.pace.is_idle(self.local.now()));
     }
 
     /// Recomputes free space, less the chunks that uncommitted entries will allocate.
     pub(super) fn refresh_space(&mut self) {
         let mut claimed = BTreeSet::new();
-        for id in self.activity.awake() {
-            let Some(owned) = self.owned.get(&id) else { continue };
-            for entry in owned.replica.uncommitted() {
+        for id in self.replicas.activity.awake() {
+            for entry in self.replicas.get(id).into_iter().flat_map(Replica::uncommitted) {
                 claimed.extend(self.unallocated(id, &entry.change).map(|chunk| (id, chunk)));
             }
         }
-        let budget = self.store.measure(claimed.len() as u64, self.owned.len() as u64);
-        self.space.look(budget, self.segment_bytes.div_ceil(CHUNK_BYTES), claimed);
+        let budget = self.store.measure(claimed.len() as u64, self.replicas.owned.len() as u64);
+        self.space.look(budget, self.local.segment_bytes.div_ceil(CHUNK_BYTES), claimed);
         self.store.resume_destaging();
         self.announce_room();
         let short = self.announced_room != Room::ANY;
@@ -367,10 +412,10 @@ impl Shard {
             return;
         }
         let low = room == Room::NONE;
-        if low != (self.counters.low_on_space.swap(low.into(), Relaxed) == 1) {
+        if low != (self.local.counters.low_on_space.swap(low.into(), Relaxed) == 1) {
             tracing::warn!(low, "low-space state changed");
         }
-        let ids: Vec<_> = self.owned.keys().copied().collect();
+        let ids: Vec<_> = self.replicas.owned.keys().copied().collect();
         for id in ids {
             self.step(id, Event::Room(room));
         }
@@ -382,7 +427,7 @@ impl Shard {
         let store = &self.store;
         let has_moved =
             |(id, owned): &(&ReplicaId, &Owned)| store.has_moved(**id, owned.replica.committed());
-        let moved = self.owned.iter().filter(has_moved);
+        let moved = self.replicas.owned.iter().filter(has_moved);
         let points = moved.map(|(&id, owned)| frozen(id, owned.replica.freeze_point())).collect();
         self.store.freeze(points);
     }

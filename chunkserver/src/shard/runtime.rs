@@ -42,8 +42,6 @@ use crate::{
 pub const TICK: Duration = Duration::from_millis(25);
 /// Timeout for a new connection's hello frame.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum length of a client's program name, which is used as a metric label.
-const PROGRAM_BYTES_MAX: usize = 256;
 /// Client connections per shard. Every open clone of an image connects to the primaries of the image's segments.
 const CLIENTS_MAX: usize = 8_192;
 /// Connections per shard, including those of peers and those in a handshake.
@@ -84,7 +82,7 @@ async fn run(start: ShardStart) -> io::Result<()> {
     let listener = Listener::new(start.listener)?;
     let counters = Arc::clone(&start.parts.counters);
     let mut shard = Shard::new(start.parts, Box::new(BootClock), start.recovered);
-    let streamed = shard.streams.start_threads(start.streams, shard.index)?;
+    let streamed = shard.streams.start_threads(start.streams, shard.local.index)?;
     let coded = shard.fragments.start_threads(start.coding)?;
     let (turn, completions) = (shard.turn(), shard.completions()?);
     let shard = Rc::new(RefCell::new(shard));
@@ -207,9 +205,10 @@ async fn serve(
             let permit = access.admit(&caller, &hello).await;
             let is_client = matches!(hello.who, Some(rpc::hello::Who::Client(_)));
             let is_full = is_client && served.get() >= CLIENTS_MAX;
-            let refused = is_full.then_some("too many clients").or(shard.borrow().refusal(&hello));
+            let refused =
+                is_full.then_some("too many clients").or(shard.borrow().local.refusal(&hello));
             let refused = permit.as_ref().err().copied().or(refused);
-            sender.send(&Frame::Welcome(shard.borrow().welcome(refused)));
+            sender.send(&Frame::Welcome(shard.borrow().local.welcome(refused)));
             match hello.who.zip(permit.ok()) {
                 _ if refused.is_some() => Ok(()),
                 Some((rpc::hello::Who::Client(who), permit)) => {
@@ -273,44 +272,4 @@ async fn peers(
         }
     }
     Ok(())
-}
-
-impl Shard {
-    /// Returns the reason for rejecting a handshake, if any.
-    pub(super) fn refusal(&self, hello: &rpc::Hello) -> Option<&'static str> {
-        if hello.cluster != self.cluster {
-            return Some("another cluster");
-        }
-        if hello.features & header::FEATURES_REQUIRED & !header::FEATURE_BULK != 0 {
-            return Some("features of another version");
-        }
-        let named = match &hello.who {
-            Some(rpc::hello::Who::Client(who)) => who.program.len() <= PROGRAM_BYTES_MAX,
-            Some(rpc::hello::Who::Server(_)) => true,
-            None => false,
-        };
-        if hello.version == 0 || !named {
-            return Some("malformed hello");
-        }
-        // A peer may be dialling the previous owner of this address. That must not supersede its real
-        // connection to this server.
-        if let Some(rpc::hello::Who::Server(who)) = &hello.who
-            && who.to != 0
-            && who.to != self.server.0
-        {
-            return Some("another server");
-        }
-        None
-    }
-
-    fn welcome(&self, refused: Option<&'static str>) -> rpc::Welcome {
-        rpc::Welcome {
-            version: header::VERSION.into(),
-            features: 0,
-            server: self.server.0,
-            run: self.run.0,
-            refused: refused.unwrap_or_default().to_owned(),
-            shard: self.index as u32 + 1,
-        }
-    }
 }

@@ -121,17 +121,21 @@ impl Shard {
     /// The table counts even if the record has no snapshots, because a restored record may have forgotten them.
     fn has_snapshot_state(&self, segment: SegmentId, replica: ReplicaId) -> bool {
         self.snapshots.kept.contains_key(&segment)
-            || self.records.get(&segment).is_some_and(|record| !record.snapshots.is_empty())
+            || self
+                .replicas
+                .records
+                .get(&segment)
+                .is_some_and(|record| !record.snapshots.is_empty())
             || self.store.holds(replica, TABLE_CHUNK)
     }
 
     /// Must follow every new record of a replica, and its activation.
     pub(super) fn wake_snapshots(&mut self, replica: ReplicaId) {
-        let Some(owned) = self.owned.get(&replica) else { return };
+        let Some(owned) = self.replicas.owned.get(&replica) else { return };
         let segment = owned.replica.segment();
         if self.has_snapshot_state(segment, replica) {
             self.snapshots.due.insert(segment);
-            self.turn.notify_one();
+            self.local.wake();
         }
     }
 
@@ -190,8 +194,8 @@ impl Shard {
 
     /// The segment's replica and the first epoch of its term, if it is the active primary.
     fn term_of(&self, segment: SegmentId) -> Option<(ReplicaId, Epoch)> {
-        let replica = *self.by_segment.get(&segment)?;
-        Some((replica, self.owned.get(&replica)?.replica.term()?))
+        let replica = *self.replicas.by_segment.get(&segment)?;
+        Some((replica, self.replicas.get(replica)?.term()?))
     }
 
     fn internal_reply(&mut self, id: RequestId, reply: Reply) {
@@ -210,7 +214,7 @@ impl Shard {
                 self.settle(segment, done, None);
             }
             (Purpose::Client(probe, (id, request)), Some(((replica, _), kept))) => {
-                let stored = Replica(&self.store, &self.owned[&replica].replica);
+                let stored = Replica(&self.store, &self.replicas[replica]);
                 match kept.keeper.probed(&request.action, probe, reply, &stored) {
                     Some(reply) => self.reply(id, reply),
                     None => self.gate(id, request),
@@ -222,7 +226,7 @@ impl Shard {
 
     /// Gives the segment's keeper a reply or a new request, and then serves every request that may proceed.
     fn settle(&mut self, segment: SegmentId, done: Option<(Step, Reply)>, new: Option<Queued>) {
-        let (now, serving) = (self.now(), self.term_of(segment));
+        let (now, serving) = (self.local.now(), self.term_of(segment));
         let mut kept = self.snapshots.kept.remove(&segment);
         self.snapshots.preparing.remove(&segment);
         let is_current = |kept: &Kept| serving.is_some_and(|(_, term)| term == kept.term);
@@ -236,7 +240,7 @@ impl Shard {
         };
         let fresh = || Kept { term, keeper: Keeper::new(segment), waiting: VecDeque::new() };
         let mut kept = kept.unwrap_or_else(|| Box::new(fresh()));
-        if let Some(record) = self.records.get(&segment) {
+        if let Some(record) = self.replicas.records.get(&segment) {
             kept.keeper.configure(now, record);
         }
         self.with_keeper(replica, &mut kept, |keeper, context| {
@@ -279,9 +283,13 @@ impl Shard {
     }
 
     fn refusal_of(&self, request: &Request<Payload>) -> Option<Refusal> {
-        let owned = self.by_segment.get(&request.segment).and_then(|id| self.owned.get(id));
+        let owned = self
+            .replicas
+            .by_segment
+            .get(&request.segment)
+            .and_then(|id| self.replicas.owned.get(id));
         match owned {
-            Some(owned) if self.records.contains_key(&request.segment) => {
+            Some(owned) if self.replicas.records.contains_key(&request.segment) => {
                 owned.replica.admit(request.epoch, request.token).err()
             }
             Some(_) | None => Some(Refusal::NotPrimary),
@@ -324,7 +332,7 @@ impl Shard {
             Verdict::Substitute(step, action) => {
                 if step == Step::Clear {
                     let mut effects = Vec::new();
-                    if let Some(owned) = self.owned.get_mut(&replica) {
+                    if let Some(owned) = self.replicas.owned.get_mut(&replica) {
                         owned.replica.refuse_unsequenced(&mut effects);
                     }
                     self.perform(replica, effects);
@@ -343,13 +351,13 @@ impl Shard {
         kept: &mut Kept,
         call: impl FnOnce(&mut Keeper, &mut Context<'_>) -> T,
     ) -> T {
-        let stored = Replica(&self.store, &self.owned[&replica].replica);
+        let stored = Replica(&self.store, &self.replicas[replica]);
         let segment = stored.1.segment();
         let budget = LARGE_STEPS_MAX.saturating_sub(self.snapshots.large_steps);
         let mut context = Context {
             has_room: self.store.room(),
             may_prepare: self.snapshots.may_prepare(),
-            may_replace: self.feature_level >= SEGMENT_PLANNING,
+            may_replace: self.local.feature_level >= SEGMENT_PLANNING,
             ..Context::new(&stored, budget)
         };
         let result = call(&mut kept.keeper, &mut context);
@@ -362,7 +370,7 @@ impl Shard {
             if self.snapshots.reports.insert(segment, report).is_none() {
                 self.snapshots.reporting.push_back(segment);
             }
-            self.turn.notify_one();
+            self.local.wake();
         }
         result
     }
@@ -375,7 +383,7 @@ impl Shard {
         purpose: Purpose,
         action: Action<Payload>,
     ) {
-        let owned = &self.owned[&replica].replica;
+        let owned = &self.replicas[replica];
         let (segment, (epoch, token)) = (owned.segment(), owned.credentials().unwrap_or_default());
         let id = self.snapshots.start_request(segment, term, purpose);
         let is_write = matches!(action, Action::Write { .. } | Action::Zero { .. });

@@ -380,16 +380,16 @@ impl Shard {
     /// Runs one repair event, then starts, retries or fails the reads that it affects.
     pub(in crate::shard) fn with_repair(&mut self, event: impl FnOnce(&mut RepairHandler<'_>)) {
         let mut handler = RepairHandler {
-            now: self.now(),
+            now: self.local.now(),
             state: &mut self.repair,
             store: &mut self.store,
             jobs: &mut self.jobs,
-            owned: &self.owned,
-            records: &self.records,
+            owned: &self.replicas.owned,
+            records: &self.replicas.records,
             peers: &self.peers,
-            counters: &self.counters,
-            turn: &self.turn,
-            segment_bytes: self.segment_bytes,
+            counters: &self.local.counters,
+            turn: &self.local.turn,
+            segment_bytes: self.local.segment_bytes,
             actions: Vec::new(),
         };
         event(&mut handler);
@@ -408,7 +408,7 @@ impl Shard {
 
     /// Advances the repairs whose requests have timed out.
     pub(in crate::shard) fn expire_repair_requests(&mut self) {
-        let now = self.now();
+        let now = self.local.now();
         while let Some(at) = self.repair.timed_out(now) {
             self.with_repair(|repair| repair.skip_silent(at));
         }
@@ -417,8 +417,11 @@ impl Shard {
     /// Retries a read after repair. Fails it if the replica has since been removed or has begun to receive a
     /// transfer.
     fn read_again(&mut self, read: ReadJob) {
-        let whole =
-            self.owned.get(&read.replica).is_some_and(|owned| !owned.replica.is_being_filled());
+        let whole = self
+            .replicas
+            .owned
+            .get(&read.replica)
+            .is_some_and(|owned| !owned.replica.is_being_filled());
         if !whole {
             return self.read_failed(read, &GONE);
         }

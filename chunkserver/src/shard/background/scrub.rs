@@ -127,11 +127,12 @@ impl Scrub {
 impl Shard {
     /// Starts the next scrub read if one is due.
     pub(in crate::shard) fn scrub(&mut self) {
-        let (now, busy) = (self.now(), self.pace.is_yielding());
-        let is_owned = |id| self.owned.contains_key(&id);
-        let next = self.scrub.poll(now, busy, &self.store, &self.counters, is_owned);
+        let (now, busy) = (self.local.now(), self.pace.is_yielding());
+        let is_owned = |id| self.replicas.has(id);
+        let next = self.scrub.poll(now, busy, &self.store, &self.local.counters, is_owned);
         let Some((replica, chunk)) = next else { return };
-        let extent = chunk_extent(chunk, self.segment_bytes).expect("a chunk lies in its segment");
+        let extent =
+            chunk_extent(chunk, self.local.segment_bytes).expect("a chunk lies in its segment");
         self.read(ReadJob::new(replica, extent, Purpose::Scrub));
     }
 }

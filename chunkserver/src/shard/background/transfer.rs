@@ -154,21 +154,21 @@ impl TransferHandler<'_> {
 impl Shard {
     pub(in crate::shard) fn transfer_handler(&mut self) -> TransferHandler<'_> {
         TransferHandler {
-            low_priority: self.pace.has_clients(self.now()),
+            low_priority: self.pace.has_clients(self.local.now()),
             state: &mut self.transfers,
             store: &mut self.store,
             space: &mut self.space,
             jobs: &mut self.jobs,
-            turn: &self.turn,
+            turn: &self.local.turn,
         }
     }
 
     /// Lets waiting learners be sent more data, as far as the rebuild rate allows.
     pub(in crate::shard) fn give_turns(&mut self) {
-        let now = self.now();
+        let now = self.local.now();
         while let Some(Wanted { replica, learner }) = self.pace.take(now) {
             if let Some(bytes) =
-                self.owned.get(&replica).and_then(|o| o.replica.turn_bytes(learner))
+                self.replicas.owned.get(&replica).and_then(|o| o.replica.turn_bytes(learner))
             {
                 self.pace.charge_only(bytes);
             }
@@ -183,11 +183,12 @@ impl Shard {
         (learner, copy): (ReplicaId, CopyId),
         (chunk, since): (u32, Option<Time>),
     ) {
-        let extent = chunk_extent(chunk, self.segment_bytes).expect("a chunk lies in its segment");
+        let extent =
+            chunk_extent(chunk, self.local.segment_bytes).expect("a chunk lies in its segment");
         let changed = self.store.last_change(replica, chunk);
         let changed = changed.filter(|_| self.store.holds(replica, chunk));
         let Some(changed) = changed else {
-            let changed = self.owned.get(&replica).map(|o| o.replica.commit_point());
+            let changed = self.replicas.owned.get(&replica).map(|o| o.replica.commit_point());
             let changed = changed.unwrap_or_default();
             self.step(replica, Event::CopyRead { learner, copy, chunk, changed, image: None });
             return;

@@ -76,14 +76,14 @@ impl Shard {
             return;
         }
         for (replica, chunk) in state.queue.clone() {
-            if !self.owned.contains_key(&replica) || self.store.is_hole(replica, chunk) {
+            if !self.replicas.has(replica) || self.store.is_hole(replica, chunk) {
                 state.forget((replica, chunk));
             }
         }
-        state.publish(&self.counters.unreadable);
+        state.publish(&self.local.counters.unreadable);
         let Some(&(replica, chunk)) = state.queue.front() else { return };
         state.queue.rotate_left(1);
-        let Ok(extent) = chunk_extent(chunk, self.segment_bytes) else { return };
+        let Ok(extent) = chunk_extent(chunk, self.local.segment_bytes) else { return };
         state.is_reading = true;
         self.read(ReadJob::new(replica, extent, Purpose::Recheck).once());
     }
@@ -97,12 +97,12 @@ impl Shard {
     ) {
         let (state, chunk) = (&mut self.repair.unreadable, (replica, extent.chunks().start));
         state.is_reading = false;
-        match self.owned.get(&replica).filter(|_| is_lost) {
+        match self.replicas.owned.get(&replica).filter(|_| is_lost) {
             Some(owned) => {
                 state.confirmed.insert(chunk, owned.replica.segment());
             }
             None => state.forget(chunk),
         }
-        state.publish(&self.counters.unreadable);
+        state.publish(&self.local.counters.unreadable);
     }
 }

@@ -66,19 +66,19 @@ impl Jobs {
 impl Shard {
     /// Must follow every new record of a replica, its activation and its removal.
     pub(in crate::shard) fn wake_coding(&mut self, replica: ReplicaId) {
-        let record = self.owned.get(&replica).and_then(|o| self.records.get(&o.replica.segment()));
+        let record = self.replicas.record_of(replica);
         if record.is_some_and(|record| !record.coding.is_empty())
             || self.erasure.jobs.tracked.contains_key(&replica)
         {
-            let now = self.now();
+            let now = self.local.now();
             self.erasure.jobs.schedule.wake(replica, now);
-            self.turn.notify_one();
+            self.local.wake();
         }
     }
 
     /// Runs the job after the last thaw in progress, if that may have freed a draining base.
     pub(super) fn wake_drained(&mut self, replica: ReplicaId) {
-        let record = self.owned.get(&replica).and_then(|o| self.records.get(&o.replica.segment()));
+        let record = self.replicas.record_of(replica);
         if record.is_some_and(|r| r.coding.bases.iter().any(|b| b.state == BaseState::Draining)) {
             self.wake_coding(replica);
         }
@@ -86,21 +86,22 @@ impl Shard {
 
     pub(super) fn advance_jobs(&mut self) {
         for _ in 0..RUNS_PER_TURN {
-            let Some(replica) = self.erasure.jobs.schedule.pop(&*self.clock) else { break };
+            let Some(replica) = self.erasure.jobs.schedule.pop(&*self.local.clock) else { break };
             self.run_job(replica);
-            self.turn.notify_one();
+            self.local.wake();
         }
         while let Some((replica, base)) = self.erasure.jobs.writing
             && let Some(chunk) = self.next_base_chunk(base)
         {
-            let extent = chunk_extent(chunk, self.segment_bytes).expect("selected from the store");
+            let extent =
+                chunk_extent(chunk, self.local.segment_bytes).expect("selected from the store");
             let purpose = Purpose::Coded(Consumer::Build { base, attempts: 1 });
             self.route_read(ReadJob::new(replica, extent, purpose));
         }
     }
 
     pub(in crate::shard) fn tick_coding(&mut self) {
-        let (now, jobs) = (self.now(), &mut self.erasure.jobs);
+        let (now, jobs) = (self.local.now(), &mut self.erasure.jobs);
         // No event announces that another shard has released the server's base writer.
         if let Some(&next) = jobs.queued.front().filter(|_| jobs.writing.is_none()) {
             jobs.schedule.wake(next, now);
@@ -127,7 +128,9 @@ impl Shard {
     }
 
     fn report_coding(&mut self, replica: ReplicaId, kind: Report) {
-        if let Some(owned) = self.owned.get(&replica).filter(|o| o.replica.serves().is_some()) {
+        if let Some(owned) =
+            self.replicas.owned.get(&replica).filter(|o| o.replica.serves().is_some())
+        {
             let segment = owned.replica.segment();
             self.report(ShardReport::Coding(CodingReport { segment, kind }));
         }
@@ -136,8 +139,8 @@ impl Shard {
     /// Drops a job whose term has ended, and everything about a replica that no longer needs one. Returns whether
     /// the replica is tracked.
     fn renew_job(&mut self, now: Time, id: ReplicaId) -> bool {
-        let replica = self.owned.get(&id).map(|owned| &owned.replica);
-        let record = replica.and_then(|replica| self.records.get(&replica.segment()));
+        let replica = self.replicas.owned.get(&id).map(|owned| &owned.replica);
+        let record = replica.and_then(|replica| self.replicas.records.get(&replica.segment()));
         let is_tracked = record.is_some_and(|record| !record.coding.is_empty());
         let jobs = &mut self.erasure.jobs;
         if is_tracked {
@@ -161,9 +164,9 @@ impl Shard {
     }
 
     fn run_job(&mut self, id: ReplicaId) {
-        let now = self.now();
+        let now = self.local.now();
         let mut commands = Vec::new();
-        match (self.renew_job(now, id), self.feature_level) {
+        match (self.renew_job(now, id), self.local.feature_level) {
             (false, _) => {}
             (true, BASE) => self.erasure.jobs.schedule.wake(id, now.after(LEVEL_WAIT)),
             (true, _) => {
@@ -182,8 +185,8 @@ impl Shard {
 
     /// Updates the write ages, and steps the job if there is one. Returns the time until the next run.
     fn step_job(&mut self, now: Time, id: ReplicaId, out: &mut Vec<Command>) -> Option<Duration> {
-        let replica = &self.owned.get(&id)?.replica;
-        let record = self.records.get(&replica.segment())?;
+        let replica = self.replicas.get(id)?;
+        let record = self.replicas.records.get(&replica.segment())?;
         let cold_after = record.coding.policy.and_then(|policy| policy.cold_after_ms);
         let cold_after = cold_after.map(Duration::from_millis);
         let Tracked { ages, job } = self.erasure.jobs.tracked.get_mut(&id)?;
@@ -200,7 +203,7 @@ impl Shard {
             return next;
         }
         let mut table = self.store.chunk_table(id);
-        table.retain(|(chunk, _)| u64::from(*chunk) < self.segment_bytes / CHUNK_BYTES);
+        table.retain(|(chunk, _)| u64::from(*chunk) < self.local.segment_bytes / CHUNK_BYTES);
         let mut cold = ChunkSet::default();
         if let Some(cold_after) = cold_after
             && let Some(upto) = ages.cold_upto(now, cold_after)
@@ -250,7 +253,7 @@ impl Shard {
     }
 
     fn begin_build(&mut self, id: ReplicaId, base: BaseId, chunks: ChunkSet) {
-        let segment = self.owned[&id].replica.segment();
+        let segment = self.replicas[id].segment();
         let jobs = &mut self.erasure.jobs;
         if !jobs.queued.contains(&id) {
             jobs.queued.push_back(id);
@@ -308,11 +311,11 @@ impl Shard {
                 self.feed_base(base, chunk, None);
             }
         }
-        self.turn.notify_one();
+        self.local.wake();
     }
 
     pub(super) fn note_unreadable(&mut self, replica: ReplicaId, chunk: u32) {
-        let now = self.now();
+        let now = self.local.now();
         if let Some(job) = self.erasure.jobs.job(replica) {
             job.unreadable(now, chunk);
         }
@@ -331,7 +334,7 @@ impl Shard {
         if let Some(job) = self.erasure.jobs.job(replica) {
             job.written(base, hashes);
         }
-        self.release_writer(self.now(), base);
+        self.release_writer(self.local.now(), base);
         self.wake_coding(replica);
     }
 }

@@ -54,7 +54,7 @@ impl Shard {
             CodingEffect::Extents(id, extent) => self.answer_extents(replica, id, extent),
             CodingEffect::Thaw(chunk) => {
                 self.erasure.thaws.want(replica, chunk);
-                self.turn.notify_one();
+                self.local.wake();
             }
         }
     }
@@ -64,7 +64,7 @@ impl Shard {
         if let Change::Code { extent, .. } = change {
             self.mark_overtaken(replica, *extent);
         }
-        self.erasure.jobs.schedule.committed(replica, &*self.clock);
+        self.erasure.jobs.schedule.committed(replica, &*self.local.clock);
     }
 
     /// Handles finished fetches and builds, and starts the work that is due.
@@ -106,15 +106,15 @@ impl Shard {
     /// Whether waiting for the chunk is pointless. The record of the served epoch is newer than every `Code` entry's
     /// base, so a base that it lacks has been retired. Forced recovery can revive a reference to such a base.
     fn is_gone(&self, replica: ReplicaId, base: BaseId, chunk: u32) -> bool {
-        let Some(owned) = self.owned.get(&replica) else { return false };
-        self.records.get(&owned.replica.segment()).is_some_and(|record| {
+        let Some(owned) = self.replicas.owned.get(&replica) else { return false };
+        self.replicas.records.get(&owned.replica.segment()).is_some_and(|record| {
             owned.replica.serves() == Some(record.epoch)
                 && record.coding.base(base).is_none_or(|base| !base.chunks.contains(chunk))
         })
     }
 
     fn fetch(&mut self, replica: ReplicaId, base: BaseId, extent: Extent, purpose: Fetch) {
-        let segment = self.owned[&replica].replica.segment();
+        let segment = self.replicas[replica].segment();
         self.erasure.last_ticket += 1;
         self.erasure.fetches.insert(self.erasure.last_ticket, (base, purpose));
         self.fetch_coded(self.erasure.last_ticket, segment, base, extent);

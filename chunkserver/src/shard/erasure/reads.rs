@@ -36,7 +36,8 @@ impl Shard {
     /// Starts a read of the replica's committed contents. All of the replica's effects must have been executed.
     pub(in crate::shard) fn route_read(&mut self, read: ReadJob) {
         let (replica, extent) = (read.replica, read.extent);
-        let owned = self.owned.get(&replica).filter(|owned| !owned.replica.is_being_filled());
+        let owned =
+            self.replicas.owned.get(&replica).filter(|owned| !owned.replica.is_being_filled());
         let Some(coded) = owned.map(|owned| owned.replica.coded()) else {
             return self.finish_read(read, Err(Refusal::NotPrimary));
         };
@@ -76,7 +77,7 @@ impl Shard {
         result: Result<Payload, Refusal>,
     ) {
         let chunk = read.extent.chunks().start;
-        let current = || self.owned.get(&read.replica)?.replica.coded().base_of(chunk);
+        let current = || self.replicas.get(read.replica)?.coded().base_of(chunk);
         if result.is_err() && current() != Some(base) {
             self.route_read(read);
         } else {
@@ -116,7 +117,8 @@ impl Shard {
 
     /// Answers an extent query, counting coded chunks as data.
     pub(super) fn answer_extents(&mut self, replica: ReplicaId, id: RequestId, extent: Extent) {
-        let Some(coded) = self.owned.get(&replica).map(|owned| owned.replica.coded()) else {
+        let Some(coded) = self.replicas.owned.get(&replica).map(|owned| owned.replica.coded())
+        else {
             return self.reply(id, Reply::Refused(Refusal::NotPrimary));
         };
         let mut runs: Vec<(u32, bool)> = Vec::new();

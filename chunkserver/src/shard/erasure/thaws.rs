@@ -143,7 +143,7 @@ impl Shard {
         while let Some(target @ (replica, _)) = self.erasure.thaws.next_drained() {
             let base = self.base_at_tail(target).filter(|base| self.is_draining(replica, *base));
             if let Some(base) = base.filter(|_| !self.erasure.thaws.known.contains(&target)) {
-                if !self.pace.admit(self.now()) {
+                if !self.pace.admit(self.local.now()) {
                     return;
                 }
                 self.erasure.thaws.begin(target);
@@ -154,16 +154,16 @@ impl Shard {
     }
 
     fn base_at_tail(&self, (replica, chunk): Target) -> Option<BaseId> {
-        self.owned.get(&replica)?.replica.coded_tail()?.base_of(chunk)
+        self.replicas.get(replica)?.coded_tail()?.base_of(chunk)
     }
 
     fn is_draining(&self, replica: ReplicaId, base: BaseId) -> bool {
-        let record = self.owned.get(&replica).and_then(|o| self.records.get(&o.replica.segment()));
+        let record = self.replicas.record_of(replica);
         record.and_then(|r| r.coding.base(base)).is_some_and(|b| b.state == BaseState::Draining)
     }
 
     fn thawed_extent(&self, chunk: u32) -> Extent {
-        chunk_extent(chunk, self.segment_bytes).expect("a coded chunk lies in its segment")
+        chunk_extent(chunk, self.local.segment_bytes).expect("a coded chunk lies in its segment")
     }
 
     fn start_thaw(&mut self, (replica, chunk): Target, base: BaseId) {
@@ -194,9 +194,10 @@ impl Shard {
             }
             let Some((target, base, data)) = self.erasure.thaws.fetched.pop_front() else { return };
             let (replica, chunk) = target;
-            let is_throttled = self.owned.get(&replica).is_none_or(|owned| {
-                self.admission.is_throttled(&owned.replica, &self.store, &*self.clock)
-            });
+            let is_throttled = self
+                .replicas
+                .get(replica)
+                .is_none_or(|r| self.admission.is_throttled(r, &self.store, &self.local));
             if is_throttled {
                 self.end_thaw(target, Some(Refusal::Busy));
             } else if self.store.delays_write(replica, self.thawed_extent(chunk)) {
@@ -226,7 +227,7 @@ impl Shard {
             None => {}
         }
         self.step(replica, Event::Coding(CodingEvent::ThawEnded { chunk, refusal }));
-        self.turn.notify_one();
+        self.local.wake();
     }
 }
 

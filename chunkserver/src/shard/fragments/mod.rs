@@ -269,16 +269,16 @@ impl Parts {
 impl Shard {
     fn with_fragments<T>(&mut self, event: impl FnOnce(&mut Parts, &mut Context<'_>) -> T) -> T {
         let mut context = Context {
-            now: self.now(),
-            server: self.server,
+            now: self.local.now(),
+            server: self.local.server,
             shared: &mut self.fragments.shared,
             store: &mut self.store,
             space: &mut self.space,
             pace: &mut self.pace,
-            records: &self.records,
+            records: &self.replicas.records,
             peers: &self.peers,
-            counters: &self.counters.fragments,
-            turn: &self.turn,
+            counters: &self.local.counters.fragments,
+            turn: &self.local.turn,
         };
         event(&mut self.fragments.parts, &mut context)
     }
@@ -291,7 +291,7 @@ impl Shard {
         base: BaseId,
         extent: Extent,
     ) {
-        let read = ClientRead { ticket, segment, base, extent, since: self.now() };
+        let read = ClientRead { ticket, segment, base, extent, since: self.local.now() };
         self.with_fragments(|parts, context| parts.fetches.read(context, read));
     }
 

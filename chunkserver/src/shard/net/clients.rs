@@ -103,7 +103,7 @@ impl Shard {
     /// delayed request could run again after its retry was answered without a log entry.
     pub fn client_connected(&mut self, who: &rpc::HelloClient, outlet: Rc<dyn Outlet>) -> Client {
         let user = User { program: who.program.clone(), volume: VolumeId(who.volume) };
-        let (user, usage) = self.users.connected(user, self.now());
+        let (user, usage) = self.users.connected(user, self.local.now());
         self.open.connections += 1;
         let (session, connection) =
             ((VolumeId(who.volume), SessionId(who.session)), self.open.connections);
@@ -116,7 +116,7 @@ impl Shard {
     /// Drops the open requests of a closed connection, so that they no longer count towards the limit.
     pub fn client_gone(&mut self, client: &Client) {
         self.open.open.retain(|_, open| !Rc::ptr_eq(&open.outlet, &client.outlet));
-        self.users.gone(&client.user, self.now());
+        self.users.gone(&client.user, self.local.now());
         if let Some(session) = self.open.sessions.get_mut(&client.session) {
             session.open -= 1;
             if session.open == 0 {
@@ -157,7 +157,7 @@ impl Shard {
         };
         self.open.last += 1;
         let ours = RequestId(self.open.last);
-        let (bytes, came) = (moved_bytes(&request), self.now());
+        let (bytes, came) = (moved_bytes(&request), self.local.now());
         let (outlet, usage) = (Rc::clone(outlet), Arc::clone(&client.usage));
         let (origin, segment) = (Rc::clone(&client.origin), request.segment);
         self.open.open.insert(ours, Open { outlet, usage, origin, segment, id, kind, bytes, came });
@@ -175,15 +175,14 @@ impl Shard {
 
     /// Serves, queues or refuses a write, depending on journal space.
     pub(in crate::shard) fn admit_write(&mut self, id: RequestId, request: Request<Payload>) {
-        let owned = self.by_segment.get(&request.segment).and_then(|id| self.owned.get(id));
-        let is_slow = match (&request.action, owned) {
-            (Action::Write { extent, .. } | Action::Compare { extent, .. }, Some(owned)) => {
-                self.store.delays_write(owned.replica.id(), *extent)
+        let replica = self.replicas.of_segment(request.segment);
+        let is_slow = match (&request.action, replica) {
+            (Action::Write { extent, .. } | Action::Compare { extent, .. }, Some(replica)) => {
+                self.store.delays_write(replica.id(), *extent)
             }
             _ => false,
         };
-        if owned.is_some_and(|o| self.admission.is_throttled(&o.replica, &self.store, &*self.clock))
-        {
+        if replica.is_some_and(|r| self.admission.is_throttled(r, &self.store, &self.local)) {
             self.reply(id, Reply::Refused(Refusal::Busy));
         } else if !is_slow && !self.admission.must_queue(&self.store) {
             self.serve(id, request);
@@ -196,7 +195,7 @@ impl Shard {
     pub(in crate::shard) fn resume_writes(&mut self) {
         while let Some((id, request)) = self.admission.dequeue(&self.store) {
             if let Some(open) = self.open.open.get(&id) {
-                self.telemetry.delayed(open.segment.volume, self.clock.now().since(open.came));
+                self.telemetry.delayed(open.segment.volume, self.local.now().since(open.came));
             }
             self.serve(id, request);
         }
@@ -204,7 +203,7 @@ impl Shard {
 
     fn serve(&mut self, id: RequestId, request: Request<Payload>) {
         let segment = request.segment;
-        if let Some(&replica) = self.by_segment.get(&segment) {
+        if let Some(&replica) = self.replicas.by_segment.get(&segment) {
             if !Snapshots::is_internal(id) {
                 self.track_heat(segment, &request.action);
             }
@@ -213,7 +212,7 @@ impl Shard {
             }
             return self.pass(replica, id, request);
         }
-        let refusal = match self.records.get(&segment) {
+        let refusal = match self.replicas.records.get(&segment) {
             Some(record) => Refusal::WrongEpoch(Route::from(record)),
             None => Refusal::NotPrimary,
         };
@@ -235,7 +234,7 @@ impl Shard {
     /// Validates a request's bounds and payload checksums (INV-SUM).
     fn check(&self, request: &Request<Payload>) -> Result<(), Refusal> {
         let within = |extent: &Extent| {
-            let ok = extent.end() <= self.segment_bytes;
+            let ok = extent.end() <= self.local.segment_bytes;
             if ok { Ok(()) } else { Err(Refusal::Invalid) }
         };
         let sound =
@@ -278,7 +277,7 @@ impl Shard {
     }
 
     fn count_refused(&self, usage: &Usage) {
-        self.counters.refused.fetch_add(1, Relaxed);
+        self.local.counters.refused.fetch_add(1, Relaxed);
         usage.count_refused();
     }
 
@@ -290,19 +289,19 @@ impl Shard {
             } else {
                 self.snapshots.replied(id, reply);
             }
-            return self.turn.notify_one();
+            return self.local.wake();
         }
         let Some(open) = self.open.open.remove(&id) else { return };
         if let Reply::Refused(_) = reply {
             self.count_refused(&open.usage);
         } else {
             let counter = match open.kind {
-                Kind::Read => &self.counters.reads,
-                Kind::Write => &self.counters.writes,
-                Kind::Flush => &self.counters.flushes,
+                Kind::Read => &self.local.counters.reads,
+                Kind::Write => &self.local.counters.writes,
+                Kind::Flush => &self.local.counters.flushes,
             };
             counter.fetch_add(1, Relaxed);
-            let now = self.now();
+            let now = self.local.now();
             self.pace.answer(now);
             let took = now.since(open.came);
             open.usage.count(open.kind, open.bytes, took);

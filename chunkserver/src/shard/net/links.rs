@@ -10,8 +10,6 @@ use std::{
 
 use tidewater_proto::{
     frame::Frame,
-    header,
-    ids::ServerId,
     link::{self, FrameReader, FrameSender, LinkError},
     rpc, tls, transport,
 };
@@ -55,7 +53,7 @@ async fn keep_link(weak: Weak<RefCell<Shard>>, peer: PeerShard) {
     loop {
         let Some(shard) = weak.upgrade() else { return };
         let address = shard.borrow().address_of(peer);
-        let Some(address) = address else { return shard.borrow_mut().forget_link(peer) };
+        let Some(address) = address else { return shard.borrow_mut().peers.forget_link(peer) };
         drop(shard);
         let ended = run_link(&weak, peer, address).await;
         let Some(shard) = weak.upgrade() else { return };
@@ -117,7 +115,7 @@ async fn open(
         tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(timed_out)??;
     let (mut reader, sender, writer) = link::over(input, output);
     let Some(shard) = weak.upgrade() else { return Ok(None) };
-    sender.send(&Frame::Hello(shard.borrow().hello(peer.server, lane)));
+    sender.send(&Frame::Hello(shard.borrow().local.hello(peer.server, lane)));
     drop(shard);
     let writing = AbortOnDropHandle::new(tokio::task::spawn_local(writer.run()));
     let welcome =
@@ -139,24 +137,5 @@ impl Open {
         let end = self.reader.next().await;
         self.sender.close();
         end.map(|_| ())
-    }
-}
-
-impl Shard {
-    fn hello(&self, to: ServerId, lane: Lane) -> rpc::Hello {
-        rpc::Hello {
-            version: header::VERSION.into(),
-            features: match lane {
-                Lane::Prompt => 0,
-                Lane::Bulk => header::FEATURE_BULK,
-            },
-            cluster: self.cluster.clone(),
-            who: Some(rpc::hello::Who::Server(rpc::HelloServer {
-                server: self.server.0,
-                run: self.run.0,
-                shard: self.index as u32,
-                to: to.0,
-            })),
-        }
     }
 }

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     rc::Rc,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -19,7 +19,7 @@ use tidewater_proto::{
 
 use crate::{
     replica::{Event, Time},
-    shard::{Outlet, Shard},
+    shard::{Outlet, Shard, replicas::Replicas},
 };
 
 /// A link is closed when its send queue exceeds this size, because the peer is not reading.
@@ -60,9 +60,47 @@ pub(in crate::shard) struct Peers {
     incoming: BTreeMap<(PeerShard, Lane), u64>,
     connections: u64,
     keepalive_due: Time,
+    pub(in crate::shard) hearing: Arc<Hearing>,
 }
 
 impl Peers {
+    pub(in crate::shard) fn new(hearing: Arc<Hearing>) -> Self {
+        Self { hearing, ..Self::default() }
+    }
+
+    pub(in crate::shard) fn send_leases(&mut self) {
+        for link in self.links.values_mut() {
+            if link.leases.is_empty() {
+                continue;
+            }
+            let leases = std::mem::take(&mut link.leases);
+            if let Some(sender) = &link.sender {
+                for frame in leases.chunks(LEASES_PER_FRAME) {
+                    sender.send(&Frame::Leases(frame.to_vec()));
+                }
+            }
+        }
+    }
+
+    /// Replaces the address table. Servers missing from `servers` have been removed from the cluster.
+    pub(in crate::shard) fn learn_servers(
+        &mut self,
+        servers: Vec<ServerAddress>,
+        replicas: &Replicas,
+        local: ServerId,
+    ) {
+        let addresses = servers.into_iter().map(|server| (server.server, server.shards));
+        self.addresses = addresses.collect();
+        for record in replicas.records.values() {
+            self.connect_to(record, local);
+        }
+    }
+
+    /// Drops the link to a removed server. A new link is created if the server returns.
+    pub(in crate::shard) fn forget_link(&mut self, peer: PeerShard) {
+        self.links.remove(&peer);
+    }
+
     /// Requests a link to the shard of every replica and fragment in `record` that is not on the `local` server.
     pub(in crate::shard) fn connect_to(&mut self, record: &SegmentRecord, local: ServerId) {
         let replicas = record.members.iter().chain(&record.learners).chain(&record.former);
@@ -177,7 +215,7 @@ impl Hearing {
 impl Shard {
     /// Sends a message to another replica. Drops it if the link is down; the protocol retransmits.
     pub(in crate::shard) fn send_peer(&mut self, envelope: Wire) {
-        let Some(record) = self.records.get(&envelope.segment) else { return };
+        let Some(record) = self.replicas.records.get(&envelope.segment) else { return };
         let Some(peer) = self.peers.shard_of(record, envelope.to) else { return };
         let learns = record.learners.iter().any(|learner| learner.replica == envelope.to);
         self.time_entry(peer.server, &envelope);
@@ -188,7 +226,7 @@ impl Shard {
             )
             | PeerMessage::Answer(ToPrimary::LeaseGrant { .. }) => {
                 link.leases.push(envelope);
-                self.turn.notify_one();
+                self.local.wake();
             }
             message => {
                 if matches!(message, PeerMessage::Primary(FromPrimary::CopyBegin { .. })) {
@@ -201,10 +239,10 @@ impl Shard {
                 // The first transfer between two servers may begin before their bulk connection is up.
                 let outlet = bulk.or(link.sender.as_ref());
                 let unheld = match outlet.filter(|_| envelope.message.fills_a_copy()) {
-                    Some(outlet) => self.streams.hold(outlet, envelope, self.feature_level),
+                    Some(outlet) => self.streams.hold(outlet, envelope, self.local.feature_level),
                     None => Some(envelope),
                 };
-                let Some(envelope) = unheld else { return self.turn.notify_one() };
+                let Some(envelope) = unheld else { return self.local.wake() };
                 if let Some(sender) = outlet {
                     if learns {
                         self.streams.sender.count(&envelope);
@@ -219,43 +257,15 @@ impl Shard {
         }
     }
 
-    pub(in crate::shard) fn send_leases(&mut self) {
-        for link in self.peers.links.values_mut() {
-            if link.leases.is_empty() {
-                continue;
-            }
-            let leases = std::mem::take(&mut link.leases);
-            if let Some(sender) = &link.sender {
-                for frame in leases.chunks(LEASES_PER_FRAME) {
-                    sender.send(&Frame::Leases(frame.to_vec()));
-                }
-            }
-        }
-    }
-
-    /// Replaces the address table. Servers missing from `servers` have been removed from the cluster.
-    pub(in crate::shard) fn learn_servers(&mut self, servers: Vec<ServerAddress>) {
-        let addresses = servers.into_iter().map(|server| (server.server, server.shards));
-        self.peers.addresses = addresses.collect();
-        for record in self.records.values() {
-            self.peers.connect_to(record, self.server);
-        }
-    }
-
-    /// Drops the link to a removed server. A new link is created if the server returns.
-    pub(in crate::shard) fn forget_link(&mut self, peer: PeerShard) {
-        self.peers.links.remove(&peer);
-    }
-
     /// Returns (local, remote) replica ids for the segments shared with `peer`.
     fn copies_at(&self, peer: PeerShard) -> Vec<(ReplicaId, ReplicaId)> {
-        self.records.values().filter_map(|record| self.shared_with(peer, record)).collect()
+        self.replicas.records.values().filter_map(|record| self.shared_with(peer, record)).collect()
     }
 
     /// Like [`Self::copies_at`], for the replicas that are awake.
     fn awake_at(&self, peer: PeerShard) -> Vec<(ReplicaId, ReplicaId)> {
-        let record = |id| self.records.get(&self.owned.get(&id)?.replica.segment());
-        self.activity.awake().filter_map(|id| self.shared_with(peer, record(id)?)).collect()
+        let records = self.replicas.activity.awake().filter_map(|id| self.replicas.record_of(id));
+        records.filter_map(|record| self.shared_with(peer, record)).collect()
     }
 
     fn shared_with(
@@ -265,7 +275,7 @@ impl Shard {
     ) -> Option<(ReplicaId, ReplicaId)> {
         let theirs = record.copy_on(peer.server)?.replica;
         let shards = self.peers.addresses.get(&peer.server).map_or(1, Vec::len);
-        let ours = *self.by_segment.get(&record.segment)?;
+        let ours = *self.replicas.by_segment.get(&record.segment)?;
         (record.segment.shard(shards) == peer.shard).then_some((ours, theirs))
     }
 
@@ -303,7 +313,7 @@ impl Shard {
             }
         }
         for (ours, theirs) in self.awake_at(peer) {
-            if self.owned[&ours].replica.leads() {
+            if self.replicas[ours].leads() {
                 self.step(ours, Event::Connected(theirs));
             }
         }
@@ -344,7 +354,7 @@ impl Shard {
         if !newest.contains(&Some(&connection)) {
             return false;
         }
-        self.hearing.heard(peer.server, self.now());
+        self.peers.hearing.heard(peer.server, self.local.now());
         let goes_on = self.take_frame(peer, frame);
         // The frame may have committed entries, which frees journal space.
         self.resume_writes();
@@ -392,12 +402,12 @@ impl Shard {
             tracing::warn!(segment = %wire.segment, from = %wire.from, "payload corrupted in transit");
             return false;
         }
-        if !lies_within(&wire.message, self.segment_bytes) {
+        if !lies_within(&wire.message, self.local.segment_bytes) {
             tracing::error!(segment = %wire.segment, from = %wire.from, "peer message exceeds segment bounds");
             return false;
         }
         let to = wire.to;
-        if self.owned.contains_key(&to) {
+        if self.replicas.has(to) {
             self.announce_room();
             if let Some(wire) = self.admit_entry(wire) {
                 self.step(to, Event::Message(wire));
@@ -421,7 +431,7 @@ impl Shard {
             return Some(wire);
         }
         let (last, commit, copy) = (*previous, *commit, *copy);
-        let follows = self.owned.get(&wire.to).is_some_and(|owned| owned.replica.last() == last);
+        let follows = self.replicas.get(wire.to).is_some_and(|replica| replica.last() == last);
         let message = FromPrimary::Commit { last, commit, copy }.into();
         follows.then_some(Wire { message, ..wire })
     }
@@ -432,7 +442,7 @@ impl Shard {
         if self.space.room() != Room::NONE {
             return true;
         }
-        let record = self.records.get(&wire.segment);
+        let record = self.replicas.records.get(&wire.segment);
         let learns = record.is_some_and(|r| r.learners.iter().any(|l| l.replica == wire.to));
         let mut new = self.unallocated(wire.to, &entry.change);
         !(learns || self.space.is_full()) || new.all(|c| self.space.is_claimed(wire.to, c))

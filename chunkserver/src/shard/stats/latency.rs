@@ -188,15 +188,16 @@ impl Shard {
     pub(in crate::shard) fn time_entry(&mut self, server: ServerId, wire: &Wire) {
         let PeerMessage::Primary(FromPrimary::Append { entry, .. }) = &wire.message else { return };
         let open = self.watches.sent.get(&server);
-        if open.is_some_and(|open| self.now().since(open.at) < OPEN_MAX) {
+        if open.is_some_and(|open| self.local.now().since(open.at) < OPEN_MAX) {
             return;
         }
-        let member = self.records.get(&wire.segment).is_some_and(|r| r.member(wire.to).is_some());
+        let member =
+            self.replicas.records.get(&wire.segment).is_some_and(|r| r.member(wire.to).is_some());
         if member {
             let sequence = entry.position.sequence;
-            let led = self.owned.get(&wire.from).into_iter();
+            let led = self.replicas.owned.get(&wire.from).into_iter();
             let bytes = led.flat_map(|owned| owned.replica.uncommitted()).map(entry_bytes).sum();
-            let sent = Sent { primary: wire.from, sequence, at: self.now(), bytes };
+            let sent = Sent { primary: wire.from, sequence, at: self.local.now(), bytes };
             self.watches.sent.insert(server, sent);
         }
     }
@@ -209,7 +210,7 @@ impl Shard {
         };
         let Some(open) = self.watches.sent.get(&server) else { return };
         if open.primary == wire.to && durable >= open.sequence {
-            let took = self.now().since(open.at).saturating_sub(time_for(open.bytes));
+            let took = self.local.now().since(open.at).saturating_sub(time_for(open.bytes));
             self.latencies.noted(server, took);
             self.watches.sent.remove(&server);
         }
@@ -219,8 +220,8 @@ impl Shard {
     pub(in crate::shard) fn time_record(&mut self, ticket: Ticket) {
         if self.watches.own.is_none() && !self.watches.probes {
             self.watches.own = Some(ticket);
-            let (now, bytes) = (self.now(), self.journaling_bytes);
-            self.latencies.journal_begins(self.index, self.server, now, bytes);
+            let (now, bytes) = (self.local.now(), self.journaling_bytes);
+            self.latencies.journal_begins(self.local.index, self.local.server, now, bytes);
         }
     }
 
@@ -229,14 +230,14 @@ impl Shard {
         // The probe may have been written in the same batch as these records.
         let probed = std::mem::take(&mut self.watches.probes);
         if self.watches.own.take_if(|timed| *timed <= ticket).is_some() || probed {
-            self.latencies.journal_ends(self.index, self.now());
+            self.latencies.journal_ends(self.local.index, self.local.now());
         }
     }
 
     /// Records the sample for a completed journal probe.
     pub(in crate::shard) fn time_probe(&mut self) {
         if std::mem::take(&mut self.watches.probes) {
-            self.latencies.journal_ends(self.index, self.now());
+            self.latencies.journal_ends(self.local.index, self.local.now());
         }
     }
 
@@ -246,21 +247,21 @@ impl Shard {
         if self.watches.read.is_none() && extent.len() <= READ_BYTES_MAX && self.store.is_quick() {
             self.watches.read = Some(job);
             let bytes = self.store.bytes_being_read() + extent.len();
-            self.latencies.read_begins(self.index, self.now(), bytes);
+            self.latencies.read_begins(self.local.index, self.local.now(), bytes);
         }
     }
 
     /// Discards the sample of a read that was served from memory.
     pub(in crate::shard) fn forget_read(&mut self, job: u64) {
         if self.watches.read.take_if(|timed| *timed == job).is_some() {
-            self.latencies.read_forgotten(self.index);
+            self.latencies.read_forgotten(self.local.index);
         }
     }
 
     /// Records a sample if `job` is the timed read.
     pub(in crate::shard) fn time_read_end(&mut self, job: u64) {
         if self.watches.read.take_if(|timed| *timed == job).is_some() {
-            self.latencies.read_ends(self.index, self.now());
+            self.latencies.read_ends(self.local.index, self.local.now());
         }
     }
 
@@ -275,7 +276,7 @@ impl Shard {
             )));
             self.time_read(tag, extent);
             self.store.probe_devices(tag);
-            self.turn.notify_one();
+            self.local.wake();
         }
     }
 
@@ -283,7 +284,7 @@ impl Shard {
     pub(in crate::shard) fn probe_journal(&mut self) {
         if !self.watches.probes && self.watches.own.is_none() && self.store.probe_journal() {
             self.watches.probes = true;
-            self.latencies.journal_begins(self.index, self.server, self.now(), 0);
+            self.latencies.journal_begins(self.local.index, self.local.server, self.local.now(), 0);
         }
     }
 }

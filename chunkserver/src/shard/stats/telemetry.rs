@@ -157,8 +157,8 @@ impl Shard {
             std::mem::replace(&mut self.telemetry, fresh);
 
         let start = cursor.map_or(Bound::Unbounded, Bound::Excluded);
-        let idle = self.by_segment.range((start, Bound::Unbounded));
-        let leads = |id| self.owned.get(id).is_some_and(|owned| owned.replica.leads());
+        let idle = self.replicas.by_segment.range((start, Bound::Unbounded));
+        let leads = |id| self.replicas.owned.get(id).is_some_and(|owned| owned.replica.leads());
         let idle = idle.filter(|&(_, id)| leads(id)).take(IDLE_SIZES);
         let mut sized: Vec<SegmentId> = idle.map(|(&segment, _)| segment).collect();
         self.telemetry.cursor = sized.get(IDLE_SIZES - 1).copied();
@@ -197,8 +197,8 @@ impl Shard {
     }
 
     fn size_of(&self, segment: SegmentId) -> Option<rpc::SegmentSize> {
-        let replica: ReplicaId = *self.by_segment.get(&segment)?;
-        let owned = &self.owned.get(&replica)?.replica;
+        let replica: ReplicaId = *self.replicas.by_segment.get(&segment)?;
+        let owned = self.replicas.get(replica)?;
         let coded = u64::from(owned.coded().chunks().len());
         owned.leads().then(|| rpc::SegmentSize {
             volume: segment.volume.0,
@@ -211,7 +211,7 @@ impl Shard {
     /// device.
     fn main_device(&self, volume: VolumeId) -> Option<usize> {
         let range = SegmentId { volume, index: 0 }..=SegmentId { volume, index: u32::MAX };
-        let mut replicas = self.by_segment.range(range).take(DEVICE_SAMPLE).peekable();
+        let mut replicas = self.replicas.by_segment.range(range).take(DEVICE_SAMPLE).peekable();
         replicas.peek()?;
         let mut chunks = BTreeMap::<usize, usize>::new();
         for (_, &replica) in replicas {

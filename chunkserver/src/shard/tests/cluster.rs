@@ -184,7 +184,7 @@ fn entries_that_are_sequenced_together_are_in_the_journal_in_their_order() {
     assert!(done(&net.write(block(1), 3)));
     net.stop(ServerId(1));
     net.start(ServerId(1));
-    assert!(net.shard(1).owned.contains_key(&ReplicaId(1)), "an entry is missing");
+    assert!(net.shard(1).replicas.owned.contains_key(&ReplicaId(1)), "an entry is missing");
 }
 
 #[test]

@@ -85,7 +85,7 @@ impl Cluster {
     }
 
     fn references(&mut self, server: u64) -> u32 {
-        self.net.shard(server).owned[&ReplicaId(server)].replica.coded().chunks().len()
+        self.net.shard(server).replicas.owned[&ReplicaId(server)].replica.coded().chunks().len()
     }
 
     fn encode(&mut self, id: u64) {
@@ -307,7 +307,7 @@ fn a_salvaged_replica_keeps_its_references_and_loses_only_what_followed_the_dama
     cluster.net.rot_journal(ServerId(2), 77);
     cluster.net.start(ServerId(2));
     cluster.net.shard(2).command(ShardCommand::FeatureLevel(1));
-    assert!(cluster.net.shard(2).owned.is_empty(), "the replica is damaged");
+    assert!(cluster.net.shard(2).replicas.owned.is_empty(), "the replica is damaged");
     cluster.net.commit(|r| {
         (r.epoch, r.primary, r.active) = (r.epoch.next(), survivor, Some(SALVAGED));
         r.retired = r.members.extract_if(.., |m| m.replica != survivor).collect();

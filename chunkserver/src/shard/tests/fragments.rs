@@ -138,10 +138,10 @@ fn any_two_fragments_may_be_down_and_no_read_waits_for_them() {
     let mut net = coded();
     assert_eq!([2, 3, 4, 5, 6, 7].map(|id| used_slots(&mut net, id)), [2, 2, 1, 1, 2, 2]);
     check(&mut net);
-    let counters = &net.shard(1).counters.fragments;
+    let counters = &net.shard(1).local.counters.fragments;
     let reads = [&counters.direct_reads, &counters.decoded_reads].map(|count| count.load(Relaxed));
     assert_eq!(reads, [2 * CHUNKS, 0]);
-    let start = net.shard(1).now();
+    let start = net.shard(1).local.now();
     for pair in (0..6).flat_map(|a| (0..a).map(move |b| [server(a), server(b)])) {
         for id in pair {
             net.stop(id);
@@ -151,7 +151,7 @@ fn any_two_fragments_may_be_down_and_no_read_waits_for_them() {
             restart(&mut net, id);
         }
     }
-    assert_eq!(net.shard(1).now(), start);
+    assert_eq!(net.shard(1).local.now(), start);
 }
 
 #[test]
@@ -160,9 +160,9 @@ fn only_the_first_read_waits_for_a_silent_server() {
     net.cut_off(server(1));
     let mut waits = Vec::new();
     for range in [extent(CHUNK_BYTES, 4_096), whole(5)] {
-        let start = net.shard(1).now();
+        let start = net.shard(1).local.now();
         assert!(net.read(range) == contents(range));
-        waits.push(net.shard(1).now().since(start));
+        waits.push(net.shard(1).local.now().since(start));
     }
     assert_eq!(waits, [Duration::from_millis(75), Duration::ZERO]);
 }

@@ -22,13 +22,13 @@ fn idle() -> Net {
     assert!(matches!(net.write(extent(0, 4096), 5), Reply::Done(_)));
     net.run_for(SECOND * 5 / 2);
     assert!(!has_lease(&mut net));
-    assert_eq!([1, 2, 3].map(|id| net.shard(id).activity.awake().count()), [0; 3]);
+    assert_eq!([1, 2, 3].map(|id| net.shard(id).replicas.activity.awake().count()), [0; 3]);
     net
 }
 
 fn has_lease(net: &mut Net) -> bool {
     let shard = net.shard(1);
-    shard.owned[&ReplicaId(1)].replica.answers_reads(shard.now())
+    shard.replicas.owned[&ReplicaId(1)].replica.answers_reads(shard.local.now())
 }
 
 #[test]
@@ -49,7 +49,10 @@ fn idle_traffic_does_not_grow_with_the_number_of_segments() {
         }
         net.run_for(SECOND * 3 / 2);
         let serving = net.shard(1).copies().filter(|replica| replica.serves().is_some()).count();
-        assert_eq!((serving as u32, net.shard(1).activity.primaries), (segments, segments.into()));
+        assert_eq!(
+            (serving as u32, net.shard(1).replicas.activity.primaries),
+            (segments, segments.into())
+        );
         net.history.clear();
         net.run_for(SECOND / 2);
         net.history.len()
@@ -60,10 +63,10 @@ fn idle_traffic_does_not_grow_with_the_number_of_segments() {
 #[test]
 fn requests_wake_a_segment_without_a_tick_or_a_record() {
     let (mut net, block) = (idle(), extent(0, 4096));
-    let before = net.shard(1).now();
+    let before = net.shard(1).local.now();
     assert!(matches!(net.write(block, 6), Reply::Done(_)));
     assert_eq!(net.read(block), [6; 4096]);
-    assert_eq!(net.shard(1).now(), before);
+    assert_eq!(net.shard(1).local.now(), before);
     net.run_for(SECOND / 2);
     assert_eq!(net.content(3, block), [6; 4096], "followers learn the last commit");
     for _ in 0..8 {
@@ -109,5 +112,5 @@ fn idle_servers_keep_hearing_each_other() {
     let mut net = idle();
     net.run_for(SECOND / 2);
     let shard = net.shard(2);
-    assert_eq!(shard.hearing.since(shard.now(), HEARS), [ServerId(1), ServerId(3)]);
+    assert_eq!(shard.peers.hearing.since(shard.local.now(), HEARS), [ServerId(1), ServerId(3)]);
 }

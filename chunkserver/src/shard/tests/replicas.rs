@@ -29,7 +29,7 @@ fn written() -> Net {
 
 fn has_data(net: &mut Net, server: u64) -> bool {
     net.destage(server);
-    net.shard(server).owned.contains_key(&ReplicaId(server))
+    net.shard(server).replicas.owned.contains_key(&ReplicaId(server))
         && net.content(server, extent(0, BYTES)) == [5; BYTES as usize]
 }
 
@@ -55,12 +55,18 @@ fn a_copy_is_deleted_when_its_id_is_retired_and_for_nothing_else() {
     assert!(has_data(&mut net, 3), "it was gone after a restart");
     net.commit(|r| r.retired.push(member(3)));
     net.settle();
-    assert!(!net.shard(3).owned.contains_key(&ReplicaId(3)), "a retired replica was not deleted");
+    assert!(
+        !net.shard(3).replicas.owned.contains_key(&ReplicaId(3)),
+        "a retired replica was not deleted"
+    );
     let deleted = [9, 3].map(|id| (SEGMENT, ReplicaId(id)));
     assert_eq!(net.deleted, deleted, "a retired replica is reported as deleted even if absent");
     net.stop(ServerId(3));
     net.start(ServerId(3));
-    assert!(!net.shard(3).owned.contains_key(&ReplicaId(3)), "the deleted replica was recreated");
+    assert!(
+        !net.shard(3).replicas.owned.contains_key(&ReplicaId(3)),
+        "the deleted replica was recreated"
+    );
 }
 
 /// A purged volume may have thousands of replicas, and writes would queue behind their deletion.
@@ -71,7 +77,10 @@ fn retired_copies_are_deleted_one_after_the_other() {
     for id in (11..=15).chain([13]) {
         shard.command(ShardCommand::Retired(SEGMENT, ReplicaId(id)));
     }
-    assert_eq!((shard.deleting, shard.retired.len()), (Some((ReplicaId(11), SEGMENT)), 4));
+    assert_eq!(
+        (shard.replicas.deleting, shard.replicas.retired.len()),
+        (Some((ReplicaId(11), SEGMENT)), 4)
+    );
     net.run_for(std::time::Duration::from_millis(300));
     assert_eq!(net.deleted, [11, 12, 13, 14, 15].map(|id| (SEGMENT, ReplicaId(id))));
 }
@@ -150,7 +159,7 @@ fn a_server_without_a_copy_that_it_should_have_answers_lost_and_is_silent_about_
     net.commit(|r| r.members[2].fresh = false);
     assert_eq!(asked(&mut net, ReplicaId(3)), std::slice::from_ref(&lost));
     assert_eq!(asked(&mut net, ReplicaId(9)), [], "the replica belongs to another server");
-    assert!(net.shard(3).owned.is_empty(), "the lost replica was recreated empty");
+    assert!(net.shard(3).replicas.owned.is_empty(), "the lost replica was recreated empty");
     net.await_proposal(SetChange::Lost { replica: ReplicaId(3) });
 }
 
@@ -211,17 +220,23 @@ fn caught_up(net: &mut Net) -> u64 {
     net.start(ServerId(3));
     net.commit(|_| {});
     let damaged = ReplicaId(3);
-    assert!(!net.shard(3).owned.contains_key(&damaged), "a member without all it acknowledged");
+    assert!(
+        !net.shard(3).replicas.owned.contains_key(&damaged),
+        "a member without all it acknowledged"
+    );
     net.await_proposal(SetChange::Damaged { replica: damaged });
     net.commit(|r| {
         r.epoch = r.epoch.next();
         r.former.extend(r.members.pop());
     });
     net.run_for(std::time::Duration::from_millis(300));
-    assert!(!net.shard(3).owned.contains_key(&damaged), "an operator may need it as it is");
+    assert!(
+        !net.shard(3).replicas.owned.contains_key(&damaged),
+        "an operator may need it as it is"
+    );
     let before = net.history.len();
     net.commit(|r| r.learners.extend(r.former.pop()));
-    assert!(net.shard(3).owned[&damaged].replica.is_being_filled());
+    assert!(net.shard(3).replicas.owned[&damaged].replica.is_being_filled());
     net.await_proposal(SetChange::Promote { replica: damaged });
     for (chunk, byte) in [(0, 5), (2, 6), (3, 7), (4, 8), (9, 5), (10, 5)] {
         let extent = extent(chunk * CHUNK_BYTES, BYTES);
@@ -244,7 +259,7 @@ fn rows_that_rot_cost_a_copy_only_their_chunks() {
     assert_eq!(caught_up(&mut net), 4);
     net.stop(ServerId(3));
     net.start(ServerId(3));
-    assert!(net.shard(3).owned.contains_key(&ReplicaId(3)), "the replica was rebuilt");
+    assert!(net.shard(3).replicas.owned.contains_key(&ReplicaId(3)), "the replica was rebuilt");
 }
 
 #[test]
@@ -258,7 +273,7 @@ fn an_operator_goes_on_from_what_is_left_of_the_last_copy() {
         r.former = r.members.extract_if(.., |m| m.replica != ReplicaId(3)).collect();
     });
     net.await_proposal(SetChange::Damaged { replica: ReplicaId(3) });
-    assert!(net.shard(3).owned.is_empty(), "a damaged replica stays closed");
+    assert!(net.shard(3).replicas.owned.is_empty(), "a damaged replica stays closed");
     net.commit(|r| (r.epoch, r.active) = (r.epoch.next(), Some(SALVAGED)));
     for restarts in 0..2 {
         net.run_for(std::time::Duration::from_secs(2));
@@ -285,7 +300,7 @@ fn a_restored_cluster_is_told_of_every_copy_as_it_is() {
         net.shard(server).command(ShardCommand::TellCopies(answer));
         let copies = told.try_recv().expect("answered at once");
         let [copy] = copies.as_slice() else { panic!("server {server} holds one: {copies:?}") };
-        let last = net.shard(server).owned[&ReplicaId(server)].replica.last();
+        let last = net.shard(server).replicas.owned[&ReplicaId(server)].replica.last();
         assert!(last.sequence.0 >= 2, "the write is behind the first entry");
         assert_eq!((copy.segment, copy.replica), (SEGMENT, ReplicaId(server)));
         assert_eq!((copy.epoch, copy.last, copy.copying), (Epoch(1), last, false));

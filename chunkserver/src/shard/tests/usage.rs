@@ -88,7 +88,7 @@ fn a_refused_request_is_counted_for_who_asked_also_if_it_was_not_looked_at() {
         let client = net.shard(1).client_connected(&who, outlet);
         assert!(net.shard(1).client_frame(&client, Frame::Request { id: 1, request }));
     }
-    let counts = net.shard(1).counters.usage.counts();
+    let counts = net.shard(1).local.counters.usage.counts();
     let user = User { program: "p".to_owned(), volume: VolumeId(3) };
     assert_eq!((counts[&user].refused, counts[&user].writes.ops), (2, 0));
 }

@@ -189,14 +189,14 @@ impl Shard {
             }
         }
         if !self.streams.sender.is_idle() || !self.streams.receiver.is_idle() {
-            let now = self.now();
+            let now = self.local.now();
             self.streams.sender.release(now);
             self.streams.receiver.expire(now);
         }
     }
 
     fn stream_report(&mut self, report: Report) {
-        let now = self.now();
+        let now = self.local.now();
         let Streams { workers, sender, .. } = &mut self.streams;
         match report {
             Report::Surveyed { id, survey } => sender.surveyed(workers, now, id, survey),
@@ -227,10 +227,11 @@ impl Shard {
         };
         // A slow server is not sent transfers, but may follow the log.
         let is_eligible = self
+            .replicas
             .records
             .get(&wire.segment)
             .is_some_and(|record| record.joining().any(|learner| learner.replica == wire.from));
-        if self.feature_level == BASE
+        if self.local.feature_level == BASE
             || !is_eligible
             || self.store.stored_chunks(wire.to).is_empty()
         {
@@ -246,7 +247,7 @@ impl Shard {
         peer: PeerShard,
         body: rpc::StreamBody,
     ) -> bool {
-        self.turn.notify_one();
+        self.local.wake();
         match body.kind() {
             kind @ (Kind::Want | Kind::Staged | Kind::Refused) => {
                 let Streams { workers, sender, .. } = &mut self.streams;

@@ -92,7 +92,7 @@ impl Shard {
             let wire = staged.and_then(|staged| chunk_message(&body.message, staged.image?));
             return wire.is_some_and(|wire| self.peer_message(wire));
         }
-        let deadline = self.now().after(STAGED_TIMEOUT);
+        let deadline = self.local.now().after(STAGED_TIMEOUT);
         let staged = Staged { replica, copy: body.copy, hash, image: None, deadline };
         if self.streams.workers.is_full() || !self.streams.receiver.reserve(key, staged) {
             self.answer_stream(key, Kind::Refused);
@@ -132,8 +132,8 @@ impl Shard {
     }
 
     pub(super) fn read_for_loan(&mut self, loan: Loan, Location { replica, chunk, .. }: Location) {
-        let is_stored = self.owned.contains_key(&replica) && self.store.holds(replica, chunk);
-        match chunk_extent(chunk, self.segment_bytes) {
+        let is_stored = self.replicas.has(replica) && self.store.holds(replica, chunk);
+        match chunk_extent(chunk, self.local.segment_bytes) {
             // A corrupt chunk is not worth a repair here, because the sender has the data.
             Ok(extent) if is_stored => {
                 self.read(ReadJob::new(replica, extent, Purpose::Stream(loan)).once());
@@ -145,7 +145,7 @@ impl Shard {
     /// Passes the result of a loan's read to the shard that asked for it.
     pub(in crate::shard) fn lend(&self, loan: &Loan, image: Option<Payload>) {
         self.streams.workers.inbox(loan.shard).push(Report::Lent { key: loan.key, image });
-        self.turn.notify_one();
+        self.local.wake();
     }
 
     pub(super) fn check_local(&mut self, key: Key, image: Option<Payload>) {

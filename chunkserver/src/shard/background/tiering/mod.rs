@@ -126,13 +126,13 @@ fn segment_id((volume, index): SegmentKey) -> SegmentId {
 /// Borrows the parts of a shard that the policy reads, leaving `tiering` free to be borrowed mutably.
 macro_rules! view {
     ($shard:ident) => {
-        &StoreView { store: &$shard.store, by_segment: &$shard.by_segment, owned: &$shard.owned }
+        &StoreView { store: &$shard.store, replicas: &$shard.replicas }
     };
 }
 
 impl Shard {
     fn uptime(&self) -> Duration {
-        Duration::from_micros(self.now().0)
+        Duration::from_micros(self.local.now().0)
     }
 
     fn has_several_devices(&self) -> bool {
@@ -152,7 +152,7 @@ impl Shard {
         self.tiering.policy.access(now, &access, view!(self));
         self.tiering.unshared.insert(segment);
         if self.tiering.policy.has_queued() {
-            self.turn.notify_one();
+            self.local.wake();
         }
     }
 
@@ -163,7 +163,7 @@ impl Shard {
         if !self.has_several_devices() {
             return;
         }
-        let Some(owned) = self.owned.get(&replica) else { return };
+        let Some(owned) = self.replicas.owned.get(&replica) else { return };
         let (segment, now) = (key(owned.replica.segment()), self.uptime());
         for chunk in extent.chunks().filter_map(|chunk| u16::try_from(chunk).ok()) {
             self.tiering.policy.discover(ChunkId { segment, chunk }, now, view!(self));
@@ -173,7 +173,7 @@ impl Shard {
     /// Merges the heat that a primary has sent.
     pub(in crate::shard) fn receive_heat(&mut self, body: &rpc::HeatBody) {
         let (segment, now) = ((body.volume, body.index), self.uptime());
-        if self.by_segment.contains_key(&segment_id(segment)) {
+        if self.replicas.by_segment.contains_key(&segment_id(segment)) {
             self.tiering.policy.import(segment, &body.records, now, view!(self));
             self.tiering.unsaved.insert(segment_id(segment));
         }
@@ -207,7 +207,7 @@ impl Shard {
         for &volume in old.keys().filter(|old| !homes.contains_key(old)).chain(homes.keys()) {
             let tier = homes.get(&volume).map(|&tier| STORE_TIERS[tier]);
             let all = segment_id((volume, 0))..=segment_id((volume, u32::MAX));
-            for (_, &replica) in self.by_segment.range(all) {
+            for (_, &replica) in self.replicas.by_segment.range(all) {
                 self.store.set_home_tier(replica, tier);
             }
         }
@@ -219,7 +219,7 @@ impl Shard {
         if !self.tiering.unloaded.is_empty() {
             return;
         }
-        let rebuilt = self.counters.copied_bytes.load(Relaxed);
+        let rebuilt = self.local.counters.copied_bytes.load(Relaxed);
         if std::mem::replace(&mut self.tiering.rebuilt_bytes, rebuilt) != rebuilt
             || self.transfers.is_receiving()
         {
@@ -228,7 +228,7 @@ impl Shard {
         self.update_rooms();
         let surveys = self.tiering.policy.surveys();
         self.tiering.policy.tick(now, view!(self));
-        if self.feature_level == BASE {
+        if self.local.feature_level == BASE {
             return;
         }
         self.share_heat(now);
@@ -253,7 +253,7 @@ impl Shard {
         }
         for _ in 0..LOADS_PER_TICK {
             let Some(segment) = self.tiering.unloaded.pop() else { return };
-            let Some(&replica) = self.by_segment.get(&segment) else { continue };
+            let Some(&replica) = self.replicas.by_segment.get(&segment) else { continue };
             let home = self.tiering.homes.get(&segment.volume.0);
             self.store.set_home_tier(replica, home.map(|&tier| STORE_TIERS[tier]));
             if let Some(saved) = self.store.load_heat(replica) {
@@ -266,12 +266,12 @@ impl Shard {
     fn share_heat(&mut self, now: Duration) {
         let Some(segment) = self.tiering.unshared.next(now, SHARE_PERIOD) else { return };
         self.tiering.unsaved.insert(segment);
-        let Some(record) = self.records.get(&segment) else { return };
+        let Some(record) = self.replicas.records.get(&segment) else { return };
         let Some(records) = self.tiering.policy.export(key(segment), now) else { return };
         let (volume, index) = key(segment);
         let frame = Frame::Heat(Box::new(rpc::HeatBody { volume, index, records: records.into() }));
         for other in record.members.iter().chain(&record.learners) {
-            if other.server != self.server {
+            if other.server != self.local.server {
                 self.peers.send_to(record, other.replica, &frame);
             }
         }
@@ -284,13 +284,13 @@ impl Shard {
         let is_tiered = self.has_several_devices();
         let Tiering { policy, unsaved, save_all_at, .. } = &mut self.tiering;
         if is_tiered && now >= *save_all_at && *save_all_at > Duration::ZERO {
-            self.by_segment.keys().for_each(|&segment| unsaved.insert(segment));
+            self.replicas.by_segment.keys().for_each(|&segment| unsaved.insert(segment));
         }
         if now >= *save_all_at {
             *save_all_at = now + SAVE_ALL_PERIOD;
         }
         if let Some(segment) = unsaved.next(now, SAVE_PERIOD).filter(|_| is_tiered)
-            && let Some(&replica) = self.by_segment.get(&segment)
+            && let Some(&replica) = self.replicas.by_segment.get(&segment)
             && let Some(records) = policy.export(key(segment), now)
         {
             self.store.save_heat(replica, records);
@@ -308,7 +308,7 @@ impl Shard {
             Pressure::Rebuild
         } else if self.open.len() >= SATURATED_REQUESTS {
             Pressure::Saturated
-        } else if self.pace.has_clients(self.now()) {
+        } else if self.pace.has_clients(self.local.now()) {
             Pressure::Clients
         } else {
             Pressure::Idle
@@ -345,7 +345,7 @@ impl Shard {
     }
 
     fn start_move(&mut self, wanted: Move, now: Duration) -> bool {
-        let Some(&replica) = self.by_segment.get(&segment_id(wanted.chunk.segment)) else {
+        let Some(&replica) = self.replicas.by_segment.get(&segment_id(wanted.chunk.segment)) else {
             return false;
         };
         let tiering = &mut self.tiering;

@@ -1,12 +1,11 @@
 //! Presents the store's chunk locations and free space to the policy.
 
-use std::collections::BTreeMap;
-
-use tidewater_proto::ids::{ReplicaId, SegmentId};
+use tidewater_proto::ids::ReplicaId;
 
 use super::segment_id;
 use crate::{
-    shard::Owned,
+    replica::Replica,
+    shard::replicas::Replicas,
     store::ShardStore,
     tiering::{ChunkId, Location, Move, Placement, Room, SegmentKey, TIERS},
 };
@@ -16,13 +15,12 @@ const SWAP_SLOTS: u32 = 4;
 
 pub(super) struct StoreView<'a> {
     pub(super) store: &'a ShardStore,
-    pub(super) by_segment: &'a BTreeMap<SegmentId, ReplicaId>,
-    pub(super) owned: &'a BTreeMap<ReplicaId, Owned>,
+    pub(super) replicas: &'a Replicas,
 }
 
 impl StoreView<'_> {
     fn replica(&self, segment: SegmentKey) -> Option<ReplicaId> {
-        self.by_segment.get(&segment_id(segment)).copied()
+        self.replicas.by_segment.get(&segment_id(segment)).copied()
     }
 }
 
@@ -47,8 +45,7 @@ impl Placement for StoreView<'_> {
     }
 
     fn leads(&self, segment: SegmentKey) -> bool {
-        let owned = self.replica(segment).and_then(|replica| self.owned.get(&replica));
-        owned.is_some_and(|owned| owned.replica.leads())
+        self.replicas.of_segment(segment_id(segment)).is_some_and(Replica::leads)
     }
 }
 

@@ -44,10 +44,13 @@ impl Shard {
 
     fn heat_map(&self, volume: u64, cell_chunks: u64) -> rpc::HeatMap {
         let (policy, now) = (&self.tiering.policy, self.uptime());
-        let segment_chunks = self.segment_bytes / CHUNK_BYTES;
-        let segments =
-            self.by_segment.range(segment_id((volume, 0))..=segment_id((volume, u32::MAX)));
-        let led = segments.filter(|(_, id)| self.owned.get(id).is_some_and(|o| o.replica.leads()));
+        let segment_chunks = self.local.segment_bytes / CHUNK_BYTES;
+        let segments = self
+            .replicas
+            .by_segment
+            .range(segment_id((volume, 0))..=segment_id((volume, u32::MAX)));
+        let led = segments
+            .filter(|(_, id)| self.replicas.owned.get(id).is_some_and(|o| o.replica.leads()));
         let stride = (led.clone().count() as u64 * segment_chunks).div_ceil(MAP_CHUNKS_MAX).max(1);
         let mut cells = BTreeMap::new();
         for (&segment, _) in led {

@@ -102,8 +102,8 @@ impl Shard {
         self.verifier.comparisons.retain(|_, comparison| orders.contains(&comparison.order));
         for order in orders {
             let segment = SegmentId { volume: VolumeId(order.volume), index: order.index };
-            if let Some(&id) = self.by_segment.get(&segment)
-                && let Some(owned) = self.owned.get(&id)
+            if let Some(&id) = self.replicas.by_segment.get(&segment)
+                && let Some(owned) = self.replicas.owned.get(&id)
                 && owned.replica.serves() == Some(Epoch(order.epoch))
             {
                 let start = || Comparison::new(order, id, owned.replica.commit_point());
@@ -121,10 +121,10 @@ impl Shard {
             self.answer_verify(Kind::Found, hashed);
         }
         if self.verifier.is_hashing() {
-            self.turn.notify_one();
+            self.local.wake();
         }
         if !self.verifier.comparisons.is_empty() {
-            for request in self.verifier.requests(self.now(), self.pace.rate()) {
+            for request in self.verifier.requests(self.local.now(), self.pace.rate()) {
                 self.send_verify(request);
             }
         }
@@ -140,14 +140,14 @@ impl Shard {
         let segment = SegmentId { volume: VolumeId(body.volume), index: body.index };
         if body.from == body.to {
             self.receive_verify(body);
-        } else if let Some(record) = self.records.get(&segment) {
+        } else if let Some(record) = self.replicas.records.get(&segment) {
             self.peers.send_to(record, ReplicaId(body.to), &Frame::Verify(Box::new(body)));
         }
     }
 
     /// Whether the addressed replica is complete, is in the message's epoch and has applied `since`.
     fn can_verify(&self, body: &rpc::VerifyBody) -> bool {
-        self.owned.get(&ReplicaId(body.to)).is_some_and(|owned| {
+        self.replicas.owned.get(&ReplicaId(body.to)).is_some_and(|owned| {
             owned.replica.promised() == Epoch(body.epoch)
                 && !owned.replica.is_being_filled()
                 && owned.replica.commit_point() >= Sequence(body.since)
@@ -155,11 +155,11 @@ impl Shard {
     }
 
     pub(in crate::shard) fn receive_verify(&mut self, body: rpc::VerifyBody) {
-        let is_inside = |chunk: &u32| is_stored_chunk(*chunk, self.segment_bytes);
+        let is_inside = |chunk: &u32| is_stored_chunk(*chunk, self.local.segment_bytes);
         if !body.chunk.iter().chain(&body.chunks).all(is_inside) {
             return tracing::error!(from = body.from, "peer message exceeds segment bounds");
         }
-        let now = self.now();
+        let now = self.local.now();
         if body.kind() == Kind::Request {
             self.serve_verify(body);
         } else if self.can_verify(&body)
@@ -169,7 +169,7 @@ impl Shard {
             if let Some(result) = comparison.result() {
                 self.report_verified(result);
             }
-            self.turn.notify_one();
+            self.local.wake();
         }
     }
 
@@ -186,11 +186,11 @@ impl Shard {
         }
         let Some(chunk) = request.chunk else {
             let chunks = self.store.chunk_table(id).into_iter().map(|(chunk, _)| chunk).collect();
-            let coded = self.owned[&id].replica.coded().encode().into();
+            let coded = self.replicas[id].coded().encode().into();
             return self.answer_verify(Kind::Found, rpc::VerifyBody { chunks, coded, ..request });
         };
         if self.verifier.reading.insert((id, chunk)) {
-            let extent = chunk_extent(chunk, self.segment_bytes).expect("checked on receipt");
+            let extent = chunk_extent(chunk, self.local.segment_bytes).expect("checked on receipt");
             let read = ReadJob::new(id, extent, Purpose::Verify(Box::new(request)));
             if is_primary {
                 return self.read(read);
@@ -212,7 +212,7 @@ impl Shard {
             Ok(found) => {
                 let (rest, hashes) = (found.data.clone(), Vec::new());
                 self.verifier.hashing.push_back(Hashing { request, rest, hashes });
-                return self.turn.notify_one();
+                return self.local.wake();
             }
             Err(ReadFailure::Store(error)) if is_member && error.is_of_these_bytes() => {
                 Kind::Corrupt
