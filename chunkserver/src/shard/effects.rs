@@ -281,12 +281,16 @@ impl Shard {
                 self.with_repair(|repair| repair.answer(*back, changed, Some(found)));
             }
             Purpose::Stream(loan) => self.lend(&loan, Some(found)),
-            Purpose::Verify(request) => self.verify_read(*request, Ok(&found)),
+            Purpose::Verify(body) => {
+                self.with_verifier(|v, cx| v.read_ended(cx, *body, Ok(&found)))
+            }
             Purpose::Scrub => {
                 self.fragment_scrubbed(replica, read.extent, false);
-                self.scrub.finish(&self.local.counters);
+                self.verifier.scrub.finish(&self.local.counters);
             }
-            Purpose::Recheck => self.rechecked(replica, read.extent, false),
+            Purpose::Recheck => {
+                self.with_verifier(|v, cx| v.unreadable.rechecked(cx, replica, read.extent, false))
+            }
             Purpose::Probe => {}
         }
     }
@@ -314,18 +318,22 @@ impl Shard {
                 self.with_repair(|repair| repair.answer(*back, changed, None));
             }
             Purpose::Stream(loan) => self.lend(&loan, None),
-            Purpose::Verify(request) => self.verify_read(*request, Err(error)),
+            Purpose::Verify(body) => {
+                self.with_verifier(|v, cx| v.read_ended(cx, *body, Err(error)))
+            }
             Purpose::Scrub => {
                 if matches!(error, ReadFailure::Store(error) if error.is_of_these_bytes()) {
                     self.fragment_scrubbed(replica, read.extent, true);
                 }
-                self.scrub.fail(self.local.now());
-                self.scrub.finish(&self.local.counters);
+                self.verifier.scrub.fail(self.local.now());
+                self.verifier.scrub.finish(&self.local.counters);
             }
             Purpose::Recheck => {
                 let is_lost =
                     matches!(error, ReadFailure::Store(error) if error.is_of_these_bytes());
-                self.rechecked(replica, read.extent, is_lost);
+                self.with_verifier(|v, cx| {
+                    v.unreadable.rechecked(cx, replica, read.extent, is_lost)
+                });
             }
             Purpose::Probe => {}
         }

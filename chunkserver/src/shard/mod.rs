@@ -11,6 +11,7 @@
 //! | `channels` | commands from and reports to the control loop |
 //! | `replicas` | creating, configuring and deleting replicas |
 //! | `activity` | timer ticks for the replicas that are not quiescent |
+//! | `events` | the queue through which features reach the replicas |
 //! | `effects` | executing replica effects and store completions |
 //! | `admission` | journal backpressure on client writes |
 //! | `capacity` | free-space accounting |
@@ -29,6 +30,7 @@ mod capacity;
 mod channels;
 mod effects;
 mod erasure;
+mod events;
 mod fragments;
 mod inspect;
 mod local;
@@ -64,11 +66,12 @@ use crate::{
 };
 use admission::Admission;
 use background::{
-    pace::Pace, repair::BlockRepair, scrub::Scrub, stream::Streams, tiering::Tiering,
-    transfer::Transfers, verify::Verifier,
+    pace::Pace, repair::BlockRepair, stream::Streams, tiering::Tiering, transfer::Transfers,
+    verify::Verifier,
 };
 use capacity::Space;
 use channels::Reports;
+use events::Events;
 use fragments::Fragments;
 use local::Local;
 use net::{clients::OpenRequests, peers::Peers};
@@ -261,6 +264,7 @@ pub struct Shard {
     local: Local,
     store: ShardStore,
     replicas: Replicas,
+    events: Events,
     /// Effects postponed by [`Self::perform`] because they may step a replica again.
     deferred: VecDeque<(ReplicaId, Effect<Payload>)>,
     running_deferred: bool,
@@ -289,7 +293,6 @@ pub struct Shard {
     streams: Streams,
     fragments: Fragments,
     repair: BlockRepair,
-    scrub: Scrub,
     tiering: Tiering,
     verifier: Verifier,
     ticks: u64,
@@ -401,6 +404,7 @@ impl Shard {
             replicas: Replicas::new(clock.now()),
             space: Space::new(parts.store.account()),
             store: parts.store,
+            events: Events::default(),
             deferred: VecDeque::new(),
             running_deferred: false,
             journaled: VecDeque::new(),
@@ -421,9 +425,8 @@ impl Shard {
             streams: Streams::new(run),
             fragments: Fragments::new(run),
             repair: BlockRepair::default(),
-            scrub: Scrub::new(parts.scrub),
             tiering: Tiering::default(),
-            verifier: Verifier::default(),
+            verifier: Verifier::new(parts.scrub),
             announced_room: Room::ANY,
             zeroed: false,
             ticks: 0,
@@ -445,7 +448,7 @@ impl Shard {
         }
         let start = run.0 as usize % shard.replicas.owned.len().max(1);
         if let Some(&before) = shard.replicas.owned.keys().take(start).next_back() {
-            shard.scrub.start_after(before);
+            shard.verifier.scrub.start_after(before);
         }
         shard.refresh_space();
         shard
@@ -464,7 +467,7 @@ impl Shard {
         self.advance_fragments();
         self.advance_erasure();
         self.advance_streams();
-        self.advance_verifications();
+        self.with_verifier(Verifier::advance);
         self.promote_queued();
         self.peers.send_leases();
         self.store.submit();

@@ -141,7 +141,7 @@ impl Shard {
                 self.local.feature_level = level;
                 self.store.set_feature_level(level);
             }
-            ShardCommand::Verify(orders) => self.order_verifications(orders),
+            ShardCommand::Verify(orders) => self.with_verifier(|v, cx| v.order(cx, orders)),
             ShardCommand::Sample(watched, answer) => drop(answer.send(self.sample(&watched))),
             ShardCommand::StopSampling => self.telemetry = super::Recorder::default(),
             ShardCommand::TierOrders(orders) => self.order_tiering(&orders.0, orders.1.clone()),
@@ -339,13 +339,13 @@ impl Shard {
             for segment in self.replicas.missing.clone() {
                 self.report_lost(segment);
             }
-            self.recheck_unreadable();
+            self.with_verifier(|verifier, cx| verifier.unreadable.recheck(cx));
         }
         self.ticks += 1;
         self.reports.retry();
         self.pace.adjust(self.local.now(), self.open.len());
         self.expire_repair_requests();
-        self.scrub();
+        self.with_verifier(|verifier, cx| verifier.scrub.tick(cx));
         // A read-only workload would not otherwise reveal a slow journal.
         if self.ticks.is_multiple_of(TICKS_PER_PROBE) && self.pace.has_clients(self.local.now()) {
             self.probe_journal();

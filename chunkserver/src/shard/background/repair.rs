@@ -74,7 +74,6 @@ struct Repair {
 pub(in crate::shard) struct BlockRepair {
     open: Vec<Repair>,
     answers: usize,
-    pub(super) unreadable: Unreadable,
 }
 
 impl BlockRepair {
@@ -98,6 +97,7 @@ enum Action {
 /// Handles one repair event, borrowing the parts of the shard that it needs.
 pub(in crate::shard) struct RepairHandler<'a> {
     state: &'a mut BlockRepair,
+    unreadable: &'a mut Unreadable,
     store: &'a mut ShardStore,
     jobs: &'a mut Jobs,
     owned: &'a BTreeMap<ReplicaId, Owned>,
@@ -127,7 +127,7 @@ impl RepairHandler<'_> {
         }
         let ask = self.others(read.replica);
         if ask.is_empty() {
-            self.state.unreadable.suspect(read.replica, read.extent);
+            self.unreadable.suspect(read.replica, read.extent);
             return self.fail(read, ReadFailure::Store(error));
         }
         if self.state.open.len() >= REPAIRS_MAX {
@@ -225,7 +225,7 @@ impl RepairHandler<'_> {
             ReadFailure::Lost
         };
         if matches!(error, ReadFailure::Away | ReadFailure::Lost) {
-            self.state.unreadable.suspect(replica, wanted);
+            self.unreadable.suspect(replica, wanted);
         }
         self.actions.push(Action::Fail(waiting, error));
     }
@@ -382,6 +382,7 @@ impl Shard {
         let mut handler = RepairHandler {
             now: self.local.now(),
             state: &mut self.repair,
+            unreadable: &mut self.verifier.unreadable,
             store: &mut self.store,
             jobs: &mut self.jobs,
             owned: &self.replicas.owned,

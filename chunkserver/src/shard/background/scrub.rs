@@ -6,9 +6,10 @@ use std::{collections::VecDeque, sync::atomic::Ordering::Relaxed};
 
 use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId};
 
+use super::verify::Context;
 use crate::{
     replica::Time,
-    shard::{Purpose, ReadJob, Shard, ShardCounters},
+    shard::{Purpose, ReadJob, ShardCounters},
     store::{ShardStore, chunk_extent},
 };
 
@@ -25,14 +26,14 @@ const FAILED_MAX: usize = 64;
 type Chunk = (ReplicaId, u32);
 
 /// Position and schedule of the scrub, which reads one chunk at a time.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::shard) struct Scrub {
     /// Bytes per second. 0 disables scrubbing.
     rate: u64,
     /// The last chunk read in order.
     last: Option<Chunk>,
     /// Whether this pass began at the first chunk, and so counts as a full pass.
-    whole: bool,
+    is_full_pass: bool,
     /// Earliest time of the next read.
     due: Time,
     reading: Option<Chunk>,
@@ -43,21 +44,13 @@ pub(in crate::shard) struct Scrub {
 
 impl Scrub {
     pub(in crate::shard) fn new(rate: u64) -> Self {
-        Self {
-            rate,
-            last: None,
-            whole: true,
-            due: Time(0),
-            reading: None,
-            failed: VecDeque::new(),
-            again_at: Time(0),
-        }
+        Self { rate, is_full_pass: true, ..Self::default() }
     }
 
     /// Starts the first pass after `replica`. A varying start lets a frequently restarted server cover all
     /// replicas.
     pub(in crate::shard) fn start_after(&mut self, replica: ReplicaId) {
-        (self.last, self.whole) = (Some((replica, u32::MAX)), false);
+        (self.last, self.is_full_pass) = (Some((replica, u32::MAX)), false);
     }
 
     fn is_due(&self, now: Time) -> bool {
@@ -86,32 +79,28 @@ impl Scrub {
         self.again_at = Time(now.0 + RETRY_DELAY_US);
     }
 
-    /// Picks the next chunk if a read is due. The caller reads it and then calls [`Self::finish`].
-    fn poll(
-        &mut self,
-        now: Time,
-        clients_busy: bool,
-        store: &ShardStore,
-        counters: &ShardCounters,
-        is_owned: impl Fn(ReplicaId) -> bool,
-    ) -> Option<Chunk> {
+    /// Starts the next read if one is due. Its end must be passed to [`Self::finish`].
+    pub(in crate::shard) fn tick(&mut self, cx: &mut Context<'_>) {
+        let now = cx.local.now();
         if !self.is_due(now) {
-            return None;
+            return;
         }
-        let retry = self.next_failed(now).filter(|(replica, _)| is_owned(*replica));
-        let chunk = retry.or_else(|| self.advance(store, counters))?;
+        let retry = self.next_failed(now).filter(|(replica, _)| cx.replicas.has(*replica));
+        let next = retry.or_else(|| self.advance(cx.store, &cx.local.counters));
+        let Some((replica, chunk)) = next else { return };
         // Scattered blocks cost one read each and will soon be compacted, so slow down for them too.
-        self.begin(chunk, now, clients_busy || store.is_strewn());
-        Some(chunk)
+        self.begin((replica, chunk), now, cx.pace.is_yielding() || cx.store.is_strewn());
+        let extent = chunk_extent(chunk, cx.local.segment_bytes).expect("a chunk of the segment");
+        cx.events.read(ReadJob::new(replica, extent, Purpose::Scrub));
     }
 
     /// Moves to the next stored chunk. Returns `None` at the end of a pass.
     fn advance(&mut self, store: &ShardStore, counters: &ShardCounters) -> Option<Chunk> {
         let next = store.chunk_after(self.last);
         if next.is_none() {
-            let ended = self.last.is_some() && self.whole;
+            let ended = self.last.is_some() && self.is_full_pass;
             counters.scrub_rounds.fetch_add(ended.into(), Relaxed);
-            self.whole = true;
+            self.is_full_pass = true;
         }
         self.last = next;
         next
@@ -121,19 +110,6 @@ impl Scrub {
     pub(in crate::shard) fn finish(&mut self, counters: &ShardCounters) {
         self.reading = None;
         counters.scrubbed_bytes.fetch_add(CHUNK_BYTES, Relaxed);
-    }
-}
-
-impl Shard {
-    /// Starts the next scrub read if one is due.
-    pub(in crate::shard) fn scrub(&mut self) {
-        let (now, busy) = (self.local.now(), self.pace.is_yielding());
-        let is_owned = |id| self.replicas.has(id);
-        let next = self.scrub.poll(now, busy, &self.store, &self.local.counters, is_owned);
-        let Some((replica, chunk)) = next else { return };
-        let extent =
-            chunk_extent(chunk, self.local.segment_bytes).expect("a chunk lies in its segment");
-        self.read(ReadJob::new(replica, extent, Purpose::Scrub));
     }
 }
 

@@ -15,8 +15,9 @@ use tidewater_proto::{
     rpc,
 };
 
+use super::verify::Context;
 use crate::{
-    shard::{Purpose, ReadJob, Shard},
+    shard::{Purpose, ReadJob},
     store::chunk_extent,
 };
 
@@ -66,43 +67,39 @@ impl Unreadable {
         });
         *report.0.lock().unwrap_or_else(PoisonError::into_inner) = chunks.collect();
     }
-}
 
-impl Shard {
     /// Starts reading the next tracked chunk, and forgets the chunks that are no longer stored.
-    pub(in crate::shard) fn recheck_unreadable(&mut self) {
-        let state = &mut self.repair.unreadable;
-        if state.is_reading || state.queue.is_empty() {
+    pub(in crate::shard) fn recheck(&mut self, cx: &mut Context<'_>) {
+        if self.is_reading || self.queue.is_empty() {
             return;
         }
-        for (replica, chunk) in state.queue.clone() {
-            if !self.replicas.has(replica) || self.store.is_hole(replica, chunk) {
-                state.forget((replica, chunk));
+        for (replica, chunk) in self.queue.clone() {
+            if !cx.replicas.has(replica) || cx.store.is_hole(replica, chunk) {
+                self.forget((replica, chunk));
             }
         }
-        state.publish(&self.local.counters.unreadable);
-        let Some(&(replica, chunk)) = state.queue.front() else { return };
-        state.queue.rotate_left(1);
-        let Ok(extent) = chunk_extent(chunk, self.local.segment_bytes) else { return };
-        state.is_reading = true;
-        self.read(ReadJob::new(replica, extent, Purpose::Recheck).once());
+        self.publish(&cx.local.counters.unreadable);
+        let Some(&(replica, chunk)) = self.queue.front() else { return };
+        self.queue.rotate_left(1);
+        let Ok(extent) = chunk_extent(chunk, cx.local.segment_bytes) else { return };
+        self.is_reading = true;
+        cx.events.read(ReadJob::new(replica, extent, Purpose::Recheck).once());
     }
 
-    /// Records the result of the read that [`Self::recheck_unreadable`] started.
+    /// Records the result of the read that [`Self::recheck`] started.
     pub(in crate::shard) fn rechecked(
         &mut self,
+        cx: &Context<'_>,
         replica: ReplicaId,
         extent: Extent,
         is_lost: bool,
     ) {
-        let (state, chunk) = (&mut self.repair.unreadable, (replica, extent.chunks().start));
-        state.is_reading = false;
-        match self.replicas.owned.get(&replica).filter(|_| is_lost) {
-            Some(owned) => {
-                state.confirmed.insert(chunk, owned.replica.segment());
-            }
-            None => state.forget(chunk),
+        let chunk = (replica, extent.chunks().start);
+        self.is_reading = false;
+        match cx.replicas.get(replica).filter(|_| is_lost) {
+            Some(replica) => drop(self.confirmed.insert(chunk, replica.segment())),
+            None => self.forget(chunk),
         }
-        state.publish(&self.local.counters.unreadable);
+        self.publish(&cx.local.counters.unreadable);
     }
 }

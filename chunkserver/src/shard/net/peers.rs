@@ -380,7 +380,7 @@ impl Shard {
                 true
             }
             Frame::Verify(body) => {
-                self.receive_verify(*body);
+                self.with_verifier(|verifier, cx| verifier.receive(cx, *body));
                 true
             }
             Frame::Mend(mend) => {

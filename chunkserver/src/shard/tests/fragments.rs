@@ -234,7 +234,7 @@ fn a_fragment_moves_by_copying_and_only_with_its_recorded_hash() {
 fn the_scrub_finds_corrupt_parity_and_the_rebuild_decodes_that_piece() {
     let mut net = coded();
     net.rot(server(4), extent(8_192, 4_096));
-    net.shard(6).scrub = Scrub::new(64 << 20);
+    net.shard(6).verifier.scrub = Scrub::new(64 << 20);
     await_report(&mut net, |report| *report == damaged(6));
     net.commit(|r| r.coding.bases[0].fragments[4].damaged = true);
     replace(&mut net, 4);

@@ -67,7 +67,7 @@ fn the_scrub_repairs_corruption_under_a_cached_block() {
     net.rot(ServerId(1), block);
     assert_eq!(net.read(block), [7; BLOCK_BYTES as usize]);
     assert_eq!(net.shard(1).local.counters.rotten_reads.load(Relaxed), 0, "served from the cache");
-    net.shard(1).scrub = Scrub::new(64 << 20);
+    net.shard(1).verifier.scrub = Scrub::new(64 << 20);
     net.run_for(Duration::from_secs(1));
     assert_eq!(net.shard(1).local.counters.mended_blocks.load(Relaxed), 1);
 }

@@ -19,10 +19,19 @@ use tidewater_proto::{
 };
 
 use self::comparison::{Comparison, block_hashes};
+use super::{scrub::Scrub, unreadable::Unreadable};
 use crate::{
     replica::Time,
-    shard::{Purpose, ReadJob, Shard, ShardReport, effects::ReadFailure},
-    store::chunk_extent,
+    shard::{
+        Purpose, ReadJob, Shard,
+        background::pace::Pace,
+        effects::ReadFailure,
+        events::{Events, ShardEvent},
+        local::Local,
+        net::peers::Peers,
+        replicas::Replicas,
+    },
+    store::{ShardStore, chunk_extent},
 };
 
 /// Chunks that a shard compares at a time as primary.
@@ -34,9 +43,11 @@ const SLICE_BYTES: usize = 64 << 10;
 /// Unused rate accumulates for one tick, in microseconds.
 const BURST_US: u64 = 25_000;
 
-/// A shard's part in verifications, both as primary and as member.
+/// A shard's checks of stored data. It takes part in a migration's verification as primary or as member.
 #[derive(Default)]
 pub(in crate::shard) struct Verifier {
+    pub(in crate::shard) scrub: Scrub,
+    pub(in crate::shard) unreadable: Unreadable,
     /// By the local primary replica.
     comparisons: BTreeMap<ReplicaId, Comparison>,
     /// The earliest start of the next chunk at the rebuild rate.
@@ -53,7 +64,30 @@ struct Hashing {
     hashes: Vec<u8>,
 }
 
+/// The parts of the shard that verification borrows for one event.
+pub(in crate::shard) struct Context<'a> {
+    pub(super) local: &'a Local,
+    pub(super) replicas: &'a Replicas,
+    pub(super) store: &'a mut ShardStore,
+    pub(super) peers: &'a Peers,
+    pub(super) pace: &'a Pace,
+    pub(super) events: &'a mut Events,
+}
+
+impl Context<'_> {
+    /// Whether the addressed replica is complete, is in the message's epoch and has applied `since`.
+    fn can_verify(&self, body: &rpc::VerifyBody) -> bool {
+        self.replicas.complete(ReplicaId(body.to)).is_some_and(|r| {
+            r.promised() == Epoch(body.epoch) && r.commit_point() >= Sequence(body.since)
+        })
+    }
+}
+
 impl Verifier {
+    pub(in crate::shard) fn new(scrub_rate: u64) -> Self {
+        Self { scrub: Scrub::new(scrub_rate), ..Self::default() }
+    }
+
     pub(in crate::shard) fn is_hashing(&self) -> bool {
         !self.hashing.is_empty()
     }
@@ -94,141 +128,128 @@ impl Verifier {
         }
         requests
     }
-}
 
-impl Shard {
     /// Replaces the shard's orders, and repeats the results of those that are finished.
-    pub(in crate::shard) fn order_verifications(&mut self, orders: Vec<rpc::VerifyOrder>) {
-        self.verifier.comparisons.retain(|_, comparison| orders.contains(&comparison.order));
+    pub(in crate::shard) fn order(&mut self, cx: &mut Context<'_>, orders: Vec<rpc::VerifyOrder>) {
+        self.comparisons.retain(|_, comparison| orders.contains(&comparison.order));
         for order in orders {
             let segment = SegmentId { volume: VolumeId(order.volume), index: order.index };
-            if let Some(&id) = self.replicas.by_segment.get(&segment)
-                && let Some(owned) = self.replicas.owned.get(&id)
-                && owned.replica.serves() == Some(Epoch(order.epoch))
+            if let Some(replica) = cx.replicas.of_segment(segment)
+                && replica.serves() == Some(Epoch(order.epoch))
             {
-                let start = || Comparison::new(order, id, owned.replica.commit_point());
-                if let Some(result) =
-                    self.verifier.comparisons.entry(id).or_insert_with(start).result()
-                {
-                    self.report_verified(result);
+                let id = replica.id();
+                let start = || Comparison::new(order, id, replica.commit_point());
+                if let Some(result) = self.comparisons.entry(id).or_insert_with(start).result() {
+                    cx.events.push(ShardEvent::Verified(result));
                 }
             }
         }
     }
 
-    pub(in crate::shard) fn advance_verifications(&mut self) {
-        if let Some(hashed) = self.verifier.hash_slice() {
-            self.answer_verify(Kind::Found, hashed);
+    pub(in crate::shard) fn advance(&mut self, cx: &mut Context<'_>) {
+        if let Some(hashed) = self.hash_slice() {
+            self.answer(cx, Kind::Found, hashed);
         }
-        if self.verifier.is_hashing() {
-            self.local.wake();
+        if self.is_hashing() {
+            cx.local.wake();
         }
-        if !self.verifier.comparisons.is_empty() {
-            for request in self.verifier.requests(self.local.now(), self.pace.rate()) {
-                self.send_verify(request);
+        if !self.comparisons.is_empty() {
+            for request in self.requests(cx.local.now(), cx.pace.rate()) {
+                self.send(cx, request);
             }
         }
     }
 
-    /// Reports a result, with the traffic that filled the verified replicas.
-    fn report_verified(&mut self, result: rpc::VerifyResult) {
-        let traffic = Some(self.streams.sender.report(&result.matched));
-        self.report(ShardReport::Verified(rpc::VerifyResult { traffic, ..result }));
-    }
-
-    fn send_verify(&mut self, body: rpc::VerifyBody) {
+    fn send(&mut self, cx: &mut Context<'_>, body: rpc::VerifyBody) {
         let segment = SegmentId { volume: VolumeId(body.volume), index: body.index };
         if body.from == body.to {
-            self.receive_verify(body);
-        } else if let Some(record) = self.replicas.records.get(&segment) {
-            self.peers.send_to(record, ReplicaId(body.to), &Frame::Verify(Box::new(body)));
+            self.receive(cx, body);
+        } else if let Some(record) = cx.replicas.records.get(&segment) {
+            cx.peers.send_to(record, ReplicaId(body.to), &Frame::Verify(Box::new(body)));
         }
     }
 
-    /// Whether the addressed replica is complete, is in the message's epoch and has applied `since`.
-    fn can_verify(&self, body: &rpc::VerifyBody) -> bool {
-        self.replicas.owned.get(&ReplicaId(body.to)).is_some_and(|owned| {
-            owned.replica.promised() == Epoch(body.epoch)
-                && !owned.replica.is_being_filled()
-                && owned.replica.commit_point() >= Sequence(body.since)
-        })
-    }
-
-    pub(in crate::shard) fn receive_verify(&mut self, body: rpc::VerifyBody) {
-        let is_inside = |chunk: &u32| is_stored_chunk(*chunk, self.local.segment_bytes);
+    pub(in crate::shard) fn receive(&mut self, cx: &mut Context<'_>, body: rpc::VerifyBody) {
+        let is_inside = |chunk: &u32| is_stored_chunk(*chunk, cx.local.segment_bytes);
         if !body.chunk.iter().chain(&body.chunks).all(is_inside) {
             return tracing::error!(from = body.from, "peer message exceeds segment bounds");
         }
-        let now = self.local.now();
+        let now = cx.local.now();
         if body.kind() == Kind::Request {
-            self.serve_verify(body);
-        } else if self.can_verify(&body)
-            && let Some(comparison) = self.verifier.comparisons.get_mut(&ReplicaId(body.to))
+            self.serve(cx, body);
+        } else if cx.can_verify(&body)
+            && let Some(comparison) = self.comparisons.get_mut(&ReplicaId(body.to))
         {
             comparison.receive(body, now);
             if let Some(result) = comparison.result() {
-                self.report_verified(result);
+                cx.events.push(ShardEvent::Verified(result));
             }
-            self.local.wake();
+            cx.local.wake();
         }
     }
 
-    fn serve_verify(&mut self, request: rpc::VerifyBody) {
+    fn serve(&mut self, cx: &mut Context<'_>, request: rpc::VerifyBody) {
         let (id, is_primary) = (ReplicaId(request.to), request.from == request.to);
-        if !self.can_verify(&request) || self.verifier.reading.len() >= READS_MAX {
-            return self.answer_verify(Kind::Retry, request);
+        if !cx.can_verify(&request) || self.reading.len() >= READS_MAX {
+            return self.answer(cx, Kind::Retry, request);
         }
-        if !is_primary && !self.store.is_destaged(id, Sequence(request.since)) {
-            if !self.store.is_destaging() {
-                self.freeze();
-            }
-            return self.answer_verify(Kind::Retry, request);
+        if !is_primary && !cx.store.is_destaged(id, Sequence(request.since)) {
+            cx.events.push(ShardEvent::Destage);
+            return self.answer(cx, Kind::Retry, request);
         }
         let Some(chunk) = request.chunk else {
-            let chunks = self.store.chunk_table(id).into_iter().map(|(chunk, _)| chunk).collect();
-            let coded = self.replicas[id].coded().encode().into();
-            return self.answer_verify(Kind::Found, rpc::VerifyBody { chunks, coded, ..request });
+            let chunks = cx.store.chunk_table(id).into_iter().map(|(chunk, _)| chunk).collect();
+            let coded = cx.replicas[id].coded().encode().into();
+            return self.answer(cx, Kind::Found, rpc::VerifyBody { chunks, coded, ..request });
         };
-        if self.verifier.reading.insert((id, chunk)) {
-            let extent = chunk_extent(chunk, self.local.segment_bytes).expect("checked on receipt");
+        if self.reading.insert((id, chunk)) {
+            let extent = chunk_extent(chunk, cx.local.segment_bytes).expect("checked on receipt");
             let read = ReadJob::new(id, extent, Purpose::Verify(Box::new(request)));
             if is_primary {
-                return self.read(read);
+                return cx.events.read(read);
             }
             // Neither the cache nor block repair may hide corruption on the destination.
-            self.store.evict(id, extent);
-            self.read(read.once());
+            cx.store.evict(id, extent);
+            cx.events.read(read.once());
         }
     }
 
-    pub(in crate::shard) fn verify_read(
+    pub(in crate::shard) fn read_ended(
         &mut self,
+        cx: &mut Context<'_>,
         request: rpc::VerifyBody,
         result: Result<&Payload, &ReadFailure>,
     ) {
         let is_member = request.from != request.to;
         let kind = match result {
-            _ if !self.can_verify(&request) => Kind::Retry,
+            _ if !cx.can_verify(&request) => Kind::Retry,
             Ok(found) => {
                 let (rest, hashes) = (found.data.clone(), Vec::new());
-                self.verifier.hashing.push_back(Hashing { request, rest, hashes });
-                return self.local.wake();
+                self.hashing.push_back(Hashing { request, rest, hashes });
+                return cx.local.wake();
             }
             Err(ReadFailure::Store(error)) if is_member && error.is_of_these_bytes() => {
                 Kind::Corrupt
             }
             Err(_) => Kind::Retry,
         };
-        self.verifier.reading.remove(&(ReplicaId(request.to), request.chunk()));
-        self.answer_verify(kind, request);
+        self.reading.remove(&(ReplicaId(request.to), request.chunk()));
+        self.answer(cx, kind, request);
     }
 
-    fn answer_verify(&mut self, kind: Kind, body: rpc::VerifyBody) {
-        self.send_verify(rpc::VerifyBody {
-            kind: kind.into(),
-            from: body.to,
-            to: body.from,
-            ..body
-        });
+    fn answer(&mut self, cx: &mut Context<'_>, kind: Kind, body: rpc::VerifyBody) {
+        self.send(cx, rpc::VerifyBody { kind: kind.into(), from: body.to, to: body.from, ..body });
+    }
+}
+
+impl Shard {
+    pub(in crate::shard) fn with_verifier<T>(
+        &mut self,
+        call: impl FnOnce(&mut Verifier, &mut Context<'_>) -> T,
+    ) -> T {
+        let Self { verifier, local, replicas, store, peers, pace, events, .. } = self;
+        let result = call(verifier, &mut Context { local, replicas, store, peers, pace, events });
+        self.drain();
+        result
     }
 }

@@ -1,0 +1,90 @@
+//! The queue between the features and the replicas.
+//!
+//! A feature never steps a replica or calls back into the shard. It queues a [`ShardEvent`], which the loop handles
+//! after the feature has returned. The queue is depth-first: the events that a handler queues run in their order, and
+//! before any older event. A feature that must see the result of a step before its next decision therefore queues the
+//! step and then its own continuation, and nothing unrelated runs between a decision and its step.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::collections::VecDeque;
+
+use tidewater_proto::{entry::Payload, ids::ReplicaId, peer::Reply, rpc};
+
+use super::{ReadJob, Shard, ShardReport};
+use crate::replica::{Event, RequestId};
+
+/// Capacity that the queue keeps after a burst, such as one event for every replica.
+const RETAINED_CAPACITY: usize = 64;
+
+/// Work for the loop.
+#[allow(clippy::large_enum_variant)] // boxing would add an allocation to every request
+pub(super) enum ShardEvent {
+    Step(ReplicaId, Event<Payload>),
+    Reply(RequestId, Reply),
+    Read(ReadJob),
+    Report(ShardReport),
+    /// Starts a destage round, unless one is running.
+    Destage,
+    /// Reports a verification, with the traffic that filled the verified replicas.
+    Verified(rpc::VerifyResult),
+}
+
+/// The events that the loop has yet to handle, next first.
+#[derive(Default)]
+pub(super) struct Events {
+    queue: VecDeque<ShardEvent>,
+    /// Number of events that the current handler has queued.
+    added: usize,
+}
+
+impl Events {
+    pub(super) fn push(&mut self, event: ShardEvent) {
+        self.queue.insert(self.added, event);
+        self.added += 1;
+    }
+
+    pub(super) fn step(&mut self, replica: ReplicaId, event: Event<Payload>) {
+        self.push(ShardEvent::Step(replica, event));
+    }
+
+    pub(super) fn reply(&mut self, id: RequestId, reply: Reply) {
+        self.push(ShardEvent::Reply(id, reply));
+    }
+
+    pub(super) fn read(&mut self, read: ReadJob) {
+        self.push(ShardEvent::Read(read));
+    }
+
+    fn pop(&mut self) -> Option<ShardEvent> {
+        self.added = 0;
+        self.queue.pop_front()
+    }
+}
+
+impl Shard {
+    /// Handles the events that the caller has queued, and all that follow from them.
+    pub(super) fn drain(&mut self) {
+        let older = self.events.queue.len() - self.events.added;
+        while self.events.queue.len() > older
+            && let Some(event) = self.events.pop()
+        {
+            self.handle(event);
+        }
+        self.events.queue.shrink_to(RETAINED_CAPACITY);
+    }
+
+    fn handle(&mut self, event: ShardEvent) {
+        match event {
+            ShardEvent::Step(replica, event) => self.step(replica, event),
+            ShardEvent::Reply(id, reply) => self.reply(id, reply),
+            ShardEvent::Read(read) => self.read(read),
+            ShardEvent::Report(report) => self.reports.send(report),
+            ShardEvent::Destage if self.store.is_destaging() => {}
+            ShardEvent::Destage => self.freeze(),
+            ShardEvent::Verified(result) => {
+                let traffic = Some(self.streams.sender.report(&result.matched));
+                self.reports.send(ShardReport::Verified(rpc::VerifyResult { traffic, ..result }));
+            }
+        }
+    }
+}
