@@ -143,7 +143,7 @@ impl Shard {
         let count = *persists;
         self.journaling_bytes += bytes;
         let ticket = self.store.append(record);
-        self.time_record(ticket);
+        self.stats.watches.time_record(&self.local, ticket, self.journaling_bytes);
         let (volume, since) = (segment.volume, self.local.now());
         self.journaled.push_back(Journaled { ticket, replica: id, count, bytes, volume, since });
         self.local.wake();
@@ -169,7 +169,7 @@ impl Shard {
     pub(super) fn complete(&mut self, completion: Completion) {
         match completion {
             Completion::Durable(ticket) => self.durable(ticket),
-            Completion::Probed => self.time_probe(),
+            Completion::Probed => self.stats.watches.time_probe(&self.local),
             Completion::Read { tag: tag @ TAGS.., result } => self.fragment_read(tag, result),
             Completion::ChunkPut { tag: tag @ TAGS.. } => self.fragment_written(tag),
             Completion::Read { tag, result } => self.read_done(tag, result),
@@ -193,14 +193,14 @@ impl Shard {
     }
 
     fn durable(&mut self, ticket: Ticket) {
-        self.time_durable(ticket);
+        self.stats.watches.time_durable(&self.local, ticket);
         let now = self.local.now();
         let mut ready: BTreeMap<ReplicaId, u64> = BTreeMap::new();
         while self.journaled.front().is_some_and(|j| j.ticket <= ticket) {
             let Some(journaled) = self.journaled.pop_front() else { break };
             self.journaling_bytes -= journaled.bytes;
             if journaled.bytes > 0 {
-                self.telemetry.journaled(journaled.volume, now.since(journaled.since));
+                self.stats.telemetry.journaled(journaled.volume, now.since(journaled.since));
             }
             ready.insert(journaled.replica, journaled.count);
         }
@@ -228,7 +228,7 @@ impl Shard {
         let is_scrub = matches!(read.purpose, Purpose::Scrub);
         let is_client = matches!(read.purpose, Purpose::Client(_));
         let tag = self.jobs.start(Job::Read(read));
-        self.time_read(tag, extent);
+        self.with_stats(|stats, cx| stats.watches.time_read(cx, tag, extent));
         let found = if lossy {
             self.store.read_lossy(replica, extent, tag)
         } else if is_scrub {
@@ -237,7 +237,7 @@ impl Shard {
             self.store.read(replica, extent, aside, tag)
         };
         if let Some(found) = found {
-            self.forget_read(tag);
+            self.stats.watches.forget_read(&self.local, tag);
             return self.read_done(tag, Ok(found));
         }
         if is_client {
@@ -247,7 +247,7 @@ impl Shard {
     }
 
     fn read_done(&mut self, tag: u64, result: Result<Payload, ReadError>) {
-        self.time_read_end(tag);
+        self.stats.watches.time_read_end(&self.local, tag);
         let Some(Job::Read(read)) = self.jobs.finish(tag) else {
             debug_assert!(false, "read completion without a read job");
             return;

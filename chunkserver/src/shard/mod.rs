@@ -77,7 +77,7 @@ use local::Local;
 use net::{clients::OpenRequests, peers::Peers};
 use replicas::Replicas;
 use snapshots::Snapshots;
-use stats::{latency::Stopwatches, telemetry::Recorder, usage::Users};
+use stats::Stats;
 
 pub use background::pace::RebuildRate;
 pub use background::scrub::SCRUB_BYTES_PER_SECOND;
@@ -280,10 +280,7 @@ pub struct Shard {
     jobs: Jobs,
     pace: Pace,
     reports: Reports,
-    latencies: Arc<Latencies>,
-    watches: Stopwatches,
-    users: Users,
-    telemetry: Recorder,
+    stats: Stats,
     space: Space,
     /// The new-chunk allowance last announced to the replicas.
     announced_room: Room,
@@ -417,10 +414,7 @@ impl Shard {
             jobs: Jobs::default(),
             pace: Pace::new(parts.rebuild),
             reports: Reports::new(parts.reports),
-            latencies: parts.latencies,
-            watches: Stopwatches::default(),
-            users: Users::new(Arc::clone(&counters.usage)),
-            telemetry: Recorder::default(),
+            stats: Stats::new(parts.latencies, &counters),
             transfers: Transfers::default(),
             streams: Streams::new(run),
             fragments: Fragments::new(run),

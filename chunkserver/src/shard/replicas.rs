@@ -14,7 +14,9 @@ use tidewater_proto::{
     record::{CopyReport, Member, SegmentRecord},
 };
 
-use super::{Owned, Shard, ShardCommand, ShardReport, activity::Activity};
+use super::{
+    Owned, Shard, ShardCommand, ShardReport, activity::Activity, stats::telemetry::Recorder,
+};
 use crate::{
     replica::{Event, FreezePoint, Reason, Replica, Restored, Time},
     store::{Freeze, Recovered, Rest},
@@ -142,13 +144,15 @@ impl Shard {
                 self.store.set_feature_level(level);
             }
             ShardCommand::Verify(orders) => self.with_verifier(|v, cx| v.order(cx, orders)),
-            ShardCommand::Sample(watched, answer) => drop(answer.send(self.sample(&watched))),
-            ShardCommand::StopSampling => self.telemetry = super::Recorder::default(),
+            ShardCommand::Sample(watched, answer) => {
+                drop(answer.send(self.with_stats(|s, cx| s.telemetry.sample(cx, &watched))))
+            }
+            ShardCommand::StopSampling => self.stats.telemetry = Recorder::default(),
             ShardCommand::TierOrders(orders) => self.order_tiering(&orders.0, orders.1.clone()),
             ShardCommand::TierReport(answer) => drop(answer.send(self.tier_summary())),
             ShardCommand::Probe => {
-                self.probe_journal();
-                self.probe_reads();
+                self.with_stats(|stats, cx| stats.watches.probe_journal(cx));
+                self.with_stats(|stats, cx| stats.watches.probe_reads(cx));
             }
             ShardCommand::TellFragments(answer) => drop(answer.send(self.fragments.describe())),
             ShardCommand::TellCopies(answer) => {
@@ -332,7 +336,7 @@ impl Shard {
     pub(super) fn tick_replicas(&mut self) {
         if self.ticks.is_multiple_of(TICKS_PER_SPACE_CHECK) {
             self.refresh_space();
-            self.users.sweep(self.local.now());
+            self.stats.users.sweep(self.local.now());
             self.return_space();
         }
         if self.ticks.is_multiple_of(TICKS_PER_LOSS_REPORT) {
@@ -348,7 +352,7 @@ impl Shard {
         self.with_verifier(|verifier, cx| verifier.scrub.tick(cx));
         // A read-only workload would not otherwise reveal a slow journal.
         if self.ticks.is_multiple_of(TICKS_PER_PROBE) && self.pace.has_clients(self.local.now()) {
-            self.probe_journal();
+            self.with_stats(|stats, cx| stats.watches.probe_journal(cx));
         }
         if self.ticks.is_multiple_of(TICKS_PER_TIDYING) && self.pace.is_idle(self.local.now()) {
             self.store.tidy();

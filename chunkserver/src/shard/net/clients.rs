@@ -103,7 +103,7 @@ impl Shard {
     /// delayed request could run again after its retry was answered without a log entry.
     pub fn client_connected(&mut self, who: &rpc::HelloClient, outlet: Rc<dyn Outlet>) -> Client {
         let user = User { program: who.program.clone(), volume: VolumeId(who.volume) };
-        let (user, usage) = self.users.connected(user, self.local.now());
+        let (user, usage) = self.stats.users.connected(user, self.local.now());
         self.open.connections += 1;
         let (session, connection) =
             ((VolumeId(who.volume), SessionId(who.session)), self.open.connections);
@@ -116,7 +116,7 @@ impl Shard {
     /// Drops the open requests of a closed connection, so that they no longer count towards the limit.
     pub fn client_gone(&mut self, client: &Client) {
         self.open.open.retain(|_, open| !Rc::ptr_eq(&open.outlet, &client.outlet));
-        self.users.gone(&client.user, self.local.now());
+        self.stats.users.gone(&client.user, self.local.now());
         if let Some(session) = self.open.sessions.get_mut(&client.session) {
             session.open -= 1;
             if session.open == 0 {
@@ -195,7 +195,9 @@ impl Shard {
     pub(in crate::shard) fn resume_writes(&mut self) {
         while let Some((id, request)) = self.admission.dequeue(&self.store) {
             if let Some(open) = self.open.open.get(&id) {
-                self.telemetry.delayed(open.segment.volume, self.local.now().since(open.came));
+                self.stats
+                    .telemetry
+                    .delayed(open.segment.volume, self.local.now().since(open.came));
             }
             self.serve(id, request);
         }
@@ -305,7 +307,7 @@ impl Shard {
             self.pace.answer(now);
             let took = now.since(open.came);
             open.usage.count(open.kind, open.bytes, took);
-            self.telemetry.answered(&open.origin, open.segment, open.kind, open.bytes, took);
+            self.stats.telemetry.answered(&open.origin, open.segment, open.kind, open.bytes, took);
         }
         open.outlet.send(&Frame::Reply { id: open.id, reply });
     }

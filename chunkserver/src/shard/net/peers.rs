@@ -218,7 +218,7 @@ impl Shard {
         let Some(record) = self.replicas.records.get(&envelope.segment) else { return };
         let Some(peer) = self.peers.shard_of(record, envelope.to) else { return };
         let learns = record.learners.iter().any(|learner| learner.replica == envelope.to);
-        self.time_entry(peer.server, &envelope);
+        self.with_stats(|stats, cx| stats.watches.time_entry(cx, peer.server, &envelope));
         let Some(link) = self.peers.links.get_mut(&peer) else { return };
         match envelope.message {
             PeerMessage::Primary(
@@ -322,7 +322,7 @@ impl Shard {
     /// Handles a closed link or a failed connection attempt. `refused` means that nothing listens at the
     /// address.
     pub fn link_down(&mut self, peer: PeerShard, refused: bool) {
-        self.watches.disconnected(peer.server);
+        self.stats.watches.disconnected(peer.server);
         let mut repeated = false;
         if let Some(link) = self.peers.links.get_mut(&peer) {
             repeated = link.refused;
@@ -364,7 +364,7 @@ impl Shard {
     fn take_frame(&mut self, peer: PeerShard, frame: Frame) -> bool {
         match frame {
             Frame::Peer(wire) => {
-                self.time_answer(peer.server, &wire);
+                self.stats.watches.time_answer(&self.local, peer.server, &wire);
                 let wire = self.prefer_stream(wire);
                 self.peer_message(wire)
             }

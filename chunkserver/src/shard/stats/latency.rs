@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -15,9 +15,10 @@ use tidewater_proto::{
     peer::{FromPrimary, PeerMessage, ToPrimary, Wire},
 };
 
+use super::Context;
 use crate::{
-    replica::Time,
-    shard::{Job, Purpose, ReadJob, Shard},
+    replica::{Replica, Time},
+    shard::{Job, Purpose, ReadJob, local::Local},
     store::Ticket,
 };
 
@@ -159,6 +160,7 @@ struct Sent {
 /// The operations that a shard is currently timing.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct Stopwatches {
+    latencies: Arc<Latencies>,
     sent: BTreeMap<ServerId, Sent>,
     /// The local journal record being timed.
     own: Option<Ticket>,
@@ -177,114 +179,112 @@ pub(in crate::shard) fn entry_bytes(entry: &Entry<Payload>) -> u64 {
 }
 
 impl Stopwatches {
+    pub(super) fn new(latencies: Arc<Latencies>) -> Self {
+        Self { latencies, ..Self::default() }
+    }
+
     /// Abandons the pending sample for a disconnected server, because the entry may be lost.
     pub(in crate::shard) fn disconnected(&mut self, server: ServerId) {
         self.sent.remove(&server);
     }
-}
 
-impl Shard {
     /// Starts timing an outgoing entry. Only members are timed, because learners may have a large backlog.
-    pub(in crate::shard) fn time_entry(&mut self, server: ServerId, wire: &Wire) {
+    pub(in crate::shard) fn time_entry(&mut self, cx: &Context<'_>, server: ServerId, wire: &Wire) {
         let PeerMessage::Primary(FromPrimary::Append { entry, .. }) = &wire.message else { return };
-        let open = self.watches.sent.get(&server);
-        if open.is_some_and(|open| self.local.now().since(open.at) < OPEN_MAX) {
+        let open = self.sent.get(&server);
+        if open.is_some_and(|open| cx.local.now().since(open.at) < OPEN_MAX) {
             return;
         }
         let member =
-            self.replicas.records.get(&wire.segment).is_some_and(|r| r.member(wire.to).is_some());
+            cx.replicas.records.get(&wire.segment).is_some_and(|r| r.member(wire.to).is_some());
         if member {
             let sequence = entry.position.sequence;
-            let led = self.replicas.owned.get(&wire.from).into_iter();
-            let bytes = led.flat_map(|owned| owned.replica.uncommitted()).map(entry_bytes).sum();
-            let sent = Sent { primary: wire.from, sequence, at: self.local.now(), bytes };
-            self.watches.sent.insert(server, sent);
+            let led = cx.replicas.get(wire.from).into_iter();
+            let bytes = led.flat_map(Replica::uncommitted).map(entry_bytes).sum();
+            let sent = Sent { primary: wire.from, sequence, at: cx.local.now(), bytes };
+            self.sent.insert(server, sent);
         }
     }
 
     /// Records a sample if `wire` acknowledges the timed entry.
-    pub(in crate::shard) fn time_answer(&mut self, server: ServerId, wire: &Wire) {
+    pub(in crate::shard) fn time_answer(&mut self, local: &Local, server: ServerId, wire: &Wire) {
         let PeerMessage::Answer(ToPrimary::Appended { durable, filling: None, .. }) = wire.message
         else {
             return;
         };
-        let Some(open) = self.watches.sent.get(&server) else { return };
+        let Some(open) = self.sent.get(&server) else { return };
         if open.primary == wire.to && durable >= open.sequence {
-            let took = self.local.now().since(open.at).saturating_sub(time_for(open.bytes));
+            let took = local.now().since(open.at).saturating_sub(time_for(open.bytes));
             self.latencies.noted(server, took);
-            self.watches.sent.remove(&server);
+            self.sent.remove(&server);
         }
     }
 
-    /// Starts timing a journal record, unless another write is being timed.
-    pub(in crate::shard) fn time_record(&mut self, ticket: Ticket) {
-        if self.watches.own.is_none() && !self.watches.probes {
-            self.watches.own = Some(ticket);
-            let (now, bytes) = (self.local.now(), self.journaling_bytes);
-            self.latencies.journal_begins(self.local.index, self.local.server, now, bytes);
+    /// Starts timing a journal record, unless another write is being timed. `bytes` are not yet durable.
+    pub(in crate::shard) fn time_record(&mut self, local: &Local, ticket: Ticket, bytes: u64) {
+        if self.own.is_none() && !self.probes {
+            self.own = Some(ticket);
+            self.latencies.journal_begins(local.index, local.server, local.now(), bytes);
         }
     }
 
     /// Records a journal sample if `ticket` covers the timed write.
-    pub(in crate::shard) fn time_durable(&mut self, ticket: Ticket) {
+    pub(in crate::shard) fn time_durable(&mut self, local: &Local, ticket: Ticket) {
         // The probe may have been written in the same batch as these records.
-        let probed = std::mem::take(&mut self.watches.probes);
-        if self.watches.own.take_if(|timed| *timed <= ticket).is_some() || probed {
-            self.latencies.journal_ends(self.local.index, self.local.now());
+        let probed = std::mem::take(&mut self.probes);
+        if self.own.take_if(|timed| *timed <= ticket).is_some() || probed {
+            self.latencies.journal_ends(local.index, local.now());
         }
     }
 
     /// Records the sample for a completed journal probe.
-    pub(in crate::shard) fn time_probe(&mut self) {
-        if std::mem::take(&mut self.watches.probes) {
-            self.latencies.journal_ends(self.local.index, self.local.now());
+    pub(in crate::shard) fn time_probe(&mut self, local: &Local) {
+        if std::mem::take(&mut self.probes) {
+            self.latencies.journal_ends(local.index, local.now());
         }
     }
 
     /// Starts timing a small read. Throttled and rotational devices are expected to be slow and are not
     /// sampled.
-    pub(in crate::shard) fn time_read(&mut self, job: u64, extent: Extent) {
-        if self.watches.read.is_none() && extent.len() <= READ_BYTES_MAX && self.store.is_quick() {
-            self.watches.read = Some(job);
-            let bytes = self.store.bytes_being_read() + extent.len();
-            self.latencies.read_begins(self.local.index, self.local.now(), bytes);
+    pub(in crate::shard) fn time_read(&mut self, cx: &Context<'_>, job: u64, extent: Extent) {
+        if self.read.is_none() && extent.len() <= READ_BYTES_MAX && cx.store.is_quick() {
+            self.read = Some(job);
+            let bytes = cx.store.bytes_being_read() + extent.len();
+            self.latencies.read_begins(cx.local.index, cx.local.now(), bytes);
         }
     }
 
     /// Discards the sample of a read that was served from memory.
-    pub(in crate::shard) fn forget_read(&mut self, job: u64) {
-        if self.watches.read.take_if(|timed| *timed == job).is_some() {
-            self.latencies.read_forgotten(self.local.index);
+    pub(in crate::shard) fn forget_read(&mut self, local: &Local, job: u64) {
+        if self.read.take_if(|timed| *timed == job).is_some() {
+            self.latencies.read_forgotten(local.index);
         }
     }
 
     /// Records a sample if `job` is the timed read.
-    pub(in crate::shard) fn time_read_end(&mut self, job: u64) {
-        if self.watches.read.take_if(|timed| *timed == job).is_some() {
-            self.latencies.read_ends(self.local.index, self.local.now());
+    pub(in crate::shard) fn time_read_end(&mut self, local: &Local, job: u64) {
+        if self.read.take_if(|timed| *timed == job).is_some() {
+            self.latencies.read_ends(local.index, local.now());
         }
     }
 
     /// Issues a probe read, to measure latency even if the server has no readers or no replicas.
-    pub(in crate::shard) fn probe_reads(&mut self) {
-        if self.watches.read.is_none() {
+    pub(in crate::shard) fn probe_reads(&mut self, cx: &mut Context<'_>) {
+        if self.read.is_none() {
             let extent = Extent::new(0, BLOCK_BYTES, BLOCK_BYTES).expect("a block");
-            let tag = self.jobs.start(Job::Read(ReadJob::new(
-                ReplicaId::default(),
-                extent,
-                Purpose::Probe,
-            )));
-            self.time_read(tag, extent);
-            self.store.probe_devices(tag);
-            self.local.wake();
+            let read = ReadJob::new(ReplicaId::default(), extent, Purpose::Probe);
+            let tag = cx.jobs.start(Job::Read(read));
+            self.time_read(cx, tag, extent);
+            cx.store.probe_devices(tag);
+            cx.local.wake();
         }
     }
 
     /// Issues a probe write to measure the latency of an idle journal.
-    pub(in crate::shard) fn probe_journal(&mut self) {
-        if !self.watches.probes && self.watches.own.is_none() && self.store.probe_journal() {
-            self.watches.probes = true;
-            self.latencies.journal_begins(self.local.index, self.local.server, self.local.now(), 0);
+    pub(in crate::shard) fn probe_journal(&mut self, cx: &mut Context<'_>) {
+        if !self.probes && self.own.is_none() && cx.store.probe_journal() {
+            self.probes = true;
+            self.latencies.journal_begins(cx.local.index, cx.local.server, cx.local.now(), 0);
         }
     }
 }

@@ -10,12 +10,11 @@ use std::{
 use hdrhistogram::Histogram;
 use tidewater_proto::{
     geometry::CHUNK_BYTES,
-    ids::{ReplicaId, SegmentId, SessionId, VolumeId},
+    ids::{SegmentId, SessionId, VolumeId},
     rpc,
 };
 
-use super::usage::Kind;
-use crate::shard::Shard;
+use super::{Context, usage::Kind};
 
 /// Pairs of session and segment counted per report (INV-BOUND). Requests to further pairs are left out.
 const FLOWS_MAX: usize = 8_192;
@@ -143,25 +142,25 @@ impl Recorder {
             timings.record(took);
         }
     }
-}
 
-impl Shard {
     /// Returns the activity since the last call, and starts timing the writes of `watched`.
-    pub(in crate::shard) fn sample(&mut self, watched: &[VolumeId]) -> ShardSample {
+    pub(in crate::shard) fn sample(
+        &mut self,
+        cx: &Context<'_>,
+        watched: &[VolumeId],
+    ) -> ShardSample {
         let fresh = Recorder {
             is_on: true,
             watched: watched.iter().map(|&volume| (volume, Timings::default())).collect(),
             ..Recorder::default()
         };
-        let Recorder { flows, journal, watched, cursor, .. } =
-            std::mem::replace(&mut self.telemetry, fresh);
+        let Recorder { flows, journal, watched, cursor, .. } = std::mem::replace(self, fresh);
 
         let start = cursor.map_or(Bound::Unbounded, Bound::Excluded);
-        let idle = self.replicas.by_segment.range((start, Bound::Unbounded));
-        let leads = |id| self.replicas.owned.get(id).is_some_and(|owned| owned.replica.leads());
-        let idle = idle.filter(|&(_, id)| leads(id)).take(IDLE_SIZES);
+        let idle = cx.replicas.by_segment.range((start, Bound::Unbounded));
+        let idle = idle.filter(|&(_, &id)| cx.replicas[id].leads()).take(IDLE_SIZES);
         let mut sized: Vec<SegmentId> = idle.map(|(&segment, _)| segment).collect();
-        self.telemetry.cursor = sized.get(IDLE_SIZES - 1).copied();
+        self.cursor = sized.get(IDLE_SIZES - 1).copied();
 
         let mut clients: Vec<rpc::ClientActivity> = Vec::new();
         let mut last = None;
@@ -190,32 +189,32 @@ impl Shard {
         let own = watched.into_iter().filter_map(|(volume, writes)| {
             let own =
                 rpc::OwnLatency { volume: volume.0, writes: writes.buckets(), device_us: None };
-            Some((own, self.main_device(volume)?))
+            Some((own, cx.main_device(volume)?))
         });
-        let sizes = sized.into_iter().filter_map(|segment| self.size_of(segment)).collect();
+        let sizes = sized.into_iter().filter_map(|segment| cx.size_of(segment)).collect();
         ShardSample { clients, journal, sizes, own: own.collect() }
     }
+}
 
+impl Context<'_> {
     fn size_of(&self, segment: SegmentId) -> Option<rpc::SegmentSize> {
-        let replica: ReplicaId = *self.replicas.by_segment.get(&segment)?;
-        let owned = self.replicas.get(replica)?;
-        let coded = u64::from(owned.coded().chunks().len());
-        owned.leads().then(|| rpc::SegmentSize {
+        let replica = self.replicas.of_segment(segment)?;
+        let coded = u64::from(replica.coded().chunks().len());
+        replica.leads().then(|| rpc::SegmentSize {
             volume: segment.volume.0,
             index: segment.index,
-            bytes: (self.store.chunk_count(replica) + coded) * CHUNK_BYTES,
+            bytes: (self.store.chunk_count(replica.id()) + coded) * CHUNK_BYTES,
         })
     }
 
     /// Returns `None` if the shard has no replica of `volume`. Data that is not yet destaged counts for the fastest
     /// device.
     fn main_device(&self, volume: VolumeId) -> Option<usize> {
-        let range = SegmentId { volume, index: 0 }..=SegmentId { volume, index: u32::MAX };
-        let mut replicas = self.replicas.by_segment.range(range).take(DEVICE_SAMPLE).peekable();
+        let mut replicas = self.replicas.of_volume(volume).take(DEVICE_SAMPLE).peekable();
         replicas.peek()?;
         let mut chunks = BTreeMap::<usize, usize>::new();
-        for (_, &replica) in replicas {
-            for (_, device) in self.store.chunk_devices(replica, 0).take(DEVICE_SAMPLE) {
+        for replica in replicas {
+            for (_, device) in self.store.chunk_devices(replica.id(), 0).take(DEVICE_SAMPLE) {
                 *chunks.entry(device).or_default() += 1;
             }
         }
