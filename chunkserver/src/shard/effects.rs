@@ -10,7 +10,7 @@ use tidewater_proto::{
 
 use super::{
     Job, Journaled, Owned, Purpose, ReadJob, Shard, ShardReport,
-    background::{pace::Wanted, transfer::Incoming},
+    background::{pace::Wanted, tiering::Tiering, transfer::Incoming},
     erasure::Consumer,
     fragments::TAGS,
     stats::latency::entry_bytes,
@@ -67,7 +67,7 @@ impl Shard {
                 self.transfers.mark_complete(&mut self.store, id, &entry);
                 self.verifier.applied(id, &entry);
                 self.store.apply(id, &entry);
-                self.track_applied(id, &entry.change);
+                self.with_tiering(|tiering, cx| tiering.track_applied(cx, id, &entry.change));
                 self.track_coding(id, &entry.change);
             }
             Effect::Reply(request, reply) => self.reply(request, reply),
@@ -158,7 +158,7 @@ impl Shard {
         for completion in done {
             self.complete(completion);
         }
-        self.finish_moves();
+        self.with_tiering(Tiering::finish_moves);
         if self.store.freeze_wanted() {
             self.freeze();
         }

@@ -462,7 +462,7 @@ impl Shard {
         self.advance_erasure();
         self.advance_streams();
         self.with_verifier(Verifier::advance);
-        self.promote_queued();
+        self.with_tiering(Tiering::promote_queued);
         self.peers.send_leases();
         self.store.submit();
         if self.open.len() == 1 || self.open.len() == 0 && self.fragments.has_lone_read() {
@@ -477,7 +477,7 @@ impl Shard {
         self.tick_replicas();
         self.snapshots.tick();
         self.tick_coding();
-        self.tick_tiering();
+        self.with_tiering(Tiering::tick);
         self.tick_fragments();
         self.poll_store();
         self.end_turn();

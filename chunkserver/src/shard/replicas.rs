@@ -148,8 +148,12 @@ impl Shard {
                 drop(answer.send(self.with_stats(|s, cx| s.telemetry.sample(cx, &watched))))
             }
             ShardCommand::StopSampling => self.stats.telemetry = Recorder::default(),
-            ShardCommand::TierOrders(orders) => self.order_tiering(&orders.0, orders.1.clone()),
-            ShardCommand::TierReport(answer) => drop(answer.send(self.tier_summary())),
+            ShardCommand::TierOrders(orders) => {
+                self.with_tiering(|tiering, cx| tiering.order(cx, &orders.0, orders.1.clone()))
+            }
+            ShardCommand::TierReport(answer) => {
+                drop(answer.send(self.with_tiering(|tiering, cx| tiering.summary(cx))))
+            }
             ShardCommand::Probe => {
                 self.with_stats(|stats, cx| stats.watches.probe_journal(cx));
                 self.with_stats(|stats, cx| stats.watches.probe_reads(cx));

@@ -207,7 +207,7 @@ impl Shard {
         let segment = request.segment;
         if let Some(&replica) = self.replicas.by_segment.get(&segment) {
             if !Snapshots::is_internal(id) {
-                self.track_heat(segment, &request.action);
+                self.with_tiering(|tiering, cx| tiering.track_heat(cx, segment, &request.action));
             }
             if !Snapshots::is_internal(id) && self.is_gated(replica, &request) {
                 return self.gate(id, request);

@@ -376,7 +376,7 @@ impl Shard {
             }
             Frame::Stream(body) => self.stream_frame(peer, *body),
             Frame::Heat(body) => {
-                self.receive_heat(&body);
+                self.with_tiering(|tiering, cx| tiering.receive_heat(cx, &body));
                 true
             }
             Frame::Verify(body) => {

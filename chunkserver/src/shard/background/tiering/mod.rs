@@ -20,12 +20,18 @@ use tidewater_proto::{
 
 use crate::{
     replica::Time,
-    shard::Shard,
-    store::{MOVES_MAX, Tier},
+    shard::{
+        Shard,
+        background::{pace::Pace, transfer::Transfers},
+        events::{Events, ShardEvent},
+        local::Local,
+        net::peers::Peers,
+        replicas::Replicas,
+    },
+    store::{MOVES_MAX, ShardStore, Tier},
     tiering::{Access, Budget, ChunkId, Classes, Move, Policy, Pressure, Rule, SegmentKey, TIERS},
 };
 use backlog::Backlog;
-use space::StoreView;
 pub use summary::TierSummary;
 
 const STORE_TIERS: [Tier; TIERS] = [Tier::Nvme, Tier::Ssd, Tier::Hdd];
@@ -93,6 +99,47 @@ impl Default for Tiering {
     }
 }
 
+fn key(segment: SegmentId) -> SegmentKey {
+    (segment.volume.0, segment.index)
+}
+
+fn segment_id((volume, index): SegmentKey) -> SegmentId {
+    SegmentId { volume: VolumeId(volume), index }
+}
+
+/// The parts of the shard that tiering borrows for one event.
+pub(in crate::shard) struct Context<'a> {
+    local: &'a Local,
+    replicas: &'a Replicas,
+    store: &'a mut ShardStore,
+    peers: &'a Peers,
+    pace: &'a Pace,
+    events: &'a mut Events,
+    transfers: &'a Transfers,
+    open_requests: usize,
+    ticks: u64,
+}
+
+impl Context<'_> {
+    fn uptime(&self) -> Duration {
+        Duration::from_micros(self.local.now().0)
+    }
+
+    fn has_several_devices(&self) -> bool {
+        self.store.devices().len() > 1
+    }
+
+    fn client_pressure(&self) -> Pressure {
+        if self.open_requests >= SATURATED_REQUESTS {
+            Pressure::Saturated
+        } else if self.pace.has_clients(self.local.now()) {
+            Pressure::Clients
+        } else {
+            Pressure::Idle
+        }
+    }
+}
+
 impl Tiering {
     pub(in crate::shard) fn add(&mut self, segment: SegmentId) {
         self.policy.add_segment(key(segment));
@@ -113,73 +160,63 @@ impl Tiering {
         let hot = self.policy.frequent(key(segment), Duration::from_micros(now.0), within);
         hot.map(u32::from).filter(|chunk| *chunk < ChunkSet::CAPACITY).collect()
     }
-}
-
-fn key(segment: SegmentId) -> SegmentKey {
-    (segment.volume.0, segment.index)
-}
-
-fn segment_id((volume, index): SegmentKey) -> SegmentId {
-    SegmentId { volume: VolumeId(volume), index }
-}
-
-/// Borrows the parts of a shard that the policy reads, leaving `tiering` free to be borrowed mutably.
-macro_rules! view {
-    ($shard:ident) => {
-        &StoreView { store: &$shard.store, replicas: &$shard.replicas }
-    };
-}
-
-impl Shard {
-    fn uptime(&self) -> Duration {
-        Duration::from_micros(self.local.now().0)
-    }
-
-    fn has_several_devices(&self) -> bool {
-        self.store.devices().len() > 1
-    }
 
     /// Records a client request.
-    pub(in crate::shard) fn track_heat(&mut self, segment: SegmentId, action: &Action<Payload>) {
+    pub(in crate::shard) fn track_heat(
+        &mut self,
+        cx: &Context<'_>,
+        segment: SegmentId,
+        action: &Action<Payload>,
+    ) {
         let (extent, is_read) = match action {
-            _ if self.tiering.off => return,
+            _ if self.off => return,
             Action::Read { extent } => (extent, true),
             Action::Write { extent, .. } | Action::Compare { extent, .. } => (extent, false),
             _ => return,
         };
-        let (bytes, now) = (extent.len(), self.uptime());
+        let (bytes, now) = (extent.len(), cx.uptime());
         let access = Access { segment: key(segment), offset: extent.end() - bytes, bytes, is_read };
-        self.tiering.policy.access(now, &access, view!(self));
-        self.tiering.unshared.insert(segment);
-        if self.tiering.policy.has_queued() {
-            self.local.wake();
+        self.policy.access(now, &access, cx);
+        self.unshared.insert(segment);
+        if self.policy.has_queued() {
+            cx.local.wake();
         }
     }
 
     /// Tracks the chunks of an applied write. A secondary sees no requests, and would otherwise never learn that
     /// a chunk is waiting in memory to be destaged and moved.
-    pub(in crate::shard) fn track_applied(&mut self, replica: ReplicaId, change: &Change<Payload>) {
+    pub(in crate::shard) fn track_applied(
+        &mut self,
+        cx: &Context<'_>,
+        replica: ReplicaId,
+        change: &Change<Payload>,
+    ) {
         let Change::Write { extent, .. } = change else { return };
-        if !self.has_several_devices() {
+        if !cx.has_several_devices() {
             return;
         }
-        let Some(owned) = self.replicas.owned.get(&replica) else { return };
-        let (segment, now) = (key(owned.replica.segment()), self.uptime());
+        let Some(replica) = cx.replicas.get(replica) else { return };
+        let (segment, now) = (key(replica.segment()), cx.uptime());
         for chunk in extent.chunks().filter_map(|chunk| u16::try_from(chunk).ok()) {
-            self.tiering.policy.discover(ChunkId { segment, chunk }, now, view!(self));
+            self.policy.discover(ChunkId { segment, chunk }, now, cx);
         }
     }
 
     /// Merges the heat that a primary has sent.
-    pub(in crate::shard) fn receive_heat(&mut self, body: &rpc::HeatBody) {
-        let (segment, now) = ((body.volume, body.index), self.uptime());
-        if self.replicas.by_segment.contains_key(&segment_id(segment)) {
-            self.tiering.policy.import(segment, &body.records, now, view!(self));
-            self.tiering.unsaved.insert(segment_id(segment));
+    pub(in crate::shard) fn receive_heat(&mut self, cx: &Context<'_>, body: &rpc::HeatBody) {
+        let (segment, now) = ((body.volume, body.index), cx.uptime());
+        if cx.replicas.by_segment.contains_key(&segment_id(segment)) {
+            self.policy.import(segment, &body.records, now, cx);
+            self.unsaved.insert(segment_id(segment));
         }
     }
 
-    pub(in crate::shard) fn order_tiering(&mut self, orders: &rpc::TierOrders, classes: Classes) {
+    pub(in crate::shard) fn order(
+        &mut self,
+        cx: &mut Context<'_>,
+        orders: &rpc::TierOrders,
+        classes: Classes,
+    ) {
         let rule = |rule: &rpc::TierRule| Rule {
             pin: tier_index(rule.pin()),
             quota_ratio: rule.quota_ratio,
@@ -188,191 +225,202 @@ impl Shard {
             prewarm: rule.prewarm,
         };
         let rules: BTreeMap<_, _> = orders.rules.iter().map(|r| (r.volume, rule(r))).collect();
-        let tiering = &mut self.tiering;
-        tiering.policy.set_rules(|volume| rules.get(&volume).copied().unwrap_or_default());
-        tiering.policy.set_classes(classes);
-        tiering.policy.set_drain_only(orders.off);
-        (tiering.off, tiering.limit) = (orders.off, Some(orders.move_bytes_per_second));
-        tiering.maps = orders.maps.iter().map(|map| (map.volume, map.cell_chunks)).collect();
-        for device in self.store.devices() {
+        self.policy.set_rules(|volume| rules.get(&volume).copied().unwrap_or_default());
+        self.policy.set_classes(classes);
+        self.policy.set_drain_only(orders.off);
+        (self.off, self.limit) = (orders.off, Some(orders.move_bytes_per_second));
+        self.maps = orders.maps.iter().map(|map| (map.volume, map.cell_chunks)).collect();
+        for device in cx.store.devices() {
             device.set_draining(orders.draining.iter().any(|name| name == device.name()));
         }
-        self.update_homes();
+        self.update_homes(cx);
     }
 
-    fn update_homes(&mut self) {
-        let Tiering { policy, homes, .. } = &mut self.tiering;
+    fn update_homes(&mut self, cx: &mut Context<'_>) {
+        let Self { policy, homes, .. } = self;
         let home = |(volume, _)| Some((volume, policy.home_tier(volume)?));
         let old = std::mem::replace(homes, policy.census().filter_map(home).collect());
         for &volume in old.keys().filter(|old| !homes.contains_key(old)).chain(homes.keys()) {
             let tier = homes.get(&volume).map(|&tier| STORE_TIERS[tier]);
-            let all = segment_id((volume, 0))..=segment_id((volume, u32::MAX));
-            for (_, &replica) in self.replicas.by_segment.range(all) {
-                self.store.set_home_tier(replica, tier);
+            for replica in cx.replicas.of_volume(VolumeId(volume)) {
+                cx.store.set_home_tier(replica.id(), tier);
             }
         }
     }
 
-    pub(in crate::shard) fn tick_tiering(&mut self) {
-        let now = self.uptime();
-        self.load_heat(now);
-        if !self.tiering.unloaded.is_empty() {
+    pub(in crate::shard) fn tick(&mut self, cx: &mut Context<'_>) {
+        let now = cx.uptime();
+        self.load_heat(cx, now);
+        if !self.unloaded.is_empty() {
             return;
         }
-        let rebuilt = self.local.counters.copied_bytes.load(Relaxed);
-        if std::mem::replace(&mut self.tiering.rebuilt_bytes, rebuilt) != rebuilt
-            || self.transfers.is_receiving()
+        let rebuilt = cx.local.counters.copied_bytes.load(Relaxed);
+        if std::mem::replace(&mut self.rebuilt_bytes, rebuilt) != rebuilt
+            || cx.transfers.is_receiving()
         {
-            self.tiering.rebuild_until = now + REBUILD_HOLD;
+            self.rebuild_until = now + REBUILD_HOLD;
         }
-        self.update_rooms();
-        let surveys = self.tiering.policy.surveys();
-        self.tiering.policy.tick(now, view!(self));
-        if self.local.feature_level == BASE {
+        self.update_rooms(cx);
+        let surveys = self.policy.surveys();
+        self.policy.tick(now, cx);
+        if cx.local.feature_level == BASE {
             return;
         }
-        self.share_heat(now);
-        self.save_heat(now);
-        self.start_moves();
+        self.share_heat(cx, now);
+        self.save_heat(cx, now);
+        self.start_moves(cx);
         // A chunk can move only after it has been destaged, and a drain must also flush reserved slots.
-        if self.tiering.policy.surveys() > surveys && self.has_several_devices() {
+        if self.policy.surveys() > surveys && cx.has_several_devices() {
             let is_drained = |device: &crate::store::Device| {
                 device.is_draining() && device.room().0 < device.room().1
             };
-            let wanted =
-                self.tiering.policy.wants_destage() || self.store.devices().iter().any(is_drained);
-            if wanted && !self.store.is_destaging() {
-                self.freeze();
+            let wanted = self.policy.wants_destage() || cx.store.devices().iter().any(is_drained);
+            if wanted {
+                cx.events.push(ShardEvent::Destage);
             }
         }
     }
 
-    fn load_heat(&mut self, now: Duration) {
-        if !self.has_several_devices() {
-            self.tiering.unloaded.clear();
+    fn load_heat(&mut self, cx: &mut Context<'_>, now: Duration) {
+        if !cx.has_several_devices() {
+            self.unloaded.clear();
         }
         for _ in 0..LOADS_PER_TICK {
-            let Some(segment) = self.tiering.unloaded.pop() else { return };
-            let Some(&replica) = self.replicas.by_segment.get(&segment) else { continue };
-            let home = self.tiering.homes.get(&segment.volume.0);
-            self.store.set_home_tier(replica, home.map(|&tier| STORE_TIERS[tier]));
-            if let Some(saved) = self.store.load_heat(replica) {
-                self.tiering.policy.import(key(segment), &saved, now, view!(self));
+            let Some(segment) = self.unloaded.pop() else { return };
+            let Some(&replica) = cx.replicas.by_segment.get(&segment) else { continue };
+            let home = self.homes.get(&segment.volume.0);
+            cx.store.set_home_tier(replica, home.map(|&tier| STORE_TIERS[tier]));
+            if let Some(saved) = cx.store.load_heat(replica) {
+                self.policy.import(key(segment), &saved, now, cx);
             }
         }
     }
 
     /// Sends one segment's heat to its other replicas, which see no reads, so that a failover starts warm.
-    fn share_heat(&mut self, now: Duration) {
-        let Some(segment) = self.tiering.unshared.next(now, SHARE_PERIOD) else { return };
-        self.tiering.unsaved.insert(segment);
-        let Some(record) = self.replicas.records.get(&segment) else { return };
-        let Some(records) = self.tiering.policy.export(key(segment), now) else { return };
+    fn share_heat(&mut self, cx: &Context<'_>, now: Duration) {
+        let Some(segment) = self.unshared.next(now, SHARE_PERIOD) else { return };
+        self.unsaved.insert(segment);
+        let Some(record) = cx.replicas.records.get(&segment) else { return };
+        let Some(records) = self.policy.export(key(segment), now) else { return };
         let (volume, index) = key(segment);
         let frame = Frame::Heat(Box::new(rpc::HeatBody { volume, index, records: records.into() }));
         for other in record.members.iter().chain(&record.learners) {
-            if other.server != self.local.server {
-                self.peers.send_to(record, other.replica, &frame);
+            if other.server != cx.local.server {
+                cx.peers.send_to(record, other.replica, &frame);
             }
         }
     }
 
-    fn save_heat(&mut self, now: Duration) {
-        if !self.ticks.is_multiple_of(TICKS_PER_SAVE) {
+    fn save_heat(&mut self, cx: &mut Context<'_>, now: Duration) {
+        if !cx.ticks.is_multiple_of(TICKS_PER_SAVE) {
             return;
         }
-        let is_tiered = self.has_several_devices();
-        let Tiering { policy, unsaved, save_all_at, .. } = &mut self.tiering;
+        let is_tiered = cx.has_several_devices();
+        let Self { policy, unsaved, save_all_at, .. } = self;
         if is_tiered && now >= *save_all_at && *save_all_at > Duration::ZERO {
-            self.replicas.by_segment.keys().for_each(|&segment| unsaved.insert(segment));
+            cx.replicas.by_segment.keys().for_each(|&segment| unsaved.insert(segment));
         }
         if now >= *save_all_at {
             *save_all_at = now + SAVE_ALL_PERIOD;
         }
         if let Some(segment) = unsaved.next(now, SAVE_PERIOD).filter(|_| is_tiered)
-            && let Some(&replica) = self.replicas.by_segment.get(&segment)
+            && let Some(&replica) = cx.replicas.by_segment.get(&segment)
             && let Some(records) = policy.export(key(segment), now)
         {
-            self.store.save_heat(replica, records);
+            cx.store.save_heat(replica, records);
         }
     }
 
-    fn update_rooms(&mut self) {
-        let Tiering { policy, moving, .. } = &mut self.tiering;
+    fn update_rooms(&mut self, cx: &Context<'_>) {
+        let Self { policy, moving, .. } = self;
         let moving = moving.values().map(|(moving, _)| *moving);
-        policy.set_rooms(space::rooms(&self.store, &moving, policy.residents()));
-    }
-
-    fn pressure(&self, now: Duration) -> Pressure {
-        if now < self.tiering.rebuild_until {
-            Pressure::Rebuild
-        } else if self.open.len() >= SATURATED_REQUESTS {
-            Pressure::Saturated
-        } else if self.pace.has_clients(self.local.now()) {
-            Pressure::Clients
-        } else {
-            Pressure::Idle
-        }
+        policy.set_rooms(space::rooms(cx.store, &moving, policy.residents()));
     }
 
     /// Starts the promotions that this turn's requests triggered, without waiting for a tick.
-    pub(in crate::shard) fn promote_queued(&mut self) {
-        if self.tiering.policy.has_queued() {
-            self.start_moves();
+    pub(in crate::shard) fn promote_queued(&mut self, cx: &mut Context<'_>) {
+        if self.policy.has_queued() {
+            self.start_moves(cx);
         }
     }
 
-    fn start_moves(&mut self) {
-        let Some(limit) = self.tiering.limit.filter(|_| self.has_several_devices()) else { return };
-        let now = self.uptime();
-        let pressure = self.pressure(now);
+    fn start_moves(&mut self, cx: &mut Context<'_>) {
+        let Some(limit) = self.limit.filter(|_| cx.has_several_devices()) else { return };
+        let now = cx.uptime();
+        let pressure =
+            if now < self.rebuild_until { Pressure::Rebuild } else { cx.client_pressure() };
         // Each move in flight queues 1 MiB ahead of client reads on the slow device.
         let in_flight_max = if pressure == Pressure::Idle { MOVES_MAX } else { MOVES_MAX / 2 };
         for _ in 0..MOVES_MAX {
-            if self.tiering.moving.len() + 2 > in_flight_max
-                || !self.tiering.budget.allows(now, pressure.rate(limit))
+            if self.moving.len() + 2 > in_flight_max
+                || !self.budget.allows(now, pressure.rate(limit))
             {
                 return;
             }
-            self.update_rooms();
-            let Some((first, eviction)) = self.tiering.policy.next_move(now) else { return };
-            if self.start_move(first, now)
+            self.update_rooms(cx);
+            let Some((first, eviction)) = self.policy.next_move(now) else { return };
+            if self.start_move(cx, first, now)
                 && let Some(eviction) = eviction
             {
-                self.start_move(eviction, now);
+                self.start_move(cx, eviction, now);
             }
         }
     }
 
-    fn start_move(&mut self, wanted: Move, now: Duration) -> bool {
-        let Some(&replica) = self.replicas.by_segment.get(&segment_id(wanted.chunk.segment)) else {
+    fn start_move(&mut self, cx: &mut Context<'_>, wanted: Move, now: Duration) -> bool {
+        let Some(&replica) = cx.replicas.by_segment.get(&segment_id(wanted.chunk.segment)) else {
             return false;
         };
-        let tiering = &mut self.tiering;
-        tiering.last_tag += 1;
+        self.last_tag += 1;
         let (chunk, to) = (wanted.chunk.chunk.into(), STORE_TIERS[wanted.to]);
-        let started = self.store.move_chunk(replica, chunk, to, tiering.last_tag);
+        let started = cx.store.move_chunk(replica, chunk, to, self.last_tag);
         if started {
-            tiering.budget.charge();
-            tiering.policy.started(wanted);
-            tiering.moving.insert(tiering.last_tag, (wanted, now));
+            self.budget.charge();
+            self.policy.started(wanted);
+            self.moving.insert(self.last_tag, (wanted, now));
         }
         started
     }
 
     /// Records the moves that the store has finished, and starts the next ones.
-    pub(in crate::shard) fn finish_moves(&mut self) {
-        let finished = self.store.take_moved();
+    pub(in crate::shard) fn finish_moves(&mut self, cx: &mut Context<'_>) {
+        let finished = cx.store.take_moved();
         if finished.is_empty() {
             return;
         }
-        let now = self.uptime();
+        let now = cx.uptime();
         for (tag, moved) in finished {
-            let Some((ended, began)) = self.tiering.moving.remove(&tag) else { continue };
-            self.tiering.policy.finished(ended, moved, now.saturating_sub(began));
-            self.tiering.moved[ended.from][ended.to] += u64::from(moved);
+            let Some((ended, began)) = self.moving.remove(&tag) else { continue };
+            self.policy.finished(ended, moved, now.saturating_sub(began));
+            self.moved[ended.from][ended.to] += u64::from(moved);
         }
-        self.start_moves();
+        self.start_moves(cx);
+    }
+}
+
+impl Shard {
+    pub(in crate::shard) fn with_tiering<T>(
+        &mut self,
+        call: impl FnOnce(&mut Tiering, &mut Context<'_>) -> T,
+    ) -> T {
+        let (open_requests, ticks) = (self.open.len(), self.ticks);
+        let Self { tiering, local, replicas, store, peers, pace, events, transfers, .. } = self;
+        let result = call(
+            tiering,
+            &mut Context {
+                local,
+                replicas,
+                store,
+                peers,
+                pace,
+                events,
+                transfers,
+                open_requests,
+                ticks,
+            },
+        );
+        self.drain();
+        result
     }
 
     /// Chunks that have moved between devices since the shard started.

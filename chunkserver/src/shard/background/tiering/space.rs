@@ -2,10 +2,9 @@
 
 use tidewater_proto::ids::ReplicaId;
 
-use super::segment_id;
+use super::{Context, segment_id};
 use crate::{
     replica::Replica,
-    shard::replicas::Replicas,
     store::ShardStore,
     tiering::{ChunkId, Location, Move, Placement, Room, SegmentKey, TIERS},
 };
@@ -13,18 +12,13 @@ use crate::{
 /// Slots kept free beyond the store's reserve, so that a promotion need not wait for its victim to leave.
 const SWAP_SLOTS: u32 = 4;
 
-pub(super) struct StoreView<'a> {
-    pub(super) store: &'a ShardStore,
-    pub(super) replicas: &'a Replicas,
-}
-
-impl StoreView<'_> {
+impl Context<'_> {
     fn replica(&self, segment: SegmentKey) -> Option<ReplicaId> {
         self.replicas.by_segment.get(&segment_id(segment)).copied()
     }
 }
 
-impl Placement for StoreView<'_> {
+impl Placement for Context<'_> {
     fn list(&self, segment: SegmentKey, into: &mut Vec<Location>) -> bool {
         let Some(replica) = self.replica(segment) else { return false };
         let devices = self.store.devices();

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
+use tidewater_proto::{geometry::CHUNK_BYTES, ids::VolumeId, rpc};
 
-use super::{key, segment_id};
+use super::{Context, Tiering, key};
 use crate::{
-    shard::Shard,
+    replica::Replica,
     tiering::{Census, Features, TIERS},
 };
 
@@ -22,38 +22,35 @@ pub struct TierSummary {
     pub samples: Vec<Features>,
 }
 
-impl Shard {
-    pub(in crate::shard) fn tier_summary(&self) -> TierSummary {
-        let (policy, moved) = (&self.tiering.policy, &self.tiering.moved);
+impl Tiering {
+    pub(in crate::shard) fn summary(&self, cx: &Context<'_>) -> TierSummary {
+        let (policy, moved) = (&self.policy, &self.moved);
         let counters = |tier: usize| rpc::TierCounters {
             accesses: policy.accesses()[tier],
             recent_accesses: 0.0,
             moves_in: moved.iter().map(|from| from[tier]).sum(),
             moves_out: moved[tier].iter().sum(),
         };
-        let maps = self.tiering.maps.iter();
+        let maps = self.maps.iter();
         let report = rpc::TierReport {
             counters: (0..TIERS).map(counters).collect(),
             volumes: policy.census().map(volume_heat).collect(),
-            maps: maps.map(|&(volume, cell_chunks)| self.heat_map(volume, cell_chunks)).collect(),
+            maps: maps
+                .map(|&(volume, cell_chunks)| self.heat_map(cx, volume, cell_chunks))
+                .collect(),
             partial: policy.surveys() == 0,
             ..rpc::TierReport::default()
         };
         TierSummary { report, samples: policy.samples().to_vec() }
     }
 
-    fn heat_map(&self, volume: u64, cell_chunks: u64) -> rpc::HeatMap {
-        let (policy, now) = (&self.tiering.policy, self.uptime());
-        let segment_chunks = self.local.segment_bytes / CHUNK_BYTES;
-        let segments = self
-            .replicas
-            .by_segment
-            .range(segment_id((volume, 0))..=segment_id((volume, u32::MAX)));
-        let led = segments
-            .filter(|(_, id)| self.replicas.owned.get(id).is_some_and(|o| o.replica.leads()));
-        let stride = (led.clone().count() as u64 * segment_chunks).div_ceil(MAP_CHUNKS_MAX).max(1);
+    fn heat_map(&self, cx: &Context<'_>, volume: u64, cell_chunks: u64) -> rpc::HeatMap {
+        let (policy, now) = (&self.policy, cx.uptime());
+        let segment_chunks = cx.local.segment_bytes / CHUNK_BYTES;
+        let led: Vec<_> = cx.replicas.of_volume(VolumeId(volume)).filter(|r| r.leads()).collect();
+        let stride = (led.len() as u64 * segment_chunks).div_ceil(MAP_CHUNKS_MAX).max(1);
         let mut cells = BTreeMap::new();
-        for (&segment, _) in led {
+        for segment in led.into_iter().map(Replica::segment) {
             for (chunk, accesses, tier, class) in policy.chunks(key(segment), stride as usize, now)
             {
                 // Higher numbers are not part of the volume's address space.
