@@ -280,7 +280,7 @@ impl Shard {
             Purpose::Repair { back, changed } => {
                 self.with_repair(|repair| repair.answer(*back, changed, Some(found)));
             }
-            Purpose::Stream(loan) => self.lend(&loan, Some(found)),
+            Purpose::Stream(loan) => self.streams.lend(&self.local, &loan, Some(found)),
             Purpose::Verify(body) => {
                 self.with_verifier(|v, cx| v.read_ended(cx, *body, Ok(&found)))
             }
@@ -317,7 +317,7 @@ impl Shard {
             Purpose::Repair { back, changed } => {
                 self.with_repair(|repair| repair.answer(*back, changed, None));
             }
-            Purpose::Stream(loan) => self.lend(&loan, None),
+            Purpose::Stream(loan) => self.streams.lend(&self.local, &loan, None),
             Purpose::Verify(body) => {
                 self.with_verifier(|v, cx| v.read_ended(cx, *body, Err(error)))
             }

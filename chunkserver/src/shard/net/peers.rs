@@ -19,7 +19,7 @@ use tidewater_proto::{
 
 use crate::{
     replica::{Event, Time},
-    shard::{Outlet, Shard, replicas::Replicas},
+    shard::{Outlet, Shard, background::stream::Received, replicas::Replicas},
 };
 
 /// A link is closed when its send queue exceeds this size, because the peer is not reading.
@@ -365,7 +365,7 @@ impl Shard {
         match frame {
             Frame::Peer(wire) => {
                 self.stats.watches.time_answer(&self.local, peer.server, &wire);
-                let wire = self.prefer_stream(wire);
+                let wire = self.with_streams(|_, cx| cx.prefer_stream(wire));
                 self.peer_message(wire)
             }
             Frame::Leases(wires) => {
@@ -374,7 +374,11 @@ impl Shard {
                 }
                 true
             }
-            Frame::Stream(body) => self.stream_frame(peer, *body),
+            Frame::Stream(body) => match self.with_streams(|s, cx| s.receive(cx, peer, *body)) {
+                Received::Handled => true,
+                Received::Message(wire) => self.peer_message(wire),
+                Received::Invalid => false,
+            },
             Frame::Heat(body) => {
                 self.with_tiering(|tiering, cx| tiering.receive_heat(cx, &body));
                 true

@@ -23,7 +23,7 @@ use tidewater_proto::{
 use tokio::sync::Notify;
 
 pub(crate) use self::hub::StreamHub;
-pub(in crate::shard) use self::receiver::Loan;
+pub(in crate::shard) use self::receiver::{Loan, Received};
 use self::{
     codec::{Hash, Survey},
     hub::Location,
@@ -31,9 +31,9 @@ use self::{
     sender::Sender,
 };
 use crate::{
-    shard::{PeerShard, Shard},
+    shard::{Shard, events::Events, local::Local, net::peers::Peers, replicas::Replicas},
     store::{
-        Crew,
+        Crew, ShardStore,
         executor::{Inbox, Worker, WorkerPool},
     },
 };
@@ -153,60 +153,16 @@ pub(in crate::shard) struct Streams {
     receiver: Receiver,
 }
 
-impl Streams {
-    /// Creates streams that do all work on the caller's thread, deterministically.
-    pub(in crate::shard) fn new(run: RunId) -> Self {
-        let pool = WorkerPool::Inline(Coder::default());
-        let workers = Workers { pool, unfinished: 0, hub: StreamHub::new(1), shard: 0 };
-        Self { workers, sender: Sender::new(run), receiver: Receiver::default() }
-    }
-
-    /// Moves the work to threads and joins the server's other shards, before any transfer has started. The result
-    /// is notified when [`Shard::advance_streams`] has work to do.
-    pub(in crate::shard) fn start_threads(
-        &mut self,
-        hub: Arc<StreamHub>,
-        shard: usize,
-    ) -> io::Result<Arc<Notify>> {
-        let inbox = Arc::clone(&hub.inboxes[shard]);
-        let coders = (0..THREADS).map(|_| Coder::default()).collect();
-        let pool = WorkerPool::start(Crew::Threads, "stream", coders, &inbox)?;
-        self.workers = Workers { pool, unfinished: 0, hub, shard: shard as u32 };
-        Ok(inbox.notifier())
-    }
+/// The parts of the shard that streams borrow for one event.
+pub(in crate::shard) struct Context<'a> {
+    local: &'a Local,
+    replicas: &'a Replicas,
+    store: &'a ShardStore,
+    peers: &'a Peers,
+    events: &'a mut Events,
 }
 
-impl Shard {
-    /// Handles finished jobs and expired waits.
-    pub(in crate::shard) fn advance_streams(&mut self) {
-        loop {
-            let reports = self.streams.workers.reports();
-            if reports.is_empty() {
-                break;
-            }
-            for report in reports {
-                self.stream_report(report);
-            }
-        }
-        if !self.streams.sender.is_idle() || !self.streams.receiver.is_idle() {
-            let now = self.local.now();
-            self.streams.sender.release(now);
-            self.streams.receiver.expire(now);
-        }
-    }
-
-    fn stream_report(&mut self, report: Report) {
-        let now = self.local.now();
-        let Streams { workers, sender, .. } = &mut self.streams;
-        match report {
-            Report::Surveyed { id, survey } => sender.surveyed(workers, now, id, survey),
-            Report::Packed { id, packed } => sender.packed(now, id, packed),
-            Report::Checked { key, image, failure } => self.stage(key, image, failure),
-            Report::Borrow { loan, location } => self.read_for_loan(loan, location),
-            Report::Lent { key, image } => self.check_local(key, image),
-        }
-    }
-
+impl Context<'_> {
     /// Makes an empty learner ask for a transfer even if the log still has every entry, because entries are
     /// neither compressed nor deduplicated. The primary reacts as it would once the log has been trimmed.
     pub(in crate::shard) fn prefer_stream(&self, wire: Wire) -> Wire {
@@ -240,23 +196,70 @@ impl Shard {
         let ask = ToPrimary::CopyAsk { have: Sequence(0), lacks: Vec::new(), copy, behind: None };
         Wire { message: ask.into(), ..wire }
     }
+}
 
-    /// Handles a stream frame. Returns false if the connection must be closed.
-    pub(in crate::shard) fn stream_frame(
+impl Streams {
+    /// Creates streams that do all work on the caller's thread, deterministically.
+    pub(in crate::shard) fn new(run: RunId) -> Self {
+        let pool = WorkerPool::Inline(Coder::default());
+        let workers = Workers { pool, unfinished: 0, hub: StreamHub::new(1), shard: 0 };
+        Self { workers, sender: Sender::new(run), receiver: Receiver::default() }
+    }
+
+    /// Moves the work to threads and joins the server's other shards, before any transfer has started. The result
+    /// is notified when [`Shard::advance_streams`] has work to do.
+    pub(in crate::shard) fn start_threads(
         &mut self,
-        peer: PeerShard,
-        body: rpc::StreamBody,
-    ) -> bool {
-        self.local.wake();
-        match body.kind() {
-            kind @ (Kind::Want | Kind::Staged | Kind::Refused) => {
-                let Streams { workers, sender, .. } = &mut self.streams;
-                sender.answered(workers, body.id, kind);
-                true
-            }
-            Kind::Offer | Kind::Data | Kind::Deliver | Kind::Sent => {
-                self.receive_stream(peer, body)
-            }
+        hub: Arc<StreamHub>,
+        shard: usize,
+    ) -> io::Result<Arc<Notify>> {
+        let inbox = Arc::clone(&hub.inboxes[shard]);
+        let coders = (0..THREADS).map(|_| Coder::default()).collect();
+        let pool = WorkerPool::start(Crew::Threads, "stream", coders, &inbox)?;
+        self.workers = Workers { pool, unfinished: 0, hub, shard: shard as u32 };
+        Ok(inbox.notifier())
+    }
+
+    /// Handles finished jobs, and then returns true: their reads may finish more. Otherwise handles expired waits.
+    pub(in crate::shard) fn advance(&mut self, cx: &mut Context<'_>) -> bool {
+        let reports = self.workers.reports();
+        let has_reports = !reports.is_empty();
+        for report in reports {
+            self.handle(cx, report);
         }
+        if !has_reports && (!self.sender.is_idle() || !self.receiver.is_idle()) {
+            let now = cx.local.now();
+            self.sender.release(now);
+            self.receiver.expire(now);
+        }
+        has_reports
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, report: Report) {
+        let (now, Self { workers, sender, .. }) = (cx.local.now(), &mut *self);
+        match report {
+            Report::Surveyed { id, survey } => sender.surveyed(workers, now, id, survey),
+            Report::Packed { id, packed } => sender.packed(now, id, packed),
+            Report::Checked { key, image, failure } => self.stage(cx, key, image, failure),
+            Report::Borrow { loan, location } => self.read_for_loan(cx, loan, location),
+            Report::Lent { key, image } => self.check_local(cx, key, image),
+        }
+    }
+}
+
+impl Shard {
+    pub(in crate::shard) fn with_streams<T>(
+        &mut self,
+        call: impl FnOnce(&mut Streams, &mut Context<'_>) -> T,
+    ) -> T {
+        let Self { streams, local, replicas, store, peers, events, .. } = self;
+        let result = call(streams, &mut Context { local, replicas, store, peers, events });
+        self.drain();
+        result
+    }
+
+    /// Handles the finished jobs and expired waits of the streams.
+    pub(in crate::shard) fn advance_streams(&mut self) {
+        while self.with_streams(Streams::advance) {}
     }
 }

@@ -12,10 +12,10 @@ use tidewater_proto::{
     rpc::{self, stream_body::Kind},
 };
 
-use super::{Job, Report, codec::Hash, hub::Location};
+use super::{Context, Job, Report, Streams, codec::Hash, hub::Location};
 use crate::{
     replica::Time,
-    shard::{PeerShard, Purpose, ReadJob, Shard},
+    shard::{PeerShard, Purpose, ReadJob, local::Local},
     store::chunk_extent,
 };
 
@@ -78,88 +78,115 @@ fn chunk_message(encoded: &[u8], staged: Payload) -> Option<Wire> {
     Some(wire)
 }
 
-impl Shard {
-    /// Returns false if the connection must be closed, which restarts its transfers.
-    pub(super) fn receive_stream(&mut self, peer: PeerShard, body: rpc::StreamBody) -> bool {
-        let Ok(hash) = Hash::try_from(&body.hash[..]) else { return false };
+/// The outcome of a stream frame.
+#[allow(clippy::large_enum_variant)] // never stored
+pub(in crate::shard) enum Received {
+    Handled,
+    /// A chunk message for a replica, complete with its staged image.
+    Message(Wire),
+    /// The connection must be closed, which restarts its transfers.
+    Invalid,
+}
+
+impl Context<'_> {
+    fn answer(&self, (peer, id): Key, kind: Kind) {
+        let body = rpc::StreamBody { kind: kind.into(), id, ..Default::default() };
+        self.peers.send_prompt(peer, &Frame::Stream(Box::new(body)));
+    }
+}
+
+impl Streams {
+    /// Handles a stream frame.
+    pub(in crate::shard) fn receive(
+        &mut self,
+        cx: &Context<'_>,
+        peer: PeerShard,
+        body: rpc::StreamBody,
+    ) -> Received {
+        cx.local.wake();
+        if let kind @ (Kind::Want | Kind::Staged | Kind::Refused) = body.kind() {
+            self.sender.answered(&mut self.workers, body.id, kind);
+            return Received::Handled;
+        }
+        let Ok(hash) = Hash::try_from(&body.hash[..]) else { return Received::Invalid };
         let (key, replica, kind) = ((peer, body.id), ReplicaId(body.replica), body.kind());
         if let Kind::Deliver | Kind::Sent = kind {
-            let staged = self.streams.receiver.0.remove(&key).filter(|staged| staged.hash == hash);
-            self.streams.workers.remember(&hash, replica, body.chunk);
+            let staged = self.receiver.0.remove(&key).filter(|staged| staged.hash == hash);
+            self.workers.remember(&hash, replica, body.chunk);
             if kind == Kind::Sent {
-                return true;
+                return Received::Handled;
             }
             let wire = staged.and_then(|staged| chunk_message(&body.message, staged.image?));
-            return wire.is_some_and(|wire| self.peer_message(wire));
+            return wire.map_or(Received::Invalid, Received::Message);
         }
-        let deadline = self.local.now().after(STAGED_TIMEOUT);
+        let deadline = cx.local.now().after(STAGED_TIMEOUT);
         let staged = Staged { replica, copy: body.copy, hash, image: None, deadline };
-        if self.streams.workers.is_full() || !self.streams.receiver.reserve(key, staged) {
-            self.answer_stream(key, Kind::Refused);
+        if self.workers.is_full() || !self.receiver.reserve(key, staged) {
+            cx.answer(key, Kind::Refused);
         } else if let Some(packed) = body.packed {
-            self.streams.workers.give(Job::Unpack { key, hash, packed });
-        } else if let Some(location) = self.locate(&hash, replica, body.chunk, body.changed) {
-            let workers = &self.streams.workers;
+            self.workers.give(Job::Unpack { key, hash, packed });
+        } else if let Some(location) = self.locate(cx, &hash, &body) {
+            let workers = &self.workers;
             let loan = Loan { shard: workers.shard, key };
             workers.inbox(location.shard).push(Report::Borrow { loan, location });
         } else {
-            self.answer_stream(key, Kind::Want);
+            cx.answer(key, Kind::Want);
         }
-        true
+        Received::Handled
     }
 
     /// Finds a local chunk that probably equals an offered image. The learner's own chunk comes first: an
     /// interrupted transfer may have stored it, and the index does not survive a restart.
-    fn locate(
-        &self,
-        hash: &Hash,
-        replica: ReplicaId,
-        chunk: u32,
-        changed: u64,
-    ) -> Option<Location> {
-        let workers = &self.streams.workers;
-        if self.store.last_change(replica, chunk) == Some(Sequence(changed))
-            && self.store.holds(replica, chunk)
+    fn locate(&self, cx: &Context<'_>, hash: &Hash, body: &rpc::StreamBody) -> Option<Location> {
+        let (workers, replica, chunk) = (&self.workers, ReplicaId(body.replica), body.chunk);
+        if cx.store.last_change(replica, chunk) == Some(Sequence(body.changed))
+            && cx.store.holds(replica, chunk)
         {
             return Some(Location { shard: workers.shard, chunk, replica });
         }
         workers.hub.find(hash)
     }
 
-    fn answer_stream(&self, (peer, id): Key, kind: Kind) {
-        let body = rpc::StreamBody { kind: kind.into(), id, ..Default::default() };
-        self.peers.send_prompt(peer, &Frame::Stream(Box::new(body)));
-    }
-
-    pub(super) fn read_for_loan(&mut self, loan: Loan, Location { replica, chunk, .. }: Location) {
-        let is_stored = self.replicas.has(replica) && self.store.holds(replica, chunk);
-        match chunk_extent(chunk, self.local.segment_bytes) {
+    pub(super) fn read_for_loan(
+        &mut self,
+        cx: &mut Context<'_>,
+        loan: Loan,
+        Location { replica, chunk, .. }: Location,
+    ) {
+        let is_stored = cx.replicas.has(replica) && cx.store.holds(replica, chunk);
+        match chunk_extent(chunk, cx.local.segment_bytes) {
             // A corrupt chunk is not worth a repair here, because the sender has the data.
             Ok(extent) if is_stored => {
-                self.read(ReadJob::new(replica, extent, Purpose::Stream(loan)).once());
+                cx.events.read(ReadJob::new(replica, extent, Purpose::Stream(loan)).once());
             }
-            Ok(_) | Err(_) => self.lend(&loan, None),
+            Ok(_) | Err(_) => self.lend(cx.local, &loan, None),
         }
     }
 
     /// Passes the result of a loan's read to the shard that asked for it.
-    pub(in crate::shard) fn lend(&self, loan: &Loan, image: Option<Payload>) {
-        self.streams.workers.inbox(loan.shard).push(Report::Lent { key: loan.key, image });
-        self.local.wake();
+    pub(in crate::shard) fn lend(&self, local: &Local, loan: &Loan, image: Option<Payload>) {
+        self.workers.inbox(loan.shard).push(Report::Lent { key: loan.key, image });
+        local.wake();
     }
 
-    pub(super) fn check_local(&mut self, key: Key, image: Option<Payload>) {
-        let Some(&Staged { hash, .. }) = self.streams.receiver.0.get(&key) else {
-            return self.answer_stream(key, Kind::Refused);
+    pub(super) fn check_local(&mut self, cx: &Context<'_>, key: Key, image: Option<Payload>) {
+        let Some(&Staged { hash, .. }) = self.receiver.0.get(&key) else {
+            return cx.answer(key, Kind::Refused);
         };
         match image {
-            Some(image) => self.streams.workers.give(Job::Check { key, hash, image }),
-            None => self.answer_stream(key, Kind::Want),
+            Some(image) => self.workers.give(Job::Check { key, hash, image }),
+            None => cx.answer(key, Kind::Want),
         }
     }
 
-    pub(super) fn stage(&mut self, key: Key, image: Option<Payload>, failure: Kind) {
-        let answer = match (self.streams.receiver.0.get_mut(&key), image) {
+    pub(super) fn stage(
+        &mut self,
+        cx: &Context<'_>,
+        key: Key,
+        image: Option<Payload>,
+        failure: Kind,
+    ) {
+        let answer = match (self.receiver.0.get_mut(&key), image) {
             (Some(staged), Some(image)) => {
                 staged.image = Some(image);
                 Kind::Staged
@@ -167,6 +194,6 @@ impl Shard {
             (Some(_), None) => failure,
             (None, _) => Kind::Refused,
         };
-        self.answer_stream(key, answer);
+        cx.answer(key, answer);
     }
 }
