@@ -88,7 +88,7 @@ impl Shard {
             Effect::Active { epoch, token } => {
                 let segment = self.replicas[id].segment();
                 self.report(ShardReport::Active { segment, epoch, token });
-                self.wake_snapshots(id);
+                self.with_snapshots(|snapshots, cx| snapshots.wake(cx, id));
                 self.wake_coding(id);
             }
             Effect::PlanCopy { learner } => {

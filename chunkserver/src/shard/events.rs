@@ -8,9 +8,14 @@
 
 use std::collections::VecDeque;
 
-use tidewater_proto::{entry::Payload, ids::ReplicaId, peer::Reply, rpc};
+use tidewater_proto::{
+    entry::Payload,
+    ids::ReplicaId,
+    peer::{Reply, Request},
+    rpc,
+};
 
-use super::{ReadJob, Shard, ShardReport};
+use super::{ReadJob, Shard, ShardReport, net::clients::fresh_chunks, snapshots};
 use crate::replica::{Event, RequestId};
 
 /// Capacity that the queue keeps after a burst, such as one event for every replica.
@@ -27,6 +32,13 @@ pub(super) enum ShardEvent {
     Destage,
     /// Reports a verification, with the traffic that filled the verified replicas.
     Verified(rpc::VerifyResult),
+    /// Gives a request to its replica. See [`Events::pass`].
+    Request(ReplicaId, RequestId, Request<Payload>),
+    AnnounceRoom,
+    /// A write of the shard's own, which is subject to admission control.
+    Write(RequestId, Request<Payload>),
+    RefuseUnsequenced(ReplicaId),
+    Snapshots(snapshots::Pass),
 }
 
 /// The events that the loop has yet to handle, next first.
@@ -53,6 +65,12 @@ impl Events {
 
     pub(super) fn read(&mut self, read: ReadJob) {
         self.push(ShardEvent::Read(read));
+    }
+
+    /// Gives a request to its replica, which first learns the current allowance for new chunks.
+    pub(super) fn pass(&mut self, replica: ReplicaId, id: RequestId, request: Request<Payload>) {
+        self.push(ShardEvent::AnnounceRoom);
+        self.push(ShardEvent::Request(replica, id, request));
     }
 
     fn pop(&mut self) -> Option<ShardEvent> {
@@ -85,6 +103,20 @@ impl Shard {
                 let traffic = Some(self.streams.sender.report(&result.matched));
                 self.reports.send(ShardReport::Verified(rpc::VerifyResult { traffic, ..result }));
             }
+            ShardEvent::Request(replica, id, request) => {
+                let fresh = fresh_chunks(&self.store, replica, &request.action);
+                self.step(replica, Event::Request { id, request, fresh });
+            }
+            ShardEvent::AnnounceRoom => self.announce_room(),
+            ShardEvent::Write(id, request) => self.admit_write(id, request),
+            ShardEvent::RefuseUnsequenced(replica) => {
+                let mut effects = Vec::new();
+                if let Some(owned) = self.replicas.owned.get_mut(&replica) {
+                    owned.replica.refuse_unsequenced(&mut effects);
+                }
+                self.perform(replica, effects);
+            }
+            ShardEvent::Snapshots(pass) => self.with_snapshots(|s, cx| s.resume(cx, pass)),
         }
     }
 }

@@ -455,7 +455,7 @@ impl Shard {
 
     /// Ends an event-loop iteration by submitting its journal records and lease messages in batches.
     pub fn end_turn(&mut self) {
-        self.advance_snapshots();
+        while self.with_snapshots(Snapshots::advance) {}
         self.announce_room();
         self.give_turns();
         self.advance_fragments();

@@ -196,7 +196,7 @@ impl Shard {
             } else {
                 self.step(id, Event::Configure(record));
             }
-            self.wake_snapshots(id);
+            self.with_snapshots(|snapshots, cx| snapshots.wake(cx, id));
             self.wake_coding(id);
         }
     }

@@ -11,10 +11,17 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{Shard, ShardReport, admission::payload_bytes};
+use super::{
+    Shard, ShardReport,
+    admission::payload_bytes,
+    channels::Reports,
+    events::{Events, ShardEvent},
+    local::Local,
+    replicas::Replicas,
+};
 use crate::{
-    replica::{self, RequestId},
-    snapshot::{Context, Keeper, Probe, Step, Stored, TABLE_CHUNK, Verdict},
+    replica::{self, RequestId, Time},
+    snapshot::{self, Keeper, Probe, Step, Stored, TABLE_CHUNK, Verdict},
     store::ShardStore,
 };
 
@@ -74,6 +81,65 @@ pub(super) struct Snapshots {
     waiting_bytes: usize,
 }
 
+struct Replica<'a>(&'a ShardStore, &'a replica::Replica<Payload>);
+
+impl Stored for Replica<'_> {
+    fn holds(&self, chunk: u32) -> bool {
+        self.0.holds(self.1.id(), chunk) || self.1.coded().base_of(chunk).is_some()
+    }
+
+    fn chunks(&self) -> Vec<u32> {
+        let stored = self.0.chunk_table(self.1.id()).into_iter().map(|(chunk, _)| chunk);
+        stored.chain(self.1.coded().chunks().iter()).collect()
+    }
+
+    fn is_current(&self) -> bool {
+        self.1.uncommitted().next().is_none()
+    }
+}
+
+/// A pass over a segment's requests. It returns to the loop after each verdict, because a verdict is void after the
+/// next call to the keeper, and the next one depends on the journal space that the request takes.
+pub(super) struct Pass {
+    replica: ReplicaId,
+    now: Time,
+    /// Absent from [`Snapshots::kept`] during the pass.
+    kept: Box<Kept>,
+    earlier: VecDeque<Queued>,
+    new: Option<Queued>,
+}
+
+/// The parts of the shard that snapshots borrow for one event.
+pub(super) struct Context<'a> {
+    local: &'a Local,
+    replicas: &'a Replicas,
+    store: &'a ShardStore,
+    reports: &'a mut Reports,
+    events: &'a mut Events,
+}
+
+impl Context<'_> {
+    /// The segment's replica and the first epoch of its term, if it is the active primary.
+    fn term_of(&self, segment: SegmentId) -> Option<(ReplicaId, Epoch)> {
+        let replica = self.replicas.of_segment(segment)?;
+        Some((replica.id(), replica.term()?))
+    }
+
+    fn refusal_of(&self, request: &Request<Payload>) -> Option<Refusal> {
+        match self.replicas.of_segment(request.segment) {
+            Some(replica) if self.replicas.records.contains_key(&request.segment) => {
+                replica.admit(request.epoch, request.token).err()
+            }
+            Some(_) | None => Some(Refusal::NotPrimary),
+        }
+    }
+
+    fn refuse(&mut self, id: RequestId, request: &Request<Payload>) {
+        let refusal = self.refusal_of(request).unwrap_or(Refusal::Busy);
+        self.events.reply(id, Reply::Refused(refusal));
+    }
+}
+
 impl Snapshots {
     pub(super) fn is_internal(id: RequestId) -> bool {
         id.0 & INTERNAL != 0
@@ -98,279 +164,247 @@ impl Snapshots {
     fn may_prepare(&self) -> bool {
         self.preparing.len() < PREPARING_MAX
     }
-}
 
-struct Replica<'a>(&'a ShardStore, &'a replica::Replica<Payload>);
-
-impl Stored for Replica<'_> {
-    fn holds(&self, chunk: u32) -> bool {
-        self.0.holds(self.1.id(), chunk) || self.1.coded().base_of(chunk).is_some()
-    }
-
-    fn chunks(&self) -> Vec<u32> {
-        let stored = self.0.chunk_table(self.1.id()).into_iter().map(|(chunk, _)| chunk);
-        stored.chain(self.1.coded().chunks().iter()).collect()
-    }
-
-    fn is_current(&self) -> bool {
-        self.1.uncommitted().next().is_none()
-    }
-}
-
-impl Shard {
     /// The table counts even if the record has no snapshots, because a restored record may have forgotten them.
-    fn has_snapshot_state(&self, segment: SegmentId, replica: ReplicaId) -> bool {
-        self.snapshots.kept.contains_key(&segment)
-            || self
-                .replicas
-                .records
-                .get(&segment)
-                .is_some_and(|record| !record.snapshots.is_empty())
-            || self.store.holds(replica, TABLE_CHUNK)
+    fn has_state(&self, cx: &Context<'_>, segment: SegmentId, replica: ReplicaId) -> bool {
+        self.kept.contains_key(&segment)
+            || cx.replicas.records.get(&segment).is_some_and(|record| !record.snapshots.is_empty())
+            || cx.store.holds(replica, TABLE_CHUNK)
     }
 
     /// Must follow every new record of a replica, and its activation.
-    pub(super) fn wake_snapshots(&mut self, replica: ReplicaId) {
-        let Some(owned) = self.replicas.owned.get(&replica) else { return };
-        let segment = owned.replica.segment();
-        if self.has_snapshot_state(segment, replica) {
-            self.snapshots.due.insert(segment);
-            self.local.wake();
+    pub(super) fn wake(&mut self, cx: &Context<'_>, replica: ReplicaId) {
+        let Some(segment) = cx.replicas.get(replica).map(replica::Replica::segment) else { return };
+        if self.has_state(cx, segment, replica) {
+            self.due.insert(segment);
+            cx.local.wake();
         }
     }
 
     /// Whether a request must go through [`gate`](Self::gate) instead of straight to the replica.
-    pub(super) fn is_gated(&self, replica: ReplicaId, request: &Request<Payload>) -> bool {
+    pub(super) fn is_gated(
+        &self,
+        cx: &Context<'_>,
+        replica: ReplicaId,
+        request: &Request<Payload>,
+    ) -> bool {
         let segment = request.segment;
         match request.action {
             Action::Flush { .. } => false,
             Action::Extents { extent } => {
-                self.snapshots.kept.get(&segment).is_some_and(|k| k.keeper.is_clearing(extent))
+                self.kept.get(&segment).is_some_and(|k| k.keeper.is_clearing(extent))
             }
             Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } | Action::CopyUp { .. } => {
                 true
             }
-            Action::Read { extent } => match self.snapshots.kept.get(&segment) {
+            Action::Read { extent } => match self.kept.get(&segment) {
                 Some(kept) => !kept.keeper.passes_reads() || kept.keeper.is_clearing(extent),
-                None => self.has_snapshot_state(segment, replica),
+                None => self.has_state(cx, segment, replica),
             },
             Action::Write { .. } | Action::Zero { .. } | Action::Compare { .. } => {
-                self.has_snapshot_state(segment, replica)
+                self.has_state(cx, segment, replica)
             }
         }
     }
 
     /// Serves a request as soon as the segment's keeper allows it.
-    pub(super) fn gate(&mut self, id: RequestId, request: Request<Payload>) {
-        self.settle(request.segment, None, Some((id, request)));
+    pub(super) fn gate(&mut self, cx: &mut Context<'_>, id: RequestId, request: Request<Payload>) {
+        self.settle(cx, request.segment, None, Some((id, request)));
     }
 
-    /// Handles the replies to internal requests, and settles the segments that are due.
-    pub(super) fn advance_snapshots(&mut self) {
-        loop {
-            if let Some((id, reply)) = self.snapshots.replies.pop_front() {
-                self.internal_reply(id, reply);
-            } else if let Some(segment) = self.snapshots.due.pop_first() {
-                self.settle(segment, None, None);
-            } else if self.snapshots.large_steps < LARGE_STEPS_MAX
-                && let Some(segment) = self.snapshots.starved.pop_front()
+    /// Handles one reply to an internal request, or settles one segment. If neither is due, sends the reports and
+    /// returns false.
+    pub(super) fn advance(&mut self, cx: &mut Context<'_>) -> bool {
+        if let Some((id, reply)) = self.replies.pop_front() {
+            self.internal_reply(cx, id, reply);
+        } else if let Some(segment) = self.next_due() {
+            self.settle(cx, segment, None, None);
+        } else {
+            while cx.reports.has_room_to_spare()
+                && let Some(segment) = self.reporting.pop_front()
+                && let Some(report) = self.reports.remove(&segment)
             {
-                self.settle(segment, None, None);
-            } else if self.snapshots.may_prepare()
-                && let Some(segment) = self.snapshots.unprepared.pop_first()
-            {
-                self.settle(segment, None, None);
-            } else {
-                break;
+                cx.reports.send(ShardReport::Snapshots(report));
             }
+            return false;
         }
-        while self.reports.has_room_to_spare()
-            && let Some(segment) = self.snapshots.reporting.pop_front()
-            && let Some(report) = self.snapshots.reports.remove(&segment)
-        {
-            self.report(ShardReport::Snapshots(report));
-        }
+        true
     }
 
-    /// The segment's replica and the first epoch of its term, if it is the active primary.
-    fn term_of(&self, segment: SegmentId) -> Option<(ReplicaId, Epoch)> {
-        let replica = *self.replicas.by_segment.get(&segment)?;
-        Some((replica, self.replicas.get(replica)?.term()?))
+    fn next_due(&mut self) -> Option<SegmentId> {
+        let (has_budget, may_prepare) = (self.large_steps < LARGE_STEPS_MAX, self.may_prepare());
+        let next = self.due.pop_first().or_else(|| self.starved.pop_front_if(|_| has_budget));
+        next.or_else(|| may_prepare.then(|| self.unprepared.pop_first()).flatten())
     }
 
-    fn internal_reply(&mut self, id: RequestId, reply: Reply) {
-        let Some((segment, term, purpose)) = self.snapshots.running.remove(&id) else { return };
-        let replica = self.term_of(segment).filter(|(_, current)| *current == term);
-        let kept = replica.zip(self.snapshots.kept.get(&segment).filter(|kept| kept.term == term));
+    fn internal_reply(&mut self, cx: &mut Context<'_>, id: RequestId, reply: Reply) {
+        let Some((segment, term, purpose)) = self.running.remove(&id) else { return };
+        let replica = cx.term_of(segment).filter(|(_, current)| *current == term);
+        let kept = replica.zip(self.kept.get(&segment).filter(|kept| kept.term == term));
         match (purpose, kept) {
             (Purpose::Keeper(step), kept) => {
                 let done = kept.map(|_| (step, reply));
-                self.snapshots.large_steps -= usize::from(step.is_large());
-                self.settle(segment, done, None);
+                self.large_steps -= usize::from(step.is_large());
+                self.settle(cx, segment, done, None);
             }
             (Purpose::Substitute(step, id), kept) => {
                 let done = kept.map(|_| (step, reply.clone()));
-                self.reply(id, reply);
-                self.settle(segment, done, None);
+                cx.events.reply(id, reply);
+                self.settle(cx, segment, done, None);
             }
             (Purpose::Client(probe, (id, request)), Some(((replica, _), kept))) => {
-                let stored = Replica(&self.store, &self.replicas[replica]);
+                let stored = Replica(cx.store, &cx.replicas[replica]);
                 match kept.keeper.probed(&request.action, probe, reply, &stored) {
-                    Some(reply) => self.reply(id, reply),
-                    None => self.gate(id, request),
+                    Some(reply) => cx.events.reply(id, reply),
+                    None => self.gate(cx, id, request),
                 }
             }
-            (Purpose::Client(_, (id, _)), None) => self.reply(id, Reply::Refused(Refusal::Busy)),
+            (Purpose::Client(_, (id, _)), None) => {
+                cx.events.reply(id, Reply::Refused(Refusal::Busy))
+            }
         }
     }
 
-    /// Gives the segment's keeper a reply or a new request, and then serves every request that may proceed.
-    fn settle(&mut self, segment: SegmentId, done: Option<(Step, Reply)>, new: Option<Queued>) {
-        let (now, serving) = (self.local.now(), self.term_of(segment));
-        let mut kept = self.snapshots.kept.remove(&segment);
-        self.snapshots.preparing.remove(&segment);
+    /// Gives the segment's keeper a reply or a new request, and then starts a pass over its requests.
+    fn settle(
+        &mut self,
+        cx: &mut Context<'_>,
+        segment: SegmentId,
+        done: Option<(Step, Reply)>,
+        new: Option<Queued>,
+    ) {
+        let (now, serving) = (cx.local.now(), cx.term_of(segment));
+        let mut kept = self.kept.remove(&segment);
+        self.preparing.remove(&segment);
         let is_current = |kept: &Kept| serving.is_some_and(|(_, term)| term == kept.term);
         if let Some(mut ended) = kept.take_if(|kept| !is_current(kept)) {
             for (id, request) in self.take_waiting(&mut ended) {
-                self.refuse_gated(id, &request);
+                cx.refuse(id, &request);
             }
         }
         let Some((replica, term)) = serving else {
-            return new.into_iter().for_each(|(id, request)| self.refuse_gated(id, &request));
+            return new.into_iter().for_each(|(id, request)| cx.refuse(id, &request));
         };
         let fresh = || Kept { term, keeper: Keeper::new(segment), waiting: VecDeque::new() };
         let mut kept = kept.unwrap_or_else(|| Box::new(fresh()));
-        if let Some(record) = self.replicas.records.get(&segment) {
+        if let Some(record) = cx.replicas.records.get(&segment) {
             kept.keeper.configure(now, record);
         }
-        self.with_keeper(replica, &mut kept, |keeper, context| {
+        self.with_keeper(cx, replica, &mut kept, |keeper, context| {
             if let Some((step, reply)) = done {
                 keeper.done(now, step, reply, context);
             }
             keeper.advance(now, context);
         });
-        for (id, request) in self.take_waiting(&mut kept).into_iter().chain(new) {
-            self.judge(replica, &mut kept, id, request);
+        let earlier = self.take_waiting(&mut kept);
+        cx.events.push(ShardEvent::Snapshots(Pass { replica, now, kept, earlier, new }));
+    }
+
+    /// Judges the next request of a pass, or ends the pass.
+    pub(super) fn resume(&mut self, cx: &mut Context<'_>, mut pass: Pass) {
+        if let Some(request) = pass.earlier.pop_front().or_else(|| pass.new.take()) {
+            self.judge(cx, pass.replica, &mut pass.kept, request);
+            return cx.events.push(ShardEvent::Snapshots(pass));
         }
+        let Pass { replica, now, mut kept, .. } = pass;
+        let segment = cx.replicas[replica].segment();
         kept.keeper.end_pass();
         if !kept.waiting.is_empty() {
-            self.with_keeper(replica, &mut kept, |keeper, context| keeper.advance(now, context));
+            self.with_keeper(cx, replica, &mut kept, |keeper, cx| keeper.advance(now, cx));
         }
         if kept.keeper.is_preparing() {
-            self.snapshots.preparing.insert(segment);
-        } else if kept.keeper.wants_to_prepare() && !self.snapshots.may_prepare() {
-            self.snapshots.unprepared.insert(segment);
+            self.preparing.insert(segment);
+        } else if kept.keeper.wants_to_prepare() && !self.may_prepare() {
+            self.unprepared.insert(segment);
         }
         let is_idle = kept.waiting.is_empty() && kept.keeper.is_idle();
         if !is_idle {
-            let is_starved = self.snapshots.large_steps >= LARGE_STEPS_MAX;
-            if is_starved && !self.snapshots.starved.contains(&segment) {
-                self.snapshots.starved.push_back(segment);
+            let is_starved = self.large_steps >= LARGE_STEPS_MAX;
+            if is_starved && !self.starved.contains(&segment) {
+                self.starved.push_back(segment);
             }
-            self.snapshots.awake.insert(segment);
+            self.awake.insert(segment);
         }
-        let is_probed = || self.snapshots.running.values().any(|(of, ..)| *of == segment);
+        let is_probed = || self.running.values().any(|(of, ..)| *of == segment);
         if !is_idle || !kept.keeper.is_unused() || is_probed() {
-            self.snapshots.kept.insert(segment, kept);
+            self.kept.insert(segment, kept);
         }
     }
 
     fn take_waiting(&mut self, kept: &mut Kept) -> VecDeque<Queued> {
         let bytes = kept.waiting.iter().map(|(_, request)| payload_bytes(request));
-        self.snapshots.waiting_bytes -= bytes.sum::<usize>();
-        self.snapshots.waiting -= kept.waiting.len();
+        self.waiting_bytes -= bytes.sum::<usize>();
+        self.waiting -= kept.waiting.len();
         std::mem::take(&mut kept.waiting)
-    }
-
-    fn refusal_of(&self, request: &Request<Payload>) -> Option<Refusal> {
-        let owned = self
-            .replicas
-            .by_segment
-            .get(&request.segment)
-            .and_then(|id| self.replicas.owned.get(id));
-        match owned {
-            Some(owned) if self.replicas.records.contains_key(&request.segment) => {
-                owned.replica.admit(request.epoch, request.token).err()
-            }
-            Some(_) | None => Some(Refusal::NotPrimary),
-        }
-    }
-
-    fn refuse_gated(&mut self, id: RequestId, request: &Request<Payload>) {
-        let refusal = self.refusal_of(request).unwrap_or(Refusal::Busy);
-        self.reply(id, Reply::Refused(refusal));
     }
 
     fn judge(
         &mut self,
+        cx: &mut Context<'_>,
         replica: ReplicaId,
         kept: &mut Kept,
-        id: RequestId,
-        request: Request<Payload>,
+        (id, request): Queued,
     ) {
         // An early request must not reach the replica, which would hold it beyond this term.
-        if let Some(refusal) = self.refusal_of(&request) {
-            return self.reply(id, Reply::Refused(refusal));
+        if let Some(refusal) = cx.refusal_of(&request) {
+            return cx.events.reply(id, Reply::Refused(refusal));
         }
         let action = &request.action;
         let is_read = matches!(action, Action::Read { .. } | Action::Extents { .. });
-        match self.with_keeper(replica, kept, |keeper, context| keeper.judge(action, context)) {
-            Verdict::Pass if is_read || self.store.room() => self.pass(replica, id, request),
+        match self.with_keeper(cx, replica, kept, |keeper, cx| keeper.judge(action, cx)) {
+            Verdict::Pass if is_read || cx.store.room() => cx.events.pass(replica, id, request),
             Verdict::Pass | Verdict::Wait => {
-                let (state, bytes) = (&mut self.snapshots, payload_bytes(&request));
-                if state.waiting >= WAITING_MAX || state.waiting_bytes + bytes > WAITING_BYTES_MAX {
-                    return self.reply(id, Reply::Refused(Refusal::Busy));
+                let bytes = payload_bytes(&request);
+                if self.waiting >= WAITING_MAX || self.waiting_bytes + bytes > WAITING_BYTES_MAX {
+                    return cx.events.reply(id, Reply::Refused(Refusal::Busy));
                 }
-                state.waiting += 1;
-                state.waiting_bytes += bytes;
+                self.waiting += 1;
+                self.waiting_bytes += bytes;
                 kept.waiting.push_back((id, request));
             }
-            Verdict::Answer(reply) => self.reply(id, reply),
+            Verdict::Answer(reply) => cx.events.reply(id, reply),
             Verdict::Probe(probe, action) => {
-                self.submit(replica, kept.term, Purpose::Client(probe, (id, request)), action);
+                self.submit(cx, replica, kept.term, Purpose::Client(probe, (id, request)), action);
             }
             Verdict::Substitute(step, action) => {
                 if step == Step::Clear {
-                    let mut effects = Vec::new();
-                    if let Some(owned) = self.replicas.owned.get_mut(&replica) {
-                        owned.replica.refuse_unsequenced(&mut effects);
-                    }
-                    self.perform(replica, effects);
+                    cx.events.push(ShardEvent::RefuseUnsequenced(replica));
                 }
                 let purpose = Purpose::Substitute(step, id);
-                let id = self.snapshots.start_request(request.segment, kept.term, purpose);
-                self.pass(replica, id, Request { action, ..request });
+                let id = self.start_request(request.segment, kept.term, purpose);
+                cx.events.pass(replica, id, Request { action, ..request });
             }
         }
     }
 
-    /// Calls the keeper and executes the effects that it requests.
+    /// Calls the keeper and queues the effects that it requests.
     fn with_keeper<T>(
         &mut self,
+        cx: &mut Context<'_>,
         replica: ReplicaId,
         kept: &mut Kept,
-        call: impl FnOnce(&mut Keeper, &mut Context<'_>) -> T,
+        call: impl FnOnce(&mut Keeper, &mut snapshot::Context<'_>) -> T,
     ) -> T {
-        let stored = Replica(&self.store, &self.replicas[replica]);
+        let stored = Replica(cx.store, &cx.replicas[replica]);
         let segment = stored.1.segment();
-        let budget = LARGE_STEPS_MAX.saturating_sub(self.snapshots.large_steps);
-        let mut context = Context {
-            has_room: self.store.room(),
-            may_prepare: self.snapshots.may_prepare(),
-            may_replace: self.local.feature_level >= SEGMENT_PLANNING,
-            ..Context::new(&stored, budget)
+        let budget = LARGE_STEPS_MAX.saturating_sub(self.large_steps);
+        let mut context = snapshot::Context {
+            has_room: cx.store.room(),
+            may_prepare: self.may_prepare(),
+            may_replace: cx.local.feature_level >= SEGMENT_PLANNING,
+            ..snapshot::Context::new(&stored, budget)
         };
         let result = call(&mut kept.keeper, &mut context);
-        let Context { requests, report, .. } = context;
+        let snapshot::Context { requests, report, .. } = context;
         for (step, action) in requests {
-            self.snapshots.large_steps += usize::from(step.is_large());
-            self.submit(replica, kept.term, Purpose::Keeper(step), action);
+            self.large_steps += usize::from(step.is_large());
+            self.submit(cx, replica, kept.term, Purpose::Keeper(step), action);
         }
         if let Some(report) = report {
-            if self.snapshots.reports.insert(segment, report).is_none() {
-                self.snapshots.reporting.push_back(segment);
+            if self.reports.insert(segment, report).is_none() {
+                self.reporting.push_back(segment);
             }
-            self.local.wake();
+            cx.local.wake();
         }
         result
     }
@@ -378,20 +412,33 @@ impl Shard {
     /// Makes a request to a local replica. Writes are subject to the same admission control as a client's.
     fn submit(
         &mut self,
+        cx: &mut Context<'_>,
         replica: ReplicaId,
         term: Epoch,
         purpose: Purpose,
         action: Action<Payload>,
     ) {
-        let owned = &self.replicas[replica];
+        let owned = &cx.replicas[replica];
         let (segment, (epoch, token)) = (owned.segment(), owned.credentials().unwrap_or_default());
-        let id = self.snapshots.start_request(segment, term, purpose);
+        let id = self.start_request(segment, term, purpose);
         let is_write = matches!(action, Action::Write { .. } | Action::Zero { .. });
         let request = Request { segment, epoch, token, op: OpId::INTERNAL, lowest_open: 0, action };
         if is_write {
-            self.admit_write(id, request);
+            cx.events.push(ShardEvent::Write(id, request));
         } else {
-            self.pass(replica, id, request);
+            cx.events.pass(replica, id, request);
         }
+    }
+}
+
+impl Shard {
+    pub(super) fn with_snapshots<T>(
+        &mut self,
+        call: impl FnOnce(&mut Snapshots, &mut Context<'_>) -> T,
+    ) -> T {
+        let Self { snapshots, local, replicas, store, reports, events, .. } = self;
+        let result = call(snapshots, &mut Context { local, replicas, store, reports, events });
+        self.drain();
+        result
     }
 }

@@ -17,7 +17,7 @@ use tidewater_proto::{
 };
 
 use crate::{
-    replica::{Event, RequestId, Time},
+    replica::{RequestId, Time},
     shard::{
         Outlet, Purpose, ReadJob, Shard, User,
         admission::payload_bytes,
@@ -28,6 +28,7 @@ use crate::{
             usage::{Kind, Usage},
         },
     },
+    store::ShardStore,
 };
 
 /// Limit on unanswered requests per shard. Further requests are refused as busy.
@@ -208,29 +209,18 @@ impl Shard {
         if let Some(&replica) = self.replicas.by_segment.get(&segment) {
             if !Snapshots::is_internal(id) {
                 self.with_tiering(|tiering, cx| tiering.track_heat(cx, segment, &request.action));
+                if self.with_snapshots(|snapshots, cx| snapshots.is_gated(cx, replica, &request)) {
+                    return self.with_snapshots(|snapshots, cx| snapshots.gate(cx, id, request));
+                }
             }
-            if !Snapshots::is_internal(id) && self.is_gated(replica, &request) {
-                return self.gate(id, request);
-            }
-            return self.pass(replica, id, request);
+            self.events.pass(replica, id, request);
+            return self.drain();
         }
         let refusal = match self.replicas.records.get(&segment) {
             Some(record) => Refusal::WrongEpoch(Route::from(record)),
             None => Refusal::NotPrimary,
         };
         self.reply(id, Reply::Refused(refusal));
-    }
-
-    /// Gives a request to its replica.
-    pub(in crate::shard) fn pass(
-        &mut self,
-        replica: ReplicaId,
-        id: RequestId,
-        request: Request<Payload>,
-    ) {
-        self.announce_room();
-        let fresh = self.fresh_chunks(replica, &request.action);
-        self.step(replica, Event::Request { id, request, fresh });
     }
 
     /// Validates a request's bounds and payload checksums (INV-SUM).
@@ -261,21 +251,6 @@ impl Shard {
             }
             Action::Flush { .. } => Ok(()),
         }
-    }
-
-    /// Returns the unallocated chunks that `action` would write to.
-    fn fresh_chunks(&self, replica: ReplicaId, action: &Action<Payload>) -> Vec<u32> {
-        let chunks = match action {
-            Action::Write { extent, .. } | Action::Compare { extent, .. } => extent.chunks(),
-            Action::Read { .. }
-            | Action::Zero { .. }
-            | Action::Flush { .. }
-            | Action::ReadSnapshot { .. }
-            | Action::MapSnapshot { .. }
-            | Action::CopyUp { .. }
-            | Action::Extents { .. } => 0..0,
-        };
-        chunks.filter(|&chunk| !self.store.holds(replica, chunk)).collect()
     }
 
     fn count_refused(&self, usage: &Usage) {
@@ -316,4 +291,23 @@ impl Shard {
     pub(in crate::shard) fn read_for(&mut self, replica: ReplicaId, id: RequestId, extent: Extent) {
         self.read(ReadJob::new(replica, extent, Purpose::Client(id)));
     }
+}
+
+/// Returns the unallocated chunks that `action` would write to.
+pub(in crate::shard) fn fresh_chunks(
+    store: &ShardStore,
+    replica: ReplicaId,
+    action: &Action<Payload>,
+) -> Vec<u32> {
+    let chunks = match action {
+        Action::Write { extent, .. } | Action::Compare { extent, .. } => extent.chunks(),
+        Action::Read { .. }
+        | Action::Zero { .. }
+        | Action::Flush { .. }
+        | Action::ReadSnapshot { .. }
+        | Action::MapSnapshot { .. }
+        | Action::CopyUp { .. }
+        | Action::Extents { .. } => 0..0,
+    };
+    chunks.filter(|&chunk| !store.holds(replica, chunk)).collect()
 }
