@@ -11,7 +11,7 @@ use tidewater_proto::{
 use super::{
     Job, Journaled, Owned, Purpose, ReadJob, Shard, ShardReport,
     background::{pace::Wanted, tiering::Tiering, transfer::Incoming},
-    erasure::Consumer,
+    erasure::{Consumer, Task},
     fragments::TAGS,
     stats::latency::entry_bytes,
 };
@@ -68,15 +68,23 @@ impl Shard {
                 self.verifier.applied(id, &entry);
                 self.store.apply(id, &entry);
                 self.with_tiering(|tiering, cx| tiering.track_applied(cx, id, &entry.change));
-                self.track_coding(id, &entry.change);
+                if let Change::Code { extent, .. } = entry.change {
+                    self.jobs.mark_overtaken(id, extent);
+                }
+                self.erasure.applied(&self.local, id);
             }
             Effect::Reply(request, reply) => self.reply(request, reply),
-            Effect::Read(request, extent) => self.read_for(id, request, extent),
+            // Not routed: the replica's coded map may already reflect later effects of this step.
+            Effect::Read(request, extent) => {
+                self.read_stored(ReadJob::new(id, extent, Purpose::Client(request)))
+            }
             Effect::Extents(request, extent) => {
                 let runs = self.store.extents(id, extent);
                 self.reply(request, Reply::Extents(runs));
             }
-            Effect::Coding(effect) => self.do_coding_effect(id, effect),
+            Effect::Coding(effect) => {
+                self.with_erasure(|erasure, cx| erasure.run(cx, Task::Effect(id, effect)))
+            }
             Effect::Compare { id: request, extent, expect } => {
                 let purpose = Purpose::Compare { id: request, expect };
                 self.read(ReadJob::new(id, extent, purpose));
@@ -89,7 +97,7 @@ impl Shard {
                 let segment = self.replicas[id].segment();
                 self.report(ShardReport::Active { segment, epoch, token });
                 self.with_snapshots(|snapshots, cx| snapshots.wake(cx, id));
-                self.wake_coding(id);
+                self.with_erasure(|erasure, cx| erasure.wake(cx, id));
             }
             Effect::PlanCopy { learner } => {
                 let chunks = self.store.chunk_table(id);
@@ -162,7 +170,8 @@ impl Shard {
         if self.store.freeze_wanted() {
             self.freeze();
         }
-        self.write_thaws();
+        self.erasure.thaws.queue_writes(&mut self.events);
+        self.drain();
         self.resume_writes();
     }
 
@@ -170,8 +179,10 @@ impl Shard {
         match completion {
             Completion::Durable(ticket) => self.durable(ticket),
             Completion::Probed => self.stats.watches.time_probe(&self.local),
-            Completion::Read { tag: tag @ TAGS.., result } => self.fragment_read(tag, result),
-            Completion::ChunkPut { tag: tag @ TAGS.. } => self.fragment_written(tag),
+            Completion::Read { tag: tag @ TAGS.., result } => {
+                self.fragments().read_done(tag, result)
+            }
+            Completion::ChunkPut { tag: tag @ TAGS.. } => self.fragments().written(tag),
             Completion::Read { tag, result } => self.read_done(tag, result),
             Completion::ChunkPut { tag } | Completion::CopyEnded { tag } => self.copied(tag),
             Completion::Mended { tag, outcome } => {
@@ -209,8 +220,17 @@ impl Shard {
         }
     }
 
-    /// Starts a read. Completes it immediately if all the data is in memory.
+    /// Starts a read from the store or, if it is for a coded chunk, from the fragments.
     pub(super) fn read(&mut self, read: ReadJob) {
+        if !read.sees_coded() {
+            self.read_stored(read);
+        } else if let Some(read) = self.with_erasure(|erasure, cx| erasure.route(cx, read)) {
+            self.read_stored(read);
+        }
+    }
+
+    /// Starts a read from the store. Completes it immediately if all the data is in memory.
+    fn read_stored(&mut self, read: ReadJob) {
         let (replica, extent) = (read.replica, read.extent);
         // Transfer and scrub reads yield to clients. Repair reads do not, because a remote client may be
         // waiting.
@@ -253,7 +273,7 @@ impl Shard {
             return;
         };
         match result {
-            _ if read.overtaken => self.route_read(read),
+            _ if read.overtaken => self.read(read),
             Ok(found) => self.read_succeeded(read, found),
             Err(error) if error.is_of_these_bytes() && !read.lossy => {
                 self.with_repair(|repair| repair.start(read, error));
@@ -266,7 +286,7 @@ impl Shard {
         let replica = read.replica;
         match read.purpose {
             Purpose::Client(id) => self.reply(id, Reply::Data(found)),
-            Purpose::Coded(_) => self.finish_read(read, Ok(found)),
+            Purpose::Coded(_) => self.with_erasure(|e, cx| e.finish_read(cx, read, Ok(found))),
             Purpose::Compare { id, expect } => {
                 let equal = found.data == expect.data;
                 self.step(replica, Event::Compared { id, equal });
@@ -285,7 +305,7 @@ impl Shard {
                 self.with_verifier(|v, cx| v.read_ended(cx, *body, Ok(&found)))
             }
             Purpose::Scrub => {
-                self.fragment_scrubbed(replica, read.extent, false);
+                self.fragments().scrubbed(replica, read.extent, false);
                 self.verifier.scrub.finish(&self.local.counters);
             }
             Purpose::Recheck => {
@@ -299,7 +319,9 @@ impl Shard {
         let replica = read.replica;
         match read.purpose {
             Purpose::Client(id) => self.reply(id, Reply::Refused(refusal(error))),
-            Purpose::Coded(_) => self.finish_read(read, Err(refusal(error))),
+            Purpose::Coded(_) => {
+                self.with_erasure(|e, cx| e.finish_read(cx, read, Err(refusal(error))))
+            }
             Purpose::Compare { id, .. } => {
                 self.reply(id, Reply::Refused(refusal(error)));
                 self.step(replica, Event::Compared { id, equal: false });
@@ -323,7 +345,7 @@ impl Shard {
             }
             Purpose::Scrub => {
                 if matches!(error, ReadFailure::Store(error) if error.is_of_these_bytes()) {
-                    self.fragment_scrubbed(replica, read.extent, true);
+                    self.fragments().scrubbed(replica, read.extent, true);
                 }
                 self.verifier.scrub.fail(self.local.now());
                 self.verifier.scrub.finish(&self.local.counters);

@@ -15,7 +15,7 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{ReadJob, Shard, ShardReport, net::clients::fresh_chunks, snapshots};
+use super::{ReadJob, Shard, ShardReport, erasure, net::clients::fresh_chunks, snapshots};
 use crate::replica::{Event, RequestId};
 
 /// Capacity that the queue keeps after a burst, such as one event for every replica.
@@ -39,6 +39,7 @@ pub(super) enum ShardEvent {
     Write(RequestId, Request<Payload>),
     RefuseUnsequenced(ReplicaId),
     Snapshots(snapshots::Pass),
+    Erasure(erasure::Task),
 }
 
 /// The events that the loop has yet to handle, next first.
@@ -117,6 +118,7 @@ impl Shard {
                 self.perform(replica, effects);
             }
             ShardEvent::Snapshots(pass) => self.with_snapshots(|s, cx| s.resume(cx, pass)),
+            ShardEvent::Erasure(task) => self.with_erasure(|erasure, cx| erasure.run(cx, task)),
         }
     }
 }

@@ -71,6 +71,7 @@ use background::{
 };
 use capacity::Space;
 use channels::Reports;
+use erasure::Erasure;
 use events::Events;
 use fragments::Fragments;
 use local::Local;
@@ -276,7 +277,7 @@ pub struct Shard {
     open: OpenRequests,
     admission: Admission,
     snapshots: Snapshots,
-    erasure: erasure::Erasure,
+    erasure: Erasure,
     jobs: Jobs,
     pace: Pace,
     reports: Reports,
@@ -410,7 +411,7 @@ impl Shard {
             open: OpenRequests::default(),
             admission: Admission::default(),
             snapshots: Snapshots::default(),
-            erasure: erasure::Erasure::default(),
+            erasure: Erasure::default(),
             jobs: Jobs::default(),
             pace: Pace::new(parts.rebuild),
             reports: Reports::new(parts.reports),
@@ -458,8 +459,8 @@ impl Shard {
         while self.with_snapshots(Snapshots::advance) {}
         self.announce_room();
         self.give_turns();
-        self.advance_fragments();
-        self.advance_erasure();
+        self.fragments().advance();
+        self.with_erasure(|_, cx| Erasure::advance(cx));
         self.advance_streams();
         self.with_verifier(Verifier::advance);
         self.with_tiering(Tiering::promote_queued);
@@ -476,9 +477,11 @@ impl Shard {
         self.detect_stall();
         self.tick_replicas();
         self.snapshots.tick();
-        self.tick_coding();
+        self.with_erasure(Erasure::tick);
         self.with_tiering(Tiering::tick);
-        self.tick_fragments();
+        for report in self.fragments().tick() {
+            self.reports.send(ShardReport::Coding(report));
+        }
         self.poll_store();
         self.end_turn();
     }

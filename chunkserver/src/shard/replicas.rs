@@ -104,7 +104,7 @@ impl Shard {
     /// Loads a replica found on disk. A damaged replica is reported as lost until it is due to be rebuilt.
     pub(super) fn recover(&mut self, found: Recovered) {
         if found.is_fragment() {
-            return self.recover_fragment(&found);
+            return self.fragments.recover(&mut self.store, &found);
         }
         let (id, segment) = (found.replica, found.segment);
         if found.damaged {
@@ -197,7 +197,7 @@ impl Shard {
                 self.step(id, Event::Configure(record));
             }
             self.with_snapshots(|snapshots, cx| snapshots.wake(cx, id));
-            self.wake_coding(id);
+            self.with_erasure(|erasure, cx| erasure.wake(cx, id));
         }
     }
 
@@ -292,7 +292,7 @@ impl Shard {
         self.replicas.activity.primaries -= u64::from(replica.leads());
         self.transfers.forget(id);
         self.admission.forget(id);
-        self.wake_coding(id);
+        self.with_erasure(|erasure, cx| erasure.wake(cx, id));
         let segment = replica.segment();
         if self.replicas.by_segment.get(&segment) == Some(&id) {
             self.replicas.by_segment.remove(&segment);

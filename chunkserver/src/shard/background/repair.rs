@@ -426,7 +426,7 @@ impl Shard {
         if !whole {
             return self.read_failed(read, &GONE);
         }
-        if read.sees_coded() { self.route_read(read) } else { self.read(read) }
+        self.read(read);
     }
 }
 

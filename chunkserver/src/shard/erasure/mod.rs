@@ -14,19 +14,32 @@ mod reads;
 mod schedule;
 mod thaws;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use tidewater_proto::{
-    entry::{Change, Payload},
+    entry::Payload,
     geometry::Extent,
     ids::{BaseId, ReplicaId},
     peer::Refusal,
 };
 
-use super::{ReadJob, Shard, fragments::FragmentEvent};
-use crate::replica::CodingEffect;
+use super::{
+    Purpose, ReadJob, Shard,
+    admission::Admission,
+    background::{pace::Pace, tiering::Tiering},
+    capacity::Space,
+    events::{Events, ShardEvent},
+    fragments::{FragmentEvent, Fragments, Service},
+    local::Local,
+    net::peers::Peers,
+    replicas::Replicas,
+};
+use crate::{erasure::Command, replica::CodingEffect, store::ShardStore};
 pub(super) use reads::Consumer;
 pub(super) use thaws::Thaws;
+
+/// Jobs that run in one turn of the event loop.
+const RUNS_PER_TURN: usize = 8;
 
 /// A shard's state for the coded chunks of its replicas.
 #[derive(Default)]
@@ -45,78 +58,170 @@ enum Fetch {
     Thaw(ReplicaId, u32),
 }
 
-impl Shard {
-    pub(super) fn do_coding_effect(&mut self, replica: ReplicaId, effect: CodingEffect) {
-        match effect {
-            CodingEffect::Read(id, extent) => {
-                self.route_read(ReadJob::new(replica, extent, super::Purpose::Client(id)));
-            }
-            CodingEffect::Extents(id, extent) => self.answer_extents(replica, id, extent),
-            CodingEffect::Thaw(chunk) => {
-                self.erasure.thaws.want(replica, chunk);
-                self.local.wake();
-            }
+impl Fetch {
+    fn target(&self) -> (ReplicaId, u32) {
+        match self {
+            Self::Read(read) => (read.replica, read.extent.chunks().start),
+            Self::Thaw(replica, chunk) => (*replica, *chunk),
         }
     }
+}
 
-    /// Must see every entry that a replica applies.
-    pub(super) fn track_coding<P>(&mut self, replica: ReplicaId, change: &Change<P>) {
-        if let Change::Code { extent, .. } = change {
-            self.mark_overtaken(replica, *extent);
-        }
-        self.erasure.jobs.schedule.committed(replica, &*self.local.clock);
+/// A unit of work that steps at most one replica, so that the next one sees the result.
+pub(super) enum Task {
+    Effect(ReplicaId, CodingEffect),
+    Fragment(FragmentEvent),
+    /// Ends and starts thaws.
+    Thaws,
+    /// Offers one fetched chunk to its replica.
+    WriteThaw,
+    /// Runs up to this many jobs, and then reads chunks for the base writer.
+    Jobs(usize),
+    Command(ReplicaId, Command),
+    Code(ReplicaId, BaseId, Range<u32>),
+}
+
+/// The parts of the shard that erasure coding borrows for one event.
+pub(super) struct Context<'a> {
+    local: &'a Local,
+    replicas: &'a Replicas,
+    store: &'a mut ShardStore,
+    space: &'a mut Space,
+    pace: &'a mut Pace,
+    peers: &'a Peers,
+    admission: &'a mut Admission,
+    tiering: &'a Tiering,
+    fragments: &'a mut Fragments,
+    events: &'a mut Events,
+}
+
+impl Context<'_> {
+    fn queue(&mut self, task: Task) {
+        self.events.push(ShardEvent::Erasure(task));
     }
 
-    /// Handles finished fetches and builds, and starts the work that is due.
-    pub(super) fn advance_erasure(&mut self) {
-        for event in self.take_fragment_events() {
-            match event {
-                FragmentEvent::Fetched { ticket, result } => self.fetch_ended(ticket, result),
-                FragmentEvent::Built { segment, base, hashes } => {
-                    self.base_written(segment, base, Some(hashes));
-                }
-                FragmentEvent::BuildFailed { segment, base } => {
-                    self.base_written(segment, base, None);
-                }
-            }
-        }
-        self.advance_thaws();
-        self.advance_jobs();
-    }
-
-    fn fetch_ended(&mut self, ticket: u64, result: Result<Payload, Refusal>) {
-        let Some((base, fetch)) = self.erasure.fetches.remove(&ticket) else {
-            debug_assert!(false, "fetch completion without a fetch");
-            return;
-        };
-        let (replica, chunk) = match &fetch {
-            Fetch::Read(read) => (read.replica, read.extent.chunks().start),
-            Fetch::Thaw(replica, chunk) => (*replica, *chunk),
-        };
-        let result = match result {
-            Err(_) if self.is_gone(replica, base, chunk) => Err(Refusal::Corrupt),
-            result => result,
-        };
-        match fetch {
-            Fetch::Read(read) => self.read_fetched(read, base, result),
-            Fetch::Thaw(..) => self.thaw_fetched((replica, chunk), base, result),
-        }
+    fn fragments(&mut self) -> Service<'_> {
+        let Self { fragments, local, replicas, store, space, pace, peers, .. } = self;
+        fragments.service(local, replicas, store, space, pace, peers)
     }
 
     /// Whether waiting for the chunk is pointless. The record of the served epoch is newer than every `Code` entry's
     /// base, so a base that it lacks has been retired. Forced recovery can revive a reference to such a base.
     fn is_gone(&self, replica: ReplicaId, base: BaseId, chunk: u32) -> bool {
-        let Some(owned) = self.replicas.owned.get(&replica) else { return false };
-        self.replicas.records.get(&owned.replica.segment()).is_some_and(|record| {
-            owned.replica.serves() == Some(record.epoch)
+        self.replicas.record_of(replica).is_some_and(|record| {
+            self.replicas[replica].serves() == Some(record.epoch)
                 && record.coding.base(base).is_none_or(|base| !base.chunks.contains(chunk))
         })
     }
+}
 
-    fn fetch(&mut self, replica: ReplicaId, base: BaseId, extent: Extent, purpose: Fetch) {
-        let segment = self.replicas[replica].segment();
-        self.erasure.last_ticket += 1;
-        self.erasure.fetches.insert(self.erasure.last_ticket, (base, purpose));
-        self.fetch_coded(self.erasure.last_ticket, segment, base, extent);
+impl Erasure {
+    fn perform(&mut self, cx: &mut Context<'_>, replica: ReplicaId, effect: CodingEffect) {
+        match effect {
+            CodingEffect::Read(id, extent) => {
+                cx.events.read(ReadJob::new(replica, extent, Purpose::Client(id)));
+            }
+            CodingEffect::Extents(id, extent) => cx.answer_extents(replica, id, extent),
+            CodingEffect::Thaw(chunk) => {
+                self.thaws.want(replica, chunk);
+                cx.local.wake();
+            }
+        }
+    }
+
+    /// Must see every entry that a replica applies.
+    pub(super) fn applied(&mut self, local: &Local, replica: ReplicaId) {
+        self.jobs.schedule.committed(replica, &*local.clock);
+    }
+
+    /// Queues the finished fetches and builds, and the work that may be due.
+    pub(super) fn advance(cx: &mut Context<'_>) {
+        for event in cx.fragments.take_events() {
+            cx.queue(Task::Fragment(event));
+        }
+        cx.queue(Task::Thaws);
+        cx.queue(Task::Jobs(RUNS_PER_TURN));
+    }
+
+    pub(super) fn run(&mut self, cx: &mut Context<'_>, task: Task) {
+        match task {
+            Task::Effect(replica, effect) => self.perform(cx, replica, effect),
+            Task::Fragment(FragmentEvent::Fetched { ticket, result }) => {
+                self.fetch_ended(cx, ticket, result)
+            }
+            Task::Fragment(FragmentEvent::Built { segment, base, hashes }) => {
+                self.base_written(cx, (segment, base), Some(hashes))
+            }
+            Task::Fragment(FragmentEvent::BuildFailed { segment, base }) => {
+                self.base_written(cx, (segment, base), None)
+            }
+            Task::Thaws => self.advance_thaws(cx),
+            Task::WriteThaw => self.write_thaw(cx),
+            Task::Jobs(runs) => self.advance_jobs(cx, runs),
+            Task::Command(replica, command) => self.do_command(cx, replica, command),
+            Task::Code(replica, base, chunks) => self.code(cx, replica, base, chunks),
+        }
+    }
+
+    fn fetch_ended(&mut self, cx: &mut Context<'_>, ticket: u64, result: Result<Payload, Refusal>) {
+        let Some((base, fetch)) = self.fetches.remove(&ticket) else {
+            debug_assert!(false, "fetch completion without a fetch");
+            return;
+        };
+        let (replica, chunk) = fetch.target();
+        let result = match result {
+            Err(_) if cx.is_gone(replica, base, chunk) => Err(Refusal::Corrupt),
+            result => result,
+        };
+        match fetch {
+            Fetch::Read(read) => self.read_fetched(cx, read, base, result),
+            Fetch::Thaw(..) => self.thaw_fetched(cx, (replica, chunk), base, result),
+        }
+    }
+
+    fn fetch(&mut self, cx: &mut Context<'_>, base: BaseId, extent: Extent, purpose: Fetch) {
+        let segment = cx.replicas[purpose.target().0].segment();
+        self.last_ticket += 1;
+        self.fetches.insert(self.last_ticket, (base, purpose));
+        cx.fragments().fetch(self.last_ticket, segment, base, extent);
+    }
+}
+
+impl Shard {
+    pub(super) fn with_erasure<T>(
+        &mut self,
+        call: impl FnOnce(&mut Erasure, &mut Context<'_>) -> T,
+    ) -> T {
+        let Self {
+            erasure,
+            local,
+            replicas,
+            store,
+            space,
+            pace,
+            peers,
+            admission,
+            tiering,
+            fragments,
+            events,
+            ..
+        } = self;
+        let result = call(
+            erasure,
+            &mut Context {
+                local,
+                replicas,
+                store,
+                space,
+                pace,
+                peers,
+                admission,
+                tiering,
+                fragments,
+                events,
+            },
+        );
+        self.drain();
+        result
     }
 }

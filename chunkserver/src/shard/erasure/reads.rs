@@ -9,18 +9,18 @@ use tidewater_proto::{
     peer::{Refusal, Reply},
 };
 
-use super::Fetch;
+use super::{Context, Erasure, Fetch};
 use crate::{
-    replica::RequestId,
-    shard::{Job, Purpose, ReadJob, Shard},
+    replica::{Replica, RequestId},
+    shard::{Job, Jobs, Purpose, ReadJob},
 };
 
 /// The recipient of a read that only erasure coding starts.
 pub(in crate::shard) enum Consumer {
     /// The first part of a client's read that crosses a chunk boundary.
-    Head { id: RequestId, rest: Extent },
+    Head { id: RequestId, tail: Extent },
     /// The remainder of such a read.
-    Rest { id: RequestId, head: Payload },
+    Tail { id: RequestId, head: Payload },
     /// A chunk for the base writer.
     Build { base: BaseId, attempts: u8 },
 }
@@ -32,32 +32,10 @@ impl ReadJob {
     }
 }
 
-impl Shard {
-    /// Starts a read of the replica's committed contents. All of the replica's effects must have been executed.
-    pub(in crate::shard) fn route_read(&mut self, read: ReadJob) {
-        let (replica, extent) = (read.replica, read.extent);
-        let owned =
-            self.replicas.owned.get(&replica).filter(|owned| !owned.replica.is_being_filled());
-        let Some(coded) = owned.map(|owned| owned.replica.coded()) else {
-            return self.finish_read(read, Err(Refusal::NotPrimary));
-        };
-        if !coded.overlaps(extent) {
-            return self.read(ReadJob { overtaken: false, ..read });
-        }
-        match (coded.base_of(extent.chunks().start), split(extent), &read.purpose) {
-            (Some(base), None, _) => self.fetch(replica, base, extent, Fetch::Read(read)),
-            (_, Some((head, rest)), &Purpose::Client(id)) => {
-                let purpose = Purpose::Coded(Consumer::Head { id, rest });
-                self.route_read(ReadJob::new(replica, head, purpose));
-            }
-            // Only a client's read has two chunks, and none has more.
-            _ => self.finish_read(read, Err(Refusal::Invalid)),
-        }
-    }
-
+impl Jobs {
     /// Marks the store reads that a `Code` entry may turn into zeroes. They start again when they complete.
-    pub(super) fn mark_overtaken(&mut self, replica: ReplicaId, coded: Extent) {
-        for job in self.jobs.pending.values_mut() {
+    pub(in crate::shard) fn mark_overtaken(&mut self, replica: ReplicaId, coded: Extent) {
+        for job in self.pending.values_mut() {
             if let Job::Read(read) = job
                 && read.replica == replica
                 && read.sees_coded()
@@ -67,59 +45,13 @@ impl Shard {
             }
         }
     }
+}
 
-    /// A base never changes, so fetched data is what the chunk held when the read started. A failure counts only if
-    /// the chunk still refers to the base, which may otherwise have been retired.
-    pub(super) fn read_fetched(
-        &mut self,
-        read: ReadJob,
-        base: BaseId,
-        result: Result<Payload, Refusal>,
-    ) {
-        let chunk = read.extent.chunks().start;
-        let current = || self.replicas.get(read.replica)?.coded().base_of(chunk);
-        if result.is_err() && current() != Some(base) {
-            self.route_read(read);
-        } else {
-            self.finish_read(read, result);
-        }
-    }
-
-    /// Delivers the result of a read that [sees coded chunks](ReadJob::sees_coded).
-    pub(in crate::shard) fn finish_read(
-        &mut self,
-        read: ReadJob,
-        result: Result<Payload, Refusal>,
-    ) {
-        let ReadJob { replica, extent, purpose, .. } = read;
-        match (purpose, result) {
-            (Purpose::Coded(Consumer::Build { base, attempts }), result) => {
-                self.base_chunk_read(replica, base, (extent, attempts), result);
-            }
-            (Purpose::Client(id), Ok(data)) => self.reply(id, Reply::Data(data)),
-            (Purpose::Coded(Consumer::Head { id, rest }), Ok(head)) => {
-                let purpose = Purpose::Coded(Consumer::Rest { id, head });
-                self.route_read(ReadJob::new(replica, rest, purpose));
-            }
-            (Purpose::Coded(Consumer::Rest { id, head }), Ok(rest)) => {
-                let data = [head.data, rest.data].concat().into();
-                let sums = [head.sums, rest.sums].concat().into();
-                self.reply(id, Reply::Data(Payload { data, sums }));
-            }
-            (
-                Purpose::Client(id)
-                | Purpose::Coded(Consumer::Head { id, .. } | Consumer::Rest { id, .. }),
-                Err(refusal),
-            ) => self.reply(id, Reply::Refused(refusal)),
-            _ => debug_assert!(false, "a read of stored bytes was routed"),
-        }
-    }
-
+impl Context<'_> {
     /// Answers an extent query, counting coded chunks as data.
     pub(super) fn answer_extents(&mut self, replica: ReplicaId, id: RequestId, extent: Extent) {
-        let Some(coded) = self.replicas.owned.get(&replica).map(|owned| owned.replica.coded())
-        else {
-            return self.reply(id, Reply::Refused(Refusal::NotPrimary));
+        let Some(coded) = self.replicas.get(replica).map(Replica::coded) else {
+            return self.events.reply(id, Reply::Refused(Refusal::NotPrimary));
         };
         let mut runs: Vec<(u32, bool)> = Vec::new();
         for chunk in extent.chunks() {
@@ -131,13 +63,91 @@ impl Shard {
                 _ => runs.push((bytes, has_data)),
             }
         }
-        self.reply(id, Reply::Extents(runs));
+        self.events.reply(id, Reply::Extents(runs));
+    }
+}
+
+impl Erasure {
+    /// Routes a read of the replica's committed contents. Returns the read if the store has the data; the caller
+    /// must then start it before the replica applies another entry.
+    pub(in crate::shard) fn route(
+        &mut self,
+        cx: &mut Context<'_>,
+        read: ReadJob,
+    ) -> Option<ReadJob> {
+        let (replica, extent) = (read.replica, read.extent);
+        let Some(coded) = cx.replicas.complete(replica).map(Replica::coded) else {
+            self.finish_read(cx, read, Err(Refusal::NotPrimary));
+            return None;
+        };
+        if !coded.overlaps(extent) {
+            return Some(ReadJob { overtaken: false, ..read });
+        }
+        match (coded.base_of(extent.chunks().start), split(extent), &read.purpose) {
+            (Some(base), None, _) => self.fetch(cx, base, extent, Fetch::Read(read)),
+            (_, Some((head, tail)), &Purpose::Client(id)) => {
+                let purpose = Purpose::Coded(Consumer::Head { id, tail });
+                cx.events.read(ReadJob::new(replica, head, purpose));
+            }
+            // Only a client's read has two chunks, and none has more.
+            _ => self.finish_read(cx, read, Err(Refusal::Invalid)),
+        }
+        None
+    }
+
+    /// A base never changes, so fetched data is what the chunk held when the read started. A failure counts only if
+    /// the chunk still refers to the base, which may otherwise have been retired.
+    pub(super) fn read_fetched(
+        &mut self,
+        cx: &mut Context<'_>,
+        read: ReadJob,
+        base: BaseId,
+        result: Result<Payload, Refusal>,
+    ) {
+        let chunk = read.extent.chunks().start;
+        let current = || cx.replicas.get(read.replica)?.coded().base_of(chunk);
+        if result.is_err() && current() != Some(base) {
+            cx.events.read(read);
+        } else {
+            self.finish_read(cx, read, result);
+        }
+    }
+
+    /// Delivers the result of a read that [sees coded chunks](ReadJob::sees_coded).
+    pub(in crate::shard) fn finish_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        read: ReadJob,
+        result: Result<Payload, Refusal>,
+    ) {
+        let ReadJob { replica, extent, purpose, .. } = read;
+        match (purpose, result) {
+            (Purpose::Coded(Consumer::Build { base, attempts }), result) => {
+                self.base_chunk_read(cx, (replica, base), (extent, attempts), result);
+            }
+            (Purpose::Client(id), Ok(data)) => cx.events.reply(id, Reply::Data(data)),
+            (Purpose::Coded(Consumer::Head { id, tail }), Ok(head)) => {
+                let purpose = Purpose::Coded(Consumer::Tail { id, head });
+                cx.events.read(ReadJob::new(replica, tail, purpose));
+            }
+            (Purpose::Coded(Consumer::Tail { id, head }), Ok(tail)) => {
+                let data = [head.data, tail.data].concat().into();
+                let sums = [head.sums, tail.sums].concat().into();
+                cx.events.reply(id, Reply::Data(Payload { data, sums }));
+            }
+            (
+                Purpose::Client(id)
+                | Purpose::Coded(Consumer::Head { id, .. } | Consumer::Tail { id, .. }),
+                Err(refusal),
+            ) => cx.events.reply(id, Reply::Refused(refusal)),
+            _ => debug_assert!(false, "a read of stored bytes was routed"),
+        }
     }
 }
 
 /// Splits an extent at the end of its first chunk, if it continues beyond.
 fn split(extent: Extent) -> Option<(Extent, Extent)> {
     let boundary = u64::from(extent.chunks().start + 1) * CHUNK_BYTES;
-    let rest = Extent::stored(boundary, extent.end().checked_sub(boundary)?).ok()?;
-    Some((Extent::stored(extent.offset(), boundary - extent.offset()).ok()?, rest))
+    let tail = Extent::stored(boundary, extent.end().checked_sub(boundary)?).ok()?;
+    Some((Extent::stored(extent.offset(), boundary - extent.offset()).ok()?, tail))
 }

@@ -13,10 +13,10 @@ use tidewater_proto::{
     peer::{Refusal, Reply},
 };
 
-use super::Fetch;
+use super::{Context, Erasure, Fetch, Task};
 use crate::{
     replica::{CodingEvent, Event, RequestId},
-    shard::Shard,
+    shard::events::{Events, ShardEvent},
     store::chunk_extent,
 };
 
@@ -59,6 +59,13 @@ impl Thaws {
 
     pub(in crate::shard) fn replied(&mut self, id: RequestId, reply: Reply) {
         self.replies.push_back((id, reply));
+    }
+
+    /// Queues one attempt to write each fetched chunk.
+    pub(in crate::shard) fn queue_writes(&self, events: &mut Events) {
+        for _ in 0..self.fetched.len() {
+            events.push(ShardEvent::Erasure(Task::WriteThaw));
+        }
     }
 
     pub(super) fn want(&mut self, replica: ReplicaId, chunk: u32) {
@@ -123,36 +130,7 @@ impl Thaws {
     }
 }
 
-impl Shard {
-    pub(super) fn advance_thaws(&mut self) {
-        while let Some((id, reply)) = self.erasure.thaws.replies.pop_front() {
-            let Some(target) = self.erasure.thaws.writing.remove(&id) else { continue };
-            let refusal = if let Reply::Refused(refusal) = reply { Some(refusal) } else { None };
-            self.end_thaw(target, refusal);
-        }
-        while let Some(target) = self.erasure.thaws.next_wanted() {
-            match self.base_at_tail(target) {
-                Some(base) => self.start_thaw(target, base),
-                None => self.end_thaw(target, None),
-            }
-        }
-        self.advance_drains();
-    }
-
-    fn advance_drains(&mut self) {
-        while let Some(target @ (replica, _)) = self.erasure.thaws.next_drained() {
-            let base = self.base_at_tail(target).filter(|base| self.is_draining(replica, *base));
-            if let Some(base) = base.filter(|_| !self.erasure.thaws.known.contains(&target)) {
-                if !self.pace.admit(self.local.now()) {
-                    return;
-                }
-                self.erasure.thaws.begin(target);
-                self.start_thaw(target, base);
-            }
-            self.erasure.thaws.leave_drain(target);
-        }
-    }
-
+impl Context<'_> {
     fn base_at_tail(&self, (replica, chunk): Target) -> Option<BaseId> {
         self.replicas.get(replica)?.coded_tail()?.base_of(chunk)
     }
@@ -165,69 +143,95 @@ impl Shard {
     fn thawed_extent(&self, chunk: u32) -> Extent {
         chunk_extent(chunk, self.local.segment_bytes).expect("a coded chunk lies in its segment")
     }
+}
 
-    fn start_thaw(&mut self, (replica, chunk): Target, base: BaseId) {
-        self.fetch(replica, base, self.thawed_extent(chunk), Fetch::Thaw(replica, chunk));
+impl Erasure {
+    /// Ends or starts one thaw and queues itself again. When there is none, starts the thaws of drains.
+    pub(super) fn advance_thaws(&mut self, cx: &mut Context<'_>) {
+        if let Some((id, reply)) = self.thaws.replies.pop_front() {
+            let refusal = if let Reply::Refused(refusal) = reply { Some(refusal) } else { None };
+            if let Some(target) = self.thaws.writing.remove(&id) {
+                self.end_thaw(cx, target, refusal);
+            }
+        } else if let Some(target) = self.thaws.next_wanted() {
+            match cx.base_at_tail(target) {
+                Some(base) => self.start_thaw(cx, target, base),
+                None => self.end_thaw(cx, target, None),
+            }
+        } else {
+            return self.advance_drains(cx);
+        }
+        cx.queue(Task::Thaws);
+    }
+
+    fn advance_drains(&mut self, cx: &mut Context<'_>) {
+        while let Some(target @ (replica, _)) = self.thaws.next_drained() {
+            let base = cx.base_at_tail(target).filter(|base| cx.is_draining(replica, *base));
+            if let Some(base) = base.filter(|_| !self.thaws.known.contains(&target)) {
+                if !cx.pace.admit(cx.local.now()) {
+                    return;
+                }
+                self.thaws.begin(target);
+                self.start_thaw(cx, target, base);
+            }
+            self.thaws.leave_drain(target);
+        }
+    }
+
+    fn start_thaw(&mut self, cx: &mut Context<'_>, (replica, chunk): Target, base: BaseId) {
+        self.fetch(cx, base, cx.thawed_extent(chunk), Fetch::Thaw(replica, chunk));
     }
 
     pub(super) fn thaw_fetched(
         &mut self,
+        cx: &mut Context<'_>,
         target: Target,
         base: BaseId,
         result: Result<Payload, Refusal>,
     ) {
         match result {
-            _ if self.base_at_tail(target) != Some(base) => self.end_thaw(target, None),
+            _ if cx.base_at_tail(target) != Some(base) => self.end_thaw(cx, target, None),
             Ok(data) => {
-                self.erasure.thaws.fetched.push_back((target, base, data));
-                self.write_thaws();
+                self.thaws.fetched.push_back((target, base, data));
+                self.thaws.queue_writes(cx.events);
             }
-            Err(refusal) => self.end_thaw(target, Some(refusal)),
+            Err(refusal) => self.end_thaw(cx, target, Some(refusal)),
         }
     }
 
-    /// Offers fetched chunks to their replicas, under the same admission control as a client's writes.
-    pub(in crate::shard) fn write_thaws(&mut self) {
-        for _ in 0..self.erasure.thaws.fetched.len() {
-            if !self.store.room() {
-                return;
-            }
-            let Some((target, base, data)) = self.erasure.thaws.fetched.pop_front() else { return };
-            let (replica, chunk) = target;
-            let is_throttled = self
-                .replicas
-                .get(replica)
-                .is_none_or(|r| self.admission.is_throttled(r, &self.store, &self.local));
-            if is_throttled {
-                self.end_thaw(target, Some(Refusal::Busy));
-            } else if self.store.delays_write(replica, self.thawed_extent(chunk)) {
-                self.erasure.thaws.fetched.push_back((target, base, data));
-            } else {
-                let thaws = &mut self.erasure.thaws;
-                thaws.last_request += 1;
-                let id = RequestId(THAW_ID | thaws.last_request);
-                thaws.writing.insert(id, target);
-                self.announce_room();
-                self.step(replica, Event::Coding(CodingEvent::Thaw { id, chunk, base, data }));
-            }
+    /// Offers the oldest fetched chunk to its replica, under the same admission control as a client's writes.
+    pub(super) fn write_thaw(&mut self, cx: &mut Context<'_>) {
+        let fetched = self.thaws.fetched.pop_front_if(|_| cx.store.room());
+        let Some((target @ (replica, chunk), base, data)) = fetched else { return };
+        let owned = cx.replicas.get(replica);
+        if owned.is_none_or(|owned| cx.admission.is_throttled(owned, cx.store, cx.local)) {
+            self.end_thaw(cx, target, Some(Refusal::Busy));
+        } else if cx.store.delays_write(replica, cx.thawed_extent(chunk)) {
+            self.thaws.fetched.push_back((target, base, data));
+        } else {
+            self.thaws.last_request += 1;
+            let id = RequestId(THAW_ID | self.thaws.last_request);
+            self.thaws.writing.insert(id, target);
+            cx.events.push(ShardEvent::AnnounceRoom);
+            cx.events.step(replica, Event::Coding(CodingEvent::Thaw { id, chunk, base, data }));
         }
     }
 
-    fn end_thaw(&mut self, target: Target, refusal: Option<Refusal>) {
+    fn end_thaw(&mut self, cx: &mut Context<'_>, target: Target, refusal: Option<Refusal>) {
         let (replica, chunk) = target;
-        let thaws = &mut self.erasure.thaws;
+        let thaws = &mut self.thaws;
         thaws.end(target);
         match refusal {
-            Some(Refusal::Corrupt) => self.note_unreadable(replica, chunk),
+            Some(Refusal::Corrupt) => self.note_unreadable(cx, replica, chunk),
             // The other chunks would probably fail too. The job resumes the drain after a pause.
             Some(_) => drop(thaws.drains.remove(&replica)),
             None if !thaws.drains.contains_key(&replica) && thaws.started_by(replica) == 0 => {
-                self.wake_drained(replica);
+                self.wake_drained(cx, replica);
             }
             None => {}
         }
-        self.step(replica, Event::Coding(CodingEvent::ThawEnded { chunk, refusal }));
-        self.local.wake();
+        cx.events.step(replica, Event::Coding(CodingEvent::ThawEnded { chunk, refusal }));
+        cx.local.wake();
     }
 }
 

@@ -31,7 +31,7 @@ use std::{
 use bytes::Bytes;
 use tidewater_proto::{
     entry::Payload,
-    erasure::{BaseId, ChunkSet, FragmentDescription, FragmentHash},
+    erasure::{BaseId, ChunkSet, CodingReport, FragmentDescription, FragmentHash},
     geometry::Extent,
     ids::{ReplicaId, RunId, SegmentId, ServerId},
     peer::Refusal,
@@ -50,8 +50,11 @@ use self::{
     work::Done,
     writer::{Build, BuildError},
 };
-use super::{Shard, ShardReport};
-use crate::store::{ReadError, Recovered};
+use super::{
+    Shard, background::pace::Pace, capacity::Space, local::Local, net::peers::Peers,
+    replicas::Replicas,
+};
+use crate::store::{ReadError, Recovered, ShardStore};
 
 /// The first store tag of the fragment service. The shard's other tags count up from 1.
 pub(super) const TAGS: u64 = 1 << 63;
@@ -59,7 +62,7 @@ pub(super) const TAGS: u64 = 1 << 63;
 /// A result for the primary.
 #[derive(Debug)]
 pub(super) enum FragmentEvent {
-    /// The verified data of a [`Shard::fetch_coded`]. The refusal is `Busy` while fragments may return, and
+    /// The verified data of a [`Service::fetch`]. The refusal is `Busy` while fragments may return, and
     /// `Corrupt` if too few can.
     Fetched {
         ticket: u64,
@@ -125,6 +128,31 @@ impl Fragments {
     pub(super) fn start_threads(&mut self, budget: CodingBudget) -> io::Result<Arc<Notify>> {
         self.shared.budget = budget;
         self.shared.workers.start_threads()
+    }
+
+    pub(super) fn service<'a>(
+        &'a mut self,
+        local: &'a Local,
+        replicas: &'a Replicas,
+        store: &'a mut ShardStore,
+        space: &'a mut Space,
+        pace: &'a mut Pace,
+        peers: &'a Peers,
+    ) -> Service<'a> {
+        let (now, server, turn, counters) =
+            (local.now(), local.server, &*local.turn, &local.counters.fragments);
+        let (shared, records) = (&mut self.shared, &replicas.records);
+        let context =
+            Context { now, server, shared, store, space, pace, records, peers, counters, turn };
+        Service { parts: &mut self.parts, context }
+    }
+
+    pub(super) fn take_events(&mut self) -> Vec<FragmentEvent> {
+        std::mem::take(&mut self.shared.events)
+    }
+
+    pub(super) fn recover(&mut self, store: &mut ShardStore, found: &Recovered) {
+        self.parts.holder.recover(store, found);
     }
 
     /// Notes a new record, which the next tick compares with the local fragments.
@@ -266,110 +294,80 @@ impl Parts {
     }
 }
 
-impl Shard {
-    fn with_fragments<T>(&mut self, event: impl FnOnce(&mut Parts, &mut Context<'_>) -> T) -> T {
-        let mut context = Context {
-            now: self.local.now(),
-            server: self.local.server,
-            shared: &mut self.fragments.shared,
-            store: &mut self.store,
-            space: &mut self.space,
-            pace: &mut self.pace,
-            records: &self.replicas.records,
-            peers: &self.peers,
-            counters: &self.local.counters.fragments,
-            turn: &self.local.turn,
-        };
-        event(&mut self.fragments.parts, &mut context)
-    }
+/// The fragment service with the parts of the shard that it borrows.
+pub(super) struct Service<'a> {
+    parts: &'a mut Parts,
+    context: Context<'a>,
+}
 
+impl Service<'_> {
     /// Reads `extent`, which must lie within one chunk, from a base. Exactly one `Fetched` event follows.
-    pub(super) fn fetch_coded(
-        &mut self,
-        ticket: u64,
-        segment: SegmentId,
-        base: BaseId,
-        extent: Extent,
-    ) {
-        let read = ClientRead { ticket, segment, base, extent, since: self.local.now() };
-        self.with_fragments(|parts, context| parts.fetches.read(context, read));
+    pub(super) fn fetch(&mut self, ticket: u64, segment: SegmentId, base: BaseId, extent: Extent) {
+        let read = ClientRead { ticket, segment, base, extent, since: self.context.now };
+        self.parts.fetches.read(&mut self.context, read);
     }
 
     /// Starts writing the fragments of a base that the record lists as building. Returns false if the server is
     /// busy with another base. Unless the build is aborted, a `Built` or `BuildFailed` event follows.
-    pub(super) fn begin_base(
-        &mut self,
-        segment: SegmentId,
-        base: BaseId,
-        chunks: ChunkSet,
-    ) -> bool {
-        self.with_fragments(|parts, context| {
-            let build = Build::begin(context, (segment, base), chunks);
-            build.map(|build| parts.build = Some(build)).is_some()
-        })
+    pub(super) fn begin_base(&mut self, base: (SegmentId, BaseId), chunks: ChunkSet) -> bool {
+        let build = Build::begin(&mut self.context, base, chunks);
+        build.map(|build| self.parts.build = Some(build)).is_some()
     }
 
     /// Returns the next chunk to pass to [`feed_base`](Self::feed_base), if memory and the rebuild rate allow.
     pub(super) fn next_base_chunk(&mut self, base: BaseId) -> Option<u32> {
-        self.with_fragments(|parts, context| parts.build(base)?.next_chunk(context))
+        self.parts.build(base)?.next_chunk(&mut self.context)
     }
 
     /// Supplies a whole chunk. With `None`, the base stores zeroes, and the chunk must never refer to it.
     pub(super) fn feed_base(&mut self, base: BaseId, chunk: u32, data: Option<Payload>) {
-        self.with_fragments(|parts, context| {
-            if let Some(build) = parts.build(base) {
-                build.feed(context, chunk, data);
-            }
-        });
+        if let Some(build) = self.parts.build(base) {
+            build.feed(&mut self.context, chunk, data);
+        }
     }
 
     /// Stops writing a base. Its fragments stay until a record retires them.
     pub(super) fn abort_base(&mut self, base: BaseId) {
-        if self.fragments.parts.build(base).is_some() {
-            self.fragments.parts.take_build();
+        if self.parts.build(base).is_some() {
+            self.parts.take_build();
         }
     }
 
-    pub(super) fn take_fragment_events(&mut self) -> Vec<FragmentEvent> {
-        std::mem::take(&mut self.fragments.shared.events)
+    pub(super) fn advance(&mut self) {
+        self.parts.advance(&mut self.context);
     }
 
-    pub(super) fn advance_fragments(&mut self) {
-        self.with_fragments(Parts::advance);
+    /// Runs the timers, and returns the reports for the meta leader.
+    pub(super) fn tick(&mut self) -> Vec<CodingReport> {
+        self.parts.tick(&mut self.context);
+        std::mem::take(&mut self.parts.upkeep.reports)
     }
 
-    pub(super) fn tick_fragments(&mut self) {
-        self.with_fragments(Parts::tick);
-        for report in std::mem::take(&mut self.fragments.parts.upkeep.reports) {
-            self.report(ShardReport::Coding(report));
+    pub(super) fn receive(&mut self, from: ServerId, body: FragmentBody, data: Bytes) {
+        self.parts.receive(&mut self.context, from, &Message { body, data });
+    }
+
+    pub(super) fn read_done(&mut self, tag: u64, result: Result<Payload, ReadError>) {
+        self.parts.holder.read_done(&mut self.context, tag, result);
+    }
+
+    pub(super) fn written(&mut self, tag: u64) {
+        self.parts.holder.written(&mut self.context, tag);
+    }
+
+    /// Takes the scrub's verdict on a chunk of `id`, which may not be a fragment.
+    pub(super) fn scrubbed(&mut self, id: ReplicaId, extent: Extent, is_corrupt: bool) {
+        if is_corrupt {
+            self.parts.holder.damage(&mut self.context, id, extent.chunks().start);
+        } else {
+            self.parts.holder.scrubbed(&mut self.context, id, extent.chunks().start);
         }
     }
+}
 
-    pub(super) fn recover_fragment(&mut self, found: &Recovered) {
-        self.fragments.parts.holder.recover(&mut self.store, found);
-    }
-
-    pub(super) fn fragment_frame(&mut self, from: ServerId, body: FragmentBody, data: Bytes) {
-        self.with_fragments(|parts, context| parts.receive(context, from, &Message { body, data }));
-    }
-
-    pub(super) fn fragment_read(&mut self, tag: u64, result: Result<Payload, ReadError>) {
-        self.with_fragments(|parts, context| parts.holder.read_done(context, tag, result));
-    }
-
-    pub(super) fn fragment_written(&mut self, tag: u64) {
-        self.with_fragments(|parts, context| parts.holder.written(context, tag));
-    }
-
-    /// Passes on the scrub's verdict on a chunk of `id`, which may not be a fragment.
-    pub(super) fn fragment_scrubbed(&mut self, id: ReplicaId, extent: Extent, is_corrupt: bool) {
-        let stripe = extent.chunks().start;
-        self.with_fragments(|parts, context| {
-            if is_corrupt {
-                parts.holder.damage(context, id, stripe);
-            } else {
-                parts.holder.scrubbed(context, id, stripe);
-            }
-        });
+impl Shard {
+    pub(super) fn fragments(&mut self) -> Service<'_> {
+        let Self { fragments, local, replicas, store, space, pace, peers, .. } = self;
+        fragments.service(local, replicas, store, space, pace, peers)
     }
 }

@@ -19,7 +19,7 @@ use tidewater_proto::{
 use crate::{
     replica::{RequestId, Time},
     shard::{
-        Outlet, Purpose, ReadJob, Shard, User,
+        Outlet, Shard, User,
         admission::payload_bytes,
         erasure::Thaws,
         snapshots::Snapshots,
@@ -285,11 +285,6 @@ impl Shard {
             self.stats.telemetry.answered(&open.origin, open.segment, open.kind, open.bytes, took);
         }
         open.outlet.send(&Frame::Reply { id: open.id, reply });
-    }
-
-    /// Starts a client read of the replica's applied state.
-    pub(in crate::shard) fn read_for(&mut self, replica: ReplicaId, id: RequestId, extent: Extent) {
-        self.read(ReadJob::new(replica, extent, Purpose::Client(id)));
     }
 }
 

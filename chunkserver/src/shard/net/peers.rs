@@ -392,7 +392,7 @@ impl Shard {
                 true
             }
             Frame::Fragment(body, data) => {
-                self.fragment_frame(peer.server, *body, data);
+                self.fragments().receive(peer.server, *body, data);
                 true
             }
             Frame::Hello(_) | Frame::Welcome(_) | Frame::Request { .. } | Frame::Reply { .. } => {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidewater_proto::{
-    entry::{Change, Payload},
+    entry::Payload,
     erasure::{Base, BaseId, BaseState, ChunkSet, Fragment, Order, Policy, Report, Scheme, Usage},
     geometry::{CHUNK_BYTES, Extent},
     ids::{ReplicaId, ServerId},
@@ -289,7 +289,7 @@ fn a_store_read_that_a_code_entry_overtakes_starts_again() {
     // The only client numbers its requests as the shard does.
     let read = ReadJob::new(replica, block, Purpose::Client(RequestId(number)));
     let tag = shard.jobs.start(Job::Read(read));
-    shard.track_coding(replica, &Change::<()>::Code { extent: extent(0, MIB), base: BaseId(1) });
+    shard.jobs.mark_overtaken(replica, extent(0, MIB));
     shard.complete(Completion::Read { tag, result: Ok(payload(block, 0)) });
     assert_eq!(cluster.net.answer(number), Reply::Data(payload(block, 1)));
 }

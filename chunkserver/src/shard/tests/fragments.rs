@@ -253,7 +253,7 @@ fn a_request_that_precedes_the_link_back_does_not_wait_for_its_timeout() {
     let shard = net.shard(2);
     shard.link_down(primary, false);
     let read = FragmentBody { id: 7, volume: 1, base: BASE.0, fragment: 99, ..Default::default() };
-    shard.fragment_frame(primary.server, read, Bytes::new());
+    shard.fragments().receive(primary.server, read, Bytes::new());
     shard.link_up(primary, Lane::Prompt, Rc::new(outlet.clone()));
     shard.tick();
     let is_busy =
