@@ -12,6 +12,7 @@ use super::{
     Job, Journaled, Owned, Purpose, ReadJob, Shard, ShardReport,
     background::{pace::Wanted, tiering::Tiering, transfer::Incoming},
     erasure::{Consumer, Task},
+    events::ShardEvent,
     fragments::TAGS,
     stats::latency::entry_bytes,
 };
@@ -25,36 +26,10 @@ use crate::{
 const REPAIR_WAIT_MAX: Duration = Duration::from_mins(5);
 
 impl Shard {
-    /// Delivers an event to a replica and executes the resulting effects.
-    pub(super) fn step(&mut self, id: ReplicaId, event: Event<Payload>) {
-        let now = self.local.now();
-        let Some(owned) = self.replicas.owned.get_mut(&id) else { return };
-        let mut effects = Vec::new();
-        let led = owned.replica.leads();
-        owned.replica.step(now, event, &mut effects);
-        self.replicas.activity.observe(&owned.replica, led, now);
-        self.perform(id, effects);
-    }
-
-    /// Executes effects in order, but defers those that may step the replica again synchronously. Otherwise
-    /// entries from the nested step could reach the journal before earlier entries.
+    /// Executes a replica's effects in order. Whatever may step a replica is queued, and so follows all of them.
     pub(super) fn perform(&mut self, id: ReplicaId, effects: Vec<Effect<Payload>>) {
         for effect in effects {
-            match effect {
-                Effect::Compare { .. }
-                | Effect::Coding(_)
-                | Effect::PlanCopy { .. }
-                | Effect::ReadChunk { .. } => {
-                    self.deferred.push_back((id, effect));
-                }
-                effect => self.do_effect(id, effect),
-            }
-        }
-        if !std::mem::replace(&mut self.running_deferred, true) {
-            while let Some((id, question)) = self.deferred.pop_front() {
-                self.do_effect(id, question);
-            }
-            self.running_deferred = false;
+            self.do_effect(id, effect);
         }
     }
 
@@ -83,32 +58,29 @@ impl Shard {
                 self.reply(request, Reply::Extents(runs));
             }
             Effect::Coding(effect) => {
-                self.with_erasure(|erasure, cx| erasure.run(cx, Task::Effect(id, effect)))
+                self.events.push(ShardEvent::Erasure(Task::Effect(id, effect)))
             }
             Effect::Compare { id: request, extent, expect } => {
                 let purpose = Purpose::Compare { id: request, expect };
-                self.read(ReadJob::new(id, extent, purpose));
+                self.events.read(ReadJob::new(id, extent, purpose));
             }
             Effect::Propose { epoch, change, reason } => {
                 let segment = self.replicas[id].segment();
-                self.report(ShardReport::Propose { segment, epoch, change, reason });
+                self.reports.send(ShardReport::Propose { segment, epoch, change, reason });
             }
             Effect::Active { epoch, token } => {
                 let segment = self.replicas[id].segment();
-                self.report(ShardReport::Active { segment, epoch, token });
+                self.reports.send(ShardReport::Active { segment, epoch, token });
                 self.with_snapshots(|snapshots, cx| snapshots.wake(cx, id));
                 self.with_erasure(|erasure, cx| erasure.wake(cx, id));
             }
-            Effect::PlanCopy { learner } => {
-                let chunks = self.store.chunk_table(id);
-                self.step(id, Event::CopyPlan { learner, chunks });
-            }
+            Effect::PlanCopy { learner } => self.events.push(ShardEvent::PlanCopy(id, learner)),
             Effect::AwaitTurn { learner } => {
                 self.pace.push(Wanted { replica: id, learner });
                 self.local.wake();
             }
             Effect::ReadChunk { learner, copy, chunk, since } => {
-                self.read_chunk(id, (learner, copy), (chunk, since));
+                self.events.push(ShardEvent::ReadChunk(id, (learner, copy), (chunk, since)));
             }
             Effect::BeginCopy { at, have, live, follow, own } => {
                 let (live, follow) = (live.into_iter().collect(), follow.into_iter().collect());
@@ -186,11 +158,11 @@ impl Shard {
             Completion::Read { tag, result } => self.read_done(tag, result),
             Completion::ChunkPut { tag } | Completion::CopyEnded { tag } => self.copied(tag),
             Completion::Mended { tag, outcome } => {
-                self.with_repair(|repair| repair.verified(tag, &outcome));
+                self.repair().verified(tag, &outcome);
             }
             Completion::Destaged(points) => {
                 for (replica, base) in points {
-                    self.step(replica, Event::Destaged(base));
+                    self.events.step(replica, Event::Destaged(base));
                 }
             }
             Completion::Deleted { replica } => self.deleted(replica),
@@ -198,9 +170,10 @@ impl Shard {
             Completion::DeviceFailed(failure) => {
                 let failure = &failure as &dyn std::error::Error;
                 tracing::error!(failure, "storage is out of service");
-                self.report(ShardReport::Failed);
+                self.reports.send(ShardReport::Failed);
             }
         }
+        self.drain();
     }
 
     fn durable(&mut self, ticket: Ticket) {
@@ -216,7 +189,7 @@ impl Shard {
             ready.insert(journaled.replica, journaled.count);
         }
         for (id, count) in ready {
-            self.step(id, Event::Persisted(count));
+            self.events.step(id, Event::Persisted(count));
         }
     }
 
@@ -276,7 +249,7 @@ impl Shard {
             _ if read.overtaken => self.read(read),
             Ok(found) => self.read_succeeded(read, found),
             Err(error) if error.is_of_these_bytes() && !read.lossy => {
-                self.with_repair(|repair| repair.start(read, error));
+                self.repair().start(read, error);
             }
             Err(error) => self.read_failed(read, &ReadFailure::Store(error)),
         }
@@ -289,16 +262,16 @@ impl Shard {
             Purpose::Coded(_) => self.with_erasure(|e, cx| e.finish_read(cx, read, Ok(found))),
             Purpose::Compare { id, expect } => {
                 let equal = found.data == expect.data;
-                self.step(replica, Event::Compared { id, equal });
+                self.events.step(replica, Event::Compared { id, equal });
             }
             Purpose::Learner { learner, copy, chunk, changed, .. } => {
                 let counter = &self.local.counters.copied_bytes;
                 counter.fetch_add(found.data.len() as u64, std::sync::atomic::Ordering::Relaxed);
                 let image = Some(found);
-                self.step(replica, Event::CopyRead { learner, copy, chunk, changed, image });
+                self.events.step(replica, Event::CopyRead { learner, copy, chunk, changed, image });
             }
             Purpose::Repair { back, changed } => {
-                self.with_repair(|repair| repair.answer(*back, changed, Some(found)));
+                self.repair().answer(*back, changed, Some(found));
             }
             Purpose::Stream(loan) => self.streams.lend(&self.local, &loan, Some(found)),
             Purpose::Verify(body) => {
@@ -324,7 +297,7 @@ impl Shard {
             }
             Purpose::Compare { id, .. } => {
                 self.reply(id, Reply::Refused(refusal(error)));
-                self.step(replica, Event::Compared { id, equal: false });
+                self.events.step(replica, Event::Compared { id, equal: false });
             }
             // Skip the lost blocks so that the rest of the chunk is still replicated.
             Purpose::Learner { since, .. }
@@ -334,10 +307,10 @@ impl Shard {
             }
             Purpose::Learner { learner, copy, chunk, .. } => {
                 tracing::error!(%replica, chunk, %error, "cannot read a chunk for a learner");
-                self.step(replica, Event::CopyUnread { learner, copy, chunk });
+                self.events.step(replica, Event::CopyUnread { learner, copy, chunk });
             }
             Purpose::Repair { back, changed } => {
-                self.with_repair(|repair| repair.answer(*back, changed, None));
+                self.repair().answer(*back, changed, None);
             }
             Purpose::Stream(loan) => self.streams.lend(&self.local, &loan, None),
             Purpose::Verify(body) => {
@@ -364,9 +337,9 @@ impl Shard {
     fn copied(&mut self, tag: u64) {
         match self.jobs.finish(tag) {
             Some(Job::Taken { replica, copy, chunk }) => {
-                self.step(replica, Event::ChunkTaken { copy, chunk });
+                self.events.step(replica, Event::ChunkTaken { copy, chunk });
             }
-            Some(Job::Ended { replica, at }) => self.step(replica, Event::CopyEnded(at)),
+            Some(Job::Ended { replica, at }) => self.events.step(replica, Event::CopyEnded(at)),
             Some(Job::Read(_) | Job::Repair) | None => {
                 debug_assert!(false, "transfer completion without a transfer job");
             }

@@ -6,17 +6,20 @@
 //! step and then its own continuation, and nothing unrelated runs between a decision and its step.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, rc::Rc};
 
 use tidewater_proto::{
     entry::Payload,
-    ids::ReplicaId,
+    ids::{CopyId, ReplicaId},
     peer::{Reply, Request},
     rpc,
 };
 
-use super::{ReadJob, Shard, ShardReport, erasure, net::clients::fresh_chunks, snapshots};
-use crate::replica::{Event, RequestId};
+use super::{
+    Owned, ReadJob, Shard, ShardReport, background::repair::GONE, effects::ReadFailure, erasure,
+    net::clients::fresh_chunks, snapshots,
+};
+use crate::replica::{Event, RequestId, Time};
 
 /// Capacity that the queue keeps after a burst, such as one event for every replica.
 const RETAINED_CAPACITY: usize = 64;
@@ -40,6 +43,13 @@ pub(super) enum ShardEvent {
     RefuseUnsequenced(ReplicaId),
     Snapshots(snapshots::Pass),
     Erasure(erasure::Task),
+    /// Repeats a read after block repair.
+    Retry(ReadJob),
+    /// Fails a read that block repair could not help.
+    Fail(ReadJob, Rc<ReadFailure>),
+    /// Lists a primary's chunks for a learner.
+    PlanCopy(ReplicaId, ReplicaId),
+    ReadChunk(ReplicaId, (ReplicaId, CopyId), (u32, Option<Time>)),
 }
 
 /// The events that the loop has yet to handle, next first.
@@ -48,6 +58,7 @@ pub(super) struct Events {
     queue: VecDeque<ShardEvent>,
     /// Number of events that the current handler has queued.
     added: usize,
+    is_draining: bool,
 }
 
 impl Events {
@@ -81,20 +92,36 @@ impl Events {
 }
 
 impl Shard {
-    /// Handles the events that the caller has queued, and all that follow from them.
+    /// Delivers an event to a replica, and handles all that follows from it. Handlers use [`Events::step`] instead.
+    pub(super) fn step(&mut self, replica: ReplicaId, event: Event<Payload>) {
+        debug_assert!(self.events.queue.is_empty(), "earlier events were not drained");
+        self.events.step(replica, event);
+        self.drain();
+    }
+
+    /// Handles the queued events, and all that follow from them.
     pub(super) fn drain(&mut self) {
-        let older = self.events.queue.len() - self.events.added;
-        while self.events.queue.len() > older
-            && let Some(event) = self.events.pop()
-        {
+        // A nested step could put its entries in the journal ahead of the outer step's.
+        assert!(!self.events.is_draining, "INV-LOG: a handler never drains the queue");
+        self.events.is_draining = true;
+        while let Some(event) = self.events.pop() {
             self.handle(event);
         }
+        self.events.is_draining = false;
         self.events.queue.shrink_to(RETAINED_CAPACITY);
+    }
+
+    fn step_replica(&mut self, id: ReplicaId, event: Event<Payload>) {
+        let Some(Owned { replica, .. }) = self.replicas.owned.get_mut(&id) else { return };
+        let (now, led, mut effects) = (self.local.now(), replica.leads(), Vec::new());
+        replica.step(now, event, &mut effects);
+        self.replicas.activity.observe(replica, led, now);
+        self.perform(id, effects);
     }
 
     fn handle(&mut self, event: ShardEvent) {
         match event {
-            ShardEvent::Step(replica, event) => self.step(replica, event),
+            ShardEvent::Step(replica, event) => self.step_replica(replica, event),
             ShardEvent::Reply(id, reply) => self.reply(id, reply),
             ShardEvent::Read(read) => self.read(read),
             ShardEvent::Report(report) => self.reports.send(report),
@@ -106,7 +133,7 @@ impl Shard {
             }
             ShardEvent::Request(replica, id, request) => {
                 let fresh = fresh_chunks(&self.store, replica, &request.action);
-                self.step(replica, Event::Request { id, request, fresh });
+                self.step_replica(replica, Event::Request { id, request, fresh });
             }
             ShardEvent::AnnounceRoom => self.announce_room(),
             ShardEvent::Write(id, request) => self.admit_write(id, request),
@@ -119,6 +146,43 @@ impl Shard {
             }
             ShardEvent::Snapshots(pass) => self.with_snapshots(|s, cx| s.resume(cx, pass)),
             ShardEvent::Erasure(task) => self.with_erasure(|erasure, cx| erasure.run(cx, task)),
+            ShardEvent::Retry(read) if self.replicas.complete(read.replica).is_some() => {
+                self.read(read)
+            }
+            // The replica has since been removed, or has begun to receive a transfer.
+            ShardEvent::Retry(read) => self.read_failed(read, &GONE),
+            ShardEvent::Fail(read, error) => self.read_failed(read, &error),
+            ShardEvent::PlanCopy(replica, learner) => {
+                let chunks = self.store.chunk_table(replica);
+                self.step_replica(replica, Event::CopyPlan { learner, chunks });
+            }
+            ShardEvent::ReadChunk(replica, transfer, chunk) => {
+                self.read_chunk(replica, transfer, chunk)
+            }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_handlers_events_run_in_order_and_before_older_events() {
+        let mut events = Events::default();
+        let queue = |events: &mut Events, ids: &[u64]| {
+            for &id in ids {
+                events.step(ReplicaId(id), Event::Tick);
+            }
+        };
+        queue(&mut events, &[1, 2]);
+        let mut order = Vec::new();
+        while let Some(ShardEvent::Step(ReplicaId(id), _)) = events.pop() {
+            order.push(id);
+            if id < 12 {
+                queue(&mut events, &[10 * id + 1, 10 * id + 2]);
+            }
+        }
+        assert_eq!(order, [1, 11, 111, 112, 12, 2, 21, 22]);
     }
 }

@@ -61,7 +61,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::{
     clock::Clock,
-    replica::{Effect, Reason, Replica, RequestId, Time, Timing},
+    replica::{Reason, Replica, RequestId, Time, Timing},
     store::{Ready, Recovered, ShardStore, Ticket},
 };
 use admission::Admission;
@@ -266,9 +266,6 @@ pub struct Shard {
     store: ShardStore,
     replicas: Replicas,
     events: Events,
-    /// Effects postponed by [`Self::perform`] because they may step a replica again.
-    deferred: VecDeque<(ReplicaId, Effect<Payload>)>,
-    running_deferred: bool,
     /// Journal records that are not yet durable, oldest first.
     journaled: VecDeque<Journaled>,
     /// Total payload size of `journaled`.
@@ -403,8 +400,6 @@ impl Shard {
             space: Space::new(parts.store.account()),
             store: parts.store,
             events: Events::default(),
-            deferred: VecDeque::new(),
-            running_deferred: false,
             journaled: VecDeque::new(),
             journaling_bytes: 0,
             peers: Peers::new(parts.hearing),
@@ -456,13 +451,18 @@ impl Shard {
 
     /// Ends an event-loop iteration by submitting its journal records and lease messages in batches.
     pub fn end_turn(&mut self) {
-        while self.with_snapshots(Snapshots::advance) {}
+        while self.with_snapshots(Snapshots::advance) {
+            self.drain();
+        }
         self.announce_room();
+        self.drain();
         self.give_turns();
         self.fragments().advance();
         self.with_erasure(|_, cx| Erasure::advance(cx));
+        self.drain();
         self.advance_streams();
         self.with_verifier(Verifier::advance);
+        self.drain();
         self.with_tiering(Tiering::promote_queued);
         self.peers.send_leases();
         self.store.submit();
@@ -478,7 +478,9 @@ impl Shard {
         self.tick_replicas();
         self.snapshots.tick();
         self.with_erasure(Erasure::tick);
+        self.drain();
         self.with_tiering(Tiering::tick);
+        self.drain();
         for report in self.fragments().tick() {
             self.reports.send(ShardReport::Coding(report));
         }
@@ -493,9 +495,5 @@ impl Shard {
     /// If the operating system cannot set up the notification.
     pub fn completions(&self) -> io::Result<Ready> {
         self.store.ready()
-    }
-
-    fn report(&mut self, report: ShardReport) {
-        self.reports.send(report);
     }
 }

@@ -124,6 +124,7 @@ impl Shard {
         self.replicas.by_segment.insert(segment, id);
         self.tiering.add(segment);
         self.perform(id, effects);
+        self.drain();
         self.step(id, Event::Room(self.announced_room));
     }
 
@@ -168,6 +169,7 @@ impl Shard {
                 }
             }
         }
+        self.drain();
     }
 
     fn record(&mut self, record: SegmentRecord) {
@@ -193,6 +195,7 @@ impl Shard {
             let owned = self.replicas.owned.get_mut(&id).filter(|_| changes_snapshots);
             if owned.is_some_and(|owned| owned.replica.configure_snapshots(&record, &mut effects)) {
                 self.perform(id, effects);
+                self.drain();
             } else {
                 self.step(id, Event::Configure(record));
             }
@@ -267,7 +270,7 @@ impl Shard {
     pub(super) fn deleted(&mut self, id: ReplicaId) {
         if let Some((_, segment)) = self.replicas.deleting.take_if(|(deleting, _)| *deleting == id)
         {
-            self.report(ShardReport::Deleted { segment, replica: id });
+            self.reports.send(ShardReport::Deleted { segment, replica: id });
         }
         self.delete_next();
     }
@@ -299,6 +302,7 @@ impl Shard {
             self.tiering.remove(segment);
         }
         self.perform(id, replica.end());
+        self.drain();
         Some(segment)
     }
 
@@ -330,7 +334,7 @@ impl Shard {
         if replica == primary {
             let reason = Reason::of_loss(partly);
             let change = reason.change(replica);
-            self.report(ShardReport::Propose { segment, epoch, change, reason });
+            self.reports.send(ShardReport::Propose { segment, epoch, change, reason });
         } else {
             let message = ToPrimary::Lost { partly }.into();
             self.send_peer(Wire { segment, from: replica, to: primary, epoch, message });
@@ -348,12 +352,16 @@ impl Shard {
                 self.report_lost(segment);
             }
             self.with_verifier(|verifier, cx| verifier.unreadable.recheck(cx));
+            self.drain();
         }
         self.ticks += 1;
         self.reports.retry();
         self.pace.adjust(self.local.now(), self.open.len());
-        self.expire_repair_requests();
+        while self.repair().skip_silent() {
+            self.drain();
+        }
         self.with_verifier(|verifier, cx| verifier.scrub.tick(cx));
+        self.drain();
         // A read-only workload would not otherwise reveal a slow journal.
         if self.ticks.is_multiple_of(TICKS_PER_PROBE) && self.pace.has_clients(self.local.now()) {
             self.with_stats(|stats, cx| stats.watches.probe_journal(cx));
@@ -391,6 +399,7 @@ impl Shard {
         self.space.look(budget, self.local.segment_bytes.div_ceil(CHUNK_BYTES), claimed);
         self.store.resume_destaging();
         self.announce_room();
+        self.drain();
         let short = self.announced_room != Room::ANY;
         let frees = short && (self.zeroed || self.store.has_slots_to_settle());
         let is_due = frees || budget.has_surplus || self.space.hides_use(budget);
@@ -413,7 +422,7 @@ impl Shard {
         chunks.filter(move |&chunk| !self.store.holds(id, chunk))
     }
 
-    /// Announces the new-chunk allowance to all replicas if it has changed.
+    /// Queues the new-chunk allowance for all replicas if it has changed.
     pub(super) fn announce_room(&mut self) {
         let room = self.space.room();
         if std::mem::replace(&mut self.announced_room, room) == room {
@@ -423,9 +432,8 @@ impl Shard {
         if low != (self.local.counters.low_on_space.swap(low.into(), Relaxed) == 1) {
             tracing::warn!(low, "low-space state changed");
         }
-        let ids: Vec<_> = self.replicas.owned.keys().copied().collect();
-        for id in ids {
-            self.step(id, Event::Room(room));
+        for &id in self.replicas.owned.keys() {
+            self.events.step(id, Event::Room(room));
         }
     }
 

@@ -437,8 +437,6 @@ impl Shard {
         call: impl FnOnce(&mut Snapshots, &mut Context<'_>) -> T,
     ) -> T {
         let Self { snapshots, local, replicas, store, reports, events, .. } = self;
-        let result = call(snapshots, &mut Context { local, replicas, store, reports, events });
-        self.drain();
-        result
+        call(snapshots, &mut Context { local, replicas, store, reports, events })
     }
 }

@@ -9,27 +9,25 @@
 //! may be corrupt in different blocks. A block counts as lost only when every replica has answered. Until
 //! then the reader is asked to retry, which starts a new repair.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::atomic::Ordering::Relaxed,
-    time::Duration,
-};
+use std::{collections::VecDeque, rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tidewater_proto::{
     entry::Payload,
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
-    ids::{ReplicaId, SegmentId, Sequence},
+    ids::{ReplicaId, Sequence},
     peer::{Mend, MendMessage},
-    record::SegmentRecord,
 };
-use tokio::sync::Notify;
 
 use super::unreadable::Unreadable;
 use crate::{
-    replica::Time,
+    replica::{Replica, Time},
     shard::{
-        Job, Jobs, Owned, Purpose, ReadJob, Shard, ShardCounters, effects::ReadFailure,
+        Job, Jobs, Purpose, ReadJob, Shard,
+        effects::ReadFailure,
+        events::{Events, ShardEvent},
+        local::Local,
         net::peers::Peers,
+        replicas::Replicas,
     },
     store::{Mended, ReadError, ShardStore},
 };
@@ -43,7 +41,7 @@ const ANSWERS_MAX: usize = 16;
 /// Timeout for a replica's answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-const GONE: ReadFailure = ReadFailure::Store(ReadError::Gone);
+pub(in crate::shard) const GONE: ReadFailure = ReadFailure::Store(ReadError::Gone);
 
 /// A repair in progress within one chunk.
 struct Repair {
@@ -76,38 +74,16 @@ pub(in crate::shard) struct BlockRepair {
     answers: usize,
 }
 
-impl BlockRepair {
-    /// Index of a repair whose request has timed out.
-    fn timed_out(&self, now: Time) -> Option<usize> {
-        let late = |m: &Repair| m.tag.is_none() && m.asked.is_some_and(|(_, until)| until <= now);
-        self.open.iter().position(late)
-    }
-}
-
-/// Work that the handler leaves to the shard, because completing a read can step a replica.
-enum Action {
-    /// Read local data for another replica's repair.
-    Read(ReadJob),
-    /// Retry a read whose blocks were repaired.
-    Retry(ReadJob),
-    /// Fail reads whose blocks could not be repaired.
-    Fail(Vec<ReadJob>, ReadFailure),
-}
-
 /// Handles one repair event, borrowing the parts of the shard that it needs.
 pub(in crate::shard) struct RepairHandler<'a> {
     state: &'a mut BlockRepair,
     unreadable: &'a mut Unreadable,
     store: &'a mut ShardStore,
     jobs: &'a mut Jobs,
-    owned: &'a BTreeMap<ReplicaId, Owned>,
-    records: &'a BTreeMap<SegmentId, SegmentRecord>,
+    local: &'a Local,
+    replicas: &'a Replicas,
     peers: &'a Peers,
-    counters: &'a ShardCounters,
-    turn: &'a Notify,
-    segment_bytes: u64,
-    now: Time,
-    actions: Vec<Action>,
+    events: &'a mut Events,
 }
 
 impl RepairHandler<'_> {
@@ -117,7 +93,7 @@ impl RepairHandler<'_> {
         let Some(extent) = next_chunk(&read) else {
             return self.fail(read, ReadFailure::Store(error));
         };
-        self.counters.rotten_reads.fetch_add(1, Relaxed);
+        self.local.counters.rotten_reads.fetch_add(1, Relaxed);
         let same = |m: &&mut Repair| m.replica == read.replica && m.wanted == extent;
         if let Some(repair) = self.state.open.iter_mut().find(same) {
             if repair.waiting.len() >= WAITING_MAX {
@@ -153,8 +129,7 @@ impl RepairHandler<'_> {
 
     /// The segment's other replicas in the order to ask them: members, learners, former members.
     fn others(&self, replica: ReplicaId) -> VecDeque<ReplicaId> {
-        let Some(owned) = self.owned.get(&replica) else { return VecDeque::new() };
-        let record = self.records.get(&owned.replica.segment());
+        let record = self.replicas.record_of(replica);
         let copies =
             record.into_iter().flat_map(|r| r.members.iter().chain(&r.learners).chain(&r.former));
         copies.map(|copy| copy.replica).filter(|&copy| copy != replica).collect()
@@ -162,10 +137,10 @@ impl RepairHandler<'_> {
 
     /// Asks the next replica or, if none is left, checks which blocks remain corrupt.
     fn ask_next(&mut self, at: usize) {
-        let until = self.now.after(ANSWER_TIMEOUT);
+        let until = self.local.now().after(ANSWER_TIMEOUT);
         let repair = &mut self.state.open[at];
         let (from, extent) = (repair.replica, repair.extent);
-        let segment = self.owned.get(&from).map(|owned| owned.replica.segment());
+        let segment = self.replicas.get(from).map(Replica::segment);
         let Some(segment) = segment else { return self.give_up(at) };
         if let Some(to) = repair.ask.pop_front() {
             repair.asked = Some((to, until));
@@ -184,7 +159,7 @@ impl RepairHandler<'_> {
         let (replica, extent) = (repair.replica, repair.extent);
         let zeroes = Payload::new(extent, vec![0; extent.len() as usize].into());
         self.store.mend(replica, extent, zeroes, None, tag);
-        self.turn.notify_one();
+        self.local.wake();
     }
 
     /// Requests the next corrupt block, or finishes the repair if none is left.
@@ -202,32 +177,34 @@ impl RepairHandler<'_> {
         let waiting = self.state.open.swap_remove(at).waiting;
         for mut read in waiting {
             read.chunks_repaired += 1;
-            self.actions.push(Action::Retry(read));
+            self.events.push(ShardEvent::Retry(read));
         }
     }
 
     fn give_up(&mut self, at: usize) {
         let Repair { replica, wanted, doubtful, waiting, .. } = self.state.open.swap_remove(at);
-        let segment = self.owned.get(&replica).map(|owned| owned.replica.segment());
-        let record = segment.and_then(|segment| self.records.get(&segment));
+        let record = self.replicas.record_of(replica);
         let has_left =
             |copy: &ReplicaId| record.is_some_and(|r| r.former.iter().any(|f| f.replica == *copy));
-        let error = if segment.is_none() {
+        let error = if !self.replicas.has(replica) {
             GONE
         } else if !doubtful.is_empty() && doubtful.iter().all(has_left) {
-            self.counters.rotten_given_up.fetch_add(1, Relaxed);
+            self.local.counters.rotten_given_up.fetch_add(1, Relaxed);
             ReadFailure::Away
         } else if !doubtful.is_empty() {
             tracing::warn!(%replica, ?wanted, ?doubtful, "some replicas did not answer; the next read retries the repair");
             ReadFailure::Undecided
         } else {
-            self.counters.rotten_given_up.fetch_add(1, Relaxed);
+            self.local.counters.rotten_given_up.fetch_add(1, Relaxed);
             ReadFailure::Lost
         };
         if matches!(error, ReadFailure::Away | ReadFailure::Lost) {
             self.unreadable.suspect(replica, wanted);
         }
-        self.actions.push(Action::Fail(waiting, error));
+        let error = Rc::new(error);
+        for read in waiting {
+            self.events.push(ShardEvent::Fail(read, Rc::clone(&error)));
+        }
     }
 
     /// Handles a repair request or answer from another replica.
@@ -273,14 +250,14 @@ impl RepairHandler<'_> {
         let tag = self.jobs.start(Job::Repair);
         self.state.open[at].tag = Some(tag);
         self.store.mend(who.0, extent, image, of, tag);
-        self.turn.notify_one();
+        self.local.wake();
     }
 
     /// Handles an answer that the chunk is a hole as of `upto`. A hole has no last-change sequence, but
     /// zeroes are correct if the local chunk has not changed after `upto`.
     fn take_hole(&mut self, who: (ReplicaId, ReplicaId), extent: Extent, upto: Sequence) {
         let Some(at) = self.asking(who, extent) else { return };
-        let committed = self.owned.get(&who.0).map(|owned| owned.replica.commit_point());
+        let committed = self.replicas.get(who.0).map(Replica::commit_point);
         if committed.is_some_and(|committed| committed < upto) {
             // The hole may come from an entry that is not yet applied locally.
             self.state.open[at].doubtful.push(who.1);
@@ -295,7 +272,7 @@ impl RepairHandler<'_> {
     pub(in crate::shard) fn verified(&mut self, tag: u64, outcome: &Mended) {
         self.jobs.finish(tag);
         let Some(at) = self.state.open.iter().position(|m| m.tag == Some(tag)) else { return };
-        self.counters.mended_blocks.fetch_add(outcome.right.into(), Relaxed);
+        self.local.counters.mended_blocks.fetch_add(outcome.right.into(), Relaxed);
         let repair = &mut self.state.open[at];
         repair.tag = None;
         let (replica, extent) = (repair.replica, repair.extent);
@@ -321,14 +298,13 @@ impl RepairHandler<'_> {
 
     fn serve_request(&mut self, back: Mend) {
         let (replica, extent) = (back.from, back.extent);
-        let whole = self.owned.get(&replica).filter(|owned| !owned.replica.is_being_filled());
         // The store sees a coded chunk as a hole, but the chunk is not zeroes.
-        let stored = whole.filter(|owned| !owned.replica.coded().overlaps(extent));
-        let Some(owned) = stored.filter(|_| extent.is_stored(self.segment_bytes)) else {
+        let stored = self.replicas.complete(replica).filter(|r| !r.coded().overlaps(extent));
+        let Some(stored) = stored.filter(|_| extent.is_stored(self.local.segment_bytes)) else {
             return self.send(back.with(MendMessage::Nothing));
         };
         if self.store.is_hole(replica, extent.chunks().start) {
-            let upto = owned.replica.commit_point();
+            let upto = stored.commit_point();
             return self.send(back.with(MendMessage::Hole { upto }));
         }
         if self.state.answers >= ANSWERS_MAX {
@@ -338,7 +314,7 @@ impl RepairHandler<'_> {
         // Do not start a nested repair. A client read or the scrub will find any local corruption.
         let changed = self.store.last_change(replica, extent.chunks().start);
         let purpose = Purpose::Repair { back: Box::new(back), changed };
-        self.actions.push(Action::Read(ReadJob::new(replica, extent, purpose).once()));
+        self.events.read(ReadJob::new(replica, extent, purpose).once());
     }
 
     /// Answers a remote repair request once the local read has finished.
@@ -358,75 +334,34 @@ impl RepairHandler<'_> {
         self.send(back.with(message));
     }
 
-    /// Moves on from a replica that did not answer in time.
-    fn skip_silent(&mut self, at: usize) {
+    /// Moves one repair on from a replica that did not answer in time. Returns false if there is none.
+    pub(in crate::shard) fn skip_silent(&mut self) -> bool {
+        let now = self.local.now();
+        let late = |m: &Repair| m.tag.is_none() && m.asked.is_some_and(|(_, until)| until <= now);
+        let Some(at) = self.state.open.iter().position(late) else { return false };
         let repair = &mut self.state.open[at];
         repair.doubtful.extend(repair.asked.take().map(|(silent, _)| silent));
         self.ask_next(at);
+        true
     }
 
     fn send(&self, mend: Mend) {
-        if let Some(record) = self.records.get(&mend.segment) {
+        if let Some(record) = self.replicas.records.get(&mend.segment) {
             self.peers.send_repair(record, mend);
         }
     }
 
     fn fail(&mut self, read: ReadJob, error: ReadFailure) {
-        self.actions.push(Action::Fail(vec![read], error));
+        self.events.push(ShardEvent::Fail(read, Rc::new(error)));
     }
 }
 
 impl Shard {
-    /// Runs one repair event, then starts, retries or fails the reads that it affects.
-    pub(in crate::shard) fn with_repair(&mut self, event: impl FnOnce(&mut RepairHandler<'_>)) {
-        let mut handler = RepairHandler {
-            now: self.local.now(),
-            state: &mut self.repair,
-            unreadable: &mut self.verifier.unreadable,
-            store: &mut self.store,
-            jobs: &mut self.jobs,
-            owned: &self.replicas.owned,
-            records: &self.replicas.records,
-            peers: &self.peers,
-            counters: &self.local.counters,
-            turn: &self.local.turn,
-            segment_bytes: self.local.segment_bytes,
-            actions: Vec::new(),
-        };
-        event(&mut handler);
-        for action in handler.actions {
-            match action {
-                Action::Read(read) => self.read(read),
-                Action::Retry(read) => self.read_again(read),
-                Action::Fail(reads, error) => {
-                    for read in reads {
-                        self.read_failed(read, &error);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Advances the repairs whose requests have timed out.
-    pub(in crate::shard) fn expire_repair_requests(&mut self) {
-        let now = self.local.now();
-        while let Some(at) = self.repair.timed_out(now) {
-            self.with_repair(|repair| repair.skip_silent(at));
-        }
-    }
-
-    /// Retries a read after repair. Fails it if the replica has since been removed or has begun to receive a
-    /// transfer.
-    fn read_again(&mut self, read: ReadJob) {
-        let whole = self
-            .replicas
-            .owned
-            .get(&read.replica)
-            .is_some_and(|owned| !owned.replica.is_being_filled());
-        if !whole {
-            return self.read_failed(read, &GONE);
-        }
-        self.read(read);
+    pub(in crate::shard) fn repair(&mut self) -> RepairHandler<'_> {
+        let Self { repair: state, verifier, store, jobs, local, replicas, peers, events, .. } =
+            self;
+        let unreadable = &mut verifier.unreadable;
+        RepairHandler { state, unreadable, store, jobs, local, replicas, peers, events }
     }
 }
 

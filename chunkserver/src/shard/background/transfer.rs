@@ -190,7 +190,8 @@ impl Shard {
         let Some(changed) = changed else {
             let changed = self.replicas.owned.get(&replica).map(|o| o.replica.commit_point());
             let changed = changed.unwrap_or_default();
-            self.step(replica, Event::CopyRead { learner, copy, chunk, changed, image: None });
+            self.events
+                .step(replica, Event::CopyRead { learner, copy, chunk, changed, image: None });
             return;
         };
         let purpose = Purpose::Learner { learner, copy, chunk, since, changed };

@@ -206,7 +206,7 @@ impl Shard {
             events,
             ..
         } = self;
-        let result = call(
+        call(
             erasure,
             &mut Context {
                 local,
@@ -220,8 +220,6 @@ impl Shard {
                 fragments,
                 events,
             },
-        );
-        self.drain();
-        result
+        )
     }
 }

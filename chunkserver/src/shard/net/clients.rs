@@ -135,6 +135,7 @@ impl Shard {
         }
         session.newest = client.connection;
         self.client_request(client, id, request);
+        self.drain();
         true
     }
 
@@ -201,6 +202,7 @@ impl Shard {
                     .delayed(open.segment.volume, self.local.now().since(open.came));
             }
             self.serve(id, request);
+            self.drain();
         }
     }
 
@@ -213,8 +215,7 @@ impl Shard {
                     return self.with_snapshots(|snapshots, cx| snapshots.gate(cx, id, request));
                 }
             }
-            self.events.pass(replica, id, request);
-            return self.drain();
+            return self.events.pass(replica, id, request);
         }
         let refusal = match self.replicas.records.get(&segment) {
             Some(record) => Refusal::WrongEpoch(Route::from(record)),

@@ -356,6 +356,7 @@ impl Shard {
         }
         self.peers.hearing.heard(peer.server, self.local.now());
         let goes_on = self.take_frame(peer, frame);
+        self.drain();
         // The frame may have committed entries, which frees journal space.
         self.resume_writes();
         goes_on
@@ -388,7 +389,7 @@ impl Shard {
                 true
             }
             Frame::Mend(mend) => {
-                self.with_repair(|repair| repair.receive(mend));
+                self.repair().receive(mend);
                 true
             }
             Frame::Fragment(body, data) => {
@@ -413,6 +414,7 @@ impl Shard {
         let to = wire.to;
         if self.replicas.has(to) {
             self.announce_room();
+            self.drain();
             if let Some(wire) = self.admit_entry(wire) {
                 self.step(to, Event::Message(wire));
             }

@@ -253,13 +253,13 @@ impl Shard {
         call: impl FnOnce(&mut Streams, &mut Context<'_>) -> T,
     ) -> T {
         let Self { streams, local, replicas, store, peers, events, .. } = self;
-        let result = call(streams, &mut Context { local, replicas, store, peers, events });
-        self.drain();
-        result
+        call(streams, &mut Context { local, replicas, store, peers, events })
     }
 
     /// Handles the finished jobs and expired waits of the streams.
     pub(in crate::shard) fn advance_streams(&mut self) {
-        while self.with_streams(Streams::advance) {}
+        while self.with_streams(Streams::advance) {
+            self.drain();
+        }
     }
 }

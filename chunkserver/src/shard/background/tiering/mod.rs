@@ -405,7 +405,7 @@ impl Shard {
     ) -> T {
         let (open_requests, ticks) = (self.open.len(), self.ticks);
         let Self { tiering, local, replicas, store, peers, pace, events, transfers, .. } = self;
-        let result = call(
+        call(
             tiering,
             &mut Context {
                 local,
@@ -418,9 +418,7 @@ impl Shard {
                 open_requests,
                 ticks,
             },
-        );
-        self.drain();
-        result
+        )
     }
 
     /// Chunks that have moved between devices since the shard started.

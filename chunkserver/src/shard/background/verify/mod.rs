@@ -248,8 +248,6 @@ impl Shard {
         call: impl FnOnce(&mut Verifier, &mut Context<'_>) -> T,
     ) -> T {
         let Self { verifier, local, replicas, store, peers, pace, events, .. } = self;
-        let result = call(verifier, &mut Context { local, replicas, store, peers, pace, events });
-        self.drain();
-        result
+        call(verifier, &mut Context { local, replicas, store, peers, pace, events })
     }
 }
