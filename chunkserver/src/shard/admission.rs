@@ -11,7 +11,7 @@ use tidewater_proto::{
     peer::{Action, Refusal, Request},
 };
 
-use super::local::Local;
+use super::Local;
 use crate::{
     replica::{Replica, RequestId, Time},
     store::ShardStore,

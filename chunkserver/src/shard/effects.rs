@@ -9,10 +9,9 @@ use tidewater_proto::{
 };
 
 use super::{
-    Job, Journaled, Owned, Purpose, ReadJob, Shard, ShardReport,
-    background::{pace::Wanted, tiering::Tiering, transfer::Incoming},
+    Job, Journaled, Owned, Purpose, ReadJob, Shard, ShardEvent, ShardReport, Tiering,
+    background::{pace::Wanted, transfer::Incoming},
     erasure::{Consumer, Task},
-    events::ShardEvent,
     fragments::TAGS,
     stats::latency::entry_bytes,
 };

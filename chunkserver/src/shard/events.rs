@@ -21,6 +21,24 @@ use super::{
 };
 use crate::replica::{Event, RequestId, Time};
 
+/// Declares a feature's `Context`, which borrows the listed fields of [`Shard`], and the method that lends it.
+macro_rules! context {
+    ($with:ident($state:ident: $feature:ty) { $($field:ident: $borrow:ty,)* }) => {
+        /// The parts of the shard that this feature borrows for one event.
+        pub(super) struct Context<'a> {
+            $($field: $borrow,)*
+        }
+
+        impl super::Shard {
+            pub(super) fn $with<T>(&mut self, f: impl FnOnce(&mut $feature, &mut Context<'_>) -> T) -> T {
+                let Self { $state, $($field,)* .. } = self;
+                f($state, &mut Context { $($field),* })
+            }
+        }
+    };
+}
+pub(super) use context;
+
 /// Capacity that the queue keeps after a burst, such as one event for every replica.
 const RETAINED_CAPACITY: usize = 64;
 

@@ -19,7 +19,10 @@
 //! | `fragments` | storing, reading and rebuilding the fragments of erasure-coded data |
 //! | `erasure` | reads, thaws and coding of erasure-coded chunks at their primaries |
 //! | `net` | client and peer connections |
-//! | `background` | block repair, scrub, chunk transfer, migration verification, tiering and pacing |
+//! | `tiering` | chunk heat and moves between devices |
+//! | `stream` | compression and deduplication of transferred chunks |
+//! | `verify` | the scrub, the recheck of unreadable chunks and migration verification |
+//! | `background` | block repair, chunk transfer and pacing |
 //! | `stats` | latency samples and usage counters |
 //! | `inspect` | state access for the simulator |
 
@@ -39,8 +42,11 @@ mod replicas;
 mod runtime;
 mod snapshots;
 mod stats;
+mod stream;
 #[cfg(test)]
 mod tests;
+mod tiering;
+mod verify;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -65,25 +71,22 @@ use crate::{
     store::{Ready, Recovered, ShardStore, Ticket},
 };
 use admission::Admission;
-use background::{
-    pace::Pace, repair::BlockRepair, stream::Streams, tiering::Tiering, transfer::Transfers,
-    verify::Verifier,
-};
+use background::{pace::Pace, repair::BlockRepair, transfer::Transfers};
 use capacity::Space;
 use channels::Reports;
 use erasure::Erasure;
-use events::Events;
+use events::{Events, ShardEvent, context};
 use fragments::Fragments;
 use local::Local;
 use net::{clients::OpenRequests, peers::Peers};
 use replicas::Replicas;
 use snapshots::Snapshots;
 use stats::Stats;
+use stream::Streams;
+use tiering::Tiering;
+use verify::Verifier;
 
 pub use background::pace::RebuildRate;
-pub use background::scrub::SCRUB_BYTES_PER_SECOND;
-pub(crate) use background::stream::StreamHub;
-pub use background::tiering::TierSummary;
 pub use channels::REPORTS_MAX;
 pub(crate) use channels::{Commands, Full};
 pub(crate) use fragments::CodingBudget;
@@ -95,6 +98,9 @@ pub use stats::latency::{Latencies, Latency};
 pub use stats::telemetry::ShardSample;
 pub(crate) use stats::telemetry::Timings;
 pub use stats::usage::{LATENCY_BOUNDS_US, OpCounts, UsageCounts, UsageTable, User};
+pub(crate) use stream::StreamHub;
+pub use tiering::TierSummary;
+pub use verify::scrub::SCRUB_BYTES_PER_SECOND;
 
 pub(crate) use net::access::Access;
 pub use runtime::TICK;
@@ -210,7 +216,7 @@ pub struct ShardCounters {
     pub usage: Arc<UsageTable>,
     /// 1 if the shard is so low on space that it takes no new chunks.
     pub low_on_space: std::sync::atomic::AtomicU64,
-    pub(crate) unreadable: background::unreadable::UnreadableReport,
+    pub(crate) unreadable: verify::unreadable::UnreadableReport,
 }
 
 /// Configuration and dependencies for [`Shard::new`].
@@ -324,7 +330,7 @@ enum Purpose {
         changed: tidewater_proto::ids::Sequence,
     },
     /// A local chunk that may equal one that a primary has offered.
-    Stream(background::stream::Loan),
+    Stream(stream::Loan),
     /// Another replica's block repair.
     Repair {
         /// The addressed reply, to be completed with the data.

@@ -12,12 +12,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Shard, ShardReport,
-    admission::payload_bytes,
-    channels::Reports,
-    events::{Events, ShardEvent},
-    local::Local,
-    replicas::Replicas,
+    Events, Local, Replicas, Reports, ShardEvent, ShardReport, admission::payload_bytes, context,
 };
 use crate::{
     replica::{self, RequestId, Time},
@@ -109,14 +104,13 @@ pub(super) struct Pass {
     new: Option<Queued>,
 }
 
-/// The parts of the shard that snapshots borrow for one event.
-pub(super) struct Context<'a> {
+context!(with_snapshots(snapshots: Snapshots) {
     local: &'a Local,
     replicas: &'a Replicas,
     store: &'a ShardStore,
     reports: &'a mut Reports,
     events: &'a mut Events,
-}
+});
 
 impl Context<'_> {
     /// The segment's replica and the first epoch of its term, if it is the active primary.
@@ -428,15 +422,5 @@ impl Snapshots {
         } else {
             cx.events.pass(replica, id, request);
         }
-    }
-}
-
-impl Shard {
-    pub(super) fn with_snapshots<T>(
-        &mut self,
-        call: impl FnOnce(&mut Snapshots, &mut Context<'_>) -> T,
-    ) -> T {
-        let Self { snapshots, local, replicas, store, reports, events, .. } = self;
-        call(snapshots, &mut Context { local, replicas, store, reports, events })
     }
 }

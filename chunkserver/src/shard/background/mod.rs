@@ -1,10 +1,5 @@
-//! Background jobs. Each owns its state and borrows the parts of the shard that it needs for one event.
+//! Block repair, chunk transfer, and the rate limit of background work.
 
 pub(super) mod pace;
 pub(super) mod repair;
-pub(super) mod scrub;
-pub(super) mod stream;
-pub(super) mod tiering;
 pub(super) mod transfer;
-pub(super) mod unreadable;
-pub(super) mod verify;

@@ -18,16 +18,11 @@ use tidewater_proto::{
     peer::{Mend, MendMessage},
 };
 
-use super::unreadable::Unreadable;
 use crate::{
     replica::{Replica, Time},
     shard::{
-        Job, Jobs, Purpose, ReadJob, Shard,
-        effects::ReadFailure,
-        events::{Events, ShardEvent},
-        local::Local,
-        net::peers::Peers,
-        replicas::Replicas,
+        Events, Job, Jobs, Local, Peers, Purpose, ReadJob, Replicas, Shard, ShardEvent,
+        effects::ReadFailure, verify::unreadable::Unreadable,
     },
     store::{Mended, ReadError, ShardStore},
 };

@@ -13,8 +13,7 @@ use tokio::sync::Notify;
 use crate::{
     replica::{Event, FreezePoint, Time},
     shard::{
-        Job, Jobs, Purpose, ReadJob, Shard, background::pace::Wanted, capacity::Space,
-        replicas::frozen,
+        Job, Jobs, Purpose, ReadJob, Shard, Space, background::pace::Wanted, replicas::frozen,
     },
     store::{ChunkImage, ShardStore, chunk_extent},
 };

@@ -21,7 +21,7 @@ use super::{Consumer, Context, Erasure, Task, schedule::Schedule};
 use crate::{
     erasure::{Command, Job, View, WriteAges},
     replica::{CodingEvent, Event, Time},
-    shard::{Purpose, ReadJob, ShardReport, events::ShardEvent},
+    shard::{Purpose, ReadJob, ShardEvent, ShardReport},
     store::chunk_extent,
 };
 

@@ -24,15 +24,9 @@ use tidewater_proto::{
 };
 
 use super::{
-    Purpose, ReadJob, Shard,
-    admission::Admission,
-    background::{pace::Pace, tiering::Tiering},
-    capacity::Space,
-    events::{Events, ShardEvent},
-    fragments::{FragmentEvent, Fragments, Service},
-    local::Local,
-    net::peers::Peers,
-    replicas::Replicas,
+    Admission, Events, Fragments, Local, Pace, Peers, Purpose, ReadJob, Replicas, ShardEvent,
+    Space, Tiering, context,
+    fragments::{FragmentEvent, Service},
 };
 use crate::{erasure::Command, replica::CodingEffect, store::ShardStore};
 pub(super) use reads::Consumer;
@@ -81,8 +75,7 @@ pub(super) enum Task {
     Code(ReplicaId, BaseId, Range<u32>),
 }
 
-/// The parts of the shard that erasure coding borrows for one event.
-pub(super) struct Context<'a> {
+context!(with_erasure(erasure: Erasure) {
     local: &'a Local,
     replicas: &'a Replicas,
     store: &'a mut ShardStore,
@@ -93,7 +86,7 @@ pub(super) struct Context<'a> {
     tiering: &'a Tiering,
     fragments: &'a mut Fragments,
     events: &'a mut Events,
-}
+});
 
 impl Context<'_> {
     fn queue(&mut self, task: Task) {
@@ -184,42 +177,5 @@ impl Erasure {
         self.last_ticket += 1;
         self.fetches.insert(self.last_ticket, (base, purpose));
         cx.fragments().fetch(self.last_ticket, segment, base, extent);
-    }
-}
-
-impl Shard {
-    pub(super) fn with_erasure<T>(
-        &mut self,
-        call: impl FnOnce(&mut Erasure, &mut Context<'_>) -> T,
-    ) -> T {
-        let Self {
-            erasure,
-            local,
-            replicas,
-            store,
-            space,
-            pace,
-            peers,
-            admission,
-            tiering,
-            fragments,
-            events,
-            ..
-        } = self;
-        call(
-            erasure,
-            &mut Context {
-                local,
-                replicas,
-                store,
-                space,
-                pace,
-                peers,
-                admission,
-                tiering,
-                fragments,
-                events,
-            },
-        )
     }
 }

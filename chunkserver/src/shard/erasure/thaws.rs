@@ -16,7 +16,7 @@ use tidewater_proto::{
 use super::{Context, Erasure, Fetch, Task};
 use crate::{
     replica::{CodingEvent, Event, RequestId},
-    shard::events::{Events, ShardEvent},
+    shard::{Events, ShardEvent},
     store::chunk_extent,
 };
 

@@ -50,10 +50,7 @@ use self::{
     work::Done,
     writer::{Build, BuildError},
 };
-use super::{
-    Shard, background::pace::Pace, capacity::Space, local::Local, net::peers::Peers,
-    replicas::Replicas,
-};
+use super::{Local, Pace, Peers, Replicas, Shard, Space};
 use crate::store::{ReadError, Recovered, ShardStore};
 
 /// The first store tag of the fragment service. The shard's other tags count up from 1.

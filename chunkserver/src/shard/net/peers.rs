@@ -19,7 +19,7 @@ use tidewater_proto::{
 
 use crate::{
     replica::{Event, Time},
-    shard::{Outlet, Shard, background::stream::Received, replicas::Replicas},
+    shard::{Outlet, Replicas, Shard, stream::Received},
 };
 
 /// A link is closed when its send queue exceeds this size, because the peer is not reading.

@@ -18,7 +18,7 @@ use tidewater_proto::{
 use super::Context;
 use crate::{
     replica::{Replica, Time},
-    shard::{Job, Purpose, ReadJob, local::Local},
+    shard::{Job, Local, Purpose, ReadJob},
     store::Ticket,
 };
 

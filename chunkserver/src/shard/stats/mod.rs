@@ -7,7 +7,7 @@ pub(super) mod usage;
 use std::sync::Arc;
 
 use self::{latency::Stopwatches, telemetry::Recorder, usage::Users};
-use super::{Jobs, Latencies, Shard, ShardCounters, local::Local, replicas::Replicas};
+use super::{Jobs, Latencies, Local, Replicas, ShardCounters, context};
 use crate::store::ShardStore;
 
 /// A shard's statistics.
@@ -24,20 +24,9 @@ impl Stats {
     }
 }
 
-/// The parts of the shard that statistics borrow to take a sample.
-pub(super) struct Context<'a> {
+context!(with_stats(stats: Stats) {
     local: &'a Local,
     replicas: &'a Replicas,
     store: &'a mut ShardStore,
     jobs: &'a mut Jobs,
-}
-
-impl Shard {
-    pub(super) fn with_stats<T>(
-        &mut self,
-        call: impl FnOnce(&mut Stats, &mut Context<'_>) -> T,
-    ) -> T {
-        let Self { stats, local, replicas, store, jobs, .. } = self;
-        call(stats, &mut Context { local, replicas, store, jobs })
-    }
-}
+});

@@ -18,7 +18,7 @@ use tidewater_proto::{
 };
 
 use super::net::{Net, SEGMENT, extent, member};
-use crate::shard::{Lane, PeerShard, ShardCommand, SimOutlet, background::scrub::Scrub};
+use crate::shard::{Lane, PeerShard, ShardCommand, SimOutlet, verify::scrub::Scrub};
 
 const LARGE: u64 = 256 << 20;
 const BASE: BaseId = BaseId(50);

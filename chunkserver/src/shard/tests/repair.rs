@@ -10,7 +10,7 @@ use tidewater_proto::{
 };
 
 use super::net::{Net, extent, member};
-use crate::shard::background::scrub::Scrub;
+use crate::shard::verify::scrub::Scrub;
 
 const LARGE: u64 = 256 << 20;
 

@@ -15,7 +15,7 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::verify::Context;
+use super::Context;
 use crate::{
     shard::{Purpose, ReadJob},
     store::chunk_extent,
@@ -46,7 +46,7 @@ impl UnreadableReport {
 }
 
 impl Unreadable {
-    pub(super) fn suspect(&mut self, replica: ReplicaId, extent: Extent) {
+    pub(in crate::shard) fn suspect(&mut self, replica: ReplicaId, extent: Extent) {
         for chunk in extent.chunks().map(|chunk| (replica, chunk)) {
             if self.queue.len() < TRACKED_MAX && !self.queue.contains(&chunk) {
                 self.queue.push_front(chunk);

@@ -1,4 +1,5 @@
-//! Verifies the replicas that a migration has added, from bytes read back from their devices.
+//! Checks stored data: by [`scrub`], by rereading [`unreadable`] chunks, and by verifying the replicas that a migration
+//! has added, from bytes read back from their devices.
 //!
 //! The primary notes its commit point. Each new member destages up to that point and then hashes every block that it
 //! reads back. The primary compares the hashes with its own, except for blocks that clients have written since. Those
@@ -6,6 +7,8 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod comparison;
+pub(super) mod scrub;
+pub(super) mod unreadable;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,19 +21,17 @@ use tidewater_proto::{
     rpc::{self, verify_body::Kind},
 };
 
-use self::comparison::{Comparison, block_hashes};
-use super::{scrub::Scrub, unreadable::Unreadable};
+use self::{
+    comparison::{Comparison, block_hashes},
+    scrub::Scrub,
+    unreadable::Unreadable,
+};
+use super::{
+    Events, Local, Pace, Peers, Purpose, ReadJob, Replicas, ShardEvent, context,
+    effects::ReadFailure,
+};
 use crate::{
     replica::Time,
-    shard::{
-        Purpose, ReadJob, Shard,
-        background::pace::Pace,
-        effects::ReadFailure,
-        events::{Events, ShardEvent},
-        local::Local,
-        net::peers::Peers,
-        replicas::Replicas,
-    },
     store::{ShardStore, chunk_extent},
 };
 
@@ -45,9 +46,9 @@ const BURST_US: u64 = 25_000;
 
 /// A shard's checks of stored data. It takes part in a migration's verification as primary or as member.
 #[derive(Default)]
-pub(in crate::shard) struct Verifier {
-    pub(in crate::shard) scrub: Scrub,
-    pub(in crate::shard) unreadable: Unreadable,
+pub(super) struct Verifier {
+    pub(super) scrub: Scrub,
+    pub(super) unreadable: Unreadable,
     /// By the local primary replica.
     comparisons: BTreeMap<ReplicaId, Comparison>,
     /// The earliest start of the next chunk at the rebuild rate.
@@ -64,15 +65,14 @@ struct Hashing {
     hashes: Vec<u8>,
 }
 
-/// The parts of the shard that verification borrows for one event.
-pub(in crate::shard) struct Context<'a> {
-    pub(super) local: &'a Local,
-    pub(super) replicas: &'a Replicas,
-    pub(super) store: &'a mut ShardStore,
-    pub(super) peers: &'a Peers,
-    pub(super) pace: &'a Pace,
-    pub(super) events: &'a mut Events,
-}
+context!(with_verifier(verifier: Verifier) {
+    local: &'a Local,
+    replicas: &'a Replicas,
+    store: &'a mut ShardStore,
+    peers: &'a Peers,
+    pace: &'a Pace,
+    events: &'a mut Events,
+});
 
 impl Context<'_> {
     /// Whether the addressed replica is complete, is in the message's epoch and has applied `since`.
@@ -84,11 +84,11 @@ impl Context<'_> {
 }
 
 impl Verifier {
-    pub(in crate::shard) fn new(scrub_rate: u64) -> Self {
+    pub(super) fn new(scrub_rate: u64) -> Self {
         Self { scrub: Scrub::new(scrub_rate), ..Self::default() }
     }
 
-    pub(in crate::shard) fn is_hashing(&self) -> bool {
+    pub(super) fn is_hashing(&self) -> bool {
         !self.hashing.is_empty()
     }
 
@@ -105,7 +105,7 @@ impl Verifier {
     }
 
     /// Must see every entry that a local replica applies.
-    pub(in crate::shard) fn applied(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
+    pub(super) fn applied(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
         if let Some(comparison) = self.comparisons.get_mut(&replica)
             && let Some(extent) = entry.change.extent()
         {
@@ -130,7 +130,7 @@ impl Verifier {
     }
 
     /// Replaces the shard's orders, and repeats the results of those that are finished.
-    pub(in crate::shard) fn order(&mut self, cx: &mut Context<'_>, orders: Vec<rpc::VerifyOrder>) {
+    pub(super) fn order(&mut self, cx: &mut Context<'_>, orders: Vec<rpc::VerifyOrder>) {
         self.comparisons.retain(|_, comparison| orders.contains(&comparison.order));
         for order in orders {
             let segment = SegmentId { volume: VolumeId(order.volume), index: order.index };
@@ -146,7 +146,7 @@ impl Verifier {
         }
     }
 
-    pub(in crate::shard) fn advance(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn advance(&mut self, cx: &mut Context<'_>) {
         if let Some(hashed) = self.hash_slice() {
             self.answer(cx, Kind::Found, hashed);
         }
@@ -169,7 +169,7 @@ impl Verifier {
         }
     }
 
-    pub(in crate::shard) fn receive(&mut self, cx: &mut Context<'_>, body: rpc::VerifyBody) {
+    pub(super) fn receive(&mut self, cx: &mut Context<'_>, body: rpc::VerifyBody) {
         let is_inside = |chunk: &u32| is_stored_chunk(*chunk, cx.local.segment_bytes);
         if !body.chunk.iter().chain(&body.chunks).all(is_inside) {
             return tracing::error!(from = body.from, "peer message exceeds segment bounds");
@@ -214,7 +214,7 @@ impl Verifier {
         }
     }
 
-    pub(in crate::shard) fn read_ended(
+    pub(super) fn read_ended(
         &mut self,
         cx: &mut Context<'_>,
         request: rpc::VerifyBody,
@@ -239,15 +239,5 @@ impl Verifier {
 
     fn answer(&mut self, cx: &mut Context<'_>, kind: Kind, body: rpc::VerifyBody) {
         self.send(cx, rpc::VerifyBody { kind: kind.into(), from: body.to, to: body.from, ..body });
-    }
-}
-
-impl Shard {
-    pub(in crate::shard) fn with_verifier<T>(
-        &mut self,
-        call: impl FnOnce(&mut Verifier, &mut Context<'_>) -> T,
-    ) -> T {
-        let Self { verifier, local, replicas, store, peers, pace, events, .. } = self;
-        call(verifier, &mut Context { local, replicas, store, peers, pace, events })
     }
 }

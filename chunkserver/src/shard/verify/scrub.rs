@@ -6,7 +6,7 @@ use std::{collections::VecDeque, sync::atomic::Ordering::Relaxed};
 
 use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId};
 
-use super::verify::Context;
+use super::Context;
 use crate::{
     replica::Time,
     shard::{Purpose, ReadJob, ShardCounters},

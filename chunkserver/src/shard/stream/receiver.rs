@@ -15,7 +15,7 @@ use tidewater_proto::{
 use super::{Context, Job, Report, Streams, codec::Hash, hub::Location};
 use crate::{
     replica::Time,
-    shard::{PeerShard, Purpose, ReadJob, local::Local},
+    shard::{Local, PeerShard, Purpose, ReadJob},
     store::chunk_extent,
 };
 

@@ -23,19 +23,17 @@ use tidewater_proto::{
 use tokio::sync::Notify;
 
 pub(crate) use self::hub::StreamHub;
-pub(in crate::shard) use self::receiver::{Loan, Received};
+pub(super) use self::receiver::{Loan, Received};
 use self::{
     codec::{Hash, Survey},
     hub::Location,
     receiver::{Key, Receiver},
     sender::Sender,
 };
-use crate::{
-    shard::{Shard, events::Events, local::Local, net::peers::Peers, replicas::Replicas},
-    store::{
-        Crew, ShardStore,
-        executor::{Inbox, Worker, WorkerPool},
-    },
+use super::{Events, Local, Peers, Replicas, Shard, context};
+use crate::store::{
+    Crew, ShardStore,
+    executor::{Inbox, Worker, WorkerPool},
 };
 
 /// Threads per shard that hash, compress and decompress.
@@ -51,7 +49,7 @@ enum Job {
 }
 
 /// A finished job, or a message from a shard of the same server.
-pub(in crate::shard) enum Report {
+pub(super) enum Report {
     Surveyed {
         id: u64,
         survey: Survey,
@@ -147,25 +145,24 @@ impl Workers {
 }
 
 /// A shard's outgoing and incoming streams.
-pub(in crate::shard) struct Streams {
+pub(super) struct Streams {
     workers: Workers,
-    pub(in crate::shard) sender: Sender,
+    pub(super) sender: Sender,
     receiver: Receiver,
 }
 
-/// The parts of the shard that streams borrow for one event.
-pub(in crate::shard) struct Context<'a> {
+context!(with_streams(streams: Streams) {
     local: &'a Local,
     replicas: &'a Replicas,
     store: &'a ShardStore,
     peers: &'a Peers,
     events: &'a mut Events,
-}
+});
 
 impl Context<'_> {
     /// Makes an empty learner ask for a transfer even if the log still has every entry, because entries are
     /// neither compressed nor deduplicated. The primary reacts as it would once the log has been trimmed.
-    pub(in crate::shard) fn prefer_stream(&self, wire: Wire) -> Wire {
+    pub(super) fn prefer_stream(&self, wire: Wire) -> Wire {
         let copy = match wire.message {
             PeerMessage::Answer(ToPrimary::Mismatch { last, commit: Sequence(0), copy })
                 if last.sequence == Sequence(0) =>
@@ -200,7 +197,7 @@ impl Context<'_> {
 
 impl Streams {
     /// Creates streams that do all work on the caller's thread, deterministically.
-    pub(in crate::shard) fn new(run: RunId) -> Self {
+    pub(super) fn new(run: RunId) -> Self {
         let pool = WorkerPool::Inline(Coder::default());
         let workers = Workers { pool, unfinished: 0, hub: StreamHub::new(1), shard: 0 };
         Self { workers, sender: Sender::new(run), receiver: Receiver::default() }
@@ -208,7 +205,7 @@ impl Streams {
 
     /// Moves the work to threads and joins the server's other shards, before any transfer has started. The result
     /// is notified when [`Shard::advance_streams`] has work to do.
-    pub(in crate::shard) fn start_threads(
+    pub(super) fn start_threads(
         &mut self,
         hub: Arc<StreamHub>,
         shard: usize,
@@ -221,7 +218,7 @@ impl Streams {
     }
 
     /// Handles finished jobs, and then returns true: their reads may finish more. Otherwise handles expired waits.
-    pub(in crate::shard) fn advance(&mut self, cx: &mut Context<'_>) -> bool {
+    pub(super) fn advance(&mut self, cx: &mut Context<'_>) -> bool {
         let reports = self.workers.reports();
         let has_reports = !reports.is_empty();
         for report in reports {
@@ -248,16 +245,8 @@ impl Streams {
 }
 
 impl Shard {
-    pub(in crate::shard) fn with_streams<T>(
-        &mut self,
-        call: impl FnOnce(&mut Streams, &mut Context<'_>) -> T,
-    ) -> T {
-        let Self { streams, local, replicas, store, peers, events, .. } = self;
-        call(streams, &mut Context { local, replicas, store, peers, events })
-    }
-
     /// Handles the finished jobs and expired waits of the streams.
-    pub(in crate::shard) fn advance_streams(&mut self) {
+    pub(super) fn advance_streams(&mut self) {
         while self.with_streams(Streams::advance) {
             self.drain();
         }

@@ -18,16 +18,11 @@ use tidewater_proto::{
     tiering::tier_index,
 };
 
+use super::{
+    Events, Local, OpenRequests, Pace, Peers, Replicas, Shard, ShardEvent, Transfers, context,
+};
 use crate::{
     replica::Time,
-    shard::{
-        Shard,
-        background::{pace::Pace, transfer::Transfers},
-        events::{Events, ShardEvent},
-        local::Local,
-        net::peers::Peers,
-        replicas::Replicas,
-    },
     store::{MOVES_MAX, ShardStore, Tier},
     tiering::{Access, Budget, ChunkId, Classes, Move, Policy, Pressure, Rule, SegmentKey, TIERS},
 };
@@ -52,7 +47,7 @@ const TICKS_PER_SAVE: u64 = 4;
 const LOADS_PER_TICK: usize = 32;
 
 /// A shard's tiering state.
-pub(in crate::shard) struct Tiering {
+pub(super) struct Tiering {
     policy: Policy,
     off: bool,
     /// The move budget in bytes per second. `None` until the first orders, because a move could violate a rule.
@@ -107,8 +102,7 @@ fn segment_id((volume, index): SegmentKey) -> SegmentId {
     SegmentId { volume: VolumeId(volume), index }
 }
 
-/// The parts of the shard that tiering borrows for one event.
-pub(in crate::shard) struct Context<'a> {
+context!(with_tiering(tiering: Tiering) {
     local: &'a Local,
     replicas: &'a Replicas,
     store: &'a mut ShardStore,
@@ -116,9 +110,9 @@ pub(in crate::shard) struct Context<'a> {
     pace: &'a Pace,
     events: &'a mut Events,
     transfers: &'a Transfers,
-    open_requests: usize,
-    ticks: u64,
-}
+    open: &'a OpenRequests,
+    ticks: &'a u64,
+});
 
 impl Context<'_> {
     fn uptime(&self) -> Duration {
@@ -130,7 +124,7 @@ impl Context<'_> {
     }
 
     fn client_pressure(&self) -> Pressure {
-        if self.open_requests >= SATURATED_REQUESTS {
+        if self.open.len() >= SATURATED_REQUESTS {
             Pressure::Saturated
         } else if self.pace.has_clients(self.local.now()) {
             Pressure::Clients
@@ -141,28 +135,23 @@ impl Context<'_> {
 }
 
 impl Tiering {
-    pub(in crate::shard) fn add(&mut self, segment: SegmentId) {
+    pub(super) fn add(&mut self, segment: SegmentId) {
         self.policy.add_segment(key(segment));
         self.unloaded.push(segment);
     }
 
-    pub(in crate::shard) fn remove(&mut self, segment: SegmentId) {
+    pub(super) fn remove(&mut self, segment: SegmentId) {
         self.policy.remove_segment(key(segment));
     }
 
     /// The chunks of a segment that clients use often, and have used `within` this time.
-    pub(in crate::shard) fn read_hot(
-        &self,
-        segment: SegmentId,
-        now: Time,
-        within: Duration,
-    ) -> ChunkSet {
+    pub(super) fn read_hot(&self, segment: SegmentId, now: Time, within: Duration) -> ChunkSet {
         let hot = self.policy.frequent(key(segment), Duration::from_micros(now.0), within);
         hot.map(u32::from).filter(|chunk| *chunk < ChunkSet::CAPACITY).collect()
     }
 
     /// Records a client request.
-    pub(in crate::shard) fn track_heat(
+    pub(super) fn track_heat(
         &mut self,
         cx: &Context<'_>,
         segment: SegmentId,
@@ -185,7 +174,7 @@ impl Tiering {
 
     /// Tracks the chunks of an applied write. A secondary sees no requests, and would otherwise never learn that
     /// a chunk is waiting in memory to be destaged and moved.
-    pub(in crate::shard) fn track_applied(
+    pub(super) fn track_applied(
         &mut self,
         cx: &Context<'_>,
         replica: ReplicaId,
@@ -203,7 +192,7 @@ impl Tiering {
     }
 
     /// Merges the heat that a primary has sent.
-    pub(in crate::shard) fn receive_heat(&mut self, cx: &Context<'_>, body: &rpc::HeatBody) {
+    pub(super) fn receive_heat(&mut self, cx: &Context<'_>, body: &rpc::HeatBody) {
         let (segment, now) = ((body.volume, body.index), cx.uptime());
         if cx.replicas.by_segment.contains_key(&segment_id(segment)) {
             self.policy.import(segment, &body.records, now, cx);
@@ -211,7 +200,7 @@ impl Tiering {
         }
     }
 
-    pub(in crate::shard) fn order(
+    pub(super) fn order(
         &mut self,
         cx: &mut Context<'_>,
         orders: &rpc::TierOrders,
@@ -248,7 +237,7 @@ impl Tiering {
         }
     }
 
-    pub(in crate::shard) fn tick(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
         let now = cx.uptime();
         self.load_heat(cx, now);
         if !self.unloaded.is_empty() {
@@ -338,7 +327,7 @@ impl Tiering {
     }
 
     /// Starts the promotions that this turn's requests triggered, without waiting for a tick.
-    pub(in crate::shard) fn promote_queued(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn promote_queued(&mut self, cx: &mut Context<'_>) {
         if self.policy.has_queued() {
             self.start_moves(cx);
         }
@@ -383,7 +372,7 @@ impl Tiering {
     }
 
     /// Records the moves that the store has finished, and starts the next ones.
-    pub(in crate::shard) fn finish_moves(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn finish_moves(&mut self, cx: &mut Context<'_>) {
         let finished = cx.store.take_moved();
         if finished.is_empty() {
             return;
@@ -399,28 +388,6 @@ impl Tiering {
 }
 
 impl Shard {
-    pub(in crate::shard) fn with_tiering<T>(
-        &mut self,
-        call: impl FnOnce(&mut Tiering, &mut Context<'_>) -> T,
-    ) -> T {
-        let (open_requests, ticks) = (self.open.len(), self.ticks);
-        let Self { tiering, local, replicas, store, peers, pace, events, transfers, .. } = self;
-        call(
-            tiering,
-            &mut Context {
-                local,
-                replicas,
-                store,
-                peers,
-                pace,
-                events,
-                transfers,
-                open_requests,
-                ticks,
-            },
-        )
-    }
-
     /// Chunks that have moved between devices since the shard started.
     pub fn tier_moves(&self) -> u64 {
         self.tiering.moved.iter().flatten().sum()
