@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 
 use tidewater_proto::{
+    entry::{Change, Payload},
     geometry::{CHUNK_BYTES, PAYLOAD_BYTES_MAX},
     ids::ReplicaId,
     peer::Room,
 };
 
-use crate::store::{Budget, pool::Account, spare_chunks};
+use crate::store::{Budget, ShardStore, pool::Account, spare_chunks};
 
 /// About `1 / KEPT_SHARE` of the capacity is reserved for in-flight writes, on top of the destage reserve.
 const KEPT_SHARE: u64 = 32;
@@ -111,6 +112,19 @@ impl Space {
     pub(super) fn is_full(&self) -> bool {
         self.left() <= self.slack
     }
+}
+
+/// The unallocated chunks that `change` writes to.
+pub(super) fn unallocated(
+    store: &ShardStore,
+    id: ReplicaId,
+    change: &Change<Payload>,
+) -> impl Iterator<Item = u32> {
+    let chunks = match change {
+        Change::Write { extent, .. } => extent.chunks(),
+        Change::Activate | Change::Zero { .. } | Change::Code { .. } => 0..0,
+    };
+    chunks.filter(move |&chunk| !store.holds(id, chunk))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Executes the effects that replicas emit, and handles store completions.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tidewater_proto::{
     entry::{Change, Payload},
@@ -9,14 +9,15 @@ use tidewater_proto::{
 };
 
 use super::{
-    Job, Journaled, Owned, Purpose, ReadJob, Shard, ShardEvent, ShardReport, Tiering,
+    Job, Journaled, Purpose, ReadJob, Shard, ShardEvent, ShardReport, Tiering,
     background::{pace::Wanted, transfer::Incoming},
+    capacity::unallocated,
     erasure::{Consumer, Task},
     fragments::TAGS,
     stats::latency::entry_bytes,
 };
 use crate::{
-    replica::{Effect, Event, Persist, Replica},
+    replica::{Effect, Event, Persist},
     store::{ChunkImage, Completion, ReadError, Record, Ticket},
 };
 
@@ -41,7 +42,7 @@ impl Shard {
                 self.transfers.mark_complete(&mut self.store, id, &entry);
                 self.verifier.applied(id, &entry);
                 self.store.apply(id, &entry);
-                self.with_tiering(|tiering, cx| tiering.track_applied(cx, id, &entry.change));
+                self.with_tiering(|tiering, cx| tiering.applied(cx, id, &entry.change));
                 if let Change::Code { extent, .. } = entry.change {
                     self.jobs.mark_overtaken(id, extent);
                 }
@@ -50,15 +51,13 @@ impl Shard {
             Effect::Reply(request, reply) => self.reply(request, reply),
             // Not routed: the replica's coded map may already reflect later effects of this step.
             Effect::Read(request, extent) => {
-                self.read_stored(ReadJob::new(id, extent, Purpose::Client(request)))
+                self.read_stored(ReadJob::new(id, extent, Purpose::Client(request)));
             }
             Effect::Extents(request, extent) => {
                 let runs = self.store.extents(id, extent);
                 self.reply(request, Reply::Extents(runs));
             }
-            Effect::Coding(effect) => {
-                self.events.push(ShardEvent::Erasure(Task::Effect(id, effect)))
-            }
+            Effect::Coding(what) => self.events.push(ShardEvent::Erasure(Task::Effect(id, what))),
             Effect::Compare { id: request, extent, expect } => {
                 let purpose = Purpose::Compare { id: request, expect };
                 self.events.read(ReadJob::new(id, extent, purpose));
@@ -94,37 +93,29 @@ impl Shard {
         }
     }
 
-    fn persist(&mut self, id: ReplicaId, persist: Persist<Payload>) {
-        let Some(segment) = self.replicas.get(id).map(Replica::segment) else { return };
-        if let Persist::Entry { entry, .. } = &persist {
-            if entry.change.extent().is_some() {
-                self.pace.serve(self.local.now());
-            }
-            let new: Vec<u32> = self.unallocated(id, &entry.change).collect();
-            for chunk in new {
-                self.space.claim(id, chunk);
-            }
-        }
-        let bytes = match &persist {
-            Persist::Entry { entry, .. } => entry_bytes(entry),
-            Persist::Promise { .. } => 0,
-        };
-        let record = match persist {
+    fn persist(&mut self, replica: ReplicaId, persist: Persist<Payload>) {
+        let Some(owned) = self.replicas.owned.get_mut(&replica) else { return };
+        owned.persists += 1;
+        let (segment, count, since) = (owned.replica.segment(), owned.persists, self.local.now());
+        let (record, bytes) = match persist {
             Persist::Entry { entry, commit } => {
-                Record::Entry { replica: id, segment, entry, commit, slot: None }
+                if entry.change.extent().is_some() {
+                    self.pace.serve(since);
+                }
+                for chunk in unallocated(&self.store, replica, &entry.change) {
+                    self.space.claim(replica, chunk);
+                }
+                let bytes = entry_bytes(&entry);
+                (Record::Entry { replica, segment, entry, commit, slot: None }, bytes)
             }
             Persist::Promise { epoch, token } => {
-                Record::Promise { replica: id, segment, epoch, token }
+                (Record::Promise { replica, segment, epoch, token }, 0)
             }
         };
-        let Some(Owned { persists, .. }) = self.replicas.owned.get_mut(&id) else { return };
-        *persists += 1;
-        let count = *persists;
         self.journaling_bytes += bytes;
-        let ticket = self.store.append(record);
+        let (ticket, volume) = (self.store.append(record), segment.volume);
         self.stats.watches.time_record(&self.local, ticket, self.journaling_bytes);
-        let (volume, since) = (segment.volume, self.local.now());
-        self.journaled.push_back(Journaled { ticket, replica: id, count, bytes, volume, since });
+        self.journaled.push_back(Journaled { ticket, replica, count, bytes, volume, since });
         self.local.wake();
     }
 
@@ -151,14 +142,12 @@ impl Shard {
             Completion::Durable(ticket) => self.durable(ticket),
             Completion::Probed => self.stats.watches.time_probe(&self.local),
             Completion::Read { tag: tag @ TAGS.., result } => {
-                self.fragments().read_done(tag, result)
+                self.fragments().read_done(tag, result);
             }
             Completion::ChunkPut { tag: tag @ TAGS.. } => self.fragments().written(tag),
             Completion::Read { tag, result } => self.read_done(tag, result),
             Completion::ChunkPut { tag } | Completion::CopyEnded { tag } => self.copied(tag),
-            Completion::Mended { tag, outcome } => {
-                self.repair().verified(tag, &outcome);
-            }
+            Completion::Mended { tag, outcome } => self.repair().verified(tag, &outcome),
             Completion::Destaged(points) => {
                 for (replica, base) in points {
                     self.events.step(replica, Event::Destaged(base));
@@ -179,8 +168,7 @@ impl Shard {
         self.stats.watches.time_durable(&self.local, ticket);
         let now = self.local.now();
         let mut ready: BTreeMap<ReplicaId, u64> = BTreeMap::new();
-        while self.journaled.front().is_some_and(|j| j.ticket <= ticket) {
-            let Some(journaled) = self.journaled.pop_front() else { break };
+        while let Some(journaled) = self.journaled.pop_front_if(|j| j.ticket <= ticket) {
             self.journaling_bytes -= journaled.bytes;
             if journaled.bytes > 0 {
                 self.stats.telemetry.journaled(journaled.volume, now.since(journaled.since));
@@ -246,88 +234,62 @@ impl Shard {
         };
         match result {
             _ if read.overtaken => self.read(read),
-            Ok(found) => self.read_succeeded(read, found),
+            Ok(found) => self.read_ended(read, Ok(found)),
             Err(error) if error.is_of_these_bytes() && !read.lossy => {
                 self.repair().start(read, error);
             }
-            Err(error) => self.read_failed(read, &ReadFailure::Store(error)),
+            Err(error) => self.read_ended(read, Err(&ReadFailure::Store(error))),
         }
     }
 
-    fn read_succeeded(&mut self, read: ReadJob, found: Payload) {
-        let replica = read.replica;
+    /// Passes the result of a read, after any block repair, to its consumer.
+    pub(super) fn read_ended(&mut self, read: ReadJob, result: Result<Payload, &ReadFailure>) {
+        let (replica, extent) = (read.replica, read.extent);
+        let is_corrupt = matches!(result, Err(ReadFailure::Store(e)) if e.is_of_these_bytes());
+        let refused = |error| Reply::Refused(refusal(error));
         match read.purpose {
-            Purpose::Client(id) => self.reply(id, Reply::Data(found)),
-            Purpose::Coded(_) => self.with_erasure(|e, cx| e.finish_read(cx, read, Ok(found))),
+            Purpose::Client(id) => self.reply(id, result.map_or_else(refused, Reply::Data)),
+            Purpose::Coded(_) => {
+                self.with_erasure(|e, cx| e.finish_read(cx, read, result.map_err(refusal)));
+            }
             Purpose::Compare { id, expect } => {
-                let equal = found.data == expect.data;
+                if let Err(error) = result {
+                    self.reply(id, refused(error));
+                }
+                let equal = result.is_ok_and(|found| found.data == expect.data);
                 self.events.step(replica, Event::Compared { id, equal });
             }
-            Purpose::Learner { learner, copy, chunk, changed, .. } => {
-                let counter = &self.local.counters.copied_bytes;
-                counter.fetch_add(found.data.len() as u64, std::sync::atomic::Ordering::Relaxed);
-                let image = Some(found);
-                self.events.step(replica, Event::CopyRead { learner, copy, chunk, changed, image });
-            }
-            Purpose::Repair { back, changed } => {
-                self.repair().answer(*back, changed, Some(found));
-            }
-            Purpose::Stream(loan) => self.streams.lend(&self.local, &loan, Some(found)),
-            Purpose::Verify(body) => {
-                self.with_verifier(|v, cx| v.read_ended(cx, *body, Ok(&found)))
-            }
-            Purpose::Scrub => {
-                self.fragments().scrubbed(replica, read.extent, false);
-                self.verifier.scrub.finish(&self.local.counters);
-            }
-            Purpose::Recheck => {
-                self.with_verifier(|v, cx| v.unreadable.rechecked(cx, replica, read.extent, false))
-            }
-            Purpose::Probe => {}
-        }
-    }
-
-    pub(super) fn read_failed(&mut self, read: ReadJob, error: &ReadFailure) {
-        let replica = read.replica;
-        match read.purpose {
-            Purpose::Client(id) => self.reply(id, Reply::Refused(refusal(error))),
-            Purpose::Coded(_) => {
-                self.with_erasure(|e, cx| e.finish_read(cx, read, Err(refusal(error))))
-            }
-            Purpose::Compare { id, .. } => {
-                self.reply(id, Reply::Refused(refusal(error)));
-                self.events.step(replica, Event::Compared { id, equal: false });
-            }
-            // Skip the lost blocks so that the rest of the chunk is still replicated.
-            Purpose::Learner { since, .. }
-                if error.is_loss(since.map(|at| self.local.now().since(at))) =>
-            {
-                self.read(ReadJob { lossy: true, ..read });
-            }
-            Purpose::Learner { learner, copy, chunk, .. } => {
-                tracing::error!(%replica, chunk, %error, "cannot read a chunk for a learner");
-                self.events.step(replica, Event::CopyUnread { learner, copy, chunk });
-            }
-            Purpose::Repair { back, changed } => {
-                self.repair().answer(*back, changed, None);
-            }
-            Purpose::Stream(loan) => self.streams.lend(&self.local, &loan, None),
-            Purpose::Verify(body) => {
-                self.with_verifier(|v, cx| v.read_ended(cx, *body, Err(error)))
-            }
-            Purpose::Scrub => {
-                if matches!(error, ReadFailure::Store(error) if error.is_of_these_bytes()) {
-                    self.fragments().scrubbed(replica, read.extent, true);
+            Purpose::Learner { learner, copy, chunk, changed, since } => match result {
+                Ok(found) => {
+                    self.local.counters.copied_bytes.fetch_add(found.data.len() as u64, Relaxed);
+                    let read =
+                        Event::CopyRead { learner, copy, chunk, changed, image: Some(found) };
+                    self.events.step(replica, read);
                 }
-                self.verifier.scrub.fail(self.local.now());
+                // Skip the lost blocks so that the rest of the chunk is still replicated.
+                Err(error) if error.is_loss(since.map(|at| self.local.now().since(at))) => {
+                    self.read(ReadJob { lossy: true, ..read });
+                }
+                Err(error) => {
+                    tracing::error!(%replica, chunk, %error, "cannot read a chunk for a learner");
+                    self.events.step(replica, Event::CopyUnread { learner, copy, chunk });
+                }
+            },
+            Purpose::Repair { back, changed } => self.repair().answer(*back, changed, result.ok()),
+            Purpose::Stream(loan) => self.streams.lend(&self.local, &loan, result.ok()),
+            Purpose::Verify(body) => self.with_verifier(|v, cx| v.read_ended(cx, *body, result)),
+            Purpose::Scrub => {
+                if result.is_ok() || is_corrupt {
+                    self.fragments().scrubbed(replica, extent, is_corrupt);
+                }
+                if result.is_err() {
+                    self.verifier.scrub.fail(self.local.now());
+                }
                 self.verifier.scrub.finish(&self.local.counters);
             }
             Purpose::Recheck => {
-                let is_lost =
-                    matches!(error, ReadFailure::Store(error) if error.is_of_these_bytes());
-                self.with_verifier(|v, cx| {
-                    v.unreadable.rechecked(cx, replica, read.extent, is_lost)
-                });
+                let chunk = (replica, extent.chunks().start);
+                self.with_verifier(|v, cx| v.unreadable.rechecked(cx, chunk, is_corrupt));
             }
             Purpose::Probe => {}
         }

@@ -120,7 +120,7 @@ impl Shard {
     /// Handles the queued events, and all that follow from them.
     pub(super) fn drain(&mut self) {
         // A nested step could put its entries in the journal ahead of the outer step's.
-        assert!(!self.events.is_draining, "INV-LOG: a handler never drains the queue");
+        assert!(!self.events.is_draining, "an event handler drained the queue");
         self.events.is_draining = true;
         while let Some(event) = self.events.pop() {
             self.handle(event);
@@ -164,19 +164,17 @@ impl Shard {
             }
             ShardEvent::Snapshots(pass) => self.with_snapshots(|s, cx| s.resume(cx, pass)),
             ShardEvent::Erasure(task) => self.with_erasure(|erasure, cx| erasure.run(cx, task)),
-            ShardEvent::Retry(read) if self.replicas.complete(read.replica).is_some() => {
-                self.read(read)
+            ShardEvent::Retry(job) if self.replicas.complete(job.replica).is_some() => {
+                self.read(job);
             }
             // The replica has since been removed, or has begun to receive a transfer.
-            ShardEvent::Retry(read) => self.read_failed(read, &GONE),
-            ShardEvent::Fail(read, error) => self.read_failed(read, &error),
+            ShardEvent::Retry(read) => self.read_ended(read, Err(&GONE)),
+            ShardEvent::Fail(read, error) => self.read_ended(read, Err(&error)),
             ShardEvent::PlanCopy(replica, learner) => {
                 let chunks = self.store.chunk_table(replica);
                 self.step_replica(replica, Event::CopyPlan { learner, chunks });
             }
-            ShardEvent::ReadChunk(replica, transfer, chunk) => {
-                self.read_chunk(replica, transfer, chunk)
-            }
+            ShardEvent::ReadChunk(id, transfer, chunk) => self.read_chunk(id, transfer, chunk),
         }
     }
 }

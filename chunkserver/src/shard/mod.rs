@@ -361,20 +361,14 @@ impl ReadJob {
 
 /// An asynchronous store operation.
 enum Job {
+    /// Reading applied data.
     Read(ReadJob),
     /// Verifying and writing replacement blocks.
     Repair,
     /// Storing a chunk received from a primary.
-    Taken {
-        replica: ReplicaId,
-        copy: CopyId,
-        chunk: u32,
-    },
+    Taken { replica: ReplicaId, copy: CopyId, chunk: u32 },
     /// Persisting the end of a transfer.
-    Ended {
-        replica: ReplicaId,
-        at: tidewater_proto::ids::Position,
-    },
+    Ended { replica: ReplicaId, at: tidewater_proto::ids::Position },
 }
 
 /// Store operations in progress, by the tag that their completion will carry.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tidewater_proto::{
-    entry::{Change, Payload},
+    entry::Payload,
     geometry::CHUNK_BYTES,
     ids::{Position, ReplicaId, SegmentId, VolumeId},
     peer::{Room, ToPrimary, Wire},
@@ -15,7 +15,8 @@ use tidewater_proto::{
 };
 
 use super::{
-    Owned, Shard, ShardCommand, ShardReport, activity::Activity, stats::telemetry::Recorder,
+    Owned, Shard, ShardCommand, ShardReport, activity::Activity, capacity::unallocated,
+    stats::telemetry::Recorder,
 };
 use crate::{
     replica::{Event, FreezePoint, Reason, Replica, Restored, Time},
@@ -138,7 +139,7 @@ impl Shard {
             }
             ShardCommand::Retired(segment, replica) => self.delete(segment, replica),
             ShardCommand::Servers(servers) => {
-                self.peers.learn_servers(servers, &self.replicas, self.local.server)
+                self.peers.learn_servers(servers, &self.replicas, self.local.server);
             }
             ShardCommand::FeatureLevel(level) => {
                 self.local.feature_level = level;
@@ -146,14 +147,12 @@ impl Shard {
             }
             ShardCommand::Verify(orders) => self.with_verifier(|v, cx| v.order(cx, orders)),
             ShardCommand::Sample(watched, answer) => {
-                drop(answer.send(self.with_stats(|s, cx| s.telemetry.sample(cx, &watched))))
+                drop(answer.send(self.with_stats(|s, cx| s.telemetry.sample(cx, &watched))));
             }
             ShardCommand::StopSampling => self.stats.telemetry = Recorder::default(),
-            ShardCommand::TierOrders(orders) => {
-                self.with_tiering(|tiering, cx| tiering.order(cx, &orders.0, orders.1.clone()))
-            }
+            ShardCommand::TierOrders(orders) => self.with_tiering(|t, cx| t.order(cx, &orders)),
             ShardCommand::TierReport(answer) => {
-                drop(answer.send(self.with_tiering(|tiering, cx| tiering.summary(cx))))
+                drop(answer.send(self.with_tiering(|tiering, cx| tiering.summary(cx))));
             }
             ShardCommand::Probe => {
                 self.with_stats(|stats, cx| stats.watches.probe_journal(cx));
@@ -182,10 +181,13 @@ impl Shard {
             known.snapshots != record.snapshots && known.coding == record.coding
         });
         self.replicas.records.insert(segment, record.clone());
-        self.delete_retired(&record);
+        let server = self.local.server;
+        for retired in record.retired.iter().filter(|m| m.server == server) {
+            self.delete(segment, retired.replica);
+        }
         self.take_up(&record);
         self.create_fresh(&record);
-        self.peers.connect_to(&record, self.local.server);
+        self.peers.connect_to(&record, server);
         self.fragments.observe(&record);
         if self.lost_member(segment).is_some() {
             self.replicas.missing.insert(segment);
@@ -233,14 +235,6 @@ impl Shard {
         let Some(id) = fresh.filter(missing) else { return };
         self.store.create_deferred(id, record.segment);
         self.own(Restored::empty(id, record.segment));
-    }
-
-    fn delete_retired(&mut self, record: &SegmentRecord) {
-        let mine = record.retired.iter().filter(|m| m.server == self.local.server);
-        let retired: Vec<ReplicaId> = mine.map(|m| m.replica).collect();
-        for id in retired {
-            self.delete(record.segment, id);
-        }
     }
 
     /// Queues a retired replica for deletion. Idempotent. Deletions run one at a time because a purged volume
@@ -392,7 +386,7 @@ impl Shard {
         let mut claimed = BTreeSet::new();
         for id in self.replicas.activity.awake() {
             for entry in self.replicas.get(id).into_iter().flat_map(Replica::uncommitted) {
-                claimed.extend(self.unallocated(id, &entry.change).map(|chunk| (id, chunk)));
+                claimed.extend(unallocated(&self.store, id, &entry.change).map(|c| (id, c)));
             }
         }
         let budget = self.store.measure(claimed.len() as u64, self.replicas.owned.len() as u64);
@@ -407,19 +401,6 @@ impl Shard {
             self.freeze();
         }
         self.transfer_handler().place_chunks();
-    }
-
-    /// Returns the unallocated chunks that `change` writes to.
-    pub(super) fn unallocated(
-        &self,
-        id: ReplicaId,
-        change: &Change<Payload>,
-    ) -> impl Iterator<Item = u32> + use<'_> {
-        let chunks = match change {
-            Change::Write { extent, .. } => extent.chunks(),
-            Change::Activate | Change::Zero { .. } | Change::Code { .. } => 0..0,
-        };
-        chunks.filter(move |&chunk| !self.store.holds(id, chunk))
     }
 
     /// Queues the new-chunk allowance for all replicas if it has changed.

@@ -254,7 +254,7 @@ impl Snapshots {
                 }
             }
             (Purpose::Client(_, (id, _)), None) => {
-                cx.events.reply(id, Reply::Refused(Refusal::Busy))
+                cx.events.reply(id, Reply::Refused(Refusal::Busy));
             }
         }
     }

@@ -70,7 +70,7 @@ pub(in crate::shard) struct Clients {
 }
 
 /// Grants turns to waiting learners in FIFO order. A turn permits sending about one chunk.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::shard) struct Pace {
     bounds: RebuildRate,
     rate: u64,
@@ -93,18 +93,7 @@ impl Pace {
     pub(in crate::shard) fn new(bounds: RebuildRate) -> Self {
         let limit = bounds.limit.max(1);
         let bounds = RebuildRate { limit, floor: bounds.floor.clamp(1, limit) };
-        Self {
-            bounds,
-            rate: limit,
-            set_at: Time(0),
-            alone: None,
-            sent: None,
-            clients: Clients::default(),
-            served: None,
-            answered: Time(0),
-            paid: Time(0),
-            queue: VecDeque::new(),
-        }
+        Self { bounds, rate: limit, ..Self::default() }
     }
 
     /// Current rate in bytes per second.

@@ -13,6 +13,7 @@ use std::{collections::VecDeque, rc::Rc, sync::atomic::Ordering::Relaxed, time::
 
 use tidewater_proto::{
     entry::Payload,
+    frame::Frame,
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
     ids::{ReplicaId, Sequence},
     peer::{Mend, MendMessage},
@@ -340,9 +341,10 @@ impl RepairHandler<'_> {
         true
     }
 
+    /// Drops the message if the link is down or congested. The requester then tries another replica.
     fn send(&self, mend: Mend) {
         if let Some(record) = self.replicas.records.get(&mend.segment) {
-            self.peers.send_repair(record, mend);
+            self.peers.send_to(record, mend.to, &Frame::Mend(mend));
         }
     }
 

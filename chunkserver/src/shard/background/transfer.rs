@@ -11,7 +11,7 @@ use tidewater_proto::{
 use tokio::sync::Notify;
 
 use crate::{
-    replica::{Event, FreezePoint, Time},
+    replica::{Event, FreezePoint, Replica, Time},
     shard::{
         Job, Jobs, Purpose, ReadJob, Shard, Space, background::pace::Wanted, replicas::frozen,
     },
@@ -166,9 +166,7 @@ impl Shard {
     pub(in crate::shard) fn give_turns(&mut self) {
         let now = self.local.now();
         while let Some(Wanted { replica, learner }) = self.pace.take(now) {
-            if let Some(bytes) =
-                self.replicas.owned.get(&replica).and_then(|o| o.replica.turn_bytes(learner))
-            {
+            if let Some(bytes) = self.replicas.get(replica).and_then(|r| r.turn_bytes(learner)) {
                 self.pace.charge_only(bytes);
             }
             self.step(replica, Event::Turn { learner });
@@ -187,8 +185,7 @@ impl Shard {
         let changed = self.store.last_change(replica, chunk);
         let changed = changed.filter(|_| self.store.holds(replica, chunk));
         let Some(changed) = changed else {
-            let changed = self.replicas.owned.get(&replica).map(|o| o.replica.commit_point());
-            let changed = changed.unwrap_or_default();
+            let changed = self.replicas.get(replica).map(Replica::commit_point).unwrap_or_default();
             self.events
                 .step(replica, Event::CopyRead { learner, copy, chunk, changed, image: None });
             return;

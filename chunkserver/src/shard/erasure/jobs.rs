@@ -114,19 +114,14 @@ impl Erasure {
         if let Some(&next) = jobs.queued.front().filter(|_| jobs.writing.is_none()) {
             jobs.schedule.wake(next, now);
         }
-        self.repeat_usage(cx, now);
-    }
-
-    /// Repeats the usage reports at a fixed rate, however many segments there are.
-    fn repeat_usage(&mut self, cx: &mut Context<'_>, now: Time) {
+        // Usage reports are repeated at a fixed rate, however many segments there are.
         for _ in 0..REPEATS_PER_TICK {
-            let jobs = &mut self.jobs;
             if now < jobs.repeat_due {
                 return;
             }
             let after = jobs.repeated.map_or(Bound::Unbounded, Bound::Excluded);
-            let mut rest = jobs.tracked.range((after, Bound::Unbounded));
-            let next = rest.find_map(|(&id, t)| Some((id, t.job.as_ref()?.1.usage()?.clone())));
+            let mut later = jobs.tracked.range((after, Bound::Unbounded));
+            let next = later.find_map(|(&id, t)| Some((id, t.job.as_ref()?.1.usage()?.clone())));
             jobs.repeated = next.as_ref().map(|(id, _)| *id);
             match next {
                 Some((replica, usage)) => cx.report_coding(replica, Report::Usage(usage)),

@@ -39,26 +39,19 @@ const RUNS_PER_TURN: usize = 8;
 #[derive(Default)]
 pub(super) struct Erasure {
     /// By ticket. Bounded by the open requests, the thaws and the base writer's window.
-    fetches: BTreeMap<u64, (BaseId, Fetch)>,
+    fetches: BTreeMap<u64, Fetch>,
     last_ticket: u64,
     pub(super) thaws: Thaws,
     jobs: jobs::Jobs,
 }
 
-/// The purpose of a fetch from the fragments.
-#[allow(clippy::large_enum_variant)] // most fetches are reads
-enum Fetch {
-    Read(ReadJob),
-    Thaw(ReplicaId, u32),
-}
-
-impl Fetch {
-    fn target(&self) -> (ReplicaId, u32) {
-        match self {
-            Self::Read(read) => (read.replica, read.extent.chunks().start),
-            Self::Thaw(replica, chunk) => (*replica, *chunk),
-        }
-    }
+/// A fetch from the fragments of a base.
+struct Fetch {
+    replica: ReplicaId,
+    base: BaseId,
+    extent: Extent,
+    /// The read that waits for the data, or `None` for a thaw.
+    read: Option<ReadJob>,
 }
 
 /// A unit of work that steps at most one replica, so that the next one sees the result.
@@ -109,19 +102,6 @@ impl Context<'_> {
 }
 
 impl Erasure {
-    fn perform(&mut self, cx: &mut Context<'_>, replica: ReplicaId, effect: CodingEffect) {
-        match effect {
-            CodingEffect::Read(id, extent) => {
-                cx.events.read(ReadJob::new(replica, extent, Purpose::Client(id)));
-            }
-            CodingEffect::Extents(id, extent) => cx.answer_extents(replica, id, extent),
-            CodingEffect::Thaw(chunk) => {
-                self.thaws.want(replica, chunk);
-                cx.local.wake();
-            }
-        }
-    }
-
     /// Must see every entry that a replica applies.
     pub(super) fn applied(&mut self, local: &Local, replica: ReplicaId) {
         self.jobs.schedule.committed(replica, &*local.clock);
@@ -138,15 +118,24 @@ impl Erasure {
 
     pub(super) fn run(&mut self, cx: &mut Context<'_>, task: Task) {
         match task {
-            Task::Effect(replica, effect) => self.perform(cx, replica, effect),
+            Task::Effect(replica, CodingEffect::Read(id, extent)) => {
+                cx.events.read(ReadJob::new(replica, extent, Purpose::Client(id)));
+            }
+            Task::Effect(replica, CodingEffect::Extents(id, extent)) => {
+                cx.answer_extents(replica, id, extent);
+            }
+            Task::Effect(replica, CodingEffect::Thaw(chunk)) => {
+                self.thaws.want(replica, chunk);
+                cx.local.wake();
+            }
             Task::Fragment(FragmentEvent::Fetched { ticket, result }) => {
-                self.fetch_ended(cx, ticket, result)
+                self.fetch_ended(cx, ticket, result);
             }
             Task::Fragment(FragmentEvent::Built { segment, base, hashes }) => {
-                self.base_written(cx, (segment, base), Some(hashes))
+                self.base_written(cx, (segment, base), Some(hashes));
             }
             Task::Fragment(FragmentEvent::BuildFailed { segment, base }) => {
-                self.base_written(cx, (segment, base), None)
+                self.base_written(cx, (segment, base), None);
             }
             Task::Thaws => self.advance_thaws(cx),
             Task::WriteThaw => self.write_thaw(cx),
@@ -157,25 +146,25 @@ impl Erasure {
     }
 
     fn fetch_ended(&mut self, cx: &mut Context<'_>, ticket: u64, result: Result<Payload, Refusal>) {
-        let Some((base, fetch)) = self.fetches.remove(&ticket) else {
+        let Some(Fetch { replica, base, extent, read }) = self.fetches.remove(&ticket) else {
             debug_assert!(false, "fetch completion without a fetch");
             return;
         };
-        let (replica, chunk) = fetch.target();
+        let chunk = extent.chunks().start;
         let result = match result {
             Err(_) if cx.is_gone(replica, base, chunk) => Err(Refusal::Corrupt),
             result => result,
         };
-        match fetch {
-            Fetch::Read(read) => self.read_fetched(cx, read, base, result),
-            Fetch::Thaw(..) => self.thaw_fetched(cx, (replica, chunk), base, result),
+        match read {
+            Some(read) => self.read_fetched(cx, read, base, result),
+            None => self.thaw_fetched(cx, (replica, chunk), base, result),
         }
     }
 
-    fn fetch(&mut self, cx: &mut Context<'_>, base: BaseId, extent: Extent, purpose: Fetch) {
-        let segment = cx.replicas[purpose.target().0].segment();
+    fn fetch(&mut self, cx: &mut Context<'_>, fetch: Fetch) {
+        let segment = cx.replicas[fetch.replica].segment();
         self.last_ticket += 1;
-        self.fetches.insert(self.last_ticket, (base, purpose));
-        cx.fragments().fetch(self.last_ticket, segment, base, extent);
+        cx.fragments().fetch(self.last_ticket, segment, fetch.base, fetch.extent);
+        self.fetches.insert(self.last_ticket, fetch);
     }
 }

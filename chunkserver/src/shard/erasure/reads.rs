@@ -84,7 +84,9 @@ impl Erasure {
             return Some(ReadJob { overtaken: false, ..read });
         }
         match (coded.base_of(extent.chunks().start), split(extent), &read.purpose) {
-            (Some(base), None, _) => self.fetch(cx, base, extent, Fetch::Read(read)),
+            (Some(base), None, _) => {
+                self.fetch(cx, Fetch { replica, base, extent, read: Some(read) });
+            }
             (_, Some((head, tail)), &Purpose::Client(id)) => {
                 let purpose = Purpose::Coded(Consumer::Head { id, tail });
                 cx.events.read(ReadJob::new(replica, head, purpose));

@@ -179,7 +179,7 @@ impl Erasure {
     }
 
     fn start_thaw(&mut self, cx: &mut Context<'_>, (replica, chunk): Target, base: BaseId) {
-        self.fetch(cx, base, cx.thawed_extent(chunk), Fetch::Thaw(replica, chunk));
+        self.fetch(cx, Fetch { replica, base, extent: cx.thawed_extent(chunk), read: None });
     }
 
     pub(super) fn thaw_fetched(

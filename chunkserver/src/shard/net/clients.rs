@@ -197,9 +197,8 @@ impl Shard {
     pub(in crate::shard) fn resume_writes(&mut self) {
         while let Some((id, request)) = self.admission.dequeue(&self.store) {
             if let Some(open) = self.open.open.get(&id) {
-                self.stats
-                    .telemetry
-                    .delayed(open.segment.volume, self.local.now().since(open.came));
+                let waited = self.local.now().since(open.came);
+                self.stats.telemetry.delayed(open.segment.volume, waited);
             }
             self.serve(id, request);
             self.drain();
@@ -210,7 +209,7 @@ impl Shard {
         let segment = request.segment;
         if let Some(&replica) = self.replicas.by_segment.get(&segment) {
             if !Snapshots::is_internal(id) {
-                self.with_tiering(|tiering, cx| tiering.track_heat(cx, segment, &request.action));
+                self.with_tiering(|tiering, cx| tiering.requested(cx, segment, &request.action));
                 if self.with_snapshots(|snapshots, cx| snapshots.is_gated(cx, replica, &request)) {
                     return self.with_snapshots(|snapshots, cx| snapshots.gate(cx, id, request));
                 }

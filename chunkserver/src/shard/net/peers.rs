@@ -13,13 +13,13 @@ use tidewater_proto::{
     frame::Frame,
     geometry::{CHUNK_BYTES, Extent, is_stored_chunk},
     ids::{ReplicaId, SegmentId, ServerId},
-    peer::{FromPrimary, Mend, PeerMessage, Room, ToPrimary, Wire},
+    peer::{FromPrimary, PeerMessage, Room, ToPrimary, Wire},
     record::{SegmentRecord, ServerAddress},
 };
 
 use crate::{
     replica::{Event, Time},
-    shard::{Outlet, Replicas, Shard, stream::Received},
+    shard::{Outlet, Replicas, Shard, capacity::unallocated, stream::Received},
 };
 
 /// A link is closed when its send queue exceeds this size, because the peer is not reading.
@@ -127,12 +127,6 @@ impl Peers {
         for sender in senders.filter(|sender| sender.queued_bytes() == 0) {
             sender.send(&Frame::Leases(Vec::new()));
         }
-    }
-
-    /// Sends a block repair message. Drops it if the link is down or congested; the requester then tries
-    /// another replica.
-    pub(in crate::shard) fn send_repair(&self, record: &SegmentRecord, mend: Mend) {
-        self.send_to(record, mend.to, &Frame::Mend(mend));
     }
 
     /// Sends a frame to the shard of a replica, unless the link is down or congested.
@@ -367,39 +361,27 @@ impl Shard {
             Frame::Peer(wire) => {
                 self.stats.watches.time_answer(&self.local, peer.server, &wire);
                 let wire = self.with_streams(|_, cx| cx.prefer_stream(wire));
-                self.peer_message(wire)
+                return self.peer_message(wire);
             }
             Frame::Leases(wires) => {
                 for wire in wires {
                     self.peer_message(wire);
                 }
-                true
             }
             Frame::Stream(body) => match self.with_streams(|s, cx| s.receive(cx, peer, *body)) {
-                Received::Handled => true,
-                Received::Message(wire) => self.peer_message(wire),
-                Received::Invalid => false,
+                Received::Handled => {}
+                Received::Message(wire) => return self.peer_message(wire),
+                Received::Invalid => return false,
             },
-            Frame::Heat(body) => {
-                self.with_tiering(|tiering, cx| tiering.receive_heat(cx, &body));
-                true
-            }
-            Frame::Verify(body) => {
-                self.with_verifier(|verifier, cx| verifier.receive(cx, *body));
-                true
-            }
-            Frame::Mend(mend) => {
-                self.repair().receive(mend);
-                true
-            }
-            Frame::Fragment(body, data) => {
-                self.fragments().receive(peer.server, *body, data);
-                true
-            }
+            Frame::Heat(body) => self.with_tiering(|tiering, cx| tiering.receive_heat(cx, &body)),
+            Frame::Verify(body) => self.with_verifier(|verifier, cx| verifier.receive(cx, *body)),
+            Frame::Mend(message) => self.repair().receive(message),
+            Frame::Fragment(body, data) => self.fragments().receive(peer.server, *body, data),
             Frame::Hello(_) | Frame::Welcome(_) | Frame::Request { .. } | Frame::Reply { .. } => {
-                false
+                return false;
             }
         }
+        true
     }
 
     pub(in crate::shard) fn peer_message(&mut self, wire: Wire) -> bool {
@@ -450,7 +432,7 @@ impl Shard {
         }
         let record = self.replicas.records.get(&wire.segment);
         let learns = record.is_some_and(|r| r.learners.iter().any(|l| l.replica == wire.to));
-        let mut new = self.unallocated(wire.to, &entry.change);
+        let mut new = unallocated(&self.store, wire.to, &entry.change);
         !(learns || self.space.is_full()) || new.all(|c| self.space.is_claimed(wire.to, c))
     }
 }

@@ -179,11 +179,8 @@ impl Context<'_> {
             _ => return wire,
         };
         // A slow server is not sent transfers, but may follow the log.
-        let is_eligible = self
-            .replicas
-            .records
-            .get(&wire.segment)
-            .is_some_and(|record| record.joining().any(|learner| learner.replica == wire.from));
+        let record = self.replicas.records.get(&wire.segment);
+        let is_eligible = record.is_some_and(|r| r.joining().any(|m| m.replica == wire.from));
         if self.local.feature_level == BASE
             || !is_eligible
             || self.store.stored_chunks(wire.to).is_empty()

@@ -147,12 +147,8 @@ impl Streams {
         workers.hub.find(hash)
     }
 
-    pub(super) fn read_for_loan(
-        &mut self,
-        cx: &mut Context<'_>,
-        loan: Loan,
-        Location { replica, chunk, .. }: Location,
-    ) {
+    pub(super) fn read_for_loan(&mut self, cx: &mut Context<'_>, loan: Loan, at: Location) {
+        let Location { replica, chunk, .. } = at;
         let is_stored = cx.replicas.has(replica) && cx.store.holds(replica, chunk);
         match chunk_extent(chunk, cx.local.segment_bytes) {
             // A corrupt chunk is not worth a repair here, because the sender has the data.

@@ -30,8 +30,6 @@ use backlog::Backlog;
 pub use summary::TierSummary;
 
 const STORE_TIERS: [Tier; TIERS] = [Tier::Nvme, Tier::Ssd, Tier::Hdd];
-/// The expected duration of a promotion until one has been measured.
-const FIRST_DELAY: Duration = Duration::from_millis(50);
 /// Open client requests from which the shard counts as saturated.
 const SATURATED_REQUESTS: usize = 32;
 /// Moves yield for this long after the last sign of a rebuild.
@@ -47,6 +45,7 @@ const TICKS_PER_SAVE: u64 = 4;
 const LOADS_PER_TICK: usize = 32;
 
 /// A shard's tiering state.
+#[derive(Default)]
 pub(super) struct Tiering {
     policy: Policy,
     off: bool,
@@ -70,28 +69,6 @@ pub(super) struct Tiering {
     homes: BTreeMap<u64, usize>,
     /// The volume and cell size of each heat map that the metadata cluster wants.
     maps: Vec<(u64, u64)>,
-}
-
-impl Default for Tiering {
-    fn default() -> Self {
-        Self {
-            policy: Policy::new(FIRST_DELAY),
-            off: false,
-            limit: None,
-            budget: Budget::default(),
-            moving: BTreeMap::new(),
-            last_tag: 0,
-            moved: Default::default(),
-            rebuilt_bytes: 0,
-            rebuild_until: Duration::ZERO,
-            unloaded: Vec::new(),
-            unshared: Backlog::default(),
-            unsaved: Backlog::default(),
-            save_all_at: Duration::ZERO,
-            homes: BTreeMap::new(),
-            maps: Vec::new(),
-        }
-    }
 }
 
 fn key(segment: SegmentId) -> SegmentKey {
@@ -151,7 +128,7 @@ impl Tiering {
     }
 
     /// Records a client request.
-    pub(super) fn track_heat(
+    pub(super) fn requested(
         &mut self,
         cx: &Context<'_>,
         segment: SegmentId,
@@ -174,17 +151,12 @@ impl Tiering {
 
     /// Tracks the chunks of an applied write. A secondary sees no requests, and would otherwise never learn that
     /// a chunk is waiting in memory to be destaged and moved.
-    pub(super) fn track_applied(
-        &mut self,
-        cx: &Context<'_>,
-        replica: ReplicaId,
-        change: &Change<Payload>,
-    ) {
+    pub(super) fn applied(&mut self, cx: &Context<'_>, id: ReplicaId, change: &Change<Payload>) {
         let Change::Write { extent, .. } = change else { return };
         if !cx.has_several_devices() {
             return;
         }
-        let Some(replica) = cx.replicas.get(replica) else { return };
+        let Some(replica) = cx.replicas.get(id) else { return };
         let (segment, now) = (key(replica.segment()), cx.uptime());
         for chunk in extent.chunks().filter_map(|chunk| u16::try_from(chunk).ok()) {
             self.policy.discover(ChunkId { segment, chunk }, now, cx);
@@ -200,12 +172,8 @@ impl Tiering {
         }
     }
 
-    pub(super) fn order(
-        &mut self,
-        cx: &mut Context<'_>,
-        orders: &rpc::TierOrders,
-        classes: Classes,
-    ) {
+    pub(super) fn order(&mut self, cx: &mut Context<'_>, orders: &(rpc::TierOrders, Classes)) {
+        let (orders, classes) = orders;
         let rule = |rule: &rpc::TierRule| Rule {
             pin: tier_index(rule.pin()),
             quota_ratio: rule.quota_ratio,
@@ -215,7 +183,7 @@ impl Tiering {
         };
         let rules: BTreeMap<_, _> = orders.rules.iter().map(|r| (r.volume, rule(r))).collect();
         self.policy.set_rules(|volume| rules.get(&volume).copied().unwrap_or_default());
-        self.policy.set_classes(classes);
+        self.policy.set_classes(classes.clone());
         self.policy.set_drain_only(orders.off);
         (self.off, self.limit) = (orders.off, Some(orders.move_bytes_per_second));
         self.maps = orders.maps.iter().map(|map| (map.volume, map.cell_chunks)).collect();

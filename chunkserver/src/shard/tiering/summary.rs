@@ -35,9 +35,7 @@ impl Tiering {
         let report = rpc::TierReport {
             counters: (0..TIERS).map(counters).collect(),
             volumes: policy.census().map(volume_heat).collect(),
-            maps: maps
-                .map(|&(volume, cell_chunks)| self.heat_map(cx, volume, cell_chunks))
-                .collect(),
+            maps: maps.map(|&(volume, cell)| self.heat_map(cx, volume, cell)).collect(),
             partial: policy.surveys() == 0,
             ..rpc::TierReport::default()
         };

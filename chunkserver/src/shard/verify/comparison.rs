@@ -29,6 +29,7 @@ pub(super) fn block_hashes(data: &[u8]) -> Bytes {
 /// A request to one replica, for a chunk's hashes or (`None`) for its list of chunks.
 type Question = (Option<u32>, ReplicaId);
 
+#[derive(Default)]
 pub(super) struct Comparison {
     pub(super) order: rpc::VerifyOrder,
     primary: ReplicaId,
@@ -53,20 +54,8 @@ pub(super) struct Comparison {
 
 impl Comparison {
     pub(super) fn new(order: rpc::VerifyOrder, primary: ReplicaId, since: Sequence) -> Self {
-        let mut comparison = Self {
-            order,
-            primary,
-            since,
-            written: vec![0; (SEGMENT_BYTES / BLOCK_BYTES / 64) as usize],
-            remaining: BTreeSet::new(),
-            open: BTreeMap::new(),
-            suspect: BTreeSet::new(),
-            hashes: BTreeMap::new(),
-            coded: BTreeMap::new(),
-            digest: blake3::Hasher::new(),
-            bytes: 0,
-            mismatch: None,
-        };
+        let written = vec![0; (SEGMENT_BYTES / BLOCK_BYTES / 64) as usize];
+        let mut comparison = Self { order, primary, since, written, ..Self::default() };
         comparison.ask_all(None);
         comparison
     }

@@ -218,13 +218,13 @@ impl Verifier {
         &mut self,
         cx: &mut Context<'_>,
         request: rpc::VerifyBody,
-        result: Result<&Payload, &ReadFailure>,
+        result: Result<Payload, &ReadFailure>,
     ) {
         let is_member = request.from != request.to;
         let kind = match result {
             _ if !cx.can_verify(&request) => Kind::Retry,
             Ok(found) => {
-                let (rest, hashes) = (found.data.clone(), Vec::new());
+                let (rest, hashes) = (found.data, Vec::new());
                 self.hashing.push_back(Hashing { request, rest, hashes });
                 return cx.local.wake();
             }

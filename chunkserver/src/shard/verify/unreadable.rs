@@ -87,16 +87,9 @@ impl Unreadable {
     }
 
     /// Records the result of the read that [`Self::recheck`] started.
-    pub(in crate::shard) fn rechecked(
-        &mut self,
-        cx: &Context<'_>,
-        replica: ReplicaId,
-        extent: Extent,
-        is_lost: bool,
-    ) {
-        let chunk = (replica, extent.chunks().start);
+    pub(in crate::shard) fn rechecked(&mut self, cx: &Context<'_>, chunk: Chunk, is_lost: bool) {
         self.is_reading = false;
-        match cx.replicas.get(replica).filter(|_| is_lost) {
+        match cx.replicas.get(chunk.0).filter(|_| is_lost) {
             Some(replica) => drop(self.confirmed.insert(chunk, replica.segment())),
             None => self.forget(chunk),
         }

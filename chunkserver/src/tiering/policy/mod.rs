@@ -110,6 +110,13 @@ pub struct Policy {
     surveys: u64,
 }
 
+impl Default for Policy {
+    /// Expects a promotion to take 50 ms until one has been measured.
+    fn default() -> Self {
+        Self::new(Duration::from_millis(50))
+    }
+}
+
 impl Policy {
     /// Creates a policy that expects a promotion to take `delay`.
     pub fn new(delay: Duration) -> Self {
