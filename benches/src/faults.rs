@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use anyhow::{Context, anyhow, ensure};
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Seat};
+use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon};
 use tidewater_proto::rpc::Durability;
 
 use crate::{
@@ -46,17 +46,17 @@ pub struct Scene {
 }
 
 impl Scene {
-    /// Starts the cluster below `folder`, and the load.
+    /// Starts the cluster below `directory`, and the load.
     ///
     /// # Errors
     ///
     /// Fails if a process, the volume or the load fails.
-    pub fn start(folder: Option<PathBuf>) -> anyhow::Result<Self> {
+    pub fn start(directory: Option<PathBuf>) -> anyhow::Result<Self> {
         let mut cluster = Cluster::start(ClusterSpec {
             chunkservers: 3,
             segment_bytes: SEGMENT_BYTES,
             repair_delay: REPAIR_DELAY,
-            parent: folder,
+            parent: directory,
             log_filter: "warn,openraft=error".to_owned(),
             ..ClusterSpec::default()
         })?;
@@ -67,7 +67,7 @@ impl Scene {
         Ok(Self { cluster, volume, load, seen: Vec::new() })
     }
 
-    /// Runs each scenario with `kills` kills or one `outage`, passing its result rows to `tell`.
+    /// Runs each scenario with `kills` kills or one `outage`, passing its result rows to `report`.
     ///
     /// # Errors
     ///
@@ -77,10 +77,10 @@ impl Scene {
         scenarios: &[Scenario],
         kills: usize,
         outage: Duration,
-        mut tell: impl FnMut(Vec<Row>),
+        mut report: impl FnMut(Vec<Row>),
     ) -> anyhow::Result<()> {
         let played = scenarios.iter().try_for_each(|&scenario| {
-            tell(self.one(scenario, kills, outage).with_context(|| scenario.to_string())?);
+            report(self.one(scenario, kills, outage).with_context(|| scenario.to_string())?);
             Ok(())
         });
         // Prefer the load's error, which is the root cause of a failed scenario.
@@ -104,11 +104,11 @@ impl Scene {
         }
     }
 
-    fn kill(&mut self, seats: &[Seat]) -> anyhow::Result<Death> {
+    fn kill(&mut self, daemons: &[Daemon]) -> anyhow::Result<Death> {
         self.seen = self.load.take()?;
         let killed_us = self.load.now_us();
-        for &seat in seats {
-            self.cluster.kill(seat)?;
+        for &daemon in daemons {
+            self.cluster.kill(daemon)?;
         }
         Ok(Death { killed_us, gone_us: self.load.now_us() })
     }
@@ -170,9 +170,9 @@ impl Scene {
     }
 
     /// Picks a chunkserver to kill, and the lanes of the segments in which it has `role`.
-    fn victim(&self, role: Role) -> anyhow::Result<(Seat, BTreeSet<Lane>)> {
+    fn victim(&self, role: Role) -> anyhow::Result<(Daemon, BTreeSet<Lane>)> {
         let led = self.cluster.led(self.volume)?;
-        let by_led = |(_, segments): &(&Seat, &Vec<u32>)| segments.len();
+        let by_led = |(_, segments): &(&Daemon, &Vec<u32>)| segments.len();
         let victim = match role {
             Role::Primary => led.iter().max_by_key(by_led),
             Role::Secondary => led.iter().min_by_key(by_led),
@@ -216,7 +216,7 @@ impl Scene {
 
     fn kill_metas(&mut self, outage: Duration) -> anyhow::Result<Vec<Row>> {
         let probe = Probe::now(&self.cluster.pids())?;
-        let metas: Vec<_> = (0..self.cluster.spec().metas).map(Seat::Meta).collect();
+        let metas: Vec<_> = (0..self.cluster.spec().metas).map(Daemon::Meta).collect();
         let death = self.kill(&metas)?;
         self.run_for(outage)?;
         for &meta in &metas {

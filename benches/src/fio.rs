@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Deserialize;
-use tidewater_cli::cluster::{Folder, wait_until};
+use tidewater_cli::cluster::{ScratchDir, wait_until};
 
 use crate::number::median;
 
@@ -310,11 +310,11 @@ fn run(command: &mut Command) -> anyhow::Result<()> {
 ///
 /// As [`Call::run`].
 pub fn limits(parent: &Path, repeat: u32, seconds: Option<u64>) -> anyhow::Result<Vec<Job>> {
-    let folder = Folder::make(Some(parent))?;
-    let folder = folder.path();
-    let out = folder.join("limits.json");
+    let directory = ScratchDir::create(Some(parent))?;
+    let directory = directory.path();
+    let out = directory.join("limits.json");
     run(Command::new(files().join("limits.sh"))
-        .arg(folder)
+        .arg(directory)
         .args(["--repeat", &repeat.to_string(), "--tries", "1", "--quiet-wait", "10"])
         .args(["--runtime", &seconds.unwrap_or(0).to_string()])
         .arg("--out")

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::ensure;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, Seat, binary};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, binary};
 use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
 use crate::table::{
@@ -51,7 +51,7 @@ pub fn measure(volumes: u32, parent: Option<PathBuf>) -> anyhow::Result<()> {
     await_inactive(&mut cluster, 0)?;
     time(&cluster, "healthy", "health", 0)?;
     time(&cluster, "healthy", "volume list", 0)?;
-    cluster.kill_together(&(0..SERVERS).map(Seat::Chunkserver).collect::<Vec<_>>())?;
+    cluster.kill_together(&(0..SERVERS).map(Daemon::Chunkserver).collect::<Vec<_>>())?;
     await_inactive(&mut cluster, segments)?;
     time(&cluster, "every chunkserver down", "health", UNHEALTHY)?;
     time(&cluster, "every chunkserver down", "volume list", 0)

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, anyhow};
-use tidewater_cli::cluster::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat};
+use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec};
 use tidewater_proto::rpc::{Durability, Segment};
 
 use crate::{
@@ -45,7 +45,7 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug)]
 pub struct Victim {
     /// The process.
-    pub seat: Seat,
+    pub seat: Daemon,
     /// Number of replicas that the server holds.
     pub copies: usize,
 }
@@ -53,19 +53,19 @@ pub struct Victim {
 /// The running cluster.
 pub struct Scene {
     cluster: Cluster,
-    gateway: Seat,
+    gateway: Daemon,
     volume: u64,
     begun: Instant,
 }
 
 impl Scene {
-    /// Starts the cluster under `folder` and fills the volume. `limit` overrides the rebuild rate per shard,
+    /// Starts the cluster under `directory` and fills the volume. `limit` overrides the rebuild rate per shard,
     /// in bytes/s.
     ///
     /// # Errors
     ///
     /// Fails if a process, the volume or fio fails.
-    pub fn start(folder: Option<PathBuf>, limit: Option<u64>) -> anyhow::Result<Self> {
+    pub fn start(directory: Option<PathBuf>, limit: Option<u64>) -> anyhow::Result<Self> {
         let mut cluster = Cluster::start(ClusterSpec {
             chunkservers: CHUNKSERVERS,
             segment_bytes: SEGMENT_BYTES,
@@ -73,7 +73,7 @@ impl Scene {
             devices: vec![DeviceSpec { capacity_bytes: DEVICE_BYTES, ..DeviceSpec::default() }],
             repair_delay: REPAIR_DELAY,
             rebuild_bytes_per_second: limit,
-            parent: folder,
+            parent: directory,
             log_filter: "warn,openraft=error".to_owned(),
             ..ClusterSpec::default()
         })?;
@@ -126,7 +126,7 @@ impl Scene {
             servers: self.cluster.pids(),
             watched: Vec::new(),
         };
-        let ran = call.run(&self.cluster.folder().join("fio.json"))?;
+        let ran = call.run(&self.cluster.directory().join("fio.json"))?;
         ran.into_iter().next().ok_or_else(|| anyhow!("{job} did not run"))
     }
 
@@ -159,10 +159,10 @@ impl Scene {
         })
     }
 
-    fn servers(&self) -> Vec<(Seat, SocketAddr)> {
-        let seats = (0..CHUNKSERVERS).map(Seat::Chunkserver);
-        let running = seats.filter(|seat| self.cluster.is_running(*seat));
-        running.map(|seat| (seat, self.cluster.metrics_address(seat))).collect()
+    fn servers(&self) -> Vec<(Daemon, SocketAddr)> {
+        let daemons = (0..CHUNKSERVERS).map(Daemon::Chunkserver);
+        let running = daemons.filter(|daemon| self.cluster.is_running(*daemon));
+        running.map(|daemon| (daemon, self.cluster.metrics_address(daemon))).collect()
     }
 
     /// Samples the counters of all running chunkservers.
@@ -200,9 +200,9 @@ impl Scene {
             members.filter(|member| member.server == server).count()
         };
         let known = (0..CHUNKSERVERS).map(|i| {
-            let seat = Seat::Chunkserver(i);
-            let server = self.cluster.server_run(seat)?.server;
-            anyhow::Ok(Victim { seat, copies: copies(server) })
+            let daemon = Daemon::Chunkserver(i);
+            let server = self.cluster.server_run(daemon)?.server;
+            anyhow::Ok(Victim { seat: daemon, copies: copies(server) })
         });
         let known = known.collect::<Result<Vec<_>, _>>()?;
         known.into_iter().max_by_key(|v| v.copies).ok_or_else(|| anyhow!("no chunkserver"))
@@ -257,14 +257,14 @@ impl Scene {
     }
 }
 
-fn sample(servers: &[(Seat, SocketAddr)], begun: Instant) -> anyhow::Result<Sample> {
+fn sample(servers: &[(Daemon, SocketAddr)], begun: Instant) -> anyhow::Result<Sample> {
     let mut sample = Sample { at_seconds: begun.elapsed().as_secs_f64(), ..Sample::default() };
-    for &(seat, address) in servers {
+    for &(daemon, address) in servers {
         let text = scrape::metrics(address)?;
         let total = |metric| {
-            scrape::total(&text, metric).with_context(|| format!("{seat} serves no {metric}"))
+            scrape::total(&text, metric).with_context(|| format!("{daemon} serves no {metric}"))
         };
-        sample.sent.insert(seat, total("tidewater_rebuild_bytes_total")?);
+        sample.sent.insert(daemon, total("tidewater_rebuild_bytes_total")?);
         sample.served += total("tidewater_shard_ops_total")?;
     }
     Ok(sample)

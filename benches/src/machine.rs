@@ -192,8 +192,8 @@ fn seconds_at(text: &str, column: usize) -> anyhow::Result<f64> {
 }
 
 /// Describes the hardware and software as table rows.
-pub fn described(folder: &Path) -> Vec<(&'static str, String)> {
-    let said = |program: &str, args: &[&str]| {
+pub fn described(directory: &Path) -> Vec<(&'static str, String)> {
+    let printed = |program: &str, args: &[&str]| {
         let output = Command::new(program).args(args).output().ok();
         let text = output.map(|o| String::from_utf8_lossy(&o.stdout).trim().to_owned());
         text.filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
@@ -204,16 +204,16 @@ pub fn described(folder: &Path) -> Vec<(&'static str, String)> {
         value.map_or_else(|| "-".to_owned(), |(_, value)| value.trim().to_owned())
     };
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
-    let folder = folder.to_string_lossy();
+    let directory = directory.to_string_lossy();
     vec![
-        ("date", said("date", &["+%Y-%m-%d %H:%M"])),
+        ("date", printed("date", &["+%Y-%m-%d %H:%M"])),
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
         ("CPU", format!("{cores} cores, {}", line("/proc/cpuinfo", "model name"))),
         ("memory", line("/proc/meminfo", "MemTotal")),
-        ("disk, file system", said("findmnt", &["-n", "-o", "SOURCE,FSTYPE", "-T", &folder])),
-        ("kernel", said("uname", &["-r"])),
-        ("compiler", said("rustc", &["--version"])),
-        ("fio", said("fio", &["--version"])),
+        ("disk, file system", printed("findmnt", &["-n", "-o", "SOURCE,FSTYPE", "-T", &directory])),
+        ("kernel", printed("uname", &["-r"])),
+        ("compiler", printed("rustc", &["--version"])),
+        ("fio", printed("fio", &["--version"])),
     ]
 }
 

@@ -1,6 +1,8 @@
 //! Numbers as tables show them.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+use tidewater_proto::numeric::{Rank, percentile};
+
 /// Three significant digits below 100, else whole with separators: `0.25`, `44.6`, `10,896`.
 pub fn shown(value: f64) -> String {
     match value {
@@ -24,14 +26,8 @@ fn grouped(value: u64) -> String {
 
 /// The middle value, or the mean of the two in the middle; 0 of none.
 pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
-    let mut sorted: Vec<_> = values.into_iter().collect();
-    sorted.sort_by(f64::total_cmp);
-    let middle = sorted.len() / 2;
-    match sorted.len() {
-        0 => 0.0,
-        odd if odd % 2 == 1 => sorted[middle],
-        _ => f64::midpoint(sorted[middle - 1], sorted[middle]),
-    }
+    let mut values: Vec<_> = values.into_iter().collect();
+    percentile(&mut values, 50.0, Rank::Interpolated).unwrap_or(0.0)
 }
 
 #[cfg(test)]

@@ -30,14 +30,15 @@ pub struct Plain {
 }
 
 impl Plain {
-    /// Writes a file of `bytes`, a multiple of 1 MiB, in `folder`.
+    /// Writes a file of `bytes`, a multiple of 1 MiB, in `directory`.
     ///
     /// # Errors
     ///
     /// Fails if the disk fails or is full.
-    pub fn lay(folder: &Path, bytes: u64) -> anyhow::Result<Self> {
+    pub fn lay(directory: &Path, bytes: u64) -> anyhow::Result<Self> {
         ensure!(bytes > 0 && bytes.is_multiple_of(PIECE_BYTES), "{bytes} bytes to be copied");
-        let plain = Self { from: folder.join("plain-from"), to: folder.join("plain-to"), bytes };
+        let plain =
+            Self { from: directory.join("plain-from"), to: directory.join("plain-to"), bytes };
         let mut random = StdRng::seed_from_u64(1);
         let mut piece = Aligned::new();
         let file = direct(&plain.from, OpenOptions::new().write(true).create(true).truncate(true))?;
@@ -124,7 +125,7 @@ impl DerefMut for Aligned {
 
 #[cfg(test)]
 mod tests {
-    use tidewater_cli::cluster::Folder;
+    use tidewater_cli::cluster::ScratchDir;
 
     use super::*;
 
@@ -132,8 +133,8 @@ mod tests {
 
     #[test]
     fn a_copy_has_every_byte_whatever_the_depth() {
-        let folder = Folder::make(None).expect("made");
-        let plain = Plain::lay(folder.path(), 5 * PIECE_BYTES).expect("written");
+        let directory = ScratchDir::create(None).expect("made");
+        let plain = Plain::lay(directory.path(), 5 * PIECE_BYTES).expect("written");
         let read = |path| fs::read(path).expect("read");
         for depth in DEPTHS {
             plain.write(depth).expect("copied");

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_stands_for_nothing_is_told_with_those_that_do() {
+    fn an_unknown_name_is_reported_with_the_valid_ones() {
         let error = Plan::new(&["randwrite".to_owned()], false).expect_err("unknown");
         assert!(error.to_string().contains("kills-secondary"), "{error}");
     }

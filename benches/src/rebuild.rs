@@ -51,24 +51,24 @@ pub struct Extent {
     pub window_seconds: u64,
 }
 
-/// Runs all rebuild benchmarks under `folder`, passing each part's rows to `tell`.
+/// Runs all rebuild benchmarks under `directory`, passing each part's rows to `report`.
 ///
 /// # Errors
 ///
 /// Fails if a process fails or a rebuild does not end.
 pub fn measure(
-    folder: Option<&PathBuf>,
+    directory: Option<&PathBuf>,
     extent: Extent,
-    mut tell: impl FnMut(Vec<Row>),
+    mut report: impl FnMut(Vec<Row>),
 ) -> anyhow::Result<()> {
-    let mut scene = Scene::start(folder.cloned(), None)?;
+    let mut scene = Scene::start(directory.cloned(), None)?;
     let idle = without_clients(&mut scene, DEFAULT_LIMIT)?;
-    tell(idle.rows());
+    report(idle.rows());
     let (loads, rows) = with_clients(&mut scene, extent, idle.rate())?;
-    tell(rows);
+    report(rows);
     drop(scene);
-    let mut scene = Scene::start(folder.cloned(), Some(RAISED_LIMIT))?;
-    tell(without_clients(&mut scene, RAISED_LIMIT)?.rows());
+    let mut scene = Scene::start(directory.cloned(), Some(RAISED_LIMIT))?;
+    report(without_clients(&mut scene, RAISED_LIMIT)?.rows());
     let few = loads.iter().find(|load| load.rates.len() < extent.pairs);
     few.map_or(Ok(()), |load| {
         bail!("the rebuild outlasted only {} windows of {}", load.rates.len(), load.name)
@@ -91,7 +91,7 @@ struct Idle {
 
 fn without_clients(scene: &mut Scene, limit: u64) -> anyhow::Result<Idle> {
     let victim = scene.victim()?;
-    let plain = Plain::lay(scene.cluster().folder(), victim.copies as u64 * SEGMENT_BYTES)?;
+    let plain = Plain::lay(scene.cluster().directory(), victim.copies as u64 * SEGMENT_BYTES)?;
     let copies = || anyhow::Ok([plain.copy(DEPTHS[0])?, plain.copy(DEPTHS[1])?]);
     let before = copies()?;
     let placed = scene.segments()?;
@@ -284,9 +284,9 @@ fn with_clients(
         alone.extend(lose_under_load(scene, extent.window_seconds, &mut loads)?);
         // Rotate, so that the same load does not always see the start of the rebuild.
         loads.rotate_left(1);
-        let said: Vec<_> = loads.iter().map(Load::so_far).collect();
+        let text: Vec<_> = loads.iter().map(Load::so_far).collect();
         let seconds = begun.elapsed().as_secs();
-        eprintln!("rebuild: loss {loss}, {seconds} s: {}", said.join("; "));
+        eprintln!("rebuild: loss {loss}, {seconds} s: {}", text.join("; "));
     }
     let used = probe.used_by(&scene.cluster().pids())?;
     let mut rows: Vec<_> = loads.iter().flat_map(|load| load.rows(idle_rate, &used)).collect();
@@ -326,7 +326,7 @@ fn lose_under_load(
 mod tests {
     use std::{collections::BTreeMap, time::Duration};
 
-    use tidewater_cli::cluster::Seat;
+    use tidewater_cli::cluster::Daemon;
 
     use super::*;
 
@@ -342,15 +342,15 @@ mod tests {
     }
 
     fn sample(at_seconds: f64, sent: [f64; 3], served: f64) -> Sample {
-        let seats = (0..).map(Seat::Chunkserver);
-        Sample { at_seconds, sent: seats.zip(sent).collect(), served }
+        let daemons = (0..).map(Daemon::Chunkserver);
+        Sample { at_seconds, sent: daemons.zip(sent).collect(), served }
     }
 
     /// Ten seconds, in which servers send 1,500, 500 and no MB.
     fn idle(limit: u64, plain: [[f64; 2]; 2]) -> Idle {
         Idle {
             limit,
-            victim: Victim { seat: Seat::Chunkserver(4), copies: 15 },
+            victim: Victim { seat: Daemon::Chunkserver(4), copies: 15 },
             from: sample(5.0, [1e6, 0.0, 7e6], 0.0),
             to: sample(15.0, [1_501e6, 500e6, 7e6], 0.0),
             taken: vec![8, 7],

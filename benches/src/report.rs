@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_the_cores_is_told_from_the_most_on() {
+    fn cpu_users_are_listed_busiest_first() {
         let time = [("fio", 7.4), ("idle", 38.0), ("meta", 0.2), ("chunkserver shard", 31.0)];
         let time = time.map(|(who, part)| (who.to_owned(), part)).to_vec();
         let nbd = vec![Job { time, ..job("randwrite-4k-qd32", 12_000.0, 48.0) }];

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 
 use anyhow::Context;
 use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat},
+    cluster::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec},
     nbd_client::NbdClient,
 };
 use tidewater_proto::{geometry::SEGMENT_BYTES, rpc::Durability};
@@ -56,21 +56,21 @@ impl Setup {
 pub struct Scene {
     /// The processes.
     pub cluster: Cluster,
-    gateway: Seat,
+    gateway: Daemon,
     filled_bytes: u64,
 }
 
 impl Scene {
-    /// Starts the cluster below `folder` and fills the volume.
+    /// Starts the cluster below `directory` and fills the volume.
     ///
     /// # Errors
     ///
     /// Fails if a process or the volume fails.
-    pub fn start(folder: Option<PathBuf>) -> anyhow::Result<Self> {
-        Self::start_with(folder, &Setup::of(FILLED_BYTES))
+    pub fn start(directory: Option<PathBuf>) -> anyhow::Result<Self> {
+        Self::start_with(directory, &Setup::of(FILLED_BYTES))
     }
 
-    pub(crate) fn start_with(folder: Option<PathBuf>, setup: &Setup) -> anyhow::Result<Self> {
+    pub(crate) fn start_with(directory: Option<PathBuf>, setup: &Setup) -> anyhow::Result<Self> {
         let filled_bytes = setup.filled_bytes;
         let spec = ClusterSpec {
             binary: setup.binary.clone(),
@@ -84,7 +84,7 @@ impl Scene {
                 capacity_bytes: setup.device_bytes,
                 ..DeviceSpec::default()
             }],
-            parent: folder,
+            parent: directory,
             log_filter: "warn,openraft=error".to_owned(),
             ..ClusterSpec::default()
         };
@@ -109,7 +109,7 @@ impl Scene {
             variables: Vec::new(),
             bytes: self.filled_bytes,
             servers: self.cluster.pids(),
-            scratch: self.cluster.folder().to_path_buf(),
+            scratch: self.cluster.directory().to_path_buf(),
         })
     }
 
@@ -125,7 +125,7 @@ impl Scene {
     /// The number of client writes that the chunkservers have completed.
     pub(crate) fn writes(&self) -> anyhow::Result<f64> {
         let of = |index| {
-            let text = scrape::metrics(self.cluster.metrics_address(Seat::Chunkserver(index)))?;
+            let text = scrape::metrics(self.cluster.metrics_address(Daemon::Chunkserver(index)))?;
             scrape::total(&text, r#"tidewater_shard_ops_total{op="write"}"#)
                 .context("a chunkserver reports no write counter")
         };
@@ -145,7 +145,7 @@ impl Scene {
         seconds: Option<u64>,
     ) -> anyhow::Result<Vec<Job>> {
         let chunkservers =
-            (0..self.cluster.spec().chunkservers).map(|i| self.cluster.pid(Seat::Chunkserver(i)));
+            (0..self.cluster.spec().chunkservers).map(|i| self.cluster.pid(Daemon::Chunkserver(i)));
         let uri = self.uri()?;
         let call = Call {
             label: "nbd",
@@ -158,7 +158,7 @@ impl Scene {
             servers: self.cluster.pids(),
             watched: chunkservers.collect::<Result<_, _>>()?,
         };
-        call.run(&self.cluster.folder().join("fio.json"))
+        call.run(&self.cluster.directory().join("fio.json"))
     }
 
     /// Stops the gateway to release the volume, and returns the target for library jobs.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, anyhow};
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Folder, Seat};
+use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, ScratchDir};
 use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule};
 use tidewater_proto::rpc::Durability;
 
@@ -46,7 +46,7 @@ struct Scene {
     volume: u64,
     cluster: Cluster,
     disks: Vec<FaultyDisk>,
-    _folder: Folder,
+    _directory: ScratchDir,
 }
 
 /// Slows the server with the most primaries, repeating `times` times.
@@ -80,17 +80,17 @@ pub fn measure(parent: Option<&Path>, times: usize) -> anyhow::Result<Vec<Row>> 
 
 impl Scene {
     fn start(parent: Option<&Path>) -> anyhow::Result<Self> {
-        let folder = Folder::make(parent)?;
-        let disk = |number: usize| FaultyDisk::mount_below(folder.path(), number, number as u64);
+        let directory = ScratchDir::create(parent)?;
+        let disk = |number: usize| FaultyDisk::mount_below(directory.path(), number, number as u64);
         let disks: Vec<_> = (0..SERVERS).map(disk).collect::<Result<_, _>>().context("disks")?;
-        let folders = disks.iter().map(|disk| disk.path().to_path_buf());
+        let directories = disks.iter().map(|disk| disk.path().to_path_buf());
         let mut cluster = Cluster::start(ClusterSpec {
             chunkservers: SERVERS,
             segment_bytes: SEGMENT_BYTES,
             repair_delay: REPAIR_DELAY,
             slow_hold: Some(HOLD),
-            parent: Some(folder.path().to_path_buf()),
-            folders: (0..).map(Seat::Chunkserver).zip(folders).collect(),
+            parent: Some(directory.path().to_path_buf()),
+            folders: (0..).map(Daemon::Chunkserver).zip(directories).collect(),
             log_filter: "warn,openraft=error".to_owned(),
             ..ClusterSpec::default()
         })?;
@@ -98,7 +98,7 @@ impl Scene {
         let volume = cluster.create_volume(VOLUME, size_bytes, REPLICAS, Durability::Sync)?.id;
         let load = Load::start(cluster.endpoints(), VOLUME, SEGMENTS, SEGMENT_BYTES)?;
         cluster.await_full_redundancy(volume, LIMIT)?;
-        Ok(Self { load, volume, cluster, disks, _folder: folder })
+        Ok(Self { load, volume, cluster, disks, _directory: directory })
     }
 
     /// Collects the operations that complete in the next window.
@@ -111,9 +111,9 @@ impl Scene {
     /// Slows one server. Returns the time to exclude it and the client p99 before and after.
     fn slow_down(&mut self) -> anyhow::Result<(Duration, Pair)> {
         let before = self.window()?;
-        let seat = self.cluster.busiest(self.volume)?.context("no segment has a primary")?;
-        let Seat::Chunkserver(number) = seat else { return Err(anyhow!("{seat} leads")) };
-        let server = self.cluster.server(seat)?.address.context("no address")?.server;
+        let daemon = self.cluster.busiest(self.volume)?.context("no segment has a primary")?;
+        let Daemon::Chunkserver(number) = daemon else { return Err(anyhow!("{daemon} leads")) };
+        let server = self.cluster.server(daemon)?.address.context("no address")?.server;
         let writes = Spread::of(before.iter().filter(|d| d.lane.writes).map(Done::took_us));
         let delay = (Duration::from_micros(writes.at(0.5)) * SLOWER).max(DELAY_MIN);
         let (access, effect) = (Access::Write, Effect::Delay(delay));
@@ -132,7 +132,7 @@ impl Scene {
         self.cluster.await_full_redundancy(self.volume, LIMIT)?;
         self.disks[number].lift(rule);
         self.cluster.await_condition("the slow mark to clear", LIMIT, |cluster| {
-            match cluster.server(seat) {
+            match cluster.server(daemon) {
                 Ok(server) if !server.slow => Ok(()),
                 other => Err(format!("{other:?}")),
             }

@@ -14,13 +14,13 @@ use tidewater_chunkserver::store::catalog::{
     Catalog, Indexed, RocksCatalog,
     rows::{self, ChunkRow, Owner, Place, ReplicaRow},
 };
-use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, Seat, is_interrupted};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, is_interrupted};
 use tidewater_proto::{
     geometry::{CHUNK_BYTES, SEGMENT_BYTES},
     ids::{ReplicaId, SegmentId, Sequence, VolumeId},
 };
 
-const SERVER: Seat = Seat::Chunkserver(0);
+const SERVER: Daemon = Daemon::Chunkserver(0);
 const CHUNKS_PER_SEGMENT: u32 = (SEGMENT_BYTES / CHUNK_BYTES) as u32;
 const SEGMENTS_PER_BATCH: usize = 8;
 const LIMIT: Duration = Duration::from_mins(1);
@@ -51,7 +51,7 @@ pub fn measure(segments: u32, blocks: usize, parent: Option<PathBuf>) -> anyhow:
     // Heartbeat replies carry the feature level, which enables the start-up index.
     std::thread::sleep(Duration::from_secs(1));
     cluster.stop(SERVER)?;
-    let directory = cluster.folder().join(SERVER.to_string());
+    let directory = cluster.directory().join(SERVER.to_string());
     fill(&directory.join("catalog"), segments, blocks)?;
     // The first chunk of the file is its header.
     File::options()

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidewater_cli::cluster::Seat;
+use tidewater_cli::cluster::Daemon;
 use tidewater_proto::rpc;
 
 use crate::number::{median, shown};
@@ -15,17 +15,17 @@ pub struct Sample {
     /// Seconds since the scene began.
     pub at_seconds: f64,
     /// Bytes that each running chunkserver has sent to learners.
-    pub sent: BTreeMap<Seat, f64>,
+    pub sent: BTreeMap<Daemon, f64>,
     /// Total client requests served by the chunkservers.
     pub served: f64,
 }
 
 impl Sample {
     /// Bytes that each server sent since `before`; of those that ran at both times.
-    pub fn sent_since(&self, before: &Self) -> BTreeMap<Seat, f64> {
-        let both = self.sent.iter().filter_map(|(seat, sent)| {
-            let more = sent - before.sent.get(seat)?;
-            Some((*seat, more))
+    pub fn sent_since(&self, before: &Self) -> BTreeMap<Daemon, f64> {
+        let both = self.sent.iter().filter_map(|(daemon, sent)| {
+            let more = sent - before.sent.get(daemon)?;
+            Some((*daemon, more))
         });
         both.collect()
     }
@@ -110,7 +110,7 @@ mod tests {
     const MIB: f64 = 1_048_576.0;
 
     fn sample(at_seconds: f64, sent: &[(usize, f64)], served: f64) -> Sample {
-        let sent = sent.iter().map(|&(i, bytes)| (Seat::Chunkserver(i), bytes)).collect();
+        let sent = sent.iter().map(|&(i, bytes)| (Daemon::Chunkserver(i), bytes)).collect();
         Sample { at_seconds, sent, served }
     }
 
@@ -119,7 +119,7 @@ mod tests {
         let before = sample(1.0, &[(0, 5.0 * MIB), (1, MIB), (2, 900.0 * MIB)], 0.0);
         let after = sample(3.0, &[(0, 9.0 * MIB), (1, 3.0 * MIB), (3, 700.0 * MIB)], 0.0);
         let sent: Vec<_> = after.sent_since(&before).into_iter().collect();
-        let want = [(Seat::Chunkserver(0), 4.0 * MIB), (Seat::Chunkserver(1), 2.0 * MIB)];
+        let want = [(Daemon::Chunkserver(0), 4.0 * MIB), (Daemon::Chunkserver(1), 2.0 * MIB)];
         assert_eq!(sent, want);
         assert!((after.rate_since(&before) - 3.0 * MIB).abs() < 1.0, "{after:?}");
     }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_taken_by_who_has_one_that_is_new() {
+    fn a_replica_is_taken_by_who_has_one_that_is_new() {
         let member = |(replica, server)| rpc::Member { replica, server, fresh: false };
         let segment = |members: [(u64, u64); 2]| rpc::Segment {
             members: members.map(member).to_vec(),

@@ -82,12 +82,12 @@ mod tests {
             .args(["--exact", "clock::tests::the_boot_clock_counts_time_asleep", "--nocapture"])
             .env(HAS_SLEPT, "1")
             .output();
-        let said = asleep.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-        let then = said.as_ref().ok().and_then(|said| {
-            said.lines().find_map(|line| line.split("now: ").nth(1)?.trim().parse::<u64>().ok())
+        let printed = asleep.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+        let then = printed.as_ref().ok().and_then(|printed| {
+            printed.lines().find_map(|line| line.split("now: ").nth(1)?.trim().parse::<u64>().ok())
         });
         let Some(then) = then else {
-            tidewater_proto::testing::skip(&format!("no time namespace: {said:?}"));
+            tidewater_proto::testing::skip(&format!("no time namespace: {printed:?}"));
             return;
         };
         let asleep: u64 = ASLEEP.parse().expect("a number");

@@ -17,6 +17,7 @@
 //! docs/internals/invariants.md.
 
 mod clock;
+mod compat;
 pub mod config;
 mod erasure;
 

@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_refusal_of_the_cluster_has_its_exit_code_and_says_what_to_do() {
+    fn every_refusal_of_the_cluster_has_its_exit_code_and_a_hint() {
         for (code, exit) in [
             (MetaCode::NotFound, 3),
             (MetaCode::Exists, 4),

@@ -15,12 +15,12 @@ const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoDisk {
     /// Acknowledged writes would be lost on reboot.
-    #[error("{} is on a file system in memory (tmpfs or ramfs)", folder.display())]
-    InMemory { folder: PathBuf },
+    #[error("{} is on a file system in memory (tmpfs or ramfs)", directory.display())]
+    InMemory { directory: PathBuf },
     /// The file system type could not be determined.
-    #[error("{}: {source}", folder.display())]
+    #[error("{}: {source}", directory.display())]
     Unknown {
-        folder: PathBuf,
+        directory: PathBuf,
         #[source]
         source: io::Error,
     },
@@ -38,27 +38,27 @@ impl From<NoDisk> for Failure {
     }
 }
 
-/// Returns `folder` or its nearest existing ancestor, which determines the file system it will be created on.
+/// Returns `directory` or its nearest existing ancestor, which determines the file system it will be created on.
 ///
 /// # Errors
 ///
 /// `NotFound` if no ancestor exists.
-pub(crate) fn existing(folder: &Path) -> io::Result<&Path> {
+pub(crate) fn existing(directory: &Path) -> io::Result<&Path> {
     // The last ancestor of a relative path is empty and means the current directory.
-    let mut above = folder
+    let mut above = directory
         .ancestors()
         .map(|path| if path.as_os_str().is_empty() { Path::new(".") } else { path });
     let found = above.find(|path| path.is_dir());
     found.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
 }
 
-/// Whether the existing directory `folder` is on tmpfs or ramfs.
+/// Whether the existing directory `directory` is on tmpfs or ramfs.
 ///
 /// # Errors
 ///
 /// Fails if statfs(2) fails.
-pub(crate) fn is_in_memory(folder: &Path) -> io::Result<bool> {
-    let kind = rustix::fs::statfs(folder)?.f_type;
+pub(crate) fn is_in_memory(directory: &Path) -> io::Result<bool> {
+    let kind = rustix::fs::statfs(directory)?.f_type;
     Ok(MEMORY_FILE_SYSTEMS.contains(&(kind as u32)))
 }
 
@@ -67,11 +67,11 @@ pub(crate) fn is_in_memory(folder: &Path) -> io::Result<bool> {
 /// # Errors
 ///
 /// [`NoDisk`].
-pub(crate) fn check_on_disk(folder: &Path) -> Result<(), NoDisk> {
-    match existing(folder).and_then(is_in_memory) {
+pub(crate) fn check_on_disk(directory: &Path) -> Result<(), NoDisk> {
+    match existing(directory).and_then(is_in_memory) {
         Ok(false) => Ok(()),
-        Ok(true) => Err(NoDisk::InMemory { folder: folder.to_path_buf() }),
-        Err(source) => Err(NoDisk::Unknown { folder: folder.to_path_buf(), source }),
+        Ok(true) => Err(NoDisk::InMemory { directory: directory.to_path_buf() }),
+        Err(source) => Err(NoDisk::Unknown { directory: directory.to_path_buf(), source }),
     }
 }
 
@@ -80,19 +80,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_in_memory_is_refused_and_one_on_a_disk_is_not_made_already_or_not() {
+    fn a_directory_is_refused_in_memory_and_accepted_on_disk_even_if_missing() {
         let disk = tempfile::tempdir().expect("a directory");
         check_on_disk(disk.path()).expect("on a disk");
         check_on_disk(&disk.path().join("a/b")).expect("will be on a disk");
-        check_on_disk(Path::new("not-there/b")).expect("will be below the current folder");
+        check_on_disk(Path::new("not-there/b")).expect("will be below the current directory");
         if !Path::new("/dev/shm").is_dir() {
             tidewater_proto::testing::skip("no /dev/shm here");
             return;
         }
         let memory = tempfile::tempdir_in("/dev/shm").expect("a directory");
-        for folder in [memory.path().to_path_buf(), memory.path().join("a/b")] {
-            let refused = check_on_disk(&folder);
-            assert!(matches!(refused, Err(NoDisk::InMemory { .. })), "{folder:?}: {refused:?}");
+        for directory in [memory.path().to_path_buf(), memory.path().join("a/b")] {
+            let refused = check_on_disk(&directory);
+            assert!(matches!(refused, Err(NoDisk::InMemory { .. })), "{directory:?}: {refused:?}");
         }
     }
 }

@@ -25,6 +25,7 @@ mod args;
 pub mod block_trace;
 mod chart;
 mod commands;
+mod compat;
 mod config;
 mod console;
 mod demo;

@@ -23,7 +23,7 @@ mod upgrade;
 use std::{sync::Arc, time::Duration};
 
 use tidewater_proto::{
-    meta_client::{MetaClient, MetaError, Patience},
+    meta_client::{CallTimeouts, MetaClient, MetaError},
     rpc,
     tls::Subscriber,
 };
@@ -48,7 +48,7 @@ const TRIES: u32 = 4;
 pub struct Cluster {
     endpoints: Vec<String>,
     meta: Arc<MetaClient>,
-    patience: Patience,
+    timeouts: CallTimeouts,
     /// Each expiring attachment subscribes until it has been released.
     releases: watch::Sender<()>,
 }
@@ -81,8 +81,8 @@ impl ClusterBuilder {
     pub fn build(self) -> Result<Cluster, MetaError> {
         let meta = Arc::new(MetaClient::subscribed(&self.endpoints, Subscriber::Client)?);
         let per_try = PER_TRY.max(self.timeout / TRIES).min(self.timeout);
-        let patience = Patience { per_try, total: self.timeout };
-        Ok(Cluster { endpoints: self.endpoints, meta, patience, releases: watch::Sender::new(()) })
+        let timeouts = CallTimeouts { per_try, total: self.timeout };
+        Ok(Cluster { endpoints: self.endpoints, meta, timeouts, releases: watch::Sender::new(()) })
     }
 }
 
@@ -126,7 +126,7 @@ macro_rules! service_calls {
                         let request = request.clone();
                         async move { client.$name(request).await }
                     };
-                    self.meta.call_service(self.patience, call).await
+                    self.meta.call_service(self.timeouts, call).await
                 }
             )*
         }
@@ -146,7 +146,7 @@ macro_rules! calls {
                 /// may still have taken effect.
                 pub async fn $name(&self, request: rpc::$request) -> Result<rpc::$reply, MetaError> {
                     self.meta
-                        .$how(self.patience, |mut meta| {
+                        .$how(self.timeouts, |mut meta| {
                             let request = request.clone();
                             async move { meta.$name(request).await }
                         })

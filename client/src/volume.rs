@@ -94,7 +94,7 @@ pub struct Volume {
     _release: Option<Arc<DropGuard>>,
 }
 
-/// Tells the session's thread to detach an expiring attachment at once. The thread drops this value after detaching.
+/// Asks the session's thread to detach an expiring attachment at once. The thread drops this value after detaching.
 struct Release {
     /// Cancelled when the attachment must be released.
     now: CancellationToken,
@@ -297,8 +297,8 @@ fn session_thread(
             }
             Ok(volume) => {
                 let (info, unreported_loss) = (volume.info(), volume.unreported_loss());
-                let told = Opened { info, size_bytes: volume.size_bytes(), unreported_loss };
-                if opened.send(Ok(told)).is_err() {
+                let reply = Opened { info, size_bytes: volume.size_bytes(), unreported_loss };
+                if opened.send(Ok(reply)).is_err() {
                     tracing::debug!("open was abandoned by its caller");
                 }
                 tokio::task::spawn_local(confirm_tokens(volume.clone(), to_confirm));
@@ -349,11 +349,11 @@ async fn serve(volume: LocalVolume, mut commands: mpsc::Receiver<Command>) {
     }
     while running.next().await.is_some() {}
     let result = volume.close().await;
-    let told = match closing {
+    let answer = match closing {
         Some(reply) => reply.send(result).is_ok(),
         None => false,
     };
-    if !told {
+    if !answer {
         tracing::debug!("volume closed in the background");
     }
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Plants each bug of this folder in a copy of the sources, runs the tests that should see it, and says whether
+# Plants each bug of this directory in a copy of the sources, runs the tests that should see it, and says whether
 # they did, with seconds for build and tests, and which of those tests failed first. Before that all of these tests
 # have to pass on the sources as they are, or a failure would say nothing.
 #
@@ -14,7 +14,7 @@ root="$(cd "$here/../.." && pwd)"
 cargo nextest --version >/dev/null || { echo "cargo install --locked cargo-nextest" >&2; exit 1; }
 
 cache="${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}"
-# A copy at one place and a target folder of its own, both kept: what the mutants do not touch is built once.
+# A copy at one place and a target directory of its own, both kept: what the mutants do not touch is built once.
 copy="$cache/mutants"
 export CARGO_TARGET_DIR="$cache/target-mutants"
 mkdir -p "$cache"

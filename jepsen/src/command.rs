@@ -61,8 +61,8 @@ pub(crate) fn run_with_input(command: &[&str], input: &str) -> Result<String, Co
     let written = child.stdin.take().map_or(Ok(()), |mut pipe| pipe.write_all(input.as_bytes()));
     let output = child.wait_with_output().map_err(start)?;
     if output.status.success() {
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        return written.map(|()| said).map_err(start);
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        return written.map(|()| printed).map_err(start);
     }
     Err(CommandError::Failed {
         command: command.join(" "),

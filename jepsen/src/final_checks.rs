@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, path::Path, process::Command, time::Duratio
 
 use anyhow::Context as _;
 use serde::Deserialize;
-use tidewater_cli::cluster::{Cluster, PARENT_VARIABLE, Seat, binary};
+use tidewater_cli::cluster::{Cluster, Daemon, PARENT_VARIABLE, binary};
 use tidewater_client::{Volume, blocking::Disk};
 
 use crate::{
@@ -98,11 +98,12 @@ fn read_all(
 
 /// Records the state of every meta node, once all have applied the same entries.
 pub(crate) fn note_states(cluster: &mut Cluster, recorder: &Recorder) -> anyhow::Result<()> {
-    let metas: Vec<_> = cluster.seats().filter(|seat| matches!(seat, Seat::Meta(_))).collect();
+    let metas: Vec<_> =
+        cluster.daemons().filter(|daemon| matches!(daemon, Daemon::Meta(_))).collect();
     let states = cluster.await_condition("meta nodes at one index", LIMIT, |cluster| {
-        let state = |&seat: &Seat| {
-            let status = cluster.status_of(seat).map_err(|error| error.to_string())?;
-            let (node, hash) = (seat.to_string(), status.state_hash);
+        let state = |&daemon: &Daemon| {
+            let status = cluster.status_of(daemon).map_err(|error| error.to_string())?;
+            let (node, hash) = (daemon.to_string(), status.state_hash);
             Ok(StateOf { node, index: status.applied, hash })
         };
         let states: Vec<StateOf> = metas.iter().map(state).collect::<Result<_, String>>()?;
@@ -120,13 +121,13 @@ pub(crate) fn note_states(cluster: &mut Cluster, recorder: &Recorder) -> anyhow:
 #[serde(rename_all = "camelCase")]
 struct Report {
     server: u64,
-    copies: Vec<CopyFound>,
+    copies: Vec<ReplicaFound>,
     findings: u64,
     first_findings: Vec<Found>,
 }
 
 #[derive(Deserialize)]
-struct CopyFound {
+struct ReplicaFound {
     replica: u64,
     volume: u64,
     segment: u32,
@@ -143,7 +144,7 @@ struct At {
     sequence: u64,
 }
 
-impl CopyFound {
+impl ReplicaFound {
     fn log(&self, server: u64) -> LogOf {
         let at = |at: &At| (at.epoch, at.sequence);
         LogOf {
@@ -166,7 +167,7 @@ struct Found {
 /// the findings and log positions. `damaged` lists the servers that a fault has corrupted.
 pub(crate) fn note_stores(
     cluster: &mut Cluster,
-    damaged: &BTreeSet<Seat>,
+    damaged: &BTreeSet<Daemon>,
     recorder: &Recorder,
 ) -> anyhow::Result<()> {
     // Verify the directories even if the membership is unavailable.
@@ -174,35 +175,36 @@ pub(crate) fn note_stores(
         segment.members.into_iter().map(move |member| (member.replica, segment.epoch))
     });
     let members: BTreeSet<_> = members.collect();
-    let seats: Vec<_> = cluster.seats().collect();
-    for &seat in &seats {
-        if cluster.is_running(seat) {
-            cluster.kill(seat)?;
+    let daemons: Vec<_> = cluster.daemons().collect();
+    for &daemon in &daemons {
+        if cluster.is_running(daemon) {
+            cluster.kill(daemon)?;
         }
     }
-    for seat in seats.into_iter().filter(|seat| matches!(seat, Seat::Chunkserver(_))) {
-        let own = || cluster.folder().join(seat.to_string());
-        let folder = cluster.spec().folders.get(&seat).cloned().unwrap_or_else(own);
+    for daemon in daemons.into_iter().filter(|daemon| matches!(daemon, Daemon::Chunkserver(_))) {
+        let own = || cluster.directory().join(daemon.to_string());
+        let directory = cluster.spec().folders.get(&daemon).cloned().unwrap_or_else(own);
         let output = Command::new(binary()?)
             .args(["debug", "verify-store", "-o", "json"])
-            .arg(&folder)
+            .arg(&directory)
             .env(PARENT_VARIABLE, std::process::id().to_string())
             .output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        let is_told = matches!(output.status.code(), Some(0 | UNHEALTHY));
-        anyhow::ensure!(is_told, "{seat}: {}: {}", output.status, said.trim());
+        let printed = String::from_utf8_lossy(&output.stderr);
+        let is_reported = matches!(output.status.code(), Some(0 | UNHEALTHY));
+        anyhow::ensure!(is_reported, "{daemon}: {}: {}", output.status, printed.trim());
         let report: Report = serde_json::from_slice(&output.stdout).context("verify-store")?;
-        let told = report.first_findings.iter().take(REPORTED_MAX);
-        let told: Vec<_> = told.map(|found| format!("{} {}", found.code, found.message)).collect();
+        let reported = report.first_findings.iter().take(REPORTED_MAX);
+        let reported: Vec<_> =
+            reported.map(|found| format!("{} {}", found.code, found.message)).collect();
         let store = StoreOf {
-            server: seat.to_string(),
-            damaged: damaged.contains(&seat),
+            server: daemon.to_string(),
+            damaged: damaged.contains(&daemon),
             findings: report.findings,
-            first: told.join(", "),
+            first: reported.join(", "),
         };
         recorder.nemesis(Op::Store, store.to_string());
         // A replica that has seen a newer epoch may no longer be a member.
-        let is_sound = |copy: &&CopyFound| {
+        let is_sound = |copy: &&ReplicaFound| {
             let is_member = members.contains(&(copy.replica, copy.epoch));
             !store.damaged && copy.state == WHOLE && is_member
         };

@@ -21,6 +21,7 @@
 pub mod checker;
 mod clients;
 mod command;
+mod compat;
 mod content;
 pub mod disk;
 mod final_checks;

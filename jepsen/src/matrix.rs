@@ -86,28 +86,28 @@ struct Run {
     nemesis: Nemesis,
     length: Duration,
     seed: u64,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
-/// Executes all runs, passes progress text to `say`, and returns the overall verdict.
-pub fn matrix(spec: &MatrixSpec, mut say: impl FnMut(&str)) -> Rank {
+/// Executes all runs, passes progress text to `print`, and returns the overall verdict.
+pub fn matrix(spec: &MatrixSpec, mut print: impl FnMut(&str)) -> Rank {
     let begun = Instant::now();
     let (mut sum, mut table, mut details) = (Tally::default(), HEAD.to_owned(), String::new());
     let mut decisions = DecisionsOf::default();
-    say(&table);
+    print(&table);
     for ((workload, nemesis, part), number) in RUNS.into_iter().zip(0..) {
         let run = Run {
             workload,
             nemesis,
             length: spec.length * part / 1000,
             seed: spec.seed.wrapping_add(number),
-            folder: spec.folder.join(format!("{number:02}")),
+            directory: spec.folder.join(format!("{number:02}")),
         };
         let row = match run.run() {
             Ok(tally) => {
                 let row = run.row(&tally);
                 if tally.rank != Some(Rank::Valid) {
-                    details += &run.said();
+                    details += &run.captured();
                 }
                 sum.add(tally);
                 let DecisionsOf { handovers, copies } = run.decisions();
@@ -117,19 +117,19 @@ pub fn matrix(spec: &MatrixSpec, mut say: impl FnMut(&str)) -> Rank {
             }
             Err(error) => {
                 sum.rank = sum.rank.max(Some(Rank::Unknown));
-                details += &[format!("\n{run}: {error:#}\n"), run.said()].concat();
+                details += &[format!("\n{run}: {error:#}\n"), run.captured()].concat();
                 format!("| {run} | | | | unknown |\n")
             }
         };
-        say(&row);
+        print(&row);
         table += &row;
     }
     let mut results = details + &text(&sum, decisions);
     let took = begun.elapsed().as_secs();
     writeln!(results, "took         {took} s, version {}", version()).expect("a string");
-    say(&results);
+    print(&results);
     if let Err(error) = fs::write(spec.folder.join(RESULTS_FILE), table + &results) {
-        say(&format!("{RESULTS_FILE}: {error}\n"));
+        print(&format!("{RESULTS_FILE}: {error}\n"));
     }
     rank(&sum, decisions)
 }
@@ -156,18 +156,19 @@ impl std::fmt::Display for Run {
 impl Run {
     /// Executes the run in a child process, which is killed on timeout.
     fn run(&self) -> anyhow::Result<Tally> {
-        fs::create_dir_all(&self.folder)?;
+        fs::create_dir_all(&self.directory)?;
         // Truncate any stale tally, so that it cannot count for a failed run.
-        File::create(self.folder.join(TALLY_FILE))?;
-        let said = self.folder.join(OUTPUT_FILE);
-        let (out, errors) = (File::create(&said)?, File::options().append(true).open(&said)?);
+        File::create(self.directory.join(TALLY_FILE))?;
+        let captured = self.directory.join(OUTPUT_FILE);
+        let (out, errors) =
+            (File::create(&captured)?, File::options().append(true).open(&captured)?);
         let mut child = Command::new(own_program()?)
             .arg("run")
             .args(["--workload", &name(&self.workload), "--nemesis", &name(&self.nemesis)])
             .args(["--seconds", &self.length.as_secs().to_string()])
             .args(["--seed", &self.seed.to_string()])
             .arg("--dir")
-            .arg(&self.folder)
+            .arg(&self.directory)
             .env(PARENT_VARIABLE, std::process::id().to_string())
             .stdin(Stdio::null())
             .stdout(out)
@@ -182,18 +183,18 @@ impl Run {
             child.wait()?;
         }
         ended??;
-        read(&self.folder).context("the run did not finish")
+        read(&self.directory).context("the run did not finish")
     }
 
     fn decisions(&self) -> DecisionsOf {
-        let text = fs::read_to_string(self.folder.join(DECISIONS_FILE)).unwrap_or_default();
+        let text = fs::read_to_string(self.directory.join(DECISIONS_FILE)).unwrap_or_default();
         DecisionsOf::read(&text).unwrap_or_default()
     }
 
     /// The run's captured output.
-    fn said(&self) -> String {
-        let said = fs::read(self.folder.join(OUTPUT_FILE)).unwrap_or_default();
-        format!("\n{}", String::from_utf8_lossy(&said))
+    fn captured(&self) -> String {
+        let captured = fs::read(self.directory.join(OUTPUT_FILE)).unwrap_or_default();
+        format!("\n{}", String::from_utf8_lossy(&captured))
     }
 
     fn row(&self, tally: &Tally) -> String {
@@ -203,8 +204,8 @@ impl Run {
     }
 }
 
-fn read(folder: &Path) -> anyhow::Result<Tally> {
-    Ok(serde_json::from_slice(&fs::read(folder.join(TALLY_FILE))?)?)
+fn read(directory: &Path) -> anyhow::Result<Tally> {
+    Ok(serde_json::from_slice(&fs::read(directory.join(TALLY_FILE))?)?)
 }
 
 /// The worst verdict, and at best unknown if a coverage minimum was missed.

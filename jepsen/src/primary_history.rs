@@ -23,7 +23,7 @@ use tidewater_proto::{
 use tokio::time::timeout;
 
 use crate::{
-    history::{Op, ReignOf},
+    history::{Op, TenureOf},
     recorder::Recorder,
 };
 
@@ -55,10 +55,10 @@ pub(crate) fn note(
         });
         thread::sleep(EVERY);
     }
-    for ((segment, epoch, by), (answered, asked)) in known.reigns {
+    for ((segment, epoch, by), (answered, asked)) in known.tenures {
         let (segment, epoch) = (segment.to_string(), epoch.0);
-        let reign = ReignOf { segment, epoch, by, answered, asked };
-        recorder.nemesis(Op::Reign, reign.to_string());
+        let tenure = TenureOf { segment, epoch, by, answered, asked };
+        recorder.nemesis(Op::Reign, tenure.to_string());
     }
     Ok(())
 }
@@ -72,7 +72,7 @@ struct Question {
 }
 
 /// An epoch of a segment, and the server and the run that serve it.
-type Reign = (SegmentId, Epoch, (u64, u64));
+type Tenure = (SegmentId, Epoch, (u64, u64));
 
 #[derive(Default)]
 struct Known {
@@ -83,7 +83,7 @@ struct Known {
     /// The newest epochs of each segment, with the token of each.
     epochs: BTreeMap<SegmentId, BTreeMap<Epoch, Token>>,
     /// For each primary: the time of its first reply, and the send time of the last probe it answered.
-    reigns: BTreeMap<Reign, (u64, u64)>,
+    tenures: BTreeMap<Tenure, (u64, u64)>,
     /// The segment that is asked for first in the next round.
     next: usize,
 }
@@ -153,20 +153,21 @@ impl Known {
                 let Some(Frame::Reply { id, reply }) = reader.next().await? else { return Ok(()) };
                 let question = questions.get(id as usize);
                 if let (Some(question), Reply::Extents(_)) = (question, reply) {
-                    let reign = (question.segment, question.epoch, (who.server, who.run));
-                    self.reigns.entry(reign).or_insert((recorder.now(), asked)).1 = asked;
+                    let tenure = (question.segment, question.epoch, (who.server, who.run));
+                    self.tenures.entry(tenure).or_insert((recorder.now(), asked)).1 = asked;
                 }
             }
             Ok(())
         };
         tokio::select! {
-            said = talk => said,
+            result = talk => result,
             ended = writer.run() => ended,
         }
     }
 
     fn hello(&self) -> rpc::Hello {
-        let client = rpc::HelloClient { program: "jepsen-reigns".to_owned(), ..Default::default() };
+        let client =
+            rpc::HelloClient { program: "jepsen-primary-history".to_owned(), ..Default::default() };
         rpc::Hello {
             version: VERSION.into(),
             features: 0,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tidewater_cli::cluster::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat};
+use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec};
 use tidewater_client::rpc::Tier;
 
 use crate::{
@@ -138,7 +138,7 @@ pub fn run_until(
     fs::create_dir_all(&spec.folder).with_context(|| spec.folder.display().to_string())?;
     let history = spec.folder.join("history.jsonl");
     let file = File::create(&history).with_context(|| history.display().to_string())?;
-    let make_net = || {
+    let create_net = || {
         if spec.nemesis.needs_switch() {
             Net::switched(places(spec), spec.seed)
         } else {
@@ -146,11 +146,11 @@ pub fn run_until(
         }
     };
     let cuts = |network| spec.nemesis.cuts() && reach.network == network;
-    let net = cuts(Network::Own).then(make_net).transpose()?;
-    let make_proxies = || Proxies::new(seats(spec)).context("proxies");
-    let proxies = cuts(Network::Proxied).then(make_proxies).transpose()?;
-    let make_clocks = || Clocks::make(&spec.folder, places(spec));
-    let clocks = spec.nemesis.needs_clocks().then(make_clocks).transpose().context("clocks")?;
+    let net = cuts(Network::Own).then(create_net).transpose()?;
+    let create_proxies = || Proxies::new(daemons(spec)).context("proxies");
+    let proxies = cuts(Network::Proxied).then(create_proxies).transpose()?;
+    let create_clocks = || Clocks::create(&spec.folder, places(spec));
+    let clocks = spec.nemesis.needs_clocks().then(create_clocks).transpose().context("clocks")?;
     let mount = || Disks::mount(&spec.folder, servers(spec.nemesis), spec.seed);
     let disks = spec.nemesis.needs_disks().then(mount).transpose().context("disks")?;
     let layers = FaultLayers {
@@ -171,7 +171,7 @@ pub fn run_until(
     let outcome = Outcome { verdicts, bites, trouble, left_out, events };
     let is_kept = spec.keep || outcome.judged() != Rank::Valid;
     if is_kept {
-        cluster.keep_folder();
+        cluster.keep_directory();
     }
     write(&spec.folder, spec, &outcome)?;
     drop(cluster);
@@ -209,18 +209,18 @@ fn chunkservers(nemesis: Nemesis) -> usize {
     CHUNKSERVERS + usize::from(nemesis.codes())
 }
 
-fn servers(nemesis: Nemesis) -> impl Iterator<Item = Seat> {
-    (0..METAS).map(Seat::Meta).chain((0..chunkservers(nemesis)).map(Seat::Chunkserver))
+fn servers(nemesis: Nemesis) -> impl Iterator<Item = Daemon> {
+    (0..METAS).map(Daemon::Meta).chain((0..chunkservers(nemesis)).map(Daemon::Chunkserver))
 }
 
 /// Every process of a run's cluster.
-fn seats(spec: &RunSpec) -> impl Iterator<Item = Seat> + use<> {
-    servers(spec.nemesis).chain((0..spec.workload.exports().len()).map(Seat::Gateway))
+fn daemons(spec: &RunSpec) -> impl Iterator<Item = Daemon> + use<> {
+    servers(spec.nemesis).chain((0..spec.workload.exports().len()).map(Daemon::Gateway))
 }
 
 /// The hosts of the run's network.
 fn places(spec: &RunSpec) -> impl Iterator<Item = Place> + use<> {
-    seats(spec).map(Place::from).chain(spec.workload.hosts_clients().then_some(Place::Clients))
+    daemons(spec).map(Place::from).chain(spec.workload.hosts_clients().then_some(Place::Clients))
 }
 
 fn start(
@@ -228,8 +228,8 @@ fn start(
     FaultLayers { net, proxies, disks, clocks }: FaultLayers<'_>,
 ) -> anyhow::Result<Cluster> {
     let variables = |clocks: &Clocks| {
-        let of = |seat: Seat| (seat, clocks.variables(seat.into()));
-        seats(spec).map(of).collect()
+        let of = |daemon: Daemon| (daemon, clocks.variables(daemon.into()));
+        daemons(spec).map(of).collect()
     };
     let hosts = net.map(Net::hosts).or_else(|| proxies.map(Proxies::hosts));
     let device = |(name, tier): (&str, _)| DeviceSpec {
@@ -256,7 +256,7 @@ fn start(
         parent: Some(spec.folder.clone()),
         hosts: hosts.unwrap_or_default(),
         relay: proxies.map(Proxies::relay),
-        folders: disks.map(Disks::folders).unwrap_or_default(),
+        folders: disks.map(Disks::directories).unwrap_or_default(),
         variables: clocks.map(variables).unwrap_or_default(),
         log_filter: format!("{},{CLOCK_PROBE_FILTER}", rest.log_filter),
         ..rest
@@ -276,8 +276,8 @@ fn add_gateways<'a>(
     let exports = workload.exports().into_iter();
     let add = |export: ExportSpec| {
         let attachment = fences(export.take_over).then(|| Attachment::announce(recorder));
-        let seat = cluster.add_gateway(&[export])?;
-        Ok(Gateway::new(seat, cluster.address(seat), recorder, attachment))
+        let daemon = cluster.add_gateway(&[export])?;
+        Ok(Gateway::new(daemon, cluster.address(daemon), recorder, attachment))
     };
     exports.map(add).collect()
 }
@@ -295,18 +295,18 @@ fn work(
     let (stop, fenced) = (AtomicBool::new(false), AtomicUsize::new(0));
     let variables = layers.clocks.map(|clocks| clocks.variables(Place::Clients));
     let clients = Clients::new(layers.net.and_then(Net::clients), variables.unwrap_or_default());
-    let (endpoints, folder) = (cluster.endpoints().to_vec(), cluster.folder().to_path_buf());
+    let (endpoints, directory) = (cluster.endpoints().to_vec(), cluster.directory().to_path_buf());
     let gateways = add_gateways(spec.workload, cluster, recorder)?;
     let context = RunContext {
         recorder,
         endpoints: &endpoints,
         gateways: &gateways,
         clients: &clients,
-        folder: &spec.folder,
+        directory: &spec.folder,
         seed: spec.seed,
         stop: &stop,
         fenced: &fenced,
-        rests: spec.nemesis.codes(),
+        has_idle_windows: spec.nemesis.codes(),
     };
     let faults = plan(spec.nemesis, reach, spec.seed, spec.length + overtime);
     let contested = spec.workload.contests_gateway();
@@ -320,7 +320,7 @@ fn work(
         let observers = [
             scope.spawn(|| redundancy::note(recorder, &endpoints, &settled)),
             scope.spawn(|| primary_history::note(recorder, &endpoints, &stop)),
-            scope.spawn(|| memory::note(recorder, &folder, &settled)),
+            scope.spawn(|| memory::note(recorder, &directory, &settled)),
         ];
         scope.spawn(|| meta_load::run(&endpoints, &stop));
         scope.spawn(|| move_tiers(&endpoints, &stop));
@@ -394,12 +394,12 @@ fn work(
 fn inspect_servers(
     cluster: &mut Cluster,
     recorder: &Recorder,
-    damaged: &BTreeSet<Seat>,
+    damaged: &BTreeSet<Daemon>,
 ) -> Vec<String> {
     let looks = [
         ("states of meta nodes", final_checks::note_states(cluster, recorder)),
         ("data directories", final_checks::note_stores(cluster, damaged, recorder)),
-        ("logs", final_checks::look_for_panics(cluster.folder())),
+        ("logs", final_checks::look_for_panics(cluster.directory())),
     ];
     let failed = looks.into_iter().filter_map(|(what, result)| Some((what, result.err()?)));
     failed.map(|(what, error)| format!("{what}: {error:#}")).collect()
@@ -414,7 +414,7 @@ fn wait(time: Duration, is_over: impl Fn() -> bool) -> bool {
     is_over()
 }
 
-fn write(folder: &Path, spec: &RunSpec, outcome: &Outcome) -> anyhow::Result<()> {
+fn write(directory: &Path, spec: &RunSpec, outcome: &Outcome) -> anyhow::Result<()> {
     let mut edn = Vec::new();
     write_edn(&mut edn, &outcome.events, None)?;
     for (name, content) in [
@@ -424,7 +424,7 @@ fn write(folder: &Path, spec: &RunSpec, outcome: &Outcome) -> anyhow::Result<()>
         ("summary.txt", report::summary(spec, outcome).into_bytes()),
         ("report.html", report::html(spec, outcome).into_bytes()),
     ] {
-        let path = folder.join(name);
+        let path = directory.join(name);
         fs::write(&path, content).with_context(|| path.display().to_string())?;
     }
     Ok(())

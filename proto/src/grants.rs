@@ -10,7 +10,7 @@ use tokio::{
 
 use crate::{
     ids::VolumeId,
-    meta_client::{MetaClient, MetaCode, Patience, RESPONSE_BYTES_MAX},
+    meta_client::{CallTimeouts, MetaClient, MetaCode, RESPONSE_BYTES_MAX},
     rpc::{self, security_client::SecurityClient},
     tls::{Identity, Role},
 };
@@ -18,7 +18,8 @@ use crate::{
 /// Longest and shortest interval between refreshes of the volume names.
 const REFRESH_MAX: Duration = Duration::from_secs(1);
 const REFRESH_MIN: Duration = Duration::from_millis(50);
-const CALL: Patience = Patience { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
+const CALL: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
 
 /// Checks that `identity` may use `volume` and its snapshots. A program needs a grant on the volume's current name and,
 /// for a clone, on the name of each ancestor, whose data the clone exposes.

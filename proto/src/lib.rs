@@ -19,6 +19,7 @@
 pub mod aligned;
 pub mod checksum;
 pub mod coded;
+mod compat;
 pub mod entry;
 pub mod erasure;
 pub mod feature_level;

@@ -20,6 +20,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::mend;
+
 const BLOCK_BYTES: u64 = 32 << 10;
 const HEADER_BYTES: usize = 7;
 const TYPE_AT: usize = 6;
@@ -33,7 +37,7 @@ const UNKNOWN: u8 = 0x7f;
 /// # Errors
 ///
 /// Fails if a log cannot be read or written.
-pub fn mend(dir: &Path) -> io::Result<()> {
+pub fn repair(dir: &Path) -> io::Result<()> {
     for path in logs(dir)? {
         let log = File::options().read(true).write(true).open(&path)?;
         for at in corrupt_type_offsets(&log)? {
@@ -126,7 +130,7 @@ mod tests {
         }
         let refused = check(dir.path()).expect_err("the log is corrupt");
         assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
-        mend(dir.path()).expect("repaired");
+        repair(dir.path()).expect("repaired");
         check(dir.path()).expect("nothing is left");
         let mut repaired = log();
         for at in [12 + TYPE_AT, BLOCK_BYTES as usize + 12 + TYPE_AT] {
@@ -141,8 +145,8 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_not_there_has_no_logs() {
+    fn a_directory_that_is_not_there_has_no_logs() {
         let dir = tempfile::tempdir().expect("tempdir");
-        mend(&dir.path().join("none")).expect("nothing to do");
+        repair(&dir.path().join("none")).expect("nothing to do");
     }
 }

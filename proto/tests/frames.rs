@@ -96,7 +96,7 @@ fn the_bytes_of_every_frame_are_pinned() {
         (frames.len(), all.len(), tidewater_proto::checksum::sum(&all))
     };
     assert_eq!(pinned(&frames[..BEFORE_ROOM.0]), BEFORE_ROOM, "frames without space credits");
-    assert_eq!(pinned(&frames[..BEFORE_MEND.0]), BEFORE_MEND, "frames without block repair");
+    assert_eq!(pinned(&frames[..BEFORE_REPAIR.0]), BEFORE_REPAIR, "frames without block repair");
     assert_eq!(pinned(&frames[..BEFORE_COPIES.0]), BEFORE_COPIES, "frames without transfer ids");
     assert_eq!(pinned(&frames[..BEFORE_GAPS.0]), BEFORE_GAPS, "transfers without log gaps");
     assert_eq!(pinned(&frames[..BEFORE_EPOCHS.0]), BEFORE_EPOCHS, "transfers without epochs");
@@ -106,7 +106,7 @@ fn the_bytes_of_every_frame_are_pinned() {
 }
 
 const BEFORE_ROOM: (usize, usize, u64) = (42, 1_096_486, 5_515_222_704_461_715_928);
-const BEFORE_MEND: (usize, usize, u64) = (46, 1_097_138, 13_910_494_703_788_815_077);
+const BEFORE_REPAIR: (usize, usize, u64) = (46, 1_097_138, 13_910_494_703_788_815_077);
 const BEFORE_COPIES: (usize, usize, u64) = (50, 1_105_986, 17_691_876_017_675_867_981);
 const BEFORE_GAPS: (usize, usize, u64) = (59, 1_107_430, 15_788_918_238_706_812_017);
 const BEFORE_EPOCHS: (usize, usize, u64) = (60, 1_107_590, 12_075_475_831_796_781_046);

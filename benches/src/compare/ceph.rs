@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use rustix::fs::{Mode, OFlags};
-use tidewater_cli::cluster::{ClusterError, Folder, Ports, is_interrupted, wait_until};
+use tidewater_cli::cluster::{ClusterError, Ports, ScratchDir, is_interrupted, wait_until};
 
 use super::{
     SERVERS,
@@ -58,7 +58,7 @@ pub fn check_installed() -> anyhow::Result<()> {
 /// A running cluster. Fields are dropped in order: the daemons, then their directory and ports.
 pub(super) struct Ceph {
     daemons: Vec<Child>,
-    folder: Folder,
+    directory: ScratchDir,
     _ports: Ports,
     version: String,
     image_bytes: u64,
@@ -78,14 +78,14 @@ impl Ceph {
     /// Creates a cluster under `parent`, with `shards` queues per OSD, and fills an image of `image_bytes`.
     pub(super) fn start(parent: &Path, image_bytes: u64, shards: usize) -> anyhow::Result<Self> {
         check_installed()?;
-        let (folder, mut ports) = (Folder::make(Some(parent))?, Ports::claim()?);
+        let (directory, mut ports) = (ScratchDir::create(Some(parent))?, Ports::claim()?);
         let taken = (0..=OSD_PORTS).map(|_| ports.take()).collect::<Result<Vec<_>, _>>()?;
         let (monitor_port, osd_ports, fsid) = (taken[0], (taken[1], taken[OSD_PORTS]), uuid()?);
-        let dir = folder.path();
+        let dir = directory.path();
         let layout = Layout { dir, fsid: &fsid, monitor_port, osd_ports, image_bytes, shards };
         fs::write(dir.join("ceph.conf"), layout.configuration())?;
         let (daemons, version) = Default::default();
-        let mut ceph = Self { daemons, folder, _ports: ports, version, image_bytes };
+        let mut ceph = Self { daemons, directory, _ports: ports, version, image_bytes };
         let version = ceph.run("ceph-osd", &["--version"])?;
         version.split(" (").next().unwrap_or_default().trim().clone_into(&mut ceph.version);
         ceph.start_monitor(&fsid, monitor_port)?;
@@ -111,23 +111,23 @@ impl Ceph {
             variables: self.variables(),
             bytes: self.image_bytes,
             servers: self.daemons.iter().map(Child::pid).collect(),
-            scratch: self.folder.path().to_path_buf(),
+            scratch: self.directory.path().to_path_buf(),
         }
     }
 
     /// Keeps every client and daemon away from a cluster that the machine or the user has configured.
     fn variables(&self) -> Vec<(&'static str, PathBuf)> {
-        vec![("CEPH_CONF", self.folder.path().join("ceph.conf")), ("CEPH_ARGS", PathBuf::new())]
+        vec![("CEPH_CONF", self.directory.path().join("ceph.conf")), ("CEPH_ARGS", PathBuf::new())]
     }
 
     fn command(&self, program: &str, args: &[&str]) -> Command {
         let mut command = Command::new(program);
-        command.args(args).envs(self.variables()).current_dir(self.folder.path());
+        command.args(args).envs(self.variables()).current_dir(self.directory.path());
         command
     }
 
     fn run(&self, program: &str, args: &[&str]) -> anyhow::Result<String> {
-        child::output(&mut self.command(program, args), self.folder.path(), STEP_LIMIT)
+        child::output(&mut self.command(program, args), self.directory.path(), STEP_LIMIT)
             .with_context(|| format!("{program} {}", args.join(" ")))
     }
 
@@ -139,7 +139,7 @@ impl Ceph {
             command.env("LD_PRELOAD", tcmalloc);
             command.env("TCMALLOC_MAX_TOTAL_THREAD_CACHE_BYTES", (128 << 20).to_string());
         }
-        let log = self.folder.path().join(format!("{program}-{id}.out"));
+        let log = self.directory.path().join(format!("{program}-{id}.out"));
         self.daemons.push(Child::start(&mut command, &log)?);
         Ok(())
     }
@@ -153,7 +153,7 @@ impl Ceph {
 
     fn start_osd(&mut self, id: usize) -> anyhow::Result<()> {
         let (id, uuid) = (id.to_string(), uuid()?);
-        let dir = self.folder.path().join(format!("osd.{id}"));
+        let dir = self.directory.path().join(format!("osd.{id}"));
         fs::create_dir(&dir)?;
         write_zeroes(&dir.join("block"), osd_bytes(self.image_bytes))?;
         self.check_daemons()?;

@@ -24,7 +24,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use tidewater_cli::{cluster::Folder, units::ByteSize};
+use tidewater_cli::{cluster::ScratchDir, units::ByteSize};
 
 pub use cases::{Case, measure as cases};
 pub use ceph::check_installed as check_ceph;
@@ -199,7 +199,7 @@ pub fn stores(
 /// Fails if the build fails.
 pub fn released_binary(parent: &Path) -> anyhow::Result<PathBuf> {
     eprintln!("preparing the released binary; the first build takes several minutes");
-    let scratch = Folder::make(Some(parent))?;
+    let scratch = ScratchDir::create(Some(parent))?;
     let mut script = Command::new(crate::fio::files().join("../scripts/build-release.sh"));
     let printed = child::output(script.arg("--optimised"), scratch.path(), Duration::MAX);
     Ok(printed.context("cannot build the last release; pass --baseline BINARY")?.trim().into())

@@ -249,7 +249,7 @@ fn pause(handovers: u32) -> anyhow::Result<()> {
     contention::set_mode(&cluster, "off", false)?;
     let volume = cluster.create_volume("small", BYTES, 3, rpc::Durability::Sync)?.id;
     let load = Load::start(cluster.endpoints(), "small", 1, BYTES)?;
-    let (mut moving, mut resting) = (Vec::new(), Vec::new());
+    let (mut moving, mut idle) = (Vec::new(), Vec::new());
     for _ in 0..handovers {
         let segment = cluster.segments(volume)?.pop().context("the segment is not placed")?;
         let members = segment.members.iter().cycle().take(2 * segment.members.len());
@@ -263,7 +263,7 @@ fn pause(handovers: u32) -> anyhow::Result<()> {
         let to_us = load.now_us();
         thread::sleep(GAP / 2 + Duration::from_micros(to_us - from_us));
         moving.push((from_us, to_us));
-        resting.push((load.now_us() - (to_us - from_us), load.now_us()));
+        idle.push((load.now_us() - (to_us - from_us), load.now_us()));
         thread::sleep(GAP / 2);
     }
     thread::sleep(Duration::from_secs(1));
@@ -275,7 +275,7 @@ fn pause(handovers: u32) -> anyhow::Result<()> {
         format!("median {median:.0} ms, p99 {p99:.0} ms")
     };
     print_row![format!("client pause, {handovers} handovers"), describe(&moving)];
-    print_row!["slowest request in equal windows without a handover", describe(&resting)];
+    print_row!["slowest request in equal windows without a handover", describe(&idle)];
     load.finish()
 }
 

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use tidewater_cli::{
-    harness::{Folder, PARENT_VARIABLE, Ports, binary, wait_until},
+    harness::{PARENT_VARIABLE, Ports, ScratchDir, binary, wait_until},
     nbd_client::NbdClient,
 };
 
@@ -20,7 +20,7 @@ const VOLUMES: usize = 1000;
 const LOADS: usize = 5;
 
 pub(super) fn run() -> Result<()> {
-    let (folder, mut ports, binary) = (Folder::make(None)?, Ports::claim()?, binary()?);
+    let (directory, mut ports, binary) = (ScratchDir::create(None)?, Ports::claim()?, binary()?);
     let mut address =
         || ports.take().map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], port)));
     let (nbd, console, meta) = (address()?, address()?, address()?);
@@ -34,7 +34,7 @@ pub(super) fn run() -> Result<()> {
     let started = Instant::now();
     let mut up = Command::new(&binary)
         .args(["up", "--capacity", "1G", "--dir"])
-        .arg(folder.path())
+        .arg(directory.path())
         .args([format!("--listen={meta}"), format!("--nbd-listen={nbd}")])
         .arg(format!("--console-listen={console}"))
         .env(PARENT_VARIABLE, std::process::id().to_string())

@@ -9,9 +9,14 @@ use std::{
 use anyhow::{Context, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
-use tidewater_cli::harness::{Cluster, ClusterSpec, Seat};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon};
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
-use tidewater_proto::{erasure::Base, record::SegmentRecord, rpc};
+use tidewater_proto::{
+    erasure::Base,
+    numeric::{Rank, percentile},
+    record::SegmentRecord,
+    rpc,
+};
 
 use crate::table::{self, RESULTS, print_row};
 
@@ -75,7 +80,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let idle = bench.memory_mib("VmRSS:")?;
     let growth = |bench: &Bench| {
         let peaks = bench.memory_mib("VmHWM:")?;
-        anyhow::Ok(peaks.iter().map(|(seat, peak)| peak - idle[seat]).fold(0.0, f64::max))
+        anyhow::Ok(peaks.iter().map(|(daemon, peak)| peak - idle[daemon]).fold(0.0, f64::max))
     };
     print_rate("encoding", bench.encode()?);
     print_row![
@@ -163,13 +168,13 @@ impl Bench {
     }
 
     /// Reads a field of `/proc/PID/status` for each running chunkserver.
-    fn memory_mib(&self, field: &str) -> anyhow::Result<BTreeMap<Seat, f64>> {
-        let running = (0..SERVERS).map(Seat::Chunkserver).filter(|s| self.cluster.is_running(*s));
-        let read = |seat| {
-            let status = fs::read_to_string(format!("/proc/{}/status", self.cluster.pid(seat)?))?;
+    fn memory_mib(&self, field: &str) -> anyhow::Result<BTreeMap<Daemon, f64>> {
+        let running = (0..SERVERS).map(Daemon::Chunkserver).filter(|s| self.cluster.is_running(*s));
+        let read = |daemon| {
+            let status = fs::read_to_string(format!("/proc/{}/status", self.cluster.pid(daemon)?))?;
             let line = status.lines().find_map(|line| line.strip_prefix(field));
             let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
-            Ok((seat, kib.with_context(|| format!("{seat} has no {field}"))? / 1024.0))
+            Ok((daemon, kib.with_context(|| format!("{daemon} has no {field}"))? / 1024.0))
         };
         running.map(read).collect()
     }
@@ -188,8 +193,8 @@ impl Bench {
             }
             Ok(())
         })?;
-        times.sort_unstable();
-        Ok(times.get(times.len() / 2).context("no block was read")?.as_secs_f64() * 1e6)
+        let median = percentile(&mut times, 50.0, Rank::Exceeding);
+        Ok(median.context("no block was read")?.as_secs_f64() * 1e6)
     }
 
     /// Waits for a condition on the segment records, and returns the time at which it was met.
@@ -204,20 +209,20 @@ impl Bench {
         })?)
     }
 
-    /// Kills the server that occurs most often in `servers`. Returns its id and seat.
-    fn kill_busiest(&mut self, servers: &[u64]) -> anyhow::Result<(u64, Seat)> {
+    /// Kills the server that occurs most often in `servers`. Returns its id and daemon.
+    fn kill_busiest(&mut self, servers: &[u64]) -> anyhow::Result<(u64, Daemon)> {
         let count = |server: &u64| servers.iter().filter(|other| *other == server).count();
         let victim = servers.iter().copied().max_by_key(count).context("nothing is stored")?;
-        let seat = self.cluster.seat_of(victim)?.context("unknown server")?;
-        self.cluster.kill(seat)?;
-        Ok((victim, seat))
+        let daemon = self.cluster.daemon_of(victim)?.context("unknown server")?;
+        self.cluster.kill(daemon)?;
+        Ok((victim, daemon))
     }
 
     /// Returns the MiB/s restored after the loss of a server, from the placement of the first spare on.
     fn rebuild_replicas(&mut self) -> anyhow::Result<f64> {
         let records = records(&self.cluster, self.id)?;
         let servers: Vec<_> = records.iter().flat_map(|r| &r.members).map(|m| m.server.0).collect();
-        let (victim, seat) = self.kill_busiest(&servers)?;
+        let (victim, daemon) = self.kill_busiest(&servers)?;
         let lost = servers.iter().filter(|server| **server == victim).count() as u64;
         let is_whole = |record: &SegmentRecord| {
             record.members.iter().filter(|member| member.server.0 != victim).count() == 3
@@ -228,7 +233,7 @@ impl Bench {
             learners.any(|learner| learner.server.0 != victim) || records.iter().all(is_whole)
         })?;
         let ended = self.await_records("the replicas", |records| records.iter().all(is_whole))?;
-        self.cluster.restart(seat)?;
+        self.cluster.restart(daemon)?;
         self.await_records("the old replicas to be deleted", |records| {
             records.iter().all(|record| record.retired.is_empty())
         })?;

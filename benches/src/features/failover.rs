@@ -17,7 +17,10 @@ use tidewater_cli::harness::{
     counter::{Counter, NAME},
     wait_until,
 };
-use tidewater_proto::rpc;
+use tidewater_proto::{
+    numeric::{Rank, percentile},
+    rpc,
+};
 
 use crate::table::{self, RESULTS, print_row};
 
@@ -50,8 +53,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
 }
 
 fn median(samples: &mut [f64]) -> f64 {
-    samples.sort_by(f64::total_cmp);
-    samples[samples.len() / 2]
+    percentile(samples, 50.0, Rank::Exceeding).unwrap_or(f64::NAN)
 }
 
 fn outages(cluster: &Cluster, rounds: usize) -> anyhow::Result<()> {
@@ -145,7 +147,7 @@ fn redis(cluster: &Cluster, requests: u64) -> anyhow::Result<()> {
     cluster.await_serving("redis", 0, 0).with_context(|| agent.log())?;
 
     let haproxy = |from: u16, to: u16| {
-        let file = cluster.folder().join(format!("haproxy-{from}.cfg"));
+        let file = cluster.directory().join(format!("haproxy-{from}.cfg"));
         let timeouts = "timeout connect 5s\ntimeout client 1m\ntimeout server 1m";
         let hop = format!(
             "listen hop\nmode tcp\n{timeouts}\nbind 127.0.0.1:{from}\nserver next 127.0.0.1:{to}"

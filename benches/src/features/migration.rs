@@ -9,7 +9,10 @@ use anyhow::{Context, ensure};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_client::{BlockDeviceExt as _, Open};
-use tidewater_proto::rpc;
+use tidewater_proto::{
+    numeric::{Rank, percentile},
+    rpc,
+};
 
 use crate::{
     gaps::Done,
@@ -74,9 +77,8 @@ fn latency_us(done: &Done) -> u64 {
 }
 
 fn percentile_ms(mut samples_us: Vec<u64>, percent: usize) -> f64 {
-    samples_us.sort_unstable();
-    let rank = (samples_us.len() * percent).div_ceil(100).saturating_sub(1);
-    samples_us.get(rank).map_or(f64::NAN, |&us| us as f64 / 1e3)
+    percentile(&mut samples_us, percent as f64, Rank::Covering)
+        .map_or(f64::NAN, |us| us as f64 / 1e3)
 }
 
 fn entered_us(migration: &rpc::Migration, state: &str) -> anyhow::Result<u64> {

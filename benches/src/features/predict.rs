@@ -94,12 +94,12 @@ fn clusters(quick: bool) -> anyhow::Result<()> {
     let daily = |name, start| Program::daily(name, DAY_STEPS, start..start + 8);
     let periodic = [daily("shop", 12), daily("reports", 36)];
     let steady = [Program { name: "steady".to_owned(), rates: vec![0.7 * f64::from(SLOW_IOPS)] }];
-    let [predicting, reacting, resting] = thread::scope(|scope| {
+    let [predicting, reacting, idle] = thread::scope(|scope| {
         [(&periodic[..], false), (&periodic, true), (&steady, false)]
             .map(|(programs, react_only)| scope.spawn(move || observe(programs, react_only, quick)))
             .map(|thread| thread.join().ok().context("a run panicked")?)
     });
-    let (predicting, reacting, resting) = (predicting?, reacting?, resting?);
+    let (predicting, reacting, idle) = (predicting?, reacting?, idle?);
     let Run { early, moves, violation, .. } = predicting;
     let percent = 100 * early / moves.max(1);
     print_row![
@@ -110,7 +110,7 @@ fn clusters(quick: bool) -> anyhow::Result<()> {
     let (ours, theirs) = (violation.as_secs_f64(), reacting.violation.as_secs_f64());
     let ratio = format!("{:.2} ({ours:.1} s against {theirs:.1} s)", ours / theirs);
     print_row!["time in SLO violation, relative to reacting", ratio, "<= 0.5"];
-    print_row!["moves under a steady load", resting.migrations, "0"];
+    print_row!["moves under a steady load", idle.migrations, "0"];
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, Seat, stop_at_signal};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, stop_at_signal};
 use tidewater_client::{BlockDeviceExt, Open, Volume};
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, CHUNK_BYTES, SEGMENT_BYTES},
@@ -26,7 +26,7 @@ use crate::{
 
 const VOLUME: &str = "scale";
 const SERVERS: usize = 3;
-const VICTIM: Seat = Seat::Chunkserver(0);
+const VICTIM: Daemon = Daemon::Chunkserver(0);
 /// Random writes stay within this many bytes of the first segment.
 const HOT_BYTES: u64 = 256 << 20;
 const RATE_DEPTH: usize = 16;
@@ -167,9 +167,9 @@ fn measure(args: &Args, runtime: &Runtime, segments: u64) -> anyhow::Result<Stri
 
 /// The table's cells for idle CPU and memory.
 fn idle_cost(cluster: &Cluster, time: Duration) -> anyhow::Result<[String; 3]> {
-    let seats = cluster.running_by_pid();
+    let daemons = cluster.running_by_pid();
     let (chunkservers, metas): (Vec<u32>, Vec<u32>) =
-        seats.keys().partition(|pid| matches!(seats[pid], Seat::Chunkserver(_)));
+        daemons.keys().partition(|pid| matches!(daemons[pid], Daemon::Chunkserver(_)));
     let probe = Probe::now(&cluster.pids())?;
     thread::sleep(time);
     let used = probe.used()?;

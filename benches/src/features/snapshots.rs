@@ -13,7 +13,10 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::Rng as _;
 use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Open, Volume};
-use tidewater_proto::rpc;
+use tidewater_proto::{
+    numeric::{Rank, percentile},
+    rpc,
+};
 use tokio::time::sleep;
 
 use crate::{
@@ -195,11 +198,11 @@ async fn hold(cluster: &Cluster, segments: u64) -> anyhow::Result<()> {
             }
             anyhow::Ok(slowest)
         };
-        holds.push(tokio::try_join!(cut, write)?.1.as_millis());
+        holds.push(tokio::try_join!(cut, write)?.1.as_millis() as u64);
     }
     let first = holds[0];
-    holds.sort_unstable();
-    let (median, worst) = (holds[holds.len() / 2], holds[holds.len() - 1]);
+    let [median, worst] = [50.0, 100.0]
+        .map(|percent| percentile(&mut holds, percent, Rank::Exceeding).unwrap_or(first));
     print_row![
         format!("write hold, {segments} placed segments"),
         format!("median {median} ms, first {first} ms, worst {worst} ms"),

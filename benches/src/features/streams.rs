@@ -43,7 +43,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         ..Default::default()
     };
     let mut cluster = Cluster::start(spec)?;
-    let image = ext4_image(cluster.folder(), &args.files, size)?;
+    let image = ext4_image(cluster.directory(), &args.files, size)?;
     let zstd_bytes = zstd::bulk::compress(&image, 1)?.len() as f64;
     let first = transfer(&mut cluster, "first", &image)?.sent_bytes as f64;
     let second = transfer(&mut cluster, "second", &image)?.sent_bytes as f64;

@@ -2,7 +2,7 @@
 
 use std::{fs, thread, time::Duration};
 
-use tidewater_cli::harness::{Cluster, ClusterSpec, Seat};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon};
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc;
 
@@ -42,7 +42,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     for offset in (0..VOLUME_BYTES).step_by(MIB as usize) {
         cluster.block_on(volume.write_at(offset, vec![1; MIB as usize]))?;
     }
-    let path = cluster.folder().join("meta-1.toml");
+    let path = cluster.directory().join("meta-1.toml");
     let config = fs::read_to_string(&path)?;
 
     // By workload and pair: IOPS with telemetry off and on.
@@ -51,7 +51,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         // Alternating the order cancels drift.
         for enabled in [pair % 2 == 0, pair % 2 == 1] {
             fs::write(&path, format!("telemetry = {enabled}\n{config}"))?;
-            cluster.restart(Seat::Meta(0))?;
+            cluster.restart(Daemon::Meta(0))?;
             cluster.await_leader()?;
             thread::sleep(SETTLE);
             for (result, writes) in results.iter_mut().zip(WRITE_PERCENTS) {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use tidewater_cli::harness::{Cluster, ClusterSpec, Folder, Host, Seat, binary};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, Host, ScratchDir, binary};
 use tidewater_client::{
     BlockDeviceExt as _, Open,
     tls::{self, Credentials, Mode},
@@ -48,7 +48,7 @@ struct Side {
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let (rounds, seconds) = if args.quick { (5, 1) } else { (7, 5) };
-    let directory = Folder::make(None)?;
+    let directory = ScratchDir::create(None)?;
     let sides = [Side::start(None)?, Side::start(Some(directory.path()))?];
     println!(
         "{}",
@@ -95,8 +95,8 @@ impl Side {
         // A shard's Unix socket is named after its listen address. Another spelling of loopback therefore forces TCP.
         let listens = Some(IpAddr::V6(Ipv4Addr::LOCALHOST.to_ipv6_mapped()));
         let host = Host { address: Ipv4Addr::LOCALHOST.into(), listens, namespace: None };
-        let chunkservers = (0..CHUNKSERVERS).map(Seat::Chunkserver);
-        spec.hosts.extend(chunkservers.clone().map(|seat| (seat, host.clone())));
+        let chunkservers = (0..CHUNKSERVERS).map(Daemon::Chunkserver);
+        spec.hosts.extend(chunkservers.clone().map(|daemon| (daemon, host.clone())));
         let (mut admin, mut program) = (None, None);
         if let Some(directory) = certificates {
             cert(directory, "init --ca ca")?;
@@ -106,8 +106,8 @@ impl Side {
             cert(directory, &format!("issue p --ca ca --role program --volume {VOLUME} --out p"))?;
             let server = directory.join("server").display().to_string();
             let variables = vec![(tls::DIR_VARIABLE.to_owned(), server)];
-            let seats = chunkservers.chain([Seat::Meta(0)]);
-            spec.variables.extend(seats.map(|seat| (seat, variables.clone())));
+            let daemons = chunkservers.chain([Daemon::Meta(0)]);
+            spec.variables.extend(daemons.map(|daemon| (daemon, variables.clone())));
             admin = Some(Credentials::load(directory.join("admin"), Mode::Require)?);
             program = Some(Credentials::load(directory.join("p"), Mode::Require)?);
         }

@@ -1,4 +1,4 @@
-//! Relates sequences to time, so that a chunk's last-change sequence tells how long ago it was written.
+//! Relates sequences to time, so that a chunk's last-change sequence shows how long ago it was written.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::time::Duration;

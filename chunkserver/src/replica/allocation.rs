@@ -174,7 +174,7 @@ impl<P: Clone> Replica<P> {
             return;
         }
         match &self.role {
-            Role::Following(_) => self.tell_room(out),
+            Role::Following(_) => self.announce_room(out),
             Role::Serving(_) => self.resume_allocations(now, out),
             Role::Idle | Role::Activating(_) => {}
         }

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_goes_on_is_remembered_however_many_come_after_it() {
+    fn a_session_that_continues_is_remembered_however_many_come_after_it() {
         let mut applied = Applied::default();
         for round in 1..=2 * SESSIONS_MAX as u64 {
             applied.take(&entry(1, 2 * round, 1, round));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn it_tells_which_entry_was_applied_at_a_sequence_by_its_epoch() {
+    fn the_epoch_identifies_the_entry_applied_at_a_sequence() {
         let mut applied = Applied::default();
         for (epoch, sequence) in [(2, 1), (2, 2), (2, 3), (5, 4), (5, 5)] {
             applied.take(&entry(epoch, sequence, 1, sequence));

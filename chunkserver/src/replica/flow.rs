@@ -143,7 +143,7 @@ impl<P: Clone> Replica<P> {
         let Role::Serving(s) = &mut self.role else { return };
         let adding = s.adding == Some(to);
         let Some(peer) = s.peers.get_mut(&to) else { return };
-        let (upto, told, limited, copy) = match &mut peer.part {
+        let (upto, advertised, limited, copy) = match &mut peer.part {
             Part::Member => (last, commit, peer.refused.is_some(), CopyId::NONE),
             Part::Follows => (last, commit, !adding, CopyId::NONE),
             // Send only committed entries during a transfer, because a chunk image cannot be rolled back.
@@ -175,7 +175,7 @@ impl<P: Clone> Replica<P> {
             }
             let position = entry.position;
             peer.sent = position.sequence;
-            let message = FromPrimary::Append { previous, entry, commit: told, copy }.into();
+            let message = FromPrimary::Append { previous, entry, commit: advertised, copy }.into();
             out.push(Effect::Send(Envelope { segment, from, to, epoch, message }));
             previous = position;
         }
@@ -222,7 +222,7 @@ impl<P: Clone> Replica<P> {
         let mut probes: Vec<(ReplicaId, Position, Sequence, CopyId)> = Vec::new();
         for (&peer, known) in &mut s.peers {
             known.asked.get_or_insert(now);
-            let (told, copy) = match &known.part {
+            let (advertised, copy) = match &known.part {
                 Part::Member if known.refused.is_some() => (commit, CopyId::NONE),
                 Part::Member | Part::Probed => {
                     probes.push((peer, end, commit, CopyId::NONE));
@@ -233,7 +233,7 @@ impl<P: Clone> Replica<P> {
                 Part::Copies(_) => continue,
             };
             match self.log.position(known.sent) {
-                Some(sent) => probes.push((peer, sent, told, copy)),
+                Some(sent) => probes.push((peer, sent, advertised, copy)),
                 None => beyond.push(peer),
             }
         }

@@ -216,12 +216,12 @@ impl<P: Clone> Replica<P> {
 
     pub(super) fn follower_persisted(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         self.try_answer(now, out);
-        self.tell_room(out);
+        self.announce_room(out);
     }
 
     /// Sends an acknowledgement with the current space allowance, unless a mismatch or an activation query is
     /// outstanding.
-    pub(super) fn tell_room(&mut self, out: &mut Vec<Effect<P>>) {
+    pub(super) fn announce_room(&mut self, out: &mut Vec<Effect<P>>) {
         let Role::Following(following) = &self.role else { return };
         if !following.refused && !following.queried {
             self.acknowledge(out);

@@ -408,12 +408,12 @@ impl<P: Clone> Replica<P> {
     /// Describes this replica for a restored metadata cluster. `record` is the newest record received since
     /// start-up. Includes state that is not yet durable, because other replicas may have seen it.
     pub fn report(&self, record: Option<SegmentRecord>) -> CopyReport {
-        let told = self.record.as_ref().map_or(Token(0), |record| record.token);
+        let recorded = self.record.as_ref().map_or(Token(0), |record| record.token);
         CopyReport {
             segment: self.segment,
             replica: self.id,
             epoch: self.promised,
-            token: self.token_durable.max(told),
+            token: self.token_durable.max(recorded),
             last: self.log.last(),
             copying: self.copying.is_some(),
             lost: false,

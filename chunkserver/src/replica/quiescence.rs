@@ -1,6 +1,6 @@
 //! Decides when a replica needs no timer, so that an idle segment costs no CPU and no messages.
 //!
-//! Quiescence is not a protocol state, and peers are not told of it. The driver merely stops sending
+//! Quiescence is not a protocol state, and peers are not notified of it. The driver merely stops sending
 //! [`Event::Tick`](super::Event::Tick), so the leases lapse. Writes need no lease, and a read requests one
 //! from the members. Neither involves the metadata cluster.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]

@@ -112,7 +112,7 @@ pub(super) struct Serving<P> {
     pub(super) new_chunks: NewChunks<P>,
     pub(super) coding: Coding<P>,
     /// With `flush` durability, the highest sequence acknowledged to clients. It may be uncommitted.
-    told: Sequence,
+    advertised: Sequence,
     /// Id of the most recently started transfer.
     pub(super) copies: CopyId,
 }
@@ -144,7 +144,7 @@ impl<P> Serving<P> {
             held: Vec::new(),
             new_chunks: NewChunks::default(),
             coding: Coding::default(),
-            told: Sequence(0),
+            advertised: Sequence(0),
             copies: CopyId::NONE,
         }
     }
@@ -498,7 +498,7 @@ impl<P: Clone> Replica<P> {
             // A write is acknowledged when every member has it in memory.
             self.settle_waiters(in_memory, out);
             if let Role::Serving(s) = &mut self.role {
-                s.told = s.told.max(in_memory);
+                s.advertised = s.advertised.max(in_memory);
             }
         }
         self.copies_progress(out);
@@ -649,7 +649,7 @@ impl<P: Clone> Replica<P> {
         }
         let Role::Serving(s) = &mut self.role else { return };
         let Some(replica) = s.adding else { return };
-        let has_all = |p: &Peer| p.durable >= commit && p.received >= s.told;
+        let has_all = |p: &Peer| p.durable >= commit && p.received >= s.advertised;
         let whole = s.peers.get(&replica).is_some_and(has_all);
         let epoch = s.epoch;
         if !(whole || s.offered) || !self.may_propose(now) {

@@ -143,10 +143,10 @@ impl ControlLoop {
         let (mut known, mut load) = (Peers::default(), LoadMeter::default());
         let mut answered = Instant::now();
         loop {
-            let told = leaving.is_cancelled();
+            let signalled = leaving.is_cancelled();
             tokio::select! {
                 _ = interval.tick() => {}
-                () = leaving.cancelled(), if !told => {}
+                () = leaving.cancelled(), if !signalled => {}
             }
             let leaving = leaving.is_cancelled();
             let beat = rpc::HeartbeatRequest {
@@ -244,9 +244,9 @@ impl ControlLoop {
     async fn list<T>(&self, ask: fn(oneshot::Sender<Vec<T>>) -> ShardCommand) -> Option<Vec<T>> {
         let mut copies = Vec::new();
         for shard in &self.shards {
-            let (answer, told) = oneshot::channel();
+            let (answer, signalled) = oneshot::channel();
             shard.try_send(ask(answer)).ok()?;
-            copies.extend(told.await.ok()?);
+            copies.extend(signalled.await.ok()?);
         }
         Some(copies)
     }
@@ -280,8 +280,8 @@ impl ControlLoop {
         let filter = Some(rpc::watch_request::Filter::Server(self.id.0));
         let request = rpc::WatchRequest { from_revision: known.begin(), filter };
         let mut news = self.control().watch(request).await?;
-        while let Ok(Some(told)) = timeout(QUIET_MAX, news.next()).await {
-            for (segment, command) in known.take(&told?) {
+        while let Ok(Some(signalled)) = timeout(QUIET_MAX, news.next()).await {
+            for (segment, command) in known.take(&signalled?) {
                 self.send(segment, command).await;
             }
         }
@@ -317,15 +317,15 @@ impl ControlLoop {
             }
             deleted.extend(batch.deleted);
             self.verification.record(batch.verified);
-            let told;
-            ((), (), (), told, ()) = tokio::join!(
+            let signalled;
+            ((), (), (), signalled, ()) = tokio::join!(
                 self.report_coding(batch.coding),
                 self.report_snapshots(batch.snapshots),
                 self.report_active(batch.active),
                 self.report_deleted(&deleted),
                 self.propose(batch.proposals, level.get())
             );
-            if told {
+            if signalled {
                 deleted.clear();
             }
         }

@@ -7,20 +7,21 @@ use futures::future::LocalBoxFuture;
 use tidewater_proto::{
     ids::RunId,
     lineage::recorded_run,
-    meta_client::{MetaClient, MetaError, News, Patience},
+    meta_client::{CallTimeouts, MetaClient, MetaError, News},
     rpc,
 };
 
 use crate::clock::{BootClock, Clock};
 
 /// Heartbeat timeouts. Short, because the next heartbeat follows soon.
-const HEARTBEAT: Patience =
-    Patience { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
+const HEARTBEAT: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
 /// Registration timeouts. Each attempt waits for a commit, so a short limit would starve it on a slow cluster.
-const REGISTER: Patience =
-    Patience { per_try: Duration::from_secs(5), total: Duration::from_secs(5) };
+const REGISTER: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(5), total: Duration::from_secs(5) };
 /// Timeouts for all other calls.
-const CALL: Patience = Patience { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
+const CALL: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
 
 /// A pending metadata RPC. Boxing is acceptable because these calls are infrequent.
 pub(super) type Answer<'a, T> = LocalBoxFuture<'a, Result<T, MetaError>>;
@@ -58,9 +59,9 @@ pub(super) trait Control {
 }
 
 macro_rules! calls {
-    ($($name:ident: $call:ident($request:ident) -> $reply:ident within $patience:ident;)*) => {
+    ($($name:ident: $call:ident($request:ident) -> $reply:ident within $timeouts:ident;)*) => {
         $(fn $name(&self, request: rpc::$request) -> Answer<'_, rpc::$reply> {
-            Box::pin(self.call($patience, move |mut meta| {
+            Box::pin(self.call($timeouts, move |mut meta| {
                 let request = request.clone();
                 async move { meta.$call(request).await }
             }))

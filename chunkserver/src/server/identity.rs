@@ -64,14 +64,14 @@ pub enum IdentityError {
 
 /// A data directory locked by this process.
 #[derive(Debug)]
-pub(crate) struct Folder {
+pub(crate) struct DataDirectory {
     dir: PathBuf,
     pub(crate) identity: Identity,
     /// Closing this file releases the lock.
     _lock: File,
 }
 
-impl Folder {
+impl DataDirectory {
     /// Creates or opens the directory and locks it exclusively.
     pub(crate) fn open(
         dir: &Path,
@@ -92,9 +92,9 @@ impl Folder {
             .map_err(|_| IdentityError::InUse(dir.to_owned()))?;
         let new = || Identity { format: FORMAT, store: new_store(), member: None };
         let identity = read(dir)?.unwrap_or_else(new);
-        let folder = Self { dir: dir.to_owned(), identity, _lock: lock };
-        folder.save()?;
-        Ok(folder)
+        let directory = Self { dir: dir.to_owned(), identity, _lock: lock };
+        directory.save()?;
+        Ok(directory)
     }
 
     /// Opens the directory read-only, with a shared lock that keeps servers from starting on it. Returns
@@ -179,14 +179,14 @@ mod tests {
     #[test]
     fn an_identity_outlives_the_process_and_admits_one_at_a_time() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let mut folder = Folder::open(dir.path(), || "one".into()).expect("new");
+        let mut directory = DataDirectory::open(dir.path(), || "one".into()).expect("new");
         let member =
             Membership { cluster: "c".into(), server: ServerId(3), segment_bytes: 1 << 20 };
-        folder.join(member.clone()).expect("saved");
-        let second = Folder::open(dir.path(), || "two".into());
+        directory.join(member.clone()).expect("saved");
+        let second = DataDirectory::open(dir.path(), || "two".into());
         assert!(matches!(second, Err(IdentityError::InUse(_))));
-        drop(folder);
-        let again = Folder::open(dir.path(), || "three".into()).expect("opened");
+        drop(directory);
+        let again = DataDirectory::open(dir.path(), || "three".into()).expect("opened");
         assert_eq!((again.identity.store.as_str(), again.identity.member), ("one", Some(member)));
     }
 
@@ -195,7 +195,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         std::fs::write(dir.path().join(FILE), br#"{"format":9,"store":"x","member":null}"#)
             .expect("written");
-        let opened = Folder::open(dir.path(), || "one".into());
+        let opened = DataDirectory::open(dir.path(), || "one".into());
         assert!(matches!(opened, Err(IdentityError::Format(_))));
     }
 }

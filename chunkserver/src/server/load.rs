@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn one_reading_says_nothing() {
+    fn a_single_reading_gives_no_load() {
         let busy = Busy { threads: vec![Duration::from_secs(3)], devices: Vec::new() };
         close(LoadMeter::default().read(Time(0), busy), 0.0);
     }

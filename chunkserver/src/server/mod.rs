@@ -51,7 +51,7 @@ use crate::{
 use control_loop::{ControlLoop, register};
 use environment::Environment;
 use heartbeat::HeartbeatStats;
-use identity::{Folder, IdentityError, Membership};
+use identity::{DataDirectory, IdentityError, Membership};
 
 pub use control_loop::HEARTBEAT;
 pub use heartbeat::HEARS;
@@ -136,7 +136,8 @@ pub async fn run(
     }
     check_addresses(&config)?;
     // The directory must stay locked until the shard threads have exited.
-    let mut directory = Folder::open(&config.store.dir, || uuid::Uuid::new_v4().to_string())?;
+    let mut directory =
+        DataDirectory::open(&config.store.dir, || uuid::Uuid::new_v4().to_string())?;
     let _devices = identity::lock_devices(config.store.devices.iter().map(|d| d.path.as_path()))?;
     let environment = Environment::real(&config.meta).map_err(ServerError::Register)?;
     let (cancel, mut threads) = (CancellationToken::new(), Vec::new());
@@ -169,7 +170,7 @@ pub async fn run(
 /// Opens the store, starts the shards, whose threads go into `threads`, and registers.
 async fn start(
     config: ChunkserverConfig,
-    directory: &mut Folder,
+    directory: &mut DataDirectory,
     environment: Environment,
     shutdown: CancellationToken,
     threads: &mut Vec<Thread>,
@@ -338,7 +339,7 @@ fn bind(addresses: &[SocketAddr]) -> Result<Vec<Bound>, ServerError> {
 /// Builds a registration request, leaving the cluster and server ids unset.
 fn registration(
     config: &ChunkserverConfig,
-    directory: &Folder,
+    directory: &DataDirectory,
     environment: &Environment,
     listeners: &[Bound],
 ) -> rpc::RegisterServerRequest {

@@ -154,13 +154,14 @@ mod tests {
     }
 
     #[test]
-    fn all_copies_are_told_in_messages_of_which_the_last_one_says_so() {
+    fn all_replicas_are_reported_and_the_last_message_is_marked() {
         let full = REPLICAS_PER_REPORT as u64;
         for (count, messages) in [(0, 1), (1, 1), (full, 1), (full + 1, 2), (3 * full, 3)] {
             let reports = copies(ServerId(3), 9, &some(count), vec![1, 2, 3]);
             assert_eq!(reports.len(), messages, "{count} copies");
-            let told = reports.iter().flat_map(|report| &report.copies).map(|copy| copy.replica);
-            assert_eq!(told.collect::<Vec<_>>(), (0..count).collect::<Vec<_>>());
+            let reported =
+                reports.iter().flat_map(|report| &report.copies).map(|copy| copy.replica);
+            assert_eq!(reported.collect::<Vec<_>>(), (0..count).collect::<Vec<_>>());
             let last: Vec<_> = reports.iter().map(|report| report.last).collect();
             assert!(last.iter().rev().skip(1).all(|last| !last) && last[messages - 1], "{last:?}");
             assert_eq!(reports[messages - 1].servers, [1, 2, 3]);

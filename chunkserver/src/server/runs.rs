@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::ids::RunId;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::identity::{Folder, IdentityError, replace_file};
+use super::identity::{DataDirectory, IdentityError, replace_file};
 
 const FILE: &str = "runs.json";
 /// Maximum number of chunkserver starts (run ids) that the data directory records.
@@ -92,7 +92,7 @@ pub(super) fn disown(dir: &Path) -> Result<(), IdentityError> {
 ///
 /// Fails if the directory is in use or cannot be written.
 pub fn accept_stale_directory(dir: &Path) -> Result<(), IdentityError> {
-    let Some(_locked) = Folder::inspect(dir)? else { return Ok(()) };
+    let Some(_locked) = DataDirectory::inspect(dir)? else { return Ok(()) };
     History { trusted: true, ..History::read(dir)? }.write(dir)
 }
 

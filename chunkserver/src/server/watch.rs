@@ -32,30 +32,30 @@ impl WatchState {
         if news.full {
             self.full = Some(BTreeSet::new());
         }
-        let mut told = Vec::new();
+        let mut commands = Vec::new();
         for segment in &news.segments {
             let id = SegmentId { volume: VolumeId(segment.volume), index: segment.index };
             self.named.insert(id);
             if let Some(full) = &mut self.full {
                 full.insert(id);
             }
-            told.extend(record(segment));
+            commands.extend(record(segment));
         }
-        for copy in &news.retired {
-            let segment = SegmentId { volume: VolumeId(copy.volume), index: copy.index };
-            told.push((segment, ShardCommand::Retired(segment, ReplicaId(copy.replica))));
+        for stored in &news.retired {
+            let segment = SegmentId { volume: VolumeId(stored.volume), index: stored.index };
+            commands.push((segment, ShardCommand::Retired(segment, ReplicaId(stored.replica))));
         }
         for gone in &news.gone {
             let segment = SegmentId { volume: VolumeId(gone.volume), index: gone.index };
             self.named.remove(&segment);
-            told.push((segment, ShardCommand::Gone(segment)));
+            commands.push((segment, ShardCommand::Gone(segment)));
         }
         // Revision 0 means that more parts of this update follow.
         if news.revision > 0 {
             self.revision = news.revision;
-            told.extend(self.end_full());
+            commands.extend(self.end_full());
         }
-        told
+        commands
     }
 
     /// Completes a full listing. Previously known segments that it omits are gone.
@@ -103,7 +103,7 @@ mod tests {
     }
 
     /// Returns the indexes of the updated segments and of the removed segments.
-    fn told(commands: &[(SegmentId, ShardCommand)]) -> (Vec<u32>, Vec<u32>) {
+    fn commands(commands: &[(SegmentId, ShardCommand)]) -> (Vec<u32>, Vec<u32>) {
         let of = |gone: bool| {
             let wanted = commands.iter().filter(move |(id, command)| match command {
                 ShardCommand::Record(record) => !gone && record.segment == *id,
@@ -118,21 +118,21 @@ mod tests {
     #[test]
     fn what_is_not_in_a_full_answer_is_gone_once_all_of_it_has_come() {
         let mut known = WatchState::default();
-        assert_eq!(told(&known.take(&news(5, true, &[1, 2, 3]))), (vec![1, 2, 3], vec![]));
-        assert_eq!(told(&known.take(&news(6, false, &[4]))), (vec![4], vec![]));
+        assert_eq!(commands(&known.take(&news(5, true, &[1, 2, 3]))), (vec![1, 2, 3], vec![]));
+        assert_eq!(commands(&known.take(&news(6, false, &[4]))), (vec![4], vec![]));
         assert_eq!(known.begin(), 6);
         // The connection drops between two parts of a full listing.
-        assert_eq!(told(&known.take(&news(0, true, &[1]))), (vec![1], vec![]));
+        assert_eq!(commands(&known.take(&news(0, true, &[1]))), (vec![1], vec![]));
         assert_eq!(known.begin(), 6, "a partial listing does not advance the revision");
-        assert_eq!(told(&known.take(&news(0, true, &[2]))), (vec![2], vec![]));
-        assert_eq!(told(&known.take(&news(9, false, &[4]))), (vec![4], vec![1, 3]));
+        assert_eq!(commands(&known.take(&news(0, true, &[2]))), (vec![2], vec![]));
+        assert_eq!(commands(&known.take(&news(9, false, &[4]))), (vec![4], vec![1, 3]));
         assert_eq!(known.begin(), 9);
     }
 
     #[test]
-    fn a_malformed_record_is_left_out_and_the_others_are_told() {
+    fn a_malformed_record_is_left_out_and_the_others_are_reported() {
         let mut all = news(5, false, &[1, 2]);
         all.segments[0].members.clear();
-        assert_eq!(told(&WatchState::default().take(&all)), (vec![2], vec![]));
+        assert_eq!(commands(&WatchState::default().take(&all)), (vec![2], vec![]));
     }
 }

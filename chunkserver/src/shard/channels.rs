@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_again_is_left_out_and_what_is_not_is_kept() {
+    fn repeated_messages_are_left_out_and_others_are_kept() {
         let (to_server, mut reports) = mpsc::channel(1);
         let mut shard = Reports::new(to_server);
         shard.send(ShardReport::Active { segment: SEGMENT, epoch: Epoch(1), token: Token(1) });
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn over_the_bound_the_control_thread_waits_or_is_told() {
+    fn over_the_bound_the_control_thread_waits_or_is_refused() {
         let (commands, mut receiver) = Commands::channel();
         for _ in 0..COMMANDS_MAX {
             commands.try_send(ShardCommand::Gone(SEGMENT)).expect("below the bound");

@@ -59,7 +59,7 @@ use tidewater_proto::{
     entry::Payload,
     geometry::Extent,
     ids::{CopyId, Epoch, ReplicaId, RunId, SegmentId, ServerId, Token, VolumeId},
-    peer::{Mend, Room},
+    peer::{RepairMessage, Room},
     record::{CopyReport, SegmentRecord, ServerAddress, SetChange},
     rpc,
 };
@@ -334,7 +334,7 @@ enum Purpose {
     /// Another replica's block repair.
     Repair {
         /// The addressed reply, to be completed with the data.
-        back: Box<Mend>,
+        back: Box<RepairMessage>,
         /// Last change of the chunk when the read began.
         changed: Option<tidewater_proto::ids::Sequence>,
     },

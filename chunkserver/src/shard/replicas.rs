@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     replica::{Event, FreezePoint, Reason, Replica, Restored, Time},
-    store::{Freeze, Recovered, Rest},
+    store::{Freeze, Recovered, Salvage},
 };
 
 /// Ticks between free-space checks.
@@ -210,9 +210,9 @@ impl Shard {
     /// from it. Until then the replica is left untouched, because it may be the best one remaining.
     fn take_up(&mut self, record: &SegmentRecord) {
         let (rest, copies): (_, Vec<_>) = if record.is_salvaged() {
-            (Rest::IsAll, record.members.iter().collect())
+            (Salvage::IsAll, record.members.iter().collect())
         } else {
-            (Rest::IsFilled, record.joining().collect())
+            (Salvage::IsFilled, record.joining().collect())
         };
         // Ignore older records, which may predate the replica's promotion to member.
         let is_free =
@@ -221,7 +221,7 @@ impl Shard {
         match self.store.take_up(id, rest) {
             Ok(Some(found)) => {
                 self.replicas.lost.remove(&id);
-                self.own(Restored { salvaged: rest == Rest::IsAll, ..restored(found) });
+                self.own(Restored { salvaged: rest == Salvage::IsAll, ..restored(found) });
             }
             Ok(None) => {}
             Err(error) => tracing::warn!(replica = %id, %error, "cannot reopen damaged replica"),

@@ -27,7 +27,7 @@ use super::{
     device::limits::Limits,
     device::{Device, DeviceError, DeviceOpenError, DeviceSpec, Tier, is_there},
     disk::{Disk, DiskError, RealDisk},
-    executor::Crew,
+    executor::Execution,
     journal::Shape,
     placement::HomeTiers,
     pool::Pool,
@@ -207,7 +207,7 @@ pub enum OpenError {
 
 /// The I/O backends of a store. Tests supply simulated ones.
 #[derive(Debug)]
-pub struct Ground {
+pub struct Backends {
     /// Disk that holds the journals.
     pub journal: Arc<dyn Disk>,
     /// One disk for each configured device.
@@ -215,7 +215,7 @@ pub struct Ground {
     /// The catalog.
     pub catalog: Arc<dyn Catalog>,
     /// Whether blocking work runs on threads or inline.
-    pub crew: Crew,
+    pub crew: Execution,
     /// Clock for device rate limits and busy time.
     pub time: Arc<dyn HostTime>,
     /// Id to assign if the store is new.
@@ -234,7 +234,7 @@ pub struct Store {
     pub(crate) devices: Vec<Device>,
     pub(crate) journal: Arc<dyn Disk>,
     pub(crate) shape: Shape,
-    pub(crate) crew: Crew,
+    pub(crate) execution: Execution,
     pub(crate) homes: HomeTiers,
     pub(crate) staging: Staging,
     pub(crate) pool: Pool,
@@ -256,43 +256,43 @@ impl Store {
             config.catalog_cache_bytes(),
             index::survey,
         )?;
-        let ground = Ground {
+        let backends = Backends {
             journal: Arc::new(RealDisk::open(config.dir.join("journal"))?),
             devices,
             catalog: Arc::new(catalog),
-            crew: Crew::Threads,
+            crew: Execution::Threads,
             time: Arc::new(RealTime::default()),
             new_store: new_store_id(),
             shape: Shape::of(config.journal_bytes),
         };
-        Self::assemble(config, identity, ground, &survey, Some(lock))
+        Self::assemble(config, identity, backends, &survey, Some(lock))
     }
 
     /// Opens a store on the given backends.
     pub fn open_on(
         config: StoreConfig,
         identity: &Identity,
-        ground: Ground,
+        backends: Backends,
     ) -> Result<Arc<Self>, OpenError> {
-        let survey = index::survey(&*ground.catalog)?;
-        Self::assemble(config, identity, ground, &survey, None)
+        let survey = index::survey(&*backends.catalog)?;
+        Self::assemble(config, identity, backends, &survey, None)
     }
 
     fn assemble(
         config: StoreConfig,
         identity: &Identity,
-        ground: Ground,
+        backends: Backends,
         survey: &Survey,
         lock: Option<File>,
     ) -> Result<Arc<Self>, OpenError> {
         check_names(&config.devices)?;
-        let catalog: Arc<dyn Catalog> = Arc::new(Indexed(ground.catalog));
-        let marker = check_marker(&*catalog, &config, identity, ground.new_store)?;
+        let catalog: Arc<dyn Catalog> = Arc::new(Indexed(backends.catalog));
+        let marker = check_marker(&*catalog, &config, identity, backends.new_store)?;
         if survey.is_stale {
             index::rebuild(&*catalog)?;
         }
         catalog.set_suspect(false)?;
-        let on = (&ground.devices[..], &ground.time);
+        let on = (&backends.devices[..], &backends.time);
         let devices = open_devices(&*catalog, &config, on, &marker, &survey.used)?;
         Ok(Arc::new(Self {
             pool: Pool::new(config.shards),
@@ -300,9 +300,9 @@ impl Store {
             marker,
             catalog,
             devices,
-            journal: ground.journal,
-            shape: ground.shape,
-            crew: ground.crew,
+            journal: backends.journal,
+            shape: backends.shape,
+            execution: backends.crew,
             homes: HomeTiers::default(),
             staging: Staging::default(),
             _lock: lock,
@@ -340,7 +340,7 @@ impl Store {
 
     /// Whether reads may bypass the reader threads, which requires a device without rate limits.
     pub(crate) fn is_fast(&self) -> bool {
-        self.crew == Crew::Threads && self.devices.iter().any(Device::is_unlimited)
+        self.execution == Execution::Threads && self.devices.iter().any(Device::is_unlimited)
     }
 
     pub(crate) fn device(&self, id: u16) -> Option<&Device> {
@@ -375,28 +375,28 @@ pub(crate) fn check_names(devices: &[DeviceConfig]) -> Result<(), OpenError> {
 }
 
 fn lock(dir: &PathBuf) -> Result<File, OpenError> {
-    let folder = |source| OpenError::Folder { dir: dir.clone(), source };
-    fs::create_dir_all(dir).map_err(folder)?;
-    let file = File::create(dir.join("lock")).map_err(folder)?;
+    let directory = |source| OpenError::Folder { dir: dir.clone(), source };
+    fs::create_dir_all(dir).map_err(directory)?;
+    let file = File::create(dir.join("lock")).map_err(directory)?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::InUse { dir: dir.clone() }),
-        Err(error) => Err(folder(error.into())),
+        Err(error) => Err(directory(error.into())),
     }
 }
 
 /// Takes a shared lock that keeps servers out during inspection. Returns `None` if there is no lock file.
 pub(crate) fn inspect(dir: &Path) -> Result<Option<File>, OpenError> {
-    let folder = |source| OpenError::Folder { dir: dir.to_path_buf(), source };
+    let directory = |source| OpenError::Folder { dir: dir.to_path_buf(), source };
     let file = match File::open(dir.join("lock")) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(folder(e)),
+        Err(e) => return Err(directory(e)),
     };
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared) {
         Ok(()) => Ok(Some(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::InUse { dir: dir.to_path_buf() }),
-        Err(error) => Err(folder(error.into())),
+        Err(error) => Err(directory(error.into())),
     }
 }
 

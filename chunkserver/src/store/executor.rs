@@ -40,7 +40,7 @@ pub(crate) trait Worker: Send + 'static {
 
 /// Whether jobs are done by threads or by the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Crew {
+pub enum Execution {
     /// Jobs run on dedicated threads.
     Threads,
     /// Jobs run deterministically on the caller's thread, within `submit` and `poll`.
@@ -155,12 +155,12 @@ impl<W: Worker> fmt::Debug for WorkerPool<W> {
 impl<W: Worker> WorkerPool<W> {
     /// Starts one thread per worker. In inline mode, keeps only the first worker.
     pub(crate) fn start<R: From<W::Report> + Send + 'static>(
-        crew: Crew,
+        execution: Execution,
         name: &str,
         mut workers: Vec<W>,
         inbox: &Arc<Inbox<R>>,
     ) -> io::Result<Self> {
-        if crew == Crew::Inline {
+        if execution == Execution::Inline {
             return Ok(Self::Inline(workers.swap_remove(0)));
         }
         let queue = Queue::new();
@@ -175,12 +175,12 @@ impl<W: Worker> WorkerPool<W> {
 
     /// Starts one thread, and lets the caller do light work itself.
     pub(crate) fn share<R: From<W::Report> + Send + 'static>(
-        crew: Crew,
+        execution: Execution,
         name: &str,
         worker: W,
         inbox: &Arc<Inbox<R>>,
     ) -> io::Result<Self> {
-        if crew == Crew::Inline {
+        if execution == Execution::Inline {
             return Ok(Self::Inline(worker));
         }
         let (worker, queue) = (Arc::new(Mutex::new(worker)), Queue::new());
@@ -315,7 +315,7 @@ mod tests {
     fn jobs_keep_their_order_between_the_caller_and_the_thread() {
         let inbox = Inbox::<u32>::new();
         let echo = Echo(VecDeque::new());
-        let mut pool = WorkerPool::share(Crew::Threads, "echo", echo, &inbox).expect("starts");
+        let mut pool = WorkerPool::share(Execution::Threads, "echo", echo, &inbox).expect("starts");
         let WorkerPool::Shared { worker, queue, .. } = &pool else { panic!("{pool:?}") };
         let (worker, queue) = (worker.clone(), queue.clone());
         let held = worker.lock().expect("lock is not poisoned");

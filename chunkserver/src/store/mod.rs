@@ -38,22 +38,26 @@ mod tests;
 mod time_slice;
 pub mod verify;
 
-pub use destage::{Fault, Freeze, Mended, spare_chunks};
+pub use destage::{Fault, Freeze, RepairOutcome, spare_chunks};
 pub(crate) use device::Totals;
 pub use device::host_time::{HostTime, RealTime};
 pub use device::{Device, DeviceError, Tier, limits, slots};
 pub use directory::{
-    CACHE_BYTES, DeviceConfig, Ground, Identity, JOURNAL_BYTES, LimitsConfig, OVERLAY_BYTES,
+    Backends, CACHE_BYTES, DeviceConfig, Identity, JOURNAL_BYTES, LimitsConfig, OVERLAY_BYTES,
     OpenError, READ_THREADS, Store, StoreConfig,
 };
 pub(crate) use engine::Budget;
 pub use engine::{
-    ChunkImage, Completion, Failure, MOVES_MAX, ReadError, Ready, Recovered, Rest, ShardStore,
+    ChunkImage, Completion, Failure, MOVES_MAX, ReadError, Ready, Recovered, Salvage, ShardStore,
     Ticket, chunk_extent,
 };
-pub use executor::Crew;
+pub use executor::Execution;
 pub use journal::Record;
 pub use placement::spared_from_mixing;
 pub use sizing::{
     CACHE_BYTES_PER_ROW, SHARD_MEMORY_BYTES, SHARD_MEMORY_BYTES_MIN, existing_shards,
 };
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::{Crew, Ground, Mended, Rest};

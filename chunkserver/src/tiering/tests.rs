@@ -92,13 +92,13 @@ impl Model {
             }));
             self.policy.tick(self.now, &self.chunks);
             let Some((first, eviction)) = self.policy.next_move(self.now) else { return };
-            for made in eviction.into_iter().chain([first]) {
-                assert_eq!(self.chunks.tier(made.chunk), Some(made.from));
-                self.policy.started(made);
-                self.put(made.chunk, made.to);
-                self.policy.finished(made, true, STEP);
+            for moved in eviction.into_iter().chain([first]) {
+                assert_eq!(self.chunks.tier(moved.chunk), Some(moved.from));
+                self.policy.started(moved);
+                self.put(moved.chunk, moved.to);
+                self.policy.finished(moved, true, STEP);
                 self.moves += 1;
-                assert!(self.used[made.to] <= self.capacities[made.to], "{made:?} overfills");
+                assert!(self.used[moved.to] <= self.capacities[moved.to], "{moved:?} overfills");
             }
         }
     }

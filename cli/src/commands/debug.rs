@@ -58,7 +58,7 @@ pub(crate) struct Devices {
 #[derive(Clone, Debug)]
 struct DeviceArg {
     name: String,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl std::str::FromStr for DeviceArg {
@@ -66,8 +66,8 @@ impl std::str::FromStr for DeviceArg {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.split_once('=') {
-            Some((name, folder)) if !name.is_empty() && !folder.is_empty() => {
-                Ok(Self { name: name.to_owned(), folder: folder.into() })
+            Some((name, directory)) if !name.is_empty() && !directory.is_empty() => {
+                Ok(Self { name: name.to_owned(), directory: directory.into() })
             }
             _ => Err("expected NAME=DIR"),
         }
@@ -110,8 +110,9 @@ pub(super) fn table<T: Item>(output: Output, items: &[T]) -> Result<(), Failure>
 }
 
 fn open(dir: &Path, devices: Devices) -> Result<Offline, Failure> {
-    let folders: BTreeMap<_, _> = devices.devices.into_iter().map(|d| (d.name, d.folder)).collect();
-    Ok(Offline::open(dir, &folders)?)
+    let directories: BTreeMap<_, _> =
+        devices.devices.into_iter().map(|d| (d.name, d.directory)).collect();
+    Ok(Offline::open(dir, &directories)?)
 }
 
 impl From<VerifyError> for Failure {
@@ -129,7 +130,8 @@ impl From<VerifyError> for Failure {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct StoreReport {
-    folder: String,
+    #[serde(rename = "folder")]
+    directory: String,
     role: &'static str,
     server: u64,
     cluster: String,
@@ -196,7 +198,7 @@ pub(super) struct FindingView {
 impl StoreReport {
     fn new(dir: &Path, server: u64, cluster: String, report: &Report) -> Self {
         Self {
-            folder: dir.display().to_string(),
+            directory: dir.display().to_string(),
             role: "chunkserver",
             server,
             cluster,
@@ -274,7 +276,7 @@ impl Item for StoreReport {
     ];
 
     fn name(&self) -> String {
-        self.folder.clone()
+        self.directory.clone()
     }
 
     fn cells(&self, _: Sizes) -> Vec<String> {
@@ -282,7 +284,7 @@ impl Item for StoreReport {
         let devices: Vec<_> = self.devices.iter().map(device).collect();
         let journals: Vec<_> = self.journals.iter().map(ToString::to_string).collect();
         vec![
-            self.folder.clone(),
+            self.directory.clone(),
             format!("s{}", self.server),
             self.cluster.clone(),
             devices.join(", "),

@@ -32,7 +32,8 @@ pub(super) fn run(output: Output, dir: &Path) -> Result<(), Failure> {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct NodeReport {
-    folder: String,
+    #[serde(rename = "folder")]
+    directory: String,
     role: &'static str,
     node: u64,
     cluster: Option<String>,
@@ -52,7 +53,7 @@ impl NodeReport {
             message: finding.to_string(),
         };
         Self {
-            folder: dir.display().to_string(),
+            directory: dir.display().to_string(),
             role: "meta",
             node: seen.node,
             cluster: seen.cluster.clone(),
@@ -82,12 +83,12 @@ impl Item for NodeReport {
     ];
 
     fn name(&self) -> String {
-        self.folder.clone()
+        self.directory.clone()
     }
 
     fn cells(&self, _: Sizes) -> Vec<String> {
         vec![
-            self.folder.clone(),
+            self.directory.clone(),
             self.node.to_string(),
             self.cluster.clone().unwrap_or_default(),
             self.applied.to_string(),

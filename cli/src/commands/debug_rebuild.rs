@@ -113,18 +113,18 @@ impl Gathered {
         }
         let mut report = store.survey();
         // The servers report their fragments during the restore.
-        report.copies.retain(|copy| !copy.is_fragment());
-        for copy in &report.copies {
-            remains.session = remains.session.max(copy.session);
-            remains.copies.push(left(identity.server, copy));
+        report.copies.retain(|replica| !replica.is_fragment());
+        for replica in &report.copies {
+            remains.session = remains.session.max(replica.session);
+            remains.copies.push(left(identity.server, replica));
         }
         for finding in report.findings.first() {
             self.findings.add(finding.code(), format!("{}: {finding}", dir.display()));
         }
         self.findings.count += report.findings.count() - report.findings.first().len() as u64;
         let copies = report.copies.len() as u64;
-        let folder = dir.display().to_string();
-        self.servers.push(Source { server: identity.server.0, folder, copies });
+        let directory = dir.display().to_string();
+        self.servers.push(Source { server: identity.server.0, directory, copies });
         Ok(())
     }
 }
@@ -171,7 +171,8 @@ struct Rebuilt {
 #[derive(Debug, Serialize)]
 struct Source {
     server: u64,
-    folder: String,
+    #[serde(rename = "folder")]
+    directory: String,
     copies: u64,
 }
 

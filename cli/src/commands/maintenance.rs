@@ -45,7 +45,7 @@ pub(super) async fn back_up(context: &Context, path: &Path) -> Result<(), Failur
         .one(&BackupView { file: path.display().to_string(), size_bytes: backup.len() as u64 })
 }
 
-/// Tells every member the new addresses, until one of them leads and commits the change.
+/// Sends the new addresses to every member, until one of them leads and commits the change.
 pub(super) async fn set_addresses(
     context: &Context,
     nodes: Vec<rpc::MetaNode>,
@@ -73,7 +73,8 @@ pub(super) async fn set_addresses(
     let began = Instant::now();
     loop {
         let replies =
-            join_all(members.values().map(|address| tell(address, request.clone()))).await;
+            join_all(members.values().map(|address| send_addresses(address, request.clone())))
+                .await;
         if replies.contains(&Ok(true)) {
             return context.output.done();
         }
@@ -89,7 +90,10 @@ pub(super) async fn set_addresses(
     }
 }
 
-async fn tell(address: &str, request: rpc::SetMetaAddressesRequest) -> Result<bool, MetaError> {
+async fn send_addresses(
+    address: &str,
+    request: rpc::SetMetaAddressesRequest,
+) -> Result<bool, MetaError> {
     let node = Cluster::builder().endpoints([address]).timeout(NODE_TIMEOUT).build()?;
     Ok(node.set_meta_addresses(request).await?.committed)
 }

@@ -67,18 +67,21 @@ mod tests {
 
     #[test]
     fn what_is_not_over_in_time_is_ended_and_what_is_over_is_not() {
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let watchdog = Watchdog::start(Duration::from_millis(20), {
-            let tell = tell.clone();
-            move || tell.send("overdue").expect("the test waits")
+            let sender = sender.clone();
+            move || sender.send("overdue").expect("the test waits")
         });
-        assert_eq!(told.recv_timeout(Duration::from_secs(20)), Ok("overdue"));
+        assert_eq!(receiver.recv_timeout(Duration::from_secs(20)), Ok("overdue"));
         drop(watchdog);
         let in_time = Watchdog::start(Duration::from_mins(1), move || {
-            tell.send("overdue").expect("the test waits");
+            sender.send("overdue").expect("the test waits");
         });
         drop(in_time);
         // The thread exited without running the callback, which dropped the last sender.
-        assert_eq!(told.recv_timeout(Duration::from_secs(20)), Err(RecvTimeoutError::Disconnected));
+        assert_eq!(
+            receiver.recv_timeout(Duration::from_secs(20)),
+            Err(RecvTimeoutError::Disconnected)
+        );
     }
 }

@@ -20,7 +20,9 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     launcher::stop_at_signal()?;
     let screen = Screen::lines();
     let watchdog = Watchdog::start(DEMO_LIMIT, overdue).map_err(anyhow::Error::from)?;
-    screen.say("tidewater demo: a four-thread counter service with a standby, behind a redirector");
+    screen.print_line(
+        "tidewater demo: a four-thread counter service with a standby, behind a redirector",
+    );
     let spec = ClusterSpec {
         metas: 1,
         chunkservers: 3,
@@ -35,9 +37,9 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
         Ok(()) => Ok(()),
         Err(_) if launcher::is_interrupted() => Err(Failure::new(Code::Interrupted, "interrupted")),
         Err(error) => {
-            cluster.keep_folder();
+            cluster.keep_directory();
             Err(Failure::new(Code::Unhealthy, format!("{error:#}"))
-                .hint(format!("logs of every process are in {}", cluster.folder().display())))
+                .hint(format!("logs of every process are in {}", cluster.directory().display())))
         }
     }
 }
@@ -58,13 +60,16 @@ fn play(cluster: &Cluster, screen: &Screen) -> anyhow::Result<()> {
         let value = counter.ask_udp(&udp)?.value;
         ensure!(value == acknowledged, "a datagram read {value} instead of {acknowledged}");
         ensure!(!launcher::is_interrupted());
-        screen.say(&format!(
+        screen.print_line(&format!(
             "verified   the counter is {value} over TCP, and on the same UDP socket as ever"
         ));
         Ok(())
     };
     let first = cluster.await_serving(NAME, 0, 1)?;
-    screen.say(&format!("serving    instance {} at {}", first.active_instance, counter.address));
+    screen.print_line(&format!(
+        "serving    instance {} at {}",
+        first.active_instance, counter.address
+    ));
     count(&counter)?;
 
     let mut victim = counter.connect()?;
@@ -73,23 +78,23 @@ fn play(cluster: &Cluster, screen: &Screen) -> anyhow::Result<()> {
     while idle.ask("get")?.worker != worker {
         idle = counter.connect()?;
     }
-    screen.say(&format!("fault      thread {worker} hangs"));
+    screen.print_line(&format!("fault      thread {worker} hangs"));
     let began = Instant::now();
     ensure!(victim.ask("hang").is_err(), "the hung thread answered");
     let sibling = idle.ask("get")?.worker;
     let seconds = began.elapsed().as_secs_f64();
-    screen.say(&format!(
+    screen.print_line(&format!(
         "recovered  its idle connection continues on thread {sibling} after {seconds:.1} s"
     ));
     count(&counter)?;
 
-    screen.say(&format!("fault      instance {} is killed", first.active_instance));
+    screen.print_line(&format!("fault      instance {} is killed", first.active_instance));
     let began = Instant::now();
     counter.instances.remove(&first.active_instance);
     counter.ask("get")?;
     let (seconds, second) =
         (began.elapsed().as_secs_f64(), cluster.await_serving(NAME, first.generation, 0)?);
-    screen.say(&format!(
+    screen.print_line(&format!(
         "recovered  a new connection waited {seconds:.1} s; instance {} fenced the volume and serves",
         second.active_instance
     ));
@@ -97,8 +102,10 @@ fn play(cluster: &Cluster, screen: &Screen) -> anyhow::Result<()> {
 
     counter.start_instance(cluster, &first.active_instance)?;
     cluster.await_serving(NAME, first.generation, 1)?;
-    screen
-        .say(&format!("planned    switchover to the restarted instance {}", first.active_instance));
+    screen.print_line(&format!(
+        "planned    switchover to the restarted instance {}",
+        first.active_instance
+    ));
     let began = Instant::now();
     cluster.block_on(cluster.control().control_program(rpc::ControlProgramRequest {
         name: NAME.to_owned(),
@@ -108,9 +115,10 @@ fn play(cluster: &Cluster, screen: &Screen) -> anyhow::Result<()> {
     }))?;
     cluster.await_serving(NAME, second.generation, 0)?;
     counter.ask("get")?;
-    screen.say(&format!("recovered  after {:.1} s", began.elapsed().as_secs_f64()));
+    screen.print_line(&format!("recovered  after {:.1} s", began.elapsed().as_secs_f64()));
     count(&counter)?;
-    screen
-        .say(&format!("result     {acknowledged} increments acknowledged, none lost or repeated"));
+    screen.print_line(&format!(
+        "result     {acknowledged} increments acknowledged, none lost or repeated"
+    ));
     Ok(())
 }

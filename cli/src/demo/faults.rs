@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{deadline::Deadline, load::Load, report::Screen};
 use crate::{
     failure::{Code, Failure},
-    launcher::{Cluster, Seat},
+    launcher::{Cluster, Daemon},
 };
 
 /// Undisturbed time before the first fault and after each recovery.
@@ -84,15 +84,15 @@ impl FaultInjector<'_> {
         let victim = self.cluster.await_leader()?;
         let killed = self.kill(victim)?;
         let leader = self.cluster.await_leader()?;
-        self.screen.say(&format!("leader     {leader}"));
+        self.screen.print_line(&format!("leader     {leader}"));
         let restarted = self.restart(victim)?;
         self.cluster.await_caught_up(victim, self.deadline.within(HEAL_LIMIT))?;
         self.ended(victim, "meta leader", killed, restarted)
     }
 
     /// Kills `victim` and waits until every worker makes progress again.
-    fn kill(&mut self, victim: Seat) -> Result<Instant, Failure> {
-        self.screen.say(&format!("kill -9    {victim}"));
+    fn kill(&mut self, victim: Daemon) -> Result<Instant, Failure> {
+        self.screen.print_line(&format!("kill -9    {victim}"));
         let load = self.load;
         let before = load.tally();
         let killed = Instant::now();
@@ -110,8 +110,8 @@ impl FaultInjector<'_> {
         Ok(killed)
     }
 
-    fn restart(&mut self, victim: Seat) -> Result<Instant, Failure> {
-        self.screen.say(&format!("restart    {victim}"));
+    fn restart(&mut self, victim: Daemon) -> Result<Instant, Failure> {
+        self.screen.print_line(&format!("restart    {victim}"));
         let restarted = Instant::now();
         self.cluster.restart(victim)?;
         Ok(restarted)
@@ -119,7 +119,7 @@ impl FaultInjector<'_> {
 
     fn ended(
         &self,
-        victim: Seat,
+        victim: Daemon,
         role: &str,
         killed: Instant,
         restarted: Instant,
@@ -130,7 +130,7 @@ impl FaultInjector<'_> {
             stall: self.load.stall(killed, RESUME_LIMIT),
             healed: restarted.elapsed(),
         };
-        self.screen.say(&format!(
+        self.screen.print_line(&format!(
             "healed     {victim}: I/O resumed after {:.0} ms, recovered {:.1} s after its restart",
             fault.stall.as_secs_f64() * 1e3,
             fault.healed.as_secs_f64()

@@ -28,7 +28,7 @@ use tidewater_proto::rpc;
 
 use crate::{
     failure::{Code, Failure},
-    launcher::{self, Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat},
+    launcher::{self, Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec},
     output::line,
     server::stop_signal,
     units::{ByteSize, Span},
@@ -127,7 +127,7 @@ fn start(
     args: &DemoArgs,
     size_bytes: u64,
     screen: &Screen,
-) -> Result<(Cluster, u64, Seat), Failure> {
+) -> Result<(Cluster, u64, Daemon), Failure> {
     let spec = ClusterSpec {
         segment_bytes: SEGMENT_BYTES,
         parent: args.dir.clone(),
@@ -140,7 +140,7 @@ fn start(
     let begun = Instant::now();
     let mut cluster = Cluster::start(spec)?;
     let leader = cluster.await_leader()?;
-    screen.say(&format!(
+    screen.print_line(&format!(
         "started    {metas} meta nodes (leader {leader}), {chunkservers} chunkservers in {:.1} s",
         begun.elapsed().as_secs_f64()
     ));
@@ -151,9 +151,9 @@ fn start(
 
 /// Prints the cluster's directory and the URL of a console, which is served until the result is dropped.
 fn announce(cluster: &Cluster, screen: &Screen) -> Result<crate::console::Embedded, Failure> {
-    screen.say(&format!("directory  {}", cluster.folder().display()));
+    screen.print_line(&format!("directory  {}", cluster.directory().display()));
     let console = crate::console::Embedded::start(cluster.endpoints(), ([127, 0, 0, 1], 0).into())?;
-    screen.say(&format!("console    {}", console.url()));
+    screen.print_line(&format!("console    {}", console.url()));
     Ok(console)
 }
 
@@ -167,7 +167,7 @@ fn serve(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
         stop_signal()?
     };
     let screen = Screen::messages();
-    screen.say("tidewater demo: a temporary cluster; its data is deleted on exit");
+    screen.print_line("tidewater demo: a temporary cluster; its data is deleted on exit");
     let (mut cluster, _, gateway) = start(args, size_bytes, &screen)?;
     let _console = announce(&cluster, &screen)?;
     line(&cluster.nbd_uri(gateway, VOLUME))?;
@@ -177,7 +177,7 @@ fn serve(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
             ended = watch(&mut cluster) => ended,
         }
     });
-    screen.say("stopping");
+    screen.print_line("stopping");
     drop(cluster);
     ended
 }
@@ -198,10 +198,12 @@ fn run_with_faults(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     let screen = Screen::lines();
     let deadline = Deadline::after(FAULTS_LIMIT);
     let watchdog = Watchdog::start(DEMO_LIMIT, overdue).map_err(anyhow::Error::from)?;
-    screen.say("tidewater demo: a temporary cluster under load and faults; every read is checked");
+    screen.print_line(
+        "tidewater demo: a temporary cluster under load and faults; every read is checked",
+    );
     let (mut cluster, volume, gateway) = start(args, size_bytes, &screen)?;
     let _console = announce(&cluster, &screen)?;
-    screen.say(&format!(
+    screen.print_line(&format!(
         "volume     {} {}, {REPLICAS} replicas per segment, at {}   seed {seed}",
         VOLUME,
         ByteSize(size_bytes),
@@ -219,18 +221,18 @@ fn run_with_faults(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     drop(watchdog);
     let interrupted = |failure: &Failure| failure.code == Code::Interrupted;
     if result.as_ref().is_err_and(interrupted) && tally.wrong.is_none() {
-        screen.say("stopping");
+        screen.print_line("stopping");
         return result;
     }
     let summary = report::Summary::new(faults, tally, result.is_ok());
     summary.print(&screen);
     let Err(wrong) = summary.verdict() else { return Ok(()) };
-    cluster.keep_folder();
+    cluster.keep_directory();
     Err(result
         .err()
         .filter(|failure| !interrupted(failure))
         .unwrap_or_else(|| Failure::new(Code::Unhealthy, wrong))
-        .hint(format!("logs of every process are in {}", cluster.folder().display())))
+        .hint(format!("logs of every process are in {}", cluster.directory().display())))
 }
 
 /// Runs `work` while another thread prints the workload's progress.

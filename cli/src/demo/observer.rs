@@ -1,5 +1,5 @@
 //! Follows the planner for the fleet and predict scenarios: reports its decisions, and kills and restarts processes
-//! during its migrations. Nothing here tells the planner about the load's schedule.
+//! during its migrations. Nothing here informs the planner of the load's schedule.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ use super::{
 use crate::{
     demo::contention::{self, Load, Report},
     failure::{Code, Failure},
-    launcher::{self, Cluster, ClusterError, Seat},
+    launcher::{self, Cluster, ClusterError, Daemon},
     units::{ByteSize, Span},
 };
 
@@ -82,7 +82,7 @@ pub(super) struct Observer<'a> {
     pub(super) script: &'a Script,
     pub(super) moves: Moves,
     /// The killed processes, each with the decision whose migration must end before it restarts.
-    down: Vec<(Seat, u64)>,
+    down: Vec<(Daemon, u64)>,
     /// When the metadata cluster last listed the decisions.
     answered: Instant,
 }
@@ -126,7 +126,7 @@ impl<'a> Observer<'a> {
 
     pub(super) fn start_planner(&mut self) -> Result<(), Failure> {
         retry(|| contention::set_mode(self.cluster, "auto", false))?;
-        self.screen.say("planner    auto mode");
+        self.screen.print_line("planner    auto mode");
         self.answered = Instant::now();
         Ok(())
     }
@@ -145,7 +145,8 @@ impl<'a> Observer<'a> {
                     self.follow(decision)?;
                 }
                 if minor > 0 {
-                    self.screen.say(&format!("handover   {} with a small gain", segments(minor)));
+                    self.screen
+                        .print_line(&format!("handover   {} with a small gain", segments(minor)));
                 }
                 Ok(())
             }
@@ -157,16 +158,21 @@ impl<'a> Observer<'a> {
     fn follow(&mut self, decision: &rpc::Decision) -> Result<(), Failure> {
         let before = self.moves.0.insert(decision.id, decision.clone());
         if before.is_none() && !is_minor(decision) {
-            self.screen.say(&decided(decision, self.load));
+            self.screen.print_line(&decided(decision, self.load));
         }
         let had_ended = before.is_some_and(|before| before.migration_ended_ms.is_some());
         if had_ended || decision.migration_ended_ms.is_none() {
             return Ok(());
         }
-        self.screen.say(&ended(decision, &self.migration(decision)?, self.script, self.load));
-        for (seat, _) in self.down.extract_if(.., |(_, awaited)| *awaited == decision.id) {
-            self.screen.say(&format!("restart    {seat}"));
-            self.cluster.launch(seat)?;
+        self.screen.print_line(&ended(
+            decision,
+            &self.migration(decision)?,
+            self.script,
+            self.load,
+        ));
+        for (daemon, _) in self.down.extract_if(.., |(_, awaited)| *awaited == decision.id) {
+            self.screen.print_line(&format!("restart    {daemon}"));
+            self.cluster.launch(daemon)?;
         }
         Ok(())
     }
@@ -196,16 +202,17 @@ impl<'a> Observer<'a> {
         });
         let is_under_way = UNDER_WAY.contains(&migration.state.as_str());
         let Some(server) = receiver.filter(|_| is_under_way) else { return Ok(false) };
-        let Some(seat) = retry(|| self.cluster.seat_of(server))? else { return Ok(false) };
-        self.kill(seat, &format!("the destination s{server}"), during)?;
+        let Some(daemon) = retry(|| self.cluster.daemon_of(server))? else { return Ok(false) };
+        self.kill(daemon, &format!("the destination s{server}"), during)?;
         Ok(true)
     }
 
-    fn kill(&mut self, seat: Seat, role: &str, during: &rpc::Decision) -> Result<(), Failure> {
-        self.cluster.kill(seat)?;
-        self.down.push((seat, during.id));
+    fn kill(&mut self, daemon: Daemon, role: &str, during: &rpc::Decision) -> Result<(), Failure> {
+        self.cluster.kill(daemon)?;
+        self.down.push((daemon, during.id));
         let (id, state) = (during.migration.unwrap_or_default(), &during.migration_state);
-        self.screen.say(&format!("kill -9    {seat}, {role}, while migration {id} is {state}"));
+        self.screen
+            .print_line(&format!("kill -9    {daemon}, {role}, while migration {id} is {state}"));
         Ok(())
     }
 }
@@ -225,13 +232,13 @@ fn servers(ids: &[u64]) -> String {
 
 fn decided(decision: &rpc::Decision, load: &Load) -> String {
     let rpc::Decision { id, volume, reason, sources, targets, action, .. } = decision;
-    let grounds = decision.explanation.clone().unwrap_or_default();
+    let explanation = decision.explanation.clone().unwrap_or_default();
     let steps = load.step_at(decision.peak_ms) - load.step_at(decision.created_ms);
     let why = match reason.as_str() {
-        "make-room" => format!("quiet, and {} needs the room", grounds.room_for),
+        "make-room" => format!("quiet, and {} needs the room", explanation.room_for),
         "predicted" => format!(
             "{:.0}% load forecast in {:.0} s",
-            100.0 * grounds.source_utilisation,
+            100.0 * explanation.source_utilisation,
             steps.max(0.0) * STEP.as_secs_f64()
         ),
         _ => "overloaded now".to_owned(),
@@ -283,12 +290,12 @@ pub(super) fn conclude(
     expected: &[(bool, &str)],
 ) -> Result<(), Failure> {
     let (requests, verified) = (report.timings.len(), ByteSize(report.bytes_verified));
-    screen.say(&format!("  verified {verified} in {requests} requests"));
+    screen.print_line(&format!("  verified {verified} in {requests} requests"));
     if let Some(wrong) = &report.wrong {
-        screen.say(&format!("data check FAIL: {wrong}"));
+        screen.print_line(&format!("data check FAIL: {wrong}"));
         return Err(Failure::new(Code::Unhealthy, wrong));
     }
-    screen.say("data check PASS: nothing acknowledged was lost");
+    screen.print_line("data check PASS: nothing acknowledged was lost");
     match expected.iter().find(|(shown, _)| !shown && !script.is_recorded) {
         Some((_, what)) => {
             Err(Failure::new(Code::Unhealthy, format!("the demo did not show {what}")))
@@ -302,12 +309,14 @@ pub(super) fn report_leader_kill(screen: &Screen, during: Option<&rpc::Decision>
     let Some(rpc::Decision { migration: Some(id), migration_state, .. }) = during else {
         return false;
     };
-    screen.say(&format!("  leader   killed during migration {id}, which is {migration_state}"));
+    screen.print_line(&format!(
+        "  leader   killed during migration {id}, which is {migration_state}"
+    ));
     migration_state == "done"
 }
 
 /// Keeps the cluster's logs after a failure, and says where they are.
 pub(super) fn keep_logs(cluster: &mut Cluster, failure: Failure) -> Failure {
-    cluster.keep_folder();
-    failure.hint(format!("logs of every process are in {}", cluster.folder().display()))
+    cluster.keep_directory();
+    failure.hint(format!("logs of every process are in {}", cluster.directory().display()))
 }

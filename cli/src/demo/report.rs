@@ -38,7 +38,7 @@ impl Screen {
     }
 
     /// Prints a permanent line, replacing any status line.
-    pub(super) fn say(&self, text: &str) {
+    pub(super) fn print_line(&self, text: &str) {
         let clear = if self.terminal { "\r\x1b[K" } else { "" };
         self.write(&format!("{clear}{:5.1}  {text}\n", self.begun.elapsed().as_secs_f64()));
     }
@@ -66,7 +66,7 @@ impl Screen {
         if self.terminal {
             self.write(&format!("\r\x1b[K{:5.1}  {text}", self.begun.elapsed().as_secs_f64()));
         } else {
-            self.say(&text);
+            self.print_line(&text);
         }
     }
 
@@ -115,9 +115,9 @@ impl Summary {
     }
 
     pub(super) fn print(&self, screen: &Screen) {
-        screen.say("summary");
+        screen.print_line("summary");
         for fault in &self.faults {
-            screen.say(&format!(
+            screen.print_line(&format!(
                 "  killed {:28} I/O resumed after {:6.0} ms   recovered after {:5.1} s",
                 fault.what,
                 fault.stall.as_secs_f64() * 1e3,
@@ -125,11 +125,14 @@ impl Summary {
             ));
         }
         let Tally { reads, writes, bytes_verified, .. } = &self.tally;
-        screen.say(&format!("  operations {}   ({reads} reads, {writes} writes)", reads + writes));
-        screen.say(&format!("  verified   {} in {reads} reads", ByteSize(*bytes_verified)));
+        screen.print_line(&format!(
+            "  operations {}   ({reads} reads, {writes} writes)",
+            reads + writes
+        ));
+        screen.print_line(&format!("  verified   {} in {reads} reads", ByteSize(*bytes_verified)));
         match self.verdict() {
-            Ok(()) => screen.say("data check PASS: nothing acknowledged was lost"),
-            Err(wrong) => screen.say(&format!("data check FAIL: {wrong}")),
+            Ok(()) => screen.print_line("data check PASS: nothing acknowledged was lost"),
+            Err(wrong) => screen.print_line(&format!("data check FAIL: {wrong}")),
         }
     }
 }

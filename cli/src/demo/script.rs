@@ -39,7 +39,10 @@ impl Script {
     pub(super) fn recorded(recorded: Recorded, peaks: Peaks, screen: &Screen) -> Self {
         let Recorded { programs, sources, learning_steps } = recorded;
         for (program, source) in programs.iter().zip(sources) {
-            screen.say(&format!("program    {} follows {source:?} of the trace", program.name));
+            screen.print_line(&format!(
+                "program    {} follows {source:?} of the trace",
+                program.name
+            ));
         }
         let last_step = programs[0].rates.len();
         Self { programs, learning_steps, last_step, is_recorded: true, peaks }

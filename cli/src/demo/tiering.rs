@@ -34,7 +34,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     let seed = args.seed.unwrap_or_else(rand::random);
     launcher::stop_at_signal()?;
     let screen = Screen::lines();
-    screen.say("tidewater demo: hot data moves from HDD to NVMe; every read is checked");
+    screen.print_line("tidewater demo: hot data moves from HDD to NVMe; every read is checked");
     let nvme = DeviceSpec { name: "nvme".into(), capacity_bytes: NVME_BYTES, ..Default::default() };
     let hdd = DeviceSpec {
         name: "hdd".into(),
@@ -51,7 +51,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
         devices: vec![nvme, hdd],
         ..ClusterSpec::default()
     })?;
-    screen.say(&format!(
+    screen.print_line(&format!(
         "started    3 chunkservers, each with {}MiB of NVMe and an HDD that adds {} per operation",
         NVME_BYTES / MIB,
         Span(HDD_LATENCY)
@@ -77,8 +77,10 @@ struct Demo {
 impl Demo {
     fn store_on_hdd(&mut self) -> Result<(), Failure> {
         self.set_policy(rpc::TierPolicy { pin: rpc::Tier::Hdd.into(), ..Default::default() })?;
-        self.screen
-            .say(&format!("writing    {VOLUME_CHUNKS}MiB, pinned to HDD   seed {}", self.seed));
+        self.screen.print_line(&format!(
+            "writing    {VOLUME_CHUNKS}MiB, pinned to HDD   seed {}",
+            self.seed
+        ));
         for offset in (0..VOLUME_CHUNKS).map(|chunk| chunk * MIB) {
             check_interrupt()?;
             self.nbd.write(offset, &self.content(offset, MIB as usize), false).context("write")?;
@@ -93,24 +95,24 @@ impl Demo {
 
     fn promote(&mut self) -> Result<(), Failure> {
         let (first, end) = (HOT_CHUNKS.start, HOT_CHUNKS.end);
-        self.screen.say(&format!("reading    at random between {first}MiB and {end}MiB"));
+        self.screen.print_line(&format!("reading    at random between {first}MiB and {end}MiB"));
         let (before, _) = self.read_for_a_second()?;
         self.read_for_a_second()?;
         self.draw()?;
         let move_bytes_per_second = Some(MOVE_BYTES_PER_SECOND);
         self.set_policy(rpc::TierPolicy { move_bytes_per_second, ..Default::default() })?;
-        self.screen.say("policy     automatic");
+        self.screen.print_line("policy     automatic");
         let deadline = Instant::now() + STEP_LIMIT;
         while self.read_for_a_second()?.1 < end - first {
             if Instant::now() > deadline {
-                self.cluster.keep_folder();
+                self.cluster.keep_directory();
                 return Err(Failure::new(Code::TimedOut, "the hot range did not reach NVMe")
-                    .hint(format!("the logs are in {}", self.cluster.folder().display())));
+                    .hint(format!("the logs are in {}", self.cluster.directory().display())));
             }
         }
         let (after, _) = self.read_for_a_second()?;
         self.draw()?;
-        self.screen.say(&format!(
+        self.screen.print_line(&format!(
             "result     the hot range is on NVMe; mean read latency went from {before:.2} ms to {after:.2} ms"
         ));
         Ok(())
@@ -127,7 +129,7 @@ impl Demo {
             self.nbd.read(offset, &mut found).context("read")?;
             (spent, reads) = (spent + began.elapsed(), reads + 1);
             if found != self.content(offset, READ_BYTES) {
-                self.cluster.keep_folder();
+                self.cluster.keep_directory();
                 return Err(Failure::new(
                     Code::Unhealthy,
                     format!("wrong data at offset {offset}"),
@@ -138,7 +140,7 @@ impl Demo {
         let hot = map.cells.iter().filter(|cell| HOT_CHUNKS.contains(&cell.index.into()));
         let promoted = hot.map(|cell| cell.tier_chunks[0]).sum();
         let mean_ms = spent.as_secs_f64() * 1e3 / f64::from(reads);
-        self.screen.say(&format!(
+        self.screen.print_line(&format!(
             "           {reads:5} reads/s   mean {mean_ms:5.2} ms   {promoted:2} of {} MiB on NVMe",
             HOT_CHUNKS.count()
         ));
@@ -162,7 +164,7 @@ impl Demo {
 
     fn draw(&self) -> Result<(), Failure> {
         for row in draw_heat(&heat_map(&self.cluster)?) {
-            self.screen.say(&row);
+            self.screen.print_line(&row);
         }
         Ok(())
     }

@@ -11,8 +11,12 @@ mod erasure;
 pub use crate::{
     demo::{contention, counter},
     launcher::{
-        Cluster, ClusterError, ClusterSpec, Companion, DeviceSpec, ExportMode, ExportSpec, Folder,
-        Host, PARENT_VARIABLE, Ports, Relay, SERVER_TLS_VARIABLE, Seat, ServerRun, binary,
+        Cluster, ClusterError, ClusterSpec, Companion, Daemon, DeviceSpec, ExportMode, ExportSpec,
+        Host, PARENT_VARIABLE, Ports, Relay, SERVER_TLS_VARIABLE, ScratchDir, ServerRun, binary,
         check_direct_io, follow_parent, is_interrupted, isolate_mounts, stop_at_signal, wait_until,
     },
 };
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::{Folder, Seat};

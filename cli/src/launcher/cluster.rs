@@ -14,7 +14,7 @@ use tidewater_client::{Cluster as Control, MetaError};
 use tidewater_proto::rpc;
 
 use super::{
-    ClusterError, ClusterSpec, ExportMode, ExportSpec, Folder, Seat, ports::Ports,
+    ClusterError, ClusterSpec, Daemon, ExportMode, ExportSpec, ScratchDir, ports::Ports,
     process::Process, wait_until,
 };
 use crate::{
@@ -41,7 +41,7 @@ const SOCKET_PATH_MAX: usize = 108;
 /// Paths and addresses of one process.
 #[derive(Clone, Debug)]
 pub(super) struct ProcessLayout {
-    folder: PathBuf,
+    directory: PathBuf,
     config: PathBuf,
     log: PathBuf,
     /// Advertised address: gRPC for meta nodes and chunkservers, NBD for gateways.
@@ -66,19 +66,19 @@ pub struct ServerRun {
 ///
 /// Fields are dropped in order: first the processes, then the directory.
 pub struct Cluster {
-    processes: BTreeMap<Seat, Process>,
-    pub(super) places: BTreeMap<Seat, ProcessLayout>,
+    processes: BTreeMap<Daemon, Process>,
+    pub(super) places: BTreeMap<Daemon, ProcessLayout>,
     /// The run of each chunkserver that was last seen up.
-    runs: BTreeMap<Seat, ServerRun>,
+    runs: BTreeMap<Daemon, ServerRun>,
     /// Chunkservers whose entry in `runs` describes the current process.
-    up: BTreeSet<Seat>,
+    up: BTreeSet<Daemon>,
     /// Ids of the meta nodes.
     metas: Vec<u64>,
     control: Control,
     endpoints: Vec<String>,
     runtime: tokio::runtime::Runtime,
     spec: ClusterSpec,
-    folder: Folder,
+    directory: ScratchDir,
     ports: Ports,
 }
 
@@ -89,16 +89,16 @@ impl Cluster {
     ///
     /// [`ClusterError`]. Processes that had already started are killed.
     pub fn start(spec: ClusterSpec) -> Result<Self, ClusterError> {
-        let folder = Folder::make(spec.parent.as_deref())?;
+        let directory = ScratchDir::create(spec.parent.as_deref())?;
         let mut ports = Ports::claim()?;
         let mut places = BTreeMap::new();
-        let metas = (0..spec.metas).map(Seat::Meta);
-        for seat in metas.chain((0..spec.chunkservers).map(Seat::Chunkserver)) {
-            places.insert(seat, place(seat, &spec, folder.path(), &mut ports)?);
+        let metas = (0..spec.metas).map(Daemon::Meta);
+        for daemon in metas.chain((0..spec.chunkservers).map(Daemon::Chunkserver)) {
+            places.insert(daemon, place(daemon, &spec, directory.path(), &mut ports)?);
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(ClusterError::file(folder.path()))?;
-        let endpoints = (0..spec.metas).map(|i| places[&Seat::Meta(i)].address.to_string());
+        let runtime = runtime.map_err(ClusterError::file(directory.path()))?;
+        let endpoints = (0..spec.metas).map(|i| places[&Daemon::Meta(i)].address.to_string());
         let endpoints: Vec<_> = endpoints.collect();
         let control = Control::builder().endpoints(&endpoints).timeout(CALL_LIMIT).build()?;
         let (processes, runs, up) = Default::default();
@@ -113,7 +113,7 @@ impl Cluster {
             endpoints,
             runtime,
             spec,
-            folder,
+            directory,
             ports,
         };
         cluster.write_configs()?;
@@ -124,14 +124,14 @@ impl Cluster {
     fn write_configs(&mut self) -> Result<(), ClusterError> {
         (0..self.spec.metas).try_for_each(|index| self.write_meta_config(index))?;
         for i in 0..self.spec.chunkservers {
-            let place = &self.places[&Seat::Chunkserver(i)];
+            let place = &self.places[&Daemon::Chunkserver(i)];
             let (reached, listens) = (place.address.ip(), place.listen.ip());
             let shards = (0..self.spec.shards)
                 .map(|_| Ok(open(&self.spec, reached, listens, &mut self.ports)?.1));
             let shard_listen = shards.collect::<Result<_, ClusterError>>()?;
             let devices = self.spec.devices_of.get(&i).unwrap_or(&self.spec.devices);
             let file = ChunkserverFile {
-                data_dir: Some(place.folder.clone()),
+                data_dir: Some(place.directory.clone()),
                 meta: self.endpoints.clone(),
                 listen: Some(place.listen),
                 shard_listen,
@@ -159,10 +159,10 @@ impl Cluster {
     }
 
     fn write_meta_config(&self, index: usize) -> Result<(), ClusterError> {
-        let place = &self.places[&Seat::Meta(index)];
+        let place = &self.places[&Daemon::Meta(index)];
         let file = MetaFile {
             id: Some(self.metas[index]),
-            data_dir: Some(place.folder.clone()),
+            data_dir: Some(place.directory.clone()),
             listen: Some(place.listen),
             metrics_listen: Some(place.metrics),
             repair_delay: Some(Span(self.spec.repair_delay)),
@@ -175,14 +175,14 @@ impl Cluster {
 
     fn boot(&mut self) -> Result<(), ClusterError> {
         for i in 0..self.spec.metas {
-            self.spawn(Seat::Meta(i))?;
+            self.spawn(Daemon::Meta(i))?;
         }
         for i in 0..self.spec.metas {
-            self.await_answer(Seat::Meta(i))?;
+            self.await_answer(Daemon::Meta(i))?;
         }
         let nodes = (0..self.spec.metas).map(|i| rpc::MetaNode {
             id: self.metas[i],
-            address: self.places[&Seat::Meta(i)].address.to_string(),
+            address: self.places[&Daemon::Meta(i)].address.to_string(),
             voter: true,
             leader: false,
             matched: 0,
@@ -194,22 +194,22 @@ impl Cluster {
         self.runtime.block_on(self.control.init_cluster(request))?;
         self.await_leader()?;
         for i in 0..self.spec.chunkservers {
-            self.spawn(Seat::Chunkserver(i))?;
+            self.spawn(Daemon::Chunkserver(i))?;
         }
         for i in 0..self.spec.chunkservers {
-            self.await_registered(Seat::Chunkserver(i))?;
+            self.await_registered(Daemon::Chunkserver(i))?;
         }
         Ok(())
     }
 
     /// The directory with every process's configuration, log and data.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Leaves the directory behind when the cluster is dropped.
-    pub fn keep_folder(&mut self) {
-        self.folder.keep();
+    pub fn keep_directory(&mut self) {
+        self.directory.keep();
     }
 
     /// The specification the cluster was started with.
@@ -222,8 +222,8 @@ impl Cluster {
         &self.endpoints
     }
 
-    /// Every seat that was ever started.
-    pub fn seats(&self) -> impl Iterator<Item = Seat> {
+    /// Every daemon that was ever started.
+    pub fn daemons(&self) -> impl Iterator<Item = Daemon> {
         self.places.keys().copied()
     }
 
@@ -260,7 +260,7 @@ impl Cluster {
     /// # Errors
     ///
     /// [`MetaError`] if the node does not respond within a second.
-    pub fn status_of(&self, meta: Seat) -> Result<rpc::StatusReply, MetaError> {
+    pub fn status_of(&self, meta: Daemon) -> Result<rpc::StatusReply, MetaError> {
         let endpoint = self.places[&meta].address.to_string();
         let one = Control::builder().endpoints([endpoint]).timeout(ANSWER_LIMIT).build()?;
         self.block_on(one.status(rpc::StatusRequest {}))
@@ -268,33 +268,33 @@ impl Cluster {
 
     // ---------- processes ----------
 
-    fn spawn(&mut self, seat: Seat) -> Result<(), ClusterError> {
-        let place = &self.places[&seat];
+    fn spawn(&mut self, daemon: Daemon) -> Result<(), ClusterError> {
+        let place = &self.places[&daemon];
         let config = place.config.to_string_lossy().into_owned();
-        let args = [seat.role(), "run", "--config", &config];
-        let host = self.spec.hosts.get(&seat);
+        let args = [daemon.role(), "run", "--config", &config];
+        let host = self.spec.hosts.get(&daemon);
         let namespace = host.and_then(|host| host.namespace.as_deref());
         let filter = &self.spec.log_filter;
-        let variables = self.spec.variables.get(&seat).map_or(&[][..], Vec::as_slice);
+        let variables = self.spec.variables.get(&daemon).map_or(&[][..], Vec::as_slice);
         let binary = self.spec.binary.clone().map_or_else(super::binary, Ok)?;
         let process =
-            Process::start(&binary, seat, &args, &place.log, filter, variables, namespace)?;
-        self.processes.insert(seat, process);
-        self.up.remove(&seat);
+            Process::start(&binary, daemon, &args, &place.log, filter, variables, namespace)?;
+        self.processes.insert(daemon, process);
+        self.up.remove(&daemon);
         Ok(())
     }
 
-    fn take(&mut self, seat: Seat) -> Result<Process, ClusterError> {
-        self.processes.remove(&seat).ok_or(ClusterError::NotRunning { seat })
+    fn take(&mut self, daemon: Daemon) -> Result<Process, ClusterError> {
+        self.processes.remove(&daemon).ok_or(ClusterError::NotRunning { seat: daemon })
     }
 
-    fn running(&self, seat: Seat) -> Result<&Process, ClusterError> {
-        self.processes.get(&seat).ok_or(ClusterError::NotRunning { seat })
+    fn running(&self, daemon: Daemon) -> Result<&Process, ClusterError> {
+        self.processes.get(&daemon).ok_or(ClusterError::NotRunning { seat: daemon })
     }
 
     /// Whether the launcher has started the process and not yet stopped it.
-    pub fn is_running(&self, seat: Seat) -> bool {
-        self.processes.contains_key(&seat)
+    pub fn is_running(&self, daemon: Daemon) -> bool {
+        self.processes.contains_key(&daemon)
     }
 
     /// The operating system's id for the process.
@@ -302,13 +302,13 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError::NotRunning`].
-    pub fn pid(&self, seat: Seat) -> Result<u32, ClusterError> {
-        self.running(seat).map(Process::pid)
+    pub fn pid(&self, daemon: Daemon) -> Result<u32, ClusterError> {
+        self.running(daemon).map(Process::pid)
     }
 
     /// Running processes, keyed by pid.
-    pub fn running_by_pid(&self) -> BTreeMap<u32, Seat> {
-        self.processes.iter().map(|(seat, process)| (process.pid(), *seat)).collect()
+    pub fn running_by_pid(&self) -> BTreeMap<u32, Daemon> {
+        self.processes.iter().map(|(daemon, process)| (process.pid(), *daemon)).collect()
     }
 
     /// Pids of all running processes.
@@ -321,8 +321,8 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError::NotRunning`].
-    pub fn kill(&mut self, seat: Seat) -> Result<(), ClusterError> {
-        self.take(seat)?.kill()
+    pub fn kill(&mut self, daemon: Daemon) -> Result<(), ClusterError> {
+        self.take(daemon)?.kill()
     }
 
     /// Sends SIGTERM and waits for the process to exit.
@@ -330,14 +330,14 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError::Ended`] if the exit status is not zero.
-    pub fn stop(&mut self, seat: Seat) -> Result<(), ClusterError> {
-        let log = self.places[&seat].log.clone();
-        let status = self.take(seat)?.stop(STOP_LIMIT)?;
+    pub fn stop(&mut self, daemon: Daemon) -> Result<(), ClusterError> {
+        let log = self.places[&daemon].log.clone();
+        let status = self.take(daemon)?.stop(STOP_LIMIT)?;
         if status.success() {
             return Ok(());
         }
         let log = fs::read_to_string(&log).map_err(ClusterError::file(log))?;
-        Err(ClusterError::Ended { seat, status, log })
+        Err(ClusterError::Ended { seat: daemon, status, log })
     }
 
     /// Sends SIGSTOP. The process keeps its connections open but stops responding.
@@ -345,8 +345,8 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError::NotRunning`].
-    pub fn pause(&self, seat: Seat) -> Result<(), ClusterError> {
-        self.running(seat)?.signal(Signal::STOP)
+    pub fn pause(&self, daemon: Daemon) -> Result<(), ClusterError> {
+        self.running(daemon)?.signal(Signal::STOP)
     }
 
     /// Resumes a paused process with SIGCONT.
@@ -354,13 +354,13 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError::NotRunning`].
-    pub fn resume(&self, seat: Seat) -> Result<(), ClusterError> {
-        self.running(seat)?.signal(Signal::CONT)
+    pub fn resume(&self, daemon: Daemon) -> Result<(), ClusterError> {
+        self.running(daemon)?.signal(Signal::CONT)
     }
 
     /// Whether the process has exited without being stopped by the launcher.
-    pub fn has_ended(&mut self, seat: Seat) -> bool {
-        self.processes.get_mut(&seat).is_some_and(|process| process.check().is_err())
+    pub fn has_ended(&mut self, daemon: Daemon) -> bool {
+        self.processes.get_mut(&daemon).is_some_and(|process| process.check().is_err())
     }
 
     /// Starts a process again on its data, without waiting for it.
@@ -368,11 +368,11 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError`].
-    pub fn launch(&mut self, seat: Seat) -> Result<(), ClusterError> {
-        if self.is_running(seat) {
-            self.kill(seat)?;
+    pub fn launch(&mut self, daemon: Daemon) -> Result<(), ClusterError> {
+        if self.is_running(daemon) {
+            self.kill(daemon)?;
         }
-        self.spawn(seat)
+        self.spawn(daemon)
     }
 
     /// Restarts a process on its existing data and waits until it is ready.
@@ -380,9 +380,9 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError`].
-    pub fn restart(&mut self, seat: Seat) -> Result<(), ClusterError> {
-        self.launch(seat)?;
-        self.await_up(seat)
+    pub fn restart(&mut self, daemon: Daemon) -> Result<(), ClusterError> {
+        self.launch(daemon)?;
+        self.await_up(daemon)
     }
 
     /// Waits until a launched process is ready.
@@ -390,31 +390,31 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError::Timeout`], or [`ClusterError::Ended`] of any process.
-    pub fn await_up(&mut self, seat: Seat) -> Result<(), ClusterError> {
-        match seat {
-            Seat::Meta(_) | Seat::Gateway(_) => self.await_answer(seat),
-            Seat::Chunkserver(_) => self.await_registered(seat),
+    pub fn await_up(&mut self, daemon: Daemon) -> Result<(), ClusterError> {
+        match daemon {
+            Daemon::Meta(_) | Daemon::Gateway(_) => self.await_answer(daemon),
+            Daemon::Chunkserver(_) => self.await_registered(daemon),
         }
     }
 
-    /// Sends SIGKILL to each running process in `seats` without waiting for it to exit.
+    /// Sends SIGKILL to each running process in `daemons` without waiting for it to exit.
     ///
     /// # Errors
     ///
     /// [`ClusterError::Process`].
-    pub fn begin_kill(&mut self, seats: &[Seat]) -> Result<(), ClusterError> {
-        let running = self.processes.iter_mut().filter(|(seat, _)| seats.contains(seat));
+    pub fn begin_kill(&mut self, daemons: &[Daemon]) -> Result<(), ClusterError> {
+        let running = self.processes.iter_mut().filter(|(daemon, _)| daemons.contains(daemon));
         running.map(|(_, process)| process).try_for_each(Process::begin_kill)
     }
 
-    /// Sends SIGKILL to all of `seats`, then waits for them to exit. In-flight disk writes can delay an exit.
+    /// Sends SIGKILL to all of `daemons`, then waits for them to exit. In-flight disk writes can delay an exit.
     ///
     /// # Errors
     ///
     /// [`ClusterError::NotRunning`].
-    pub fn kill_together(&mut self, seats: &[Seat]) -> Result<(), ClusterError> {
-        self.begin_kill(seats)?;
-        seats.iter().try_for_each(|&seat| self.kill(seat))
+    pub fn kill_together(&mut self, daemons: &[Daemon]) -> Result<(), ClusterError> {
+        self.begin_kill(daemons)?;
+        daemons.iter().try_for_each(|&daemon| self.kill(daemon))
     }
 
     /// Calls [`kill_together`](Self::kill_together) on every running process.
@@ -433,11 +433,11 @@ impl Cluster {
     ///
     /// [`ClusterError`].
     pub fn start_all(&mut self) -> Result<(), ClusterError> {
-        let down: Vec<_> = self.seats().filter(|seat| !self.is_running(*seat)).collect();
-        for &seat in &down {
-            self.spawn(seat)?;
+        let down: Vec<_> = self.daemons().filter(|daemon| !self.is_running(*daemon)).collect();
+        for &daemon in &down {
+            self.spawn(daemon)?;
         }
-        down.into_iter().try_for_each(|seat| self.await_up(seat))
+        down.into_iter().try_for_each(|daemon| self.await_up(daemon))
     }
 
     /// Checks that no process has exited unexpectedly.
@@ -467,30 +467,32 @@ impl Cluster {
     }
 
     /// Waits for a meta node's status reply or a gateway's NBD greeting.
-    fn await_answer(&mut self, seat: Seat) -> Result<(), ClusterError> {
-        let address = self.places[&seat].address;
-        self.await_condition(&format!("{seat} to answer"), START_LIMIT, |cluster| match seat {
-            Seat::Meta(_) => cluster.status_of(seat).map(|_| ()).map_err(|e| e.to_string()),
-            Seat::Chunkserver(_) | Seat::Gateway(_) => greet(address).map_err(|e| e.to_string()),
+    fn await_answer(&mut self, daemon: Daemon) -> Result<(), ClusterError> {
+        let address = self.places[&daemon].address;
+        self.await_condition(&format!("{daemon} to answer"), START_LIMIT, |cluster| match daemon {
+            Daemon::Meta(_) => cluster.status_of(daemon).map(|_| ()).map_err(|e| e.to_string()),
+            Daemon::Chunkserver(_) | Daemon::Gateway(_) => {
+                greet(address).map_err(|e| e.to_string())
+            }
         })
     }
 
     /// Waits until the leader reports the chunkserver's current incarnation as alive.
-    fn await_registered(&mut self, seat: Seat) -> Result<(), ClusterError> {
-        if self.up.contains(&seat) {
+    fn await_registered(&mut self, daemon: Daemon) -> Result<(), ClusterError> {
+        if self.up.contains(&daemon) {
             return self.check_alive();
         }
-        let before = self.runs.get(&seat).copied();
-        let run = self.await_condition(&format!("{seat} to be up"), START_LIMIT, |cluster| {
-            let now = cluster.server_run(seat).map_err(|e| e.to_string())?;
-            let alive = cluster.server(seat).map_err(|e| e.to_string())?.alive;
+        let before = self.runs.get(&daemon).copied();
+        let run = self.await_condition(&format!("{daemon} to be up"), START_LIMIT, |cluster| {
+            let now = cluster.server_run(daemon).map_err(|e| e.to_string())?;
+            let alive = cluster.server(daemon).map_err(|e| e.to_string())?.alive;
             if Some(now) == before || !alive {
                 return Err(format!("{now:?}, alive {alive}"));
             }
             Ok(now)
         })?;
-        self.runs.insert(seat, run);
-        self.up.insert(seat);
+        self.runs.insert(daemon, run);
+        self.up.insert(daemon);
         Ok(())
     }
 
@@ -501,10 +503,10 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError`].
-    pub fn add_gateway(&mut self, exports: &[ExportSpec]) -> Result<Seat, ClusterError> {
-        let count = self.places.keys().filter(|s| matches!(s, Seat::Gateway(_))).count();
-        let seat = Seat::Gateway(count);
-        let place = place(seat, &self.spec, self.folder.path(), &mut self.ports)?;
+    pub fn add_gateway(&mut self, exports: &[ExportSpec]) -> Result<Daemon, ClusterError> {
+        let count = self.places.keys().filter(|s| matches!(s, Daemon::Gateway(_))).count();
+        let daemon = Daemon::Gateway(count);
+        let place = place(daemon, &self.spec, self.directory.path(), &mut self.ports)?;
         let file = GatewayFile {
             meta: self.endpoints().to_vec(),
             listen: Some(place.listen),
@@ -519,24 +521,24 @@ impl Cluster {
             export: exports.iter().map(export_file).collect(),
         };
         write_toml(&place.config, &file)?;
-        self.places.insert(seat, place);
-        self.spawn(seat)?;
-        self.await_answer(seat)?;
-        Ok(seat)
+        self.places.insert(daemon, place);
+        self.spawn(daemon)?;
+        self.await_answer(daemon)?;
+        Ok(daemon)
     }
 
     /// Advertised address: gRPC for meta nodes and chunkservers, NBD for gateways.
-    pub fn address(&self, seat: Seat) -> SocketAddr {
-        self.places[&seat].address
+    pub fn address(&self, daemon: Daemon) -> SocketAddr {
+        self.places[&daemon].address
     }
 
     /// Where a process serves its metrics.
-    pub fn metrics_address(&self, seat: Seat) -> SocketAddr {
-        self.places[&seat].metrics
+    pub fn metrics_address(&self, daemon: Daemon) -> SocketAddr {
+        self.places[&daemon].metrics
     }
 
     /// URI of an export on the gateway's Unix socket, or `None` if the socket path would be too long.
-    pub fn nbd_unix_uri(&self, gateway: Seat, export: &str) -> Option<String> {
+    pub fn nbd_unix_uri(&self, gateway: Daemon, export: &str) -> Option<String> {
         let socket = self.places[&gateway].socket.as_ref()?;
         let path = socket.as_os_str().as_encoded_bytes().iter().map(|&byte| match byte {
             b'/' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
@@ -547,7 +549,7 @@ impl Cluster {
     }
 
     /// URI of a gateway's export.
-    pub fn nbd_uri(&self, gateway: Seat, export: &str) -> String {
+    pub fn nbd_uri(&self, gateway: Daemon, export: &str) -> String {
         format!("nbd://{}/{export}", self.address(gateway))
     }
 }
@@ -575,24 +577,24 @@ fn greet(address: SocketAddr) -> io::Result<()> {
 }
 
 fn place(
-    seat: Seat,
+    daemon: Daemon,
     spec: &ClusterSpec,
     parent: &Path,
     ports: &mut Ports,
 ) -> Result<ProcessLayout, ClusterError> {
-    let own = || parent.join(seat.to_string());
-    let folder = spec.folders.get(&seat).cloned().unwrap_or_else(own);
-    fs::create_dir_all(&folder).map_err(ClusterError::file(&folder))?;
-    let host = spec.hosts.get(&seat);
+    let own = || parent.join(daemon.to_string());
+    let directory = spec.folders.get(&daemon).cloned().unwrap_or_else(own);
+    fs::create_dir_all(&directory).map_err(ClusterError::file(&directory))?;
+    let host = spec.hosts.get(&daemon);
     let reached = host.map_or(Ipv4Addr::LOCALHOST.into(), |host| host.address);
     let listens = host.and_then(|host| host.listens).unwrap_or(reached);
     let (address, listen) = open(spec, reached, listens, ports)?;
-    let socket = parent.join(format!("{seat}.sock"));
+    let socket = parent.join(format!("{daemon}.sock"));
     Ok(ProcessLayout {
-        config: parent.join(format!("{seat}.toml")),
-        log: parent.join(format!("{seat}.log")),
+        config: parent.join(format!("{daemon}.toml")),
+        log: parent.join(format!("{daemon}.log")),
         socket: (socket.as_os_str().len() < SOCKET_PATH_MAX).then_some(socket),
-        folder,
+        directory,
         address,
         listen,
         metrics: SocketAddr::new(listens, ports.take()?),

@@ -47,8 +47,8 @@ impl Companion {
         if let Some(network) = network {
             command.arg(format!("--net={}", network.display())).arg(&binary);
         }
-        let (folder, log) =
-            (cluster.folder().to_path_buf(), cluster.folder().join(format!("{name}.log")));
+        let (directory, log) =
+            (cluster.directory().to_path_buf(), cluster.directory().join(format!("{name}.log")));
         let file = File::options().create(true).append(true).open(&log)?;
         command
             .args(args)
@@ -61,7 +61,7 @@ impl Companion {
         let ((started, child), (parent, dropped)) = (mpsc::channel(), mpsc::channel());
         thread::spawn(move || {
             // Without the privilege to do this, the process cannot create namespaces either.
-            drop(isolate_mounts(&folder));
+            drop(isolate_mounts(&directory));
             drop(started.send(command.spawn()));
             let _ = dropped.recv();
         });
@@ -102,20 +102,20 @@ impl Drop for Companion {
 }
 
 /// Moves the calling thread to a private mount namespace without the mounts that other clusters have made beside
-/// `folder`. A namespace keeps its copy of a mount alive, which would keep their tests from unmounting.
+/// `directory`. A namespace keeps its copy of a mount alive, which would keep their tests from unmounting.
 ///
 /// # Errors
 ///
 /// Fails without `CAP_SYS_ADMIN`.
-pub fn isolate_mounts(folder: &Path) -> io::Result<()> {
+pub fn isolate_mounts(directory: &Path) -> io::Result<()> {
     tidewater_mount::unshare_mounts()?;
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     let (table, parent) =
-        (fs::read_to_string("/proc/thread-self/mounts")?, folder.parent().unwrap_or(folder));
+        (fs::read_to_string("/proc/thread-self/mounts")?, directory.parent().unwrap_or(directory));
     for line in table.lines().rev() {
         let [source, point, kind, ..] = line.split(' ').collect::<Vec<_>>()[..] else { continue };
         let is_temporary = source.starts_with("/dev/loop") || kind.starts_with("fuse");
-        if is_temporary && Path::new(point).starts_with(parent) && !folder.starts_with(point) {
+        if is_temporary && Path::new(point).starts_with(parent) && !directory.starts_with(point) {
             // The mount may have gone with one above it.
             let _ = rustix::mount::unmount(point, UnmountFlags::DETACH);
         }

@@ -18,23 +18,23 @@ const DIRECT_BYTES: usize = 4096;
 
 /// A temporary directory on a disk.
 #[derive(Debug)]
-pub struct Folder {
+pub struct ScratchDir {
     path: PathBuf,
     keep: bool,
 }
 
-impl Folder {
+impl ScratchDir {
     /// Creates a new directory under `parent`, or under `TMPDIR`.
     ///
     /// # Errors
     ///
     /// [`ClusterError::NoDirectIo`] on a tmpfs; [`ClusterError::File`].
-    pub fn make(parent: Option<&Path>) -> Result<Self, ClusterError> {
+    pub fn create(parent: Option<&Path>) -> Result<Self, ClusterError> {
         let parent = parent.map_or_else(env::temp_dir, Path::to_path_buf);
         fs::create_dir_all(&parent).map_err(ClusterError::file(&parent))?;
         check_direct_io(&parent)?;
-        let made = tempfile::Builder::new().prefix("tidewater-").tempdir_in(&parent);
-        let path = made.map_err(ClusterError::file(&parent))?.keep();
+        let created = tempfile::Builder::new().prefix("tidewater-").tempdir_in(&parent);
+        let path = created.map_err(ClusterError::file(&parent))?.keep();
         let path = path.canonicalize().map_err(ClusterError::file(&path))?;
         Ok(Self { path, keep: false })
     }
@@ -50,7 +50,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         if self.keep || thread::panicking() {
             eprintln!("kept: {}", self.path.display());
@@ -60,18 +60,18 @@ impl Drop for Folder {
     }
 }
 
-/// Checks that `folder` is on a disk and supports `O_DIRECT` writes.
+/// Checks that `directory` is on a disk and supports `O_DIRECT` writes.
 ///
 /// # Errors
 ///
 /// [`ClusterError::NoDirectIo`] if either check fails.
-pub fn check_direct_io(folder: &Path) -> Result<(), ClusterError> {
-    let refused = || ClusterError::NoDirectIo { folder: folder.to_path_buf() };
-    if is_in_memory(folder).map_err(ClusterError::file(folder))? {
+pub fn check_direct_io(directory: &Path) -> Result<(), ClusterError> {
+    let refused = || ClusterError::NoDirectIo { folder: directory.to_path_buf() };
+    if is_in_memory(directory).map_err(ClusterError::file(directory))? {
         return Err(refused());
     }
-    let probe = tempfile::Builder::new().prefix(".tidewater-direct-").tempfile_in(folder);
-    let probe = probe.map_err(ClusterError::file(folder))?;
+    let probe = tempfile::Builder::new().prefix(".tidewater-direct-").tempfile_in(directory);
+    let probe = probe.map_err(ClusterError::file(directory))?;
     match write_direct(probe.path()) {
         Ok(()) => Ok(()),
         Err(e) if e.kind() == io::ErrorKind::InvalidInput => Err(refused()),
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_in_memory_is_refused() {
+    fn a_directory_in_memory_is_refused() {
         let shm = Path::new("/dev/shm");
         if !shm.is_dir() {
             tidewater_proto::testing::skip("no /dev/shm here");
@@ -102,21 +102,21 @@ mod tests {
 
     /// Tests in one process start clusters concurrently.
     #[test]
-    fn folders_can_be_made_at_the_same_time() {
-        let make = || (0..20).try_for_each(|_| Folder::make(None).map(drop));
-        let made: Vec<_> = thread::scope(|scope| {
+    fn directories_can_be_created_at_the_same_time() {
+        let make = || (0..20).try_for_each(|_| ScratchDir::create(None).map(drop));
+        let created: Vec<_> = thread::scope(|scope| {
             let threads: Vec<_> = (0..8).map(|_| scope.spawn(make)).collect();
             threads.into_iter().map(|thread| thread.join().expect("no panic")).collect()
         });
-        assert!(made.iter().all(Result::is_ok), "{made:?}");
+        assert!(created.iter().all(Result::is_ok), "{created:?}");
     }
 
     #[test]
-    fn a_folder_is_removed_with_its_content() {
-        let folder = Folder::make(None).expect("a disk");
-        let path = folder.path().to_path_buf();
+    fn a_directory_is_removed_with_its_content() {
+        let directory = ScratchDir::create(None).expect("a disk");
+        let path = directory.path().to_path_buf();
         fs::write(path.join("x"), "y").expect("writable");
-        drop(folder);
+        drop(directory);
         assert!(!path.exists());
     }
 }

@@ -4,7 +4,7 @@ use std::{io, net::SocketAddr, path::PathBuf, process::ExitStatus, time::Duratio
 
 use tidewater_client::MetaError;
 
-use super::spec::Seat;
+use super::spec::Daemon;
 
 /// Failure of the launcher, or of a process it runs.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,7 @@ pub enum ClusterError {
     #[error("{seat}: {source}")]
     Process {
         /// The affected process.
-        seat: Seat,
+        seat: Daemon,
         /// Underlying error.
         #[source]
         source: io::Error,
@@ -57,7 +57,7 @@ pub enum ClusterError {
     #[error("{seat} exited with {status}; last log lines:\n{log}")]
     Ended {
         /// The process that exited.
-        seat: Seat,
+        seat: Daemon,
         /// Exit code or signal.
         status: ExitStatus,
         /// Last lines of its log.
@@ -67,7 +67,7 @@ pub enum ClusterError {
     #[error("{seat} is not running")]
     NotRunning {
         /// The requested process.
-        seat: Seat,
+        seat: Daemon,
     },
     /// A condition did not come true in time.
     #[error("timed out after {waited:?} waiting for {what}; last seen: {last}")]
@@ -93,7 +93,7 @@ impl ClusterError {
         |source| Self::File { path, source }
     }
 
-    pub(crate) fn process(seat: Seat) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn process(seat: Daemon) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Process { seat, source }
     }
 }

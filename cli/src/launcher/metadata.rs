@@ -6,7 +6,7 @@ use tidewater_client::MetaError;
 use tidewater_proto::rpc;
 
 use super::{
-    Cluster, ClusterError, Seat,
+    Cluster, ClusterError, Daemon,
     cluster::{START_LIMIT, ServerRun},
 };
 
@@ -16,7 +16,7 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError::Timeout`] if no leader is elected.
-    pub fn await_leader(&mut self) -> Result<Seat, ClusterError> {
+    pub fn await_leader(&mut self) -> Result<Daemon, ClusterError> {
         self.await_condition("a meta leader", START_LIMIT, |cluster| {
             cluster.servers().map_err(|e| e.to_string())?;
             cluster.leader().ok_or_else(|| "no node claims leadership".to_owned())
@@ -24,13 +24,14 @@ impl Cluster {
     }
 
     /// The running meta node that claims leadership in the highest term.
-    pub fn leader(&self) -> Option<Seat> {
-        let metas = (0..self.spec().metas).map(Seat::Meta).filter(|&seat| self.is_running(seat));
-        let claims = metas.filter_map(|seat| {
-            let status = self.status_of(seat).ok()?;
-            (status.leader == Some(status.node)).then_some((status.term, seat))
+    pub fn leader(&self) -> Option<Daemon> {
+        let metas =
+            (0..self.spec().metas).map(Daemon::Meta).filter(|&daemon| self.is_running(daemon));
+        let claims = metas.filter_map(|daemon| {
+            let status = self.status_of(daemon).ok()?;
+            (status.leader == Some(status.node)).then_some((status.term, daemon))
         });
-        claims.max().map(|(_, seat)| seat)
+        claims.max().map(|(_, daemon)| daemon)
     }
 
     /// All chunkservers as the leader knows them.
@@ -47,13 +48,13 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError::NotRunning`] if it never registered.
-    pub fn server(&self, seat: Seat) -> Result<rpc::Server, ClusterError> {
-        let place = self.places.get(&seat).ok_or(ClusterError::NotRunning { seat })?;
+    pub fn server(&self, daemon: Daemon) -> Result<rpc::Server, ClusterError> {
+        let place = self.places.get(&daemon).ok_or(ClusterError::NotRunning { seat: daemon })?;
         let control = place.address.to_string();
         let mut known = self.servers()?.into_iter();
         known
             .rfind(|s| s.address.as_ref().is_some_and(|a| a.control == control))
-            .ok_or(ClusterError::NotRunning { seat })
+            .ok_or(ClusterError::NotRunning { seat: daemon })
     }
 
     /// Id and run of a chunkserver.
@@ -61,20 +62,20 @@ impl Cluster {
     /// # Errors
     ///
     /// As [`Cluster::server`].
-    pub fn server_run(&self, seat: Seat) -> Result<ServerRun, ClusterError> {
-        let server = self.server(seat)?;
+    pub fn server_run(&self, daemon: Daemon) -> Result<ServerRun, ClusterError> {
+        let server = self.server(daemon)?;
         Ok(ServerRun { server: server.address.map_or(0, |a| a.server), run: server.run })
     }
 
-    /// The seat of the chunkserver with this id.
+    /// The daemon of the chunkserver with this id.
     ///
     /// # Errors
     ///
     /// [`MetaError`]; `None` if the id is not of this cluster.
-    pub fn seat_of(&self, server: u64) -> Result<Option<Seat>, MetaError> {
+    pub fn daemon_of(&self, server: u64) -> Result<Option<Daemon>, MetaError> {
         let known = self.servers()?;
         let address = known.iter().filter_map(|s| s.address.as_ref()).find(|a| a.server == server);
-        Ok(address.and_then(|a| self.seat_at(&a.control)))
+        Ok(address.and_then(|a| self.daemon_at(&a.control)))
     }
 
     /// Creates a volume.
@@ -137,16 +138,17 @@ impl Cluster {
     /// # Errors
     ///
     /// [`MetaError`].
-    pub fn led(&self, volume: u64) -> Result<BTreeMap<Seat, Vec<u32>>, MetaError> {
+    pub fn led(&self, volume: u64) -> Result<BTreeMap<Daemon, Vec<u32>>, MetaError> {
         let servers = self.servers()?;
         let addresses = servers.iter().filter_map(|s| s.address.as_ref());
-        let seats: BTreeMap<_, _> =
-            addresses.filter_map(|a| Some((a.server, self.seat_at(&a.control)?))).collect();
-        let mut led: BTreeMap<_, Vec<_>> = seats.values().map(|&seat| (seat, Vec::new())).collect();
+        let daemons: BTreeMap<_, _> =
+            addresses.filter_map(|a| Some((a.server, self.daemon_at(&a.control)?))).collect();
+        let mut led: BTreeMap<_, Vec<_>> =
+            daemons.values().map(|&daemon| (daemon, Vec::new())).collect();
         for segment in self.segments(volume)? {
             let primary = segment.members.iter().find(|m| m.replica == segment.primary);
-            if let Some(seat) = primary.and_then(|member| seats.get(&member.server)) {
-                led.entry(*seat).or_default().push(segment.index);
+            if let Some(daemon) = primary.and_then(|member| daemons.get(&member.server)) {
+                led.entry(*daemon).or_default().push(segment.index);
             }
         }
         Ok(led)
@@ -157,14 +159,14 @@ impl Cluster {
     /// # Errors
     ///
     /// [`MetaError`].
-    pub fn busiest(&self, volume: u64) -> Result<Option<Seat>, MetaError> {
+    pub fn busiest(&self, volume: u64) -> Result<Option<Daemon>, MetaError> {
         let led = self.led(volume)?.into_iter().filter(|(_, segments)| !segments.is_empty());
-        Ok(led.max_by_key(|(_, segments)| segments.len()).map(|(seat, _)| seat))
+        Ok(led.max_by_key(|(_, segments)| segments.len()).map(|(daemon, _)| daemon))
     }
 
-    fn seat_at(&self, control: &str) -> Option<Seat> {
+    fn daemon_at(&self, control: &str) -> Option<Daemon> {
         let found = self.places.iter().find(|(_, place)| place.address.to_string() == control);
-        found.map(|(seat, _)| *seat)
+        found.map(|(daemon, _)| *daemon)
     }
 
     /// Waits until a meta node reaches the leader's applied index.
@@ -172,11 +174,11 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ClusterError::Timeout`].
-    pub fn await_caught_up(&mut self, meta: Seat, limit: Duration) -> Result<(), ClusterError> {
+    pub fn await_caught_up(&mut self, meta: Daemon, limit: Duration) -> Result<(), ClusterError> {
         self.await_condition("the meta node to catch up", limit, |cluster| {
             let leader = cluster.leader().ok_or("no leader")?;
             let applied =
-                |seat| cluster.status_of(seat).map(|s| s.applied).map_err(|e| e.to_string());
+                |daemon| cluster.status_of(daemon).map(|s| s.applied).map_err(|e| e.to_string());
             let (want, got) = (applied(leader)?, applied(meta)?);
             if got >= want { Ok(()) } else { Err(format!("{got} of {want}")) }
         })

@@ -14,7 +14,7 @@ use std::{
 
 use rustix::process::{Pid, Signal};
 
-use super::{ClusterError, Seat, wait_until};
+use super::{ClusterError, Daemon, wait_until};
 
 /// Environment variable that passes the launcher's pid to its children; see [`follow_parent`].
 pub const PARENT_VARIABLE: &str = "TIDEWATER_PARENT";
@@ -53,8 +53,8 @@ pub fn binary() -> Result<PathBuf, ClusterError> {
     }
     // Tests, benches and examples run from a directory below the one with the binaries.
     let mut looked = own.clone();
-    for folder in own.ancestors().skip(1).take(2) {
-        looked = folder.join("tidewater");
+    for directory in own.ancestors().skip(1).take(2) {
+        looked = directory.join("tidewater");
         if looked.is_file() {
             return Ok(looked);
         }
@@ -98,7 +98,7 @@ fn spawn_from_lasting_thread(command: Command) -> Started {
 /// A running child.
 #[derive(Debug)]
 pub(crate) struct Process {
-    seat: Seat,
+    daemon: Daemon,
     child: Child,
     log: PathBuf,
 }
@@ -108,7 +108,7 @@ impl Process {
     /// appended to `log`.
     pub(crate) fn start(
         binary: &Path,
-        seat: Seat,
+        daemon: Daemon,
         args: &[&str],
         log: &Path,
         filter: &str,
@@ -131,8 +131,8 @@ impl Process {
             .stderr(copy)
             // A Ctrl-C at the terminal is for the launcher; it stops the children in order.
             .process_group(0);
-        let child = spawn_from_lasting_thread(command).map_err(ClusterError::process(seat))?;
-        Ok(Self { seat, child, log: log.to_path_buf() })
+        let child = spawn_from_lasting_thread(command).map_err(ClusterError::process(daemon))?;
+        Ok(Self { daemon, child, log: log.to_path_buf() })
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -142,20 +142,22 @@ impl Process {
     pub(crate) fn signal(&self, signal: Signal) -> Result<(), ClusterError> {
         let pid = Pid::from_child(&self.child);
         let sent = rustix::process::kill_process(pid, signal).map_err(io::Error::from);
-        sent.map_err(ClusterError::process(self.seat))
+        sent.map_err(ClusterError::process(self.daemon))
     }
 
     /// Fails if the process has exited.
     pub(crate) fn check(&mut self) -> Result<(), ClusterError> {
-        match self.child.try_wait().map_err(ClusterError::process(self.seat))? {
+        match self.child.try_wait().map_err(ClusterError::process(self.daemon))? {
             None => Ok(()),
-            Some(status) => Err(ClusterError::Ended { seat: self.seat, status, log: self.tail() }),
+            Some(status) => {
+                Err(ClusterError::Ended { seat: self.daemon, status, log: self.tail() })
+            }
         }
     }
 
     /// Sends SIGKILL without waiting. Does nothing if the process has exited.
     pub(crate) fn begin_kill(&mut self) -> Result<(), ClusterError> {
-        self.child.kill().map_err(ClusterError::process(self.seat))
+        self.child.kill().map_err(ClusterError::process(self.daemon))
     }
 
     /// Sends SIGKILL and waits for the process to exit.
@@ -166,9 +168,9 @@ impl Process {
     /// Waits up to `limit` for the process to exit, ignoring a signal that interrupts other waits.
     pub(crate) fn await_exit(mut self, limit: Duration) -> Result<(), ClusterError> {
         let start = Instant::now();
-        while self.child.try_wait().map_err(ClusterError::process(self.seat))?.is_none() {
+        while self.child.try_wait().map_err(ClusterError::process(self.daemon))?.is_none() {
             if start.elapsed() > limit {
-                let (what, last) = (format!("{} to stop", self.seat), "still running".to_owned());
+                let (what, last) = (format!("{} to stop", self.daemon), "still running".to_owned());
                 return Err(ClusterError::Timeout { what, waited: limit, last });
             }
             thread::sleep(Duration::from_millis(10));
@@ -179,7 +181,7 @@ impl Process {
     /// Sends SIGTERM and waits up to `limit` for the process to exit.
     pub(crate) fn stop(mut self, limit: Duration) -> Result<ExitStatus, ClusterError> {
         self.signal(Signal::TERM)?;
-        let what = format!("{} to stop", self.seat);
+        let what = format!("{} to stop", self.daemon);
         let status = wait_until(&what, limit, || match self.child.try_wait() {
             Ok(Some(status)) => Ok(status),
             Ok(None) => Err("still running".to_owned()),
@@ -198,7 +200,7 @@ impl Process {
 
     fn end(&mut self) -> Result<(), ClusterError> {
         let killed = self.child.kill().and_then(|()| self.child.wait());
-        killed.map(|_| ()).map_err(ClusterError::process(self.seat))
+        killed.map(|_| ()).map_err(ClusterError::process(self.daemon))
     }
 }
 

@@ -18,7 +18,7 @@ const LOG_VARIABLE: &str = "TIDEWATER_LOG";
 
 /// Identifies a process by role and zero-based index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Seat {
+pub enum Daemon {
     /// A meta node. Its id is the index plus one, unless it has been renumbered.
     Meta(usize),
     /// A chunkserver; its id is allotted when it registers.
@@ -27,7 +27,7 @@ pub enum Seat {
     Gateway(usize),
 }
 
-impl Seat {
+impl Daemon {
     /// The subcommand that runs this kind of process.
     pub(crate) fn role(self) -> &'static str {
         match self {
@@ -38,7 +38,7 @@ impl Seat {
     }
 }
 
-impl fmt::Display for Seat {
+impl fmt::Display for Daemon {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Meta(i) => write!(f, "meta-{}", i + 1),
@@ -101,13 +101,13 @@ pub struct ClusterSpec {
     /// Parent of the cluster's directory. Defaults to `TMPDIR`.
     pub parent: Option<PathBuf>,
     /// Network locations of processes that do not use the loopback address.
-    pub hosts: BTreeMap<Seat, Host>,
+    pub hosts: BTreeMap<Daemon, Host>,
     /// Proxy for processes whose bind and advertised addresses differ.
     pub relay: Option<Arc<dyn Relay>>,
     /// Overrides the data directory of individual processes.
-    pub folders: BTreeMap<Seat, PathBuf>,
+    pub folders: BTreeMap<Daemon, PathBuf>,
     /// Environment variables of single processes.
-    pub variables: BTreeMap<Seat, Vec<(String, String)>>,
+    pub variables: BTreeMap<Daemon, Vec<(String, String)>>,
     /// `RUST_LOG` filter for the processes. Defaults to `TIDEWATER_LOG` if set, otherwise to the servers'
     /// default.
     pub log_filter: String,

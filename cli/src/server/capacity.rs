@@ -14,7 +14,7 @@ const STAT_BLOCK_BYTES: u64 = 512;
 /// Space set aside for preallocated files, such as the journals.
 pub(super) struct Reserved {
     /// Directory that holds the files.
-    pub(super) folder: PathBuf,
+    pub(super) directory: PathBuf,
     /// Total size once fully allocated.
     pub(super) bytes: u64,
 }
@@ -25,15 +25,15 @@ pub(super) struct Reserved {
 /// # Errors
 ///
 /// Fails if the file system cannot be queried.
-pub(super) fn default_bytes(folder: &Path, reserved: &Reserved) -> io::Result<u64> {
-    let there = existing(folder)?;
+pub(super) fn default_bytes(directory: &Path, reserved: &Reserved) -> io::Result<u64> {
+    let there = existing(directory)?;
     let found = rustix::fs::statvfs(there)?;
-    let reserved_there = existing(&reserved.folder)?;
+    let reserved_there = existing(&reserved.directory)?;
     let shares_disk = fs::metadata(there)?.dev() == fs::metadata(reserved_there)?.dev();
-    let missing = reserved.bytes.saturating_sub(taken_bytes(&reserved.folder)?);
+    let missing = reserved.bytes.saturating_sub(taken_bytes(&reserved.directory)?);
     Ok(sum(
         found.f_bavail * found.f_frsize,
-        taken_bytes(folder)?,
+        taken_bytes(directory)?,
         if shares_disk { missing } else { 0 },
     ))
 }
@@ -42,9 +42,9 @@ fn sum(free: u64, taken: u64, missing: u64) -> u64 {
     free.saturating_add(taken).saturating_sub(missing)
 }
 
-/// Bytes on the disk that the files in `folder` take; 0 if there is no such directory.
-fn taken_bytes(folder: &Path) -> io::Result<u64> {
-    let entries = match fs::read_dir(folder) {
+/// Bytes on the disk that the files in `directory` take; 0 if there is no such directory.
+fn taken_bytes(directory: &Path) -> io::Result<u64> {
+    let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
         Err(error) => return Err(error),
@@ -72,10 +72,10 @@ mod tests {
 
     #[test]
     fn only_what_is_on_the_disk_counts_as_taken() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let device = folder.path().join("d0");
+        let directory = tempfile::tempdir().expect("a directory");
+        let device = directory.path().join("d0");
         assert_eq!(taken_bytes(&device).expect("answers"), 0, "not made yet");
-        assert_eq!(existing(&device).expect("found"), folder.path());
+        assert_eq!(existing(&device).expect("found"), directory.path());
         fs::create_dir(&device).expect("writable");
         let file = fs::File::create(device.join("slots")).expect("writable");
         file.set_len(1 << 40).expect("sparse");

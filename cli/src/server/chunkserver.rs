@@ -80,10 +80,10 @@ async fn serve(
 }
 
 fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {
-    let folder = required(file.data_dir.clone(), "data-dir")?;
-    check_on_disk(&folder)?;
-    std::fs::create_dir_all(&folder).map_err(|e| unusable("data-dir", &folder, &e))?;
-    let (store, shards) = library_store(&file, &folder)?;
+    let directory = required(file.data_dir.clone(), "data-dir")?;
+    check_on_disk(&directory)?;
+    std::fs::create_dir_all(&directory).map_err(|e| unusable("data-dir", &directory, &e))?;
+    let (store, shards) = library_store(&file, &directory)?;
     let (mut topology, rebuild) = (file.topology, RebuildRate::default());
     if topology.host.is_empty() {
         topology.host = host_name();
@@ -109,17 +109,18 @@ fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {
 /// Sizes the store, and returns it with the address of each shard.
 fn library_store(
     file: &ChunkserverFile,
-    folder: &Path,
+    directory: &Path,
 ) -> Result<(StoreConfig, Vec<SocketAddr>), Failure> {
-    let mut store = StoreConfig::new(folder, 1);
+    let mut store = StoreConfig::new(directory, 1);
     if let Some(size) = file.journal.size {
         store.journal_bytes = size.0;
     }
     // A default capacity excludes the journals, so it is estimated first and computed once the shards are known.
-    let free = rustix::fs::statvfs(folder).map_err(|e| unusable("data-dir", folder, &e.into()))?;
+    let free =
+        rustix::fs::statvfs(directory).map_err(|e| unusable("data-dir", directory, &e.into()))?;
     let capacities = library_devices(file, &store)?.into_iter().map(|device| device.capacity_bytes);
     let disks = Disks {
-        existing_shards: sizing::is_automatic(file).then(|| existing_shards(folder)).flatten(),
+        existing_shards: sizing::is_automatic(file).then(|| existing_shards(directory)).flatten(),
         capacity_bytes: capacities.fold(0, u64::saturating_add),
         journals_that_fit: free.f_bavail * free.f_frsize / store.journal_bytes.max(1),
     };
@@ -138,7 +139,7 @@ fn library_devices(
     store: &StoreConfig,
 ) -> Result<Vec<DeviceConfig>, Failure> {
     let journal = Reserved {
-        folder: store.dir.join("journal"),
+        directory: store.dir.join("journal"),
         bytes: store.journal_bytes.saturating_mul(store.shards as u64),
     };
     let devices =
@@ -155,12 +156,12 @@ fn unusable(what: &str, path: &Path, error: &std::io::Error) -> Failure {
 fn library_device(
     file: DeviceFile,
     position: usize,
-    folder: &Path,
+    directory: &Path,
     journal: &Reserved,
 ) -> Result<DeviceConfig, Failure> {
     let name = file.name.unwrap_or_else(|| format!("d{position}"));
     let path = if file.path.as_os_str().is_empty() { name.clone().into() } else { file.path };
-    let path = folder.join(path);
+    let path = directory.join(path);
     check_on_disk(&path)?;
     let capacity_bytes = match file.capacity {
         Some(capacity) => capacity.0,

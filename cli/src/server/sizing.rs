@@ -191,13 +191,13 @@ mod tests {
 
     #[test]
     fn contradictory_settings_are_refused() {
-        for (text, said) in [
+        for (text, expected) in [
             ("shards = 3\nshard-listen = ['[::1]:9', '[::1]:5']", "2 addresses"),
             ("shards = 2\nshard-listen = ['[::1]:65535']", "65535"),
             ("shards = 4\nmemory = '1000MiB'", "need 1GiB"),
         ] {
             let error = sized(text, machine(2, 32), NEW).expect_err(text);
-            assert!(error.contains(said), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::{
     config::{self, ChunkserverFile, DeviceFile, GatewayFile, JournalFile, MetaFile, required},
     failure::{Code, FREE_ADDRESS, Failure},
     file_system::check_on_disk,
-    launcher::Seat,
+    launcher::Daemon,
     units::ByteSize,
 };
 
@@ -59,8 +59,8 @@ impl Layout {
     }
 }
 
-pub(super) fn config_path(seat: Seat) -> PathBuf {
-    format!("{seat}.toml").into()
+pub(super) fn config_path(daemon: Daemon) -> PathBuf {
+    format!("{daemon}.toml").into()
 }
 
 pub(super) fn check_free(address: SocketAddr) -> Result<(), Failure> {
@@ -76,7 +76,7 @@ fn failed(path: &Path, error: &io::Error) -> Failure {
 
 fn lock(directory: &Path) -> Result<File, Failure> {
     let (path, shown) = (directory.join(LOCK_FILE), directory.display());
-    if !path.exists() && !config_path(Seat::Meta(0)).exists() {
+    if !path.exists() && !config_path(Daemon::Meta(0)).exists() {
         let mut entries = fs::read_dir(directory).map_err(|e| failed(directory, &e))?.flatten();
         let is_foreign = |name: &str| name != "lost+found" && !name.starts_with('.');
         if entries.any(|entry| is_foreign(&entry.file_name().to_string_lossy())) {
@@ -96,21 +96,21 @@ fn lock(directory: &Path) -> Result<File, Failure> {
 }
 
 fn meta(args: &UpArgs) -> Result<SocketAddr, Failure> {
-    let seat = Seat::Meta(0);
-    if !config_path(seat).exists() {
+    let daemon = Daemon::Meta(0);
+    if !config_path(daemon).exists() {
         let listen = args.listen.unwrap_or_else(|| DEFAULT_META.into());
         server_address(listen, SERVERS_MAX - 1, 1)?;
         // A saved address cannot be changed.
         check_free(listen)?;
         let file = MetaFile {
             id: Some(1),
-            data_dir: Some(seat.to_string().into()),
+            data_dir: Some(daemon.to_string().into()),
             listen: Some(listen),
             ..MetaFile::default()
         };
-        write(seat, &file)?;
+        write(daemon, &file)?;
     }
-    let saved = required(config::read::<MetaFile>(&config_path(seat))?.listen, "listen")?;
+    let saved = required(config::read::<MetaFile>(&config_path(daemon))?.listen, "listen")?;
     if args.listen.is_some_and(|listen| listen != saved) {
         return Err(Failure::new(Code::Usage, format!("this cluster was created at {saved}"))
             .hint("omit --listen; the address is part of the cluster's membership"));
@@ -127,7 +127,7 @@ fn server_address(meta: SocketAddr, index: usize, offset: usize) -> Result<Socke
 
 fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(usize, SocketAddr)>, Failure> {
     let (existing, free): (Vec<_>, Vec<_>) =
-        (0..SERVERS_MAX).partition(|&index| config_path(Seat::Chunkserver(index)).exists());
+        (0..SERVERS_MAX).partition(|&index| config_path(Daemon::Chunkserver(index)).exists());
     let default = if existing.is_empty() { DEFAULT_SERVERS } else { existing.len() };
     let Some(added) = args.servers.map_or(default, usize::from).checked_sub(existing.len()) else {
         let message = format!("this cluster has {} chunkservers", existing.len());
@@ -138,10 +138,10 @@ fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(usize, SocketAdd
     let mut servers = Vec::new();
     let mut promised = 0_u64;
     for index in existing {
-        let seat = Seat::Chunkserver(index);
-        let file = config::read::<ChunkserverFile>(&config_path(seat))?;
+        let daemon = Daemon::Chunkserver(index);
+        let file = config::read::<ChunkserverFile>(&config_path(daemon))?;
         let capacity: u64 = file.device.iter().filter_map(|d| d.capacity).map(|size| size.0).sum();
-        promised += capacity.saturating_sub(allocated_bytes(Path::new(&seat.to_string())));
+        promised += capacity.saturating_sub(allocated_bytes(Path::new(&daemon.to_string())));
         servers.push((index, required(file.listen, "listen")?));
     }
     if added == 0 {
@@ -149,11 +149,11 @@ fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(usize, SocketAdd
     }
     let capacity = capacity(args, promised, added as u64)?;
     for index in free.into_iter().take(added) {
-        let (seat, listen) = (Seat::Chunkserver(index), server_address(meta, index, 0)?);
+        let (daemon, listen) = (Daemon::Chunkserver(index), server_address(meta, index, 0)?);
         let device =
             DeviceFile { path: "d0".into(), capacity: Some(capacity), ..Default::default() };
         let file = ChunkserverFile {
-            data_dir: Some(seat.to_string().into()),
+            data_dir: Some(daemon.to_string().into()),
             meta: vec![meta.to_string()],
             listen: Some(listen),
             shard_listen: vec![server_address(meta, index, 1)?],
@@ -161,7 +161,7 @@ fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(usize, SocketAdd
             device: vec![device],
             ..ChunkserverFile::default()
         };
-        write(seat, &file)?;
+        write(daemon, &file)?;
         servers.push((index, listen));
     }
     Ok(servers)
@@ -192,7 +192,7 @@ fn allocated_bytes(path: &Path) -> u64 {
 }
 
 fn gateway(args: &UpArgs, meta: SocketAddr) -> Result<SocketAddr, Failure> {
-    let (seat, path) = (Seat::Gateway(0), config_path(Seat::Gateway(0)));
+    let (daemon, path) = (Daemon::Gateway(0), config_path(Daemon::Gateway(0)));
     let mut file = if path.exists() {
         config::read(&path)?
     } else {
@@ -200,14 +200,14 @@ fn gateway(args: &UpArgs, meta: SocketAddr) -> Result<SocketAddr, Failure> {
     };
     let listen = args.nbd_listen.or(file.listen).unwrap_or_else(|| DEFAULT_NBD.into());
     if file.listen.replace(listen) != Some(listen) {
-        write(seat, &file)?;
+        write(daemon, &file)?;
     }
     Ok(listen)
 }
 
 /// Replaces a configuration file atomically and durably.
-fn write<T: serde::Serialize>(seat: Seat, value: &T) -> Result<(), Failure> {
-    let (path, partial) = (config_path(seat), format!(".{seat}.partial"));
+fn write<T: serde::Serialize>(daemon: Daemon, value: &T) -> Result<(), Failure> {
+    let (path, partial) = (config_path(daemon), format!(".{daemon}.partial"));
     let text = toml::to_string(value).map_err(anyhow::Error::from)?;
     let written = File::create(&partial).and_then(|mut file| {
         file.write_all(text.as_bytes())?;

@@ -10,7 +10,7 @@ use tidewater_proto::rpc;
 
 use crate::{
     failure::Failure,
-    launcher::{self, Seat},
+    launcher::{self, Daemon},
     output::line,
     units::ByteSize,
 };
@@ -73,7 +73,7 @@ fn start(layout: &Layout, supervisor: &mut Supervisor) -> Result<(), Failure> {
     let address = layout.meta.to_string();
     let cluster = Cluster::builder().endpoints([&address]).timeout(PROBE_LIMIT).build()?;
 
-    supervisor.start(Seat::Meta(0))?;
+    supervisor.start(Daemon::Meta(0))?;
     let mut is_new = false;
     supervisor.wait("the meta node to lead", 0, |_| {
         let status = runtime.block_on(cluster.status(rpc::StatusRequest {}));
@@ -94,9 +94,9 @@ fn start(layout: &Layout, supervisor: &mut Supervisor) -> Result<(), Failure> {
     })?;
 
     for &(index, _) in &layout.chunkservers {
-        supervisor.start(Seat::Chunkserver(index))?;
+        supervisor.start(Daemon::Chunkserver(index))?;
     }
-    supervisor.start(Seat::Gateway(0))?;
+    supervisor.start(Daemon::Gateway(0))?;
     // Existing volumes stay available without one server, which the supervisor keeps restarting.
     let spare = usize::from(!is_new && layout.chunkservers.len() > 1);
     supervisor.wait("the chunkservers to register", spare, |exited| {
@@ -107,10 +107,10 @@ fn start(layout: &Layout, supervisor: &mut Supervisor) -> Result<(), Failure> {
             alive.filter_map(|s| s.address.as_ref()).any(|a| a.control == control.to_string())
         };
         let is_awaited = |&&(index, control): &&(usize, SocketAddr)| {
-            !is_up(control) && !exited.contains(&Seat::Chunkserver(index))
+            !is_up(control) && !exited.contains(&Daemon::Chunkserver(index))
         };
         match layout.chunkservers.iter().find(is_awaited) {
-            Some(&(index, _)) => Err(format!("{} is not up", Seat::Chunkserver(index))),
+            Some(&(index, _)) => Err(format!("{} is not up", Daemon::Chunkserver(index))),
             None => Ok(()),
         }
     })?;

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use super::layout::config_path;
 use crate::{
     failure::Failure,
-    launcher::{Process, Seat, binary, is_interrupted, wait_until},
+    launcher::{Daemon, Process, binary, is_interrupted, wait_until},
     server::DEFAULT_LOG_FILTER,
 };
 
@@ -29,7 +29,7 @@ const LOG_BYTES_MAX: u64 = 32 << 20;
 pub(super) struct Supervisor {
     directory: PathBuf,
     /// Each process, or `None` after it has exited, with the time of its last start.
-    processes: BTreeMap<Seat, (Option<Process>, Instant)>,
+    processes: BTreeMap<Daemon, (Option<Process>, Instant)>,
 }
 
 impl Supervisor {
@@ -37,23 +37,24 @@ impl Supervisor {
         Self { directory: directory.to_path_buf(), processes: BTreeMap::new() }
     }
 
-    fn log(&self, seat: Seat) -> PathBuf {
-        self.directory.join(format!("{seat}.log"))
+    fn log(&self, daemon: Daemon) -> PathBuf {
+        self.directory.join(format!("{daemon}.log"))
     }
 
-    pub(super) fn start(&mut self, seat: Seat) -> Result<(), Failure> {
-        self.processes.insert(seat, (None, Instant::now()));
-        let config = self.directory.join(config_path(seat));
+    pub(super) fn start(&mut self, daemon: Daemon) -> Result<(), Failure> {
+        self.processes.insert(daemon, (None, Instant::now()));
+        let config = self.directory.join(config_path(daemon));
         let config = config.to_string_lossy();
-        let mut args = vec![seat.role(), "run", "--config", &config];
-        if matches!(seat, Seat::Gateway(_)) {
+        let mut args = vec![daemon.role(), "run", "--config", &config];
+        if matches!(daemon, Daemon::Gateway(_)) {
             // Reclaims the attachments that a crash left behind. With the default instance id, it would also
             // fence other gateways on this machine.
             args.extend(["--take-over=own", "--instance=up"]);
         }
         let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| DEFAULT_LOG_FILTER.to_owned());
-        let process = Process::start(&binary()?, seat, &args, &self.log(seat), &filter, &[], None)?;
-        self.processes.insert(seat, (Some(process), Instant::now()));
+        let process =
+            Process::start(&binary()?, daemon, &args, &self.log(daemon), &filter, &[], None)?;
+        self.processes.insert(daemon, (Some(process), Instant::now()));
         Ok(())
     }
 
@@ -63,16 +64,16 @@ impl Supervisor {
         &mut self,
         what: &str,
         spare: usize,
-        mut look: impl FnMut(&[Seat]) -> Result<(), String>,
+        mut look: impl FnMut(&[Daemon]) -> Result<(), String>,
     ) -> Result<(), Failure> {
         let waited = wait_until(what, START_LIMIT, || {
             let mut exited = Vec::new();
-            for (&seat, (process, _)) in &mut self.processes {
+            for (&daemon, (process, _)) in &mut self.processes {
                 let Some(Err(ended)) = process.as_mut().map(Process::check) else { continue };
-                if exited.len() == spare || !matches!(seat, Seat::Chunkserver(_)) {
+                if exited.len() == spare || !matches!(daemon, Daemon::Chunkserver(_)) {
                     return Ok(Err(ended));
                 }
-                exited.push(seat);
+                exited.push(daemon);
             }
             look(&exited).map(Ok)
         });
@@ -81,10 +82,10 @@ impl Supervisor {
 
     /// Restarts processes that exit, until SIGINT or SIGTERM arrives.
     pub(super) fn supervise(&mut self) {
-        let seats: Vec<_> = self.processes.keys().copied().collect();
+        let daemons: Vec<_> = self.processes.keys().copied().collect();
         while !is_interrupted() {
-            for &seat in &seats {
-                if let Err(error) = self.tend(seat) {
+            for &daemon in &daemons {
+                if let Err(error) = self.tend(daemon) {
                     eprintln!("{error}");
                 }
             }
@@ -92,16 +93,16 @@ impl Supervisor {
         }
     }
 
-    fn tend(&mut self, seat: Seat) -> Result<(), Failure> {
-        let log = self.log(seat);
-        let (process, started) = self.processes.get_mut(&seat).expect("started before");
+    fn tend(&mut self, daemon: Daemon) -> Result<(), Failure> {
+        let log = self.log(daemon);
+        let (process, started) = self.processes.get_mut(&daemon).expect("started before");
         match process.as_mut().map(Process::check) {
             Some(Ok(())) => limit_log(&log),
             Some(Err(_)) => {
                 *process = None;
-                eprintln!("{seat} exited and will be restarted; see {}", log.display());
+                eprintln!("{daemon} exited and will be restarted; see {}", log.display());
             }
-            None if started.elapsed() >= RESTART_INTERVAL => self.start(seat)?,
+            None if started.elapsed() >= RESTART_INTERVAL => self.start(daemon)?,
             None => {}
         }
         Ok(())
@@ -110,14 +111,15 @@ impl Supervisor {
     /// Stops the gateway first, so that it can flush and detach, and the meta node last. The chunkservers stop
     /// together, or each would leave its replica sets to the others.
     pub(super) fn stop(self) -> Result<(), Failure> {
-        let running = self.processes.into_iter().filter_map(|(seat, (process, _))| {
+        let running = self.processes.into_iter().filter_map(|(daemon, (process, _))| {
             let mut process = process?;
-            process.check().is_ok().then_some((seat, process))
+            process.check().is_ok().then_some((daemon, process))
         });
         let mut running: Vec<_> = running.collect();
         let mut result = Ok(());
-        while let Some(role) = running.last().map(|(seat, _)| seat.role()) {
-            let stage: Vec<_> = running.extract_if(.., |(seat, _)| seat.role() == role).collect();
+        while let Some(role) = running.last().map(|(daemon, _)| daemon.role()) {
+            let stage: Vec<_> =
+                running.extract_if(.., |(daemon, _)| daemon.role() == role).collect();
             for (_, process) in &stage {
                 result = result.and(process.signal(Signal::TERM));
             }

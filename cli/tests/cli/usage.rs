@@ -25,7 +25,7 @@ fn with_json_a_usage_error_is_json_too() {
 }
 
 #[test]
-fn when_nobody_answers_the_exit_code_is_5_and_the_hint_says_what_to_check() {
+fn an_unreachable_cluster_gives_exit_code_5_and_a_hint() {
     let begun = Instant::now();
     let ran = tidewater(&[&["volume", "list"], NOBODY.as_slice()].concat()).expect_code(5);
     assert!(ran.stderr.contains("TIDEWATER_ENDPOINT"), "{}", ran.stderr);
@@ -60,8 +60,8 @@ fn values_are_checked_before_anybody_is_asked() {
 
 #[test]
 fn a_server_names_the_key_that_is_missing_unknown_or_wrong() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let path = folder.path().join("tidewater.toml");
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("tidewater.toml");
     let path = path.to_str().expect("UTF-8");
     for (server, text, named) in [
         ("meta", "", "data-dir"),
@@ -74,10 +74,10 @@ fn a_server_names_the_key_that_is_missing_unknown_or_wrong() {
     ] {
         fs::write(path, text).expect("writable");
         let ran = tidewater(&[server, "run", "--config", path]).expect_code(2);
-        let said = ran.stderr.clone();
+        let output = ran.stderr.clone();
         assert!(
-            said.contains(named) || server == "meta" && said.contains("id"),
-            "{server}: {said}"
+            output.contains(named) || server == "meta" && output.contains("id"),
+            "{server}: {output}"
         );
     }
     let ran = tidewater(&["meta", "run", "--config", "/nonexistent.toml"]).expect_code(2);
@@ -88,8 +88,8 @@ fn a_server_names_the_key_that_is_missing_unknown_or_wrong() {
 fn metrics_that_were_asked_for_and_cannot_be_served_are_an_error() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let taken = taken.local_addr().expect("bound").to_string();
-    let folder = tempfile::tempdir().expect("a directory");
-    let data = folder.path().join("data");
+    let directory = tempfile::tempdir().expect("a directory");
+    let data = directory.path().join("data");
     let data = data.to_str().expect("UTF-8");
     for server in [
         ["meta", "run", "--id=1", "--listen=127.0.0.1:0", "--data-dir", data].as_slice(),
@@ -179,12 +179,12 @@ fn a_chunkserver_refuses_to_keep_its_journal_or_a_device_in_memory() {
         assert!(ran.stderr.contains("in memory") && ran.stderr.contains("/dev/shm"), "{error}");
         assert!(error["hint"].is_string(), "{error}");
     }
-    let made = memory.path().join("data");
-    assert!(!made.exists(), "nothing was made there");
+    let created = memory.path().join("data");
+    assert!(!created.exists(), "nothing was made there");
 }
 
 #[test]
-fn the_demo_refuses_a_folder_in_memory() {
+fn the_demo_refuses_a_directory_in_memory() {
     if !has_memory_file_system() {
         return;
     }

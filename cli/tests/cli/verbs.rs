@@ -41,15 +41,15 @@ impl Admin {
 }
 
 #[test]
-fn cluster_volumes_live_in_json_as_the_contract_says() {
+fn cluster_volume_json_follows_the_contract() {
     let admin = Admin::start();
-    let made = admin.json(&["volume", "create", "prod/db-01", "--size", "64TiB"]);
-    assert_eq!(made["apiVersion"], "tidewater/v1");
-    assert_eq!(made["kind"], "Volume");
-    assert_eq!(made["sizeBytes"], 64_u64 << 40);
-    assert_eq!(made["replicas"], 3);
-    assert_eq!(made["durability"], "sync");
-    let created = made["created"].as_str().expect("a time");
+    let result = admin.json(&["volume", "create", "prod/db-01", "--size", "64TiB"]);
+    assert_eq!(result["apiVersion"], "tidewater/v1");
+    assert_eq!(result["kind"], "Volume");
+    assert_eq!(result["sizeBytes"], 64_u64 << 40);
+    assert_eq!(result["replicas"], 3);
+    assert_eq!(result["durability"], "sync");
+    let created = result["created"].as_str().expect("a time");
     assert!(created.parse::<jiff::Timestamp>().is_ok(), "{created} is RFC 3339");
 
     let list = admin.json(&["volume", "list"]);
@@ -155,11 +155,11 @@ impl Drop for Gateway {
 }
 
 #[test]
-fn cluster_a_gateway_tells_where_it_is_with_its_attachments() {
+fn cluster_a_gateway_reports_its_address_with_its_attachments() {
     let admin = Admin::start();
     admin.run(&["volume", "create", "v", "--size", "1GiB"]).expect_code(0);
     admin.run(&["program", "register", "db"]).expect_code(0);
-    let config = admin.cluster.folder().join("gateway.toml");
+    let config = admin.cluster.directory().join("gateway.toml");
     // Flags override the file.
     let text = "[topology]\nregion = \"north\"\nzone = \"z0\"\nrack = \"k1\"\n\
                 [[export]]\nvolume = \"v\"\nprogram = \"db\"\ninstance = \"7\"\n";
@@ -209,7 +209,7 @@ fn cluster_a_gateway_serves_on_a_unix_socket_and_takes_it_away_at_its_end() {
     const READ: u16 = 0;
     let admin = Admin::start();
     admin.run(&["volume", "create", "v", "--size", "1GiB"]).expect_code(0);
-    let path = admin.cluster.folder().join("nbd.sock");
+    let path = admin.cluster.directory().join("nbd.sock");
     let mut gateway =
         Gateway::on(&admin, &["--unix", path.to_str().expect("UTF-8"), "--export", "v"]);
     gateway.attached(&admin, 1);
@@ -315,10 +315,10 @@ fn cluster_info_members_and_health_describe_the_meta_node() {
 }
 
 #[test]
-fn cluster_commands_go_on_after_the_meta_node_was_killed_and_restarted() {
+fn cluster_commands_continue_after_the_meta_node_was_killed_and_restarted() {
     let mut admin = Admin::start();
     admin.run(&["volume", "create", "kept", "--size", "1GiB"]).expect_code(0);
-    let meta = tidewater_cli::harness::Seat::Meta(0);
+    let meta = tidewater_cli::harness::Daemon::Meta(0);
     admin.cluster.kill(meta).expect("killed");
     admin.run(&["volume", "list", "--timeout", "500ms"]).expect_code(5);
     admin.cluster.restart(meta).expect("restarted");

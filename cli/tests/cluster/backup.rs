@@ -34,7 +34,7 @@ impl Site {
     fn start(segment_bytes: u64) -> Self {
         let spec = ClusterSpec { metas: 1, chunkservers: 1, ..four_servers(segment_bytes) };
         let cluster = Cluster::start(spec).expect("the cluster starts");
-        let mut shell = Shell::new(cluster.folder());
+        let mut shell = Shell::new(cluster.directory());
         shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
         Self { shell, cluster, data: vec![0; SIZE] }
     }
@@ -73,7 +73,7 @@ impl Site {
         let found =
             self.shell.code_of(&format!("tidewater {command} -o json --timeout 60s >out 2>err"));
         let [out, err] = ["out", "err"]
-            .map(|name| fs::read_to_string(self.cluster.folder().join(name)).expect("written"));
+            .map(|name| fs::read_to_string(self.cluster.directory().join(name)).expect("written"));
         assert_eq!(found, Some(code), "{command}\n{out}{err}");
         let text = if out.is_empty() { err.lines().last().expect("an error") } else { &out };
         serde_json::from_str(text).expect("JSON")
@@ -121,7 +121,7 @@ fn a_backup_in_a_directory_restores_into_another_cluster_and_damage_is_named() {
         return;
     }
     let (mut site, mut other) = (Site::with_volume(), Site::start(4 << 20));
-    let repository = site.cluster.folder().join("repository");
+    let repository = site.cluster.directory().join("repository");
     for site in [&mut site, &mut other] {
         site.shell.set("TIDEWATER_BACKUP_REPO", file(&repository, ""));
     }
@@ -167,7 +167,7 @@ fn a_killed_backup_is_not_listed_and_blocks_pruning_only_while_it_runs() {
     site.shell.set("TIDEWATER_BACKUP_REPO", "repository");
     site.json(&format!("snapshot create {VOLUME}@one"), 0);
     // Without its chunkserver, the backup waits for its first read.
-    site.cluster.kill(tidewater_cli::harness::Seat::Chunkserver(0)).expect("killed");
+    site.cluster.kill(tidewater_cli::harness::Daemon::Chunkserver(0)).expect("killed");
     let backup = site.shell.start(&format!("tidewater backup create {VOLUME}@one"));
     site.shell.await_code("ls repository/locks/*.backup", 0);
     assert!(site.json("backup prune", 4).to_string().contains("a backup is in progress"));
@@ -181,7 +181,7 @@ fn a_killed_backup_is_not_listed_and_blocks_pruning_only_while_it_runs() {
 fn a_backup_to_s3_is_incremental_and_needs_explicit_credentials() {
     let Some(weed) = s3::binary().filter(|_| have(&["bash"])) else { return };
     let mut site = Site::with_volume();
-    let directory = site.cluster.folder().to_owned();
+    let directory = site.cluster.directory().to_owned();
     let _server = s3::start(&weed, &mut site.shell, &directory);
     site.shell.set("TIDEWATER_BACKUP_REPO", format!("s3://{}/site a/", s3::BUCKET));
     site.json("backup list", 3);
@@ -199,7 +199,7 @@ fn a_backup_to_s3_is_incremental_and_needs_explicit_credentials() {
 fn a_backup_to_a_locked_bucket_survives_a_faulty_https_proxy() {
     let Some(weed) = s3::binary().filter(|_| have(&["bash"])) else { return };
     let mut site = Site::with_volume();
-    let directory = site.cluster.folder().to_owned();
+    let directory = site.cluster.directory().to_owned();
     let (_server, port) = s3::start(&weed, &mut site.shell, &directory);
     let proxy = s3::proxy::start(port, &directory.join("authority.pem"));
     site.shell.set("TIDEWATER_BACKUP_REPO", format!("s3://{}", s3::LOCKED_BUCKET));
@@ -242,7 +242,7 @@ fn a_prune_frees_a_disk_without_blocks_or_inodes() {
         return;
     }
     let mut site = Site::with_volume();
-    let point = site.cluster.folder().join("disk");
+    let point = site.cluster.directory().join("disk");
     fs::create_dir(&point).expect("created");
     let disk = SmallDisk::under(point.clone(), "16M");
     site.shell.set("TIDEWATER_BACKUP_REPO", "disk/repository");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, Seat},
+    harness::{Cluster, ClusterSpec, Daemon},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc;
@@ -50,9 +50,9 @@ fn check(nbd: &mut NbdClient, round: u64) {
 }
 
 /// Chunk bytes that all servers but one have sent to learners.
-fn sent(cluster: &Cluster, but: Seat) -> u64 {
-    let servers = cluster.seats().filter(|s| matches!(s, Seat::Chunkserver(_)) && *s != but);
-    servers.map(|seat| metric(cluster, seat, "tidewater_rebuild_bytes_total") as u64).sum()
+fn sent(cluster: &Cluster, but: Daemon) -> u64 {
+    let servers = cluster.daemons().filter(|s| matches!(s, Daemon::Chunkserver(_)) && *s != but);
+    servers.map(|daemon| metric(cluster, daemon, "tidewater_rebuild_bytes_total") as u64).sum()
 }
 
 /// Starts a cluster with a filled, fully replicated volume.
@@ -71,7 +71,7 @@ fn full(spec: ClusterSpec) -> (Scene, NbdClient) {
 fn a_member_that_comes_back_catches_up_by_what_it_missed_only() {
     let repair_delay = Duration::from_hours(1);
     let (mut scene, mut nbd) = full(ClusterSpec { repair_delay, ..three_servers(SEGMENT_BYTES) });
-    let away = Seat::Chunkserver(2);
+    let away = Daemon::Chunkserver(2);
     let before = sent(&scene.cluster, away);
     scene.cluster.kill(away).expect("killed");
     for round in 1..=ROUNDS {
@@ -99,7 +99,7 @@ fn a_member_that_comes_back_catches_up_by_what_it_missed_only() {
 fn a_spare_is_sent_everything() {
     let repair_delay = Duration::from_secs(1);
     let (mut scene, mut nbd) = full(ClusterSpec { repair_delay, ..four_servers(SEGMENT_BYTES) });
-    let gone = Seat::Chunkserver(1);
+    let gone = Daemon::Chunkserver(1);
     let server = scene.cluster.server_run(gone).expect("up").server;
     let before = sent(&scene.cluster, gone);
     let segments = scene.cluster.segments(scene.volume).expect("listed");

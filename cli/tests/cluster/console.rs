@@ -8,7 +8,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, ExportSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, ExportSpec, wait_until},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::Durability;
@@ -30,7 +30,7 @@ pub(crate) const SECTION: &str = "Starting the console";
 fn cluster(chunkservers: usize) -> (Cluster, Shell) {
     let spec = ClusterSpec { metas: 1, chunkservers, ..four_servers(16 << 20) };
     let cluster = Cluster::start(spec).expect("the cluster starts");
-    let mut shell = Shell::new(cluster.folder());
+    let mut shell = Shell::new(cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
     (cluster, shell)
 }
@@ -62,10 +62,10 @@ fn the_console_checks_the_host_and_the_password_and_only_reads() {
     let exposed = format!("tidewater console run --listen 0.0.0.0:{port}");
     assert_eq!(shell.code_of(&exposed), Some(2));
     assert!(shell.printed().contains("--password-file"), "{}", shell.printed());
-    fs::write(cluster.folder().join("short"), "tide\n").expect("written");
+    fs::write(cluster.directory().join("short"), "tide\n").expect("written");
     assert_eq!(shell.code_of(&format!("{exposed} --password-file short")), Some(2));
 
-    fs::write(cluster.folder().join("secret"), "spring:tide-at-noon\r\n").expect("written");
+    fs::write(cluster.directory().join("secret"), "spring:tide-at-noon\r\n").expect("written");
     let _console = console(&shell, port, "--password-file secret --allow-host tide.example");
     let status = |line: &str, host: &str, password: &str| {
         let basic = STANDARD.encode(format!("anyone:{password}"));
@@ -145,13 +145,13 @@ fn the_console_follows_a_cluster_from_empty_to_disconnected() {
     assert_eq!(browser.evaluate("document.querySelectorAll('main img, main b').length"), 0);
 
     visit("overview", &["2 of 2 up"]);
-    cluster.kill(Seat::Chunkserver(1)).expect("killed");
+    cluster.kill(Daemon::Chunkserver(1)).expect("killed");
     browser.await_text("main", &["1 of 2 up", "NODE_DOWN"]);
-    cluster.kill(Seat::Meta(0)).expect("killed");
+    cluster.kill(Daemon::Meta(0)).expect("killed");
     browser.await_text("[role=alert]", &["Disconnected"]);
     browser.await_text("main.stale", &["1 of 2 up"]);
     browser.screenshot("disconnected");
-    cluster.restart(Seat::Meta(0)).expect("restarted");
+    cluster.restart(Daemon::Meta(0)).expect("restarted");
     browser.await_text("main:not(.stale)", &["of 2 up"]);
     drop(server);
     browser.await_text("[role=alert]", &["server does not answer"]);

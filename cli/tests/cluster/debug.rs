@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::Value;
 use tidewater_cli::{
-    harness::{ExportSpec, Seat, wait_until},
+    harness::{Daemon, ExportSpec, wait_until},
     nbd_client::NbdClient,
 };
 
@@ -31,33 +31,33 @@ const UNHEALTHY: i32 = 6;
 const CONFLICT: i32 = 4;
 const NOT_FOUND: i32 = 3;
 
-fn servers() -> impl Iterator<Item = Seat> {
-    (0..SERVERS).map(Seat::Chunkserver)
+fn servers() -> impl Iterator<Item = Daemon> {
+    (0..SERVERS).map(Daemon::Chunkserver)
 }
 
-fn folder(scene: &Scene, seat: Seat) -> PathBuf {
-    scene.cluster.folder().join(seat.to_string())
+fn directory(scene: &Scene, daemon: Daemon) -> PathBuf {
+    scene.cluster.directory().join(daemon.to_string())
 }
 
 /// Runs `verify-store`, checks the exit code and returns the report.
-fn verify(folder: &Path, code: i32) -> Value {
-    let folder = folder.to_str().expect("UTF-8");
-    tidewater(&["debug", "verify-store", folder, "-o", "json"]).expect_code(code).json()
+fn verify(directory: &Path, code: i32) -> Value {
+    let directory = directory.to_str().expect("UTF-8");
+    tidewater(&["debug", "verify-store", directory, "-o", "json"]).expect_code(code).json()
 }
 
 /// Runs `verify-meta`, checks the exit code and returns the report.
-fn verify_meta(folder: &Path, code: i32) -> Value {
-    let folder = folder.to_str().expect("UTF-8");
-    tidewater(&["debug", "verify-meta", folder, "-o", "json"]).expect_code(code).json()
+fn verify_meta(directory: &Path, code: i32) -> Value {
+    let directory = directory.to_str().expect("UTF-8");
+    tidewater(&["debug", "verify-meta", directory, "-o", "json"]).expect_code(code).json()
 }
 
-fn metas(scene: &Scene) -> impl Iterator<Item = Seat> + use<> {
-    (0..scene.cluster.spec().metas).map(Seat::Meta)
+fn metas(scene: &Scene) -> impl Iterator<Item = Daemon> + use<> {
+    (0..scene.cluster.spec().metas).map(Daemon::Meta)
 }
 
 /// The write-ahead log of a meta node's database that was written last.
-fn newest_log(folder: &Path) -> PathBuf {
-    let files = fs::read_dir(folder.join("db")).expect("a database").flatten();
+fn newest_log(directory: &Path) -> PathBuf {
+    let files = fs::read_dir(directory.join("db")).expect("a database").flatten();
     let logs =
         files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|e| e == "log"));
     logs.max().expect("a write-ahead log")
@@ -65,15 +65,15 @@ fn newest_log(folder: &Path) -> PathBuf {
 
 /// The commands of a section of the page, for a cluster's directory.
 fn shown(title: &str, scene: &Scene) -> Vec<String> {
-    let folder = scene.cluster.folder().to_str().expect("UTF-8").to_owned();
-    section(title).iter().map(|text| ours(text, &folder)).collect()
+    let directory = scene.cluster.directory().to_str().expect("UTF-8").to_owned();
+    section(title).iter().map(|text| ours(text, &directory)).collect()
 }
 
 /// A command with the directories of a cluster instead of those of the page.
-fn ours(text: &str, folder: &str) -> String {
-    text.replace("/var/lib/tidewater/c", &format!("{folder}/chunkserver-"))
-        .replace("/var/lib/tidewater/m", &format!("{folder}/m"))
-        .replace("/backup/", &format!("{folder}/"))
+fn ours(text: &str, directory: &str) -> String {
+    text.replace("/var/lib/tidewater/c", &format!("{directory}/chunkserver-"))
+        .replace("/var/lib/tidewater/m", &format!("{directory}/m"))
+        .replace("/backup/", &format!("{directory}/"))
 }
 
 /// Verifies every chunk of the volume.
@@ -109,35 +109,35 @@ fn full() -> (Scene, NbdClient) {
 }
 
 #[test]
-fn the_folders_of_a_cluster_that_was_killed_are_clean_and_a_byte_that_rots_is_found() {
+fn the_directories_of_a_killed_cluster_are_clean_and_a_corrupt_byte_is_found() {
     if reran_on_tls() {
         return;
     }
     let (mut scene, _nbd) = full();
-    let running = folder(&scene, Seat::Chunkserver(0));
+    let running = directory(&scene, Daemon::Chunkserver(0));
     let running = running.to_str().expect("UTF-8").to_owned();
     let refused = tidewater(&["debug", "verify-store", &running, "-o", "json"]);
     assert_eq!(refused.expect_code(CONFLICT).error()["code"], "Conflict");
     scene.cluster.kill_all().expect("killed");
 
-    let meta = folder(&scene, Seat::Meta(0));
+    let meta = directory(&scene, Daemon::Meta(0));
     for (verb, other) in
         [("verify-store", meta.to_str().expect("UTF-8")), ("verify-meta", &running)]
     {
         tidewater(&["debug", verb, other]).expect_code(NOT_FOUND);
     }
     let states: BTreeSet<_> = metas(&scene)
-        .map(|meta| verify_meta(&folder(&scene, meta), 0))
+        .map(|meta| verify_meta(&directory(&scene, meta), 0))
         .map(|report| (report["applied"].as_u64(), report["stateHash"].to_string()))
         .collect();
     let applied: BTreeSet<_> = states.iter().map(|(applied, _)| applied).collect();
     assert!(applied.iter().all(|applied| **applied > Some(0)), "{states:?}");
     assert_eq!(applied.len(), states.len(), "nodes at one index have one state: {states:?}");
     for server in servers() {
-        let report = verify(&folder(&scene, server), 0);
+        let report = verify(&directory(&scene, server), 0);
         let copies = report["copies"].as_array().expect("a list");
         assert_eq!(copies.len() as u64, VOLUME_BYTES / SEGMENT_BYTES, "{report:#}");
-        assert!(copies.iter().all(|copy| copy["state"] == "whole"), "{report:#}");
+        assert!(copies.iter().all(|replica| replica["state"] == "whole"), "{report:#}");
     }
     for text in shown(CHECK, &scene) {
         let text = text.replace("/m1", "/meta-1");
@@ -148,8 +148,8 @@ fn the_folders_of_a_cluster_that_was_killed_are_clean_and_a_byte_that_rots_is_fo
     // After a restart and another kill, all data must still be in slots or in the journal.
     scene.cluster.start_all().expect("started");
     scene.await_full_redundancy();
-    let server = Seat::Chunkserver(1);
-    let slots = folder(&scene, server).join("d0/slots");
+    let server = Daemon::Chunkserver(1);
+    let slots = directory(&scene, server).join("d0/slots");
     let stored = || slots.metadata().map(|meta| meta.len()).unwrap_or_default();
     wait_until("something in the slots", HEAL_LIMIT, || match stored() {
         bytes if bytes > 2 * MIB => Ok(()),
@@ -157,7 +157,7 @@ fn the_folders_of_a_cluster_that_was_killed_are_clean_and_a_byte_that_rots_is_fo
     })
     .expect("chunks are stored");
     scene.cluster.kill_all().expect("killed");
-    let before = verify(&folder(&scene, server), 0);
+    let before = verify(&directory(&scene, server), 0);
     assert!(before["blocks"].as_u64() > Some(0), "{before:#}");
 
     // Corrupt slots one by one until reaching a slot that the catalog references.
@@ -167,9 +167,9 @@ fn the_folders_of_a_cluster_that_was_killed_are_clean_and_a_byte_that_rots_is_fo
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).expect("read");
         file.write_all_at(&[!byte[0]], at).expect("damaged");
-        let folder = folder(&scene, server);
-        let folder = folder.to_str().expect("UTF-8");
-        let ran = tidewater(&["debug", "verify-store", folder, "-o", "json"]);
+        let directory = directory(&scene, server);
+        let directory = directory.to_str().expect("UTF-8");
+        let ran = tidewater(&["debug", "verify-store", directory, "-o", "json"]);
         if ran.code == 0 {
             return None;
         }
@@ -181,11 +181,11 @@ fn the_folders_of_a_cluster_that_was_killed_are_clean_and_a_byte_that_rots_is_fo
     assert!(message.contains(&format!("in slot {slot} of device")), "{report:#}");
     assert_eq!(report["findings"], 1, "{report:#}");
     let text =
-        tidewater(&["debug", "verify-store", folder(&scene, server).to_str().expect("UTF-8")]);
+        tidewater(&["debug", "verify-store", directory(&scene, server).to_str().expect("UTF-8")]);
     let text = text.expect_code(UNHEALTHY).stdout;
     assert!(text.contains(finding["code"].as_str().expect("a text")), "{text}");
 
-    let meta = folder(&scene, Seat::Meta(0));
+    let meta = directory(&scene, Daemon::Meta(0));
     let log = newest_log(&meta);
     let mut bytes = fs::read(&log).expect("read");
     let middle = bytes.len() / 2;
@@ -196,7 +196,7 @@ fn the_folders_of_a_cluster_that_was_killed_are_clean_and_a_byte_that_rots_is_fo
 }
 
 #[test]
-fn a_cluster_without_metadata_and_backup_is_rebuilt_from_its_chunkservers_folders() {
+fn a_cluster_without_metadata_and_backup_is_rebuilt_from_its_chunkservers_directories() {
     if reran_on_tls() || !have(&["bash"]) {
         return;
     }
@@ -204,12 +204,12 @@ fn a_cluster_without_metadata_and_backup_is_rebuilt_from_its_chunkservers_folder
     let known = scene.cluster.segments(scene.volume).expect("listed");
     scene.cluster.kill_all().expect("killed");
     for server in servers() {
-        verify(&folder(&scene, server), 0);
+        verify(&directory(&scene, server), 0);
     }
-    for meta in (0..scene.cluster.spec().metas).map(Seat::Meta) {
-        fs::remove_dir_all(folder(&scene, meta)).expect("removed");
+    for meta in (0..scene.cluster.spec().metas).map(Daemon::Meta) {
+        fs::remove_dir_all(directory(&scene, meta)).expect("removed");
     }
-    let mut shell = Shell::new(scene.cluster.folder());
+    let mut shell = Shell::new(scene.cluster.directory());
     let addresses = scene.cluster.endpoints().to_vec();
     shell.set("TIDEWATER_ENDPOINT", addresses.join(","));
     let commands = shown(REBUILD, &scene);

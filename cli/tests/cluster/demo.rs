@@ -1,4 +1,4 @@
-//! The demo, as the README tells people to run it.
+//! The demo, run as the README describes.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use tidewater_cli::{
     harness::{
-        Cluster, Seat,
+        Cluster, Daemon,
         contention::{self, Spec, fleet},
         wait_until,
     },
@@ -34,7 +34,7 @@ const LOAD: &str = " load  ";
 struct Served {
     child: Child,
     uri: String,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Drop for Served {
@@ -46,10 +46,10 @@ impl Drop for Served {
 }
 
 fn serve(size: &str) -> Served {
-    let folder = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a directory");
     let mut child = Command::new(env!("CARGO_BIN_EXE_tidewater"))
         .args(["demo", "--serve", "--size", size, "--dir"])
-        .arg(folder.path())
+        .arg(directory.path())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
@@ -57,7 +57,7 @@ fn serve(size: &str) -> Served {
     let mut uri = String::new();
     let mut out = BufReader::new(child.stdout.take().expect("piped"));
     out.read_line(&mut uri).expect("a line");
-    Served { child, uri: uri.trim_end().to_owned(), folder }
+    Served { child, uri: uri.trim_end().to_owned(), directory }
 }
 
 fn client(uri: &str) -> NbdClient {
@@ -66,13 +66,13 @@ fn client(uri: &str) -> NbdClient {
     NbdClient::connect(address.parse().expect("an address"), export, START_LIMIT).expect("accepts")
 }
 
-/// Processes whose command line names a path below `folder`.
-fn processes_of(folder: &Path) -> Vec<String> {
-    let folder = folder.to_string_lossy().into_owned();
+/// Processes whose command line names a path below `directory`.
+fn processes_of(directory: &Path) -> Vec<String> {
+    let directory = directory.to_string_lossy().into_owned();
     let entries = fs::read_dir("/proc").expect("procfs").flatten();
     let lines = entries.filter_map(|e| fs::read(e.path().join("cmdline")).ok());
     let lines = lines.map(|l| String::from_utf8_lossy(&l).replace('\0', " "));
-    lines.filter(|l| l.contains(&folder) && l.contains(" run ")).collect()
+    lines.filter(|l| l.contains(&directory) && l.contains(" run ")).collect()
 }
 
 fn signal(child: &Child, signal: Signal) {
@@ -94,20 +94,20 @@ fn serve_prints_a_uri_that_accepts_io_and_a_signal_removes_everything() {
         signal(&served.child, stop);
         let status = finish(&mut served.child, "the demo to stop", STOP_LIMIT);
         assert!(status.success(), "{stop:?}: {status}");
-        let left = fs::read_dir(served.folder.path()).expect("readable").count();
-        assert_eq!(left, 0, "its folder is gone");
-        assert_eq!(processes_of(served.folder.path()), Vec::<String>::new());
+        let left = fs::read_dir(served.directory.path()).expect("readable").count();
+        assert_eq!(left, 0, "its directory is gone");
+        assert_eq!(processes_of(served.directory.path()), Vec::<String>::new());
     }
 }
 
 #[test]
 fn a_killed_harness_leaves_no_process_behind() {
     let mut served = serve("1GiB");
-    assert!(!processes_of(served.folder.path()).is_empty(), "the cluster's processes are seen");
+    assert!(!processes_of(served.directory.path()).is_empty(), "the cluster's processes are seen");
     served.child.kill().expect("killed");
     served.child.wait().expect("gone");
     wait_until("its children to be gone", STOP_LIMIT, || {
-        let left = processes_of(served.folder.path());
+        let left = processes_of(served.directory.path());
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     })
     .expect("the kernel ends them");
@@ -117,21 +117,21 @@ fn a_killed_harness_leaves_no_process_behind() {
 struct Proving {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Proving {
     fn start() -> Self {
-        let folder = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("a directory");
         let mut child = Command::new(env!("CARGO_BIN_EXE_tidewater"))
             .args(["demo", "--seconds", "10s", "--dir"])
-            .arg(folder.path())
+            .arg(directory.path())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
             .expect("the binary runs");
         let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
-        Self { child, lines, folder }
+        Self { child, lines, directory }
     }
 
     /// The next line that has `part` in it.
@@ -177,9 +177,9 @@ fn an_interrupted_demo_leaves_nothing_behind() {
     signal(&demo.child, Signal::INT);
     let status = finish(&mut demo.child, "the demo to stop", STOP_LIMIT);
     assert_eq!(status.code(), Some(130));
-    let left = fs::read_dir(demo.folder.path()).expect("readable").count();
-    assert_eq!(left, 0, "its folder is gone");
-    assert_eq!(processes_of(demo.folder.path()), Vec::<String>::new());
+    let left = fs::read_dir(demo.directory.path()).expect("readable").count();
+    assert_eq!(left, 0, "its directory is gone");
+    assert_eq!(processes_of(demo.directory.path()), Vec::<String>::new());
 }
 
 #[test]
@@ -213,10 +213,10 @@ fn chunkservers_of(parent: u32) -> Vec<Pid> {
 /// The demo's own watchdog fails it if it is late.
 #[test]
 fn the_demo_passes_its_checks_within_two_minutes() {
-    let folder = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a directory");
     let output = Command::new(env!("CARGO_BIN_EXE_tidewater"))
         .args(["demo", "--seconds", "10s", "--dir"])
-        .arg(folder.path())
+        .arg(directory.path())
         .stdin(Stdio::null())
         .output()
         .expect("the binary runs");
@@ -237,7 +237,7 @@ fn the_demo_passes_its_checks_within_two_minutes() {
 }
 
 /// The primary of each volume's hot segment.
-fn hot_primaries(cluster: &Cluster) -> Vec<Seat> {
+fn hot_primaries(cluster: &Cluster) -> Vec<Daemon> {
     let listed = cluster.control().list_volumes(rpc::ListVolumesRequest::default());
     let primary = |volume: &rpc::Volume| {
         let mut led = cluster.led(volume.id).expect("listed").into_iter();
@@ -257,7 +257,7 @@ fn colliding_fleet_volumes_miss_their_slo_until_a_handover_separates_them() {
         if has_missed(0) && has_missed(1) { Ok(()) } else { Err(format!("{misses:?}")) }
     })
     .expect("one server cannot sustain both");
-    assert_eq!(hot_primaries(&cluster), [Seat::Chunkserver(3); 2]);
+    assert_eq!(hot_primaries(&cluster), [Daemon::Chunkserver(3); 2]);
 
     contention::set_mode(&cluster, "auto", false).expect("set");
     let separated = cluster.await_condition("a handover", DEMO_LIMIT, |cluster| {

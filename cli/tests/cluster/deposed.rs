@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidewater_cli::harness::{Cluster, ClusterSpec, Seat};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon};
 use tidewater_client::Cluster as Control;
 use tidewater_proto::rpc::{self, Durability, meta_client::MetaClient};
 use tokio::{runtime::Runtime, task::JoinSet};
@@ -51,10 +51,14 @@ fn ask(channel: &Channel, name: &str) -> Answers {
 }
 
 /// Waits for a leader that confirms the volume exists, and returns a channel to it.
-fn await_answering_leader(cluster: &mut Cluster, runtime: &Runtime, name: &str) -> (Seat, Channel) {
+fn await_answering_leader(
+    cluster: &mut Cluster,
+    runtime: &Runtime,
+    name: &str,
+) -> (Daemon, Channel) {
     let found = cluster.await_condition("a leader that answers", HEAL_LIMIT, |cluster| {
         let leader = cluster.leader().ok_or("nobody leads")?;
-        let Seat::Meta(index) = leader else { panic!("{leader} leads") };
+        let Daemon::Meta(index) = leader else { panic!("{leader} leads") };
         let address = format!("http://{}", cluster.endpoints()[index]);
         runtime.block_on(async {
             let channel = Endpoint::from_shared(address).expect("an address").connect_lazy();
@@ -72,12 +76,12 @@ fn await_answering_leader(cluster: &mut Cluster, runtime: &Runtime, name: &str) 
 }
 
 /// Waits for a new leader and returns a client that avoids the paused node `old`.
-fn await_successor(cluster: &mut Cluster, old: Seat) -> Control {
-    let others = (0..cluster.spec().metas).filter(|&index| Seat::Meta(index) != old);
+fn await_successor(cluster: &mut Cluster, old: Daemon) -> Control {
+    let others = (0..cluster.spec().metas).filter(|&index| Daemon::Meta(index) != old);
     let others: Vec<_> = others.collect();
     let next = cluster.await_condition("another leader", HEAL_LIMIT, |cluster| {
         let leads = |index: &usize| {
-            let status = cluster.status_of(Seat::Meta(*index));
+            let status = cluster.status_of(Daemon::Meta(*index));
             status.is_ok_and(|status| status.leader == Some(status.node))
         };
         others.iter().copied().find(leads).ok_or_else(|| "none yet".to_owned())
@@ -87,7 +91,7 @@ fn await_successor(cluster: &mut Cluster, old: Seat) -> Control {
 }
 
 #[test]
-fn a_leader_that_was_deposed_while_it_stood_still_refuses_or_tells_the_newer_state() {
+fn a_leader_deposed_during_a_stall_refuses_or_returns_the_newer_state() {
     let spec = ClusterSpec { chunkservers: 0, ..ClusterSpec::default() };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let runtime = Runtime::new().expect("a runtime");

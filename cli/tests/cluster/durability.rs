@@ -1,7 +1,7 @@
 //! With `flush` durability, flushed and FUA writes survive a cluster crash. Other writes survive the loss of
 //! one replica.
 
-use tidewater_cli::{harness::Seat, nbd_client::NbdClient};
+use tidewater_cli::{harness::Daemon, nbd_client::NbdClient};
 use tidewater_proto::rpc;
 
 use crate::scene::{Scene, three_servers};
@@ -70,7 +70,7 @@ fn what_was_acknowledged_on_a_flush_volume_survives_a_kill_of_a_member_and_of_wh
     }
     // Kill the gateway too, so that no client can replay the writes.
     let gateway = scene.gateway;
-    scene.cluster.kill_together(&[gateway, Seat::Chunkserver(0)]).expect("killed");
+    scene.cluster.kill_together(&[gateway, Daemon::Chunkserver(0)]).expect("killed");
     scene.cluster.restart(gateway).expect("starts");
     let mut nbd = scene.nbd();
     for block in 0..BLOCKS {

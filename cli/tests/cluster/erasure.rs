@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidewater_cli::{
     harness::{
-        Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat,
+        Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec,
         contention::{self, Load, Program},
     },
     nbd_client::NbdClient,
@@ -101,7 +101,7 @@ fn a_coded_volume_halves_its_space_works_without_meta_and_leaves_nothing_when_pu
     coded.check();
 
     coded.scene.await_full_redundancy();
-    coded.scene.cluster.kill(Seat::Meta(0)).expect("killed");
+    coded.scene.cluster.kill(Daemon::Meta(0)).expect("killed");
     coded.check();
     coded.write(MIB + 512, &noise(100, 512));
     coded.write(3 * MIB - 4096, &noise(101, 8192));
@@ -109,7 +109,7 @@ fn a_coded_volume_halves_its_space_works_without_meta_and_leaves_nothing_when_pu
     coded.discard(5 * MIB, MIB);
     coded.discard(11 * MIB + 4096, 8192);
     coded.check();
-    coded.scene.cluster.restart(Seat::Meta(0)).expect("restarted");
+    coded.scene.cluster.restart(Daemon::Meta(0)).expect("restarted");
     coded.scene.cluster.await_leader().expect("a leader");
 
     let mut thawed = coded.ok("volume thaw v --wait");
@@ -118,7 +118,7 @@ fn a_coded_volume_halves_its_space_works_without_meta_and_leaves_nothing_when_pu
     pin("erasure", "volume thaw", &thawed);
     coded.check();
 
-    let mut shell = Shell::new(coded.scene.cluster.folder());
+    let mut shell = Shell::new(coded.scene.cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", coded.scene.cluster.endpoints().join(","));
     for command in section(GUIDE) {
         shell.run(&command.replace("prod/db-01", VOLUME));
@@ -164,8 +164,8 @@ fn fragments_leave_a_drained_server_and_are_rebuilt_after_a_loss() {
 
     // The drained server is the only spare, so the loss lasts until it is uncordoned.
     let lost = coded.bases()[0].fragments[1].server.0;
-    let seat = coded.seat_of(lost);
-    coded.scene.cluster.kill(seat).expect("killed");
+    let daemon = coded.daemon_of(lost);
+    coded.scene.cluster.kill(daemon).expect("killed");
     coded.await_finding("BASE_DEGRADED", true);
     coded.check();
     coded.await_output(&format!("node show s{lost}"), |node| node["segments"] == 0);
@@ -217,7 +217,7 @@ fn snapshots_clones_backups_and_migrations_work_on_coded_data() {
     assert_volume_holds(&mut coded, "clone", &original);
     assert_refused(&coded, "volume delete v --yes", 4, "clone");
 
-    let repository = coded.scene.cluster.folder().join("backups");
+    let repository = coded.scene.cluster.directory().join("backups");
     let repository = repository.to_str().expect("UTF-8").to_owned();
     coded.ok(&format!("backup create v --repo {repository}"));
     coded.ok(&format!("backup restore v restored --repo {repository}"));
@@ -228,7 +228,7 @@ fn snapshots_clones_backups_and_migrations_work_on_coded_data() {
     let (bases, cluster) = (coded.bases(), &coded.scene.cluster);
     let left = cluster.segments(coded.scene.volume).expect("listed")[0].members[0].server;
     let servers =
-        (0..HDD_SERVERS).map(|i| cluster.server_run(Seat::Chunkserver(i)).expect("up").server);
+        (0..HDD_SERVERS).map(|i| cluster.server_run(Daemon::Chunkserver(i)).expect("up").server);
     let to: Vec<_> = servers.filter(|&id| id != left).map(|id| format!("s{id}")).collect();
     migrate(&mut coded, &format!("--to {}", to.join(",")));
     let ids =
@@ -245,15 +245,15 @@ fn snapshots_clones_backups_and_migrations_work_on_coded_data() {
 /// Starts the stopped chunkservers, and meta node `id` from `backup`. Then attaches the volume again.
 fn restore_metadata(coded: &mut Coded, id: u64, backup: &str) -> Background {
     let cluster = &mut coded.scene.cluster;
-    for seat in (0..7).map(Seat::Chunkserver) {
-        cluster.launch(seat).expect("started");
+    for daemon in (0..7).map(Daemon::Chunkserver) {
+        cluster.launch(daemon).expect("started");
     }
-    let shell = Shell::new(cluster.folder());
+    let shell = Shell::new(cluster.directory());
     let node = format!("--id {id} --data-dir m{id} --listen {}", cluster.endpoints()[0]);
     shell.run(&format!("tidewater meta restore --backup {backup} --servers 7 {node}"));
     let meta = shell.start(&format!("tidewater meta run {node} --metrics-listen 127.0.0.1:0"));
     coded.until("the restore to finish", |cluster| {
-        let status = cluster.status_of(Seat::Meta(0)).map_err(|e| e.to_string())?;
+        let status = cluster.status_of(Daemon::Meta(0)).map_err(|e| e.to_string())?;
         let is_finished = status.restore.is_none() && !status.cluster.is_empty();
         if is_finished { Ok(()) } else { Err(format!("{status:?}")) }
     });
@@ -303,16 +303,16 @@ fn restoring_a_backup_taken_during_a_build_loses_no_coded_data() {
                 Err(format!("{status:?}"))
             }
         });
-        let chunkservers: Vec<_> = (0..7).map(Seat::Chunkserver).collect();
-        for &seat in &chunkservers {
-            coded.scene.cluster.pause(seat).expect("paused");
+        let chunkservers: Vec<_> = (0..7).map(Daemon::Chunkserver).collect();
+        for &daemon in &chunkservers {
+            coded.scene.cluster.pause(daemon).expect("paused");
         }
-        let backup = coded.scene.cluster.folder().join(format!("backup-{attempt}"));
+        let backup = coded.scene.cluster.directory().join(format!("backup-{attempt}"));
         let backup = backup.to_str().expect("UTF-8").to_owned();
         coded.ok(&format!("cluster backup {backup}"));
         let is_caught = building.is_some() && is_building(&coded.scene.cluster) == building;
-        for &seat in &chunkservers {
-            coded.scene.cluster.resume(seat).expect("resumed");
+        for &daemon in &chunkservers {
+            coded.scene.cluster.resume(daemon).expect("resumed");
         }
         if is_caught {
             break backup;
@@ -324,8 +324,8 @@ fn restoring_a_backup_taken_during_a_build_loses_no_coded_data() {
     coded.write(MIB + 512, &noise(300, 512));
 
     // A restart makes the chunkservers forget their records, so that only the fragments describe the bases.
-    coded.scene.cluster.kill(Seat::Meta(0)).expect("killed");
-    let chunkservers: Vec<_> = (0..7).map(Seat::Chunkserver).collect();
+    coded.scene.cluster.kill(Daemon::Meta(0)).expect("killed");
+    let chunkservers: Vec<_> = (0..7).map(Daemon::Chunkserver).collect();
     coded.scene.cluster.kill_together(&chunkservers).expect("killed");
     restore_metadata(&mut coded, 11, &backup).stop();
 
@@ -333,7 +333,7 @@ fn restoring_a_backup_taken_during_a_build_loses_no_coded_data() {
     coded.scene.cluster.kill_together(&chunkservers).expect("killed");
     let directories: Vec<_> = chunkservers.iter().map(ToString::to_string).collect();
     let rebuild = format!("tidewater debug rebuild-table --out rebuilt {}", directories.join(" "));
-    Shell::new(coded.scene.cluster.folder()).run(&rebuild);
+    Shell::new(coded.scene.cluster.directory()).run(&rebuild);
     let _meta = restore_metadata(&mut coded, 21, "rebuilt");
     coded.scene.cluster.thaw(VOLUME, LIMIT).unwrap_or_else(|error| panic!("{error}"));
     coded.check();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, Seat},
+    harness::{Cluster, ClusterSpec, Daemon},
     nbd_client::NbdClient,
 };
 use tidewater_proto::erasure::Base;
@@ -131,8 +131,8 @@ impl Coded {
         bases.into_iter().map(|(_, base)| base).collect()
     }
 
-    pub(crate) fn seat_of(&self, server: u64) -> Seat {
-        self.scene.cluster.seat_of(server).expect("listed").expect("a known server")
+    pub(crate) fn daemon_of(&self, server: u64) -> Daemon {
+        self.scene.cluster.daemon_of(server).expect("listed").expect("a known server")
     }
 
     /// Waits until the space in use on all devices is within `range`.

@@ -7,7 +7,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, ExportSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, ExportSpec, wait_until},
     nbd_client::{NbdClient, NbdError},
 };
 use tidewater_proto::rpc::Durability;
@@ -28,7 +28,7 @@ fn create(cluster: &Cluster, volume: &str) {
     cluster.create_volume(volume, SIZE, 3, Durability::Sync).expect("created");
 }
 
-fn await_export(cluster: &Cluster, gateway: Seat, export: &str) {
+fn await_export(cluster: &Cluster, gateway: Daemon, export: &str) {
     let address = cluster.address(gateway);
     let connect = || NbdClient::connect(address, export, IO_LIMIT).map_err(|e| e.to_string());
     let mut nbd = wait_until("it is exported", LATER, connect).expect(export);
@@ -36,8 +36,8 @@ fn await_export(cluster: &Cluster, gateway: Seat, export: &str) {
 }
 
 /// Edits a gateway's file, and has the gateway read it.
-fn read_again(cluster: &Cluster, gateway: Seat, edit: impl FnOnce(String) -> String) {
-    let file = cluster.folder().join(format!("{gateway}.toml"));
+fn read_again(cluster: &Cluster, gateway: Daemon, edit: impl FnOnce(String) -> String) {
+    let file = cluster.directory().join(format!("{gateway}.toml"));
     let text = fs::read_to_string(&file).expect("there");
     fs::write(&file, edit(text)).expect("written");
     let pid = cluster.pid(gateway).expect("runs");
@@ -100,7 +100,7 @@ fn a_gateway_fences_neither_who_came_later_nor_itself() {
     }
 }
 
-fn await_withdrawn(cluster: &Cluster, gateway: Seat, export: &str) {
+fn await_withdrawn(cluster: &Cluster, gateway: Daemon, export: &str) {
     wait_until("the export to be withdrawn", LATER, || {
         match NbdClient::connect(cluster.address(gateway), export, IO_LIMIT) {
             Err(NbdError::Refused { .. }) => Ok(()),

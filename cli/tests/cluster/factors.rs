@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, ExportSpec, Seat},
+    harness::{Cluster, ClusterSpec, Daemon, ExportSpec},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::Durability;
@@ -44,16 +44,16 @@ fn check(nbd: &mut NbdClient, round: u64, what: &str) {
 }
 
 /// Where the members of the volume's one segment are, the primary first.
-fn members(cluster: &Cluster, volume: u64) -> Vec<Seat> {
+fn members(cluster: &Cluster, volume: u64) -> Vec<Daemon> {
     let segment = cluster.segments(volume).expect("listed").remove(0);
     let mut members = segment.members;
     members.sort_by_key(|m| m.replica != segment.primary);
-    let seat = |server| cluster.seat_of(server).expect("answered").expect("of this cluster");
-    members.into_iter().map(|m| seat(m.server)).collect()
+    let daemon = |server| cluster.daemon_of(server).expect("answered").expect("of this cluster");
+    members.into_iter().map(|m| daemon(m.server)).collect()
 }
 
 #[test]
-fn volumes_of_one_to_five_copies_outlive_as_many_members_as_may_fail() {
+fn volumes_of_one_to_five_replicas_outlive_as_many_members_as_may_fail() {
     // Disable repair, so that killed members rejoin instead of being replaced.
     let repair_delay = Duration::from_hours(1);
     let (metas, chunkservers) = (1, FACTORS_MAX as usize);
@@ -61,8 +61,8 @@ fn volumes_of_one_to_five_copies_outlive_as_many_members_as_may_fail() {
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     for replicas in 1..=FACTORS_MAX {
         let name = format!("v{replicas}");
-        let made = cluster.create_volume(&name, SEGMENT_BYTES, replicas, Durability::Sync);
-        let volume = made.expect("created").id;
+        let created = cluster.create_volume(&name, SEGMENT_BYTES, replicas, Durability::Sync);
+        let volume = created.expect("created").id;
         let gateway = cluster.add_gateway(&[ExportSpec::exclusive(&name)]).expect("a gateway");
         let address = cluster.address(gateway);
         let mut nbd = NbdClient::connect(address, &name, IO_LIMIT).expect("accepts");
@@ -87,8 +87,8 @@ fn volumes_of_one_to_five_copies_outlive_as_many_members_as_may_fail() {
 
         // Data must also survive a crash of the remaining members.
         cluster.kill_together(&left).expect("killed");
-        for &seat in &before {
-            cluster.restart(seat).expect("restarted");
+        for &daemon in &before {
+            cluster.restart(daemon).expect("restarted");
         }
         check(&mut nbd, 2, &what);
         cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("redundancy is restored");

@@ -62,8 +62,8 @@ struct Mounts(Vec<String>);
 
 impl Mounts {
     fn isolate(cluster: &Cluster, names: &[&str]) -> Self {
-        isolate_mounts(cluster.folder()).expect("a mount namespace");
-        Self(names.iter().map(|name| file(cluster.folder(), name)).collect())
+        isolate_mounts(cluster.directory()).expect("a mount namespace");
+        Self(names.iter().map(|name| file(cluster.directory(), name)).collect())
     }
 }
 
@@ -133,7 +133,7 @@ fn a_volume_is_formatted_only_on_request_and_never_over_data() {
     let volume = raw();
     assert_eq!(cluster.block_on(volume.read_at(0, 4096)).expect("read"), vec![0; 4096]);
 
-    let mut shell = Shell::new(cluster.folder());
+    let mut shell = Shell::new(cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
     for text in section(SECTIONS[0]) {
         shell.run(&text.replace("/mnt/scratch", &mounts.0[2]));
@@ -182,7 +182,7 @@ fn operators_move_pause_stop_and_redefine_a_program() {
     let cluster = start();
     let mut counter = Counter::start(&cluster).expect("starts");
     let first = cluster.await_serving(NAME, 0, 1).expect("serves").active_instance;
-    let path = file(cluster.folder(), "program.toml");
+    let path = file(cluster.directory(), "program.toml");
     let define = |rest: &str| {
         let text = format!("name = '{NAME}'\nvolumes = ['{NAME}']\ntcp = ['counter']\n{rest}");
         fs::write(&path, text).expect("written");
@@ -256,14 +256,14 @@ fn the_postgresql_guide_runs() {
     let installed: PathBuf = versions.map(|version| version.path()).max().expect("a version");
     let cluster = start();
     let _mounts = Mounts::isolate(&cluster, &["data", "wal"]);
-    let folder = cluster.folder().to_str().expect("UTF-8");
-    fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).expect("changed");
+    let directory = cluster.directory().to_str().expect("UTF-8");
+    fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).expect("changed");
     let guide = page("docs/guides/postgresql.md");
     let definition = guide.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next());
-    fs::write(format!("{folder}/pg.toml"), definition.expect("a definition")).expect("written");
-    fs::write(format!("{folder}/pg.password"), "secret").expect("written");
+    fs::write(format!("{directory}/pg.toml"), definition.expect("a definition")).expect("written");
+    fs::write(format!("{directory}/pg.password"), "secret").expect("written");
 
-    let mut shell = Shell::new(cluster.folder());
+    let mut shell = Shell::new(cluster.directory());
     let [program, redirector] = [(); 2].map(|()| shell.port().to_string());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
     shell.set("PGPASSWORD", "secret");
@@ -274,8 +274,8 @@ fn the_postgresql_guide_runs() {
         let text = text
             .replace(":5432", &format!(":{program}"))
             .replace("6432", &redirector)
-            .replace("/srv/pg", folder)
-            .replace("/etc/tidewater", folder)
+            .replace("/srv/pg", directory)
+            .replace("/etc/tidewater", directory)
             .replace("/usr/lib/postgresql/15", installed.to_str().expect("UTF-8"));
         if text.contains(" agent run ") {
             let text = format!("{text} -k '' -c dynamic_shared_memory_type=sysv");

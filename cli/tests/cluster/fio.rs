@@ -2,7 +2,7 @@
 
 use std::{process::Stdio, time::Duration};
 
-use tidewater_cli::harness::{Seat, wait_until};
+use tidewater_cli::harness::{Daemon, wait_until};
 
 use crate::{
     scene::{Scene, four_servers},
@@ -43,7 +43,7 @@ fn fio_verifies_every_block_through_the_kill_and_restart_of_a_chunkserver() {
         other => Err(format!("{:?} segments", other.map(|s| s.len()))),
     })
     .expect("fio writes");
-    let victim = Seat::Chunkserver(0);
+    let victim = Daemon::Chunkserver(0);
     scene.cluster.kill(victim).expect("killed");
     let ended = fio.try_wait().expect("child status is available");
     assert!(ended.is_none(), "fio had ended when {victim} was killed: {ended:?}");

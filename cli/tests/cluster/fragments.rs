@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs::OpenOptions, os::unix::fs::FileExt as _, ti
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use tidewater_cli::{
-    harness::{ClusterSpec, DeviceSpec, Seat},
+    harness::{ClusterSpec, Daemon, DeviceSpec},
     nbd_client::NbdClient,
 };
 use tidewater_proto::{
@@ -15,9 +15,9 @@ use tidewater_proto::{
 
 use crate::{
     binary::tidewater,
+    corruption::slots,
     migration::run,
     observe::metric,
-    rot::slots,
     scene::{Scene, VOLUME},
 };
 
@@ -26,7 +26,7 @@ const BLOCK: usize = 4096;
 /// Each segment is one stripe.
 const SEGMENT: usize = 4 * MIB;
 const LIMIT: Duration = Duration::from_mins(3);
-const META: Seat = Seat::Meta(0);
+const META: Daemon = Daemon::Meta(0);
 /// The parity rows of 4+2, as docs/reference/formats.md gives them.
 const PARITY: [[u8; 4]; 2] = [[27, 28, 18, 20], [28, 27, 20, 18]];
 
@@ -45,7 +45,7 @@ struct Fixture {
     scene: Scene,
     nbd: NbdClient,
     data: Vec<u8>,
-    seats: BTreeMap<ServerId, Seat>,
+    daemons: BTreeMap<ServerId, Daemon>,
     /// By segment.
     bases: Vec<Base>,
 }
@@ -61,9 +61,9 @@ impl Fixture {
             nbd.write(at, chunk, false).expect("written");
         }
         scene.cluster.encode(VOLUME, Scheme { data: 4, parity: 2 }, LIMIT).expect("coded");
-        let id = |seat| ServerId(scene.cluster.server_run(seat).expect("registered").server);
-        let seats = (0..7).map(Seat::Chunkserver).map(|seat| (id(seat), seat)).collect();
-        let mut fixture = Self { scene, nbd, data, seats, bases: Vec::new() };
+        let id = |daemon| ServerId(scene.cluster.server_run(daemon).expect("registered").server);
+        let daemons = (0..7).map(Daemon::Chunkserver).map(|daemon| (id(daemon), daemon)).collect();
+        let mut fixture = Self { scene, nbd, data, daemons, bases: Vec::new() };
         fixture.await_bases("a base for every segment", |bases| bases.len() == segments);
         fixture
     }
@@ -90,8 +90,8 @@ impl Fixture {
         self.scene.cluster.kill(META).expect("killed");
     }
 
-    fn seat(&self, segment: usize, column: usize) -> Seat {
-        self.seats[&self.bases[segment].fragments[column].server]
+    fn daemon(&self, segment: usize, column: usize) -> Daemon {
+        self.daemons[&self.bases[segment].fragments[column].server]
     }
 
     fn first_block(&self, segment: usize, column: usize) -> Vec<u8> {
@@ -105,7 +105,8 @@ impl Fixture {
 
     /// Overwrites the only piece of a fragment, and any freed slot with the same contents.
     fn destroy(&self, segment: usize, column: usize) {
-        let directory = self.scene.cluster.folder().join(self.seat(segment, column).to_string());
+        let directory =
+            self.scene.cluster.directory().join(self.daemon(segment, column).to_string());
         let (wanted, mut block, mut found) = (self.first_block(segment, column), [0; BLOCK], 0);
         for path in slots(&directory).expect("a directory") {
             let file = OpenOptions::new().read(true).write(true).open(path).expect("a file");
@@ -129,12 +130,12 @@ impl Fixture {
     }
 
     fn total(&self, name: &str) -> f64 {
-        self.seats.values().map(|&seat| metric(&self.scene.cluster, seat, name)).sum()
+        self.daemons.values().map(|&daemon| metric(&self.scene.cluster, daemon, name)).sum()
     }
 }
 
 #[test]
-fn any_two_destroyed_fragments_read_correctly_and_three_never_give_wrong_bytes() {
+fn any_two_destroyed_fragments_read_correctly_and_three_never_give_corrupt_data() {
     let pairs = (0..6).flat_map(|a| (0..a).map(move |b| vec![a, b]));
     let losses: Vec<Vec<usize>> = pairs.chain([vec![0, 1, 2], vec![3, 4, 5]]).collect();
     assert_eq!(losses.len(), 15 + 2);
@@ -175,10 +176,10 @@ fn the_scrub_gets_corrupt_pieces_rebuilt_and_a_device_drain_moves_fragments() {
     });
     assert!(fixture.total("tidewater_damaged_fragments_total") >= 2.0);
 
-    let (seat, rebuilt) = (fixture.seat(1, 5), fixture.bases[1].fragments[5]);
+    let (daemon, rebuilt) = (fixture.daemon(1, 5), fixture.bases[1].fragments[5]);
     let cluster = &mut fixture.scene.cluster;
     let on_hdd = cluster.await_condition("the fragment on the slowest tier", LIMIT, |cluster| {
-        let devices = cluster.server(seat).map_err(|e| e.to_string())?.devices;
+        let devices = cluster.server(daemon).map_err(|e| e.to_string())?.devices;
         let is_used = devices.iter().any(|d| d.name == "hdd" && d.used_bytes > 0);
         if is_used { Ok(()) } else { Err(format!("{devices:?}")) }
     });
@@ -192,8 +193,8 @@ fn the_scrub_gets_corrupt_pieces_rebuilt_and_a_device_drain_moves_fragments() {
     }
     assert!((0..8).all(|chunk| fixture.read(chunk)));
 
-    fixture.scene.cluster.kill(seat).expect("killed");
-    let directory = fixture.scene.cluster.folder().join(seat.to_string());
+    fixture.scene.cluster.kill(daemon).expect("killed");
+    let directory = fixture.scene.cluster.directory().join(daemon.to_string());
     let directory = directory.to_str().expect("UTF-8");
     let report = tidewater(&["debug", "verify-store", directory, "-o", "json"]).json();
     let copies = report["copies"].as_array().expect("a list");

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, thread};
 
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, DeviceSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, wait_until},
     nbd_client::{NbdClient, NbdError},
 };
 use tidewater_proto::rpc;
@@ -35,20 +35,20 @@ fn chunk(seed: u64, index: u64) -> Vec<u8> {
 }
 
 /// Chunk indices of a writer's acknowledged writes and of its rejected write.
-struct Told {
+struct Acknowledged {
     acknowledged: BTreeSet<u64>,
     refused: u64,
 }
 
 /// Writes chunks in a random order until one is refused.
-fn write_until_full(nbd: &mut NbdClient, seed: u64, mut chunks: Vec<u64>) -> Told {
+fn write_until_full(nbd: &mut NbdClient, seed: u64, mut chunks: Vec<u64>) -> Acknowledged {
     chunks.shuffle(&mut StdRng::seed_from_u64(seed));
     let mut acknowledged = BTreeSet::new();
     for index in chunks {
         match nbd.write(index * CHUNK_BYTES, &chunk(seed, index), false) {
             Ok(()) => acknowledged.insert(index),
             Err(NbdError::Failed { errno: ENOSPC }) => {
-                return Told { acknowledged, refused: index };
+                return Acknowledged { acknowledged, refused: index };
             }
             Err(error) => panic!("seed {seed}, chunk {index}: {error}"),
         };
@@ -56,14 +56,14 @@ fn write_until_full(nbd: &mut NbdClient, seed: u64, mut chunks: Vec<u64>) -> Tol
     panic!("seed {seed}: more was taken than there is room for");
 }
 
-fn check(nbd: &mut NbdClient, seed: u64, told: &Told) {
+fn check(nbd: &mut NbdClient, seed: u64, reported: &Acknowledged) {
     let mut data = vec![0; CHUNK_BYTES as usize];
-    for &index in &told.acknowledged {
+    for &index in &reported.acknowledged {
         nbd.read(index * CHUNK_BYTES, &mut data).expect("readable");
         assert!(data == chunk(seed, index), "seed {seed}: chunk {index} was acknowledged");
     }
-    nbd.read(told.refused * CHUNK_BYTES, &mut data).expect("readable");
-    assert!(data.iter().all(|b| *b == 0), "seed {seed}: chunk {} was refused", told.refused);
+    nbd.read(reported.refused * CHUNK_BYTES, &mut data).expect("readable");
+    assert!(data.iter().all(|b| *b == 0), "seed {seed}: chunk {} was refused", reported.refused);
 }
 
 #[test]
@@ -92,17 +92,17 @@ fn full_devices_refuse_writes_keep_what_they_acknowledged_and_take_more_when_the
         })
     });
     let writers: Vec<_> = writers.collect();
-    let told: Vec<_> = writers.into_iter().map(|w| w.join().expect("no write fails")).collect();
+    let reported: Vec<_> = writers.into_iter().map(|w| w.join().expect("no write fails")).collect();
     scene.cluster.check_alive().unwrap_or_else(|e| panic!("seed {seed}: a full server ended: {e}"));
-    for told in &told {
-        check(&mut nbd, seed, told);
+    for reported in &reported {
+        check(&mut nbd, seed, reported);
     }
 
     // Free more space than the rejected write needs.
-    for index in &told[0].acknowledged {
+    for index in &reported[0].acknowledged {
         nbd.trim(index * CHUNK_BYTES, CHUNK_BYTES as u32).expect("trimmed");
     }
-    let later = told[0].refused;
+    let later = reported[0].refused;
     wait_until("room", IO_LIMIT, || {
         nbd.write(later * CHUNK_BYTES, &chunk(seed, later), true).map_err(|e| e.to_string())
     })
@@ -111,8 +111,8 @@ fn full_devices_refuse_writes_keep_what_they_acknowledged_and_take_more_when_the
     scene.cluster.kill_all().expect("killed");
     scene.cluster.start_all().expect("started");
     let mut nbd = scene.nbd();
-    for told in &told[1..] {
-        check(&mut nbd, seed, told);
+    for reported in &reported[1..] {
+        check(&mut nbd, seed, reported);
     }
     let mut data = vec![0; CHUNK_BYTES as usize];
     nbd.read(later * CHUNK_BYTES, &mut data).expect("readable");
@@ -127,18 +127,18 @@ const META_BYTES_LEFT: u64 = 12 << 20;
 const CHUNKS: u64 = 128;
 
 /// Repeats `load` until the process exits. Returns its exit status and log tail.
-fn await_end(cluster: &mut Cluster, seat: Seat, mut load: impl FnMut(&Cluster)) -> String {
-    let ended = wait_until(&format!("{seat} to stop"), HEAL_LIMIT, || {
+fn await_end(cluster: &mut Cluster, daemon: Daemon, mut load: impl FnMut(&Cluster)) -> String {
+    let ended = wait_until(&format!("{daemon} to stop"), HEAL_LIMIT, || {
         load(cluster);
         match cluster.check_alive() {
             Err(ended) => Ok(ended.to_string()),
             Ok(()) => Err("all run".to_owned()),
         }
     });
-    let said = ended.expect("it stops");
-    assert!(said.starts_with(&seat.to_string()), "{said}");
-    cluster.kill(seat).expect("it has ended");
-    said
+    let output = ended.expect("it stops");
+    assert!(output.starts_with(&daemon.to_string()), "{output}");
+    cluster.kill(daemon).expect("it has ended");
+    output
 }
 
 /// A registration that takes some hundred KiB of a meta node's disk.
@@ -151,25 +151,25 @@ fn large_program(number: u64) -> rpc::RegisterProgramRequest {
 }
 
 #[test]
-fn a_meta_node_on_a_full_disk_stops_and_the_others_go_on() {
+fn a_meta_node_on_a_full_disk_stops_and_the_others_continue() {
     if !SmallDisk::can_be_had() {
         return;
     }
     let mut scene = Scene::start(three_servers(SEGMENT_BYTES), 4 * SEGMENT_BYTES);
     let leader = scene.cluster.await_leader().expect("a leader");
-    let hurt = (0..3).map(Seat::Meta).find(|seat| *seat != leader).expect("a follower");
+    let hurt = (0..3).map(Daemon::Meta).find(|daemon| *daemon != leader).expect("a follower");
     scene.cluster.stop(hurt).expect("stopped");
-    let disk = SmallDisk::under(scene.cluster.folder().join(hurt.to_string()), "96M");
+    let disk = SmallDisk::under(scene.cluster.directory().join(hurt.to_string()), "96M");
     disk.fill();
     disk.leave(META_BYTES_LEFT);
     scene.cluster.restart(hurt).expect("it runs on the small disk");
-    let mut made = 0;
-    let said = await_end(&mut scene.cluster, hurt, |cluster| {
-        made += 1;
-        let registered = cluster.control().register_program(large_program(made));
+    let mut created = 0;
+    let output = await_end(&mut scene.cluster, hurt, |cluster| {
+        created += 1;
+        let registered = cluster.control().register_program(large_program(created));
         cluster.block_on(registered).expect("the others take it");
     });
-    assert!(said.to_lowercase().contains("space"), "the log must name the cause: {said}");
+    assert!(output.to_lowercase().contains("space"), "the log must name the cause: {output}");
 
     scene.cluster.await_leader().expect("the others go on");
     let mut nbd = scene.nbd();
@@ -183,7 +183,7 @@ fn a_meta_node_on_a_full_disk_stops_and_the_others_go_on() {
 }
 
 #[test]
-fn a_chunkserver_on_a_full_disk_stops_and_io_goes_on() {
+fn a_chunkserver_on_a_full_disk_stops_and_io_continues() {
     if !SmallDisk::can_be_had() {
         return;
     }
@@ -193,9 +193,9 @@ fn a_chunkserver_on_a_full_disk_stops_and_io_goes_on() {
     for segment in 0..CHUNKS * CHUNK_BYTES / SEGMENT_BYTES {
         nbd.write(segment * SEGMENT_BYTES, &[1; 4096], false).expect("placed, while all are there");
     }
-    let hurt = Seat::Chunkserver(1);
+    let hurt = Daemon::Chunkserver(1);
     scene.cluster.stop(hurt).expect("stopped");
-    let disk = SmallDisk::under(scene.cluster.folder().join(hurt.to_string()), "512M");
+    let disk = SmallDisk::under(scene.cluster.directory().join(hurt.to_string()), "512M");
     scene.cluster.restart(hurt).expect("it runs on the small disk");
     scene.await_full_redundancy();
     disk.fill();
@@ -203,8 +203,8 @@ fn a_chunkserver_on_a_full_disk_stops_and_io_goes_on() {
     for index in 0..CHUNKS {
         nbd.write(index * CHUNK_BYTES, &chunk(seed, index), false).expect("taken by the others");
     }
-    let said = await_end(&mut scene.cluster, hurt, |_| ());
-    assert!(said.to_lowercase().contains("space"), "the log must name the cause: {said}");
+    let output = await_end(&mut scene.cluster, hurt, |_| ());
+    assert!(output.to_lowercase().contains("space"), "the log must name the cause: {output}");
     let mut data = vec![0; CHUNK_BYTES as usize];
     for index in 0..CHUNKS {
         nbd.read(index * CHUNK_BYTES, &mut data).expect("readable");

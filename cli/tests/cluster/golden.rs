@@ -11,7 +11,7 @@ use std::{
 
 use serde_json::{Map, Value};
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, ExportSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, ExportSpec, wait_until},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::Durability;
@@ -29,7 +29,7 @@ const NOT_RUN: &str = "cluster-finish-restore";
 /// Time to wait before repeating a leadership transfer.
 const ELECTION_LIMIT: Duration = Duration::from_secs(5);
 
-fn folder() -> PathBuf {
+fn golden_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
 }
 
@@ -51,7 +51,7 @@ fn shape(value: &Value) -> Value {
 /// Compares the shape of a command's JSON output with its golden file in the subdirectory `group`.
 pub(crate) fn pin(group: &str, noun_and_verb: &str, printed: &Value) {
     let name = noun_and_verb.replace(' ', "-");
-    let directory = folder().join(group);
+    let directory = golden_root().join(group);
     let path = directory.join(format!("{name}.json"));
     let mut now = shape(printed);
     for pinned in ["apiVersion", "kind"] {
@@ -136,7 +136,7 @@ impl Commands {
         self.check("node drain", &[spare]);
         self.check("node uncordon", &[spare]);
         self.check("node cordon", &[spare]);
-        self.cluster.kill(Seat::Chunkserver(2)).expect("killed");
+        self.cluster.kill(Daemon::Chunkserver(2)).expect("killed");
         self.await_silent(spare.trim_start_matches('s').parse().expect("a number"));
         let endpoint = self.cluster.endpoints().join(",");
         self.check_at(&endpoint, "health", &[], 6);
@@ -157,12 +157,13 @@ impl Commands {
             .expect("condition holds before the timeout");
     }
 
-    fn folders(&mut self) {
-        let seats = [Seat::Chunkserver(0), Seat::Chunkserver(1)];
-        let [server, _] = seats;
-        let [gone, kept] = seats.map(|seat| self.cluster.server_run(seat).expect("up").server);
+    fn directories(&mut self) {
+        let daemons = [Daemon::Chunkserver(0), Daemon::Chunkserver(1)];
+        let [server, _] = daemons;
+        let [gone, kept] =
+            daemons.map(|daemon| self.cluster.server_run(daemon).expect("up").server);
         // Kill both together, or the survivor would continue alone.
-        self.cluster.kill_together(&seats).expect("killed");
+        self.cluster.kill_together(&daemons).expect("killed");
         self.await_silent(gone);
         let kept = format!("s{kept}");
         let sure = ["--confirm", "v", "--accept-data-loss", "--reason", "the others burnt"];
@@ -170,15 +171,15 @@ impl Commands {
         for _ in 0..2 {
             self.check("segment force", &[&["v", "0", "--keep", &kept], &sure[..]].concat());
         }
-        let folder = self.cluster.folder().join(server.to_string());
-        let folder = folder.to_str().expect("UTF-8");
-        self.check("debug verify-store", &[folder]);
-        let out = self.cluster.folder().join("rebuilt");
+        let directory = self.cluster.directory().join(server.to_string());
+        let directory = directory.to_str().expect("UTF-8");
+        self.check("debug verify-store", &[directory]);
+        let out = self.cluster.directory().join("rebuilt");
         let out = out.to_str().expect("UTF-8").to_owned();
-        self.check("debug rebuild-table", &["--out", &out, folder]);
-        self.cluster.kill(Seat::Meta(0)).expect("killed");
-        let folder = self.cluster.folder().join(Seat::Meta(0).to_string());
-        self.check("debug verify-meta", &[folder.to_str().expect("UTF-8")]);
+        self.check("debug rebuild-table", &["--out", &out, directory]);
+        self.cluster.kill(Daemon::Meta(0)).expect("killed");
+        let directory = self.cluster.directory().join(Daemon::Meta(0).to_string());
+        self.check("debug verify-meta", &[directory.to_str().expect("UTF-8")]);
     }
 
     /// Waits for a leadership transfer, repeating it because a lagging node ignores the request. Output is
@@ -202,8 +203,8 @@ impl Commands {
     }
 
     fn members(&mut self) {
-        let folder = self.cluster.folder().to_path_buf();
-        let mut shell = Shell::new(&folder);
+        let directory = self.cluster.directory().to_path_buf();
+        let mut shell = Shell::new(&directory);
         let (joins, alone) = (shell.port(), shell.port());
         let start = |id: u64, port: u16| {
             shell.start(&format!(
@@ -235,7 +236,7 @@ fn every_command_prints_the_fields_that_programs_rely_on() {
     let spec = ClusterSpec { metas: 1, chunkservers: 3, ..four_servers(64 << 20) };
     let cluster = Cluster::start(spec).expect("the cluster starts");
     // Keep one server free of replicas, so that it can be removed.
-    let spare = cluster.server_run(Seat::Chunkserver(2)).expect("up").server;
+    let spare = cluster.server_run(Daemon::Chunkserver(2)).expect("up").server;
     let spare = format!("s{spare}");
     let mut commands = Commands { cluster, run: BTreeSet::new() };
     commands.check("node cordon", &[&spare]);
@@ -250,9 +251,9 @@ fn every_command_prints_the_fields_that_programs_rely_on() {
     commands.programs_and_segments();
     commands.nodes_and_health(&spare);
     commands.members();
-    commands.folders();
+    commands.directories();
 
-    let files = fs::read_dir(folder()).expect("readable").flatten().map(|entry| entry.path());
+    let files = fs::read_dir(golden_root()).expect("readable").flatten().map(|entry| entry.path());
     // Each subdirectory belongs to the tests of one feature.
     let files = files.filter(|path| path.is_file());
     let names = files.map(|path| path.file_stem().expect("a name").to_string_lossy().into_owned());

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 use tidewater_cli::harness::{
-    Cluster, ClusterSpec, DeviceSpec, Seat,
+    Cluster, ClusterSpec, Daemon, DeviceSpec,
     counter::{Counter, NAME},
     wait_until,
 };
@@ -16,10 +16,10 @@ use tidewater_proto::{
 
 use crate::{
     binary::tidewater,
+    corruption::damage,
     markdown::{files, page, root},
     migration::run,
     observe::metric,
-    rot::damage,
     telemetry::{LIMIT, await_output, ok, small, start},
 };
 
@@ -54,7 +54,7 @@ fn await_cleared(cluster: &Cluster, code: &str) {
 
 fn gauge(cluster: &Cluster, code: &str, severity: &str) -> u64 {
     let series = format!("tidewater_health_findings{{code=\"{code}\",severity=\"{severity}\"}}");
-    metric(cluster, Seat::Meta(0), &series) as u64
+    metric(cluster, Daemon::Meta(0), &series) as u64
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn outage_is_an_error_with_exact_totals_and_a_short_list() {
     await_output(&cluster, "health", |health| health["items"] == json!([]));
     assert_eq!(gauge(&cluster, "SEGMENT_INACTIVE", "error"), 0);
 
-    cluster.kill(Seat::Chunkserver(0)).expect("killed");
+    cluster.kill(Daemon::Chunkserver(0)).expect("killed");
     await_finding(&cluster, "NODE_DOWN");
     let health = run(&cluster, "health").expect_code(6).json();
     let items = health["items"].as_array().expect("a list");
@@ -116,7 +116,7 @@ fn outage_is_an_error_with_exact_totals_and_a_short_list() {
     let findings = &ok(&cluster, "volume show last")["findings"];
     assert_eq!((&findings[0]["subject"], &findings[1]), (&json!("last#0"), &Value::Null));
 
-    cluster.restart(Seat::Chunkserver(0)).expect("restarted");
+    cluster.restart(Daemon::Chunkserver(0)).expect("restarted");
     await_output(&cluster, "health", |health| health["items"] == json!([]));
 }
 
@@ -177,19 +177,19 @@ fn unrepairable_block_is_an_error_until_it_is_overwritten() {
     for replicas in [1, 2] {
         let spec = ClusterSpec { chunkservers: replicas, ..small() };
         let mut cluster = Cluster::start(spec).expect("starts");
-        let made = cluster.create_volume("v", 8 * MIB, replicas as u32, Durability::Sync);
-        let (id, volume) = (made.expect("created").id, open(&cluster, "v", Open::exclusive()));
+        let created = cluster.create_volume("v", 8 * MIB, replicas as u32, Durability::Sync);
+        let (id, volume) = (created.expect("created").id, open(&cluster, "v", Open::exclusive()));
         let data: Vec<_> = (0..MIB as u32 / 4).flat_map(u32::to_le_bytes).collect();
         cluster.block_on(volume.write_at(5 * MIB, data.clone())).expect("written");
         destage(&cluster, &volume, 7);
         cluster.await_full_redundancy(id, LIMIT).expect("replicated");
         // A running scrub could repair the first replica before the second is corrupted.
-        let seats = || (0..replicas).map(Seat::Chunkserver);
-        seats().for_each(|seat| cluster.pause(seat).expect("paused"));
-        for seat in seats() {
-            damage(&cluster, seat, &data[4096..8192]);
+        let daemons = || (0..replicas).map(Daemon::Chunkserver);
+        daemons().for_each(|daemon| cluster.pause(daemon).expect("paused"));
+        for daemon in daemons() {
+            damage(&cluster, daemon, &data[4096..8192]);
         }
-        seats().for_each(|seat| cluster.resume(seat).expect("resumed"));
+        daemons().for_each(|daemon| cluster.resume(daemon).expect("resumed"));
         // The scrub finds the block, since no client reads it.
         let finding = await_finding(&cluster, "DATA_UNREADABLE");
         assert!(finding.starts_with("error v#1 ") && finding.contains("5242880"), "{finding}");

@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::Value;
-use tidewater_cli::harness::{Cluster, ClusterSpec, Ports, Seat};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, Ports};
 
 use crate::{
     binary::tidewater,
@@ -84,21 +84,23 @@ fn the_embedded_history_survives_a_leader_change_and_a_restart_and_its_loss_is_h
     let leader = cluster.await_leader().unwrap();
     cluster.kill(leader).unwrap();
     await_output(&cluster, &before, |list| !points(list).is_empty());
-    let metas = [0, 1, 2].map(Seat::Meta);
+    let metas = [0, 1, 2].map(Daemon::Meta);
     let restart = |cluster: &mut Cluster, between: &dyn Fn(&Cluster)| {
-        let running: Vec<_> = metas.into_iter().filter(|&seat| cluster.is_running(seat)).collect();
+        let running: Vec<_> =
+            metas.into_iter().filter(|&daemon| cluster.is_running(daemon)).collect();
         cluster.kill_together(&running).unwrap();
         between(cluster);
-        for seat in metas {
-            cluster.launch(seat).unwrap();
+        for daemon in metas {
+            cluster.launch(daemon).unwrap();
         }
     };
     restart(&mut cluster, &|_| {});
     await_output(&cluster, &before, |list| !points(list).is_empty());
 
     restart(&mut cluster, &|cluster| {
-        for seat in metas {
-            fs::write(cluster.folder().join(format!("{seat}/history/CURRENT")), "damaged").unwrap();
+        for daemon in metas {
+            fs::write(cluster.directory().join(format!("{daemon}/history/CURRENT")), "damaged")
+                .unwrap();
         }
     });
     await_point(&cluster);
@@ -108,9 +110,9 @@ fn the_embedded_history_survives_a_leader_change_and_a_restart_and_its_loss_is_h
 /// Starts a cluster whose database is down, then starts the database, and finally restarts both.
 fn check_external(keys: &str, database: impl Fn(&Path) -> Command) {
     let mut cluster = start(small());
-    let config = cluster.folder().join("meta-1.toml");
+    let config = cluster.directory().join("meta-1.toml");
     fs::write(&config, format!("{keys}\n{}", fs::read_to_string(&config).unwrap())).unwrap();
-    cluster.restart(Seat::Meta(0)).unwrap();
+    cluster.restart(Daemon::Meta(0)).unwrap();
     ok(&cluster, "predict set --mode off --interval 250ms");
     let _load = Load::start(&cluster, PROGRAM);
     let warns = |health: &Value| health.to_string().contains("HISTORY_UNREACHABLE");
@@ -118,7 +120,7 @@ fn check_external(keys: &str, database: impl Fn(&Path) -> Command) {
     assert!(run(&cluster, RATIO).expect_code(4).stderr.contains("history is unavailable"));
 
     let outage = format!("metrics query server_read_iops --until {}", jiff::Timestamp::now());
-    let directory = cluster.folder().to_owned();
+    let directory = cluster.directory().to_owned();
     let start_database = || Server::start(database(&directory), &directory.join("database.log"));
     let server = start_database();
     let point = await_point(&cluster);
@@ -126,18 +128,18 @@ fn check_external(keys: &str, database: impl Fn(&Path) -> Command) {
     await_output(&cluster, "health", |health| !warns(health));
     assert_program_series(&cluster);
 
-    cluster.kill(Seat::Meta(0)).unwrap();
-    drop(fs::remove_dir_all(cluster.folder().join("meta-1/history")));
-    cluster.restart(Seat::Meta(0)).unwrap();
+    cluster.kill(Daemon::Meta(0)).unwrap();
+    drop(fs::remove_dir_all(cluster.directory().join("meta-1/history")));
+    cluster.restart(Daemon::Meta(0)).unwrap();
     assert!(points(&ok(&cluster, RATIO)).contains(&point), "{point} was loaded back");
-    assert!(!cluster.folder().join("meta-1/history").exists());
+    assert!(!cluster.directory().join("meta-1/history").exists());
 
     // After a power cut, the meta node is up before the database.
     await_output(&cluster, "predict status", |status| number(&status["steps"]) >= 60.0);
-    cluster.kill(Seat::Meta(0)).unwrap();
+    cluster.kill(Daemon::Meta(0)).unwrap();
     drop(server);
     let restarted = Instant::now();
-    cluster.restart(Seat::Meta(0)).unwrap();
+    cluster.restart(Daemon::Meta(0)).unwrap();
     let is_not_loaded = |health: &Value| health.to_string().contains("HISTORY_NOT_LOADED");
     await_output(&cluster, "health", is_not_loaded);
     let _server = start_database();

@@ -9,7 +9,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, ExportSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, ExportSpec, wait_until},
     nbd_client::NbdClient,
 };
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
@@ -23,7 +23,7 @@ use crate::{
 const MIB: u64 = 1 << 20;
 const LIMIT: Duration = Duration::from_mins(2);
 /// Pausing the only chunkserver keeps a command attached for as long as a test needs.
-const SERVER: Seat = Seat::Chunkserver(0);
+const SERVER: Daemon = Daemon::Chunkserver(0);
 
 /// A cluster whose volumes have a written first segment, an unplaced second one, and a snapshot `s`.
 fn start(volumes: &[&str]) -> Cluster {
@@ -133,7 +133,7 @@ fn dead_commands_expire_and_dead_users_are_reported() {
     let gateway = cluster.add_gateway(&[ExportSpec::exclusive("gateway")]).unwrap();
     let user = open(&cluster, "user", Open::exclusive());
     let task = open(&cluster, "user", Open::read_only().expiring());
-    let repository = cluster.folder().join("repository");
+    let repository = cluster.directory().join("repository");
     let backup = |source| format!("backup create {source} --repo {}", repository.display());
 
     // A backup could not take its own snapshot while the chunkserver is paused.
@@ -160,8 +160,11 @@ fn dead_commands_expire_and_dead_users_are_reported() {
     stopped.signal(Signal::CONT);
     let output = stopped.output();
     // The second message applies if the command was stopped before its first read.
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("attachment expired") || said.contains("was deleted"), "{output:?}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        message.contains("attachment expired") || message.contains("was deleted"),
+        "{output:?}"
+    );
     assert!(!output.status.success());
 
     let reported = wait_until("HOLDER_DEAD", LIMIT, || {
@@ -187,9 +190,9 @@ fn a_meta_outage_expires_nothing_and_its_failed_detaches_are_repeated() {
     let mut cluster = start(&["closed", "task"]);
     let closed = open(&cluster, "closed", Open::exclusive());
     let task = open(&cluster, "task", Open::exclusive().expiring());
-    cluster.kill(Seat::Meta(0)).unwrap();
+    cluster.kill(Daemon::Meta(0)).unwrap();
     cluster.block_on(closed.close()).expect_err("no meta node answers");
-    cluster.restart(Seat::Meta(0)).unwrap();
+    cluster.restart(Daemon::Meta(0)).unwrap();
     await_count(&cluster, "attach list closed", 0);
     cluster.block_on(task.write_at(0, vec![8; 4096])).unwrap();
     assert_eq!(items(&cluster, "attach list task").len(), 1);

@@ -17,9 +17,9 @@ const TREE_BYTES_MAX: u64 = 260 << 20;
 const COPY_LIMIT: Duration = Duration::from_mins(2);
 const SEGMENT_BYTES: u64 = 32 << 20;
 
-fn make_image(folder: &Path) -> String {
+fn create_image(directory: &Path) -> String {
     let size = format!("{}K", IMAGE_BYTES >> 10);
-    let (tree, image) = (file(folder, "tree"), file(folder, "source.img"));
+    let (tree, image) = (file(directory, "tree"), file(directory, "source.img"));
     let bytes = gather_sources(Path::new(&tree), TREE_BYTES);
     assert!((TREE_BYTES..TREE_BYTES_MAX).contains(&bytes), "{bytes} bytes of files");
     run("mkfs.ext4", &["-q", "-F", "-b", "4096", "-i", "4096", "-d", &tree, &image, &size]);
@@ -43,8 +43,8 @@ fn copy_under_kills(scene: &mut Scene, program: &str, args: &[&str]) {
     let ended = copy.try_wait().expect("child status is available");
     assert!(ended.is_none(), "{program} had ended when {victims:?} were killed: {ended:?}");
     scene.cluster.await_leader().expect("another leader");
-    for seat in victims {
-        scene.cluster.restart(seat).expect("restarted");
+    for daemon in victims {
+        scene.cluster.restart(daemon).expect("restarted");
     }
     let status = finish(&mut copy, program, COPY_LIMIT);
     assert!(status.success(), "{program}: {status}");
@@ -53,7 +53,7 @@ fn copy_under_kills(scene: &mut Scene, program: &str, args: &[&str]) {
 
 fn come_back(scene: &Scene, image: &str) {
     run("qemu-img", &["compare", "-f", "raw", "-F", "raw", image, &scene.uri()]);
-    let back = file(scene.cluster.folder(), "back.img");
+    let back = file(scene.cluster.directory(), "back.img");
     run("nbdcopy", &[&scene.uri(), &back]);
     run("cmp", &[image, &back]);
     run("e2fsck", &["-fn", &back]);
@@ -67,7 +67,7 @@ fn an_image_goes_in_with_nbdcopy_and_comes_back_through_kills() {
         return;
     }
     let mut scene = Scene::start(four_servers(SEGMENT_BYTES), IMAGE_BYTES);
-    let image = make_image(scene.cluster.folder());
+    let image = create_image(scene.cluster.directory());
     let uri = scene.uri();
     copy_under_kills(&mut scene, "nbdcopy", &["--flush", &image, &uri]);
     come_back(&scene, &image);
@@ -82,7 +82,7 @@ fn an_image_goes_in_with_qemu_img_and_comes_back_through_kills() {
         return;
     }
     let mut scene = Scene::start(four_servers(SEGMENT_BYTES), IMAGE_BYTES);
-    let image = make_image(scene.cluster.folder());
+    let image = create_image(scene.cluster.directory());
     let uri = scene.uri();
     let args = ["convert", "-n", "-W", "-f", "raw", "-O", "raw", &image, &uri];
     copy_under_kills(&mut scene, "qemu-img", &args);

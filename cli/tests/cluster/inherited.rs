@@ -16,8 +16,9 @@ fn nbdinfo_starts_a_gateway_of_its_own() {
     let scene = Scene::start(three_servers(VOLUME_BYTES), VOLUME_BYTES);
     let endpoints = scene.cluster.endpoints().join(",");
     let (size, other) = (2 * VOLUME_BYTES, "other");
-    let made = ["volume", "create", other, "--size", &size.to_string(), "--endpoint", &endpoints];
-    binary::tidewater(&made).expect_code(0);
+    let created =
+        ["volume", "create", other, "--size", &size.to_string(), "--endpoint", &endpoints];
+    binary::tidewater(&created).expect_code(0);
     let gateway = ["gateway", "run", "--export", other, "--endpoint", &endpoints];
     let words =
         [&["--size", "--", "[", env!("CARGO_BIN_EXE_tidewater")], &gateway[..], &["]"]].concat();

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat},
+    harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::{Durability, SetServerRequest, Tier};
@@ -65,7 +65,7 @@ fn reads_from_a_limited_device_come_no_faster_than_it_may() {
         nbd.write(chunk * CHUNK_BYTES, &data, false).expect("written");
     }
     // Restart to empty the caches, so that reads reach the device.
-    cluster.restart(Seat::Chunkserver(0)).expect("restarted");
+    cluster.restart(Daemon::Chunkserver(0)).expect("restarted");
     let least = (Duration::from_secs(1) * READS as u32 / IOPS).saturating_sub(BURST);
     // Discard the first round, which includes waiting for the primary to activate.
     read_round(&mut nbd, 0);
@@ -79,7 +79,7 @@ fn reads_from_a_limited_device_come_no_faster_than_it_may() {
 }
 
 #[test]
-fn a_copy_is_made_no_faster_than_a_rebuild_may_be() {
+fn a_transfer_keeps_to_the_rebuild_rate() {
     let spec = ClusterSpec {
         metas: 1,
         chunkservers: 2,
@@ -89,8 +89,8 @@ fn a_copy_is_made_no_faster_than_a_rebuild_may_be() {
         ..ClusterSpec::default()
     };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
-    let made = cluster.create_volume(VOLUME, COPIED * CHUNK_BYTES, 1, Durability::Sync);
-    let volume = made.expect("created").id;
+    let created = cluster.create_volume(VOLUME, COPIED * CHUNK_BYTES, 1, Durability::Sync);
+    let volume = created.expect("created").id;
     let gateway = cluster.add_gateway(&[ExportSpec::exclusive(VOLUME)]).expect("a gateway");
     let address = cluster.address(gateway);
     let mut nbd = NbdClient::connect(address, VOLUME, IO_LIMIT).expect("accepts");
@@ -105,7 +105,7 @@ fn a_copy_is_made_no_faster_than_a_rebuild_may_be() {
     }
 
     let server = cluster.segments(volume).expect("listed")[0].members[0].server;
-    let from = cluster.seat_of(server).expect("listed").expect("of this cluster");
+    let from = cluster.daemon_of(server).expect("listed").expect("of this cluster");
     let drain = SetServerRequest { server, cordoned: None, draining: Some(true) };
     cluster.block_on(cluster.control().set_server(drain)).expect("set");
     let mut begun = Instant::now();

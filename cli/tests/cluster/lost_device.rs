@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, DeviceSpec, Seat},
+    harness::{Cluster, ClusterSpec, Daemon, DeviceSpec},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::{self, Tier};
@@ -22,8 +22,8 @@ const JOURNAL_BYTES: u64 = 16 << 20;
 const LOST: &str = "lost";
 const LOST_BYTES: u64 = 4 << 20;
 
-const HURT: Seat = Seat::Chunkserver(0);
-const SPARE: Seat = Seat::Chunkserver(3);
+const HURT: Daemon = Daemon::Chunkserver(0);
+const SPARE: Daemon = Daemon::Chunkserver(3);
 
 fn chunk(number: u64, round: u64) -> Vec<u8> {
     (number ^ (round << 32)).to_le_bytes().repeat(CHUNK_BYTES as usize / 8)
@@ -70,7 +70,7 @@ fn fill_device(cluster: &mut Cluster, nbd: &mut NbdClient) {
 }
 
 #[test]
-fn copies_on_a_lost_device_are_made_again_on_others_and_the_rest_of_its_server_serves_on() {
+fn replicas_on_a_lost_device_are_rebuilt_and_the_other_devices_keep_serving() {
     if !SmallDisk::can_be_had() {
         return;
     }
@@ -91,8 +91,8 @@ fn copies_on_a_lost_device_are_made_again_on_others_and_the_rest_of_its_server_s
     // Tiering would replace the first segment's chunks on the fast device with those of other segments.
     crate::migration::run(&scene.cluster, "tier policy set --cluster --off").expect_code(0);
     scene.cluster.stop(HURT).expect("stopped");
-    let folder = scene.cluster.folder().join(HURT.to_string());
-    let disk = SmallDisk::under(folder.join(LOST), "32M");
+    let directory = scene.cluster.directory().join(HURT.to_string());
+    let disk = SmallDisk::under(directory.join(LOST), "32M");
     scene.cluster.restart(HURT).expect("it runs on the small disk");
     cordon(&scene.cluster, true);
     let mut nbd = scene.nbd();

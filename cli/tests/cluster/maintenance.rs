@@ -12,7 +12,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, PARENT_VARIABLE, Ports, Seat, binary, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, PARENT_VARIABLE, Ports, binary, wait_until},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::Durability;
@@ -27,7 +27,7 @@ use crate::{
     shell::{LIMIT, Shell},
 };
 
-const SERVER: Seat = Seat::Chunkserver(0);
+const SERVER: Daemon = Daemon::Chunkserver(0);
 const SEGMENT_BYTES: u64 = 1 << 20;
 
 fn start(metas: usize, chunkservers: usize) -> Cluster {
@@ -50,7 +50,7 @@ fn member_counts(cluster: &Cluster) -> Vec<usize> {
 #[test]
 fn stop_and_staggered_start_of_the_cluster_remove_no_member() {
     let mut cluster = start(1, 3);
-    let (meta, servers) = (Seat::Meta(0), [0, 1, 2].map(Seat::Chunkserver));
+    let (meta, servers) = (Daemon::Meta(0), [0, 1, 2].map(Daemon::Chunkserver));
     let mut nbd = serve(&mut cluster, 3);
     for index in 0..6 {
         nbd.write(index * SEGMENT_BYTES, &[7; 4096], true).unwrap();
@@ -60,13 +60,13 @@ fn stop_and_staggered_start_of_the_cluster_remove_no_member() {
         if stops_meta_first {
             cluster.stop(meta).unwrap();
         }
-        for seat in servers {
-            let pid = Pid::from_raw(cluster.pid(seat).unwrap().cast_signed()).unwrap();
+        for daemon in servers {
+            let pid = Pid::from_raw(cluster.pid(daemon).unwrap().cast_signed()).unwrap();
             kill_process(pid, Signal::TERM).unwrap();
             thread::sleep(Duration::from_millis(150));
         }
-        for seat in servers {
-            let has_ended = || cluster.has_ended(seat).then_some(()).ok_or_else(String::new);
+        for daemon in servers {
+            let has_ended = || cluster.has_ended(daemon).then_some(()).ok_or_else(String::new);
             wait_until("the server to exit", LIMIT, has_ended).unwrap();
         }
         cluster.kill_together(&servers).unwrap();
@@ -74,11 +74,11 @@ fn stop_and_staggered_start_of_the_cluster_remove_no_member() {
             cluster.restart(meta).unwrap();
             cluster.await_leader().unwrap();
         }
-        for seat in servers {
-            cluster.restart(seat).unwrap();
+        for daemon in servers {
+            cluster.restart(daemon).unwrap();
             // Longer than a primary waits for a silent member.
             for _ in 0..20 {
-                assert_eq!(member_counts(&cluster), [3; 6], "after the start of {seat}");
+                assert_eq!(member_counts(&cluster), [3; 6], "after the start of {daemon}");
                 thread::sleep(Duration::from_millis(100));
             }
         }
@@ -92,16 +92,16 @@ fn first_byte(nbd: &mut NbdClient) -> u8 {
     block[0]
 }
 
-fn directory(cluster: &Cluster, seat: Seat) -> PathBuf {
-    cluster.folder().join(seat.to_string())
+fn directory(cluster: &Cluster, daemon: Daemon) -> PathBuf {
+    cluster.directory().join(daemon.to_string())
 }
 
 fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
-fn log(cluster: &Cluster, seat: Seat) -> String {
-    fs::read_to_string(cluster.folder().join(format!("{seat}.log"))).unwrap()
+fn log(cluster: &Cluster, daemon: Daemon) -> String {
+    fs::read_to_string(cluster.directory().join(format!("{daemon}.log"))).unwrap()
 }
 
 /// Waits until `health` has a finding with this code, and returns its subject and message.
@@ -121,7 +121,7 @@ fn a_copy_of_a_chunkserver_directory_never_replaces_the_original() {
     let mut cluster = start(1, 1);
     let mut nbd = serve(&mut cluster, 1);
     nbd.write(0, &[1; 4096], true).unwrap();
-    let (original, root) = (directory(&cluster, SERVER), cluster.folder().to_owned());
+    let (original, root) = (directory(&cluster, SERVER), cluster.directory().to_owned());
     cluster.stop(SERVER).unwrap();
     copy(&original, &root.join("older"));
     cluster.restart(SERVER).unwrap();
@@ -174,8 +174,8 @@ fn a_copy_of_a_chunkserver_directory_never_replaces_the_original() {
 fn a_meta_node_with_an_older_or_empty_directory_stops_and_is_reported() {
     let mut cluster = start(3, 0);
     let leader = cluster.await_leader().unwrap();
-    let index = (0..3).find(|&index| Seat::Meta(index) != leader).unwrap();
-    let (node, root) = (Seat::Meta(index), cluster.folder().to_owned());
+    let index = (0..3).find(|&index| Daemon::Meta(index) != leader).unwrap();
+    let (node, root) = (Daemon::Meta(index), cluster.directory().to_owned());
     let own = directory(&cluster, node);
     cluster.stop(node).unwrap();
     copy(&own, &root.join("older"));
@@ -195,10 +195,10 @@ fn a_meta_node_with_an_older_or_empty_directory_stops_and_is_reported() {
     let finding = await_finding(&cluster, "META_NODE_STALE");
     assert!(finding.contains(&format!("m{}", index + 1)), "{finding}");
 
-    // The peers remember across restarts, and the one that remains can tell without being the leader.
-    let peers: Vec<_> = (0..3).map(Seat::Meta).filter(|&seat| seat != node).collect();
-    for &seat in &peers {
-        cluster.stop(seat).unwrap();
+    // The peers remember across restarts, and the one that remains can report it without being the leader.
+    let peers: Vec<_> = (0..3).map(Daemon::Meta).filter(|&daemon| daemon != node).collect();
+    for &daemon in &peers {
+        cluster.stop(daemon).unwrap();
     }
     assert_eq!(start_on("older"), Some(1), "the directory stays marked without any peer");
     cluster.restart(peers[0]).unwrap();
@@ -223,9 +223,9 @@ fn all_meta_nodes_move_to_new_addresses_together() {
     }
     let mut cluster = start(3, 0);
     cluster.create_volume(VOLUME, 4096, 1, Durability::Sync).unwrap();
-    (0..3).for_each(|index| cluster.await_caught_up(Seat::Meta(index), HEAL_LIMIT).unwrap());
-    (0..3).for_each(|index| cluster.stop(Seat::Meta(index)).unwrap());
-    let mut shell = Shell::new(cluster.folder());
+    (0..3).for_each(|index| cluster.await_caught_up(Daemon::Meta(index), HEAL_LIMIT).unwrap());
+    (0..3).for_each(|index| cluster.stop(Daemon::Meta(index)).unwrap());
+    let mut shell = Shell::new(cluster.directory());
     let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", shell.port()));
     shell.set("TIDEWATER_ENDPOINT", addresses.join(", "));
     let start_all = || {
@@ -271,12 +271,12 @@ fn a_backup_file_and_the_snapshot_at_a_stop_hold_the_latest_change() {
         created.stderr
     );
     assert_eq!(created.json()["sizeBytes"], 10_000_003_072_u64);
-    let root = cluster.folder().to_owned();
+    let root = cluster.directory().to_owned();
     let back_up = format!("cluster backup {}/backup", root.display());
     golden::pin("maintenance", "cluster backup", &run(&cluster, &back_up).expect_code(0).json());
     run(&cluster, "volume create second --size 1G").expect_code(0);
     run(&cluster, &back_up).expect_code(4);
-    cluster.stop(Seat::Meta(0)).unwrap();
+    cluster.stop(Daemon::Meta(0)).unwrap();
 
     let shell = Shell::new(&root);
     let restore = |from: &str, to: &str| {
@@ -299,7 +299,7 @@ fn the_leader_logs_a_server_failure_in_a_few_lines() {
     (0..64).for_each(|segment| nbd.write(segment * SEGMENT_BYTES, &[1; 4096], false).unwrap());
     let fits = run(&cluster, "volume create fits --size 1M --replicas 2").expect_code(0);
     assert_eq!(fits.stderr, "", "two hosts are enough for two replicas");
-    let (meta, victim) = (Seat::Meta(0), cluster.server_run(SERVER).unwrap().server);
+    let (meta, victim) = (Daemon::Meta(0), cluster.server_run(SERVER).unwrap().server);
     let before = log(&cluster, meta).len();
     let await_lines = |cluster: &Cluster, parts: &[&str]| {
         wait_until("the log lines", HEAL_LIMIT, || {
@@ -320,7 +320,7 @@ fn the_leader_logs_a_server_failure_in_a_few_lines() {
 fn reads_of_unplaced_segments_succeed_across_pauses_of_the_meta_leader() {
     let mut cluster = start(1, 1);
     drop(serve(&mut cluster, 1));
-    let (gateway, stop) = (cluster.address(Seat::Gateway(0)), &AtomicBool::new(false));
+    let (gateway, stop) = (cluster.address(Daemon::Gateway(0)), &AtomicBool::new(false));
     let reads = &AtomicU64::new(0);
     thread::scope(|scope| {
         for reader in 0..12 {
@@ -339,9 +339,9 @@ fn reads_of_unplaced_segments_succeed_across_pauses_of_the_meta_leader() {
                 let done = reads.load(Ordering::Relaxed);
                 (done >= enough).then_some(()).ok_or(format!("{done} of {enough} reads"))
             })?;
-            cluster.pause(Seat::Meta(0))?;
+            cluster.pause(Daemon::Meta(0))?;
             thread::sleep(Duration::from_millis(1_100));
-            cluster.resume(Seat::Meta(0))
+            cluster.resume(Daemon::Meta(0))
         });
         stop.store(true, Ordering::Relaxed);
         paused.unwrap();

@@ -11,16 +11,16 @@ use std::{
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, DeviceSpec, Seat},
+    harness::{Cluster, ClusterSpec, Daemon, DeviceSpec},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::Tier;
 
 use crate::{
     binary::{Ran, tidewater},
+    corruption::damage,
     golden,
     on_tls::reran_on_tls,
-    rot::damage,
     scene::{Scene, four_servers},
 };
 
@@ -62,9 +62,9 @@ fn ssd() -> DeviceSpec {
 
 impl Fixture {
     fn start(spec: ClusterSpec) -> Self {
-        let seats = (0..spec.chunkservers).map(Seat::Chunkserver);
+        let daemons = (0..spec.chunkservers).map(Daemon::Chunkserver);
         let scene = Scene::start(spec, 256 << 20);
-        let ids = seats.map(|seat| scene.cluster.server_run(seat).unwrap().server).collect();
+        let ids = daemons.map(|daemon| scene.cluster.server_run(daemon).unwrap().server).collect();
         let mut fixture = Self { scene, ids, data: vec![0; WRITTEN] };
         StdRng::seed_from_u64(1).fill_bytes(&mut fixture.data);
         fixture.ids[3..].iter().for_each(|id| drop(fixture.ok(&format!("node cordon {id}"))));
@@ -208,7 +208,7 @@ fn a_volume_rolls_back_after_the_switch_and_moves_across_a_leader_change() {
     // A segment that is first written after the move follows its volume.
     f.scene.nbd().write(WRITTEN as u64, &[1; BLOCK], true).unwrap();
     f.await_members(&[3, 4, 5]);
-    f.scene.cluster.kill_together(&[0, 1, 2].map(Seat::Chunkserver)).unwrap();
+    f.scene.cluster.kill_together(&[0, 1, 2].map(Daemon::Chunkserver)).unwrap();
     load.check();
 }
 
@@ -225,7 +225,7 @@ fn a_byte_flipped_on_the_destination_after_the_copy_is_found() {
     f.await_output("segment list v", |list| list["items"][0]["learners"][0].is_object());
     assert_eq!(f.ok("migration pause 1")["state"], "copying");
     f.await_output("segment list v", |list| list["items"][0]["members"][3].is_object());
-    damage(&f.scene.cluster, Seat::Chunkserver(3), &f.data[..BLOCK]);
+    damage(&f.scene.cluster, Daemon::Chunkserver(3), &f.data[..BLOCK]);
     f.ok("migration resume 1");
     let detail = f.await_state(1, "rolled-back");
     assert!(detail.contains("verification of segment v1"), "{detail}");
@@ -240,9 +240,9 @@ fn a_destination_that_dies_or_fills_up_causes_a_rollback() {
     let migrate = f.migrate_to(&[0, 1, 3], "--probation 1h");
     f.ok(&migrate);
     f.await_state(1, "probation");
-    f.scene.cluster.kill(Seat::Chunkserver(3)).unwrap();
+    f.scene.cluster.kill(Daemon::Chunkserver(3)).unwrap();
     assert!(f.await_state(1, "rolled-back").contains("is down"));
-    f.scene.cluster.restart(Seat::Chunkserver(3)).unwrap();
+    f.scene.cluster.restart(Daemon::Chunkserver(3)).unwrap();
 
     // Thin segments fit the destination at first, and then grow beyond it.
     let (mut nbd, offsets) = (f.scene.nbd(), (2..20).map(|index| (index * SEGMENT) as u64));
@@ -290,9 +290,9 @@ fn replicas_leave_a_shared_host_and_a_blocked_drain_is_reported() {
     f.await_members(&[0, 1, 2]);
     f.ok(&format!("node uncordon {}", f.ids[2]));
 
-    let config = f.scene.cluster.folder().join("chunkserver-3.toml");
+    let config = f.scene.cluster.directory().join("chunkserver-3.toml");
     fs::write(&config, fs::read_to_string(&config).unwrap().replace("\"h3\"", "\"h2\"")).unwrap();
-    f.scene.cluster.restart(Seat::Chunkserver(2)).unwrap();
+    f.scene.cluster.restart(Daemon::Chunkserver(2)).unwrap();
     f.await_output("health", reports("REPLICAS_SHARE_HOST"));
     f.scene.await_full_redundancy();
     f.ok(&format!("node uncordon {}", f.ids[3]));

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tidewater_cli::harness::{Seat, wait_until};
+use tidewater_cli::harness::{Daemon, wait_until};
 
 use crate::{
     scene::{Scene, VOLUME, four_servers},
@@ -26,9 +26,9 @@ pub(crate) struct Mounted {
 }
 
 impl Mounted {
-    pub(crate) fn expose(folder: &Path, uri: &str) -> Self {
-        let exposed = folder.join("nbd");
-        let point = folder.join("mnt");
+    pub(crate) fn expose(directory: &Path, uri: &str) -> Self {
+        let exposed = directory.join("nbd");
+        let point = directory.join("mnt");
         fs::write(&exposed, "").expect("writable");
         fs::create_dir_all(&point).expect("writable");
         let fuse = command("nbdfuse", &[exposed.to_str().expect("UTF-8"), uri]);
@@ -80,28 +80,28 @@ fn a_mounted_ext4_keeps_an_untarred_tree_through_delete_trim_remount_and_a_kill(
     }
     let Scene { mut cluster, gateway, .. } = Scene::start(four_servers(64 << 20), VOLUME_BYTES);
     let uri = cluster.nbd_uri(gateway, VOLUME);
-    let mut mounted = Mounted::expose(cluster.folder(), &uri);
-    run("mkfs.ext4", &["-q", "-F", &file(cluster.folder(), "nbd")]);
+    let mut mounted = Mounted::expose(cluster.directory(), &uri);
+    run("mkfs.ext4", &["-q", "-F", &file(cluster.directory(), "nbd")]);
 
     mounted.mount();
     let point = mounted.point.clone();
     let tree = small_source_tree();
     let name = tree.file_name().expect("a directory").to_str().expect("UTF-8");
-    let archive = file(cluster.folder(), "tree.tar");
+    let archive = file(cluster.directory(), "tree.tar");
     let above = tree.parent().expect("a directory").to_str().expect("UTF-8");
     run("tar", &["-C", above, "-cf", &archive, name]);
     let (kept, gone) = (file(&point, "kept"), file(&point, "gone"));
-    for folder in [&kept, &gone] {
-        fs::create_dir(folder).expect("created");
-        run("tar", &["-C", folder, "-xf", &archive]);
+    for directory in [&kept, &gone] {
+        fs::create_dir(directory).expect("created");
+        run("tar", &["-C", directory, "-xf", &archive]);
     }
-    cluster.kill(Seat::Chunkserver(0)).expect("killed");
+    cluster.kill(Daemon::Chunkserver(0)).expect("killed");
     run("rm", &["-r", &gone]);
     run("fstrim", &[point.to_str().expect("UTF-8")]);
-    cluster.restart(Seat::Chunkserver(0)).expect("restarted");
+    cluster.restart(Daemon::Chunkserver(0)).expect("restarted");
     mounted.unmount();
 
-    run("e2fsck", &["-fn", &file(cluster.folder(), "nbd")]);
+    run("e2fsck", &["-fn", &file(cluster.directory(), "nbd")]);
     mounted.mount();
     // Compare contents, then size, mode, owner and modification time.
     run("diff", &["-r", tree.to_str().expect("UTF-8"), &file(Path::new(&kept), name)]);

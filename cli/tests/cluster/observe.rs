@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tidewater_cli::harness::{Cluster, Seat, wait_until};
+use tidewater_cli::harness::{Cluster, Daemon, wait_until};
 
 use crate::{
     binary::tidewater,
@@ -33,13 +33,13 @@ fn figure(text: &str, name: &str) -> Option<f64> {
 }
 
 /// Scrapes a process until the series appears, and returns its value.
-pub(crate) fn metric(cluster: &Cluster, seat: Seat, name: &str) -> f64 {
+pub(crate) fn metric(cluster: &Cluster, daemon: Daemon, name: &str) -> f64 {
     // Some series are missing until start-up completes.
     let shown = wait_until(name, ANSWER_LIMIT, || {
-        let text = get(cluster.metrics_address(seat), "/metrics");
+        let text = get(cluster.metrics_address(daemon), "/metrics");
         figure(&text, name).ok_or(text)
     });
-    shown.unwrap_or_else(|error| panic!("{seat}: {error}"))
+    shown.unwrap_or_else(|error| panic!("{daemon}: {error}"))
 }
 
 fn start() -> Scene {
@@ -65,22 +65,22 @@ fn every_process_serves_its_metrics() {
     let (cluster, gateway) = (&scene.cluster, scene.gateway);
     scene.nbd().write(0, &[1; 4096], false).expect("written");
     let mut writes = 0.0;
-    for seat in cluster.seats() {
-        let named = match seat {
-            Seat::Meta(_) => "tidewater_segments{state=\"placed\"} 1",
-            Seat::Chunkserver(_) => "tidewater_shard_ops_total{op=\"write\"}",
-            Seat::Gateway(_) => {
+    for daemon in cluster.daemons() {
+        let named = match daemon {
+            Daemon::Meta(_) => "tidewater_segments{state=\"placed\"} 1",
+            Daemon::Chunkserver(_) => "tidewater_shard_ops_total{op=\"write\"}",
+            Daemon::Gateway(_) => {
                 "tidewater_volume_ops_total{volume=\"v\",program=\"nbd\",op=\"write\"} 1"
             }
         };
         // Some series are missing until start-up completes.
-        let told = wait_until(named, ANSWER_LIMIT, || {
-            let text = get(cluster.metrics_address(seat), "/metrics");
-            assert!(text.starts_with("HTTP/1.1 200 "), "{seat}: {text}");
+        let reported = wait_until(named, ANSWER_LIMIT, || {
+            let text = get(cluster.metrics_address(daemon), "/metrics");
+            assert!(text.starts_with("HTTP/1.1 200 "), "{daemon}: {text}");
             if text.contains(named) { Ok(text) } else { Err(text) }
         });
-        let text = told.unwrap_or_else(|error| panic!("{seat}: {error}"));
-        if matches!(seat, Seat::Chunkserver(_)) {
+        let text = reported.unwrap_or_else(|error| panic!("{daemon}: {error}"));
+        if matches!(daemon, Daemon::Chunkserver(_)) {
             writes += answered(&text);
         }
     }
@@ -97,24 +97,24 @@ fn a_leader_without_a_quorum_is_not_shown_as_one() {
     let leader = cluster.await_leader().expect("a leader");
     let leads = |cluster: &Cluster| metric(cluster, leader, "tidewater_raft_is_leader") > 0.5;
     assert!(leads(cluster));
-    let others: Vec<_> = (0..3).map(Seat::Meta).filter(|seat| *seat != leader).collect();
-    for &seat in &others {
-        cluster.pause(seat).expect("paused");
+    let others: Vec<_> = (0..3).map(Daemon::Meta).filter(|daemon| *daemon != leader).collect();
+    for &daemon in &others {
+        cluster.pause(daemon).expect("paused");
     }
     let stands_down = wait_until("the leader to be none", ANSWER_LIMIT, || {
         if leads(cluster) { Err("it leads".to_owned()) } else { Ok(()) }
     });
     let endpoints = cluster.endpoints().join(",");
     let health = tidewater(&["health", "--endpoint", &endpoints]).stdout;
-    for &seat in &others {
-        cluster.resume(seat).expect("resumed");
+    for &daemon in &others {
+        cluster.resume(daemon).expect("resumed");
     }
     stands_down.expect("in time");
     assert!(health.contains("META_NO_LEADER"), "{health}");
 }
 
 #[test]
-fn a_primary_moves_where_it_is_told_and_io_goes_on() {
+fn a_primary_moves_to_the_requested_server_and_io_continues() {
     let mut scene = start();
     let mut nbd = scene.nbd();
     nbd.write(0, &[1; 4096], false).expect("written");
@@ -133,7 +133,7 @@ fn a_primary_moves_where_it_is_told_and_io_goes_on() {
 
 /// A graceful shutdown hands over primaries and leaves all replica sets before exiting.
 #[test]
-fn a_chunkserver_that_is_told_to_stop_lets_others_take_over_first() {
+fn a_stopping_chunkserver_hands_over_first() {
     let mut scene = start();
     let mut nbd = scene.nbd();
     let record = |scene: &Scene| {
@@ -145,14 +145,15 @@ fn a_chunkserver_that_is_told_to_stop_lets_others_take_over_first() {
         let before = record(&scene);
         let stops = before.members.iter().find(|m| (m.replica == before.primary) == leads);
         let server = stops.expect("one of three").server;
-        let seat = scene.cluster.seat_of(server).expect("metadata query succeeds").expect("runs");
-        scene.cluster.stop(seat).expect("stopped");
+        let daemon =
+            scene.cluster.daemon_of(server).expect("metadata query succeeds").expect("runs");
+        scene.cluster.stop(daemon).expect("stopped");
         let after = record(&scene);
         assert_eq!(after.members.len(), 2, "{after:?}");
         assert!(after.members.iter().all(|m| m.server != server), "{after:?}");
         assert_eq!(after.active_epoch, Some(after.epoch), "{after:?}");
         nbd.write(block * 4096, &[8; 4096], false).expect("written");
-        scene.cluster.restart(seat).expect("restarted");
+        scene.cluster.restart(daemon).expect("restarted");
     }
     let mut back = [0; 8192];
     nbd.read(0, &mut back).expect("read");
@@ -167,17 +168,17 @@ fn promtool_accepts_the_metrics_of_every_role() {
     let scene = start();
     scene.nbd().write(0, &[1; 4096], false).expect("written");
     let mut with_histogram = Vec::new();
-    for seat in scene.cluster.seats() {
+    for daemon in scene.cluster.daemons() {
         // Wait until the process exports more than its build information.
-        let series = match seat {
-            Seat::Meta(_) => "tidewater_raft_term",
-            Seat::Chunkserver(_) => "tidewater_scrub_bytes_total",
-            Seat::Gateway(_) => "tidewater_gateway_accepted_total",
+        let series = match daemon {
+            Daemon::Meta(_) => "tidewater_raft_term",
+            Daemon::Chunkserver(_) => "tidewater_scrub_bytes_total",
+            Daemon::Gateway(_) => "tidewater_gateway_accepted_total",
         };
-        metric(&scene.cluster, seat, series);
-        let response = get(scene.cluster.metrics_address(seat), "/metrics");
+        metric(&scene.cluster, daemon, series);
+        let response = get(scene.cluster.metrics_address(daemon), "/metrics");
         let (head, body) = response.split_once("\r\n\r\n").expect("an HTTP response");
-        assert!(head.contains("text/plain; version=0.0.4"), "{seat}: {head}");
+        assert!(head.contains("text/plain; version=0.0.4"), "{daemon}: {head}");
         let mut promtool = command("promtool", &["check", "metrics"])
             .stdin(Stdio::piped())
             .stderr(Stdio::piped())
@@ -186,13 +187,13 @@ fn promtool_accepts_the_metrics_of_every_role() {
         promtool.stdin.take().expect("piped").write_all(body.as_bytes()).expect("sent");
         let output = promtool.wait_with_output().expect("promtool exits");
         let problems = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{seat}: {problems}\n{body}");
+        assert!(output.status.success(), "{daemon}: {problems}\n{body}");
         if body.contains("op=\"write\",le=\"0.00005\"}") {
-            with_histogram.push(seat);
+            with_histogram.push(daemon);
         }
     }
     assert!(
-        matches!(with_histogram[..], [Seat::Chunkserver(_), .., Seat::Gateway(_)]),
+        matches!(with_histogram[..], [Daemon::Chunkserver(_), .., Daemon::Gateway(_)]),
         "the primary and the gateway must export latency buckets: {with_histogram:?}"
     );
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidewater_cli::{harness::Seat, nbd_client::NbdClient};
+use tidewater_cli::{harness::Daemon, nbd_client::NbdClient};
 
 use crate::scene::{IO_LIMIT, Scene, VOLUME, keep_serving, three_servers};
 
@@ -17,7 +17,7 @@ fn block(segment: u64, round: u64) -> Vec<u8> {
 }
 
 #[test]
-fn io_on_placed_segments_goes_on_while_all_meta_nodes_are_dead() {
+fn io_on_placed_segments_continues_while_all_meta_nodes_are_dead() {
     let mut scene = Scene::start(three_servers(SEGMENT_BYTES), (PLACED + 1) * SEGMENT_BYTES);
     let (server, mut nbd) = (scene.server(), scene.nbd());
     for segment in 0..PLACED {
@@ -26,7 +26,7 @@ fn io_on_placed_segments_goes_on_while_all_meta_nodes_are_dead() {
 
     scene.await_full_redundancy();
     let cluster = &mut scene.cluster;
-    let metas: Vec<_> = (0..cluster.spec().metas).map(Seat::Meta).collect();
+    let metas: Vec<_> = (0..cluster.spec().metas).map(Daemon::Meta).collect();
     cluster.kill_together(&metas).expect("killed");
     let mut during = NbdClient::connect(server, VOLUME, IO_LIMIT).expect("still accepts");
     let round = keep_serving(OUTAGE, |round| {

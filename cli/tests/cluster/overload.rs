@@ -18,7 +18,7 @@ const REQUESTS_MAX: usize = 512;
 const GREETED_LIMIT: Duration = Duration::from_secs(10);
 
 #[test]
-fn connections_above_the_limit_are_refused_and_those_below_go_on() {
+fn connections_above_the_limit_are_refused_and_those_below_continue() {
     let scene = Scene::start(three_servers(SEGMENT_BYTES), SEGMENT_BYTES);
     let mut clients: Vec<_> = (0..CONNECTIONS_MAX).map(|_| scene.nbd()).collect();
     for _ in 0..3 {
@@ -70,7 +70,7 @@ fn a_client_with_more_requests_than_are_let_in_is_served_in_full() {
 }
 
 #[test]
-fn clients_that_connect_and_say_nothing_do_not_keep_others_out_for_good() {
+fn silent_clients_do_not_keep_others_out_for_good() {
     let scene = Scene::start(three_servers(SEGMENT_BYTES), SEGMENT_BYTES);
     let silent: Vec<_> = (0..CONNECTIONS_MAX)
         .map(|_| TcpStream::connect(scene.server()).expect("accepted"))

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 
-use tidewater_cli::harness::{Folder, binary};
+use tidewater_cli::harness::{ScratchDir, binary};
 
 use crate::{
     shell::Shell,
@@ -34,12 +34,12 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
     if !have(&["dpkg-deb", "patchelf", "strip", "nbdinfo"]) {
         return;
     }
-    let folder = Folder::make(None).expect("a directory");
-    let (here, built) = (folder.path().to_str().expect("UTF-8"), binary().expect("built"));
+    let directory = ScratchDir::create(None).expect("a directory");
+    let (here, built) = (directory.path().to_str().expect("UTF-8"), binary().expect("built"));
     let script = format!("{ROOT}/scripts/deb.sh");
     let package = run("bash", &[&script, built.to_str().expect("UTF-8"), here, "-Znone"]);
     run("dpkg-deb", &["--raw-extract", package.trim(), &format!("{here}/root")]);
-    let root = folder.path().join("root");
+    let root = directory.path().join("root");
     let read = |path: &str| fs::read_to_string(root.join(path)).expect(path);
     for path in [
         "usr/share/man/man1/tidewater-volume-create.1.gz",
@@ -60,7 +60,7 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
         assert!([here, "/lib", "/usr/lib"].iter().any(|&at| path.starts_with(at)), "{libraries}");
     }
 
-    let mut shell = Shell::new(folder.path());
+    let mut shell = Shell::new(directory.path());
     // The number of shards depends on the machine, so each chooses its own port.
     let ports = ["7400", "7410", "7411", "10809", "7480"]
         .map(|port| (port, if port == "7411" { 0 } else { shell.port() }));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tidewater_cli::harness::{
-    Cluster, Seat,
+    Cluster, Daemon,
     contention::{self, FAST, Load, Program, Spec},
 };
 use tidewater_proto::rpc;
@@ -180,14 +180,14 @@ fn a_volume_moves_on_a_forecast_of_its_next_peak() {
 
     // A restarted meta node knows the rhythm from its history, without watching for another day.
     let steps = fixture.ok("predict status")["steps"].as_u64().unwrap();
-    fixture.cluster.restart(Seat::Meta(0)).unwrap();
+    fixture.cluster.restart(Daemon::Meta(0)).unwrap();
     let restarted = fixture.load.step() as u64;
     let status = fixture
         .await_output("predict status", |status| !status["volumes"][0]["periodMs"].is_null());
     let watched = fixture.load.step() as u64 - restarted;
     assert!(status["steps"].as_u64().unwrap() > watched + steps / 2, "{status:#}");
 
-    let mut shell = Shell::new(fixture.cluster.folder());
+    let mut shell = Shell::new(fixture.cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", fixture.cluster.endpoints().join(","));
     for command in GUIDE.into_iter().flat_map(section) {
         shell.run(&command);

@@ -30,7 +30,7 @@ fn agent(cluster: &Cluster, name: &str, args: &[&str]) -> Server {
     let mut command = Command::new(binary().expect("the binary is built"));
     command.args(["--timeout", "60s", "agent", "--program", name]).args(args);
     command.env("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
-    Server::start(command, &cluster.folder().join(format!("agent-{name}.log")))
+    Server::start(command, &cluster.directory().join(format!("agent-{name}.log")))
 }
 
 fn signal(server: &Server, signal: Signal) {
@@ -55,13 +55,13 @@ os.read(0, 1)";
     }
     let cluster = start(small());
     ok(&cluster, "predict set --mode shadow --interval 500ms");
-    let forked = cluster.folder().join("forked");
+    let forked = cluster.directory().join("forked");
     let mut agent = command("prlimit", &["--nofile=48"]);
     agent.arg(binary().unwrap()).args(["--timeout", "60s", "agent", "--program", "prefork", "--"]);
     // The server and its workers exit when the test closes their input.
     agent.args(["python3", "-c", SERVER]).arg(&forked).stdin(Stdio::piped());
     agent.env("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
-    let _agent = Server::start(agent, &cluster.folder().join("agent.log"));
+    let _agent = Server::start(agent, &cluster.directory().join("agent.log"));
     wait_until("the forks", LIMIT, || fs::metadata(&forked).map_err(|e| e.to_string())).unwrap();
     let query = "metrics query program_memory_bytes --program prefork --since 10m --step 500ms";
     let since = jiff::Timestamp::now();
@@ -102,14 +102,14 @@ fn the_agent_profiles_postgresql_under_pgbench_and_charges_no_other_program() {
     succeeds("initdb", "-D data -U postgres -A trust --no-sync").unwrap();
     let options = "-D data -F -h 127.0.0.1 -c unix_socket_directories=";
     let mut postgres =
-        Server::start(tool("postgres", options), &cluster.folder().join("postgres.log"));
+        Server::start(tool("postgres", options), &cluster.directory().join("postgres.log"));
     wait_until("PostgreSQL", LIMIT, || succeeds("pgbench", "-i -q")).unwrap();
 
     let pid = postgres.0.id().to_string();
     let mut profiler = agent(&cluster, "pg", &["--instance", "1", "--pid", &pid]);
     let mut idle = agent(&cluster, "idle", &["--", "sleep", "300"]);
     let _load = Load::start(&cluster, "pg");
-    let log = cluster.folder().join("pgbench.log");
+    let log = cluster.directory().join("pgbench.log");
     let pgbench = Server::start(tool("pgbench", "-S -c 2 -T 300"), &log);
 
     // The postmaster is idle. Its children do the work and own the connections.

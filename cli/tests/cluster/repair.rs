@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, wait_until},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc;
@@ -54,7 +54,7 @@ fn check(nbd: &mut NbdClient, round: u8) {
 }
 
 /// Verifies a server's replicas by making them primary and reading from them.
-fn check_copies(cluster: &Cluster, volume: u64, server: u64, nbd: &mut NbdClient, round: u8) {
+fn check_replicas(cluster: &Cluster, volume: u64, server: u64, nbd: &mut NbdClient, round: u8) {
     for segment in cluster.segments(volume).expect("listed") {
         if segment.members.iter().any(|member| member.server == server) {
             move_primary(cluster, volume, segment.index, server);
@@ -82,7 +82,7 @@ fn new_segments_are_written_while_one_of_three_servers_is_away() {
     let mut nbd = scene.nbd();
     nbd.write(0, &[0; 4096], false).expect("written");
     scene.await_full_redundancy();
-    let away = Seat::Chunkserver(2);
+    let away = Daemon::Chunkserver(2);
     let server = scene.cluster.server_run(away).expect("up").server;
     scene.cluster.kill(away).expect("killed");
     let given_up = |cluster: &Cluster| {
@@ -103,21 +103,21 @@ fn new_segments_are_written_while_one_of_three_servers_is_away() {
 
 /// Uses the commands from the disaster recovery guide.
 #[test]
-fn a_segment_whose_other_copies_are_gone_goes_on_from_one_by_force() {
+fn a_segment_whose_other_replicas_are_gone_continues_from_one_by_force() {
     if reran_on_tls() {
         return;
     }
     let (mut cluster, volume, mut nbd) = start(three_servers(SEGMENT_BYTES));
-    let mut shell = Shell::new(cluster.folder());
+    let mut shell = Shell::new(cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
-    let kept = cluster.server_run(Seat::Chunkserver(1)).expect("up").server;
+    let kept = cluster.server_run(Daemon::Chunkserver(1)).expect("up").server;
     let commands = section(FORCE).join("\n");
     let force = |index: u64| {
         let ours = commands.replace("prod/db-01 0", &format!("prod/db-01 {index}"));
         shell.code_of(&ours.replace("prod/db-01", VOLUME).replace("s2", &format!("s{kept}")))
     };
     assert_ne!(force(0), Some(0), "force must fail while all replicas are alive");
-    let gone = [Seat::Chunkserver(0), Seat::Chunkserver(2)];
+    let gone = [Daemon::Chunkserver(0), Daemon::Chunkserver(2)];
     cluster.kill_together(&gone).expect("killed");
     for index in 0..VOLUME_BYTES / SEGMENT_BYTES {
         wait_until("the segment to go on", HEAL_LIMIT, || match force(index) {
@@ -128,15 +128,15 @@ fn a_segment_whose_other_copies_are_gone_goes_on_from_one_by_force() {
     }
     check(&mut nbd, 1);
     write(&mut nbd, 2);
-    for seat in gone {
-        cluster.restart(seat).expect("starts");
+    for daemon in gone {
+        cluster.restart(daemon).expect("starts");
     }
     cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("redundancy is restored");
     check(&mut nbd, 2);
 }
 
 #[test]
-fn a_drained_server_gives_its_copies_away_while_clients_write() {
+fn a_drained_server_gives_its_replicas_away_while_clients_write() {
     const SEGMENTS: u64 = 4;
     let spec = ClusterSpec { chunkservers: 5, ..four_servers(SEGMENT_BYTES) };
     let mut scene = Scene::start(spec, SEGMENTS * SEGMENT_BYTES);
@@ -183,7 +183,7 @@ fn a_drained_server_gives_its_copies_away_while_clients_write() {
 #[test]
 fn a_member_gone_for_longer_than_the_delay_is_replaced_by_a_spare() {
     let (mut cluster, volume, mut nbd) = start(with_a_spare(Duration::from_secs(1)));
-    let lost = Seat::Chunkserver(1);
+    let lost = Daemon::Chunkserver(1);
     let server = cluster.server_run(lost).expect("registered").server;
     cluster.kill(lost).expect("killed");
     check(&mut nbd, 1);
@@ -203,29 +203,29 @@ fn a_member_gone_for_longer_than_the_delay_is_replaced_by_a_spare() {
 fn a_member_that_comes_back_before_the_delay_is_a_member_again() {
     let (mut cluster, volume, mut nbd) = start(with_a_spare(Duration::from_hours(1)));
     let before = holders(&cluster, volume);
-    let away = Seat::Chunkserver(2);
+    let away = Daemon::Chunkserver(2);
     cluster.kill(away).expect("killed");
     write(&mut nbd, 2);
     cluster.restart(away).expect("restarted");
     cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("redundancy is restored");
     assert_eq!(holders(&cluster, volume), before, "the same copies");
     let server = cluster.server_run(away).expect("up").server;
-    check_copies(&cluster, volume, server, &mut nbd, 2);
+    check_replicas(&cluster, volume, server, &mut nbd, 2);
 }
 
 #[test]
-fn a_server_with_an_empty_folder_at_the_address_of_one_that_is_gone_serves() {
+fn a_server_with_an_empty_directory_at_the_address_of_one_that_is_gone_serves() {
     let repair_delay = Duration::from_secs(1);
     let spec = ClusterSpec { repair_delay, ..three_servers(SEGMENT_BYTES) };
     let (mut cluster, volume, mut nbd) = start(spec);
-    let seat = Seat::Chunkserver(1);
-    let gone = cluster.server_run(seat).expect("registered").server;
-    cluster.kill(seat).expect("killed");
-    let folder = cluster.folder().join(seat.to_string());
-    std::fs::remove_dir_all(&folder).expect("removed");
-    std::fs::create_dir(&folder).expect("created");
-    cluster.launch(seat).expect("launched");
-    let is_new = |cluster: &Cluster| match cluster.server_run(seat) {
+    let daemon = Daemon::Chunkserver(1);
+    let gone = cluster.server_run(daemon).expect("registered").server;
+    cluster.kill(daemon).expect("killed");
+    let directory = cluster.directory().join(daemon.to_string());
+    std::fs::remove_dir_all(&directory).expect("removed");
+    std::fs::create_dir(&directory).expect("created");
+    cluster.launch(daemon).expect("launched");
+    let is_new = |cluster: &Cluster| match cluster.server_run(daemon) {
         Ok(run) if run.server != gone => Ok(run.server),
         other => Err(format!("{other:?}")),
     };
@@ -256,49 +256,50 @@ fn a_paused_secondary_and_a_paused_leader_do_not_stop_io() {
         .await_condition("another leader", HEAL_LIMIT, |cluster| {
             let endpoints = cluster.endpoints().join(",");
             let health = tidewater(&["health", "--endpoint", &endpoints]).stdout;
-            let told = health.contains("META_NODE_DOWN") && !health.contains("META_NO_LEADER");
-            if told { Ok(()) } else { Err(health) }
+            let reported = health.contains("META_NODE_DOWN") && !health.contains("META_NO_LEADER");
+            if reported { Ok(()) } else { Err(health) }
         })
         .expect("health reports the paused node");
     cluster.resume(leader).expect("resumed");
-    let silent = Seat::Chunkserver(3);
+    let silent = Daemon::Chunkserver(3);
     cluster.pause(silent).expect("paused");
     write(&mut nbd, 2);
     check(&mut nbd, 2);
     cluster.resume(silent).expect("resumed");
     cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("redundancy is restored");
     let server = cluster.server_run(silent).expect("up").server;
-    check_copies(&cluster, volume, server, &mut nbd, 2);
+    check_replicas(&cluster, volume, server, &mut nbd, 2);
 }
 
 /// One server leaves the set, another dies, and the first comes back: what was written between is on the third alone.
 #[test]
-fn an_operator_cannot_keep_a_copy_that_is_behind_a_live_one() {
+fn an_operator_cannot_keep_a_replica_that_is_behind_a_live_one() {
     let spec =
         ClusterSpec { repair_delay: Duration::from_hours(1), ..three_servers(SEGMENT_BYTES) };
     let (mut cluster, volume, mut nbd) = start(spec);
-    let seats: Vec<_> = (0..3).map(Seat::Chunkserver).collect();
-    let ids: Vec<_> = seats.iter().map(|&s| cluster.server_run(s).expect("runs").server).collect();
+    let daemons: Vec<_> = (0..3).map(Daemon::Chunkserver).collect();
+    let ids: Vec<_> =
+        daemons.iter().map(|&s| cluster.server_run(s).expect("runs").server).collect();
     let record = |cluster: &Cluster| cluster.segments(volume).expect("listed").remove(0);
     let first = record(&cluster);
     let leader = first.members.iter().find(|m| m.replica == first.primary).expect("leads").server;
     let place = |server| ids.iter().position(|id| *id == server).expect("one of them");
     let others: Vec<_> = ids.iter().copied().filter(|id| *id != leader).collect();
     let (behind, whole) = (others[0], others[1]);
-    cluster.kill(seats[place(behind)]).expect("killed");
+    cluster.kill(daemons[place(behind)]).expect("killed");
     let has_left = |cluster: &Cluster| match record(cluster).members.len() {
         2 => Ok(()),
         members => Err(format!("{members} members")),
     };
     cluster.await_condition("it to leave", HEAL_LIMIT, has_left).expect("removed");
     write(&mut nbd, 2);
-    cluster.kill(seats[place(leader)]).expect("killed");
+    cluster.kill(daemons[place(leader)]).expect("killed");
     let is_dead = |cluster: &Cluster| match record(cluster).primary {
         primary if primary == first.primary => Err("it leads".to_owned()),
         _ => Ok(()),
     };
     cluster.await_condition("another primary", HEAL_LIMIT, is_dead).expect("found dead");
-    cluster.restart(seats[place(behind)]).expect("back");
+    cluster.restart(daemons[place(behind)]).expect("back");
 
     let endpoints = cluster.endpoints().join(",");
     let keep = |server: u64| {

@@ -87,7 +87,7 @@ fn replay_names_bad_input_and_keeps_the_trace() {
 }
 
 #[test]
-fn replay_says_what_it_read_and_takes_options_for_ambiguous_files() {
+fn replay_reports_what_it_read_and_takes_options_for_ambiguous_files() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut totals = [0.0; 2];
     let rows = samples().map(|(time, loads)| {
@@ -112,7 +112,7 @@ fn replay_says_what_it_read_and_takes_options_for_ambiguous_files() {
 }
 
 #[test]
-fn replay_says_why_no_fleet_was_simulated() {
+fn replay_reports_why_no_fleet_was_simulated() {
     let directory = tempfile::tempdir().expect("a directory");
     let single = long().replace("web,ops", "<b>db,cpu");
     let report = replay(directory.path(), &single, &["-o", "json"]).expect_code(0).json();

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs};
 
 use tidewater_cli::{
-    harness::{Seat, wait_until},
+    harness::{Daemon, wait_until},
     nbd_client::NbdClient,
 };
 
@@ -21,7 +21,7 @@ const SEGMENTS: u64 = 6;
 const PLACED: u64 = 3;
 /// Where the page puts data, and the first two addresses that it takes.
 const PAGE_BACKUP: &str = "/backup/meta";
-const PAGE_FOLDER: &str = "/var/lib/tidewater";
+const PAGE_DIRECTORY: &str = "/var/lib/tidewater";
 const PAGE_ADDRESSES: [&str; 2] = ["127.0.0.1:7401", "127.0.0.1:7402"];
 
 /// Last acknowledged round of each segment.
@@ -49,7 +49,7 @@ fn check(nbd: &mut NbdClient, acked: &Acked) {
 /// The commands of the page, with this cluster's directories and addresses.
 struct Restore {
     shell: Shell,
-    folder: String,
+    directory: String,
     addresses: Vec<String>,
     running: Vec<Background>,
 }
@@ -57,8 +57,8 @@ struct Restore {
 impl Restore {
     fn ours(&self, text: &str) -> String {
         let text = text
-            .replace(PAGE_BACKUP, &format!("{}/backup", self.folder))
-            .replace(PAGE_FOLDER, &self.folder);
+            .replace(PAGE_BACKUP, &format!("{}/backup", self.directory))
+            .replace(PAGE_DIRECTORY, &self.directory);
         let place = |text: String, (theirs, ours): (&&str, &String)| text.replace(*theirs, ours);
         PAGE_ADDRESSES.iter().zip(&self.addresses).fold(text, place)
     }
@@ -78,7 +78,7 @@ impl Restore {
 }
 
 #[test]
-fn a_cluster_restored_from_a_backup_goes_on_with_all_that_was_acknowledged_since() {
+fn a_cluster_restored_from_a_backup_continues_with_all_that_was_acknowledged_since() {
     if reran_on_tls() || !have(&["bash"]) {
         return;
     }
@@ -86,16 +86,16 @@ fn a_cluster_restored_from_a_backup_goes_on_with_all_that_was_acknowledged_since
     let (mut nbd, mut acked) = (scene.nbd(), Acked::new());
     write(&mut nbd, &mut acked, 0..PLACED, 1);
     let mut commands = section(RESTORE).into_iter();
-    let folder = scene.cluster.folder().to_str().expect("UTF-8").to_owned();
-    let mut shell = Shell::new(scene.cluster.folder());
+    let directory = scene.cluster.directory().to_str().expect("UTF-8").to_owned();
+    let mut shell = Shell::new(scene.cluster.directory());
     let addresses = scene.cluster.endpoints().to_vec();
     shell.set("TIDEWATER_ENDPOINT", addresses.join(","));
-    let mut restore = Restore { shell, folder, addresses, running: Vec::new() };
+    let mut restore = Restore { shell, directory, addresses, running: Vec::new() };
     restore.run(&commands.next().expect("the backup"));
 
     // Make the backup stale: change data, segments, epochs, replica sets and tokens.
     write(&mut nbd, &mut acked, 0..PLACED + 1, 2);
-    let away = Seat::Chunkserver(1);
+    let away = Daemon::Chunkserver(1);
     scene.cluster.kill(away).expect("killed");
     write(&mut nbd, &mut acked, 0..PLACED + 1, 3);
     scene.cluster.restart(away).expect("restarted");
@@ -106,9 +106,9 @@ fn a_cluster_restored_from_a_backup_goes_on_with_all_that_was_acknowledged_since
     let known = scene.cluster.segments(scene.volume).expect("listed");
 
     // Destroy the metadata. Attached volumes keep working.
-    for meta in (0..scene.cluster.spec().metas).map(Seat::Meta) {
+    for meta in (0..scene.cluster.spec().metas).map(Daemon::Meta) {
         scene.cluster.kill(meta).expect("killed");
-        fs::remove_dir_all(scene.cluster.folder().join(meta.to_string())).expect("removed");
+        fs::remove_dir_all(scene.cluster.directory().join(meta.to_string())).expect("removed");
     }
     write(&mut nbd, &mut acked, 0..SEGMENTS, 5);
     for text in commands {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, thread::sleep, time::Duration};
 
-use tidewater_cli::harness::{ClusterSpec, Seat};
+use tidewater_cli::harness::{ClusterSpec, Daemon};
 use tidewater_proto::rpc;
 
 use crate::scene::{HEAL_LIMIT, Scene, three_servers};
@@ -11,7 +11,7 @@ const SEGMENT_BYTES: u64 = 1 << 20;
 const SEGMENTS: u64 = 180;
 /// Longer than a lease.
 const IDLE: Duration = Duration::from_millis(1_500);
-const META: Seat = Seat::Meta(0);
+const META: Daemon = Daemon::Meta(0);
 
 fn block(segment: u64, round: u64) -> Vec<u8> {
     (segment | round << 32).to_le_bytes().repeat(4096 / 8)
@@ -32,9 +32,9 @@ fn check_all(scene: &Scene, round: u64) {
     }
 }
 
-/// Waits, without client I/O, until every segment is served without the server at `seat`.
-fn await_removal(scene: &mut Scene, seat: Seat) {
-    let server = scene.cluster.server(seat).expect("listed").address.expect("an address").server;
+/// Waits, without client I/O, until every segment is served without the server at `daemon`.
+fn await_removal(scene: &mut Scene, daemon: Daemon) {
+    let server = scene.cluster.server(daemon).expect("listed").address.expect("an address").server;
     let needs_it = |s: &&rpc::Segment| {
         s.members.iter().any(|m| m.server == server) || s.active_epoch != Some(s.epoch)
     };
@@ -53,7 +53,7 @@ fn idle_segments_fail_over_in_batches_and_wake_without_meta() {
     write_all(&scene, 1);
     scene.await_full_redundancy();
 
-    let (killed, hung) = (Seat::Chunkserver(0), Seat::Chunkserver(1));
+    let (killed, hung) = (Daemon::Chunkserver(0), Daemon::Chunkserver(1));
     let applied = |scene: &Scene| scene.cluster.status_of(META).expect("a status").applied;
     sleep(IDLE);
     let before = applied(&scene);

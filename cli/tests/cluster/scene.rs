@@ -6,7 +6,7 @@ use std::{
 };
 
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, ExportSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, ExportSpec, wait_until},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::{self, Durability};
@@ -27,7 +27,7 @@ const JOURNAL_BYTES: u64 = 64 << 20;
 
 pub(crate) struct Scene {
     pub(crate) cluster: Cluster,
-    pub(crate) gateway: Seat,
+    pub(crate) gateway: Daemon,
     /// Id of the volume.
     pub(crate) volume: u64,
 }
@@ -85,8 +85,8 @@ impl Scene {
         durability: Durability,
     ) -> Self {
         let mut cluster = Cluster::start(spec).expect("the cluster starts");
-        let made = cluster.create_volume(VOLUME, size_bytes, REPLICAS, durability);
-        let volume = made.expect("the volume is made").id;
+        let created = cluster.create_volume(VOLUME, size_bytes, REPLICAS, durability);
+        let volume = created.expect("the volume is made").id;
         let gateway = cluster.add_gateway(&[export()]).expect("a gateway");
         Self { cluster, gateway, volume }
     }

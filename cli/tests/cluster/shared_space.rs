@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec, wait_until},
     nbd_client::{NbdClient, NbdError},
 };
 use tidewater_proto::{
@@ -99,9 +99,9 @@ fn snapshots_of_one_segment_fill_the_device_and_another_shard_reuses_the_space()
     await_full(&cluster);
     assert!(!write(&mut nbd, other + CHUNK_BYTES, 1), "the other shards are full too");
 
-    cluster.kill(Seat::Chunkserver(0)).expect("killed");
-    cluster.launch(Seat::Chunkserver(0)).expect("launched");
-    cluster.await_up(Seat::Chunkserver(0)).expect("it starts on its full device");
+    cluster.kill(Daemon::Chunkserver(0)).expect("killed");
+    cluster.launch(Daemon::Chunkserver(0)).expect("launched");
+    cluster.await_up(Daemon::Chunkserver(0)).expect("it starts on its full device");
     for (chunk, &version) in (0..).zip(&versions) {
         assert_eq!(version_at(&mut nbd, chunk * CHUNK_BYTES), version, "chunk {chunk}");
     }

@@ -109,8 +109,11 @@ fn the_examples_run() {
     else {
         return;
     };
-    let said = printed(&hello.output().expect("it runs"));
-    assert!(said.contains("created volume hello") && said.contains("hello, tidewater"), "{said}");
+    let output = printed(&hello.output().expect("it runs"));
+    assert!(
+        output.contains("created volume hello") && output.contains("hello, tidewater"),
+        "{output}"
+    );
     let again = printed(&hello.output().expect("it runs"));
     assert!(again.contains("already exists"), "{again}");
 

@@ -9,7 +9,7 @@ use std::{
 
 use rustix::thread::{CpuSet, sched_getaffinity};
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, ExportSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, ExportSpec, wait_until},
     nbd_client::{NbdClient, NbdError},
 };
 use tidewater_proto::rpc::Durability;
@@ -29,7 +29,7 @@ fn start(chunkservers: usize) -> Cluster {
         .expect("starts")
 }
 
-fn connect(cluster: &Cluster, gateway: Seat, export: &str) -> NbdClient {
+fn connect(cluster: &Cluster, gateway: Daemon, export: &str) -> NbdClient {
     let connect = || NbdClient::connect(cluster.address(gateway), export, IO_LIMIT);
     wait_until(export, IO_LIMIT, || connect().map_err(|e| e.to_string())).expect("exported")
 }
@@ -61,14 +61,14 @@ fn a_new_chunkserver_follows_its_cores_and_an_existing_one_keeps_its_shards() {
         return;
     }
     let mut cluster = start(0);
-    let mut shell = Shell::new(cluster.folder());
+    let mut shell = Shell::new(cluster.directory());
     // The memory is enough for two shards.
     let config = format!(
         "meta = {:?}\nshards = 'auto'\nshard-listen = ['127.0.0.1:0']\nmemory = '1280MiB'\n\
          metrics-listen = '127.0.0.1:0'\njournal.size = '64MiB'\n[[device]]\ncapacity = '64GiB'\n",
         cluster.endpoints()
     );
-    fs::write(cluster.folder().join("auto.toml"), config).expect("written");
+    fs::write(cluster.directory().join("auto.toml"), config).expect("written");
     let [first, second] = ["a", "b"].map(|name| {
         let listen = format!("--listen 127.0.0.1:{}", shell.port());
         format!(
@@ -106,7 +106,7 @@ fn a_new_chunkserver_follows_its_cores_and_an_existing_one_keeps_its_shards() {
 }
 
 /// The names of the gateway's additional event loops.
-fn loops(cluster: &Cluster, gateway: Seat) -> Vec<String> {
+fn loops(cluster: &Cluster, gateway: Daemon) -> Vec<String> {
     let tasks = fs::read_dir(format!("/proc/{}/task", cluster.pid(gateway).expect("runs")));
     let names = tasks.expect("listed").flatten().map(|task| task.path().join("comm"));
     let names = names.filter_map(|file| Some(fs::read_to_string(file).ok()?.trim().to_owned()));
@@ -142,7 +142,7 @@ fn exports_on_separate_threads_share_connections_and_are_fenced_and_closed_alone
     }
     let gateway = cluster.add_gateway(&EXPORTS.map(ExportSpec::exclusive)).expect("starts");
     cluster.stop(gateway).expect("stops");
-    let file = cluster.folder().join(format!("{gateway}.toml"));
+    let file = cluster.directory().join(format!("{gateway}.toml"));
     let text = fs::read_to_string(&file).expect("readable");
     fs::write(&file, format!("threads = 8\n{text}")).expect("written");
     cluster.restart(gateway).expect("starts");
@@ -195,7 +195,7 @@ fn exports_on_separate_threads_share_connections_and_are_fenced_and_closed_alone
     c.write(8192, &[8; 4096], false).expect("unaffected");
     cluster.stop(gateway).expect("stops cleanly");
     assert!(EXPORTS.iter().all(|name| attachments(&cluster, name).is_empty()));
-    cluster.restart(Seat::Chunkserver(0)).expect("restarts");
+    cluster.restart(Daemon::Chunkserver(0)).expect("restarts");
     cluster.restart(gateway).expect("starts");
     for (name, offset, byte) in [("a", 8192, 7), ("b", 4096, 69), ("c", 8192, 8)] {
         assert_block(&mut connect(&cluster, gateway, name), offset, byte);

@@ -63,9 +63,9 @@ impl SmallDisk {
 
     /// Makes all further reads and writes fail.
     pub(crate) fn fail(&self) {
-        let folder = File::open(&self.point).expect("there");
+        let directory = File::open(&self.point).expect("there");
         // SAFETY: this ioctl reads exactly one `u32` from its argument.
-        let failed = unsafe { ioctl(&folder, Setter::<SHUTDOWN, u32>::new(WITHOUT_FLUSH)) };
+        let failed = unsafe { ioctl(&directory, Setter::<SHUTDOWN, u32>::new(WITHOUT_FLUSH)) };
         failed.expect("ext4 can be shut down");
     }
 

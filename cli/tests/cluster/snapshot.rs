@@ -10,7 +10,7 @@ use std::{fs, os::unix::fs::FileExt as _, time::Duration};
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat},
+    harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec},
     nbd_client::{NbdClient, NbdError},
 };
 use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Open, Volume};
@@ -49,9 +49,9 @@ fn pinned(cluster: &Cluster, verb: &str, args: &str) -> Value {
     printed
 }
 
-fn refused(cluster: &Cluster, command: &str, code: i32, said: &str) {
+fn refused(cluster: &Cluster, command: &str, code: i32, expected: &str) {
     let ran = run(cluster, command).expect_code(code);
-    assert!(ran.stderr.contains(said), "{command}: {}", ran.stderr);
+    assert!(ran.stderr.contains(expected), "{command}: {}", ran.stderr);
 }
 
 fn await_output(cluster: &mut Cluster, command: &str, wanted: impl Fn(&Value) -> bool) -> Value {
@@ -288,10 +288,10 @@ fn copy_on_write_without_space_fails_the_writer_until_the_snapshot_is_deleted() 
 }
 
 /// Stops a chunkserver and checks its directory, including for leaked versions.
-fn verify_store(cluster: &mut Cluster, seat: Seat) {
-    cluster.kill(seat).unwrap();
-    let folder = cluster.folder().join(seat.to_string());
-    tidewater(&["debug", "verify-store", folder.to_str().unwrap()]).expect_code(0);
+fn verify_store(cluster: &mut Cluster, daemon: Daemon) {
+    cluster.kill(daemon).unwrap();
+    let directory = cluster.directory().join(daemon.to_string());
+    tidewater(&["debug", "verify-store", directory.to_str().unwrap()]).expect_code(0);
 }
 
 #[test]
@@ -299,8 +299,9 @@ fn snapshots_survive_failover_rebuild_migration_and_corruption() {
     let repair_delay = Duration::from_secs(1);
     let spec = ClusterSpec { repair_delay, scrub_bytes_per_second: Some(16 << 20), ..spec(6) };
     let mut cluster = Cluster::start(spec).unwrap();
-    let seats: Vec<_> = (0..6).map(Seat::Chunkserver).collect();
-    let ids: Vec<_> = seats.iter().map(|&seat| cluster.server_run(seat).unwrap().server).collect();
+    let daemons: Vec<_> = (0..6).map(Daemon::Chunkserver).collect();
+    let ids: Vec<_> =
+        daemons.iter().map(|&daemon| cluster.server_run(daemon).unwrap().server).collect();
     let mut v = Writer::create(&cluster, "v", SIZE, Durability::Sync);
     let volume = ok(&cluster, "volume show v")["id"].as_u64().unwrap();
     let migrate = |cluster: &Cluster, to: &[u64]| {
@@ -329,19 +330,19 @@ fn snapshots_survive_failover_rebuild_migration_and_corruption() {
         }
     };
     take(&cluster, &mut v);
-    cluster.kill(seats[0]).unwrap();
+    cluster.kill(daemons[0]).unwrap();
     take(&cluster, &mut v);
     cluster.await_full_redundancy(volume, LIMIT).unwrap();
     set_last(&cluster, "uncordon");
     migrate(&cluster, &ids[3..]);
-    cluster.kill_together(&seats[1..3]).unwrap();
-    cluster.restart(seats[3]).unwrap();
+    cluster.kill_together(&daemons[1..3]).unwrap();
+    cluster.restart(daemons[3]).unwrap();
     take(&cluster, &mut v);
 
     // Only the first snapshot has this block. A freed slot may still hold it too.
     let mut blocks = taken[0].1.chunks(BLOCK).zip(taken[1].1.chunks(BLOCK));
     let (block, _) = blocks.find(|(old, new)| old != new).unwrap();
-    let slots = cluster.folder().join(format!("{}/d0/slots", seats[4]));
+    let slots = cluster.directory().join(format!("{}/d0/slots", daemons[4]));
     let (stored, file) =
         (fs::read(&slots).unwrap(), fs::File::options().write(true).open(slots).unwrap());
     for (at, _) in
@@ -351,8 +352,8 @@ fn snapshots_survive_failover_rebuild_migration_and_corruption() {
     }
     file.sync_all().unwrap();
     let repaired = cluster.await_condition("the scrub to repair a version", LIMIT, |cluster| {
-        let mended = metric(cluster, seats[4], "tidewater_mended_blocks_total");
-        if mended > 0.0 { Ok(()) } else { Err("none yet".to_owned()) }
+        let repaired_blocks = metric(cluster, daemons[4], "tidewater_mended_blocks_total");
+        if repaired_blocks > 0.0 { Ok(()) } else { Err("none yet".to_owned()) }
     });
     repaired.unwrap();
     ok(&cluster, "snapshot delete v@s1 --confirm v");
@@ -362,7 +363,7 @@ fn snapshots_survive_failover_rebuild_migration_and_corruption() {
     }
     assert_contents(&cluster, "v", &v.close(&cluster));
     cluster.await_full_redundancy(volume, LIMIT).unwrap();
-    verify_store(&mut cluster, seats[4]);
+    verify_store(&mut cluster, daemons[4]);
 }
 
 #[test]
@@ -398,7 +399,7 @@ fn a_metadata_restore_recovers_later_snapshots_and_refuses_deleted_ones() {
     let (_, kept) = take(&cluster, "kept");
     take(&cluster, "deleted");
     ok(&cluster, "snapshot clone v@kept clone");
-    ok(&cluster, &format!("cluster backup {}/backup", cluster.folder().display()));
+    ok(&cluster, &format!("cluster backup {}/backup", cluster.directory().display()));
     ok(&cluster, "snapshot delete v@deleted --confirm v");
     let (later, later_data) = take(&cluster, "later");
     await_freed(&mut cluster, "v");
@@ -407,20 +408,20 @@ fn a_metadata_restore_recovers_later_snapshots_and_refuses_deleted_ones() {
     let (cloned, live) = (clone.close(&cluster), v.close(&cluster));
 
     // Restarting the chunkservers leaves the version tables as the only evidence.
-    cluster.kill(Seat::Meta(0)).unwrap();
-    let shell = Shell::new(cluster.folder());
-    let (folder, address) =
-        (cluster.folder().display().to_string(), cluster.endpoints()[0].clone());
-    let flags = format!("--data-dir {folder}/restored --id 99 --listen {address}");
+    cluster.kill(Daemon::Meta(0)).unwrap();
+    let shell = Shell::new(cluster.directory());
+    let (directory, address) =
+        (cluster.directory().display().to_string(), cluster.endpoints()[0].clone());
+    let flags = format!("--data-dir {directory}/restored --id 99 --listen {address}");
     shell.await_code(
-        &format!("tidewater meta restore {flags} --backup {folder}/backup --servers 3"),
+        &format!("tidewater meta restore {flags} --backup {directory}/backup --servers 3"),
         0,
     );
-    let servers = [0, 1, 2].map(Seat::Chunkserver);
+    let servers = [0, 1, 2].map(Daemon::Chunkserver);
     cluster.kill_together(&servers).unwrap();
     let _meta = shell.start(&format!("tidewater meta run {flags}"));
-    for seat in servers {
-        cluster.restart(seat).unwrap();
+    for daemon in servers {
+        cluster.restart(daemon).unwrap();
     }
     let list = await_output(&mut cluster, "snapshot list v", |list| {
         list["items"][1]["state"] == "incomplete" && list["items"][2]["state"] == "ready"
@@ -442,7 +443,7 @@ fn the_commands_of_the_snapshot_guide_run() {
         return;
     }
     let cluster = Cluster::start(spec(3)).unwrap();
-    let mut shell = Shell::new(cluster.folder());
+    let mut shell = Shell::new(cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
     for text in SNAPSHOTS.into_iter().flat_map(section) {
         shell.run(&text);

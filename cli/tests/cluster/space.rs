@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec, wait_until},
     nbd_client::{NbdClient, NbdError},
 };
 use tidewater_proto::rpc;
@@ -78,8 +78,8 @@ fn a_volume_keeps_its_data_through_resize_rename_and_trash_and_purge_frees_the_s
     };
     let mut admin = Admin { cluster: Cluster::start(spec).expect("the cluster starts") };
     let empty = admin.used_bytes();
-    let made = admin.json(&["volume", "create", "v", "--size", "64MiB", "--replicas", "2"]);
-    let id = format!("v{}", made["id"]);
+    let created = admin.json(&["volume", "create", "v", "--size", "64MiB", "--replicas", "2"]);
+    let id = format!("v{}", created["id"]);
     let data = content();
     admin.with_export("v", |_, nbd| {
         for (i, part) in data.chunks(CHUNK_BYTES).enumerate() {
@@ -184,7 +184,7 @@ fn a_secondary_that_fills_up_refuses_new_chunks_and_nothing_else_and_recovers() 
         filled.write(segment * SEGMENT_BYTES / CHUNK_BYTES, 1).expect("placed");
     }
     cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("on both");
-    let large = cluster.server_run(Seat::Chunkserver(0)).expect("up").server;
+    let large = cluster.server_run(Daemon::Chunkserver(0)).expect("up").server;
     for segment in cluster.segments(volume).expect("listed") {
         let replica = segment.members.iter().find(|m| m.server == large).expect("on both").replica;
         if segment.primary != replica {
@@ -202,7 +202,7 @@ fn a_secondary_that_fills_up_refuses_new_chunks_and_nothing_else_and_recovers() 
     filled.check();
 
     // The data survives a restart, and trimmed space can be reused.
-    cluster.restart(Seat::Chunkserver(1)).expect("it starts on its full device");
+    cluster.restart(Daemon::Chunkserver(1)).expect("it starts on its full device");
     cluster.await_full_redundancy(volume, HEAL_LIMIT).expect("a member again");
     filled.check();
     let given: Vec<_> = filled.chunks.keys().copied().take(24).collect();

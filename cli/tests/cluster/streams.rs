@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
-use tidewater_cli::harness::{Cluster, ClusterSpec, Seat};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon};
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc::Durability;
 
@@ -47,7 +47,7 @@ fn migrate(cluster: &mut Cluster, name: &str, data: &[u8], [from, to]: [u64; 2])
 fn a_migration_reports_its_savings_and_an_identical_volume_is_not_sent_again() {
     let spec = ClusterSpec { metas: 1, chunkservers: 2, shards: 2, ..four_servers(4 << 20) };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
-    let servers = [0, 1].map(|at| cluster.server_run(Seat::Chunkserver(at)).expect("up").server);
+    let servers = [0, 1].map(|at| cluster.server_run(Daemon::Chunkserver(at)).expect("up").server);
     let mut data = content();
     let [sent, zeroes, duplicates, compressed] = migrate(&mut cluster, "a", &data, servers);
     assert!((4 * MIB..4 * MIB + MIB / 8).contains(&sent), "{sent}");
@@ -60,7 +60,7 @@ fn a_migration_reports_its_savings_and_an_identical_volume_is_not_sent_again() {
     assert!(sent < 32 << 10, "{sent}");
     assert_eq!((zeroes, duplicates, compressed), (4 * MIB, 8 * MIB, 0));
 
-    cluster.kill(Seat::Chunkserver(0)).expect("killed");
+    cluster.kill(Daemon::Chunkserver(0)).expect("killed");
     let found = cluster.block_on(async {
         let volume = cluster.control().volume("b").open(Open::read_only()).await.expect("opens");
         volume.read_at(0, SIZE as u32).await.expect("read")

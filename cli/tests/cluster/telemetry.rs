@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde_json::Value;
-use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec, Seat, wait_until};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, wait_until};
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc::{Durability, Tier};
 
@@ -170,7 +170,7 @@ fn probation_compares_a_new_primary_with_the_programs_slo_and_with_the_source() 
     let devices_of = [(0, slow(200)), (1, slow(200)), (2, slow(800))].into();
     let cluster = start(ClusterSpec { chunkservers: 3, devices_of, ..small() });
     let [_, equal, slower] =
-        [0, 1, 2].map(|at| cluster.server_run(Seat::Chunkserver(at)).unwrap().server);
+        [0, 1, 2].map(|at| cluster.server_run(Daemon::Chunkserver(at)).unwrap().server);
     let cordon = |verb| [equal, slower].map(|id| ok(&cluster, &format!("node {verb} {id}")));
     cordon("cordon");
     let _load = Load::start(&cluster, "db");
@@ -194,7 +194,7 @@ fn the_commands_of_the_guide_run() {
     }
     let cluster = start(small());
     let _load = Load::start(&cluster, "db");
-    let mut shell = Shell::new(cluster.folder());
+    let mut shell = Shell::new(cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
     for text in GUIDE.into_iter().flat_map(section) {
         shell.run(&text);

@@ -4,7 +4,7 @@ use std::{fmt::Write as _, fs, ops::Range, time::Duration};
 
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
-use tidewater_cli::harness::{ClusterSpec, DeviceSpec, Seat};
+use tidewater_cli::harness::{ClusterSpec, Daemon, DeviceSpec};
 use tidewater_proto::rpc::Tier;
 
 use crate::{
@@ -118,10 +118,10 @@ fn a_hot_range_moves_up_on_every_replica_and_stays_through_a_restart() {
     let status = fixture.until(HOT, "tier status", is_replicated);
     pin("tiering", "tier status", &status);
     assert_eq!(status["programs"][0]["name"], "nbd");
-    let servers = [0, 1, 2].map(Seat::Chunkserver);
+    let servers = [0, 1, 2].map(Daemon::Chunkserver);
     let moves = "tidewater_tier_moves_total{tier=\"nvme\",direction=\"in\"}";
     let promoted = fixture.scene.cluster.await_condition("eight promotions", LIMIT, |cluster| {
-        let counts = servers.map(|seat| metric(cluster, seat, moves));
+        let counts = servers.map(|daemon| metric(cluster, daemon, moves));
         counts.iter().all(|&count| count >= 8.0).then_some(()).ok_or(format!("{counts:?}"))
     });
     promoted.unwrap();
@@ -130,9 +130,9 @@ fn a_hot_range_moves_up_on_every_replica_and_stays_through_a_restart() {
     let started = std::time::Instant::now();
     fixture.until(HOT, "tier status", |_| started.elapsed() > Duration::from_secs(12));
     fixture.scene.cluster.kill_together(&servers).unwrap();
-    fixture.scene.cluster.restart(Seat::Meta(0)).unwrap();
-    for seat in servers {
-        fixture.scene.cluster.launch(seat).unwrap();
+    fixture.scene.cluster.restart(Daemon::Meta(0)).unwrap();
+    for daemon in servers {
+        fixture.scene.cluster.launch(daemon).unwrap();
     }
     fixture.until(0..0, "tier heat v", |map| {
         let cold = chunks(map, "classBytes", "cold");
@@ -175,8 +175,8 @@ fn a_drain_empties_a_device_through_a_crash_and_the_guide_works() {
         return;
     }
     let mut fixture = Fixture::start();
-    let seat = Seat::Chunkserver(0);
-    let id = fixture.scene.cluster.server_run(seat).unwrap().server;
+    let daemon = Daemon::Chunkserver(0);
+    let id = fixture.scene.cluster.server_run(daemon).unwrap().server;
     let device = move |list: &Value, name: &str| {
         let mut devices = list["items"].as_array().into_iter().flatten();
         devices.find(|d| d["server"] == id && d["name"] == name).cloned().unwrap_or_default()
@@ -194,7 +194,7 @@ fn a_drain_empties_a_device_through_a_crash_and_the_guide_works() {
     fixture.ok("tier policy set --cluster --move-rate 4MiB");
     pin("tiering", "device drain", &fixture.ok(&format!("device drain {id} nvme")));
     fixture.until(0..CHUNKS, "device list", |list| mib(&device(list, "nvme")["usedBytes"]) < 14);
-    fixture.scene.cluster.restart(seat).unwrap();
+    fixture.scene.cluster.restart(daemon).unwrap();
     fixture.ok("tier policy set --cluster --off");
     fixture.ok(&format!("device drain {id} nvme --wait"));
     assert_eq!(device(&fixture.ok("device list"), "nvme")["usedBytes"], 0);
@@ -202,7 +202,7 @@ fn a_drain_empties_a_device_through_a_crash_and_the_guide_works() {
     crate::scene::move_primary(&fixture.scene.cluster, fixture.scene.volume, 0, id);
     fixture.check_data();
 
-    let mut shell = Shell::new(fixture.scene.cluster.folder());
+    let mut shell = Shell::new(fixture.scene.cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", fixture.scene.cluster.endpoints().join(","));
     for command in section(GUIDE) {
         shell.run(&command.replace("prod/db-01", "v"));

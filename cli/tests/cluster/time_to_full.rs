@@ -9,7 +9,7 @@ use std::{
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, DeviceSpec, Seat},
+    harness::{Cluster, ClusterSpec, Daemon, DeviceSpec},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc::Durability;
@@ -58,8 +58,8 @@ fn filling_server_is_forecast_reported_and_relieved() {
         ..three_servers(16 * MIB)
     };
     let mut cluster = Cluster::start(spec).unwrap();
-    let [small, spare] =
-        [0, 2].map(|at| format!("s{}", cluster.server_run(Seat::Chunkserver(at)).unwrap().server));
+    let [small, spare] = [0, 2]
+        .map(|at| format!("s{}", cluster.server_run(Daemon::Chunkserver(at)).unwrap().server));
     run(&cluster, &format!("node cordon {spare}")).expect_code(0);
     cluster.create_volume(VOLUME, 256 * MIB, 2, Durability::Sync).unwrap();
     let gateway = cluster.add_gateway(&[export()]).unwrap();
@@ -97,7 +97,7 @@ fn filling_server_is_forecast_reported_and_relieved() {
     }
 
     // The first forecast after a restart already rests on the recorded history.
-    cluster.restart(Seat::Meta(0)).unwrap();
+    cluster.restart(Daemon::Meta(0)).unwrap();
     let list = await_output(&mut cluster, "predict space", |list| !of_small(list).is_null());
     assert!(of_small(&list)["historyMs"].as_u64() >= Some(EVIDENCE_MS), "{list:#}");
 

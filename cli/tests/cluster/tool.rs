@@ -36,8 +36,8 @@ pub(crate) fn can_mount() -> bool {
 
 fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-    folders.map(|folder| folder.join(program)).find(|path| path.is_file())
+    let directories = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
+    directories.map(|directory| directory.join(program)).find(|path| path.is_file())
 }
 
 /// A command of an installed program.
@@ -126,7 +126,7 @@ pub(crate) fn small_source_tree() -> PathBuf {
     found.pop().expect("the build has fetched RocksDB")
 }
 
-/// A file in `folder`, as text for a command line.
-pub(crate) fn file(folder: &Path, name: &str) -> String {
-    folder.join(name).to_str().expect("UTF-8").to_owned()
+/// A file in `directory`, as text for a command line.
+pub(crate) fn file(directory: &Path, name: &str) -> String {
+    directory.join(name).to_str().expect("UTF-8").to_owned()
 }

@@ -4,7 +4,7 @@ use std::{fs, net::SocketAddr};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tidewater_cli::{
-    harness::{Folder, wait_until},
+    harness::{ScratchDir, wait_until},
     nbd_client::NbdClient,
 };
 
@@ -58,8 +58,8 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
     if !have(&["nbdinfo", "qemu-img"]) {
         return;
     }
-    let folder = Folder::make(None).expect("a directory");
-    let mut shell = Shell::new(folder.path());
+    let directory = ScratchDir::create(None).expect("a directory");
+    let mut shell = Shell::new(directory.path());
     let (nbd, console, meta) = (shell.port(), shell.port(), shell.port());
     shell.set("TIDEWATER_ENDPOINT", format!("127.0.0.1:{meta}"));
     let guide = section(SECTION);

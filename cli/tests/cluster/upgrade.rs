@@ -39,11 +39,11 @@ fn stored() -> Vec<u8> {
 fn unpack(commit: &str, spec: ClusterSpec) -> Cluster {
     let mut cluster = Cluster::start(spec).unwrap();
     cluster.kill_all().unwrap();
-    for seat in cluster.seats() {
-        fs::remove_dir_all(cluster.folder().join(seat.to_string())).unwrap();
+    for daemon in cluster.daemons() {
+        fs::remove_dir_all(cluster.directory().join(daemon.to_string())).unwrap();
     }
     let archive = format!("{}/tests/fixtures/{commit}.tar.gz", env!("CARGO_MANIFEST_DIR"));
-    let tar = Command::new("tar").args(["-xzf", &archive, "-C"]).arg(cluster.folder()).status();
+    let tar = Command::new("tar").args(["-xzf", &archive, "-C"]).arg(cluster.directory()).status();
     assert!(tar.unwrap().success());
     cluster
 }

@@ -56,7 +56,7 @@ impl Link {
         request.storage_age_ms = (storage_ms != 0).then(|| now_ms().saturating_sub(storage_ms));
         request.seen_generation = self.view.borrow().generation;
         request.seen_phase = self.view.borrow().phase;
-        let reply = self.cluster.impatient().agent_heartbeat(request).await?;
+        let reply = self.cluster.with_short_timeouts().agent_heartbeat(request).await?;
         self.answered_ms.store(now_ms(), Relaxed);
         self.view.send_replace(reply);
         Ok(())

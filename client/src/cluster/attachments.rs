@@ -35,7 +35,7 @@ impl Cluster {
             let request = request.clone();
             async move { AttachmentsClient::new(channel).create_temporary_snapshot(request).await }
         };
-        match self.until_created(&request, || self.meta.call_service(self.patience, call)).await {
+        match self.until_created(&request, || self.meta.call_service(self.timeouts, call)).await {
             Err(error) if error.code == MetaCode::Unsupported => {
                 self.create_snapshot(request).await
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidewater_proto::meta_client::Patience;
+use tidewater_proto::meta_client::CallTimeouts;
 
 super::service_calls! {
     failovers_client::FailoversClient:
@@ -18,8 +18,9 @@ super::service_calls! {
 
 impl super::Cluster {
     /// Returns a handle for periodic calls, which moves on quickly from a meta node that hangs.
-    pub(crate) fn impatient(&self) -> Self {
-        let patience = Patience { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
-        Self { patience, ..self.clone() }
+    pub(crate) fn with_short_timeouts(&self) -> Self {
+        let timeouts =
+            CallTimeouts { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
+        Self { timeouts, ..self.clone() }
     }
 }

@@ -25,7 +25,7 @@ super::service_calls! {
 macro_rules! call {
     ($cluster:expr, $module:ident::$client:ident, $method:ident, $request:expr) => {{
         let request = $request;
-        $cluster.meta.call_service($cluster.patience, move |channel| {
+        $cluster.meta.call_service($cluster.timeouts, move |channel| {
             let (mut client, request) = (rpc::$module::$client::new(channel), request.to_owned());
             async move { client.$method(request).await }
         })
@@ -169,7 +169,7 @@ impl Cluster {
 
     /// Options for the attachment through which a job writes.
     pub(super) fn job_writer(&self, name: &str) -> Open {
-        let timeout = Open::exclusive().io_timeout.max(self.patience.total);
+        let timeout = Open::exclusive().io_timeout.max(self.timeouts.total);
         let mut options = self.tool(name).io_timeout(timeout);
         options.mode = Mode::Exclusive;
         options

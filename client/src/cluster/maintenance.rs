@@ -5,7 +5,7 @@ use tonic::{Response, Status};
 
 super::service_calls! {
     maintenance_client::MaintenanceClient:
-    /// Tells the node that answers where meta nodes have moved. Call it on each node until the leader commits.
+    /// Informs the node that answers where meta nodes have moved. Call it on each node until the leader commits.
     set_meta_addresses(SetMetaAddressesRequest) -> SetMetaAddressesReply;
 }
 
@@ -28,6 +28,6 @@ impl super::Cluster {
             }
             Err(Status::unavailable("the backup ended early"))
         };
-        self.meta.call_service(self.patience, fetch).await
+        self.meta.call_service(self.timeouts, fetch).await
     }
 }

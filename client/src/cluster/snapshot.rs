@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_proto::{
     geometry::CHUNK_BYTES,
-    meta_client::{MetaCode, MetaError, Patience},
+    meta_client::{CallTimeouts, MetaCode, MetaError},
     rpc,
     snapshot::Usage,
 };
@@ -167,7 +167,7 @@ impl Cluster {
             let request = request.clone();
             async move { client.create_snapshot(request).await }
         };
-        self.until_created(&request, || self.meta.call_service(self.patience, call)).await
+        self.until_created(&request, || self.meta.call_service(self.timeouts, call)).await
     }
 
     /// Repeats a call that has timed out, while the leader is still creating its snapshot.
@@ -195,8 +195,8 @@ impl Cluster {
             let asked = rpc::SnapshotRequest { volume: volume.clone(), name: request.name.clone() };
             async move { client.get_snapshot(asked).await }
         };
-        let patience = Patience { total: self.patience.per_try, ..self.patience };
-        self.meta.call_service(patience, call).await.is_ok()
+        let timeouts = CallTimeouts { total: self.timeouts.per_try, ..self.timeouts };
+        self.meta.call_service(timeouts, call).await.is_ok()
     }
 
     /// Returns the byte ranges that may differ between the snapshot `from` and the snapshot `to`, or the live
@@ -268,7 +268,7 @@ impl Cluster {
     }
 
     pub(super) fn tool(&self, name: &str) -> Open {
-        Open::read_only().tool("tidewater", name).expiring().io_timeout(self.patience.total)
+        Open::read_only().tool("tidewater", name).expiring().io_timeout(self.timeouts.total)
     }
 
     pub(super) async fn readable(

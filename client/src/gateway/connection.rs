@@ -39,7 +39,7 @@ use crate::{
 const OUT_BYTES_MAX: usize = 4 << 20;
 
 /// Read size for draining a socket that the client has closed.
-const REST_BYTES: usize = 64 << 10;
+const DRAIN_BYTES: usize = 64 << 10;
 
 /// Time for a client to choose an export.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
@@ -143,7 +143,7 @@ pub(crate) async fn turn_away(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
 ) {
-    let told = async {
+    let replied = async {
         writer.write_all(&handshake::greeting()).await?;
         let mut option = [0; handshake::FIRST_OPTION_BYTES];
         reader.read_exact(&mut option).await?;
@@ -152,8 +152,8 @@ pub(crate) async fn turn_away(
         // Closing with unread input would reset the connection and discard the reply.
         tokio::io::copy(&mut reader, &mut tokio::io::sink()).await
     };
-    let told: Result<io::Result<u64>, _> = timeout(REFUSAL_MAX, told).await;
-    if !matches!(told, Ok(Ok(_))) {
+    let replied: Result<io::Result<u64>, _> = timeout(REFUSAL_MAX, replied).await;
+    if !matches!(replied, Ok(Ok(_))) {
         tracing::debug!("could not deliver the connection-limit error");
     }
 }
@@ -259,7 +259,7 @@ where
         let (mut answered, mut stalled) = (Instant::now(), false);
         let Heard { at: mut heard, accepted: mut known, mut is_late } = self.heard;
         // When the first reply was sent after the input became suspect.
-        let mut told = None::<Instant>;
+        let mut replied = None::<Instant>;
         let (mut stopped, mut undecided) = (pin!(stop.cancelled()), pin!(sleep(HANDSHAKE_MAX)));
         let (mut withdrawn, mut lost) = (pin!(Fuse::terminated()), Fuse::terminated());
         loop {
@@ -280,7 +280,8 @@ where
                 return Ok(Ended::Left);
             }
             // A closed socket would have answered the reply with a reset by now, even after a retransmission.
-            if told.is_some_and(|at| at.elapsed() >= RECONNECT_THRESHOLD) && !self.reader.has_left()
+            if replied.is_some_and(|at| at.elapsed() >= RECONNECT_THRESHOLD)
+                && !self.reader.has_left()
             {
                 is_late = false;
             }
@@ -316,7 +317,7 @@ where
             }
             // Stay suspicious until the partly received request is consumed.
             is_late &= !self.session.input().is_empty();
-            told = told.filter(|_| is_late);
+            replied = replied.filter(|_| is_late);
             (waited, has_read) = (missing.is_none(), false);
             if let Some(bytes) = missing {
                 self.sizer.make_room(self.session.input(), bytes);
@@ -331,7 +332,7 @@ where
                 }
                 result = self.out.write_some(&mut self.writer), if self.out.bytes() > 0 => {
                     result?;
-                    told = told.or_else(|| is_late.then(Instant::now));
+                    replied = replied.or_else(|| is_late.then(Instant::now));
                 }
                 read = self.reader.read_buf(self.session.input()), if missing.is_some() => {
                     if read? == 0 {
@@ -372,7 +373,7 @@ where
     /// disconnecting cleanly and its requests must still be executed.
     async fn ends_with_disconnect(&mut self) -> io::Result<bool> {
         loop {
-            self.session.input().reserve(REST_BYTES);
+            self.session.input().reserve(DRAIN_BYTES);
             if self.reader.read_buf(self.session.input()).await? == 0 {
                 return Ok(self.session.ends_in_goodbye());
             }
@@ -437,11 +438,11 @@ where
                 out.put(|head| replies.put_status(head, cookie, len, one, &runs));
             }
             Answer::Failed(error) => {
-                let (told, since) = &mut self.failures;
+                let (replied, since) = &mut self.failures;
                 *since += 1;
-                if told.is_none_or(|at| at.elapsed() >= FAILURES_EVERY) {
+                if replied.is_none_or(|at| at.elapsed() >= FAILURES_EVERY) {
                     tracing::warn!(%error, failures = *since, "request failed");
-                    (*told, *since) = (Some(Instant::now()), 0);
+                    (*replied, *since) = (Some(Instant::now()), 0);
                 }
                 out.put(|head| replies.put_error(head, cookie, errno(&error), &error.to_string()));
             }

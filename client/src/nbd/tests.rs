@@ -47,7 +47,7 @@ impl Client {
             missing: 0,
         };
         client.run();
-        client.say(&u32::from(FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES).to_be_bytes());
+        client.feed(&u32::from(FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES).to_be_bytes());
         client.sent.clear();
         client
     }
@@ -75,14 +75,14 @@ impl Client {
         }
     }
 
-    fn say(&mut self, bytes: &[u8]) -> Bytes {
+    fn feed(&mut self, bytes: &[u8]) -> Bytes {
         self.session.input().extend_from_slice(bytes);
         self.run();
         self.sent.split().freeze()
     }
 
     fn option(&mut self, option: u32, data: &[u8]) -> Bytes {
-        self.say(&option_bytes(option, data))
+        self.feed(&option_bytes(option, data))
     }
 
     fn go(&mut self, name: &str, infos: &[u16]) -> Bytes {
@@ -90,7 +90,7 @@ impl Client {
     }
 
     fn request(&mut self, flags: u16, command: u16, offset: u64, len: u32, data: &[u8]) -> Bytes {
-        self.say(&request_bytes(flags, command, offset, len, data))
+        self.feed(&request_bytes(flags, command, offset, len, data))
     }
 }
 
@@ -162,7 +162,7 @@ fn simple_error(bytes: &[u8]) -> u32 {
 }
 
 #[test]
-fn unknown_options_are_refused_and_parsing_goes_on() {
+fn unknown_options_are_refused_and_parsing_continues() {
     let mut client = Client::new();
     for unknown in [4, 5, 11, 12345] {
         assert_eq!(kinds(&client.option(unknown, b"junk")), [reply::ERR_UNSUP]);
@@ -177,10 +177,10 @@ fn an_oversized_option_is_skipped_without_being_kept() {
     let mut header = option_bytes(option::LIST, &[]);
     let len = OPTION_BYTES_MAX as u32 + 1;
     header[12..16].copy_from_slice(&len.to_be_bytes());
-    assert!(client.say(&header).is_empty());
+    assert!(client.feed(&header).is_empty());
     for _ in 0..len {
         assert!(client.sent.is_empty(), "refused before it was skipped");
-        client.sent = client.say(b"x").into();
+        client.sent = client.feed(b"x").into();
         assert!(client.session.input().is_empty(), "nothing of it is kept");
     }
     assert_eq!(kinds(&client.sent.split()), [reply::ERR_TOO_BIG]);
@@ -197,7 +197,7 @@ fn list_names_every_export() {
 }
 
 #[test]
-fn go_tells_what_was_asked_for() {
+fn go_returns_the_requested_information() {
     let mut client = Client::new();
     let replies = option_replies(&client.go("ro", &[1, 2, 3]));
     let infos: Vec<_> = replies.iter().map(|(_, data)| data.get(..2).map(|d| d[1])).collect();
@@ -341,11 +341,11 @@ fn over_the_bounds_the_session_waits_for_a_reply() {
 #[test]
 fn garbage_ends_the_session() {
     let mut client = Client::new();
-    client.say(&[0xff; 16]);
+    client.feed(&[0xff; 16]);
     assert_eq!(client.closed, Some(Close::Garbage));
     let mut client = Client::new();
     client.go("disk", &[]);
-    client.say(&[0xff; 28]);
+    client.feed(&[0xff; 28]);
     assert_eq!(client.closed, Some(Close::Garbage));
     assert!(matches!(client.session.step(), Step::Close(Close::Garbage)), "and stays ended");
 }
@@ -388,10 +388,10 @@ proptest! {
             stream.extend_from_slice(&request_bytes(0, command::WRITE, offset, data.len() as u32, &data));
         }
         let mut whole = Client::new();
-        whole.say(&stream);
+        whole.feed(&stream);
         let mut pieces = Client::new();
         for piece in stream.chunks(cut) {
-            pieces.say(piece);
+            pieces.feed(piece);
         }
         prop_assert_eq!(whole.requests.len(), writes.len());
         prop_assert_eq!(whole.requests, pieces.requests);
@@ -399,12 +399,12 @@ proptest! {
 
     /// The session asks for what is missing, so that a driver can read a large payload at once.
     #[test]
-    fn what_is_missing_is_told_exactly(len in 1..100_000_u32, have in 0..28_usize) {
+    fn missing_parts_are_reported_exactly(len in 1..100_000_u32, have in 0..28_usize) {
         let mut client = Client::new();
         client.go("disk", &[]);
-        client.say(&request_bytes(0, command::WRITE, 0, len, &[])[..have]);
+        client.feed(&request_bytes(0, command::WRITE, 0, len, &[])[..have]);
         prop_assert_eq!(client.missing, 28 - have);
-        client.say(&request_bytes(0, command::WRITE, 0, len, &[])[have..]);
+        client.feed(&request_bytes(0, command::WRITE, 0, len, &[])[have..]);
         prop_assert_eq!(client.missing, len as usize);
     }
 }

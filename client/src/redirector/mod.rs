@@ -73,7 +73,7 @@ impl Redirector {
     ///
     /// Fails if an address cannot be bound, or the cluster does not know the program or one of the ports.
     pub async fn bind(cluster: &Cluster, config: RedirectorConfig) -> Result<Self, StartError> {
-        let cluster = cluster.impatient();
+        let cluster = cluster.with_short_timeouts();
         match routes::look_up(&cluster, &config.program).await {
             Ok(program) => {
                 let spec = program.spec.unwrap_or_default();

@@ -52,7 +52,7 @@ fn each_refusal_of_a_first_try_has_its_answer() {
 }
 
 #[test]
-fn a_refused_retry_says_nothing_about_the_first_try() {
+fn a_refused_retry_implies_nothing_about_the_first_try() {
     for (refusal, kind) in [(Refusal::Old, Kind::Forgotten), (Refusal::NoSpace, Kind::NoSpace)] {
         let mut retry = sent(Class::Write);
         retry.step(Event::ConnectionLost { sent: true }, 0);
@@ -67,7 +67,7 @@ fn a_refused_retry_says_nothing_about_the_first_try() {
 }
 
 #[test]
-fn a_fenced_first_try_was_not_applied_and_a_raised_token_goes_on() {
+fn a_fenced_first_try_was_not_applied_and_a_raised_token_continues() {
     let mut retry = sent(Class::Write);
     retry.step(Event::Refused(Refusal::Fenced(TOKEN)), 0);
     assert_eq!(retry.clone().step(Event::Detached, 0), failed(Kind::Fenced, Outcome::NotApplied));
@@ -306,7 +306,7 @@ fn check(action: &Action, history: &History) {
 }
 
 #[test]
-fn no_history_spins_or_tells_an_open_outcome_as_not_applied() {
+fn no_history_spins_or_reports_an_open_outcome_as_not_applied() {
     let mut count = 0;
     for class in [Class::Read, Class::Write, Class::Zero, Class::Flush] {
         for (route, newest) in [(Some(known(4)), 4), (None, 0)] {

@@ -7,7 +7,7 @@ use futures::future::LocalBoxFuture;
 use rand::RngCore;
 use rustix::time::{ClockId, clock_gettime};
 use tidewater_proto::{
-    meta_client::{MetaClient, MetaError, News, Patience},
+    meta_client::{CallTimeouts, MetaClient, MetaError, News},
     rpc,
 };
 
@@ -17,21 +17,23 @@ use super::{
 };
 
 /// Timeouts for status and detach calls.
-pub(super) const CALL: Patience =
-    Patience { per_try: Duration::from_secs(2), total: Duration::from_secs(10) };
+pub(super) const CALL: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(2), total: Duration::from_secs(10) };
 /// Attaching waits until every primary has acknowledged the token; dead ones are replaced first.
-pub(super) const ATTACH: Patience =
-    Patience { per_try: Duration::from_secs(15), total: Duration::from_mins(1) };
+pub(super) const ATTACH: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(15), total: Duration::from_mins(1) };
 /// Token checks time out quickly, because the retry state machine repeats them.
-pub(super) const CHECK: Patience =
-    Patience { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
+pub(super) const CHECK: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
 /// Lookups time out quickly, so that requests fall back to cached routes while meta is down.
-const LOOKUP: Patience =
-    Patience { per_try: Duration::from_millis(250), total: Duration::from_millis(600) };
+const LOOKUP: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_millis(250), total: Duration::from_millis(600) };
 /// Placing a segment takes a Raft commit, an activation, and maybe the removal of a dead server.
-const PLACE: Patience = Patience { per_try: Duration::from_secs(3), total: Duration::from_secs(5) };
+const PLACE: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(3), total: Duration::from_secs(5) };
 /// Timeouts for starting a watch.
-const WATCH: Patience = Patience { per_try: Duration::from_secs(2), total: Duration::from_secs(5) };
+const WATCH: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(2), total: Duration::from_secs(5) };
 
 /// The future of a metadata call. These calls are rare enough to box.
 pub(crate) type Answer<'a, T> = LocalBoxFuture<'a, Result<T, MetaError>>;
@@ -64,9 +66,9 @@ pub(crate) trait Control {
 }
 
 macro_rules! calls {
-    ($($name:ident: $call:ident($request:ident) -> $reply:ident within $patience:ident;)*) => {
+    ($($name:ident: $call:ident($request:ident) -> $reply:ident within $timeouts:ident;)*) => {
         $(fn $name(&self, request: rpc::$request) -> Answer<'_, rpc::$reply> {
-            Box::pin(self.call($patience, move |mut meta| {
+            Box::pin(self.call($timeouts, move |mut meta| {
                 let request = request.clone();
                 async move { meta.$call(request).await }
             }))

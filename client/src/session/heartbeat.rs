@@ -14,14 +14,14 @@ use std::{
 
 use tidewater_proto::{
     ids::SessionId,
-    meta_client::{MetaClient, Patience},
+    meta_client::{CallTimeouts, MetaClient},
     rpc::{self, attachments_client::AttachmentsClient},
 };
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 const PERIOD: Duration = Duration::from_secs(2);
 /// A hung node must leave time to reach another one well before an attachment expires.
-const CALL: Patience = Patience { per_try: PERIOD, total: Duration::from_secs(4) };
+const CALL: CallTimeouts = CallTimeouts { per_try: PERIOD, total: Duration::from_secs(4) };
 /// Periods between refreshes of the list of meta nodes.
 const REFRESH_PERIODS: u64 = 15;
 /// Failed detaches kept per cluster. The holders of any others are reported as dead.
@@ -127,7 +127,7 @@ async fn run(meta: &MetaClient, target: &Target) {
     for period in 0_u64.. {
         // The configured nodes may all fail or be replaced while the sessions last.
         if period % REFRESH_PERIODS == 0 {
-            meta.refresh_nodes(Patience { total: PERIOD, ..CALL }).await;
+            meta.refresh_nodes(CallTimeouts { total: PERIOD, ..CALL }).await;
         }
         periods.tick().await;
         let Some(sessions) = sessions_or_exit(target) else { return };
@@ -163,7 +163,7 @@ async fn repeat_detaches(meta: &MetaClient, target: &Target) {
             let request = request.clone();
             async move { client.detach(request).await }
         };
-        let answer = meta.call(Patience { total: PERIOD, ..CALL }, call).await;
+        let answer = meta.call(CallTimeouts { total: PERIOD, ..CALL }, call).await;
         if answer.is_err_and(|error| error.is_transient()) {
             detach_later(target, request);
         }

@@ -77,7 +77,7 @@ impl Control for Fake {
         Box::pin(async move {
             let begun = Meta::watch(self, Request::new(request)).await;
             let news = begun.map_err(|status| MetaError::from(&status))?.into_inner();
-            Ok(news.map(|told| told.map_err(|status| MetaError::from(&status))).boxed_local())
+            Ok(news.map(|update| update.map_err(|status| MetaError::from(&status))).boxed_local())
         })
     }
 }
@@ -320,7 +320,7 @@ async fn a_server_that_stays_silent_is_connected_to_anew_until_the_time_is_over(
 
 /// Shards limit their connections, and a client contacts many shards over time.
 #[tokio::test(start_paused = true)]
-async fn a_connection_without_use_is_closed_and_made_again() {
+async fn an_idle_connection_is_closed_and_reopened() {
     in_memory(|sim| async move {
         let volume = sim.open(3, Open::exclusive()).await;
         for round in 1..=3 {
@@ -473,7 +473,7 @@ async fn what_others_write_to_a_segment_is_seen_before_its_placement_was_answere
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_that_tells_nothing_for_long_is_begun_again_where_the_leader_is() {
+async fn a_long_silent_watch_restarts_at_the_leader() {
     in_memory(|sim| async move {
         let _volume = sim.open(10, Open::shared()).await;
         let calls = sim.fake.world().meta_calls;

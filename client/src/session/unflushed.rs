@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn more_epochs_than_can_be_told_apart_count_as_lost() {
+    fn more_epochs_than_can_be_tracked_count_as_lost() {
         let mut unflushed = Unflushed::default();
         for epoch in 1..=EPOCHS_MAX as u64 + 2 {
             unflushed.acknowledged(0, at(epoch, 7));

@@ -335,9 +335,12 @@ async fn requests_of_clients_that_have_gone_are_as_many_as_connections_may_have(
         let mut refused = TcpStream::connect(gateway.address).await.expect("connects");
         let option = [&1_u32.to_be_bytes(), &b"IHAVEOPT"[..], &99_u32.to_be_bytes(), &[0; 4]];
         refused.write_all(&option.concat()).await.expect("sent");
-        let mut said = Vec::new();
-        timeout(DEADLINE, refused.read_to_end(&mut said)).await.expect("in time").expect("closed");
-        assert!(said.ends_with(b"too many connections"), "{said:?}");
+        let mut output = Vec::new();
+        timeout(DEADLINE, refused.read_to_end(&mut output))
+            .await
+            .expect("in time")
+            .expect("closed");
+        assert!(output.ends_with(b"too many connections"), "{output:?}");
         device.gate.add_permits(8);
         within("all connections close", gateway.metrics.idle()).await;
         Client::connect(gateway.address).await;
@@ -516,7 +519,7 @@ async fn sessions_and_requests_are_counted_by_volume_and_program() {
 }
 
 #[tokio::test]
-async fn one_connection_too_many_is_told_so() {
+async fn one_connection_too_many_gets_a_refusal() {
     LocalSet::new()
         .run_until(async {
             let gateway = start(MemDevice::new(1 << 20), 1).await;
@@ -525,10 +528,10 @@ async fn one_connection_too_many_is_told_so() {
             // The flags, and an option that the server does not know, without data.
             let option = [&1_u32.to_be_bytes(), &b"IHAVEOPT"[..], &99_u32.to_be_bytes(), &[0; 4]];
             second.write_all(&option.concat()).await.expect("sent");
-            let mut said = Vec::new();
-            let read = timeout(DEADLINE, second.read_to_end(&mut said));
+            let mut output = Vec::new();
+            let read = timeout(DEADLINE, second.read_to_end(&mut output));
             read.await.expect("in time").expect("closed in order");
-            assert!(said.ends_with(b"too many connections"), "{said:?}");
+            assert!(output.ends_with(b"too many connections"), "{output:?}");
             drop(second);
             drop(first);
             within("the first has gone", gateway.metrics.idle()).await;
@@ -630,12 +633,12 @@ impl LocalBlockDevice for Losing {
 }
 
 #[tokio::test]
-async fn a_loss_is_told_again_only_where_its_answer_may_not_have_arrived() {
+async fn a_loss_is_reported_again_only_where_its_answer_may_not_have_arrived() {
     let test = async {
         let device = Losing { inner: MemDevice::new(1 << 20), lost: Rc::new(Cell::new(true)) };
         let exports = vec![Export::new("disk", "", device.clone())];
         let gateway = start_with(exports, 8, GatewayMetrics::default()).await;
-        for (flushes_after, is_told_again) in [(0, true), (1, false)] {
+        for (flushes_after, is_reported_again) in [(0, true), (1, false)] {
             device.lost.set(true);
             let mut client = Client::connect(gateway.address).await;
             let mut answer = [0; 16];
@@ -646,7 +649,7 @@ async fn a_loss_is_told_again_only_where_its_answer_may_not_have_arrived() {
             }
             drop(client);
             within("the connection closes", gateway.metrics.idle()).await;
-            assert_eq!(device.lost.get(), is_told_again, "{flushes_after} flushes after it");
+            assert_eq!(device.lost.get(), is_reported_again, "{flushes_after} flushes after it");
         }
     };
     LocalSet::new().run_until(test).await;

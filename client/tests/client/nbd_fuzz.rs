@@ -57,7 +57,8 @@ fn exports() -> Arc<[ExportInfo]> {
 }
 
 fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], random: &mut Random) {
-    const TELLING: [u32; 8] = [0, 1, 0x7fff_ffff, 0x8000_0000, u32::MAX, 32 << 20, 4096, 65_536];
+    const EDGE_VALUES: [u32; 8] =
+        [0, 1, 0x7fff_ffff, 0x8000_0000, u32::MAX, 32 << 20, 4096, 65_536];
     let at = random.below(input.len());
     match random.below(8) {
         0 => input[at] ^= 1 << random.below(8),
@@ -66,7 +67,7 @@ fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], random: &mut Random) {
         3 => drop(input.remove(at)),
         4 => input.truncate(at + 1),
         5 => {
-            let value = TELLING[random.below(TELLING.len())].to_be_bytes();
+            let value = EDGE_VALUES[random.below(EDGE_VALUES.len())].to_be_bytes();
             let end = input.len().min(at + 4);
             input[at..end].copy_from_slice(&value[..end - at]);
         }

@@ -99,7 +99,7 @@ async fn what_another_client_places_is_seen_once_the_lease_is_over() {
 }
 
 #[tokio::test]
-async fn with_meta_down_placed_segments_go_on_even_when_their_server_dies() {
+async fn with_meta_down_placed_segments_continue_even_when_their_server_dies() {
     with_fake(|fake| async move {
         let volume = fake.open(open()).await;
         volume.write_at(0, vec![1; 512]).await.expect("placed");
@@ -222,7 +222,7 @@ async fn a_full_queue_is_busy_for_try_submit_and_makes_submit_wait() {
 }
 
 #[tokio::test]
-async fn a_flush_tells_once_that_an_acknowledged_write_was_lost() {
+async fn a_flush_reports_once_that_an_acknowledged_write_was_lost() {
     with_fake(|fake| async move {
         fake.world().durability = rpc::Durability::Flush;
         let volume = fake.open(open()).await;
@@ -238,7 +238,7 @@ async fn a_flush_tells_once_that_an_acknowledged_write_was_lost() {
 }
 
 #[tokio::test]
-async fn a_loss_that_nobody_was_told_of_is_told_by_the_next_flush() {
+async fn an_unreported_loss_is_reported_by_the_next_flush() {
     with_fake(|fake| async move {
         fake.world().durability = rpc::Durability::Flush;
         let volume = fake.open(open()).await;
@@ -258,7 +258,7 @@ async fn a_loss_that_nobody_was_told_of_is_told_by_the_next_flush() {
 
 /// The flush completes with `Lost`, but its future is dropped without being polled.
 #[tokio::test]
-async fn a_loss_that_was_told_to_a_future_that_is_dropped_is_told_by_the_next_flush() {
+async fn a_loss_returned_to_a_dropped_future_is_reported_by_the_next_flush() {
     with_fake(|fake| async move {
         fake.world().durability = rpc::Durability::Flush;
         let volume = fake.open(open()).await;
@@ -299,7 +299,7 @@ async fn a_flush_beside_one_that_is_given_up_hears_of_the_same_losses() {
 }
 
 #[tokio::test]
-async fn closing_a_fenced_handle_tells_that_writes_were_not_flushed() {
+async fn closing_a_fenced_handle_reports_that_writes_were_not_flushed() {
     with_fake(|fake| async move {
         fake.world().durability = rpc::Durability::Flush;
         let volume = fake.open(open()).await;

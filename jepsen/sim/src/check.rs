@@ -25,13 +25,13 @@ impl World {
         let who = (id, server.run());
         let mut both = None;
         let life = server.life();
-        for copy in server.shard_ref().into_iter().flat_map(|shard| shard.copies()) {
-            let Some(epoch) = copy.serves() else { continue };
-            let known = self.served.entry((copy.segment(), epoch)).or_insert((who, life));
+        for replica in server.shard_ref().into_iter().flat_map(|shard| shard.copies()) {
+            let Some(epoch) = replica.serves() else { continue };
+            let known = self.served.entry((replica.segment(), epoch)).or_insert((who, life));
             if *known != (who, life) {
                 both = Some(format!(
                     "INV-EPOCH: {} {epoch} is served by {who:?} and by {:?}",
-                    copy.segment(),
+                    replica.segment(),
                     known.0
                 ));
             }
@@ -48,11 +48,11 @@ impl World {
         for (&id, server) in &self.servers {
             let now = server.clock().now();
             let paused = server.paused_until(self.queue.now()).is_some();
-            for copy in server.shard_ref().into_iter().flat_map(|shard| shard.copies()) {
-                if paused || !copy.answers_reads(now) {
+            for replica in server.shard_ref().into_iter().flat_map(|shard| shard.copies()) {
+                if paused || !replica.answers_reads(now) {
                     continue;
                 }
-                if let Some(other) = readers.insert(copy.segment(), id) {
+                if let Some(other) = readers.insert(replica.segment(), id) {
                     both = Some(format!("INV-EPOCH: {id} and {other} both answer reads"));
                 }
             }
@@ -64,7 +64,10 @@ impl World {
 
     fn copies(&self) -> impl Iterator<Item = (ServerId, &Replica<Payload>)> {
         self.servers.iter().flat_map(|(&id, server)| {
-            server.shard_ref().into_iter().flat_map(move |s| s.copies().map(move |copy| (id, copy)))
+            server
+                .shard_ref()
+                .into_iter()
+                .flat_map(move |s| s.copies().map(move |replica| (id, replica)))
         })
     }
 

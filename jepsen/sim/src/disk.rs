@@ -7,7 +7,7 @@ use std::{
 };
 
 use tidewater_chunkserver::store::{
-    Crew, DeviceConfig, Ground, Identity, LimitsConfig, OpenError, Store, StoreConfig,
+    Backends, DeviceConfig, Execution, Identity, LimitsConfig, OpenError, Store, StoreConfig,
     catalog::SimCatalog,
     device::Tier,
     disk::{Disk, DiskError, DiskFile, Keep, Mode, SimClock, SimDisk},
@@ -118,12 +118,12 @@ impl FaultyDisk {
     /// Flips a bit in a recent write, counting `before_last` back from the newest. Returns the write's index
     /// among the tracked writes.
     pub(crate) fn corrupt_write(&self, before_last: usize, bit: u8) -> Option<usize> {
-        let (place, rotten) = {
+        let (place, corrupted) = {
             let written = &lock(&self.faults).written;
             let place = written.len().checked_sub(1 + before_last)?;
             (place, written[place].clone())
         };
-        self.flip(&rotten.name, rotten.offset + rotten.len as u64 / 2, bit);
+        self.flip(&corrupted.name, corrupted.offset + corrupted.len as u64 / 2, bit);
         Some(place)
     }
 
@@ -319,16 +319,16 @@ impl Disks {
                 limits: LimitsConfig::default(),
             }
         }));
-        let ground = Ground {
+        let backends = Backends {
             journal: Arc::new(self.journal.clone()),
             devices: vec![Arc::new(self.device.clone()), Arc::new(self.lower.clone())],
             catalog: self.catalog.clone(),
-            crew: Crew::Inline,
+            crew: Execution::Inline,
             time: self.power.clone(),
             new_store: [self.generation ^ (server.0 as u8).rotate_left(4); 16],
             shape: if large_journal { LARGE_JOURNAL } else { JOURNAL },
         };
-        Store::open_on(config, &Identity { cluster: CLUSTER.to_owned(), server }, ground)
+        Store::open_on(config, &Identity { cluster: CLUSTER.to_owned(), server }, backends)
     }
 }
 
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_write_rots_and_those_from_it_on_can_be_wiped() -> Result<(), DiskError> {
+    fn an_earlier_write_can_be_corrupted_and_later_ones_wiped() -> Result<(), DiskError> {
         let (disk, file) = disk()?;
         for number in 1..4 {
             file.write_at(u64::from(number) * 4_096, &page(number))?;

@@ -173,9 +173,9 @@ pub fn run_world(world: &mut World, simulated: Duration) -> Result<Tally, Failur
         Ok(Ok(())) => Ok(world.tally()),
         Ok(Err(failure)) => Err(failure),
         Err(panic) => {
-            let said = panic.downcast_ref::<String>().map(String::as_str);
-            let said = said.or_else(|| panic.downcast_ref::<&str>().copied());
-            let what = format!("panic: {}", said.unwrap_or("no message"));
+            let output = panic.downcast_ref::<String>().map(String::as_str);
+            let output = output.or_else(|| panic.downcast_ref::<&str>().copied());
+            let what = format!("panic: {}", output.unwrap_or("no message"));
             Err(Failure { at: world.elapsed(), what })
         }
     }

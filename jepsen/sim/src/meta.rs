@@ -122,7 +122,7 @@ pub(crate) enum Call {
 pub(crate) enum Then {
     Nothing,
     Registered { server: ServerId, life: u64, run: RunId },
-    Tell { server: ServerId, life: u64, segment: SegmentId },
+    Notify { server: ServerId, life: u64, segment: SegmentId },
     Await(Waiter),
     Attached { client: u32, request: String },
 }
@@ -236,7 +236,7 @@ impl World {
             }
             Call::ChangeSet { server, life, segment, epoch, change } => {
                 let command = core.change_set(segment, epoch, change, server, now);
-                self.maybe(command, Then::Tell { server, life, segment });
+                self.maybe(command, Then::Notify { server, life, segment });
             }
             Call::Active { server, segment, epoch, token } => {
                 let command = core.report_active(server, segment, epoch, token);
@@ -325,9 +325,9 @@ impl World {
                 }
                 self.catch_up(server);
             }
-            (Then::Tell { server, life, segment }, _) => {
+            (Then::Notify { server, life, segment }, _) => {
                 if let Some(record) = self.meta.core.record(segment).cloned() {
-                    self.tell(server, life, record, false);
+                    self.send_record(server, life, record, false);
                 }
             }
             (Then::Await(waiter), _) => self.meta.waiters.push(waiter),
@@ -421,11 +421,17 @@ impl World {
         let new: Vec<_> =
             self.meta.records().into_iter().filter(|record| !server.knows(record)).collect();
         for record in new {
-            self.tell(id, life, record, true);
+            self.send_record(id, life, record, true);
         }
     }
 
-    fn tell(&mut self, server: ServerId, life: u64, record: Arc<SegmentRecord>, watched: bool) {
+    fn send_record(
+        &mut self,
+        server: ServerId,
+        life: u64,
+        record: Arc<SegmentRecord>,
+        watched: bool,
+    ) {
         if self.net.is_cut(Site::Meta, Site::Server(server)) {
             return;
         }

@@ -37,7 +37,7 @@ pub enum Mutant {
     EarlyRetirement,
     /// The leader swaps in a replacement fragment before its server has built it.
     EarlySwap,
-    /// A purge tells the servers to delete their replicas, but not their fragments.
+    /// A purge orders the servers to delete their replicas, but not their fragments.
     UnpurgedFragments,
 }
 

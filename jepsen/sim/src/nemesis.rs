@@ -25,7 +25,7 @@ const EIO: i32 = 5;
 /// A scheduled event that ends a fault or follows from it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Ending {
-    Mend(u64),
+    Heal(u64),
     Smooth,
     Fast(Site),
     FastDisk(ServerId),
@@ -152,7 +152,7 @@ impl World {
             self.net.cut(number, from, to);
         }
         let lasts = self.random.within(300 * MS..15 * SECOND);
-        self.queue.put(lasts, Event::Ends(Ending::Mend(number)));
+        self.queue.put(lasts, Event::Ends(Ending::Heal(number)));
     }
 
     fn start_frame_faults(&mut self) {
@@ -216,15 +216,17 @@ impl World {
         let last = self.random.chance(500);
         let before_last = if last { 0 } else { self.random.within(1..6) as usize };
         let which = if last { "last batch" } else { "batch before the last" };
-        self.note_fault(&format!("the power of {id} fails, and a {which} of its journal rots"));
+        self.note_fault(&format!(
+            "the power of {id} fails, and a {which} of its journal is corrupted"
+        ));
         self.end(id, End::Power(Keep::All));
         self.unrepaired = true;
         let (now, bit) = (self.queue.now(), self.random.within(0..8) as u8);
         let server = self.servers.get_mut(&id).expect("known");
         server.tail_corrupt |= last;
         server.undetected_until = now + NOTICED;
-        let rotten = server.disks().journal.corrupt_write(before_last, bit);
-        if let Some(place) = rotten.filter(|_| !last && self.mutant == Some(Mutant::EndAtRot)) {
+        let corrupted = server.disks().journal.corrupt_write(before_last, bit);
+        if let Some(place) = corrupted.filter(|_| !last && self.mutant == Some(Mutant::EndAtRot)) {
             server.disks().journal.forget_writes_from(place);
         }
         let back = self.random.within(20 * MS..500 * MS);
@@ -254,7 +256,7 @@ impl World {
                     let (name, bytes) = &files[place as usize % files.len()];
                     disk.flip(name, (place >> 8) % bytes, bit);
                 }
-                "rots"
+                "is corrupted"
             }
             2 => {
                 disk.fault_next_write(WriteFault::Misdirect(blocks));
@@ -302,8 +304,8 @@ impl World {
     pub(crate) fn ends(&mut self, ending: Ending) {
         self.trace.line(self.queue.now(), || format!("{ending:?}"));
         match ending {
-            Ending::Mend(number) => {
-                self.net.mend(number);
+            Ending::Heal(number) => {
+                self.net.heal_fault(number);
                 self.release_held();
             }
             Ending::Smooth => self.end_frame_faults(),
@@ -356,8 +358,8 @@ impl World {
     /// Allows corruption faults again once the previous damage has been repaired.
     pub(crate) fn check_repaired(&mut self) {
         let now = self.queue.now();
-        let rots = self.servers.values().any(|server| server.undetected_until > now);
-        self.unrepaired = self.unrepaired && (rots || !self.is_healthy());
+        let corrupts = self.servers.values().any(|server| server.undetected_until > now);
+        self.unrepaired = self.unrepaired && (corrupts || !self.is_healthy());
         if !self.unrepaired {
             for server in self.servers.values_mut() {
                 server.tail_corrupt = false;

@@ -109,7 +109,7 @@ impl Net {
     }
 
     /// Removes partition `number`.
-    pub(crate) fn mend(&mut self, number: u64) {
+    pub(crate) fn heal_fault(&mut self, number: u64) {
         self.cuts.retain(|_, numbers| {
             numbers.remove(&number);
             !numbers.is_empty()

@@ -71,7 +71,7 @@ struct Running {
     /// The server is shutting down gracefully and handing over its primaries.
     leaving: bool,
     /// Latest record revision delivered to the shard, per segment.
-    told: BTreeMap<SegmentId, Revision>,
+    notified: BTreeMap<SegmentId, Revision>,
     /// Deleted replicas. The shard reports each once; the server repeats it until the metadata reflects it.
     deleted: BTreeSet<(SegmentId, ReplicaId)>,
     /// Verification results for the next heartbeat, by segment index.
@@ -204,8 +204,8 @@ impl Server {
 
     /// Whether the shard has received this record or a newer one.
     pub(crate) fn knows(&self, record: &SegmentRecord) -> bool {
-        let told = self.running.as_ref().and_then(|r| r.told.get(&record.segment));
-        told.is_some_and(|told| *told >= record.revision)
+        let notified = self.running.as_ref().and_then(|r| r.notified.get(&record.segment));
+        notified.is_some_and(|notified| *notified >= record.revision)
     }
 }
 
@@ -290,7 +290,7 @@ impl World {
             turning: false,
             registered: false,
             leaving: false,
-            told: BTreeMap::new(),
+            notified: BTreeMap::new(),
             deleted: BTreeSet::new(),
             verified: BTreeMap::new(),
         }));
@@ -312,12 +312,13 @@ impl World {
             return;
         }
         let mut short = None;
-        for copy in server.shard_ref().into_iter().flat_map(|shard| shard.copies()) {
-            let Some(&committed) = server.committed.get(&copy.id()) else { continue };
-            if copy.last().sequence < committed {
-                let (copy, last) = (copy.id(), copy.last());
-                short =
-                    Some(format!("INV-ACK: {copy} at {id} restarts with {last}, not {committed}"));
+        for replica in server.shard_ref().into_iter().flat_map(|shard| shard.copies()) {
+            let Some(&committed) = server.committed.get(&replica.id()) else { continue };
+            if replica.last().sequence < committed {
+                let (replica, last) = (replica.id(), replica.last());
+                short = Some(format!(
+                    "INV-ACK: {replica} at {id} restarts with {last}, not {committed}"
+                ));
             }
         }
         if let Some(short) = short {
@@ -333,8 +334,9 @@ impl World {
         if let Some(running) = &server.running {
             self.tally.tier_moves += running.shard.tier_moves();
             let members: BTreeSet<_> = self.meta.members_at(id).collect();
-            let copies = running.shard.copies().filter(|copy| members.contains(&copy.id()));
-            server.committed = copies.map(|copy| (copy.id(), copy.commit_point())).collect();
+            let copies = running.shard.copies().filter(|replica| members.contains(&replica.id()));
+            server.committed =
+                copies.map(|replica| (replica.id(), replica.commit_point())).collect();
         }
         server.running = None;
         server.life += 1;
@@ -504,7 +506,7 @@ impl World {
         let beat = Call::Heartbeat { server: id, life, run, leaving, hears, latencies, verified };
         let records = self.meta.records();
         let retired = records.iter().flat_map(|r| r.retired.iter().map(|m| (r.segment, m.replica)));
-        let again: Vec<_> = retired.filter(|copy| running.deleted.contains(copy)).collect();
+        let again: Vec<_> = retired.filter(|stored| running.deleted.contains(stored)).collect();
         self.call(Site::Server(id), beat);
         for (segment, replica) in again {
             self.call(Site::Server(id), Call::Deleted { server: id, segment, replica });
@@ -551,7 +553,7 @@ impl World {
     }
 
     /// A record reaches a server by its watch, or as the answer to a proposal.
-    pub(crate) fn told(
+    pub(crate) fn receive_record(
         &mut self,
         id: ServerId,
         life: u64,
@@ -564,13 +566,13 @@ impl World {
         }
         let server = self.servers.get_mut(&id).expect("known");
         let running = server.running.as_mut().expect("alive");
-        let told = running.told.entry(record.segment).or_default();
-        if watched && record.revision < *told {
+        let notified = running.notified.entry(record.segment).or_default();
+        if watched && record.revision < *notified {
             // A watch never delivers an older revision.
             return;
         }
-        *told = record.revision.max(*told);
-        let named = record.copies().any(|copy| copy.server == id)
+        *notified = record.revision.max(*notified);
+        let named = record.copies().any(|replica| replica.server == id)
             || record.coding.locations().any(|fragment| fragment.server == id);
         running.shard.command(if named {
             let mut record = record.as_ref().clone();

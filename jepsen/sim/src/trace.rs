@@ -58,9 +58,9 @@ pub(crate) fn describe(frame: &Frame) -> String {
             let (from, to, epoch) = (wire.from, wire.to, wire.epoch);
             format!("{from} to {to} {epoch} {}", name(&wire.message))
         }
-        Frame::Mend(mend) => {
-            let (from, to) = (mend.from, mend.to);
-            format!("{from} to {to} {}", name(&mend.message))
+        Frame::Mend(repair) => {
+            let (from, to) = (repair.from, repair.to);
+            format!("{from} to {to} {}", name(&repair.message))
         }
         Frame::Fragment(body, _) => {
             format!(

@@ -44,7 +44,7 @@ const RECOVERY_TIMEOUT: Micros = 120 * SECOND;
 /// Maximum length of the verdict text in a failure.
 const VERDICT_BYTES_MAX: usize = 3_000;
 /// Time allowed for in-flight work to settle.
-const REST: Micros = 4 * SECOND;
+const SETTLE: Micros = 4 * SECOND;
 
 /// A scheduled simulation event.
 #[derive(Debug)]
@@ -291,7 +291,7 @@ impl World {
                 self.heartbeat_reply(server, life, level, orders);
             }
             Event::Record { server, life, record, watched } => {
-                self.told(server, life, &record, watched);
+                self.receive_record(server, life, &record, watched);
             }
             Event::Frame { key, generation, forward, frame } => {
                 self.arrive(key, generation, forward, frame);
@@ -387,16 +387,16 @@ impl World {
         }
         self.history.stage(self.queue.now(), Stage::Healthy);
         // Keep the load running briefly on the healthy cluster.
-        self.run_until(self.queue.now() + REST)?;
+        self.run_until(self.queue.now() + SETTLE)?;
         self.working = false;
         if !self.run_until_reached(IO_TIMEOUT + 60 * SECOND, Self::is_idle)? {
             self.fail("client operations did not finish".to_owned());
             return self.failed();
         }
-        self.run_until(self.queue.now() + REST)?;
+        self.run_until(self.queue.now() + SETTLE)?;
         if self.erasure.enabled {
             self.settle_coding()?;
-            self.run_until(self.queue.now() + REST)?;
+            self.run_until(self.queue.now() + SETTLE)?;
         }
         self.check_replicas();
         self.failed()?;
@@ -452,11 +452,11 @@ impl World {
                     self.trace.line(self.queue.now(), || format!("{name}: {verdict}"));
                 }
                 Rank::Invalid => {
-                    let mut told = verdict.to_string();
+                    let mut notified = verdict.to_string();
                     // Keep the end of the text, which lists the offending operations.
-                    let last = told.len().saturating_sub(VERDICT_BYTES_MAX);
-                    let told = told.split_off(told.floor_char_boundary(last));
-                    self.fail(format!("{name}: {told}"));
+                    let last = notified.len().saturating_sub(VERDICT_BYTES_MAX);
+                    let notified = notified.split_off(notified.floor_char_boundary(last));
+                    self.fail(format!("{name}: {notified}"));
                     return self.failed();
                 }
             }

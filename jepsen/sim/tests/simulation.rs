@@ -154,19 +154,19 @@ fn a_seed_with_coding_gives_the_same_trace_twice() {
 /// Seeds in which a planted bug has to be found.
 const SEEDS: u64 = 48;
 
-/// Asserts that some seed fails with a message containing `said`. Starts at `first`, a seed known to find the
+/// Asserts that some seed fails with a message containing `expected`. Starts at `first`, a seed known to find the
 /// bug.
-fn must_be_found(mutant: Mutant, first: u64, said: &str) {
+fn must_be_found(mutant: Mutant, first: u64, expected: &str) {
     for seed in (first..=SEEDS).chain(1..first) {
         let plan = Plan { seed, simulated: minutes(16), mutant: Some(mutant) };
         let Err(failure) = run(&plan) else { continue };
         let what: String = failure.to_string().chars().take(600).collect();
         println!("seed {seed}, {mutant:?}: {what}");
-        if failure.what.contains(said) {
+        if failure.what.contains(expected) {
             return;
         }
     }
-    panic!("{mutant:?} is not found in {SEEDS} seeds as {said}");
+    panic!("{mutant:?} is not found in {SEEDS} seeds as {expected}");
 }
 
 #[test]
@@ -179,10 +179,10 @@ fn fragments_that_a_purge_leaves_behind_are_found() {
 }
 
 macro_rules! planted {
-    ($($test:ident: $mutant:ident, $first:literal, $said:literal;)*) => {
+    ($($test:ident: $mutant:ident, $first:literal, $expected:literal;)*) => {
         $(#[test]
         fn $test() {
-            must_be_found(Mutant::$mutant, $first, $said);
+            must_be_found(Mutant::$mutant, $first, $expected);
         })*
     };
 }
@@ -195,7 +195,7 @@ planted!(
     a_primary_that_serves_on_after_a_restart_is_found: ReusedRun, 1, "INV-EPOCH: ";
     requests_whose_token_nobody_checks_are_found: UncheckedToken, 6, "fenced: ";
     an_activation_that_skips_the_longest_tail_is_found: SkippedTail, 2, "linearizable: ";
-    a_recovery_that_ends_at_a_rotten_entry_is_found: EndAtRot, 2, "INV-ACK: ";
+    a_recovery_that_ends_at_a_corrupt_entry_is_found: EndAtRot, 2, "INV-ACK: ";
     bytes_whose_checksums_nobody_checks_are_found: UncheckedSums, 1, "linearizable: ";
     an_operation_with_a_number_per_try_is_found: NumberPerTry, 8, "linearizable: ";
     a_source_retired_without_verification_is_found: ForgedCertificate, 1, "is unverified";

@@ -1,6 +1,6 @@
 //! Volumes and snapshots match the model of the management workload, and its operations leave nothing behind.
 //!
-//! The operators compare as they go, because the model also tells them which operations are possible.
+//! The operators compare as they go, because the model also determines which operations are possible.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::{Claim, Undecided, Verdict, Violation};

@@ -4,27 +4,27 @@
 use std::collections::BTreeMap;
 
 use super::{Claim, Undecided, Verdict, Violation};
-use crate::history::{Event, Op, ReignOf, noted};
+use crate::history::{Event, Op, TenureOf, noted};
 
 /// Checks the primary history of every segment.
 pub fn led(events: &[Event]) -> Verdict {
-    let mut segments: BTreeMap<String, Vec<ReignOf>> = BTreeMap::new();
-    for reign in noted(events, Op::Reign, ReignOf::read) {
-        segments.entry(reign.segment.clone()).or_default().push(reign);
+    let mut segments: BTreeMap<String, Vec<TenureOf>> = BTreeMap::new();
+    for tenure in noted(events, Op::Reign, TenureOf::read) {
+        segments.entry(tenure.segment.clone()).or_default().push(tenure);
     }
     if segments.is_empty() {
         return Verdict::Unknown(Undecided::Nothing);
     }
-    let found = segments.values().filter_map(|reigns| two_at_a_time(reigns));
+    let found = segments.values().filter_map(|tenures| two_at_a_time(tenures));
     Verdict::of(found.map(|two| Violation::noted(Claim::TwoPrimaries, two)).collect())
 }
 
-fn two_at_a_time(reigns: &[ReignOf]) -> Option<[&ReignOf; 2]> {
-    let wrong = |old: &ReignOf, new: &ReignOf| {
+fn two_at_a_time(tenures: &[TenureOf]) -> Option<[&TenureOf; 2]> {
+    let wrong = |old: &TenureOf, new: &TenureOf| {
         let is_shared = old.epoch == new.epoch && old.by != new.by;
         // The old primary answered a probe sent after the new primary had already answered.
         is_shared || (old.epoch < new.epoch && old.asked > new.answered)
     };
-    let mut pairs = reigns.iter().flat_map(|old| reigns.iter().map(move |new| [old, new]));
+    let mut pairs = tenures.iter().flat_map(|old| tenures.iter().map(move |new| [old, new]));
     pairs.find(|[old, new]| wrong(old, new))
 }

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_data_folders_have_their_class() {
+    fn files_of_data_directories_have_their_class() {
         for (path, class) in [
             ("journal/journal-0-3", Class::Journal),
             ("journal/journal-0-3.new", Class::Journal),

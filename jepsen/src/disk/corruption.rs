@@ -42,8 +42,8 @@ pub(super) fn places(root: &Path, class: Class, count: usize, seed: u64) -> io::
     Ok(drawn.into_iter().map(place).collect())
 }
 
-fn walk(root: &Path, folder: &Path, class: Class, files: &mut Vec<PathBuf>) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn walk(root: &Path, directory: &Path, class: Class, files: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.is_dir() {
             walk(root, &path, class, files)?;

@@ -87,7 +87,7 @@ fn empty(done: io::Result<()>, reply: ReplyEmpty) {
 }
 
 impl Fuse {
-    fn tell(&self, (done, when): (io::Result<()>, When), reply: ReplyEmpty) {
+    fn reply_when(&self, (done, when): (io::Result<()>, When), reply: ReplyEmpty) {
         let answer = move |outcome| match outcome {
             Outcome::Done => empty(done, reply),
             Outcome::Gone => reply.error(Errno::EIO),
@@ -162,7 +162,7 @@ impl Filesystem for Fuse {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        entry(self.state().make_folder(parent.0, name, mode & !umask), reply);
+        entry(self.state().create_directory(parent.0, name, mode & !umask), reply);
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -170,7 +170,7 @@ impl Filesystem for Fuse {
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        empty(self.state().remove_folder(parent.0, name), reply);
+        empty(self.state().remove_directory(parent.0, name), reply);
     }
 
     fn rename(
@@ -285,12 +285,12 @@ impl Filesystem for Fuse {
 
     fn fsync(&self, _: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
         let done = self.state().sync(handle.0);
-        self.tell(done, reply);
+        self.reply_when(done, reply);
     }
 
     fn fsyncdir(&self, _: &Request, inode: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        let done = self.state().sync_folder(inode.0);
-        self.tell(done, reply);
+        let done = self.state().sync_directory(inode.0);
+        self.reply_when(done, reply);
     }
 
     fn fallocate(
@@ -315,8 +315,8 @@ impl Filesystem for Fuse {
         mut reply: ReplyDirectory,
     ) {
         let list = || -> io::Result<Vec<_>> {
-            let folder = self.state().tree.link(inode.0)?;
-            let mut entries = std::fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+            let directory = self.state().tree.link(inode.0)?;
+            let mut entries = std::fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
             // The kernel resumes by offset, so the order must be stable.
             entries.sort_by_key(std::fs::DirEntry::file_name);
             Ok(entries)
@@ -326,8 +326,8 @@ impl Filesystem for Fuse {
             Err(error) => return reply.error(error.into()),
         };
         for (at, entry) in (1..).zip(entries).skip(offset as usize) {
-            let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
-            let kind = if is_folder { FileType::Directory } else { FileType::RegularFile };
+            let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            let kind = if is_directory { FileType::Directory } else { FileType::RegularFile };
             let number = std::os::unix::fs::DirEntryExt::ino(&entry);
             if reply.add(INodeNo(number), at, kind, entry.file_name()) {
                 break;

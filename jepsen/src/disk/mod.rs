@@ -108,19 +108,19 @@ pub fn can_mount() -> Result<(), String> {
         .map_err(|error| format!("/dev/fuse: {error}"))
 }
 
-/// Returns the mount point and backing directory of disk `name` under `folder`.
-pub(crate) fn places(folder: &Path, name: impl Display) -> [PathBuf; 2] {
-    ["disk", "beneath"].map(|kind| folder.join(format!("{kind}-{name}")))
+/// Returns the mount point and backing directory of disk `name` under `directory`.
+pub(crate) fn places(directory: &Path, name: impl Display) -> [PathBuf; 2] {
+    ["disk", "beneath"].map(|kind| directory.join(format!("{kind}-{name}")))
 }
 
 impl FaultyDisk {
-    /// Mounts disk `name`, with its mount point and backing directory under `folder`.
+    /// Mounts disk `name`, with its mount point and backing directory under `directory`.
     ///
     /// # Errors
     ///
     /// Fails if a directory or the mount cannot be created.
-    pub fn mount_below(folder: &Path, name: impl Display, seed: u64) -> io::Result<Self> {
-        let [disk, beneath] = places(folder, name);
+    pub fn mount_below(directory: &Path, name: impl Display, seed: u64) -> io::Result<Self> {
+        let [disk, beneath] = places(directory, name);
         Self::mount(&disk, &beneath, seed)
     }
 
@@ -133,8 +133,8 @@ impl FaultyDisk {
     pub fn mount(mountpoint: &Path, beneath: &Path, seed: u64) -> io::Result<Self> {
         sweep()?;
         let (data, trash) = (beneath.join("data"), beneath.join("trash"));
-        for folder in [mountpoint, &data, &trash] {
-            fs::create_dir_all(folder)?;
+        for directory in [mountpoint, &data, &trash] {
+            fs::create_dir_all(directory)?;
         }
         let (root, trash): (OwnedFd, OwnedFd) =
             (fs::File::open(&data)?.into(), fs::File::open(trash)?.into());
@@ -239,19 +239,19 @@ impl FaultyDisk {
     /// # Errors
     ///
     /// Returns any I/O error from the backing files.
-    pub fn rot(&self, class: Class, count: usize, seed: u64) -> io::Result<usize> {
+    pub fn corrupt(&self, class: Class, count: usize, seed: u64) -> io::Result<usize> {
         let places = corruption::places(&self.beneath, class, count, seed)?;
         let mut state = self.state();
         for place in &places {
             corruption::flip(&self.beneath, place)?;
-            state.mark_rotten(place.inode, place.sector);
+            state.mark_corrupt(place.inode, place.sector);
         }
         Ok(places.len())
     }
 
     /// Number of reads so far that covered a corrupt sector.
-    pub fn rotten_reads(&self) -> u64 {
-        self.state().rotten_reads()
+    pub fn corrupt_reads(&self) -> u64 {
+        self.state().corrupt_reads()
     }
 }
 

@@ -25,9 +25,9 @@ enum Undo {
     /// Undoes a rename, restoring any replaced file from the trash.
     Rename { now: PathBuf, before: PathBuf, trash: Option<String> },
     /// Undoes a mkdir.
-    RemoveFolder(PathBuf),
+    RemoveDirectory(PathBuf),
     /// Undoes an rmdir.
-    MakeFolder(PathBuf),
+    CreateDirectory(PathBuf),
 }
 
 #[derive(Debug)]
@@ -57,35 +57,40 @@ impl Names {
     }
 
     /// Logs a create or link.
-    pub(super) fn named(&mut self, folder: u64, inode: u64, path: PathBuf) {
-        self.log([folder, folder, inode], Undo::RemoveName(path));
+    pub(super) fn named(&mut self, directory: u64, inode: u64, path: PathBuf) {
+        self.log([directory, directory, inode], Undo::RemoveName(path));
     }
 
     /// Creates a directory.
-    pub(super) fn make_folder(&mut self, folder: u64, path: PathBuf, mode: Mode) -> io::Result<()> {
+    pub(super) fn create_directory(
+        &mut self,
+        directory: u64,
+        path: PathBuf,
+        mode: Mode,
+    ) -> io::Result<()> {
         rustix::fs::mkdirat(&self.root, &path, mode)?;
-        self.log([folder; 3], Undo::RemoveFolder(path));
+        self.log([directory; 3], Undo::RemoveDirectory(path));
         Ok(())
     }
 
     /// Removes an empty directory.
-    pub(super) fn remove_folder(&mut self, folder: u64, path: PathBuf) -> io::Result<()> {
+    pub(super) fn remove_directory(&mut self, directory: u64, path: PathBuf) -> io::Result<()> {
         rustix::fs::unlinkat(&self.root, &path, AtFlags::REMOVEDIR)?;
-        self.log([folder; 3], Undo::MakeFolder(path));
+        self.log([directory; 3], Undo::CreateDirectory(path));
         Ok(())
     }
 
     /// Unlinks a file by moving it to the trash.
-    pub(super) fn remove(&mut self, folder: u64, inode: u64, path: PathBuf) -> io::Result<()> {
+    pub(super) fn remove(&mut self, directory: u64, inode: u64, path: PathBuf) -> io::Result<()> {
         let trash = self.discard(&path)?;
-        self.log([folder, folder, inode], Undo::Restore { trash, path });
+        self.log([directory, directory, inode], Undo::Restore { trash, path });
         Ok(())
     }
 
     /// Renames a file or directory, replacing any file at the destination.
     pub(super) fn rename(
         &mut self,
-        folders: [u64; 2],
+        directories: [u64; 2],
         inode: u64,
         before: PathBuf,
         now: PathBuf,
@@ -93,7 +98,7 @@ impl Names {
         let replaced = self.is_file(&now)?;
         let trash = if replaced { Some(self.discard(&now)?) } else { None };
         rustix::fs::renameat(&self.root, &before, &self.root, &now)?;
-        self.log([folders[0], folders[1], inode], Undo::Rename { now, before, trash });
+        self.log([directories[0], directories[1], inode], Undo::Rename { now, before, trash });
         Ok(())
     }
 
@@ -127,8 +132,8 @@ impl Names {
                 }
                 Undo::Rename { trash: None, .. }
                 | Undo::RemoveName(_)
-                | Undo::RemoveFolder(_)
-                | Undo::MakeFolder(_) => {}
+                | Undo::RemoveDirectory(_)
+                | Undo::CreateDirectory(_) => {}
             }
         }
         Ok(())
@@ -149,20 +154,20 @@ impl Names {
     }
 
     fn undo(&self, undo: Undo) -> io::Result<()> {
-        let (root, trash_folder) = (self.root.as_fd(), self.trash.as_fd());
+        let (root, trash_directory) = (self.root.as_fd(), self.trash.as_fd());
         match undo {
             Undo::RemoveName(path) => rustix::fs::unlinkat(root, path, AtFlags::empty())?,
             Undo::Restore { trash, path } => {
-                rustix::fs::renameat(trash_folder, trash, root, path)?;
+                rustix::fs::renameat(trash_directory, trash, root, path)?;
             }
             Undo::Rename { now, before, trash } => {
                 rustix::fs::renameat(root, &now, root, before)?;
                 if let Some(trash) = trash {
-                    rustix::fs::renameat(trash_folder, trash, root, now)?;
+                    rustix::fs::renameat(trash_directory, trash, root, now)?;
                 }
             }
-            Undo::RemoveFolder(path) => rustix::fs::unlinkat(root, path, AtFlags::REMOVEDIR)?,
-            Undo::MakeFolder(path) => rustix::fs::mkdirat(root, path, Mode::RWXU)?,
+            Undo::RemoveDirectory(path) => rustix::fs::unlinkat(root, path, AtFlags::REMOVEDIR)?,
+            Undo::CreateDirectory(path) => rustix::fs::mkdirat(root, path, Mode::RWXU)?,
         }
         Ok(())
     }

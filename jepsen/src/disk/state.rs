@@ -58,9 +58,9 @@ pub(super) struct State {
     next_handle: u64,
     unsynced: BTreeMap<u64, Unsynced>,
     /// Corrupted (inode, sector) pairs that have not been overwritten.
-    rotten: BTreeSet<(u64, u64)>,
+    corrupted: BTreeSet<(u64, u64)>,
     /// Number of reads that covered a corrupt sector.
-    rotten_reads: u64,
+    corrupt_reads: u64,
     pub(super) power: Power,
 }
 
@@ -72,7 +72,7 @@ struct Durability {
 }
 
 /// An operation's result and when to reply with it.
-type Told<T> = (io::Result<T>, When);
+type Timed<T> = (io::Result<T>, When);
 
 impl State {
     pub(super) fn new(root: &OwnedFd, trash: OwnedFd, seed: u64) -> io::Result<Self> {
@@ -84,8 +84,8 @@ impl State {
             handles: BTreeMap::new(),
             next_handle: 1,
             unsynced: BTreeMap::new(),
-            rotten: BTreeSet::new(),
-            rotten_reads: 0,
+            corrupted: BTreeSet::new(),
+            corrupt_reads: 0,
             power: Power::On,
         })
     }
@@ -110,53 +110,58 @@ impl State {
     /// Creates a file where there is none, and opens it.
     pub(super) fn create(
         &mut self,
-        folder: u64,
+        directory: u64,
         name: &OsStr,
         mode: u32,
         exclusive: bool,
     ) -> io::Result<(Stat, u64)> {
-        let path = self.tree.path(folder, name)?;
+        let path = self.tree.path(directory, name)?;
         if let Some(Effect::Fail(errno)) = self.judge(Access::Write, Class::of(&path)) {
             return Err(io::Error::from_raw_os_error(errno));
         }
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC;
-        let made =
-            rustix::fs::openat(self.tree.fd(folder)?, name, flags, Mode::from_raw_mode(mode));
-        let is_new = match made {
+        let created =
+            rustix::fs::openat(self.tree.fd(directory)?, name, flags, Mode::from_raw_mode(mode));
+        let is_new = match created {
             Ok(_) => true,
             Err(Errno::EXIST) if !exclusive => false,
             Err(error) => return Err(error.into()),
         };
-        let stat = self.tree.look_up(folder, name)?;
+        let stat = self.tree.look_up(directory, name)?;
         if is_new {
-            self.names.named(folder, stat.st_ino, path);
+            self.names.named(directory, stat.st_ino, path);
             self.unsynced.insert(stat.st_ino, Unsynced::fresh(self.tree.open(stat.st_ino)?));
         }
         Ok((stat, self.open(stat.st_ino)?))
     }
 
-    pub(super) fn link(&mut self, inode: u64, folder: u64, name: &OsStr) -> io::Result<Stat> {
-        let path = self.tree.path(folder, name)?;
-        let (from, to) = (self.tree.link(inode)?, self.tree.fd(folder)?);
+    pub(super) fn link(&mut self, inode: u64, directory: u64, name: &OsStr) -> io::Result<Stat> {
+        let path = self.tree.path(directory, name)?;
+        let (from, to) = (self.tree.link(inode)?, self.tree.fd(directory)?);
         rustix::fs::linkat(rustix::fs::CWD, from, to, name, rustix::fs::AtFlags::SYMLINK_FOLLOW)?;
-        self.names.named(folder, inode, path);
-        self.tree.look_up(folder, name)
+        self.names.named(directory, inode, path);
+        self.tree.look_up(directory, name)
     }
 
-    pub(super) fn make_folder(&mut self, folder: u64, name: &OsStr, mode: u32) -> io::Result<Stat> {
-        let path = self.tree.path(folder, name)?;
-        self.names.make_folder(folder, path, Mode::from_raw_mode(mode))?;
-        self.tree.look_up(folder, name)
+    pub(super) fn create_directory(
+        &mut self,
+        directory: u64,
+        name: &OsStr,
+        mode: u32,
+    ) -> io::Result<Stat> {
+        let path = self.tree.path(directory, name)?;
+        self.names.create_directory(directory, path, Mode::from_raw_mode(mode))?;
+        self.tree.look_up(directory, name)
     }
 
-    pub(super) fn remove_folder(&mut self, folder: u64, name: &OsStr) -> io::Result<()> {
-        let path = self.tree.path(folder, name)?;
-        self.names.remove_folder(folder, path)
+    pub(super) fn remove_directory(&mut self, directory: u64, name: &OsStr) -> io::Result<()> {
+        let path = self.tree.path(directory, name)?;
+        self.names.remove_directory(directory, path)
     }
 
-    pub(super) fn remove(&mut self, folder: u64, name: &OsStr) -> io::Result<()> {
-        let (path, inode) = (self.tree.path(folder, name)?, self.inode_of(folder, name)?);
-        self.names.remove(folder, inode, path)
+    pub(super) fn remove(&mut self, directory: u64, name: &OsStr) -> io::Result<()> {
+        let (path, inode) = (self.tree.path(directory, name)?, self.inode_of(directory, name)?);
+        self.names.remove(directory, inode, path)
     }
 
     pub(super) fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> io::Result<()> {
@@ -167,9 +172,9 @@ impl State {
         Ok(())
     }
 
-    fn inode_of(&self, folder: u64, name: &OsStr) -> io::Result<u64> {
+    fn inode_of(&self, directory: u64, name: &OsStr) -> io::Result<u64> {
         let flags = rustix::fs::AtFlags::SYMLINK_NOFOLLOW;
-        Ok(rustix::fs::statat(self.tree.fd(folder)?, name, flags)?.st_ino)
+        Ok(rustix::fs::statat(self.tree.fd(directory)?, name, flags)?.st_ino)
     }
 
     // ---------- open files ----------
@@ -200,7 +205,7 @@ impl State {
         }
     }
 
-    pub(super) fn read(&mut self, handle: u64, offset: u64, len: u32) -> Told<Vec<u8>> {
+    pub(super) fn read(&mut self, handle: u64, offset: u64, len: u32) -> Timed<Vec<u8>> {
         let effect = match self.handle(handle) {
             Ok(at) => {
                 let class = at.class;
@@ -237,8 +242,8 @@ impl State {
         }
         bytes.truncate(filled);
         let sectors = offset / SECTOR..(offset + filled as u64).div_ceil(SECTOR);
-        let rot = self.rotten.range((inode, sectors.start)..(inode, sectors.end)).count();
-        self.rotten_reads += u64::from(rot > 0);
+        let corrupt = self.corrupted.range((inode, sectors.start)..(inode, sectors.end)).count();
+        self.corrupt_reads += u64::from(corrupt > 0);
         if flip && !bytes.is_empty() {
             let at = self.random.random_range(0..bytes.len());
             bytes[at] ^= 1 << self.random.random_range(0..8);
@@ -252,7 +257,7 @@ impl State {
         offset: u64,
         data: &[u8],
         durable: bool,
-    ) -> Told<u32> {
+    ) -> Timed<u32> {
         let class = match self.handle(handle) {
             Ok(at) => at.class,
             Err(error) => return (Err(error), When::Now),
@@ -295,7 +300,7 @@ impl State {
         self.unsynced(inode)?.before(offset, len)?;
         self.handle(handle)?.file.write_all_at(data, offset)?;
         let whole = offset.div_ceil(SECTOR)..(offset + len) / SECTOR;
-        self.rotten.retain(|(of, sector)| *of != inode || !whole.contains(sector));
+        self.corrupted.retain(|(of, sector)| *of != inode || !whole.contains(sector));
         match sync.effect {
             Some(Effect::Fail(errno)) => Err(io::Error::from_raw_os_error(errno)),
             Some(Effect::Lie) => Ok(()),
@@ -308,7 +313,7 @@ impl State {
         }
     }
 
-    pub(super) fn sync(&mut self, handle: u64) -> Told<()> {
+    pub(super) fn sync(&mut self, handle: u64) -> Timed<()> {
         let (inode, class) = match self.handle(handle) {
             Ok(at) => (at.inode, at.class),
             Err(error) => return (Err(error), When::Now),
@@ -343,7 +348,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn sync_folder(&mut self, inode: u64) -> Told<()> {
+    pub(super) fn sync_directory(&mut self, inode: u64) -> Timed<()> {
         let class = match self.tree.node(inode) {
             Ok(node) => Class::of(&node.path),
             Err(error) => return (Err(error), When::Now),
@@ -402,11 +407,11 @@ impl State {
     }
 
     /// Marks a sector as corrupt, so that reads of it are counted.
-    pub(super) fn mark_rotten(&mut self, inode: u64, sector: u64) {
-        self.rotten.insert((inode, sector));
+    pub(super) fn mark_corrupt(&mut self, inode: u64, sector: u64) {
+        self.corrupted.insert((inode, sector));
     }
 
-    pub(super) fn rotten_reads(&self) -> u64 {
-        self.rotten_reads
+    pub(super) fn corrupt_reads(&self) -> u64 {
+        self.corrupt_reads
     }
 }

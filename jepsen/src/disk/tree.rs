@@ -41,8 +41,8 @@ impl Tree {
     }
 
     /// Path of an entry of a directory.
-    pub(super) fn path(&self, folder: u64, name: &OsStr) -> io::Result<PathBuf> {
-        Ok(self.node(folder)?.path.join(name))
+    pub(super) fn path(&self, directory: u64, name: &OsStr) -> io::Result<PathBuf> {
+        Ok(self.node(directory)?.path.join(name))
     }
 
     /// Attributes, with the number that the kernel knows.
@@ -53,8 +53,8 @@ impl Tree {
     }
 
     /// Looks up a directory entry and increments its lookup count.
-    pub(super) fn look_up(&mut self, folder: u64, name: &OsStr) -> io::Result<Stat> {
-        let parent = self.node(folder)?;
+    pub(super) fn look_up(&mut self, directory: u64, name: &OsStr) -> io::Result<Stat> {
+        let parent = self.node(directory)?;
         let path = parent.path.join(name);
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = rustix::fs::openat(&parent.fd, name, flags, Mode::empty())?;

@@ -148,7 +148,7 @@ impl fmt::Display for ContentOf {
 
 /// A primary that probes observed serving an epoch; the value of an [`Op::Reign`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReignOf {
+pub struct TenureOf {
     /// The segment.
     pub segment: String,
     /// The epoch.
@@ -161,7 +161,7 @@ pub struct ReignOf {
     pub asked: u64,
 }
 
-impl ReignOf {
+impl TenureOf {
     /// Parses the [`Display`](fmt::Display) form. Returns `None` for any other text.
     pub fn read(text: &str) -> Option<Self> {
         let (segment, rest) = text.split_once(' ')?;
@@ -170,7 +170,7 @@ impl ReignOf {
     }
 }
 
-impl fmt::Display for ReignOf {
+impl fmt::Display for TenureOf {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { segment, epoch, by: (server, run), answered, asked } = self;
         write!(f, "{segment} e{epoch} by s{server} in run {run}: answered at {answered}, ")?;
@@ -288,9 +288,9 @@ mod tests {
         let content = ContentOf { segment: segment(), server: 2, sum: u64::MAX };
         assert_eq!(ContentOf::read(&content.to_string()), Some(content));
         let by = (2, u64::MAX);
-        let reign = ReignOf { segment: segment(), epoch: 5, by, answered: 7, asked: 9 };
-        assert_eq!(ReignOf::read(&reign.to_string()), Some(reign));
-        assert_eq!(ReignOf::read("v1.12 e5 by s2"), None);
+        let tenure = TenureOf { segment: segment(), epoch: 5, by, answered: 7, asked: 9 };
+        assert_eq!(TenureOf::read(&tenure.to_string()), Some(tenure));
+        assert_eq!(TenureOf::read("v1.12 e5 by s2"), None);
         let memory = MemoryOf { server: "chunkserver-1".to_owned(), kib: 9 };
         assert_eq!(MemoryOf::read(&memory.to_string()), Some(memory));
         let decisions = DecisionsOf { handovers: 3, copies: 2 };

@@ -112,7 +112,7 @@ fn operations_are_paired_register_by_register() {
 }
 
 #[test]
-fn what_breaks_the_rules_of_a_history_is_told() {
+fn a_malformed_history_is_reported() {
     let write =
         |time, process, kind, value| event(time, process, kind, Op::Write, 1, Value::One(value));
     for (events, wrong) in [

@@ -57,8 +57,8 @@ pub(crate) type Variables = Vec<(String, String)>;
 ///
 /// Returns a description of the missing prerequisite.
 pub fn can_jump() -> Result<PathBuf, String> {
-    let folders = fs::read_dir(LIBRARIES).map_err(|error| error.to_string())?;
-    let mut places = folders.flatten().map(|entry| entry.path().join(LIBRARY));
+    let directories = fs::read_dir(LIBRARIES).map_err(|error| error.to_string())?;
+    let mut places = directories.flatten().map(|entry| entry.path().join(LIBRARY));
     places
         .find(|path| path.exists())
         .ok_or_else(|| format!("no {LIBRARY} below {LIBRARIES}; `make test` installs faketime"))
@@ -76,12 +76,15 @@ impl fmt::Display for Clock {
 }
 
 impl Clocks {
-    /// Creates a control file under `folder` for each place, set to real time.
-    pub(crate) fn make(folder: &Path, places: impl IntoIterator<Item = Place>) -> io::Result<Self> {
+    /// Creates a control file under `directory` for each place, set to real time.
+    pub(crate) fn create(
+        directory: &Path,
+        places: impl IntoIterator<Item = Place>,
+    ) -> io::Result<Self> {
         let library = can_jump().map_err(io::Error::other)?;
         let file = |place| match place {
-            Place::Seat(seat) => folder.join(format!("clock-{seat}")),
-            Place::Clients => folder.join("clock-clients"),
+            Place::Seat(daemon) => directory.join(format!("clock-{daemon}")),
+            Place::Clients => directory.join("clock-clients"),
         };
         let files = places.into_iter().map(|place| (place, file(place)));
         let clocks = Self { library, files: files.collect() };
@@ -122,9 +125,9 @@ impl Clocks {
 /// Whether a provoked log line shows a wrong wall clock. False if the process logs nothing.
 pub(crate) fn is_wrong(metrics: SocketAddr, log: &Path) -> bool {
     let before = SystemTime::now();
-    let told = line_of_now(metrics, log).ok().and_then(|line| second_told(&line));
+    let logged = line_of_now(metrics, log).ok().and_then(|line| logged_second(&line));
     let (from, until) = (second_of_day(before), second_of_day(SystemTime::now()));
-    told.is_some_and(|told| is_outside(told, from, until))
+    logged.is_some_and(|logged| is_outside(logged, from, until))
 }
 
 /// Makes a process log a line.
@@ -135,13 +138,13 @@ fn line_of_now(metrics: SocketAddr, log: &Path) -> io::Result<String> {
     // Force a reset, because an orderly close is not logged.
     set_socket_linger(&client, Some(Duration::ZERO))?;
     drop(client);
-    let mut said = String::new();
-    let told = wait_until("a timestamped log line", PROBE_TIMEOUT, || {
-        log.read_to_string(&mut said).map_err(|error| error.to_string())?;
-        let line = said.lines().find(|line| line.contains(PROBE_MESSAGE));
-        line.map(str::to_owned).ok_or_else(|| said.clone())
+    let mut output = String::new();
+    let logged = wait_until("a timestamped log line", PROBE_TIMEOUT, || {
+        log.read_to_string(&mut output).map_err(|error| error.to_string())?;
+        let line = output.lines().find(|line| line.contains(PROBE_MESSAGE));
+        line.map(str::to_owned).ok_or_else(|| output.clone())
     });
-    told.map_err(io::Error::other)
+    logged.map_err(io::Error::other)
 }
 
 fn second_of_day(time: SystemTime) -> f64 {
@@ -149,23 +152,23 @@ fn second_of_day(time: SystemTime) -> f64 {
 }
 
 /// The second of the day that a line of a log begins with.
-fn second_told(line: &str) -> Option<f64> {
+fn logged_second(line: &str) -> Option<f64> {
     let (time, _) = line.split_once('T')?.1.split_once('Z')?;
     let mut parts = time.split(':').map(|part| part.parse::<f64>().ok());
     Some(parts.next()?? * 3600.0 + parts.next()?? * 60.0 + parts.next()??)
 }
 
-/// Whether `told` is outside `from..=until`. All are seconds of the day, and the range may span midnight.
-fn is_outside(told: f64, from: f64, until: f64) -> bool {
+/// Whether `logged` is outside `from..=until`. All are seconds of the day, and the range may span midnight.
+fn is_outside(logged: f64, from: f64, until: f64) -> bool {
     let after = |time: f64| (time - from + OFF_MIN_S).rem_euclid(DAY_S);
-    after(told) > after(until) + OFF_MIN_S
+    after(logged) > after(until) + OFF_MIN_S
 }
 
 #[cfg(test)]
 mod tests {
     use std::{process::Command, time::UNIX_EPOCH};
 
-    use tidewater_cli::cluster::Seat;
+    use tidewater_cli::cluster::Daemon;
 
     use super::*;
 
@@ -183,9 +186,9 @@ mod tests {
             tidewater_proto::testing::skip(&why);
             return;
         }
-        let folder = tempfile::tempdir().expect("a folder");
-        let (a, b) = (Place::Seat(Seat::Meta(0)), Place::Clients);
-        let clocks = Clocks::make(folder.path(), [a, b]).expect("clocks");
+        let directory = tempfile::tempdir().expect("a directory");
+        let (a, b) = (Place::Seat(Daemon::Meta(0)), Place::Clients);
+        let clocks = Clocks::create(directory.path(), [a, b]).expect("clocks");
         let off = |place| {
             let now = UNIX_EPOCH.elapsed().expect("after 1970").as_secs().cast_signed();
             date(&clocks, place) - now
@@ -200,16 +203,17 @@ mod tests {
     }
 
     #[test]
-    fn a_line_tells_whether_the_clock_of_who_wrote_it_is_right() {
-        let told = |time| second_told(&format!("2026-12-17T{time}Z DEBUG x: T")).expect("a time");
-        let (from, until) = (told("23:59:59.990000"), told("00:00:00.020000"));
+    fn a_log_line_shows_whether_its_writers_clock_is_right() {
+        let logged =
+            |time| logged_second(&format!("2026-12-17T{time}Z DEBUG x: T")).expect("a time");
+        let (from, until) = (logged("23:59:59.990000"), logged("00:00:00.020000"));
         for right in ["23:59:59.990000", "00:00:00.000001", "00:00:00.020000"] {
-            assert!(!is_outside(told(right), from, until), "{right}");
+            assert!(!is_outside(logged(right), from, until), "{right}");
         }
         for wrong in ["23:59:59.900000", "00:00:00.100000", "01:00:00.000000", "22:59:59.990000"] {
-            assert!(is_outside(told(wrong), from, until), "{wrong}");
+            assert!(is_outside(logged(wrong), from, until), "{wrong}");
         }
-        assert_eq!(second_told("error: storage failed"), None);
+        assert_eq!(logged_second("error: storage failed"), None);
     }
 
     #[test]

@@ -6,40 +6,43 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tidewater_cli::cluster::Seat;
+use tidewater_cli::cluster::Daemon;
 
 use crate::disk::{Access, Class, Effect, FaultyDisk, Rule, places};
 
 /// One fault-injecting disk per server.
 pub(crate) struct Disks {
-    folder: PathBuf,
-    disks: BTreeMap<Seat, FaultyDisk>,
+    directory: PathBuf,
+    disks: BTreeMap<Daemon, FaultyDisk>,
 }
 
 impl Disks {
-    /// Mounts a disk for each of `seats` below a directory.
+    /// Mounts a disk for each of `daemons` below a directory.
     pub(crate) fn mount(
-        folder: &Path,
-        seats: impl IntoIterator<Item = Seat>,
+        directory: &Path,
+        daemons: impl IntoIterator<Item = Daemon>,
         seed: u64,
     ) -> io::Result<Self> {
-        let mount = |(number, seat): (u64, Seat)| {
-            Ok((seat, FaultyDisk::mount_below(folder, seat, seed ^ (number << 40))?))
+        let mount = |(number, daemon): (u64, Daemon)| {
+            Ok((daemon, FaultyDisk::mount_below(directory, daemon, seed ^ (number << 40))?))
         };
-        let disks = (0..).zip(seats).map(mount).collect::<io::Result<_>>()?;
-        Ok(Self { folder: folder.to_path_buf(), disks })
+        let disks = (0..).zip(daemons).map(mount).collect::<io::Result<_>>()?;
+        Ok(Self { directory: directory.to_path_buf(), disks })
     }
 
     /// Unmounts the disks and deletes their contents.
     pub(crate) fn remove(self) -> io::Result<()> {
-        let Self { folder, disks } = self;
-        let seats: Vec<Seat> = disks.into_keys().collect();
-        seats.into_iter().flat_map(|seat| places(&folder, seat)).try_for_each(fs::remove_dir_all)
+        let Self { directory, disks } = self;
+        let daemons: Vec<Daemon> = disks.into_keys().collect();
+        daemons
+            .into_iter()
+            .flat_map(|daemon| places(&directory, daemon))
+            .try_for_each(fs::remove_dir_all)
     }
 
     /// Where the data of each server is.
-    pub(crate) fn folders(&self) -> BTreeMap<Seat, PathBuf> {
-        self.disks.iter().map(|(seat, disk)| (*seat, disk.path().to_path_buf())).collect()
+    pub(crate) fn directories(&self) -> BTreeMap<Daemon, PathBuf> {
+        self.disks.iter().map(|(daemon, disk)| (*daemon, disk.path().to_path_buf())).collect()
     }
 
     /// Makes every chunkserver disk ignore the syncs of its store, so that a power cut rolls it back to one
@@ -52,15 +55,15 @@ impl Disks {
             effect: Effect::Lie,
             one_in: 1,
         };
-        let is_chunkserver = |seat: &Seat| matches!(seat, Seat::Chunkserver(_));
-        for (_, disk) in self.disks.iter().filter(|(seat, _)| is_chunkserver(seat)) {
+        let is_chunkserver = |daemon: &Daemon| matches!(daemon, Daemon::Chunkserver(_));
+        for (_, disk) in self.disks.iter().filter(|(daemon, _)| is_chunkserver(daemon)) {
             for class in [Class::Journal, Class::Slots, Class::Catalog] {
                 disk.add(lie(class));
             }
         }
     }
 
-    pub(crate) fn of(&self, seat: Seat) -> Option<&FaultyDisk> {
-        self.disks.get(&seat)
+    pub(crate) fn of(&self, daemon: Daemon) -> Option<&FaultyDisk> {
+        self.disks.get(&daemon)
     }
 }

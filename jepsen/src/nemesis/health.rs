@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tidewater_cli::cluster::{ClusterError, Seat, wait_until};
+use tidewater_cli::cluster::{ClusterError, Daemon, wait_until};
 use tidewater_client::rpc;
 
 use super::injector::{InjectError, Injector};
@@ -28,7 +28,7 @@ impl Injector<'_, '_> {
         if dead + lacking > 0 {
             return Err(format!("{dead} servers are dead, {lacking} segments lack a replica"));
         }
-        self.fragments_whole()?;
+        self.fragments_healthy()?;
         self.metas_answer()?;
         self.starts.clear();
         Ok(())
@@ -38,10 +38,10 @@ impl Injector<'_, '_> {
     /// fault breaks the quorum.
     fn metas_answer(&self) -> Result<(), String> {
         let is_expected =
-            |seat: &Seat| matches!(seat, Seat::Meta(_)) && !self.harmed.contains(seat);
-        self.cluster.seats().filter(is_expected).try_for_each(|seat| {
-            let status = self.cluster.status_of(seat);
-            status.map(drop).map_err(|error| format!("{seat}: {error}"))
+            |daemon: &Daemon| matches!(daemon, Daemon::Meta(_)) && !self.harmed.contains(daemon);
+        self.cluster.daemons().filter(is_expected).try_for_each(|daemon| {
+            let status = self.cluster.status_of(daemon);
+            status.map(drop).map_err(|error| format!("{daemon}: {error}"))
         })
     }
 
@@ -54,7 +54,7 @@ impl Injector<'_, '_> {
     }
 
     /// Checks that no base lacks a fragment.
-    fn fragments_whole(&self) -> Result<(), String> {
+    fn fragments_healthy(&self) -> Result<(), String> {
         let list =
             self.cluster.control().list_coding_status(rpc::ListCodingStatusRequest::default());
         let volumes = self.cluster.block_on(list).map_err(|error| error.to_string())?.volumes;
@@ -66,10 +66,10 @@ impl Injector<'_, '_> {
     /// is an error.
     pub(crate) fn await_healthy(&mut self, limit: Duration) -> Result<(), InjectError> {
         wait_until("full redundancy", limit, || {
-            let seats: Vec<Seat> = self.cluster.seats().collect();
-            let ended = seats.into_iter().filter(|seat| self.cluster.has_ended(*seat));
+            let daemons: Vec<Daemon> = self.cluster.daemons().collect();
+            let ended = daemons.into_iter().filter(|daemon| self.cluster.has_ended(*daemon));
             let ended: Vec<_> = ended.collect();
-            if ended.iter().any(|seat| !self.damaged.contains(seat)) {
+            if ended.iter().any(|daemon| !self.damaged.contains(daemon)) {
                 return Ok(self.cluster.check_alive().map_err(InjectError::from));
             }
             match self.restart_exited() {

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_cli::cluster::{Cluster, ClusterError, Seat};
+use tidewater_cli::cluster::{Cluster, ClusterError, Daemon};
 use tidewater_client::MetaError;
 
 use super::{
@@ -41,7 +41,7 @@ const WOKEN: Duration = Duration::from_millis(500);
 /// Time to wait for a meta leader before skipping a fault that needs one.
 pub(super) const LEADER_LIMIT: Duration = Duration::from_secs(10);
 /// Number of sectors to corrupt. Slots need more, because many are unused or never read.
-const fn rotten(class: Class) -> usize {
+const fn flips_in(class: Class) -> usize {
     if matches!(class, Class::Slots) { 128 } else { 4 }
 }
 
@@ -61,12 +61,12 @@ pub(crate) enum InjectError {
 /// An active fault.
 struct Active {
     fault: Fault,
-    seats: Vec<Seat>,
+    daemons: Vec<Daemon>,
     text: String,
     /// The meta leader's term before the fault.
     term: Option<u64>,
     /// The disk rules that the fault installed.
-    rules: Vec<(Seat, RuleId)>,
+    rules: Vec<(Daemon, RuleId)>,
     /// Process id of the paused client.
     client: Option<u32>,
     /// The hit count or, for a cumulative counter, its value before the fault.
@@ -100,15 +100,15 @@ pub(crate) struct Injector<'c, 'a> {
     pub(super) users: Users<'a>,
     pub(super) recorder: &'a Recorder,
     /// Processes targeted by an active fault.
-    pub(super) harmed: BTreeSet<Seat>,
+    pub(super) harmed: BTreeSet<Daemon>,
     /// Whether an active fault has taken down every process.
     is_total: bool,
     /// Start attempts per process since it was last seen up or targeted by a fault.
-    pub(super) starts: BTreeMap<Seat, u32>,
+    pub(super) starts: BTreeMap<Daemon, u32>,
     /// Index of the next process in a rolling restart.
     pub(super) turn: Option<usize>,
     /// Servers whose disks a fault has corrupted.
-    pub(crate) damaged: BTreeSet<Seat>,
+    pub(crate) damaged: BTreeSet<Daemon>,
 }
 
 impl<'c, 'a> Injector<'c, 'a> {
@@ -126,7 +126,7 @@ impl<'c, 'a> Injector<'c, 'a> {
     /// Makes the chunkservers' disks acknowledge syncs without performing them.
     pub(crate) fn lie(&mut self) {
         self.layers.disks.into_iter().for_each(Disks::lie);
-        self.damaged.extend(self.cluster.seats());
+        self.damaged.extend(self.cluster.daemons());
     }
 
     /// Executes a schedule until `is_over`, running each lane's faults in sequence. The first fault is always
@@ -161,7 +161,7 @@ impl<'c, 'a> Injector<'c, 'a> {
                             is_first = false;
                             lane.activate(active, Instant::now() + fault.lasts);
                         }
-                        None => lane.rest(Instant::now()),
+                        None => lane.pause(Instant::now()),
                     }
                 }
                 State::Active(active) if self.waits_for_a_hit(&active) => {
@@ -171,7 +171,7 @@ impl<'c, 'a> Injector<'c, 'a> {
                     let costs_a_replica = active.fault.harm.costs_a_replica();
                     self.end(active, is_single)?;
                     let now = Instant::now();
-                    if costs_a_replica { lane.recover(now) } else { lane.rest(now) }
+                    if costs_a_replica { lane.recover(now) } else { lane.pause(now) }
                 }
                 State::Recovering => {
                     self.restart_exited()?;
@@ -180,7 +180,7 @@ impl<'c, 'a> Injector<'c, 'a> {
                         self.forget_replaced();
                     }
                     let now = Instant::now();
-                    if is_whole { lane.rest(now) } else { lane.recover(now) }
+                    if is_whole { lane.pause(now) } else { lane.recover(now) }
                 }
                 State::Over => {}
             }
@@ -198,10 +198,10 @@ impl<'c, 'a> Injector<'c, 'a> {
             net.heal()?;
         }
         self.layers.proxies.into_iter().for_each(Proxies::heal);
-        let seats: Vec<_> = self.cluster.seats().collect();
-        self.disks_of(&seats).for_each(|(_, disk)| disk.heal());
+        let daemons: Vec<_> = self.cluster.daemons().collect();
+        self.disks_of(&daemons).for_each(|(_, disk)| disk.heal());
         self.layers.clocks.map_or(Ok(()), Clocks::heal)?;
-        seats.into_iter().try_for_each(|seat| self.resume(seat))?;
+        daemons.into_iter().try_for_each(|daemon| self.resume(daemon))?;
         self.users.clients.resume()?;
         self.start_all()?;
         self.uncordon_all()
@@ -209,8 +209,8 @@ impl<'c, 'a> Injector<'c, 'a> {
 
     fn begin(&mut self, fault: Fault) -> Result<Option<Active>, InjectError> {
         let term = self.term();
-        let Some(seats) = self.victims(fault) else { return Ok(None) };
-        let names: Vec<_> = seats.iter().map(ToString::to_string).collect();
+        let Some(daemons) = self.victims(fault) else { return Ok(None) };
+        let names: Vec<_> = daemons.iter().map(ToString::to_string).collect();
         self.is_total = fault.is_total();
         let whom = match fault.on {
             On::Client if fault.harm.is_on_several_clients() => "clients".to_owned(),
@@ -222,20 +222,20 @@ impl<'c, 'a> Injector<'c, 'a> {
         let in_flight = self.recorder.in_flight();
         let role = if fault.on == On::Leader { " (meta leader)" } else { "" };
         self.recorder.nemesis(Op::Fault, format!("{text}{role}; {in_flight} in flight"));
-        self.harmed.extend(&seats);
+        self.harmed.extend(&daemons);
         // Restarts caused by earlier faults do not indicate a broken disk.
-        self.starts.retain(|seat, _| !seats.contains(seat));
+        self.starts.retain(|daemon, _| !daemons.contains(daemon));
         let (rules, client, hits) = Default::default();
         let until = Instant::now() + fault.lasts + HIT_TIMEOUT;
-        let mut active = Active { fault, seats, text, term, rules, client, hits, until };
+        let mut active = Active { fault, daemons, text, term, rules, client, hits, until };
         self.harm(&mut active)?;
         Ok(Some(active))
     }
 
     fn harm(&mut self, active: &mut Active) -> Result<(), InjectError> {
-        let Active { fault, seats, rules, client, hits, .. } = active;
+        let Active { fault, daemons, rules, client, hits, .. } = active;
         if fault.harm.leaves_damage() {
-            self.damaged.extend(seats.iter());
+            self.damaged.extend(daemons.iter());
         }
         match (fault.harm, self.layers.net) {
             (Harm::Kill, _) if fault.on == On::Client => {
@@ -245,50 +245,50 @@ impl<'c, 'a> Injector<'c, 'a> {
                 *client = self.users.clients.pause(fault.pick)?;
             }
             (Harm::Kill, _) if fault.on == On::All => {
-                self.cluster.begin_kill(seats)?;
-                *hits = self.kill(seats)?;
+                self.cluster.begin_kill(daemons)?;
+                *hits = self.kill(daemons)?;
             }
-            (Harm::Kill, _) => *hits = self.kill(seats)?,
+            (Harm::Kill, _) => *hits = self.kill(daemons)?,
             (Harm::Pause, _) => {
-                seats.iter().try_for_each(|seat| self.cluster.pause(*seat))?;
-                self.tell_paused(seats, true);
+                daemons.iter().try_for_each(|daemon| self.cluster.pause(*daemon))?;
+                self.record_paused(daemons, true);
             }
-            (Harm::PowerCut(keep), _) => *hits = self.cut_power(seats, keep)?,
+            (Harm::PowerCut(keep), _) => *hits = self.cut_power(daemons, keep)?,
             (Harm::Disk(harm), _) => {
-                for (seat, disk) in self.disks_of(seats) {
-                    rules.extend(harm.rules().into_iter().map(|rule| (seat, disk.add(rule))));
+                for (daemon, disk) in self.disks_of(daemons) {
+                    rules.extend(harm.rules().into_iter().map(|rule| (daemon, disk.add(rule))));
                 }
             }
             (Harm::Rot(class), _) => {
                 // Restart the process, because it would not reread cached data.
-                self.kill(seats)?;
-                *hits = self.rotten_reads(seats);
-                for (_, disk) in self.disks_of(seats) {
-                    disk.rot(class, rotten(class), fault.pick)?;
+                self.kill(daemons)?;
+                *hits = self.corrupt_reads(daemons);
+                for (_, disk) in self.disks_of(daemons) {
+                    disk.corrupt(class, flips_in(class), fault.pick)?;
                 }
-                seats.iter().try_for_each(|seat| self.launch(*seat))?;
+                daemons.iter().try_for_each(|daemon| self.launch(*daemon))?;
             }
             (Harm::Jump(_) | Harm::Skew(_), _) => {
                 *hits = self.users.clients.wrong_times();
-                self.set_clocks(seats, fault)?;
+                self.set_clocks(daemons, fault)?;
             }
             (Harm::NewDisk, _) => {
-                seats.iter().try_for_each(|seat| self.replace(*seat))?;
-                *hits = seats.len() as u64;
+                daemons.iter().try_for_each(|daemon| self.replace(*daemon))?;
+                *hits = daemons.len() as u64;
             }
             (Harm::Drain, _) => {
-                *hits = seats.iter().map(|seat| self.drain(*seat)).sum();
+                *hits = daemons.iter().map(|daemon| self.drain(*daemon)).sum();
             }
-            (Harm::Restart, _) => *hits = self.stop_and_start(seats)?,
+            (Harm::Restart, _) => *hits = self.stop_and_start(daemons)?,
             (harm, Some(net)) => {
                 *hits = self.happened(net, harm)?;
-                self.cut(net, fault, seats)?;
+                self.cut(net, fault, daemons)?;
             }
             (harm, None) => {
                 let proxies = self.proxies();
                 *hits = proxies.touched();
-                for &seat in seats.iter() {
-                    hinder(proxies, seat, harm);
+                for &daemon in daemons.iter() {
+                    hinder(proxies, daemon, harm);
                 }
             }
         }
@@ -296,8 +296,8 @@ impl<'c, 'a> Injector<'c, 'a> {
     }
 
     fn end(&mut self, active: Active, wait: bool) -> Result<(), InjectError> {
-        let Active { fault, seats, text, term, rules, client, mut hits, .. } = active;
-        self.harmed.retain(|seat| !seats.contains(seat));
+        let Active { fault, daemons, text, term, rules, client, mut hits, .. } = active;
+        self.harmed.retain(|daemon| !daemons.contains(daemon));
         // A client fault may end while a cluster-wide fault is still active.
         self.is_total &= !fault.is_total();
         match (fault.harm, self.layers.net) {
@@ -308,39 +308,41 @@ impl<'c, 'a> Injector<'c, 'a> {
                 self.users.clients.resume()?;
             }
             (Harm::Kill | Harm::PowerCut(_), _) => {
-                seats.iter().try_for_each(|seat| self.launch(*seat))?;
+                daemons.iter().try_for_each(|daemon| self.launch(*daemon))?;
                 if wait || fault.is_total() {
-                    self.await_up(&seats)?;
+                    self.await_up(&daemons)?;
                 }
             }
             (Harm::Pause, _) => {
-                hits = seats.iter().filter(|seat| self.is_stopped(**seat)).count() as u64;
-                seats.iter().try_for_each(|seat| self.resume(*seat))?;
-                self.tell_paused(&seats, false);
+                hits = daemons.iter().filter(|daemon| self.is_stopped(**daemon)).count() as u64;
+                daemons.iter().try_for_each(|daemon| self.resume(*daemon))?;
+                self.record_paused(&daemons, false);
                 if fault.on == On::Gateway && self.users.contested {
                     // Give the gateway's stale writes time to reach the servers.
                     thread::sleep(WOKEN);
-                    seats.iter().try_for_each(|seat| self.launch(*seat))?;
+                    daemons.iter().try_for_each(|daemon| self.launch(*daemon))?;
                 }
             }
             (Harm::Disk(harm), _) => {
-                let lift = |(seat, rule)| self.layers.disks?.of(seat).map(|disk| disk.lift(rule));
+                let lift =
+                    |(daemon, rule)| self.layers.disks?.of(daemon).map(|disk| disk.lift(rule));
                 hits = rules.into_iter().filter_map(lift).sum();
                 if harm.breaks() {
-                    seats.iter().try_for_each(|seat| self.launch(*seat))?;
+                    daemons.iter().try_for_each(|daemon| self.launch(*daemon))?;
                 }
             }
-            (Harm::Rot(_), _) => hits = self.rotten_reads(&seats) - hits,
+            (Harm::Rot(_), _) => hits = self.corrupt_reads(&daemons) - hits,
             (Harm::Jump(_) | Harm::Skew(_), _) => {
                 // Probe at the end, because a skewed clock needs time to diverge.
                 hits = match fault.on {
                     On::Client => self.users.clients.wrong_times() - hits,
-                    _ => seats.iter().filter(|seat| self.has_wrong_clock(**seat)).count() as u64,
+                    _ => daemons.iter().filter(|daemon| self.has_wrong_clock(**daemon)).count()
+                        as u64,
                 };
                 self.layers.clocks.map_or(Ok(()), Clocks::heal)?;
             }
             (Harm::Drain, _) => {
-                self.exchange_empty(&seats)?;
+                self.exchange_empty(&daemons)?;
                 // This fails without a leader; the final heal then repeats it.
                 drop(self.uncordon_all());
             }
@@ -366,45 +368,48 @@ impl<'c, 'a> Injector<'c, 'a> {
 
     pub(super) fn disks_of<'b>(
         &self,
-        seats: &'b [Seat],
-    ) -> impl Iterator<Item = (Seat, &'a crate::disk::FaultyDisk)> + use<'a, 'b> {
+        daemons: &'b [Daemon],
+    ) -> impl Iterator<Item = (Daemon, &'a crate::disk::FaultyDisk)> + use<'a, 'b> {
         let disks = self.layers.disks;
-        seats.iter().filter_map(move |seat| Some((*seat, disks?.of(*seat)?)))
+        daemons.iter().filter_map(move |daemon| Some((*daemon, disks?.of(*daemon)?)))
     }
 
     /// Number of reads so far that covered a corrupt sector.
-    fn rotten_reads(&self, seats: &[Seat]) -> u64 {
-        self.disks_of(seats).map(|(_, disk)| disk.rotten_reads()).sum()
+    fn corrupt_reads(&self, daemons: &[Daemon]) -> u64 {
+        self.disks_of(daemons).map(|(_, disk)| disk.corrupt_reads()).sum()
     }
 
     /// Whether a fault of a disk has hit nothing yet, and may still.
-    fn waits_for_a_hit(&self, Active { fault, seats, rules, hits, until, .. }: &Active) -> bool {
-        let count =
-            |(seat, rule): &(Seat, RuleId)| self.layers.disks?.of(*seat).map(|d| d.hits(*rule));
+    fn waits_for_a_hit(&self, Active { fault, daemons, rules, hits, until, .. }: &Active) -> bool {
+        let count = |(daemon, rule): &(Daemon, RuleId)| {
+            self.layers.disks?.of(*daemon).map(|d| d.hits(*rule))
+        };
         let has_hit = match fault.harm {
             Harm::Disk(_) => rules.iter().filter_map(count).sum::<u64>() > 0,
-            Harm::Rot(_) => self.rotten_reads(seats) > *hits,
+            Harm::Rot(_) => self.corrupt_reads(daemons) > *hits,
             _ => true,
         };
         !has_hit && Instant::now() < *until
     }
 
-    fn tell_paused(&self, seats: &[Seat], is_paused: bool) {
-        for gateway in self.users.gateways.iter().filter(|gateway| seats.contains(&gateway.seat)) {
+    fn record_paused(&self, daemons: &[Daemon], is_paused: bool) {
+        for gateway in
+            self.users.gateways.iter().filter(|gateway| daemons.contains(&gateway.daemon))
+        {
             gateway.is_paused.store(is_paused, Ordering::SeqCst);
         }
     }
 
-    fn set_clocks(&self, seats: &[Seat], fault: &Fault) -> Result<(), InjectError> {
+    fn set_clocks(&self, daemons: &[Daemon], fault: &Fault) -> Result<(), InjectError> {
         let (Some(clocks), Some(clock)) = (self.layers.clocks, fault.harm.clock()) else {
             return Ok(());
         };
-        Ok(places(seats, fault).try_for_each(|place| clocks.set(place, clock))?)
+        Ok(places(daemons, fault).try_for_each(|place| clocks.set(place, clock))?)
     }
 
-    fn has_wrong_clock(&self, seat: Seat) -> bool {
-        let log = self.cluster.folder().join(format!("{seat}.log"));
-        is_wrong(self.cluster.metrics_address(seat), &log)
+    fn has_wrong_clock(&self, daemon: Daemon) -> bool {
+        let log = self.cluster.directory().join(format!("{daemon}.log"));
+        is_wrong(self.cluster.metrics_address(daemon), &log)
     }
 
     fn proxies(&self) -> &'a Proxies {
@@ -416,12 +421,12 @@ impl<'c, 'a> Injector<'c, 'a> {
         if harm.wire().is_some() {
             return Ok(net.happened().all());
         }
-        let mut places = self.cluster.seats().map(Place::from).chain([Place::Clients]);
+        let mut places = self.cluster.daemons().map(Place::from).chain([Place::Clients]);
         places.try_fold(0, |sum, place| Ok(sum + net.hindered(place)?))
     }
 
-    fn cut(&self, net: &Net, fault: &Fault, seats: &[Seat]) -> Result<(), NetError> {
-        let mut each = places(seats, fault);
+    fn cut(&self, net: &Net, fault: &Fault, daemons: &[Daemon]) -> Result<(), NetError> {
+        let mut each = places(daemons, fault);
         match fault.harm {
             Harm::Loss(percent) => each.try_for_each(|place| net.lose(place, percent)),
             Harm::Slow(kbit) => each.try_for_each(|place| net.slow(place, kbit)),
@@ -443,8 +448,8 @@ impl<'c, 'a> Injector<'c, 'a> {
                         Ok(())
                     });
                 }
-                let mut cuts = partition(harm, seats, &servers).into_iter();
-                cuts.try_for_each(|(seat, others)| net.block(seat, others))
+                let mut cuts = partition(harm, daemons, &servers).into_iter();
+                cuts.try_for_each(|(daemon, others)| net.block(daemon, others))
             }
         }
     }
@@ -456,23 +461,23 @@ impl<'c, 'a> Injector<'c, 'a> {
 }
 
 /// The hosts that a fault targets.
-fn places(seats: &[Seat], fault: &Fault) -> impl Iterator<Item = Place> {
+fn places(daemons: &[Daemon], fault: &Fault) -> impl Iterator<Item = Place> {
     let clients = (fault.on == On::Client).then_some(Place::Clients);
-    seats.iter().copied().map(Place::from).chain(clients)
+    daemons.iter().copied().map(Place::from).chain(clients)
 }
 
 /// Applies a network fault through a process's TCP proxy.
-fn hinder(proxies: &Proxies, seat: Seat, harm: Harm) {
+fn hinder(proxies: &Proxies, daemon: Daemon, harm: Harm) {
     let free = Passage::default();
     match harm {
-        Harm::Reset => proxies.reset(seat),
-        Harm::Stall => proxies.set(seat, Passage { is_shut: true, ..free }),
+        Harm::Reset => proxies.reset(daemon),
+        Harm::Stall => proxies.set(daemon, Passage { is_shut: true, ..free }),
         Harm::Slow(kbit) => {
             let bytes_per_second = Some(u64::from(kbit) * 1_000 / 8);
-            proxies.set(seat, Passage { bytes_per_second, ..free });
+            proxies.set(daemon, Passage { bytes_per_second, ..free });
         }
         Harm::Delay(ms) => {
-            proxies.set(seat, Passage { delay: Duration::from_millis(ms.into()), ..free });
+            proxies.set(daemon, Passage { delay: Duration::from_millis(ms.into()), ..free });
         }
         other => unreachable!("no proxy can {other}"),
     }

@@ -30,12 +30,12 @@ pub(super) enum State<U> {
 impl<U> Lane<U> {
     pub(super) fn new(faults: Vec<Fault>, now: Instant) -> Self {
         let mut lane = Self { faults: faults.into_iter(), state: State::Over, due: now };
-        lane.rest(now);
+        lane.pause(now);
         lane
     }
 
     /// Schedules the next fault after its quiet period.
-    pub(super) fn rest(&mut self, now: Instant) {
+    pub(super) fn pause(&mut self, now: Instant) {
         self.state = match self.faults.next() {
             Some(fault) => {
                 self.due = now + fault.after;

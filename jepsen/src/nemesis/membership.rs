@@ -1,6 +1,6 @@
 //! Membership faults: disk replacement, draining and graceful restarts.
 
-use tidewater_cli::cluster::{ClusterError, Seat, wait_until};
+use tidewater_cli::cluster::{ClusterError, Daemon, wait_until};
 use tidewater_client::{MetaCode, rpc};
 
 use super::{
@@ -12,15 +12,15 @@ use crate::history::Op;
 impl Injector<'_, '_> {
     /// Replaces a server's disk as an operator would. A chunkserver rejoins under a new id; a meta node is
     /// removed from the cluster and added again.
-    pub(super) fn replace(&mut self, seat: Seat) -> Result<(), InjectError> {
-        self.recorder.nemesis(Op::Replace, format!("{seat} gets an empty disk"));
-        self.kill(&[seat])?;
-        for (_, disk) in self.disks_of(&[seat]) {
+    pub(super) fn replace(&mut self, daemon: Daemon) -> Result<(), InjectError> {
+        self.recorder.nemesis(Op::Replace, format!("{daemon} gets an empty disk"));
+        self.kill(&[daemon])?;
+        for (_, disk) in self.disks_of(&[daemon]) {
             disk.wipe()?;
         }
-        self.starts.remove(&seat);
-        self.damaged.remove(&seat);
-        let Seat::Meta(at) = seat else { return self.launch(seat) };
+        self.starts.remove(&daemon);
+        self.damaged.remove(&daemon);
+        let Daemon::Meta(at) = daemon else { return self.launch(daemon) };
         let lost = rpc::RemoveMetaNodeRequest { id: self.cluster.meta_id(at) };
         match self.cluster.block_on(self.cluster.control().remove_meta_node(lost)) {
             // An earlier attempt may have succeeded without a reply.
@@ -30,9 +30,9 @@ impl Injector<'_, '_> {
             _ => {}
         }
         let id = self.cluster.renumber_meta(at)?;
-        self.launch(seat)?;
-        let address = self.cluster.address(seat).to_string();
-        let answers = || self.cluster.status_of(seat).map_err(|error| error.to_string());
+        self.launch(daemon)?;
+        let address = self.cluster.address(daemon).to_string();
+        let answers = || self.cluster.status_of(daemon).map_err(|error| error.to_string());
         wait_until("an empty meta node", LEADER_LIMIT, answers)?;
         let request = rpc::AddMetaNodeRequest { id, address };
         self.cluster.block_on(self.cluster.control().add_meta_node(request))?;
@@ -57,14 +57,14 @@ impl Injector<'_, '_> {
 
     /// Starts draining a chunkserver and waits for the first replica to move. Returns the number moved, or 0
     /// on failure or timeout.
-    pub(super) fn drain(&self, seat: Seat) -> u64 {
-        let Ok(before) = self.cluster.server(seat) else { return 0 };
+    pub(super) fn drain(&self, daemon: Daemon) -> u64 {
+        let Ok(before) = self.cluster.server(daemon) else { return 0 };
         let Some(server) = before.address.map(|address| address.server) else { return 0 };
         let request = rpc::SetServerRequest { server, cordoned: None, draining: Some(true) };
         if self.cluster.block_on(self.cluster.control().set_server(request)).is_err() {
             return 0;
         }
-        let left = || match self.cluster.server(seat) {
+        let left = || match self.cluster.server(daemon) {
             Ok(now) if now.segments < before.segments => Ok(before.segments - now.segments),
             Ok(now) => Err(format!("{} copies", now.segments)),
             Err(error) => Err(error.to_string()),
@@ -73,14 +73,14 @@ impl Injector<'_, '_> {
     }
 
     /// Replaces those drained servers whose replicas have all left in time.
-    pub(super) fn exchange_empty(&mut self, seats: &[Seat]) -> Result<(), InjectError> {
-        for &seat in seats {
+    pub(super) fn exchange_empty(&mut self, daemons: &[Daemon]) -> Result<(), InjectError> {
+        for &daemon in daemons {
             if self
                 .cluster
-                .server(seat)
+                .server(daemon)
                 .is_ok_and(|server| server.draining && server.segments + server.fragments == 0)
             {
-                self.replace(seat)?;
+                self.replace(daemon)?;
             }
         }
         Ok(())
@@ -97,17 +97,17 @@ impl Injector<'_, '_> {
     }
 
     /// Stops processes gracefully and starts them again. Returns their number.
-    pub(super) fn stop_and_start(&mut self, seats: &[Seat]) -> Result<u64, InjectError> {
-        for &seat in seats {
-            match self.cluster.stop(seat) {
+    pub(super) fn stop_and_start(&mut self, daemons: &[Daemon]) -> Result<u64, InjectError> {
+        for &daemon in daemons {
+            match self.cluster.stop(daemon) {
                 // A server keeps working during handover and may exit on finding the corruption.
-                Err(ClusterError::Ended { .. }) if self.damaged.contains(&seat) => {}
+                Err(ClusterError::Ended { .. }) if self.damaged.contains(&daemon) => {}
                 // A gateway ends with an error where another client has taken its volume.
-                Err(ClusterError::Ended { .. }) if matches!(seat, Seat::Gateway(_)) => {}
+                Err(ClusterError::Ended { .. }) if matches!(daemon, Daemon::Gateway(_)) => {}
                 stopped => stopped?,
             }
-            self.launch(seat)?;
+            self.launch(daemon)?;
         }
-        Ok(seats.len() as u64)
+        Ok(daemons.len() as u64)
     }
 }

@@ -1,16 +1,16 @@
 //! Computes network partitions between servers.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use tidewater_cli::cluster::Seat;
+use tidewater_cli::cluster::Daemon;
 
 use super::fault_kind::Harm;
 
 /// A server and the peers whose packets it drops.
-pub(super) type Deaf = (Seat, Vec<Seat>);
+pub(super) type Deaf = (Daemon, Vec<Daemon>);
 
 /// The drop rules for a fault. `named` are its targets: one side of the partition, or the bridge.
-pub(super) fn partition(harm: Harm, named: &[Seat], servers: &[Seat]) -> Vec<Deaf> {
-    let others: Vec<_> = servers.iter().copied().filter(|seat| !named.contains(seat)).collect();
+pub(super) fn partition(harm: Harm, named: &[Daemon], servers: &[Daemon]) -> Vec<Deaf> {
+    let others: Vec<_> = servers.iter().copied().filter(|daemon| !named.contains(daemon)).collect();
     match harm {
         Harm::Halves | Harm::Isolate => apart(named, &others),
         Harm::Deaf => deaf(named, &others),
@@ -18,10 +18,10 @@ pub(super) fn partition(harm: Harm, named: &[Seat], servers: &[Seat]) -> Vec<Dea
         Harm::Bridge => {
             // Split meta nodes and chunkservers separately, so that each side has both.
             let (metas, chunkservers): (Vec<_>, Vec<_>) =
-                others.into_iter().partition(|seat| matches!(seat, Seat::Meta(_)));
+                others.into_iter().partition(|daemon| matches!(daemon, Daemon::Meta(_)));
             let [left, right] = [0, 1].map(|side| {
                 let half =
-                    |all: &[Seat]| all.iter().copied().skip(side).step_by(2).collect::<Vec<_>>();
+                    |all: &[Daemon]| all.iter().copied().skip(side).step_by(2).collect::<Vec<_>>();
                 [half(&metas), half(&chunkservers)].concat()
             });
             apart(&left, &right)
@@ -31,22 +31,22 @@ pub(super) fn partition(harm: Harm, named: &[Seat], servers: &[Seat]) -> Vec<Dea
     }
 }
 
-fn apart(left: &[Seat], right: &[Seat]) -> Vec<Deaf> {
+fn apart(left: &[Daemon], right: &[Daemon]) -> Vec<Deaf> {
     [deaf(left, right), deaf(right, left)].concat()
 }
 
 /// Makes each of `these` drop packets from `others`.
-fn deaf(these: &[Seat], others: &[Seat]) -> Vec<Deaf> {
-    these.iter().map(|seat| (*seat, others.to_vec())).collect()
+fn deaf(these: &[Daemon], others: &[Daemon]) -> Vec<Deaf> {
+    these.iter().map(|daemon| (*daemon, others.to_vec())).collect()
 }
 
 /// Connects each server to its ring neighbours only, so that each sees a different majority.
-fn ring(servers: &[Seat]) -> Vec<Deaf> {
+fn ring(servers: &[Daemon]) -> Vec<Deaf> {
     let mut ring = servers.to_vec();
     // Meta nodes are not next to each other.
-    ring.sort_by_key(|seat| match seat {
-        Seat::Meta(at) => (*at, 0),
-        Seat::Chunkserver(at) | Seat::Gateway(at) => (*at, 1),
+    ring.sort_by_key(|daemon| match daemon {
+        Daemon::Meta(at) => (*at, 0),
+        Daemon::Chunkserver(at) | Daemon::Gateway(at) => (*at, 1),
     });
     let (len, reach) = (ring.len(), ring.len().div_ceil(4));
     let far =
@@ -60,16 +60,17 @@ mod tests {
 
     use super::*;
 
-    fn servers() -> Vec<Seat> {
-        (0..3).map(Seat::Meta).chain((0..4).map(Seat::Chunkserver)).collect()
+    fn servers() -> Vec<Daemon> {
+        (0..3).map(Daemon::Meta).chain((0..4).map(Daemon::Chunkserver)).collect()
     }
 
     /// The servers that each server can receive from, including itself.
-    fn heard(harm: Harm, named: &[Seat]) -> Vec<(Seat, BTreeSet<Seat>)> {
+    fn heard(harm: Harm, named: &[Daemon]) -> Vec<(Daemon, BTreeSet<Daemon>)> {
         let deaf = partition(harm, named, &servers());
-        let hears = |seat: Seat| {
-            let not = |other: &Seat| deaf.iter().any(|(of, to)| *of == seat && to.contains(other));
-            (seat, servers().into_iter().filter(|other| !not(other)).collect())
+        let hears = |daemon: Daemon| {
+            let not =
+                |other: &Daemon| deaf.iter().any(|(of, to)| *of == daemon && to.contains(other));
+            (daemon, servers().into_iter().filter(|other| !not(other)).collect())
         };
         servers().into_iter().map(hears).collect()
     }
@@ -77,41 +78,48 @@ mod tests {
     #[test]
     fn in_a_ring_each_hears_a_majority_and_no_two_the_same() {
         let heard = heard(Harm::Ring, &[]);
-        assert!(heard.iter().all(|(seat, by)| by.contains(seat) && by.len() * 2 > 7), "{heard:?}");
+        assert!(
+            heard.iter().all(|(daemon, by)| by.contains(daemon) && by.len() * 2 > 7),
+            "{heard:?}"
+        );
         assert!(heard.iter().all(|(_, by)| by.len() < 7), "{heard:?}");
         let different: BTreeSet<_> = heard.iter().map(|(_, by)| by).collect();
         assert_eq!(different.len(), 7, "{heard:?}");
-        for (seat, by) in &heard {
-            let back =
-                |(other, of): &(Seat, BTreeSet<Seat>)| by.contains(other) == of.contains(seat);
+        for (daemon, by) in &heard {
+            let back = |(other, of): &(Daemon, BTreeSet<Daemon>)| {
+                by.contains(other) == of.contains(daemon)
+            };
             assert!(heard.iter().all(back), "either way or not at all: {heard:?}");
         }
     }
 
     #[test]
     fn a_bridge_hears_all_and_of_the_others_each_hears_its_half() {
-        let bridge = [Seat::Meta(1), Seat::Chunkserver(3)];
-        for (seat, by) in heard(Harm::Bridge, &bridge) {
-            if bridge.contains(&seat) {
+        let bridge = [Daemon::Meta(1), Daemon::Chunkserver(3)];
+        for (daemon, by) in heard(Harm::Bridge, &bridge) {
+            if bridge.contains(&daemon) {
                 assert_eq!(by.len(), 7);
                 continue;
             }
-            assert!(bridge.iter().all(|other| by.contains(other)), "{seat} {by:?}");
-            let metas = by.iter().filter(|other| matches!(other, Seat::Meta(_))).count();
-            assert_eq!(metas, 2, "{seat} hears one side's and the bridge: {by:?}");
+            assert!(bridge.iter().all(|other| by.contains(other)), "{daemon} {by:?}");
+            let metas = by.iter().filter(|other| matches!(other, Daemon::Meta(_))).count();
+            assert_eq!(metas, 2, "{daemon} hears one side's and the bridge: {by:?}");
         }
     }
 
     #[test]
     fn who_is_cut_off_hears_nobody_who_is_deaf_is_heard_and_who_is_mute_hears() {
-        let one = [Seat::Meta(0)];
+        let one = [Daemon::Meta(0)];
         for (harm, hears, is_heard) in
             [(Harm::Isolate, false, false), (Harm::Deaf, false, true), (Harm::Mute, true, false)]
         {
-            for (seat, by) in heard(harm, &one) {
-                let others =
-                    if seat == one[0] { 6 * usize::from(hears) } else { 5 + usize::from(is_heard) };
-                assert_eq!(by.len(), 1 + others, "{harm} {seat}");
+            for (daemon, by) in heard(harm, &one) {
+                let others = if daemon == one[0] {
+                    6 * usize::from(hears)
+                } else {
+                    5 + usize::from(is_heard)
+                };
+                assert_eq!(by.len(), 1 + others, "{harm} {daemon}");
             }
         }
     }

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_cli::cluster::{ClusterError, Seat};
+use tidewater_cli::cluster::{ClusterError, Daemon};
 
 use super::injector::{InjectError, Injector};
 use crate::{
@@ -29,10 +29,10 @@ pub(super) fn is_suspended(pid: u32) -> bool {
 
 /// The finding recorded for a server that exits on every start. Missing peers never cause that, so it is a
 /// bug unless a fault damaged the disk.
-fn given_up(seat: Seat, damaged: &BTreeSet<Seat>) -> StoreOf {
+fn given_up(daemon: Daemon, damaged: &BTreeSet<Daemon>) -> StoreOf {
     StoreOf {
-        server: seat.to_string(),
-        damaged: damaged.contains(&seat),
+        server: daemon.to_string(),
+        damaged: damaged.contains(&daemon),
         findings: 1,
         first: "the server does not start".to_owned(),
     }
@@ -40,24 +40,24 @@ fn given_up(seat: Seat, damaged: &BTreeSet<Seat>) -> StoreOf {
 
 impl Injector<'_, '_> {
     /// Kills the processes and returns how many were running.
-    pub(super) fn kill(&mut self, seats: &[Seat]) -> Result<u64, InjectError> {
+    pub(super) fn kill(&mut self, daemons: &[Daemon]) -> Result<u64, InjectError> {
         // Skip processes that have already exited.
-        let running = seats.iter().filter(|seat| self.cluster.is_running(**seat));
+        let running = daemons.iter().filter(|daemon| self.cluster.is_running(**daemon));
         let running: Vec<_> = running.copied().collect();
-        running.iter().try_for_each(|seat| self.cluster.kill(*seat))?;
+        running.iter().try_for_each(|daemon| self.cluster.kill(*daemon))?;
         Ok(running.len() as u64)
     }
 
     /// Cuts the power. Returns the number of unsynced sectors and name changes at risk.
-    pub(super) fn cut_power(&mut self, seats: &[Seat], keep: Keep) -> Result<u64, InjectError> {
-        self.disks_of(seats).for_each(|(_, disk)| disk.freeze());
+    pub(super) fn cut_power(&mut self, daemons: &[Daemon], keep: Keep) -> Result<u64, InjectError> {
+        self.disks_of(daemons).for_each(|(_, disk)| disk.freeze());
         thread::sleep(POWER_FADES);
-        self.cluster.begin_kill(seats)?;
+        self.cluster.begin_kill(daemons)?;
         // A process blocked on disk I/O cannot exit until it gets a reply.
-        self.disks_of(seats).for_each(|(_, disk)| disk.let_go());
-        self.kill(seats)?;
+        self.disks_of(daemons).for_each(|(_, disk)| disk.let_go());
+        self.kill(daemons)?;
         let mut undecided = 0;
-        for (_, disk) in self.disks_of(seats) {
+        for (_, disk) in self.disks_of(daemons) {
             let lost = disk.cut(keep)?;
             undecided += lost.sectors + lost.kept + lost.names;
         }
@@ -65,31 +65,31 @@ impl Injector<'_, '_> {
     }
 
     /// Starts a process again, without waiting for it.
-    pub(super) fn launch(&mut self, seat: Seat) -> Result<(), InjectError> {
-        self.kill(&[seat])?;
-        match self.users.gateways.iter().find(|gateway| gateway.seat == seat) {
+    pub(super) fn launch(&mut self, daemon: Daemon) -> Result<(), InjectError> {
+        self.kill(&[daemon])?;
+        match self.users.gateways.iter().find(|gateway| gateway.daemon == daemon) {
             Some(gateway) => gateway.starts_anew(),
-            None => *self.starts.entry(seat).or_default() += 1,
+            None => *self.starts.entry(daemon).or_default() += 1,
         }
-        Ok(self.cluster.launch(seat)?)
+        Ok(self.cluster.launch(daemon)?)
     }
 
     /// Restarts processes that exited on their own, such as a server with a failed disk or a gateway that
     /// could not reach the cluster.
     pub(super) fn restart_exited(&mut self) -> Result<(), InjectError> {
-        let seats: Vec<_> =
-            self.cluster.seats().filter(|seat| !self.harmed.contains(seat)).collect();
-        for seat in seats {
-            if !self.cluster.has_ended(seat) {
+        let daemons: Vec<_> =
+            self.cluster.daemons().filter(|daemon| !self.harmed.contains(daemon)).collect();
+        for daemon in daemons {
+            if !self.cluster.has_ended(daemon) {
                 continue;
             }
-            if self.starts.get(&seat).is_some_and(|starts| *starts >= STARTS_MAX) {
+            if self.starts.get(&daemon).is_some_and(|starts| *starts >= STARTS_MAX) {
                 // Record the failure before wiping the disk destroys the evidence.
-                let store = given_up(seat, &self.damaged);
+                let store = given_up(daemon, &self.damaged);
                 self.recorder.nemesis(Op::Store, store.to_string());
-                self.replace(seat)?;
+                self.replace(daemon)?;
             } else {
-                self.launch(seat)?;
+                self.launch(daemon)?;
             }
         }
         Ok(())
@@ -97,21 +97,21 @@ impl Injector<'_, '_> {
 
     /// Starts everything that does not run, and waits until all take part.
     pub(super) fn start_all(&mut self) -> Result<(), InjectError> {
-        let seats: Vec<_> = self.cluster.seats().collect();
-        let down = seats.iter().filter(|seat| !self.cluster.is_running(**seat));
+        let daemons: Vec<_> = self.cluster.daemons().collect();
+        let down = daemons.iter().filter(|daemon| !self.cluster.is_running(**daemon));
         let down: Vec<_> = down.copied().collect();
-        down.into_iter().try_for_each(|seat| self.launch(seat))?;
-        self.await_up(&seats)?;
+        down.into_iter().try_for_each(|daemon| self.launch(daemon))?;
+        self.await_up(&daemons)?;
         self.starts.clear();
         Ok(())
     }
 
     /// Waits until the processes are up, restarting any that exit and counting their starts.
-    pub(super) fn await_up(&mut self, seats: &[Seat]) -> Result<(), InjectError> {
+    pub(super) fn await_up(&mut self, daemons: &[Daemon]) -> Result<(), InjectError> {
         let until = Instant::now() + UP_LIMIT;
         loop {
             self.restart_exited()?;
-            match seats.iter().try_for_each(|seat| self.cluster.await_up(*seat)) {
+            match daemons.iter().try_for_each(|daemon| self.cluster.await_up(*daemon)) {
                 Err(ClusterError::Ended { .. }) if Instant::now() < until => {}
                 result => return Ok(result?),
             }
@@ -119,13 +119,13 @@ impl Injector<'_, '_> {
     }
 
     /// Whether the process is suspended by SIGSTOP.
-    pub(super) fn is_stopped(&self, seat: Seat) -> bool {
-        self.cluster.pid(seat).is_ok_and(is_suspended)
+    pub(super) fn is_stopped(&self, daemon: Daemon) -> bool {
+        self.cluster.pid(daemon).is_ok_and(is_suspended)
     }
 
-    pub(super) fn resume(&mut self, seat: Seat) -> Result<(), InjectError> {
-        let is_there = self.cluster.is_running(seat) && !self.cluster.has_ended(seat);
-        if is_there { Ok(self.cluster.resume(seat)?) } else { Ok(()) }
+    pub(super) fn resume(&mut self, daemon: Daemon) -> Result<(), InjectError> {
+        let is_there = self.cluster.is_running(daemon) && !self.cluster.has_ended(daemon);
+        if is_there { Ok(self.cluster.resume(daemon)?) } else { Ok(()) }
     }
 }
 
@@ -139,12 +139,12 @@ mod tests {
 
     #[test]
     fn a_server_that_does_not_start_is_at_fault_where_no_fault_had_damaged_its_disk() {
-        let seat = Seat::Chunkserver(0);
-        let judge = |damaged: BTreeSet<Seat>| {
-            let store = given_up(seat, &damaged);
+        let daemon = Daemon::Chunkserver(0);
+        let judge = |damaged: BTreeSet<Daemon>| {
+            let store = given_up(daemon, &damaged);
             stored(&[Event::nemesis(1, Op::Store, store.to_string())]).rank()
         };
-        assert_eq!(judge([Seat::Meta(0)].into()), Rank::Invalid);
-        assert_eq!(judge([seat].into()), Rank::Unknown, "there is nothing to say of it");
+        assert_eq!(judge([Daemon::Meta(0)].into()), Rank::Invalid);
+        assert_eq!(judge([daemon].into()), Rank::Unknown, "there is nothing to say of it");
     }
 }

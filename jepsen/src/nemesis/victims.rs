@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidewater_cli::cluster::{Seat, wait_until};
+use tidewater_cli::cluster::{Daemon, wait_until};
 
 use super::{
     fault_kind::{Harm, On},
@@ -11,31 +11,31 @@ use super::{
 };
 
 impl Injector<'_, '_> {
-    pub(super) fn servers(&self) -> impl Iterator<Item = Seat> {
-        self.cluster.seats().filter(|seat| !matches!(seat, Seat::Gateway(_)))
+    pub(super) fn servers(&self) -> impl Iterator<Item = Daemon> {
+        self.cluster.daemons().filter(|daemon| !matches!(daemon, Daemon::Gateway(_)))
     }
 
     /// The processes that a fault targets, or `None` if no candidate is available.
-    pub(super) fn victims(&mut self, fault: Fault) -> Option<Vec<Seat>> {
+    pub(super) fn victims(&mut self, fault: Fault) -> Option<Vec<Daemon>> {
         let free = self.free();
-        let one_of = |wanted: &dyn Fn(&Seat) -> bool| {
+        let one_of = |wanted: &dyn Fn(&Daemon) -> bool| {
             let wanted: Vec<_> = free.iter().copied().filter(wanted).collect();
             let at = (fault.pick as usize).checked_rem(wanted.len())?;
             Some(vec![wanted[at]])
         };
-        let is_meta = |seat: &Seat| matches!(seat, Seat::Meta(_));
+        let is_meta = |daemon: &Daemon| matches!(daemon, Daemon::Meta(_));
         match fault.on {
             On::Chunkserver => {
-                let has_copies = self.with_copies();
-                let is_one = |seat: &Seat| matches!(seat, Seat::Chunkserver(_));
-                one_of(&|seat| has_copies.contains(seat)).or_else(|| one_of(&is_one))
+                let has_replicas = self.with_replicas();
+                let is_one = |daemon: &Daemon| matches!(daemon, Daemon::Chunkserver(_));
+                one_of(&|daemon| has_replicas.contains(daemon)).or_else(|| one_of(&is_one))
             }
             On::Meta => one_of(&is_meta),
-            On::Gateway => one_of(&|seat| matches!(seat, Seat::Gateway(_))),
+            On::Gateway => one_of(&|daemon| matches!(daemon, Daemon::Gateway(_))),
             On::Client => Some(Vec::new()),
             On::Server => {
-                let has_copies = self.with_copies();
-                one_of(&|seat| is_meta(seat) || has_copies.contains(seat))
+                let has_replicas = self.with_replicas();
+                one_of(&|daemon| is_meta(daemon) || has_replicas.contains(daemon))
             }
             On::Leader => {
                 let leader = || self.cluster.leader().ok_or_else(|| "no leader".to_owned());
@@ -44,7 +44,7 @@ impl Injector<'_, '_> {
             }
             On::Next => self.next(&free, fault.pick),
             On::Rack => {
-                let in_rack = |at| [Seat::Meta(at), Seat::Chunkserver(at)];
+                let in_rack = |at| [Daemon::Meta(at), Daemon::Chunkserver(at)];
                 let racks = (0..self.cluster.spec().metas).map(in_rack);
                 let racks: Vec<_> = racks.filter(|r| r.iter().all(|s| free.contains(s))).collect();
                 let at = (fault.pick as usize).checked_rem(racks.len())?;
@@ -55,54 +55,56 @@ impl Injector<'_, '_> {
     }
 
     /// The processes that a cluster-wide fault names explicitly.
-    fn among_all(&self, fault: Fault) -> Vec<Seat> {
+    fn among_all(&self, fault: Fault) -> Vec<Daemon> {
         let (metas, chunkservers) = (self.cluster.spec().metas, self.cluster.spec().chunkservers);
-        let meta = Seat::Meta(fault.pick as usize % metas);
-        let chunkserver = |at| Seat::Chunkserver((fault.pick as usize + at) % chunkservers);
+        let meta = Daemon::Meta(fault.pick as usize % metas);
+        let chunkserver = |at| Daemon::Chunkserver((fault.pick as usize + at) % chunkservers);
         match fault.harm {
             // One side has a minority of the meta nodes and half of the chunkservers.
             Harm::Halves => vec![meta, chunkserver(0), chunkserver(1)],
             Harm::Bridge => vec![meta, chunkserver(0)],
             // Reserve all meta nodes, because a ring may leave them without a leader.
-            Harm::Ring => (0..metas).map(Seat::Meta).collect(),
-            _ => self.cluster.seats().collect(),
+            Harm::Ring => (0..metas).map(Daemon::Meta).collect(),
+            _ => self.cluster.daemons().collect(),
         }
     }
 
     /// Running processes that no active fault targets.
-    fn free(&mut self) -> Vec<Seat> {
-        let mut all: Vec<_> = self.cluster.seats().collect();
-        all.retain(|seat| {
-            let runs = self.cluster.is_running(*seat) && !self.cluster.has_ended(*seat);
-            runs && !self.harmed.contains(seat)
+    fn free(&mut self) -> Vec<Daemon> {
+        let mut all: Vec<_> = self.cluster.daemons().collect();
+        all.retain(|daemon| {
+            let runs = self.cluster.is_running(*daemon) && !self.cluster.has_ended(*daemon);
+            runs && !self.harmed.contains(daemon)
         });
         all
     }
 
     /// The next process in a rolling restart. `first` selects the starting point.
-    fn next(&mut self, free: &[Seat], first: u64) -> Option<Vec<Seat>> {
-        let seats: Vec<_> = self.cluster.seats().collect();
-        let from = self.turn.unwrap_or(first as usize % seats.len());
+    fn next(&mut self, free: &[Daemon], first: u64) -> Option<Vec<Daemon>> {
+        let daemons: Vec<_> = self.cluster.daemons().collect();
+        let from = self.turn.unwrap_or(first as usize % daemons.len());
         // A stopping gateway waits for server replies, so skip it during other faults.
-        let can_stop = |seat: &Seat| self.harmed.is_empty() || !matches!(seat, Seat::Gateway(_));
+        let can_stop =
+            |daemon: &Daemon| self.harmed.is_empty() || !matches!(daemon, Daemon::Gateway(_));
         let is_one = |at: &usize| {
-            let seat = &seats[at % seats.len()];
-            free.contains(seat) && can_stop(seat)
+            let daemon = &daemons[at % daemons.len()];
+            free.contains(daemon) && can_stop(daemon)
         };
-        let at = (from..).take(seats.len()).find(is_one)? % seats.len();
+        let at = (from..).take(daemons.len()).find(is_one)? % daemons.len();
         self.turn = Some(at + 1);
-        Some(vec![seats[at]])
+        Some(vec![daemons[at]])
     }
 
     /// Chunkservers that hold replicas or fragments. A fault on an empty server would test nothing.
-    fn with_copies(&self) -> BTreeSet<Seat> {
+    fn with_replicas(&self) -> BTreeSet<Daemon> {
         let servers = self.cluster.servers().unwrap_or_default();
         let used = servers.iter().filter(|server| server.segments + server.fragments > 0);
         let addresses: BTreeSet<_> = used
             .filter_map(|server| server.address.as_ref())
             .map(|address| address.control.clone())
             .collect();
-        let is_one = |seat: &Seat| addresses.contains(&self.cluster.address(*seat).to_string());
-        self.cluster.seats().filter(is_one).collect()
+        let is_one =
+            |daemon: &Daemon| addresses.contains(&self.cluster.address(*daemon).to_string());
+        self.cluster.daemons().filter(is_one).collect()
     }
 }

@@ -29,7 +29,7 @@ use std::{
     },
 };
 
-use tidewater_cli::cluster::{Host, Seat};
+use tidewater_cli::cluster::{Daemon, Host};
 
 pub use proxy::{Passage, Proxies};
 use rules::{Rules, dropped, held_up};
@@ -67,19 +67,19 @@ pub enum NetError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
     /// The host of a cluster process.
-    Seat(Seat),
+    Seat(Daemon),
     /// The host of clients that are separate processes.
     Clients,
 }
 
-impl From<Seat> for Place {
-    fn from(seat: Seat) -> Self {
-        Self::Seat(seat)
+impl From<Daemon> for Place {
+    fn from(daemon: Daemon) -> Self {
+        Self::Seat(daemon)
     }
 }
 
 /// Number of networks this process has created.
-static MADE: AtomicU32 = AtomicU32::new(0);
+static CREATED: AtomicU32 = AtomicU32::new(0);
 
 /// A test network, removed on drop.
 pub struct Net {
@@ -168,7 +168,7 @@ impl Net {
     /// Picks a unique name and a subnet without creating anything yet.
     fn named() -> Self {
         sweep();
-        let (owner, serial) = (std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
+        let (owner, serial) = (std::process::id(), CREATED.fetch_add(1, Ordering::Relaxed));
         let name = format!("{PREFIX}{owner}x{serial}");
         let subnet = (owner.wrapping_add(serial) % 250) as u8;
         Self { name, subnet, hosts: BTreeMap::new(), switch: None }
@@ -191,17 +191,17 @@ impl Net {
     }
 
     /// Where each process belongs, for the cluster's specification.
-    pub fn hosts(&self) -> BTreeMap<Seat, Host> {
+    pub fn hosts(&self) -> BTreeMap<Daemon, Host> {
         let host = |host: &NetHost| Host {
             address: host.address.into(),
             listens: None,
             namespace: Some(host.file()),
         };
-        let seats = self.hosts.iter().filter_map(|(place, at)| match place {
-            Place::Seat(seat) => Some((*seat, host(at))),
+        let daemons = self.hosts.iter().filter_map(|(place, at)| match place {
+            Place::Seat(daemon) => Some((*daemon, host(at))),
             Place::Clients => None,
         });
-        seats.collect()
+        daemons.collect()
     }
 
     /// File of the namespace for clients, if they have one.
@@ -376,8 +376,8 @@ fn report(result: Result<(), NetError>) {
     }
 }
 
-fn names(folder: &str) -> impl Iterator<Item = String> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn names(directory: &str) -> impl Iterator<Item = String> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok())
 }
 

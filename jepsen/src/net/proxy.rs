@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use tidewater_cli::cluster::{Host, Relay, Seat};
+use tidewater_cli::cluster::{Daemon, Host, Relay};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -61,7 +61,7 @@ struct Opener {
 pub struct Proxies {
     /// Runs all proxy tasks. Dropping it closes the connections.
     _runtime: Runtime,
-    seats: BTreeMap<Seat, IpAddr>,
+    daemons: BTreeMap<Daemon, IpAddr>,
     opener: Arc<Opener>,
 }
 
@@ -71,23 +71,23 @@ impl Proxies {
     /// # Errors
     ///
     /// Fails if the runtime cannot be started.
-    pub fn new(seats: impl IntoIterator<Item = Seat>) -> io::Result<Self> {
+    pub fn new(daemons: impl IntoIterator<Item = Daemon>) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let address = |at: u8| IpAddr::from(Ipv4Addr::new(127, 0, 1, at));
-        let seats: BTreeMap<_, _> =
-            seats.into_iter().zip(1..).map(|(seat, at)| (seat, address(at))).collect();
-        let proxies = seats.values().map(|address| (*address, Arc::new(Proxy::new()))).collect();
+        let daemons: BTreeMap<_, _> =
+            daemons.into_iter().zip(1..).map(|(daemon, at)| (daemon, address(at))).collect();
+        let proxies = daemons.values().map(|address| (*address, Arc::new(Proxy::new()))).collect();
         let opener = Arc::new(Opener { runtime: runtime.handle().clone(), proxies });
-        Ok(Self { _runtime: runtime, seats, opener })
+        Ok(Self { _runtime: runtime, daemons, opener })
     }
 
     /// Where each process is reached and where it listens, for the cluster's specification.
-    pub fn hosts(&self) -> BTreeMap<Seat, Host> {
-        let host = |(seat, address): (&Seat, &IpAddr)| {
+    pub fn hosts(&self) -> BTreeMap<Daemon, Host> {
+        let host = |(daemon, address): (&Daemon, &IpAddr)| {
             let listens = Some(Ipv4Addr::LOCALHOST.into());
-            (*seat, Host { address: *address, listens, namespace: None })
+            (*daemon, Host { address: *address, listens, namespace: None })
         };
-        self.seats.iter().map(host).collect()
+        self.daemons.iter().map(host).collect()
     }
 
     /// The relay through which the cluster opens its proxied addresses.
@@ -95,27 +95,27 @@ impl Proxies {
         Arc::clone(&self.opener) as Arc<dyn Relay>
     }
 
-    fn proxy(&self, seat: Seat) -> Option<&Arc<Proxy>> {
-        self.opener.proxies.get(self.seats.get(&seat)?)
+    fn proxy(&self, daemon: Daemon) -> Option<&Arc<Proxy>> {
+        self.opener.proxies.get(self.daemons.get(&daemon)?)
     }
 
-    /// Sets the faults for the connections of `seat`.
-    pub fn set(&self, seat: Seat, passage: Passage) {
-        if let Some(proxy) = self.proxy(seat) {
+    /// Sets the faults for the connections of `daemon`.
+    pub fn set(&self, daemon: Daemon, passage: Passage) {
+        if let Some(proxy) = self.proxy(daemon) {
             proxy.passage.send_replace(passage);
         }
     }
 
-    /// Resets every connection of `seat`; it may have new ones at once.
-    pub fn reset(&self, seat: Seat) {
-        if let Some(proxy) = self.proxy(seat) {
+    /// Resets every connection of `daemon`; it may have new ones at once.
+    pub fn reset(&self, daemon: Daemon) {
+        if let Some(proxy) = self.proxy(daemon) {
             proxy.resets.send_modify(|resets| *resets += 1);
         }
     }
 
     /// Reverts all proxy faults.
     pub fn heal(&self) {
-        self.seats.keys().for_each(|seat| self.set(*seat, Passage::default()));
+        self.daemons.keys().for_each(|daemon| self.set(*daemon, Passage::default()));
     }
 
     /// Total number of buffers delayed and connections reset.

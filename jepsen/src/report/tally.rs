@@ -59,7 +59,7 @@ impl Tally {
             let one = Faults { all: 1, felt, gap: bite.gap, back: bite.back };
             of_kind.entry(bite.component().to_owned()).or_default().add(one);
         }
-        let judged = outcome.verdicts.iter().filter(|(_, said)| said.rank() != Rank::Unknown);
+        let judged = outcome.verdicts.iter().filter(|(_, verdict)| verdict.rank() != Rank::Unknown);
         let left_out = outcome.left_out.iter();
         let left_out = left_out
             .flat_map(|out| out.kinds.iter().map(|kind| ((*kind).to_owned(), out.why.clone())));

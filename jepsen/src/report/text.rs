@@ -16,8 +16,8 @@ pub(crate) fn version() -> String {
     let version = env!("CARGO_PKG_VERSION");
     let describe = ["-C", env!("CARGO_MANIFEST_DIR"), "describe", "--always", "--dirty"];
     match Command::new("git").args(describe).output() {
-        Ok(told) if told.status.success() => {
-            format!("{version} ({})", String::from_utf8_lossy(&told.stdout).trim())
+        Ok(output) if output.status.success() => {
+            format!("{version} ({})", String::from_utf8_lossy(&output.stdout).trim())
         }
         Ok(_) | Err(_) => version.to_owned(),
     }

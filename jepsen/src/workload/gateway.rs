@@ -5,13 +5,13 @@ use std::{
     sync::{Mutex, MutexGuard, atomic::AtomicBool},
 };
 
-use tidewater_cli::cluster::Seat;
+use tidewater_cli::cluster::Daemon;
 
 use super::announce_attach;
 use crate::recorder::{Call, ProcessLog, Recorder};
 
 pub(crate) struct Gateway<'a> {
-    pub(crate) seat: Seat,
+    pub(crate) daemon: Daemon,
     pub(crate) address: SocketAddr,
     pub(crate) is_paused: AtomicBool,
     recorder: &'a Recorder,
@@ -38,13 +38,13 @@ impl<'a> Attachment<'a> {
 impl<'a> Gateway<'a> {
     /// Describes a gateway at `address`. Pass `attachment` to track its attaches in the history.
     pub(crate) fn new(
-        seat: Seat,
+        daemon: Daemon,
         address: SocketAddr,
         recorder: &'a Recorder,
         attachment: Option<Attachment<'a>>,
     ) -> Self {
         let (is_paused, attachment) = (AtomicBool::new(false), attachment.map(Mutex::new));
-        Self { seat, address, is_paused, recorder, attachment }
+        Self { daemon, address, is_paused, recorder, attachment }
     }
 
     fn attachment(&self) -> Option<MutexGuard<'_, Attachment<'a>>> {

@@ -61,7 +61,7 @@ fn text(path: &Path) -> &str {
 impl<'a> Machine<'a> {
     /// Starts a machine in the run's directory. The previous machine must have been dropped.
     pub(super) fn start(context: &RunContext<'a>, gateway: &Gateway<'_>) -> anyhow::Result<Self> {
-        let (device, point) = (context.folder.join("device"), context.folder.join("point"));
+        let (device, point) = (context.directory.join("device"), context.directory.join("point"));
         fs::write(&device, "")?;
         fs::create_dir_all(&point)?;
         let uri = format!("nbd://{}/{VOLUME}", gateway.address);
@@ -83,7 +83,7 @@ impl<'a> Machine<'a> {
         self.disk.as_ref().is_none_or(Client::has_ended)
     }
 
-    pub(super) fn make_file_system(&self) -> anyhow::Result<()> {
+    pub(super) fn create_file_system(&self) -> anyhow::Result<()> {
         Ok(run(&["mkfs.ext4", "-q", "-F", text(&self.device)])?)
     }
 

@@ -103,13 +103,13 @@ pub(crate) struct RunContext<'a> {
     pub(crate) gateways: &'a [Gateway<'a>],
     pub(crate) clients: &'a Clients,
     /// The run's output directory.
-    pub(crate) folder: &'a Path,
+    pub(crate) directory: &'a Path,
     pub(crate) seed: u64,
     pub(crate) stop: &'a AtomicBool,
     /// Number of clients that have been fenced.
     pub(crate) fenced: &'a AtomicUsize,
     /// Whether writes avoid each half of the registers in turn, so that chunks become cold.
-    pub(crate) rests: bool,
+    pub(crate) has_idle_windows: bool,
 }
 
 impl RunContext<'_> {

@@ -49,11 +49,11 @@ enum Answer {
     Compared(bool),
 }
 
-type Told = Result<Answer, Failure>;
+type Reply = Result<Answer, Failure>;
 
 #[derive(Serialize, Deserialize)]
-struct Said {
-    told: Told,
+struct Response {
+    reply: Reply,
     /// Time of the reply, by the client's wall clock.
     at: SystemTime,
 }
@@ -78,12 +78,12 @@ impl<'a> Remote<'a> {
         Self { clients, role, process: None }
     }
 
-    fn ask(&mut self, ask: &Ask) -> Told {
+    fn ask(&mut self, ask: &Ask) -> Reply {
         let mut process = self.process.take().ok_or_else(|| no_client(&"it was not started"))?;
-        let told =
-            process.say(ask).map_err(|error| Failure { maybe: true, ..no_client(&error) })?;
+        let reply =
+            process.exchange(ask).map_err(|error| Failure { maybe: true, ..no_client(&error) })?;
         self.process = Some(process);
-        told
+        reply
     }
 
     fn done(&mut self, ask: &Ask) -> Result<(), Failure> {
@@ -105,22 +105,22 @@ impl<'a> Process<'a> {
         let (client, (to, from)) = clients.start(&mut command, pipes)?;
         let (to, from) = (to.context("a pipe")?, BufReader::new(from.context("a pipe")?));
         let mut process = Self { client, to, from };
-        process.say(role)?.map_err(|failure| anyhow::anyhow!(failure.text))?;
+        process.exchange(role)?.map_err(|failure| anyhow::anyhow!(failure.text))?;
         Ok(process)
     }
 
     /// Sends one line and returns the reply.
-    fn say(&mut self, line: &impl Serialize) -> io::Result<Told> {
+    fn exchange(&mut self, line: &impl Serialize) -> io::Result<Reply> {
         let asked = SystemTime::now();
         write_line(&mut self.to, line)?;
-        let mut said = String::new();
-        self.from.read_line(&mut said)?;
+        let mut output = String::new();
+        self.from.read_line(&mut output)?;
         // Parsing fails on an empty or partial line if the client was killed.
-        let Said { told, at } = serde_json::from_str(&said)?;
+        let Response { reply, at } = serde_json::from_str(&output)?;
         if !(asked..=SystemTime::now()).contains(&at) {
             self.client.note_wrong_time();
         }
-        Ok(told)
+        Ok(reply)
     }
 }
 
@@ -187,18 +187,18 @@ pub fn be_a_client() -> anyhow::Result<()> {
         Ok(device) => device,
         Err(error) => {
             let failure = Failure { maybe: false, fenced: false, text: format!("{error:#}") };
-            return Ok(say(&mut out, Err(failure))?);
+            return Ok(exchange(&mut out, Err(failure))?);
         }
     };
-    say(&mut out, Ok(Answer::Done))?;
+    exchange(&mut out, Ok(Answer::Done))?;
     for line in lines {
-        say(&mut out, answer(&mut device, &serde_json::from_str(&line?)?))?;
+        exchange(&mut out, answer(&mut device, &serde_json::from_str(&line?)?))?;
     }
     Ok(())
 }
 
-fn say(to: &mut impl Write, told: Told) -> io::Result<()> {
-    write_line(to, &Said { told, at: SystemTime::now() })
+fn exchange(to: &mut impl Write, reply: Reply) -> io::Result<()> {
+    write_line(to, &Response { reply, at: SystemTime::now() })
 }
 
 fn attach(role: &Role) -> anyhow::Result<Device<tidewater_client::Volume>> {
@@ -207,7 +207,7 @@ fn attach(role: &Role) -> anyhow::Result<Device<tidewater_client::Volume>> {
     Ok(Device::new(Disk::new(volume)?, role.layout))
 }
 
-fn answer(device: &mut impl Registers, ask: &Ask) -> Told {
+fn answer(device: &mut impl Registers, ask: &Ask) -> Reply {
     let done = match *ask {
         Ask::Read { first, span } => return device.read(first, span).map(Answer::Found),
         Ask::Cas { register, from, to } => {
@@ -230,15 +230,15 @@ mod tests {
     };
 
     #[test]
-    fn an_answer_tells_whether_the_clock_of_its_client_is_right() {
+    fn an_answer_shows_whether_its_clients_clock_is_right() {
         if let Err(why) = can_jump() {
             tidewater_proto::testing::skip(&why);
             return;
         }
         let program = own_program().expect("known");
         assert!(program.is_file(), "{} is not built", program.display());
-        let folder = tempfile::tempdir().expect("a folder");
-        let clocks = Clocks::make(folder.path(), [Place::Clients]).expect("clocks");
+        let directory = tempfile::tempdir().expect("a directory");
+        let clocks = Clocks::create(directory.path(), [Place::Clients]).expect("clocks");
         let clients = Clients::new(None, clocks.variables(Place::Clients));
         let layout = Workload::Shared.layout(1);
         let nowhere = Role { endpoints: Vec::new(), only_reads: false, layout, away: false };

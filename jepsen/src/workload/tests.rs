@@ -146,12 +146,12 @@ fn history_of(
     let recorder = Recorder::new(tempfile::tempfile().expect("a temporary file"));
     let stop = AtomicBool::new(false);
     let context = RunContext {
-        rests: false,
+        has_idle_windows: false,
         recorder: &recorder,
         endpoints: &[],
         gateways: &[],
         clients: &Clients::default(),
-        folder: Path::new(""),
+        directory: Path::new(""),
         seed: SEED,
         stop: &stop,
         fenced: &AtomicUsize::new(0),

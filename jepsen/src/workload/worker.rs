@@ -20,7 +20,7 @@ const HOT: u64 = 64;
 const ON_HOT: f64 = 0.7;
 
 /// Time for which one half of the registers is only read.
-const REST: Duration = Duration::from_secs(5);
+const IDLE_WINDOW: Duration = Duration::from_secs(5);
 
 /// Fractions of reads and writes. The remainder are compare-and-writes.
 #[derive(Clone, Copy, Debug)]
@@ -62,8 +62,8 @@ impl Worker {
                 continue;
             };
             log.session = session;
-            let turn = context.recorder.now() / REST.as_nanos() as u64;
-            let written_half = context.rests.then_some(turn % 2);
+            let turn = context.recorder.now() / IDLE_WINDOW.as_nanos() as u64;
+            let written_half = context.has_idle_windows.then_some(turn % 2);
             let call = self.next(&mut random, &mut log, &seen, written_half);
             match perform(&mut log, registers, &call) {
                 Ok(values) => {

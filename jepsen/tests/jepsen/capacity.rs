@@ -1,4 +1,4 @@
-//! The planner learns the capacity of slow devices whose limit it is not told, and relieves one that saturates.
+//! The planner learns the capacity of slow devices whose limit it does not know, and relieves one that saturates.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Folder, Seat, wait_until};
+use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, ScratchDir, wait_until};
 use tidewater_client::{Open, blocking, rpc};
 use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, can_mount};
 
@@ -48,10 +48,14 @@ fn a_slow_device_is_measured_before_its_overload_and_then_sheds_primaries() {
         tidewater_proto::testing::skip(&why);
         return;
     }
-    let folder = Folder::make(None).expect("a disk");
+    let directory = ScratchDir::create(None).expect("a disk");
     let mount = |index: usize| {
-        let [at, beneath] = ["disk", "beneath"].map(|n| folder.path().join(format!("{n}-{index}")));
-        (Seat::Chunkserver(index), FaultyDisk::mount(&at, &beneath, index as u64).expect("mounted"))
+        let [at, beneath] =
+            ["disk", "beneath"].map(|n| directory.path().join(format!("{n}-{index}")));
+        (
+            Daemon::Chunkserver(index),
+            FaultyDisk::mount(&at, &beneath, index as u64).expect("mounted"),
+        )
     };
     let disks: BTreeMap<_, _> = (0..SERVERS).map(mount).collect();
     let mut cluster = Cluster::start(ClusterSpec {
@@ -60,8 +64,8 @@ fn a_slow_device_is_measured_before_its_overload_and_then_sheds_primaries() {
         segment_bytes: SEGMENT_BYTES,
         journal_bytes: 24 << 20,
         scrub_bytes_per_second: Some(0),
-        parent: Some(folder.path().to_path_buf()),
-        folders: disks.iter().map(|(seat, disk)| (*seat, disk.path().to_path_buf())).collect(),
+        parent: Some(directory.path().to_path_buf()),
+        folders: disks.iter().map(|(daemon, disk)| (*daemon, disk.path().to_path_buf())).collect(),
         ..ClusterSpec::default()
     })
     .expect("a cluster");
@@ -74,7 +78,7 @@ fn a_slow_device_is_measured_before_its_overload_and_then_sheds_primaries() {
     }
     cluster.await_full_redundancy(volume, LIMIT).expect("replicated");
     let (control, busy) =
-        (cluster.control(), cluster.server_run(Seat::Chunkserver(0)).unwrap().server);
+        (cluster.control(), cluster.server_run(Daemon::Chunkserver(0)).unwrap().server);
     for index in 0..SEGMENTS as u32 {
         let request =
             rpc::MovePrimaryRequest { volume, index, to_server: busy, ..Default::default() };

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tidewater_cli::cluster::Folder;
+use tidewater_cli::cluster::ScratchDir;
 use tidewater_jepsen::{
     checker::{Rank, Verdict},
     disk::can_mount,
@@ -20,7 +20,7 @@ const OVERTIME: Duration = Duration::from_mins(4);
 type Goal = fn(&[Event]) -> bool;
 
 /// A run of some seconds, and the directory of its files.
-fn run_for(workload: Workload, nemesis: Nemesis, seconds: u64) -> (RunSpec, Outcome, Folder) {
+fn run_for(workload: Workload, nemesis: Nemesis, seconds: u64) -> (RunSpec, Outcome, ScratchDir) {
     run_over(false, workload, nemesis, seconds, None)
 }
 
@@ -30,14 +30,14 @@ fn run_over(
     nemesis: Nemesis,
     seconds: u64,
     goal: Option<Goal>,
-) -> (RunSpec, Outcome, Folder) {
-    let folder = Folder::make(None).expect("a disk");
+) -> (RunSpec, Outcome, ScratchDir) {
+    let directory = ScratchDir::create(None).expect("a disk");
     let spec = RunSpec {
         workload,
         nemesis,
         length: Duration::from_secs(seconds),
         seed: u64::from(rand::random::<u32>()),
-        folder: folder.path().to_path_buf(),
+        folder: directory.path().to_path_buf(),
         keep: false,
         proxied,
     };
@@ -46,11 +46,11 @@ fn run_over(
     let overtime = if goal.is_some() { OVERTIME } else { Duration::ZERO };
     let outcome = run_until(&spec, overtime, |events| goal.is_none_or(|goal| goal(events)))
         .unwrap_or_else(|error| panic!("seed {}: {error:#}", spec.seed));
-    (spec, outcome, folder)
+    (spec, outcome, directory)
 }
 
 /// Runs a workload and asserts a valid verdict. A failure prints the summary, including the seed.
-fn valid(workload: Workload, nemesis: Nemesis, seconds: u64) -> (Outcome, Folder) {
+fn valid(workload: Workload, nemesis: Nemesis, seconds: u64) -> (Outcome, ScratchDir) {
     valid_until(workload, nemesis, seconds, None)
 }
 
@@ -60,13 +60,13 @@ fn valid_until(
     nemesis: Nemesis,
     seconds: u64,
     goal: Option<Goal>,
-) -> (Outcome, Folder) {
-    let (spec, outcome, folder) = run_over(false, workload, nemesis, seconds, goal);
+) -> (Outcome, ScratchDir) {
+    let (spec, outcome, directory) = run_over(false, workload, nemesis, seconds, goal);
     let summary = report::summary(&spec, &outcome);
     eprintln!("{summary}");
     assert_eq!(outcome.rank(), Rank::Valid, "{summary}");
     assert!(outcome.verdicts.iter().all(|(_, verdict)| *verdict == Verdict::Valid), "{summary}");
-    (outcome, folder)
+    (outcome, directory)
 }
 
 /// Whether a prerequisite is met. If not, prints the reason for skipping.
@@ -78,12 +78,12 @@ fn has(needed: Result<(), String>) -> bool {
 
 #[test]
 fn registers_are_linearizable_while_chunkservers_are_killed() {
-    let (outcome, folder) = valid(Workload::Registers, Nemesis::KillChunkserver, 8);
+    let (outcome, directory) = valid(Workload::Registers, Nemesis::KillChunkserver, 8);
     assert!(outcome.bites.iter().any(Bite::bit), "{:?}", outcome.bites);
-    let file = std::fs::File::open(folder.path().join("history.jsonl")).expect("written");
+    let file = std::fs::File::open(directory.path().join("history.jsonl")).expect("written");
     let events = read_json(std::io::BufReader::new(file)).expect("readable");
     assert_eq!(events, outcome.events, "the file is the history");
-    let page = std::fs::read_to_string(folder.path().join("report.html")).expect("written");
+    let page = std::fs::read_to_string(directory.path().join("report.html")).expect("written");
     assert!(page.contains("<svg") && page.contains("kill chunkserver-"));
     let judged: BTreeSet<_> = outcome.verdicts.iter().map(|(checker, _)| *checker).collect();
     let of_servers = ["agreed", "alike", "bounded", "led", "logged", "stored"];
@@ -99,7 +99,7 @@ fn registers_are_linearizable_through_migrations_and_rollbacks_under_faults() {
         let decisions = DecisionsOf::last(events);
         ended("> done") && ended("> rolled-back") && decisions.handovers > 0 && decisions.copies > 0
     };
-    let (outcome, _folder) =
+    let (outcome, _directory) =
         valid_until(Workload::Registers, Nemesis::Migrations, 10, Some(has_all));
     assert!(has_all(&outcome.events), "{:?}", outcome.bites);
     let (moves, faults): (Vec<_>, Vec<_>) =
@@ -112,7 +112,7 @@ fn registers_are_linearizable_through_migrations_and_rollbacks_under_faults() {
 #[test]
 fn registers_are_linearizable_while_they_are_coded_and_thawed_under_faults() {
     let has_thawed: Goal = |events| CodedOf::last(events).thawed_mib >= 8;
-    let (outcome, _folder) =
+    let (outcome, _directory) =
         valid_until(Workload::Registers, Nemesis::Erasure, 10, Some(has_thawed));
     assert!(has_thawed(&outcome.events), "{}", CodedOf::last(&outcome.events));
     assert!(outcome.bites.iter().any(Bite::bit), "{:?}", outcome.bites);
@@ -124,7 +124,7 @@ fn management_commands_match_the_model_while_they_and_servers_are_killed() {
         let counts = Managed::counts(events);
         counts.len() >= 12 && counts.contains_key("rollback") && counts.contains_key("interrupted")
     };
-    let (outcome, _folder) =
+    let (outcome, _directory) =
         valid_until(Workload::Management, Nemesis::Kills, 10, Some(has_variety));
     assert!(has_variety(&outcome.events), "{:?}", Managed::counts(&outcome.events));
     assert!(outcome.verdicts.iter().any(|(checker, _)| *checker == "modelled"));
@@ -135,13 +135,13 @@ fn wall_clocks_of_processes_go_wrong_and_harm_nobody() {
     if !has(can_jump().map(drop)) {
         return;
     }
-    let (outcome, _folder) = valid(Workload::Gateway, Nemesis::Clocks, 12);
+    let (outcome, _directory) = valid(Workload::Gateway, Nemesis::Clocks, 12);
     assert!(outcome.bites.iter().all(|bite| bite.hits > 0), "{:?}", outcome.bites);
 }
 
 #[test]
-fn connections_stall_where_there_can_be_no_network_to_cut_and_that_is_said() {
-    let (spec, outcome, _folder) =
+fn connections_stall_where_there_can_be_no_network_to_cut_and_that_is_reported() {
+    let (spec, outcome, _directory) =
         run_over(true, Workload::Registers, Nemesis::Partitions, 12, None);
     let summary = report::summary(&spec, &outcome);
     eprintln!("{summary}");
@@ -155,7 +155,8 @@ fn connections_stall_where_there_can_be_no_network_to_cut_and_that_is_said() {
 fn what_was_under_way_at_a_take_over_lands_before_it_or_never() {
     let both_attached: Goal =
         |events| events.iter().filter(|event| event.op == Op::Attach).count() >= 4;
-    let (outcome, _folder) = valid_until(Workload::Takeover, Nemesis::None, 5, Some(both_attached));
+    let (outcome, _directory) =
+        valid_until(Workload::Takeover, Nemesis::None, 5, Some(both_attached));
     let attaches = outcome.events.iter().filter(|event| event.op == Op::Attach).count();
     // Two events for each of three attaches: one per client and one for the final reads.
     assert!(attaches >= 6, "{attaches}");
@@ -166,7 +167,7 @@ fn nothing_acknowledged_is_lost_in_power_cuts_of_everything() {
     if !has(can_mount()) {
         return;
     }
-    let (outcome, _folder) = valid(Workload::Registers, Nemesis::PowerCutAll, 8);
+    let (outcome, _directory) = valid(Workload::Registers, Nemesis::PowerCutAll, 8);
     assert!(outcome.bites.iter().any(Bite::bit), "{:?}", outcome.bites);
 }
 
@@ -175,7 +176,7 @@ fn what_was_flushed_is_there_after_power_cuts_of_everything() {
     if !has(can_mount()) {
         return;
     }
-    let (outcome, _folder) = valid(Workload::Flush, Nemesis::PowerCutAll, 8);
+    let (outcome, _directory) = valid(Workload::Flush, Nemesis::PowerCutAll, 8);
     assert!(outcome.bites.iter().any(Bite::bit), "{:?}", outcome.bites);
     assert!(outcome.verdicts.iter().any(|(checker, _)| *checker == "flushed"));
 }
@@ -185,7 +186,7 @@ fn power_cuts_of_disks_that_lie_are_found_out() {
     if !has(can_mount()) {
         return;
     }
-    let (spec, outcome, _folder) = run_for(Workload::Registers, Nemesis::LyingDisks, 6);
+    let (spec, outcome, _directory) = run_for(Workload::Registers, Nemesis::LyingDisks, 6);
     let summary = report::summary(&spec, &outcome);
     // A progress violation alone would not prove that the data loss was detected.
     let shows = |(checker, verdict): &(&str, Verdict)| {
@@ -206,7 +207,7 @@ fn power_cuts_of_disks_that_lie_are_found_out() {
 
 #[test]
 fn two_gateways_that_share_a_volume_serve_one_linearizable_volume_while_they_are_killed() {
-    let (outcome, _folder) = valid(Workload::Gateways, Nemesis::KillGateway, 8);
+    let (outcome, _directory) = valid(Workload::Gateways, Nemesis::KillGateway, 8);
     assert!(outcome.bites.iter().any(Bite::bit), "{:?}", outcome.bites);
 }
 
@@ -215,7 +216,8 @@ fn what_a_killed_client_had_under_way_happens_once_or_never() {
     let has_died: Goal = |events| {
         events.iter().filter_map(|event| event.error.as_deref()).any(|e| e.contains("the client"))
     };
-    let (outcome, _folder) = valid_until(Workload::Shared, Nemesis::KillClient, 8, Some(has_died));
+    let (outcome, _directory) =
+        valid_until(Workload::Shared, Nemesis::KillClient, 8, Some(has_died));
     // The interrupted operation may be a read or a write.
     assert!(has_died(&outcome.events), "no client died mid-operation: {:?}", outcome.bites);
 }

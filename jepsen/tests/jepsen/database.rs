@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidewater_cli::cluster::Folder;
+use tidewater_cli::cluster::ScratchDir;
 use tidewater_jepsen::{
     checker::{Rank, Verdict},
     history::{Event, Kind, Op},
@@ -32,13 +32,13 @@ fn keeps_what_it_committed(workload: Workload, nemesis: Nemesis, length: Duratio
         tidewater_proto::testing::skip(&why);
         return;
     }
-    let folder = Folder::make(None).expect("a disk");
+    let directory = ScratchDir::create(None).expect("a disk");
     let spec = RunSpec {
         workload,
         nemesis,
         length,
         seed: u64::from(rand::random::<u32>()),
-        folder: folder.path().to_path_buf(),
+        folder: directory.path().to_path_buf(),
         keep: false,
         proxied: false,
     };

@@ -20,7 +20,7 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// A faulty disk in a temporary directory.
 struct Scene {
     disk: FaultyDisk,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 /// Mounts a disk, or prints the reason for skipping the test.
@@ -29,10 +29,10 @@ fn scene() -> Option<Scene> {
         tidewater_proto::testing::skip(&why);
         return None;
     }
-    let folder = tempfile::tempdir().expect("a folder");
-    let at = |name: &str| folder.path().join(name);
+    let directory = tempfile::tempdir().expect("a directory");
+    let at = |name: &str| directory.path().join(name);
     let disk = FaultyDisk::mount(&at("disk"), &at("beneath"), 1).expect("a disk");
-    Some(Scene { disk, folder })
+    Some(Scene { disk, directory })
 }
 
 impl Scene {
@@ -42,7 +42,7 @@ impl Scene {
 
     /// A file of the slots' class.
     fn slots(&self) -> File {
-        fs::create_dir_all(self.path("d0")).expect("a folder");
+        fs::create_dir_all(self.path("d0")).expect("a directory");
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false);
         options.open(self.path("d0/slots")).expect("a file")
@@ -115,10 +115,10 @@ fn names_that_were_not_synced_are_as_before_after_a_cut() {
         file.write_all(text.as_bytes()).expect("written");
         file.sync_all().expect("synced");
     };
-    let sync_folder = || File::open(path("")).and_then(|folder| folder.sync_all());
+    let sync_directory = || File::open(path("")).and_then(|directory| directory.sync_all());
     put("a", "old");
     put("gone", "still");
-    sync_folder().expect("synced");
+    sync_directory().expect("synced");
     put("a.new", "new");
     fs::rename(path("a.new"), path("a")).expect("renamed");
     fs::remove_file(path("gone")).expect("removed");
@@ -129,12 +129,12 @@ fn names_that_were_not_synced_are_as_before_after_a_cut() {
     assert_eq!(fs::read_to_string(path("a.new")).expect("its bytes and it were synced"), "new");
     assert!(!path("folder").exists());
     fs::rename(path("a.new"), path("a")).expect("renamed");
-    sync_folder().expect("synced");
+    sync_directory().expect("synced");
     scene.disk.cut(Keep::None).expect("cut");
     assert_eq!(fs::read_to_string(path("a")).expect("there"), "new");
     assert!(!path("a.new").exists());
     assert_eq!(
-        fs::read_dir(scene.folder.path().join("beneath/trash")).expect("a folder").count(),
+        fs::read_dir(scene.directory.path().join("beneath/trash")).expect("a directory").count(),
         0
     );
 }
@@ -197,7 +197,7 @@ fn a_sync_that_lies_makes_nothing_durable() {
 }
 
 #[test]
-fn reads_meet_rot_where_it_lies_and_flips_on_the_way() {
+fn reads_return_stored_corruption_and_transient_flips() {
     let Some(scene) = scene() else { return };
     let file = scene.slots();
     file.write_all_at(&[1; 8192], 0).expect("written");
@@ -210,12 +210,12 @@ fn reads_meet_rot_where_it_lies_and_flips_on_the_way() {
     assert_eq!(read(), 1);
     assert_eq!(scene.disk.lift(rule), 1);
     assert_eq!(read(), 0, "this time only");
-    assert_eq!(scene.disk.rot(Class::Journal, 3, 1).expect("rotted"), 0, "no such file");
-    assert_eq!(scene.disk.rot(Class::Slots, 3, 1).expect("rotted"), 3);
+    assert_eq!(scene.disk.corrupt(Class::Journal, 3, 1).expect("corrupted"), 0, "no such file");
+    assert_eq!(scene.disk.corrupt(Class::Slots, 3, 1).expect("corrupted"), 3);
     assert_eq!((read(), read()), (3, 3));
-    assert_eq!(scene.disk.rotten_reads(), 2);
+    assert_eq!(scene.disk.corrupt_reads(), 2);
     file.write_all_at(&[1; 8192], 0).expect("written");
-    assert_eq!((read(), scene.disk.rotten_reads()), (0, 2), "what is written again is sound");
+    assert_eq!((read(), scene.disk.corrupt_reads()), (0, 2), "what is written again is sound");
 }
 
 #[test]
@@ -247,17 +247,17 @@ fn a_write_under_way_when_the_power_goes_is_not_acknowledged_and_may_be_torn() {
     let ring = vec![1; 4096 * 4];
     fs::write(&path, &ring).and_then(|()| File::open(&path)?.sync_all()).expect("a file");
     scene.disk.freeze();
-    let told = scene.folder.path().join("told");
+    let reported = scene.directory.path().join("told");
     let script = format!(
         "tr '\\0' '\\2' </dev/zero | dd of={} bs=16384 count=1 conv=notrunc iflag=fullblock oflag=direct,dsync; echo > {}",
         path.display(),
-        told.display()
+        reported.display()
     );
     let mut program =
         Command::new("bash").args(["-c", &script]).stderr(Stdio::null()).spawn().expect("bash");
     let is_held = || if scene.disk.held() == 1 { Ok(()) } else { Err(String::new()) };
     wait_until("a write under way", LIMIT, is_held).expect("held");
-    assert!(!told.exists(), "nothing is acknowledged while the power goes");
+    assert!(!reported.exists(), "nothing is acknowledged while the power goes");
     program.kill().expect("killed");
     scene.disk.let_go();
     program.wait().expect("gone");
@@ -294,6 +294,6 @@ fn a_dropped_disk_is_unmounted_and_its_files_lie_beneath() {
     let mountpoint = scene.disk.path().to_path_buf();
     drop(scene.disk);
     assert!(!mountpoint.join("a").exists());
-    let beneath = scene.folder.path().join("beneath/data/a");
+    let beneath = scene.directory.path().join("beneath/data/a");
     assert_eq!(fs::read_to_string(beneath).expect("there"), "b");
 }

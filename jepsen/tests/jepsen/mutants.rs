@@ -11,14 +11,15 @@ fn root() -> PathBuf {
 }
 
 fn patches() -> Vec<PathBuf> {
-    let folder = fs::read_dir(root().join("jepsen/mutants")).expect("a folder");
-    let paths = folder.map(|entry| entry.expect("an entry").path());
+    let directory = fs::read_dir(root().join("jepsen/mutants")).expect("a directory");
+    let paths = directory.map(|entry| entry.expect("an entry").path());
     paths.filter(|path| path.extension().is_some_and(|end| end == "patch")).collect()
 }
 
 /// All sources below a directory.
-fn sources(folder: &Path) -> String {
-    let entries = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry"));
+fn sources(directory: &Path) -> String {
+    let entries =
+        fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry"));
     let text = entries.map(|entry| match entry.path() {
         path if path.is_dir() => sources(&path),
         path if path.extension().is_some_and(|end| end == "rs") => {
@@ -66,8 +67,8 @@ fn every_planted_bug_applies_to_the_sources_and_names_the_tests_that_catch_it() 
         }
         match git(&["apply", "--check"], &patch) {
             Ok(output) => {
-                let said = String::from_utf8_lossy(&output.stderr);
-                assert!(output.status.success(), "{}: {said}", patch.display());
+                let printed = String::from_utf8_lossy(&output.stderr);
+                assert!(output.status.success(), "{}: {printed}", patch.display());
             }
             Err(error) => {
                 tidewater_proto::testing::skip(&format!("git: {error}"));

@@ -12,14 +12,14 @@ use std::{
 };
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use tidewater_cli::cluster::{Seat, wait_until};
+use tidewater_cli::cluster::{Daemon, wait_until};
 use tidewater_jepsen::net::{Net, Passage, Proxies, Wire, can_cut, sweep};
 use tidewater_proto::socket::Socket;
 use tokio::{io::AsyncReadExt as _, runtime::Builder, time::timeout};
 
-const A: Seat = Seat::Meta(0);
-const B: Seat = Seat::Meta(1);
-const C: Seat = Seat::Chunkserver(0);
+const A: Daemon = Daemon::Meta(0);
+const B: Daemon = Daemon::Meta(1);
+const C: Daemon = Daemon::Chunkserver(0);
 
 /// Whether networks can be made; a test that needs one says why it is skipped.
 fn is_possible() -> bool {
@@ -35,10 +35,10 @@ const SILENCE: Duration = Duration::from_secs(1);
 /// A port on which nobody listens.
 const CLOSED: u16 = 9;
 
-/// Runs `work` in the network namespace of `seat`.
-fn within<T: Send>(net: &Net, seat: Seat, work: impl FnOnce() -> T + Send) -> T {
+/// Runs `work` in the network namespace of `daemon`.
+fn within<T: Send>(net: &Net, daemon: Daemon, work: impl FnOnce() -> T + Send) -> T {
     let hosts = net.hosts();
-    let path = hosts[&seat].namespace.as_ref().expect("in a namespace");
+    let path = hosts[&daemon].namespace.as_ref().expect("in a namespace");
     let namespace = File::open(path).expect("there");
     let work = || {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
@@ -50,7 +50,7 @@ fn within<T: Send>(net: &Net, seat: Seat, work: impl FnOnce() -> T + Send) -> T 
 }
 
 /// Whether `from` reaches `to` within `limit`. The port is closed, so a refusal proves connectivity.
-fn hears_within(net: &Net, from: Seat, to: Seat, limit: Duration) -> bool {
+fn hears_within(net: &Net, from: Daemon, to: Daemon, limit: Duration) -> bool {
     let to = SocketAddr::new(net.hosts()[&to].address, CLOSED);
     let connect = || TcpStream::connect_timeout(&to, limit).expect_err("nobody listens").kind();
     match within(net, from, connect) {
@@ -60,12 +60,12 @@ fn hears_within(net: &Net, from: Seat, to: Seat, limit: Duration) -> bool {
     }
 }
 
-fn hears_back(net: &Net, from: Seat, to: Seat) -> bool {
+fn hears_back(net: &Net, from: Daemon, to: Daemon) -> bool {
     hears_within(net, from, to, ANSWER_LIMIT)
 }
 
 /// Whether `to` is unreachable and the drop counter at `at` rises. A timeout alone could be due to load.
-fn is_cut(net: &Net, from: Seat, to: Seat, at: Seat) -> bool {
+fn is_cut(net: &Net, from: Daemon, to: Daemon, at: Daemon) -> bool {
     let dropped = || net.hindered(at).expect("counted");
     let before = dropped();
     let is_silent = !hears_within(net, from, to, SILENCE);
@@ -75,7 +75,7 @@ fn is_cut(net: &Net, from: Seat, to: Seat, at: Seat) -> bool {
 }
 
 #[test]
-fn a_network_cuts_what_it_is_told_and_leaves_nothing_behind() {
+fn a_network_cuts_the_requested_links_and_leaves_nothing_behind() {
     if !is_possible() {
         return;
     }
@@ -141,14 +141,14 @@ fn what_a_killed_owner_left_behind_is_swept() {
 }
 
 /// Round-trip time of a refused connection attempt.
-fn answer_time(net: &Net, from: Seat, to: Seat) -> Duration {
+fn answer_time(net: &Net, from: Daemon, to: Daemon) -> Duration {
     let begun = Instant::now();
     assert!(hears_back(net, from, to));
     begun.elapsed()
 }
 
 #[test]
-fn a_switch_of_our_own_delays_doubles_and_reorders_what_it_is_told() {
+fn the_switch_delays_duplicates_and_reorders_as_configured() {
     if !is_possible() {
         return;
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Folder, Seat};
+use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, ScratchDir};
 use tidewater_client::{Open, blocking, rpc};
 use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Keep, Rule, can_mount};
 
@@ -24,7 +24,7 @@ fn write_all(disk: &blocking::Disk<tidewater_client::Volume>, value: u8) {
 }
 
 /// Waits until the segment is inactive with a single remaining member.
-fn last_copy(cluster: &mut Cluster, volume: u64) -> rpc::Segment {
+fn last_replica(cluster: &mut Cluster, volume: u64) -> rpc::Segment {
     let alone = |cluster: &Cluster| {
         let segments = cluster.segments(volume).map_err(|error| error.to_string())?;
         let [segment] = &segments[..] else { return Err(format!("{segments:?}")) };
@@ -35,23 +35,23 @@ fn last_copy(cluster: &mut Cluster, volume: u64) -> rpc::Segment {
 }
 
 #[test]
-fn what_disks_that_lied_have_left_is_served_once_an_operator_says_so() {
+fn data_left_by_lying_disks_is_served_once_an_operator_accepts_it() {
     if let Err(why) = can_mount() {
         tidewater_proto::testing::skip(&why);
         return;
     }
-    let folder = Folder::make(None).expect("a disk");
+    let directory = ScratchDir::create(None).expect("a disk");
     let mount = |number: usize| {
-        FaultyDisk::mount_below(folder.path(), number, number as u64).expect("mounted")
+        FaultyDisk::mount_below(directory.path(), number, number as u64).expect("mounted")
     };
     let disks: Vec<_> = (0..SERVERS).map(mount).collect();
-    let folders = disks.iter().map(|disk| disk.path().to_path_buf());
+    let directories = disks.iter().map(|disk| disk.path().to_path_buf());
     let mut cluster = Cluster::start(ClusterSpec {
         metas: 1,
         chunkservers: SERVERS,
         journal_bytes: 24 << 20,
-        parent: Some(folder.path().to_path_buf()),
-        folders: (0..).map(Seat::Chunkserver).zip(folders).collect(),
+        parent: Some(directory.path().to_path_buf()),
+        folders: (0..).map(Daemon::Chunkserver).zip(directories).collect(),
         ..ClusterSpec::default()
     })
     .expect("a cluster");
@@ -68,18 +68,18 @@ fn what_disks_that_lied_have_left_is_served_once_an_operator_says_so() {
     (2..=ROUNDS).for_each(|value| write_all(&disk, value));
 
     disks.iter().for_each(FaultyDisk::freeze);
-    let servers: Vec<_> = (0..SERVERS).map(Seat::Chunkserver).collect();
+    let servers: Vec<_> = (0..SERVERS).map(Daemon::Chunkserver).collect();
     cluster.begin_kill(&servers).expect("signalled");
     disks.iter().for_each(FaultyDisk::let_go);
-    for (seat, disk) in servers.iter().zip(&disks) {
-        cluster.kill(*seat).expect("gone");
+    for (daemon, disk) in servers.iter().zip(&disks) {
+        cluster.kill(*daemon).expect("gone");
         disk.cut(Keep::None).expect("cut");
         disk.heal();
     }
-    for seat in servers {
-        cluster.launch(seat).expect("it starts");
+    for daemon in servers {
+        cluster.launch(daemon).expect("it starts");
     }
-    let segment = last_copy(&mut cluster, volume);
+    let segment = last_replica(&mut cluster, volume);
 
     let force = |damaged| {
         let keep_server = segment.members[0].server;

@@ -17,9 +17,10 @@ use std::{
 };
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Folder, Seat, wait_until};
+use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, ScratchDir, wait_until};
 use tidewater_client::{Open, blocking, rpc};
 use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, can_mount};
+use tidewater_proto::numeric::{Rank, percentile};
 
 const METAS: usize = 3;
 const SERVERS: usize = 5;
@@ -106,8 +107,7 @@ fn percentile_from_now(percent: usize, writes: &Writes) -> Duration {
         if took.len() > 100 { Ok(took) } else { Err(format!("{} writes", took.len())) }
     })
     .expect("clients make progress");
-    took.sort_unstable();
-    took[took.len() * percent / 100]
+    percentile(&mut took, percent as f64, Rank::Exceeding).expect("there are writes")
 }
 
 /// A tmpfs mount, unmounted on drop.
@@ -134,10 +134,10 @@ struct Scene {
     disk: blocking::Disk<tidewater_client::Volume>,
     _client: blocking::Cluster,
     cluster: Cluster,
-    disks: BTreeMap<Seat, FaultyDisk>,
+    disks: BTreeMap<Daemon, FaultyDisk>,
     volume: u64,
     _memory: Memory,
-    _folder: Folder,
+    _directory: ScratchDir,
 }
 
 impl Scene {
@@ -152,24 +152,24 @@ impl Scene {
             tidewater_proto::testing::skip(&why);
             return None;
         }
-        let folder = Folder::make(None).expect("a disk");
-        let memory = Memory::mount(folder.path().join("memory"));
-        let disk = |(number, seat): (u64, Seat)| {
-            let at = folder.path().join(format!("disk-{seat}"));
-            let beneath = memory.0.join(seat.to_string());
-            (seat, FaultyDisk::mount(&at, &beneath, number).expect("mounted"))
+        let directory = ScratchDir::create(None).expect("a disk");
+        let memory = Memory::mount(directory.path().join("memory"));
+        let disk = |(number, daemon): (u64, Daemon)| {
+            let at = directory.path().join(format!("disk-{daemon}"));
+            let beneath = memory.0.join(daemon.to_string());
+            (daemon, FaultyDisk::mount(&at, &beneath, number).expect("mounted"))
         };
-        let seats = (0..METAS).map(Seat::Meta).chain((0..servers).map(Seat::Chunkserver));
-        let disks: BTreeMap<_, _> = (0..).zip(seats).map(disk).collect();
-        let folders = disks.iter().map(|(seat, disk)| (*seat, disk.path().to_path_buf()));
+        let daemons = (0..METAS).map(Daemon::Meta).chain((0..servers).map(Daemon::Chunkserver));
+        let disks: BTreeMap<_, _> = (0..).zip(daemons).map(disk).collect();
+        let directories = disks.iter().map(|(daemon, disk)| (*daemon, disk.path().to_path_buf()));
         let cluster = Cluster::start(ClusterSpec {
             metas: METAS,
             chunkservers: servers,
             segment_bytes,
             journal_bytes: JOURNAL_BYTES,
             slow_hold: Some(HOLD),
-            parent: Some(folder.path().to_path_buf()),
-            folders: folders.collect(),
+            parent: Some(directory.path().to_path_buf()),
+            folders: directories.collect(),
             ..ClusterSpec::default()
         })
         .expect("a cluster");
@@ -185,18 +185,18 @@ impl Scene {
             disks,
             volume,
             _memory: memory,
-            _folder: folder,
+            _directory: directory,
         })
     }
 }
 
 /// The `server-slow` and `server-well` events in the audit log.
-fn told(cluster: &Cluster) -> Vec<String> {
+fn reported(cluster: &Cluster) -> Vec<String> {
     let request = rpc::ListEventsRequest { after_revision: 0, limit: 10_000 };
     let events = cluster.block_on(cluster.control().list_events(request)).expect("answered").events;
     let kinds = ["server-slow", "server-well"];
-    let told = events.into_iter().filter(|event| kinds.contains(&event.kind.as_str()));
-    told.map(|event| format!("{} {}", event.subject, event.kind)).collect()
+    let reported = events.into_iter().filter(|event| kinds.contains(&event.kind.as_str()));
+    reported.map(|event| format!("{} {}", event.subject, event.kind)).collect()
 }
 
 #[test]
@@ -249,10 +249,11 @@ fn a_slow_server_that_no_spare_can_replace_follows_and_is_waited_for_by_nobody()
         disk.write_at(segment * SEGMENT_BYTES, vec![1; BLOCK as usize]).expect("written");
     }
     cluster.await_full_redundancy(volume, LIMIT).expect("whole");
-    let seat = cluster.busiest(volume).expect("answered").expect("a primary exists");
-    let id = cluster.server(seat).expect("known").address.expect("it has one").server;
+    let daemon = cluster.busiest(volume).expect("answered").expect("a primary exists");
+    let id = cluster.server(daemon).expect("known").address.expect("it has one").server;
     let slow = Rule { access: Access::Write, class: None, effect: Effect::Delay(DELAY), one_in: 1 };
-    let (rule, stop, writes) = (disks[&seat].add(slow), AtomicBool::new(false), Writes::default());
+    let (rule, stop, writes) =
+        (disks[&daemon].add(slow), AtomicBool::new(false), Writes::default());
     let follows = |cluster: &Cluster| {
         let segments = cluster.segments(volume).map_err(|e| e.to_string())?;
         let is_aside = |s: &rpc::Segment| {
@@ -274,9 +275,9 @@ fn a_slow_server_that_no_spare_can_replace_follows_and_is_waited_for_by_nobody()
         percentile_from_now(50, &writes)
     });
     assert!(median < FELT, "writes wait for it: {median:?}");
-    disks[&seat].lift(rule);
+    disks[&daemon].lift(rule);
     cluster.await_full_redundancy(volume, LIMIT).expect("a member again");
-    assert_eq!(told(cluster), [format!("s{id} server-slow"), format!("s{id} server-well")]);
+    assert_eq!(reported(cluster), [format!("s{id} server-slow"), format!("s{id} server-well")]);
 }
 
 #[test]
@@ -303,10 +304,10 @@ fn is_left_out(
     let Scene { disk, cluster, disks, volume, .. } = scene;
     let (disk, volume) = (&*disk, *volume);
     cluster.await_full_redundancy(volume, LIMIT).expect("whole");
-    let seat = cluster.busiest(volume).expect("answered").expect("a primary exists");
-    let id = cluster.server(seat).expect("known").address.expect("it has one").server;
+    let daemon = cluster.busiest(volume).expect("answered").expect("a primary exists");
+    let id = cluster.server(daemon).expect("known").address.expect("it has one").server;
     let slow = Rule { access, class: None, effect, one_in: 1 };
-    let (rule, stop) = (disks[&seat].add(slow), AtomicBool::new(false));
+    let (rule, stop) = (disks[&daemon].add(slow), AtomicBool::new(false));
     let noticed = thread::scope(|scope| {
         for segment in 0..SEGMENTS {
             let (load, stop) = (&load, &stop);
@@ -319,27 +320,27 @@ fn is_left_out(
     // The server is now idle but still slow, and must stay excluded.
     let whole = cluster.await_full_redundancy(volume, LIMIT);
     thread::sleep(HOLD + HOLD / 2);
-    let (held, told) = (holds_nothing(cluster, volume, id), told(cluster));
+    let (held, reported) = (holds_nothing(cluster, volume, id), reported(cluster));
     // Lift the rule before asserting, because a process blocked on its disk cannot exit.
-    disks[&seat].lift(rule);
+    disks[&daemon].lift(rule);
     noticed.expect("noticed");
     whole.expect("spares took its place");
     assert!(held.is_ok(), "the server rejoined while still slow");
-    assert_eq!(told, [format!("s{id} server-slow")], "no flapping");
+    assert_eq!(reported, [format!("s{id} server-slow")], "no flapping");
 }
 
 fn under_load(
-    disks: &BTreeMap<Seat, FaultyDisk>,
+    disks: &BTreeMap<Daemon, FaultyDisk>,
     cluster: &mut Cluster,
     volume: u64,
     writes: &Writes,
 ) {
     let before = percentile_from_now(99, writes);
     // Pick a server that is primary for some segments and secondary for others.
-    let seat = cluster.busiest(volume).expect("answered").expect("a primary exists");
-    let id = cluster.server(seat).expect("known").address.expect("it has one").server;
+    let daemon = cluster.busiest(volume).expect("answered").expect("a primary exists");
+    let id = cluster.server(daemon).expect("known").address.expect("it has one").server;
     let slow = Rule { access: Access::Write, class: None, effect: Effect::Delay(DELAY), one_in: 1 };
-    let (rule, begun) = (disks[&seat].add(slow), Instant::now());
+    let (rule, begun) = (disks[&daemon].add(slow), Instant::now());
     let is_away = |cluster: &Cluster| holds_nothing(cluster, volume, id);
     cluster.await_condition("the slow server to be left out", NOTICED, is_away).expect("noticed");
     let noticed = begun.elapsed();
@@ -349,9 +350,9 @@ fn under_load(
     windows.sort_unstable();
     let meanwhile = windows[1];
     assert!(is_away(cluster).is_ok(), "the server rejoined while still slow");
-    assert_eq!(told(cluster), [format!("s{id} server-slow")], "no flapping");
-    assert!(disks[&seat].lift(rule) > 0, "the disk was used");
-    wait_until("the mark to go", LIMIT, || match cluster.server(seat) {
+    assert_eq!(reported(cluster), [format!("s{id} server-slow")], "no flapping");
+    assert!(disks[&daemon].lift(rule) > 0, "the disk was used");
+    wait_until("the mark to go", LIMIT, || match cluster.server(daemon) {
         Ok(server) if !server.slow => Ok(()),
         other => Err(format!("{other:?}")),
     })

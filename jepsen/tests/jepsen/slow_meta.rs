@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidewater_cli::harness::{Cluster, ClusterSpec, Folder, Seat};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, ScratchDir};
 use tidewater_client::{MetaCode, rpc::Durability};
 use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, can_mount};
 
@@ -14,11 +14,12 @@ fn volumes_are_created_while_every_sync_takes_150_ms() {
         tidewater_proto::testing::skip(&why);
         return;
     }
-    let folder = Folder::make(None).unwrap();
-    let seats = [0, 1, 2].map(Seat::Meta);
-    let disks = seats.map(|seat| FaultyDisk::mount_below(folder.path(), seat, 1).unwrap());
-    let folders = seats.into_iter().zip(disks.iter().map(|disk| disk.path().to_owned())).collect();
-    let spec = ClusterSpec { chunkservers: 0, folders, ..ClusterSpec::default() };
+    let directory = ScratchDir::create(None).unwrap();
+    let daemons = [0, 1, 2].map(Daemon::Meta);
+    let disks = daemons.map(|daemon| FaultyDisk::mount_below(directory.path(), daemon, 1).unwrap());
+    let directories =
+        daemons.into_iter().zip(disks.iter().map(|disk| disk.path().to_owned())).collect();
+    let spec = ClusterSpec { chunkservers: 0, folders: directories, ..ClusterSpec::default() };
     let mut cluster = Cluster::start(spec).unwrap();
     for disk in &disks {
         disk.add(Rule {

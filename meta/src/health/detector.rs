@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_leader_heard_in_its_term_is_kept_however_often_it_is_told_that_it_leads() {
+    fn repeated_leadership_notices_keep_the_heartbeats_of_the_term() {
         let mut detector = Detector::new(1000, 0);
         detector.lead(1, 0);
         detector.heard(S, 500, Heartbeat { load: 0.5, ..Heartbeat::default() });

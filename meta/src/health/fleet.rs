@@ -234,7 +234,7 @@ mod tests {
     };
 
     #[test]
-    fn a_candidate_is_as_busy_and_as_full_as_its_last_heartbeat_says() {
+    fn a_candidate_has_the_load_and_usage_of_its_last_heartbeat() {
         let world = World::new(2);
         let mut detector = Detector::new(1_000, 0);
         let of = |load: f64, used_bytes: u64| {
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_keep_to_hosts_of_their_own_also_while_only_one_host_is_up() {
+    fn replicas_keep_to_hosts_of_their_own_also_while_only_one_host_is_up() {
         let mut world = World::new(2);
         let on = |host: &str, id| RegisterServer {
             topology: Topology { host: host.to_owned(), ..Topology::default() },

@@ -72,7 +72,7 @@ impl Holders {
         age.or((row.liveness != Liveness::Unmonitored).then_some(0))
     }
 
-    /// What to tell a caller that `row` obstructs, if its holder is a command or is silent.
+    /// The message for a caller that `row` obstructs, if its holder is a command or is silent.
     pub(crate) fn advice(&self, term: u64, row: &AttachmentRow, now: Millis) -> Option<String> {
         let age = self.age(term, row, now)?;
         if row.liveness == Liveness::Expiring {

@@ -14,7 +14,7 @@ const KEPT: Millis = 60_000;
 /// The lost replica of each affected segment, with the time of the latest report.
 #[derive(Debug, Default)]
 pub(crate) struct LostReplicas {
-    said: BTreeMap<SegmentId, (ReplicaId, Millis)>,
+    reported: BTreeMap<SegmentId, (ReplicaId, Millis)>,
     tidied: Millis,
 }
 
@@ -22,16 +22,16 @@ impl LostReplicas {
     /// Records a report that the segment's last replica is lost.
     pub(crate) fn note(&mut self, segment: SegmentId, copy: ReplicaId, now: Millis) {
         if now.saturating_sub(self.tidied) >= KEPT {
-            self.said.retain(|_, (_, at)| now.saturating_sub(*at) < KEPT);
+            self.reported.retain(|_, (_, at)| now.saturating_sub(*at) < KEPT);
             self.tidied = now;
         }
-        self.said.insert(segment, (copy, now));
+        self.reported.insert(segment, (copy, now));
     }
 
     /// Whether the replica is known to be lost. Replica ids are never reused, so a report cannot become
     /// wrong.
     pub(crate) fn contains(&self, segment: SegmentId, copy: ReplicaId) -> bool {
-        self.said.get(&segment).is_some_and(|(lost, _)| *lost == copy)
+        self.reported.get(&segment).is_some_and(|(lost, _)| *lost == copy)
     }
 }
 
@@ -41,7 +41,7 @@ mod tests {
     use crate::testing::segment;
 
     #[test]
-    fn a_copy_is_lost_that_was_said_to_be_and_no_other_and_what_is_not_said_again_is_forgotten() {
+    fn only_reported_replicas_are_lost_and_unrepeated_reports_expire() {
         let mut lost = LostReplicas::default();
         lost.note(segment(0), ReplicaId(1), 70_000);
         assert!(lost.contains(segment(0), ReplicaId(1)));

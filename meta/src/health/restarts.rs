@@ -1,5 +1,5 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Tells a stop or start of a whole replica set from the loss of one member. Shrinking such a set would keep no
+//! Distinguishes a stop or start of a whole replica set from the loss of one member. Shrinking such a set would keep no
 //! client running, and would leave it unable to survive a server that fails to start.
 
 use std::collections::BTreeMap;

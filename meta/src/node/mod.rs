@@ -312,7 +312,7 @@ impl MetaNode {
             Some(tokio::spawn(serve(Arc::clone(&node), raft_service, listener, credentials)));
         let tasks = vec![
             (tokio::spawn(leader::run(Arc::clone(&node))), "leader loop"),
-            (tokio::spawn(make_snapshots(Arc::clone(&node))), "snapshots"),
+            (tokio::spawn(create_snapshots(Arc::clone(&node))), "snapshots"),
             (tokio::spawn(membership::run(Arc::clone(&node), store)), "membership"),
             (tokio::spawn(change_log::run(Arc::clone(&node))), "change log"),
             (tokio::spawn(placement::run(Arc::clone(&node))), "placement"),
@@ -450,7 +450,7 @@ async fn close(node: Arc<Node>) {
 }
 
 /// Takes periodic snapshots even if the log is short, because backups are copied from the latest snapshot.
-async fn make_snapshots(node: Arc<Node>) {
+async fn create_snapshots(node: Arc<Node>) {
     let interval = Duration::from_millis(node.config.snapshot_interval_ms);
     loop {
         tokio::select! {
@@ -537,7 +537,7 @@ pub async fn run(
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_mins(1);
+    const DEADLINE: Duration = Duration::from_mins(1);
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_fails_when_its_raft_core_ends_and_not_before() {
@@ -550,10 +550,10 @@ mod tests {
             .await
             .expect("a group of one");
         let leads = |metrics: &openraft::RaftMetrics<_>| metrics.state.is_leader();
-        raft.wait(Some(PATIENCE)).metrics(leads, "leads").await.expect("leads");
+        raft.wait(Some(DEADLINE)).metrics(leads, "leads").await.expect("leads");
         assert!(futures::FutureExt::now_or_never(Box::pin(node.failed())).is_none());
         raft.shutdown().await.expect("stops");
-        let failed = tokio::time::timeout(PATIENCE, node.failed()).await;
+        let failed = tokio::time::timeout(DEADLINE, node.failed()).await;
         assert!(matches!(failed, Ok(MetaError::Raft { .. })), "{failed:?}");
         node.stop().await;
     }

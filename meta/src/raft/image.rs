@@ -133,8 +133,8 @@ pub fn write_image(out: &Path, remains: &Remains) -> Result<Vec<VolumeLeft>, Ima
         PathBuf::from(name)
     };
     // RocksDB uses the `.tmp` path for the checkpoint and would erase its contents.
-    let making = beside(".new");
-    if let Some(exists) = [out, &making, &beside(".tmp")].into_iter().find(|path| path.exists()) {
+    let partial = beside(".new");
+    if let Some(exists) = [out, &partial, &beside(".tmp")].into_iter().find(|path| path.exists()) {
         return Err(ImageError::Exists(exists.clone()));
     }
     let (mut state, volumes) = table(remains);
@@ -142,7 +142,7 @@ pub fn write_image(out: &Path, remains: &Remains) -> Result<Vec<VolumeLeft>, Ima
         let path = path.to_owned();
         move |source| ImageError::Io { path, source }
     };
-    let store = Store::open(&making, NODE)?;
+    let store = Store::open(&partial, NODE)?;
     let mut batch = WriteBatch::default();
     for (key, row) in state.drain_changes() {
         if let Some(row) = row {
@@ -161,7 +161,7 @@ pub fn write_image(out: &Path, remains: &Remains) -> Result<Vec<VolumeLeft>, Ima
         last_membership: StoredMembership::default(),
     };
     snapshot::write_meta(out, &meta).map_err(failed(out))?;
-    fs::remove_dir_all(&making).map_err(failed(&making))?;
+    fs::remove_dir_all(&partial).map_err(failed(&partial))?;
     Ok(volumes)
 }
 
@@ -179,8 +179,8 @@ fn table(remains: &Remains) -> (State, Vec<VolumeLeft>) {
         state.servers.insert(id, server(id, store));
     }
     let mut segments: BTreeMap<SegmentId, Vec<&CopyLeft>> = BTreeMap::new();
-    for copy in &remains.copies {
-        segments.entry(copy.segment).or_default().push(copy);
+    for member in &remains.copies {
+        segments.entry(member.segment).or_default().push(member);
     }
     let ids: BTreeSet<VolumeId> = segments.keys().map(|segment| segment.volume).collect();
     let mut volumes = Vec::new();
@@ -204,8 +204,8 @@ fn counters(remains: &Remains) -> Counters {
     Counters {
         migration: 0,
         server: remains.servers.keys().map(|server| server.0).max().unwrap_or(0),
-        volume: highest(|copy| copy.segment.volume.0),
-        replica: highest(|copy| copy.replica.0),
+        volume: highest(|member| member.segment.volume.0),
+        replica: highest(|member| member.replica.0),
         session: remains.session.0,
         event: 0,
     }
@@ -235,7 +235,7 @@ fn volume(
     let last = segments.keys().map(|segment| segment.index).max().unwrap_or(0);
     let likely = most_have(segments).max(REPLICAS_MIN.min(remains.servers.len()));
     let replicas = remains.replicas.map_or(likely, usize::from).clamp(1, REPLICAS_MAX) as u8;
-    let tokens = segments.values().flat_map(|copies| copies.iter().map(|copy| copy.token));
+    let tokens = segments.values().flat_map(|copies| copies.iter().map(|member| member.token));
     let row = VolumeRow {
         id,
         name: format!("recovered-{id}"),
@@ -250,7 +250,7 @@ fn volume(
     };
     let lost: Vec<SegmentId> = segments
         .iter()
-        .filter(|(_, copies)| !copies.iter().any(|copy| copy.whole))
+        .filter(|(_, copies)| !copies.iter().any(|member| member.whole))
         .map(|(&segment, _)| segment)
         .collect();
     let left = VolumeLeft {
@@ -276,20 +276,20 @@ fn most_have(segments: &BTreeMap<SegmentId, &[&CopyLeft]>) -> usize {
 
 /// Servers with a complete replica in the newest epoch, which most likely formed the replica set.
 fn newest(copies: &[&CopyLeft]) -> BTreeSet<ServerId> {
-    let epoch = copies.iter().map(|copy| copy.epoch).max();
-    let of_it = copies.iter().filter(|copy| copy.whole && Some(copy.epoch) == epoch);
-    of_it.map(|copy| copy.server).collect()
+    let epoch = copies.iter().map(|member| member.epoch).max();
+    let of_it = copies.iter().filter(|member| member.whole && Some(member.epoch) == epoch);
+    of_it.map(|member| member.server).collect()
 }
 
 /// Builds a record at epoch 0, older than any replica's. It is marked active, so that the restore treats a
 /// segment without a complete replica as lost instead of unused.
 fn record(segment: SegmentId, volume: &VolumeRow, copies: &[&CopyLeft]) -> SegmentRecord {
-    let last = copies.iter().filter(|copy| copy.whole).map(|copy| copy.last).max();
+    let last = copies.iter().filter(|holder| holder.whole).map(|holder| holder.last).max();
     let mut members: Vec<Member> = Vec::new();
-    for copy in copies.iter().filter(|copy| copy.whole && Some(copy.last) == last) {
-        let taken = members.iter().any(|member| member.server == copy.server);
+    for holder in copies.iter().filter(|holder| holder.whole && Some(holder.last) == last) {
+        let taken = members.iter().any(|member| member.server == holder.server);
         if !taken && members.len() < usize::from(volume.replicas) {
-            members.push(Member { replica: copy.replica, server: copy.server, fresh: false });
+            members.push(Member { replica: holder.replica, server: holder.server, fresh: false });
         }
     }
     if members.is_empty() {
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn the_set_is_the_whole_copies_that_end_last_and_a_segment_without_any_is_lost() {
+    fn the_set_is_the_complete_replicas_that_end_last_and_a_segment_without_any_is_lost() {
         let mut copies = vec![
             copy(1, 1, (1, 0), (3, 9)),
             copy(2, 2, (1, 0), (3, 8)),
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_gets_as_many_copies_as_it_had_or_three_where_there_are_servers() {
+    fn a_volume_gets_as_many_replicas_as_it_had_or_three_where_there_are_servers() {
         let replicas = |servers: &[u64], copies: Vec<CopyLeft>| {
             let mut remains = remains(copies);
             remains.servers.retain(|id, _| servers.contains(&id.0));
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn once_the_servers_have_told_whole_copies_serve_and_the_others_are_lost_and_no_hole() {
+    fn after_the_reports_complete_replicas_serve_and_other_segments_are_lost_not_holes() {
         let mut copies = vec![copy(1, 1, (1, 0), (3, 9)), copy(1, 2, (1, 1), (3, 9))];
         copies[1].whole = false;
         let mut remains = remains(copies);
@@ -448,7 +448,7 @@ mod tests {
         begin(&mut world.state, 1, 0);
         world.run(Command::RegisterServer(register(1, 5))).expect("known by its directory");
         let CopyLeft { segment, replica, epoch, token, last, .. } = remains.copies[0];
-        let told = CopyReport {
+        let reported = CopyReport {
             segment,
             replica,
             epoch,
@@ -463,7 +463,7 @@ mod tests {
         let report = ReportCopies {
             server,
             run,
-            copies: vec![told],
+            copies: vec![reported],
             fragments: Vec::new(),
             servers,
             last: true,

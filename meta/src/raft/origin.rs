@@ -18,7 +18,7 @@ use crate::{
 /// Metadata key for the sender's cluster id. Absent before initialisation.
 const CLUSTER: &str = "tidewater-cluster";
 /// `InitCluster` appears within this many entries of the start of the log.
-const MADE_BEFORE: u64 = 1_024;
+const CREATED_BEFORE: u64 = 1_024;
 /// An empty node refuses to vote once the candidate's log reaches this index, because it may have lost its
 /// data.
 const VOTES_FROM_NOTHING: u64 = 16;
@@ -37,7 +37,7 @@ impl Logged {
     /// Scans the start of the log for the cluster id.
     pub(super) fn read(log: &LogReader) -> Result<Self, StoreError> {
         let logged = Self::default();
-        for entry in log.range(0, MADE_BEFORE, READ_BYTES_MAX)? {
+        for entry in log.range(0, CREATED_BEFORE, READ_BYTES_MAX)? {
             logged.note(&entry);
         }
         Ok(logged)
@@ -123,7 +123,7 @@ mod tests {
     use crate::node::live::View;
 
     #[test]
-    fn a_node_that_knows_no_cluster_votes_only_while_one_is_made() {
+    fn a_node_that_knows_no_cluster_votes_only_while_one_is_created() {
         let live = Arc::new(Live::new(View::default()));
         let new = Origin { live, logged: Logged::default() };
         let (nobodys, mut ours) = (MetadataMap::new(), MetadataMap::new());
@@ -137,6 +137,6 @@ mod tests {
             assert_eq!(new.check_may_vote(metadata, last).is_ok(), may, "{last}");
         }
         *new.logged.lock() = Some((3, "c".to_owned()));
-        assert!(new.check_may_vote(&ours, MADE_BEFORE).is_ok(), "it has a log");
+        assert!(new.check_may_vote(&ours, CREATED_BEFORE).is_ok(), "it has a log");
     }
 }

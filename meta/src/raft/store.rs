@@ -171,7 +171,7 @@ impl Store {
         // Create the watermark first, so that a database never exists without one.
         let durable = Watermark::open(&path).map_err(|source| StoreError::Io { path, source })?;
         let path = dir.join("db");
-        rocks_log::mend(&path).map_err(|source| StoreError::Io { path: path.clone(), source })?;
+        rocks_log::repair(&path).map_err(|source| StoreError::Io { path: path.clone(), source })?;
         let db = DB::open_cf_descriptors(&options(), path, families())?;
         let (last, found) = (durable.get(), db.latest_sequence_number());
         if found < last {
@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_in_use_or_of_another_node_or_format_is_refused() {
+    fn a_directory_in_use_or_of_another_node_or_format_is_refused() {
         let dir = tempfile::tempdir().expect("tempdir");
         let store = Store::open(dir.path(), 1).expect("new directory");
         assert!(matches!(Store::open(dir.path(), 1), Err(StoreError::InUse { .. })));
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_has_lost_durable_writes_is_refused_however_often_it_is_tried() {
+    fn a_directory_that_has_lost_durable_writes_is_refused_however_often_it_is_tried() {
         for at in [0.1, 0.5, 0.8] {
             let (dir, log) = written();
             let mut bytes = std::fs::read(&log).expect("read");
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn rot_that_rocksdb_would_read_for_ever_is_refused_as_any_other() {
+    fn corruption_that_would_hang_rocksdb_is_refused_like_any_other() {
         for part in [".log", "MANIFEST-"] {
             let (dir, _) = written();
             let log = newest(dir.path(), part);
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_whose_last_write_was_torn_by_a_crash_is_served_without_it() {
+    fn a_directory_whose_last_write_was_torn_by_a_crash_is_served_without_it() {
         let (dir, log) = written();
         let file = File::options().write(true).open(&log).expect("exists");
         file.set_len(file.metadata().expect("exists").len() - 3).expect("torn");

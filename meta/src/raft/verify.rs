@@ -186,15 +186,15 @@ mod tests {
             let meta = path.metadata().expect("exists");
             (meta.len(), meta.modified().expect("known"))
         };
-        let (folders, files): (Vec<_>, Vec<_>) =
+        let (directories, files): (Vec<_>, Vec<_>) =
             entries.map(|entry| entry.path()).partition(|path| path.is_dir());
-        let below = folders.iter().flat_map(|folder| self::files(folder));
+        let below = directories.iter().flat_map(|directory| self::files(directory));
         let here = files.iter().map(|path| (path.clone(), stamp(path)));
         here.chain(below).collect()
     }
 
     #[test]
-    fn a_folder_is_read_without_a_change_and_what_it_lacks_is_told() {
+    fn a_directory_is_read_without_a_change_and_what_it_lacks_is_reported() {
         let dir = tempfile::tempdir().expect("tempdir");
         let missing = verify_node(dir.path());
         assert!(matches!(missing, Err(StoreError::Io { .. })), "{missing:?}");

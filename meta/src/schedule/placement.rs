@@ -11,7 +11,7 @@ use tidewater_proto::ids::ServerId;
 
 use crate::{
     health::headroom::Heat,
-    state::{State, index::CopyCount, rows::Topology},
+    state::{State, index::ReplicaCount, rows::Topology},
 };
 
 /// Minimum free space needed to start a replica.
@@ -27,7 +27,7 @@ pub(crate) struct Candidate {
     pub(crate) free_bytes: u64,
     /// Disk space in use.
     pub(crate) used_percent: u32,
-    pub(crate) copies: CopyCount,
+    pub(crate) copies: ReplicaCount,
     /// Serving capacity in use.
     pub(crate) load_percent: u32,
     /// The forecast load with the replica in question, and with that replica as the primary. Both are `Cool` until
@@ -191,7 +191,7 @@ mod tests {
             topology: Topology { region, zone, rack, host },
             free_bytes,
             used_percent: 0,
-            copies: CopyCount { copies, primaries: copies, learners: 0 },
+            copies: ReplicaCount { copies, primaries: copies, learners: 0 },
             load_percent: 0,
             heat: Heat::Cool,
             primary_heat: Heat::Cool,
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_never_share_a_host() {
+    fn replicas_never_share_a_host() {
         let all = [
             candidate(1, ["", "", "", "a"], 100, 0),
             candidate(2, ["", "", "", "a"], 100, 0),
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_spread_over_regions_then_zones_then_racks() {
+    fn replicas_spread_over_regions_then_zones_then_racks() {
         let all = [
             candidate(1, ["r1", "z1", "k1", "a"], 100, 0),
             candidate(2, ["r1", "z1", "k1", "b"], 100, 0),
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_refuses_new_data_gets_a_copy_only_for_want_of_others() {
+    fn a_server_that_refuses_new_data_gets_a_replica_only_for_want_of_others() {
         let mut all = four();
         all[0].low = true;
         assert_eq!(pick(&all, 3, NEEDS).map(|p| ids(&p)), Ok(vec![2, 3, 4]));

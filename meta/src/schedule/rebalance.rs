@@ -234,7 +234,7 @@ impl<'a> Round<'a> {
     /// Whether `to` has space for a replica of the segment, holds none, and shares no host with `peers`.
     fn can_hold(&self, record: &SegmentRecord, peers: &[&Topology], to: &Server<'_>) -> bool {
         !self.collides(to, peers)
-            && record.copies().all(|copy| copy.server != to.row.id)
+            && record.copies().all(|member| member.server != to.row.id)
             && to.free_bytes >= self.size(record.segment).max(1)
     }
 

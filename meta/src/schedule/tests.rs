@@ -35,7 +35,7 @@ use crate::{
         slowness::{Edge, Limits},
     },
     state::{
-        apply::segments::LEARNERS_MAX, command::RegisterServer, index::CopyCount, rows::Topology,
+        apply::segments::LEARNERS_MAX, command::RegisterServer, index::ReplicaCount, rows::Topology,
     },
     testing::{World as Log, member, record, register, segment},
 };
@@ -65,7 +65,7 @@ fn spares(servers: &BTreeMap<ServerId, Liveness>) -> Vec<Candidate> {
             topology: Topology { host: format!("host-{}", server.0), ..Topology::default() },
             free_bytes: 1 << 40,
             used_percent: 0,
-            copies: CopyCount::default(),
+            copies: ReplicaCount::default(),
             load_percent: 0,
             heat: Heat::Cool,
             primary_heat: Heat::Cool,
@@ -245,7 +245,7 @@ fn a_former_member_that_is_back_follows_at_once_and_a_spare_only_after_the_delay
 }
 
 #[test]
-fn a_copy_that_had_trouble_once_is_waited_for_like_any_other_when_it_has_stayed_or_its_server_started_again()
+fn a_replica_that_had_trouble_once_is_waited_for_like_any_other_when_it_has_stayed_or_its_server_started_again()
  {
     let (copy, delay) = (ReplicaId(3), TIMEOUTS.repair_delay);
     let mut returns = RejoinBackoff::default();
@@ -267,7 +267,7 @@ fn a_copy_that_had_trouble_once_is_waited_for_like_any_other_when_it_has_stayed_
 }
 
 #[test]
-fn a_spare_may_be_on_the_host_of_a_copy_that_leaves() {
+fn a_spare_may_be_on_the_host_of_a_replica_that_leaves() {
     let mut log = Log::new(3);
     let beside = Topology { host: "host-1".to_owned(), ..Topology::default() };
     let fourth = RegisterServer { topology: beside.clone(), ..register(4, 4) };
@@ -337,7 +337,7 @@ fn a_spare_that_is_low_on_space_is_none() {
 }
 
 #[test]
-fn a_copy_that_fits_on_no_server_does_not_go_back_and_forth() {
+fn a_replica_that_fits_on_no_server_does_not_go_back_and_forth() {
     let mut log = Log::new(4);
     let (delay, mut planner) = (TIMEOUTS.repair_delay, Planner::default());
     let servers = servers(&[]);
@@ -419,7 +419,7 @@ fn a_learner_whose_server_has_no_space_gives_its_place_to_a_spare_after_the_dela
 }
 
 #[test]
-fn learners_that_cannot_be_filled_do_not_keep_a_servers_other_copies_away_for_good() {
+fn learners_that_cannot_be_filled_do_not_keep_a_servers_other_replicas_away_for_good() {
     let mut log = Log::new(3);
     let crowded = SegmentRecord { former: Vec::new(), learners: vec![member(3)], ..short() };
     for index in 0..LEARNERS_PER_SERVER_MAX {
@@ -499,7 +499,7 @@ fn a_server_that_leads_nothing_is_given_segments_one_by_one_once_all_has_been_we
 }
 
 #[test]
-fn a_spare_never_holds_a_copy_already() {
+fn a_spare_never_holds_a_replica_already() {
     let retired = vec![member(4), member(5)];
     let record = SegmentRecord { retired, ..short() };
     let spare = LearnerSource::Spare(ServerId(6));

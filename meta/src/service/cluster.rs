@@ -11,7 +11,7 @@ use tidewater_proto::{
     feature_level::SUPPORTED,
     geometry::SEGMENT_BYTES,
     ids::ServerId,
-    meta_client::{MetaClient, Patience, endpoint},
+    meta_client::{CallTimeouts, MetaClient, endpoint},
     rpc,
 };
 use tokio::time::Instant;
@@ -38,7 +38,8 @@ const ELECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for a leadership transfer. Shorter than the client's RPC timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeouts for checking a node's identity during initialisation.
-const CHECK: Patience = Patience { per_try: Duration::from_secs(1), total: Duration::from_secs(1) };
+const CHECK: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(1), total: Duration::from_secs(1) };
 const EVENTS_DEFAULT: u32 = 1_000;
 
 /// The last log index replicated to node `id`. Known only on the leader.

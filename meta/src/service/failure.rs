@@ -54,7 +54,7 @@ pub(crate) enum Failure {
     #[error(
         "the replica on {better} is alive and has all acknowledged writes; keep that replica instead"
     )]
-    BetterCopy { better: ServerId },
+    BetterReplica { better: ServerId },
     #[error(
         "the replica on {kept} did not activate and may be lost; keep a former member, or salvage this replica with \
          --damaged"
@@ -92,7 +92,7 @@ impl Failure {
             | Self::NotFenced { .. }
             | Self::AllAlive
             | Self::NoQuorumLeft { .. }
-            | Self::BetterCopy { .. }
+            | Self::BetterReplica { .. }
             | Self::KeptIsLost { .. }
             | Self::AttachmentEnded => Code::FailedPrecondition,
             Self::Invalid { .. } | Self::Malformed(_) => Code::InvalidArgument,

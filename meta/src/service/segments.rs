@@ -310,7 +310,7 @@ async fn give_up_others(
     let current = record(&node.live.read(), segment)?;
     let learners = current.learners.iter().filter(|learner| !learner.fresh);
     let mut copies = current.members.iter().chain(&current.former).chain(learners);
-    let kept = copies.find(|copy| copy.server == server);
+    let kept = copies.find(|member| member.server == server);
     let keep = kept.ok_or(Rejected::UnknownServer { server })?.replica;
     // Every member holds all acknowledged writes, because a member that loses data is removed. The last
     // member cannot be removed, so check whether it has reported a loss.
@@ -324,7 +324,7 @@ async fn give_up_others(
         None => !is_dead(node, m.server),
     };
     if let Some(better) = current.members.iter().find(is_better).filter(|_| !is_lost) {
-        return Err(Failure::BetterCopy { better: better.server });
+        return Err(Failure::BetterReplica { better: better.server });
     }
     let change = SetChange::Force { keep, damaged: false };
     let (at, actor) = ((segment, current.epoch), request.actor.clone());

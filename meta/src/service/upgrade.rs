@@ -7,7 +7,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tidewater_proto::{
     feature_level::SUPPORTED,
     ids::MetaId,
-    meta_client::{MetaClient, Patience},
+    meta_client::{CallTimeouts, MetaClient},
     rpc::{self, upgrades_server},
 };
 
@@ -28,7 +28,7 @@ unary_service! {
 /// The highest level that the meta node at `address` supports, or `None` if it does not answer.
 pub(super) async fn level_of(address: &str) -> Option<u32> {
     let client = MetaClient::new(&[address.to_owned()]).ok()?;
-    let timeouts = Patience { per_try: STATUS_TIMEOUT, total: STATUS_TIMEOUT };
+    let timeouts = CallTimeouts { per_try: STATUS_TIMEOUT, total: STATUS_TIMEOUT };
     let status =
         client.call(timeouts, |mut meta| async move { meta.status(rpc::StatusRequest {}).await });
     Some(status.await.ok()?.supported_level)

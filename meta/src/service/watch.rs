@@ -197,7 +197,7 @@ fn changed<'a>(view: &View, filter: Filter, changes: impl Iterator<Item = &'a Ch
         let record = view.state.segment(segment);
         let concerns = |record: &&Arc<SegmentRecord>| match filter {
             Filter::Server(server) => {
-                record.copies().any(|copy| copy.server == server)
+                record.copies().any(|member| member.server == server)
                     || record.coding.locations().any(|fragment| fragment.server == server)
             }
             Filter::Volume(volume) => segment.volume == volume,
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_that_no_longer_names_the_server_is_gone_and_a_retired_copy_still_names_it() {
+    fn a_segment_that_no_longer_names_the_server_is_gone_and_a_retired_replica_still_names_it() {
         let mut steps = Steps::new();
         steps.put(0, &[1, 2, 3]);
         let retired = SegmentRecord { retired: vec![member(1)], ..record(&[2, 3]) };
@@ -295,21 +295,21 @@ mod tests {
     }
 
     #[test]
-    fn copies_of_a_purged_segment_are_sent_to_be_deleted() {
+    fn replicas_of_a_purged_segment_are_sent_to_be_deleted() {
         use crate::state::{rows::RetiredRow, table::RetiredKey};
         let mut steps = Steps::new();
         steps.put(0, &[1, 2]);
         steps.step(|state| {
             let record = state.remove_segment(segment(0)).expect("placed");
-            for copy in record.copies() {
-                let (server, replica) = (copy.server, copy.replica);
+            for member in record.copies() {
+                let (server, replica) = (member.server, member.replica);
                 let key = RetiredKey { server, segment: segment(0), replica };
                 state.retired.insert(key, RetiredRow { retired_ms: 0 });
             }
         });
         for at in [Some(Revision(11)), None] {
             let update = next(&steps.view, Filter::Server(ServerId(1)), at);
-            let replicas: Vec<_> = update.retired.iter().map(|copy| copy.replica).collect();
+            let replicas: Vec<_> = update.retired.iter().map(|member| member.replica).collect();
             assert_eq!(replicas, [1], "{at:?}");
         }
         let volume = next(&steps.view, Filter::Volume(VolumeId(1)), Some(Revision(11)));
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volumes_watch_tells_its_size_and_where_servers_listen_and_nothing_during_a_restore() {
+    fn a_volumes_watch_reports_its_size_and_where_servers_listen_and_nothing_during_a_restore() {
         let mut world = crate::testing::World::new(2);
         let create = crate::state::command::Command::CreateVolume(crate::testing::volume("v", 2));
         world.run(create).expect("create");

@@ -158,7 +158,7 @@ pub(super) fn addresses_of<'a>(
     records: impl Iterator<Item = &'a SegmentRecord>,
 ) -> Vec<rpc::ServerAddress> {
     let servers: BTreeSet<ServerId> =
-        records.flat_map(SegmentRecord::copies).map(|copy| copy.server).collect();
+        records.flat_map(SegmentRecord::copies).map(|member| member.server).collect();
     let rows = servers.iter().filter_map(|server| state.servers.get(server));
     rows.map(|row| (&row.address).into()).collect()
 }

@@ -30,13 +30,13 @@ pub(crate) struct Index {
     pub(crate) unsettled: BTreeSet<SegmentId>,
     /// Bases and fragments.
     pub(crate) erasure: super::erasure::Index,
-    load: BTreeMap<ServerId, CopyCount>,
+    load: BTreeMap<ServerId, ReplicaCount>,
     placed: BTreeMap<VolumeId, u32>,
 }
 
 /// How many replicas a server holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CopyCount {
+pub(crate) struct ReplicaCount {
     /// Members, learners and former members.
     pub(crate) copies: u32,
     /// Replicas that are primaries.
@@ -55,7 +55,7 @@ pub(crate) fn is_settled(record: &SegmentRecord) -> bool {
 
 impl Index {
     /// Replicas on `server`.
-    pub(crate) fn load(&self, server: ServerId) -> CopyCount {
+    pub(crate) fn load(&self, server: ServerId) -> ReplicaCount {
         self.load.get(&server).copied().unwrap_or_default()
     }
 
@@ -105,7 +105,7 @@ impl Index {
         }
         self.count(record, |count, by| *count -= by);
         for member in record.copies() {
-            if self.load.get(&member.server) == Some(&CopyCount::default()) {
+            if self.load.get(&member.server) == Some(&ReplicaCount::default()) {
                 self.load.remove(&member.server);
             }
         }

@@ -35,8 +35,8 @@ use self::{
     index::Index,
     outcome::Rejected,
     rows::{
-        AttachState, AttachmentRow, ClusterRow, CopyRow, Counters, EventRow, LevelRow, ProgramRow,
-        RestoreRow, RetiredRow, ServerRow, VolumeRow,
+        AttachState, AttachmentRow, ClusterRow, Counters, EventRow, LevelRow, ProgramRow,
+        ReplicaRow, RestoreRow, RetiredRow, ServerRow, VolumeRow,
     },
     table::{Change, RetiredKey, Single, Table},
 };
@@ -73,7 +73,7 @@ pub(crate) struct State {
     pub(crate) events: Table<u64, EventRow>,
     /// Restore progress. Empty unless a restore is collecting reports.
     pub(crate) restore: Table<Single, RestoreRow>,
-    pub(crate) copies: Table<ReplicaId, CopyRow>,
+    pub(crate) copies: Table<ReplicaId, ReplicaRow>,
     /// Empty at level 0. A separate table, so that the first release refuses to open an upgraded state.
     pub(crate) level: Table<Single, LevelRow>,
     /// Repeats the level from level 2 on. A level-1 release accepts any value in `level` and would then apply

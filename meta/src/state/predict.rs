@@ -355,7 +355,7 @@ impl State {
     }
 
     /// The start of the volume's cooldown. `moved_ms` is its entry in [`Self::last_moves`].
-    fn resting_since(&self, volume: VolumeId, moved_ms: Option<u64>) -> Option<u64> {
+    fn cooldown_start(&self, volume: VolumeId, moved_ms: Option<u64>) -> Option<u64> {
         let standing = self.standing(volume);
         let shadowed =
             standing.shadowed_ms.filter(|_| self.predict_settings().mode == Mode::Shadow);
@@ -406,7 +406,7 @@ impl State {
         let base_ms = self.predict_settings().cooldown_ms;
         // The doubling does not depend on the unit.
         let cooldown_ms = cooldown_seconds(base_ms, self.standing(volume).strikes);
-        let since = self.resting_since(volume, moved_ms);
+        let since = self.cooldown_start(volume, moved_ms);
         since.map_or(0, |since| cooldown_ms.saturating_sub(elapsed_ms(since, now_ms)))
     }
 

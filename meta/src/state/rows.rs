@@ -236,7 +236,7 @@ pub(crate) struct RestoreRow {
 
 /// A replica reported during a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CopyRow {
+pub(crate) struct ReplicaRow {
     pub(crate) server: ServerId,
     pub(crate) copy: CopyReport,
 }

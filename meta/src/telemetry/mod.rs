@@ -152,7 +152,7 @@ impl Telemetry {
         lock(&self.collector).claim_round_trip(self.now(), host, server)
     }
 
-    /// Tells `server` how to report. Returns `None` if telemetry is disabled, as it is at feature level 0.
+    /// Returns the reporting order for `server`. Returns `None` if telemetry is disabled, as it is at feature level 0.
     pub(crate) fn order(&self, state: &State, server: ServerId) -> Option<rpc::TelemetryOrder> {
         self.is_on(state).then_some(())?;
         let watched = probation::watched_volumes(state, server);

@@ -7,15 +7,15 @@ use std::{
 };
 
 use tidewater_proto::{
-    meta_client::{MetaClient, Patience},
+    meta_client::{CallTimeouts, MetaClient},
     rpc::{self, telemetry_client::TelemetryClient},
 };
 use tokio::sync::Semaphore;
 
 /// Reports in flight to one node (INV-BOUND). Further reports to it are dropped.
 const IN_FLIGHT_MAX: usize = 256;
-const PATIENCE: Patience =
-    Patience { per_try: Duration::from_secs(1), total: Duration::from_secs(1) };
+const TIMEOUTS: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(1), total: Duration::from_secs(1) };
 
 struct Peer {
     client: MetaClient,
@@ -51,7 +51,7 @@ impl Relay {
                         Ok(tonic::Response::new(sent.is_ok()))
                     }
                 };
-                if peer.client.call_service(PATIENCE, call).await != Ok(true) {
+                if peer.client.call_service(TIMEOUTS, call).await != Ok(true) {
                     tracing::trace!("telemetry report was not relayed");
                 }
                 drop(slot);

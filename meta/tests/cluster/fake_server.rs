@@ -58,7 +58,7 @@ impl FakeServer {
     }
 
     /// Simulates data loss: heartbeats continue, but segments are no longer activated.
-    pub(crate) fn lose_copies(&self) {
+    pub(crate) fn lose_replicas(&self) {
         self.serves.abort();
     }
 }

@@ -181,7 +181,7 @@ async fn a_forced_detach_is_done_once_the_holder_is_fenced_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_segment_whose_last_member_lives_and_has_lost_its_copy_goes_on_from_a_former_one() {
+async fn a_segment_whose_last_member_lives_and_has_lost_its_replica_continues_from_a_former_one() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     let servers = FakeServer::start_all(&client, 2).await;
@@ -224,7 +224,7 @@ async fn a_segment_whose_last_member_lives_and_has_lost_its_copy_goes_on_from_a_
         segments.into_iter().find(is_active)
     })
     .await;
-    last.lose_copies();
+    last.lose_replicas();
     let lost = rpc::change_set_request::Change::Lost(placed.primary);
     client.change_set(change(alone.epoch, lost)).await.expect("lost");
 
@@ -485,7 +485,7 @@ async fn leadership_moves_on_request() {
 }
 
 #[tokio::test]
-async fn a_folder_in_use_or_of_another_cluster_is_refused() {
+async fn a_directory_in_use_or_of_another_cluster_is_refused() {
     let cluster = Cluster::start(1).await;
     let config = config(1, cluster.listen[1], cluster.root.path());
     let second = MetaNode::start(config.clone()).await.err().expect("refused");
@@ -499,7 +499,7 @@ async fn a_folder_in_use_or_of_another_cluster_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_node_stops_and_closes_its_folder() {
+async fn a_dropped_node_stops_and_closes_its_directory() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     assert!(cluster.is_open(leader));
@@ -537,7 +537,7 @@ fn back_up(cluster: &Cluster, index: usize) -> PathBuf {
 }
 
 /// Builds a server's replica reports from segment records.
-fn copies_on(server: u64, records: &[rpc::Segment]) -> Vec<rpc::ReportedCopy> {
+fn replicas_on(server: u64, records: &[rpc::Segment]) -> Vec<rpc::ReportedCopy> {
     let held = records.iter().filter_map(|record| {
         let member = record.members.iter().find(|m| m.server == server)?;
         Some(rpc::ReportedCopy {
@@ -612,10 +612,10 @@ async fn a_cluster_restored_from_a_backup_goes_beyond_all_that_its_servers_know(
         assert!(reply.report_copies);
         let restoring = cluster.status(1).await.restore.expect("restoring");
         assert_eq!((restoring.servers, restoring.awaited.len() as u64), (3, 4 - server));
-        let copies = copies_on(server, &records);
-        let told =
+        let copies = replicas_on(server, &records);
+        let reported =
             rpc::ReportCopiesRequest { server, run, copies, last: true, ..Default::default() };
-        client.report_copies(told).await.expect("report");
+        client.report_copies(reported).await.expect("report");
     }
     until("the end", async || cluster.status(1).await.restore.is_none().then_some(())).await;
 

@@ -11,7 +11,7 @@ use std::{
 
 use tidewater_meta::{MetaConfig, MetaNode};
 use tidewater_proto::{
-    meta_client::{MetaClient, MetaCode, Patience},
+    meta_client::{CallTimeouts, MetaClient, MetaCode},
     rpc::{self, meta_client::MetaClient as Grpc},
 };
 use tokio::{
@@ -24,9 +24,10 @@ use tonic::{Status, transport::Channel};
 use crate::MIB;
 
 /// A generous deadline for conditions that normally hold almost immediately.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
+pub(crate) const DEADLINE: Duration = Duration::from_mins(1);
 /// Timeouts for an RPC, allowing for leader changes.
-pub(crate) const CALL: Patience = Patience { per_try: Duration::from_secs(20), total: PATIENCE };
+pub(crate) const CALL: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(20), total: DEADLINE };
 /// Free space needed to run several test clusters.
 const ROOM_BYTES: u64 = 1 << 30;
 
@@ -44,11 +45,11 @@ fn addresses(count: usize) -> Vec<SocketAddr> {
 
 /// Creates a temporary directory, in memory if possible. These tests need no durability, and a busy disk can
 /// stall for seconds.
-fn folder() -> tempfile::TempDir {
+fn directory() -> tempfile::TempDir {
     let shm = Path::new("/dev/shm");
     let room = rustix::fs::statvfs(shm).map_or(0, |fs| fs.f_bavail * fs.f_frsize);
-    let made = if room < ROOM_BYTES { tempfile::tempdir() } else { tempfile::tempdir_in(shm) };
-    made.expect("a directory")
+    let created = if room < ROOM_BYTES { tempfile::tempdir() } else { tempfile::tempdir_in(shm) };
+    created.expect("a directory")
 }
 
 pub(crate) fn config(node: u64, listen: SocketAddr, root: &Path) -> MetaConfig {
@@ -168,20 +169,20 @@ impl Cluster {
         configure: Configure,
     ) -> Self {
         let nodes = (0..=voters).map(|_| None).collect();
-        let mut cluster = Self { root: folder(), listen, gates, nodes, configure };
+        let mut cluster = Self { root: directory(), listen, gates, nodes, configure };
         for index in 0..voters {
             cluster.restart(index).await;
         }
         let nodes = (0..voters).map(|index| cluster.member(index)).collect();
         let request = rpc::InitClusterRequest { nodes, segment_bytes: MIB };
         let nodes = cluster.anybody();
-        let made = nodes.call(CALL, |mut meta: Client| {
+        let created = nodes.call(CALL, |mut meta: Client| {
             let request = request.clone();
             async move { meta.init_cluster(request).await }
         });
         // `Unknown` means that an earlier attempt succeeded but its reply was lost.
-        let made = made.await.map_err(|error| error.code);
-        assert!(matches!(made, Ok(_) | Err(MetaCode::Unknown)), "{made:?}");
+        let created = created.await.map_err(|error| error.code);
+        assert!(matches!(created, Ok(_) | Err(MetaCode::Unknown)), "{created:?}");
         cluster
     }
 
@@ -275,12 +276,12 @@ pub(crate) fn is_open(root: &Path, index: usize) -> bool {
 
 /// Polls until there is an answer.
 pub(crate) async fn until<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + DEADLINE;
     loop {
         if let Some(found) = poll().await {
             return found;
         }
-        assert!(Instant::now() < deadline, "no {what} within {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "no {what} within {DEADLINE:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -297,10 +298,10 @@ pub(crate) async fn create(
 
 /// Creates a volume, retrying across leader changes.
 pub(crate) async fn make(cluster: &MetaClient, name: &str, size_bytes: u64) {
-    let made = cluster.call(CALL, |mut meta: Client| async move {
+    let created = cluster.call(CALL, |mut meta: Client| async move {
         create(&mut meta, name, size_bytes).await.map(tonic::Response::new)
     });
     // `Unknown` means that an earlier attempt succeeded but its reply was lost.
-    let made = made.await.map_err(|error| error.code);
-    assert!(matches!(made, Ok(_) | Err(MetaCode::Unknown)), "{made:?}");
+    let created = created.await.map_err(|error| error.code);
+    assert!(matches!(created, Ok(_) | Err(MetaCode::Unknown)), "{created:?}");
 }

@@ -24,6 +24,10 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::Patience;
+
 /// gRPC metadata key in which a follower returns the leader's address. The value is empty if unknown.
 const LEADER_KEY: &str = "tidewater-leader";
 /// Prefix of the message of a call that the caller's certificate does not allow.
@@ -170,7 +174,7 @@ fn is_transport_failure(status: &Status) -> bool {
 
 /// Timeouts for a call to the metadata cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct CallTimeouts {
     /// Timeout for each attempt.
     pub per_try: Duration,
     /// Timeout for the call, including all retries.
@@ -312,19 +316,19 @@ impl MetaClient {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a watch and refreshes the list of meta nodes. `patience` applies only to starting the watch.
+    /// Starts a watch and refreshes the list of meta nodes. `timeouts` applies only to starting the watch.
     ///
     /// # Errors
     ///
     /// Fails if the watch cannot be started. A later failure is the stream's last item.
     pub async fn begin_watch(
         &self,
-        patience: Patience,
+        timeouts: CallTimeouts,
         request: rpc::WatchRequest,
     ) -> Result<News, MetaError> {
         let watch = |mut meta: Grpc<Channel>| async move { meta.watch(request).await };
-        let news = self.call(patience, watch).await?;
-        self.refresh_nodes(patience).await;
+        let news = self.call(timeouts, watch).await?;
+        self.refresh_nodes(timeouts).await;
         let next = |mut news: Streaming<rpc::WatchReply>| async move {
             let update = news.message().await.map_err(|status| MetaError::from(&status))?;
             Ok(update.map(|update| (update, news)))
@@ -334,35 +338,39 @@ impl MetaClient {
 
     /// Refreshes the list of meta nodes, since a client may outlive all its configured nodes. Ignores errors,
     /// and replies from a node without a leader, which may be new or removed.
-    pub async fn refresh_nodes(&self, patience: Patience) {
+    pub async fn refresh_nodes(&self, timeouts: CallTimeouts) {
         let ask = |mut meta: Grpc<Channel>| async move { meta.status(rpc::StatusRequest {}).await };
-        if let Ok(status) = self.call(patience, ask).await
+        if let Ok(status) = self.call(timeouts, ask).await
             && status.leader.is_some()
         {
             self.nodes().learned(status.nodes.into_iter().map(|node| node.address));
         }
     }
 
-    /// Runs `call`, following leader redirects and retrying transient failures until `patience` expires.
+    /// Runs `call`, following leader redirects and retrying transient failures until `timeouts` expires.
     ///
     /// # Errors
     ///
     /// Returns the first permanent error, or the last transient one.
-    pub async fn call<R, F, Fut>(&self, patience: Patience, call: F) -> Result<R, MetaError>
+    pub async fn call<R, F, Fut>(&self, timeouts: CallTimeouts, call: F) -> Result<R, MetaError>
     where
         F: FnMut(Grpc<Channel>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.run(patience, &[MetaCode::Exists], on_meta(call)).await
+        self.run(timeouts, &[MetaCode::Exists], on_meta(call)).await
     }
 
     /// Like [`call`](Self::call), for the other gRPC services of a meta node: `call` builds its own client.
-    pub async fn call_service<R, F, Fut>(&self, patience: Patience, call: F) -> Result<R, MetaError>
+    pub async fn call_service<R, F, Fut>(
+        &self,
+        timeouts: CallTimeouts,
+        call: F,
+    ) -> Result<R, MetaError>
     where
         F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.run(patience, &[MetaCode::Exists], call).await
+        self.run(timeouts, &[MetaCode::Exists], call).await
     }
 
     /// Like [`call`](Self::call), for a request that removes or renames an object.
@@ -372,21 +380,21 @@ impl MetaClient {
     /// As for `call`, except that "not found" after an unanswered attempt becomes [`MetaCode::Unknown`].
     pub async fn call_to_remove<R, F, Fut>(
         &self,
-        patience: Patience,
+        timeouts: CallTimeouts,
         call: F,
     ) -> Result<R, MetaError>
     where
         F: FnMut(Grpc<Channel>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.run(patience, &[MetaCode::Exists, MetaCode::NotFound], on_meta(call)).await
+        self.run(timeouts, &[MetaCode::Exists, MetaCode::NotFound], on_meta(call)).await
     }
 
     /// The retry loop. `own` lists errors that an earlier, unanswered attempt could have caused by
     /// succeeding.
     async fn run<R, F, Fut>(
         &self,
-        patience: Patience,
+        timeouts: CallTimeouts,
         own: &[MetaCode],
         mut call: F,
     ) -> Result<R, MetaError>
@@ -394,14 +402,14 @@ impl MetaClient {
         F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let deadline = Instant::now() + patience.total;
-        let enough = (CONNECT_TIMEOUT + ROUND_PAUSE).min(patience.total / 4);
+        let deadline = Instant::now() + timeouts.total;
+        let enough = (CONNECT_TIMEOUT + ROUND_PAUSE).min(timeouts.total / 4);
         let (mut unanswered, mut tries, mut rejections) = (false, 0, 0);
         loop {
             tries += 1;
             let (node, channel) = self.nodes().channel()?;
             let left = deadline.saturating_duration_since(Instant::now());
-            let status = match timeout(patience.per_try.min(left), call(channel)).await {
+            let status = match timeout(timeouts.per_try.min(left), call(channel)).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded("timed out waiting for the metadata cluster"),
@@ -505,7 +513,7 @@ mod tests {
         let meta = MetaClient::new(&["a:1".to_owned(), "b:1".to_owned()]).expect("addresses");
         let limit = Duration::from_secs(10);
         let mut answers = answers.into_iter();
-        let error = meta.call(Patience { per_try: limit, total: limit }, |_| {
+        let error = meta.call(CallTimeouts { per_try: limit, total: limit }, |_| {
             let answer = answers.next().expect("no more tries than answers");
             async move { Err::<Response<()>, _>(answer) }
         });
@@ -516,7 +524,7 @@ mod tests {
     async fn a_cluster_that_refuses_until_the_time_is_over_is_unreachable() {
         let meta = MetaClient::new(&["a:1".to_owned()]).expect("addresses");
         let limit = Duration::from_millis(200);
-        let call = meta.call(Patience { per_try: limit, total: limit }, |_| async {
+        let call = meta.call(CallTimeouts { per_try: limit, total: limit }, |_| async {
             sleep(Duration::from_millis(30)).await;
             Err::<Response<()>, _>(Status::unavailable("no leader"))
         });
@@ -524,7 +532,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_taken_after_an_unanswered_try_is_not_told_as_taken_by_others() {
+    async fn a_name_taken_after_an_unanswered_try_is_not_reported_as_taken_by_others() {
         let taken = || Status::already_exists("volume v exists");
         let mut elsewhere = Status::unavailable("does not lead");
         elsewhere.metadata_mut().insert(LEADER_KEY, "".parse().expect("ASCII"));
@@ -537,12 +545,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_gone_after_an_unanswered_try_to_remove_it_is_not_told_as_never_there() {
+    async fn what_is_gone_after_an_unanswered_try_to_remove_it_is_not_reported_as_never_there() {
         let meta = MetaClient::new(&["a:1".to_owned()]).expect("an address");
         let limit = Duration::from_secs(10);
         for (answers, code) in [(1, MetaCode::NotFound), (2, MetaCode::Unknown)] {
             let mut left = answers;
-            let error = meta.call_to_remove(Patience { per_try: limit, total: limit }, |_| {
+            let error = meta.call_to_remove(CallTimeouts { per_try: limit, total: limit }, |_| {
                 left -= 1;
                 let lost = Status::unavailable("connection reset");
                 let answer = if left > 0 { lost } else { Status::not_found("no volume v") };

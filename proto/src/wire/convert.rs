@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reported_copy_comes_over_the_wire_as_it_was() {
+    fn a_reported_replica_comes_over_the_wire_as_it_was() {
         for report in
             [report(), CopyReport { record: None, copying: false, lost: false, ..report() }]
         {
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_with_the_record_of_another_segment_is_malformed() {
+    fn a_replica_with_the_record_of_another_segment_is_malformed() {
         let mut sent = rpc::ReportedCopy::from(&report());
         sent.index += 1;
         assert!(matches!(CopyReport::try_from(&sent), Err(Malformed::OtherSegment { .. })));

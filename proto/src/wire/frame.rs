@@ -5,7 +5,7 @@ mod encode;
 
 use crate::{
     entry::Payload,
-    peer::{Mend, Reply, Request, Wire},
+    peer::{RepairMessage, Reply, Request, Wire},
     rpc,
 };
 pub use decode::decode;
@@ -80,7 +80,7 @@ pub enum Frame {
     /// Lease messages of many segments between one pair of servers.
     Leases(Vec<Wire>),
     /// A block repair message between replicas of a segment.
-    Mend(Mend),
+    Mend(RepairMessage),
     /// A step in the compressed or deduplicated transfer of a chunk. Requires feature level 1.
     Stream(Box<rpc::StreamBody>),
     /// A migration verification message between replicas of a segment. Requires feature level 1.

@@ -8,6 +8,10 @@ use crate::{
     record::Route,
 };
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::{Mend, MendMessage};
+
 /// A message between two replicas of a segment.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Envelope<P> {
@@ -237,7 +241,7 @@ impl<P> From<ToPrimary<P>> for PeerMessage<P> {
 /// A message for repairing corrupt blocks from another replica. The requester validates the reply against its
 /// own checksums, so it may ask any replica at any time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mend {
+pub struct RepairMessage {
     /// The segment being repaired.
     pub segment: SegmentId,
     /// Sending replica.
@@ -247,20 +251,20 @@ pub struct Mend {
     /// Block-aligned range within one chunk.
     pub extent: Extent,
     /// Message body.
-    pub message: MendMessage,
+    pub message: RepairBody,
 }
 
-impl Mend {
+impl RepairMessage {
     /// Replaces the message body, keeping the addressing and extent.
     #[must_use]
-    pub fn with(self, message: MendMessage) -> Self {
+    pub fn with(self, message: RepairBody) -> Self {
         Self { message, ..self }
     }
 }
 
-/// Body of a [`Mend`].
+/// Body of a [`RepairMessage`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MendMessage {
+pub enum RepairBody {
     /// Requests the contents of the extent.
     Ask,
     /// Returns the requested blocks.

@@ -11,8 +11,8 @@ use tidewater_proto::{
         VolumeId,
     },
     peer::{
-        Action, AppliedSession, Envelope, FromPrimary, Mend, MendMessage, Past, PeerMessage,
-        Refusal, Reply, Request, Room, ToPrimary,
+        Action, AppliedSession, Envelope, FromPrimary, Past, PeerMessage, Refusal, RepairBody,
+        RepairMessage, Reply, Request, Room, ToPrimary,
     },
     record::Route,
 };
@@ -180,16 +180,15 @@ pub(crate) fn one_of_each(x: Extent) -> Vec<Frame> {
     let (live, follow) = (vec![1, 5, 6], vec![1, 6]);
     frames.push(peer(FromPrimary::CopyBegin { copy, at, have, live, follow }));
     frames.push(appended(Room::ANY, Some(Sequence(2))));
-    let blocks = |changed| MendMessage::Blocks { image: payload(block), changed };
-    let messages =
-        [MendMessage::Ask, blocks(None), blocks(Some(Sequence(5))), MendMessage::Nothing];
-    let mend = |message| {
+    let blocks = |changed| RepairBody::Blocks { image: payload(block), changed };
+    let messages = [RepairBody::Ask, blocks(None), blocks(Some(Sequence(5))), RepairBody::Nothing];
+    let repair = |message| {
         let (from, to) = (ReplicaId(1), ReplicaId(2));
-        Frame::Mend(Mend { segment: segment(), from, to, extent: block, message })
+        Frame::Mend(RepairMessage { segment: segment(), from, to, extent: block, message })
     };
-    frames.extend(messages.map(mend));
+    frames.extend(messages.map(repair));
     frames.extend(of_a_copy());
-    frames.push(mend(MendMessage::Hole { upto: Sequence(6) }));
+    frames.push(repair(RepairBody::Hole { upto: Sequence(6) }));
     frames.push(peer(ToPrimary::Lost { partly: true }));
     let lacks = vec![(0, 3), (5, u32::MAX)];
     frames.push(peer(ToPrimary::CopyAsk { have, lacks, copy, behind: None }));

@@ -80,7 +80,7 @@ fn modes_flush_acknowledges_from_memory_and_flush_makes_durable() {
 }
 
 #[test]
-fn modes_a_flush_after_the_write_was_lost_says_so() {
+fn modes_a_flush_reports_a_lost_write() {
     let mut world = flush_mode();
     world.write(A, 1, 1);
     for link in [(A, B), (A, C), (B, A), (C, A)] {
@@ -106,7 +106,7 @@ fn modes_a_flush_after_the_write_was_lost_says_so() {
 /// Otherwise the learner could become the only member and lose an acknowledged write without any power
 /// failure.
 #[test]
-fn modes_flush_a_learner_is_no_member_before_it_has_what_clients_were_told_is_written() {
+fn modes_flush_a_learner_is_no_member_before_it_has_all_acknowledged_writes() {
     let mut world = World::new(&[A]);
     world.commit(|r| r.durability = Durability::Flush);
     world.configure_all();

@@ -162,7 +162,7 @@ fn copy_number(world: &World) -> CopyId {
 }
 
 #[test]
-fn rule_8_entries_that_a_learner_had_no_room_for_are_sent_again_and_its_copy_goes_on() {
+fn rule_8_entries_that_a_learner_had_no_room_for_are_sent_again_and_its_transfer_continues() {
     for turns in [1, CHUNKS] {
         let (mut world, number) = with_copy_begun();
         for _ in 0..turns {
@@ -203,7 +203,7 @@ fn write_until_it_waits(world: &mut World, number: &mut u64) -> u64 {
 
 /// Otherwise the end message and the request for missing entries would alternate in a tight loop.
 #[test]
-fn rule_8_a_copy_does_not_end_before_the_learner_has_room_for_what_it_lacks() {
+fn rule_8_a_transfer_does_not_end_before_the_learner_has_room_for_what_it_lacks() {
     let (mut world, mut number) = with_copy_begun();
     world.full = vec![D];
     number += 1;
@@ -430,7 +430,7 @@ fn with_a_member_that_is_being_filled() -> World {
 
 /// Otherwise the learner's journal would have to retain the entries in between until the transfer ends.
 #[test]
-fn rule_8_a_copy_begins_where_the_learner_is_and_not_before() {
+fn rule_8_a_transfer_begins_where_the_learner_is_and_not_before() {
     let mut world = begun_late(1);
     assert_eq!(world.node(D).disk.copying, None);
     world.run_for(timing().repeat * 5);
@@ -446,7 +446,7 @@ fn rule_8_a_member_that_is_being_filled_is_none() {
 }
 
 #[test]
-fn rule_7_a_primary_that_is_being_filled_says_that_its_copy_is_lost() {
+fn rule_7_a_primary_that_is_being_filled_reports_that_its_replica_is_lost() {
     let mut world = with_a_member_that_is_being_filled();
     world.crash(A);
     world.commit(|record| record.primary = D);
@@ -457,7 +457,7 @@ fn rule_7_a_primary_that_is_being_filled_says_that_its_copy_is_lost() {
 }
 
 #[test]
-fn rule_8_a_copy_that_begins_again_while_its_end_is_being_written_is_not_taken_for_whole() {
+fn rule_8_a_transfer_that_begins_again_while_its_end_is_being_written_is_not_taken_for_whole() {
     let (mut world, number) = with_learner_behind();
     world.configure_all();
     world.settle_until(|world| beginning(world).is_some());
@@ -475,10 +475,14 @@ fn rule_8_a_copy_that_begins_again_while_its_end_is_being_written_is_not_taken_f
     world.settle_until(|world| world.ends.as_ref().is_some_and(|ends| !ends.is_empty()));
     let commit = world.replica(D).commit_point();
     world.step(D, Event::Message(again));
-    let said = |world: &World| world.links.get(&(D, A)).map_or(0, VecDeque::len);
-    let before = said(&world);
+    let sent_count = |world: &World| world.links.get(&(D, A)).map_or(0, VecDeque::len);
+    let before = sent_count(&world);
     world.step(D, Event::Message(end));
-    assert_eq!(said(&world), before, "it is asked for once, and not before the end is written");
+    assert_eq!(
+        sent_count(&world),
+        before,
+        "it is asked for once, and not before the end is written"
+    );
     world.finish_ends();
     assert_eq!(world.replica(D).commit_point(), commit, "the last known commit point");
     gets_whole(world, 5);
@@ -506,7 +510,7 @@ fn lose_an_answer(has_space: bool, lost: impl Fn(&PeerMessage<Value>) -> bool) {
 }
 
 #[test]
-fn rule_8_a_copy_whose_answers_are_lost_with_a_connection_gets_on() {
+fn rule_8_a_transfer_whose_answers_are_lost_with_a_connection_gets_on() {
     for has_space in [true, false] {
         lose_an_answer(has_space, |message| {
             matches!(message, PeerMessage::Answer(ToPrimary::CopyTaken { .. }))
@@ -518,7 +522,7 @@ fn rule_8_a_copy_whose_answers_are_lost_with_a_connection_gets_on() {
 }
 
 #[test]
-fn rule_8_a_copy_gets_on_though_the_learner_hears_of_an_epoch_before_its_primary() {
+fn rule_8_a_transfer_gets_on_though_the_learner_hears_of_an_epoch_before_its_primary() {
     let (mut world, _) = with_learner_behind();
     world.configure_all();
     let answers = |world: &World| {
@@ -541,7 +545,7 @@ fn rule_8_a_copy_gets_on_though_the_learner_hears_of_an_epoch_before_its_primary
 }
 
 #[test]
-fn rule_8_what_was_read_for_a_copy_that_was_cut_off_does_not_go_into_the_next() {
+fn rule_8_what_was_read_for_a_transfer_that_was_cut_off_does_not_go_into_the_next() {
     let (mut world, number) = with_copy_begun();
     assert!(world.give_turn(), "chunk 0 is being read");
     world.links.retain(|(from, to), _| *from != D && *to != D);
@@ -555,7 +559,7 @@ fn rule_8_what_was_read_for_a_copy_that_was_cut_off_does_not_go_into_the_next() 
 }
 
 #[test]
-fn rule_8_the_beginning_of_a_copy_that_comes_late_leaves_a_whole_copy_whole() {
+fn rule_8_a_late_transfer_start_leaves_a_complete_replica_complete() {
     let (mut world, mut number) = with_learner_behind();
     world.configure_all();
     world.settle_until(|world| beginning(world).is_some());
@@ -587,7 +591,7 @@ fn rule_8_an_image_that_comes_behind_newer_entries_is_asked_for_again() {
 
 /// The learner must ask again despite an earlier refusal, because no later image will prompt it.
 #[test]
-fn rule_8_the_end_of_a_copy_that_comes_before_its_beginning_is_asked_for_again() {
+fn rule_8_the_end_of_a_transfer_that_comes_before_its_beginning_is_asked_for_again() {
     let mut world = World::serving(&[A, B, C]);
     world.destage(A);
     world.add(D);
@@ -602,7 +606,7 @@ fn rule_8_the_end_of_a_copy_that_comes_before_its_beginning_is_asked_for_again()
 
 /// The primary never resends an image unprompted.
 #[test]
-fn rule_8_an_image_that_comes_before_the_beginning_of_its_copy_is_asked_for_again() {
+fn rule_8_an_image_that_comes_before_the_beginning_of_its_transfer_is_asked_for_again() {
     let (mut world, _) = with_learner_behind();
     world.holds_turns = true;
     world.configure_all();
@@ -615,7 +619,7 @@ fn rule_8_an_image_that_comes_before_the_beginning_of_its_copy_is_asked_for_agai
 
 /// The primary may see a set change first, while the learner is still receiving the previous record.
 #[test]
-fn rule_8_a_copy_that_becomes_whole_is_told_though_its_server_is_behind_with_the_record() {
+fn rule_8_a_completed_transfer_is_reported_despite_a_stale_record() {
     for is_lost in [false, true] {
         become_whole_behind_with_the_record(is_lost);
     }
@@ -644,7 +648,7 @@ fn become_whole_behind_with_the_record(is_lost: bool) {
 
 /// Otherwise the learner would treat the lost chunk as a hole.
 #[test]
-fn rule_8_a_copy_that_does_not_bring_all_that_a_learner_lacks_is_refused() {
+fn rule_8_a_transfer_that_does_not_bring_all_that_a_learner_lacks_is_refused() {
     let (mut world, _) = with_learner_behind();
     world.configure_all();
     world.settle_until(|world| beginning(world).is_some());

@@ -27,7 +27,7 @@ struct State {
     world: World,
     budget: Budget,
     /// Replicas that have received the current record.
-    told: Vec<ReplicaId>,
+    notified: Vec<ReplicaId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +38,7 @@ enum Step {
     Lose((ReplicaId, ReplicaId)),
     Write(u8, ReplicaId),
     ChangeEpoch(ReplicaId, bool),
-    Tell(ReplicaId),
+    Notify(ReplicaId),
     Crash(ReplicaId),
     Restart(ReplicaId),
     Lapse,
@@ -56,8 +56,8 @@ impl Walked for State {
             if self.world.has_queued(id) {
                 steps.push(Step::Persist(id));
             }
-            if !self.told.contains(&id) {
-                steps.push(Step::Tell(id));
+            if !self.notified.contains(&id) {
+                steps.push(Step::Notify(id));
             }
             if self.budget.crashes > 0 {
                 steps.push(Step::Crash(id));
@@ -109,17 +109,17 @@ impl Walked for State {
             Step::ChangeEpoch(to, leaves) => {
                 self.budget.epoch_changes -= 1;
                 self.world.change_primary(to, leaves);
-                self.told.clear();
+                self.notified.clear();
             }
-            Step::Tell(id) => {
+            Step::Notify(id) => {
                 self.world.configure(id);
-                self.told.push(id);
-                self.told.sort_unstable();
+                self.notified.push(id);
+                self.notified.sort_unstable();
             }
             Step::Crash(id) => {
                 self.budget.crashes -= 1;
                 self.world.crash(id);
-                self.told.retain(|t| *t != id);
+                self.notified.retain(|t| *t != id);
             }
             Step::Restart(id) => {
                 self.budget.restarts -= 1;
@@ -139,7 +139,7 @@ impl Walked for State {
 
 fn start(budget: Budget) -> State {
     let world = World::serving(&ALL);
-    State { world, budget, told: ALL.to_vec() }
+    State { world, budget, notified: ALL.to_vec() }
 }
 
 /// The test fails above this many states, to catch state-space explosion.

@@ -61,7 +61,7 @@ enum Op {
     /// Raft adds a removed replica as a learner.
     Learn(u8),
     /// A replica receives the current record.
-    Tell(u8),
+    Notify(u8),
     /// A new attachment raises the fencing token.
     Attach,
     /// Time passes.
@@ -103,7 +103,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
         1 => (any::<u8>(), any::<bool>()).prop_map(|(to, leaves)| Op::Lead { to, leaves }),
         3 => Just(Op::Decide),
         2 => any::<u8>().prop_map(Op::Learn),
-        4 => any::<u8>().prop_map(Op::Tell),
+        4 => any::<u8>().prop_map(Op::Notify),
         1 => Just(Op::Attach),
         3 => (1..700_u16).prop_map(|ms| Op::Pass { ms }),
         3 => any::<u8>().prop_map(Op::Destage),
@@ -411,7 +411,7 @@ impl Run {
             Op::Decide => self.world.decide_all(),
             Op::Attach => self.world.commit(|r| r.token = Token(r.token.0 + 1)),
             Op::Learn(id) => self.learn(pick(&ALL, id).expect("four")),
-            Op::Tell(id) => {
+            Op::Notify(id) => {
                 let id = pick(&ALL, id).expect("four");
                 self.world.configure(id);
             }

@@ -136,7 +136,7 @@ fn succeed_without_c(world: &mut World) {
 }
 
 #[test]
-fn rule_3_the_sync_of_an_entry_that_was_replaced_says_nothing_of_the_one_in_its_place() {
+fn rule_3_the_sync_of_a_replaced_entry_does_not_cover_its_replacement() {
     let mut world = World::serving(&[A, B, C]);
     // C alone gets a write of A, and its disk is slow.
     world.write(A, 1, 1);
@@ -469,7 +469,7 @@ fn rule_6_a_restarted_member_waits_one_full_lease() {
 }
 
 #[test]
-fn rule_7_a_silent_member_is_removed_and_service_goes_on_without_activation() {
+fn rule_7_a_silent_member_is_removed_and_service_continues_without_activation() {
     let mut world = World::serving(&[A, B, C]);
     world.crash(C);
     world.write(A, 1, 1);
@@ -482,13 +482,13 @@ fn rule_7_a_silent_member_is_removed_and_service_goes_on_without_activation() {
 }
 
 /// Counts the proposals of a primary that ticks after a long stall, before reading any replies.
-fn proposed_after_a_standstill(mut world: World, primary: ReplicaId, told: bool) -> usize {
+fn proposed_after_a_standstill(mut world: World, primary: ReplicaId, notified: bool) -> usize {
     // The primary sends requests, and the replies stay queued.
     world.now = world.now.after(timing().renew);
     world.step(primary, Event::Tick);
     let away = timing().silence * 5;
     world.now = world.now.after(away);
-    if told {
+    if notified {
         world.step(primary, Event::StoodStill);
     }
     world.step(primary, Event::Tick);
@@ -535,7 +535,7 @@ fn rule_7_a_member_that_is_busy_for_less_than_it_may_be_silent_stays() {
 }
 
 #[test]
-fn rule_7_a_copy_that_stood_still_itself_gives_the_others_their_full_time() {
+fn rule_7_a_replica_that_stalled_gives_the_others_their_full_time() {
     let serving = World::serving(&[A, B, C]);
     let mut activating = serving.clone();
     activating.change_primary(B, false);
@@ -736,7 +736,7 @@ fn rule_8_catch_up_by_chunks_where_the_journal_does_not_reach() {
 }
 
 #[test]
-fn rule_8_a_copy_that_was_cut_off_starts_again_from_where_the_own_copy_ended() {
+fn rule_8_an_interrupted_transfer_restarts_from_where_the_learners_log_ended() {
     let mut world = with_learner();
     world.write(A, 1, 7);
     world.settle();

@@ -20,7 +20,7 @@ fn write(world: &mut World, number: u64, chunk: u64) {
     world.request(A, number, number, Action::Write { extent: first_block(chunk), data: 7 });
 }
 
-fn told(world: &mut World, id: ReplicaId, room: Room) {
+fn announce(world: &mut World, id: ReplicaId, room: Room) {
     world.step(id, Event::Room(room));
     world.settle();
 }
@@ -32,13 +32,13 @@ fn is_done(world: &World, id: u64) -> bool {
 const REFUSED: Option<&Answer> = Some(&Answer::Refused(Refused::NoSpace));
 
 #[test]
-fn space_new_chunks_are_refused_while_a_member_is_low_and_all_else_goes_on() {
+fn space_new_chunks_are_refused_while_a_member_is_low_and_all_else_continues() {
     for low in [A, B, C] {
         let mut world = World::serving(&[A, B, C]);
         world.run_for(timing().renew);
         write(&mut world, 1, 0);
         world.settle();
-        told(&mut world, low, Room::NONE);
+        announce(&mut world, low, Room::NONE);
         write(&mut world, 2, 1);
         assert_eq!(world.answer(2), REFUSED, "{low} is low");
         let compare = Action::Compare { extent: first_block(1), expect: 0, data: 1 };
@@ -51,7 +51,7 @@ fn space_new_chunks_are_refused_while_a_member_is_low_and_all_else_goes_on() {
         world.settle();
         assert!([4, 6, 7].iter().all(|id| is_done(&world, *id)), "{:?}", world.replies);
         assert_eq!(world.answer(5), Some(&Answer::block(7)));
-        told(&mut world, low, Room(1));
+        announce(&mut world, low, Room(1));
         write(&mut world, 8, 1);
         world.settle();
         assert!(is_done(&world, 8), "{low} has space again");
@@ -61,7 +61,7 @@ fn space_new_chunks_are_refused_while_a_member_is_low_and_all_else_goes_on() {
 #[test]
 fn space_no_more_new_chunks_are_under_way_than_a_member_has_room_for() {
     let mut world = World::serving(&[A, B, C]);
-    told(&mut world, B, Room(2));
+    announce(&mut world, B, Room(2));
     for chunk in 1..=5 {
         write(&mut world, chunk, chunk);
     }
@@ -88,7 +88,7 @@ fn space_no_more_new_chunks_are_under_way_than_a_member_has_room_for() {
 #[test]
 fn space_writes_that_wait_for_room_are_refused_when_the_room_is_gone() {
     let mut world = World::serving(&[A, B, C]);
-    told(&mut world, B, Room(1));
+    announce(&mut world, B, Room(1));
     write(&mut world, 1, 1);
     write(&mut world, 2, 2);
     assert_eq!(world.answer(2), None, "it waits");
@@ -99,9 +99,9 @@ fn space_writes_that_wait_for_room_are_refused_when_the_room_is_gone() {
 }
 
 #[test]
-fn space_a_write_that_waits_for_room_is_told_the_way_when_its_primary_steps_down() {
+fn space_a_write_that_waits_for_room_is_redirected_when_its_primary_steps_down() {
     let mut world = World::serving(&[A, B, C]);
-    told(&mut world, B, Room(1));
+    announce(&mut world, B, Room(1));
     write(&mut world, 1, 1);
     write(&mut world, 2, 2);
     world.change_primary(C, false);
@@ -112,7 +112,7 @@ fn space_a_write_that_waits_for_room_is_told_the_way_when_its_primary_steps_down
 #[test]
 fn space_a_retry_of_a_write_that_waits_for_room_is_applied_once() {
     let mut world = World::serving(&[A, B, C]);
-    told(&mut world, B, Room(1));
+    announce(&mut world, B, Room(1));
     write(&mut world, 1, 1);
     for id in [2, 3] {
         let action = Action::Write { extent: first_block(2), data: 7 };
@@ -124,7 +124,7 @@ fn space_a_retry_of_a_write_that_waits_for_room_is_applied_once() {
 }
 
 #[test]
-fn space_a_learner_has_no_say_until_it_is_proposed_as_a_member() {
+fn space_a_learner_is_ignored_until_it_is_proposed_as_a_member() {
     let mut world = World::serving(&[A, B, C]);
     world.add(D);
     world.step(D, Event::Room(Room::NONE));
@@ -192,7 +192,7 @@ fn space_a_learner_that_can_take_nothing_holds_up_nobody_and_is_asked_now_and_th
         let offer = (world.record().epoch, SetChange::Promote { replica: D });
         assert!(!world.proposals.contains(&offer));
         world.full.clear();
-        told(&mut world, D, Room::ANY);
+        announce(&mut world, D, Room::ANY);
         world.run_for(timing().renew);
         assert!(world.proposals.contains(&offer), "it has space now, and all there is");
     }
@@ -215,7 +215,7 @@ fn oversized_and_full() -> World {
     let mut world = World::serving(&[A, B, C, D]);
     world.commit(|r| r.replicas = 3);
     world.configure_all();
-    told(&mut world, D, Room::NONE);
+    announce(&mut world, D, Room::NONE);
     write(&mut world, 1, 1);
     world.run_for(timing().lease * 2);
     assert_eq!(world.answer(1), None);
@@ -242,9 +242,9 @@ fn space_an_oversized_set_that_stays_full_refuses_new_chunks() {
     world.run_for(timing().shortage_hold());
     write(&mut world, 2, 2);
     assert_eq!([world.answer(1), world.answer(2)], [REFUSED; 2]);
-    told(&mut world, D, Room::ANY);
+    announce(&mut world, D, Room::ANY);
     world.run_for(timing().renew);
-    told(&mut world, D, Room::NONE);
+    announce(&mut world, D, Room::NONE);
     write(&mut world, 3, 3);
     assert_eq!(world.answer(3), None, "a new shortage starts a new wait");
 }

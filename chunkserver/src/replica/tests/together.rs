@@ -148,12 +148,12 @@ impl Walked for State {
             Step::Attach => {
                 self.budget.attaches -= 1;
                 self.world.commit(|r| r.token = Token(r.token.0 + 1));
-                self.world.tell_in_order(self.world.record().primary);
+                self.world.notify_in_order(self.world.record().primary);
             }
             Step::ChangeEpoch => {
                 self.budget.epoch_changes -= 1;
                 self.world.change_primary(B, self.budget.leaves);
-                self.world.tell_in_order(B);
+                self.world.notify_in_order(B);
             }
             Step::Crash(id) => {
                 self.budget.crashes = None;
@@ -170,7 +170,7 @@ impl Walked for State {
             Step::Restart(id) => {
                 self.budget.restarts -= 1;
                 self.world.restart(id);
-                self.world.tell_in_order(id);
+                self.world.notify_in_order(id);
             }
             Step::Lapse => {
                 self.budget.lapses -= 1;
@@ -234,7 +234,7 @@ fn every_history_in_which_the_old_primary_stays_a_member_keeps_the_invariants() 
 }
 
 #[test]
-fn every_history_with_a_crash_of_any_copy_and_its_return_keeps_the_invariants() {
+fn every_history_with_a_crash_of_any_replica_and_its_return_keeps_the_invariants() {
     let lost = Budget { late: 0, ..EVERYTHING };
     let returns = Budget { restarts: 1, ..lost };
     let budgets =

@@ -619,12 +619,12 @@ impl World {
     // Ordered event delivery.
 
     /// Queues the record for all running replicas, starting with `first`.
-    pub(super) fn tell_in_order(&mut self, first: ReplicaId) {
+    pub(super) fn notify_in_order(&mut self, first: ReplicaId) {
         let others = self.nodes.keys().copied().filter(|id| *id != first);
-        let told: Vec<_> = std::iter::once(first).chain(others).collect();
+        let notified: Vec<_> = std::iter::once(first).chain(others).collect();
         let Some(due) = &mut self.due else { return };
         due.retain(|due| !matches!(due, Due::Record(_)));
-        due.extend(told.into_iter().map(Due::Record));
+        due.extend(notified.into_iter().map(Due::Record));
     }
 
     /// Removes the next pending event, together with its message if it has one.

@@ -55,7 +55,7 @@ pub(super) struct Fake {
     /// The revision of the last change.
     news: Arc<watch::Sender<u64>>,
     /// Notified when a replica list arrives.
-    pub(super) told: Arc<Notify>,
+    pub(super) reported: Arc<Notify>,
 }
 
 type Answered<T> = Result<Response<T>, Status>;
@@ -83,7 +83,7 @@ impl Fake {
             watches: 0,
         };
         let news = Arc::new(watch::Sender::new(1));
-        Self { world: Arc::new(Mutex::new(world)), news, told: Arc::default() }
+        Self { world: Arc::new(Mutex::new(world)), news, reported: Arc::default() }
     }
 
     /// Serves gRPC on a free port and returns the address.
@@ -192,7 +192,7 @@ meta! {
         request: Request<rpc::ReportCopiesRequest>,
     ) -> Answered<rpc::Empty> {
         self.called()?.copies.push(request.into_inner());
-        self.told.notify_one();
+        self.reported.notify_one();
         Ok(Response::new(rpc::Empty {}))
     }
 
@@ -276,7 +276,9 @@ impl Control for Fake {
         Box::pin(async move {
             let begun = Meta::watch(self, Request::new(request)).await;
             let news = begun.map_err(|status| MetaError::from(&status))?.into_inner();
-            Ok(news.map(|told| told.map_err(|status| MetaError::from(&status))).boxed_local())
+            Ok(news
+                .map(|reported| reported.map_err(|status| MetaError::from(&status)))
+                .boxed_local())
         })
     }
 }

@@ -28,7 +28,7 @@ use crate::{
     replica::Reason,
     shard::{Commands, REPORTS_MAX, ShardCommand, ShardReport},
     store::{
-        Crew, DeviceConfig, Ground, Identity, LimitsConfig, Store, StoreConfig, Tier,
+        Backends, DeviceConfig, Execution, Identity, LimitsConfig, Store, StoreConfig, Tier,
         catalog::SimCatalog,
         disk::{self, SimDisk},
         journal::Shape,
@@ -105,17 +105,17 @@ fn store() -> Arc<Store> {
         capacity_bytes: 64 * CHUNK_BYTES,
         limits: LimitsConfig::default(),
     });
-    let ground = Ground {
+    let backends = Backends {
         journal: Arc::new(SimDisk::new(&power, "journal")),
         devices: vec![Arc::new(SimDisk::new(&power, "device"))],
         catalog: Arc::new(SimCatalog::new(&power)),
-        crew: Crew::Inline,
+        crew: Execution::Inline,
         time: power.clone(),
         new_store: [1; 16],
         shape: Shape { files: 4, file_bytes: 64 << 10 },
     };
     let identity = Identity { cluster: "fake".to_owned(), server: ServerId(1) };
-    Store::open_on(config, &identity, ground).expect("opens")
+    Store::open_on(config, &identity, backends).expect("opens")
 }
 
 /// The control thread of a server with one shard, and the shard's ends of the channels.
@@ -198,7 +198,7 @@ async fn records_reach_the_shards_and_their_reports_the_cluster() {
 
 /// A late reply to an earlier proposal can leave the shard with the record of a deleted segment.
 #[tokio::test(start_paused = true)]
-async fn a_shard_that_proposes_for_a_segment_which_is_no_more_is_told_so() {
+async fn a_proposal_for_a_deleted_segment_notifies_the_shard() {
     let Scene { fake: _, control_loop, mut commands, to_server, mut reports } = Scene::new();
     let script = async {
         let segment = SegmentId { index: 1, ..SEGMENT };
@@ -214,13 +214,13 @@ async fn a_shard_that_proposes_for_a_segment_which_is_no_more_is_told_so() {
     };
     tokio::select! {
         ended = control_loop.run(&mut reports, pending()) => panic!("{ended:?}"),
-        told = timeout(DEADLINE, script) => told.expect("reported before the deadline"),
+        reported = timeout(DEADLINE, script) => reported.expect("reported before the deadline"),
     }
 }
 
 /// The watched meta node may have been removed from the cluster and receive no more updates.
 #[tokio::test(start_paused = true)]
-async fn a_watch_that_tells_nothing_is_begun_again() {
+async fn a_silent_watch_is_restarted() {
     let Scene { fake, control_loop, mut reports, to_server: _open, commands: _too } = Scene::new();
     tokio::select! {
         ended = control_loop.run(&mut reports, pending()) => panic!("{ended:?}"),
@@ -230,7 +230,7 @@ async fn a_watch_that_tells_nothing_is_begun_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deletion_that_nobody_heard_of_is_told_until_somebody_has() {
+async fn a_deletion_is_reported_until_it_is_acknowledged() {
     let Scene { fake, control_loop, mut reports, to_server, commands: _open } = Scene::new();
     let deleted = || fake.world().deleted.iter().map(|d| d.replica).collect::<Vec<_>>();
     let script = async {
@@ -251,7 +251,7 @@ async fn a_deletion_that_nobody_heard_of_is_told_until_somebody_has() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restored_cluster_that_does_not_know_this_run_is_told_of_it_and_of_every_copy() {
+async fn a_restored_cluster_learns_an_unknown_run_and_all_its_replicas() {
     let Scene { fake, control_loop, mut commands, mut reports, to_server: _open } = Scene::new();
     fake.world().restored = true;
     let script = async {
@@ -266,11 +266,11 @@ async fn a_restored_cluster_that_does_not_know_this_run_is_told_of_it_and_of_eve
                 _ => {}
             }
         }
-        fake.told.notified().await;
+        fake.reported.notified().await;
     };
     tokio::select! {
         ended = control_loop.run(&mut reports, pending()) => panic!("{ended:?}"),
-        told = timeout(DEADLINE, script) => told.expect("reported before the deadline"),
+        reported = timeout(DEADLINE, script) => reported.expect("reported before the deadline"),
     }
     let world = fake.world();
     assert_eq!(world.run, Some(RUN));
@@ -278,7 +278,7 @@ async fn a_restored_cluster_that_does_not_know_this_run_is_told_of_it_and_of_eve
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_is_told_to_stop_goes_on_until_nobody_needs_it_or_nobody_can_tell() {
+async fn a_stopping_server_continues_until_it_is_unneeded_or_meta_is_unreachable() {
     // Cases: how long the server is needed, whether the cluster answers, and the expected exit time in ms.
     for (needed, answers, ends) in [
         (Duration::ZERO, true, 0..HEARTBEAT.as_millis()),

@@ -4,7 +4,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId};
+use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId, numeric::Pacer};
 
 use crate::replica::Time;
 
@@ -84,8 +84,7 @@ pub(in crate::shard) struct Pace {
     served: Option<Time>,
     /// Last time that a client request succeeded or none was open.
     answered: Time,
-    /// Earliest time of the next turn.
-    paid: Time,
+    pacer: Pacer,
     queue: VecDeque<Wanted>,
 }
 
@@ -184,7 +183,7 @@ impl Pace {
     /// entries in each of thousands of segments.
     pub(in crate::shard) fn charge_only(&mut self, bytes: u64) {
         let unused = CHUNK_BYTES.saturating_sub(bytes + REQUEST_BYTES);
-        self.paid = Time(self.paid.0.saturating_sub(unused * 1_000_000 / self.rate));
+        self.pacer.refund(Duration::from_micros(unused * 1_000_000 / self.rate));
         if let Some((_, sent)) = &mut self.sent {
             *sent = sent.saturating_sub(unused);
         }
@@ -192,7 +191,7 @@ impl Pace {
 
     /// Returns the next waiting learner if the rate allows another chunk.
     pub(in crate::shard) fn take(&mut self, now: Time) -> Option<Wanted> {
-        if now < self.paid {
+        if !self.is_due(now) {
             return None;
         }
         let wanted = self.queue.pop_front()?;
@@ -201,16 +200,19 @@ impl Pace {
 
     /// Takes the turn for one chunk if the rate allows it.
     pub(in crate::shard) fn admit(&mut self, now: Time) -> bool {
-        if now < self.paid {
+        if !self.is_due(now) {
             return false;
         }
-        let saved = Time(now.0.saturating_sub(SAVED.as_micros() as u64));
         if let Some((_, sent)) = &mut self.sent {
             *sent += CHUNK_BYTES;
         }
-        let micros = CHUNK_BYTES * 1_000_000 / self.rate;
-        self.paid = Time(self.paid.max(saved).0 + micros);
+        let cost = Duration::from_micros(CHUNK_BYTES * 1_000_000 / self.rate);
+        self.pacer.charge(now.since(Time(0)), cost, SAVED);
         true
+    }
+
+    fn is_due(&self, now: Time) -> bool {
+        self.pacer.delay(now.since(Time(0))).is_zero()
     }
 }
 

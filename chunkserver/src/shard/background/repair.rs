@@ -16,7 +16,7 @@ use tidewater_proto::{
     frame::Frame,
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
     ids::{ReplicaId, Sequence},
-    peer::{Mend, MendMessage},
+    peer::{RepairBody, RepairMessage},
 };
 
 use crate::{
@@ -25,7 +25,7 @@ use crate::{
         Events, Job, Jobs, Local, Peers, Purpose, ReadJob, Replicas, Shard, ShardEvent,
         effects::ReadFailure, verify::unreadable::Unreadable,
     },
-    store::{Mended, ReadError, ShardStore},
+    store::{ReadError, RepairOutcome, ShardStore},
 };
 
 /// Maximum concurrent repairs. Reads that need another fail as busy.
@@ -140,7 +140,7 @@ impl RepairHandler<'_> {
         let Some(segment) = segment else { return self.give_up(at) };
         if let Some(to) = repair.ask.pop_front() {
             repair.asked = Some((to, until));
-            self.send(Mend { segment, from, to, extent, message: MendMessage::Ask });
+            self.send(RepairMessage { segment, from, to, extent, message: RepairBody::Ask });
         } else {
             self.find_corrupt_blocks(at);
         }
@@ -154,7 +154,7 @@ impl RepairHandler<'_> {
         (repair.exhausted, repair.tag) = (true, Some(tag));
         let (replica, extent) = (repair.replica, repair.extent);
         let zeroes = Payload::new(extent, vec![0; extent.len() as usize].into());
-        self.store.mend(replica, extent, zeroes, None, tag);
+        self.store.repair_blocks(replica, extent, zeroes, None, tag);
         self.local.wake();
     }
 
@@ -204,22 +204,22 @@ impl RepairHandler<'_> {
     }
 
     /// Handles a repair request or answer from another replica.
-    pub(in crate::shard) fn receive(&mut self, mend: Mend) {
-        let Mend { segment, from, to, extent, message } = mend;
+    pub(in crate::shard) fn receive(&mut self, repair: RepairMessage) {
+        let RepairMessage { segment, from, to, extent, message } = repair;
         match message {
-            MendMessage::Ask => {
-                let back = Mend { segment, from: to, to: from, extent, message };
+            RepairBody::Ask => {
+                let back = RepairMessage { segment, from: to, to: from, extent, message };
                 self.serve_request(back);
             }
-            MendMessage::Blocks { image, changed } => {
+            RepairBody::Blocks { image, changed } => {
                 if image.verify(extent).is_ok() {
                     self.take_blocks((to, from), extent, image, changed);
                 } else {
                     tracing::warn!(%segment, %from, "repair data corrupted in transit");
                 }
             }
-            MendMessage::Hole { upto } => self.take_hole((to, from), extent, upto),
-            MendMessage::Nothing => {
+            RepairBody::Hole { upto } => self.take_hole((to, from), extent, upto),
+            RepairBody::Nothing => {
                 if let Some(at) = self.asking((to, from), extent) {
                     self.ask_next(at);
                 }
@@ -245,7 +245,7 @@ impl RepairHandler<'_> {
         let Some(at) = self.asking(who, extent) else { return };
         let tag = self.jobs.start(Job::Repair);
         self.state.open[at].tag = Some(tag);
-        self.store.mend(who.0, extent, image, of, tag);
+        self.store.repair_blocks(who.0, extent, image, of, tag);
         self.local.wake();
     }
 
@@ -265,7 +265,7 @@ impl RepairHandler<'_> {
     }
 
     /// Continues a repair after the store has verified a replacement.
-    pub(in crate::shard) fn verified(&mut self, tag: u64, outcome: &Mended) {
+    pub(in crate::shard) fn verified(&mut self, tag: u64, outcome: &RepairOutcome) {
         self.jobs.finish(tag);
         let Some(at) = self.state.open.iter().position(|m| m.tag == Some(tag)) else { return };
         self.local.counters.mended_blocks.fetch_add(outcome.right.into(), Relaxed);
@@ -292,16 +292,16 @@ impl RepairHandler<'_> {
         self.next_block(at);
     }
 
-    fn serve_request(&mut self, back: Mend) {
+    fn serve_request(&mut self, back: RepairMessage) {
         let (replica, extent) = (back.from, back.extent);
         // The store sees a coded chunk as a hole, but the chunk is not zeroes.
         let stored = self.replicas.complete(replica).filter(|r| !r.coded().overlaps(extent));
         let Some(stored) = stored.filter(|_| extent.is_stored(self.local.segment_bytes)) else {
-            return self.send(back.with(MendMessage::Nothing));
+            return self.send(back.with(RepairBody::Nothing));
         };
         if self.store.is_hole(replica, extent.chunks().start) {
             let upto = stored.commit_point();
-            return self.send(back.with(MendMessage::Hole { upto }));
+            return self.send(back.with(RepairBody::Hole { upto }));
         }
         if self.state.answers >= ANSWERS_MAX {
             return;
@@ -316,7 +316,7 @@ impl RepairHandler<'_> {
     /// Answers a remote repair request once the local read has finished.
     pub(in crate::shard) fn answer(
         &mut self,
-        back: Mend,
+        back: RepairMessage,
         before: Option<Sequence>,
         found: Option<Payload>,
     ) {
@@ -324,8 +324,8 @@ impl RepairHandler<'_> {
         let changed = self.store.last_change(back.from, back.extent.chunks().start);
         let changed = changed.filter(|_| changed == before);
         let message = match found {
-            Some(image) => MendMessage::Blocks { image, changed },
-            None => MendMessage::Nothing,
+            Some(image) => RepairBody::Blocks { image, changed },
+            None => RepairBody::Nothing,
         };
         self.send(back.with(message));
     }
@@ -342,9 +342,9 @@ impl RepairHandler<'_> {
     }
 
     /// Drops the message if the link is down or congested. The requester then tries another replica.
-    fn send(&self, mend: Mend) {
-        if let Some(record) = self.replicas.records.get(&mend.segment) {
-            self.peers.send_to(record, mend.to, &Frame::Mend(mend));
+    fn send(&self, repair: RepairMessage) {
+        if let Some(record) = self.replicas.records.get(&repair.segment) {
+            self.peers.send_to(record, repair.to, &Frame::Mend(repair));
         }
     }
 

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use crate::{
     fragment::{Hash, Layout, Piece, codec},
     store::{
-        Crew,
+        Execution,
         executor::{Inbox, Worker, WorkerPool},
     },
 };
@@ -147,9 +147,9 @@ impl Workers {
     /// Moves the work to threads. The result is notified whenever a job finishes.
     pub(super) fn start_threads(&mut self) -> io::Result<Arc<Notify>> {
         let coders = (0..BACKGROUND_THREADS).map(|_| Coder::new(true)).collect();
-        self.background = WorkerPool::start(Crew::Threads, "encode", coders, &self.inbox)?;
+        self.background = WorkerPool::start(Execution::Threads, "encode", coders, &self.inbox)?;
         let decoder = vec![Coder::new(false)];
-        self.foreground = WorkerPool::start(Crew::Threads, "decode", decoder, &self.inbox)?;
+        self.foreground = WorkerPool::start(Execution::Threads, "decode", decoder, &self.inbox)?;
         Ok(self.inbox.notifier())
     }
 

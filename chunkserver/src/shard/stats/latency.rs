@@ -12,6 +12,7 @@ use tidewater_proto::{
     entry::{Change, Entry, Payload},
     geometry::{BLOCK_BYTES, Extent},
     ids::{ReplicaId, Sequence, ServerId},
+    numeric::{Rank, percentile},
     peer::{FromPrimary, PeerMessage, ToPrimary, Wire},
 };
 
@@ -141,8 +142,8 @@ impl Latencies {
 }
 
 fn latency(server: ServerId, mut took: Vec<Duration>) -> Option<Latency> {
-    let (samples, middle) = (took.len() as u32, took.len() / 2);
-    let median = if took.is_empty() { return None } else { *took.select_nth_unstable(middle).1 };
+    let samples = took.len() as u32;
+    let median = percentile(&mut took, 50.0, Rank::Exceeding)?;
     Some(Latency { server, median, samples })
 }
 
@@ -294,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_of_what_was_noted_since_the_last_time_is_told() {
+    fn the_median_of_what_was_noted_since_the_last_time_is_reported() {
         let latencies = Latencies::default();
         for ms in [9, 1, 200, 3, 2] {
             latencies.noted(ServerId(1), Duration::from_millis(ms));
@@ -302,7 +303,7 @@ mod tests {
         for _ in 0..10 * SAMPLES_MAX {
             latencies.noted(ServerId(2), Duration::from_millis(5));
         }
-        let told = |server, ms, samples| Latency {
+        let reported = |server, ms, samples| Latency {
             server: ServerId(server),
             median: Duration::from_millis(ms),
             samples,
@@ -310,52 +311,53 @@ mod tests {
         let now = Time::default();
         assert_eq!(
             latencies.take(ServerId(9), now),
-            [told(1, 3, 5), told(2, 5, SAMPLES_MAX as u32)]
+            [reported(1, 3, 5), reported(2, 5, SAMPLES_MAX as u32)]
         );
         assert_eq!(latencies.take(ServerId(9), now), []);
     }
 
     #[test]
-    fn a_journal_that_hangs_is_told_of_though_it_ends_nothing() {
+    fn a_hung_journal_is_reported_without_any_completion() {
         let (latencies, at) = (Latencies::default(), |ms: u64| Time(ms * 1_000));
-        let told =
+        let reported =
             |now| latencies.take(ServerId(1), now).iter().map(|l| l.median.as_millis()).collect();
-        let told: &dyn Fn(Time) -> Vec<u128> = &told;
+        let reported: &dyn Fn(Time) -> Vec<u128> = &reported;
         latencies.journal_begins(0, ServerId(1), at(10), 0);
-        assert!(told(at(50)).is_empty(), "it may be busy");
-        assert_eq!(told(at(210)), [200]);
-        assert_eq!(told(at(410)), [400]);
+        assert!(reported(at(50)).is_empty(), "it may be busy");
+        assert_eq!(reported(at(210)), [200]);
+        assert_eq!(reported(at(410)), [400]);
         latencies.journal_ends(0, at(420));
-        assert_eq!(told(at(900)), [410]);
-        assert!(told(at(1_100)).is_empty());
+        assert_eq!(reported(at(900)), [410]);
+        assert!(reported(at(1_100)).is_empty());
         latencies.journal_begins(0, ServerId(1), at(2_000), 8 << 20);
         latencies.journal_ends(0, at(2_045));
-        assert_eq!(told(at(2_100)), [0], "it had much to write");
+        assert_eq!(reported(at(2_100)), [0], "it had much to write");
         latencies.journal_begins(0, ServerId(1), at(3_000), 8 << 20);
         latencies.journal_ends(0, at(3_200));
-        assert_eq!(told(at(3_300)), [75], "only the transfer allowance is subtracted");
+        assert_eq!(reported(at(3_300)), [75], "only the transfer allowance is subtracted");
     }
 
     #[test]
     fn a_server_is_as_slow_as_its_journal_or_its_reads() {
         let (latencies, own, at) = (Latencies::default(), ServerId(1), |ms: u64| Time(ms * 1_000));
-        let told = |now| latencies.take(own, now).iter().map(|l| l.median.as_millis()).collect();
-        let told: &dyn Fn(Time) -> Vec<u128> = &told;
+        let reported =
+            |now| latencies.take(own, now).iter().map(|l| l.median.as_millis()).collect();
+        let reported: &dyn Fn(Time) -> Vec<u128> = &reported;
         latencies.read_begins(0, at(0), 0);
         latencies.read_ends(0, at(30));
-        assert_eq!(told(at(40)), [30]);
+        assert_eq!(reported(at(40)), [30]);
         latencies.noted(own, Duration::from_millis(2));
         latencies.read_begins(0, at(50), 0);
         latencies.read_ends(0, at(90));
-        assert_eq!(told(at(100)), [40]);
+        assert_eq!(reported(at(100)), [40]);
         latencies.noted(own, Duration::from_millis(50));
         latencies.read_begins(0, at(100), 0);
-        assert_eq!(told(at(110)), [50]);
-        assert_eq!(told(at(300)), [200], "it hangs");
+        assert_eq!(reported(at(110)), [50]);
+        assert_eq!(reported(at(300)), [200], "it hangs");
         latencies.read_ends(0, at(300));
-        told(at(300));
+        reported(at(300));
         latencies.read_begins(0, at(400), 8 << 20);
         latencies.read_ends(0, at(520));
-        assert_eq!(told(at(600)), [0], "it had much to read");
+        assert_eq!(reported(at(600)), [0], "it had much to read");
     }
 }

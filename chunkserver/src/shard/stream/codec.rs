@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_survey_tells_zeroes_random_data_and_lost_blocks_apart() {
+    fn a_survey_distinguishes_zeroes_random_data_and_lost_blocks() {
         let [zero, repeated, random, lost] = [0, 1, 2, 3].map(|kind| survey(&image(&[kind])));
         assert_eq!([zero, random, lost].map(|s| s.zero_bytes), [CHUNK_BYTES, 0, 0]);
         assert!(repeated.compressible && !random.compressible);

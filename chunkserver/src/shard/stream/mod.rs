@@ -32,7 +32,7 @@ use self::{
 };
 use super::{Events, Local, Peers, Replicas, Shard, context};
 use crate::store::{
-    Crew, ShardStore,
+    Execution, ShardStore,
     executor::{Inbox, Worker, WorkerPool},
 };
 
@@ -209,7 +209,7 @@ impl Streams {
     ) -> io::Result<Arc<Notify>> {
         let inbox = Arc::clone(&hub.inboxes[shard]);
         let coders = (0..THREADS).map(|_| Coder::default()).collect();
-        let pool = WorkerPool::start(Crew::Threads, "stream", coders, &inbox)?;
+        let pool = WorkerPool::start(Execution::Threads, "stream", coders, &inbox)?;
         self.workers = Workers { pool, unfinished: 0, hub, shard: shard as u32 };
         Ok(inbox.notifier())
     }

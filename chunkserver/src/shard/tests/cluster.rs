@@ -100,8 +100,8 @@ fn rule_1_a_request_that_is_damaged_or_out_of_bounds_is_refused_and_changes_noth
         (Action::Read { extent: outside }, Refusal::Invalid),
         (Action::Read { extent: long }, Refusal::Invalid),
     ] {
-        let said = format!("{action:?}").chars().take(60).collect::<String>();
-        assert_eq!(net.ask(action), Reply::Refused(refusal), "{said}");
+        let output = format!("{action:?}").chars().take(60).collect::<String>();
+        assert_eq!(net.ask(action), Reply::Refused(refusal), "{output}");
     }
     assert_eq!(net.read(block), [9; 4096]);
 }
@@ -141,7 +141,7 @@ fn a_peer_that_names_what_lies_outside_of_the_segment_is_cut_off() {
 #[test]
 fn a_shard_that_stood_still_hears_its_peers_before_it_calls_them_silent() {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
-    net.stand_still(Duration::from_secs(5));
+    net.stall(Duration::from_secs(5));
     net.run_for(Duration::from_secs(2));
     assert_eq!(net.proposals, []);
     net.cut_off(ServerId(3));
@@ -156,7 +156,7 @@ fn rule_6_a_read_that_comes_when_the_lease_is_over_waits_for_another() {
     net.run_for(Duration::from_millis(300));
     net.cut_off(ServerId(1));
     // Advance the clock without a tick, so that the shard's last observed time is stale.
-    net.stand_still(Duration::from_secs(2));
+    net.stall(Duration::from_secs(2));
     let read = net.post(Action::Read { extent: block });
     assert!(net.answered().is_empty());
     net.reconnect();

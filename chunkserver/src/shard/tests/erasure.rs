@@ -304,7 +304,7 @@ fn a_salvaged_replica_keeps_its_references_and_loses_only_what_followed_the_dama
     }
     let survivor = ReplicaId(2);
     cluster.net.stop(ServerId(2));
-    cluster.net.rot_journal(ServerId(2), 77);
+    cluster.net.corrupt_journal(ServerId(2), 77);
     cluster.net.start(ServerId(2));
     cluster.net.shard(2).command(ShardCommand::FeatureLevel(1));
     assert!(cluster.net.shard(2).replicas.owned.is_empty(), "the replica is damaged");

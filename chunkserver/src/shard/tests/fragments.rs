@@ -178,7 +178,7 @@ fn three_fragments_down_is_busy_and_three_corrupt_is_an_error() {
     for id in [0, 1, 4].map(server) {
         // The stripes may have arrived in either order.
         for slot in 0..2 {
-            net.rot(id, extent(slot * CHUNK_BYTES, 4_096));
+            net.corrupt(id, extent(slot * CHUNK_BYTES, 4_096));
         }
         restart(&mut net, id);
     }
@@ -233,7 +233,7 @@ fn a_fragment_moves_by_copying_and_only_with_its_recorded_hash() {
 #[test]
 fn the_scrub_finds_corrupt_parity_and_the_rebuild_decodes_that_piece() {
     let mut net = coded();
-    net.rot(server(4), extent(8_192, 4_096));
+    net.corrupt(server(4), extent(8_192, 4_096));
     net.shard(6).verifier.scrub = Scrub::new(64 << 20);
     await_report(&mut net, |report| *report == damaged(6));
     net.commit(|r| r.coding.bases[0].fragments[4].damaged = true);

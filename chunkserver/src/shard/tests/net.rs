@@ -31,7 +31,7 @@ use crate::{
         ShardCounters, ShardParts, ShardReport, SimOutlet,
     },
     store::{
-        Crew, DeviceConfig, Ground, Identity, LimitsConfig, ShardStore, Store, StoreConfig,
+        Backends, DeviceConfig, Execution, Identity, LimitsConfig, ShardStore, Store, StoreConfig,
         catalog::{
             Catalog as _, SimCatalog,
             rows::{Owner, ReplicaRow, chunk_key, replica_key},
@@ -142,17 +142,17 @@ impl Disks {
             capacity_bytes: self.capacity_bytes,
             limits: LimitsConfig::default(),
         });
-        let ground = Ground {
+        let backends = Backends {
             journal: Arc::new(self.journal.clone()),
             devices: vec![Arc::new(self.device.clone())],
             catalog: self.catalog.clone(),
-            crew: Crew::Inline,
+            crew: Execution::Inline,
             time: self.power.clone(),
             new_store: [server.0 as u8; 16],
             shape: Shape { files: 4, file_bytes: 16 << 20 },
         };
         let identity = Identity { cluster: CLUSTER.to_owned(), server };
-        Store::open_on(config, &identity, ground).expect("opens")
+        Store::open_on(config, &identity, backends).expect("opens")
     }
 }
 
@@ -203,7 +203,7 @@ impl Net {
         for server in net.servers.keys().copied().collect::<Vec<_>>() {
             net.start(server);
         }
-        net.tell_record();
+        net.announce_record();
         net.run_for(Duration::from_millis(500));
         net
     }
@@ -313,13 +313,13 @@ impl Net {
     }
 
     /// Corrupts one byte of a block in the server's first slot.
-    pub(super) fn rot(&self, id: ServerId, block: Extent) {
+    pub(super) fn corrupt(&self, id: ServerId, block: Extent) {
         let behind_the_header = CHUNK_BYTES;
         self.device(id).flip("slots", behind_the_header + block.offset() + 99, 3);
     }
 
     /// Corrupts the first journal block that is filled with `byte`.
-    pub(super) fn rot_journal(&self, id: ServerId, byte: u8) {
+    pub(super) fn corrupt_journal(&self, id: ServerId, byte: u8) {
         let (disk, name) = (&self.servers[&id].disks.journal, "journal-0-0");
         let file = disk.open(name, Mode::Durable).expect("there");
         let mut block = AlignedBuf::zeroed(BLOCK_BYTES as usize);
@@ -364,10 +364,10 @@ impl Net {
         change(&mut self.record);
         let primary = self.record.member(self.record.primary).expect("a member").server;
         self.record.primary_run = self.servers[&primary].run;
-        self.tell_record();
+        self.announce_record();
     }
 
-    fn tell_record(&mut self) {
+    fn announce_record(&mut self) {
         for server in self.servers.values_mut() {
             if let Some(shard) = &mut server.shard {
                 shard.command(ShardCommand::Record(self.record.clone()));
@@ -488,7 +488,7 @@ impl Net {
     }
 
     /// Advances the clock without running any shard.
-    pub(super) fn stand_still(&mut self, duration: Duration) {
+    pub(super) fn stall(&mut self, duration: Duration) {
         self.time.advance(duration);
     }
 

@@ -18,8 +18,8 @@ use tidewater_proto::{
 use crate::{
     shard::capacity::Space,
     store::{
-        Completion, Crew, DeviceConfig, Freeze, Ground, Identity, LimitsConfig, Record, ShardStore,
-        Store, StoreConfig, Tier,
+        Backends, Completion, DeviceConfig, Execution, Freeze, Identity, LimitsConfig, Record,
+        ShardStore, Store, StoreConfig, Tier,
         catalog::SimCatalog,
         disk::{Keep, SimClock, SimDisk},
         journal::Shape,
@@ -68,17 +68,17 @@ impl Disks {
             capacity_bytes: SLOTS * CHUNK_BYTES,
             limits: LimitsConfig::default(),
         });
-        let ground = Ground {
+        let backends = Backends {
             journal: Arc::new(self.journal.clone()),
             devices: vec![Arc::new(self.device.clone())],
             catalog: self.catalog.clone(),
-            crew: Crew::Inline,
+            crew: Execution::Inline,
             time: self.power.clone(),
             new_store: [1; 16],
             shape: Shape { files: 4, file_bytes: 4 << 20 },
         };
         let identity = Identity { cluster: "simulated".to_owned(), server: ServerId(1) };
-        Store::open_on(config, &identity, ground).expect("opens")
+        Store::open_on(config, &identity, backends).expect("opens")
     }
 }
 

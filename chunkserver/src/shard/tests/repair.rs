@@ -27,10 +27,10 @@ fn stored() -> Net {
 
 /// The other replicas have freed the chunk, so they no longer know its last-change sequence.
 #[test]
-fn a_rotten_block_of_which_each_half_was_zeroed_holds_zeroes() {
+fn a_corrupt_block_of_which_each_half_was_zeroed_holds_zeroes() {
     let mut net = stored();
     let block = extent(0, BLOCK_BYTES);
-    net.rot(ServerId(1), block);
+    net.corrupt(ServerId(1), block);
     let rest = extent(BLOCK_BYTES, BLOCK_BYTES);
     for half in [rest, extent(0, BLOCK_BYTES / 2), extent(BLOCK_BYTES / 2, BLOCK_BYTES / 2)] {
         let zeroed = net.ask(Action::Zero { extent: half, discard: false });
@@ -45,11 +45,11 @@ fn a_rotten_block_of_which_each_half_was_zeroed_holds_zeroes() {
 
 /// With two of three replicas corrupt, repair must wait for the third, however slow it is.
 #[test]
-fn a_good_copy_that_is_late_is_asked_again_before_a_read_fails() {
+fn a_good_replica_that_is_late_is_asked_again_before_a_read_fails() {
     let mut net = stored();
     let [first, second] = [0, BLOCK_BYTES].map(|at| extent(at, BLOCK_BYTES));
     for (server, block) in [(1, first), (2, first), (1, second), (2, second), (3, second)] {
-        net.rot(ServerId(server), block);
+        net.corrupt(ServerId(server), block);
     }
     net.cut_off(ServerId(3));
     let early = net.ask(Action::Read { extent: first });
@@ -64,7 +64,7 @@ fn the_scrub_repairs_corruption_under_a_cached_block() {
     let mut net = stored();
     let block = extent(0, BLOCK_BYTES);
     net.read(block);
-    net.rot(ServerId(1), block);
+    net.corrupt(ServerId(1), block);
     assert_eq!(net.read(block), [7; BLOCK_BYTES as usize]);
     assert_eq!(net.shard(1).local.counters.rotten_reads.load(Relaxed), 0, "served from the cache");
     net.shard(1).verifier.scrub = Scrub::new(64 << 20);
@@ -73,28 +73,28 @@ fn the_scrub_repairs_corruption_under_a_cached_block() {
 }
 
 #[test]
-fn a_block_that_cannot_be_read_is_had_from_another_copy() {
+fn an_unreadable_block_is_fetched_from_another_replica() {
     let mut net = stored();
     net.device(ServerId(1)).fail_reads(1);
     assert_eq!(net.read(extent(0, BLOCK_BYTES)), [7; BLOCK_BYTES as usize]);
 }
 
 #[test]
-fn blocks_that_are_wrong_in_one_copy_each_are_had_from_the_others() {
+fn blocks_corrupt_in_one_replica_each_are_fetched_from_the_others() {
     let mut net = stored();
     let [first, second] = [0, BLOCK_BYTES].map(|at| extent(at, BLOCK_BYTES));
     for (server, block) in [(1, first), (2, second), (3, second)] {
-        net.rot(ServerId(server), block);
+        net.corrupt(ServerId(server), block);
     }
     assert_eq!(net.read(extent(0, 2 * BLOCK_BYTES)), [7; 2 * BLOCK_BYTES as usize]);
 }
 
 #[test]
-fn of_several_blocks_only_one_that_every_copy_has_wrong_is_lost() {
+fn only_a_block_that_is_corrupt_in_every_replica_is_lost() {
     let mut net = stored();
     let [first, second] = [0, BLOCK_BYTES].map(|at| extent(at, BLOCK_BYTES));
     for (server, block) in [(1, first), (1, second), (2, second), (3, second)] {
-        net.rot(ServerId(server), block);
+        net.corrupt(ServerId(server), block);
     }
     let both = extent(0, 2 * BLOCK_BYTES);
     assert_eq!(net.ask(Action::Read { extent: both }), Reply::Refused(Refusal::Corrupt));
@@ -102,17 +102,17 @@ fn of_several_blocks_only_one_that_every_copy_has_wrong_is_lost() {
 }
 
 #[test]
-fn a_new_copy_gets_all_but_the_block_that_every_copy_has_lost() {
+fn a_new_replica_gets_all_but_the_block_that_every_replica_has_lost() {
     let mut net = Net::new(&[LARGE; 4], 1);
     let [first, second, third] = [0, 1, 2].map(|block| extent(block * BLOCK_BYTES, BLOCK_BYTES));
     assert!(matches!(net.write(extent(0, 3 * BLOCK_BYTES), 7), Reply::Done(_)));
     net.run_for(Duration::from_millis(300));
     for server in 1..=3 {
         net.destage(server);
-        net.rot(ServerId(server), first);
+        net.corrupt(ServerId(server), first);
     }
     // A block that is intact on another replica is not lost.
-    net.rot(ServerId(1), second);
+    net.corrupt(ServerId(1), second);
     net.commit(|r| r.learners.push(member(4)));
     net.await_proposal(SetChange::Promote { replica: ReplicaId(4) });
     for block in [second, third] {
@@ -130,7 +130,7 @@ fn a_new_copy_gets_all_but_the_block_that_every_copy_has_lost() {
 }
 
 #[test]
-fn a_copy_that_comes_back_brings_the_last_right_bytes_of_a_block() {
+fn a_returning_replica_supplies_the_last_intact_version_of_a_block() {
     let mut net = stored();
     let [first, second] = [0, BLOCK_BYTES].map(|at| extent(at, BLOCK_BYTES));
     net.stop(ServerId(3));
@@ -143,7 +143,7 @@ fn a_copy_that_comes_back_brings_the_last_right_bytes_of_a_block() {
     net.run_for(Duration::from_millis(300));
     for server in 1..=2 {
         net.destage(server);
-        net.rot(ServerId(server), first);
+        net.corrupt(ServerId(server), first);
     }
     assert_eq!(net.ask(Action::Read { extent: first }), Reply::Refused(Refusal::Corrupt));
     net.start(ServerId(3));
@@ -155,7 +155,7 @@ fn a_copy_that_comes_back_brings_the_last_right_bytes_of_a_block() {
 
 /// A former member with intact data may return before the learner replaces it.
 #[test]
-fn a_copy_that_is_away_is_waited_for_before_a_new_one_does_without_its_bytes() {
+fn a_replica_that_is_away_is_waited_for_before_a_new_one_does_without_its_bytes() {
     let mut net = Net::new(&[LARGE; 3], 1);
     let block = extent(0, BLOCK_BYTES);
     assert!(matches!(net.write(block, 7), Reply::Done(_)));
@@ -163,7 +163,7 @@ fn a_copy_that_is_away_is_waited_for_before_a_new_one_does_without_its_bytes() {
     for server in 1..=2 {
         net.destage(server);
     }
-    net.rot(ServerId(1), block);
+    net.corrupt(ServerId(1), block);
     net.cut_off(ServerId(2));
     net.commit(|r| {
         r.epoch = r.epoch.next();

@@ -34,7 +34,7 @@ fn has_data(net: &mut Net, server: u64) -> bool {
 }
 
 #[test]
-fn a_copy_is_deleted_when_its_id_is_retired_and_for_nothing_else() {
+fn a_replica_is_deleted_when_its_id_is_retired_and_for_nothing_else() {
     let mut net = written();
     // The record disappears, as when a watch restarts against metadata that has lost it.
     net.shard(3).command(ShardCommand::Gone(SEGMENT));
@@ -71,7 +71,7 @@ fn a_copy_is_deleted_when_its_id_is_retired_and_for_nothing_else() {
 
 /// A purged volume may have thousands of replicas, and writes would queue behind their deletion.
 #[test]
-fn retired_copies_are_deleted_one_after_the_other() {
+fn retired_replicas_are_deleted_one_after_the_other() {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
     let shard = net.shard(3);
     for id in (11..=15).chain([13]) {
@@ -87,15 +87,15 @@ fn retired_copies_are_deleted_one_after_the_other() {
 
 /// The cluster is restored from a backup taken before the replica was retired.
 #[test]
-fn a_copy_that_a_restored_cluster_was_told_of_is_not_deleted_for_what_it_had_said_before() {
+fn a_replica_reported_after_a_restore_survives_an_earlier_deletion_order() {
     let mut net = written();
-    let (answer, mut told) = oneshot::channel();
+    let (answer, mut reported) = oneshot::channel();
     let shard = net.shard(3);
     for id in [9, 3] {
         shard.command(ShardCommand::Retired(SEGMENT, ReplicaId(id)));
     }
     shard.command(ShardCommand::TellCopies(answer));
-    assert_eq!(told.try_recv().expect("answered").len(), 1);
+    assert_eq!(reported.try_recv().expect("answered").len(), 1);
     net.run_for(std::time::Duration::from_millis(300));
     assert!(has_data(&mut net, 3));
 }
@@ -103,7 +103,7 @@ fn a_copy_that_a_restored_cluster_was_told_of_is_not_deleted_for_what_it_had_sai
 /// The reported position keeps a restored cluster from choosing an older replica without an operator's
 /// consent.
 #[test]
-fn a_lost_copy_was_as_far_as_it_had_committed() {
+fn a_lost_replica_was_as_far_as_it_had_committed() {
     let at = |sequence| Position { epoch: Epoch(2), sequence: Sequence(sequence) };
     let found = |commit| Recovered {
         replica: ReplicaId(1),
@@ -146,7 +146,7 @@ fn asked(net: &mut Net, to: ReplicaId) -> Vec<PeerMessage<tidewater_proto::entry
 }
 
 #[test]
-fn a_server_without_a_copy_that_it_should_have_answers_lost_and_is_silent_about_others() {
+fn a_server_without_a_replica_that_it_should_have_answers_lost_and_is_silent_about_others() {
     let lost: PeerMessage<_> = ToPrimary::Lost { partly: false }.into();
     let mut net = written();
     assert!(!asked(&mut net, ReplicaId(3)).contains(&lost), "it has the copy");
@@ -165,7 +165,7 @@ fn a_server_without_a_copy_that_it_should_have_answers_lost_and_is_silent_about_
 
 /// The same fallback serves peers that do not support bulk connections.
 #[test]
-fn a_copy_goes_on_by_the_other_connection_when_its_own_has_ended() {
+fn a_transfer_continues_by_the_other_connection_when_its_own_has_ended() {
     let mut net = Net::new(&[LARGE; 4], 1);
     for chunk in 0..4 {
         assert!(matches!(net.write(extent(chunk * CHUNK_BYTES, BYTES), 5), Reply::Done(_)));
@@ -180,7 +180,7 @@ fn a_copy_goes_on_by_the_other_connection_when_its_own_has_ended() {
 }
 
 #[test]
-fn entries_do_not_overtake_images_when_the_connection_for_copies_is_back() {
+fn entries_do_not_overtake_images_when_the_connection_for_transfers_is_back() {
     let mut net = Net::new(&[LARGE; 4], 1);
     for chunk in 0..4 {
         assert!(matches!(net.write(extent(chunk * CHUNK_BYTES, BYTES), 5), Reply::Done(_)));
@@ -246,14 +246,14 @@ fn caught_up(net: &mut Net) -> u64 {
 }
 
 #[test]
-fn rot_in_the_journal_costs_a_copy_only_what_came_since_it_was_destaged() {
+fn journal_corruption_loses_only_entries_since_the_last_destage() {
     let mut net = destaged();
-    net.rot_journal(ServerId(3), 7);
+    net.corrupt_journal(ServerId(3), 7);
     assert_eq!(caught_up(&mut net), 3);
 }
 
 #[test]
-fn rows_that_rot_cost_a_copy_only_their_chunks() {
+fn corrupt_rows_cost_a_replica_only_their_chunks() {
     let mut net = destaged();
     net.lose_row(ServerId(3), 0);
     assert_eq!(caught_up(&mut net), 4);
@@ -263,10 +263,10 @@ fn rows_that_rot_cost_a_copy_only_their_chunks() {
 }
 
 #[test]
-fn an_operator_goes_on_from_what_is_left_of_the_last_copy() {
+fn an_operator_continues_from_what_is_left_of_the_last_replica() {
     let mut net = destaged();
     (1..3).for_each(|server| net.stop(ServerId(server)));
-    net.rot_journal(ServerId(3), 7);
+    net.corrupt_journal(ServerId(3), 7);
     net.start(ServerId(3));
     net.commit(|r| {
         (r.epoch, r.primary) = (r.epoch.next(), ReplicaId(3));
@@ -277,8 +277,8 @@ fn an_operator_goes_on_from_what_is_left_of_the_last_copy() {
     net.commit(|r| (r.epoch, r.active) = (r.epoch.next(), Some(SALVAGED)));
     for restarts in 0..2 {
         net.run_for(std::time::Duration::from_secs(2));
-        let told = net.write(extent(20 * CHUNK_BYTES, BYTES), 9);
-        assert!(matches!(told, Reply::Done(_)), "{restarts} restarts: {told:?}");
+        let reported = net.write(extent(20 * CHUNK_BYTES, BYTES), 9);
+        assert!(matches!(reported, Reply::Done(_)), "{restarts} restarts: {reported:?}");
         // Entries after the corrupt entry are lost too.
         for (chunk, byte) in [(0, 5), (2, 6), (3, 0), (4, 0), (9, 5), (10, 5), (20, 9)] {
             let found = net.content(3, extent(chunk * CHUNK_BYTES, BYTES));
@@ -291,14 +291,14 @@ fn an_operator_goes_on_from_what_is_left_of_the_last_copy() {
 }
 
 #[test]
-fn a_restored_cluster_is_told_of_every_copy_as_it_is() {
+fn a_restored_cluster_receives_the_state_of_every_replica() {
     let mut net = written();
     net.commit(|r| r.token.0 = 7);
     net.run_for(std::time::Duration::from_millis(300));
     for server in 1..=3 {
-        let (answer, mut told) = oneshot::channel();
+        let (answer, mut reported) = oneshot::channel();
         net.shard(server).command(ShardCommand::TellCopies(answer));
-        let copies = told.try_recv().expect("answered at once");
+        let copies = reported.try_recv().expect("answered at once");
         let [copy] = copies.as_slice() else { panic!("server {server} holds one: {copies:?}") };
         let last = net.shard(server).replicas.owned[&ReplicaId(server)].replica.last();
         assert!(last.sequence.0 >= 2, "the write is behind the first entry");
@@ -311,9 +311,9 @@ fn a_restored_cluster_is_told_of_every_copy_as_it_is() {
     // After a restart the server has no record, but its promised epoch is on disk.
     net.stop(ServerId(2));
     net.start(ServerId(2));
-    let (answer, mut told) = oneshot::channel();
+    let (answer, mut reported) = oneshot::channel();
     net.shard(2).command(ShardCommand::TellCopies(answer));
-    let copies = told.try_recv().expect("answered at once");
+    let copies = reported.try_recv().expect("answered at once");
     assert_eq!(copies.len(), 1);
     assert_eq!((copies[0].epoch, &copies[0].record), (Epoch(1), &None));
 }

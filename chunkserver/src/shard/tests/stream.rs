@@ -62,7 +62,10 @@ fn finish(net: &mut Net, chunks: u64) -> StreamTotals {
     net.await_proposal(SetChange::Promote { replica: ReplicaId(2) });
     net.run_for(Duration::from_millis(300));
     for number in 0..chunks {
-        assert!(net.content(1, chunk(number)) == net.content(2, chunk(number)), "chunk {number}");
+        assert!(
+            net.content(1, chunk(number)) == net.content(2, chunk(number)),
+            "INV-STREAM: chunk {number} differs"
+        );
     }
     net.shard(1).streams.sender.report(&[2])
 }

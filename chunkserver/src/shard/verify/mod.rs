@@ -10,7 +10,10 @@ mod comparison;
 pub(super) mod scrub;
 pub(super) mod unreadable;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use tidewater_proto::{
@@ -18,6 +21,7 @@ use tidewater_proto::{
     frame::Frame,
     geometry::{CHUNK_BYTES, is_stored_chunk},
     ids::{Epoch, ReplicaId, SegmentId, Sequence, VolumeId},
+    numeric::Pacer,
     rpc::{self, verify_body::Kind},
 };
 
@@ -41,8 +45,8 @@ const WINDOW: usize = 4;
 const READS_MAX: usize = 16;
 /// Bytes hashed per event-loop turn. Hashing a chunk at once would stall every client request on the shard.
 const SLICE_BYTES: usize = 64 << 10;
-/// Unused rate accumulates for one tick, in microseconds.
-const BURST_US: u64 = 25_000;
+/// Unused rate accumulates for one tick.
+const BURST: Duration = Duration::from_millis(25);
 
 /// A shard's checks of stored data. It takes part in a migration's verification as primary or as member.
 #[derive(Default)]
@@ -51,8 +55,7 @@ pub(super) struct Verifier {
     pub(super) unreadable: Unreadable,
     /// By the local primary replica.
     comparisons: BTreeMap<ReplicaId, Comparison>,
-    /// The earliest start of the next chunk at the rebuild rate.
-    due: Time,
+    pacer: Pacer,
     /// Chunks that are being read or hashed.
     reading: BTreeSet<(ReplicaId, u32)>,
     hashing: VecDeque<Hashing>,
@@ -115,14 +118,19 @@ impl Verifier {
 
     /// Starts as many chunks as the window and `rate` allow, and returns the requests to send.
     fn requests(&mut self, now: Time, rate: u64) -> Vec<rpc::VerifyBody> {
+        let uptime = now.since(Time(0));
         let mut running: usize =
             self.comparisons.values().map(Comparison::chunks_in_progress).sum();
         let mut requests = Vec::new();
         for comparison in self.comparisons.values_mut() {
-            while running < WINDOW && self.due <= now && comparison.start_chunk() {
+            while running < WINDOW && self.pacer.delay(uptime).is_zero() && comparison.start_chunk()
+            {
                 running += 1;
-                let from = self.due.0.max(now.0.saturating_sub(BURST_US));
-                self.due = Time(from + CHUNK_BYTES * 1_000_000 / rate);
+                self.pacer.charge(
+                    uptime,
+                    Duration::from_micros(CHUNK_BYTES * 1_000_000 / rate),
+                    BURST,
+                );
             }
             comparison.requests(now, &mut requests);
         }

@@ -89,7 +89,7 @@ impl Scrub {
         let next = retry.or_else(|| self.advance(cx.store, &cx.local.counters));
         let Some((replica, chunk)) = next else { return };
         // Scattered blocks cost one read each and will soon be compacted, so slow down for them too.
-        self.begin((replica, chunk), now, cx.pace.is_yielding() || cx.store.is_strewn());
+        self.begin((replica, chunk), now, cx.pace.is_yielding() || cx.store.is_scattered());
         let extent = chunk_extent(chunk, cx.local.segment_bytes).expect("a chunk of the segment");
         cx.events.read(ReadJob::new(replica, extent, Purpose::Scrub));
     }
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_that_nobody_could_put_right_is_tried_again_before_the_next_round() {
+    fn an_unrepaired_chunk_is_tried_again_before_the_next_round() {
         let (mut scrub, chunk) = (Scrub::new(CHUNK_BYTES), (ReplicaId(1), 7));
         for _ in 0..2 {
             scrub.begin(chunk, Time(0), false);

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_rocksdb_would_read_for_ever_ends_at_its_rot() -> Result<(), CatalogError> {
+    fn a_log_that_would_hang_rocksdb_ends_at_the_corruption() -> Result<(), CatalogError> {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let catalog = RocksCatalog::open(dir.path())?;
         for key in [b"a", b"b"] {

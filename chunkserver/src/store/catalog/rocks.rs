@@ -12,7 +12,7 @@ use rocksdb::{
 };
 use tidewater_proto::rocks_log;
 
-use super::{Batch, Catalog, CatalogError, EachRow, salvage::sync_folder_of};
+use super::{Batch, Catalog, CatalogError, EachRow, salvage::sync_directory_of};
 
 /// Default size of RocksDB's block cache.
 const CACHE_BYTES: usize = 32 << 20;
@@ -64,7 +64,7 @@ impl RocksCatalog {
         options.set_max_open_files(OPEN_FILES_MAX);
         options.set_block_based_table_factory(&table);
         let path = path.to_path_buf();
-        if let Err(source) = rocks_log::mend(&path) {
+        if let Err(source) = rocks_log::repair(&path) {
             return Err(CatalogError::Folder { path, source });
         }
         match DB::open(&options, &path) {
@@ -148,7 +148,7 @@ impl Catalog for RocksCatalog {
         let update = || -> io::Result<()> {
             if suspect {
                 File::create(&path)?.sync_all()?;
-                sync_folder_of(&path)?;
+                sync_directory_of(&path)?;
             } else if path.try_exists()? {
                 fs::remove_file(&path)?;
             }

@@ -80,13 +80,13 @@ fn install(path: &Path) -> Result<(), CatalogError> {
     let (salvaged, damaged) = (beside(path, "salvaged"), beside(path, "damaged"));
     let exchange = || -> io::Result<()> {
         if salvaged.try_exists()? {
-            sync_folder_of(path)?;
+            sync_directory_of(path)?;
             if path.try_exists()? {
                 remove(&damaged)?;
                 fs::rename(path, &damaged)?;
             }
             fs::rename(&salvaged, path)?;
-            sync_folder_of(path)?;
+            sync_directory_of(path)?;
         }
         remove(&damaged)
     };
@@ -104,8 +104,8 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-pub(super) fn sync_folder_of(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+pub(super) fn sync_directory_of(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 /// Copies all readable rows and returns the replicas marked as lost.

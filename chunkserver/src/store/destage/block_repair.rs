@@ -20,7 +20,7 @@ const BLOCK: usize = BLOCK_BYTES as usize;
 
 /// Outcome of a block repair.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Mended {
+pub struct RepairOutcome {
     /// Number of blocks repaired.
     pub right: u32,
     /// Blocks still corrupt because the image held a different version, as indexes into the image.
@@ -42,13 +42,16 @@ pub(crate) struct BlockRepair {
 
 impl Destager {
     /// Runs a repair, unless the chunk is gone or its replica is receiving a transfer.
-    pub(super) fn repair(&self, repair: &BlockRepair) -> Result<(Mended, Vec<Changed>), Fault> {
+    pub(super) fn repair(
+        &self,
+        repair: &BlockRepair,
+    ) -> Result<(RepairOutcome, Vec<Changed>), Fault> {
         if self.replica(repair.replica)?.is_some_and(|row| row.copying.is_none())
             && let Some(row) = self.chunk(repair.replica, repair.chunk)?
         {
             return repair.run(&self.store, row);
         }
-        Ok((Mended::default(), Vec::new()))
+        Ok((RepairOutcome::default(), Vec::new()))
     }
 }
 
@@ -57,9 +60,13 @@ impl BlockRepair {
     ///
     /// A partial write over a corrupt block leaves a checksum that nothing matches. Replicas are identical
     /// after the same change, so if `same` is set the peer's data and checksum replace ours.
-    fn run(&self, store: &Store, mut row: ChunkRow) -> Result<(Mended, Vec<Changed>), Fault> {
+    fn run(
+        &self,
+        store: &Store,
+        mut row: ChunkRow,
+    ) -> Result<(RepairOutcome, Vec<Changed>), Fault> {
         let Self { replica, chunk, first, ref image, same } = *self;
-        let mut outcome = Mended::default();
+        let mut outcome = RepairOutcome::default();
         let Some(place) = row.place else { return Ok((outcome, Vec::new())) };
         let device = store.named_device(place.device)?;
         let same = same && row.references == 1;

@@ -75,10 +75,10 @@ fn note_whole<'a>(over: &'a ChunkOverlay, sums: &mut [Option<u64>]) -> Runs<'a> 
 /// Patches sectors into a block whose expected checksum is `sum`. Returns the new checksum, or `None` for a
 /// hole. A corrupt block gets a deliberately wrong checksum so that the corruption stays detectable.
 fn patched(block: &mut [u8], sum: Option<u64>, sectors: &Sectors) -> Option<u64> {
-    let rotten = sum.is_some_and(|sum| checksum::sum(block) != sum);
+    let corrupted = sum.is_some_and(|sum| checksum::sum(block) != sum);
     patch(block, sectors);
     let new = checksum::sum(block);
-    if rotten {
+    if corrupted {
         return Some(!new);
     }
     let is_hole = new == checksum::zero_block_sum() && block.iter().all(|&byte| byte == 0);
@@ -440,7 +440,7 @@ impl<'a> Pending<'a> {
         let mut data = AlignedBuf::stale(CHUNK_BYTES as usize);
         if let Some(old) = old.filter(|_| !over.zeroed) {
             row.sums.clone_from(&old.sums);
-            self.read_rest(old, over, &mut data)?;
+            self.read_remainder(old, over, &mut data)?;
         }
         for (&block, content) in &over.blocks {
             let at = usize::from(block) * BLOCK;
@@ -470,7 +470,7 @@ impl<'a> Pending<'a> {
     }
 
     /// Reads the old blocks that the new slot will have too.
-    fn read_rest(
+    fn read_remainder(
         &self,
         old: &ChunkRow,
         over: &ChunkOverlay,

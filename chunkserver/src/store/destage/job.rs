@@ -11,7 +11,7 @@ use tidewater_proto::{
     peer::Past,
 };
 
-use super::{BlockRepair, Mended, Staged, device_failure};
+use super::{BlockRepair, RepairOutcome, Staged, device_failure};
 use crate::store::{
     catalog::{Batch, CatalogError, rows::ChunkRow},
     device::{DeviceError, Reclaim},
@@ -166,9 +166,9 @@ pub(crate) enum Report {
         mixed: usize,
     },
     Reclaimed,
-    Mended {
+    Repaired {
         tag: u64,
-        outcome: Mended,
+        outcome: RepairOutcome,
         changed: Vec<Changed>,
     },
     Deleted {

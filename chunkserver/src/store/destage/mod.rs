@@ -41,7 +41,7 @@ use super::{
     slots::NoSpace,
 };
 pub(crate) use block_repair::BlockRepair;
-pub use block_repair::Mended;
+pub use block_repair::RepairOutcome;
 use chunk::Pending;
 pub(super) use chunk::read_best_effort;
 pub(crate) use job::{Changed, End, Job, Put, Report};
@@ -223,7 +223,7 @@ impl Destager {
             }
             Job::Repair { repair, tag } => {
                 let (outcome, changed) = self.repair(repair)?;
-                Ok(Report::Mended { tag: *tag, outcome, changed })
+                Ok(Report::Repaired { tag: *tag, outcome, changed })
             }
             Job::Delete { replica } => {
                 self.delete(*replica)?;

@@ -164,14 +164,17 @@ impl Destager {
         self.mixed.stop_filling_drained(&store);
         let mut outcomes = Vec::new();
         let changed = self.fill(|this, pending| {
-            for copy in copies {
-                let Move { replica, chunk, tag, .. } = copy.request;
-                let place = store.staging.slots().remove(&copy.id);
+            for stored in copies {
+                let Move { replica, chunk, tag, .. } = stored.request;
+                let place = store.staging.slots().remove(&stored.id);
                 let is_settled = this.replica(replica)?.is_some_and(|row| row.copying.is_none());
                 let row = this.chunk(replica, chunk)?.filter(|row| {
                     let is_usable =
                         |place: Option<Place>| place.is_some_and(|p| store.is_in_service(p.device));
-                    is_settled && row.sums == copy.sums && is_usable(row.place) && is_usable(place)
+                    is_settled
+                        && row.sums == stored.sums
+                        && is_usable(row.place)
+                        && is_usable(place)
                 });
                 outcomes.push((tag, row.is_some()));
                 match (place, row) {

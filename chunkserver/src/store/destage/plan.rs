@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn single_blocks_are_strewn_and_longer_runs_are_not() {
+    fn single_blocks_are_scattered_and_longer_runs_are_not() {
         assert!(is_scattered(&whole([3, 9, 10].into_iter()), NVME));
         assert!(!is_scattered(&whole(8..16), NVME));
         assert!(!is_scattered(&whole(0..0), NVME), "nothing is to be written");

@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_has_rotted_is_written_again_and_that_of_another_device_refused() {
+    fn a_corrupt_header_is_rewritten_and_that_of_another_device_refused() {
         let disk = SimDisk::new(&SimClock::new(1), "d");
         let device = open_on(&disk, Tier::Hdd, Limits::default());
         assert!(SlotFile::open(&disk, "d", 2, [1; 16]).is_err(), "another device");

@@ -72,9 +72,9 @@ const CORRUPT_BYTES_MAX: usize = 8;
 
 /// Whether `found` is a slightly corrupted `want`. Another device's header would have a valid checksum.
 fn is_corrupt_header(found: &[u8], want: &[u8]) -> bool {
-    let (told, sum) = found[..want.len()].split_at(want.len() - size_of::<u64>());
+    let (fields, sum) = found[..want.len()].split_at(want.len() - size_of::<u64>());
     let wrong = found.iter().zip(want).filter(|(found, want)| found != want).count();
-    sum != xxh3_64(told).to_le_bytes() && wrong <= CORRUPT_BYTES_MAX
+    sum != xxh3_64(fields).to_le_bytes() && wrong <= CORRUPT_BYTES_MAX
 }
 
 /// Validates the header, and rewrites it if empty or corrupt. That is safe because blocks have their own

@@ -232,8 +232,8 @@ mod tests {
             tidewater_proto::testing::skip("no /dev/shm");
             return;
         };
-        let made = RealDisk::open(dir.path()).and_then(|disk| disk.create("a", 4096));
+        let created = RealDisk::open(dir.path()).and_then(|disk| disk.create("a", 4096));
         // Newer kernels do direct I/O on tmpfs; then there is nothing to refuse.
-        assert!(matches!(made, Ok(()) | Err(DiskError::NoDirect { .. })), "{made:?}");
+        assert!(matches!(created, Ok(()) | Err(DiskError::NoDirect { .. })), "{created:?}");
     }
 }

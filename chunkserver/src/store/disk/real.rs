@@ -47,11 +47,11 @@ impl RealDisk {
     /// Opens or creates a directory, and removes files left unfinished by a crash.
     pub fn open(dir: impl Into<PathBuf>) -> Result<Self, DiskError> {
         let dir = dir.into();
-        let folder = |e| failed(DiskOp::Folder, &dir, e);
-        fs::create_dir_all(&dir).map_err(folder)?;
+        let directory = |e| failed(DiskOp::Folder, &dir, e);
+        fs::create_dir_all(&dir).map_err(directory)?;
         for name in names(&dir)? {
             if name.ends_with(UNFINISHED) {
-                fs::remove_file(dir.join(name)).map_err(folder)?;
+                fs::remove_file(dir.join(name)).map_err(directory)?;
             }
         }
         Ok(Self { dir, access: Access::ReadWrite })

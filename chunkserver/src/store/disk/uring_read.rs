@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn every_read_fills_its_buffer_or_says_why_not() {
+    fn every_read_fills_its_buffer_or_reports_why_not() {
         let Some(mut ring) = ring() else { return };
         let file = tempfile::tempfile().expect("a file");
         for block in 0..300_u64 {

@@ -22,7 +22,7 @@ impl ShardStore {
     }
 
     /// Whether any mixed slots are in use.
-    pub fn is_strewn(&self) -> bool {
+    pub fn is_scattered(&self) -> bool {
         self.mixed > 0
     }
 
@@ -49,7 +49,8 @@ impl ShardStore {
     /// running.
     pub fn tidy(&mut self) {
         let is_free = !self.tidying && self.round.is_none() && !self.failed;
-        if self.is_strewn() && is_free && self.replicas.values().all(|r| !r.transfer.is_active()) {
+        if self.is_scattered() && is_free && self.replicas.values().all(|r| !r.transfer.is_active())
+        {
             self.tidying = true;
             self.destager.give(Job::Tidy);
         }

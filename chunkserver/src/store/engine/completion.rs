@@ -11,7 +11,7 @@ use tokio::{io::unix::AsyncFd, sync::Notify};
 use super::Ticket;
 use crate::store::{
     catalog::CatalogError,
-    destage::{Fault, Mended},
+    destage::{Fault, RepairOutcome},
     device::DeviceError,
     disk::DiskError,
 };
@@ -40,7 +40,7 @@ pub enum Completion {
         /// The tag passed with the request.
         tag: u64,
         /// Which blocks were repaired.
-        outcome: Mended,
+        outcome: RepairOutcome,
     },
     /// The end of a transfer is durable.
     CopyEnded {

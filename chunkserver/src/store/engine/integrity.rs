@@ -50,12 +50,12 @@ impl ShardStore {
         self.replicas.contains_key(&replica) && self.last_change(replica, chunk).is_none()
     }
 
-    /// Repairs corrupt blocks from a peer's `image` and reports `Mended`. `extent` must consist of full
+    /// Repairs corrupt blocks from a peer's `image` and reports `Completion::Mended`. `extent` must consist of full
     /// blocks within one chunk, and the image must match its own checksums.
     ///
     /// A block of the image is used if it matches the stored checksum, or if `of`, the image's last change,
     /// equals the local chunk's. That change may still be in the overlay, which takes precedence for reads.
-    pub fn mend(
+    pub fn repair_blocks(
         &mut self,
         replica: ReplicaId,
         extent: Extent,

@@ -67,7 +67,7 @@ use chunk_index::{ChunkIndex, Mapped};
 pub use completion::{Completion, Failure, ReadError, Ready};
 use read_path::PendingRead;
 pub(super) use recovery::{ReplayedLog, journal_from};
-pub use removal::Rest;
+pub use removal::Salvage;
 use reservations::Reservations;
 use retention::Retention;
 use tails::Tails;
@@ -597,7 +597,7 @@ impl ShardStore {
                 }
             }
             destage::Report::Reclaimed => self.reclaiming = false,
-            destage::Report::Mended { tag, outcome, changed } => {
+            destage::Report::Repaired { tag, outcome, changed } => {
                 self.remap(&changed);
                 out.push(Completion::Mended { tag, outcome });
             }

@@ -126,7 +126,7 @@ impl ShardStore {
             released,
             deferred.clone(),
         );
-        let strewn = mixed.len();
+        let scattered = mixed.len();
         mixed.count_found(store);
         // The first destage round sets the real limit.
         mixed.limit(usize::MAX);
@@ -134,7 +134,7 @@ impl ShardStore {
         let mut shard =
             Self::start(store, shard, replicas, retention, (writer, destager), deferred)?;
         (shard.reserved, shard.given_up) = (reserved, given_up);
-        (shard.mixed, shard.leaving, shard.left) = (strewn, leaving, left);
+        (shard.mixed, shard.leaving, shard.left) = (scattered, leaving, left);
         shard.opened_at = opened_at;
         shard.publish_recovered(&recovered);
         Ok((shard, recovered))
@@ -153,7 +153,7 @@ impl ShardStore {
         let readers =
             (0..store.config.read_threads.max(1)).map(|_| Reader::new(store.clone())).collect();
         let aside = vec![Reader::aside(store.clone())];
-        let crew = store.crew;
+        let execution = store.execution;
         Ok(Self {
             store: store.clone(),
             replicas,
@@ -172,17 +172,17 @@ impl ShardStore {
             reads: BTreeMap::new(),
             next_read: 0,
             reading_until: Ticket(0),
-            journal: WorkerPool::share(crew, &name("journal"), writer, &inbox)
+            journal: WorkerPool::share(execution, &name("journal"), writer, &inbox)
                 .map_err(OpenError::Thread)?,
-            destager: WorkerPool::start(crew, &name("destage"), vec![destager], &inbox)
+            destager: WorkerPool::start(execution, &name("destage"), vec![destager], &inbox)
                 .map_err(OpenError::Thread)?,
             inline: Reader::new(store.clone()),
             fetcher: Fetcher::new(store.clone()),
             rows: Cache::new(store.config.cached_rows()),
             blocks: Cache::new((store.config.cache_bytes / BLOCK_BYTES) as usize),
-            reader: WorkerPool::start(crew, &name("read"), readers, &inbox)
+            reader: WorkerPool::start(execution, &name("read"), readers, &inbox)
                 .map_err(OpenError::Thread)?,
-            aside: WorkerPool::start(crew, &name("aside"), aside, &inbox)
+            aside: WorkerPool::start(execution, &name("aside"), aside, &inbox)
                 .map_err(OpenError::Thread)?,
             tiers: Tiers::start(store, shard, &inbox).map_err(OpenError::Thread)?,
             deferred,
@@ -310,7 +310,7 @@ fn revive(
     let is_there = !malformed && places.iter().all(|place| store.is_in_service(place.device));
     // The primary replaces lost journal entries by sending every chunk changed after this sequence.
     let left = if row.lost { row.left } else { Some(row.whole_upto()) }.filter(|_| is_there);
-    let mut rotten = false;
+    let mut corrupted = false;
     let commit = found.commit_point(&row);
     for (mut entry, slot) in found.entries {
         // An abandoned replica's reserved slots may have been reallocated.
@@ -319,9 +319,9 @@ fn revive(
             if free && store.device(place.device).is_some_and(|device| device.take(place.slot)) {
                 reserved.add(id, entry.position, place, Ticket(0));
             } else {
-                rotten |= free;
+                corrupted |= free;
             }
-            rotten |= !fetch(store, place, &mut entry);
+            corrupted |= !fetch(store, place, &mut entry);
         }
         entries.push(entry);
     }
@@ -336,8 +336,8 @@ fn revive(
         commit,
         copying: row.copying,
         lacks: row.lacks,
-        damaged: gone || rotten,
-        left: left.filter(|_| gone || rotten),
+        damaged: gone || corrupted,
+        left: left.filter(|_| gone || corrupted),
     };
     Ok((replica, recovered))
 }
@@ -421,12 +421,12 @@ pub(in crate::store) fn journal_from(
 /// Commits `batch` along with the state of damaged replicas, before the evidence in the journal is
 /// overwritten.
 fn note_opened(store: &Store, copies: &[Recovered], mut batch: Batch) -> Result<(), CatalogError> {
-    for copy in copies.iter().filter(|copy| copy.damaged) {
-        let key = rows::replica_key(copy.replica);
+    for stored in copies.iter().filter(|stored| stored.damaged) {
+        let key = rows::replica_key(stored.replica);
         let row = store.catalog.get(&key)?.and_then(|row| ReplicaRow::decode(&row).ok());
         let Some(row) = row else { continue };
-        let promised = row.promised.max((copy.epoch, copy.token));
-        let (commit, left) = (row.commit.max(copy.commit), copy.left);
+        let promised = row.promised.max((stored.epoch, stored.token));
+        let (commit, left) = (row.commit.max(stored.commit), stored.left);
         let copying = row.copying.filter(|_| left.is_none());
         let noted = ReplicaRow { lost: true, left, copying, promised, commit, ..row.clone() };
         if noted != row {

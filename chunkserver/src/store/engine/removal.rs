@@ -13,7 +13,7 @@ use crate::store::catalog::{
 
 /// How to use the surviving data of a damaged replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rest {
+pub enum Salvage {
     /// No replica set relies on the data. A primary completes it like an interrupted transfer.
     IsFilled,
     /// The data is all that exists and becomes authoritative. The caller must re-append the recovered
@@ -77,7 +77,7 @@ impl ShardStore {
     pub fn take_up(
         &mut self,
         replica: ReplicaId,
-        rest: Rest,
+        rest: Salvage,
     ) -> Result<Option<Recovered>, CatalogError> {
         let Some((mut state, mut found)) = self.left.remove(&replica) else { return Ok(None) };
         let key = replica_key(replica);
@@ -89,12 +89,12 @@ impl ShardStore {
         let taken = ReplicaRow { lost: false, left: None, since: self.opened_at, ..before };
         let mut batch = Batch::new();
         let taken = match rest {
-            Rest::IsFilled => {
+            Salvage::IsFilled => {
                 state.transfer = Transfer::recovered(before.left);
                 (found.entries, found.commit) = (Vec::new(), found.base.sequence);
                 ReplicaRow { copying: before.left, ..taken }
             }
-            Rest::IsAll => {
+            Salvage::IsAll => {
                 state.transfer.finish();
                 let last = end_at_loss(&mut found);
                 (found.commit, found.lacks) = (last, Vec::new());

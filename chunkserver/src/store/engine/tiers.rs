@@ -40,14 +40,15 @@ impl Tiers {
     ) -> io::Result<Self> {
         let movers = (store.devices().len() > 1).then(|| {
             let movers = (0..MOVES_MAX).map(|_| Mover::new(store.clone())).collect();
-            WorkerPool::start(store.crew, &format!("move-{shard}"), movers, inbox)
+            WorkerPool::start(store.execution, &format!("move-{shard}"), movers, inbox)
         });
         let mut slow_readers = BTreeMap::new();
         for device in store.devices().iter().filter(|device| store.is_slow(device)) {
             let readers =
                 (0..store.config.read_threads.max(1)).map(|_| Reader::new(store.clone())).collect();
             let name = format!("read-{shard}-{}", device.id);
-            slow_readers.insert(device.id, WorkerPool::start(store.crew, &name, readers, inbox)?);
+            slow_readers
+                .insert(device.id, WorkerPool::start(store.execution, &name, readers, inbox)?);
         }
         let movers = movers.transpose()?;
         Ok(Self { movers, slow_readers, slow_writes: 0, moving: Vec::new(), finished: Vec::new() })

@@ -578,9 +578,9 @@ mod tests {
         let rest = Contents { records: records().split_off(1), lost, before };
         assert_eq!(decode_records(&Bytes::from(torn), &header), Some(rest));
         for byte in 4096..8192 {
-            let mut rotten = file.clone();
-            rotten[byte] ^= 1;
-            assert!(decode_header(&rotten, 4096, 13).is_none(), "byte {byte}");
+            let mut corrupted = file.clone();
+            corrupted[byte] ^= 1;
+            assert!(decode_header(&corrupted, 4096, 13).is_none(), "byte {byte}");
         }
     }
 }

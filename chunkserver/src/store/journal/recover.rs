@@ -174,7 +174,7 @@ impl Found {
     }
 
     /// Summarises this batch for its successor. Records that recovery filtered out can safely be omitted.
-    fn told(&self) -> Before {
+    fn summary(&self) -> Before {
         Before { offset: self.offset, shares: format::shares(&self.batch.records) }
     }
 }
@@ -257,7 +257,7 @@ impl Tail {
         if let Some((number, last)) = found.last_key_value() {
             next.number = number + 1;
             (next.pass, next.offset, next.chain) = (last.batch.pass, last.end, last.sum);
-            next.before = last.told();
+            next.before = last.summary();
         }
         if let Some(Found { batch, offset, chain, before, .. }) = &begun {
             torn = true;
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_batch_tells_of_may_be_any_replicas_unless_it_is_needed_no_more() {
+    fn an_undescribed_loss_may_affect_any_replica_unless_it_is_obsolete() {
         let mut ring = ring(&[1, 1, 1, 1, 1]);
         for (file, start, _) in &ring.places[1..3] {
             ring.files[*file][start + 9] ^= 1;
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn rot_since_a_copy_was_taken_up_costs_it_nothing_for_what_had_rotted_before() {
+    fn new_corruption_does_not_count_earlier_losses_against_a_salvaged_replica() {
         let share = format::Share { last: Sequence(1), ..format::Share::default() };
         let held = |last, replica| (last, Damage::Some([(ReplicaId(replica), share)].into()));
         let found = Recovery { held: vec![held(2, 2), held(4, 3)], ..read(&ring(&[1])) };
@@ -579,7 +579,7 @@ mod tests {
 
         /// A bit flip in any batch but the last loses only that batch's records.
         #[test]
-        fn rot_in_the_middle_costs_what_it_covers(
+        fn corruption_in_the_middle_loses_only_what_it_covers(
             sizes in prop::collection::vec(1..6_u64, 2..60),
             which in any::<prop::sample::Index>(),
             at in any::<prop::sample::Index>(),
@@ -590,11 +590,11 @@ mod tests {
             let (file, start, len) = ring.places[which];
             ring.files[file][start + at.index(len)] ^= 1 << bit;
             let found = read(&ring);
-            let rotten = ring.batches.remove(which);
-            prop_assert_eq!(&found.damage, &Damage::Some(format::shares(&rotten.records)));
+            let corrupted = ring.batches.remove(which);
+            prop_assert_eq!(&found.damage, &Damage::Some(format::shares(&corrupted.records)));
             let place = (found.gaps[0].first, SHAPE.file(found.gaps[0].pass), found.gaps[0].offset);
-            prop_assert_eq!(place, (rotten.number, file, start as u64));
-            let rest = found.batches.into_iter().filter(|b| b.number != rotten.number);
+            prop_assert_eq!(place, (corrupted.number, file, start as u64));
+            let rest = found.batches.into_iter().filter(|b| b.number != corrupted.number);
             prop_assert!(rest.eq(ring.batches));
             prop_assert_eq!(found.next.number, sizes.len() as u64 + 1, "numbers are not used again");
         }

@@ -71,8 +71,8 @@ impl Fetcher {
 
     fn ring(&mut self) -> Option<&mut ReadRing> {
         if let Ring::Later(event) = &self.ring {
-            let made = event.try_clone().and_then(ReadRing::new);
-            self.ring = match made {
+            let created = event.try_clone().and_then(ReadRing::new);
+            self.ring = match created {
                 Ok(ring) => Ring::Here(Box::new(ring)),
                 Err(error) => {
                     tracing::info!(%error, "io_uring is unavailable; using reader threads");

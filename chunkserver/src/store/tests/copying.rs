@@ -10,7 +10,7 @@ use tidewater_proto::{
 
 use super::driver::{SEGMENT, World, read, segment, table};
 use crate::store::{
-    ChunkImage, Completion, Freeze, Record, Rest, ShardStore,
+    ChunkImage, Completion, Freeze, Record, Salvage, ShardStore,
     catalog::{
         Catalog as _,
         rows::{ChunkRow, Owner, chunk_key},
@@ -65,14 +65,14 @@ fn freeze(store: &mut ShardStore, at: u64) -> Vec<Completion> {
 }
 
 /// An empty replica.
-fn made(world: &World) -> ShardStore {
+fn create_store(world: &World) -> ShardStore {
     let mut store = world.open().expect("opens").0;
     store.create(COPY, segment(COPY)).expect("created");
     store
 }
 
 #[test]
-fn what_a_beginning_copy_holds_of_its_own_takes_space_all_the_time() {
+fn what_a_beginning_transfer_holds_of_its_own_takes_space_all_the_time() {
     let world = World::new();
     let mut store = with_own(&world);
     completions(&mut store);
@@ -85,7 +85,7 @@ fn what_a_beginning_copy_holds_of_its_own_takes_space_all_the_time() {
 
 /// A replica with one entry of its own.
 fn with_own(world: &World) -> ShardStore {
-    let mut store = made(world);
+    let mut store = create_store(world);
     let own = entry(1, 0, 4096, 1);
     log(&mut store, &own);
     store.apply(COPY, &own);
@@ -155,7 +155,7 @@ fn images_go_under_newer_entries_and_over_older_ones() {
 }
 
 #[test]
-fn a_copy_cut_short_is_found_as_it_was_with_the_chunks_that_came() {
+fn a_transfer_cut_short_is_found_as_it_was_with_the_chunks_that_came() {
     let world = World::new();
     let mut store = begun(&world);
     put_newer(&mut store, image(1, 12, 60));
@@ -181,8 +181,8 @@ fn a_copy_cut_short_is_found_as_it_was_with_the_chunks_that_came() {
 
 /// No other activity on the server triggers destage rounds.
 #[test]
-fn the_stream_beside_a_copy_does_not_fill_the_journal_for_good() {
-    stream_beside_a_copy(made(&World::new()), Position::default());
+fn the_stream_beside_a_transfer_does_not_fill_the_journal_for_good() {
+    stream_beside_a_copy(create_store(&World::new()), Position::default());
     stream_beside_a_copy(with_own(&World::new()), position(1));
 }
 
@@ -207,7 +207,7 @@ fn stream_beside_a_copy(mut store: ShardStore, at: Position) {
 
 /// The primary discarded chunk 0. Restarting the transfer drops the discard that the first attempt received.
 #[test]
-fn a_discard_beside_a_copy_that_begins_anew_is_not_undone() {
+fn a_discard_beside_a_transfer_that_begins_anew_is_not_undone() {
     let world = World::new();
     let mut store = with_own(&world);
     store.begin_copy_at(point(1, Past::default()));
@@ -243,7 +243,7 @@ fn what_a_round_is_about_to_store_is_among_the_stored_chunks() {
 
 /// The read finds the block as it was before the change that is on its way to the slots.
 #[test]
-fn a_read_beside_the_beginning_of_a_copy_leaves_no_old_block_in_the_cache() {
+fn a_read_beside_the_beginning_of_a_transfer_leaves_no_old_block_in_the_cache() {
     let mut store = with_own(&World::new());
     freeze(&mut store, 1);
     let block = Extent::new(0, 4096, SEGMENT).expect("valid");
@@ -259,7 +259,7 @@ fn a_read_beside_the_beginning_of_a_copy_leaves_no_old_block_in_the_cache() {
 
 /// Otherwise a discard that the replica missed would never remove the chunk.
 #[test]
-fn what_a_copy_that_begins_is_about_to_store_is_among_the_stored_chunks() {
+fn what_a_transfer_that_begins_is_about_to_store_is_among_the_stored_chunks() {
     let mut store = with_own(&World::new());
     store.begin_copy_at(point(1, Past::default()));
     assert_eq!(store.stored_chunks(COPY), [0].into());
@@ -268,7 +268,7 @@ fn what_a_copy_that_begins_is_about_to_store_is_among_the_stored_chunks() {
 }
 
 #[test]
-fn a_copy_begun_at_a_point_has_it_as_its_base() {
+fn a_transfer_begun_at_a_point_has_it_as_its_base() {
     let world = World::new();
     let mut store = with_own(&world);
     let applied = table(&[entry(1, 0, 4096, 1)]);
@@ -286,9 +286,9 @@ fn a_copy_begun_at_a_point_has_it_as_its_base() {
 }
 
 #[test]
-fn a_copy_without_a_stream_ends_too() {
+fn a_transfer_without_a_stream_ends_too() {
     let world = World::new();
-    let mut store = made(&world);
+    let mut store = create_store(&world);
     store.begin_copy(COPY, Sequence(0));
     // A learner's commit point is the primary's, though it has applied nothing.
     freeze(&mut store, 10);
@@ -327,7 +327,7 @@ fn chunks_that_the_primary_lacks_are_dropped_at_the_end() {
 }
 
 #[test]
-fn what_a_copy_begun_anew_finds_older_than_it_was_is_written_again() {
+fn what_a_transfer_begun_anew_finds_older_than_it_was_is_written_again() {
     let world = World::new();
     let mut store = begun(&world);
     // The next primary has a lower commit point than its predecessor, and lacks chunk 1.
@@ -341,9 +341,9 @@ fn what_a_copy_begun_anew_finds_older_than_it_was_is_written_again() {
 }
 
 #[test]
-fn an_entry_beside_a_copy_waits_until_the_copy_has_begun_for_good() {
+fn an_entry_beside_a_transfer_waits_until_the_transfer_has_begun_for_good() {
     let world = World::new();
-    let mut store = made(&world);
+    let mut store = create_store(&world);
     let own = [1, 2, 3].map(|sequence| entry(sequence, 0, 4096, sequence as u8));
     for entry in &own {
         log(&mut store, entry);
@@ -361,7 +361,7 @@ fn an_entry_beside_a_copy_waits_until_the_copy_has_begun_for_good() {
 }
 
 #[test]
-fn what_lacks_its_image_when_a_copy_begins_anew_is_no_state_of_the_chunk() {
+fn what_lacks_its_image_when_a_transfer_begins_anew_is_no_state_of_the_chunk() {
     let world = World::new();
     let mut store = begun(&world);
     // Chunk 1 has only entry 12; earlier changes were expected in the image.
@@ -381,7 +381,7 @@ fn what_lacks_its_image_when_a_copy_begins_anew_is_no_state_of_the_chunk() {
 #[test]
 fn what_a_learner_has_applied_is_not_noted_as_committed_before_it_is_durable() {
     let world = World::new();
-    let mut store = made(&world);
+    let mut store = create_store(&world);
     log(&mut store, &entry(1, 0, 4096, 1));
     completions(&mut store);
     // The next primary has another entry there, whose record is on its way.
@@ -395,7 +395,7 @@ fn what_a_learner_has_applied_is_not_noted_as_committed_before_it_is_durable() {
 }
 
 #[test]
-fn a_copy_begun_anew_goes_on_from_what_was_there_before_the_first() {
+fn a_transfer_begun_anew_continues_from_what_was_there_before_the_first() {
     let world = World::new();
     let mut store = begun(&world);
     for sequence in [13, 14] {
@@ -450,8 +450,8 @@ fn images_that_wait_together_become_durable_together_and_the_last_of_a_chunk_sta
 }
 
 /// A replica with four entries in its journal, of which the third is corrupt.
-fn with_a_rotten_entry(world: &World) -> ShardStore {
-    let mut store = made(world);
+fn with_a_corrupt_entry(world: &World) -> ShardStore {
+    let mut store = create_store(world);
     for at in 1..=4 {
         log(&mut store, &entry(at, at * 4096, 4096, at as u8));
         completions(&mut store);
@@ -466,9 +466,9 @@ fn with_a_rotten_entry(world: &World) -> ShardStore {
 }
 
 #[test]
-fn what_is_left_of_the_last_copy_ends_before_what_is_lost() {
+fn what_is_left_of_the_last_replica_ends_before_what_is_lost() {
     let world = World::new();
-    drop(with_a_rotten_entry(&world));
+    drop(with_a_corrupt_entry(&world));
     // A round had already destaged this chunk with an entry that is now lost.
     let row = ChunkRow {
         place: None,
@@ -482,7 +482,7 @@ fn what_is_left_of_the_last_copy_ends_before_what_is_lost() {
     let key = chunk_key(COPY, 0, Owner::Volume);
     world.catalog.write(vec![(key, Some(row.encode()))]).expect("written");
     let (mut store, _) = world.open().expect("opens");
-    let taken = store.take_up(COPY, Rest::IsAll).expect("written").expect("there is something");
+    let taken = store.take_up(COPY, Salvage::IsAll).expect("written").expect("there is something");
     assert_eq!((taken.damaged, taken.copying, taken.commit), (false, None, Sequence(2)));
     assert_eq!(taken.entries.len(), 2, "also after another restart");
     store.apply(COPY, &entry(3, 0, 4096, 9));
@@ -498,11 +498,11 @@ fn what_is_left_of_the_last_copy_ends_before_what_is_lost() {
 
 /// The corrupt entry was never committed, and the other replicas continued without it.
 #[test]
-fn a_damaged_copy_that_has_caught_up_is_whole_whatever_its_old_journal_says() {
+fn a_damaged_replica_that_has_caught_up_is_healthy_despite_its_old_journal() {
     let world = World::new();
-    let mut store = with_a_rotten_entry(&world);
+    let mut store = with_a_corrupt_entry(&world);
     let taken =
-        store.take_up(COPY, Rest::IsFilled).expect("written").expect("nothing else is wrong");
+        store.take_up(COPY, Salvage::IsFilled).expect("written").expect("nothing else is wrong");
     assert_eq!((taken.damaged, taken.copying, taken.entries.len()), (false, Some(Sequence(0)), 0));
     store.begin_copy(COPY, Sequence(0));
     put(&mut store, image(0, 2, 50));

@@ -100,24 +100,24 @@ fn check(before: &Driver, world: &World, when: &str) {
 fn recover(before: &Driver, world: &World, when: &str) -> (Vec<Recovered>, Driver) {
     let (store, found) = world.open().unwrap_or_else(|e| panic!("{when}: {e:?}"));
     let mut after = Driver::new(store);
-    for copy in &found {
-        check_log(before, copy, when);
-        for entry in copy.entries.iter().filter(|e| e.position.sequence <= copy.commit) {
-            after.store.apply(copy.replica, entry);
+    for stored in &found {
+        check_log(before, stored, when);
+        for entry in stored.entries.iter().filter(|e| e.position.sequence <= stored.commit) {
+            after.store.apply(stored.replica, entry);
         }
-        let want = &before.known[&copy.replica].contents[copy.commit.0 as usize];
-        assert!(after.read_hot(copy.replica) == *want, "{when}: content of {}", copy.replica);
+        let want = &before.known[&stored.replica].contents[stored.commit.0 as usize];
+        assert!(after.read_hot(stored.replica) == *want, "{when}: content of {}", stored.replica);
     }
     for (replica, known) in &before.known {
-        let is_found = found.iter().any(|copy| copy.replica == *replica);
-        assert!(is_found || !known.made, "{when}: {replica} is lost");
+        let is_found = found.iter().any(|stored| stored.replica == *replica);
+        assert!(is_found || !known.created, "{when}: {replica} is lost");
         if is_found {
             after.known.insert(*replica, known.clone());
         }
     }
-    for copy in &found {
-        let known = after.known.get_mut(&copy.replica).expect("checked");
-        known.commit = copy.commit.0;
+    for stored in &found {
+        let known = after.known.get_mut(&stored.replica).expect("checked");
+        known.commit = stored.commit.0;
     }
     (found, after)
 }
@@ -153,9 +153,13 @@ fn go_on(before: &Driver, found: &[Recovered], mut after: Driver, when: &str) {
     after.freeze();
     after.poll();
     assert!(!after.failed && after.destaged == 1, "{when}: cannot destage what was recovered");
-    for copy in found {
-        let want = &before.known[&copy.replica].contents[copy.commit.0 as usize];
-        assert!(after.read_hot(copy.replica) == *want, "{when}: {} after destaging", copy.replica);
+    for stored in found {
+        let want = &before.known[&stored.replica].contents[stored.commit.0 as usize];
+        assert!(
+            after.read_hot(stored.replica) == *want,
+            "{when}: {} after destaging",
+            stored.replica
+        );
     }
 }
 
@@ -169,7 +173,7 @@ fn nothing_durable_is_lost_and_nothing_uncommitted_is_applied_at_any_crash() {
     assert!(whole.known.values().all(|known| known.commit > 20), "and commits");
     assert!(whole.store.adopted_slots() > 0, "a whole chunk stayed in its slot");
     assert!(
-        whole.store.is_strewn() && whole.store.tidied() > 0,
+        whole.store.is_scattered() && whole.store.tidied() > 0,
         "blocks went to mixed slots, and home"
     );
     println!("{points} crash points, {} ways each", KEEPS.len());
@@ -255,7 +259,7 @@ fn crash_at(world: &World, point: u64, ops: &[Op]) {
         let found = world.after_crash(keep, point);
         match &driver {
             Some(driver) => check(driver, &found, &when),
-            None => assert!(found.open().is_ok(), "{when}: the folder was being made"),
+            None => assert!(found.open().is_ok(), "{when}: the directory was being made"),
         }
     }
     if let Some(driver) = &driver {

@@ -14,8 +14,8 @@ use tidewater_proto::{
 };
 
 use crate::store::{
-    Completion, Crew, DeviceConfig, Freeze, Ground, Identity, LimitsConfig, OpenError, Record,
-    Recovered, ShardStore, Store, StoreConfig, Ticket,
+    Backends, Completion, DeviceConfig, Execution, Freeze, Identity, LimitsConfig, OpenError,
+    Record, Recovered, ShardStore, Store, StoreConfig, Ticket,
     catalog::SimCatalog,
     device::Tier,
     disk::{Disk, Keep, SimClock, SimDisk},
@@ -81,11 +81,11 @@ impl World {
     }
 
     pub(in crate::store) fn store(&self) -> Result<Arc<Store>, OpenError> {
-        let (config, ground) = self.backends();
-        Store::open_on(config, &Self::identity(), ground)
+        let (config, backends) = self.backends();
+        Store::open_on(config, &Self::identity(), backends)
     }
 
-    pub(super) fn backends(&self) -> (StoreConfig, Ground) {
+    pub(super) fn backends(&self) -> (StoreConfig, Backends) {
         let mut config = StoreConfig::new("unused", 1);
         config.overlay_bytes = self.overlay_bytes;
         config.given_up.clone_from(&self.given_up);
@@ -107,16 +107,16 @@ impl World {
             });
             devices.push(Arc::new(second.clone()));
         }
-        let ground = Ground {
+        let backends = Backends {
             journal: Arc::new(self.journal.clone()),
             devices,
             catalog: self.catalog.clone(),
-            crew: Crew::Inline,
+            crew: Execution::Inline,
             time: self.clock.clone(),
             new_store: [7; 16],
             shape: self.shape,
         };
-        (config, ground)
+        (config, backends)
     }
 
     pub(super) fn open(&self) -> Result<(ShardStore, Vec<Recovered>), OpenError> {
@@ -188,7 +188,7 @@ pub(super) enum Op {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Known {
     /// Its creation was reported durable.
-    pub(super) made: bool,
+    pub(super) created: bool,
     pub(super) log: Vec<Entry<Payload>>,
     pub(super) epoch: Epoch,
     pub(super) commit: u64,
@@ -203,7 +203,7 @@ impl Known {
     /// The expected state of a newly created replica.
     pub(super) fn fresh(&self) -> Self {
         let (content, contents) = (vec![0; self.content.len()], vec![self.contents[0].clone()]);
-        Self { made: true, content, contents, ..Self::default() }
+        Self { created: true, content, contents, ..Self::default() }
     }
 }
 
@@ -227,9 +227,9 @@ impl Driver {
         for id in (1..=count).map(ReplicaId) {
             let content = vec![0; SEGMENT as usize];
             let contents = vec![hot(&content)];
-            let made = self.store.create(id, segment(id)).is_ok();
-            self.known.insert(id, Known { made, contents, content, ..Known::default() });
-            if !made {
+            let created = self.store.create(id, segment(id)).is_ok();
+            self.known.insert(id, Known { created, contents, content, ..Known::default() });
+            if !created {
                 return false;
             }
         }

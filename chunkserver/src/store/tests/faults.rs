@@ -1,7 +1,7 @@
 //! Failing disks, full disks, corrupt bits and a full journal.
 
+mod corruption;
 mod ring;
-mod rot;
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use tidewater_proto::{
 
 use super::driver::{Driver, Known, Op, SEGMENT, World, read};
 use crate::store::{
-    Completion, DeviceConfig, Failure, Fault, LimitsConfig, OpenError, ReadError, Recovered, Rest,
-    ShardStore, Tier,
+    Completion, DeviceConfig, Failure, Fault, LimitsConfig, OpenError, ReadError, Recovered,
+    Salvage, ShardStore, Tier,
     catalog::{
         Catalog as _,
         rows::{ChunkRow, Owner, ReplicaRow, chunk_key, replica_key},
@@ -41,10 +41,10 @@ fn start(world: &World) -> Driver {
 fn again(world: &World, known: &BTreeMap<ReplicaId, Known>) -> Driver {
     let (store, found) = world.open().expect("opens");
     let mut driver = Driver { known: known.clone(), ..Driver::new(store) };
-    for copy in found {
-        let commit = known[&copy.replica].commit;
-        for entry in copy.entries.iter().filter(|e| e.position.sequence.0 <= commit) {
-            driver.store.apply(copy.replica, entry);
+    for stored in found {
+        let commit = known[&stored.replica].commit;
+        for entry in stored.entries.iter().filter(|e| e.position.sequence.0 <= commit) {
+            driver.store.apply(stored.replica, entry);
         }
     }
     driver
@@ -154,7 +154,7 @@ pub(super) fn lost(out: &[Completion]) -> Vec<u64> {
 }
 
 #[test]
-fn a_server_starts_without_the_device_that_failed_once_its_copies_are_given_up() {
+fn a_server_starts_without_the_device_that_failed_once_its_replicas_are_given_up() {
     let mut world = World::new();
     let mut driver = on_two_devices(&mut world);
     world.device.fail(5);
@@ -163,14 +163,14 @@ fn a_server_starts_without_the_device_that_failed_once_its_copies_are_given_up()
     drop(driver);
     world.device = SimDisk::new(&world.clock, "new");
     let (mut store, found) = world.open().expect("the other device is well");
-    let whole: Vec<_> = found.iter().map(|copy| (copy.replica.0, !copy.damaged)).collect();
+    let whole: Vec<_> = found.iter().map(|stored| (stored.replica.0, !stored.damaged)).collect();
     assert_eq!(whole, [(1, false), (2, true)]);
     assert_eq!(read(&mut store, ReplicaId(2), 0, 512), [2; 512]);
 }
 
 /// A restored metadata cluster needs the lost replica's log position.
 #[test]
-fn how_far_a_lost_copy_was_is_known_when_the_journal_has_forgotten_it() {
+fn how_far_a_lost_replica_was_is_known_when_the_journal_has_forgotten_it() {
     let mut world = World::new();
     let mut driver = on_two_devices(&mut world);
     for op in [write(8, 7), Op::Poll, COMMIT] {
@@ -197,7 +197,7 @@ fn how_far_a_lost_copy_was_is_known_when_the_journal_has_forgotten_it() {
 }
 
 #[test]
-fn a_failed_device_takes_its_copies_with_it_and_no_others() {
+fn a_failed_device_takes_its_replicas_with_it_and_no_others() {
     let mut world = World::new();
     let mut driver = on_two_devices(&mut world);
     for replica in [1, 2] {
@@ -230,7 +230,7 @@ fn a_failed_device_takes_its_copies_with_it_and_no_others() {
     assert!(driver.read_hot(ReplicaId(2)) == want);
     let world = world.after_crash(Keep::None, 1);
     let (mut store, found) = world.open().expect("opens");
-    let damaged: Vec<_> = found.iter().map(|copy| (copy.replica.0, copy.damaged)).collect();
+    let damaged: Vec<_> = found.iter().map(|stored| (stored.replica.0, stored.damaged)).collect();
     assert_eq!(damaged, [(1, true), (2, false)]);
     store.delete(ReplicaId(1));
     let out = completions(&mut store);
@@ -238,7 +238,7 @@ fn a_failed_device_takes_its_copies_with_it_and_no_others() {
 }
 
 #[test]
-fn a_device_that_is_gone_at_the_start_takes_its_copies_with_it_only_where_it_is_given_up() {
+fn a_device_that_is_gone_at_the_start_takes_its_replicas_with_it_only_where_it_is_given_up() {
     let mut world = World::new();
     drop(on_two_devices(&mut world));
     let there = std::mem::replace(&mut world.device, SimDisk::new(&world.clock, "new"));
@@ -247,7 +247,7 @@ fn a_device_that_is_gone_at_the_start_takes_its_copies_with_it_only_where_it_is_
     world.given_up.push("d1".to_owned());
     let new = std::mem::replace(&mut world.device, there);
     let damaged = |found: Vec<Recovered>| -> Vec<_> {
-        found.iter().map(|copy| (copy.replica.0, copy.damaged)).collect()
+        found.iter().map(|stored| (stored.replica.0, stored.damaged)).collect()
     };
     let (_, found) = world.open().expect("it is there after all");
     assert_eq!(damaged(found), [(1, false), (2, false)]);
@@ -262,7 +262,7 @@ fn a_device_that_is_gone_at_the_start_takes_its_copies_with_it_only_where_it_is_
 
 /// The deleted chunk rows would otherwise read as holes.
 #[test]
-fn nothing_is_left_of_a_damaged_copy_whose_device_is_gone() {
+fn nothing_is_left_of_a_damaged_replica_whose_device_is_gone() {
     let mut world = World::new();
     drop(on_two_devices(&mut world));
     let key = replica_key(ReplicaId(1));
@@ -276,12 +276,12 @@ fn nothing_is_left_of_a_damaged_copy_whose_device_is_gone() {
     for _ in 0..2 {
         let (mut store, found) = world.open().expect("no other replica had chunks there");
         assert_eq!((found[0].damaged, found[0].left), (true, None));
-        assert!(store.take_up(ReplicaId(1), Rest::IsAll).expect("written").is_none());
+        assert!(store.take_up(ReplicaId(1), Salvage::IsAll).expect("written").is_none());
     }
 }
 
 #[test]
-fn a_device_that_another_shard_found_failed_takes_the_copies_of_this_one_too() {
+fn a_device_that_another_shard_found_failed_takes_the_replicas_of_this_one_too() {
     let mut world = World::new();
     let mut driver = on_two_devices(&mut world);
     world.device.fail(EIO);
@@ -294,7 +294,7 @@ fn a_device_that_another_shard_found_failed_takes_the_copies_of_this_one_too() {
 
 /// The round must read the rest of the chunk, and must not treat a failed read as data.
 #[test]
-fn a_device_that_is_found_failed_before_a_round_reads_from_it_takes_the_copy_with_it() {
+fn a_device_that_is_found_failed_before_a_round_reads_from_it_takes_the_replica_with_it() {
     let mut world = World::new();
     let mut driver = on_two_devices(&mut world);
     driver.step(&Op::Write { replica: 1, sector: 1, sectors: 3, byte: 7 });
@@ -339,7 +339,7 @@ fn a_chunk_whose_only_block_is_zeroed_in_parts_takes_no_space() {
 }
 
 #[test]
-fn a_full_device_is_told_and_loses_nothing() {
+fn a_full_device_is_reported_and_loses_nothing() {
     let mut world = World::new();
     world.capacity_bytes = CHUNK_BYTES;
     let mut driver = start(&world);
@@ -397,7 +397,7 @@ fn a_deleted_replica_gives_its_slots_back() {
 
 /// A missing row reads as a hole, and deletion removes rows while reads may be in flight.
 #[test]
-fn a_read_of_a_copy_that_is_deleted_meanwhile_finds_no_zeroes() {
+fn a_read_of_a_replica_that_is_deleted_meanwhile_finds_no_zeroes() {
     let world = World::new();
     let mut driver = start(&world);
     for op in [write(0, 7), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {

@@ -46,7 +46,7 @@ fn away(world: &World) -> usize {
 }
 
 /// Two replicas with three blocks each, the last two of each in a mixed slot.
-fn strewn(world: &World) -> Driver {
+fn scattered(world: &World) -> Driver {
     let mut driver = Driver::new(world.open().expect("opens").0);
     assert!(driver.create(2));
     for replica in [1, 2] {
@@ -69,12 +69,12 @@ fn check(driver: &mut Driver) {
 #[test]
 fn single_blocks_share_a_slot_until_there_is_time_to_bring_them_home() {
     let world = World::new();
-    let mut driver = strewn(&world);
+    let mut driver = scattered(&world);
     check(&mut driver);
     let free = driver.store.free_chunks();
     driver.step(&Op::Tidy);
     driver.step(&Op::Poll);
-    assert_eq!((away(&world), driver.store.is_strewn()), (0, false));
+    assert_eq!((away(&world), driver.store.is_scattered()), (0, false));
     assert_eq!(driver.store.free_chunks(), free, "mixed slots are nobody's space");
     check(&mut driver);
     // The slot is free for others.
@@ -84,9 +84,9 @@ fn single_blocks_share_a_slot_until_there_is_time_to_bring_them_home() {
 }
 
 #[test]
-fn a_block_that_cannot_be_read_or_is_rotten_stays_where_it_is() {
+fn a_block_that_cannot_be_read_or_is_corrupt_stays_where_it_is() {
     let world = World::new();
-    let mut driver = strewn(&world);
+    let mut driver = scattered(&world);
     let tidy = |driver: &mut Driver| [Op::Tidy, Op::Poll].iter().for_each(|op| driver.step(op));
     world.device.fail_reads(1_000);
     tidy(&mut driver);
@@ -118,13 +118,13 @@ fn mixed_slot(world: &World) -> u32 {
 #[test]
 fn a_restart_knows_whose_blocks_are_in_mixed_slots() {
     let world = World::new();
-    let driver = strewn(&world);
+    let driver = scattered(&world);
     let known = driver.known.clone();
     drop(driver);
     let world = world.after_crash(Keep::None, 1);
     let mut driver = Driver::new(world.open().expect("opens").0);
     driver.known = known;
-    assert!(driver.store.is_strewn());
+    assert!(driver.store.is_scattered());
     let chunks = [1, 2].map(|id| driver.store.chunk_count(ReplicaId(id)) as u32);
     assert_eq!(driver.store.devices()[0].used_slots(), chunks[0] + chunks[1]);
     check(&mut driver);
@@ -142,7 +142,7 @@ fn a_restart_knows_whose_blocks_are_in_mixed_slots() {
 fn a_device_that_gets_full_has_its_mixed_slots_back_for_chunks() {
     let mut world = World::new();
     world.capacity_bytes = 16 * CHUNK_BYTES;
-    let mut driver = strewn(&world);
+    let mut driver = scattered(&world);
     // Six segments of two chunks leave two slots: too few for mixed ones.
     for replica in 3..=8 {
         let id = ReplicaId(replica);
@@ -153,14 +153,14 @@ fn a_device_that_gets_full_has_its_mixed_slots_back_for_chunks() {
     }
     assert_eq!(driver.store.free_chunks(), 2);
     write(&mut driver, 1, 1, 4);
-    assert_eq!((away(&world), driver.store.is_strewn()), (0, false));
+    assert_eq!((away(&world), driver.store.is_scattered()), (0, false));
     check(&mut driver);
 }
 
 #[test]
-fn a_folder_of_the_version_before_is_taken_over() {
+fn a_directory_of_the_version_before_is_taken_over() {
     let world = World::new();
-    drop(strewn(&world));
+    drop(scattered(&world));
     let row = world.catalog.get(MARKER_KEY).expect("readable").expect("opened before");
     let marker = Marker { version: 1, ..Marker::decode(&row).expect("a marker") };
     world.catalog.write(vec![(MARKER_KEY.to_vec(), Some(marker.encode()))]).expect("written");

@@ -54,21 +54,21 @@ fn restart(world: &World, mut driver: Driver, keep: Keep, at: u64) -> (World, Dr
     let known = driver.known;
     let (store, found) = world.open().expect("opens");
     let mut after = Driver::new(store);
-    for copy in found {
-        assert!(!copy.damaged, "{}: nothing is damaged by a crash", copy.replica);
-        let before = &known[&copy.replica];
+    for stored in found {
+        assert!(!stored.damaged, "{}: nothing is damaged by a crash", stored.replica);
+        let before = &known[&stored.replica];
         let mut now: Known = before.clone();
-        now.log.truncate(copy.base.sequence.0 as usize);
-        now.log.extend(copy.entries.iter().cloned());
-        (now.history, now.epoch) = (Vec::new(), copy.epoch);
+        now.log.truncate(stored.base.sequence.0 as usize);
+        now.log.extend(stored.entries.iter().cloned());
+        (now.history, now.epoch) = (Vec::new(), stored.epoch);
         assert!(now.log.len() as u64 >= before.commit, "a committed entry is lost");
         // Everything kept is committed, as after an activation.
-        for entry in copy.entries.iter().filter(|e| e.position.sequence.0 <= before.commit) {
-            after.store.apply(copy.replica, entry);
+        for entry in stored.entries.iter().filter(|e| e.position.sequence.0 <= before.commit) {
+            after.store.apply(stored.replica, entry);
         }
         let positions = now.log.iter().map(|entry| entry.position).collect();
         now.history.push((after.durable, positions, now.epoch));
-        after.known.insert(copy.replica, now);
+        after.known.insert(stored.replica, now);
     }
     (world, after)
 }

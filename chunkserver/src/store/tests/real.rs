@@ -156,7 +156,7 @@ fn a_journal_of_another_size_is_refused_and_left_as_it_is() {
 }
 
 #[test]
-fn a_folder_in_use_or_of_another_server_shape_or_version_is_refused() {
+fn a_directory_in_use_or_of_another_server_shape_or_version_is_refused() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let open = |shards, identity: &Identity| Store::open(config(dir.path(), shards), identity);
     let mine = World::identity();
@@ -210,5 +210,5 @@ async fn a_large_read_joins_displaced_blocks_and_ignores_the_stale_ones_between_
             assert!(found == want[at as usize..][..len as usize], "round {round}, offset {at}");
         }
     }
-    assert!(store.is_strewn());
+    assert!(store.is_scattered());
 }

@@ -30,11 +30,11 @@ fn spoil(world: &World, key: Vec<u8>) {
 }
 
 fn damaged(found: &[Recovered]) -> Vec<(u64, bool)> {
-    found.iter().map(|copy| (copy.replica.0, copy.damaged)).collect()
+    found.iter().map(|stored| (stored.replica.0, stored.damaged)).collect()
 }
 
 #[test]
-fn a_malformed_row_costs_the_copy_it_belongs_to_and_no_other() {
+fn a_malformed_row_costs_the_replica_it_belongs_to_and_no_other() {
     let world = World::new();
     let mut driver = Driver::new(world.open().expect("opens").0);
     assert!(driver.create(3));
@@ -81,7 +81,7 @@ const COPIES: u64 = 12;
 const CHUNKS: u32 = 4;
 
 /// Creates a directory whose catalog names chunks of many replicas.
-fn fill(folder: &Path) {
+fn fill(directory: &Path) {
     let mut batch = Vec::new();
     for replica in (1..=COPIES).map(ReplicaId) {
         let segment = SegmentId { volume: VolumeId(1), index: replica.0 as u32 };
@@ -98,13 +98,13 @@ fn fill(folder: &Path) {
             batch.push((chunk_key(replica, chunk, Owner::Volume), Some(row.encode())));
         }
     }
-    open(folder);
-    RocksCatalog::open(&folder.join("catalog")).expect("opens").write(batch).expect("written");
+    open(directory);
+    RocksCatalog::open(&directory.join("catalog")).expect("opens").write(batch).expect("written");
 }
 
 /// The table file to which a restart flushed all rows.
-fn table(folder: &Path) -> PathBuf {
-    let files = fs::read_dir(folder.join("catalog")).expect("a directory");
+fn table(directory: &Path) -> PathBuf {
+    let files = fs::read_dir(directory.join("catalog")).expect("a directory");
     let files = files.map(|file| file.expect("a file").path());
     let mut tables = files.filter(|path| path.extension().is_some_and(|kind| kind == "sst"));
     let table = tables.next().expect("a table");
@@ -112,13 +112,13 @@ fn table(folder: &Path) -> PathBuf {
     table
 }
 
-fn open(folder: &Path) -> (ShardStore, Vec<Recovered>) {
-    let store = Store::open(config(folder, 1), &World::identity()).expect("opens");
+fn open(directory: &Path) -> (ShardStore, Vec<Recovered>) {
+    let store = Store::open(config(directory, 1), &World::identity()).expect("opens");
     ShardStore::open(&store, 0).expect("opens")
 }
 
 /// Corrupts the byte at `offset`.
-fn rot(path: &Path, offset: u64) {
+fn flip_byte(path: &Path, offset: u64) {
     let file = OpenOptions::new().read(true).write(true).open(path).expect("a file");
     let mut byte = [0];
     file.read_exact_at(&mut byte, offset).expect("read");
@@ -126,9 +126,9 @@ fn rot(path: &Path, offset: u64) {
 }
 
 #[tokio::test]
-async fn a_young_row_that_rots_hides_no_others() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    fill(folder.path());
+async fn a_corrupt_recent_row_hides_no_others() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    fill(directory.path());
     // Add enough replica rows that the last ones are far from the store-wide rows.
     let row = |replica: u64| {
         let segment = SegmentId { volume: VolumeId(2), index: replica as u32 };
@@ -140,17 +140,17 @@ async fn a_young_row_that_rots_hides_no_others() {
     let mut chunk = ChunkRow::hole(Sequence(1));
     (chunk.place, chunk.references) = (Some(Place { device: 1, slot: 60 }), 1);
     young.push((chunk_key(ReplicaId(last), 0, Owner::Volume), Some(chunk.encode())));
-    let path = folder.path().join("catalog");
+    let path = directory.path().join("catalog");
     RocksCatalog::open(&path).expect("opens").write(young).expect("written");
     // As if all of its slots had been used.
-    let slots = OpenOptions::new().write(true).open(folder.path().join("d1/slots"));
+    let slots = OpenOptions::new().write(true).open(directory.path().join("d1/slots"));
     slots.and_then(|file| file.set_len(65 * CHUNK_BYTES)).expect("grown");
     let taken = COPIES as u32 * CHUNKS;
-    assert_eq!(open(folder.path()).0.devices()[0].room(), (63 - taken, 64));
-    let (table, row) = (table(folder.path()), row(last));
+    assert_eq!(open(directory.path()).0.devices()[0].room(), (63 - taken, 64));
+    let (table, row) = (table(directory.path()), row(last));
     let bytes = fs::read(&table).expect("readable");
-    rot(&table, bytes.windows(row.len()).position(|at| at == row).expect("its row") as u64);
-    let (store, found) = open(folder.path());
+    flip_byte(&table, bytes.windows(row.len()).position(|at| at == row).expect("its row") as u64);
+    let (store, found) = open(directory.path());
     let whole = |id: u64| found.iter().any(|c| c.replica == ReplicaId(id) && !c.damaged);
     for id in 1..=COPIES {
         assert!(whole(id), "replica {id}");
@@ -161,31 +161,31 @@ async fn a_young_row_that_rots_hides_no_others() {
 }
 
 #[tokio::test]
-async fn a_byte_that_rots_in_a_table_costs_the_copies_whose_rows_are_there() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    fill(folder.path());
-    let sound = open(folder.path()).1;
+async fn a_corrupt_table_damages_the_replicas_with_rows_in_it() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    fill(directory.path());
+    let sound = open(directory.path()).1;
     assert_eq!(damaged(&sound), (1..=COPIES).map(|id| (id, false)).collect::<Vec<_>>());
 
-    let table = table(folder.path());
-    rot(&table, fs::metadata(&table).expect("a file").len() / 2);
+    let table = table(directory.path());
+    flip_byte(&table, fs::metadata(&table).expect("a file").len() / 2);
     for start in ["the first", "the second"] {
-        let (store, found) = open(folder.path());
-        let lost: Vec<_> = found.iter().filter(|copy| copy.damaged).collect();
+        let (store, found) = open(directory.path());
+        let lost: Vec<_> = found.iter().filter(|stored| stored.damaged).collect();
         assert!((1..=3).contains(&lost.len()), "{start} start loses {lost:?}");
         assert_eq!(found.len() as u64, COPIES);
-        for copy in found.iter().filter(|copy| !copy.damaged) {
-            assert_eq!(store.chunk_table(copy.replica).len(), CHUNKS as usize, "{start} start");
+        for stored in found.iter().filter(|stored| !stored.damaged) {
+            assert_eq!(store.chunk_table(stored.replica).len(), CHUNKS as usize, "{start} start");
         }
-        for copy in lost {
-            assert!(copy.left.is_some(), "{start} start: {copy:?}");
-            let folder = folder.path().join("catalog");
-            let rows = RocksCatalog::open_read_only(&folder).expect("opens");
+        for stored in lost {
+            assert!(stored.left.is_some(), "{start} start: {stored:?}");
+            let directory = directory.path().join("catalog");
+            let rows = RocksCatalog::open_read_only(&directory).expect("opens");
             for chunk in 0..CHUNKS {
-                let key = chunk_key(copy.replica, chunk, Owner::Volume);
+                let key = chunk_key(stored.replica, chunk, Owner::Volume);
                 let is_there = rows.get(&key).expect("readable").is_some();
-                let lacks = copy.lacks.iter().any(|(a, b)| (*a..=*b).contains(&chunk));
-                assert!(is_there || lacks, "{start} start: a hole at {chunk} of {copy:?}");
+                let lacks = stored.lacks.iter().any(|(a, b)| (*a..=*b).contains(&chunk));
+                assert!(is_there || lacks, "{start} start: a hole at {chunk} of {stored:?}");
             }
         }
     }
@@ -193,15 +193,15 @@ async fn a_byte_that_rots_in_a_table_costs_the_copies_whose_rows_are_there() {
 
 #[test]
 fn corruption_in_a_large_catalog_is_salvaged_at_the_start_after_it_is_read() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    fill(folder.path());
-    open(folder.path()).0.set_feature_level(1);
-    open(folder.path());
-    let (table, path) = (table(folder.path()), folder.path().join("catalog"));
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    fill(directory.path());
+    open(directory.path()).0.set_feature_level(1);
+    open(directory.path());
+    let (table, path) = (table(directory.path()), directory.path().join("catalog"));
     let padding = (0..65).map(|n| (vec![b'z', n], Some(vec![0; 1 << 20]))).collect();
     RocksCatalog::open(&path).expect("opens").write(padding).expect("written");
-    rot(&table, fs::metadata(&table).expect("a file").len() / 2);
-    let lost = || open(folder.path()).1.iter().filter(|copy| copy.damaged).count();
+    flip_byte(&table, fs::metadata(&table).expect("a file").len() / 2);
+    let lost = || open(directory.path()).1.iter().filter(|replica| replica.damaged).count();
     assert_eq!(lost(), 0, "start-up reads no block checksums");
     assert!(RocksCatalog::open(&path).expect("opens").scan(b"c", &mut |_, _| Ok(())).is_err());
     assert!((1..=3).contains(&lost()));

@@ -49,9 +49,9 @@ impl Catalog for Large {
 }
 
 fn open_large(world: &World, may_scan_chunks: bool) -> Driver {
-    let (config, mut ground) = world.backends();
-    ground.catalog = Arc::new(Large { rows: world.catalog.clone(), may_scan_chunks });
-    let store = Store::open_on(config, &World::identity(), ground).expect("opens");
+    let (config, mut backends) = world.backends();
+    backends.catalog = Arc::new(Large { rows: world.catalog.clone(), may_scan_chunks });
+    let store = Store::open_on(config, &World::identity(), backends).expect("opens");
     Driver::new(ShardStore::open(&store, 0).expect("opens").0)
 }
 
@@ -71,7 +71,7 @@ fn fill(world: &World) -> Driver {
 fn assert_same(before: &mut Driver, mut after: Driver) {
     assert_eq!(after.store.chunk_table(ONE), before.store.chunk_table(ONE));
     assert_eq!(after.store.devices()[0].room(), before.store.devices()[0].room());
-    assert!(after.store.is_strewn() && after.read_hot(ONE) == before.read_hot(ONE));
+    assert!(after.store.is_scattered() && after.read_hot(ONE) == before.read_hot(ONE));
 }
 
 #[test]

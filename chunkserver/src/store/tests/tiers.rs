@@ -15,7 +15,7 @@ use super::{
     real::{durable, entry, wait},
 };
 use crate::store::{
-    ChunkImage, Completion, Crew, Freeze, HostTime, Record, ShardStore, Store, Tier,
+    ChunkImage, Completion, Execution, Freeze, HostTime, Record, ShardStore, Store, Tier,
     disk::{Keep, SimDisk},
 };
 
@@ -130,7 +130,7 @@ fn destaging_takes_the_last_slot_back_from_a_move() {
 fn a_drain_empties_a_device_including_its_mixed_slots() {
     let (_world, mut driver) = two_tiers(16);
     write(&mut driver, 1, 3);
-    assert!(driver.store.is_strewn());
+    assert!(driver.store.is_scattered());
     driver.store.devices()[0].set_draining(true);
     write(&mut driver, 2, 2);
     assert!(!driver.store.move_chunk(TWO, 0, Tier::Nvme, 7));
@@ -147,7 +147,7 @@ fn a_nearly_full_fast_tier_still_uses_mixed_slots() {
     }
     assert_eq!(used(&driver)[0], 28);
     write(&mut driver, 1, 3);
-    assert!(driver.store.is_strewn());
+    assert!(driver.store.is_scattered());
 }
 
 #[test]
@@ -193,11 +193,11 @@ impl HostTime for Gate {
 async fn reads_and_moves_on_a_hung_hdd_do_not_stall_the_fast_tier() {
     let (world, mut driver) = two_tiers(16);
     assert!(move_to(&mut driver, Tier::Hdd));
-    let (mut config, mut ground) = world.backends();
+    let (mut config, mut backends) = world.backends();
     let gate = Arc::new(Gate::default());
     config.devices[1].limits.latency_us = 1;
-    (ground.crew, ground.time) = (Crew::Threads, gate.clone());
-    let store = Store::open_on(config, &World::identity(), ground).expect("opens");
+    (backends.crew, backends.time) = (Execution::Threads, gate.clone());
+    let store = Store::open_on(config, &World::identity(), backends).expect("opens");
     let (mut store, _) = ShardStore::open(&store, 0).expect("opens");
     let hung = gate.0.write();
     let extent = Extent::new(0, 32 << 10, SEGMENT).expect("valid");

@@ -15,7 +15,7 @@ use super::{
     real::{REPLICA, config, durable, entry, segment, wait},
 };
 use crate::{
-    identity::{Folder, IdentityError, Membership},
+    identity::{DataDirectory, IdentityError, Membership},
     store::{
         Completion, Freeze, OpenError, Record, ShardStore, Store, Ticket,
         catalog::{
@@ -94,7 +94,7 @@ fn slot(world: &World) -> u32 {
     row(world, CHUNK).place.expect("in a slot").slot
 }
 
-fn rot(world: &World, block: u64) {
+fn flip_byte(world: &World, block: u64) {
     let at = (u64::from(slot(world)) + 1) * CHUNK_BYTES + block * BLOCK + 77;
     world.device.flip("slots", at, 3);
 }
@@ -113,7 +113,7 @@ pub(super) fn batches(world: &World) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn a_folder_as_a_server_left_it_has_no_findings_and_tells_its_copies() {
+fn a_clean_directory_has_no_findings_and_lists_its_replicas() {
     let world = world();
     let report = look(&world);
     assert_eq!(texts(&report), [""; 0]);
@@ -132,9 +132,9 @@ fn a_folder_as_a_server_left_it_has_no_findings_and_tells_its_copies() {
 }
 
 #[test]
-fn a_block_that_rots_in_its_slot_is_named() {
+fn a_corrupt_block_in_a_slot_is_reported() {
     let world = world();
-    rot(&world, 1);
+    flip_byte(&world, 1);
     let report = look(&world);
     let slot = slot(&world);
     let text = format!(
@@ -158,7 +158,7 @@ fn a_block_that_the_journal_writes_again_is_no_finding_and_one_it_writes_a_part_
             store.submit();
             store.poll(&mut Vec::new());
         }
-        rot(&world, 0);
+        flip_byte(&world, 0);
         let report = look(&world);
         assert_eq!((report.findings.count(), report.blocks_pending), (findings, 1 - findings));
         assert_eq!(report.copies[0].commit, Sequence(4));
@@ -209,7 +209,7 @@ fn a_slot_that_two_rows_name_is_named_with_both() {
 }
 
 #[test]
-fn chunks_in_places_that_are_not_there_and_of_copies_that_are_not_there_are_named() {
+fn chunks_in_places_that_are_not_there_and_of_replicas_that_are_not_there_are_named() {
     let world = world();
     let stored = row(&world, CHUNK);
     let place = |device, slot| ChunkRow { place: Some(Place { device, slot }), ..stored.clone() };
@@ -231,7 +231,7 @@ fn chunks_in_places_that_are_not_there_and_of_copies_that_are_not_there_are_name
 }
 
 #[test]
-fn a_batch_that_rots_in_the_middle_of_the_journal_is_named_with_its_place() {
+fn a_corrupt_batch_in_the_middle_of_the_journal_is_reported_with_its_position() {
     // Corrupt the record header, then the payload.
     for byte in [200, BLOCK + 9] {
         let world = world();
@@ -241,14 +241,14 @@ fn a_batch_that_rots_in_the_middle_of_the_journal_is_named_with_its_place() {
         let gap = format!("JOURNAL_GAP batch 5 is missing, at byte {at} of journal-0-0");
         let lost = "COPY_INCOMPLETE replica c1 of segment v1.1 may lack entries that were durable";
         assert_eq!(texts(&report), [gap.as_str(), lost]);
-        let states: Vec<_> = report.copies.iter().map(|copy| copy.state).collect();
+        let states: Vec<_> = report.copies.iter().map(|replica| replica.state).collect();
         assert_eq!(states, [CopyState::Incomplete, CopyState::Whole], "the batch had none of c2");
         assert_eq!(report.journals[0].torn, None);
     }
 }
 
 #[test]
-fn a_torn_end_of_the_journal_is_told_and_is_no_finding() {
+fn a_torn_end_of_the_journal_is_reported_and_is_no_finding() {
     for byte in [200, BLOCK + 9] {
         let world = world();
         let (at, _) = *batches(&world).last().expect("some");
@@ -261,7 +261,7 @@ fn a_torn_end_of_the_journal_is_told_and_is_no_finding() {
 }
 
 #[test]
-fn a_payload_that_rots_in_a_slot_that_only_the_journal_names_is_named() {
+fn a_corrupt_payload_in_a_slot_known_only_to_the_journal_is_reported() {
     let world = World::new();
     let mut driver = Driver::new(world.open().expect("opens").0);
     assert!(driver.create(1));
@@ -294,13 +294,13 @@ fn contents(dir: &Path) -> BTreeMap<String, (u64, SystemTime, u64)> {
 
 /// Creates the directory of a server, with an entry in a slot and one in the journal.
 async fn fill(dir: &Path) {
-    let mut folder = Folder::open(dir, || "store".to_string()).expect("created");
+    let mut directory = DataDirectory::open(dir, || "store".to_string()).expect("created");
     let member = Membership {
         cluster: World::identity().cluster,
         server: World::identity().server,
         segment_bytes: driver::SEGMENT,
     };
-    folder.join(member).expect("written");
+    directory.join(member).expect("written");
     let store = Store::open(config(dir, 2), &World::identity()).expect("opens");
     let (mut store, _) = ShardStore::open(&store, segment().shard(2)).expect("opens");
     store.create(REPLICA, segment()).expect("created");
@@ -323,7 +323,7 @@ fn verify(dir: &Path) -> Result<Report, VerifyError> {
 }
 
 #[tokio::test]
-async fn a_folder_on_disk_is_read_and_nothing_in_it_is_changed() {
+async fn a_directory_on_disk_is_read_and_nothing_in_it_is_changed() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fill(dir.path()).await;
     let before = contents(dir.path());
@@ -355,12 +355,12 @@ async fn a_folder_on_disk_is_read_and_nothing_in_it_is_changed() {
 }
 
 #[tokio::test]
-async fn a_folder_in_use_of_another_version_or_of_no_server_is_not_looked_at() {
+async fn a_directory_in_use_of_another_version_or_of_no_server_is_not_looked_at() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     assert!(matches!(verify(dir.path()), Err(VerifyError::NotAStore(_))));
     assert!(contents(dir.path()).is_empty());
     fill(dir.path()).await;
-    let server = Folder::open(dir.path(), || "another".to_string()).expect("free");
+    let server = DataDirectory::open(dir.path(), || "another".to_string()).expect("free");
     assert!(matches!(verify(dir.path()), Err(VerifyError::Identity(IdentityError::InUse(_)))));
     drop(server);
     let store = Store::open(config(dir.path(), 2), &World::identity()).expect("opens");

@@ -4,8 +4,8 @@ use super::{CopyState, Finding, Report, StoreView, finding::ChunkName, survey::S
 use crate::store::catalog::rows::{self, ChunkRow, Owner};
 
 pub(super) fn verify(view: &StoreView, survey: &Survey, report: &mut Report) {
-    for copy in report.copies.iter().filter(|copy| copy.state == CopyState::Whole) {
-        let replica = copy.replica;
+    for held in report.copies.iter().filter(|held| held.state == CopyState::Whole) {
+        let replica = held.replica;
         let Some(row) = survey.rows.get(&replica) else { continue };
         for chunk in row.applied.coded.chunks().iter() {
             // The other checks report unreadable rows.

@@ -31,7 +31,7 @@ use super::{
     directory::{self, Identity, OpenError},
     disk::{Disk, RealDisk},
 };
-use crate::identity::{Folder, IdentityError};
+use crate::identity::{DataDirectory, IdentityError};
 pub use finding::{ChunkName, FINDINGS_MAX, Finding, Findings};
 use slot_table::SlotTable;
 use survey::Survey;
@@ -57,7 +57,7 @@ pub struct Offline {
     store: String,
     segment_bytes: u64,
     view: Result<StoreView, Finding>,
-    _locks: (Folder, Option<File>),
+    _locks: (DataDirectory, Option<File>),
 }
 
 /// Read-only handles to a store's catalog, journal and devices. Tests supply simulated ones.
@@ -167,17 +167,17 @@ impl Offline {
     /// that disagrees with its identity file.
     pub fn open(dir: &Path, devices: &BTreeMap<String, PathBuf>) -> Result<Self, VerifyError> {
         let not_a_store = || VerifyError::NotAStore(dir.to_path_buf());
-        let folder = Folder::inspect(dir)?.ok_or_else(not_a_store)?;
+        let directory = DataDirectory::inspect(dir)?.ok_or_else(not_a_store)?;
         let lock = directory::inspect(dir)?;
-        let member = folder.identity.member.clone().ok_or_else(not_a_store)?;
+        let member = directory.identity.member.clone().ok_or_else(not_a_store)?;
         let identity = Identity { cluster: member.cluster, server: member.server };
         let view = match RocksCatalog::open_read_only(&dir.join("catalog")) {
             Ok(catalog) => StoreView::open(dir, Arc::new(catalog), devices, &identity)?,
             Err(error) => Err(Finding::Catalog(error)),
         };
-        let store = folder.identity.store.clone();
+        let store = directory.identity.store.clone();
         let segment_bytes = member.segment_bytes;
-        Ok(Self { identity, store, segment_bytes, view, _locks: (folder, lock) })
+        Ok(Self { identity, store, segment_bytes, view, _locks: (directory, lock) })
     }
 
     /// The cluster and server that own the directory.

@@ -151,8 +151,8 @@ impl SlotsOf {
 
 type EachChunk<'a> = &'a mut dyn FnMut(ChunkName, Owner, ChunkRow, &mut Findings);
 
-/// Calls `each` with the rows of chunks; malformed ones are a finding if `tells`.
-fn chunks(view: &StoreView, findings: &mut Findings, tells: bool, each: EachChunk<'_>) {
+/// Calls `each` with the rows of chunks; malformed ones are a finding if `reports_malformed`.
+fn chunks(view: &StoreView, findings: &mut Findings, reports_malformed: bool, each: EachChunk<'_>) {
     view.scan(rows::CHUNK_PREFIX, findings, &mut |key, row, findings| match (
         rows::parse_chunk_key(key),
         ChunkRow::decode(row),
@@ -160,7 +160,7 @@ fn chunks(view: &StoreView, findings: &mut Findings, tells: bool, each: EachChun
         (Ok((replica, chunk, owner)), Ok(row)) if row.owner == owner => {
             each(ChunkName { replica, chunk }, owner, row, findings);
         }
-        _ if tells => findings.add(Finding::Row { key: key.to_vec() }),
+        _ if reports_malformed => findings.add(Finding::Row { key: key.to_vec() }),
         _ => {}
     });
 }

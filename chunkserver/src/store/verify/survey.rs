@@ -47,7 +47,7 @@ impl Survey {
         for shard in 0..view.marker.shards as usize {
             survey.shard(view, shard, report);
         }
-        report.copies.sort_by_key(|copy| copy.replica);
+        report.copies.sort_by_key(|stored| stored.replica);
         survey
     }
 

@@ -31,8 +31,8 @@ struct Area {
 }
 
 pub(super) fn verify(view: &StoreView, survey: &Survey, slots: &SlotTable, report: &mut Report) {
-    for copy in report.copies.iter().filter(|copy| copy.state == CopyState::Whole) {
-        let replica = copy.replica;
+    for stored in report.copies.iter().filter(|stored| stored.state == CopyState::Whole) {
+        let replica = stored.replica;
         // The other checks report unreadable rows and corrupt blocks.
         let Some(mut area) = Area::destaged(view, slots, replica) else { continue };
         let entries = survey.found.get(&replica).into_iter().flat_map(|found| &found.entries);

@@ -21,7 +21,7 @@ pub(crate) enum Verb {
 
 pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Result<(), Failure> {
     let mut found = context.cluster.get_decision(decision::request(id)).await?;
-    let (grounds, peak_ms) = (found.explanation.take().unwrap_or_default(), found.peak_ms);
+    let (explanation, peak_ms) = (found.explanation.take().unwrap_or_default(), found.peak_ms);
     let step = |point: &rpc::ForecastPoint| StepView { band: point.into(), actual: point.actual };
     let destination = |rpc::DestinationVerdict { server, utilisation, verdict, description }| {
         DestinationView { server, utilization: utilisation, verdict, description }
@@ -33,16 +33,16 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
     let view = View {
         moves: moves.collect(),
         decision: found.into(),
-        affinity: grounds.affinity.into(),
-        room_for: Some(grounds.room_for).filter(|name| !name.is_empty()),
-        model: grounds.model,
-        current_load: grounds.current_load,
-        slo_p99_seconds: grounds.slo_p99_seconds,
-        source_utilization: grounds.source_utilisation,
-        expected_duration_ms: grounds.expected_duration_ms,
-        forecast: grounds.forecast.iter().map(step).collect(),
-        destinations: grounds.destinations.into_iter().map(destination).collect(),
-        destinations_omitted: grounds.destinations_omitted,
+        affinity: explanation.affinity.into(),
+        room_for: Some(explanation.room_for).filter(|name| !name.is_empty()),
+        model: explanation.model,
+        current_load: explanation.current_load,
+        slo_p99_seconds: explanation.slo_p99_seconds,
+        source_utilization: explanation.source_utilisation,
+        expected_duration_ms: explanation.expected_duration_ms,
+        forecast: explanation.forecast.iter().map(step).collect(),
+        destinations: explanation.destinations.into_iter().map(destination).collect(),
+        destinations_omitted: explanation.destinations_omitted,
     };
     context.output.one(&view)?;
     if context.output.format != Format::Table {

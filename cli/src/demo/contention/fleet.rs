@@ -14,7 +14,7 @@ use super::{Load, PLACEMENT_LIMIT, Program, Spec, VOLUME_BYTES, cordon, load::Mi
 use crate::{
     demo::pattern::BLOCK_BYTES,
     failure::{Code, Failure},
-    launcher::{Cluster, ClusterSpec, DeviceSpec, Seat},
+    launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec},
 };
 
 /// The number of chunkservers.
@@ -118,7 +118,7 @@ pub fn prepare(spec: &Spec) -> Result<(Cluster, Load), Failure> {
     let load = Load::with_mix(cluster.endpoints(), spec, MIX)?;
     for (volume, [primary, ..]) in volumes.into_iter().zip(HOMES) {
         cluster.await_full_redundancy(volume, PLACEMENT_LIMIT)?;
-        let to_server = cluster.server_run(Seat::Chunkserver(primary))?.server;
+        let to_server = cluster.server_run(Daemon::Chunkserver(primary))?.server;
         let request =
             rpc::MovePrimaryRequest { volume, index: HOT_SEGMENT, to_server, ..Default::default() };
         cluster.await_condition("a hot segment's primary to move", PLACEMENT_LIMIT, |cluster| {
@@ -133,7 +133,7 @@ pub fn prepare(spec: &Spec) -> Result<(Cluster, Load), Failure> {
 fn place_hot_segment(cluster: &Cluster, volume: &str, home: [usize; 3]) -> Result<(), Failure> {
     let cordon_others = |cordoned| {
         let mut others = (0..SERVERS).filter(|index| !home.contains(index));
-        others.try_for_each(|index| cordon(cluster, Seat::Chunkserver(index), cordoned))
+        others.try_for_each(|index| cordon(cluster, Daemon::Chunkserver(index), cordoned))
     };
     cordon_others(true)?;
     let written = cluster.block_on(async {

@@ -15,7 +15,7 @@ use tidewater_proto::rpc;
 
 use crate::{
     failure::Failure,
-    launcher::{Cluster, ClusterSpec, DeviceSpec, Seat},
+    launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec},
 };
 
 /// The size of each volume.
@@ -29,7 +29,7 @@ pub const QUIET_RATE: f64 = 12.0;
 /// The p99 latency target of each program.
 pub const SLO: Duration = Duration::from_millis(250);
 /// The fast server.
-pub const FAST: Seat = Seat::Chunkserver(3);
+pub const FAST: Daemon = Daemon::Chunkserver(3);
 
 /// The lowest request rate that counts as a peak.
 pub(crate) const OVERLOAD_RATE: f64 = 1.2 * SLOW_IOPS as f64;
@@ -145,8 +145,8 @@ fn set_slo(cluster: &Cluster, program: &str, p99: Duration) -> Result<(), Failur
     Ok(())
 }
 
-fn cordon(cluster: &Cluster, seat: Seat, cordoned: bool) -> Result<(), Failure> {
-    let server = cluster.server_run(seat)?.server;
+fn cordon(cluster: &Cluster, daemon: Daemon, cordoned: bool) -> Result<(), Failure> {
+    let server = cluster.server_run(daemon)?.server;
     let request = rpc::SetServerRequest { server, cordoned: Some(cordoned), draining: None };
     cluster.block_on(cluster.control().set_server(request))?;
     Ok(())

@@ -53,7 +53,7 @@ fn script(args: &DemoArgs, screen: &Screen) -> Result<Script, Failure> {
     if let Some(path) = &args.trace {
         return Ok(Script::recorded(trace::read(path, trace::choose_fleet)?, PEAKS, screen));
     }
-    screen.say(&format!(
+    screen.print_line(&format!(
         "programs   three pairs and a group of four peak together, each once a day; a day lasts {DAY_STEPS} s"
     ));
     let daily = |(name, quarter): (&str, usize)| {
@@ -66,7 +66,9 @@ fn script(args: &DemoArgs, screen: &Screen) -> Result<Script, Failure> {
 pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     let (seed, screen) = (args.seed.unwrap_or_else(rand::random), Screen::lines());
     launcher::stop_at_signal()?;
-    screen.say("tidewater demo: segments move before their load arrives; every read is checked");
+    screen.print_line(
+        "tidewater demo: segments move before their load arrives; every read is checked",
+    );
     let script = script(args, &screen)?;
     let programs = script.programs.clone();
     let spec = Spec { metas: 3, parent: args.dir.clone(), step: STEP, programs, seed };
@@ -77,26 +79,30 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     fleet::begin(&cluster, &mut load, STEP)?;
     if let Some((cluster, load)) = &mut control {
         fleet::begin(cluster, load, STEP)?;
-        screen.say("control    a second cluster gets the same load, and its planner stays off");
+        screen.print_line(
+            "control    a second cluster gets the same load, and its planner stays off",
+        );
     }
-    screen.say(&format!("started    3 meta nodes, {SERVERS} equal servers of {IOPS} IOPS each"));
+    screen.print_line(&format!(
+        "started    3 meta nodes, {SERVERS} equal servers of {IOPS} IOPS each"
+    ));
     let _console = super::announce(&cluster, &screen)?;
     let (count, size, slo) = (spec.programs.len(), ByteSize(VOLUME_BYTES), Span(SLO));
-    screen.say(&format!(
+    screen.print_line(&format!(
         "volumes    {count} of {size}, each in {SEGMENTS} segments of which one is hot; SLO p99 {slo}   seed {seed}"
     ));
-    screen.say(&format!(
+    screen.print_line(&format!(
         "watch      tidewater --endpoint {} predict status",
         cluster.endpoints().join(",")
     ));
-    screen.say(&format!("learning   {} s with the planner off", script.learning_steps));
+    screen.print_line(&format!("learning   {} s with the planner off", script.learning_steps));
 
     let observer = Observer::new(&mut cluster, &load, &screen, &script);
     let mut stage = Stage { observer, seen: Seen::default(), reported: 0 };
     let result = stage.run();
     let (moves, seen) = (stage.observer.moves, stage.seen);
     if result.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
-        screen.say("stopping");
+        screen.print_line("stopping");
         return result;
     }
     let (report, control) = (load.finish(), control.as_mut().map(|(_, load)| load.finish()));
@@ -137,7 +143,7 @@ impl Stage<'_> {
             script.learning_steps..script.last_step
         } else {
             self.inject_faults()?;
-            screen.say(&format!("measuring  {MEASURED_STEPS} s without faults"));
+            screen.print_line(&format!("measuring  {MEASURED_STEPS} s without faults"));
             let start = load.step() + 1;
             start..start + MEASURED_STEPS
         };
@@ -173,18 +179,18 @@ impl Stage<'_> {
             format!("day {day} {:02}:00", 24 * step / DAY_STEPS)
         };
         let outcome = load.with_report(|report| Outcome::of(report, &steps));
-        screen.say(format!("load       {when}  {outcome}   {}", busy.join(" ")).trim_end());
+        screen.print_line(format!("load       {when}  {outcome}   {}", busy.join(" ")).trim_end());
         Ok(())
     }
 
     fn show_rhythms(&self) -> Result<(), Failure> {
         let Observer { script, screen, .. } = self.observer;
-        screen.say(&format!("learned    the forecast for the next {DAY_STEPS} s:"));
+        screen.print_line(&format!("learned    the forecast for the next {DAY_STEPS} s:"));
         for Program { name, .. } in &script.programs {
             let (forecast, rhythm) = self.observer.forecast(name)?;
             let medians = forecast.forecast.iter().take(DAY_STEPS).map(|point| point.p50);
             let bars = chart::sparkline(medians, PEAK_RATE as f32);
-            screen.say(&format!("  {name:8} {bars}  {rhythm}"));
+            screen.print_line(&format!("  {name:8} {bars}  {rhythm}"));
         }
         Ok(())
     }
@@ -217,8 +223,9 @@ impl Stage<'_> {
     /// A migration can be rolled back for another cause, such as a stalled machine. The next one then takes its place.
     fn needs_leader_kill(&self) -> bool {
         self.leader_kill_state().is_none_or(|state| state == "rolled-back")
-            && self.observer.cluster.seats().all(|seat| {
-                !matches!(seat, launcher::Seat::Meta(_)) || self.observer.cluster.is_running(seat)
+            && self.observer.cluster.daemons().all(|daemon| {
+                !matches!(daemon, launcher::Daemon::Meta(_))
+                    || self.observer.cluster.is_running(daemon)
             })
     }
 

@@ -47,26 +47,26 @@ pub(super) fn print(
     load: &Load,
     (report, control): (&Report, Option<&Report>),
 ) -> Result<(), Failure> {
-    screen.say("summary");
+    screen.print_line("summary");
     let mut has_gained = false;
     if let Some(steps) = &seen.measured {
         let learned = script.learning_steps.saturating_sub(steps.len())..script.learning_steps;
         let without = control
             .map_or_else(|| Outcome::of(report, &learned), |control| Outcome::of(control, steps));
         let with = Outcome::of(report, steps);
-        screen.say(&format!("  without  the planner, in {} s: {without}", steps.len()));
-        screen.say(&format!("  with     the planner, in {} s: {with}", steps.len()));
+        screen.print_line(&format!("  without  the planner, in {} s: {without}", steps.len()));
+        screen.print_line(&format!("  with     the planner, in {} s: {with}", steps.len()));
         has_gained = with.missed < without.missed;
     }
     let (handovers, rollbacks) = (moves.handovers(), moves.rollbacks());
     let (finished, early) = (moves.finished().count(), moves.early(script, load));
     let copied = ByteSize(moves.finished().map(|decision| decision.bytes).sum());
-    screen.say(&format!("  moves    {handovers} primaries handed over, {copied} copied"));
-    screen.say(&format!(
+    screen.print_line(&format!("  moves    {handovers} primaries handed over, {copied} copied"));
+    screen.print_line(&format!(
         "  copies   {early} of {finished} finished before the peak; {rollbacks} rolled back"
     ));
     if let Some(width) = seen.narrowest {
-        screen.say(&format!("  striping every volume spans at least {width} servers"));
+        screen.print_line(&format!("  striping every volume spans at least {width} servers"));
     }
     let has_resumed =
         observer::report_leader_kill(screen, seen.leader_killed.and_then(|id| moves.get(id)));

@@ -1,6 +1,6 @@
 //! The predict scenario: two programs take turns on a fast server that has room for one.
 //!
-//! The demo drives the load and injects two faults. It never tells the planner about the schedule.
+//! The demo drives the load and injects two faults. It never informs the planner of the schedule.
 
 mod summary;
 
@@ -29,7 +29,7 @@ fn script(args: &DemoArgs, screen: &Screen) -> Result<Script, Failure> {
     if let Some(path) = &args.trace {
         return Ok(Script::recorded(trace::read(path, trace::choose_pair)?, PEAKS, screen));
     }
-    screen.say(&format!(
+    screen.print_line(&format!(
         "programs   shop peaks at 06:00 and reports at 18:00; a day lasts {DAY_STEPS} s"
     ));
     let daily = |name, start| Program::daily(name, DAY_STEPS, start..start + 8);
@@ -39,24 +39,27 @@ fn script(args: &DemoArgs, screen: &Screen) -> Result<Script, Failure> {
 pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     let (seed, screen) = (args.seed.unwrap_or_else(rand::random), Screen::lines());
     launcher::stop_at_signal()?;
-    screen.say("tidewater demo: replicas move before their load arrives; every read is checked");
+    screen.print_line(
+        "tidewater demo: replicas move before their load arrives; every read is checked",
+    );
     let script = script(args, &screen)?;
     let programs = script.programs.clone();
     let spec = Spec { metas: 3, parent: args.dir.clone(), step: STEP, programs, seed };
     let (mut cluster, mut load) = contention::start(&spec)?;
     let fast = cluster.server_run(FAST)?.server;
-    screen.say(&format!(
+    screen.print_line(&format!(
         "started    3 meta nodes, 3 slow servers ({SLOW_IOPS} IOPS each), and s{fast}: fast, with room for one volume"
     ));
     let _console = super::announce(&cluster, &screen)?;
     let (size, slo) = (ByteSize(VOLUME_BYTES), Span(SLO));
-    screen
-        .say(&format!("volumes    {size} each, on the slow servers; SLO p99 {slo}   seed {seed}"));
-    screen.say(&format!(
+    screen.print_line(&format!(
+        "volumes    {size} each, on the slow servers; SLO p99 {slo}   seed {seed}"
+    ));
+    screen.print_line(&format!(
         "watch      tidewater --endpoint {} predict status",
         cluster.endpoints().join(",")
     ));
-    screen.say(&format!(
+    screen.print_line(&format!(
         "learning   {} s in shadow mode, in which nothing moves",
         script.learning_steps
     ));
@@ -69,7 +72,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     let result = stage.run();
     let (moves, faults) = (stage.observer.moves, stage.faults);
     if result.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
-        screen.say("stopping");
+        screen.print_line("stopping");
         return result;
     }
     let report = load.finish();
@@ -130,7 +133,7 @@ impl Stage<'_> {
                 report.p99(|timing| timing.program == index && (start..end).contains(&timing.step))
             });
             let Some(p99) = p99 else { continue };
-            screen.say(&format!(
+            screen.print_line(&format!(
                 "peak       day {} {:8} p99 {:4} ms   SLO {}",
                 start / DAY_STEPS + 1,
                 program.name,
@@ -146,12 +149,12 @@ impl Stage<'_> {
         for Program { name, .. } in &script.programs {
             let (forecast, rhythm) = self.observer.forecast(name)?;
             let affinity = forecast.summary.as_ref().and_then(|summary| summary.affinity);
-            screen.say(&format!(
+            screen.print_line(&format!(
                 "learned    {name}: {rhythm}, affinity score {:.0}; requests per second:",
                 affinity.unwrap_or_default().score
             ));
             for row in chart::draw(&forecast, 64, 4) {
-                screen.say(&row);
+                screen.print_line(&row);
             }
         }
         Ok(())

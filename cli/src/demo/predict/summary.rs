@@ -19,7 +19,7 @@ pub(super) fn print(
     load: &Load,
     report: &Report,
 ) -> Result<(), Failure> {
-    screen.say("summary");
+    screen.print_line("summary");
     // The fast server's failure is not part of the comparison.
     let end = faults.destination_killed.unwrap_or(script.last_step).min(load.step());
     let periods = [0..script.learning_steps.min(end), script.learning_steps..end];
@@ -34,13 +34,14 @@ pub(super) fn print(
             })
         });
         let name = &program.name;
-        screen
-            .say(&format!("  {name:8} peak p99 without the move {without}, with the move {with}"));
+        screen.print_line(&format!(
+            "  {name:8} peak p99 without the move {without}, with the move {with}"
+        ));
     }
     let (finished, early) = (moves.finished().count(), moves.early(script, load));
     let evictions = moves.copies().filter(|decision| decision.reason == "make-room").count();
     let rollbacks = moves.rollbacks();
-    screen.say(&format!(
+    screen.print_line(&format!(
         "  moves    {early} of {finished} finished before the peak; {evictions} more made room; {rollbacks} rolled back"
     ));
     observer::report_leader_kill(screen, faults.leader_killed.and_then(|id| moves.get(id)));

@@ -75,8 +75,8 @@ impl Site {
         let id: usize = name[1..].parse().expect("a server's name");
         let (verb, keys) = if name.starts_with('m') {
             // A loaded machine must not be taken for a failure.
-            let patient = "server-dead-after = '5s'\nslow-after = '0s'";
-            ("meta", format!("id = {id}\nlisten = '{}'\n{patient}", self.metas[id - 1]))
+            let tolerant = "server-dead-after = '5s'\nslow-after = '0s'";
+            ("meta", format!("id = {id}\nlisten = '{}'\n{tolerant}", self.metas[id - 1]))
         } else {
             let (shard, metas) = (self.shards[id - 1], &self.metas);
             let metas: Vec<_> = metas.iter().map(ToString::to_string).collect();

@@ -9,7 +9,7 @@ use super::*;
 /// Requests of one kind that the chunkservers have answered.
 fn answered(cluster: &Cluster, kind: &str) -> u64 {
     let name = format!("tidewater_shard_ops_total{{op=\"{kind}\"}}");
-    (0..3).map(|index| metric(cluster, Seat::Chunkserver(index), &name) as u64).sum()
+    (0..3).map(|index| metric(cluster, Daemon::Chunkserver(index), &name) as u64).sum()
 }
 
 /// The reads and writes that `work` needs.
@@ -65,10 +65,10 @@ fn whole_chunks_of_a_clone_are_replaced_without_copying() {
     assert_eq!(["dataBytes", "snapshotBytes"].map(|field| mibs(&used[field])), [3, 5], "{used:#}");
     assert_eq!([0, 1].map(|i| mibs(&used["snapshots"][i]["exclusiveBytes"])), [0, 4]);
     let live = clone.close(c);
-    let servers = [0, 1, 2].map(Seat::Chunkserver);
+    let servers = [0, 1, 2].map(Daemon::Chunkserver);
     cluster.kill_together(&servers).unwrap();
-    for seat in servers {
-        cluster.restart(seat).unwrap();
+    for daemon in servers {
+        cluster.restart(daemon).unwrap();
     }
     let c = &cluster;
     for (name, expected) in
@@ -113,7 +113,7 @@ fn a_slow_cut_holds_no_writes_and_outlasts_the_timeout() {
     let write = |segment: usize, byte| volume.write_at((segment * MIB) as u64, vec![byte; BLOCK]);
     let writes = stream::iter(0..SEGMENTS).map(|segment| write(segment, 1)).buffer_unordered(16);
     cluster.block_on(writes.try_collect::<()>()).unwrap();
-    let paused = Seat::Chunkserver(0);
+    let paused = Daemon::Chunkserver(0);
     let server = cluster.server_run(paused).unwrap().server;
     let id = ok(&cluster, "volume show v")["id"].as_u64().unwrap();
     let request = rpc::ListSegmentsRequest { volume: id, first: 0, limit: 64, linearizable: true };

@@ -97,10 +97,10 @@ fn a_clone_of_a_snapshot_taken_under_pgbench_recovers_and_passes_amcheck() {
         .run("initdb", &["-U", "postgres", "-A", "trust", "--no-sync", "--wal-segsize=1"])
         .unwrap();
     tool::run("sync", &["-f", &file(original.home.path(), "mnt")]);
-    let server = original.start(&cluster.folder().join("original.log"));
+    let server = original.start(&cluster.directory().join("original.log"));
     original.run("pgbench", &["-i", "-q"]).unwrap();
     let load = original.command("pgbench", &["-n", "-c", "4", "-T", "600"]);
-    let load = Server::start(load, &cluster.folder().join("pgbench.log"));
+    let load = Server::start(load, &cluster.directory().join("pgbench.log"));
     let committed = |least: u64| {
         let enough = |count: u64| if count >= least { Ok(count) } else { Err(count.to_string()) };
         wait_until("transactions", LIMIT, || original.number(HISTORY).and_then(enough)).unwrap()
@@ -116,7 +116,7 @@ fn a_clone_of_a_snapshot_taken_under_pgbench_recovers_and_passes_amcheck() {
     let copy = Postgres::new(&bin);
     let mut mounted = copy.expose(&mut cluster, "copy");
     mounted.mount();
-    let log = cluster.folder().join("copy.log");
+    let log = cluster.directory().join("copy.log");
     let server = copy.start(&log);
     assert!(fs::read_to_string(&log).unwrap().contains("automatic recovery in progress"));
     copy.run("pg_amcheck", &["--install-missing", "--heapallindexed", "postgres"]).unwrap();

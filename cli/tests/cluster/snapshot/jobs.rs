@@ -6,7 +6,7 @@ use tidewater_client::SnapshotError;
 use tokio::sync::Notify;
 
 use super::*;
-use crate::{erasure_scene, on_tls::reran_on_tls, rot::slots};
+use crate::{corruption::slots, erasure_scene, on_tls::reran_on_tls};
 
 /// The section of the guide whose commands run here.
 pub(crate) const GUIDE: &str = "Listing and cancelling jobs";
@@ -109,7 +109,7 @@ fn running_or_interrupted_rollback_is_undone_or_resumed() {
 
     interrupt_rollback(&mut cluster, true);
     await_finding(&mut cluster, "ROLLBACK_UNFINISHED", true);
-    cluster.restart(Seat::Meta(0)).unwrap();
+    cluster.restart(Daemon::Meta(0)).unwrap();
     ok(&cluster, "job cancel rollback-v1");
     assert_contents(&cluster, "v", &new);
     await_finding(&mut cluster, "ROLLBACK_UNFINISHED", false);
@@ -153,9 +153,9 @@ fn rollback_to_a_corrupt_snapshot_leaves_the_volume_unchanged() {
     let mut filler = filled(&cluster, "filler", 8 * MIB, 1);
     (0..12).for_each(|_| filler.write(&cluster, 0, 8 * MIB));
     filler.close(&cluster);
-    let server = Seat::Chunkserver(0);
+    let server = Daemon::Chunkserver(0);
     cluster.stop(server).unwrap();
-    for path in slots(&cluster.folder().join(server.to_string())).unwrap() {
+    for path in slots(&cluster.directory().join(server.to_string())).unwrap() {
         let (stored, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(path));
         let found = (0..).step_by(BLOCK).zip(stored.chunks(BLOCK)).filter(|(_, b)| **b == block);
         found.for_each(|(at, _)| file.as_ref().unwrap().write_all_at(&[!block[0]], at).unwrap());
@@ -176,7 +176,7 @@ fn flatten_and_restore_reserve_space_and_leave_nothing_when_cancelled() {
     let data = filled(&cluster, "v", LARGE, 1).close(&cluster);
     ok(&cluster, "snapshot create v@s");
     ok(&cluster, "snapshot clone v@s clone");
-    let repo = format!("--repo {}/repo", cluster.folder().display());
+    let repo = format!("--repo {}/repo", cluster.directory().display());
     ok(&cluster, &format!("backup create v@s {repo}"));
     await_used(&mut cluster, 48);
     let (control, advanced) = (cluster.control().clone(), Notify::new());
@@ -226,27 +226,27 @@ fn thaw_encode_migration_and_drain_are_listed_and_cancelled() {
     };
     let holders = coded.bases().remove(0).fragments.into_iter().map(|f| f.server.0);
     let absent: Vec<_> = holders.filter(|&s| !holds_replica(s)).take(3).collect();
-    let seats: Vec<_> = absent.iter().map(|&server| coded.seat_of(server)).collect();
-    coded.scene.cluster.kill_together(&seats).unwrap();
+    let daemons: Vec<_> = absent.iter().map(|&server| coded.daemon_of(server)).collect();
+    coded.scene.cluster.kill_together(&daemons).unwrap();
     coded.ok("volume set v --erasure off");
     assert_eq!(coded.ok("job list")["items"][0]["id"], "thaw-v1");
     coded.await_finding("JOB_STUCK", true);
     assert_eq!(coded.ok("job list")["items"][0]["state"], "stuck");
     coded.ok("job cancel thaw-v1");
-    for &seat in &seats {
-        coded.scene.cluster.restart(seat).unwrap();
+    for &daemon in &daemons {
+        coded.scene.cluster.restart(daemon).unwrap();
     }
     coded.await_output("health", |health| health["items"] == json!([]));
     assert!(coded.scene.cluster.coding_status("v").unwrap().coded_bytes > 0);
     coded.check();
 
     // The scheme needs all seven servers, so the order waits while one is down.
-    coded.scene.cluster.kill(seats[0]).unwrap();
+    coded.scene.cluster.kill(daemons[0]).unwrap();
     coded.ok("volume encode v --erasure 5+2");
     assert_eq!(coded.ok("job list v")["items"][0]["id"], "encode-v1");
     coded.ok("job cancel encode-v1");
     assert_eq!(coded.ok("job list v")["items"], json!([]));
-    coded.scene.cluster.restart(seats[0]).unwrap();
+    coded.scene.cluster.restart(daemons[0]).unwrap();
     coded.ok("volume set v --erasure off");
     coded.await_output("job list", |list| list["items"] == json!([]));
     coded.await_output("health", |health| health["items"] == json!([]));
@@ -266,7 +266,7 @@ fn drain_is_refused_without_room_and_the_guide_cancels_one() {
     }
     let mut cluster = Cluster::start(spec(3)).unwrap();
     filled(&cluster, "v", SIZE, 3).close(&cluster);
-    let mut shell = Shell::new(cluster.folder());
+    let mut shell = Shell::new(cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
     for text in section(GUIDE) {
         shell.run(&text);

@@ -3,7 +3,7 @@
 use std::{fs, ops::Range};
 
 use serde_json::{Value, json};
-use tidewater_cli::harness::{Cluster, ClusterSpec, Companion, Seat};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Companion, Daemon};
 use tidewater_client::{BlockDeviceExt as _, Open};
 
 use super::{KIB, MIB, unpack};
@@ -97,7 +97,7 @@ fn check_new_clone(cluster: &Cluster, name: &str) {
 
 /// Restores both backups, to volumes whose names start with `prefix`.
 fn check_backups(cluster: &Cluster, prefix: &str) {
-    let repo = format!("--repo {}", cluster.folder().join("backups").display());
+    let repo = format!("--repo {}", cluster.directory().join("backups").display());
     ok(cluster, &format!("backup verify {repo}"));
     let ids = column(cluster, &format!("backup list {repo}"), "id");
     for (index, snapshot) in ["v@first", "v@second"].into_iter().enumerate() {
@@ -109,7 +109,7 @@ fn check_backups(cluster: &Cluster, prefix: &str) {
 
 /// Adds a backup that builds on a released one, and prunes the released ones.
 fn check_pruning(cluster: &Cluster) {
-    let repo = format!("--repo {}", cluster.folder().join("backups").display());
+    let repo = format!("--repo {}", cluster.directory().join("backups").display());
     let released = column(cluster, &format!("backup list {repo}"), "id");
     let pruned = ok(cluster, &format!("backup prune --keep-last 1 --yes {repo}"));
     assert_eq!(pruned["removedBackups"], Value::from(&released.as_array().expect("a list")[..1]));
@@ -124,7 +124,7 @@ fn check_pruning(cluster: &Cluster) {
 
 /// Compares the history with the answer that the released binary gave.
 fn check_history(cluster: &Cluster) {
-    let read = |name| fs::read_to_string(cluster.folder().join(name)).unwrap();
+    let read = |name| fs::read_to_string(cluster.directory().join(name)).unwrap();
     let expected: Value = serde_json::from_str(&read("history.json")).unwrap();
     let query = "metrics query volume_read_iops --volume planned --since 2h --step 1h --until";
     let found = ok(cluster, &format!("{query} {}", read("written").trim()));
@@ -160,7 +160,7 @@ fn check_running_migration(cluster: &Cluster) {
 fn level_1_cluster_keeps_its_data_and_features_across_finalize() {
     let mut cluster = unpack("5b81c25", ClusterSpec { metas: 1, ..four_servers(8 << 20) });
     // With the default retention, the fixture's history would expire in about a year.
-    let config = cluster.folder().join(format!("{}.toml", Seat::Meta(0)));
+    let config = cluster.directory().join(format!("{}.toml", Daemon::Meta(0)));
     let settings = fs::read_to_string(&config).unwrap();
     fs::write(config, format!("history-retention = \"36500d\"\n{settings}")).unwrap();
     cluster.start_all().unwrap();

@@ -100,7 +100,10 @@ impl Fixture {
         for offset in [0, 1, 2, 3, 4, 1023, 1024, 1025].map(|chunk| chunk * MIB) {
             let len = (SIZE - offset).min(MIB) as u32;
             let found = restored.read_at(offset, len).await.unwrap();
-            assert!(found == expected.read_at(offset, len).await.unwrap(), "offset {offset}");
+            assert!(
+                found == expected.read_at(offset, len).await.unwrap(),
+                "INV-BACKUP: offset {offset} differs"
+            );
         }
     }
 }

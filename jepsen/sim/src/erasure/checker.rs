@@ -47,7 +47,8 @@ impl World {
     /// The coded map of the segment's primary, if that may answer reads now.
     pub(super) fn coded_at_primary(&self, record: &SegmentRecord) -> Option<&CodedMap> {
         let server = &self.servers[&record.primary_member().server];
-        let primary = server.shard_ref()?.copies().find(|copy| copy.id() == record.primary)?;
+        let primary =
+            server.shard_ref()?.copies().find(|replica| replica.id() == record.primary)?;
         primary.answers_reads(server.clock().now()).then(|| primary.coded())
     }
 
@@ -152,7 +153,7 @@ impl World {
                 return Some(format!("coding does not finish: {record:?}"));
             }
         }
-        let replicas = records.iter().flat_map(|r| r.copies()).map(|copy| copy.replica);
+        let replicas = records.iter().flat_map(|r| r.copies()).map(|held| held.replica);
         let fragments = records.iter().flat_map(|r| r.coding.locations()).map(|at| at.id);
         let named: BTreeSet<_> = replicas.chain(fragments).collect();
         self.servers.iter().find_map(|(id, server)| {

@@ -106,7 +106,7 @@ impl World {
     }
 
     fn corrupt_fragment(&mut self, at: Location, stripes: u32) {
-        self.note_fault(&format!("fragment {} at {} rots", at.id, at.server));
+        self.note_fault(&format!("fragment {} at {} is corrupted", at.id, at.server));
         self.erasure.coverage.count(Scenario::FragmentsCorrupted);
         self.erasure.checker.harm(at.id);
         let server = self.servers.get_mut(&at.server).expect("known");

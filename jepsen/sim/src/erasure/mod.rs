@@ -41,9 +41,9 @@ const CHECK_INTERVAL: Micros = 500 * MS;
 pub(crate) enum Step {
     Order,
     Shift,
-    /// Starts an operation, and then this many more in quick succession, with other resting windows.
+    /// Starts an operation, and then this many more in quick succession, with other idle windows.
     Rush {
-        resting: u64,
+        idle: u64,
         operations: u32,
     },
     HarmFragments,
@@ -60,8 +60,8 @@ pub(crate) struct Erasure {
     pub(crate) coverage: CodingCoverage,
     checker: Checker,
     /// One bit for each window of registers that is only read at present.
-    resting: u64,
-    /// Replaces `resting` while a rush starts an operation.
+    idle: u64,
+    /// Replaces `idle` while a rush starts an operation.
     rushing: Option<u64>,
     /// The records after the latest commit.
     records: BTreeMap<SegmentId, Arc<SegmentRecord>>,
@@ -96,11 +96,11 @@ impl World {
             }
             Step::Shift => {
                 // Three windows in four rest.
-                self.erasure.resting = self.random.bits() | self.random.bits();
+                self.erasure.idle = self.random.bits() | self.random.bits();
                 self.schedule_rush();
                 self.random.until_next(BETWEEN_SHIFTS)
             }
-            Step::Rush { resting, operations } => return self.rush(resting, operations),
+            Step::Rush { idle, operations } => return self.rush(idle, operations),
             Step::HarmFragments => {
                 self.harm_fragments();
                 self.random.until_next(BETWEEN_LOSSES)
@@ -117,7 +117,7 @@ impl World {
     /// A thaw or a `Code` entry takes about a millisecond, so the steady workload would rarely race with one.
     fn schedule_rush(&mut self) {
         let windows = self.settings.layout.registers() / self.settings.layout.window();
-        let (resting, operations) = match self.random.within(0..100) {
+        let (idle, operations) = match self.random.within(0..100) {
             // Writes meet each other in one window.
             0..12 => (!(1 << self.random.within(0..windows)), RUSH_OPERATIONS),
             // Reads meet the `Code` entries, which a write would prevent.
@@ -126,20 +126,20 @@ impl World {
             30..60 => (0, 1),
             _ => return,
         };
-        self.queue.put(0, Event::Erasure(Step::Rush { resting, operations }));
+        self.queue.put(0, Event::Erasure(Step::Rush { idle, operations }));
     }
 
-    fn rush(&mut self, resting: u64, operations: u32) {
+    fn rush(&mut self, idle: u64, operations: u32) {
         let client = self.random.within(0..self.clients.len() as u64) as usize;
         let process = self.random.within(0..self.clients[client].processes.len() as u64) as usize;
         if self.clients[client].is_attached() {
-            self.erasure.rushing = Some(resting);
+            self.erasure.rushing = Some(idle);
             self.wake(client as u32, process);
             self.erasure.rushing = None;
         }
         if let Some(operations) = operations.checked_sub(1) {
             let after = self.random.within(0..300);
-            self.queue.put(after, Event::Erasure(Step::Rush { resting, operations }));
+            self.queue.put(after, Event::Erasure(Step::Rush { idle, operations }));
         }
     }
 
@@ -172,22 +172,22 @@ impl World {
         }
     }
 
-    /// Turns an operation on a resting window into a read, widens some writes, and counts operations on coded chunks.
+    /// Turns an operation on an idle window into a read, widens some writes, and counts operations on coded chunks.
     pub(crate) fn let_chunks_cool(&mut self, mut operation: Operation) -> Operation {
         let layout = self.settings.layout;
         let (window, half) = (layout.window(), layout.window() / 2);
-        let resting = self.erasure.rushing.unwrap_or(self.erasure.resting);
+        let idle = self.erasure.rushing.unwrap_or(self.erasure.idle);
         // In `alone` mode each client process owns its window, so its operations cannot be redirected.
         let may_move = self.erasure.rushing.is_some() && !self.settings.alone;
-        if may_move && resting.count_zeros() == 1 && operation.op != Op::Cas {
-            let start = u64::from(resting.trailing_ones()) * window;
+        if may_move && idle.count_zeros() == 1 && operation.op != Op::Cas {
+            let start = u64::from(idle.trailing_ones()) * window;
             operation.register = start + operation.register % window;
         }
         if operation.op == Op::Write && self.random.chance(200) {
             // In most windows, each half is all that its chunk holds.
             (operation.register, operation.span) = (operation.register / half * half, half);
         }
-        if resting >> (operation.register / window) & 1 == 1 {
+        if idle >> (operation.register / window) & 1 == 1 {
             (operation.op, operation.value) = (Op::Read, Value::None);
         }
         let offset = layout.offset(operation.register);

@@ -201,7 +201,7 @@ impl World {
             self.net.cut(number, other, site);
         }
         let lasts = self.random.within(300 * MS..9 * SECOND);
-        self.queue.put(lasts, Event::Ends(Ending::Mend(number)));
+        self.queue.put(lasts, Event::Ends(Ending::Heal(number)));
     }
 
     /// Commits the verification results in a heartbeat, and sends the reply with the current orders.

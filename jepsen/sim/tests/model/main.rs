@@ -23,7 +23,7 @@ enum Step {
     RaiseToken,
     AddLearner,
     Decide(usize),
-    Tell(ReplicaId),
+    Notify(ReplicaId),
     Crash(ReplicaId),
     Restart(ReplicaId),
     Lapse,
@@ -57,8 +57,8 @@ impl Model for Histories {
             if state.has_queued(id) {
                 steps.push(Step::Persist(id));
             }
-            if !state.told.contains(&id) {
-                steps.push(Step::Tell(id));
+            if !state.notified.contains(&id) {
+                steps.push(Step::Notify(id));
             }
             if budget.crashes > 0 && self.late.crash.contains(&id) {
                 steps.push(Step::Crash(id));
@@ -132,7 +132,7 @@ impl Model for Histories {
                 state.add_learner(C);
             }
             Step::Decide(place) => state.decide(place),
-            Step::Tell(id) => state.tell(id),
+            Step::Notify(id) => state.notify(id),
             Step::Crash(id) => {
                 budget.crashes -= 1;
                 state.crash(id);
@@ -253,22 +253,22 @@ const NONE: Budget = Budget {
 };
 
 /// Any replica may persist late, receive records late, or crash.
-const ANYHOW: Late = Late { disks: &ALL, told: &ALL, crash: &ALL };
+const ANYHOW: Late = Late { disks: &ALL, notified: &ALL, crash: &ALL };
 
 #[test]
 fn two_writes_a_crash_an_epoch_change_and_leases_that_run_out_keep_the_invariants() {
     let budget = Budget { writes: 2, hand_overs: 1, crashes: 1, lapses: 1, ..NONE };
-    let states = walk(three(budget, Late { disks: &[], told: &[A], crash: &[A] }))
+    let states = walk(three(budget, Late { disks: &[], notified: &[A], crash: &[A] }))
         + walk(three(
             Budget { lapses: 0, ..budget },
-            Late { disks: &[B], told: &[A, B], crash: &[A] },
+            Late { disks: &[B], notified: &[A, B], crash: &[A] },
         ))
         + walk(three(
             Budget { leaves: true, ..budget },
-            Late { disks: &[], told: &[A], crash: &[A, C] },
+            Late { disks: &[], notified: &[A], crash: &[A, C] },
         ))
         // The incoming primary crashes.
-        + walk(three(Budget { lapses: 0, ..budget }, Late { disks: &[], told: &[A], crash: &[B] }));
+        + walk(three(Budget { lapses: 0, ..budget }, Late { disks: &[], notified: &[A], crash: &[B] }));
     println!("states walked: {states}");
     assert!(states >= 100_000, "only {states} states");
 }
@@ -277,8 +277,8 @@ fn two_writes_a_crash_an_epoch_change_and_leases_that_run_out_keep_the_invariant
 fn a_primary_that_restarts_inside_its_epoch_serves_only_in_a_newer_one() {
     let budget = Budget { writes: 2, crashes: 1, restarts: 1, lapses: 1, ..NONE };
     let raised = Budget { writes: 1, crashes: 1, restarts: 1, hand_overs: 1, lapses: 1, ..NONE };
-    let states = walk(three(budget, Late { disks: &[A, B], told: &[A, B], crash: &[A] }))
-        + walk(three(raised, Late { disks: &[A], told: &[A, B], crash: &[A] }));
+    let states = walk(three(budget, Late { disks: &[A, B], notified: &[A, B], crash: &[A] }))
+        + walk(three(raised, Late { disks: &[A], notified: &[A, B], crash: &[A] }));
     println!("states walked: {states}");
     assert!(states >= 10_000, "only {states} states");
 }
@@ -286,12 +286,13 @@ fn a_primary_that_restarts_inside_its_epoch_serves_only_in_a_newer_one() {
 #[test]
 fn a_member_is_added_while_another_crashes_and_clients_write() {
     let budget = Budget { writes: 1, additions: 1, crashes: 1, ..NONE };
-    let states = walk(histories(&[A, B], budget, Late { disks: &[C], told: &[A], crash: &[C] }))
-        + walk(histories(&[A, B], budget, Late { disks: &[], told: &[A], crash: &[B] }));
+    let states =
+        walk(histories(&[A, B], budget, Late { disks: &[C], notified: &[A], crash: &[C] }))
+            + walk(histories(&[A, B], budget, Late { disks: &[], notified: &[A], crash: &[B] }));
     println!("states walked: {states}");
     assert!(states >= 10_000, "only {states} states");
     // Prove that the addition can complete, by finding a counterexample to the opposite claim.
-    let late = Late { disks: &[], told: &[A], crash: &[] };
+    let late = Late { disks: &[], notified: &[A], crash: &[] };
     let added = Added(histories(&[A, B], Budget { writes: 1, additions: 1, ..NONE }, late));
     let checker = added.checker().finish_when(HasDiscoveries::Any).spawn_bfs().join();
     checker.assert_any_discovery("no epoch of three members serves");
@@ -330,8 +331,8 @@ impl Model for Added {
 fn a_raised_token_fences_off_what_was_sent_with_the_old_one() {
     let budget = Budget { writes: 1, tokens: 1, hand_overs: 1, ..NONE };
     let lost = Budget { writes: 2, tokens: 1, lost: 1, crashes: 1, ..NONE };
-    let states = walk(three(budget, Late { disks: &[], told: &[A], crash: &[] }))
-        + walk(three(lost, Late { disks: &[A], told: &[A, B], crash: &[A, C] }));
+    let states = walk(three(budget, Late { disks: &[], notified: &[A], crash: &[] }))
+        + walk(three(lost, Late { disks: &[A], notified: &[A, B], crash: &[A, C] }));
     println!("states walked: {states}");
     assert!(states >= 10_000, "only {states} states");
 }
@@ -347,13 +348,13 @@ fn refutes(broken: Broken, property: &'static str, budget: Budget, late: Late) {
 
 #[test]
 fn drivers_that_are_broken_on_purpose_are_refuted() {
-    let prompt = Late { disks: &[], told: &[A], crash: &[A] };
+    let prompt = Late { disks: &[], notified: &[A], crash: &[A] };
     let write = Budget { writes: 1, ..NONE };
     refutes(Broken::EarlyDurable, "INV-LOG", write, ANYHOW);
     let lapses = Budget { hand_overs: 1, leaves: true, lapses: 1, ..NONE };
-    let told = Late { disks: &[], told: &ALL, crash: &[] };
-    refutes(Broken::StillClock, "INV-EPOCH", lapses, told);
-    refutes(Broken::StillClock, "INV-LIN", Budget { writes: 1, ..lapses }, told);
+    let notified = Late { disks: &[], notified: &ALL, crash: &[] };
+    refutes(Broken::StillClock, "INV-EPOCH", lapses, notified);
+    refutes(Broken::StillClock, "INV-LIN", Budget { writes: 1, ..lapses }, notified);
     let restarts = Budget { writes: 1, crashes: 1, restarts: 1, lapses: 1, ..NONE };
     refutes(Broken::SameRun, "INV-EPOCH", restarts, prompt);
     refutes(Broken::EarlyFence, "INV-FENCE", Budget { tokens: 1, ..write }, prompt);

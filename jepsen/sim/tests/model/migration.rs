@@ -63,13 +63,13 @@ fn commits_in_current_epoch(state: &State) -> bool {
 fn a_set_grows_to_the_union_and_drops_the_source_in_one_epoch() {
     let budget = Budget { writes: 1, moves: CUT_OVER, ..NONE };
     // The old primary hears of its removal late, while its leases lapse.
-    let late = Late { disks: &[], told: &[A], crash: &[] };
+    let late = Late { disks: &[], notified: &[A], crash: &[] };
     walk(Histories {
         slow: Some(&[]),
         ..histories(&[A, B], Budget { writes: 2, reads: 1, lapses: 1, ..budget }, late)
     });
     // The new primary still waits for members that have left.
-    let late = Late { disks: &[D], told: &[C], crash: &[A] };
+    let late = Late { disks: &[D], notified: &[C], crash: &[A] };
     walk(Histories {
         slow: Some(&[(C, A), (D, C)]),
         ..histories(&[A, B], Budget { crashes: 1, ..budget }, late)
@@ -79,6 +79,6 @@ fn a_set_grows_to_the_union_and_drops_the_source_in_one_epoch() {
 #[test]
 fn a_rollback_drops_the_target_while_a_promotion_is_in_flight() {
     let budget = Budget { writes: 2, crashes: 1, moves: ROLL_BACK, ..NONE };
-    let late = Late { disks: &[B], told: &[A], crash: &[D] };
+    let late = Late { disks: &[B], notified: &[A], crash: &[D] };
     walk(Histories { slow: Some(&[(D, A)]), ..histories(&[A, B], budget, late) });
 }

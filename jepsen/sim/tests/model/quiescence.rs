@@ -37,14 +37,14 @@ const IDLE: Budget = Budget { idle: true, writes: 1, reads: 1, ..NONE };
 #[test]
 fn an_idle_segment_wakes_without_the_metadata_cluster() {
     let budget = Budget { ticks: 1, lost: 1, ..IDLE };
-    walk(three(budget, Late { disks: &[B], told: &[], crash: &[] }));
+    walk(three(budget, Late { disks: &[B], notified: &[], crash: &[] }));
 }
 
 #[test]
 fn a_primary_that_was_replaced_while_idle_serves_no_stale_read() {
     for leaves in [false, true] {
         let budget = Budget { hand_overs: 1, leaves, lapses: 1, ..IDLE };
-        let late = Late { disks: &[], told: &[A], crash: &[] };
+        let late = Late { disks: &[], notified: &[A], crash: &[] };
         walk(Histories { slow: Some(&[(A, B), (B, A), (C, A)]), ..three(budget, late) });
     }
 }
@@ -52,6 +52,6 @@ fn a_primary_that_was_replaced_while_idle_serves_no_stale_read() {
 #[test]
 fn a_member_restarts_while_its_segment_wakes() {
     let budget = Budget { hand_overs: 1, leaves: true, crashes: 1, restarts: 1, lapses: 1, ..IDLE };
-    let late = Late { disks: &[], told: &[A], crash: &[B, C] };
+    let late = Late { disks: &[], notified: &[A], crash: &[B, C] };
     walk(Histories { slow: Some(&[(B, A)]), ..three(budget, late) });
 }

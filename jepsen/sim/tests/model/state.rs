@@ -72,7 +72,7 @@ pub(crate) struct Late {
     /// Replicas whose disk writes may be delayed.
     pub(crate) disks: &'static [ReplicaId],
     /// Replicas whose record updates may be delayed.
-    pub(crate) told: &'static [ReplicaId],
+    pub(crate) notified: &'static [ReplicaId],
     /// Replicas that may crash.
     pub(crate) crash: &'static [ReplicaId],
 }
@@ -111,7 +111,7 @@ pub(crate) struct State {
     pub(crate) nodes: BTreeMap<ReplicaId, Node>,
     pub(crate) links: BTreeMap<Link, VecDeque<Envelope<Value>>>,
     pub(crate) record: Record,
-    pub(crate) told: BTreeSet<ReplicaId>,
+    pub(crate) notified: BTreeSet<ReplicaId>,
     pub(crate) proposals: Vec<(Epoch, SetChange)>,
     pub(crate) budget: Budget,
     broken: Option<Broken>,
@@ -177,7 +177,7 @@ impl State {
             nodes: BTreeMap::new(),
             links: BTreeMap::new(),
             record: Record(record),
-            told: BTreeSet::new(),
+            notified: BTreeSet::new(),
             proposals: Vec::new(),
             budget,
             broken: None,
@@ -199,7 +199,7 @@ impl State {
             state.start(id);
         }
         for id in state.ids() {
-            state.tell(id);
+            state.notify(id);
         }
         while state.settle_once() {}
         // A tick makes the primary request leases.
@@ -208,7 +208,7 @@ impl State {
         assert!(state.node(members[0]).is_some_and(|r| r.serves() == Some(Epoch(1))));
         if budget.idle {
             // The record now confirms the activation.
-            state.tell(members[0]);
+            state.notify(members[0]);
             while state.settle_once() {}
             state.lapse();
             assert!(state.ids().all(|id| state.is_quiescent(id) && !state.answers_a_read(id)));
@@ -289,7 +289,7 @@ impl State {
         node.replica = None;
         node.queued.clear();
         self.links.retain(|(from, to), _| *from != id && *to != id);
-        self.told.remove(&id);
+        self.notified.remove(&id);
         self.open.retain(|_, holder| *holder != id);
     }
 
@@ -431,9 +431,9 @@ impl State {
         self.take(link);
     }
 
-    pub(crate) fn tell(&mut self, id: ReplicaId) {
+    pub(crate) fn notify(&mut self, id: ReplicaId) {
         let record = self.record.0.clone();
-        self.told.insert(id);
+        self.notified.insert(id);
         self.step(id, Event::Configure(record));
     }
 
@@ -473,7 +473,7 @@ impl State {
         record.revision.0 += 1;
         change(record);
         record.primary_run = self.nodes[&record.primary].run;
-        self.told.clear();
+        self.notified.clear();
     }
 
     /// Raft commits another primary.
@@ -531,8 +531,8 @@ impl State {
     /// Performs the record updates and disk writes that `late` does not allow to be delayed.
     pub(crate) fn settle(&mut self, late: &Late) {
         for id in self.ids() {
-            if self.runs(id) && !late.told.contains(&id) && !self.told.contains(&id) {
-                self.tell(id);
+            if self.runs(id) && !late.notified.contains(&id) && !self.notified.contains(&id) {
+                self.notify(id);
             }
             while self.runs(id) && !late.disks.contains(&id) && self.has_queued(id) {
                 self.persist(id);

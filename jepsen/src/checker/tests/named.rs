@@ -7,8 +7,8 @@ use super::super::{
     judge, led, linear, logged, owned, progress, stored,
 };
 use crate::history::{
-    ContentOf, Event, Kind, LogOf, Malformed, MemoryOf, Op, Process, ReignOf, Stage, StateOf,
-    StoreOf, Value,
+    ContentOf, Event, Kind, LogOf, Malformed, MemoryOf, Op, Process, Stage, StateOf, StoreOf,
+    TenureOf, Value,
 };
 
 const LONGEST: Duration = Duration::from_nanos(100);
@@ -206,7 +206,7 @@ fn nothing_lands_through_an_attachment_that_was_fenced_off() {
 }
 
 #[test]
-fn tokens_order_attachments_that_were_made_at_the_same_time() {
+fn tokens_order_attachments_that_were_created_at_the_same_time() {
     let at_once = |tokens: [Option<i64>; 2]| {
         fence(&history([
             attach(0, (1, 20), tokens[0]),
@@ -221,7 +221,7 @@ fn tokens_order_attachments_that_were_made_at_the_same_time() {
 }
 
 #[test]
-fn of_two_attachments_that_were_made_at_the_same_time_one_writes_on() {
+fn of_two_attachments_that_were_created_at_the_same_time_one_writes_on() {
     let both = |last: [Event; 2]| {
         fence(&history([
             attach(0, (1, 20), None),
@@ -247,7 +247,7 @@ fn what_hangs_is_stuck() {
 }
 
 #[test]
-fn what_fails_on_a_whole_cluster_is_stuck() {
+fn an_operation_that_fails_on_a_healthy_cluster_is_stuck() {
     let run = |kind| {
         let read = does(0, (20, 21), kind, Op::Read, Value::One(0));
         let parts = [Stage::Healed, Stage::Healthy, Stage::Final].map(|at| stage(10, at));
@@ -306,13 +306,13 @@ fn a_member_that_holds_other_bytes_is_found() {
 #[test]
 fn a_segment_with_two_primaries_at_a_time_is_found() {
     // Epoch, run, when it first answered, and when it was last asked.
-    let run = |reigns: &[(u64, u64, u64, u64)]| {
+    let run = |tenures: &[(u64, u64, u64, u64)]| {
         let event = |&(epoch, run, answered, asked): &(u64, u64, u64, u64)| {
             let (segment, by) = ("v1.0".to_owned(), (2, run));
-            let reign = ReignOf { segment, epoch, by, answered, asked };
-            Event::nemesis(1, Op::Reign, reign.to_string())
+            let tenure = TenureOf { segment, epoch, by, answered, asked };
+            Event::nemesis(1, Op::Reign, tenure.to_string())
         };
-        led(&reigns.iter().map(event).collect::<Vec<_>>())
+        led(&tenures.iter().map(event).collect::<Vec<_>>())
     };
     assert_eq!(run(&[(1, 7, 10, 20), (2, 8, 21, 30), (4, 7, 31, 40)]), Verdict::Valid);
     assert_eq!(run(&[(1, 7, 10, 20), (2, 8, 20, 30)]), Verdict::Valid, "asked before, or as");
@@ -399,8 +399,8 @@ fn what_was_flushed_is_there_or_something_later() {
 fn what_was_acknowledged_during_a_flush_or_before_one_that_failed_may_be_lost() {
     let during = [write(0, (1, 5), 7), flush(1, (3, 6), Kind::Ok)];
     let failed = [write(0, (1, 2), 7), flush(1, (3, 4), Kind::Info)];
-    let told = [write(0, (1, 2), 7), flush(1, (3, 4), Kind::Info), flush(4, (5, 6), Kind::Ok)];
-    for events in [&during[..], &failed[..], &told[..]] {
+    let reported = [write(0, (1, 2), 7), flush(1, (3, 4), Kind::Info), flush(4, (5, 6), Kind::Ok)];
+    for events in [&during[..], &failed[..], &reported[..]] {
         assert_eq!(flushed_then(events, 0).rank(), Rank::Unknown, "nothing is owed");
     }
     let again = [write(0, (1, 2), 7), flush(1, (3, 4), Kind::Ok), flush(4, (5, 6), Kind::Info)];
@@ -474,7 +474,7 @@ fn an_entry_that_was_there_for_good_is_found_by_every_audit_and_none_that_nobody
 }
 
 #[test]
-fn a_data_folder_may_be_wrong_only_where_a_fault_had_damaged_it() {
+fn a_data_directory_may_be_wrong_only_where_a_fault_had_damaged_it() {
     let judge = |stores: &[(bool, u64)]| {
         let event = |&(damaged, findings): &(bool, u64)| {
             let (server, first) = ("chunkserver-1".to_owned(), String::new());

@@ -1,7 +1,7 @@
 """Money that moves between accounts, each time in one transaction with a line in the ledger.
 
-keep FOLDER: reads the number of each transaction, and prints it when it is committed.
-audit FOLDER: prints whether all is right, then the ledger.
+keep DIRECTORY: reads the number of each transaction, and prints it when it is committed.
+audit DIRECTORY: prints whether all is right, then the ledger.
 """
 import os, random, sqlite3, sys
 
@@ -10,7 +10,7 @@ EACH = 100
 
 
 def keep(db):
-    # Syncs the folder when a transaction's journal is removed: with less, a crash may take the last one back.
+    # Syncs the directory when a transaction's journal is removed: with less, a crash may take the last one back.
     db.execute('pragma synchronous = extra')
     db.execute('begin immediate')
     db.execute('create table if not exists account (id integer primary key, money integer)')
@@ -43,8 +43,8 @@ def audit(db):
             print(*[number for (number,) in db.execute('select id from ledger order by id')])
 
 
-command, folder = sys.argv[1:]
-db = sqlite3.connect(os.path.join(folder, 'bank.db'), isolation_level=None)
+command, directory = sys.argv[1:]
+db = sqlite3.connect(os.path.join(directory, 'bank.db'), isolation_level=None)
 try:
     {'keep': keep, 'audit': audit}[command](db)
 except sqlite3.OperationalError:

@@ -1,11 +1,11 @@
 """Files that are each written, synced and renamed into place.
 
-keep FOLDER: reads the number of each file, and prints it when it is there for good.
-audit FOLDER: prints whether all are right, then their numbers.
+keep DIRECTORY: reads the number of each file, and prints it when it is there for good.
+audit DIRECTORY: prints whether all are right, then their numbers.
 """
 import os, random, sys
 
-FOLDERS = 16
+DIRECTORIES = 16
 BYTES_MAX = 8192
 
 
@@ -20,13 +20,13 @@ def sync(path):
     os.close(file)
 
 
-def keep(folder):
-    for at in range(FOLDERS):
-        os.makedirs(os.path.join(folder, str(at)), exist_ok=True)
-    sync(folder)
+def keep(directory):
+    for at in range(DIRECTORIES):
+        os.makedirs(os.path.join(directory, str(at)), exist_ok=True)
+    sync(directory)
     for line in sys.stdin:
         number = int(line)
-        place = os.path.join(folder, str(number % FOLDERS))
+        place = os.path.join(directory, str(number % DIRECTORIES))
         fresh = os.path.join(place, 'fresh')
         with open(fresh, 'wb') as file:
             file.write(content(number))
@@ -41,10 +41,10 @@ def fail(error):
     raise error
 
 
-def audit(folder):
+def audit(directory):
     found = []
-    # Else a folder that cannot be read would pass for an empty one.
-    for place, _, names in os.walk(folder, onerror=fail):
+    # Else a directory that cannot be read would pass for an empty one.
+    for place, _, names in os.walk(directory, onerror=fail):
         for name in filter(str.isdigit, names):
             with open(os.path.join(place, name), 'rb') as file:
                 if file.read() != content(int(name)):
@@ -54,5 +54,5 @@ def audit(folder):
     print(*found)
 
 
-command, folder = sys.argv[1:]
-{'keep': keep, 'audit': audit}[command](folder)
+command, directory = sys.argv[1:]
+{'keep': keep, 'audit': audit}[command](directory)

@@ -40,23 +40,23 @@ impl Ledger {
 
     /// Runs until the run ends.
     pub(super) fn run(self, context: &RunContext<'_>) -> anyhow::Result<()> {
-        let mut is_made = false;
+        let mut is_created = false;
         while !context.is_over() {
             // Treat any error as a machine crash. The disk returns with the gateway.
-            if self.live(context, &mut is_made).is_err() {
+            if self.live(context, &mut is_created).is_err() {
                 thread::sleep(PAUSE);
             }
         }
-        anyhow::ensure!(is_made, "the file system was never created");
+        anyhow::ensure!(is_created, "the file system was never created");
         Ok(())
     }
 
     /// Boots a machine, audits it, and adds entries until it crashes or the run ends.
-    fn live(self, context: &RunContext<'_>, is_made: &mut bool) -> anyhow::Result<()> {
+    fn live(self, context: &RunContext<'_>, is_created: &mut bool) -> anyhow::Result<()> {
         let mut machine = start(context)?;
-        if !*is_made {
-            machine.make_file_system()?;
-            *is_made = true;
+        if !*is_created {
+            machine.create_file_system()?;
+            *is_created = true;
         }
         let point = machine.mount()?.to_path_buf();
         let mut log = ProcessLog::new(context.recorder, None);
@@ -90,8 +90,8 @@ impl Ledger {
     /// The entries that are there, or what is wrong with them.
     fn found(self, point: &Path) -> anyhow::Result<Value> {
         let point = point.to_str().context("the mount point is not valid UTF-8")?;
-        let said = run_with_input(&["python3", "-c", self.script(), "audit", point], "")?;
-        let (verdict, entries) = said.split_once('\n').unwrap_or((&said, ""));
+        let output = run_with_input(&["python3", "-c", self.script(), "audit", point], "")?;
+        let (verdict, entries) = output.split_once('\n').unwrap_or((&output, ""));
         if verdict != "ok" {
             return Ok(Value::Text(verdict.to_owned()));
         }
@@ -146,9 +146,9 @@ impl Application {
     /// Adds an entry and waits until it is committed.
     fn add(&mut self, entry: i64) -> io::Result<()> {
         writeln!(self.to, "{entry}")?;
-        let mut said = String::new();
-        self.from.read_line(&mut said)?;
-        if said.trim() == entry.to_string() {
+        let mut output = String::new();
+        self.from.read_line(&mut output)?;
+        if output.trim() == entry.to_string() {
             Ok(())
         } else {
             Err(io::ErrorKind::BrokenPipe.into())

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tidewater_cli::cluster::{PARENT_VARIABLE, binary};
 
-use super::{Fault, PATIENCE};
+use super::{Fault, STUCK_AFTER};
 use crate::{
     history::{Managed, Op},
     recorder::Recorder,
@@ -134,7 +134,7 @@ impl<'a> Cli<'a> {
                 kill_process(Pid::from_child(&child), signal).map_err(std::io::Error::from)?;
                 sent = Some(format!(", signal {} after {delay:.0?}", signal.as_raw()));
             }
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > STUCK_AFTER {
                 child.kill()?;
                 child.wait()?;
                 return Err(Fault::Violation(format!(

@@ -29,7 +29,7 @@ const OPERATORS: u64 = 3;
 /// The start of the operators' volume names.
 const PREFIX: &str = "op";
 /// Time for a command to take effect. It must outlast any fault and the expiry of an attachment.
-const PATIENCE: Duration = Duration::from_mins(2);
+const STUCK_AFTER: Duration = Duration::from_mins(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Why a step did not succeed.
@@ -54,14 +54,14 @@ impl From<io::Error> for Fault {
     }
 }
 
-/// Repeats `step` while it returns [`Fault::NotYet`], which becomes a violation after [`PATIENCE`].
+/// Repeats `step` while it returns [`Fault::NotYet`], which becomes a violation after [`STUCK_AFTER`].
 fn retry<T>(mut step: impl FnMut() -> Result<T, Fault>) -> Result<T, Fault> {
     let began = Instant::now();
     loop {
         match step() {
-            Err(Fault::NotYet(_)) if began.elapsed() < PATIENCE => thread::sleep(RETRY_PAUSE),
+            Err(Fault::NotYet(_)) if began.elapsed() < STUCK_AFTER => thread::sleep(RETRY_PAUSE),
             Err(Fault::NotYet(why)) => {
-                return Err(Fault::Violation(format!("stuck for {PATIENCE:?}: {why}")));
+                return Err(Fault::Violation(format!("stuck for {STUCK_AFTER:?}: {why}")));
             }
             result => return result,
         }
@@ -79,7 +79,7 @@ pub(crate) fn manage(
     nemesis: Nemesis,
     settled: &AtomicBool,
 ) -> anyhow::Result<()> {
-    let directory = context.folder.join("operators");
+    let directory = context.directory.join("operators");
     let work = |number: u64| {
         let mut operator = Operator::new(context, number, &directory.join(number.to_string()))?;
         while !context.is_over() {

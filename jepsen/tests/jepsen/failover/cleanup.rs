@@ -15,8 +15,8 @@ fn killing_an_agent_during_fsync_leaves_no_process_mount_or_loop_device() {
     );
     let active = stage.deploy(&["data"], "", "--driver=fuse", &script).active_instance;
     until("a write", || fs::metadata(&marker).map_err(|error| error.to_string()));
-    for seat in STORAGE {
-        stage.cluster.pause(seat).expect("paused");
+    for daemon in STORAGE {
+        stage.cluster.pause(daemon).expect("paused");
     }
     let mut polls = 0;
     let processes = until("a process to stay blocked", || {

@@ -158,8 +158,8 @@ fn rides_out(outage: Duration) {
     let segment = stage.cluster.segments(volume.id).expect("listed").remove(0);
     let primary =
         segment.members.iter().find(|member| member.replica == segment.primary).expect("a primary");
-    let seat = stage.cluster.seat_of(primary.server).expect("listed").expect("a seat");
-    stage.cluster.kill(seat).expect("killed");
+    let daemon = stage.cluster.daemon_of(primary.server).expect("listed").expect("a daemon");
+    stage.cluster.kill(daemon).expect("killed");
     increment(&mut client, outage);
     assert_eq!(stage.serving(0, 1).generation, program.generation);
 }

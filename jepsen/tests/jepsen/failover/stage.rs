@@ -11,16 +11,16 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal};
-use tidewater_cli::harness::{Cluster, ClusterSpec, Companion, Ports, Seat, binary, wait_until};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Companion, Daemon, Ports, binary, wait_until};
 use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Open};
 use tidewater_jepsen::net::{Net, can_cut};
 use tidewater_proto::rpc;
 
 pub(crate) const LIMIT: Duration = Duration::from_mins(3);
 pub(crate) const PROGRAM: &str = "app";
-pub(crate) const META: Seat = Seat::Meta(0);
-pub(crate) const STORAGE: [Seat; 3] =
-    [Seat::Chunkserver(0), Seat::Chunkserver(1), Seat::Chunkserver(2)];
+pub(crate) const META: Daemon = Daemon::Meta(0);
+pub(crate) const STORAGE: [Daemon; 3] =
+    [Daemon::Chunkserver(0), Daemon::Chunkserver(1), Daemon::Chunkserver(2)];
 const INSTANCES: [&str; 2] = ["a", "b"];
 
 /// Fields are dropped in order: the processes first, and the network last.
@@ -34,8 +34,8 @@ pub(crate) struct Stage {
 }
 
 /// The host of an instance. The network has no other use for gateways' places.
-fn host(instance: &str) -> Seat {
-    Seat::Gateway(usize::from(instance == "b"))
+fn host(instance: &str) -> Daemon {
+    Daemon::Gateway(usize::from(instance == "b"))
 }
 
 pub(crate) fn other(instance: &str) -> &'static str {
@@ -75,7 +75,8 @@ impl Stage {
         };
         let cluster = Cluster::start(spec).expect("the cluster starts");
         // Programs that drop their privileges must reach their mount points.
-        fs::set_permissions(cluster.folder(), fs::Permissions::from_mode(0o755)).expect("changed");
+        fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755))
+            .expect("changed");
         let ports = Ports::claim().expect("ports");
         Some(Self {
             agents: BTreeMap::new(),
@@ -88,7 +89,7 @@ impl Stage {
     }
 
     pub(crate) fn path(&self, name: &str) -> String {
-        self.cluster.folder().join(name).display().to_string()
+        self.cluster.directory().join(name).display().to_string()
     }
 
     pub(crate) fn tidewater(&self, args: &[&str]) -> String {
@@ -168,9 +169,9 @@ impl Stage {
             .unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Cuts an instance's host off from `seats`. The test's own host still reaches it.
-    pub(crate) fn isolate(&self, instance: &str, seats: &[Seat]) {
-        self.net.block(host(instance), seats.iter().copied()).expect("blocked");
+    /// Cuts an instance's host off from `daemons`. The test's own host still reaches it.
+    pub(crate) fn isolate(&self, instance: &str, daemons: &[Daemon]) {
+        self.net.block(host(instance), daemons.iter().copied()).expect("blocked");
     }
 
     pub(crate) fn isolate_fully(&self, instance: &str) {

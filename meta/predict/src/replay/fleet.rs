@@ -77,7 +77,7 @@ pub(super) struct Fleet {
     next_reaction: f64,
     running: Vec<Migration>,
     /// When each volume's cooldown ends.
-    rested: Vec<f64>,
+    cooldown_ends: Vec<f64>,
     /// The start and the bytes of the last day's migrations.
     spent: Vec<(f64, u64)>,
     pub(super) record: Record,
@@ -119,7 +119,7 @@ impl Fleet {
             now: 0.0,
             next_reaction: REACTION_SECONDS,
             running: Vec::new(),
-            rested: vec![0.0; volumes],
+            cooldown_ends: vec![0.0; volumes],
             spent: Vec::new(),
             record: Record::default(),
         }
@@ -231,7 +231,7 @@ impl Fleet {
             let heat = scale.heat(peaks[index]);
             volume.affinity =
                 Affinity { heat, fit: 1.0, persistence: 1.0, locality: 1.0, resources: 0.0 };
-            let is_cooling = self.now < self.rested[index];
+            let is_cooling = self.now < self.cooldown_ends[index];
             volume.freedom = if is_cooling { Freedom::Cooling } else { Freedom::Free };
             for segment in &mut volume.segments[..HOT_SHARES.len()] {
                 segment.fixed = false;
@@ -271,7 +271,7 @@ impl Fleet {
         let switch = self.now + bytes as f64 / defaults::COPY_BYTES_PER_SECOND;
         let end = switch + self.probation_seconds();
         self.running.push(Migration { volume, sources, servers, switch, end });
-        self.rested[volume] = end + defaults::COOLDOWN_STEPS as f64 * self.round_seconds;
+        self.cooldown_ends[volume] = end + defaults::COOLDOWN_STEPS as f64 * self.round_seconds;
         self.spent.push((self.now, bytes));
         self.record.migrations += 1;
         self.record.bytes += bytes;

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use tidewater_proto::numeric::{Rank, percentile};
+
 use super::input::{ReadError, invalid};
 use crate::mean;
 
@@ -85,8 +87,8 @@ impl Trace {
             );
             return Err(invalid(header_line, cause));
         }
-        intervals.sort_unstable();
-        let step = intervals[intervals.len() / 2];
+        let mut intervals: Vec<_> = intervals.into_iter().map(i64::unsigned_abs).collect();
+        let step = percentile(&mut intervals, 50.0, Rank::Exceeding).map_or(1, u64::cast_signed);
         let steps = |ms: i64| (ms + step / 2) / step;
         let origin = all.values().map(|samples| samples[0].ms).min().unwrap_or(0);
         if step < 250 && SERIAL_DATES_MS.contains(&origin) {

@@ -1,4 +1,4 @@
-//! What each policy tells the planner about the load.
+//! The view of the load that each policy gives the planner.
 
 use super::workload::{Rates, Workload};
 use crate::{

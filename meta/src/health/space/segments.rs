@@ -40,8 +40,9 @@ pub(super) struct Segments {
 
 /// The servers on which the segment takes space, except new replicas that are still being filled.
 fn holders(record: &SegmentRecord) -> Vec<ServerId> {
-    let filled = record.copies().filter(|copy| !(copy.fresh && record.learners.contains(copy)));
-    filled.map(|copy| copy.server).collect()
+    let filled =
+        record.copies().filter(|member| !(member.fresh && record.learners.contains(member)));
+    filled.map(|member| member.server).collect()
 }
 
 impl Segments {

@@ -34,7 +34,7 @@ const PRIOR_OVERHEAD_SECONDS: f64 = 2.0;
 /// Up to this much of a migration's duration counts as independent of its size.
 const OVERHEAD_SECONDS_MAX: f64 = 5.0;
 
-/// The grounds of a decision, stored with it as JSON.
+/// The reasons for a decision, stored with it as JSON.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Evidence {

@@ -36,7 +36,7 @@ use crate::{
 const BATCH: usize = 4_096;
 /// A primary that was handed over stays for this many telemetry intervals, in which its effect is measured. The
 /// time doubles with each further handover of the segment within `RECENT_FRAMES`.
-const REST_FRAMES: u64 = 3;
+const COOLDOWN_FRAMES: u64 = 3;
 const RECENT_FRAMES: u64 = 200;
 const DOUBLINGS_MAX: u32 = 5;
 
@@ -90,7 +90,7 @@ impl Input {
                 input: servers(state, sources, gauges),
                 last_moves: state.last_moves(),
                 pending: state.pending_decisions().map(|row| row.recommendation.volume).collect(),
-                resting: resting(state, sources.wall_ms),
+                cooling_down: cooling_down(state, sources.wall_ms),
             }
         };
         let mut ids = ids.into_iter().peekable();
@@ -153,7 +153,7 @@ fn servers(state: &State, sources: &Sources<'_>, gauges: &BTreeMap<ServerId, Gau
 }
 
 /// The segments whose primary was handed over too recently to move again.
-fn resting(state: &State, wall_ms: u64) -> BTreeSet<SegmentId> {
+fn cooling_down(state: &State, wall_ms: u64) -> BTreeSet<SegmentId> {
     let frame_ms = state.telemetry_interval_ms();
     let mut handovers = BTreeMap::<SegmentId, (u32, u64)>::new();
     for (_, row) in state.predict.decisions.iter() {
@@ -170,7 +170,7 @@ fn resting(state: &State, wall_ms: u64) -> BTreeSet<SegmentId> {
         }
     }
     handovers.retain(|_, (count, age_ms)| {
-        *age_ms < Backoff::with_doublings(REST_FRAMES * frame_ms, DOUBLINGS_MAX).nth(*count - 1)
+        *age_ms < Backoff::with_doublings(COOLDOWN_FRAMES * frame_ms, DOUBLINGS_MAX).nth(*count - 1)
     });
     handovers.into_keys().collect()
 }
@@ -180,7 +180,7 @@ struct Builder<'a> {
     input: Input,
     last_moves: BTreeMap<VolumeId, u64>,
     pending: BTreeSet<VolumeId>,
-    resting: BTreeSet<SegmentId>,
+    cooling_down: BTreeSet<SegmentId>,
 }
 
 impl Builder<'_> {
@@ -250,7 +250,7 @@ impl Builder<'_> {
                 bytes: size::at_most(state, self.sources.stored_bytes, record.segment).max(1),
                 fixed: intent.is_some()
                     || !is_settled(record)
-                    || self.resting.contains(&record.segment),
+                    || self.cooling_down.contains(&record.segment),
                 ..Segment::default()
             });
         }

@@ -313,7 +313,7 @@ fn a_cpu_rise_of_the_program_moves_its_volume_before_an_aperiodic_burst() {
                 let reads = if step >= rise + 6 { PEAK } else { QUIET };
                 let cores = if (rise..rise + 6).contains(&step) { 3.0 } else { 0.2 };
                 let reason = site.step(reads, is_profiled.then_some(cores));
-                // Recurring bursts justify a move in any case. Only the indicator tells when the next begins.
+                // Recurring bursts justify a move in any case. Only the indicator shows when the next begins.
                 if reason == Some(Reason::Predicted) && (rise..rise + 4).contains(&step) {
                     let peak_step = Evidence::of(site.last_decision()).explanation.peak_step;
                     decided |= (step + peak_step).abs_diff(rise + 6) <= 2;

@@ -20,7 +20,7 @@ const FAULTS_MS: u64 = 120_000;
 /// Clock rates in thousandths. The lease tolerates a difference of 5 %.
 const RATES: [u64; 3] = [976, 1_000, 1_024];
 
-/// What a heartbeat reply tells an agent.
+/// The content of a heartbeat reply to an agent.
 #[derive(Clone, Default)]
 struct View {
     generation: u64,

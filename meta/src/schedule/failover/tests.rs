@@ -196,7 +196,7 @@ fn repeated_failures_end_in_failed_unless_a_generation_was_stable() {
 }
 
 #[test]
-fn only_the_promoted_agent_writes_and_definitions_change_only_at_rest() {
+fn only_the_promoted_agent_writes_and_definitions_change_only_while_stopped() {
     let mut program = Program::new(Policy::default());
     program.pass(250, &[&standby(3, 3)]);
     let holder = program.serve(&standby(3, 3));

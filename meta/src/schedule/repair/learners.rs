@@ -209,8 +209,8 @@ impl<'a> LearnerPlanner<'a> {
         if !record.learners.iter().any(|learner| learner.fresh) {
             return Vec::new();
         }
-        let key = |copy: &Member| (record.segment, copy.replica);
-        let dead = record.former.iter().filter(|copy| self.world.is_dead(copy.server));
+        let key = |member: &Member| (record.segment, member.replica);
+        let dead = record.former.iter().filter(|member| self.world.is_dead(member.server));
         for gone in dead.map(key).collect::<Vec<_>>() {
             self.history.replaced.entry(gone).or_insert(Away::Dead);
         }

@@ -22,7 +22,7 @@ use crate::{
     state::{
         State,
         command::{Command, LearnerSource},
-        index::CopyCount,
+        index::ReplicaCount,
         rows::Topology,
     },
 };
@@ -139,13 +139,13 @@ impl<'a> SparePool<'a> {
         let bytes = size::at_least(self.world.sizes, record);
         let mut free: Vec<Candidate> = Vec::new();
         for &candidate in &self.spares {
-            let holds = record.copies().any(|copy| copy.server == candidate.server);
+            let holds = record.copies().any(|member| member.server == candidate.server);
             let learners = self.learners_on(candidate);
             let key = (record.segment, candidate.server);
             let is_filled = record.joining().next().is_some();
             let avoided = self.backoff.holds(key, is_filled, self.world.now);
             if !holds && !avoided && learners < busy {
-                let copies = CopyCount { learners, ..candidate.copies };
+                let copies = ReplicaCount { learners, ..candidate.copies };
                 let heat = self.headroom.heat_with(record.segment, Part::Writes, candidate.server);
                 let incoming = self.incoming.get(&candidate.server).filter(|_| when == When::Now);
                 let free_bytes = candidate.free_bytes.saturating_sub(*incoming.unwrap_or(&0));

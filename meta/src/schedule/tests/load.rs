@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Places 20 new segments, of one volume or of 20. Returns the replica counts by server and the number of sets.
-fn place(mut detector: Detector, volumes: u64) -> (Vec<CopyCount>, usize) {
+fn place(mut detector: Detector, volumes: u64) -> (Vec<ReplicaCount>, usize) {
     let (mut log, mut sets) = (Log::new(6), BTreeSet::new());
     (1..=6).for_each(|id| detector.heard(ServerId(id), 0, Heartbeat::default()));
     for id in 0..volumes {
@@ -83,7 +83,7 @@ fn model(peaks: &[f32], loads: &[[f32; 2]]) -> Model {
     model
 }
 
-fn counts(model: &Model, count: fn(CopyCount) -> u32) -> Vec<u32> {
+fn counts(model: &Model, count: fn(ReplicaCount) -> u32) -> Vec<u32> {
     let state = &model.log.state;
     state.servers.iter().map(|(&id, _)| count(state.index.load(id))).collect()
 }

@@ -86,7 +86,7 @@ fn what_a_slow_server_held_goes_to_a_spare_at_once() {
 }
 
 #[test]
-fn a_copy_on_a_drained_or_slow_server_is_better_than_none() {
+fn a_replica_on_a_drained_or_slow_server_is_better_than_none() {
     let back = [LearnerSource::Former(ReplicaId(3))];
     let all = [3, 4, 5, 6];
     assert_eq!(learners(&plan_with(&short(), &[], &all)), back, "there is no spare");
@@ -150,8 +150,8 @@ fn a_slow_server_without_a_spare_follows_until_it_is_fast_or_needed() {
 }
 
 #[test]
-fn a_copy_on_a_drained_server_is_not_taken_back_where_it_would_be_one_too_many_or_spares_are_busy()
-{
+fn a_replica_on_a_drained_server_is_not_taken_back_where_it_would_be_one_too_many_or_spares_are_busy()
+ {
     let whole = SegmentRecord { former: vec![member(4)], ..record(&[1, 2, 3]) };
     assert_eq!(learners(&plan_with(&whole, &[], &[3, 4, 5, 6])), []);
     let mut log = Log::new(6);
@@ -168,7 +168,7 @@ fn a_copy_on_a_drained_server_is_not_taken_back_where_it_would_be_one_too_many_o
 }
 
 #[test]
-fn a_drained_server_gives_each_copy_away_once_there_is_another() {
+fn a_drained_server_gives_each_replica_away_once_there_is_another() {
     let (remove, replace) = (
         |id| SetChange::Remove { replica: ReplicaId(id) },
         |id| SetChange::Replace { to: ReplicaId(id) },
@@ -220,8 +220,8 @@ fn who_is_far_slower_than_its_peers_is_marked() {
     }
     assert_eq!(marked, [1_500], "once");
     assert!(log.state.servers.get(&ServerId(3)).expect("registered").slow);
-    let told = log.state.events.iter().last().map(|(_, event)| event.kind);
-    assert_eq!(told, Some(EventKind::ServerSlow));
+    let reported = log.state.events.iter().last().map(|(_, event)| event.kind);
+    assert_eq!(reported, Some(EventKind::ServerSlow));
 }
 
 #[test]

@@ -131,9 +131,9 @@ fn decision(state: &State, row: &DecisionRow) -> rpc::Decision {
 }
 
 fn explanation(evidence: &Evidence, outcome: &Outcome) -> rpc::DecisionExplanation {
-    let grounds = &evidence.explanation;
-    let points = grounds.forecast.iter().enumerate().map(|(index, band)| rpc::ForecastPoint {
-        time_ms: evidence.end_of(grounds.first_step + index),
+    let explanation = &evidence.explanation;
+    let points = explanation.forecast.iter().enumerate().map(|(index, band)| rpc::ForecastPoint {
+        time_ms: evidence.end_of(explanation.first_step + index),
         p20: band.p20,
         p50: band.p50,
         p90: band.p90,
@@ -149,15 +149,15 @@ fn explanation(evidence: &Evidence, outcome: &Outcome) -> rpc::DecisionExplanati
         }
     };
     rpc::DecisionExplanation {
-        affinity: Some(affinity(grounds.affinity)),
-        room_for: grounds.room_for.clone().unwrap_or_default(),
+        affinity: Some(affinity(explanation.affinity)),
+        room_for: explanation.room_for.clone().unwrap_or_default(),
         model: evidence.model.unwrap_or(Model::Last).name().to_owned(),
-        current_load: grounds.current_load,
-        slo_p99_seconds: grounds.slo_p99_seconds,
-        source_utilisation: grounds.source_utilisation,
-        expected_duration_ms: grounds.duration_steps as u64 * evidence.step_ms(),
+        current_load: explanation.current_load,
+        slo_p99_seconds: explanation.slo_p99_seconds,
+        source_utilisation: explanation.source_utilisation,
+        expected_duration_ms: explanation.duration_steps as u64 * evidence.step_ms(),
         forecast: points.collect(),
-        destinations: grounds.destinations.iter().map(verdict).collect(),
-        destinations_omitted: grounds.destinations_omitted as u32,
+        destinations: explanation.destinations.iter().map(verdict).collect(),
+        destinations_omitted: explanation.destinations_omitted as u32,
     }
 }

@@ -28,14 +28,14 @@ fn sets(state: &State) -> BTreeMap<SegmentId, Set> {
     let volumes = state.volumes.iter().flat_map(|(&id, _)| state.segments_of(id, 0));
     let set = |record: &tidewater_proto::record::SegmentRecord| {
         let roles = [&record.members, &record.learners, &record.former];
-        let ids = roles.map(|copies| copies.iter().map(|copy| copy.replica).collect());
+        let ids = roles.map(|copies| copies.iter().map(|member| member.replica).collect());
         (record.epoch, record.primary, ids)
     };
     volumes.map(|record| (record.segment, set(record))).collect()
 }
 
 /// Whether this event kind records a replica set change.
-fn tells_of_sets(kind: EventKind) -> bool {
+fn concerns_sets(kind: EventKind) -> bool {
     use EventKind as K;
     match kind {
         K::ClusterRestored
@@ -109,7 +109,7 @@ const ALL: [EventKind; 14] = [
 struct Audited {
     world: World,
     /// Kind and actor of each replica set event seen.
-    told: BTreeSet<(&'static str, String)>,
+    reported: BTreeSet<(&'static str, String)>,
 }
 
 impl Audited {
@@ -124,12 +124,12 @@ impl Audited {
             return;
         }
         let new: Vec<_> = self.events().split_off(before.1);
-        let told: Vec<_> = new.into_iter().filter(|event| tells_of_sets(event.kind)).collect();
-        assert!(!told.is_empty(), "no event records {command:?}");
-        for event in told {
+        let reported: Vec<_> = new.into_iter().filter(|event| concerns_sets(event.kind)).collect();
+        assert!(!reported.is_empty(), "no event records {command:?}");
+        for event in reported {
             let named = !event.actor.is_empty() && !event.reason.is_empty();
             assert!(named, "{command:?} leaves actor or reason out: {event:?}");
-            self.told.insert((event.kind.name(), event.actor));
+            self.reported.insert((event.kind.name(), event.actor));
         }
     }
 
@@ -197,7 +197,7 @@ impl Audited {
 
 #[test]
 fn every_kind_of_set_change_carries_actor_and_reason() {
-    let mut audited = Audited { world: World::new(5), told: BTreeSet::new() };
+    let mut audited = Audited { world: World::new(5), reported: BTreeSet::new() };
     let on = |audited: &Audited, server| {
         audited.world.record(0).copy_on(ServerId(server)).expect("has a copy").replica
     };
@@ -238,8 +238,9 @@ fn every_kind_of_set_change_carries_actor_and_reason() {
     audited.plan_after(&mut planner, 0);
     audited.plan_after(&mut planner, 1_000);
     for actor in ["operator", "repair"] {
-        let told = audited.told.contains(&(EventKind::VolumePurged.name(), actor.to_owned()));
-        assert!(told, "no event records a purge by {actor}: {:?}", audited.told);
+        let reported =
+            audited.reported.contains(&(EventKind::VolumePurged.name(), actor.to_owned()));
+        assert!(reported, "no event records a purge by {actor}: {:?}", audited.reported);
     }
 
     restore::begin(&mut audited.world.state, 5, 0);
@@ -257,7 +258,7 @@ fn every_kind_of_set_change_carries_actor_and_reason() {
     }
     audited.run(&Command::FinishRestore { without: Vec::new() });
     for kind in ALL {
-        let told = audited.told.iter().any(|(name, _)| *name == kind.name());
-        assert!(told && tells_of_sets(kind), "no set change produced {kind:?}");
+        let reported = audited.reported.iter().any(|(name, _)| *name == kind.name());
+        assert!(reported && concerns_sets(kind), "no set change produced {kind:?}");
     }
 }

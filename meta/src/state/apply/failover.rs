@@ -106,7 +106,7 @@ fn define(step: &mut Step<'_>, name: &str, new: &Definition) -> Result<Supervise
         Some(row)
             if (&row.volumes, &row.tcp_ports, &row.udp_ports)
                 == (&ids, &new.tcp_ports, &new.udp_ports) => {}
-        Some(row) => check_at_rest(step.state, name, row, "changing its volumes or ports")?,
+        Some(row) => check_stopped(step.state, name, row, "changing its volumes or ports")?,
     }
     programs::register(step, name, &[])?;
     let old = known.unwrap_or(Supervised { enabled: true, ..Supervised::default() });
@@ -133,7 +133,7 @@ fn check_no_writers(state: &State, volumes: &[VolumeId]) -> Result<(), Rejected>
 }
 
 /// Requires that no earlier holder can renew its lease, because a later promotion may not fence these volumes.
-fn check_at_rest(state: &State, name: &str, row: &Supervised, what: &str) -> Result<(), Rejected> {
+fn check_stopped(state: &State, name: &str, row: &Supervised, what: &str) -> Result<(), Rejected> {
     if row.enabled || row.holder.is_some() {
         return Err(Rejected::conflict(format!("stop program {name:?} before {what}")));
     }
@@ -319,7 +319,7 @@ pub(super) fn check_delete(state: &State, volume: VolumeId) -> Result<(), Reject
 /// Ends the supervision of a program that is being removed.
 pub(super) fn remove(step: &mut Step<'_>, name: &str) -> Result<(), Rejected> {
     let Ok(row) = named(step.state, name).cloned() else { return Ok(()) };
-    check_at_rest(step.state, name, &row, "removing it")?;
+    check_stopped(step.state, name, &row, "removing it")?;
     end_probes(step, &row);
     step.state.failover.programs.remove(&name.to_owned());
     Ok(())

@@ -119,7 +119,7 @@ fn pick(records: &[SegmentRecord], index: Index) -> Option<&SegmentRecord> {
     (!records.is_empty()).then(|| index.get(records))
 }
 
-fn any_copy(record: &SegmentRecord, index: Index) -> ReplicaId {
+fn any_replica(record: &SegmentRecord, index: Index) -> ReplicaId {
     index.get(&record.copies().copied().collect::<Vec<_>>()).replica
 }
 
@@ -169,7 +169,7 @@ fn resolve(state: &State, step: &Step) -> Option<Command> {
         }
         Step::Change { segment, replica, kind, stale } => {
             let record = pick(&records, *segment)?;
-            let replica = any_copy(record, *replica);
+            let replica = any_replica(record, *replica);
             let change = match kind {
                 0 => SetChange::Remove { replica },
                 1 => SetChange::Lost { replica },
@@ -192,8 +192,8 @@ fn resolve(state: &State, step: &Step) -> Option<Command> {
         Step::Learn { segment, former, server } => {
             let record = pick(&records, *segment)?;
             let source = match former {
-                Some(index) if server % 2 == 0 => LearnerSource::Slow(any_copy(record, *index)),
-                Some(index) => LearnerSource::Former(any_copy(record, *index)),
+                Some(index) if server % 2 == 0 => LearnerSource::Slow(any_replica(record, *index)),
+                Some(index) => LearnerSource::Former(any_replica(record, *index)),
                 None => LearnerSource::Spare(ServerId(*server)),
             };
             let (segment, expected_epoch) = (record.segment, record.epoch);
@@ -208,7 +208,7 @@ fn resolve(state: &State, step: &Step) -> Option<Command> {
             let record = pick(&records, *segment)?;
             Command::Retire {
                 segment: record.segment,
-                replica: any_copy(record, *replica),
+                replica: any_replica(record, *replica),
                 expected_epoch: record.epoch,
                 reason: String::new(),
             }
@@ -217,8 +217,8 @@ fn resolve(state: &State, step: &Step) -> Option<Command> {
             let server = ServerId(*server);
             let purged = state.retired_on(server).map(|key| (key.segment, key.replica)).next();
             let named = pick(&records, *segment).and_then(|record| {
-                let copy = record.retired.iter().find(|copy| copy.server == server)?;
-                Some((record.segment, copy.replica))
+                let member = record.retired.iter().find(|member| member.server == server)?;
+                Some((record.segment, member.replica))
             });
             Command::ReportDeleted { server, copies: named.into_iter().chain(purged).collect() }
         }
@@ -240,10 +240,10 @@ fn check_record(state: &State, record: &SegmentRecord) {
         record.members.iter().chain(&record.learners).chain(&record.former).collect();
     let learns = |aside: &ReplicaId| record.learners.iter().any(|l| l.replica == *aside);
     assert!(record.aside.iter().all(learns), "`aside` lists a non-learner: {record:?}");
-    let distinct: BTreeSet<_> = holders.iter().map(|copy| copy.server).collect();
+    let distinct: BTreeSet<_> = holders.iter().map(|member| member.server).collect();
     assert_eq!(distinct.len(), holders.len(), "two copies on a server: {record:?}");
-    for copy in &holders {
-        assert!(state.servers.contains(&copy.server), "copy on an unknown server: {record:?}");
+    for member in &holders {
+        assert!(state.servers.contains(&member.server), "copy on an unknown server: {record:?}");
     }
     let run = state.servers.get(&record.primary_member().server).expect("checked").run;
     assert_eq!(record.primary_run, run, "the primary's run is its server's: {record:?}");
@@ -267,7 +267,7 @@ fn check_coding(state: &State, record: &SegmentRecord) {
     }
     for at in coding.locations() {
         assert!(state.servers.contains(&at.server), "fragment on an unknown server: {record:?}");
-        let is_unique = record.copies().all(|copy| copy.replica != at.id);
+        let is_unique = record.copies().all(|member| member.replica != at.id);
         assert!(is_unique, "a live fragment is retired or has a replica's id: {record:?}");
     }
 }
@@ -286,7 +286,7 @@ impl History {
     fn check_fragments(&mut self, state: &State) {
         let records = records(state);
         let live = records.iter().flat_map(|r| r.coding.locations()).map(|at| at.id).collect();
-        let retired = records.iter().flat_map(|r| &r.retired).map(|copy| copy.replica);
+        let retired = records.iter().flat_map(|r| &r.retired).map(|member| member.replica);
         let retired: BTreeSet<_> =
             retired.chain(state.retired.iter().map(|(key, _)| key.replica)).collect();
         let before = std::mem::replace(&mut self.fragments, live);
@@ -310,9 +310,9 @@ impl History {
                     "set changed within an epoch: {record:?}"
                 );
             }
-            for copy in record.copies() {
-                let home = (record.segment, copy.server);
-                let first = *self.servers.entry(copy.replica).or_insert(home);
+            for member in record.copies() {
+                let home = (record.segment, member.server);
+                let first = *self.servers.entry(member.replica).or_insert(home);
                 assert_eq!(first, home, "replica id used again: {record:?}");
             }
         }

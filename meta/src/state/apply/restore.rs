@@ -36,7 +36,7 @@ use crate::state::{
     State,
     command::ReportCopies,
     outcome::{Applied, Outcome, Rejected},
-    rows::{CopyRow, EventKind, RestoreRow, VolumeRow},
+    rows::{EventKind, ReplicaRow, RestoreRow, VolumeRow},
     table::Single,
 };
 
@@ -64,7 +64,7 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
     counters.volume = beyond(counters.volume, IDS_SKIPPED, numbers_from);
     counters.session = beyond(counters.session, IDS_SKIPPED, numbers_from);
     state.counters.insert(Single, counters);
-    forget_copies(state, |_| true);
+    forget_replicas(state, |_| true);
     erasure::restore::forget(state, |_| true);
     keep_trash(state);
     super::snapshot::begin_restore(state);
@@ -92,10 +92,10 @@ pub(crate) fn beyond(last: u64, skipped: u64, from: u64) -> u64 {
     if from > last { from } else { last + skipped }
 }
 
-fn forget_copies(state: &mut State, which: impl Fn(&CopyRow) -> bool) {
-    let told: Vec<_> =
+fn forget_replicas(state: &mut State, which: impl Fn(&ReplicaRow) -> bool) {
+    let reported: Vec<_> =
         state.copies.iter().filter(|(_, row)| which(row)).map(|(&id, _)| id).collect();
-    for id in told {
+    for id in reported {
         state.copies.remove(&id);
     }
 }
@@ -104,7 +104,7 @@ fn forget_copies(state: &mut State, which: impl Fn(&CopyRow) -> bool) {
 pub(super) fn restarted(step: &mut Step<'_>, server: ServerId) {
     if let Some(row) = step.state.restore.get_mut(&Single) {
         row.reported.remove(&server);
-        forget_copies(step.state, |row| row.server == server);
+        forget_replicas(step.state, |row| row.server == server);
         erasure::restore::forget(step.state, |other| other == server);
     }
 }
@@ -126,8 +126,8 @@ pub(crate) fn missing(state: &State, row: &RestoreRow, without: &[ServerId]) -> 
     let given_up: BTreeSet<_> =
         without.iter().filter(|server| !row.reported.contains_key(server)).collect();
     let named = awaited(state, row).iter().filter(|server| !given_up.contains(server)).count();
-    let told = row.reported.len() + given_up.len();
-    named.max((row.servers as usize).saturating_sub(told))
+    let reported = row.reported.len() + given_up.len();
+    named.max((row.servers as usize).saturating_sub(reported))
 }
 
 pub(super) fn report(step: &mut Step<'_>, args: &ReportCopies) -> Outcome {
@@ -151,14 +151,14 @@ pub(super) fn report(step: &mut Step<'_>, args: &ReportCopies) -> Outcome {
         row.named.extend(fragments.map(|fragment| fragment.server));
     }
     for copy in &args.copies {
-        step.state.copies.insert(copy.replica, CopyRow { server, copy: copy.clone() });
+        step.state.copies.insert(copy.replica, ReplicaRow { server, copy: copy.clone() });
     }
     erasure::restore::report(step.state, server, &args.fragments);
     Ok(Applied::Done)
 }
 
 /// Reported replicas, grouped by segment.
-type Told = BTreeMap<SegmentId, Vec<CopyRow>>;
+type Reported = BTreeMap<SegmentId, Vec<ReplicaRow>>;
 
 /// Finishes the restore, giving each segment a record newer than any reported.
 pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
@@ -167,20 +167,20 @@ pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
     if missing > 0 {
         return Err(Rejected::ServersAwaited { missing });
     }
-    let mut told = Told::new();
+    let mut reported = Reported::new();
     for (_, row) in step.state.copies.iter() {
-        told.entry(row.copy.segment).or_default().push(row.clone());
+        reported.entry(row.copy.segment).or_default().push(row.clone());
     }
-    raise_counters(step, &row, &told);
+    raise_counters(step, &row, &reported);
     let volumes: Vec<_> = step.state.volumes.iter().map(|(&id, _)| id).collect();
     let mut raised = 0;
     for volume in volumes {
         migration::cancel(step, volume, "the metadata was restored from a backup");
-        raised += restore_volume(step, volume, &told, &row);
+        raised += restore_volume(step, volume, &reported, &row);
     }
     erasure::restore::finish(step, &row);
-    let strangers = told.keys().filter(|s| !step.state.volumes.contains(&s.volume)).count();
-    forget_copies(step.state, |_| true);
+    let strangers = reported.keys().filter(|s| !step.state.volumes.contains(&s.volume)).count();
+    forget_replicas(step.state, |_| true);
     step.state.restore.remove(&Single);
     let without: Vec<_> = without.iter().map(ToString::to_string).collect();
     let detail = format!(
@@ -197,27 +197,35 @@ pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
 }
 
 /// Advances the id counters past every reported id.
-fn raise_counters(step: &mut Step<'_>, row: &RestoreRow, told: &Told) {
+fn raise_counters(step: &mut Step<'_>, row: &RestoreRow, reported: &Reported) {
     let mut counters = step.state.counters.get(&Single).cloned().unwrap_or_default();
     let servers = row.reported.keys().chain(&row.named).map(|server| server.0);
     counters.server = servers.fold(counters.server, u64::max);
-    counters.volume = told.keys().map(|s| s.volume.0).fold(counters.volume, u64::max);
-    let replicas = told.values().flatten().map(|row| row.copy.replica.0);
+    counters.volume = reported.keys().map(|s| s.volume.0).fold(counters.volume, u64::max);
+    let replicas = reported.values().flatten().map(|row| row.copy.replica.0);
     counters.replica = replicas.fold(counters.replica, u64::max);
     step.state.counters.insert(Single, counters);
 }
 
 /// Raises the volume's token and rebuilds its segment records. Returns the number of segments.
-fn restore_volume(step: &mut Step<'_>, id: VolumeId, told: &Told, row: &RestoreRow) -> usize {
+fn restore_volume(
+    step: &mut Step<'_>,
+    id: VolumeId,
+    reported: &Reported,
+    row: &RestoreRow,
+) -> usize {
     let first = SegmentId { volume: id, index: 0 };
     let last = SegmentId { volume: id, index: u32::MAX };
-    let told: BTreeMap<_, _> = told.range(first..=last).map(|(s, copies)| (*s, copies)).collect();
+    let reported: BTreeMap<_, _> =
+        reported.range(first..=last).map(|(s, copies)| (*s, copies)).collect();
     let known = step.state.segments_of(id, 0).map(|record| record.segment);
-    let segments: BTreeSet<_> = known.chain(told.keys().copied()).collect();
-    let Some(volume) = raise_volume(step, id, &told, segments.last().copied()) else { return 0 };
+    let segments: BTreeSet<_> = known.chain(reported.keys().copied()).collect();
+    let Some(volume) = raise_volume(step, id, &reported, segments.last().copied()) else {
+        return 0;
+    };
     let mut raised = 0;
     for &segment in &segments {
-        let copies = told.get(&segment).map(|copies| copies.as_slice()).unwrap_or_default();
+        let copies = reported.get(&segment).map(|copies| copies.as_slice()).unwrap_or_default();
         let backup = step.state.segment(segment).map(|record| record.as_ref().clone());
         let known = Known { state: step.state, row, volume: &volume, backup, copies };
         if let Some(record) = known.record(segment, step.revision) {
@@ -234,12 +242,12 @@ fn restore_volume(step: &mut Step<'_>, id: VolumeId, told: &Told, row: &RestoreR
 fn raise_volume(
     step: &mut Step<'_>,
     id: VolumeId,
-    told: &BTreeMap<SegmentId, &Vec<CopyRow>>,
+    reported: &BTreeMap<SegmentId, &Vec<ReplicaRow>>,
     last: Option<SegmentId>,
 ) -> Option<VolumeRow> {
     let segment_bytes = step.state.cluster()?.segment_bytes;
     let volume = step.state.volumes.get_mut(&id)?;
-    let tokens = told.values().copied().flatten().flat_map(|row| {
+    let tokens = reported.values().copied().flatten().flat_map(|row| {
         let record = row.copy.record.as_ref().map(|record| record.token);
         record.into_iter().chain([row.copy.token])
     });
@@ -257,7 +265,7 @@ struct Known<'a> {
     row: &'a RestoreRow,
     volume: &'a VolumeRow,
     backup: Option<SegmentRecord>,
-    copies: &'a [CopyRow],
+    copies: &'a [ReplicaRow],
 }
 
 impl Known<'_> {
@@ -286,8 +294,8 @@ impl Known<'_> {
         let primary = record.members.iter().find(|m| m.replica == record.primary);
         let primary = *primary.or(record.members.first()).expect("a set has a member");
         let sets = [&mut record.members, &mut record.learners, &mut record.former];
-        for copy in sets.into_iter().flatten() {
-            copy.fresh = false;
+        for member in sets.into_iter().flatten() {
+            member.fresh = false;
         }
         let snapshots =
             self.state.snapshots.for_restored_segment(segment, &record.snapshots.deleted);
@@ -304,13 +312,13 @@ impl Known<'_> {
     }
 
     fn was_never_used(&self, record: &SegmentRecord) -> bool {
-        record.active.is_none() && !record.copies().any(|copy| self.may_be_there(copy))
+        record.active.is_none() && !record.copies().any(|member| self.may_be_there(member))
     }
 
     /// The newest record among the reports and the backup.
     fn newest(&self) -> Option<&SegmentRecord> {
-        let told = self.copies.iter().filter_map(|row| row.copy.record.as_ref());
-        told.chain(&self.backup).max_by_key(|record| (record.epoch, record.revision))
+        let reported = self.copies.iter().filter_map(|row| row.copy.record.as_ref());
+        reported.chain(&self.backup).max_by_key(|record| (record.epoch, record.revision))
     }
 
     /// An empty record for a segment that has replicas but no known record.
@@ -339,7 +347,7 @@ impl Known<'_> {
     /// Complete, non-retired replicas on registered servers.
     fn whole(&self, record: &SegmentRecord) -> Vec<(Position, Member)> {
         let usable = self.copies.iter().filter(|row| {
-            let retired = record.retired.iter().any(|copy| copy.replica == row.copy.replica);
+            let retired = record.retired.iter().any(|replica| replica.replica == row.copy.replica);
             let whole = !row.copy.copying && !row.copy.lost;
             whole && !retired && self.state.servers.contains(&row.server)
         });
@@ -348,16 +356,17 @@ impl Known<'_> {
 
     /// The lost replica with the highest log position.
     fn lost(&self) -> Option<(Position, Member)> {
-        let known = |row: &&CopyRow| row.copy.lost && self.state.servers.contains(&row.server);
+        let known = |row: &&ReplicaRow| row.copy.lost && self.state.servers.contains(&row.server);
         let lost = self.copies.iter().filter(known);
         lost.map(|row| (row.copy.last, member(row))).max_by_key(|&(last, _)| last)
     }
 
     /// Whether a replica may still exist: it was reported intact, or its server has not reported.
     fn may_be_there(&self, copy: &Member) -> bool {
-        let told = self.copies.iter().any(|row| row.copy.replica == copy.replica && !row.copy.lost);
+        let reported =
+            self.copies.iter().any(|row| row.copy.replica == copy.replica && !row.copy.lost);
         let silent = !self.row.reported.contains_key(&copy.server);
-        self.state.servers.contains(&copy.server) && (told || silent)
+        self.state.servers.contains(&copy.server) && (reported || silent)
     }
 
     /// Retires missing replicas. Always leaves one member, even if it is lost or a placeholder.
@@ -367,18 +376,19 @@ impl Known<'_> {
             record.primary = nobody.replica;
             record.members.push(nobody);
         }
-        let lost_all = !record.members.iter().any(|copy| self.may_be_there(copy));
+        let lost_all = !record.members.iter().any(|member| self.may_be_there(member));
         let primary = record.primary;
-        let stays = |copy: &Member| self.may_be_there(copy) || lost_all && copy.replica == primary;
+        let stays =
+            |member: &Member| self.may_be_there(member) || lost_all && member.replica == primary;
         let mut gone = Vec::new();
         for set in [&mut record.members, &mut record.learners] {
-            gone.extend(set.extract_if(.., |copy| !stays(copy)));
+            gone.extend(set.extract_if(.., |member| !stays(member)));
         }
         // Keep former members reported as lost: they may be salvageable if the members are lost too.
-        let is_told =
-            |copy: &Member| self.copies.iter().any(|row| row.copy.replica == copy.replica);
-        gone.extend(record.former.extract_if(.., |copy| !stays(copy) && !is_told(copy)));
-        gone.retain(|copy| self.state.servers.contains(&copy.server));
+        let is_reported =
+            |member: &Member| self.copies.iter().any(|row| row.copy.replica == member.replica);
+        gone.extend(record.former.extract_if(.., |member| !stays(member) && !is_reported(member)));
+        gone.retain(|member| self.state.servers.contains(&member.server));
         record.retired.extend(gone);
     }
 
@@ -386,7 +396,7 @@ impl Known<'_> {
     /// reuse or retire. Lost replicas are retired immediately.
     fn adopt_others(&self, record: &mut SegmentRecord) {
         for row in self.copies {
-            let named = record.copies().any(|copy| copy.replica == row.copy.replica);
+            let named = record.copies().any(|replica| replica.replica == row.copy.replica);
             let taken = record.copy_on(row.server).is_some();
             if named || !self.state.servers.contains(&row.server) {
                 continue;
@@ -400,7 +410,7 @@ impl Known<'_> {
     }
 }
 
-fn member(row: &CopyRow) -> Member {
+fn member(row: &ReplicaRow) -> Member {
     let CopyReport { replica, .. } = row.copy;
     Member { replica, server: row.server, fresh: false }
 }

@@ -62,7 +62,7 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateSegment) -> Outcome {
     if !known || !(least..=most).contains(&distinct.len()) || args.servers.len() != distinct.len() {
         return Err(Rejected::BadPlacement { wanted: volume.replicas });
     }
-    let members: Vec<_> = args.servers.iter().map(|&server| new_copy(step, server)).collect();
+    let members: Vec<_> = args.servers.iter().map(|&server| new_replica(step, server)).collect();
     let record = SegmentRecord {
         segment,
         revision: step.revision,
@@ -87,7 +87,7 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateSegment) -> Outcome {
     Ok(Applied::Done)
 }
 
-fn new_copy(step: &mut Step<'_>, server: ServerId) -> Member {
+fn new_replica(step: &mut Step<'_>, server: ServerId) -> Member {
     Member { replica: ReplicaId(step.draw(|c| &mut c.replica)), server, fresh: true }
 }
 
@@ -154,10 +154,10 @@ pub(super) fn add_learner(step: &mut Step<'_>, args: &AddLearner) -> Outcome {
             if !step.state.servers.contains(&server) {
                 return Err(Rejected::UnknownServer { server });
             }
-            if record.copies().any(|copy| copy.server == server) {
+            if record.copies().any(|member| member.server == server) {
                 return Err(Rejected::ServerTaken { server });
             }
-            new_copy(step, server)
+            new_replica(step, server)
         }
     };
     record.learners.push(learner);
@@ -243,7 +243,7 @@ pub(super) fn report_deleted(
             .cloned();
         if let Some(record) = &deleted {
             let mut record = record.as_ref().clone();
-            record.retired.retain(|copy| copy.replica != replica);
+            record.retired.retain(|member| member.replica != replica);
             record.revision = step.revision;
             step.state.put_segment(record);
         }

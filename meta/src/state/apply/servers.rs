@@ -166,7 +166,7 @@ fn forget_retired(step: &mut Step<'_>, server: ServerId) {
     for segment in segments {
         let Some(record) = step.state.segment(segment) else { continue };
         let mut record = record.as_ref().clone();
-        record.retired.retain(|copy| copy.server != server);
+        record.retired.retain(|member| member.server != server);
         record.revision = step.revision;
         step.state.put_segment(record);
     }

@@ -119,7 +119,7 @@ pub(super) fn change<S: Ord>(
 
 /// Takes the replica with this id out of `copies`.
 pub(super) fn take(copies: &mut Vec<Member>, replica: ReplicaId) -> Result<Member, Rejected> {
-    let place = copies.iter().position(|copy| copy.replica == replica);
+    let place = copies.iter().position(|member| member.replica == replica);
     place.map(|place| copies.remove(place)).ok_or(Rejected::WrongRole { replica })
 }
 

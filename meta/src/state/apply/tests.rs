@@ -68,7 +68,7 @@ fn learn(world: &mut World, source: LearnerSource) -> Outcome {
 }
 
 fn servers(copies: &[Member]) -> Vec<u64> {
-    copies.iter().map(|copy| copy.server.0).collect()
+    copies.iter().map(|member| member.server.0).collect()
 }
 
 fn attach(world: &mut World, mode: AttachMode, request: &str, take_over: bool) -> Outcome {
@@ -100,7 +100,7 @@ fn a_repeated_attach_is_the_same_attachment_though_the_volume_was_renamed() {
 }
 
 #[test]
-fn nothing_is_applied_before_the_cluster_is_made_and_it_is_made_once() {
+fn nothing_is_applied_before_the_cluster_is_created_and_it_is_created_once() {
     let mut world = World::new(0);
     let again = Command::init("other".to_owned(), 1 << 20);
     assert_eq!(world.run(again), Err(Rejected::ClusterExists { uuid: "test".to_owned() }));
@@ -110,7 +110,7 @@ fn nothing_is_applied_before_the_cluster_is_made_and_it_is_made_once() {
 }
 
 #[test]
-fn a_data_folder_keeps_its_server_id() {
+fn a_data_directory_keeps_its_server_id() {
     let mut world = World::new(2);
     let again = world.run(Command::RegisterServer(register(2, 2)));
     assert_eq!(again, Ok(Applied::Server(ServerId(2))));
@@ -142,7 +142,7 @@ fn a_restart_raises_the_epoch_of_every_segment_the_server_leads_and_of_no_other(
 }
 
 #[test]
-fn a_server_with_copies_is_not_removed() {
+fn a_server_with_replicas_is_not_removed() {
     let mut world = placed();
     let remove = |server| Command::RemoveServer { server: ServerId(server) };
     let holds = Rejected::ServerHoldsCopies { server: ServerId(1), copies: 1 };
@@ -263,7 +263,7 @@ fn a_removed_member_is_former_and_the_floor_holds() {
 }
 
 #[test]
-fn a_set_goes_on_from_one_copy_by_force_and_the_others_are_retired_once_it_is_active() {
+fn a_set_continues_from_one_replica_by_force_and_the_others_are_retired_once_it_is_active() {
     let mut world = placed();
     let (two, three) = (on(&world.record(0), 2), on(&world.record(0), 3));
     change(&mut world, SetChange::Remove { replica: three }).expect("remove");
@@ -321,7 +321,7 @@ fn a_replaced_primary_is_former_and_the_new_one_serves_with_its_servers_run() {
 }
 
 #[test]
-fn only_the_serving_primary_promotes_and_a_promoted_copy_is_not_fresh() {
+fn only_the_serving_primary_promotes_and_a_promoted_replica_is_not_fresh() {
     let mut world = placed();
     let three = on(&world.record(0), 3);
     change(&mut world, SetChange::Remove { replica: three }).expect("remove");
@@ -343,7 +343,7 @@ fn only_the_serving_primary_promotes_and_a_promoted_copy_is_not_fresh() {
 }
 
 #[test]
-fn a_learner_needs_a_server_without_a_copy() {
+fn a_learner_needs_a_server_without_a_replica() {
     let mut world = placed();
     let taken = Err(Rejected::ServerTaken { server: ServerId(2) });
     assert_eq!(learn(&mut world, LearnerSource::Spare(ServerId(2))), taken);
@@ -375,7 +375,7 @@ fn a_dropped_learner_comes_back_only_if_it_was_a_member() {
 }
 
 #[test]
-fn a_lost_copy_is_retired_and_a_lost_primary_is_succeeded_but_never_the_last_member() {
+fn a_lost_replica_is_retired_and_a_lost_primary_is_succeeded_but_never_the_last_member() {
     let mut world = placed();
     let (one, two, three) =
         (on(&world.record(0), 1), on(&world.record(0), 2), on(&world.record(0), 3));
@@ -390,7 +390,7 @@ fn a_lost_copy_is_retired_and_a_lost_primary_is_succeeded_but_never_the_last_mem
 }
 
 #[test]
-fn a_damaged_copy_leaves_like_a_lost_one_and_can_catch_up() {
+fn a_damaged_replica_leaves_like_a_lost_one_and_can_catch_up() {
     let mut world = placed();
     activate(&mut world, 0).expect("active");
     let (one, two) = (on(&world.record(0), 1), on(&world.record(0), 2));
@@ -405,7 +405,7 @@ fn a_damaged_copy_leaves_like_a_lost_one_and_can_catch_up() {
 
 /// Learners can no longer catch up, and one of them may hold the only remaining data.
 #[test]
-fn where_the_only_member_is_lost_a_former_one_can_go_on_by_force() {
+fn where_the_only_member_is_lost_a_former_one_can_continue_by_force() {
     let mut world = placed();
     activate(&mut world, 0).expect("active");
     let record = world.record(0);
@@ -426,7 +426,7 @@ fn where_the_only_member_is_lost_a_former_one_can_go_on_by_force() {
 }
 
 #[test]
-fn a_learner_whose_server_lost_its_copy_is_retired_and_another_takes_its_place() {
+fn a_learner_whose_server_lost_its_replica_is_retired_and_another_takes_its_place() {
     let mut world = placed();
     activate(&mut world, 0).expect("active");
     let three = on(&world.record(0), 3);
@@ -665,7 +665,7 @@ fn an_attached_volume_is_not_deleted_and_a_trashed_one_comes_back() {
 }
 
 #[test]
-fn purged_copies_are_kept_until_their_servers_report_them_deleted() {
+fn purged_replicas_are_kept_until_their_servers_report_them_deleted() {
     let mut world = placed();
     let replica = on(&world.record(0), 2);
     let delete = Command::DeleteVolume { name: "v".to_owned(), keep_ms: 5 };

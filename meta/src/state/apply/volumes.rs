@@ -208,7 +208,7 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     let segments: Vec<_> = step.state.segments_of(id, 0).map(|r| r.segment).collect();
     for &segment in &segments {
         let Some(record) = step.state.remove_segment(segment) else { continue };
-        let replicas = record.copies().map(|copy| (copy.server, copy.replica));
+        let replicas = record.copies().map(|member| (member.server, member.replica));
         let fragments = record.coding.locations().map(|fragment| (fragment.server, fragment.id));
         for (server, replica) in replicas.chain(fragments) {
             let key = RetiredKey { server, segment, replica };

@@ -136,7 +136,7 @@ impl fmt::Display for Identity {
 pub enum Caller {
     /// A plaintext peer of a process that does not require TLS. It has every right.
     Trusted,
-    /// A plaintext peer of a process that requires TLS. It is only told so.
+    /// A plaintext peer of a process that requires TLS. It only receives a refusal.
     Anonymous,
     /// A peer with a verified certificate.
     Certified(Arc<Identity>),

@@ -12,7 +12,7 @@ use tokio::{
 
 use super::{Credentials, Role, revocations::Revocations};
 use crate::{
-    meta_client::{MetaClient, MetaError, Patience},
+    meta_client::{CallTimeouts, MetaClient, MetaError},
     rpc::{self, revocations_client::RevocationsClient},
 };
 
@@ -21,8 +21,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between refreshes of the meta nodes' addresses, and between offers of lists that the cluster left out.
 const REFRESH: Duration = Duration::from_secs(30);
-const TIMEOUTS: Patience =
-    Patience { per_try: Duration::from_secs(2), total: Duration::from_secs(7) };
+const TIMEOUTS: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(2), total: Duration::from_secs(7) };
 
 /// What a subscribed process does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -16,8 +16,8 @@ use crate::{
         Token, VolumeId,
     },
     peer::{
-        Action, AppliedSession, FromPrimary, Mend, MendMessage, Past, Refusal, Reply, Request,
-        Room, ToPrimary, Wire,
+        Action, AppliedSession, FromPrimary, Past, Refusal, RepairBody, RepairMessage, Reply,
+        Request, Room, ToPrimary, Wire,
     },
     record::Route,
     rpc,
@@ -42,7 +42,7 @@ pub fn decode(header: &Header, body: Bytes, payload: Bytes) -> Result<Frame, Fra
         kind::APPEND..=kind::COPY_ENDED => decoder.peer(),
         kind::LEASES => decoder.leases(),
         kind::STREAM => Ok(Frame::Stream(Box::new(decoder.message()?))),
-        kind::MEND_ASK..=kind::MEND_HOLE => decoder.mend(),
+        kind::MEND_ASK..=kind::MEND_HOLE => decoder.block_repair(),
         kind::HEAT => Ok(Frame::Heat(Box::new(decoder.message()?))),
         kind::FRAGMENT => Ok(Frame::Fragment(Box::new(decoder.message()?), decoder.payload)),
         kind::VERIFY => Ok(Frame::Verify(Box::new(decoder.message()?))),
@@ -244,7 +244,7 @@ impl Decoder<'_> {
         })
     }
 
-    fn mend(self) -> Result<Frame, FrameError> {
+    fn block_repair(self) -> Result<Frame, FrameError> {
         let extent = self.stored_extent()?;
         let whole = extent.offset().is_multiple_of(BLOCK_BYTES)
             && extent.len().is_multiple_of(BLOCK_BYTES)
@@ -253,15 +253,15 @@ impl Decoder<'_> {
             return Err(self.malformed());
         }
         let message = match self.header.kind {
-            kind::MEND_ASK => MendMessage::Ask,
-            kind::MEND_BLOCKS => MendMessage::Blocks {
+            kind::MEND_ASK => RepairBody::Ask,
+            kind::MEND_BLOCKS => RepairBody::Blocks {
                 image: self.data(extent)?,
                 changed: Some(self.commit()).filter(|changed| changed.0 != 0),
             },
-            kind::MEND_HOLE => MendMessage::Hole { upto: self.commit() },
-            _ => MendMessage::Nothing,
+            kind::MEND_HOLE => RepairBody::Hole { upto: self.commit() },
+            _ => RepairBody::Nothing,
         };
-        Ok(Frame::Mend(Mend {
+        Ok(Frame::Mend(RepairMessage {
             segment: self.segment(),
             from: ReplicaId(self.header.from.get()),
             to: ReplicaId(self.header.to.get()),

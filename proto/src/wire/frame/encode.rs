@@ -15,7 +15,7 @@ use crate::{
     header::{HEADER_BYTES, Header},
     ids::{CopyId, Position, SegmentId, Sequence},
     peer::{
-        Action, FromPrimary, Mend, MendMessage, Past, PeerMessage, Refusal, Reply, Request,
+        Action, FromPrimary, Past, PeerMessage, Refusal, RepairBody, RepairMessage, Reply, Request,
         ToPrimary, Wire,
     },
     rpc,
@@ -32,7 +32,7 @@ pub fn encode(frame: &Frame, head: &mut BytesMut) -> Option<Bytes> {
         Frame::Peer(wire) => out.peer(wire),
         Frame::Leases(wires) => out.leases(wires),
         Frame::Stream(body) => out.message(kind::STREAM, body.as_ref()),
-        Frame::Mend(mend) => out.mend(mend),
+        Frame::Mend(block_repair) => out.block_repair(block_repair),
         Frame::Heat(body) => out.message(kind::HEAT, body.as_ref()),
         Frame::Fragment(body, data) => {
             out.message(kind::FRAGMENT, body.as_ref());
@@ -375,23 +375,23 @@ impl Encoder {
         self.body = body.freeze();
     }
 
-    fn mend(&mut self, mend: &Mend) {
-        self.segment(mend.segment);
-        self.header.from = mend.from.0.into();
-        self.header.to = mend.to.0.into();
-        self.extent(mend.extent);
-        self.header.kind = match &mend.message {
-            MendMessage::Ask => kind::MEND_ASK,
-            MendMessage::Blocks { image, changed } => {
+    fn block_repair(&mut self, block_repair: &RepairMessage) {
+        self.segment(block_repair.segment);
+        self.header.from = block_repair.from.0.into();
+        self.header.to = block_repair.to.0.into();
+        self.extent(block_repair.extent);
+        self.header.kind = match &block_repair.message {
+            RepairBody::Ask => kind::MEND_ASK,
+            RepairBody::Blocks { image, changed } => {
                 self.data(image);
                 self.header.commit = changed.map_or(0, |changed| changed.0).into();
                 kind::MEND_BLOCKS
             }
-            MendMessage::Hole { upto } => {
+            RepairBody::Hole { upto } => {
                 self.header.commit = upto.0.into();
                 kind::MEND_HOLE
             }
-            MendMessage::Nothing => kind::MEND_NOTHING,
+            RepairBody::Nothing => kind::MEND_NOTHING,
         };
     }
 

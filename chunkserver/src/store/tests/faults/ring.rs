@@ -19,7 +19,7 @@ fn a_replica_that_never_commits_does_not_stop_the_others() {
     driver.poll();
     assert_eq!(driver.known[&ReplicaId(1)].log.len(), 200, "there was always room");
     let (_, found) = world.open().expect("opens");
-    let held = found.iter().find(|copy| copy.replica == ReplicaId(2)).expect("found");
+    let held = found.iter().find(|stored| stored.replica == ReplicaId(2)).expect("found");
     assert_eq!(held.entries, driver.known[&ReplicaId(2)].log, "its entry was carried over");
 }
 
@@ -49,7 +49,7 @@ fn a_ring_that_members_fill_during_a_round_has_room_for_what_is_appended_again()
     let known = &driver.known[&member];
     assert_eq!((taken, known.commit), (ENTRIES, ENTRIES), "the ring is stuck");
     let (_, found) = world.open().expect("opens");
-    let held = found.iter().find(|copy| copy.replica == away).expect("found");
+    let held = found.iter().find(|stored| stored.replica == away).expect("found");
     assert_eq!(held.entries, driver.known[&away].log);
 }
 
@@ -81,8 +81,8 @@ fn a_tail_that_fills_the_ring_survives_being_carried_over_again_and_again() {
     for round in 0..8 {
         world = world.after_crash(Keep::None, round);
         let (mut store, found) = world.open().expect("opens");
-        assert!(found.iter().all(|copy| !copy.damaged), "round {round}");
-        let now: Vec<_> = found.into_iter().map(|copy| copy.entries).collect();
+        assert!(found.iter().all(|replica| !replica.damaged), "round {round}");
+        let now: Vec<_> = found.into_iter().map(|replica| replica.entries).collect();
         let before = logs.get_or_insert_with(|| now.clone());
         assert!(before.iter().all(|log| log.len() > 3) && *before == now, "round {round}");
         store.freeze(Vec::new());

@@ -201,7 +201,7 @@ fn a_volume_of_ten_tebibytes_is_helped_within_the_default_budget() {
 }
 
 #[test]
-fn restrictions_stop_copies_and_say_why() {
+fn restrictions_stop_copies_and_give_the_reason() {
     let cases = [
         (Freedom::Pinned, Hold::Pinned, true),
         (Freedom::Cooling, Hold::Cooldown, true),

@@ -116,7 +116,7 @@ impl Round<'_> {
 
     fn is_cooling(&self, volume: &Volume) -> bool {
         let cooldown = cooldown_seconds(self.policy.cooldown_seconds, volume.strikes);
-        volume.rested_seconds.is_some_and(|rested| rested < cooldown)
+        volume.rested_seconds.is_some_and(|elapsed| elapsed < cooldown)
     }
 
     fn affords(&self, bytes: u64) -> bool {

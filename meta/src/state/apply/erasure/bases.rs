@@ -79,7 +79,7 @@ fn base_mut(coding: &mut Coding, id: BaseId) -> Result<&mut Base, Rejected> {
 /// Lists fragments among the record's retired replicas, which makes their servers delete them.
 pub(super) fn retire(record: &mut SegmentRecord, fragments: impl IntoIterator<Item = Location>) {
     for Location { id, server } in fragments {
-        if id != Fragment::ABSENT.id && record.retired.iter().all(|copy| copy.replica != id) {
+        if id != Fragment::ABSENT.id && record.retired.iter().all(|member| member.replica != id) {
             record.retired.push(Member { replica: id, server, fresh: false });
         }
     }

@@ -71,7 +71,7 @@ fn restore(
     before: &SegmentRecord,
     mut found: Vec<FragmentRow>,
 ) -> SegmentRecord {
-    found.retain(|f| before.retired.iter().all(|copy| copy.replica != f.description.id));
+    found.retain(|f| before.retired.iter().all(|member| member.replica != f.description.id));
     let mut bases = before.coding.bases.clone();
     for FragmentRow { description: d, .. } in &found {
         if bases.iter().all(|base| base.id != d.base) {

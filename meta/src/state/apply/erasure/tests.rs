@@ -97,7 +97,7 @@ impl World {
 }
 
 fn retired(world: &World) -> Vec<ReplicaId> {
-    world.record(0).retired.iter().map(|copy| copy.replica).collect()
+    world.record(0).retired.iter().map(|member| member.replica).collect()
 }
 
 fn ids(base: &Base) -> Vec<ReplicaId> {
@@ -209,9 +209,9 @@ fn restored(mut backup: World, stored: &[(ServerId, FragmentDescription)]) -> Wo
     let record = backup.record(0);
     begin(&mut backup.state, 7, 0);
     for server in (1..=7).map(ServerId) {
-        let copy = record.copy_on(server).map(|copy| CopyReport {
+        let member = record.copy_on(server).map(|member| CopyReport {
             segment: segment(0),
-            replica: copy.replica,
+            replica: member.replica,
             epoch: record.epoch,
             token: Token(0),
             last: Position::default(),
@@ -223,7 +223,7 @@ fn restored(mut backup: World, stored: &[(ServerId, FragmentDescription)]) -> Wo
         let report = ReportCopies {
             server,
             run: RunId(server.0),
-            copies: copy.into_iter().collect(),
+            copies: member.into_iter().collect(),
             fragments: own.map(|(_, description)| description.clone()).collect(),
             servers: Vec::new(),
             last: true,

@@ -54,7 +54,7 @@ fn copy(id: u64, epoch: u64, last: (u64, u64)) -> CopyReport {
     }
 }
 
-fn tell(world: &mut World, server: u64, copies: Vec<CopyReport>) -> Outcome {
+fn report(world: &mut World, server: u64, copies: Vec<CopyReport>) -> Outcome {
     let (server, run, servers) = (ServerId(server), RunId(server), Vec::new());
     let args = ReportCopies { server, run, copies, fragments: Vec::new(), servers, last: true };
     world.run(Command::ReportCopies(args))
@@ -64,7 +64,7 @@ fn tell(world: &mut World, server: u64, copies: Vec<CopyReport>) -> Outcome {
 fn finish_with(world: &mut World, copies: &[CopyReport]) -> Option<SegmentRecord> {
     for server in 1..=3 {
         let own = copies.iter().filter(|c| c.replica.0 % 10 == server).cloned().collect();
-        tell(world, server, own).expect("registered");
+        report(world, server, own).expect("registered");
     }
     world.run(Command::FinishRestore { without: Vec::new() }).expect("all servers have reported");
     assert!(world.state.restoring().is_none() && world.state.copies.len() == 0);
@@ -72,11 +72,11 @@ fn finish_with(world: &mut World, copies: &[CopyReport]) -> Option<SegmentRecord
 }
 
 fn ids(copies: &[Member]) -> Vec<u64> {
-    copies.iter().map(|copy| copy.replica.0).collect()
+    copies.iter().map(|member| member.replica.0).collect()
 }
 
 #[test]
-fn nothing_is_decided_before_every_server_has_told_what_it_holds() {
+fn nothing_is_decided_before_every_server_has_reported_what_it_holds() {
     let mut world = restored();
     let attach = Command::CreateVolume(volume("w", 1));
     assert_eq!(world.run(attach.clone()), Err(Rejected::Restoring));
@@ -89,10 +89,10 @@ fn nothing_is_decided_before_every_server_has_told_what_it_holds() {
         reason: String::new(),
     };
     assert_eq!(world.run(Command::ChangeSet(change)), Err(Rejected::Restoring));
-    for told in 1..=3_usize {
+    for reported in 1..=3_usize {
         let early = world.run(Command::FinishRestore { without: Vec::new() });
-        assert_eq!(early, Err(Rejected::ServersAwaited { missing: 4 - told }));
-        tell(&mut world, told as u64, Vec::new()).expect("registered");
+        assert_eq!(early, Err(Rejected::ServersAwaited { missing: 4 - reported }));
+        report(&mut world, reported as u64, Vec::new()).expect("registered");
     }
     world.run(Command::FinishRestore { without: Vec::new() }).expect("all servers have reported");
     world.run(attach).expect("serves again");
@@ -100,7 +100,7 @@ fn nothing_is_decided_before_every_server_has_told_what_it_holds() {
 }
 
 #[test]
-fn epochs_tokens_and_ids_are_above_all_that_was_told_and_attachments_have_ended() {
+fn epochs_tokens_and_ids_are_above_all_that_was_reported_and_attachments_have_ended() {
     let mut world = restored();
     let copies = vec![copy(1, 4, (4, 7)), copy(2, 4, (4, 7)), copy(3, 4, (4, 7))];
     let after = finish_with(&mut world, &copies).expect("placed");
@@ -126,7 +126,7 @@ fn epochs_tokens_and_ids_are_above_all_that_was_told_and_attachments_have_ended(
 }
 
 #[test]
-fn a_record_newer_than_the_backups_is_taken_over_without_the_copies_that_are_gone() {
+fn a_record_newer_than_the_backups_is_taken_over_without_the_replicas_that_are_gone() {
     let mut world = restored();
     let newer = SegmentRecord {
         epoch: Epoch(6),
@@ -136,8 +136,8 @@ fn a_record_newer_than_the_backups_is_taken_over_without_the_copies_that_are_gon
         ..record(&[2, 3])
     };
     // Replica 1 was retired and deleted. Its server now holds learner 11.
-    let told = CopyReport { record: Some(newer), ..copy(2, 6, (6, 9)) };
-    let copies = vec![told, copy(3, 6, (6, 9)), copy(11, 6, (6, 2))];
+    let reported = CopyReport { record: Some(newer), ..copy(2, 6, (6, 9)) };
+    let copies = vec![reported, copy(3, 6, (6, 9)), copy(11, 6, (6, 2))];
     let after = finish_with(&mut world, &copies).expect("placed");
     assert_eq!((ids(&after.members), after.primary), (vec![2, 3], ReplicaId(2)));
     assert_eq!((ids(&after.learners), ids(&after.former)), (vec![11], vec![]));
@@ -145,7 +145,7 @@ fn a_record_newer_than_the_backups_is_taken_over_without_the_copies_that_are_gon
 }
 
 #[test]
-fn where_the_newest_set_is_not_known_those_whose_logs_end_last_go_on() {
+fn where_the_newest_set_is_not_known_those_whose_logs_end_last_continue() {
     let mut world = restored();
     // Replica 1 has a longer log of an older epoch; 3 is behind.
     let copies = vec![copy(1, 5, (4, 99)), copy(2, 6, (6, 50)), copy(3, 5, (6, 49))];
@@ -170,7 +170,7 @@ fn a_segment_that_nobody_has_is_forgotten_only_if_it_never_was_active() {
 }
 
 #[test]
-fn a_segment_made_after_the_backup_is_taken_over_and_its_volume_grows_to_it() {
+fn a_segment_created_after_the_backup_is_taken_over_and_its_volume_grows_to_it() {
     let mut world = restored();
     let later = |id| CopyReport { segment: segment(70), ..copy(id, 2, (2, 5)) };
     let stranger = SegmentId { volume: VolumeId(8), index: 0 };
@@ -188,9 +188,9 @@ fn a_segment_made_after_the_backup_is_taken_over_and_its_volume_grows_to_it() {
 }
 
 #[test]
-fn a_server_that_restarts_tells_again_and_one_made_after_the_backup_keeps_its_id() {
+fn a_restarted_server_reports_again_and_one_created_after_the_backup_keeps_its_id() {
     let mut world = restored();
-    tell(&mut world, 1, vec![copy(1, 4, (4, 7))]).expect("registered");
+    report(&mut world, 1, vec![copy(1, 4, (4, 7))]).expect("registered");
     assert!(!is_awaited(&world.state, ServerId(1), RunId(1)));
     world.run(Command::RegisterServer(register(1, 10))).expect("restarts");
     assert!(is_awaited(&world.state, ServerId(1), RunId(10)));
@@ -209,10 +209,10 @@ fn a_server_that_restarts_tells_again_and_one_made_after_the_backup_keeps_its_id
 fn a_server_named_by_another_is_awaited_until_it_is_given_up() {
     let mut world = restored();
     let newer = SegmentRecord { epoch: Epoch(6), ..record(&[1, 2, 9]) };
-    let told = CopyReport { record: Some(newer), ..copy(1, 6, (6, 1)) };
-    tell(&mut world, 1, vec![told]).expect("registered");
-    tell(&mut world, 2, vec![copy(2, 6, (6, 1))]).expect("registered");
-    tell(&mut world, 3, Vec::new()).expect("registered");
+    let reported = CopyReport { record: Some(newer), ..copy(1, 6, (6, 1)) };
+    report(&mut world, 1, vec![reported]).expect("registered");
+    report(&mut world, 2, vec![copy(2, 6, (6, 1))]).expect("registered");
+    report(&mut world, 3, Vec::new()).expect("registered");
     let finish = |without: &[u64]| {
         let without = without.iter().map(|&id| ServerId(id)).collect();
         Command::FinishRestore { without }
@@ -237,7 +237,7 @@ fn what_a_backup_has_in_the_trash_is_purged_by_nobody_but_an_operator() {
 }
 
 #[test]
-fn copies_of_clusters_restored_from_one_backup_at_two_times_have_ids_of_their_own() {
+fn replicas_of_clusters_restored_from_one_backup_at_two_times_have_ids_of_their_own() {
     let next = |from| {
         let mut world = World::new(1);
         begin(&mut world.state, 1, from);
@@ -248,7 +248,7 @@ fn copies_of_clusters_restored_from_one_backup_at_two_times_have_ids_of_their_ow
 
 /// The replica that acknowledged the last writes alone is lost, and its server is alive.
 #[test]
-fn a_copy_that_lacks_what_a_lost_one_had_committed_does_not_go_on_by_itself() {
+fn a_replica_that_lacks_what_a_lost_one_had_committed_does_not_continue_by_itself() {
     let mut world = restored();
     let lost = CopyReport { lost: true, ..copy(1, 6, (6, 900)) };
     let after = finish_with(&mut world, &[lost, copy(2, 4, (4, 100))]).expect("placed");

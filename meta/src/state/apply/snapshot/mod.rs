@@ -223,7 +223,7 @@ fn abort(step: &mut Step<'_>, id: u64) -> Applied {
     Applied::Done
 }
 
-/// Removes a snapshot's row, and tells the primaries to free its space.
+/// Removes a snapshot's row, and orders the primaries to free its space.
 fn remove(step: &mut Step<'_>, key: SnapshotKey) {
     step.state.snapshots.rows.remove(&key);
     edit_segments(step, key.volume, |_, set| {

@@ -9,7 +9,7 @@ use std::{
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, Seat, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, wait_until},
     nbd_client::NbdClient,
 };
 
@@ -45,14 +45,14 @@ fn full(scrub_bytes_per_second: u64) -> (Scene, NbdClient, Vec<u8>) {
     (scene, nbd, data)
 }
 
-fn servers() -> impl Iterator<Item = Seat> {
-    (0..SERVERS).map(Seat::Chunkserver)
+fn servers() -> impl Iterator<Item = Daemon> {
+    (0..SERVERS).map(Daemon::Chunkserver)
 }
 
 /// A server's slot files, one per device.
-pub(crate) fn slots(folder: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn slots(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut all = Vec::new();
-    for entry in folder.read_dir()? {
+    for entry in directory.read_dir()? {
         let path = entry?.path();
         if path.is_dir() {
             all.extend(slots(&path)?);
@@ -64,9 +64,9 @@ pub(crate) fn slots(folder: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Finds the file and offset at which a server stores `block`.
-fn find(cluster: &Cluster, server: Seat, block: &[u8]) -> (PathBuf, u64) {
-    let folder = cluster.folder().join(server.to_string());
-    for path in slots(&folder).expect("a directory") {
+fn find(cluster: &Cluster, server: Daemon, block: &[u8]) -> (PathBuf, u64) {
+    let directory = cluster.directory().join(server.to_string());
+    for path in slots(&directory).expect("a directory") {
         let Ok(file) = OpenOptions::new().read(true).open(&path) else { continue };
         let mut buffer = vec![0; MIB as usize];
         let mut at = 0;
@@ -82,7 +82,7 @@ fn find(cluster: &Cluster, server: Seat, block: &[u8]) -> (PathBuf, u64) {
 }
 
 /// Corrupts one byte of a stored block and returns the block's file and offset.
-pub(crate) fn damage(cluster: &Cluster, server: Seat, block: &[u8]) -> (PathBuf, u64) {
+pub(crate) fn damage(cluster: &Cluster, server: Daemon, block: &[u8]) -> (PathBuf, u64) {
     let (path, at) = find(cluster, server, block);
     let file = OpenOptions::new().write(true).open(&path).expect("a file");
     file.write_all_at(&[!block[99]], at + 99).expect("damaged");
@@ -94,7 +94,7 @@ fn damaged_block(data: &[u8], chunk: u64) -> &[u8] {
     &data[(chunk * MIB + DAMAGED_AT) as usize..][..BLOCK]
 }
 
-fn mended(cluster: &Cluster) -> u64 {
+fn repaired(cluster: &Cluster) -> u64 {
     servers().map(|server| metric(cluster, server, "tidewater_mended_blocks_total") as u64).sum()
 }
 
@@ -105,12 +105,12 @@ fn check(nbd: &mut NbdClient, data: &[u8], chunk: u64) {
 }
 
 #[test]
-fn wrong_bytes_are_put_right_when_they_are_read() {
+fn a_read_repairs_a_corrupt_block() {
     let (scene, mut nbd, data) = full(0);
     // Corrupt two of three replicas, so that some repairs first ask a peer that is also corrupt.
     for chunk in 0..DAMAGED_CHUNKS {
         for i in [0, 1] {
-            let server = Seat::Chunkserver((chunk as usize + i) % SERVERS);
+            let server = Daemon::Chunkserver((chunk as usize + i) % SERVERS);
             damage(&scene.cluster, server, damaged_block(&data, chunk));
         }
     }
@@ -119,7 +119,7 @@ fn wrong_bytes_are_put_right_when_they_are_read() {
         for chunk in 0..DAMAGED_CHUNKS {
             check(&mut nbd, &data, chunk);
         }
-        match mended(&scene.cluster) {
+        match repaired(&scene.cluster) {
             0 => Err("none yet".to_owned()),
             _ => Ok(()),
         }
@@ -131,11 +131,11 @@ fn wrong_bytes_are_put_right_when_they_are_read() {
 }
 
 #[test]
-fn the_scrub_puts_wrong_bytes_right_that_nobody_reads() {
+fn the_scrub_repairs_corrupt_blocks_that_nobody_reads() {
     let (scene, mut nbd, data) = full(512 * MIB);
     let places: Vec<_> = (0..DAMAGED_CHUNKS)
         .map(|chunk| {
-            let server = Seat::Chunkserver(chunk as usize % SERVERS);
+            let server = Daemon::Chunkserver(chunk as usize % SERVERS);
             (chunk, damage(&scene.cluster, server, damaged_block(&data, chunk)))
         })
         .collect();
@@ -148,7 +148,7 @@ fn the_scrub_puts_wrong_bytes_right_that_nobody_reads() {
                 return Err(format!("chunk {chunk} is wrong still"));
             }
         }
-        match mended(&scene.cluster) {
+        match repaired(&scene.cluster) {
             blocks if blocks >= DAMAGED_CHUNKS => Ok(()),
             blocks => Err(format!("only {blocks} have been counted")),
         }

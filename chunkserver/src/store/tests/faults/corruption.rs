@@ -3,10 +3,10 @@
 use tidewater_proto::entry::Payload;
 
 use super::*;
-use crate::store::{Mended, tests::verify::batches};
+use crate::store::{RepairOutcome, tests::verify::batches};
 
 #[test]
-fn a_rotten_block_is_never_returned_and_stays_rotten_when_its_chunk_moves() {
+fn a_corrupt_block_is_never_returned_and_stays_corrupt_when_its_chunk_moves() {
     let world = World::new();
     let mut driver = start(&world);
     for op in [write(0, 1), write(8, 2), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
@@ -36,7 +36,7 @@ fn a_rotten_block_is_never_returned_and_stays_rotten_when_its_chunk_moves() {
         driver.step(&op);
     }
     assert_eq!(driver.destaged, 2);
-    assert!(corrupt(&mut driver.store, BLOCK_BYTES), "merging must not hide the rot");
+    assert!(corrupt(&mut driver.store, BLOCK_BYTES), "merging must not hide the corruption");
     // Overwriting the full block clears the corruption.
     for op in [write(0, 9), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
         driver.step(&op);
@@ -65,10 +65,15 @@ fn an_uncached_read_finds_corruption_under_a_cached_block() {
     assert!(matches!(&out[..], [Completion::Read { tag: 5, result: Err(ReadError::Corrupt) }]));
 }
 
-fn mend(store: &mut ShardStore, blocks: u64, bytes: &[u8], of: Option<Sequence>) -> Mended {
+fn repair(
+    store: &mut ShardStore,
+    blocks: u64,
+    bytes: &[u8],
+    of: Option<Sequence>,
+) -> RepairOutcome {
     let extent = Extent::new(0, blocks * BLOCK_BYTES, SEGMENT).expect("valid");
     let image = Payload::new(extent, bytes.to_vec().into());
-    store.mend(ReplicaId(1), extent, image, of, 8);
+    store.repair_blocks(ReplicaId(1), extent, image, of, 8);
     match &completions(store)[..] {
         [Completion::Mended { tag: 8, outcome }] => outcome.clone(),
         other => panic!("{other:?}"),
@@ -76,7 +81,7 @@ fn mend(store: &mut ShardStore, blocks: u64, bytes: &[u8], of: Option<Sequence>)
 }
 
 #[test]
-fn a_rotten_block_is_put_right_with_the_right_bytes_only() {
+fn a_corrupt_block_is_repaired_only_with_matching_data() {
     let world = World::new();
     let mut driver = start(&world);
     for op in [write(0, 1), write(8, 2), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
@@ -85,11 +90,18 @@ fn a_rotten_block_is_put_right_with_the_right_bytes_only() {
     world.device.flip("slots", CHUNK_BYTES + 100, 3);
     let block = BLOCK_BYTES as usize;
     // Offer a different version of both blocks. The intact block must not change.
-    let outcome = mend(&mut driver.store, 2, &vec![9; 2 * block], None);
-    assert_eq!(outcome, Mended { right: 0, wrong: vec![0] });
+    let outcome = repair(&mut driver.store, 2, &vec![9; 2 * block], None);
+    assert_eq!(outcome, RepairOutcome { right: 0, wrong: vec![0] });
     let both = [vec![1; block], vec![9; block]].concat();
-    assert_eq!(mend(&mut driver.store, 2, &both, None), Mended { right: 1, wrong: Vec::new() });
-    assert_eq!(mend(&mut driver.store, 2, &both, None), Mended::default(), "nothing is left");
+    assert_eq!(
+        repair(&mut driver.store, 2, &both, None),
+        RepairOutcome { right: 1, wrong: Vec::new() }
+    );
+    assert_eq!(
+        repair(&mut driver.store, 2, &both, None),
+        RepairOutcome::default(),
+        "nothing is left"
+    );
     for (at, byte) in [(0, 1), (BLOCK_BYTES, 2)] {
         let good = read(&mut driver.store, ReplicaId(1), at, BLOCK_BYTES);
         assert!(good.iter().all(|&b| b == byte));
@@ -102,7 +114,7 @@ fn a_rotten_block_is_put_right_with_the_right_bytes_only() {
 }
 
 #[test]
-fn a_block_that_was_rotten_when_it_was_merged_is_put_right_by_a_copy_of_the_same_change() {
+fn a_block_merged_while_corrupt_is_repaired_from_an_image_of_the_same_change() {
     let world = World::new();
     let mut driver = start(&world);
     for op in [write(0, 1), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
@@ -122,11 +134,14 @@ fn a_block_that_was_rotten_when_it_was_merged_is_put_right_by_a_copy_of_the_same
     let last = driver.store.last_change(ReplicaId(1), 0).expect("it was written");
     let older = Some(Sequence(last.0 - 1));
     for of in [None, older] {
-        assert_eq!(mend(&mut driver.store, 1, &right, of), Mended { right: 0, wrong: vec![0] });
+        assert_eq!(
+            repair(&mut driver.store, 1, &right, of),
+            RepairOutcome { right: 0, wrong: vec![0] }
+        );
     }
     assert_eq!(
-        mend(&mut driver.store, 1, &right, Some(last)),
-        Mended { right: 1, wrong: Vec::new() }
+        repair(&mut driver.store, 1, &right, Some(last)),
+        RepairOutcome { right: 1, wrong: Vec::new() }
     );
     assert_eq!(read(&mut driver.store, ReplicaId(1), 0, BLOCK_BYTES), right);
     let (store, _) = world.after_crash(Keep::None, 1).open().expect("opens");
@@ -136,7 +151,7 @@ fn a_block_that_was_rotten_when_it_was_merged_is_put_right_by_a_copy_of_the_same
 
 /// An in-flight read holds overlay sectors that belong to the block's old version.
 #[test]
-fn a_block_that_is_put_right_with_a_newer_one_is_not_covered_by_older_sectors() {
+fn a_block_repaired_with_a_newer_one_is_not_covered_by_older_sectors() {
     let world = World::new();
     let mut driver = start(&world);
     for op in [write(0, 1), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
@@ -153,7 +168,13 @@ fn a_block_that_is_put_right_with_a_newer_one_is_not_covered_by_older_sectors() 
     let mut right = vec![1; BLOCK_BYTES as usize];
     right[512..1536].fill(4);
     let last = driver.store.last_change(ReplicaId(1), 0);
-    driver.store.mend(ReplicaId(1), extent, Payload::new(extent, right.clone().into()), last, 8);
+    driver.store.repair_blocks(
+        ReplicaId(1),
+        extent,
+        Payload::new(extent, right.clone().into()),
+        last,
+        8,
+    );
     let (mut out, mut found) = (Vec::new(), None);
     while found.is_none() {
         driver.store.poll(&mut out);
@@ -212,11 +233,15 @@ fn moved_while_reads_fail(count: u32) -> Option<u8> {
 fn a_block_that_cannot_be_read_for_a_moment_is_not_given_up_when_its_chunk_moves() {
     assert_eq!(moved_while_reads_fail(0), Some(1));
     assert_eq!(moved_while_reads_fail(5), Some(1), "its chunk moved, and the old slot is free");
-    assert_eq!(moved_while_reads_fail(100), None, "one that stays unreadable is as good as rotten");
+    assert_eq!(
+        moved_while_reads_fail(100),
+        None,
+        "one that stays unreadable is as good as corrupt"
+    );
 }
 
 #[test]
-fn an_entry_that_rotted_below_a_later_batch_marks_the_replica_damaged() {
+fn a_corrupt_entry_below_a_later_batch_marks_the_replica_damaged() {
     let world = World::new();
     let mut driver = start(&world);
     for i in 0..4 {
@@ -232,7 +257,7 @@ fn an_entry_that_rotted_below_a_later_batch_marks_the_replica_damaged() {
 }
 
 #[test]
-fn batches_that_rotted_cost_nothing_that_came_later() {
+fn corrupt_batches_lose_no_later_entries() {
     let world = World::new();
     let mut driver = start(&world);
     for i in 0..5 {
@@ -253,12 +278,12 @@ fn batches_that_rotted_cost_nothing_that_came_later() {
     }
     drop(driver);
     let (_, found) = world.open().expect("opens");
-    let made = found.iter().find(|copy| copy.replica == ReplicaId(2)).expect("found");
-    assert_eq!((made.damaged, made.entries.len()), (false, 1));
+    let created = found.iter().find(|stored| stored.replica == ReplicaId(2)).expect("found");
+    assert_eq!((created.damaged, created.entries.len()), (false, 1));
 }
 
 #[test]
-fn a_slot_that_rots_before_it_has_a_row_costs_its_copy() {
+fn a_slot_corrupted_before_it_has_a_row_damages_its_replica() {
     let world = World::new();
     let mut driver = start(&world);
     for op in [fill(0, 7), Op::Poll] {
@@ -273,7 +298,7 @@ fn a_slot_that_rots_before_it_has_a_row_costs_its_copy() {
 }
 
 #[test]
-fn an_entry_that_comes_back_through_rot_does_not_take_the_slot_of_another_copy() {
+fn an_entry_revived_by_corruption_does_not_take_the_slot_of_another_replica() {
     let world = World::new();
     let mut driver = Driver::new(world.open().expect("opens").0);
     assert!(driver.create(2));
@@ -293,5 +318,5 @@ fn an_entry_that_comes_back_through_rot_does_not_take_the_slot_of_another_copy()
     drop(driver);
     world.journal.flip("journal-0-0", batches(&world)[replaced].0 + 100, 0);
     let (_, found) = world.open().expect("opens");
-    assert!(found.iter().map(|copy| copy.damaged).eq([true, false]), "{found:?}");
+    assert!(found.iter().map(|stored| stored.damaged).eq([true, false]), "{found:?}");
 }
