@@ -100,6 +100,7 @@ lint: deps-lint
 bench: build
 	scripts/deps.sh build test $(if $(findstring --only,$(ARGS)),$(findstring ceph,$(ARGS)),ceph)
 	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench" scale)
+	$(if $(ARGS),,if [ "$$(id -u)" = 0 ]; then "$(CARGO_TARGET_DIR)/release/tidewater-bench" mount; fi)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $(ARGS)
 
 # One feature's benchmark, such as `make bench-migration`: benches/src/features/NAME.rs.
@@ -115,7 +116,7 @@ jepsen: build
 	scripts/deps.sh build test
 	$(rocksdb)
 	$(if $(ARGS),,cargo test --release --workspace --locked --test jepsen -- --ignored --test-threads 1 failover::)
-	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo:: holders::thousands)
+	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo:: holders::thousands virtual_machine::)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
 
 upgrade-test: build

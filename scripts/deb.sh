@@ -20,6 +20,7 @@ install -D -m 0644 -t "$stage/lib/systemd/system" "$root"/packaging/systemd/*
 install -D -m 0644 -t "$stage/etc/tidewater" "$root"/packaging/config/*
 # It holds the credentials of the repository. systemd reads it as root.
 chmod 0600 "$stage/etc/tidewater/backup.env"
+install -d "$stage/etc/tidewater/programs"
 install -D -m 0755 -t "$stage/DEBIAN" "$root"/packaging/debian/{postinst,prerm}
 (cd "$stage" && find etc -type f -printf '/%p\n' | sort) >"$stage/DEBIAN/conffiles"
 
@@ -33,7 +34,7 @@ Architecture: $architecture
 Maintainer: ${DEBFULLNAME:-Tidewater maintainers} <${DEBEMAIL:-root@localhost}>
 Installed-Size: $(du -sk "$stage" | cut -f 1)
 Depends: adduser, libc6 (>= ${libc#glibc }), libgcc-s1, libstdc++6, procps
-Suggests: e2fsprogs, fuse3, libnbd-bin, nbd-client
+Suggests: e2fsprogs, xfsprogs, fuse3, libnbd-bin, nbd-client
 Section: admin
 Priority: optional
 Description: distributed block store that moves data before the load arrives

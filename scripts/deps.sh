@@ -43,6 +43,9 @@ libnbd-bin nbdfuse
 qemu-utils qemu-img
 openssl openssl
 e2fsprogs mkfs.ext4
+xfsprogs mkfs.xfs
+systemd systemd-analyze
+procps pgrep
 btrfs-progs mkfs.btrfs
 fuse3 fusermount3
 iproute2 ip

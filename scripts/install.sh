@@ -32,6 +32,9 @@ if [ -n "$cache" ]; then
 fi
 mv "$partial" "$prefix/bin/tidewater"
 
+mkdir -p "$prefix/sbin"
+for helper in mount.tidewater umount.tidewater; do ln -sf ../bin/tidewater "$prefix/sbin/$helper"; done
+
 "$binary" man "$prefix/share/man/man1"
 completion() { "$binary" completion "$1" | install -D -m 0644 /dev/stdin "$prefix/share/$2"; }
 completion bash bash-completion/completions/tidewater

@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
 # Boots a small Linux guest that has the kernel's NBD driver, and runs a script in it as process 1.
 #
-#   scripts/nbd-guest.sh TIDEWATER SCRIPT
+#   scripts/nbd-guest.sh TIDEWATER SCRIPT [QEMU_OPTION...]
 #
-# The guest has busybox, mkfs.ext4 and the given tidewater binary, and reaches the host's networks through QEMU's
+# The guest has busybox, e2fsprogs and the given tidewater binary, and reaches the host's networks through QEMU's
 # user-mode network. Its console is the standard output. QEMU and the kernel are unpacked from Debian's packages
 # into the cache, because installing qemu-system-x86 can remove a newer qemu-utils.
 set -euo pipefail
 tidewater=$1 script=$2
+shift 2
 tools="${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}/nbd-guest"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -27,12 +28,13 @@ busybox=$(find "$tools" -name busybox -type f -perm -u+x | head -n 1)
 cp "$busybox" "$root/bin/busybox"
 cp /etc/mke2fs.conf "$root/etc/"
 cp "$script" "$root/script"
-for program in "$tidewater" "$(PATH=$PATH:/usr/sbin:/sbin command -v mkfs.ext4)"; do
+mapfile -t programs < <(PATH=$PATH:/usr/sbin:/sbin command -v mkfs.ext4 e2fsck resize2fs)
+for program in "$tidewater" "${programs[@]}"; do
   cp -L "$program" "$root/bin/"
   ldd "$program" | grep -o '/[^ ]*' | xargs -I {} cp -L --parents {} "$root"
 done
 strip "$root/bin/tidewater"
-modules=(virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci failover net_failover virtio_net nbd)
+modules=(virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci failover net_failover virtio_net virtio_blk nbd)
 for module in "${modules[@]}"; do
   # A module that is not found is built into the kernel.
   find "$tools" -name "$module.ko*" -exec cp {} "$root/modules/" \;
@@ -54,7 +56,7 @@ chmod +x "$root/init"
 
 export LD_LIBRARY_PATH=$tools/usr/lib/x86_64-linux-gnu:$tools/lib/x86_64-linux-gnu
 export QEMU_MODULE_DIR=$tools/usr/lib/x86_64-linux-gnu/qemu
-timeout 600 "$tools/usr/bin/qemu-system-x86_64" -L "$tools/usr/share/qemu" -L "$tools/usr/share/seabios" \
+timeout --foreground 900 "$tools/usr/bin/qemu-system-x86_64" -L "$tools/usr/share/qemu" -L "$tools/usr/share/seabios" \
   -accel tcg -cpu max -m 1536 -nodefaults -display none -serial stdio -no-reboot \
   -netdev user,id=net -device virtio-net-pci,netdev=net,romfile= \
-  -kernel "$(find "$tools/boot" -name 'vmlinuz-*')" -initrd "$work/initramfs" -append 'console=ttyS0 quiet panic=-1'
+  -kernel "$(find "$tools/boot" -name 'vmlinuz-*')" -initrd "$work/initramfs" -append 'console=ttyS0 quiet panic=-1' "$@"

@@ -165,7 +165,7 @@ enum Noun {
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     launcher::follow_parent();
-    if let Some(code) = crate::helper::run() {
+    if let Some(code) = crate::helper::run().or_else(crate::fstab::run) {
         return code;
     }
     let args = match lenient::parse::<Args>(std::env::args_os()) {
@@ -264,7 +264,11 @@ fn run(args: Args) -> Result<(), Failure> {
         }
         Noun::Version => output(&global).one(&crate::version::Version::current()),
         // Mounts, agents and supervisors handle their own signals.
-        noun @ (Noun::Failover(_) | Noun::Telemetry(_)) => run_verb(&global, noun, false),
+        noun @ (Noun::Failover(_)
+        | Noun::Telemetry(_)
+        | Noun::Volume(volume::Verb::Mount(_) | volume::Verb::Device(_))) => {
+            run_verb(&global, noun, false)
+        }
         noun => run_verb(&global, noun, true),
     }
 }

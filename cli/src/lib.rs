@@ -15,6 +15,7 @@
 //! | `join` | join tokens, and setting up a machine with one |
 //! | `up` | persistent single-machine cluster |
 //! | `console` | read-only web console |
+//! | `fstab` | `mount.tidewater` and `umount.tidewater` |
 //! | `helper` | the helper processes of mounts, supervised programs and the demo |
 //! | `metrics` | Prometheus endpoint |
 //! | `demo` | verified workload with fault injection |
@@ -33,6 +34,7 @@ mod demo;
 mod documented;
 pub mod failure;
 mod file_system;
+mod fstab;
 pub mod harness;
 mod helper;
 mod interrupt;

@@ -1,6 +1,6 @@
 //! Options for opening a volume.
 
-use std::time::Duration;
+use std::{fs::File, sync::Arc, time::Duration};
 
 use tidewater_proto::{rpc, tls};
 use tokio_util::sync::CancellationToken;
@@ -43,7 +43,7 @@ pub struct Open {
     pub(crate) take_over_own: bool,
     pub(crate) expiring: bool,
     pub(crate) snapshot: String,
-    roll_back_to: String,
+    pub(crate) roll_back_to: String,
     pub(crate) program: String,
     pub(crate) instance: String,
     pub(crate) host: String,
@@ -53,6 +53,10 @@ pub struct Open {
     pub(crate) given_up: CancellationToken,
     /// Request id of an existing attachment to adopt.
     pub(crate) adopt: Option<String>,
+    /// See [`Self::resumable`].
+    pub(crate) resume_file: Option<Arc<File>>,
+    /// Whether that file holds an attachment. It must then survive a failure to open the volume.
+    pub(crate) resumes: bool,
     /// Ends the session at once, failing its operations, without flushing or detaching.
     pub(crate) aborted: CancellationToken,
 }
@@ -75,6 +79,8 @@ impl Open {
             io_timeout: IO_TIMEOUT,
             given_up: CancellationToken::new(),
             adopt: None,
+            resume_file: None,
+            resumes: false,
             aborted: CancellationToken::new(),
         }
     }
@@ -122,6 +128,8 @@ impl Open {
             snapshot: snapshot.to_owned(),
             roll_back_to: String::new(),
             adopt: None,
+            resume_file: None,
+            resumes: false,
             instance: format!("{} (for {user})", self.instance),
             ..self.clone()
         }
@@ -151,6 +159,18 @@ impl Open {
     #[must_use]
     pub fn expiring(self) -> Self {
         Self { expiring: true, ..self }
+    }
+
+    /// Lets another process continue the attachment if this one dies. `state` starts as an empty file that is open for
+    /// reading and writing, and only one process may use it at a time. It need not survive a reboot.
+    ///
+    /// The first successful open attaches as usual. Each later open with the same file fences the previous process, and
+    /// its first flush also covers the writes that were acknowledged to that process. Such an open fails with
+    /// [`Conflict`](crate::MetaCode::Conflict) if the attachment has ended, so success proves that no other exclusive
+    /// holder has had the volume in between. It can be repeated after a timeout. It needs feature level 2.
+    #[must_use]
+    pub fn resumable(self, state: Arc<File>) -> Self {
+        Self { resume_file: Some(state), ..self }
     }
 
     /// Sets the program and instance that own the attachment.
@@ -206,6 +226,9 @@ impl Open {
     }
 
     pub(crate) fn attach_request(&self, volume: &str, request: String) -> rpc::AttachRequest {
+        if self.resumes {
+            return rpc::AttachRequest { request, resume: true, ..rpc::AttachRequest::default() };
+        }
         let mode = match self.mode {
             Mode::Exclusive => rpc::AttachMode::Exclusive,
             Mode::Shared => rpc::AttachMode::Shared,
@@ -225,6 +248,7 @@ impl Open {
             expiring: self.expiring,
             snapshot: self.snapshot.clone(),
             roll_back_to: self.roll_back_to.clone(),
+            resume: false,
             request,
         }
     }

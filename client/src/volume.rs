@@ -26,6 +26,7 @@ use crate::{
 
 /// State that the session thread passes to the handle after attaching.
 struct Opened {
+    id: u64,
     info: DeviceInfo,
     size_bytes: Arc<AtomicU64>,
     unreported_loss: Arc<AtomicBool>,
@@ -81,6 +82,7 @@ impl Drop for ResultReceiver {
 /// of its blocks.
 #[derive(Clone)]
 pub struct Volume {
+    id: u64,
     info: DeviceInfo,
     /// Latest known volume size, updated by the session.
     size_bytes: Arc<AtomicU64>,
@@ -142,10 +144,11 @@ impl Volume {
                 });
             })
             .map_err(|_| OpenError::Thread)?;
-        let Opened { info, size_bytes, unreported_loss } =
+        let Opened { id, info, size_bytes, unreported_loss } =
             result.await.map_err(|_| OpenError::Thread)??;
         let slots = Arc::new(Semaphore::new(depth));
         Ok(Self {
+            id,
             info,
             size_bytes,
             stats,
@@ -163,6 +166,21 @@ impl Volume {
         let closed = || BlockError::refused(Kind::Closed, 0, 0);
         self.confirmations.send(reply).await.map_err(|_| closed())?;
         result.await.map_err(|_| closed())?
+    }
+
+    /// Returns the volume's id, which a rename does not change.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Asks the meta nodes whether the attachment has ended, which an idle handle would not notice. Returns false if
+    /// they do not answer.
+    pub async fn is_fenced(&self) -> bool {
+        let check = |volume: LocalVolume| async move {
+            volume.check_attachment().await;
+            Ok(volume.fenced().load(Ordering::Relaxed))
+        };
+        self.in_session(check).await.unwrap_or(false)
     }
 
     /// Returns the I/O statistics for this attachment.
@@ -297,7 +315,7 @@ fn session_thread(
             }
             Ok(volume) => {
                 let (info, unreported_loss) = (volume.info(), volume.unreported_loss());
-                let reply = Opened { info, size_bytes: volume.size_bytes(), unreported_loss };
+                let reply = Opened { id: volume.id().0, info, size_bytes: volume.size_bytes(), unreported_loss };
                 if opened.send(Ok(reply)).is_err() {
                     tracing::debug!("open was abandoned by its caller");
                 }

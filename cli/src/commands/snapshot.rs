@@ -48,6 +48,9 @@ pub(crate) enum Verb {
         /// The snapshots to take; all must have the same NAME
         #[arg(required = true, value_name = "VOLUME@NAME")]
         snapshots: Vec<Label>,
+        /// Write out and freeze the volumes' file systems meanwhile; each must be mounted on this host
+        #[arg(long)]
+        freeze: bool,
     },
     /// List snapshots, oldest first
     List {
@@ -151,15 +154,20 @@ impl From<SnapshotError> for Failure {
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     let (cluster, output) = (&context.cluster, context.output);
     match verb {
-        Verb::Create { snapshots } => {
+        Verb::Create { snapshots, freeze } => {
             let name = snapshots[0].name.clone();
             if snapshots.iter().any(|label| label.name != name) {
                 let message = "snapshots that are taken together must have the same name";
                 return Err(Failure::new(Code::Usage, message));
             }
-            let volumes = snapshots.into_iter().map(|label| label.volume).collect();
+            let volumes: Vec<_> = snapshots.into_iter().map(|label| label.volume).collect();
+            let frozen =
+                if freeze { super::mount::freeze(context, &volumes).await? } else { Vec::new() };
             let request = rpc::CreateSnapshotRequest { volumes, name, request: 0 };
-            list(context, cluster.create_snapshot(request).await?)
+            let created = cluster.create_snapshot(request).await;
+            let thawed = super::mount::thaw(frozen);
+            list(context, created?)?;
+            thawed
         }
         Verb::List { volume } => {
             let request = rpc::ListSnapshotsRequest { volume: volume.unwrap_or_default() };

@@ -109,12 +109,18 @@ pub(crate) enum Verb {
         keep: Span,
     },
     /// Mount a volume's file system; needs root
-    Mount(super::failover::mount::MountArgs),
+    Mount(super::mount::MountArgs),
     /// Unmount a volume and detach it
     Unmount {
         /// Mount point
         directory: std::path::PathBuf,
+        /// Fail waiting I/O instead of waiting for the cluster; unsynced writes are lost
+        #[arg(long)]
+        force: bool,
     },
+    /// Manage the block devices of this host
+    #[command(subcommand)]
+    Device(super::device::Verb),
     /// Show a volume's space usage
     Du {
         /// Volume name
@@ -185,8 +191,9 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             health::volumes::show(context, &view).await?;
             show_placement(context, view)
         }
-        Verb::Mount(args) => super::failover::mount::mount(context, args).await,
-        Verb::Unmount { directory } => super::failover::mount::unmount(context, &directory),
+        Verb::Mount(args) => super::mount::mount(context, args).await,
+        Verb::Device(verb) => super::device::run(context, verb).await,
+        Verb::Unmount { directory, force } => super::mount::unmount(context, &directory, force),
         Verb::Resize { name, size } => resize(context, name, size.0).await,
         Verb::Rename { name, to } => {
             let request = rpc::RenameVolumeRequest { name, to };

@@ -6,12 +6,11 @@ use std::{
     path::PathBuf,
 };
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tidewater_cli::harness::{
     Cluster, ClusterSpec,
     counter::{Counter, NAME},
-    isolate_mounts, wait_until,
+    isolate_mounts,
 };
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc::{Durability, ProgramPhase};
@@ -29,10 +28,10 @@ use crate::{
 
 /// The guide sections that this module runs.
 pub(crate) const SECTIONS: [&str; 4] = [
-    "Mounting a volume",
     "Creating the database",
     "Starting PostgreSQL",
     "Switching PostgreSQL over",
+    "Growing the database",
 ];
 
 fn start() -> Cluster {
@@ -81,7 +80,7 @@ fn a_volume_is_formatted_only_on_request_and_never_over_data() {
         return;
     }
     let cluster = start();
-    let mounts = Mounts::isolate(&cluster, &["mount point", "other", "scratch"]);
+    let mounts = Mounts::isolate(&cluster, &["mount point", "other"]);
     let (point, other) = (&*mounts.0[0], &*mounts.0[1]);
     let kept = format!("{point}/kept");
     for name in ["v", "raw"] {
@@ -103,19 +102,8 @@ fn a_volume_is_formatted_only_on_request_and_never_over_data() {
     pinned(&cluster, &["volume", "unmount", point]);
     assert_eq!(run(&cluster, &["attach", "list"]).json()["items"], Value::Array(Vec::new()));
 
-    // A killed server leaves a mount that can be unmounted, and an attachment that the next mount takes over.
     let mounted = run(&cluster, &["volume", "mount", "v", point, "--format"]).expect_code(0).json();
     assert_eq!(mounted["formatted"], false);
-    let server = mounted["pid"].as_i64().expect("a pid");
-    kill_process(Pid::from_raw(server as i32).expect("a pid"), Signal::KILL).expect("killed");
-    let descriptors = || fs::read_dir(format!("/proc/{server}/task")).map_or(0, Iterator::count);
-    wait_until("the server to exit", LIMIT, || {
-        (descriptors() <= 1).then_some(()).ok_or_else(String::new)
-    })
-    .expect("exits");
-    let orphan = run(&cluster, &["volume", "unmount", point]).expect_code(1);
-    assert!(orphan.stderr.contains("server had died"), "{}", orphan.stderr);
-    run(&cluster, &["volume", "mount", "v", point]).expect_code(0);
     run(&cluster, &["volume", "unmount", point]).expect_code(0);
     run(&cluster, &["volume", "mount", "v", point, "--read-only"]).expect_code(0);
     assert!(fs::read(&kept).expect("readable") == data);
@@ -132,12 +120,6 @@ fn a_volume_is_formatted_only_on_request_and_never_over_data() {
     run(&cluster, &["volume", "mount", "raw", point, "--format"]).expect_code(1);
     let volume = raw();
     assert_eq!(cluster.block_on(volume.read_at(0, 4096)).expect("read"), vec![0; 4096]);
-
-    let mut shell = Shell::new(cluster.directory());
-    shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
-    for text in section(SECTIONS[0]) {
-        shell.run(&text.replace("/mnt/scratch", &mounts.0[2]));
-    }
 }
 
 #[test]
@@ -248,7 +230,7 @@ fn the_failover_demo_loses_no_increment() {
 fn the_postgresql_guide_runs() {
     if reran_on_tls()
         || !can_mount()
-        || !have(&["mkfs.ext4", "bash", "runuser", "setpriv", "psql", "pg_ctlcluster"])
+        || !have(&["mkfs.xfs", "bash", "runuser", "setpriv", "psql", "pg_ctlcluster"])
     {
         return;
     }
@@ -270,7 +252,7 @@ fn the_postgresql_guide_runs() {
     shell.set("PGHOST", "127.0.0.1");
     shell.set("PGPORT", &program);
     let mut running = Vec::new();
-    for text in SECTIONS[1..].iter().flat_map(|title| section(title)) {
+    for text in SECTIONS.iter().flat_map(|title| section(title)) {
         let text = text
             .replace(":5432", &format!(":{program}"))
             .replace("6432", &redirector)
@@ -295,4 +277,22 @@ fn the_postgresql_guide_runs() {
         }
     }
     assert!(shell.printed().contains("(1 row)"), "{}", shell.printed());
+    let client = format!("-h 127.0.0.1 -p {redirector} -U postgres");
+    let scale = std::env::var("TIDEWATER_PGBENCH_SCALE").unwrap_or_else(|_| "1".to_owned());
+    let _loading =
+        shell.start(&format!("sh -c 'pgbench -i -q -s {scale} {client}; echo $? >loaded'"));
+    assert!(
+        (0..10)
+            .any(|_| shell.code_of("timeout 50 sh -c 'until [ -s loaded ]; do sleep 0.1; done'")
+                == Some(0))
+    );
+    shell.run("[ $(cat loaded) = 0 ]");
+    let is_large = "COPY (SELECT) TO PROGRAM '[ \\$(df -m --output=size . | tail -1) -gt 30000 ]'";
+    shell.await_code(&format!("psql {client} -c \"{is_large}\""), 0);
+    // The checks and probes must leave nothing in the log of a server that is up.
+    let printed = shell.printed();
+    let is_noise = |line: &&str| line.contains("FATAL") && !line.contains("the database system is");
+    assert_eq!(printed.lines().filter(is_noise).collect::<Vec<_>>(), [""; 0]);
+    let shown = run(&cluster, &["program", "show", "pg"]).expect_code(0).stdout;
+    assert!(shown.contains(r#""reason": """#) && !shown.contains(r#""lastChange": """#), "{shown}");
 }

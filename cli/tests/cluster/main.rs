@@ -3,6 +3,7 @@
 mod backup;
 #[path = "../cli/run.rs"]
 mod binary;
+mod boot;
 mod browser;
 mod catchup;
 mod console;
@@ -34,6 +35,7 @@ mod maintenance;
 mod markdown;
 mod migration;
 mod mounted;
+mod mounting;
 mod observe;
 mod on_tls;
 mod operations;
@@ -67,3 +69,4 @@ mod time_to_full;
 mod tool;
 mod up;
 mod upgrade;
+mod virtual_machine;

@@ -48,7 +48,7 @@ pub(crate) fn reran_on_tls() -> bool {
     let path = directory.path().join("log");
     let log = File::create(&path).expect("writable");
     let status = Command::new(env::current_exe().expect("known"))
-        .args(["--exact", &test, "--nocapture"])
+        .args(["--exact", &test, "--include-ignored", "--nocapture"])
         .env(VARIABLE, root)
         .env(DIR_VARIABLE, format!("{root}/tls/alice"))
         .env(SERVER_TLS_VARIABLE, format!("{root}/tls/node1"))

@@ -15,7 +15,7 @@ use crate::{
     tool::{can_mount, command, have, run},
 };
 
-/// Tests boot no virtual machine; qemu-io opens its block device instead.
+/// Here qemu-io opens only the block device. `virtual_machine.rs` boots a guest.
 const MACHINE: &str = "qemu-system-x86_64";
 const VOLUME: &str = "prod/db-01";
 const IMAGE_BYTES: usize = 16 << 20;

@@ -6,38 +6,60 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_client::{BlockDevice, BlockError, DeviceInfo, Io, IoDone, Volume};
+use tidewater_client::{BlockDevice, DeviceInfo, Io, IoDone, Volume};
+
+use crate::overlay::Overlay;
 
 /// A volume that tracks the age of its operations. The kernel bounds their number.
 #[derive(Clone)]
 pub(crate) struct Disk {
-    pub(crate) volume: Volume,
+    /// `None` once the attachment is lost, when all I/O fails.
+    pub(crate) volume: Option<Volume>,
+    /// Changes to a read-only volume.
+    overlay: Option<Arc<Overlay>>,
+    accepts_overlay_writes: bool,
     in_flight: Arc<Mutex<BTreeMap<u64, Instant>>>,
 }
 
 impl Disk {
-    pub(crate) fn new(volume: Volume) -> Self {
-        Self { volume, in_flight: Arc::default() }
+    pub(crate) fn new(volume: Option<Volume>, overlay: Option<Overlay>) -> Self {
+        let overlay = overlay.map(Arc::new);
+        Self { volume, overlay, accepts_overlay_writes: false, in_flight: Arc::default() }
+    }
+
+    /// The same disk, but writable if it has an overlay.
+    pub(crate) fn writing_to_overlay(&self) -> Self {
+        Self { accepts_overlay_writes: self.overlay.is_some(), ..self.clone() }
     }
 
     pub(crate) fn info(&self) -> DeviceInfo {
-        self.volume.info()
+        // The kernel must not take any read of a lost disk for one beyond its end, which it would fill with zeroes.
+        let lost = DeviceInfo { size_bytes: 1 << 50, read_only: true, fast_zero: false };
+        let info = self.volume.as_ref().map_or(lost, BlockDevice::info);
+        DeviceInfo { read_only: info.read_only && !self.accepts_overlay_writes, ..info }
     }
 
     fn in_flight(&self) -> MutexGuard<'_, BTreeMap<u64, Instant>> {
         self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) async fn submit(self, io: Io) -> Result<IoDone, BlockError> {
+    /// Returns an errno on failure.
+    pub(crate) async fn submit(self, io: Io) -> Result<IoDone, i32> {
+        let volume = self.volume.as_ref().ok_or(libc::EIO)?;
+        if let Some(overlay) = &self.overlay
+            && (self.accepts_overlay_writes || matches!(io, Io::Read { .. }))
+        {
+            return Box::pin(overlay.submit(volume, io)).await;
+        }
         let id = {
             let mut in_flight = self.in_flight();
             let id = in_flight.last_key_value().map_or(0, |(id, _)| id + 1);
             in_flight.insert(id, Instant::now());
             id
         };
-        let done = self.volume.submit(io).await;
+        let done = volume.submit(io).await;
         self.in_flight().remove(&id);
-        done
+        done.map_err(|error| error.errno())
     }
 
     /// Age of the oldest operation in flight.

@@ -2,7 +2,7 @@
 
 use std::{error::Error as _, io, iter, path::PathBuf};
 
-use tidewater_client::BlockError;
+use tidewater_client::{BlockError, CloseError, OpenError};
 
 use crate::ConfigError;
 
@@ -29,6 +29,32 @@ pub enum Error {
         /// The mount point.
         directory: PathBuf,
     },
+    /// This host already has a raw device for the volume.
+    #[error("volume {0:?} already has a device on this host")]
+    AlreadyAttached(String),
+    /// The raw device cannot be detached.
+    #[error("{} is in use by {user}", .device.display())]
+    DeviceInUse {
+        /// The block device.
+        device: PathBuf,
+        /// What uses it.
+        user: String,
+    },
+    /// The mount's I/O fails for this reason.
+    #[error("the mount is lost, with its unsynced writes, because {0}")]
+    Lost(String),
+    /// The mount's processes cannot be replaced or killed, for this reason.
+    #[error("cannot stop the mount's server: {0}")]
+    CannotRestart(&'static str),
+    /// No new server has resumed the attachment of this volume yet. I/O waits until one does.
+    #[error("no new server has resumed volume {0:?} yet")]
+    NotResumed(String),
+    /// The volume cannot be attached.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The volume cannot be flushed or detached.
+    #[error(transparent)]
+    Close(#[from] CloseError),
     /// The volume has no file system, and [`Options::format`](crate::Options::format) is off.
     #[error(
         "the volume for {} {}; --format creates a file system",
@@ -78,7 +104,7 @@ pub enum Error {
     #[error("unmounted, but the mount's server had died: unsynced writes are lost")]
     ServerDied,
     /// The file system is unmounted, but closing the volume failed for this reason.
-    #[error("unmounted, but the volume was not closed: {0}")]
+    #[error("released here, but the volume was not closed: {0}")]
     NotClosed(String),
     /// The file system is unmounted from the directory, but is in use elsewhere.
     #[error("unmounted here, but the volume is still attached")]

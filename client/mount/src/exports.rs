@@ -1,145 +1,161 @@
-//! Serves volumes as block devices, and formats those that are blank.
+//! Serves volumes as block devices, and prepares their file systems.
 
-use std::{
-    io,
-    os::fd::OwnedFd,
-    path::{Path, PathBuf},
-    process::{Command, Stdio},
-};
+use std::{fs::File, io, os::fd::OwnedFd, path::Path, process::Stdio};
 
-use serde::Serialize;
-use tokio::sync::oneshot;
+use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Volume};
+use tidewater_proto::geometry::BLOCK_BYTES;
 
 use crate::{
     disk::Disk,
     error::{Context as _, Error, Result},
+    file_system::Superblock,
     format::{self, Contents},
-    fuse, nbd,
-    target::{Source, Target},
+    fuse,
+    helper::{Helper, Task},
+    nbd,
+    options::{Driver, Options},
+    overlay::Overlay,
+    target::{Source, Target, Usage},
 };
 
-/// How a volume becomes a block device.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum Driver {
-    /// The kernel's NBD driver.
-    Nbd,
-    /// A loop device on a FUSE file.
-    Fuse,
-}
+/// Prefix of every [`Source::name`].
+pub(crate) const PREFIX: &str = "tidewater-";
 
-impl Driver {
-    /// Checks that this process can use the `wanted` driver. The default is NBD if its module is loaded.
-    pub fn select(wanted: Option<Self>) -> Result<Self> {
-        if !rustix::process::geteuid().is_root() {
-            return Err(Error::NotRoot);
-        }
-        let has_nbd = Path::new("/dev/nbd0").exists();
-        let has_fuse = ["/dev/fuse", "/dev/loop-control"].iter().all(|p| Path::new(p).exists());
-        match wanted {
-            None | Some(Self::Nbd) if has_nbd => Ok(Self::Nbd),
-            None | Some(Self::Fuse) if has_fuse => Ok(Self::Fuse),
-            _ => Err(Error::NoDriver),
-        }
-    }
-}
-
-/// How volumes are mounted.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Options {
-    /// The block device driver.
-    pub driver: Driver,
-    /// Whether to create ext4 on a volume that holds no data at all.
-    pub format: bool,
-    /// Comma-separated options for mount(8).
-    pub mount_options: Option<String>,
-    helper: fn() -> Command,
-}
-
-impl Options {
-    /// `helper` builds the command of a process that passes its first two arguments to
-    /// [`run_helper`](crate::run_helper).
-    pub fn new(driver: Driver, helper: fn() -> Command) -> Self {
-        Self { driver, format: false, mount_options: None, helper }
-    }
+pub(crate) fn unique_name() -> String {
+    format!("{PREFIX}{:016x}", rand::random::<u64>())
 }
 
 /// Volumes that are being served as block devices.
 pub(crate) struct Exports {
+    pub(crate) disks: Vec<Disk>,
     pub(crate) targets: Vec<Target>,
+    /// Whether another process could continue to serve the devices.
+    pub(crate) can_hand_over: bool,
+    pub(crate) fuse: Option<fuse::Server>,
+    pub(crate) devices: Vec<nbd::Device>,
     /// The detached FUSE mount, until it is handed to the process that mounts.
     root: Option<OwnedFd>,
-    fuse_ended: Option<oneshot::Receiver<()>>,
-    devices: Vec<nbd::Device>,
-    helper: fn() -> Command,
+    pub(crate) helper: Helper,
 }
 
 impl Exports {
-    /// Serves each disk for mounting at its directory. Only a disk without any data is formatted.
-    pub(crate) async fn serve(disks: &[(Disk, PathBuf)], options: &Options) -> Result<Self> {
-        let Options { driver, helper, .. } = *options;
-        let mut this =
-            Self { targets: Vec::new(), root: None, fuse_ended: None, devices: Vec::new(), helper };
-        if driver == Driver::Fuse {
-            let files = disks.iter().map(|(disk, _)| disk.clone()).collect();
-            let (root, ended) = fuse::serve(files).context("create the FUSE file system")?;
-            (this.root, this.fuse_ended) = (Some(root), Some(ended));
+    fn new(disks: Vec<Disk>, targets: Vec<Target>, helper: Helper) -> Self {
+        let devices = Vec::new();
+        Self { disks, targets, can_hand_over: true, fuse: None, devices, root: None, helper }
+    }
+
+    pub(crate) async fn serve(volumes: Vec<(Disk, Usage)>, options: &Options) -> Result<Self> {
+        let target = |usage| Target { source: Source { name: unique_name(), nbd: None }, usage };
+        let (disks, targets) =
+            volumes.into_iter().map(|(disk, usage)| (disk, target(usage))).unzip();
+        let mut this = Self::new(disks, targets, options.helper);
+        if options.driver == Driver::Fuse {
+            let created = fuse::create().context("create the FUSE file system")?;
+            (this.root, this.can_hand_over) = (Some(created.root), created.can_resend);
+            this.serve_files(created.device)?;
+            return Ok(this);
         }
-        for (index, (disk, directory)) in disks.iter().enumerate() {
-            let formatted = prepare(disk, directory, options.format).await?;
-            let source = if driver == Driver::Fuse {
-                Source::File(fuse::name(index))
-            } else {
-                let device =
-                    nbd::Device::serve(disk.clone()).await.context("set up an NBD device")?;
-                let path = device.path.clone();
-                this.devices.push(device);
-                Source::Device(path)
-            };
-            this.targets.push(Target {
-                source,
-                directory: directory.clone(),
-                formatted,
-                read_only: disk.info().read_only,
-                options: options.mount_options.clone(),
-            });
+        for (disk, Target { source, .. }) in this.disks.iter().zip(&mut this.targets) {
+            let device = nbd::Device::connect(disk.clone(), source.name.clone(), options.helper);
+            let device = device.await.context("set up an NBD device")?;
+            source.nbd = Some(device.index);
+            this.devices.push(device);
         }
         Ok(this)
     }
 
-    /// Builds the command for a helper process, which finds the FUSE files through its standard input.
-    pub(crate) fn helper(&mut self, role: &str, plan: &impl Serialize) -> io::Result<Command> {
-        let mut command = (self.helper)();
-        command.arg(role).arg(serde_json::to_string(plan)?);
-        command.stdin(self.root.take().map_or_else(Stdio::null, Stdio::from));
-        Ok(command)
+    /// Continues the work of a dead server, whose writes must be fenced by now. `fuse` is its FUSE connection.
+    pub(crate) fn adopt(disk: Disk, target: Target, fuse: File, helper: Helper) -> Result<Self> {
+        let Source { name, nbd } = target.source.clone();
+        let mut this = Self::new(vec![disk.clone()], vec![target], helper);
+        if let Some(index) = nbd {
+            this.devices.push(nbd::Device::serve(disk, index, name, None));
+        } else {
+            // This fails only if the connection has ended, which the server then notices.
+            drop(fuse::Server::resend(&fuse));
+            this.serve_files(fuse)?;
+        }
+        Ok(this)
     }
 
-    /// Waits until no mount namespace uses the file systems any longer.
-    pub(crate) async fn unused(&mut self) {
-        if let Some(ended) = &mut self.fuse_ended {
-            drop(ended.await);
+    fn serve_files(&mut self, device: File) -> io::Result<()> {
+        let names = self.targets.iter().map(|target| target.source.name.clone());
+        self.fuse = Some(fuse::Server::start(device, names.zip(self.disks.clone()).collect())?);
+        Ok(())
+    }
+
+    /// The standard input of the one helper that attaches the FUSE files.
+    pub(crate) fn take_root(&mut self) -> Stdio {
+        self.root.take().map_or_else(Stdio::null, Stdio::from)
+    }
+
+    /// Reports a volume's new size to the kernel. A loop device must then be resized by a helper.
+    pub(crate) async fn resize(&self, index: usize, size: u64) -> io::Result<()> {
+        match &self.fuse {
+            Some(fuse) => fuse.resized(index, size),
+            None => self.devices[index].resize(size).await,
         }
-        for device in &self.devices {
-            device.unused().await;
+    }
+
+    /// Waits until every file system is unmounted in all namespaces, and every raw device is detached.
+    pub(crate) async fn unused(&self) {
+        if let Some(fuse) = &self.fuse {
+            fuse.unused().await;
+        }
+        for (device, target) in self.devices.iter().zip(&self.targets) {
+            if target.usage.directory.is_some() {
+                device.unmounted().await;
+            } else {
+                device.disconnected().await;
+            }
         }
     }
 }
 
-/// Creates a file system if the disk needs one and `may_format` allows it. Returns whether it did.
-async fn prepare(disk: &Disk, directory: &Path, may_format: bool) -> Result<bool> {
-    let (interrupted, leftovers) = match format::inspect(&disk.volume).await? {
+/// Prepares a volume for mounting at `directory`. Only a volume without any data is formatted. The journal of a
+/// read-only volume is replayed into the file `overlay`.
+pub(crate) async fn prepare(
+    volume: &Volume,
+    directory: &Path,
+    options: &Options,
+    overlay: Option<&Path>,
+) -> Result<(Disk, Usage)> {
+    let formatted = format_if_blank(volume, directory, options).await?;
+    let (info, head) = (volume.info(), volume.read_at(0, BLOCK_BYTES as u32).await?);
+    let found = Superblock::parse(&head);
+    let usage = Usage {
+        directory: Some(directory.to_path_buf()),
+        kind: found.map(|found| found.kind),
+        formatted,
+        can_grow: !info.read_only && found.is_some_and(|found| found.can_grow_to(info.size_bytes)),
+        read_only: info.read_only,
+        options: options.mount_options.clone(),
+    };
+    let needs_replay = info.read_only && !found.is_some_and(|found| found.is_clean);
+    let Some(path) = overlay.filter(|_| needs_replay) else {
+        return Ok((Disk::new(Some(volume.clone()), None), usage));
+    };
+    let overlay = Overlay::open(path).context(format!("create {}", path.display()))?;
+    let disk = Disk::new(Some(volume.clone()), Some(overlay));
+    let mut writable =
+        Exports::serve(vec![(disk.writing_to_overlay(), usage.clone())], options).await?;
+    Task::Replay(writable.targets[0].clone()).run(options.helper, writable.take_root()).await?;
+    writable.unused().await;
+    Ok((disk, usage))
+}
+
+/// Creates a file system if the volume needs one and the options allow it. Returns whether it did.
+async fn format_if_blank(volume: &Volume, directory: &Path, options: &Options) -> Result<bool> {
+    let (interrupted, leftovers) = match format::inspect(volume).await? {
         Contents::Data => return Ok(false),
         Contents::Blank => (false, Vec::new()),
         Contents::Unfinished(leftovers) => (true, leftovers),
     };
     let directory = directory.to_path_buf();
-    if !may_format {
+    if !options.format {
         return Err(Error::Unformatted { directory, interrupted });
     }
-    let formatted = format::format(&disk.volume, &leftovers).await;
+    let formatted = format::format(volume, options.file_system, &leftovers).await;
     formatted.map_err(|error| Error::Format { directory, source: error.into() })?;
     Ok(true)
 }

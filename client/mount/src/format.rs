@@ -1,6 +1,6 @@
 //! Creates a file system so that an interrupted attempt can be repeated, without ever overwriting other data.
 //!
-//! `mkfs.ext4` writes to a file in memory, whose blocks are then copied to the volume in batches. Until the
+//! `mkfs` writes to a file in memory, whose blocks are then copied to the volume in batches. Until the
 //! superblock replaces it, block 0 holds a [`Marker`] that accounts for every other block with data. A volume
 //! with a block that the marker does not account for has been used since, and is left alone.
 
@@ -16,6 +16,7 @@ use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
 
 use crate::{
     error::{Context as _, Error, Result},
+    file_system::FileSystem,
     target::{run, tool},
 };
 
@@ -24,6 +25,7 @@ const MAGIC: &[u8; 32] = b"tidewater: unfinished format v1\n";
 /// As many blocks as fit in a marker.
 const BATCH_BLOCKS: usize = 250;
 const WRITES_IN_FLIGHT: usize = 32;
+const XFS_BYTES_MIN: u64 = 300 << 20;
 
 /// The offset and the hash of a block that is not all zeroes.
 type Stamp = [u64; 2];
@@ -136,11 +138,16 @@ pub(crate) async fn inspect(volume: &impl BlockDevice) -> Result<Contents, Block
     })
 }
 
-/// Creates ext4 on a volume whose only data are the `leftovers` of an interrupted format.
-pub(crate) async fn format(volume: &impl BlockDevice, leftovers: &[Stamp]) -> Result<()> {
+/// Creates a file system on a volume whose only data are the `leftovers` of an interrupted format.
+pub(crate) async fn format(
+    volume: &impl BlockDevice,
+    kind: FileSystem,
+    leftovers: &[Stamp],
+) -> Result<()> {
     let size = volume.info().size_bytes;
-    let image =
-        tokio::task::spawn_blocking(move || Image::ext4(size)).await.map_err(io::Error::from)??;
+    let image = tokio::task::spawn_blocking(move || Image::create(kind, size))
+        .await
+        .map_err(io::Error::from)??;
     install(volume, &image, leftovers).await
 }
 
@@ -158,11 +165,23 @@ impl Image {
         Ok(file)
     }
 
-    fn ext4(size: u64) -> Result<Self> {
+    fn create(kind: FileSystem, size: u64) -> Result<Self> {
         let file = Self::file(size).context("cannot create a file system image in memory")?;
-        // The volume reads as zeroes, so neither the inode tables nor the journal need clearing.
-        let options = ["-q", "-F", "-b", "4096", "-E", "lazy_itable_init=1,lazy_journal_init=1"];
-        run(tool("mkfs.ext4").args(options).arg("/proc/self/fd/0").stdin(file.try_clone()?))?;
+        let (name, options) = match kind {
+            // The volume reads as zeroes, so neither the inode tables nor the journal need clearing.
+            FileSystem::Ext4 => {
+                ("mkfs.ext4", "-F -b 4096 -E lazy_itable_init=1,lazy_journal_init=1")
+            }
+            // mkfs.xfs clears its log, in memory. The default log is 1/2048 of the volume, up to 2 GiB.
+            FileSystem::Xfs if size > 512 << 30 => ("mkfs.xfs", "-f -s size=4096 -l size=256m"),
+            FileSystem::Xfs => ("mkfs.xfs", "-f -s size=4096"),
+        };
+        if kind == FileSystem::Xfs && size < XFS_BYTES_MIN {
+            return Err(Error::Helper("XFS needs a volume of at least 300 MiB".to_owned()));
+        }
+        let mut mkfs = tool(name);
+        mkfs.arg("-q").args(options.split(' ')).arg("/proc/self/fd/0");
+        run(mkfs.stdin(file.try_clone()?))?;
         Self::index(file)
     }
 

@@ -1,23 +1,113 @@
-//! Entry points of the helper processes.
+//! The helper processes. A server leaves to them everything that opens its devices or file systems, because it would
+//! deadlock on its own I/O if it were killed as their last user.
 
-use std::io;
+use std::{
+    io::{self, Read as _},
+    os::unix::process::CommandExt as _,
+    path::Path,
+    process::{Command, Stdio},
+};
 
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{error::Result, supervisor::init, target::Target};
+use crate::{
+    control,
+    error::{Context as _, Error, Result},
+    freeze, grow, keeper, nbd,
+    registry::{Entry, Role},
+    server,
+    supervisor::init,
+    sys::{blocking, outlive_caller},
+    target::Target,
+};
 
-/// Mounts one volume and exits.
-pub(crate) const MOUNT: &str = "__mount";
-/// The first process of a supervised program's namespaces.
-pub(crate) const INIT: &str = "__init";
+const TASK: &str = "__mount";
+
+/// Builds the command of a process that passes its first two arguments to [`run_helper`].
+pub(crate) type Helper = fn() -> Command;
+
+/// Starts this binary again, even if its file has been replaced.
+pub(crate) fn own_binary() -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("tidewater");
+    command
+}
+
+/// The work of one helper. It runs in the same binary as its caller, so this format can change.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Task {
+    Mount(Target),
+    Replay(Target),
+    /// Unmounts the file system, or detaches the raw device.
+    Release(Target),
+    /// Grows the device and its file system, which may be in the namespaces of another process.
+    Grow {
+        target: Target,
+        namespaces_of: Option<u32>,
+    },
+    Freeze(Entry),
+    Thaw(Entry),
+    /// Disconnects an NBD device at the end of the standard input.
+    Guard {
+        index: u32,
+        name: String,
+    },
+    /// The first process of a supervised program's namespaces.
+    Init(init::Plan),
+}
+
+impl Task {
+    pub(crate) fn command(&self, helper: Helper) -> Command {
+        let mut command = helper();
+        // Paths that are not UTF-8 are refused before they get here; an empty plan would be too.
+        command.arg(TASK).arg(serde_json::to_string(self).unwrap_or_default());
+        command
+    }
+
+    /// Runs the task in a helper, and waits for it.
+    pub(crate) async fn run(&self, helper: Helper, input: Stdio) -> Result<()> {
+        let mut command = self.command(helper);
+        command.stdin(input);
+        let output = blocking(move || command.output()).await.context("start the mount helper")?;
+        check(&output)
+    }
+
+    fn perform(&self) -> Result<()> {
+        match self {
+            Self::Mount(target) => target.mount(false),
+            Self::Replay(target) => target.replay(),
+            Self::Release(target) => control::release(target),
+            Self::Grow { target, namespaces_of } => grow::run(target, *namespaces_of),
+            Self::Freeze(entry) => freeze::hold(entry),
+            Self::Thaw(entry) => freeze::thaw_abandoned(entry),
+            Self::Guard { index, name } => {
+                outlive_caller();
+                drop(io::stdin().read_to_end(&mut Vec::new()));
+                Ok(nbd::disconnect(*index, name)?)
+            }
+            Self::Init(plan) => init::run(plan),
+        }
+    }
+}
+
+/// Turns a helper's failure into its message.
+pub(crate) fn check(output: &std::process::Output) -> Result<()> {
+    match String::from_utf8_lossy(&output.stderr).trim() {
+        _ if output.status.success() => Ok(()),
+        "" => Err(Error::Helper(format!("the mount helper ended with {}", output.status))),
+        message => Err(Error::Helper(message.to_owned())),
+    }
+}
 
 /// Runs this process as a helper, given its first two arguments. Returns `None` if `role` names no helper.
 ///
 /// After an error, the caller must print it to standard error and exit with a failure.
 pub fn run_helper(role: &str, plan: &str) -> Option<Result<()>> {
+    let entry = || Entry::at(Path::new(plan));
     match role {
-        MOUNT => Some(parse(plan).and_then(|target: Target| target.mount())),
-        INIT => Some(parse(plan).and_then(|plan| init::run(&plan))),
+        TASK => Some(parse(plan).and_then(|task: Task| task.perform())),
+        _ if role == Role::Server.argument() => Some(server::resume(&entry())),
+        _ if role == Role::Keeper.argument() => Some(keeper::run(&entry())),
         _ => None,
     }
 }

@@ -1,28 +1,43 @@
-//! Mounts Tidewater volumes as file systems, and supervises unmodified programs on them.
+//! Mounts Tidewater volumes as file systems or raw devices, and supervises unmodified programs on them.
 //!
 //! The process that holds a volume serves it as a block device, through the kernel's NBD driver or as a FUSE file.
 //! A helper process opens the device and mounts it. The serving process never holds the file system, because it would
 //! deadlock on its own I/O if it were killed as the last user.
 //!
-//! [`MountPoint`] mounts one volume for the whole host, and [`supervise`] runs a program in namespaces with its own
-//! mounts. Both need root, and a binary that passes its arguments to [`run_helper`].
+//! [`Server`] serves one volume for the whole host, in a way that outlives the serving process, and [`list`] finds such
+//! mounts from other processes. [`supervise`] runs a program in namespaces with its own mounts. All of them need root,
+//! and a binary that passes its arguments to [`run_helper`].
 
+mod control;
 mod disk;
 mod error;
 mod exports;
+mod file_system;
 mod format;
+mod freeze;
 mod fuse;
+mod grow;
 mod helper;
-mod mount;
+mod keeper;
+mod loop_device;
 mod nbd;
+mod netlink;
+mod options;
+mod overlay;
+mod registry;
+mod report;
+mod server;
 mod supervisor;
 mod sys;
 mod target;
 
+pub use control::{Mount, State, list, mounted_at, unmount};
 pub use error::Error;
-pub use exports::{Driver, Options};
+pub use file_system::FileSystem;
+pub use freeze::Frozen;
 pub use helper::run_helper;
-pub use mount::{Mount, MountPoint, Waiters, unmount, unmount_directory};
+pub use options::{Driver, Options};
+pub use server::{Request, Server};
 pub use supervisor::{
     config::{Config, ConfigError, lease_volume},
     supervise,

@@ -1,84 +1,132 @@
 //! Serves a volume to the kernel's NBD driver over a socket pair.
 //!
-//! The driver is configured with ioctls and speaks only the transmission phase with simple replies, so the
-//! gateway's handshake and structured replies are not needed here.
+//! The driver speaks only the transmission phase with simple replies, so the gateway's handshake and structured replies
+//! are not needed here. While it has no connection, its requests wait.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io,
-    os::{fd::AsRawFd as _, unix::fs::OpenOptionsExt as _},
+    os::unix::{fs::OpenOptionsExt as _, net::UnixStream as StdStream},
     path::{Path, PathBuf},
-    thread,
+    process::{Child, Stdio},
     time::Duration,
 };
 
 use bytes::{Buf as _, BufMut as _};
-use tidewater_client::{DeviceInfo, Io, IoDone};
+use tidewater_client::{Io, IoDone};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::UnixStream,
-    sync::{mpsc, oneshot},
+    sync::{mpsc, watch},
     task::JoinSet,
     time::sleep,
 };
 
-use crate::{disk::Disk, sys::ioctl};
+use crate::{
+    disk::Disk,
+    helper::{Helper, Task},
+    netlink,
+    sys::blocking,
+};
 
-// From linux/nbd.h.
-const SET_SOCK: u32 = 0xab00;
-const SET_BLKSIZE: u32 = 0xab01;
-const DO_IT: u32 = 0xab03;
-const CLEAR_SOCK: u32 = 0xab04;
-const SET_SIZE_BLOCKS: u32 = 0xab07;
-const SET_FLAGS: u32 = 0xab0a;
-/// `HAS_FLAGS`, `SEND_FLUSH`, `SEND_FUA` and `SEND_TRIM`.
-const FLAGS: usize = 0b10_1101;
-const FLAG_READ_ONLY: usize = 0b10;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
 const REPLY_MAGIC: u32 = 0x6744_6698;
-const SECTOR_BYTES: u64 = 512;
+const FLAG_FUA: u16 = 1;
+const FLAG_NO_HOLE: u16 = 2;
 /// The driver's queue depth.
 const IN_FLIGHT_MAX: usize = 128;
 const POLL: Duration = Duration::from_millis(20);
+/// The driver repeats a request that was sent on a dead connection only when this timer fires. It also logs each
+/// request that is still waiting then, so the period cannot be much shorter.
+const RETRY_MS: &str = "1500";
 
-/// A connected NBD device. Dropping it closes the socket, which fails its I/O and frees it.
+pub(crate) fn path(index: u32) -> PathBuf {
+    format!("/dev/nbd{index}").into()
+}
+
+/// Whether the device is connected under `name`. Linux records names since 5.14.
+pub(crate) fn is_connected(index: u32, name: &str) -> bool {
+    let sys = PathBuf::from(format!("/sys/block/nbd{index}"));
+    let backend = fs::read_to_string(sys.join("backend"));
+    sys.join("pid").exists() && backend.map_or(true, |backend| backend.trim() == name)
+}
+
+/// Disconnects the device, unless it has been disconnected already.
+pub(crate) fn disconnect(index: u32, name: &str) -> io::Result<()> {
+    if is_connected(index, name) { netlink::disconnect(index) } else { Ok(()) }
+}
+
+/// A connected NBD device.
 pub(crate) struct Device {
-    pub(crate) path: PathBuf,
-    _server: JoinSet<io::Result<()>>,
+    pub(crate) index: u32,
+    name: String,
+    /// Disconnects the device when this value is dropped or this process dies. Otherwise its I/O would wait for ever.
+    guard: Option<Child>,
+    /// Closed when the device is disconnected.
+    serving: watch::Receiver<()>,
+    _server: JoinSet<()>,
 }
 
 impl Device {
-    pub(crate) async fn serve(disk: Disk) -> io::Result<Self> {
-        let (ours, kernels) = std::os::unix::net::UnixStream::pair()?;
-        ours.set_nonblocking(true)?;
-        let (info, mut server) = (disk.info(), JoinSet::new());
-        server.spawn(transmit(UnixStream::from_std(ours)?, disk));
-        let (claimed, name) = oneshot::channel();
-        // The thread that sets the socket must also be the one that runs the device.
-        let driver = thread::Builder::new().name("nbd".to_owned()).spawn(move || {
-            let (device, name) = match claim(&kernels, info) {
-                Ok(found) => found,
-                Err(error) => return drop(claimed.send(Err(error))),
-            };
-            drop((kernels, claimed.send(Ok(name))));
-            let ended = ioctl(&device, DO_IT, 0).and(ioctl(&device, CLEAR_SOCK, 0));
-            tracing::debug!(?ended, "NBD device disconnected");
-        })?;
-        let name = name.await.map_err(io::Error::other)??;
-        let size = Path::new("/sys/block").join(&name).join("size");
-        while !is_connected(&name) || std::fs::read_to_string(&size)?.trim() == "0" {
-            if driver.is_finished() {
-                return Err(io::Error::other(format!("{name} did not start")));
+    pub(crate) async fn connect(disk: Disk, name: String, helper: Helper) -> io::Result<Self> {
+        let ((ours, kernels), info, backend) = (StdStream::pair()?, disk.info(), name.clone());
+        let (index, guard) = blocking(move || {
+            let index = netlink::connect(&backend, &kernels, info)?;
+            let mut guard = Task::Guard { index, name: backend }.command(helper);
+            match guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
+                Ok(guard) => Ok((index, guard)),
+                Err(error) => netlink::disconnect(index).and(Err(error)),
             }
-            sleep(POLL).await;
+        })
+        .await?;
+        let mut device = Self::serve(disk, index, name, Some(ours));
+        device.guard = Some(guard);
+        let timer = format!("/sys/block/nbd{index}/queue/io_timeout");
+        if let Err(error) = blocking(move || fs::write(timer, RETRY_MS)).await {
+            tracing::warn!(%error, "requests may wait 30 s after a restart of the server");
         }
-        Ok(Self { path: Path::new("/dev").join(name), _server: server })
+        Ok(device)
     }
 
-    pub(crate) async fn unused(&self) {
+    /// Serves a connected device. Without `socket`, this replaces the connection of a dead server.
+    pub(crate) fn serve(disk: Disk, index: u32, name: String, socket: Option<StdStream>) -> Self {
+        let ((sender, serving), mut server) = (watch::channel(()), JoinSet::new());
+        let backend = name.clone();
+        server.spawn(async move {
+            serve(&disk, index, &backend, socket).await;
+            drop(sender);
+        });
+        Self { index, name, guard: None, serving, _server: server }
+    }
+
+    /// Lets the device outlive this process.
+    pub(crate) fn dismiss_guard(&mut self) {
+        if let Some(mut guard) = self.guard.take() {
+            // `wait` closes the guard's input, so the signal must come first.
+            drop((guard.kill(), guard.wait()));
+        }
+    }
+
+    pub(crate) async fn resize(&self, size: u64) -> io::Result<()> {
+        let (index, name) = (self.index, self.name.clone());
+        blocking(move || netlink::resize(index, &name, size)).await
+    }
+
+    pub(crate) async fn disconnected(&self) {
+        drop(self.serving.clone().changed().await);
+    }
+
+    /// Waits until the device's file system is unmounted everywhere, and disconnects it.
+    pub(crate) async fn unmounted(&self) {
         loop {
-            let path = self.path.clone();
-            if !tokio::task::spawn_blocking(move || is_mounted(&path)).await.unwrap_or(true) {
+            let (index, name) = (self.index, self.name.clone());
+            let release = move || {
+                if is_connected(index, &name) && is_mounted(&path(index)) {
+                    return Ok(false);
+                }
+                disconnect(index, &name).map(|()| true)
+            };
+            if blocking(release).await.unwrap_or(false) {
                 return;
             }
             sleep(10 * POLL).await;
@@ -86,8 +134,12 @@ impl Device {
     }
 }
 
-fn is_connected(name: &str) -> bool {
-    Path::new("/sys/block").join(name).join("pid").exists()
+impl Drop for Device {
+    fn drop(&mut self) {
+        if let Some(mut guard) = self.guard.take() {
+            drop(std::thread::Builder::new().spawn(move || guard.wait()));
+        }
+    }
 }
 
 /// A mounted file system holds its device exclusively, in whichever namespace it is.
@@ -95,39 +147,45 @@ fn is_mounted(device: &Path) -> bool {
     File::options().read(true).custom_flags(libc::O_EXCL).open(device).is_err()
 }
 
-/// Configures the first free device.
-fn claim(socket: &std::os::unix::net::UnixStream, info: DeviceInfo) -> io::Result<(File, String)> {
-    let names = (0..=u16::MAX).map(|index| format!("nbd{index}"));
-    for name in names.take_while(|name| Path::new("/dev").join(name).exists()) {
-        let path = Path::new("/dev").join(&name);
-        // A device whose server has died may still be mounted, and would write its stale cache to this volume.
-        if is_connected(&name) || is_mounted(&path) {
-            continue;
-        }
-        let device = File::options().read(true).write(true).open(path)?;
-        match ioctl(&device, SET_SOCK, socket.as_raw_fd() as usize) {
-            Err(error) if error.raw_os_error() == Some(libc::EBUSY) => continue,
-            other => other?,
+/// Serves one connection after another, until the device is disconnected.
+async fn serve(disk: &Disk, index: u32, name: &str, mut first: Option<StdStream>) {
+    loop {
+        let backend = name.to_owned();
+        let reconnect = move || {
+            let (ours, kernels) = StdStream::pair()?;
+            netlink::reconnect(index, &backend, &kernels).map(|()| ours)
         };
-        ioctl(&device, SET_BLKSIZE, SECTOR_BYTES as usize)?;
-        ioctl(&device, SET_SIZE_BLOCKS, (info.size_bytes / SECTOR_BYTES) as usize)?;
-        ioctl(&device, SET_FLAGS, FLAGS | if info.read_only { FLAG_READ_ONLY } else { 0 })?;
-        return Ok((device, name));
+        let socket = match first.take() {
+            Some(socket) => Ok(socket),
+            None => blocking(reconnect).await,
+        };
+        let ended = match socket {
+            Ok(socket) => transmit(socket, disk).await,
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
+            Err(error) => Err(error),
+        };
+        match ended {
+            Ok(()) => return,
+            Err(error) => tracing::debug!(%error, "the NBD connection ended"),
+        }
+        sleep(POLL).await;
     }
-    Err(io::Error::other("all NBD devices are in use; raise nbds_max, or use --driver fuse"))
 }
 
-async fn transmit(socket: UnixStream, disk: Disk) -> io::Result<()> {
-    let (reader, mut writer) = socket.into_split();
+/// Returns `Ok` if the driver disconnects. Every request has completed by then, so none can overtake its repetition.
+async fn transmit(socket: StdStream, disk: &Disk) -> io::Result<()> {
+    socket.set_nonblocking(true)?;
+    let (reader, mut writer) = UnixStream::from_std(socket)?.into_split();
     let (completed, mut completions) = mpsc::channel(IN_FLIGHT_MAX);
-    let requests = async {
+    let requests = async move {
         let mut reader = BufReader::new(reader);
         loop {
             let mut head = [0; 28];
             reader.read_exact(&mut head).await?;
             let mut head = &head[..];
-            let (magic, fua, command) = (head.get_u32(), head.get_u16() & 1 != 0, head.get_u16());
+            let (magic, flags, command) = (head.get_u32(), head.get_u16(), head.get_u16());
             let (cookie, offset, len) = (head.get_u64(), head.get_u64(), head.get_u32());
+            let (fua, discard) = (flags & FLAG_FUA != 0, flags & FLAG_NO_HOLE == 0);
             let io = match (magic, command) {
                 (REQUEST_MAGIC, 0) => Io::Read { offset, len },
                 (REQUEST_MAGIC, 1) => {
@@ -135,12 +193,10 @@ async fn transmit(socket: UnixStream, disk: Disk) -> io::Result<()> {
                     reader.read_exact(&mut data).await?;
                     Io::Write { offset, data: data.into(), fua }
                 }
+                (REQUEST_MAGIC, 2) => return Ok(()),
                 (REQUEST_MAGIC, 3) => Io::Flush,
-                (REQUEST_MAGIC, 4) => {
-                    Io::WriteZeroes { offset, len: len.into(), discard: true, fua }
-                }
-                // A disconnect, or a command that was not offered.
-                _ => return Ok(()),
+                (REQUEST_MAGIC, 4 | 6) => Io::WriteZeroes { offset, len: len.into(), discard, fua },
+                _ => return Err(io::ErrorKind::InvalidData.into()),
             };
             let (disk, completed) = (disk.clone(), completed.clone());
             tokio::spawn(
@@ -152,15 +208,12 @@ async fn transmit(socket: UnixStream, disk: Disk) -> io::Result<()> {
         while let Some((cookie, done)) = completions.recv().await {
             let mut head = Vec::with_capacity(16);
             head.put_u32(REPLY_MAGIC);
-            head.put_i32(done.as_ref().map_or_else(tidewater_client::BlockError::errno, |_| 0));
+            head.put_i32(done.as_ref().err().copied().unwrap_or(0));
             head.put_u64(cookie);
             let data = if let Ok(IoDone::Data(data)) = &done { &data[..] } else { &[] };
-            writer.write_all_buf(&mut bytes::Buf::chain(&head[..], data)).await?;
+            // A broken connection also ends the requests.
+            drop(writer.write_all_buf(&mut bytes::Buf::chain(&head[..], data)).await);
         }
-        Ok(())
     };
-    tokio::select! {
-        ended = requests => ended,
-        ended = replies => ended,
-    }
+    tokio::join!(requests, replies).0
 }

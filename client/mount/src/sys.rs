@@ -1,5 +1,5 @@
 //! System calls that the drivers and the supervisor share.
-#![allow(unsafe_code, reason = "ioctl and unshare have no safe wrappers")]
+#![allow(unsafe_code, reason = "ioctl, signal and unshare have no safe wrappers")]
 
 use std::io;
 
@@ -27,4 +27,21 @@ pub fn unshare_mounts() -> io::Result<()> {
 pub(crate) fn unshare(flags: libc::c_int) -> io::Result<()> {
     // SAFETY: `unshare` takes no pointers, and no caller unshares the descriptor table.
     if unsafe { libc::unshare(flags) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Keeps this process running when its caller's terminal, process group or service is asked to stop.
+pub(crate) fn outlive_caller() {
+    // This fails only for a group leader, which has left its caller's group already.
+    let _ = rustix::process::setsid();
+    for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM] {
+        // SAFETY: ignoring a signal installs no handler.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
+}
+
+/// Runs blocking work away from the thread that serves I/O.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
 }

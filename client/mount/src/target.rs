@@ -4,71 +4,123 @@ use std::{
     ffi::OsString,
     fs::{self, File},
     io,
-    os::{fd::AsRawFd as _, unix::ffi::OsStringExt as _},
+    os::unix::{ffi::OsStringExt as _, fs::MetadataExt as _},
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
-use rustix::fs::{Mode, OFlags};
+use rustix::mount::{MountPropagationFlags, UnmountFlags};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     error::{Context as _, Error, Result},
-    fuse,
-    sys::ioctl,
+    file_system::FileSystem,
+    grow, loop_device, nbd,
+    sys::unshare_mounts,
 };
 
-// From linux/loop.h.
-const LOOP_CTL_GET_FREE: u32 = 0x4c82;
-const LOOP_CONFIGURE: u32 = 0x4c0a;
-const LO_FLAGS_AUTOCLEAR: u32 = 4;
-const LO_FLAGS_DIRECT_IO: u32 = 16;
-/// Another process may take a free loop device first.
-const LOOP_TRIES: usize = 64;
-
-/// `struct loop_config`, with the fields that stay zero as padding.
-#[repr(C, align(8))]
-struct LoopConfig {
-    fd: u32,
-    block_size: u32,
-    before_flags: [u8; 52],
-    flags: u32,
-    after_flags: [u8; 240],
+/// Identifies a served volume to the kernel.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Source {
+    /// The name of the FUSE file or of the NBD backend, which is unique on the host.
+    pub(crate) name: String,
+    /// The index of the NBD device, or `None` for the FUSE driver.
+    pub(crate) nbd: Option<u32>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Source {
-    /// A file in the directory that is the helper's standard input.
-    File(String),
-    Device(PathBuf),
+impl Source {
+    /// The block device, while it belongs to this source.
+    pub(crate) fn device(&self) -> Option<PathBuf> {
+        match self.nbd {
+            Some(index) => nbd::is_connected(index, &self.name).then(|| nbd::path(index)),
+            None => loop_device::find(&self.name),
+        }
+    }
+
+    /// Opens `directory` if this source is mounted there. Anything else at that path must be left alone.
+    pub(crate) fn open_mounted(&self, directory: &Path) -> Result<File> {
+        let device = self.device().and_then(|device| device.metadata().ok());
+        let opened = File::open(directory).context(format!("open {}", directory.display()))?;
+        if device.map(|device| device.rdev()) != Some(opened.metadata()?.dev()) {
+            return Err(Error::NotMounted(directory.to_path_buf()));
+        }
+        Ok(opened)
+    }
+}
+
+/// What to do with a served volume.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Usage {
+    /// The mount point, or `None` for a raw device.
+    pub(crate) directory: Option<PathBuf>,
+    /// The file system, if it is one that can be grown.
+    pub(crate) kind: Option<FileSystem>,
+    /// Whether the file system has just been created.
+    pub(crate) formatted: bool,
+    /// Whether the file system is smaller than the volume.
+    pub(crate) can_grow: bool,
+    pub(crate) read_only: bool,
+    pub(crate) options: Option<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Target {
     pub(crate) source: Source,
-    pub(crate) directory: PathBuf,
-    /// Whether the file system has just been created.
-    pub(crate) formatted: bool,
-    pub(crate) read_only: bool,
-    pub(crate) options: Option<String>,
+    pub(crate) usage: Usage,
 }
 
 impl Target {
-    pub(crate) fn mount(&self) -> Result<()> {
-        let (_held, device) = match &self.source {
-            Source::File(name) => {
-                let (held, path) =
-                    attach_loop(name, self.read_only).context("set up a loop device")?;
-                (Some(held), path)
-            }
-            Source::Device(path) => (None, path.clone()),
-        };
-        let directory = &self.directory;
+    /// Returns the block device, and a file that keeps a new loop device attached.
+    fn attach(&self, read_only: bool) -> Result<(Option<File>, PathBuf)> {
+        if let Some(index) = self.source.nbd {
+            return Ok((None, nbd::path(index)));
+        }
+        let autoclear = self.usage.directory.is_some();
+        let attached = loop_device::attach(&self.source.name, read_only, autoclear);
+        attached.map(|(held, path)| (Some(held), path)).context("set up a loop device")
+    }
+
+    fn run_mount(&self, device: &Path, directory: &Path, is_private: bool) -> Result<()> {
         fs::create_dir_all(directory).context(format!("create {}", directory.display()))?;
         let mut mount = tool("mount");
-        mount.args(["-n", if self.read_only { "-r" } else { "-w" }]);
-        mount.args(self.options.iter().flat_map(|options| ["-o", options]));
-        run(mount.arg(&device).arg(directory)).map_err(|error| Error::Mount(error.into()))
+        mount.arg(if self.usage.read_only { "-r" } else { "-w" });
+        // mount(8) records `_netdev` for systemd, which then unmounts before it stops the network and the servers.
+        mount.args(if is_private { &["-n"][..] } else { &["-o", "_netdev"] });
+        if self.usage.kind == Some(FileSystem::Xfs) {
+            // A snapshot or a clone has the UUID of its parent.
+            mount.args(["-o", "nouuid"]);
+        }
+        mount.args(self.usage.options.iter().flat_map(|options| ["-o", options]));
+        run(mount.arg(device).arg(directory)).map_err(|error| Error::Mount(error.into()))
+    }
+
+    /// Creates the block device, and mounts it unless it is raw. A private mount is not recorded for the host.
+    pub(crate) fn mount(&self, is_private: bool) -> Result<()> {
+        let (_held, device) = self.attach(self.usage.read_only)?;
+        let Some(directory) = &self.usage.directory else { return Ok(()) };
+        // A failure to grow must not prevent the mount. The server tries again, and reports it.
+        let growing = self.usage.kind.filter(|_| self.usage.can_grow);
+        if let Some(kind) = growing {
+            drop(grow::before_mounting(kind, &device));
+        }
+        self.run_mount(&device, directory, is_private)?;
+        if let Some(kind) = growing {
+            drop(grow::mounted(kind, &device, directory));
+        }
+        Ok(())
+    }
+
+    /// Mounts and unmounts the file system out of sight, which replays its journal onto a writable device.
+    pub(crate) fn replay(&self) -> Result<()> {
+        let Some(directory) = &self.usage.directory else { return Ok(()) };
+        unshare_mounts().context("create a mount namespace")?;
+        rustix::mount::mount_change(
+            "/",
+            MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
+        )?;
+        let (_held, device) = self.attach(false)?;
+        self.run_mount(&device, directory, true)?;
+        Ok(rustix::mount::unmount(directory, UnmountFlags::empty())?)
     }
 }
 
@@ -85,33 +137,6 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     let output = command.output().context(format!("run {name}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     if output.status.success() { Ok(()) } else { Err(Error::Tool { name, stderr }) }
-}
-
-/// Attaches a loop device that the kernel frees when its last user, the mount or this process, is gone.
-fn attach_loop(name: &str, read_only: bool) -> io::Result<(File, PathBuf)> {
-    let access = if read_only { OFlags::RDONLY } else { OFlags::RDWR };
-    let file = rustix::fs::openat(io::stdin(), name, access | OFlags::CLOEXEC, Mode::empty())?;
-    let config = LoopConfig {
-        fd: file.as_raw_fd() as u32,
-        block_size: 512,
-        before_flags: [0; 52],
-        flags: LO_FLAGS_AUTOCLEAR | LO_FLAGS_DIRECT_IO,
-        after_flags: [0; 240],
-    };
-    let control = File::open("/dev/loop-control")?;
-    for _ in 0..LOOP_TRIES {
-        let path = PathBuf::from(format!("/dev/loop{}", ioctl(&control, LOOP_CTL_GET_FREE, 0)?));
-        let device = File::options().read(true).write(true).open(&path);
-        let configured = device.and_then(|device| {
-            ioctl(&device, LOOP_CONFIGURE, (&raw const config).expose_provenance()).map(|_| device)
-        });
-        match configured {
-            Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENXIO)) => {}
-            other => return Ok((other?, path)),
-        }
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
-    Err(io::ErrorKind::ResourceBusy.into())
 }
 
 /// The `major:minor` number of the device that is mounted at `directory`. Reads only the mount table, because
@@ -135,12 +160,4 @@ fn unescape(mut field: &[u8]) -> PathBuf {
         field = if escaped.is_some() { &rest[3..] } else { rest };
     }
     OsString::from_vec(bytes).into()
-}
-
-/// Whether a device is a loop device on a volume, or an NBD device whose server is gone.
-pub(crate) fn may_be_orphan(device: &str) -> bool {
-    let sys = Path::new("/sys/dev/block").join(device);
-    let backing = fs::read_to_string(sys.join("loop/backing_file")).unwrap_or_default();
-    let is_dead_nbd = device.starts_with("43:") && !sys.join("pid").exists();
-    is_dead_nbd || backing.starts_with(&format!("/{}", fuse::PREFIX))
 }

@@ -7,6 +7,12 @@ use tidewater_proto::{
 
 use super::Cluster;
 
+super::service_calls! {
+    attachments_client::AttachmentsClient:
+    /// Reports a problem of a mount, for `health` to list.
+    report_mount(MountReport) -> Empty;
+}
+
 impl Cluster {
     /// Releases every [expiring](crate::Open::expiring) attachment that this cluster handle or a clone of it has opened
     /// or is opening, and waits until the meta nodes have answered or timed out. Their operations fail.

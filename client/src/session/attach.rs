@@ -142,7 +142,7 @@ impl<D: Dial> Session<D> {
         let reply = match attach(&*environment.control, asked, &options.given_up).await {
             Ok(reply) => reply,
             Err(error) => {
-                if error.is_transient() {
+                if error.is_transient() && !options.resumes {
                     // The attachment may exist despite the error. Detach it so that it is not orphaned.
                     let request = rpc::DetachRequest { request, ..rpc::DetachRequest::default() };
                     // A late detach must not end a promotion's attachment, which the leader manages.
@@ -271,7 +271,7 @@ impl<D: Dial> Session<D> {
     }
 
     /// Ends all activity. Returns whether the session had already ended.
-    fn stop(&self) -> bool {
+    pub(super) fn stop(&self) -> bool {
         self.links.close_all();
         self.background.iter().for_each(AbortHandle::abort);
         self.heartbeat.take();

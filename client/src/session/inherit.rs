@@ -118,7 +118,11 @@ impl LocalVolume {
                     Ok(self)
                 }
                 Err(error) => {
-                    drop(self.detach().await);
+                    if options.resumes {
+                        self.session.stop();
+                    } else {
+                        drop(self.detach().await);
+                    }
                     Err(error)
                 }
             }

@@ -16,6 +16,7 @@ mod links;
 mod map;
 mod part;
 mod reader;
+mod resume;
 #[cfg(test)]
 mod sim;
 #[cfg(test)]

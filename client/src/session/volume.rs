@@ -17,7 +17,7 @@ use tidewater_proto::{
     entry::Payload,
     geometry::SECTOR_BYTES,
     ids::{Position, SessionId, Token, VolumeId},
-    meta_client::{MetaClient, MetaError},
+    meta_client::{MetaClient, MetaCode, MetaError},
     peer::{Action as Ask, Reply},
     record::Durability,
 };
@@ -29,6 +29,7 @@ use super::{
     environment::Environment,
     inherit::Parent,
     part::PartDone,
+    resume::ResumeFile,
     unflushed::Unflushed,
 };
 use crate::{
@@ -53,6 +54,8 @@ pub(crate) struct LocalVolume<D: Dial = Sockets> {
     pub(super) parent: Option<Rc<Parent<D>>>,
     /// Writes awaiting a flush. Always empty with durability `sync`.
     pub(super) unflushed: Rc<RefCell<Unflushed>>,
+    /// Records those writes for the process that would succeed this one.
+    pub(super) resume_file: Option<Rc<RefCell<ResumeFile>>>,
 }
 
 impl<D: Dial> Clone for LocalVolume<D> {
@@ -61,6 +64,7 @@ impl<D: Dial> Clone for LocalVolume<D> {
             session: Rc::clone(&self.session),
             parent: self.parent.clone(),
             unflushed: Rc::clone(&self.unflushed),
+            resume_file: self.resume_file.clone(),
         }
     }
 }
@@ -78,8 +82,36 @@ impl LocalVolume {
         let meta = Rc::new(meta);
         let environment =
             Environment::real(Rc::<MetaClient>::clone(&meta), Some(endpoints.to_vec()));
+        let unusable = |error: std::io::Error| OpenError::Meta {
+            volume: volume.to_owned(),
+            source: MetaError {
+                code: MetaCode::Internal,
+                message: format!("cannot use the state file: {error}"),
+            },
+        };
+        let file =
+            options.resume_file.clone().map(ResumeFile::open).transpose().map_err(unusable)?;
+        let options = &match &file {
+            Some(file) => {
+                Open { adopt: Some(file.request()), resumes: file.resumes(), ..options.clone() }
+            }
+            None => options.clone(),
+        };
         let opened = Self::open_in(environment, volume, options, stats).await?;
-        opened.with_parent((&meta, endpoints), volume, options).await
+        let mut opened = opened.with_parent((&meta, endpoints), volume, options).await?;
+        if let Some(file) = file {
+            if !file.resumes()
+                && let Err(error) = file.attached()
+            {
+                drop(opened.detach().await);
+                return Err(unusable(error));
+            }
+            for (segment, at) in file.unflushed() {
+                opened.unflushed.borrow_mut().acknowledged(segment, at);
+            }
+            opened.resume_file = Some(Rc::new(file.into()));
+        }
+        Ok(opened)
     }
 }
 
@@ -92,7 +124,7 @@ impl<D: Dial> LocalVolume<D> {
         stats: Arc<VolumeStats>,
     ) -> Result<Self, OpenError> {
         let session = Session::open(environment, volume, options, stats).await?;
-        Ok(Self { session, parent: None, unflushed: Rc::default() })
+        Ok(Self { session, parent: None, unflushed: Rc::default(), resume_file: None })
     }
 
     pub(crate) fn id(&self) -> VolumeId {
@@ -338,7 +370,11 @@ impl<D: Dial> LocalVolume<D> {
         if self.session.durability == Durability::Sync {
             return Ok(());
         }
-        if fua {
+        // A write that cannot be recorded for a successor is flushed instead.
+        let is_unrecorded = |file: &Rc<RefCell<ResumeFile>>| {
+            file.borrow_mut().acknowledged(part.segment, at).is_err()
+        };
+        if fua || self.resume_file.as_ref().is_some_and(is_unrecorded) {
             let flushed = Box::pin(self.flush_segment(part.segment, at)).await;
             return flushed.map_err(|error| BlockError { outcome: Outcome::Unknown, ..error });
         }
@@ -359,7 +395,13 @@ impl<D: Dial> LocalVolume<D> {
         let (mut failed, mut lost) = (None, Vec::new());
         while let Some((segment, acked, result)) = results.next().await {
             match result {
-                Ok(()) => self.unflushed.borrow_mut().settled(segment, acked),
+                Ok(()) => {
+                    self.unflushed.borrow_mut().settled(segment, acked);
+                    // A loss stays on record, because this process may die before its caller learns of it.
+                    if let Some(file) = &self.resume_file {
+                        file.borrow_mut().flushed(segment, acked);
+                    }
+                }
                 Err(error) if error.kind == Kind::Lost => lost.push((segment, acked)),
                 Err(error) => failed = Some(error),
             }

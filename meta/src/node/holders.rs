@@ -1,6 +1,9 @@
-//! The leader's task that expires the attachments of dead commands and reports other dead holders.
+//! The leader's task that expires the attachments of dead commands and reports other dead holders and failed
+//! mounts.
 
 use std::{sync::Arc, time::Duration};
+
+use tidewater_proto::rpc::MountProblem;
 
 use super::{Node, group::Group as _};
 use crate::health::holders::Verdict;
@@ -14,6 +17,8 @@ pub(super) async fn run(node: Arc<Node>) {
             tokio::time::sleep(TICK).await;
             let Verdict { commands, dead } = review(&node).await.unwrap_or_default();
             node.warnings.set("HOLDER_DEAD", dead);
+            node.warnings.set("MOUNT_LOST", failed_mounts(&node, MountProblem::Lost));
+            node.warnings.set("MOUNT_NOT_GROWN", failed_mounts(&node, MountProblem::NotGrown));
             let proposals = commands.into_iter().map(|command| node.propose(command));
             for result in futures::future::join_all(proposals).await {
                 if let Err(error) = result {
@@ -23,6 +28,16 @@ pub(super) async fn run(node: Arc<Node>) {
         }
     };
     node.closing.run_until_cancelled(Box::pin(watch)).await;
+}
+
+/// The volume's name and a message for each mount with this problem.
+fn failed_mounts(node: &Node, problem: MountProblem) -> Vec<(String, String)> {
+    let reports = node.mounts().current(problem, node.now());
+    let volumes = &node.live.read().state.volumes;
+    reports
+        .into_iter()
+        .filter_map(|(id, message)| Some((volumes.get(&id)?.name.clone(), message)))
+        .collect()
 }
 
 /// Returns `None` unless a quorum confirms this leader. Without one, heartbeats are refused.

@@ -53,6 +53,7 @@ use crate::{
         holders::Holders,
         lineage::Registrations,
         lost::LostReplicas,
+        mounts::MountReports,
         processes::Processes,
         warnings::{self, Warnings},
     },
@@ -135,6 +136,7 @@ pub(crate) struct Node<G = Raft> {
     detector: Mutex<Detector>,
     absence: Mutex<AbsenceLeases>,
     holders: Mutex<Holders>,
+    mounts: Mutex<MountReports>,
     lost: Mutex<LostReplicas>,
     processes: Mutex<Processes>,
     registrations: Mutex<Registrations>,
@@ -167,6 +169,7 @@ impl<G> Node<G> {
             failover: failover::Failover::default(),
             absence: Mutex::default(),
             holders: Mutex::default(),
+            mounts: Mutex::default(),
             lost: Mutex::default(),
             processes: Mutex::default(),
             publishing: tokio::sync::Mutex::default(),
@@ -197,6 +200,10 @@ impl<G> Node<G> {
     /// Take the view's lock first.
     pub(crate) fn holders(&self) -> MutexGuard<'_, Holders> {
         self.holders.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn mounts(&self) -> MutexGuard<'_, MountReports> {
+        self.mounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn lost(&self) -> MutexGuard<'_, LostReplicas> {

@@ -49,7 +49,11 @@ pub(super) async fn attach(
     let (snapshot, roll_back_to) = (request.snapshot, request.roll_back_to);
     let is_plain = snapshot.is_empty() && roll_back_to.is_empty();
     let may_inherit = request.reads_snapshots && node.live.read().state.check_upgraded().is_ok();
-    let command = if is_plain && !may_inherit {
+    let command = if request.resume {
+        node.linearized().await?;
+        node.live.read().state.check_level(SEGMENT_PLANNING)?;
+        Command::ResumeAttachment { request: args.request }
+    } else if is_plain && !may_inherit {
         Command::Attach(args)
     } else {
         Command::Snapshot(Op::Attach { attach: Box::new(args), snapshot, roll_back_to })

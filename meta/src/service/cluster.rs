@@ -79,6 +79,7 @@ pub(super) fn status(node: &Node) -> rpc::StatusReply {
         supported_level: SUPPORTED,
         health: Some(tidewater_proto::health::of_process()),
         state_hash: format!("{:016x}", view.state.hash()),
+        feature_level: view.state.feature_level(),
         restore: view.state.restoring().map(|row| restore_status(&view.state, row)),
     }
 }

@@ -23,6 +23,7 @@ unary_service! {
     open_ancestor(AncestorRequest) -> AttachReply;
     get_ancestor(AncestorRequest) -> Attachment;
     create_temporary_snapshot(CreateSnapshotRequest) -> ListSnapshotsReply;
+    report_mount(MountReport) -> Empty;
 }
 
 async fn send_heartbeats(
@@ -46,6 +47,12 @@ async fn send_heartbeats(
         }
     }
     Ok(rpc::SessionHeartbeatsReply { ended })
+}
+
+async fn report_mount(node: &Node, report: rpc::MountReport) -> Result<rpc::Empty, Failure> {
+    node.linearized().await?;
+    node.mounts().record(&report, node.now());
+    Ok(rpc::Empty {})
 }
 
 /// Stands in for the heartbeats of a client that is waiting for its session id, until dropped.

@@ -57,6 +57,8 @@ pub const CODES: &[Code] = &[
     general("META_NODE_STALE", Warning),
     general("META_NO_LEADER", Error),
     general("MONITOR_FAILED", Warning),
+    of_volume("MOUNT_LOST", Warning),
+    of_volume("MOUNT_NOT_GROWN", Warning),
     general("NODE_DOWN", Warning),
     general("NODE_FILLING", Warning),
     general("NODE_FULL", Error),

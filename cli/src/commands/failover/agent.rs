@@ -8,10 +8,8 @@ use tidewater_mount::{Config, Driver, set_io_flusher, supervise};
 use tidewater_proto::rpc;
 use tokio::sync::watch;
 
-use super::{
-    mount::MountFlags,
-    values::{Escaped, Named, pairs},
-};
+use super::values::{Escaped, Named, pairs};
+use crate::commands::mount::MountFlags;
 use crate::{
     commands::Context,
     failure::{Code, FREE_ADDRESS, Failure},
@@ -134,7 +132,7 @@ impl From<StartError> for Failure {
 }
 
 pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure> {
-    let driver = if args.mount.is_empty() { Driver::Nbd } else { args.mounting.driver()? };
+    let driver = if args.mount.is_empty() { Driver::Nbd } else { args.mounting.driver.select()? };
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new(Code::Usage, "an agent needs root to create namespaces"));
     }

@@ -1,7 +1,6 @@
-//! Commands for mounting volumes, controlling supervised programs and redirecting their traffic.
+//! Commands for controlling supervised programs and redirecting their traffic.
 
 pub(crate) mod agent;
-pub(crate) mod mount;
 pub(crate) mod program;
 mod values;
 

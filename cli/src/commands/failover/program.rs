@@ -226,7 +226,10 @@ pub(crate) struct SupervisedView {
     enabled: bool,
     paused: bool,
     failovers: u32,
+    /// Why the program is not serving, or empty.
     reason: String,
+    /// The cause of the latest change of the active instance.
+    last_change: String,
     waiting: String,
     volumes: Vec<String>,
     tcp_ports: Vec<String>,
@@ -262,7 +265,11 @@ impl From<&rpc::SupervisedProgram> for SupervisedView {
             enabled: program.enabled,
             paused: program.paused,
             failovers: program.failovers,
-            reason: program.reason.clone(),
+            reason: match program.phase() {
+                rpc::ProgramPhase::Serving => String::new(),
+                _ => program.reason.clone(),
+            },
+            last_change: program.reason.clone(),
             waiting: program.waiting.clone(),
             volumes: spec.volumes,
             tcp_ports: spec.tcp_ports,

@@ -56,7 +56,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
         &[Role::Admin, Role::Server],
         "Jobs/BeginJob Jobs/LockRollback Jobs/ReportJob Backups/RecordBackup
          Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
-         Attachments/SendHeartbeats Attachments/OpenAncestor Attachments/GetAncestor
+         Attachments/SendHeartbeats Attachments/ReportMount Attachments/OpenAncestor Attachments/GetAncestor
          Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten",
     ),
     (
@@ -129,6 +129,7 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Attachments/OpenAncestor", AncestorRequest { session: session, volume: own.volume }),
         call!("Attachments/OpenAncestor", AncestorRequest { session: own.session, volume: volume }),
         call!("Attachments/GetAncestor", AncestorRequest { session: own.session, volume: volume }),
+        call!("Attachments/ReportMount", MountReport { volume: volume }),
         call!("Meta/FindSegment", SegmentRequest { volume: volume }),
         call!("Meta/EnsureSegment", SegmentRequest { volume: volume }),
         call!("Meta/ListSegments", ListSegmentsRequest { volume: volume }),

@@ -108,7 +108,7 @@ impl Init<'_> {
         )?;
         let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
         rustix::mount::mount("proc", "/proc", "proc", flags, None).context("mount /proc")?;
-        self.plan.targets.iter().try_for_each(Target::mount)?;
+        self.plan.targets.iter().try_for_each(|target| target.mount(true))?;
 
         let (mut orders, mut line, mut stopping) =
             (BufReader::new(self.agent), String::new(), false);
@@ -136,7 +136,7 @@ impl Init<'_> {
                 self.run_check()?;
             }
         }
-        for Target { directory, .. } in self.plan.targets.iter().rev() {
+        for directory in self.plan.targets.iter().rev().filter_map(|t| t.usage.directory.as_ref()) {
             rustix::mount::unmount(directory, UnmountFlags::empty())
                 .context(format!("unmount {}", directory.display()))?;
         }

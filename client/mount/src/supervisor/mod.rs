@@ -6,10 +6,12 @@ pub(crate) mod init;
 mod probe;
 mod sandbox;
 
-use std::{path::PathBuf, time::Duration};
+use std::{future::pending, time::Duration};
+
+use futures::future::join_all;
 
 use tidewater_client::{
-    Cluster,
+    BlockDevice as _, Cluster,
     agent::{Active, Agent, Ended},
     profile::Target,
 };
@@ -20,10 +22,10 @@ use tokio::{
 
 use self::{config::Config, health::Health, sandbox::Sandbox};
 use crate::{
-    disk::Disk,
     error::{Error, Result},
-    exports::Exports,
-    helper,
+    exports::{self, Exports},
+    grow,
+    helper::Task,
 };
 
 /// An instance whose processes outlive this time cannot safely be promoted again.
@@ -71,15 +73,11 @@ impl Supervisor<'_> {
 
     /// Runs one generation, and cleans up after it.
     async fn serve(&self, active: Active) -> Result<()> {
-        let disk = |(volume, directory): &(String, PathBuf)| {
-            Some((Disk::new(active.volume(volume)?.clone()), directory.clone()))
-        };
-        let disks: Vec<_> = self.config.mounts.iter().filter_map(disk).collect();
         let started = tokio::select! {
-            started = self.start(&active, &disks) => started,
+            started = self.start(&active) => started,
             () = self.signalled() => return Ok(()),
         };
-        let (_exports, mut sandbox) = match started {
+        let (exports, sizes, mut sandbox) = match started {
             Ok(started) => started,
             Err(error) => {
                 let why = error.with_causes();
@@ -95,12 +93,19 @@ impl Supervisor<'_> {
         );
         let profiler =
             profiler.inspect_err(|error| tracing::warn!(%error, "cannot sample the program"));
-        let health =
-            Health::new(self.config, &active, disks.into_iter().map(|(disk, _)| disk).collect());
+        let health = Health::new(self.config, &active, exports.disks.clone());
+        let (exports, init) = (&exports, Some(sandbox.pid));
+        let growth = async {
+            let follow =
+                |(index, size)| grow::follow(self.cluster, exports, index, size, init, drop);
+            join_all(sizes.into_iter().enumerate().map(follow)).await;
+            pending().await
+        };
         let asked = tokio::select! {
             why = self.keep_running(&active, &health, &mut sandbox) => Err(why),
             ended = active.ended() => if ended == Ended::Stop { Ok(()) } else { Err(ended.to_string()) },
             () = self.signalled() => Ok(()),
+            never = growth => never,
         };
         health.withdraw();
         drop((health, profiler));
@@ -122,13 +127,17 @@ impl Supervisor<'_> {
         timeout(CLEANUP_TIMEOUT, sandbox.destroy()).await.map_err(|_| Error::Unkillable)
     }
 
-    async fn start(
-        &self,
-        active: &Active,
-        disks: &[(Disk, PathBuf)],
-    ) -> Result<(Exports, Sandbox)> {
-        let config = self.config;
-        let mut exports = Exports::serve(disks, &config.mounting).await?;
+    /// Also returns the size of each file system that fills its volume.
+    async fn start(&self, active: &Active) -> Result<(Exports, Vec<Option<u64>>, Sandbox)> {
+        let (config, mut volumes, mut sizes) = (self.config, Vec::new(), Vec::new());
+        for (name, directory) in &config.mounts {
+            let Some(volume) = active.volume(name) else { continue };
+            let size = volume.info().size_bytes;
+            let (disk, usage) = exports::prepare(volume, directory, &config.mounting, None).await?;
+            sizes.push((!usage.can_grow).then_some(size));
+            volumes.push((disk, usage));
+        }
+        let mut exports = Exports::serve(volumes, &config.mounting).await?;
         let plan = init::Plan {
             targets: exports.targets.clone(),
             command: config.command.clone(),
@@ -137,12 +146,13 @@ impl Supervisor<'_> {
             check_interval: config.check_interval,
             check_timeout: config.check_timeout,
         };
-        let mut init = exports.helper(helper::INIT, &plan)?;
+        let mut init = Task::Init(plan).command(exports.helper);
+        init.stdin(exports.take_root());
         init.env("TIDEWATER_INSTANCE", &config.instance);
         init.env("TIDEWATER_GENERATION", active.generation().to_string());
         let sandbox = Sandbox::start(init).await?;
         tracing::info!(pid = sandbox.pid, "created the program's namespaces");
-        Ok((exports, sandbox))
+        Ok((exports, sizes, sandbox))
     }
 
     /// Restarts the program until a failover is due, and returns the reason.

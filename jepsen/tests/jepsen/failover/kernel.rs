@@ -14,7 +14,49 @@ grep '^/dev/nbd0 /mnt ext4' /proc/mounts
 head -c 8388608 /dev/urandom >/tmp/data
 cp /tmp/data /mnt/data
 fstrim /mnt
-tidewater volume unmount /mnt
+
+field() { tidewater volume device list -o json | sed -n "s/.*\"$1\": \"\?\([^\",]*\).*/\1/p"; }
+progresses() { rm -f /tmp/progress; await '[ -e /tmp/progress ]'; }
+(while [ ! -e /tmp/stop ]; do
+  dd if=/tmp/data of=/mnt/copy bs=256k count=8 oflag=direct conv=fsync
+  dd if=/mnt/copy bs=256k iflag=direct | cmp -n 2097152 - /tmp/data
+  touch /tmp/progress
+done) 2>/tmp/errors &
+writer=$!
+for victim in serverPid keeperPid serverPid serverPid; do
+  progresses
+  await '[ "$(field keeperPid)" != null ]'
+  kill -9 "$(field $victim)"
+  progresses
+done
+progresses
+server=$(field serverPid)
+kill -STOP "$server" && sleep 35 && kill -CONT "$server"
+progresses
+kill -STOP "$server" "$(field keeperPid)" && kill -9 "$server" "$(field keeperPid)"
+await '[ "$(field state)" = stopped ]'
+tidewater volume device restart /mnt --timeout 2m
+progresses
+tidewater volume resize disk --size 256MiB
+await '[ "$(df -m /mnt | awk "END { print \$2 }")" -gt 200 ]'
+echo journalled >/mnt/recent && sync /mnt/recent
+tidewater snapshot create disk@live --timeout 1m
+tidewater volume mount disk@live /snapshot
+grep journalled /snapshot/recent
+tidewater volume unmount /snapshot --timeout 1m
+touch /tmp/stop
+wait $writer
+tidewater volume unmount /mnt --timeout 1m
+[ ! -e /sys/block/nbd0/pid ]
+if dmesg | grep 'I/O error'; then false; fi
+
+device=$(tidewater volume device attach disk -o name)
+e2fsck -fn "$device"
+tidewater volume device detach "$device" --timeout 1m
+tidewater volume mount disk /mnt
+tidewater volume mount disk /second --take-over
+if tidewater volume unmount /mnt --timeout 1m; then false; fi
+tidewater volume unmount /second --timeout 1m
 await '[ ! -e /sys/block/nbd0/pid ]'
 
 printf 'name = "app"\nvolumes = ["disk"]\ndead_after = "10s"\n' >/tmp/app.toml
@@ -35,7 +77,7 @@ echo "guest $(echo passed)"
 
 #[test]
 #[ignore = "downloads QEMU and a kernel; `make jepsen` runs it"]
-fn the_kernel_nbd_driver_mounts_a_volume_and_frees_it_when_an_agent_is_killed() {
+fn an_nbd_mount_outlives_its_server_and_an_agents_mount_does_not() {
     let Some(stage) = Stage::start(&["/usr/bin/apt-get"]) else { return };
     stage.cluster.create_volume("disk", 128 << 20, 3, Durability::Flush).expect("created");
     let (script, endpoints) = (stage.path("guest.sh"), stage.cluster.endpoints().join(","));

@@ -89,6 +89,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Attachments", "SendHeartbeats") => {
             or_program!(USE, |s, r: SessionHeartbeats| s.heartbeats(&r.sessions))
         }
+        ("Attachments", "ReportMount") => {
+            or_program!(USE, |s, r: MountReport| s.volume_id(r.volume))
+        }
         ("Attachments", "OpenAncestor" | "GetAncestor") => {
             or_program!(USE, |s, r: AncestorRequest| s.ancestor(r))
         }

@@ -143,6 +143,10 @@ impl Scope<'_> {
     }
 
     pub(super) fn attach(&self, request: &rpc::AttachRequest) -> Result<(), Denial> {
+        if request.resume {
+            let earlier = crate::state::apply::attachments::with_key(self.state, &request.request);
+            return earlier.map_or(Ok(()), |row| self.session(row.session.0));
+        }
         let labelled = self.labelled(&request.volume).filter(|_| request.snapshot.is_empty());
         self.contents(labelled.unwrap_or(&request.volume))?;
         if !request.program.is_empty() {

@@ -6,11 +6,13 @@
 //! | exclusive attach | raised |
 //! | shared attach, the last writer was exclusive | raised |
 //! | forced detach, or an attach that takes over | raised |
-//! | expiry of a writer | raised |
+//! | expiry or resumption of a writer | raised |
 //! | any other attach or detach | kept |
 //!
 //! Read-only attachments are compatible with every mode; an exclusive attachment excludes other writers.
 //! Remaining attachments receive the new token when it is raised.
+
+use std::cmp::Ordering;
 
 use tidewater_proto::ids::{SessionId, Token, VolumeId};
 
@@ -90,6 +92,44 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
         raise_token(step, volume.id);
     }
     Ok(Applied::Session(begin(step, volume.id, args, snapshot)))
+}
+
+/// The attachment whose request id has the same key as `request`, which has the form `KEY/NUMBER`.
+pub(crate) fn with_key<'a>(state: &'a State, request: &str) -> Option<&'a AttachmentRow> {
+    let key = &request[..=request.rfind('/')?];
+    let (found, session) = state.index.requests.range(key.to_owned()..).next()?;
+    state.attachments.get(session).filter(|_| found.starts_with(key))
+}
+
+/// Hands an attachment to the next process of its holder. An attachment that has ended cannot be resumed, because
+/// another writer may have made the holder's cache stale.
+pub(super) fn resume(step: &mut Step<'_>, request: &str) -> Outcome {
+    if request.len() > REQUEST_BYTES_MAX {
+        return Err(Rejected::BadName);
+    }
+    let Some(old) = with_key(step.state, request).cloned() else {
+        return Err(Rejected::conflict("the volume was taken over or detached"));
+    };
+    match request.cmp(&old.request) {
+        Ordering::Equal => return Ok(Applied::Session(old.session)),
+        // The late request of a dead process must not fence its successor.
+        Ordering::Less => return Err(Rejected::RequestEnded),
+        Ordering::Greater => {}
+    }
+    end(step, &old, "resumed");
+    if !reads(old.mode) {
+        raise_token(step, old.volume);
+    }
+    let args = Attach {
+        volume: step.state.volumes.get(&old.volume).map(|row| row.name.clone()).unwrap_or_default(),
+        mode: old.mode,
+        holder: old.holder,
+        take_over: false,
+        take_over_own: false,
+        request: request.to_owned(),
+        liveness: old.liveness,
+    };
+    Ok(Applied::Session(begin(step, old.volume, &args, old.snapshot)))
 }
 
 /// A promotion creates attachments for an agent of any release, so heartbeats are promised only on adoption.

@@ -100,6 +100,34 @@ fn a_repeated_attach_is_the_same_attachment_though_the_volume_was_renamed() {
 }
 
 #[test]
+fn an_attachment_is_resumed_only_by_later_requests_and_only_while_it_lasts() {
+    let mut world = placed();
+    let resume = |world: &mut World, request: &str| {
+        world.run(Command::ResumeAttachment { request: request.to_owned() })
+    };
+    let row = |world: &World, outcome: Outcome| match outcome {
+        Ok(Applied::Session(session)) => attached(world, session.0),
+        other => panic!("{other:?}"),
+    };
+    let first = attach(&mut world, AttachMode::Exclusive, "key/1", false);
+    let first = row(&world, first);
+    world.run(Command::RenameVolume { name: "v".to_owned(), to: "w".to_owned() }).expect("rename");
+    let outcome = resume(&mut world, "key/3");
+    let third = row(&world, outcome.clone());
+    assert!(third.token > first.token && third.session != first.session);
+    assert_eq!((&third.holder, third.mode), (&first.holder, first.mode));
+    assert_eq!(world.state.attachments.iter().count(), 1);
+    assert_eq!(resume(&mut world, "key/3"), outcome, "a retry");
+    for refused in ["key/2", "key/1", "ke/9", "key9", "", "/"] {
+        assert!(resume(&mut world, refused).is_err(), "{refused}");
+    }
+    assert_eq!(attached(&world, third.session.0), third);
+
+    world.run(Command::Detach { session: third.session, force: true }).expect("detached");
+    assert!(resume(&mut world, "key/4").is_err(), "the volume is free, but may have changed");
+}
+
+#[test]
 fn nothing_is_applied_before_the_cluster_is_created_and_it_is_created_once() {
     let mut world = World::new(0);
     let again = Command::init("other".to_owned(), 1 << 20);

@@ -178,6 +178,11 @@ impl Credentials {
         self.0.mode
     }
 
+    /// The absolute path of the directory.
+    pub fn directory(&self) -> &Path {
+        &self.0.directory
+    }
+
     /// The subject of the process's own certificate.
     pub fn identity(&self) -> Arc<Identity> {
         Arc::clone(&self.material().identity)

@@ -1,0 +1,196 @@
+//! `tidewater volume device`: raw block devices, and the list of this host's mounts.
+
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use serde::Serialize;
+use tidewater_client::{Cluster, rpc};
+use tidewater_mount::{Driver, Mount, Options, State};
+use tidewater_proto::feature_level;
+
+use super::{
+    Context,
+    mount::{DriverFlag, ServeFlags, serve},
+};
+use crate::{
+    failure::{Code, Failure},
+    helper,
+    output::{Item, Sizes},
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Attach a volume as a raw block device; needs root
+    Attach {
+        /// Volume name, or VOLUME@SNAPSHOT
+        name: String,
+        #[command(flatten)]
+        driver: DriverFlag,
+        #[command(flatten)]
+        flags: ServeFlags,
+    },
+    /// Remove an unused device, and detach its volume
+    Detach {
+        /// The device, or its volume's name
+        device: String,
+        /// Fail waiting I/O instead of waiting for the cluster; unsynced writes are lost
+        #[arg(long)]
+        force: bool,
+    },
+    /// List the devices and mounts of this host
+    List,
+    /// Restart the processes that serve devices and mounts from this binary; I/O pauses briefly
+    Restart {
+        /// A device, a mount point or a volume's name
+        #[arg(required_unless_present = "all")]
+        device: Option<String>,
+        /// Restart every device and mount of this host
+        #[arg(long, conflicts_with = "device")]
+        all: bool,
+    },
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct DeviceView {
+    volume: String,
+    device: Option<PathBuf>,
+    directory: Option<PathBuf>,
+    driver: Driver,
+    read_only: bool,
+    state: State,
+    /// Why the device is lost.
+    reason: Option<String>,
+    server_pid: Option<u32>,
+    keeper_pid: Option<u32>,
+}
+
+impl From<Mount> for DeviceView {
+    fn from(mount: Mount) -> Self {
+        Self {
+            volume: mount.volume,
+            device: mount.device,
+            directory: mount.directory,
+            driver: mount.driver,
+            read_only: mount.read_only,
+            state: mount.state,
+            reason: mount.reason,
+            server_pid: mount.server_pid,
+            keeper_pid: mount.keeper_pid,
+        }
+    }
+}
+
+fn shown(path: Option<&Path>) -> String {
+    path.map_or("-".to_owned(), |path| path.display().to_string())
+}
+
+impl Item for DeviceView {
+    const KIND: &'static str = "Device";
+    const COLUMNS: &'static [&'static str] =
+        &["DEVICE", "VOLUME", "DIRECTORY", "DRIVER", "ACCESS", "PID", "STATE"];
+
+    fn name(&self) -> String {
+        shown(self.device.as_deref())
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        let reason = self.reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
+        vec![
+            self.name(),
+            self.volume.clone(),
+            shown(self.directory.as_deref()),
+            format!("{:?}", self.driver).to_lowercase(),
+            if self.read_only { "ro" } else { "rw" }.to_owned(),
+            self.server_pid.map_or("-".to_owned(), |pid| pid.to_string()),
+            format!("{:?}", self.state).to_lowercase() + &reason,
+        ]
+    }
+}
+
+pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
+    match verb {
+        Verb::Attach { name, driver, flags } => {
+            let options = Options::new(driver.select()?, helper::command);
+            serve(context, &flags, flags.request(name, None), &options, |server| {
+                context.output.one(&DeviceView::from(server.describe()))
+            })
+            .await
+        }
+        Verb::Detach { device, force } => {
+            let mount = find(&device)?;
+            if let Some(directory) = &mount.directory {
+                let directory = directory.display();
+                return Err(Failure::new(
+                    Code::Conflict,
+                    format!("{device} is mounted at {directory}"),
+                )
+                .hint(format!("run `tidewater volume unmount {directory}`")));
+            }
+            if force {
+                mount.abort(context.timeout)?;
+            } else {
+                mount.end(helper::command, context.timeout)?;
+            }
+            context.output.done()
+        }
+        Verb::List => {
+            let mounts = tidewater_mount::list()?.into_iter();
+            context.output.list(&mounts.map(DeviceView::from).collect::<Vec<_>>())
+        }
+        Verb::Restart { device, .. } => {
+            let mounts = match &device {
+                Some(device) => vec![find(device)?],
+                None => tidewater_mount::list()?,
+            };
+            let (mut restarted, mut failure) = (Vec::new(), None);
+            for mount in mounts {
+                match restart(context, &mount).await {
+                    Ok(mount) => restarted.push(DeviceView::from(mount)),
+                    Err(failed) => {
+                        let message =
+                            format!("restart {}: {failed}", shown(mount.device.as_deref()));
+                        if let Some(earlier) = failure.replace(Failure { message, ..failed }) {
+                            eprintln!("error: {earlier}");
+                        }
+                    }
+                }
+            }
+            if failure.is_none() || !restarted.is_empty() {
+                context.output.list(&restarted)?;
+            }
+            failure.map_or(Ok(()), Err)
+        }
+    }
+}
+
+/// Restarts a mount's processes, unless that would lose the mount or stall a running server.
+async fn restart(context: &Context, mount: &Mount) -> Result<Mount, Failure> {
+    if mount.state == State::Serving {
+        let cluster = Cluster::builder().endpoints(mount.endpoints()).timeout(context.timeout);
+        let status = cluster.build()?.status(rpc::StatusRequest {}).await?;
+        if status.feature_level < feature_level::SEGMENT_PLANNING {
+            return Err(Failure::new(Code::Conflict, "the cluster is below feature level 2")
+                .hint("upgrade every server, then run `tidewater cluster upgrade finalize`"));
+        }
+    }
+    Ok(mount.restart(helper::command, context.timeout)?)
+}
+
+/// The one device that has this path, mount point or volume.
+fn find(wanted: &str) -> Result<Mount, Failure> {
+    let path = Path::new(wanted).canonicalize().unwrap_or_else(|_| wanted.into());
+    let mut mounts = tidewater_mount::list()?;
+    mounts.retain(|mount| {
+        mount.volume == wanted || [&mount.device, &mount.directory].contains(&&Some(path.clone()))
+    });
+    if mounts.len() == 1 {
+        return Ok(mounts.remove(0));
+    }
+    let failure = if mounts.is_empty() {
+        Failure::new(Code::NotFound, format!("this host has no device for {wanted:?}"))
+    } else {
+        Failure::new(Code::Usage, format!("{wanted:?} has several devices; name one of them"))
+    };
+    Err(failure.hint("`tidewater volume device list` shows the devices"))
+}

@@ -1,0 +1,312 @@
+//! `tidewater volume mount` and `unmount`, and freezing for `snapshot create`.
+#![allow(unsafe_code, reason = "redirects the standard streams with dup2")]
+
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io::{self, Read as _, Write as _},
+    os::{
+        fd::{AsFd as _, AsRawFd as _, OwnedFd},
+        unix::net::UnixStream,
+    },
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use serde::Serialize;
+use tidewater_client::{gateway::GatewayError, rpc};
+use tidewater_mount::{
+    ConfigError, Driver, Error, FileSystem, Frozen, Mount, Options, Request, Server, State,
+};
+
+use crate::{
+    commands::Context,
+    failure::{Code, Failure},
+    helper,
+    launcher::PARENT_VARIABLE,
+    output::{Item, Sizes},
+};
+
+/// Marks the background server, which reports success on the socket that is its standard input.
+const SERVER_VARIABLE: &str = "TIDEWATER_MOUNT_SERVER";
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum DriverName {
+    /// The kernel's NBD driver
+    Nbd,
+    /// A loop device on a FUSE file
+    Fuse,
+}
+
+#[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
+enum FileSystemName {
+    #[default]
+    Ext4,
+    Xfs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct DriverFlag {
+    /// Block device driver [default: nbd if its module is loaded, otherwise fuse]
+    #[arg(long, value_enum)]
+    driver: Option<DriverName>,
+}
+
+impl DriverFlag {
+    /// Selects the driver, and checks that this process can use it.
+    pub(super) fn select(&self) -> Result<Driver, Error> {
+        Driver::select(self.driver.map(|name| match name {
+            DriverName::Nbd => Driver::Nbd,
+            DriverName::Fuse => Driver::Fuse,
+        }))
+    }
+}
+
+/// Flags shared by `volume mount` and `agent run`.
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct MountFlags {
+    /// Create a file system on a volume that holds no data at all
+    #[arg(long)]
+    format: bool,
+    /// The file system that --format creates
+    #[arg(long, value_enum, default_value_t, ignore_case = true, value_name = "TYPE")]
+    fs_type: FileSystemName,
+    /// Comma-separated options for mount(8)
+    #[arg(long, value_name = "OPTIONS")]
+    mount_options: Option<String>,
+    #[command(flatten)]
+    pub(super) driver: DriverFlag,
+}
+
+impl MountFlags {
+    pub(super) fn options(&self, driver: Driver) -> Options {
+        let mut options = Options::new(driver, helper::command);
+        (options.format, options.mount_options) = (self.format, self.mount_options.clone());
+        options.file_system = match self.fs_type {
+            FileSystemName::Ext4 => FileSystem::Ext4,
+            FileSystemName::Xfs => FileSystem::Xfs,
+        };
+        options
+    }
+}
+
+/// Flags shared by `volume mount` and `volume device attach`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ServeFlags {
+    /// Attach the volume read-only
+    #[arg(long)]
+    read_only: bool,
+    /// Fence the volume's current writer instead of failing
+    #[arg(long, conflicts_with = "read_only")]
+    take_over: bool,
+    /// Serve in the foreground until the volume is unmounted or detached, which SIGTERM requests
+    #[arg(long)]
+    foreground: bool,
+}
+
+impl ServeFlags {
+    pub(super) fn request(&self, volume: String, directory: Option<PathBuf>) -> Request {
+        let mut request = Request::new(volume, directory);
+        (request.read_only, request.take_over) = (self.read_only, self.take_over);
+        request
+    }
+}
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("read_only", |arg| arg.conflicts_with("format")))]
+pub(crate) struct MountArgs {
+    /// Volume name, or VOLUME@SNAPSHOT
+    name: String,
+    /// Mount point; created if missing
+    directory: PathBuf,
+    #[command(flatten)]
+    mounting: MountFlags,
+    #[command(flatten)]
+    serving: ServeFlags,
+}
+
+#[derive(Serialize)]
+struct MountView {
+    volume: String,
+    directory: String,
+    driver: Driver,
+    formatted: bool,
+    /// Process id of the server.
+    pid: u32,
+}
+
+impl Item for MountView {
+    const KIND: &'static str = "Mount";
+    const COLUMNS: &'static [&'static str] = &["VOLUME", "DIRECTORY", "DRIVER", "FORMATTED", "PID"];
+
+    fn name(&self) -> String {
+        self.directory.clone()
+    }
+
+    fn cells(&self, _: Sizes) -> Vec<String> {
+        let driver = format!("{:?}", self.driver).to_lowercase();
+        let formatted = if self.formatted { "yes" } else { "no" }.to_owned();
+        vec![self.volume.clone(), self.directory.clone(), driver, formatted, self.pid.to_string()]
+    }
+}
+
+pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Failure> {
+    let options = args.mounting.options(args.mounting.driver.select()?);
+    let request = args.serving.request(args.name, Some(args.directory));
+    serve(context, &args.serving, request, &options, |server| {
+        let mount = server.describe();
+        context.output.one(&MountView {
+            volume: mount.volume,
+            directory: mount.directory.unwrap_or_default().display().to_string(),
+            driver: mount.driver,
+            formatted: server.is_formatted(),
+            pid: std::process::id(),
+        })
+    })
+    .await
+}
+
+/// Starts a server, prints the result with `show`, and leaves the server running in the background.
+pub(super) async fn serve(
+    context: &Context,
+    flags: &ServeFlags,
+    request: Request,
+    options: &Options,
+    show: impl FnOnce(&Server) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let is_server = std::env::var_os(SERVER_VARIABLE).is_some();
+    if !flags.foreground && !is_server {
+        return Ok(start_server()?);
+    }
+    let server = Server::start(&context.cluster, &request, options).await?;
+    // The device is in use now, so no failure may stop the server.
+    drop(show(&server));
+    if let Some(caveat) = server.caveat() {
+        drop(writeln!(io::stderr(), "warning: I/O will fail if the server dies: {caveat}"));
+    }
+    if is_server {
+        drop(daemonize());
+    }
+    Ok(server.run().await?)
+}
+
+/// Runs this command again in the background, and waits until it has mounted or failed. The server prints the
+/// result itself.
+fn start_server() -> anyhow::Result<()> {
+    let (mut ours, theirs) = UnixStream::pair()?;
+    let mut server = Command::new(std::env::current_exe()?)
+        .args(std::env::args_os().skip(1))
+        .env(SERVER_VARIABLE, "1")
+        .env_remove(PARENT_VARIABLE)
+        .stdin(OwnedFd::from(theirs))
+        .spawn()?;
+    if ours.read(&mut [0])? == 0 {
+        std::process::exit(server.wait()?.code().unwrap_or(1));
+    }
+    Ok(())
+}
+
+/// Leaves the caller's session, directory and outputs, and lets the caller exit.
+fn daemonize() -> io::Result<()> {
+    rustix::process::setsid()?;
+    std::env::set_current_dir("/")?;
+    let null = File::options().write(true).open("/dev/null")?;
+    for output in [libc::STDOUT_FILENO, libc::STDERR_FILENO] {
+        // SAFETY: both descriptors are open, and the standard outputs stay valid.
+        unsafe { libc::dup2(null.as_raw_fd(), output) };
+    }
+    UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?).write_all(&[1])
+}
+
+pub(crate) fn unmount(context: &Context, directory: &Path, force: bool) -> Result<(), Failure> {
+    if force {
+        tidewater_mount::mounted_at(directory)?.abort(context.timeout)?;
+    } else {
+        tidewater_mount::unmount(directory, helper::command, context.timeout)?;
+    }
+    context.output.done()
+}
+
+/// Freezes the file systems of these volumes, after checking that all are mounted on this host.
+pub(super) async fn freeze(context: &Context, volumes: &[String]) -> Result<Vec<Frozen>, Failure> {
+    let mounts = tidewater_mount::list()?;
+    let cluster = context.cluster.status(rpc::StatusRequest {}).await?.cluster;
+    let mut wanted = BTreeMap::new();
+    for name in volumes {
+        let request = rpc::GetVolumeRequest { name: name.clone() };
+        let id = context.cluster.get_volume(request).await?.id;
+        let is_writer = |mount: &&Mount| {
+            let is_live = !mount.read_only && mount.state != State::Lost;
+            mount.volume_id() == (&cluster, id) && mount.directory.is_some() && is_live
+        };
+        let mount = mounts.iter().find(is_writer).ok_or_else(|| {
+            Failure::new(
+                Code::Conflict,
+                format!("volume {name:?} is not mounted for writing on this host"),
+            )
+            .hint("run the command where `volume mount` has mounted it, or omit --freeze")
+        })?;
+        wanted.insert(id, mount);
+    }
+    wanted.values().map(|mount| Ok(mount.freeze(helper::command)?)).collect()
+}
+
+pub(super) fn thaw(frozen: Vec<Frozen>) -> Result<(), Failure> {
+    let thawed: Vec<_> = frozen.into_iter().map(Frozen::thaw).collect();
+    thawed.into_iter().collect::<Result<(), _>>().map_err(|error| {
+        Failure::from(error)
+            .hint("the snapshot is only as consistent as one taken without --freeze")
+    })
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let (code, hint) = match &error {
+            Error::Open(error) => return GatewayError::from(error.clone()).into(),
+            Error::AlreadyAttached(_) => {
+                (Code::Conflict, Some("`tidewater volume device list` shows it"))
+            }
+            Error::DeviceInUse { .. } => (Code::Conflict, Some("stop its users first")),
+            Error::CannotRestart(_) => (Code::Conflict, None),
+            Error::NotResumed(_) => (
+                Code::TimedOut,
+                Some("I/O waits until one does; run `tidewater health` to find the cause"),
+            ),
+            Error::NotRoot => (Code::Usage, None),
+            Error::NoDriver => {
+                (Code::Usage, Some("load the nbd module, or the fuse and loop modules"))
+            }
+            Error::AlreadyMounted(_) => (Code::Conflict, None),
+            Error::StillInUse { .. } => (
+                Code::Conflict,
+                Some("close its open files, and unmount its bind mounts in every mount namespace"),
+            ),
+            Error::NotMounted(_) => (Code::NotFound, None),
+            Error::Unmount { error, .. } if error.kind() == io::ErrorKind::ResourceBusy => {
+                (Code::Conflict, Some("stop the processes that use the file system"))
+            }
+            Error::ServerDied => (
+                Code::Other,
+                Some(
+                    "mount the volume at the same directory again, or run `tidewater attach detach`",
+                ),
+            ),
+            Error::StillAttached => (
+                Code::TimedOut,
+                Some(
+                    "it is detached once no bind mount or other mount namespace uses the file system",
+                ),
+            ),
+            Error::Unkillable => (
+                Code::Other,
+                Some("find the blocked process on this host before restarting the agent"),
+            ),
+            Error::Config(ConfigError::ZeroTime) => (Code::Usage, None),
+            // These messages start with a setting, which is named like its flag.
+            Error::Config(error) => return Self::new(Code::Usage, format!("--{error}")),
+            _ => (Code::Other, None),
+        };
+        let message = format!("{:#}", anyhow::Error::from(error));
+        Self { code, message, hint: hint.map(str::to_owned) }
+    }
+}

@@ -1,0 +1,391 @@
+//! Lists, restarts and ends the mounts and raw devices of this host, from any process.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _},
+    os::{
+        linux::net::SocketAddrExt as _,
+        unix::{
+            ffi::OsStrExt as _,
+            fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _},
+            net::{SocketAddr, UnixStream},
+        },
+    },
+    path::{Path, PathBuf},
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
+
+use rustix::{
+    mount::UnmountFlags,
+    process::{Pid, Signal},
+};
+use serde::Serialize;
+
+use crate::{
+    error::{Context as _, Error, Result},
+    exports::PREFIX,
+    helper::Helper,
+    keeper, loop_device, nbd,
+    options::Driver,
+    registry::{CLOSED, Entry, Record, Role, file},
+    target::{Target, mounted_device, run, tool},
+};
+
+const POLL: Duration = Duration::from_millis(10);
+/// udev opens a device briefly after each change.
+const OPENERS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Whether a mount's I/O is being served.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum State {
+    /// A server holds the volume.
+    Serving,
+    /// I/O waits while a new server resumes the attachment.
+    Resuming,
+    /// Both processes of an NBD device are dead. I/O waits until [`Mount::restart`].
+    Stopped,
+    /// All I/O fails.
+    Lost,
+}
+
+/// A mounted volume or a raw device on this host.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Mount {
+    /// The volume's name when it was attached.
+    pub volume: String,
+    /// The block device, unless it has just been freed.
+    pub device: Option<PathBuf>,
+    /// The mount point, or `None` for a raw device.
+    pub directory: Option<PathBuf>,
+    /// The driver of the device.
+    pub driver: Driver,
+    /// Whether the device rejects writes.
+    pub read_only: bool,
+    /// Whether I/O is being served.
+    pub state: State,
+    /// Why the mount is [lost](State::Lost).
+    pub reason: Option<String>,
+    /// The server's process id, if it is running in this PID namespace.
+    pub server_pid: Option<u32>,
+    /// The keeper's process id, likewise.
+    pub keeper_pid: Option<u32>,
+    pub(crate) entry: Entry,
+    pub(crate) record: Record,
+}
+
+/// Lists the mounts and raw devices of this host, ordered by volume. Those of supervised programs are not included.
+pub fn list() -> Result<Vec<Mount>> {
+    if !rustix::process::geteuid().is_root() {
+        return Err(Error::NotRoot);
+    }
+    let entries = Entry::all().context("list the mounts under /run")?;
+    let mut mounts: Vec<_> =
+        entries.iter().map(|(entry, record)| Mount::new(entry, record)).collect();
+    mounts.sort_by(|a, b| (&a.volume, &a.device).cmp(&(&b.volume, &b.device)));
+    Ok(mounts)
+}
+
+/// Makes this process's binary, at its installed path, the one from which the entry's processes are restarted.
+pub(crate) fn record_own_binary(entry: &Entry) -> io::Result<()> {
+    let path = std::env::current_exe()?;
+    let path = path.as_os_str().as_bytes();
+    entry.write(file::BINARY, path.strip_suffix(b" (deleted)").unwrap_or(path))
+}
+
+fn wait_until(timeout: Duration, mut is_done: impl FnMut() -> bool) -> bool {
+    let began = Instant::now();
+    while !is_done() {
+        if began.elapsed() >= timeout {
+            return false;
+        }
+        thread::sleep(POLL);
+    }
+    true
+}
+
+impl Mount {
+    pub(crate) fn new(entry: &Entry, record: &Record) -> Self {
+        let Target { source, usage } = &record.target;
+        let [server, keeper] = Role::BOTH.map(|role| entry.process(role));
+        let is_dead = server.is_none() && keeper.is_none();
+        let is_aborted = is_dead && source.nbd.is_none();
+        let reason = entry.read(file::LOST);
+        let reason = reason.or_else(|| is_aborted.then(|| "its server had died".to_owned()));
+        let state = match server {
+            _ if reason.is_some() => State::Lost,
+            _ if is_dead => State::Stopped,
+            Some(server) if server.is_ready => State::Serving,
+            _ => State::Resuming,
+        };
+        let [server_pid, keeper_pid] =
+            [server, keeper].map(|process| Some(Pid::as_raw(Some(process?.pid?)).cast_unsigned()));
+        Self {
+            volume: record.volume.clone(),
+            device: source.device(),
+            directory: usage.directory.clone(),
+            driver: if source.nbd.is_some() { Driver::Nbd } else { Driver::Fuse },
+            read_only: usage.read_only,
+            state,
+            reason,
+            server_pid,
+            keeper_pid,
+            entry: entry.clone(),
+            record: record.clone(),
+        }
+    }
+
+    /// Replaces the keeper and then the server with processes of the calling binary, and waits up to `timeout` for
+    /// each. I/O pauses meanwhile. `helper` is as in [`Options::new`](crate::Options::new).
+    ///
+    /// The cluster must be at feature level 2, or the mount is lost.
+    pub fn restart(&self, helper: fn() -> Command, timeout: Duration) -> Result<Self> {
+        if let Some(reason) = &self.reason {
+            return Err(Error::Lost(reason.clone()));
+        }
+        if !self.record.can_hand_over {
+            return Err(Error::CannotRestart("FUSE needs Linux 6.9 for that"));
+        }
+        record_own_binary(&self.entry)?;
+        let is_ready = |role| self.entry.process(role).filter(|process| process.is_ready);
+        if self.revive(helper)? {
+            wait_until(timeout, || Role::BOTH.into_iter().all(|role| is_ready(role).is_some()));
+        } else {
+            // A paused server would not replace its keeper.
+            drop(self.signal(Role::Server, Signal::CONT));
+            for role in [Role::Keeper, Role::Server] {
+                // The other process must hold the connection when this one is killed.
+                if !wait_until(timeout, || {
+                    Role::BOTH.into_iter().all(|role| is_ready(role).is_some())
+                }) {
+                    break;
+                }
+                let old = self.signal(role, Signal::KILL)?;
+                wait_until(timeout, || is_ready(role).is_some_and(|new| new.pid != Some(old)));
+            }
+        }
+        let now = Self::new(&self.entry, &self.record);
+        match (&now.reason, now.state) {
+            (Some(reason), _) => Err(Error::Lost(reason.clone())),
+            (None, State::Serving) if now.server_pid != self.server_pid => Ok(now),
+            (None, _) => Err(Error::NotResumed(now.volume)),
+        }
+    }
+
+    /// The cluster's id, and the volume's id in it.
+    pub fn volume_id(&self) -> (&str, u64) {
+        (&self.record.cluster, self.record.volume_id)
+    }
+
+    /// The meta nodes through which the server reaches its cluster.
+    pub fn endpoints(&self) -> &[String] {
+        &self.record.endpoints
+    }
+
+    fn signal(&self, role: Role, signal: Signal) -> Result<Pid> {
+        let pid = self.entry.process(role).and_then(|process| process.pid);
+        let pid = pid.ok_or(Error::CannotRestart("its processes are in another PID namespace"))?;
+        Ok(rustix::process::kill_process(pid, signal).map(|()| pid)?)
+    }
+
+    /// Starts a server for an NBD device that has no process. Returns whether it did.
+    fn revive(&self, helper: Helper) -> Result<bool> {
+        if self.driver != Driver::Nbd || self.entry.is_running() || self.entry.is_stopped() {
+            return Ok(false);
+        }
+        let mut server = keeper::start(&self.entry, Role::Server, None, helper, false)?;
+        drop(thread::Builder::new().spawn(move || server.wait()));
+        Ok(true)
+    }
+
+    /// Unmounts the file system or detaches the device, and waits up to `timeout` until the volume is closed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if writes may have been lost, even though the file system has been unmounted.
+    pub fn end(&self, helper: fn() -> Command, timeout: Duration) -> Result<()> {
+        self.end_with(helper, timeout, || release(&self.record.target))
+    }
+
+    fn end_with(
+        &self,
+        helper: Helper,
+        timeout: Duration,
+        release: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        self.revive(helper)?;
+        let mut result = self.entry.open(file::RESULT)?;
+        release()?;
+        let mut text = String::new();
+        let has_ended = wait_until(timeout, || {
+            let is_running = self.entry.is_running();
+            drop(result.read_to_string(&mut text));
+            !is_running
+        });
+        match text.as_str() {
+            CLOSED => Ok(()),
+            "" if !has_ended => Err(Error::StillAttached),
+            "" => {
+                self.entry.remove();
+                Err(Error::ServerDied)
+            }
+            _ => Err(Error::NotClosed(text)),
+        }
+    }
+
+    /// Ends the processes without waiting for the cluster, which fails all waiting I/O, and releases the mount or the
+    /// device as soon as it is unused. Unsynced writes are lost, and the volume stays attached.
+    pub fn abort(&self, timeout: Duration) -> Result<()> {
+        self.entry.write(file::STOPPED, "")?;
+        let has_ended = wait_until(timeout, || {
+            for role in Role::BOTH {
+                drop(self.signal(role, Signal::KILL));
+            }
+            !self.entry.is_running()
+        });
+        if !has_ended {
+            drop(fs::remove_file(self.entry.path(file::STOPPED)));
+            return Err(Error::CannotRestart("its processes cannot be killed from here"));
+        }
+        let Target { source, usage } = &self.record.target;
+        let is_mounted_here =
+            |directory: &&PathBuf| self.is_on(mounted_device(directory).ok().flatten());
+        let mounted = usage.directory.as_ref().filter(is_mounted_here);
+        match (source.nbd, source.device()) {
+            (Some(index), _) => nbd::disconnect(index, &source.name)?,
+            (None, Some(device)) => loop_device::detach(&File::open(device)?)?,
+            (None, None) => {}
+        }
+        if let Some(directory) = mounted {
+            unmount_directory(directory, UnmountFlags::DETACH)?;
+        }
+        self.entry.remove();
+        Ok(())
+    }
+
+    /// Whether the device has this `major:minor` number.
+    fn is_on(&self, number: Option<String>) -> bool {
+        let device = self.device.as_ref().and_then(|device| device.metadata().ok());
+        let own = device.map(|device| device.rdev());
+        let own = own.map(|own| format!("{}:{}", rustix::fs::major(own), rustix::fs::minor(own)));
+        own.is_some() && own == number
+    }
+}
+
+fn unmount_directory(directory: &Path, flags: UnmountFlags) -> Result<()> {
+    // umount(8) also removes what mount(8) has recorded, but only the system call returns the reason for a failure.
+    let mut umount = tool("umount");
+    umount.args(["--internal-only", "--no-canonicalize"]);
+    if run(umount.args(flags.contains(UnmountFlags::DETACH).then_some("--lazy")).arg(directory))
+        .is_ok()
+    {
+        return Ok(());
+    }
+    rustix::mount::unmount(directory, flags)
+        .map_err(|errno| Error::Unmount { directory: directory.to_path_buf(), error: errno.into() })
+}
+
+/// Unmounts the file system or detaches the raw device, without waiting for the server.
+pub(crate) fn release(Target { source, usage }: &Target) -> Result<()> {
+    let Some(device) = source.device() else { return Ok(()) };
+    let number = device.metadata()?.rdev();
+    if let Some(directory) = &usage.directory {
+        let own = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+        if mounted_device(directory)? != Some(own) {
+            return Err(Error::NotMounted(directory.clone()));
+        }
+        return unmount_directory(directory, UnmountFlags::empty());
+    }
+    if !wait_until(OPENERS_TIMEOUT, || opener(number).is_none()) {
+        let user = opener(number).map_or("a process".to_owned(), |pid| format!("process {pid}"));
+        return Err(Error::DeviceInUse { device, user });
+    }
+    // File systems, device-mapper and swap hold a device exclusively, without a descriptor.
+    let opened = match File::options().read(true).custom_flags(libc::O_EXCL).open(&device) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+            return Err(Error::DeviceInUse {
+                device,
+                user: "a mount or another device".to_owned(),
+            });
+        }
+        opened => opened.context(format!("open {}", device.display()))?,
+    };
+    // A failure to write back also fails the server's final flush, or has lost the mount.
+    drop(opened.sync_all());
+    match source.nbd {
+        Some(index) => nbd::disconnect(index, &source.name),
+        None => loop_device::detach(&opened),
+    }
+    .context(format!("detach {}", device.display()))
+}
+
+/// A process that has the block device with this number open.
+fn opener(number: u64) -> Option<u32> {
+    let is_device = |descriptor: fs::DirEntry| {
+        // Other files may be on file systems that hang.
+        let path = fs::read_link(descriptor.path()).ok().filter(|path| path.starts_with("/dev"));
+        let found = path.and_then(|path| path.metadata().ok());
+        found.is_some_and(|found| found.file_type().is_block_device() && found.rdev() == number)
+    };
+    fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
+        let pid = process.file_name().to_str()?.parse().ok()?;
+        fs::read_dir(process.path().join("fd")).ok()?.flatten().any(is_device).then_some(pid)
+    })
+}
+
+fn resolve(directory: &Path) -> Result<PathBuf> {
+    // A dead file system may fail the lookup of its own root.
+    let resolved = directory.canonicalize().or_else(|_| std::path::absolute(directory));
+    Ok(resolved.context("resolve the directory")?.components().collect())
+}
+
+/// The volume that is mounted at `directory`, which may also be a bind mount of it.
+pub fn mounted_at(directory: &Path) -> Result<Mount> {
+    let directory = resolve(directory)?;
+    let number = mounted_device(&directory).context("read the mount table")?;
+    let is_there = |mount: &Mount| mount.directory.is_some() && mount.is_on(number.clone());
+    let mounts = if number.is_some() { list()? } else { Vec::new() };
+    mounts.into_iter().find(is_there).ok_or(Error::NotMounted(directory))
+}
+
+/// Unmounts the volume at `directory`, as [`Mount::end`] does. Other file systems are left alone.
+pub fn unmount(directory: &Path, helper: fn() -> Command, timeout: Duration) -> Result<()> {
+    let directory = resolve(directory)?;
+    match mounted_at(&directory) {
+        Ok(mount) => {
+            mount.end_with(helper, timeout, || unmount_directory(&directory, UnmountFlags::empty()))
+        }
+        Err(Error::NotMounted(_)) => unmount_unrecorded(directory, timeout),
+        Err(error) => Err(error),
+    }
+}
+
+/// Unmounts a volume that an earlier release has mounted, or whose device has lost its record. Such a release reports
+/// the result on a socket that is named after the mount.
+fn unmount_unrecorded(directory: PathBuf, timeout: Duration) -> Result<()> {
+    let Some(device) = mounted_device(&directory).context("read the mount table")? else {
+        return Err(Error::NotMounted(directory));
+    };
+    let hash = blake3::hash(directory.as_os_str().as_bytes()).to_hex();
+    let server =
+        SocketAddr::from_abstract_name(format!("tidewater-mount-{device}-{}", &hash[..32]))
+            .and_then(|name| UnixStream::connect_addr(&name));
+    let sys = Path::new("/sys/dev/block").join(&device);
+    let is_orphan = device.starts_with("43:") && !sys.join("pid").exists()
+        || loop_device::backing_file(&sys).is_some_and(|name| name.starts_with(PREFIX));
+    if server.is_err() && !is_orphan {
+        return Err(Error::NotMounted(directory));
+    }
+    unmount_directory(&directory, UnmountFlags::empty())?;
+    let mut server = server.map_err(|_| Error::ServerDied)?;
+    let mut result = String::new();
+    match server.set_read_timeout(Some(timeout)).and_then(|()| server.read_to_string(&mut result)) {
+        Ok(_) if result == CLOSED => Ok(()),
+        Ok(_) => Err(Error::NotClosed(result)),
+        Err(_) => Err(Error::StillAttached),
+    }
+}

@@ -1,0 +1,81 @@
+//! Recognises ext4 and XFS by their superblocks.
+
+use serde::{Deserialize, Serialize};
+
+/// ext4 leaves out a last block group that is too small for its own metadata, so a smaller gap may be permanent.
+const GAP_BYTES_MIN: u64 = 8 << 20;
+const EXT4_NEEDS_RECOVERY: u32 = 0x4;
+const EXT4_64_BIT: u32 = 0x80;
+
+/// A file system that can be created and grown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum FileSystem {
+    /// ext4. Its predecessors are treated alike.
+    #[default]
+    Ext4,
+    /// XFS.
+    Xfs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Superblock {
+    pub(crate) kind: FileSystem,
+    pub(crate) size_bytes: u64,
+    /// Whether the journal is known to be empty. XFS does not record this in its superblock.
+    pub(crate) is_clean: bool,
+}
+
+impl Superblock {
+    /// Parses the first block of a volume.
+    pub(crate) fn parse(block: &[u8]) -> Option<Self> {
+        let bytes = |at: usize| block.get(at..)?.first_chunk::<4>().copied();
+        if block.starts_with(b"XFSB") {
+            let word = |at| bytes(at).map(|word| u64::from(u32::from_be_bytes(word)));
+            let size_bytes = (word(8)? << 32 | word(12)?).checked_mul(word(4)?)?;
+            return Some(Self { kind: FileSystem::Xfs, size_bytes, is_clean: false });
+        }
+        let word = |at: usize| bytes(1024 + at).map(u32::from_le_bytes);
+        if word(0x38)? as u16 != 0xef53 {
+            return None;
+        }
+        let features = word(0x60)?;
+        let high = if features & EXT4_64_BIT == 0 { 0 } else { word(0x150)? };
+        let blocks = u64::from(high) << 32 | u64::from(word(0x4)?);
+        Some(Self {
+            kind: FileSystem::Ext4,
+            size_bytes: blocks.checked_mul(1024_u64.checked_shl(word(0x18)?)?)?,
+            is_clean: features & EXT4_NEEDS_RECOVERY == 0,
+        })
+    }
+
+    pub(crate) fn can_grow_to(self, device_bytes: u64) -> bool {
+        device_bytes.saturating_sub(self.size_bytes) >= GAP_BYTES_MIN
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+
+    #[test]
+    fn only_blocks_with_a_signature_parse_and_none_panics() {
+        let mut random = StdRng::seed_from_u64(1);
+        for round in 0..3000 {
+            let mut block = vec![0; random.random_range(1100..1500)];
+            random.fill(&mut block[4..]);
+            block[1080] = 0;
+            let expected = [None, Some(FileSystem::Xfs), Some(FileSystem::Ext4)][round % 3];
+            match expected {
+                Some(FileSystem::Xfs) => block[..4].copy_from_slice(b"XFSB"),
+                Some(FileSystem::Ext4) => block[1080..1082].copy_from_slice(&[0x53, 0xef]),
+                None => {}
+            }
+            let found = Superblock::parse(&block).map(|found| found.kind);
+            assert!(found.is_none() || found == expected, "round {round}");
+        }
+    }
+}

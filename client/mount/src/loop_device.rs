@@ -1,0 +1,84 @@
+//! Loop devices on the files of the FUSE driver. The process that serves a file must never open its device.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::fd::AsRawFd as _,
+    path::{Path, PathBuf},
+};
+
+use rustix::fs::{Mode, OFlags};
+
+use crate::sys::ioctl;
+
+// From linux/loop.h.
+const LOOP_CTL_GET_FREE: u32 = 0x4c82;
+const LOOP_CLR_FD: u32 = 0x4c01;
+const LOOP_SET_CAPACITY: u32 = 0x4c07;
+const LOOP_CONFIGURE: u32 = 0x4c0a;
+const LO_FLAGS_AUTOCLEAR: u32 = 4;
+const LO_FLAGS_DIRECT_IO: u32 = 16;
+/// Another process may take a free loop device first.
+const LOOP_TRIES: usize = 64;
+
+/// `struct loop_config`, with the fields that stay zero as padding.
+#[repr(C, align(8))]
+struct LoopConfig {
+    fd: u32,
+    block_size: u32,
+    before_flags: [u8; 52],
+    flags: u32,
+    after_flags: [u8; 240],
+}
+
+/// Attaches a loop device to the file `name` in the directory that is this process's standard input. With
+/// `autoclear`, the kernel frees the device when its last user, such as the returned file, is gone.
+pub(crate) fn attach(name: &str, read_only: bool, autoclear: bool) -> io::Result<(File, PathBuf)> {
+    let access = if read_only { OFlags::RDONLY } else { OFlags::RDWR };
+    let file = rustix::fs::openat(io::stdin(), name, access | OFlags::CLOEXEC, Mode::empty())?;
+    let config = LoopConfig {
+        fd: file.as_raw_fd() as u32,
+        block_size: 512,
+        before_flags: [0; 52],
+        flags: LO_FLAGS_DIRECT_IO | if autoclear { LO_FLAGS_AUTOCLEAR } else { 0 },
+        after_flags: [0; 240],
+    };
+    let control = File::open("/dev/loop-control")?;
+    for _ in 0..LOOP_TRIES {
+        let path = PathBuf::from(format!("/dev/loop{}", ioctl(&control, LOOP_CTL_GET_FREE, 0)?));
+        let device = File::options().read(true).write(true).open(&path);
+        let configured = device.and_then(|device| {
+            ioctl(&device, LOOP_CONFIGURE, (&raw const config).expose_provenance()).map(|_| device)
+        });
+        match configured {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENXIO)) => {}
+            other => return Ok((other?, path)),
+        }
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    Err(io::ErrorKind::ResourceBusy.into())
+}
+
+/// The name of the FUSE file behind a device, given the device's directory in sysfs.
+pub(crate) fn backing_file(sys: &Path) -> Option<String> {
+    let path = fs::read_to_string(sys.join("loop/backing_file")).ok()?;
+    Some(path.split_whitespace().next()?.strip_prefix('/')?.to_owned())
+}
+
+/// The device that is attached to the FUSE file `name`.
+pub(crate) fn find(name: &str) -> Option<PathBuf> {
+    let mut devices = fs::read_dir("/sys/block").ok()?.flatten();
+    let found =
+        devices.find(|device| backing_file(&device.path()).is_some_and(|file| file == name));
+    Some(Path::new("/dev").join(found?.file_name()))
+}
+
+/// Makes the device as large as its file.
+pub(crate) fn resize(device: &File) -> io::Result<()> {
+    ioctl(device, LOOP_SET_CAPACITY, 0).map(drop)
+}
+
+/// Frees the device when it is closed for the last time.
+pub(crate) fn detach(device: &File) -> io::Result<()> {
+    ioctl(device, LOOP_CLR_FD, 0).map(drop)
+}

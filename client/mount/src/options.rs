@@ -1,0 +1,68 @@
+//! The choice of driver and file system.
+
+use std::{path::Path, process::Command};
+
+use serde::Serialize;
+
+use crate::{
+    error::{Error, Result},
+    file_system::FileSystem,
+    helper::Helper,
+    netlink,
+};
+
+/// How a volume becomes a block device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Driver {
+    /// The kernel's NBD driver.
+    Nbd,
+    /// A loop device on a FUSE file.
+    Fuse,
+}
+
+impl Driver {
+    /// Checks that this process can use the `wanted` driver. The default is NBD if its module is loaded.
+    pub fn select(wanted: Option<Self>) -> Result<Self> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(Error::NotRoot);
+        }
+        let has_nbd = Path::new("/sys/module/nbd").exists() && netlink::family().is_ok();
+        let has_fuse = ["/dev/fuse", "/dev/loop-control"].iter().all(|p| Path::new(p).exists());
+        match wanted {
+            None | Some(Self::Nbd) if has_nbd => Ok(Self::Nbd),
+            None | Some(Self::Fuse) if has_fuse => Ok(Self::Fuse),
+            _ => Err(Error::NoDriver),
+        }
+    }
+}
+
+/// How volumes are mounted.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Options {
+    /// The block device driver.
+    pub driver: Driver,
+    /// Whether to create a file system on a volume that holds no data at all.
+    pub format: bool,
+    /// The file system to create.
+    pub file_system: FileSystem,
+    /// Comma-separated options for mount(8).
+    pub mount_options: Option<String>,
+    pub(crate) helper: Helper,
+}
+
+impl Options {
+    /// `helper` builds the command of a process that passes its first two arguments to
+    /// [`run_helper`](crate::run_helper).
+    pub fn new(driver: Driver, helper: fn() -> Command) -> Self {
+        Self {
+            driver,
+            format: false,
+            file_system: FileSystem::default(),
+            mount_options: None,
+            helper,
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! The host's record of its mounts and devices: a directory for each under `/run`.
+//!
+//! A server or keeper of a later release continues from these files, so they only ever gain fields. See
+//! docs/internals/mounts.md.
+
+use std::{
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::{DirBuilderExt as _, FileExt as _},
+    path::{Path, PathBuf},
+};
+
+use rustix::process::Pid;
+use serde::{Deserialize, Serialize};
+
+use crate::target::Target;
+
+const ROOT: &str = "/run/tidewater-mounts";
+
+/// The files of an entry, besides the lock of each [`Role`].
+pub(crate) mod file {
+    pub(super) const RECORD: &str = "record.json";
+    /// The path of the binary from which processes are restarted.
+    pub(crate) const BINARY: &str = "binary";
+    /// The state of [`Open::resumable`](tidewater_client::Open::resumable).
+    pub(crate) const ATTACHMENT: &str = "attachment";
+    pub(crate) const OVERLAY: &str = "overlay";
+    /// The size to which the device and its file system have grown.
+    pub(crate) const GROWN: &str = "grown";
+    /// Why the mount's I/O fails.
+    pub(crate) const LOST: &str = "lost";
+    /// Exists once every write is durable, and only the detach is left.
+    pub(crate) const FLUSHED: &str = "flushed";
+    /// Exists once the processes must no longer restart each other.
+    pub(crate) const STOPPED: &str = "stopped";
+    /// `CLOSED`, or why the volume was not closed. Its readers open it before the entry is removed.
+    pub(crate) const RESULT: &str = "result";
+    /// Locked by the helper that freezes the file system, and not empty while it may be frozen.
+    pub(crate) const FROZEN: &str = "frozen";
+}
+
+pub(crate) const CLOSED: &str = "closed";
+
+/// Everything that a new server needs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Record {
+    /// The volume's name when it was attached.
+    pub(crate) volume: String,
+    pub(crate) volume_id: u64,
+    pub(crate) cluster: String,
+    pub(crate) endpoints: Vec<String>,
+    pub(crate) tls_directory: Option<PathBuf>,
+    pub(crate) instance: String,
+    pub(crate) target: Target,
+    /// Whether the kernel lets a new server continue.
+    pub(crate) can_hand_over: bool,
+}
+
+/// One of the two processes of a mount. Each holds the lock on its file, and writes its process id there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    Server,
+    Keeper,
+}
+
+impl Role {
+    pub(crate) const BOTH: [Self; 2] = [Self::Server, Self::Keeper];
+
+    /// The first argument of a process with this role. The second is the entry's directory.
+    pub(crate) fn argument(self) -> &'static str {
+        match self {
+            Self::Server => "__serve",
+            Self::Keeper => "__keep",
+        }
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Server => "server",
+            Self::Keeper => "keeper",
+        }
+    }
+}
+
+/// The process that holds a role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Process {
+    /// `None` if the process is in another PID namespace, or has only just started.
+    pub(crate) pid: Option<Pid>,
+    /// Whether it has finished starting.
+    pub(crate) is_ready: bool,
+}
+
+fn pid_namespace() -> String {
+    fs::read_link("/proc/self/ns/pid").unwrap_or_default().display().to_string()
+}
+
+/// The directory of one mount or device. Its path is never used again.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Entry(PathBuf);
+
+impl Entry {
+    pub(crate) fn at(directory: &Path) -> Self {
+        Self(directory.to_path_buf())
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        &self.0
+    }
+
+    /// Creates an entry for `identity` and returns it with the server's lock, unless a running entry has it.
+    pub(crate) fn claim(identity: &str) -> io::Result<Option<(Self, File)>> {
+        let _root = lock_root()?;
+        let prefix = Path::new(ROOT).join(&blake3::hash(identity.as_bytes()).to_hex()[..24]);
+        let has_identity = |entry: &Self| entry.0.with_extension("") == prefix;
+        if current()?.iter().any(|entry| has_identity(entry) && entry.is_running()) {
+            return Ok(None);
+        }
+        let entry = Self(prefix.with_extension(format!("{:016x}", rand::random::<u64>())));
+        fs::create_dir(&entry.0)?;
+        let lock = entry.open(Role::Server.name())?;
+        lock.lock()?;
+        Ok(Some((entry, lock)))
+    }
+
+    /// The entries that have finished starting.
+    pub(crate) fn all() -> io::Result<Vec<(Self, Record)>> {
+        let _root = lock_root()?;
+        let with_record = |entry: Self| entry.record().ok().map(|record| (entry, record));
+        Ok(current()?.into_iter().filter_map(with_record).collect())
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    /// Opens a file, and creates it if necessary. Fails once the entry is removed.
+    pub(crate) fn open(&self, name: &str) -> io::Result<File> {
+        File::options().read(true).write(true).create(true).truncate(false).open(self.path(name))
+    }
+
+    pub(crate) fn read(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.path(name)).ok()
+    }
+
+    /// Replaces a file atomically.
+    pub(crate) fn write(&self, name: &str, contents: impl AsRef<[u8]>) -> io::Result<()> {
+        let temporary = self.path(&format!("{name}.{}", std::process::id()));
+        fs::write(&temporary, contents)?;
+        fs::rename(temporary, self.path(name))
+    }
+
+    pub(crate) fn record(&self) -> io::Result<Record> {
+        Ok(serde_json::from_slice(&fs::read(self.path(file::RECORD))?)?)
+    }
+
+    pub(crate) fn set_record(&self, record: &Record) -> io::Result<()> {
+        self.write(file::RECORD, serde_json::to_vec(record)?)
+    }
+
+    /// Records this process as the holder of `role`.
+    pub(crate) fn announce(&self, role: Role, is_ready: bool) -> io::Result<()> {
+        let line = format!("{} {} {}", std::process::id(), pid_namespace(), u8::from(is_ready));
+        self.open(role.name())?.write_all_at(line.as_bytes(), 0)
+    }
+
+    pub(crate) fn process(&self, role: Role) -> Option<Process> {
+        let lock = File::open(self.path(role.name())).ok()?;
+        if lock.try_lock_shared().is_ok() {
+            return None;
+        }
+        let line = io::read_to_string(lock).unwrap_or_default();
+        let words: Vec<_> = line.split(' ').collect();
+        let pid = match words[..] {
+            [pid, namespace, _] if namespace == pid_namespace() => pid.parse().ok(),
+            _ => None,
+        };
+        Some(Process { pid: pid.and_then(Pid::from_raw), is_ready: words.get(2) == Some(&"1") })
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        Role::BOTH.into_iter().any(|role| self.process(role).is_some())
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.path(file::STOPPED).exists() || !self.path(file::RECORD).exists()
+    }
+
+    pub(crate) fn remove(&self) {
+        // Without the record, no process is restarted.
+        drop(fs::remove_file(self.path(file::RECORD)));
+        drop(fs::remove_dir_all(&self.0));
+    }
+}
+
+fn lock_root() -> io::Result<File> {
+    DirBuilder::new().recursive(true).mode(0o700).create(ROOT)?;
+    let root = File::open(ROOT)?;
+    root.lock().map(|()| root)
+}
+
+/// Lists the entries, and removes those that have neither a process nor a device. The root must be locked.
+fn current() -> io::Result<Vec<Entry>> {
+    let mut entries: Vec<_> =
+        fs::read_dir(ROOT)?.flatten().map(|found| Entry(found.path())).collect();
+    entries.retain(|entry| {
+        let has_device =
+            || entry.record().is_ok_and(|record| record.target.source.device().is_some());
+        let is_current = entry.is_running() || has_device();
+        if !is_current {
+            entry.remove();
+        }
+        is_current
+    });
+    Ok(entries)
+}

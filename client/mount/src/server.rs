@@ -1,0 +1,418 @@
+//! Serves one volume as a mount or a raw device of the whole host, until it is unmounted or detached.
+//!
+//! If the server dies, its [keeper](crate::keeper) starts another, which resumes the attachment. That fences the dead
+//! server's writes before the kernel repeats its requests (INV-FENCE). If another holder has had the volume in between,
+//! the kernel's cache is stale, so the mount is lost and all its I/O fails.
+
+use std::{
+    convert::Infallible,
+    fs::{self, File},
+    io,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    process::Stdio,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use tidewater_client::{
+    BlockDevice as _, BlockDeviceExt as _, Cluster, MetaCode, Open, OpenError, Volume, rpc,
+};
+use tidewater_proto::{feature_level, tls};
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    time::{sleep, timeout},
+};
+
+use crate::{
+    control::{self, Mount},
+    disk::Disk,
+    error::{Context as _, Error, Result},
+    exports::{self, Exports},
+    grow,
+    helper::{Helper, Task, own_binary},
+    keeper,
+    options::Options,
+    overlay::Overlay,
+    registry::{CLOSED, Entry, Record, Role, file},
+    report::{self, Reporter},
+    sys::set_io_flusher,
+    target::{Usage, mounted_device},
+};
+
+/// Time allowed for the previous server to detach the volume after a plain `umount`.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+const KEEPER_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(10);
+const RESUME_PAUSE: Duration = Duration::from_millis(200);
+const TICK: Duration = Duration::from_secs(1);
+const TAKEN_OVER: &str = "the volume was taken over or detached";
+
+/// What to serve, and where.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Request {
+    /// The name of a volume, or `VOLUME@SNAPSHOT`.
+    pub volume: String,
+    /// The mount point, which is created if it is missing, or `None` for a raw device.
+    pub directory: Option<PathBuf>,
+    /// Whether to attach the volume read-only.
+    pub read_only: bool,
+    /// Whether to fence another holder instead of failing.
+    pub take_over: bool,
+}
+
+impl Request {
+    /// A request for read-write access that fails if the volume has another writer.
+    pub fn new(volume: impl Into<String>, directory: Option<PathBuf>) -> Self {
+        Self { volume: volume.into(), directory, read_only: false, take_over: false }
+    }
+}
+
+/// The server of a mount or a raw device. I/O waits unless it [runs](Self::run).
+pub struct Server {
+    cluster: Cluster,
+    entry: Entry,
+    record: Record,
+    exports: Exports,
+    /// Whether the cluster let a new server resume the attachment when this one started.
+    can_resume: bool,
+    /// SIGTERM and SIGINT.
+    signals: [Signal; 2],
+    /// A restarted server holds its lock as its standard input instead.
+    _lock: Option<File>,
+}
+
+fn open_options(entry: &Entry, instance: &str, read_only: bool) -> io::Result<Open> {
+    let options = if read_only { Open::read_only() } else { Open::exclusive() };
+    let state = Arc::new(entry.open(file::ATTACHMENT)?);
+    // An outage must stall I/O instead of failing it, or the file system would shut down.
+    Ok(options.tool("mount", instance).take_over_own().io_timeout(Duration::MAX).resumable(state))
+}
+
+fn stop_signals() -> io::Result<[Signal; 2]> {
+    Ok([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?])
+}
+
+/// Creates the mount point and returns its canonical path.
+fn mount_point(given: &Path) -> Result<PathBuf> {
+    let directory = fs::create_dir_all(given).and_then(|()| given.canonicalize());
+    let directory = directory.context(format!("create {}", given.display()))?;
+    if directory.to_str().is_none() {
+        return Err(Error::Helper(format!("{} is not valid UTF-8", directory.display())));
+    }
+    if mounted_device(&directory).context("read the mount table")?.is_some() {
+        return Err(Error::AlreadyMounted(given.to_path_buf()));
+    }
+    Ok(directory)
+}
+
+/// A new mount takes over the attachment of an earlier one at the same place, which must not fence a file system
+/// that is still in use. So only one entry at a time may have that identity.
+async fn claim(
+    cluster: &str,
+    request: &Request,
+    directory: Option<&Path>,
+) -> Result<(Entry, File)> {
+    let identity = format!("{cluster} {} {:?} {directory:?}", request.read_only, request.volume);
+    let began = Instant::now();
+    loop {
+        if let Some(claimed) = Entry::claim(&identity).context("record the mount under /run")? {
+            return Ok(claimed);
+        }
+        let volume = request.volume.clone();
+        match directory.map(Path::to_path_buf) {
+            None => return Err(Error::AlreadyAttached(volume)),
+            Some(directory) if began.elapsed() >= CLAIM_TIMEOUT => {
+                return Err(Error::StillInUse { volume, directory });
+            }
+            Some(_) => sleep(5 * POLL).await,
+        }
+    }
+}
+
+impl Server {
+    /// Attaches the volume, mounts it or creates its device, and starts the keeper.
+    ///
+    /// The process must serve nothing else, and must exit after [`run`](Self::run). It handles SIGTERM and SIGINT from
+    /// here on.
+    pub async fn start(cluster: &Cluster, request: &Request, options: &Options) -> Result<Self> {
+        set_io_flusher(true);
+        let directory = request.directory.as_deref().map(mount_point).transpose()?;
+        let failed = |source| OpenError::Meta { volume: request.volume.clone(), source };
+        let status = cluster.status(rpc::StatusRequest {}).await.map_err(failed)?;
+        let (entry, lock) = claim(&status.cluster, request, directory.as_deref()).await?;
+        let instance =
+            directory.as_ref().map_or("device".into(), |path| path.display().to_string());
+        let open = open_options(&entry, &instance, request.read_only)?;
+        let open = if request.take_over { open.take_over() } else { open };
+        let volume = cluster.volume(&request.volume).open(open).await;
+        let volume = volume.inspect_err(|_| entry.remove())?;
+        let started = async {
+            let size = volume.info().size_bytes;
+            let mut exports = export(&entry, &volume, directory.as_deref(), options).await?;
+            let tls = tls::current().ok().flatten();
+            let mut record = Record {
+                volume: request.volume.clone(),
+                volume_id: volume.id(),
+                cluster: status.cluster.clone(),
+                endpoints: cluster.endpoints().to_vec(),
+                tls_directory: tls.map(|credentials| credentials.directory().to_path_buf()),
+                instance,
+                target: exports.targets[0].clone(),
+                can_hand_over: exports.can_hand_over,
+            };
+            add_endpoints(&mut record, &status);
+            control::record_own_binary(&entry)?;
+            if !record.target.usage.can_grow {
+                entry.write(file::GROWN, size.to_string())?;
+            }
+            entry.set_record(&record)?;
+            entry.announce(Role::Server, true)?;
+            let signals = stop_signals()?;
+            Task::Mount(record.target.clone()).run(options.helper, exports.take_root()).await?;
+            Ok((record, exports, signals))
+        };
+        let (record, exports, signals) = match started.await {
+            Ok(started) => started,
+            Err(error) => {
+                drop(volume.close().await);
+                entry.remove();
+                return Err(error);
+            }
+        };
+        let (cluster, can_resume) =
+            (cluster.clone(), status.feature_level >= feature_level::SEGMENT_PLANNING);
+        let mut server =
+            Self { cluster, entry, record, exports, can_resume, signals, _lock: Some(lock) };
+        // The file system is mounted now, so no failure may stop the server.
+        server.watch_keeper();
+        let began = Instant::now();
+        while server.record.can_hand_over
+            && !server.entry.process(Role::Keeper).is_some_and(|keeper| keeper.is_ready)
+            && began.elapsed() < KEEPER_TIMEOUT
+        {
+            sleep(POLL).await;
+        }
+        for device in &mut server.exports.devices {
+            device.dismiss_guard();
+        }
+        Ok(server)
+    }
+
+    /// Describes the mount or device.
+    pub fn describe(&self) -> Mount {
+        Mount::new(&self.entry, &self.record)
+    }
+
+    /// Whether the file system has just been created.
+    pub fn is_formatted(&self) -> bool {
+        self.record.target.usage.formatted
+    }
+
+    /// Why the mount would not outlive this process, if it would not.
+    pub fn caveat(&self) -> Option<&'static str> {
+        if !self.record.can_hand_over {
+            return Some(
+                "FUSE can change servers only from Linux 6.9; load the nbd module instead",
+            );
+        }
+        (!self.can_resume).then_some("the cluster is below feature level 2")
+    }
+
+    fn watch_keeper(&self) {
+        if !self.record.can_hand_over {
+            return;
+        }
+        let (entry, helper) = (self.entry.clone(), self.exports.helper);
+        let connection = self.exports.fuse.as_ref().map(|fuse| Arc::clone(&fuse.device));
+        keep_keeper(entry, connection, helper);
+    }
+
+    /// Serves until the file system is unmounted or the device is detached, which SIGTERM and SIGINT also request.
+    /// Then flushes and detaches the volume.
+    pub async fn run(self) -> Result<()> {
+        let Self { cluster, entry, record, exports, mut signals, _lock, .. } = self;
+        let grown_to = entry.read(file::GROWN).and_then(|size| size.parse().ok());
+        let on_growth = |size: u64| drop(entry.write(file::GROWN, size.to_string()));
+        let reporter =
+            || Reporter::new(&cluster, record.volume_id, &record.target, rpc::MountProblem::Lost);
+        let (volume, withdrawal) = (exports.disks[0].volume.as_ref(), reporter());
+        let release = async {
+            loop {
+                let [terminate, interrupt] = &mut signals;
+                tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+                let task = Task::Release(record.target.clone());
+                if let Err(error) = task.run(exports.helper, Stdio::null()).await {
+                    drop(io::Write::write_all(&mut io::stderr(), format!("{error}\n").as_bytes()));
+                }
+            }
+        };
+        tokio::select! {
+            () = exports.unused() => {}
+            () = release => {}
+            never = grow::follow(&cluster, &exports, 0, grown_to, None, on_growth) => match never {},
+            never = watch_attachment(&entry, volume, reporter()) => match never {},
+            never = follow_endpoints(&cluster, &entry, record.clone()) => match never {},
+            never = thaw_abandoned(&entry, &exports) => match never {},
+        }
+        let closed = close(&entry, volume).await;
+        if matches!(closed, Err(Error::Lost(_))) {
+            drop(timeout(TICK, withdrawal.withdraw()).await);
+        }
+        let result = closed.as_ref().map_or_else(Error::with_causes, |()| CLOSED.to_owned());
+        drop(entry.open(file::RESULT).and_then(|file| file.write_all_at(result.as_bytes(), 0)));
+        entry.remove();
+        closed
+    }
+}
+
+fn keep_keeper(entry: Entry, connection: Option<Arc<File>>, helper: Helper) {
+    let watch = move || keeper::keep_running(&entry, Role::Keeper, connection.as_deref(), helper);
+    if let Err(error) = thread::Builder::new().name("keeper".to_owned()).spawn(watch) {
+        tracing::warn!(%error, "cannot start the mount's keeper");
+    }
+}
+
+async fn export(
+    entry: &Entry,
+    volume: &Volume,
+    directory: Option<&Path>,
+    options: &Options,
+) -> Result<Exports> {
+    let prepared = if let Some(directory) = directory {
+        exports::prepare(volume, directory, options, Some(&entry.path(file::OVERLAY))).await?
+    } else {
+        let usage = Usage { read_only: volume.info().read_only, ..Usage::default() };
+        (Disk::new(Some(volume.clone()), None), usage)
+    };
+    Exports::serve(vec![prepared], options).await
+}
+
+/// Runs this process in place of a dead server.
+pub(crate) fn resume(entry: &Entry) -> Result<()> {
+    let (connection, record) = (keeper::begin(entry, Role::Server)?, entry.record()?);
+    // The cluster may be unreachable for long, and the keeper may die meanwhile.
+    keep_keeper(entry.clone(), Some(connection.try_clone()?.into()), own_binary);
+    let load = |directory| tls::Credentials::load(directory, tls::Mode::Require);
+    loop {
+        // An operator can still renew the certificate.
+        match record.tls_directory.as_ref().map(load).transpose() {
+            Ok(credentials) => break tls::install(credentials),
+            Err(_) => thread::sleep(TICK),
+        }
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let signals = stop_signals()?;
+        let cluster = Cluster::builder().endpoints(&record.endpoints).build();
+        let cluster = cluster.map_err(io::Error::other)?;
+        let volume = reattach(&cluster, entry, &record).await?;
+        let overlay = Some(entry.path(file::OVERLAY)).filter(|path| path.exists());
+        let disk = Disk::new(volume, overlay.as_deref().map(Overlay::open).transpose()?);
+        let exports = Exports::adopt(disk, record.target.clone(), connection, own_binary)?;
+        entry.announce(Role::Server, true)?;
+        let entry = entry.clone();
+        Server { cluster, entry, record, exports, can_resume: true, signals, _lock: None }
+            .run()
+            .await
+    })
+}
+
+/// Resumes the attachment, however long that takes. Returns `None` if it has ended.
+async fn reattach(cluster: &Cluster, entry: &Entry, record: &Record) -> Result<Option<Volume>> {
+    while entry.read(file::LOST).is_none() {
+        let options = open_options(entry, &record.instance, record.target.usage.read_only)?;
+        match cluster.volume(&record.volume).open(options).await {
+            Ok(volume) => return Ok(Some(volume)),
+            // A meta node of an earlier release refuses the request for its empty volume name.
+            Err(OpenError::Meta { source, .. })
+                if matches!(
+                    source.code,
+                    MetaCode::Conflict | MetaCode::NotFound | MetaCode::Invalid
+                ) =>
+            {
+                if entry.read(file::FLUSHED).is_some() {
+                    break;
+                }
+                let reason = format!("its server died, and cannot resume: {}", source.message);
+                entry.write(file::LOST, reason)?;
+            }
+            Err(_) => sleep(RESUME_PAUSE).await,
+        }
+    }
+    Ok(None)
+}
+
+/// Notices when an idle volume is taken over, and reports a lost mount for as long as it exists.
+async fn watch_attachment(
+    entry: &Entry,
+    volume: Option<&Volume>,
+    mut reporter: Reporter<'_>,
+) -> Infallible {
+    loop {
+        let mut lost = entry.read(file::LOST);
+        if let Some(volume) = volume.filter(|_| lost.is_none())
+            && volume.is_fenced().await
+        {
+            drop(entry.write(file::LOST, TAKEN_OVER));
+            lost = Some(TAKEN_OVER.to_owned());
+        }
+        reporter.report(lost.as_deref()).await;
+        sleep(report::PERIOD).await;
+    }
+}
+
+/// Adds the current meta nodes to the record. Returns whether any was new.
+fn add_endpoints(record: &mut Record, status: &rpc::StatusReply) -> bool {
+    const ENDPOINTS_MAX: usize = 16;
+    let current = status.nodes.iter().map(|node| node.address.clone());
+    let mut new: Vec<_> = current.filter(|address| !record.endpoints.contains(address)).collect();
+    if new.is_empty() || status.cluster != record.cluster {
+        return false;
+    }
+    new.append(&mut record.endpoints);
+    new.truncate(ENDPOINTS_MAX);
+    record.endpoints = new;
+    true
+}
+
+/// A mount can outlast every meta node that it started with, and a new server must still find the cluster.
+async fn follow_endpoints(cluster: &Cluster, entry: &Entry, mut record: Record) -> Infallible {
+    loop {
+        sleep(Duration::from_mins(1)).await;
+        if let Ok(status) = cluster.status(rpc::StatusRequest {}).await
+            && add_endpoints(&mut record, &status)
+        {
+            drop(entry.set_record(&record));
+        }
+    }
+}
+
+/// Thaws the file system if the helper that froze it was killed.
+async fn thaw_abandoned(entry: &Entry, exports: &Exports) -> Infallible {
+    loop {
+        sleep(TICK).await;
+        if entry.read(file::FROZEN).is_some_and(|contents| !contents.is_empty()) {
+            drop(Task::Thaw(entry.clone()).run(exports.helper, Stdio::null()).await);
+        }
+    }
+}
+
+async fn close(entry: &Entry, volume: Option<&Volume>) -> Result<()> {
+    if let Some(reason) = entry.read(file::LOST) {
+        return Err(Error::Lost(reason));
+    }
+    let Some(volume) = volume else { return Ok(()) };
+    if volume.is_fenced().await {
+        return Err(Error::Lost(TAKEN_OVER.to_owned()));
+    }
+    let flushed = if volume.info().read_only { Ok(()) } else { volume.flush().await };
+    if flushed.is_ok() {
+        drop(entry.write(file::FLUSHED, ""));
+    }
+    let closed = volume.clone().close().await;
+    flushed?;
+    Ok(closed?)
+}
