@@ -5,6 +5,7 @@ mod console;
 mod erasure;
 mod failover;
 mod migration;
+mod mount;
 mod predict;
 mod scale;
 mod snapshots;
@@ -25,6 +26,8 @@ pub(crate) enum Feature {
     Failover(failover::Args),
     /// Migrations: the pause at the switch, the rate, and client latency
     Migration(migration::Args),
+    /// A FUSE mount against the gateway, and the pauses when its server is killed
+    Mount(mount::Args),
     /// The volume planner: early moves, SLO violations, and the cost of forecasts
     Predict(predict::Args),
     /// Three chunkservers that each hold every segment of a large volume
@@ -49,6 +52,7 @@ impl Feature {
             Self::Erasure(args) => erasure::run(args),
             Self::Failover(args) => failover::run(args),
             Self::Migration(args) => migration::run(args),
+            Self::Mount(args) => mount::run(args),
             Self::Predict(args) => predict::run(args),
             Self::Scale(args) => scale::run(args),
             Self::Snapshots(args) => snapshots::run(args),
