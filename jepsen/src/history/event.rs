@@ -68,7 +68,7 @@ pub enum Op {
     Log,
     /// A hash of a member's data: a [`ContentOf`](super::ContentOf).
     Content,
-    /// The primary observed in an epoch: a [`TenureOf`](super::ReignOf).
+    /// The primary observed in an epoch: a [`TenureOf`](super::TenureOf).
     Reign,
     /// The most memory that a process has had: a [`MemoryOf`](super::MemoryOf).
     Memory,
