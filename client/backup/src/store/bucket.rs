@@ -21,6 +21,7 @@ use object_store::{
 
 use super::{
     Entry, file_name,
+    signature::Signer,
     transport::{Fault, Retries, Transport},
 };
 use crate::{CONCURRENCY, Error, ErrorKind};
@@ -74,6 +75,7 @@ impl Bucket {
             config.authorities.iter().cloned().fold(options, ClientOptions::with_root_certificate);
         let client = ReqwestConnector::default().connect(&options).map_err(unusable)?;
         let unanswered = Arc::new(AtomicU64::new(0));
+        let signer = Arc::new(Signer::new(&config.key_id, &config.secret_key, &config.region));
         // Without an explicit provider, the client would query the instance metadata service.
         let credentials = StaticCredentialProvider::new(AwsCredential {
             key_id: config.key_id.clone(),
@@ -85,7 +87,7 @@ impl Bucket {
             .with_bucket_name(&config.bucket)
             .with_region(&config.region)
             .with_client_options(options)
-            .with_http_connector(Transport { client, unanswered: Arc::clone(&unanswered) })
+            .with_http_connector(Transport { client, signer, unanswered: Arc::clone(&unanswered) })
             .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
         if let Some(url) = &config.endpoint {
             builder = builder.with_endpoint(url.as_str());

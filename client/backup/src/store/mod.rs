@@ -2,6 +2,7 @@
 
 mod bucket;
 mod directory;
+mod signature;
 mod transport;
 
 use bytes::Bytes;

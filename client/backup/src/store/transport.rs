@@ -24,6 +24,8 @@ use reqwest::Method;
 use tidewater_proto::numeric::Backoff;
 use tokio::time::Instant;
 
+use super::signature::Signer;
+
 const RETRIES_MAX: u32 = 10;
 /// With ten retries, a request outlasts an outage of at least 35 s.
 const DELAYS: Backoff<Duration> =
@@ -219,19 +221,27 @@ impl Retries {
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
     pub(super) client: HttpClient,
+    pub(super) signer: Arc<Signer>,
     /// Counts the writes and deletions that may still take effect although they failed.
     pub(super) unanswered: Arc<AtomicU64>,
 }
 
 impl Transport {
-    async fn attempt(&self, request: HttpRequest) -> Result<HttpResponse, Fault> {
+    async fn attempt(&self, mut request: HttpRequest) -> Result<HttpResponse, Fault> {
         let document = match *request.method() {
             Method::POST => Some("DeleteResult"),
             Method::GET if request.uri().query().is_some() => Some("ListBucketResult"),
             _ => None,
         };
+        let offset_s = self.signer.correct(&mut request);
         let response = self.client.execute(request).await;
         let (head, body) = response.map_err(|error| Fault::unanswered(&error))?.into_parts();
+        // Servers name this error in several ways, and the reply to a HEAD does not name it at all.
+        if self.signer.observe(&head.headers, offset_s) && matches!(head.status.as_u16(), 400 | 403)
+        {
+            let (status, code) = (Some(head.status.as_u16()), "RequestTimeTooSkewed".to_owned());
+            return Err(Fault { status, code, ..Fault::default() });
+        }
         let (mut parts, mut content) = (body.bytes_stream(), Vec::new());
         while content.len() < BODY_BYTES_MAX
             && let Some(part) = parts.try_next().await.map_err(|error| Fault::unanswered(&error))?

@@ -26,6 +26,8 @@ pub(super) struct Request {
 /// What happens to a request instead of its immediate execution.
 pub(super) enum Injected {
     Error(u16, &'static str),
+    /// The request is refused by a server whose clock shows the year 2001.
+    Skewed,
     /// The connection closes before the body is complete.
     BrokenBody,
     /// The arrival is reported, and the request executes when the test allows it.
@@ -118,6 +120,11 @@ async fn serve(
     };
     match injected {
         Some(Injected::Error(status, code)) => return error(status, code),
+        Some(Injected::Skewed) => {
+            let mut refusal = error(403, "AccessDenied");
+            refusal.headers_mut().insert("date", "Mon, 01 Jan 2001 12:00:00 GMT".parse().unwrap());
+            return refusal;
+        }
         Some(Injected::BrokenBody) => {
             let parts = [Ok(Bytes::from("<")), Err(std::io::Error::other("broken"))];
             return Response::new(Body::from_stream(futures::stream::iter(parts)));

@@ -59,6 +59,16 @@ async fn a_permanent_error_is_reported_at_once_and_a_transient_one_eventually() 
 }
 
 #[tokio::test]
+async fn a_request_is_signed_again_with_the_time_of_the_server() {
+    let (mock, f) = start().await;
+    mock.inject(|request| {
+        let is_on_time = request.headers["x-amz-date"].as_bytes().starts_with(b"20010101T12");
+        (!is_on_time).then_some(Injected::Skewed)
+    });
+    assert!(f.repository.store.exists(crate::repository::MARKER).await.unwrap());
+}
+
+#[tokio::test]
 async fn a_prune_deletes_in_batches_and_repeats_only_the_keys_that_failed() {
     let (mock, f) = start().await;
     mock.add_garbage(3000);
