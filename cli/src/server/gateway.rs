@@ -37,6 +37,8 @@ const CONNECTIONS_MAX: usize = 256;
 pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure> {
     let GatewayVerb::Run { config, flags, exports, program, instance, mode, take_over } = verb;
     let mut file = file_or_default::<GatewayFile>(config.as_deref())?.overridden(flags);
+    file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
+    let program = program.unwrap_or_else(default_program);
     for export in &mut file.export {
         export.take_over = export.take_over.max(take_over);
     }
@@ -59,11 +61,17 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
             "give --export VOLUME or --export-all, or [[export]] in the file named with --config",
         ));
     }
-    file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
     set_up_process();
     // The gateway's future stays on this thread, and starts others for further exports.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(anyhow::Error::from)?.block_on(serve(file, template, reload))
+}
+
+/// A program's certificate acts only in its own name.
+fn default_program() -> String {
+    let own = tidewater_proto::tls::current().ok().flatten().map(|tls| tls.identity());
+    own.filter(|own| own.role == Role::Program)
+        .map_or_else(|| "nbd".to_owned(), |own| own.name.clone())
 }
 
 /// What a reload needs from the command line.

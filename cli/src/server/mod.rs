@@ -86,9 +86,9 @@ pub(crate) enum GatewayVerb {
         /// (repeatable)
         #[arg(long = "export")]
         exports: Vec<ExportArg>,
-        /// Default program name for --export
-        #[arg(long, default_value = "nbd")]
-        program: String,
+        /// Default program name for --export [default: the name in a program's certificate, otherwise nbd]
+        #[arg(long)]
+        program: Option<String>,
         /// Default instance id for --export
         #[arg(long, default_value = "1")]
         instance: String,

@@ -21,6 +21,8 @@ fn script(unit: &str, settings: &str) -> String {
     let commands: Vec<_> = commands.map(|(_, command)| command.trim_start_matches('-')).collect();
     let commands = commands.join("\n").replace("%I", VOLUME).replace("/usr/bin/", "");
     let commands = commands.replace("/var/lib/tidewater-backup", ".");
+    // systemd does not split a variable in braces into words.
+    let commands = commands.replace("${", "\"${").replace('}', "}\"");
     let defaults = page("packaging/config/backup.env");
     format!(
         "set -a\nown=$TIDEWATER_TLS_DIR\n{defaults}\nTIDEWATER_TLS_DIR=$own\n{settings}\n{commands}"

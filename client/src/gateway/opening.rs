@@ -392,7 +392,10 @@ impl<'a> Exports<'a> {
         self.busy.remove(config.name());
         let Some(wanted) = self.wanted.get_mut(config.name()) else { return };
         let causes = std::iter::successors(Some(error as &dyn Error), |&error| error.source());
-        refuse(wanted, &causes.map(ToString::to_string).collect::<Vec<_>>().join(": "));
+        let mut causes: Vec<_> = causes.map(ToString::to_string).collect();
+        // Some errors already include the text of their source.
+        causes.dedup_by(|cause, outer| outer.ends_with(cause.as_str()));
+        refuse(wanted, &causes.join(": "));
         if wanted.last_used.is_some() {
             self.wanted.remove(config.name());
         } else if wanted.was_fenced {
