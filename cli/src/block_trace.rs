@@ -87,6 +87,13 @@ fn header(row: &Row) -> Option<Layout> {
     (is(row.cell(3), "type") && is(row.cell(4), "offset")).then_some(Layout::Msr)
 }
 
+/// Whether a row holds a header, units, totals or a comment.
+fn is_annotation(row: &Row) -> bool {
+    let has_digit = |cell: &str| cell.contains(|c: char| c.is_ascii_digit());
+    let first = row.cell(0);
+    !row.cells().any(has_digit) || first.starts_with("# ") || first.eq_ignore_ascii_case("total")
+}
+
 fn recognise(line: &str) -> Option<Format> {
     match line {
         "fio version 2 iolog" => Some(Format::Iolog { has_times: false }),
@@ -116,13 +123,12 @@ pub fn sniff(mut input: impl Read) -> io::Result<(bool, impl Read)> {
     if let Some(error) = str::from_utf8(&plain).err().filter(|error| error.error_len().is_none()) {
         plain.truncate(error.valid_up_to());
     }
-    Ok((find_format(&text::decode(plain)).is_some(), Cursor::new(prefix).chain(input)))
+    Ok((find_format(&text::decode(plain)?).is_some(), Cursor::new(prefix).chain(input)))
 }
 
 /// Reads a trace. The requests are in time order, starting at 0.
 pub fn read(input: impl Read) -> Result<Vec<Request>, TraceError> {
     let mut requests = parse(&text::read(input, MIB_MAX)?)?;
-    requests.shrink_to_fit();
     requests.sort_by_key(|request| request.time_us);
     let start_us = requests.first().ok_or(TraceError::Empty)?.time_us;
     for request in &mut requests {
@@ -136,13 +142,15 @@ fn parse(text: &str) -> Result<Vec<Request>, TraceError> {
     let unknown = || at(1)("this is not a known block trace format".to_owned());
     let (format, first_line, start) = find_format(text).ok_or_else(unknown)?;
     let mut parser = Parser::default();
+    // Growing the list beside the text would exceed the memory bound.
+    let most = (text.matches('\n').count() + 1).min(ACCESSES_MAX as usize);
+    parser.requests.try_reserve_exact(most).map_err(io::Error::from)?;
     match format {
         Format::Csv(separator, layout) => {
             let mut rows = Rows::new(&text[start..], separator, first_line);
             while let Some(row) = rows.advance()? {
-                // Concatenated files repeat the header.
-                let is_exempt = || header(row) == Some(layout) || row.cell(0).starts_with('#');
-                if let Some(problem) = parser.row(row, layout).err().filter(|_| !is_exempt()) {
+                if let Some(problem) = parser.row(row, layout).err().filter(|_| !is_annotation(row))
+                {
                     return Err(at(row.line())(problem));
                 }
             }
@@ -171,7 +179,11 @@ struct Parser {
 }
 
 fn number(what: &str, text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| format!("{what} {} is not a whole number of at least 0", quoted(text)))
+    // A data frame that has become floating-point is written as `4096.0`.
+    let digits = text.strip_suffix(".0").unwrap_or(text);
+    digits
+        .parse()
+        .map_err(|_| format!("{what} {} is not a whole number of at least 0", quoted(text)))
 }
 
 impl Parser {
@@ -263,7 +275,7 @@ mod tests {
     use super::*;
 
     const SAME: [&str; 6] = [
-        "\u{feff}A title\r\nvolume;op;timestamp_us;offset_bytes;length_bytes\r\n\"a;1\";R;5;4096;512\r\n\"a;2\";W;3005;0;8192",
+        "\u{feff}A title\r\nvolume;op;timestamp_us;offset_bytes;length_bytes\r\n\"a;1\";R;5;4096.0;512\r\n;;us;bytes;bytes\r\n\"a;2\";W;3005;0;8192",
         "timestamp_us,program,volume,op,offset_bytes,length_bytes\n5,p,a,R,4096,512\n3005,p,b,W,0,8192\n",
         "128166372000000000,web,0,Read,4096,512,9\r\n128166372000030000,web,1,Write,0,8192,9\r\n",
         "Timestamp,Hostname,DiskNumber,Type,Offset,Size,ResponseTime\n0,a,0,Read,4096,512,9\n30000,b,0,Write,0,8192,9",
@@ -296,6 +308,7 @@ mod tests {
             ("9,p,a,R,-1,1", "line 4: offset \"-1\""),
             ("9,p,a,R,18446744073709551615,1", "line 4: the offset exceeds"),
             (&"x".repeat(2 << 20), "line 4: the row exceeds 1 MiB"),
+            ("#DIV/0!,p,a,R,0,1", "line 4: time"),
             ("9,p,a", "line 4: column op is missing"),
         ] {
             let error = read(format!("{}{line}", SAME[1]).as_bytes()).unwrap_err().to_string();

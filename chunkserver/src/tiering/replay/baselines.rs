@@ -116,7 +116,8 @@ impl<'a> Oracle<'a> {
         chunks: usize,
         delay: Duration,
     ) -> Self {
-        let times = requests.iter().flat_map(|r| r.chunks().map(|_| r.time())).collect();
+        let mut times = Vec::with_capacity(accesses.len());
+        times.extend(requests.iter().flat_map(|r| r.chunks().map(|_| r.time())));
         let (mut next, mut following) = (vec![usize::MAX; chunks], vec![0; accesses.len()]);
         for (position, &chunk) in accesses.iter().enumerate().rev() {
             following[position] = std::mem::replace(&mut next[chunk], position);

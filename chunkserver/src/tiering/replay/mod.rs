@@ -101,12 +101,16 @@ pub fn replay(requests: &[Request], setup: Setup) -> Outcome {
 
 /// Like [`replay`], and passes the fraction completed to `progress`.
 pub fn replay_with_progress(requests: &[Request], setup: Setup, progress: &dyn Fn(f64)) -> Outcome {
-    let mut ids: Vec<ChunkId> = requests.iter().flat_map(Request::chunks).collect();
+    // The lists have one entry per access, and spare capacity would double the memory of a large trace.
+    let count = requests.iter().map(|request| request.chunks().count()).sum();
+    let mut ids: Vec<ChunkId> = Vec::with_capacity(count);
+    ids.extend(requests.iter().flat_map(Request::chunks));
     ids.sort_unstable();
     ids.dedup();
     ids.shrink_to_fit();
     let index = |id: ChunkId| ids.partition_point(|other| *other < id);
-    let accesses: Vec<usize> = requests.iter().flat_map(Request::chunks).map(index).collect();
+    let mut accesses = Vec::with_capacity(count);
+    accesses.extend(requests.iter().flat_map(Request::chunks).map(index));
     let capacity = ((ids.len() as f64 * setup.fast_share).ceil() as usize).min(ids.len());
     // Each policy covers `share` of the progress.
     let mut done = 0.0;

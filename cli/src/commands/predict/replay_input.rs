@@ -119,7 +119,8 @@ fn length(span: Duration) -> String {
     match span.as_secs_f64() {
         seconds @ 172_800.0.. => format!("{:.1} days", seconds / 86_400.0),
         seconds @ 7200.0.. => format!("{:.1} hours", seconds / 3600.0),
-        seconds => format!("{:.1} minutes", seconds / 60.0),
+        seconds @ 120.0.. => format!("{:.1} minutes", seconds / 60.0),
+        seconds => format!("{seconds:.1} seconds"),
     }
 }
 

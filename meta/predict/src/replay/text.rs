@@ -11,6 +11,8 @@ use super::input::{ReadError, invalid};
 pub const SEPARATORS: [u8; 4] = *b",;\t|";
 /// Limits the memory of one row, which an unclosed quote would extend to the end of the file.
 const ROW_BYTES_MAX: usize = 1 << 20;
+/// Larger input gets one buffer of the maximum size.
+const SMALL_BYTES: u64 = 16 << 20;
 const ROWS_MAX: u64 = 20_000_000;
 const ROW_TOO_LONG: &str =
     "the row exceeds 1 MiB; look for an unclosed quote or a run of blank lines";
@@ -26,25 +28,38 @@ pub fn decompressed<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn Read + 
 /// Decompresses and [decodes](decode) the input, which may have `mib_max` MiB after decompression.
 pub fn read(input: impl Read, mib_max: u64) -> Result<String, ReadError> {
     let (mut bytes, bytes_max) = (Vec::new(), mib_max << 20);
-    if decompressed(input)?.take(bytes_max + 1).read_to_end(&mut bytes)? as u64 > bytes_max {
+    let mut input = decompressed(input)?.take(bytes_max + 1);
+    if input.by_ref().take(SMALL_BYTES).read_to_end(&mut bytes)? as u64 == SMALL_BYTES {
+        // Doubling would need up to three times the limit. Pages that stay unused cost no memory.
+        bytes.try_reserve_exact(input.limit() as usize + 1).map_err(io::Error::from)?;
+        input.read_to_end(&mut bytes)?;
+    }
+    if bytes.len() as u64 > bytes_max {
         let line = bytes.iter().map(|&byte| u64::from(byte == b'\n')).sum::<u64>() + 1;
         let cause = format!("the input exceeds {mib_max} MiB uncompressed; split the file");
         return Err(invalid(line, cause));
     }
-    bytes.shrink_to_fit();
-    Ok(decode(bytes))
+    Ok(decode(bytes)?)
+}
+
+/// Collects characters without spare capacity, and fails if there is no memory for them.
+fn encode(chars: impl Iterator<Item = char> + Clone) -> io::Result<String> {
+    let mut text = String::new();
+    text.try_reserve_exact(chars.clone().map(char::len_utf8).sum())?;
+    text.extend(chars);
+    Ok(text)
 }
 
 /// Decodes UTF-8, UTF-16 with a byte order mark, or Latin-1, and converts line endings to LF.
-pub fn decode(mut bytes: Vec<u8>) -> String {
+pub fn decode(mut bytes: Vec<u8>) -> io::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let chars = char::decode_utf16(bytes.as_chunks().0.iter().copied().map(unit));
-        chars.map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect::<String>().into_bytes()
+        encode(chars.map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER))).map(String::into_bytes)
     };
     if bytes.starts_with(&[0xff, 0xfe]) {
-        bytes = utf16(&bytes, u16::from_le_bytes);
+        bytes = utf16(&bytes, u16::from_le_bytes)?;
     } else if bytes.starts_with(&[0xfe, 0xff]) {
-        bytes = utf16(&bytes, u16::from_be_bytes);
+        bytes = utf16(&bytes, u16::from_be_bytes)?;
     }
     if bytes.contains(&b'\r') {
         let mut follows_return = false;
@@ -59,11 +74,11 @@ pub fn decode(mut bytes: Vec<u8>) -> String {
     }
     // Only names can be other than ASCII, and reading them as Latin-1 keeps them distinct.
     let mut text = String::from_utf8(bytes)
-        .unwrap_or_else(|error| error.as_bytes().iter().copied().map(char::from).collect());
+        .or_else(|error| encode(error.as_bytes().iter().copied().map(char::from)))?;
     if text.contains('\u{feff}') {
         text.retain(|c| c != '\u{feff}');
     }
-    text
+    Ok(text)
 }
 
 /// Returns the lines that are not blank, trimmed, with their numbers and their offsets in `text`.
