@@ -257,7 +257,8 @@ impl Authority {
 
     /// Refuses a lifetime that ends more than a day after the CA's. Signing shortens any lifetime to the CA's.
     pub(super) fn check_lifetime(&self, lifetime: Duration) -> Result<(), Failure> {
-        chain::check(&self.chain, now()).map_err(|reason| self.cannot_issue(reason))?;
+        chain::check(&self.chain, &self.trusted, now())
+            .map_err(|reason| self.cannot_issue(reason))?;
         if lifetime.as_secs() <= (self.expires() - now() + DAY_SECONDS).unsigned_abs() {
             return Ok(());
         }
@@ -303,7 +304,8 @@ impl Authority {
         lifetime: Duration,
         key: &impl PublicKeyData,
     ) -> Result<(Certificate, String), Failure> {
-        chain::check(&self.chain, now()).map_err(|reason| self.cannot_issue(reason))?;
+        chain::check(&self.chain, &self.trusted, now())
+            .map_err(|reason| self.cannot_issue(reason))?;
         let mut parameters = parameters(&identity.name, lifetime, self.expires())?;
         for uri in identity.uris() {
             let uri = uri.try_into().map_err(anyhow::Error::from)?;
@@ -319,7 +321,9 @@ impl Authority {
             parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let mut presented = vec![self.signer.certificate(&parameters, key)?];
-        presented.extend(self.chain.iter().filter(|link| !link.is_issued_by(link)).cloned());
+        presented.extend(self.chain.iter().cloned());
+        // Peers have the root already.
+        presented.pop_if(|top| top.issuer == top.subject);
         if presented.iter().map(|link| link.der.len()).sum::<usize>() > CHAIN_BYTES_MAX {
             return Err(Failure::new(
                 Code::Usage,

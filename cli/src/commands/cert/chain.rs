@@ -38,7 +38,11 @@ pub(super) fn check_signs_lists(authority: &Certificate) -> Result<(), String> {
 }
 
 /// Checks what the verifier takes on trust in a root, but QEMU and libnbd do not.
-pub(super) fn check(chain: &[Certificate], now: i64) -> Result<(), String> {
+pub(super) fn check(
+    chain: &[Certificate],
+    trusted: &[Certificate],
+    now: i64,
+) -> Result<(), String> {
     for (below, link) in (0_u32..).zip(chain) {
         let (name, parsed) = (&link.name, link.x509());
         let constraints = parsed.basic_constraints().ok().flatten();
@@ -59,6 +63,15 @@ pub(super) fn check(chain: &[Certificate], now: i64) -> Result<(), String> {
         } else {
             continue;
         });
+    }
+    // `of_key` ends the chain at a signature that it cannot verify.
+    if let Some(top) = chain.last().filter(|top| top.issuer != top.subject)
+        && let Some(issuer) = trusted.iter().find(|link| link.subject == top.issuer)
+    {
+        return Err(format!(
+            "peers would reject the signature of {} on {}: it is invalid, or its algorithm is not supported",
+            issuer.name, top.name
+        ));
     }
     chain.first().map_or(Ok(()), check_signs_lists)
 }
