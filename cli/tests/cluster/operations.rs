@@ -228,6 +228,8 @@ impl ByHand {
             self.running.push((ours, server));
             self.await_new_server(text);
         } else if ours == "tidewater health" {
+            // Another finding, such as a server that is slow for a moment, may come first.
+            self.shell.await_code(&format!("{{ {ours} || true; }} | grep -w NODE_DOWN"), 0);
             self.shell.await_code(&ours, UNHEALTHY);
         } else if ours.contains(" remove-member ") {
             // An earlier attempt that timed out may already have removed the member.

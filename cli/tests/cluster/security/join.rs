@@ -170,12 +170,14 @@ fn a_join_continues_after_a_full_disk_and_after_a_kill() {
     fs::write(site.path("etc/chunkserver.toml"), "[journal]\nsize = '64MiB'\n").expect("writable");
     let disk = SmallDisk::under(site.path("etc/tls"), "8M");
     disk.fill();
+    // The sync returns ext4's reservations, which leaves room for a few small files.
+    site.shell.run("while head -c 1024 /dev/zero >> etc/tls/filler; do sync etc/tls/filler; done 2> /dev/null");
     let (meta, shard) = (site.shell.port(), site.shell.port());
     let command = format!(
         "tidewater join {token} --config-dir etc --data-dir data --timeout 1m \
          --meta-listen 127.0.0.1:{meta} --shard-listen 127.0.0.1:{shard}"
     );
-    assert_eq!(site.shell.code_of(&command), Some(1));
+    assert_eq!(site.shell.code_of(&format!("{command} --start none")), Some(1));
     site.await_log("No space left");
     await_state(&site, &id, "joining");
     assert_refused(join(&site, "second", &token), CONFLICT, "already been used");
