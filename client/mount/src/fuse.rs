@@ -106,7 +106,8 @@ impl Server {
         let session = Session { device: Arc::clone(&device), files, runtime: Handle::current() };
         let (sender, running) = watch::channel(());
         thread::Builder::new().name("fuse".to_owned()).spawn(move || {
-            tracing::debug!(error = %session.run(), "FUSE session ended");
+            let error = session.run();
+            tracing::debug!(%error, "FUSE session ended");
             drop(sender);
         })?;
         Ok(Self { device, running })
