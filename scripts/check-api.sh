@@ -67,16 +67,11 @@ if grown=$(shapes client/src | grep -vxFf <(shapes "$root/client/src")); then
   exit 1
 fi
 
-members=$(grep '^members = ' Cargo.toml)
-for member in $(tr -d '[]",' <<<"${members#*=}"); do convert "$member"; done
-# With the current dependencies and profiles, the build directory can be shared. Dropped dependencies are added back.
-dropped=$(awk -F' = ' 'NR == FNR { current[$1]; next } /^\[/ { section = $0 }
-  section == "[workspace.dependencies]" && NF > 1 && !($1 in current)' "$root/Cargo.toml" Cargo.toml)
-{
-  printf '[workspace]\nresolver = "3"\n%s\n' "$members"
-  sed -n -e "s|path = \"|&$root/|" -e '/^\[workspace\./,$p' "$root/Cargo.toml" |
-    awk -v dropped="$dropped" '{ print } $0 == "[workspace.dependencies]" { print dropped }'
-} >Cargo.toml
+members=$(sed -n 's/^members = //p' Cargo.toml | tr -d '[]",')
+for member in $members; do convert "$member"; done
+# The current profiles and lock file let the check share a build directory with other builds.
+sed -i -e "s|path = \"|&$root/|" -e '/^\[profile/,$d' Cargo.toml
+sed -n '/^\[profile/,$p' "$root/Cargo.toml" >>Cargo.toml
 cp "$root/Cargo.lock" .
 
 status=0
@@ -84,12 +79,12 @@ cargo check --workspace --bins --tests --examples --keep-going --quiet --color n
   2>cargo.log || status=$?
 # A match without the new variants, a pattern without the new fields, and an initializer without them.
 additions='error\[E(0004|0027|0063)\]'
-errors=$(grep -E '(^|: )error[[:]' cargo.log | grep -v '^error: could not compile .released-' | sort -u || true)
+errors=$(grep -E '(^|: )error(\[|:)' cargo.log | grep -v '^error: could not compile .released-' | sort -u || true)
 if breaks=$(printf %s "$errors" | grep -vE "^[^/].*: $additions"); then
   printf 'code written for %s no longer compiles:\n%s\n' "$commit" "$breaks" >&2
   exit 1
 elif [ $status != 0 ] && [ -z "$errors" ]; then
-  cat cargo.log >&2
+  grep -v ': warning: ' cargo.log >&2
   exit 1
 fi
 echo "PASS: the $(find . -name imports.rs -exec cat {} + | wc -l) exports of $commit and its code compile," \
