@@ -257,7 +257,7 @@ fn unmount(args: &UnmountArgs) -> anyhow::Result<u8> {
         Some(mounted) if args.force => mounted.abort(UNMOUNT_TIMEOUT)?,
         Some(mounted) if !args.lazy => match mounted.end(helper::command, UNMOUNT_TIMEOUT) {
             Err(error @ tidewater_mount::Error::StillAttached) => {
-                eprintln!("umount.tidewater: {error}")
+                eprintln!("umount.tidewater: {error}");
             }
             ended => ended?,
         },

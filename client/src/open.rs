@@ -37,6 +37,7 @@ pub enum Mode {
 /// let options = Open::exclusive().program("db", "1").take_over_own().queue_depth(32);
 /// ```
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct Open {
     pub(crate) mode: Mode,
     pub(crate) take_over: bool,

@@ -89,7 +89,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     );
     print_row!["target at 10,000", "5 %", "", "", "80 %", "10 s", "60 s"];
     for &segments in &args.segments {
-        let row = measure(&args, &runtime, segments);
+        let row = measure(args, &runtime, segments);
         println!("{}", row.with_context(|| format!("measuring {segments} segments"))?);
     }
     if args.catalog_gib > 0 {

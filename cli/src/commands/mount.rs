@@ -267,16 +267,14 @@ impl From<Error> for Failure {
                 (Code::Conflict, Some("`tidewater volume device list` shows it"))
             }
             Error::DeviceInUse { .. } => (Code::Conflict, Some("stop its users first")),
-            Error::CannotRestart(_) => (Code::Conflict, None),
             Error::NotResumed(_) => (
                 Code::TimedOut,
                 Some("I/O waits until one does; run `tidewater health` to find the cause"),
             ),
-            Error::NotRoot => (Code::Usage, None),
             Error::NoDriver => {
                 (Code::Usage, Some("load the nbd module, or the fuse and loop modules"))
             }
-            Error::AlreadyMounted(_) => (Code::Conflict, None),
+            Error::AlreadyMounted(_) | Error::CannotRestart(_) => (Code::Conflict, None),
             Error::StillInUse { .. } => (
                 Code::Conflict,
                 Some("close its open files, and unmount its bind mounts in every mount namespace"),
@@ -301,7 +299,7 @@ impl From<Error> for Failure {
                 Code::Other,
                 Some("find the blocked process on this host before restarting the agent"),
             ),
-            Error::Config(ConfigError::ZeroTime) => (Code::Usage, None),
+            Error::NotRoot | Error::Config(ConfigError::ZeroTime) => (Code::Usage, None),
             // These messages start with a setting, which is named like its flag.
             Error::Config(error) => return Self::new(Code::Usage, format!("--{error}")),
             _ => (Code::Other, None),

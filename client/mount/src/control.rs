@@ -253,7 +253,7 @@ impl Mount {
         }
         let Target { source, usage } = &self.record.target;
         let is_mounted_here =
-            |directory: &&PathBuf| self.is_on(mounted_device(directory).ok().flatten());
+            |directory: &&PathBuf| self.is_on(mounted_device(directory).ok().flatten().as_deref());
         let mounted = usage.directory.as_ref().filter(is_mounted_here);
         match (source.nbd, source.device()) {
             (Some(index), _) => nbd::disconnect(index, &source.name)?,
@@ -268,11 +268,11 @@ impl Mount {
     }
 
     /// Whether the device has this `major:minor` number.
-    fn is_on(&self, number: Option<String>) -> bool {
+    fn is_on(&self, number: Option<&str>) -> bool {
         let device = self.device.as_ref().and_then(|device| device.metadata().ok());
         let own = device.map(|device| device.rdev());
         let own = own.map(|own| format!("{}:{}", rustix::fs::major(own), rustix::fs::minor(own)));
-        own.is_some() && own == number
+        own.is_some() && own.as_deref() == number
     }
 }
 
@@ -347,7 +347,7 @@ fn resolve(directory: &Path) -> Result<PathBuf> {
 pub fn mounted_at(directory: &Path) -> Result<Mount> {
     let directory = resolve(directory)?;
     let number = mounted_device(&directory).context("read the mount table")?;
-    let is_there = |mount: &Mount| mount.directory.is_some() && mount.is_on(number.clone());
+    let is_there = |mount: &Mount| mount.directory.is_some() && mount.is_on(number.as_deref());
     let mounts = if number.is_some() { list()? } else { Vec::new() };
     mounts.into_iter().find(is_there).ok_or(Error::NotMounted(directory))
 }

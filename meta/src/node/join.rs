@@ -56,7 +56,7 @@ pub(super) fn divert(
 async fn serve(node: &Arc<Node>, socket: TcpStream, credentials: &Credentials) -> io::Result<()> {
     let from = socket.peer_addr()?.ip();
     let answer = |request| service::join::answer(node, request, from);
-    timeout(EXCHANGE_TIMEOUT, join::serve(socket, credentials, answer)).await?
+    timeout(EXCHANGE_TIMEOUT, Box::pin(join::serve(socket, credentials, answer))).await?
 }
 
 /// Records each expiry, so that a later leader with a slower clock cannot accept the token.

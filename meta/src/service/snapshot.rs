@@ -37,7 +37,7 @@ fn describe(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot> {
     let is_visible = |name: &String| program.as_ref().is_none_or(|program| program.may_use(name));
     let mut clones = state.clone_names(|parent| parent == key);
     clones.retain(is_visible);
-    is_visible(&snapshot.volume).then(|| rpc::Snapshot { clones, ..snapshot })
+    is_visible(&snapshot.volume).then_some(rpc::Snapshot { clones, ..snapshot })
 }
 
 /// Omits the clones, which an image may have by the thousand and which a reader does not need.

@@ -307,7 +307,7 @@ impl Service<'_> {
     /// Starts writing the fragments of a base that the record lists as building. Returns false if the server is
     /// busy with another base. Unless the build is aborted, a `Built` or `BuildFailed` event follows.
     pub(super) fn begin_base(&mut self, base: (SegmentId, BaseId), chunks: ChunkSet) -> bool {
-        let build = Build::begin(&mut self.context, base, chunks);
+        let build = Build::begin(&self.context, base, chunks);
         build.map(|build| self.parts.build = Some(build)).is_some()
     }
 
@@ -355,9 +355,9 @@ impl Service<'_> {
     /// Takes the scrub's verdict on a chunk of `id`, which may not be a fragment.
     pub(super) fn scrubbed(&mut self, id: ReplicaId, extent: Extent, is_corrupt: bool) {
         if is_corrupt {
-            self.parts.holder.damage(&mut self.context, id, extent.chunks().start);
+            self.parts.holder.damage(&self.context, id, extent.chunks().start);
         } else {
-            self.parts.holder.scrubbed(&mut self.context, id, extent.chunks().start);
+            self.parts.holder.scrubbed(&self.context, id, extent.chunks().start);
         }
     }
 }

@@ -171,7 +171,9 @@ fn a_join_continues_after_a_full_disk_and_after_a_kill() {
     let disk = SmallDisk::under(site.path("etc/tls"), "8M");
     disk.fill();
     // The sync returns ext4's reservations, which leaves room for a few small files.
-    site.shell.run("while head -c 1024 /dev/zero >> etc/tls/filler; do sync etc/tls/filler; done 2> /dev/null");
+    site.shell.run(
+        "while head -c 1024 /dev/zero >> etc/tls/filler; do sync etc/tls/filler; done 2> /dev/null",
+    );
     let (meta, shard) = (site.shell.port(), site.shell.port());
     let command = format!(
         "tidewater join {token} --config-dir etc --data-dir data --timeout 1m \

@@ -49,7 +49,7 @@ pub struct Lock<'a> {
     has_file: Cell<bool>,
     has_heartbeat: Cell<bool>,
     /// Held by a prune on a full disk. No other process can take this lock over, so it needs no announcements.
-    kernel_lock: OnceCell<File>,
+    locked_file: OnceCell<File>,
     /// The files that a prune which lost its lock may still delete.
     condemned: OnceCell<HashSet<String>>,
     /// The number of this prune's current intent file, and whether the file has been written.
@@ -72,7 +72,7 @@ impl<'a> Lock<'a> {
             path: format!("{LOCKS}/{:032x}.{extension}", rand::random::<u128>()),
             has_file: Cell::new(false),
             has_heartbeat: Cell::new(false),
-            kernel_lock: OnceCell::new(),
+            locked_file: OnceCell::new(),
             condemned: OnceCell::new(),
             intent: Cell::new((0, false)),
             leftovers: RefCell::default(),
@@ -165,7 +165,7 @@ impl<'a> Lock<'a> {
             return Err(error);
         };
         let file = directory.lock(MARKER).await?.ok_or_else(|| self.busy())?;
-        self.kernel_lock.get_or_init(|| file);
+        self.locked_file.get_or_init(|| file);
         Ok(())
     }
 
@@ -196,7 +196,7 @@ impl<'a> Lock<'a> {
         let store = &self.repository.store;
         let unanswered = store.unanswered();
         let deleted = async {
-            if self.kernel_lock.get().is_none()
+            if self.locked_file.get().is_none()
                 && let Err(error) = self.announce(paths).await
             {
                 self.lock_without_space(error).await?;

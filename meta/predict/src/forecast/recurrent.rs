@@ -1,5 +1,5 @@
 //! The arithmetic of one LSTM layer with a linear head: the forward step, backpropagation through
-//! time, and the AdamW optimiser. Matrices have one row per sequence of a batch.
+//! time, and the `AdamW` optimiser. Matrices have one row per sequence of a batch.
 
 use ndarray::{Array2, Axis, Zip, concatenate, s};
 

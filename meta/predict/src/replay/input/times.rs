@@ -90,8 +90,8 @@ impl Times {
     fn written(&mut self, cell: &str, line: u64) -> Option<Timestamp> {
         let words = Words::parse(&cell.to_lowercase())?;
         let date = match (words.month, &words.numbers[..]) {
-            (Some(month), &[year @ (100..), day] | &[day, year]) => date(year, month, day),
-            (None, &[year @ (100..), month, day]) => date(year, month, day),
+            (Some(month), &[year @ (100..), day] | &[day, year])
+            | (None, &[year @ (100..), month, day]) => date(year, month, day),
             (None, &[a, b, c]) => self.numeric([a, b, c], words.has_dots, cell, line),
             _ => None,
         }?;
