@@ -16,6 +16,10 @@ super::service_calls! {
     roll_back_migration(MigrationRequest) -> Migration;
     /// Changes a volume's replication factor.
     set_replicas(SetReplicasRequest) -> Empty;
+}
+
+super::service_calls! {
+    pins_client::PinsClient:
     /// Lifts a volume's pin, so that the planner and the balancers may move it again.
     unpin_volume(UnpinVolumeRequest) -> Empty;
 }

@@ -16,12 +16,16 @@ super::service_calls! {
     list_backtests(ListBacktestsRequest) -> ListBacktestsReply;
     /// Lists recent decisions with their explanations, oldest first.
     list_decisions(Empty) -> ListDecisionsReply;
-    /// Returns what the planner has achieved on each of the last days.
-    get_predict_report(PredictReportRequest) -> PredictReport;
     /// Returns one decision with its explanation.
     get_decision(DecisionRequest) -> Decision;
     /// Carries out a pending decision.
     approve_decision(DecisionRequest) -> Decision;
     /// Drops a pending decision, or undoes a started one.
     veto_decision(DecisionRequest) -> Decision;
+}
+
+super::service_calls! {
+    predict_reports_client::PredictReportsClient:
+    /// Returns what the planner has achieved on each of the last days.
+    get_predict_report(PredictReportRequest) -> PredictReport;
 }

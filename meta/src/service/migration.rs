@@ -37,7 +37,6 @@ unary_service! {
     resume_migration(MigrationRequest) -> Migration;
     roll_back_migration(MigrationRequest) -> Migration;
     set_replicas(SetReplicasRequest) -> Empty;
-    unpin_volume(UnpinVolumeRequest) -> Empty;
 }
 
 /// Plans a migration against the leader's current view. Commit the result as [`Op::Start`].
@@ -192,7 +191,7 @@ async fn set_replicas(
     Ok(rpc::Empty {})
 }
 
-async fn unpin_volume(
+pub(super) async fn unpin_volume(
     node: &Node,
     request: rpc::UnpinVolumeRequest,
 ) -> Result<rpc::Empty, Failure> {

@@ -45,7 +45,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Upgrades/FinalizeUpgrade
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
          JoinTokens/CreateJoinToken JoinTokens/ListJoinTokens JoinTokens/DeleteJoinToken
-         Migrations/SetReplicas Migrations/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
+         Migrations/SetReplicas Pins/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
          Failovers/ApplyProgram Failovers/ControlProgram
          Attachments/CreateTemporarySnapshot Backups/ExpectBackups
          Predictions/SetPredictSettings Predictions/RetrainModels Predictions/ApproveDecision Predictions/VetoDecision
@@ -65,7 +65,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Meta/ListEvents Meta/Watch Migrations/ListMigrations Migrations/GetMigration Upgrades/GetUpgradeStatus
          Warnings/ListWarnings Erasure/ListCodingStatus Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos
          Failovers/ListSupervisedPrograms Predictions/GetPredictStatus Predictions/ListScores Predictions/GetForecast
-         Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision Predictions/GetPredictReport
+         Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision PredictReports/GetPredictReport
          Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules Jobs/ListJobs
          Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap Space/ListSpaceForecasts
          Health/GetHealth Health/ListVolumeHealth",

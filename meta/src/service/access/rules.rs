@@ -141,11 +141,12 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Migrations", "ListMigrations" | "GetMigration") => only(READ),
         ("Migrations", "StartMigration" | "PauseMigration" | "ResumeMigration") => only(ADMIN),
-        ("Migrations", "RollBackMigration" | "SetReplicas" | "UnpinVolume") => only(ADMIN),
+        ("Migrations", "RollBackMigration" | "SetReplicas") => only(ADMIN),
+        ("Pins", "UnpinVolume") => only(ADMIN),
 
         ("Predictions", "GetPredictStatus" | "ListScores" | "GetForecast") => only(READ),
         ("Predictions", "ListBacktests" | "ListDecisions" | "GetDecision") => only(READ),
-        ("Predictions", "GetPredictReport") => only(READ),
+        ("PredictReports", "GetPredictReport") => only(READ),
         ("Predictions", "SetPredictSettings" | "RetrainModels") => only(ADMIN),
         ("Predictions", "ApproveDecision" | "VetoDecision") => only(ADMIN),
 

@@ -6,10 +6,11 @@ mod status;
 
 use tidewater_proto::rpc::{self, predictions_server};
 
+pub(super) use self::status::get_predict_report;
 use self::{
     decisions::{approve_decision, get_decision, list_decisions, veto_decision},
     forecasts::{get_forecast, list_backtests, list_scores},
-    status::{get_predict_report, get_predict_status},
+    status::get_predict_status,
 };
 use super::{failure::Failure, unary_service};
 use crate::{
@@ -32,7 +33,6 @@ unary_service! {
     list_backtests(ListBacktestsRequest) -> ListBacktestsReply;
     list_decisions(Empty) -> ListDecisionsReply;
     get_decision(DecisionRequest) -> Decision;
-    get_predict_report(PredictReportRequest) -> PredictReport;
     approve_decision(DecisionRequest) -> Decision;
     veto_decision(DecisionRequest) -> Decision;
 }

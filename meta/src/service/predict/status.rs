@@ -125,7 +125,7 @@ fn waiting_for(state: &State, status: &rpc::PredictStatus) -> Vec<String> {
     conditions.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text).collect()
 }
 
-pub(super) async fn get_predict_report(
+pub(crate) async fn get_predict_report(
     node: &Node,
     request: rpc::PredictReportRequest,
 ) -> Result<rpc::PredictReport, Failure> {

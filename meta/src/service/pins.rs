@@ -1,0 +1,10 @@
+//! The `Pins` gRPC service. It is apart from `Migrations`, whose released trait cannot gain methods.
+
+use tidewater_proto::rpc::pins_server;
+
+use super::{migration::unpin_volume, unary_service};
+
+unary_service! {
+    pins_server::Pins, pins_server::PinsServer<Service>;
+    unpin_volume(UnpinVolumeRequest) -> Empty;
+}
