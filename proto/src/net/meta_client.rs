@@ -32,7 +32,7 @@ pub use crate::compat::Patience;
 const LEADER_KEY: &str = "tidewater-leader";
 /// Prefix of the message of a call that the caller's certificate does not allow.
 const DENIED: &str = "permission denied: ";
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// HTTP/2 keepalive interval and timeout. Without keepalives, a watch on a hung or partitioned node would
 /// wait indefinitely.
 const KEEPALIVE: Duration = Duration::from_secs(1);

@@ -1,17 +1,22 @@
 //! gRPC channels and listeners that use the process's credentials.
 
-use std::{error::Error, io, iter};
+use std::{error::Error, io, iter, time::Duration};
 
 use futures::{StreamExt as _, future::ready};
 use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     net::TcpStream,
+    time::timeout,
 };
 use tonic::transport::{Channel, Endpoint, Uri, server::Connected};
 
 use super::{Caller, Credentials, Mode, Stream};
+use crate::meta_client::CONNECT_TIMEOUT;
 
+/// Time to connect, handshake and receive the server's settings. This takes three round trips and work by the server,
+/// so the limit for a TCP connection alone would lock clients out of a distant or busy node.
+const SET_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Concurrent handshakes per listener. Further connections wait in the kernel's backlog.
 const HANDSHAKES_MAX: usize = 1_024;
 
@@ -36,7 +41,7 @@ pub fn channel(endpoint: &Endpoint, credentials: Option<&Credentials>) -> Channe
         return endpoint.connect_lazy();
     };
     let connector = tower::service_fn(move |uri| connect(credentials.clone(), uri));
-    endpoint.connect_with_connector_lazy(connector)
+    endpoint.clone().connect_timeout(SET_UP_TIMEOUT).connect_with_connector_lazy(connector)
 }
 
 async fn connect(
@@ -44,7 +49,7 @@ async fn connect(
     uri: Uri,
 ) -> Result<TokioIo<BufReader<Stream>>, Box<dyn Error + Send + Sync>> {
     let address = uri.authority().map(ToString::to_string).unwrap_or_default();
-    let socket = TcpStream::connect(&address).await?;
+    let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await??;
     socket.set_nodelay(true)?;
     let handshake = async {
         let mut stream = BufReader::new(credentials.connect(socket).await?.ending_on_renewal());
