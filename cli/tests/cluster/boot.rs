@@ -53,7 +53,7 @@ fn the_guides_fstab_line_mounts_once_waits_for_the_cluster_and_unmounts() {
 
     host.cluster.kill(Daemon::Meta(0)).expect("killed");
     assert_eq!(shell.code_of("mount -o wait=1s srv/db"), Some(32));
-    let _waiting = shell.start("sh -c 'mount -a && touch mounted'");
+    let _waiting = shell.start("env -u TIDEWATER_PARENT sh -c 'mount -a && touch mounted'");
     host.cluster.restart(Daemon::Meta(0)).expect("restarted");
     shell.await_code("[ -e mounted ]", 0);
     shell.run(

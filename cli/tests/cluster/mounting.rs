@@ -242,11 +242,7 @@ fn io_continues_without_loss_through_kills_a_pause_and_an_upgrade() {
         await_progress();
         let device = host.serving();
         signal(&device["serverPid"], Signal::STOP);
-        // The volume is found by its attachment, not by its name.
-        host.ok(&format!("volume rename {VOLUME} elsewhere"));
-        host.create(VOLUME, 1);
-        host.ok(&format!("volume delete {VOLUME}"));
-        host.ok(&format!("volume rename elsewhere {VOLUME}"));
+        host.ok(&format!("snapshot create {VOLUME}@paused"));
         signal(&device["serverPid"], Signal::CONT);
 
         // Both processes die, one after the other, while no attachment can be resumed.
@@ -379,7 +375,7 @@ fn a_raw_device_keeps_its_data_grows_and_is_not_detached_while_in_use() {
     let host = Host::start();
     host.create("v", 64);
     let attached = host.ok("volume device attach v").json();
-    pin("failover", "device attach", &attached);
+    pin("failover", "volume device attach", &attached);
     let device = text(&attached["device"]);
     host.run("volume device attach v").expect_code(4);
     tool::run("mkfs.ext4", &["-q", device]);
@@ -388,14 +384,16 @@ fn a_raw_device_keeps_its_data_grows_and_is_not_detached_while_in_use() {
     fs::write(host.path("m/file"), "data").expect("written");
     host.run("volume device detach v").expect_code(4);
     host.run("volume unmount ./m").expect_code(3);
-    host.ok("volume resize v --size 256MiB");
+    host.ok("volume resize v 256MiB");
     let size = || match tool::run("blockdev", &["--getsize64", device]) {
         size if size.trim() == (256_u64 << 20).to_string() => Ok(()),
         size => Err(size),
     };
     wait_until("the device to grow", LIMIT, size).unwrap();
     tool::run("umount", &[&host.path("m")]);
-    host.ok(&format!("volume device detach {device}"));
+    pin("failover", "volume device list", &host.ok("volume device list").json());
+    let detached = host.ok(&format!("volume device detach {device}")).json();
+    pin("failover", "volume device detach", &detached);
     host.run("volume device detach v").expect_code(3);
     host.assert_released();
 
@@ -404,7 +402,7 @@ fn a_raw_device_keeps_its_data_grows_and_is_not_detached_while_in_use() {
     assert_eq!(fs::read_to_string(host.path("m/file")).expect("readable"), "data");
     host.run("volume device detach v").expect_code(4);
     // Without CAP_SYS_RESOURCE, the failure to grow is reported instead.
-    host.ok("volume resize v --size 512MiB");
+    host.ok("volume resize v 512MiB");
     let outcome = wait_until("growth or a finding", LIMIT, || {
         let health = host.run("health").stdout;
         let is_reported = health.contains("MOUNT_NOT_GROWN") && health.contains("CAP_SYS_RESOURCE");
@@ -429,7 +427,7 @@ fn xfs_grows_while_mounted_and_under_an_agent() {
     );
     host.create("v", 320);
     host.ok("volume mount v ./m --format --fs-type XFS");
-    host.ok("volume resize v --size 640MiB");
+    host.ok("volume resize v 640MiB");
     await_growth(&host.path("m"), 500);
     host.ok("volume unmount ./m");
 
@@ -442,7 +440,7 @@ fn xfs_grows_while_mounted_and_under_an_agent() {
         "tidewater agent run app --instance a --mount v=$PWD/m -- sh -c '{report}'"
     ));
     shell.await_code("[ $(cat size) -gt 500 ]", 0);
-    host.ok("volume resize v --size 1GiB");
+    host.ok("volume resize v 1GiB");
     shell.await_code("[ $(cat size) -gt 900 ]", 0);
     assert!(agent.stop().success());
 }
@@ -469,7 +467,9 @@ fn snapshots_and_clones_of_a_live_file_system_mount_beside_it() {
         host.ok(&format!("volume mount {kind}@frozen ./frozen"));
         host.ok(&format!("volume mount {kind}-clone ./clone"));
         if can_hand_over(&mounted) {
-            host.ok("volume device restart --all");
+            let mut restarted = host.ok("volume device restart --all").json();
+            restarted["items"].as_array_mut().expect("a list").truncate(1);
+            pin("failover", "volume device restart", &restarted);
         }
         for name in ["crashed", "frozen", "clone"] {
             assert_eq!(read(&format!("{name}/synced")).trim(), kind, "{name}");

@@ -37,7 +37,7 @@ kill -STOP "$server" "$(field keeperPid)" && kill -9 "$server" "$(field keeperPi
 await '[ "$(field state)" = stopped ]'
 tidewater volume device restart /mnt --timeout 2m
 progresses
-tidewater volume resize disk --size 256MiB
+tidewater volume resize disk 256MiB
 await '[ "$(df -m /mnt | awk "END { print \$2 }")" -gt 200 ]'
 echo journalled >/mnt/recent && sync /mnt/recent
 tidewater snapshot create disk@live --timeout 1m
