@@ -156,6 +156,18 @@ fn the_directories_of_a_killed_cluster_are_clean_and_a_corrupt_byte_is_found() {
         bytes => Err(format!("{bytes} bytes")),
     })
     .expect("chunks are stored");
+    // The second half of each meta node's write-ahead log must hold entries that the node has acknowledged.
+    for index in 0..30 {
+        scene
+            .cluster
+            .create_volume(
+                &format!("filler-{index}"),
+                MIB,
+                3,
+                tidewater_proto::rpc::Durability::Sync,
+            )
+            .expect("created");
+    }
     scene.cluster.kill_all().expect("killed");
     let before = verify(&directory(&scene, server), 0);
     assert!(before["blocks"].as_u64() > Some(0), "{before:#}");
