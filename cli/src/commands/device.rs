@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde::Serialize;
-use tidewater_client::{Cluster, rpc};
+use tidewater_client::{Cluster, rpc, tls};
 use tidewater_mount::{Driver, Mount, Options, State};
 use tidewater_proto::feature_level;
 
@@ -167,6 +167,9 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 /// Restarts a mount's processes, unless that would lose the mount or stall a running server.
 async fn restart(context: &Context, mount: &Mount) -> Result<Mount, Failure> {
     if mount.state == State::Serving {
+        // Each mount may belong to another cluster.
+        let load = |directory| tls::Credentials::load(directory, tls::Mode::Require);
+        tls::install(mount.tls_directory().map(load).transpose()?);
         let cluster = Cluster::builder().endpoints(mount.endpoints()).timeout(context.timeout);
         let status = cluster.build()?.status(rpc::StatusRequest {}).await?;
         if status.feature_level < feature_level::SEGMENT_PLANNING {

@@ -58,7 +58,7 @@ impl Host {
         // The record of mounts is the whole machine's otherwise.
         let record = "/run/tidewater-mounts";
         fs::create_dir_all(record).expect("created");
-        tool::run("mount", &["-t", "tmpfs", "tmpfs", record]);
+        tool::run("mount", &["-t", "tmpfs", "-o", "size=32m", "tmpfs", record]);
         Self { cluster }
     }
 
@@ -265,7 +265,8 @@ fn io_continues_without_loss_through_kills_a_pause_and_an_upgrade() {
                 Some(&*new)
             );
         }
-        // The keeper falls back to its own binary.
+        // The keeper falls back to its own binary, and needs no space.
+        tool::run("sh", &["-c", "! cat /dev/zero >/run/tidewater-mounts/filler 2>&-"]);
         fs::remove_file(&new).expect("removed");
         host.kill(&host.serving(), "serverPid");
         await_progress();
@@ -274,6 +275,7 @@ fn io_continues_without_loss_through_kills_a_pause_and_an_upgrade() {
     });
     host.ok("volume unmount ./m");
     host.assert_released();
+    fs::remove_file("/run/tidewater-mounts/filler").expect("removed");
 
     let attached = host.ok(&format!("volume device attach {VOLUME} --read-only")).json();
     tool::run("e2fsck", &["-fn", text(&attached["device"])]);

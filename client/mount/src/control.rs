@@ -114,7 +114,7 @@ impl Mount {
         let [server, keeper] = Role::BOTH.map(|role| entry.process(role));
         let is_dead = server.is_none() && keeper.is_none();
         let is_aborted = is_dead && source.nbd.is_none();
-        let reason = entry.read(file::LOST);
+        let reason = entry.lost();
         let reason = reason.or_else(|| is_aborted.then(|| "its server had died".to_owned()));
         let state = match server {
             _ if reason.is_some() => State::Lost,
@@ -186,6 +186,11 @@ impl Mount {
         &self.record.endpoints
     }
 
+    /// The directory of the server's certificate, if it has one.
+    pub fn tls_directory(&self) -> Option<&Path> {
+        self.record.tls_directory.as_deref()
+    }
+
     fn signal(&self, role: Role, signal: Signal) -> Result<Pid> {
         let pid = self.entry.process(role).and_then(|process| process.pid);
         let pid = pid.ok_or(Error::CannotRestart("its processes are in another PID namespace"))?;
@@ -218,22 +223,18 @@ impl Mount {
         release: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         self.revive(helper)?;
-        let mut result = self.entry.open(file::RESULT)?;
+        let result = self.entry.open(file::RESULT)?;
         release()?;
-        let mut text = String::new();
-        let has_ended = wait_until(timeout, || {
-            let is_running = self.entry.is_running();
-            drop(result.read_to_string(&mut text));
-            !is_running
-        });
-        match text.as_str() {
+        let has_ended = wait_until(timeout, || !self.entry.is_running());
+        let text = io::read_to_string(result)?;
+        match text.trim() {
             CLOSED => Ok(()),
             "" if !has_ended => Err(Error::StillAttached),
             "" => {
                 self.entry.remove();
                 Err(Error::ServerDied)
             }
-            _ => Err(Error::NotClosed(text)),
+            text => Err(Error::NotClosed(text.to_owned())),
         }
     }
 

@@ -141,6 +141,8 @@ pub(crate) async fn prepare(
         Exports::serve(vec![(disk.writing_to_overlay(), usage.clone())], options).await?;
     Task::Replay(writable.targets[0].clone()).run(options.helper, writable.take_root()).await?;
     writable.unused().await;
+    // The next device may get the same index.
+    writable.devices.iter_mut().for_each(nbd::Device::dismiss_guard);
     Ok((disk, usage))
 }
 

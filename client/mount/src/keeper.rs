@@ -76,7 +76,7 @@ pub(crate) fn start(
     if entry.is_stopped() {
         return Err(io::ErrorKind::NotFound.into());
     }
-    lock.set_len(0)?;
+    entry.overwrite(role.name(), "")?;
     let mut command = helper();
     if let Some(installed) = entry.read(file::BINARY).filter(|_| !use_own) {
         let own = std::mem::replace(&mut command, Command::new(installed));

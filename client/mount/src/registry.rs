@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::target::Target;
 
 const ROOT: &str = "/run/tidewater-mounts";
+const TEXT_BYTES_MAX: usize = 1024;
 
 /// The files of an entry, besides the lock of each [`Role`].
 pub(crate) mod file {
@@ -27,7 +28,7 @@ pub(crate) mod file {
     pub(crate) const OVERLAY: &str = "overlay";
     /// The size to which the device and its file system have grown.
     pub(crate) const GROWN: &str = "grown";
-    /// Why the mount's I/O fails.
+    /// Why the mount's I/O fails, or blank.
     pub(crate) const LOST: &str = "lost";
     /// Exists once every write is durable, and only the detach is left.
     pub(crate) const FLUSHED: &str = "flushed";
@@ -120,6 +121,10 @@ impl Entry {
         fs::create_dir(&entry.0)?;
         let lock = entry.open(Role::Server.name())?;
         lock.lock()?;
+        // A full `/run` must not keep a later server from starting or from reporting its result.
+        for name in [Role::Server.name(), Role::Keeper.name(), file::RESULT, file::LOST] {
+            entry.overwrite(name, "")?;
+        }
         Ok(Some((entry, lock)))
     }
 
@@ -143,6 +148,11 @@ impl Entry {
         fs::read_to_string(self.path(name)).ok()
     }
 
+    /// Why the mount is lost, if it is.
+    pub(crate) fn lost(&self) -> Option<String> {
+        self.read(file::LOST).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
+    }
+
     /// Replaces a file atomically.
     pub(crate) fn write(&self, name: &str, contents: impl AsRef<[u8]>) -> io::Result<()> {
         let temporary = self.path(&format!("{name}.{}", std::process::id()));
@@ -161,7 +171,14 @@ impl Entry {
     /// Records this process as the holder of `role`.
     pub(crate) fn announce(&self, role: Role, is_ready: bool) -> io::Result<()> {
         let line = format!("{} {} {}", std::process::id(), pid_namespace(), u8::from(is_ready));
-        self.open(role.name())?.write_all_at(line.as_bytes(), 0)
+        self.overwrite(role.name(), &line)
+    }
+
+    /// Writes a short text in place, padded with spaces. Only the first call needs free space.
+    pub(crate) fn overwrite(&self, name: &str, text: &str) -> io::Result<()> {
+        let text = &text[..text.floor_char_boundary(TEXT_BYTES_MAX)];
+        let padded = [text.as_bytes(), &[b' '; TEXT_BYTES_MAX][text.len()..]].concat();
+        self.open(name)?.write_all_at(&padded, 0)
     }
 
     pub(crate) fn process(&self, role: Role) -> Option<Process> {
@@ -170,7 +187,7 @@ impl Entry {
             return None;
         }
         let line = io::read_to_string(lock).unwrap_or_default();
-        let words: Vec<_> = line.split(' ').collect();
+        let words: Vec<_> = line.split_whitespace().collect();
         let pid = match words[..] {
             [pid, namespace, _] if namespace == pid_namespace() => pid.parse().ok(),
             _ => None,

@@ -8,7 +8,6 @@ use std::{
     convert::Infallible,
     fs::{self, File},
     io,
-    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     process::Stdio,
     sync::Arc,
@@ -262,7 +261,7 @@ impl Server {
             drop(timeout(TICK, withdrawal.withdraw()).await);
         }
         let result = closed.as_ref().map_or_else(Error::with_causes, |()| CLOSED.to_owned());
-        drop(entry.open(file::RESULT).and_then(|file| file.write_all_at(result.as_bytes(), 0)));
+        drop(entry.overwrite(file::RESULT, &result));
         entry.remove();
         closed
     }
@@ -322,7 +321,7 @@ pub(crate) fn resume(entry: &Entry) -> Result<()> {
 
 /// Resumes the attachment, however long that takes. Returns `None` if it has ended.
 async fn reattach(cluster: &Cluster, entry: &Entry, record: &Record) -> Result<Option<Volume>> {
-    while entry.read(file::LOST).is_none() {
+    while entry.lost().is_none() {
         let options = open_options(entry, &record.instance, record.target.usage.read_only)?;
         match cluster.volume(&record.volume).open(options).await {
             Ok(volume) => return Ok(Some(volume)),
@@ -337,7 +336,7 @@ async fn reattach(cluster: &Cluster, entry: &Entry, record: &Record) -> Result<O
                     break;
                 }
                 let reason = format!("its server died, and cannot resume: {}", source.message);
-                entry.write(file::LOST, reason)?;
+                entry.overwrite(file::LOST, &reason)?;
             }
             Err(_) => sleep(RESUME_PAUSE).await,
         }
@@ -352,11 +351,11 @@ async fn watch_attachment(
     mut reporter: Reporter<'_>,
 ) -> Infallible {
     loop {
-        let mut lost = entry.read(file::LOST);
+        let mut lost = entry.lost();
         if let Some(volume) = volume.filter(|_| lost.is_none())
             && volume.is_fenced().await
         {
-            drop(entry.write(file::LOST, TAKEN_OVER));
+            drop(entry.overwrite(file::LOST, TAKEN_OVER));
             lost = Some(TAKEN_OVER.to_owned());
         }
         reporter.report(lost.as_deref()).await;
@@ -401,7 +400,7 @@ async fn thaw_abandoned(entry: &Entry, exports: &Exports) -> Infallible {
 }
 
 async fn close(entry: &Entry, volume: Option<&Volume>) -> Result<()> {
-    if let Some(reason) = entry.read(file::LOST) {
+    if let Some(reason) = entry.lost() {
         return Err(Error::Lost(reason));
     }
     let Some(volume) = volume else { return Ok(()) };
