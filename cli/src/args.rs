@@ -234,8 +234,9 @@ fn run(args: Args) -> Result<(), Failure> {
         return Err(Failure::new(Code::Usage, "`tidewater up` does not support TLS")
             .hint("omit --tls-dir, or run the servers separately; see docs/guides/deploy.md"));
     }
-    if matches!(noun, Noun::Demo(_) | Noun::Up(_) | Noun::Join(_)) {
-        // These commands start a cluster of their own, which does not know the user's CA, or have no certificate yet.
+    let is_local = matches!(&noun, Noun::Volume(verb) if verb.is_local());
+    if is_local || matches!(noun, Noun::Demo(_) | Noun::Up(_) | Noun::Join(_)) {
+        // These commands must work with a revoked certificate, start a cluster of their own, or have no certificate yet.
         tls::install(None);
     } else if let Some(directory) = &global.tls_dir {
         tls::install(Some(tls::Credentials::load(directory, tls::Mode::Require)?));

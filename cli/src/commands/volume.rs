@@ -170,6 +170,16 @@ impl std::str::FromStr for VolumeArg {
     }
 }
 
+impl Verb {
+    /// Whether the command concerns only this host's mounts, and so needs no certificate.
+    pub(crate) fn is_local(&self) -> bool {
+        match self {
+            Self::Device(verb) => !matches!(verb, super::device::Verb::Attach { .. }),
+            other => matches!(other, Self::Unmount { .. }),
+        }
+    }
+}
+
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Create { name, size, replicas, durability } => {

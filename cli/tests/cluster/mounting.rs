@@ -11,7 +11,9 @@ use std::{
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, isolate_mounts, wait_until};
+use tidewater_cli::harness::{
+    Cluster, ClusterSpec, Daemon, DeviceSpec, isolate_mounts, wait_until,
+};
 use tidewater_client::{BlockDeviceExt as _, Open};
 use tidewater_proto::rpc::Durability;
 
@@ -46,13 +48,15 @@ pub(crate) fn is_possible(tools: &[&str]) -> bool {
 }
 
 impl Host {
+    fn spec() -> ClusterSpec {
+        ClusterSpec { metas: 1, chunkservers: 3, journal_bytes: 64 << 20, ..ClusterSpec::default() }
+    }
+
     pub(crate) fn start() -> Self {
-        let spec = ClusterSpec {
-            metas: 1,
-            chunkservers: 3,
-            journal_bytes: 64 << 20,
-            ..ClusterSpec::default()
-        };
+        Self::with(Self::spec())
+    }
+
+    fn with(spec: ClusterSpec) -> Self {
         let cluster = Cluster::start(spec).expect("the cluster starts");
         isolate_mounts(cluster.directory()).expect("a mount namespace");
         // The record of mounts is the whole machine's otherwise.
@@ -412,6 +416,52 @@ fn a_raw_device_keeps_its_data_grows_and_is_not_detached_while_in_use() {
         if is_reported || has_grown { Ok(()) } else { Err(health) }
     });
     outcome.unwrap();
+}
+
+#[test]
+fn an_unmount_fails_after_a_write_has_failed_unnoticed() {
+    if !is_possible(&[]) {
+        return;
+    }
+    let host = Host::with(ClusterSpec {
+        devices: vec![DeviceSpec { capacity_bytes: 64 << 20, ..DeviceSpec::default() }],
+        ..Host::spec()
+    });
+    host.create("v", 512);
+    host.ok("volume mount v ./m --format");
+    // The page cache takes all of it, or the kernel reports the lack of space early.
+    let mut data = vec![0; 128 << 20];
+    StdRng::seed_from_u64(1).fill(&mut data[..]);
+    drop(fs::write(host.path("m/large"), data));
+    let unmounted = host.run("volume unmount ./m").expect_code(1);
+    assert!(unmounted.stderr.contains("a write has failed"), "{}", unmounted.stderr);
+    host.assert_released();
+}
+
+#[test]
+fn a_file_system_that_a_growth_has_left_with_errors_is_not_mounted_for_writing() {
+    let has_capability = rustix::thread::capabilities(None).expect("known").effective;
+    if !is_possible(&["debugfs", "e2fsck"])
+        || has_capability.contains(rustix::thread::CapabilitySet::SYS_RESOURCE)
+    {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    let on_device = |script: &str| {
+        let attached = host.ok("volume device attach v").json();
+        host.shell().run(&format!("device={}; {script}", text(&attached["device"])));
+        host.ok("volume device detach v");
+    };
+    // This is what an interrupted resize2fs leaves.
+    on_device(
+        "mkfs.ext4 -q $device; debugfs -w -R 'clri <7>' $device; debugfs -w -R 'ssv state 2' $device",
+    );
+    host.ok("volume resize v 256MiB");
+    assert!(host.run("volume mount v ./m").expect_code(1).stderr.contains("e2fsck -fy"));
+    on_device("e2fsck -fy $device || [ $? = 1 ]");
+    host.ok("volume mount v ./m");
+    assert!(size_of_file_system(&host.path("m")) > 200 << 20);
 }
 
 #[test]

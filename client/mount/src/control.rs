@@ -386,7 +386,7 @@ fn unmount_unrecorded(directory: PathBuf, timeout: Duration) -> Result<()> {
     let mut result = String::new();
     match server.set_read_timeout(Some(timeout)).and_then(|()| server.read_to_string(&mut result)) {
         Ok(_) if result == CLOSED => Ok(()),
-        Ok(_) => Err(Error::NotClosed(result)),
+        Ok(_) => Err(Error::NotClosed(format!("the volume was not closed: {result}"))),
         Err(_) => Err(Error::StillAttached),
     }
 }

@@ -8,7 +8,10 @@ use std::{
 
 use tidewater_client::{BlockDevice, DeviceInfo, Io, IoDone, Volume};
 
-use crate::overlay::Overlay;
+use crate::{
+    overlay::Overlay,
+    registry::{Entry, file},
+};
 
 /// A volume that tracks the age of its operations. The kernel bounds their number.
 #[derive(Clone)]
@@ -18,13 +21,25 @@ pub(crate) struct Disk {
     /// Changes to a read-only volume.
     overlay: Option<Arc<Overlay>>,
     accepts_overlay_writes: bool,
+    /// Where a failed write is recorded.
+    entry: Option<Arc<Entry>>,
     in_flight: Arc<Mutex<BTreeMap<u64, Instant>>>,
 }
 
 impl Disk {
     pub(crate) fn new(volume: Option<Volume>, overlay: Option<Overlay>) -> Self {
         let overlay = overlay.map(Arc::new);
-        Self { volume, overlay, accepts_overlay_writes: false, in_flight: Arc::default() }
+        Self {
+            volume,
+            overlay,
+            accepts_overlay_writes: false,
+            entry: None,
+            in_flight: Arc::default(),
+        }
+    }
+
+    pub(crate) fn recording_failures_in(self, entry: &Entry) -> Self {
+        Self { entry: Some(Arc::new(entry.clone())), ..self }
     }
 
     /// The same disk, but writable if it has an overlay.
@@ -57,7 +72,11 @@ impl Disk {
             in_flight.insert(id, Instant::now());
             id
         };
+        let is_read = matches!(io, Io::Read { .. });
         let done = volume.submit(io).await;
+        if let (Err(error), Some(entry), false) = (&done, &self.entry, is_read) {
+            drop(entry.overwrite(file::WRITE_FAILED, &error.to_string()));
+        }
         self.in_flight().remove(&id);
         done.map_err(|error| error.errno())
     }

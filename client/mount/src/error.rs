@@ -43,6 +43,23 @@ pub enum Error {
     /// The mount's I/O fails for this reason.
     #[error("the mount is lost, with its unsynced writes, because {0}")]
     Lost(String),
+    /// A write has failed since the volume was mounted or attached, for this reason.
+    #[error("a write has failed, so data that was not synced successfully may be lost: {0}")]
+    WriteFailed(String),
+    /// The file system must not be mounted for writing before it is repaired.
+    #[error(
+        "the file system has errors, as after an interrupted growth; free space if the cluster is full, then run \
+         `e2fsck -fy` on the device that `tidewater volume device attach` gives"
+    )]
+    NeedsRepair,
+    /// The journal of a read-only volume cannot be replayed.
+    #[error("cannot replay the journal into {}, which may lack space", .overlay.display())]
+    Replay {
+        /// The file that takes the changes.
+        overlay: PathBuf,
+        /// The step that failed.
+        source: Box<Self>,
+    },
     /// The mount's processes cannot be replaced or killed, for this reason.
     #[error("cannot stop the mount's server: {0}")]
     CannotRestart(&'static str),
@@ -53,7 +70,7 @@ pub enum Error {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The volume cannot be flushed or detached.
-    #[error(transparent)]
+    #[error("the volume was not closed")]
     Close(#[from] CloseError),
     /// The volume has no file system, and [`Options::format`](crate::Options::format) is off.
     #[error(
@@ -104,7 +121,7 @@ pub enum Error {
     #[error("unmounted, but the mount's server had died: unsynced writes are lost")]
     ServerDied,
     /// The file system is unmounted, but closing the volume failed for this reason.
-    #[error("released here, but the volume was not closed: {0}")]
+    #[error("released here, but {0}")]
     NotClosed(String),
     /// The file system is unmounted from the directory, but is in use elsewhere.
     #[error("unmounted here, but the volume is still attached")]
@@ -116,7 +133,7 @@ pub enum Error {
     #[error("the program's processes did not exit after SIGKILL")]
     Unkillable,
     /// I/O on the volume failed.
-    #[error(transparent)]
+    #[error("I/O on the volume failed")]
     Block(#[from] BlockError),
     /// A named step failed in the operating system.
     #[error("{step}")]

@@ -139,7 +139,10 @@ pub(crate) async fn prepare(
     let disk = Disk::new(Some(volume.clone()), Some(overlay));
     let mut writable =
         Exports::serve(vec![(disk.writing_to_overlay(), usage.clone())], options).await?;
-    Task::Replay(writable.targets[0].clone()).run(options.helper, writable.take_root()).await?;
+    let replayed =
+        Task::Replay(writable.targets[0].clone()).run(options.helper, writable.take_root()).await;
+    replayed
+        .map_err(|error| Error::Replay { overlay: path.to_path_buf(), source: error.into() })?;
     writable.unused().await;
     // The next device may get the same index.
     writable.devices.iter_mut().for_each(nbd::Device::dismiss_guard);

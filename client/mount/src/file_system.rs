@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 /// ext4 leaves out a last block group that is too small for its own metadata, so a smaller gap may be permanent.
 const GAP_BYTES_MIN: u64 = 8 << 20;
 const EXT4_NEEDS_RECOVERY: u32 = 0x4;
+const EXT4_HAS_ERRORS: u32 = 0x2;
 const EXT4_64_BIT: u32 = 0x80;
 
 /// A file system that can be created and grown.
@@ -25,6 +26,8 @@ pub(crate) struct Superblock {
     pub(crate) size_bytes: u64,
     /// Whether the journal is known to be empty. XFS does not record this in its superblock.
     pub(crate) is_clean: bool,
+    /// Whether ext4 is marked as having errors, as it also is while resize2fs runs.
+    pub(crate) has_errors: bool,
 }
 
 impl Superblock {
@@ -34,7 +37,12 @@ impl Superblock {
         if block.starts_with(b"XFSB") {
             let word = |at| bytes(at).map(|word| u64::from(u32::from_be_bytes(word)));
             let size_bytes = (word(8)? << 32 | word(12)?).checked_mul(word(4)?)?;
-            return Some(Self { kind: FileSystem::Xfs, size_bytes, is_clean: false });
+            return Some(Self {
+                kind: FileSystem::Xfs,
+                size_bytes,
+                is_clean: false,
+                has_errors: false,
+            });
         }
         let word = |at: usize| bytes(1024 + at).map(u32::from_le_bytes);
         if word(0x38)? as u16 != 0xef53 {
@@ -47,6 +55,7 @@ impl Superblock {
             kind: FileSystem::Ext4,
             size_bytes: blocks.checked_mul(1024_u64.checked_shl(word(0x18)?)?)?,
             is_clean: features & EXT4_NEEDS_RECOVERY == 0,
+            has_errors: (word(0x38)? >> 16) & EXT4_HAS_ERRORS != 0,
         })
     }
 

@@ -3,6 +3,7 @@
 use std::{
     convert::Infallible,
     fs::File,
+    io::Read as _,
     os::fd::AsFd as _,
     path::Path,
     process::Stdio,
@@ -19,7 +20,7 @@ use tokio::time::sleep;
 use crate::{
     error::{Context as _, Error, Result},
     exports::Exports,
-    file_system::FileSystem,
+    file_system::{FileSystem, Superblock},
     helper::Task,
     loop_device,
     report::{self, Reporter},
@@ -95,13 +96,25 @@ fn can_grow_mounted_ext4() -> bool {
 }
 
 /// Grows a file system that cannot be grown once it is mounted. This is the second choice, because it has no journal.
+/// Fails only if the file system is unfit for mounting.
 pub(crate) fn before_mounting(kind: FileSystem, device: &Path) -> Result<()> {
     if kind != FileSystem::Ext4 || can_grow_mounted_ext4() {
         return Ok(());
     }
-    // resize2fs refuses a file system that this check has not found clean or repaired.
-    drop(run_tool(tool("e2fsck").args(["-f", "-p"]).arg(device)));
-    run_tool(tool("resize2fs").arg(device))
+    // An exit code below 4 means that no errors are left.
+    let check = |mode| {
+        let checked = tool("e2fsck").args(["-f", mode]).arg(device).output();
+        checked.is_ok_and(|checked| checked.status.code().is_some_and(|code| code < 4))
+    };
+    let is_fit = if check("-p") {
+        // Any error after a failed attempt is that attempt's own, so its repair needs nobody's consent.
+        run_tool(tool("resize2fs").arg(device)).is_ok() || check("-y")
+    } else {
+        let mut head = [0; 4096];
+        File::open(device)?.read_exact(&mut head)?;
+        Superblock::parse(&head).is_some_and(|found| !found.has_errors)
+    };
+    is_fit.then_some(()).ok_or(Error::NeedsRepair)
 }
 
 pub(crate) fn mounted(kind: FileSystem, device: &Path, directory: &Path) -> Result<()> {
@@ -109,7 +122,7 @@ pub(crate) fn mounted(kind: FileSystem, device: &Path, directory: &Path) -> Resu
         FileSystem::Xfs => run_tool(tool("xfs_growfs").arg("-d").arg(directory)),
         FileSystem::Ext4 => match run_tool(tool("resize2fs").arg(device)) {
             Err(_) if !can_grow_mounted_ext4() => Err(Error::Helper(
-                "a mounted ext4 grows only with CAP_SYS_RESOURCE; mount the volume again to grow it"
+                "a mounted ext4 grows only with CAP_SYS_RESOURCE; mount the volume again while the cluster has space"
                     .to_owned(),
             )),
             result => result,

@@ -30,6 +30,8 @@ pub(crate) mod file {
     pub(crate) const GROWN: &str = "grown";
     /// Why the mount's I/O fails, or blank.
     pub(crate) const LOST: &str = "lost";
+    /// Why a write has failed, or blank. The kernel may have reported that to nobody.
+    pub(crate) const WRITE_FAILED: &str = "write-failed";
     /// Exists once every write is durable, and only the detach is left.
     pub(crate) const FLUSHED: &str = "flushed";
     /// Exists once the processes must no longer restart each other.
@@ -122,7 +124,9 @@ impl Entry {
         let lock = entry.open(Role::Server.name())?;
         lock.lock()?;
         // A full `/run` must not keep a later server from starting or from reporting its result.
-        for name in [Role::Server.name(), Role::Keeper.name(), file::RESULT, file::LOST] {
+        for name in
+            [Role::Server.name(), Role::Keeper.name(), file::RESULT, file::LOST, file::WRITE_FAILED]
+        {
             entry.overwrite(name, "")?;
         }
         Ok(Some((entry, lock)))
@@ -150,7 +154,12 @@ impl Entry {
 
     /// Why the mount is lost, if it is.
     pub(crate) fn lost(&self) -> Option<String> {
-        self.read(file::LOST).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
+        self.text(file::LOST)
+    }
+
+    /// What [`Self::overwrite`] has written, unless that is blank.
+    pub(crate) fn text(&self, name: &str) -> Option<String> {
+        self.read(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
     }
 
     /// Replaces a file atomically.

@@ -117,7 +117,9 @@ async fn claim(
     let identity = format!("{cluster} {} {:?} {directory:?}", request.read_only, request.volume);
     let began = Instant::now();
     loop {
-        if let Some(claimed) = Entry::claim(&identity).context("record the mount under /run")? {
+        if let Some(claimed) =
+            Entry::claim(&identity).context("record the mount in /run/tidewater-mounts")?
+        {
             return Ok(claimed);
         }
         let volume = request.volume.clone();
@@ -171,6 +173,8 @@ impl Server {
             entry.announce(Role::Server, true)?;
             let signals = stop_signals()?;
             Task::Mount(record.target.clone()).run(options.helper, exports.take_root()).await?;
+            // An attempt to grow the file system may have failed, and has then been undone.
+            drop(entry.overwrite(file::WRITE_FAILED, ""));
             Ok((record, exports, signals))
         };
         let (record, exports, signals) = match started.await {
@@ -280,13 +284,13 @@ async fn export(
     directory: Option<&Path>,
     options: &Options,
 ) -> Result<Exports> {
-    let prepared = if let Some(directory) = directory {
+    let (disk, usage) = if let Some(directory) = directory {
         exports::prepare(volume, directory, options, Some(&entry.path(file::OVERLAY))).await?
     } else {
         let usage = Usage { read_only: volume.info().read_only, ..Usage::default() };
         (Disk::new(Some(volume.clone()), None), usage)
     };
-    Exports::serve(vec![prepared], options).await
+    Exports::serve(vec![(disk.recording_failures_in(entry), usage)], options).await
 }
 
 /// Runs this process in place of a dead server.
@@ -310,6 +314,7 @@ pub(crate) fn resume(entry: &Entry) -> Result<()> {
         let volume = reattach(&cluster, entry, &record).await?;
         let overlay = Some(entry.path(file::OVERLAY)).filter(|path| path.exists());
         let disk = Disk::new(volume, overlay.as_deref().map(Overlay::open).transpose()?);
+        let disk = disk.recording_failures_in(entry);
         let exports = Exports::adopt(disk, record.target.clone(), connection, own_binary)?;
         entry.announce(Role::Server, true)?;
         let entry = entry.clone();
@@ -403,7 +408,8 @@ async fn close(entry: &Entry, volume: Option<&Volume>) -> Result<()> {
     if let Some(reason) = entry.lost() {
         return Err(Error::Lost(reason));
     }
-    let Some(volume) = volume else { return Ok(()) };
+    let written = entry.text(file::WRITE_FAILED).map_or(Ok(()), |why| Err(Error::WriteFailed(why)));
+    let Some(volume) = volume else { return written };
     if volume.is_fenced().await {
         return Err(Error::Lost(TAKEN_OVER.to_owned()));
     }
@@ -413,5 +419,6 @@ async fn close(entry: &Entry, volume: Option<&Volume>) -> Result<()> {
     }
     let closed = volume.clone().close().await;
     flushed?;
+    written?;
     Ok(closed?)
 }

@@ -101,7 +101,7 @@ impl Target {
         // A failure to grow must not prevent the mount. The server tries again, and reports it.
         let growing = self.usage.kind.filter(|_| self.usage.can_grow);
         if let Some(kind) = growing {
-            drop(grow::before_mounting(kind, &device));
+            grow::before_mounting(kind, &device)?;
         }
         self.run_mount(&device, directory, is_private)?;
         if let Some(kind) = growing {
