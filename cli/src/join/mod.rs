@@ -268,6 +268,13 @@ impl<'a> Join<'a> {
             };
             await_server("the chunkserver to register", is_up).await?;
         }
+        // The certificate may have been revoked since the token was created.
+        let cluster =
+            Cluster::builder().endpoints(&admission.endpoints).timeout(self.timeout).build()?;
+        cluster.status(rpc::StatusRequest {}).await.map_err(|error| {
+            Failure::from(error)
+                .hint("if the token's certificate has been revoked, ask for a new token")
+        })?;
         remote.send(Step::Finish, "", self.timeout).await?;
         self.progress.finished = true;
         self.progress.store()

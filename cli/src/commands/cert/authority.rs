@@ -394,6 +394,21 @@ impl Authority {
         Ok(described.chain(unrecorded.map(|serial| describe_unrecorded(serial))).collect())
     }
 
+    /// The contents of `ca-crl.pem`, if it exists.
+    pub(super) fn list_file(&self) -> Result<Option<String>, Failure> {
+        let exists = self.directory.join(CRL_FILE).exists();
+        exists.then(|| self.lists().map(|lists| lists.lists_pem())).transpose()
+    }
+
+    /// Undoes a revocation, given what [`Self::list_file`] returned before it.
+    pub(super) fn restore_list_file(&self, contents: Option<String>) -> Result<(), Failure> {
+        let path = self.directory.join(CRL_FILE);
+        match contents {
+            Some(pem) => write(&path, &pem, PUBLIC),
+            None => fs::remove_file(&path).map_err(|error| unusable(&path, error)),
+        }
+    }
+
     fn issued(&self) -> Result<Vec<pki::Certificate>, Failure> {
         let (directory, mut issued) = (self.directory.join(ISSUED), Vec::new());
         if !directory.exists() {

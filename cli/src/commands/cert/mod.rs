@@ -151,13 +151,18 @@ pub(crate) fn run(
                 (None, Some(path)) => Selection::File(path),
                 (None, None) => Selection::Name(name.unwrap_or_default()),
             };
-            let mut revoked = Authority::open(&ca.ca)?.revoke(&selection)?;
+            let authority = Authority::open(&ca.ca)?;
+            let before = authority.list_file()?;
+            let mut revoked = authority.revoke(&selection)?;
             if revoked.iter().any(|certificate| certificate.expires.is_empty()) {
                 eprintln!(
                     "warning: this CA has no record of the serial number; check it for typing errors"
                 );
             }
-            let published = publisher.after_revoking(&ca.ca, no_publish)?;
+            // `cert issue` copies the list, so a refused one would reach the servers after all.
+            let published = publisher.after_revoking(&ca.ca, no_publish);
+            let published = published
+                .or_else(|refusal| authority.restore_list_file(before).and(Err(refusal)))?;
             for certificate in &mut revoked {
                 certificate.published = Some(published);
             }

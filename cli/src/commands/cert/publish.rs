@@ -61,7 +61,7 @@ impl Publisher<'_> {
 
     /// Publishes a CA's new list if that is possible, and otherwise warns. Returns whether it was published.
     ///
-    /// A CA may be offline, so only a list that would lock out the quorum is an error. It must not be copied either.
+    /// A CA may be offline, so only a list that would lock out the quorum is an error.
     pub(super) fn after_revoking(&self, directory: &Path, skip: bool) -> Result<bool, Failure> {
         let reason = match tls::current() {
             _ if skip => "--no-publish was given".to_owned(),
@@ -69,11 +69,7 @@ impl Publisher<'_> {
                 match self.authority(directory) {
                     Ok(_) => return Ok(true),
                     Err(failure) if failure.message.ends_with(LOCKOUT_ADVICE) => {
-                        let list = directory.join(CRL_FILE);
-                        return Err(failure.hint(format!(
-                            "{} has the revocation, but the cluster does not",
-                            list.display()
-                        )));
+                        return Err(failure.hint("nothing was revoked; repeat this command afterwards, with --serial or --cert"));
                     }
                     Err(failure) => failure.message,
                 }

@@ -106,7 +106,9 @@ fn publication_needs_a_trusted_signature_and_spares_the_quorum() {
     assert_eq!(site.shell.code_of(&second), Some(4));
     site.await_log("the current certificate of m2, m3");
     site.issue("m2", "--role server");
-    site.shell.await_code(&format!("{AS_ALICE} cert publish --ca ca"), 0);
+    site.shell
+        .run("[ $(openssl crl -in m2/ca-crl.pem -noout -text | grep -c 'Serial Number') = 1 ]");
+    site.shell.await_code(&second, 0);
     await_health(&site, &["META_NODE_DOWN", "m3"]);
     site.issue("m3", "--role server");
     site.await_findings("alice", &[]);
