@@ -21,10 +21,13 @@ fn every_command_of_the_pages_is_understood() {
         parsed += ours.len();
         for text in ours {
             assert!(
-                !text.contains(['"', '\'', '\\']),
-                "{name}: this test cannot parse quotes: {text}"
+                !text.contains(['"', '\\']),
+                "{name}: this test parses only single quotes: {text}"
             );
-            if let Err(error) = crate::lenient::parse::<Args>(text.split_whitespace()) {
+            let words = text.split('\'').enumerate().flat_map(|(index, part)| {
+                if index % 2 == 1 { vec![part] } else { part.split_whitespace().collect() }
+            });
+            if let Err(error) = crate::lenient::parse::<Args>(words) {
                 panic!("{name}: {text}\n{error}");
             }
         }

@@ -277,7 +277,7 @@ fn the_postgresql_guide_runs() {
         }
     }
     assert!(shell.printed().contains("(1 row)"), "{}", shell.printed());
-    let client = format!("-h 127.0.0.1 -p {redirector} -U postgres");
+    let client = format!("-h 127.0.0.1 -p {redirector} -U postgres postgres");
     let scale = std::env::var("TIDEWATER_PGBENCH_SCALE").unwrap_or_else(|_| "1".to_owned());
     let _loading =
         shell.start(&format!("sh -c 'pgbench -i -q -s {scale} {client}; echo $? >loaded'"));
@@ -288,7 +288,7 @@ fn the_postgresql_guide_runs() {
     );
     shell.run("[ $(cat loaded) = 0 ]");
     let is_large = "COPY (SELECT) TO PROGRAM '[ \\$(df -m --output=size . | tail -1) -gt 30000 ]'";
-    shell.await_code(&format!("psql {client} -c \"{is_large}\""), 0);
+    shell.await_code(&format!("psql -c \"{is_large}\" {client}"), 0);
     // The checks and probes must leave nothing in the log of a server that is up.
     let printed = shell.printed();
     let is_noise = |line: &&str| line.contains("FATAL") && !line.contains("the database system is");

@@ -378,7 +378,9 @@ fn unmount_unrecorded(directory: PathBuf, timeout: Duration) -> Result<()> {
     let sys = Path::new("/sys/dev/block").join(&device);
     let is_orphan = device.starts_with("43:") && !sys.join("pid").exists()
         || loop_device::backing_file(&sys).is_some_and(|name| name.starts_with(PREFIX));
-    if server.is_err() && !is_orphan {
+    // Somebody else has mounted a raw device there.
+    let is_raw = || list().is_ok_and(|all| all.iter().any(|mount| mount.is_on(Some(&device))));
+    if server.is_err() && (!is_orphan || is_raw()) {
         return Err(Error::NotMounted(directory));
     }
     unmount_directory(&directory, UnmountFlags::empty())?;
