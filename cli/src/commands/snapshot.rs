@@ -130,7 +130,14 @@ impl From<SnapshotError> for Failure {
     fn from(error: SnapshotError) -> Self {
         match error {
             SnapshotError::Meta(error) => error.into(),
-            SnapshotError::Open(error) => GatewayError::Open(error).into(),
+            SnapshotError::Open(error) => {
+                let failure = Self::from(GatewayError::Open(error));
+                // These commands have no --take-over.
+                if failure.hint.as_ref().is_some_and(|hint| hint.contains("--take-over")) {
+                    return failure.hint("`tidewater attach list` shows the holder, which must release the volume first");
+                }
+                failure
+            }
             SnapshotError::Io(error) => error.into(),
             SnapshotError::Cancelled => Self::new(Code::Conflict, error.to_string())
                 .hint("`tidewater job list` and `tidewater event list` show what happened"),
