@@ -271,7 +271,7 @@ fn the_postgresql_guide_runs() {
                 .unwrap_or_else(|e| panic!("{e}\n{}", shell.printed()));
         } else if text.contains(" redirector run ") {
             running.push(shell.start(&text));
-            shell.await_code(&format!("pg_isready -p {redirector}"), 0);
+            shell.await_code(&format!("pg_isready -U postgres -p {redirector}"), 0);
         } else {
             shell.run(&text);
         }

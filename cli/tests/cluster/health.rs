@@ -183,8 +183,16 @@ fn unrepairable_block_is_an_error_until_it_is_overwritten() {
         cluster.block_on(volume.write_at(5 * MIB, data.clone())).expect("written");
         destage(&cluster, &volume, 7);
         cluster.await_full_redundancy(id, LIMIT).expect("replicated");
-        // A running scrub could repair the first replica before the second is corrupted.
         let daemons = || (0..replicas).map(Daemon::Chunkserver);
+        // A replica that has not destaged the chunk would repair the other from memory.
+        for daemon in daemons() {
+            let scrubbed = || match metric(&cluster, daemon, "tidewater_scrub_bytes_total") as u64 {
+                bytes if bytes >= 3 * MIB => Ok(()),
+                bytes => Err(format!("{bytes} bytes")),
+            };
+            wait_until("the scrub to read the stored chunk", LIMIT, scrubbed).expect("destaged");
+        }
+        // A running scrub could repair the first replica before the second is corrupted.
         daemons().for_each(|daemon| cluster.pause(daemon).expect("paused"));
         for daemon in daemons() {
             damage(&cluster, daemon, &data[4096..8192]);
