@@ -400,10 +400,18 @@ impl Authority {
         exists.then(|| self.lists().map(|lists| lists.lists_pem())).transpose()
     }
 
-    /// Undoes a revocation, given what [`Self::list_file`] returned before it.
-    pub(super) fn restore_list_file(&self, contents: Option<String>) -> Result<(), Failure> {
+    /// Undoes a revocation, given what [`Self::list_file`] returned before and after it. A list that has changed
+    /// again since is kept, because it has another revocation.
+    pub(super) fn restore_list_file(
+        &self,
+        before: Option<String>,
+        after: Option<&str>,
+    ) -> Result<(), Failure> {
+        if self.list_file()?.as_deref() != after {
+            return Ok(());
+        }
         let path = self.directory.join(CRL_FILE);
-        match contents {
+        match before {
             Some(pem) => write(&path, &pem, PUBLIC),
             None => fs::remove_file(&path).map_err(|error| unusable(&path, error)),
         }

@@ -154,6 +154,9 @@ pub(crate) fn run(
             let authority = Authority::open(&ca.ca)?;
             let before = authority.list_file()?;
             let mut revoked = authority.revoke(&selection)?;
+            let after = authority.list_file()?;
+            // Publishing opens the directory again, which waits for this lock.
+            drop(authority);
             if revoked.iter().any(|certificate| certificate.expires.is_empty()) {
                 eprintln!(
                     "warning: this CA has no record of the serial number; check it for typing errors"
@@ -161,8 +164,11 @@ pub(crate) fn run(
             }
             // `cert issue` copies the list, so a refused one would reach the servers after all.
             let published = publisher.after_revoking(&ca.ca, no_publish);
-            let published = published
-                .or_else(|refusal| authority.restore_list_file(before).and(Err(refusal)))?;
+            let published = published.or_else(|refusal| {
+                Authority::open(&ca.ca)?
+                    .restore_list_file(before, after.as_deref())
+                    .and(Err(refusal))
+            })?;
             for certificate in &mut revoked {
                 certificate.published = Some(published);
             }
