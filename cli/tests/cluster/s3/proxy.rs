@@ -90,6 +90,8 @@ fn serve(
         }
         fault => {
             let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, upstream))?;
+            // The client would wait three minutes before it repeats a request on which the server stalls.
+            server.set_read_timeout(Some(std::time::Duration::from_secs(15)))?;
             server.write_all(&[head.as_bytes(), b"connection: close\r\n\r\n", &body].concat())?;
             server.read_to_end(&mut reply)?;
             reply.truncate(reply.len().saturating_sub(if fault.is_some() { 9 } else { 0 }));
