@@ -52,7 +52,7 @@ pub(crate) fn existing(directory: &Path) -> io::Result<&Path> {
     found.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
 }
 
-/// Whether `directory`, which exists, is on tmpfs or ramfs.
+/// Returns whether `directory` is on tmpfs or ramfs. The directory must exist.
 ///
 /// # Errors
 ///

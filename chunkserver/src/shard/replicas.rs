@@ -36,7 +36,8 @@ const TICKS_PER_TIDYING: u64 = 2;
 const TICKS_PER_IDLE_TRIM: u64 = 80;
 const TICKS_PER_BUSY_TRIM: u64 = 1_200;
 
-/// The shard's replicas and the records of their segments. Features borrow it immutably, so none can step a replica.
+/// The shard's replicas and their segments' placement records. Features such as tiering get read-only access, so
+/// only the event loop can advance a replica's state machine.
 #[derive(Default)]
 pub(super) struct Replicas {
     pub(super) owned: BTreeMap<ReplicaId, Owned>,

@@ -1,4 +1,5 @@
-//! How far this machine's join has come. It is stored before each step that depends on it, so a join can be repeated.
+//! The saved progress of `tidewater join`. It is written before each step that depends on it, so that an
+//! interrupted join can be resumed.
 
 use std::{
     net::IpAddr,

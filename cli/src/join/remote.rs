@@ -17,7 +17,7 @@ use super::token::{Token, sha256};
 use crate::failure::{Code, Failure};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Leaves time to try another node if one hangs. Every step is safe to repeat.
+/// Timeout for one request to one meta node. Requests are idempotent, so a timed-out one is sent to the next node.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The pause between two rounds over the meta nodes.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);

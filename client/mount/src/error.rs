@@ -103,7 +103,7 @@ pub enum Error {
         /// Its error output.
         stderr: String,
     },
-    /// A helper process failed with this message.
+    /// A step such as mounting, growing or freezing failed. The text is the reason, often from a child process.
     #[error("{0}")]
     Helper(String),
     /// The directory is not the mount point of a volume.

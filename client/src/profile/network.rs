@@ -40,7 +40,8 @@ fn namespace_of(process: impl std::fmt::Display) -> Option<u64> {
 }
 
 impl Counters {
-    /// Opens one process at a time, because a program may have more processes than the sampler has descriptors.
+    /// Reads the processes' `/proc` entries one at a time, because keeping them all open could exceed the limit on
+    /// file descriptors.
     pub(super) fn read(members: &Table, all: &Table) -> Self {
         let mut namespaces = BTreeMap::<u64, Vec<i32>>::new();
         for &pid in members.keys() {

@@ -82,7 +82,7 @@ impl Peers {
         }
     }
 
-    /// Replaces the address table. Servers missing from `servers` have been removed from the cluster.
+    /// Updates the chunkservers' addresses. `servers` is the complete list, so an absent server has left the cluster.
     pub(in crate::shard) fn learn_servers(
         &mut self,
         servers: Vec<ServerAddress>,

@@ -52,7 +52,7 @@ pub(super) struct Tiering {
     /// The move budget in bytes per second. `None` until the first orders, because a move could violate a rule.
     limit: Option<u64>,
     budget: Budget,
-    /// Moves in flight by tag, with their start times.
+    /// Each unfinished chunk move between tiers and its start time, keyed by the id of its store request.
     moving: BTreeMap<u64, (Move, Duration)>,
     last_tag: u64,
     /// Finished moves by source and target tier.

@@ -432,7 +432,7 @@ impl Authority {
         Ok(issued)
     }
 
-    /// The lists in `ca-crl.pem`, with the certificates in `ca-cert.pem`.
+    /// Reads the revocation lists in `ca-crl.pem`, and verifies their signatures against `ca-cert.pem`.
     fn lists(&self) -> Result<Revocations, Failure> {
         let path = self.directory.join(CRL_FILE);
         if !path.exists() {

@@ -30,7 +30,8 @@ pub fn read(input: impl Read, mib_max: u64) -> Result<String, ReadError> {
     let (mut bytes, bytes_max) = (Vec::new(), mib_max << 20);
     let mut input = decompressed(input)?.take(bytes_max + 1);
     if input.by_ref().take(SMALL_BYTES).read_to_end(&mut bytes)? as u64 == SMALL_BYTES {
-        // Doubling would need up to three times the limit. Pages that stay unused cost no memory.
+        // Reserve the whole size limit at once: a growing buffer could briefly need three times as much.
+        // Reserved pages take no memory until they are written.
         bytes.try_reserve_exact(input.limit() as usize + 1).map_err(io::Error::from)?;
         input.read_to_end(&mut bytes)?;
     }

@@ -134,9 +134,9 @@ impl fmt::Display for Identity {
 /// Who is at the other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// A plaintext peer of a process that does not require TLS. It has every right.
+    /// A peer that connected without TLS, which this process allows. All its requests are permitted.
     Trusted,
-    /// A plaintext peer of a process that requires TLS. It only receives a refusal.
+    /// A peer that connected without TLS although this process requires it. All its requests are denied.
     Anonymous,
     /// A peer with a verified certificate.
     Certified(Arc<Identity>),

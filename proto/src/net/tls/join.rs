@@ -31,7 +31,7 @@ pub const SEALED_BYTES_MAX: usize = 2 << 20;
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 const REPLY_BYTES_MAX: usize = SEALED_BYTES_MAX + (64 << 10);
 
-/// Waits for the first byte of a connection, without consuming it, and returns whether a machine wants to join.
+/// Returns whether the connection is a `tidewater join` request. Peeks at its first byte without consuming it.
 pub async fn is_join(socket: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     Ok(socket.peek(&mut first).await? == 1 && first[0] == PREAMBLE[0])
