@@ -1,0 +1,3 @@
+//! The CSI driver.
+
+fn main() {}
