@@ -166,6 +166,7 @@ impl Cluster {
             listen: Some(place.listen),
             metrics_listen: Some(place.metrics),
             repair_delay: Some(Span(self.spec.repair_delay)),
+            slow_after: self.spec.slow_after.map(Span),
             slow_hold: self.spec.slow_hold.map(Span),
             tls: server_tls(None),
             ..MetaFile::default()

@@ -92,6 +92,8 @@ pub struct ClusterSpec {
     pub devices_of: BTreeMap<usize, Vec<DeviceSpec>>,
     /// Delay before a missing replica is rebuilt on another server.
     pub repair_delay: Duration,
+    /// Overrides how long a server must lag behind its peers before it is marked slow. Zero disables marking.
+    pub slow_after: Option<Duration>,
     /// Overrides how long a slow server must perform normally before it receives replicas again.
     pub slow_hold: Option<Duration>,
     /// Overrides the scrub rate per shard.
@@ -127,6 +129,7 @@ impl Default for ClusterSpec {
             devices: vec![DeviceSpec::default()],
             devices_of: BTreeMap::new(),
             repair_delay: Duration::from_secs(30),
+            slow_after: None,
             slow_hold: None,
             scrub_bytes_per_second: None,
             rebuild_bytes_per_second: None,
