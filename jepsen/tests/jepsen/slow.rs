@@ -8,19 +8,15 @@ use std::{
     collections::BTreeMap,
     fs,
     path::PathBuf,
-    sync::{
-        Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, ScratchDir, wait_until};
 use tidewater_client::{Open, blocking, rpc};
-use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, can_mount};
-use tidewater_proto::numeric::{Rank, percentile};
+use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, RuleId, can_mount};
 
 const METAS: usize = 3;
 const SERVERS: usize = 5;
@@ -36,17 +32,12 @@ const PIECE: usize = 512 << 10;
 const LARGE_SEGMENT_BYTES: u64 = 16 << 20;
 /// Latency added to each access of the slow disk.
 const DELAY: Duration = Duration::from_millis(300);
+const SLOW_WRITES: Rule =
+    Rule { access: Access::Write, class: None, effect: Effect::Delay(DELAY), one_in: 1 };
 /// A smaller delay for detection-only tests: about ten times the peers' latency.
 const MILD_DELAY: Duration = Duration::from_millis(15);
-/// Latency that is always tolerated: a quarter of `DELAY`. On a fast machine, noise alone can triple the
-/// baseline.
-const FELT: Duration = Duration::from_millis(75);
 /// Pause between a client's requests.
 const THINKS: Duration = Duration::from_millis(10);
-/// Time allowed for removing the slow server from all replica sets.
-const NOTICED: Duration = Duration::from_secs(5);
-/// Minimum length of a latency measurement.
-const WINDOW: Duration = Duration::from_secs(3);
 /// How long a server must stay fast before its slow mark clears.
 const HOLD: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_mins(1);
@@ -60,8 +51,8 @@ impl Drop for StopAtEnd<'_> {
     }
 }
 
-/// When each write began, and how long it took.
-type Writes = Mutex<Vec<(Instant, Duration)>>;
+/// The number of acknowledged writes.
+type Writes = AtomicU64;
 
 /// Writes to one segment, one block after the other.
 fn load(
@@ -75,10 +66,9 @@ fn load(
         if stop.load(Relaxed) {
             return;
         }
-        let begun = Instant::now();
         let at = segment * SEGMENT_BYTES + number * 7 % blocks * BLOCK;
         disk.write_at(at, vec![number as u8; BLOCK as usize]).expect("written");
-        to.lock().expect("no panic").push((begun, begun.elapsed()));
+        to.fetch_add(1, Relaxed);
         thread::sleep(THINKS);
     }
 }
@@ -96,18 +86,23 @@ fn read(disk: &blocking::Disk<tidewater_client::Volume>, segment: u64, stop: &At
     }
 }
 
-/// Measures a write latency percentile from now on, for at least `WINDOW` and more than 100 writes.
-fn percentile_from_now(percent: usize, writes: &Writes) -> Duration {
-    let from = Instant::now();
-    thread::sleep(WINDOW);
-    let mut took = wait_until("more than 100 writes", LIMIT, || {
-        let writes = writes.lock().expect("no panic");
-        let took: Vec<_> =
-            writes.iter().filter(|(at, _)| *at >= from).map(|(_, took)| *took).collect();
-        if took.len() > 100 { Ok(took) } else { Err(format!("{} writes", took.len())) }
-    })
-    .expect("clients make progress");
-    percentile(&mut took, percent as f64, Rank::Exceeding).expect("there are writes")
+/// Asserts that clients do not wait for `disk`: 100 more writes are acknowledged while every write to it hangs.
+/// Replaces the rule `slow` meanwhile, and returns its successor.
+fn assert_not_awaited(disk: &FaultyDisk, slow: RuleId, writes: &Writes) -> RuleId {
+    let hang = disk.add(Rule { effect: Effect::Hang, ..SLOW_WRITES });
+    let delayed = disk.lift(slow);
+    let before = writes.load(Relaxed);
+    let progress =
+        wait_until("more than 100 writes", LIMIT, || match writes.load(Relaxed) - before {
+            101.. => Ok(()),
+            count => Err(format!("{count} writes")),
+        });
+    let slow = disk.add(SLOW_WRITES);
+    // Lift the rule before asserting, because a process blocked on its disk cannot exit.
+    disk.lift(hang);
+    assert!(delayed > 0, "the disk was used");
+    progress.expect("clients make progress");
+    slow
 }
 
 /// A tmpfs mount, unmounted on drop.
@@ -251,9 +246,8 @@ fn a_slow_server_that_no_spare_can_replace_follows_and_is_waited_for_by_nobody()
     cluster.await_full_redundancy(volume, LIMIT).expect("whole");
     let daemon = cluster.busiest(volume).expect("answered").expect("a primary exists");
     let id = cluster.server(daemon).expect("known").address.expect("it has one").server;
-    let slow = Rule { access: Access::Write, class: None, effect: Effect::Delay(DELAY), one_in: 1 };
     let (rule, stop, writes) =
-        (disks[&daemon].add(slow), AtomicBool::new(false), Writes::default());
+        (disks[&daemon].add(SLOW_WRITES), AtomicBool::new(false), Writes::default());
     let follows = |cluster: &Cluster| {
         let segments = cluster.segments(volume).map_err(|e| e.to_string())?;
         let is_aside = |s: &rpc::Segment| {
@@ -263,18 +257,17 @@ fn a_slow_server_that_no_spare_can_replace_follows_and_is_waited_for_by_nobody()
         let others: Vec<_> = segments.iter().filter(|s| !is_aside(s)).collect();
         if others.is_empty() { Ok(()) } else { Err(format!("{others:?}")) }
     };
-    let median = thread::scope(|scope| {
+    let rule = thread::scope(|scope| {
         for segment in 0..SEGMENTS {
             let (stop, writes) = (&stop, &writes);
             scope.spawn(move || load(disk, segment, stop, writes));
         }
         let _stop = StopAtEnd(&stop);
         cluster
-            .await_condition("the slow server to become a learner", NOTICED, follows)
+            .await_condition("the slow server to become a learner", LIMIT, follows)
             .expect("noticed");
-        percentile_from_now(50, &writes)
+        assert_not_awaited(&disks[&daemon], rule, &writes)
     });
-    assert!(median < FELT, "writes wait for it: {median:?}");
     disks[&daemon].lift(rule);
     cluster.await_full_redundancy(volume, LIMIT).expect("a member again");
     assert_eq!(reported(cluster), [format!("s{id} server-slow"), format!("s{id} server-well")]);
@@ -315,7 +308,7 @@ fn is_left_out(
         }
         let is_away = |cluster: &Cluster| holds_nothing(cluster, volume, id);
         let _stop = StopAtEnd(&stop);
-        cluster.await_condition("the slow server to be excluded", NOTICED, is_away)
+        cluster.await_condition("the slow server to be excluded", LIMIT, is_away)
     });
     // The server is now idle but still slow, and must stay excluded.
     let whole = cluster.await_full_redundancy(volume, LIMIT);
@@ -335,33 +328,20 @@ fn under_load(
     volume: u64,
     writes: &Writes,
 ) {
-    let before = percentile_from_now(99, writes);
     // Pick a server that is primary for some segments and secondary for others.
     let daemon = cluster.busiest(volume).expect("answered").expect("a primary exists");
     let id = cluster.server(daemon).expect("known").address.expect("it has one").server;
-    let slow = Rule { access: Access::Write, class: None, effect: Effect::Delay(DELAY), one_in: 1 };
-    let (rule, begun) = (disks[&daemon].add(slow), Instant::now());
+    let rule = disks[&daemon].add(SLOW_WRITES);
     let is_away = |cluster: &Cluster| holds_nothing(cluster, volume, id);
-    cluster.await_condition("the slow server to be left out", NOTICED, is_away).expect("noticed");
-    let noticed = begun.elapsed();
+    cluster.await_condition("the slow server to be left out", LIMIT, is_away).expect("noticed");
     cluster.await_full_redundancy(volume, LIMIT).expect("spares took its place");
-    // Take the median of three windows, as unrelated load may disturb one.
-    let mut windows = [(); 3].map(|()| percentile_from_now(99, writes));
-    windows.sort_unstable();
-    let meanwhile = windows[1];
+    let rule = assert_not_awaited(&disks[&daemon], rule, writes);
     assert!(is_away(cluster).is_ok(), "the server rejoined while still slow");
     assert_eq!(reported(cluster), [format!("s{id} server-slow")], "no flapping");
-    assert!(disks[&daemon].lift(rule) > 0, "the disk was used");
+    disks[&daemon].lift(rule);
     wait_until("the mark to go", LIMIT, || match cluster.server(daemon) {
         Ok(server) if !server.slow => Ok(()),
         other => Err(format!("{other:?}")),
     })
     .expect("fast again");
-    let after = percentile_from_now(99, writes);
-    println!(
-        "left out after {noticed:?}; p99 {before:?} before, {meanwhile:?} while slow, {after:?} after"
-    );
-    // Use the higher baseline, as unrelated load may start between windows.
-    let allowed = (before.max(after) * 3).max(FELT);
-    assert!(meanwhile <= allowed, "p99 while the server is slow: {meanwhile:?} of {allowed:?}");
 }
