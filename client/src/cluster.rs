@@ -9,6 +9,7 @@ mod health;
 mod import;
 mod jobs;
 mod join;
+mod limits;
 mod maintenance;
 mod migration;
 mod predict;

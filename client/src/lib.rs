@@ -67,6 +67,7 @@ mod round_trips;
 mod session;
 pub mod split;
 mod stats;
+mod throttle;
 mod volume;
 
 pub use cluster::{

@@ -43,6 +43,7 @@ pub struct Open {
     pub(crate) take_over: bool,
     pub(crate) take_over_own: bool,
     pub(crate) expiring: bool,
+    pub(crate) ignores_limits: bool,
     pub(crate) snapshot: String,
     pub(crate) roll_back_to: String,
     pub(crate) program: String,
@@ -70,6 +71,7 @@ impl Open {
             take_over: false,
             take_over_own: false,
             expiring: false,
+            ignores_limits: false,
             snapshot: String::new(),
             roll_back_to: String::new(),
             program: String::new(),
@@ -126,6 +128,8 @@ impl Open {
             mode: Mode::ReadOnly,
             take_over: false,
             take_over_own: self.take_over_own || self.take_over,
+            // The clone's session has charged the request to the clone.
+            ignores_limits: true,
             snapshot: snapshot.to_owned(),
             roll_back_to: String::new(),
             adopt: None,
@@ -194,6 +198,14 @@ impl Open {
         }
     }
 
+    /// Exempts the session from the volume's limits. This is for Tidewater's own commands, such as a backup, which
+    /// must not use up the allowance of the volume's program.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ignoring_limits(self) -> Self {
+        Self { ignores_limits: true, ..self }
+    }
+
     /// Sets this client's location in the cluster topology.
     #[must_use]
     pub fn topology(self, topology: rpc::Topology) -> Self {
@@ -210,13 +222,14 @@ impl Open {
 
     /// Sets how long an operation is retried before it fails with [`TimedOut`](crate::Kind::TimedOut).
     ///
-    /// The default is 30 seconds. The value is capped at one year.
+    /// The default is 30 seconds. The value is capped at one year. Time spent waiting for the volume's limits does
+    /// not count.
     #[must_use]
     pub fn io_timeout(self, io_timeout: Duration) -> Self {
         Self { io_timeout: io_timeout.min(IO_TIMEOUT_MAX), ..self }
     }
 
-    /// Sets a token that cancels the attach and releases any attachment already created.
+    /// Sets a token that cancels the attach and releases any attachment already created. Later, it lifts the limits.
     pub(crate) fn given_up_at(self, given_up: CancellationToken) -> Self {
         Self { given_up, ..self }
     }

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Mutex, PoisonError,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -10,7 +10,7 @@ use std::{
 
 use hdrhistogram::Histogram;
 
-use crate::{device::Io, in_flight::InFlight};
+use crate::{device::Io, in_flight::InFlight, throttle::Meter};
 
 /// Upper bound of the latency histogram. Longer latencies are clamped.
 const LATENCY_MAX_US: u64 = 120_000_000;
@@ -71,6 +71,7 @@ pub struct VolumeStats {
     ops: [OpStats; Op::ALL.len()],
     retries: AtomicU64,
     pub(crate) in_flight: InFlight,
+    pub(crate) meter: Arc<Meter>,
 }
 
 /// A snapshot of the cumulative statistics for one operation category.
@@ -100,7 +101,12 @@ impl Default for VolumeStats {
             micros: AtomicU64::new(0),
             latency_us: Mutex::new(histogram()),
         });
-        Self { ops, retries: AtomicU64::new(0), in_flight: InFlight::default() }
+        Self {
+            ops,
+            retries: AtomicU64::new(0),
+            in_flight: InFlight::default(),
+            meter: Arc::default(),
+        }
     }
 }
 
@@ -129,6 +135,19 @@ impl VolumeStats {
     /// Returns the total number of request retries.
     pub fn retries(&self) -> u64 {
         self.retries.load(Ordering::Relaxed)
+    }
+
+    /// Returns the total time during which at least one operation waited for the volume's limits. The latencies
+    /// exclude it.
+    pub fn throttled(&self) -> Duration {
+        self.meter.throttled()
+    }
+
+    /// Returns whether operations have lately waited for the limits most of the time. A supervisor polls this, so that
+    /// it does not take a throttled program for a hung one.
+    #[doc(hidden)]
+    pub fn is_held_by_limits(&self) -> bool {
+        self.meter.is_held()
     }
 
     /// Returns the current statistics for each operation category.

@@ -6,6 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use futures::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
@@ -47,10 +48,27 @@ enum Command {
 /// An operation on its way to the session.
 struct QueuedIo {
     io: Io,
-    /// When the caller began to wait.
-    since: Instant,
+    since: Since,
     slot: OwnedSemaphorePermit,
     reply: oneshot::Sender<IoResult>,
+}
+
+/// When a caller began to wait for a place in the queue.
+#[derive(Clone, Copy)]
+struct Since {
+    at: Instant,
+    throttled: Duration,
+}
+
+impl Since {
+    fn now(stats: &VolumeStats) -> Self {
+        Self { at: Instant::now(), throttled: stats.throttled() }
+    }
+
+    /// The wait so far, without the time in which the volume's limits held up the queue.
+    fn waited(self, stats: &VolumeStats) -> Duration {
+        self.at.elapsed().saturating_sub(stats.throttled().saturating_sub(self.throttled))
+    }
 }
 
 /// Receives an operation's result. If dropped with an unread `Lost` error, makes the next flush report it.
@@ -199,13 +217,13 @@ impl Volume {
     ) -> Result<impl Future<Output = IoResult> + Send + 'static, BlockError> {
         let (offset, len) = io.range().unwrap_or_default();
         match Arc::clone(&self.slots).try_acquire_owned() {
-            Ok(slot) => Ok(self.enqueue(io, Instant::now(), slot)),
+            Ok(slot) => Ok(self.enqueue(io, Since::now(&self.stats), slot)),
             Err(_) => Err(BlockError::refused(Kind::Busy, offset, len)),
         }
     }
 
     /// Waits for in-flight operations, flushes and detaches the volume. This closes every clone of the
-    /// handle.
+    /// handle. Operations that wait for the volume's limits start at once.
     ///
     /// # Errors
     ///
@@ -248,7 +266,7 @@ impl Volume {
     fn enqueue(
         &self,
         io: Io,
-        since: Instant,
+        since: Since,
         slot: OwnedSemaphorePermit,
     ) -> impl Future<Output = IoResult> + Send + 'static {
         let (offset, len) = io.range().unwrap_or_default();
@@ -279,7 +297,8 @@ impl BlockDevice for Volume {
     fn submit(&self, io: Io) -> impl Future<Output = IoResult> + Send + 'static {
         let volume = self.clone();
         async move {
-            let ((offset, len), since) = (io.range().unwrap_or_default(), Instant::now());
+            let ((offset, len), since) =
+                (io.range().unwrap_or_default(), Since::now(&volume.stats));
             io.check(BlockDevice::info(&volume))?;
             let slot = Arc::clone(&volume.slots).acquire_owned().await;
             let slot = slot.map_err(|_| BlockError::refused(Kind::Closed, offset, len))?;
@@ -358,6 +377,7 @@ async fn serve(volume: LocalVolume, mut commands: mpsc::Receiver<Command>) {
         }
     };
     commands.close();
+    volume.lift_limits();
     while let Some(command) = commands.recv().await {
         match command {
             Command::Io(asked) => running.push(run(&volume, asked)),
@@ -379,7 +399,7 @@ async fn serve(volume: LocalVolume, mut commands: mpsc::Receiver<Command>) {
 async fn run(volume: &LocalVolume, asked: QueuedIo) {
     let QueuedIo { io, since, slot, reply } = asked;
     // Fail an operation that spent its timeout in the queue, instead of starting a second timeout.
-    let result = if since.elapsed() < volume.io_timeout() {
+    let result = if since.waited(volume.stats()) < volume.io_timeout() {
         match volume.submit(io).await {
             Err(error) => Err(Box::pin(volume.explain(error)).await),
             done => done,

@@ -8,6 +8,7 @@
 //! | [`record`] | a segment's replica-set configuration, as stored in Raft |
 //! | [`snapshot`] | the snapshots and the origin of a segment |
 //! | [`erasure`] | the erasure-coded bases of a segment, and reports about them |
+//! | [`limits`] | the ranges and spellings of a volume's limits |
 //! | [`entry`] | segment log entries |
 //! | [`coded`] | the map of a segment's erasure-coded chunks |
 //! | [`wire`] | data-plane messages and framing; gRPC conversions |
@@ -30,6 +31,7 @@ pub mod grants;
 #[doc(hidden)]
 pub mod health;
 pub mod ids;
+pub mod limits;
 pub mod lineage;
 pub mod net;
 #[doc(hidden)]

@@ -115,6 +115,10 @@ fn policy_of(status: &rpc::CodingStatus) -> Option<Policy> {
 }
 
 impl PolicyArgs {
+    pub(super) fn is_given(&self) -> bool {
+        self.erasure.is_some() || self.cold_after.is_some()
+    }
+
     /// Applies the flags to the current policy. A flag that is absent keeps its setting.
     fn merged(&self, current: Option<Policy>) -> Result<Option<Policy>, Failure> {
         let scheme = self.erasure.map_or(current.map(|policy| policy.scheme), |given| given.0);

@@ -15,6 +15,7 @@ pub(crate) mod failover;
 pub(crate) mod health;
 pub(crate) mod job;
 pub(crate) mod join_token;
+mod limits;
 mod maintenance;
 pub(crate) mod migration;
 pub(crate) mod mount;

@@ -16,6 +16,7 @@ use crate::{
         attach::AttachmentView,
         erasure::{self, CodingView},
         health,
+        limits::{LimitArgs, LimitsView},
         migration::PinView,
         node, segment,
     },
@@ -39,6 +40,7 @@ const KEEP_MIN: Duration = Duration::from_mins(1);
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Create a thin-provisioned volume
+    #[command(group(clap::ArgGroup::new("setting").multiple(true)))]
     Create {
         /// Volume name; may contain "/"
         name: String,
@@ -51,6 +53,8 @@ pub(crate) enum Verb {
         /// When writes are acknowledged
         #[arg(long, value_enum, default_value_t = DurabilityArg::Sync)]
         durability: DurabilityArg,
+        #[command(flatten)]
+        limits: LimitArgs,
     },
     /// List the volumes with their health and used space
     List,
@@ -76,6 +80,8 @@ pub(crate) enum Verb {
         replicas: Option<u32>,
         #[command(flatten)]
         coding: erasure::PolicyArgs,
+        #[command(flatten)]
+        limits: LimitArgs,
     },
     /// Erasure-code all of a volume's data while it stays in use
     Encode(erasure::EncodeArgs),
@@ -182,10 +188,12 @@ impl Verb {
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
-        Verb::Create { name, size, replicas, durability } => {
-            create(context, name, size.0, replicas, durability).await
+        Verb::Create { name, size, replicas, durability, limits } => {
+            create(context, name, size.0, replicas, durability, &limits).await
         }
-        Verb::Set { name, replicas, coding } => set(context, &name, replicas, &coding).await,
+        Verb::Set { name, replicas, coding, limits } => {
+            set(context, &name, replicas, &coding, &limits).await
+        }
         Verb::Encode(args) => erasure::encode(context, args).await,
         Verb::Thaw(args) => erasure::thaw(context, args).await,
         Verb::Migrate(args) => super::migration::migrate(context, args).await,
@@ -199,7 +207,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Show { name } => {
             let view = with_coding(context, &name).await?;
             health::volumes::show(context, &view).await?;
-            show_placement(context, view)
+            show_settings(context, view)
         }
         Verb::Mount(args) => super::mount::mount(context, args).await,
         Verb::Device(verb) => super::device::run(context, verb).await,
@@ -232,11 +240,14 @@ async fn with_coding(context: &Context, name: &str) -> Result<VolumeView, Failur
     Ok(VolumeView { erasure, ..VolumeView::from(&volume) })
 }
 
-/// In table output, prints the volume's placement pin and erasure-coding status after its row.
-fn show_placement(context: &Context, view: VolumeView) -> Result<(), Failure> {
+/// In table output, prints the volume's limits, placement pin and erasure-coding status after its row.
+fn show_settings(context: &Context, view: VolumeView) -> Result<(), Failure> {
     let name = &view.name;
     if context.output.format != Format::Table {
         return Ok(());
+    }
+    if let Some(limits) = &view.limits {
+        line(&format!("\n{limits}"))?;
     }
     if let Some(pin) = &view.pin {
         line(&format!("\npinned {pin}; `tidewater volume unpin {name}` lifts the pin"))?;
@@ -253,14 +264,27 @@ async fn set(
     name: &str,
     replicas: Option<u32>,
     coding: &erasure::PolicyArgs,
+    limits: &LimitArgs,
 ) -> Result<(), Failure> {
-    erasure::set_redundancy(context, name, replicas, coding).await?;
+    let (changes, sets_redundancy) = (limits.changes(), replicas.is_some() || coding.is_given());
+    // Redundancy goes first, because its change is far more likely to be refused.
+    if sets_redundancy {
+        erasure::set_redundancy(context, name, replicas, coding).await?;
+    }
+    if !changes.is_empty() {
+        let request = rpc::SetVolumeLimitsRequest { volume: name.to_owned(), changes };
+        let changed = context.cluster.set_volume_limits(request).await;
+        if changed.is_err() && sets_redundancy {
+            eprintln!("warning: only the redundancy of volume {name:?} was changed");
+        }
+        limits.warn_of_idle_burst(&changed?);
+    }
     if let Some(replicas) = replicas {
         warn_of_few_hosts(context, replicas).await;
     }
     let view = with_coding(context, name).await?;
     context.output.one(&view)?;
-    show_placement(context, view)
+    show_settings(context, view)
 }
 
 fn check_size(bytes: u64) -> Result<(), Failure> {
@@ -278,6 +302,7 @@ async fn create(
     size_bytes: u64,
     replicas: u32,
     durability: DurabilityArg,
+    limits: &LimitArgs,
 ) -> Result<(), Failure> {
     check_size(size_bytes)?;
     let durability = match durability {
@@ -286,9 +311,18 @@ async fn create(
     };
     let request =
         rpc::CreateVolumeRequest { name, size_bytes, replicas, durability: durability.into() };
-    let volume = context.cluster.create_volume(request).await?;
+    let mut changes = limits.changes();
+    changes.retain(|change| change.value.is_some());
+    let volume = if changes.is_empty() {
+        context.cluster.create_volume(request).await?
+    } else {
+        let request = rpc::CreateLimitedVolumeRequest { volume: Some(request), changes };
+        context.cluster.create_limited_volume(request).await?
+    };
     warn_of_few_hosts(context, replicas).await;
-    show(context, &volume)
+    limits.warn_of_idle_burst(&volume);
+    show(context, &volume)?;
+    show_settings(context, VolumeView::from(&volume))
 }
 
 /// Warns if the replicas cannot each have a host of their own. The volume is valid, since hosts may join later.
@@ -368,7 +402,11 @@ async fn used(context: &Context, name: String) -> Result<UsedView, Failure> {
     if !volume.parent.is_empty() || segments.iter().any(|segment| segment.snapshots.is_some()) {
         return Ok(UsedView::of_snapshots(volume, context.cluster.snapshot_usage(&name).await?));
     }
-    let reader = Open::read_only().tool("tidewater", "du").expiring().io_timeout(context.timeout);
+    let reader = Open::read_only()
+        .tool("tidewater", "du")
+        .expiring()
+        .ignoring_limits()
+        .io_timeout(context.timeout);
     crate::interrupt::defer();
     let open = context.cluster.volume(&name).open(reader).await.map_err(GatewayError::Open)?;
     let add_up = async {
@@ -510,6 +548,8 @@ pub(super) struct VolumeView {
     pub(super) parent: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pin: Option<PinView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limits: Option<LimitsView>,
     attachments: Vec<AttachmentView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     erasure: Option<CodingView>,
@@ -530,6 +570,7 @@ impl From<&rpc::Volume> for VolumeView {
             purge: v.purge_ms.map(time),
             parent: v.parent.clone(),
             pin: v.pin.as_ref().map(PinView::from),
+            limits: LimitsView::of(v),
             attachments: v.attachments.iter().map(|a| AttachmentView::new(a, &v.name)).collect(),
             erasure: None,
         }

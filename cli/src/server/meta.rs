@@ -4,7 +4,7 @@ use std::{path::Path, time::Duration};
 
 use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError, TelemetryConfig};
 use tidewater_proto::{
-    rpc::{BackupStatus, Severity},
+    rpc::{BackupStatus, Severity, Throttling, VolumeLimits},
     tls::Role,
 };
 
@@ -75,7 +75,8 @@ async fn serve(
     let mut node = MetaNode::start_with_telemetry(config, telemetry).await?;
     let (source, times_to_full) = (node.metrics_source(), node.time_to_full_source());
     let (findings, backups) = (node.findings_source(), node.backups_source());
-    let render = move || text(&source(), &times_to_full(), &findings(), &backups());
+    let limits = node.limits_source();
+    let render = move || text(&source(), &times_to_full(), &findings(), &backups(), &limits());
     let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, render);
     let ended = tokio::select! {
         () = stop => Ok(()),
@@ -91,6 +92,7 @@ fn text(
     times_to_full: &[(&str, String, Duration)],
     findings: &[(&str, Severity, u64)],
     backups: &[(String, BackupStatus)],
+    limits: &[(String, VolumeLimits, Throttling)],
 ) -> String {
     let mut out = Exposition::default();
     metrics::build_info(&mut out, "meta");
@@ -146,5 +148,25 @@ fn text(
     for (volume, status) in backups.iter().filter(|(_, status)| status.every_ms > 0) {
         overdue.sample(&[("volume", volume.as_str())], f64::from(u8::from(status.overdue)));
     }
+    add_limits(&mut out, limits);
     out.finish()
+}
+
+fn add_limits(out: &mut Exposition, volumes: &[(String, VolumeLimits, Throttling)]) {
+    let mut gauge = |name, help, value: fn(&VolumeLimits, &Throttling) -> Option<f64>| {
+        let family = out.family(name, Kind::Gauge, help);
+        for (volume, limits, throttling) in volumes {
+            if let Some(value) = value(limits, throttling) {
+                family.sample(&[("volume", volume.as_str())], value);
+            }
+        }
+    };
+    let help = "A volume's IOPS limit; only the leader reports it.";
+    gauge("tidewater_volume_limit_iops", help, |limits, _| Some(limits.iops? as f64));
+    let help = "A volume's bandwidth limit; only the leader reports it.";
+    gauge("tidewater_volume_limit_bytes_per_second", help, |limits, _| {
+        Some(limits.bytes_per_second? as f64)
+    });
+    let help = "Part of the time in which requests wait for a limit; only the leader reports it.";
+    gauge("tidewater_volume_throttled_ratio", help, |_, throttling| Some(throttling.ratio));
 }

@@ -81,6 +81,11 @@ impl Disk {
         done.map_err(|error| error.errno())
     }
 
+    /// Whether operations mostly wait for the volume's limits. The caller must poll often.
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.volume.as_ref().is_some_and(|volume| volume.stats().is_held_by_limits())
+    }
+
     /// Age of the oldest operation in flight.
     pub(crate) fn stall(&self) -> Duration {
         self.in_flight().first_key_value().map_or(Duration::ZERO, |(_, since)| since.elapsed())

@@ -268,7 +268,11 @@ impl Cluster {
     }
 
     pub(super) fn tool(&self, name: &str) -> Open {
-        Open::read_only().tool("tidewater", name).expiring().io_timeout(self.timeouts.total)
+        Open::read_only()
+            .tool("tidewater", name)
+            .expiring()
+            .ignoring_limits()
+            .io_timeout(self.timeouts.total)
     }
 
     pub(super) async fn readable(

@@ -255,6 +255,13 @@ fn encode_volumes(out: &mut DescriptorEncoder<'_>, volumes: &[VolumeEntry]) -> f
     }
     let retries = volumes.iter().map(|v| (&v.labels[..], v.stats.retries()));
     counter(out, "tidewater_volume_retries", "Requests to chunkservers retried.", retries)?;
+    let (name, help) =
+        ("tidewater_volume_throttled_seconds", "Time in which requests waited for a limit.");
+    let mut family = out.encode_descriptor(name, help, None, MetricType::Counter)?;
+    for volume in volumes {
+        let (labels, seconds) = (&volume.labels[..], volume.stats.throttled().as_secs_f64());
+        family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&seconds, None)?;
+    }
 
     let (name, help) = ("tidewater_io_duration_seconds", "Latency of volume operations.");
     let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;

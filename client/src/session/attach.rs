@@ -26,7 +26,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    attempts::Attempts,
+    attempts::{Attempts, TRY_TICKS},
     dial::Dial,
     environment::{Control, Environment},
     heartbeat::{self, Heartbeat, Target},
@@ -40,6 +40,7 @@ use crate::{
     open::{Mode, Open},
     retry::Event,
     stats::VolumeStats,
+    throttle::Throttle,
 };
 
 /// Interval between checks for timed-out attempts.
@@ -47,8 +48,6 @@ const TICK: Duration = Duration::from_millis(50);
 /// Interval between detach requests while cancelling an attach.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Attempt timeout in ticks.
-const TRY_TICKS: u64 = 10;
 /// Ticks between checks for idle connections (one minute).
 const IDLE_TICKS: u64 = 1_200;
 
@@ -120,6 +119,7 @@ pub(crate) struct Session<D: Dial> {
     pub(crate) windows: RefCell<BTreeMap<u32, Window>>,
     pub(crate) window_moved: Notify,
     pub(crate) slots: Arc<Semaphore>,
+    pub(super) throttle: Rc<Throttle>,
     pub(crate) stats: Arc<VolumeStats>,
     /// The timeout ticker and the map watch, both aborted on detach.
     background: [AbortHandle; 2],
@@ -171,8 +171,10 @@ impl<D: Dial> Session<D> {
         let heartbeat = target.clone().map(|target| {
             // Only the primaries fence a user's attachment.
             let ended = options.expiring.then(|| Arc::clone(&fenced));
-            Heartbeat::start(target, session, ended)
+            Heartbeat::start(target, session, ended, Arc::clone(&stats.meter))
         });
+        let throttle =
+            Rc::new(Throttle::new(&record, options, Arc::clone(&fenced), Arc::clone(&stats.meter)));
         let volume = VolumeId(record.id);
         let attempts = Rc::new(Attempts::default());
         let whose = (volume, session);
@@ -188,7 +190,7 @@ impl<D: Dial> Session<D> {
         let links = Links::new(dial, status.cluster, hello, Rc::clone(&attempts));
         let (links, map) = (Rc::new(links), Rc::new(map));
         let ticker = spawn_local(tick(Rc::clone(&attempts), Rc::clone(&links))).abort_handle();
-        let follower = spawn_local(Rc::clone(&map).follow()).abort_handle();
+        let follower = spawn_local(Rc::clone(&map).follow(Rc::clone(&throttle))).abort_handle();
         Ok(Rc::new(Self {
             id: session,
             volume,
@@ -212,6 +214,7 @@ impl<D: Dial> Session<D> {
             windows: RefCell::default(),
             window_moved: Notify::new(),
             slots: Arc::new(Semaphore::new(options.queue_depth)),
+            throttle,
             stats,
             background: [ticker, follower],
         }))
@@ -344,7 +347,7 @@ async fn tick<D: Dial>(attempts: Rc<Attempts>, links: Rc<Links<D>>) {
     for tick in 0_u64.. {
         ticks.tick().await;
         for late in attempts.tick(TRY_TICKS) {
-            links.suspect(late, tick, TRY_TICKS);
+            links.suspect(late);
         }
         if tick % IDLE_TICKS == 0 {
             links.close_idle();

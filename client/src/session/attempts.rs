@@ -11,6 +11,9 @@ use std::{
 
 use tidewater_proto::peer::Reply;
 
+/// Attempt timeout in ticks.
+pub(super) const TRY_TICKS: u64 = 10;
+
 /// Identity of a connection within a session; never used again.
 pub(crate) type LinkId = u64;
 
@@ -35,6 +38,8 @@ struct Slot {
     generation: u32,
     link: LinkId,
     segment: u32,
+    sent_tick: u64,
+    /// The start of the present timeout.
     started_tick: u64,
     state: State,
 }
@@ -60,22 +65,34 @@ impl Attempts {
         let mut slots = self.slots.borrow_mut();
         let (state, started_tick) = (State::Waiting(None), self.tick.get());
         let index = self.free.borrow_mut().pop().unwrap_or_else(|| {
-            slots.push(Slot { generation: 0, link, segment, started_tick, state: State::Free });
+            slots.push(Slot {
+                generation: 0,
+                link,
+                segment,
+                sent_tick: 0,
+                started_tick,
+                state: State::Free,
+            });
             slots.len() as u32 - 1
         });
         let slot = &mut slots[index as usize];
         let generation = slot.generation.wrapping_add(1);
-        *slot = Slot { generation, link, segment, started_tick, state };
+        *slot = Slot { generation, link, segment, sent_tick: started_tick, started_tick, state };
         Attempt { attempts: Rc::clone(self), index, generation }
     }
 
-    /// Delivers a reply to its attempt, or discards it if the attempt was dropped.
-    pub(crate) fn answer(&self, id: u64, reply: Reply) {
+    pub(super) fn now(&self) -> u64 {
+        self.tick.get()
+    }
+
+    /// Delivers a reply to its attempt, or discards it if the attempt was dropped. Returns the ticks since the request
+    /// was sent, or 0 if that is no longer known.
+    pub(crate) fn answer(&self, id: u64, reply: Reply) -> u64 {
         let mut slots = self.slots.borrow_mut();
         let slot = slots.get_mut(id as u32 as usize);
-        if let Some(slot) = slot.filter(|s| s.generation == (id >> 32) as u32) {
-            slot.end(AttemptResult::Reply(reply));
-        }
+        let Some(slot) = slot.filter(|s| s.generation == (id >> 32) as u32) else { return 0 };
+        slot.end(AttemptResult::Reply(reply));
+        self.now() - slot.sent_tick
     }
 
     /// Fails every attempt on a lost connection.
@@ -133,6 +150,12 @@ impl Slot {
 }
 
 impl Attempt {
+    /// Returns the attempt's connection, and the ticks since it was sent.
+    pub(super) fn waited(&self) -> (LinkId, u64) {
+        let slot = &self.attempts.slots.borrow()[self.index as usize];
+        (slot.link, self.attempts.now() - slot.sent_tick)
+    }
+
     /// Returns the wire request id, which combines the slot's generation and index.
     pub(crate) fn id(&self) -> u64 {
         u64::from(self.generation) << 32 | u64::from(self.index)

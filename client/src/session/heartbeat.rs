@@ -1,7 +1,8 @@
 //! Sends the heartbeats of all sessions of this process, in one call per cluster and period.
 //!
 //! Each cluster has its own thread, so that a busy or blocked caller does not look dead. The thread also repeats
-//! the detaches that failed, and exits when it has nothing left to do.
+//! the detaches that failed, and exits when it has nothing left to do. The heartbeat of a limited session carries its
+//! usage, and the reply carries its share of the limits.
 
 use std::{
     collections::BTreeMap,
@@ -19,6 +20,8 @@ use tidewater_proto::{
 };
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
+use crate::throttle::Meter;
+
 const PERIOD: Duration = Duration::from_secs(2);
 /// A hung node must leave time to reach another one well before an attachment expires.
 const CALL: CallTimeouts = CallTimeouts { per_try: PERIOD, total: Duration::from_secs(4) };
@@ -32,8 +35,15 @@ const DETACHES_AT_ONCE: usize = 32;
 /// A cluster's id and the configured addresses of its meta nodes.
 pub(super) type Target = (String, Vec<String>);
 
-/// The sessions of one cluster. An expiring session has a flag to set when its attachment has ended.
-type Sessions = BTreeMap<u64, (SessionId, Option<Arc<AtomicBool>>)>;
+/// The sessions of one cluster.
+type Sessions = BTreeMap<u64, Registered>;
+
+struct Registered {
+    session: SessionId,
+    /// An expiring session's flag, to set when its attachment has ended.
+    ended: Option<Arc<AtomicBool>>,
+    meter: Arc<Meter>,
+}
 
 /// Holds an entry for exactly those clusters whose thread is running.
 static CLUSTERS: Mutex<Clusters> =
@@ -87,12 +97,13 @@ impl Heartbeat {
         target: Target,
         session: SessionId,
         ended: Option<Arc<AtomicBool>>,
+        meter: Arc<Meter>,
     ) -> Self {
         let mut clusters = clusters();
         clusters.next += 1;
         let key = clusters.next;
         if let Some(sessions) = clusters.running(&target) {
-            sessions.insert(key, (session, ended));
+            sessions.insert(key, Registered { session, ended, meter });
         }
         Self { target, key }
     }
@@ -130,15 +141,14 @@ async fn run(meta: &MetaClient, target: &Target) {
             meta.refresh_nodes(CallTimeouts { total: PERIOD, ..CALL }).await;
         }
         periods.tick().await;
-        let Some(sessions) = sessions_or_exit(target) else { return };
-        let request = rpc::SessionHeartbeats { cluster: target.0.clone(), sessions };
+        let Some(request) = request_or_exit(target) else { return };
         let call = |channel| {
             let request = request.clone();
             async move { AttachmentsClient::new(channel).send_heartbeats(request).await }
         };
         match meta.call_service(CALL, call).await {
             Ok(reply) => {
-                forget(target, reply.ended);
+                take_reply(target, reply);
                 // Only the heartbeat shows that these addresses still belong to the same cluster.
                 repeat_detaches(meta, target).await;
             }
@@ -171,22 +181,31 @@ async fn repeat_detaches(meta: &MetaClient, target: &Target) {
     futures::future::join_all(due.into_iter().map(repeat)).await;
 }
 
-/// Returns the sessions of `target`. If it has no work left, removes its entry, and the thread must exit.
-fn sessions_or_exit(target: &Target) -> Option<Vec<u64>> {
+/// Returns the heartbeats for `target`. If it has no work left, removes its entry, and the thread must exit.
+fn request_or_exit(target: &Target) -> Option<rpc::SessionHeartbeats> {
     let mut clusters = clusters();
-    let sessions: Vec<_> = clusters.sessions.get(target)?.values().map(|(id, _)| id.0).collect();
+    let registered = clusters.sessions.get(target)?;
+    let sessions: Vec<_> = registered.values().map(|each| each.session.0).collect();
+    let usage = registered.values().filter_map(|each| each.meter.report(each.session)).collect();
     if sessions.is_empty() && clusters.detaches.get(target).is_none_or(Vec::is_empty) {
         clusters.detaches.remove(target);
         clusters.sessions.remove(target);
         return None;
     }
-    Some(sessions)
+    Some(rpc::SessionHeartbeats { cluster: target.0.clone(), sessions, usage })
 }
 
-fn forget(target: &Target, mut ended: Vec<u64>) {
+/// Passes on the sessions' shares, and forgets the sessions that have ended.
+fn take_reply(target: &Target, reply: rpc::SessionHeartbeatsReply) {
+    let rpc::SessionHeartbeatsReply { mut ended, shares } = reply;
+    let shares: BTreeMap<_, _> =
+        shares.iter().map(|s| (s.session, [s.iops, s.bandwidth])).collect();
     ended.sort_unstable();
     if let Some(sessions) = clusters().sessions.get_mut(target) {
-        sessions.retain(|_, (session, flag)| {
+        sessions.retain(|_, Registered { session, ended: flag, meter }| {
+            if let Some(&shares) = shares.get(&session.0) {
+                meter.set_shares(shares);
+            }
             let has_ended = ended.binary_search(&session.0).is_ok();
             if let Some(flag) = flag.as_ref().filter(|_| has_ended) {
                 flag.store(true, Ordering::Relaxed);

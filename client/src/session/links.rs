@@ -16,7 +16,8 @@ use tokio::{
 };
 
 use super::{
-    attempts::{Attempts, LinkId},
+    attempts::{Attempt, Attempts, LinkId},
+    congestion::Congestion,
     dial::{Dial, FrameSink as _, FrameSource as _},
 };
 
@@ -64,6 +65,8 @@ struct Up<S> {
 struct Link<S> {
     state: RefCell<State<S>>,
     changed: Notify,
+    /// Outlives the connections.
+    congestion: Rc<RefCell<Congestion>>,
 }
 
 /// All connections of a session.
@@ -103,7 +106,11 @@ impl<D: Dial> Links<D> {
         address: SocketAddr,
     ) -> Option<(LinkId, D::Sender)> {
         let link = Rc::clone(self.table.borrow_mut().entry(key).or_insert_with(|| {
-            Rc::new(Link { state: RefCell::new(State::Down), changed: Notify::new() })
+            Rc::new(Link {
+                state: RefCell::new(State::Down),
+                changed: Notify::new(),
+                congestion: Rc::default(),
+            })
         }));
         if let Some(up) = link.up() {
             return Some(up);
@@ -164,8 +171,9 @@ impl<D: Dial> Links<D> {
         let id = self.next_id.replace(self.next_id.get() + 1);
         let received = Rc::new(Cell::new(0));
         let (links, count) = (Rc::clone(self), Rc::clone(&received));
+        let congestion = Rc::clone(&link.congestion);
         let task = spawn_local(async move {
-            let result = links.receive(&mut reader, &count).await;
+            let result = links.receive(&mut reader, &count, &congestion).await;
             tracing::debug!(server = %key.0, shard = key.1, ?result, "connection ended");
             links.close(id);
         });
@@ -175,11 +183,19 @@ impl<D: Dial> Links<D> {
         *link.state.borrow_mut() = State::Up(up);
     }
 
-    async fn receive(&self, reader: &mut D::Reader, received: &Cell<u64>) -> Result<(), LinkError> {
+    async fn receive(
+        &self,
+        reader: &mut D::Reader,
+        received: &Cell<u64>,
+        congestion: &RefCell<Congestion>,
+    ) -> Result<(), LinkError> {
         while let Some(frame) = reader.next().await? {
             received.set(received.get() + 1);
             match frame {
-                Frame::Reply { id, reply } => self.attempts.answer(id, reply),
+                Frame::Reply { id, reply } => {
+                    let waited = self.attempts.answer(id, reply);
+                    congestion.borrow_mut().replied(waited, self.attempts.now());
+                }
                 Frame::Hello(_)
                 | Frame::Welcome(_)
                 | Frame::Request { .. }
@@ -212,16 +228,27 @@ impl<D: Dial> Links<D> {
         }
     }
 
-    /// Records an attempt timeout. Closes the connection as dead if it has been silent for `limit_ticks`
-    /// since an earlier timeout.
-    pub(crate) fn suspect(&self, id: LinkId, tick: u64, limit_ticks: u64) {
-        let silent = self.table.borrow().values().any(|link| match &*link.state.borrow() {
-            State::Up(up) if up.id == id => up.is_silent(tick, limit_ticks),
-            State::Up(_) | State::Down | State::Connecting => false,
-        });
-        if silent {
+    fn with_id(&self, id: LinkId) -> Option<Rc<Link<D::Sender>>> {
+        self.table.borrow().values().find(|link| link.up().is_some_and(|(up, _)| up == id)).cloned()
+    }
+
+    /// Records an attempt timeout. Closes the connection as dead if it has been silent for too long since an earlier
+    /// timeout.
+    pub(crate) fn suspect(&self, id: LinkId) {
+        let (Some(link), now) = (self.with_id(id), self.attempts.now()) else { return };
+        let limit_ticks = link.congestion.borrow().silence_max(now);
+        let is_silent =
+            matches!(&*link.state.borrow(), State::Up(up) if up.is_silent(now, limit_ticks));
+        if is_silent {
+            link.congestion.borrow_mut().fell_silent();
             self.close(id);
         }
+    }
+
+    /// Whether `attempt` is probably in the queue of a busy shard, so that resending it would only add load.
+    pub(super) fn is_queued(&self, attempt: &Attempt) -> bool {
+        let ((id, waited), now) = (attempt.waited(), self.attempts.now());
+        self.with_id(id).is_some_and(|link| link.congestion.borrow().expects_reply(waited, now))
     }
 
     /// Closes connections with no outstanding attempts and no replies since the previous call, because shards

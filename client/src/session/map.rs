@@ -31,7 +31,7 @@ use super::{
     environment::Control,
     links::ShardKey,
 };
-use crate::retry::Event;
+use crate::{retry::Event, throttle::Throttle};
 
 /// Delay before restarting a watch.
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
@@ -145,11 +145,11 @@ impl Map {
         Some(((server, shard), shards[shard]))
     }
 
-    /// Watches the volume's segment records and size until the future is dropped.
-    pub(crate) async fn follow(self: Rc<Self>) {
+    /// Watches the volume's segment records, size and limits until the future is dropped.
+    pub(crate) async fn follow(self: Rc<Self>, throttle: Rc<Throttle>) {
         let mut revision = 0;
         loop {
-            if let Err(error) = self.follow_once(&mut revision).await {
+            if let Err(error) = self.follow_once(&mut revision, &throttle).await {
                 tracing::debug!(volume = %self.volume, %error, "watch ended");
             }
             sleep(WATCH_PAUSE).await;
@@ -167,7 +167,7 @@ impl Map {
         }
     }
 
-    async fn follow_once(&self, revision: &mut u64) -> Result<(), MetaError> {
+    async fn follow_once(&self, revision: &mut u64, throttle: &Throttle) -> Result<(), MetaError> {
         let filter = Some(rpc::watch_request::Filter::Volume(self.volume.0));
         let request = rpc::WatchRequest { from_revision: *revision, filter };
         let mut updates = self.control.watch(request).await?;
@@ -176,6 +176,9 @@ impl Map {
             self.take(&news.segments, &news.servers);
             // Volumes only grow, so ignore a smaller size from a lagging node.
             self.size_bytes.fetch_max(news.size_bytes, Ordering::Relaxed);
+            if let Some(limits) = news.limits {
+                throttle.set_limits(limits);
+            }
             // Partial replies carry revision 0.
             *revision = news.revision.max(*revision);
         }

@@ -8,6 +8,7 @@ mod absent;
 mod ancestor;
 mod attach;
 mod attempts;
+mod congestion;
 mod dial;
 mod environment;
 mod heartbeat;

@@ -84,10 +84,17 @@ impl<D: Dial> Session<D> {
         let (mut retry, mut action) = Retry::new(class, self.map.route(segment));
         let mut frame = self.frame(segment, number.as_ref().map_or(0, |number| number.value), ask);
         let (mut sent, mut answer) = (None, None);
+        // The target of the last attempt, and the resends to it that were left out.
+        let (mut target, mut skipped) = (None, 0);
         loop {
             let event = match &action {
                 Action::Send { server, epoch } => {
-                    sent = self.send(*server, *epoch, &mut frame).await;
+                    let is_resend = target.replace((*server, *epoch)) == Some((*server, *epoch));
+                    if is_resend && sent.as_ref().is_some_and(|sent| self.links.is_queued(sent)) {
+                        skipped += 1;
+                    } else {
+                        sent = self.send(*server, *epoch, &mut frame).await;
+                    }
                     self.await_reply(&mut sent, read, &mut answer).await
                 }
                 Action::Wait => self.await_reply(&mut sent, read, &mut answer).await,
@@ -101,8 +108,9 @@ impl<D: Dial> Session<D> {
                     Event::Paused
                 }
                 Action::Finish(end) => {
-                    self.stats.retried(retry.tries().saturating_sub(1));
-                    return self.part_end(*end, answer, segment, extent, retry.tries());
+                    let tries = retry.tries() - skipped;
+                    self.stats.retried(tries.saturating_sub(1));
+                    return self.part_end(*end, answer, segment, extent, tries);
                 }
             };
             let jitter =

@@ -42,6 +42,7 @@ use crate::{
 #[expect(dead_code, reason = "the tests over sockets use the rest")]
 #[path = "../../tests/client/fake/mod.rs"]
 mod fake;
+mod pacing;
 
 use fake::{A, B, Fake, Fault, SESSION, SIZE, server};
 

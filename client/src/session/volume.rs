@@ -167,6 +167,15 @@ impl<D: Dial> LocalVolume<D> {
         self.session.io_timeout
     }
 
+    pub(crate) fn stats(&self) -> &VolumeStats {
+        &self.session.stats
+    }
+
+    /// Stops enforcing the volume's limits, so that a session that is closing does not wait for its backlog.
+    pub(crate) fn lift_limits(&self) {
+        self.session.throttle.lift();
+    }
+
     /// Flushes and detaches the volume. The caller must first wait for its in-flight operations.
     pub(crate) async fn close(&self) -> Result<(), CloseError> {
         let flushed = if !self.session.is_fenced() {
@@ -208,6 +217,10 @@ impl<D: Dial> LocalVolume<D> {
     async fn run(self, io: Io) -> Result<IoDone, BlockError> {
         io.check(self.session.info())?;
         let (op, (offset, len)) = (Op::of(&io), io.range().unwrap_or_default());
+        // This wait comes first, so that no timeout, latency or stall detector counts it.
+        if let Some(bytes) = self.session.throttle.check(&io) {
+            Box::pin(self.session.throttle.wait(bytes)).await;
+        }
         let started = Instant::now();
         let _slot = if let Ok(slot) = self.session.slots.try_acquire() {
             slot

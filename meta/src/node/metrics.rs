@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver};
-use tidewater_proto::geometry::CHUNK_BYTES;
+use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
 use crate::{
     health::detector::{Detector, Liveness},
@@ -111,6 +111,20 @@ impl MetaMetrics {
             fragment_bytes: state.index.erasure.pieces * CHUNK_BYTES,
         }
     }
+}
+
+/// The name, limits and throttled time of each limited volume, if this node leads.
+pub(super) fn limited_volumes(node: &Node) -> Vec<(String, rpc::VolumeLimits, rpc::Throttling)> {
+    let raft = node.raft.metrics().borrow_watched().clone();
+    if !leads(node, &raft) {
+        return Vec::new();
+    }
+    let state = &node.live.read().state;
+    let limited = state.limits.rows.iter().filter_map(|(&id, &limits)| {
+        let volume = state.volumes.get(&id).filter(|volume| volume.trashed.is_none())?;
+        Some((volume.name.clone(), limits.into(), node.telemetry.throttling(state, id)?))
+    });
+    limited.collect()
 }
 
 /// Whether this node is the leader with a quorum. openraft leaders do not step down after losing their

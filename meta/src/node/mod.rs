@@ -407,6 +407,16 @@ impl MetaNode {
         }
     }
 
+    /// Like [`metrics_source`](Self::metrics_source), for each volume with an IOPS or bandwidth limit. There are no
+    /// entries unless this node leads.
+    pub fn limits_source(
+        &self,
+    ) -> impl Fn() -> Vec<(String, rpc::VolumeLimits, rpc::Throttling)> + Send + Sync + 'static
+    {
+        let node = Arc::downgrade(&self.node);
+        move || node.upgrade().map(|node| metrics::limited_volumes(&node)).unwrap_or_default()
+    }
+
     /// Waits for a fatal error and returns it.
     pub async fn failed(&mut self) -> MetaError {
         let raft = raft_failed(&self.node);

@@ -12,6 +12,7 @@ use super::{attachments, failure::Failure, snapshot, unary_service, wire};
 use crate::{
     node::{Node, group::Group as _},
     state::{State, apply::snapshot::ancestor_attachment, outcome::Rejected, rows::AttachmentRow},
+    telemetry,
 };
 
 /// Interval at which a waiting attach call counts as a heartbeat.
@@ -33,20 +34,31 @@ async fn send_heartbeats(
     // A deposed leader must not keep heartbeats from its successor, or report a new session as ended.
     let term = node.linearized().await?;
     node.check_decides()?;
+    let rpc::SessionHeartbeats { cluster, mut sessions, mut usage } = request;
+    let ended = hear(node, term, cluster, &sessions)?;
+    // The access rule covers only `sessions`.
+    sessions.sort_unstable();
+    usage.retain(|usage| sessions.binary_search(&usage.session).is_ok());
+    let shares = telemetry::accept_usage(node, usage);
+    Ok(rpc::SessionHeartbeatsReply { ended, shares })
+}
+
+/// Records the heartbeats of `sessions`, and returns those that have ended.
+fn hear(node: &Node, term: u64, claimed: String, sessions: &[u64]) -> Result<Vec<u64>, Failure> {
     let state = &node.live.read().state;
     let cluster = &state.cluster().ok_or(Rejected::NoCluster)?.uuid;
-    if *cluster != request.cluster {
-        return Err(Failure::OtherCluster { claimed: request.cluster, actual: cluster.clone() });
+    if *cluster != claimed {
+        return Err(Failure::OtherCluster { claimed, actual: cluster.clone() });
     }
     let (mut holders, now, mut ended) = (node.holders(), node.now(), Vec::new());
-    for session in request.sessions.into_iter().map(SessionId) {
+    for session in sessions.iter().copied().map(SessionId) {
         if state.attachments.contains(&session) {
             holders.heard(term, session, now);
         } else {
             ended.push(session.0);
         }
     }
-    Ok(rpc::SessionHeartbeatsReply { ended })
+    Ok(ended)
 }
 
 async fn report_mount(node: &Node, report: rpc::MountReport) -> Result<rpc::Empty, Failure> {

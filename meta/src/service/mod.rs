@@ -13,6 +13,7 @@ mod health;
 mod holders;
 mod jobs;
 pub(crate) mod join;
+mod limits;
 mod lineage;
 mod maintenance;
 pub(crate) mod migration;
@@ -301,6 +302,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     join::register(node, &mut routes);
     holders::register(node, &mut routes);
     health::register(node, &mut routes);
+    limits::register(node, &mut routes);
     maintenance::register(node, &mut routes);
     migration::register(node, &mut routes);
     pins::register(node, &mut routes);

@@ -100,9 +100,11 @@ async fn report_round_trips(
 
 #[expect(clippy::unused_async, reason = "the service awaits every handler")]
 async fn relay_report(node: &Node, relayed: rpc::RelayedReport) -> Result<rpc::Empty, Failure> {
+    let state = &node.live.read().state;
     if let Some(report) = relayed.report {
-        node.telemetry.record(&node.live.read().state, report);
+        node.telemetry.record(state, report);
     }
+    node.telemetry.record_usage(state, &relayed.sessions);
     Ok(rpc::Empty {})
 }
 
@@ -162,14 +164,16 @@ fn resource_use(resources: Resources) -> rpc::ResourceUse {
 
 fn volume_row(frame: &Frame, volume: VolumeId, name: &str) -> rpc::LoadRow {
     let load = frame.volumes.get(&volume).map(|volume| volume.load).unwrap_or_default();
-    row(name, load.rates, Some(load.latency))
+    let throttled = frame.throttled_volumes.get(&volume).copied();
+    rpc::LoadRow { throttled, ..row(name, load.rates, Some(load.latency)) }
 }
 
 fn program_row(frame: &Frame, name: &str) -> rpc::LoadRow {
     let program = frame.programs.get(name);
     let load = program.map(|program| program.load).unwrap_or_default();
     let resources = program.and_then(|program| program.resources).map(resource_use);
-    rpc::LoadRow { resources, ..row(name, load.rates, Some(load.latency)) }
+    let throttled = frame.throttled_programs.get(name).copied();
+    rpc::LoadRow { resources, throttled, ..row(name, load.rates, Some(load.latency)) }
 }
 
 async fn get_load(node: &Node, request: rpc::LoadRequest) -> Result<rpc::LoadReply, Failure> {

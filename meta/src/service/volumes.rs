@@ -50,6 +50,9 @@ pub(super) async fn list(
     let asked = rows.filter(|row| row.trashed.is_some() == request.trash);
     let mut volumes: Vec<_> = asked.map(|row| wire::volume(&view.state, row)).collect();
     holders::add_ages(node, &view.state, volumes.iter_mut().flat_map(|v| &mut v.attachments));
+    for volume in &mut volumes {
+        volume.throttling = node.telemetry.throttling(&view.state, VolumeId(volume.id));
+    }
     volumes.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     Ok(rpc::ListVolumesReply { volumes })
 }
@@ -64,6 +67,7 @@ pub(super) async fn get(
     let row = row.ok_or(Rejected::UnknownVolume { name: request.name })?;
     let mut volume = wire::volume(&view.state, row);
     holders::add_ages(node, &view.state, &mut volume.attachments);
+    volume.throttling = node.telemetry.throttling(&view.state, row.id);
     Ok(volume)
 }
 

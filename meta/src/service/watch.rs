@@ -49,7 +49,7 @@ async fn feed(
 ) {
     let mut moved = node.live.watch();
     // Revision 0 requests the full state, flagged as such.
-    let mut cursor = Cursor { at: (from > Revision(0)).then_some(from), size_bytes: 0 };
+    let mut cursor = Cursor { at: (from > Revision(0)).then_some(from), ..Cursor::default() };
     let mut greets = true;
     loop {
         moved.mark_unchanged();
@@ -71,10 +71,13 @@ async fn feed(
 }
 
 /// Tracks what has been sent to a receiver.
+#[derive(Default)]
 struct Cursor {
     at: Option<Revision>,
     /// The last size sent for the watched volume.
     size_bytes: u64,
+    /// The last limits sent for it.
+    limits: Option<rpc::VolumeLimits>,
 }
 
 impl Cursor {
@@ -94,6 +97,10 @@ impl Cursor {
             if size_bytes != self.size_bytes {
                 (self.size_bytes, update.size_bytes) = (size_bytes, size_bytes);
             }
+            let limits = (size_bytes > 0).then(|| view.state.limits_of(volume).unwrap_or_default());
+            if limits != self.limits {
+                (self.limits, update.limits) = (limits, limits);
+            }
             let records = update.segments.iter().map(AsRef::as_ref);
             update.servers = wire::addresses_of(&view.state, records);
         }
@@ -112,12 +119,14 @@ struct Update {
     servers: Vec<rpc::ServerAddress>,
     /// The volume's new size, or 0 if unchanged.
     size_bytes: u64,
+    /// The volume's limits, if they have changed.
+    limits: Option<rpc::VolumeLimits>,
 }
 
 impl Update {
     fn is_empty(&self) -> bool {
         let nothing = self.segments.is_empty() && self.gone.is_empty() && self.retired.is_empty();
-        !self.full && nothing && self.size_bytes == 0
+        !self.full && nothing && self.size_bytes == 0 && self.limits.is_none()
     }
 
     fn into_replies(self) -> Vec<rpc::WatchReply> {
@@ -138,6 +147,7 @@ impl Update {
         replies[0].full = self.full;
         replies[0].servers = self.servers;
         replies[0].size_bytes = self.size_bytes;
+        replies[0].limits = self.limits;
         if let Some(last) = replies.last_mut() {
             last.revision = self.revision.0;
             let gone = |s: SegmentId| rpc::SegmentRequest {
@@ -324,7 +334,7 @@ mod tests {
         let mut view = View { state: world.state, ..View::default() };
         view.state.put_segment(record(&[1, 2]));
         let filter = Filter::Volume(VolumeId(1));
-        let mut cursor = Cursor { at: None, size_bytes: 0 };
+        let mut cursor = Cursor::default();
         let size = 64 * crate::testing::MIB;
         let update = cursor.next(&view, filter);
         assert_eq!((update.full, update.size_bytes, update.servers.len()), (true, size, 2));
@@ -337,7 +347,7 @@ mod tests {
         assert_eq!((replies.len(), replies[0].size_bytes), (1, 2 * size));
 
         crate::state::apply::restore::begin(&mut view.state, 2, 0);
-        let mut late = Cursor { at: None, size_bytes: 0 };
+        let mut late = Cursor::default();
         assert!(late.next(&view, filter).into_replies().is_empty());
         assert!(late.greeting().is_none(), "nothing is sent during a restore");
     }

@@ -119,6 +119,8 @@ pub(super) fn volume(state: &State, v: &VolumeRow) -> rpc::Volume {
             .map(|row| state.snapshot_label(row.parent))
             .unwrap_or_default(),
         pin: state.migrations.homes.get(&v.id).map(super::migration::pin),
+        limits: state.limits_of(v.id),
+        throttling: None,
     }
 }
 

@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    backup, erasure, failover, job, join, migration, predict,
+    backup, erasure, failover, job, join, limits, migration, predict,
     revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Topology, is_default},
     slo, snapshot, tiering,
@@ -68,6 +68,7 @@ pub(crate) enum Command {
     Job(job::Op),
     Backup(backup::Op),
     Join(join::Op),
+    Limits(limits::Op),
     Migration(migration::Op),
     Snapshot(snapshot::Op),
     Slo(slo::Op),
@@ -243,6 +244,7 @@ impl Command {
             Self::Job(op) => op.required_level(),
             Self::Backup(op) => op.required_level(),
             Self::Join(op) => op.required_level(),
+            Self::Limits(op) => op.required_level(),
             Self::Migration(op) => op.required_level(),
             Self::Snapshot(op) => op.required_level(),
             Self::Slo(op) => op.required_level(),
@@ -301,6 +303,7 @@ impl Command {
             Self::Job(_) => "job",
             Self::Backup(_) => "backup",
             Self::Join(_) => "join",
+            Self::Limits(_) => "limits",
             Self::Migration(_) => "migration",
             Self::Snapshot(_) => "snapshot",
             Self::Slo(_) => "slo",

@@ -10,6 +10,7 @@ pub(crate) mod failover;
 pub(crate) mod index;
 pub(crate) mod job;
 pub(crate) mod join;
+pub(crate) mod limits;
 pub(crate) mod migration;
 pub(crate) mod outcome;
 pub(crate) mod predict;
@@ -82,6 +83,7 @@ pub(crate) struct State {
     pub(crate) jobs: job::Tables,
     pub(crate) backups: backup::Tables,
     pub(crate) join: join::Tables,
+    pub(crate) limits: limits::Tables,
     pub(crate) migrations: migration::Tables,
     pub(crate) snapshots: snapshot::Tables,
     pub(crate) slo: slo::Tables,
@@ -122,6 +124,7 @@ impl Default for State {
             jobs: job::Tables::default(),
             backups: backup::Tables::default(),
             join: join::Tables::default(),
+            limits: limits::Tables::default(),
             migrations: migration::Tables::default(),
             snapshots: snapshot::Tables::default(),
             slo: slo::Tables::default(),
@@ -178,6 +181,7 @@ impl State {
                     || self.jobs.load(stored, value, hash)
                     || self.backups.load(stored, value, hash)
                     || self.join.load(stored, value, hash)
+                    || self.limits.load(stored, value, hash)
                     || self.snapshots.load(stored, value, hash)
                     || self.slo.load(stored, value, hash)
                     || self.revocations.load(stored, value, hash)
@@ -241,6 +245,7 @@ impl State {
         self.jobs.drain(&mut changes, hash);
         self.backups.drain(&mut changes, hash);
         self.join.drain(&mut changes, hash);
+        self.limits.drain(&mut changes, hash);
         self.migrations.drain(&mut changes, hash);
         self.snapshots.drain(&mut changes, hash);
         self.slo.drain(&mut changes, hash);

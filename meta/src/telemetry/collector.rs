@@ -9,11 +9,14 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::window::{Instance, Window};
+use super::{
+    sessions::Sessions,
+    window::{Instance, Window},
+};
 use crate::{health::detector::Millis, state::State};
 
 /// How long a reporter's newest report stands in for missing ones.
-const HOLD: Millis = 5_000;
+pub(super) const HOLD: Millis = 5_000;
 /// A round-trip time is measured again after this time, and forgotten after ten times as long.
 const ROUND_TRIP_AGE: Millis = 60_000;
 /// Limits on profiled instances and on pairs of host and server (INV-BOUND). Further ones are ignored.
@@ -25,6 +28,7 @@ pub(super) struct Collector {
     /// The newest report of each reporter, with its arrival time.
     servers: BTreeMap<ServerId, (Millis, rpc::ServerReport)>,
     instances: BTreeMap<Instance, (Millis, rpc::ResourceReport)>,
+    pub(super) sessions: Sessions,
     window: Window,
     pub(super) sizes: BTreeMap<SegmentId, u64>,
     /// By host and server: when a measurement was last requested or received, and its result in microseconds.
@@ -52,6 +56,10 @@ impl Collector {
         }
         self.window.instances.entry(instance.clone()).or_default().add(&report);
         self.instances.insert(instance, (now, report));
+    }
+
+    pub(super) fn add_usage(&mut self, state: &State, now: Millis, usage: rpc::SessionUsage) {
+        self.sessions.record(state, now, usage, &mut self.window.throttled);
     }
 
     pub(super) fn add_round_trips(&mut self, now: Millis, report: &rpc::RoundTripReport) {
@@ -101,6 +109,7 @@ impl Collector {
                 window.instances.entry(instance.clone()).or_default().add(report);
             }
         }
+        self.sessions.complete(&mut window.throttled, now);
         window
     }
 
@@ -108,6 +117,7 @@ impl Collector {
     pub(super) fn prune(&mut self, state: &State, now: Millis) {
         self.servers.retain(|_, (at, _)| now.saturating_sub(*at) < HOLD);
         self.instances.retain(|_, (at, _)| now.saturating_sub(*at) < HOLD);
+        self.sessions.prune(now);
         self.sizes.retain(|segment, _| state.volumes.contains(&segment.volume));
         self.hurried.retain(|server| state.servers.contains(server));
         self.round_trips.retain(|(_, server), (at, _)| {

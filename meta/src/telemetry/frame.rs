@@ -4,6 +4,9 @@ use std::{collections::BTreeMap, ops::AddAssign};
 
 use tidewater_proto::ids::{SegmentId, ServerId, VolumeId};
 
+/// The throttled ratio from which a volume's limit, and not its servers, explains its throughput.
+const THROTTLED_MIN: f64 = 0.1;
+
 /// One interval of telemetry. A volume, segment or program that is absent was idle. A server that is absent has
 /// not reported recently, so a frame without servers is a gap.
 #[derive(Clone, Debug, Default)]
@@ -16,6 +19,16 @@ pub(crate) struct Frame {
     pub(crate) segment_latencies: BTreeMap<SegmentId, Latency>,
     pub(crate) programs: BTreeMap<String, ProgramLoad>,
     pub(crate) servers: BTreeMap<ServerId, ServerLoad>,
+    /// The part of the time in which requests waited for a limit, wherever a session has one.
+    pub(crate) throttled_volumes: BTreeMap<VolumeId, f64>,
+    pub(crate) throttled_programs: BTreeMap<String, f64>,
+}
+
+impl Frame {
+    /// Whether the volume's own limit holds it back. Faster servers would then not raise its throughput.
+    pub(crate) fn is_throttled(&self, volume: VolumeId) -> bool {
+        self.throttled_volumes.get(&volume).is_some_and(|&ratio| ratio >= THROTTLED_MIN)
+    }
 }
 
 /// Answered client requests, per second.

@@ -7,6 +7,7 @@
 //! | `collector` | received reports (pure) |
 //! | `window` | summing reports into a frame (pure) |
 //! | `probation` | the latency verdict on a migration's destinations (pure) |
+//! | `sessions` | throttled time, and each session's share of its volume's limits (pure) |
 //! | `history` | the embedded time-series store, Prometheus and InfluxDB |
 //! | `relay` | forwarding reports to followers |
 
@@ -15,6 +16,7 @@ mod frame;
 pub(crate) mod history;
 mod probation;
 mod relay;
+mod sessions;
 mod window;
 
 use std::{
@@ -26,7 +28,7 @@ use std::{
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tidewater_proto::{
-    ids::{SegmentId, ServerId, VolumeId},
+    ids::{SegmentId, ServerId, SessionId, VolumeId},
     rpc::{self, relayed_report::Report},
 };
 use tokio::{
@@ -166,6 +168,17 @@ impl Telemetry {
         Some(rpc::TelemetryOrder { period_ms, watched: watched.iter().map(|v| v.0).collect() })
     }
 
+    /// The throttled time of a volume's open sessions, or `None` if it has no limit.
+    pub(crate) fn throttling(&self, state: &State, volume: VolumeId) -> Option<rpc::Throttling> {
+        lock(&self.collector).sessions.throttling(state, volume, self.now())
+    }
+
+    pub(crate) fn record_usage(&self, state: &State, sessions: &[rpc::SessionUsage]) {
+        for &usage in sessions {
+            lock(&self.collector).add_usage(state, self.now(), usage);
+        }
+    }
+
     /// Records a report. Ignores one that covers no time or comes from an unknown server.
     pub(crate) fn record(&self, state: &State, report: Report) {
         let now = self.now();
@@ -193,14 +206,35 @@ pub(crate) fn period_ms(state: &State) -> u64 {
 
 /// Records a report on the leader and relays it to the other meta nodes.
 pub(crate) fn accept(node: &Node, report: Report) {
-    let members = Arc::clone(&node.raft.metrics().borrow_watched().membership_config);
-    let others = members.membership().nodes().filter(|(id, _)| **id != node.id);
-    let others: Vec<_> = others.map(|(_, member)| member.addr.clone()).collect();
-    let relayed = rpc::RelayedReport { report: Some(report) };
-    node.telemetry.relay.send(&others, &relayed);
+    let relayed = rpc::RelayedReport { report: Some(report), sessions: Vec::new() };
+    relay(node, &relayed);
     if let Some(report) = relayed.report {
         node.telemetry.record(&node.live.read().state, report);
     }
+}
+
+/// Like [`accept`], for the usage of limited sessions. Returns their shares of the limits.
+pub(crate) fn accept_usage(
+    node: &Node,
+    sessions: Vec<rpc::SessionUsage>,
+) -> Vec<rpc::SessionShare> {
+    if sessions.is_empty() {
+        return Vec::new();
+    }
+    let relayed = rpc::RelayedReport { report: None, sessions };
+    relay(node, &relayed);
+    let (state, telemetry) = (&node.live.read().state, &node.telemetry);
+    telemetry.record_usage(state, &relayed.sessions);
+    let (collector, now) = (lock(&telemetry.collector), telemetry.now());
+    let sessions = relayed.sessions.iter().map(|usage| SessionId(usage.session));
+    sessions.filter_map(|session| collector.sessions.share(state, session, now)).collect()
+}
+
+fn relay(node: &Node, relayed: &rpc::RelayedReport) {
+    let members = Arc::clone(&node.raft.metrics().borrow_watched().membership_config);
+    let others = members.membership().nodes().filter(|(id, _)| **id != node.id);
+    let others: Vec<_> = others.map(|(_, member)| member.addr.clone()).collect();
+    node.telemetry.relay.send(&others, relayed);
 }
 
 /// Waits briefly for new reports from the primaries of `volume`, so that its size includes the latest writes.

@@ -12,7 +12,10 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::frame::{DeviceLoad, Frame, Latency, Load, Rates, Resources, ServerLoad};
+use super::{
+    frame::{DeviceLoad, Frame, Latency, Load, Rates, Resources, ServerLoad},
+    sessions::ThrottleWindow,
+};
 
 /// Pairs of client and segment kept per server and interval (INV-BOUND).
 const FLOWS_MAX: usize = 65_536;
@@ -190,6 +193,7 @@ impl Total {
 pub(super) struct Window {
     pub(super) servers: BTreeMap<ServerId, ServerWindow>,
     pub(super) instances: BTreeMap<Instance, ResourceWindow>,
+    pub(super) throttled: ThrottleWindow,
 }
 
 impl Window {
@@ -245,6 +249,7 @@ impl Window {
             *program.resources.get_or_insert_default() += window.rates();
             program.instances.entry(instance).or_default().resources = Some(window.rates());
         }
+        self.throttled.close(&mut frame);
         frame
     }
 }

@@ -96,7 +96,11 @@ async fn copy(
     source.snapshot_id = snapshot.id;
     source.snapshot_ms = snapshot.created_ms;
     // Attach first: finding the base may take long, and a temporary snapshot lasts only while it has a reader.
-    let options = Open::read_only().snapshot(&snapshot.name).tool("tidewater", "backup").expiring();
+    let options = Open::read_only()
+        .snapshot(&snapshot.name)
+        .tool("tidewater", "backup")
+        .expiring()
+        .ignoring_limits();
     let device = cluster.volume(&volume.name).open(options).await.map_err(GatewayError::Open)?;
     let copied = async {
         let mut history = History::read(lock, source.clone()).await?;

@@ -110,6 +110,9 @@ pub(crate) struct LoadView {
     received_bytes_per_second: Option<f64>,
     sent_bytes_per_second: Option<f64>,
     affinity: Option<f64>,
+    /// The part of the time in which requests waited for a volume's limits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    throttled_ratio: Option<f64>,
 }
 
 impl LoadView {
@@ -129,13 +132,14 @@ impl LoadView {
             received_bytes_per_second: resources.map(|r| r.received_bytes),
             sent_bytes_per_second: resources.map(|r| r.sent_bytes),
             affinity: row.affinity,
+            throttled_ratio: row.throttled,
         }
     }
 
     /// The headings of [`cells`](Self::cells).
     pub(super) const COLUMNS: &[&str] = RowView::COLUMNS.split_at(2).1;
 
-    pub(crate) fn cells(&self, sizes: Sizes) -> [String; 9] {
+    pub(crate) fn cells(&self, sizes: Sizes) -> [String; 10] {
         let bytes = |rate: f64| sizes.show(rate as u64);
         [
             format!("{:.0}", self.iops),
@@ -150,6 +154,7 @@ impl LoadView {
             cell(self.received_bytes_per_second, bytes),
             cell(self.sent_bytes_per_second, bytes),
             cell(self.affinity, |score| format!("{score:.0}")),
+            cell(self.throttled_ratio, |ratio| format!("{:.0}%", ratio * 100.0)),
         ]
     }
 }
@@ -178,6 +183,7 @@ impl Item for RowView {
         "NET-IN/S",
         "NET-OUT/S",
         "AFFINITY",
+        "THROTTLED",
     ];
 
     fn name(&self) -> String {

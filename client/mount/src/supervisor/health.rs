@@ -135,7 +135,7 @@ impl<'a> Health<'a> {
                 None => String::new(),
             };
             if self.active.is_storage_stalled()
-                || self.disks.iter().any(|disk| disk.stall() > STALL)
+                || self.disks.iter().any(|disk| disk.is_throttled() || disk.stall() > STALL)
             {
                 self.stalled_at.set(Instant::now());
                 // A check that began during the stall may still be running.

@@ -28,7 +28,7 @@ const STALLED_AFTER: Duration = Duration::from_millis(400);
 /// The worker threads of one port. `S` is the state that the program keeps per connection.
 ///
 /// A worker fails when it panics, or spends one second outside [`Worker::next`] without calling
-/// [`Worker::beat`]. Time during which the storage stalls does not count.
+/// [`Worker::beat`]. Time during which the storage stalls, or a volume's limits hold it back, does not count.
 ///
 /// | traffic of a failed worker | outcome |
 /// | --- | --- |
@@ -204,7 +204,8 @@ impl<S: Default + Send + 'static> Shared<S> {
             let (mut pool, now) = (self.pool(), Instant::now());
             let waits = self.volumes.iter().map(|stats| stats.in_flight.oldest_age(now));
             let is_stalled = waits.max().is_some_and(|wait| wait >= STALLED_AFTER);
-            pool.inspect(now, is_stalled || self.tenure.is_storage_stalled());
+            let is_throttled = self.volumes.iter().any(|stats| stats.is_held_by_limits());
+            pool.inspect(now, is_stalled || is_throttled || self.tenure.is_storage_stalled());
             for backend in &backends {
                 backend.set_available(pool.accepts());
             }

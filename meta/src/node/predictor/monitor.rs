@@ -126,7 +126,11 @@ impl Monitor {
         let (rates, p99) = (volume.load.rates, volume.load.latency.p99_us as f64 / 1e6);
         let is_saturated =
             |id| self.gauges.servers.get(id).is_some_and(|g| g.estimate.is_saturated);
-        let held = volume.servers.iter().filter(|(server, _)| is_saturated(*server));
+        // A throttled volume has no hidden demand that another server could serve.
+        let held = volume
+            .servers
+            .iter()
+            .filter(|(server, _)| is_saturated(*server) && !frame.is_throttled(id));
         let held_share = held.map(|(_, rates)| rates.iops()).sum::<f64>() / rates.iops().max(1e-9);
         let demand = 1.0 + (HIDDEN_DEMAND - 1.0) * held_share;
         let per = |part: f64, whole: f64| if whole > 0.0 { (part / whole) as f32 } else { 0.0 };

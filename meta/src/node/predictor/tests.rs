@@ -283,6 +283,20 @@ fn a_steady_load_within_its_slo_causes_no_move() {
 }
 
 #[test]
+fn a_throughput_target_is_not_missed_while_the_volumes_own_limit_holds_it_back() {
+    let misses = |throttled: f64| {
+        let mut site = Site::new(Mode::Off, 9);
+        site.model.log.state.slo.volumes.insert(VOLUME, Slo { iops: Some(500), ..Slo::default() });
+        let mut frame = site.frame(90.0, None);
+        frame.throttled_volumes.insert(VOLUME, throttled);
+        let saturated = frame.servers.keys().copied().collect();
+        let usages = super::usage::of(&site.model.log.state, &frame, &saturated);
+        usages.values().any(|usage| usage.misses_slo)
+    };
+    assert_eq!([0.0, 0.9].map(misses), [true, false]);
+}
+
+#[test]
 fn estimates_and_segment_shares_survive_a_restart() {
     let (mut site, dir) = (Site::new(Mode::Off, 8), tempfile::tempdir().unwrap());
     (0..5).for_each(|_| assert_eq!(site.step(60.0, None), None));

@@ -65,7 +65,8 @@ pub(super) fn of(
         state.servers.iter().map(|(&id, _)| (id, Usage::default())).collect();
     for (&id, volume) in &frame.volumes {
         let (p99, total) = (volume.load.latency.p99_us as f64 / 1e6, volume.load.rates);
-        let is_held = volume.servers.keys().any(|server| saturated.contains(server));
+        let is_held = !frame.is_throttled(id)
+            && volume.servers.keys().any(|server| saturated.contains(server));
         let is_met =
             state.slo_of(id).map(|slo| meets(slo, p99, total.iops(), total.bytes(), is_held));
         for (segment, rates) in segments_of(frame, id) {

@@ -137,6 +137,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("JoinTokens", "CreateJoinToken" | "ListJoinTokens" | "DeleteJoinToken") => only(ADMIN),
 
+        // A program must not raise its own limits.
+        ("Limits", "SetVolumeLimits" | "CreateLimitedVolume") => only(ADMIN),
+
         ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") => only(ADMIN),
 
         ("Migrations", "ListMigrations" | "GetMigration") => only(READ),

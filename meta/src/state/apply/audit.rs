@@ -58,6 +58,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::JobChanged
         | K::BackupChanged
         | K::JoinTokenChanged
+        | K::LimitsChanged
         | K::MigrationChanged
         | K::SnapshotChanged
         | K::SloChanged

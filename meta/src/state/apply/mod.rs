@@ -11,6 +11,7 @@ mod events;
 pub(crate) mod failover;
 pub(crate) mod job;
 pub(crate) mod join;
+mod limits;
 pub(crate) mod migration;
 mod pins;
 pub(crate) mod predict;
@@ -120,6 +121,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Job(op) => job::apply(step, op),
         Command::Backup(op) => backup::apply(step, op),
         Command::Join(op) => join::apply(step, op),
+        Command::Limits(op) => limits::apply(step, op),
         Command::Migration(op) => migration::apply(step, op),
         Command::Snapshot(op) => snapshot::apply(step, op),
         Command::Slo(op) => slo::apply(step, op),

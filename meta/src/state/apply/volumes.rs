@@ -199,6 +199,7 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     snapshot::forget_volume(step, id);
     super::job::forget_volume(step, id);
     super::backup::forget_volume(step, id);
+    super::limits::forget_volume(step, id);
     migration::cancel(step, id, "the volume was purged");
     step.state.migrations.homes.remove(&id);
     slo::forget_volume(step, id);

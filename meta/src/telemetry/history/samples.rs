@@ -19,6 +19,7 @@ const RATES: [&str; 5] =
 const LATENCIES: [&str; 2] = ["p50_seconds", "p99_seconds"];
 const RESOURCES: [&str; 4] =
     ["cpu_cores", "memory_bytes", "received_bytes_per_second", "sent_bytes_per_second"];
+const THROTTLED: [&str; 1] = ["throttled_ratio"];
 const JOURNAL: [&str; 1] = ["journal_p99_seconds"];
 const SEGMENT: [&str; 3] = ["iops", "read_ratio", "p99_seconds"];
 const DEVICE: [&str; 6] =
@@ -32,7 +33,7 @@ const SEGMENTS_MAX: usize = 10_000;
 /// All metric names.
 pub(super) fn metrics() -> Vec<String> {
     let families: [(&str, &[&[&str]]); 6] = [
-        ("volume", &[&RATES, &LATENCIES]),
+        ("volume", &[&RATES, &LATENCIES, &THROTTLED]),
         ("segment", &[&SEGMENT]),
         ("program", &[&RATES, &LATENCIES, &RESOURCES]),
         ("instance", &[&RATES, &RESOURCES]),
@@ -171,7 +172,8 @@ impl Sampler {
         for (id, name) in &names.volumes {
             let load = frame.volumes.get(id).map(|volume| volume.load).unwrap_or_default();
             Object::new(out, "volume", &[("volume", name), ("volume_id", &id.0.to_string())])
-                .load(load);
+                .load(load)
+                .put(THROTTLED, [frame.throttled_volumes.get(id).copied()]);
         }
         self.track_segments(frame);
         for segment in self.segments.keys() {

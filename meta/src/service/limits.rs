@@ -1,0 +1,60 @@
+//! The `Limits` gRPC service.
+
+use tidewater_proto::rpc::{self, limits_server};
+
+use super::{failure::Failure, unary_service, volumes};
+use crate::{
+    node::Node,
+    state::{
+        command::Command,
+        limits::{Change, Op, Setting},
+        outcome::Rejected,
+    },
+};
+
+/// One change per setting.
+const CHANGES_MAX: usize = 4;
+
+unary_service! {
+    limits_server::Limits, limits_server::LimitsServer<Service>;
+    set_volume_limits(SetVolumeLimitsRequest) -> Volume;
+    create_limited_volume(CreateLimitedVolumeRequest) -> Volume;
+}
+
+async fn set_volume_limits(
+    node: &Node,
+    request: rpc::SetVolumeLimitsRequest,
+) -> Result<rpc::Volume, Failure> {
+    let op = Op::Set { volume: request.volume, changes: checked(&request.changes)? };
+    volumes::change(node, Command::Limits(op)).await
+}
+
+async fn create_limited_volume(
+    node: &Node,
+    request: rpc::CreateLimitedVolumeRequest,
+) -> Result<rpc::Volume, Failure> {
+    let volume = volumes::parse(request.volume.unwrap_or_default());
+    let op = Op::Create { volume, changes: checked(&request.changes)? };
+    volumes::change(node, Command::Limits(op)).await
+}
+
+fn checked(changes: &[rpc::LimitChange]) -> Result<Vec<Change>, Rejected> {
+    if changes.len() > CHANGES_MAX {
+        return Err(Rejected::invalid("a request may change each limit only once"));
+    }
+    let check = |&rpc::LimitChange { setting, value }: &rpc::LimitChange| {
+        let setting = rpc::LimitSetting::try_from(setting)
+            .map_err(|_| Rejected::invalid(format!("unknown limit setting {setting}")))?;
+        if let Some(Err(error)) = value.map(|value| setting.check(value)) {
+            return Err(Rejected::invalid(error.to_string()));
+        }
+        let setting = match setting {
+            rpc::LimitSetting::Iops => Setting::Iops,
+            rpc::LimitSetting::Bandwidth => Setting::Bandwidth,
+            rpc::LimitSetting::Burst => Setting::Burst,
+            rpc::LimitSetting::Weight => Setting::Weight,
+        };
+        Ok((setting, value))
+    };
+    changes.iter().map(check).collect()
+}
