@@ -4,6 +4,7 @@ mod balance;
 mod console;
 mod erasure;
 mod failover;
+mod limits;
 mod migration;
 mod mount;
 mod predict;
@@ -24,6 +25,8 @@ pub(crate) enum Feature {
     Erasure(erasure::Args),
     /// Program failover: outages, and the cost of the redirector and gate
     Failover(failover::Args),
+    /// Limits: how closely a saturated volume keeps to them
+    Limits(limits::Args),
     /// Migrations: the pause at the switch, the rate, and client latency
     Migration(migration::Args),
     /// A FUSE mount against the gateway, and the pauses when its server is killed
@@ -51,6 +54,7 @@ impl Feature {
             Self::Console => console::run(),
             Self::Erasure(args) => erasure::run(args),
             Self::Failover(args) => failover::run(args),
+            Self::Limits(args) => limits::run(args),
             Self::Migration(args) => migration::run(args),
             Self::Mount(args) => mount::run(args),
             Self::Predict(args) => predict::run(args),

@@ -30,6 +30,7 @@ mod holders;
 mod image;
 mod inherited;
 mod limited;
+mod limits;
 mod lost_device;
 mod maintenance;
 mod markdown;
