@@ -29,7 +29,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
         parent: args.dir.clone(),
         ..ClusterSpec::default()
     };
-    let mut cluster = Cluster::start(spec)?;
+    let mut cluster = Cluster::start_named(spec)?;
     let _console = super::announce(&cluster, &screen)?;
     let played = play(&cluster, &screen);
     drop(watchdog);

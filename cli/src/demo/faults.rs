@@ -84,7 +84,7 @@ impl FaultInjector<'_> {
         let victim = self.cluster.await_leader()?;
         let killed = self.kill(victim)?;
         let leader = self.cluster.await_leader()?;
-        self.screen.print_line(&format!("leader     {leader}"));
+        self.screen.print_line(&format!("leader     {}", leader.name()));
         let restarted = self.restart(victim)?;
         self.cluster.await_caught_up(victim, self.deadline.within(HEAL_LIMIT))?;
         self.ended(victim, "meta leader", killed, restarted)
@@ -92,7 +92,7 @@ impl FaultInjector<'_> {
 
     /// Kills `victim` and waits until every worker makes progress again.
     fn kill(&mut self, victim: Daemon) -> Result<Instant, Failure> {
-        self.screen.print_line(&format!("kill -9    {victim}"));
+        self.screen.print_line(&format!("kill -9    {} {}", victim.role(), victim.name()));
         let load = self.load;
         let before = load.tally();
         let killed = Instant::now();
@@ -111,7 +111,7 @@ impl FaultInjector<'_> {
     }
 
     fn restart(&mut self, victim: Daemon) -> Result<Instant, Failure> {
-        self.screen.print_line(&format!("restart    {victim}"));
+        self.screen.print_line(&format!("restart    {}", victim.name()));
         let restarted = Instant::now();
         self.cluster.restart(victim)?;
         Ok(restarted)
@@ -125,13 +125,14 @@ impl FaultInjector<'_> {
         restarted: Instant,
     ) -> Result<Fault, Failure> {
         check(self.load)?;
+        let name = victim.name();
         let fault = Fault {
-            what: format!("{victim} ({role})"),
+            what: format!("{name} ({role})"),
             stall: self.load.stall(killed, RESUME_LIMIT),
             healed: restarted.elapsed(),
         };
         self.screen.print_line(&format!(
-            "healed     {victim}: I/O resumed after {:.0} ms, recovered {:.1} s after its restart",
+            "healed     {name}: I/O resumed after {:.0} ms, recovered {:.1} s after its restart",
             fault.stall.as_secs_f64() * 1e3,
             fault.healed.as_secs_f64()
         ));

@@ -171,7 +171,7 @@ impl<'a> Observer<'a> {
             self.load,
         ));
         for (daemon, _) in self.down.extract_if(.., |(_, awaited)| *awaited == decision.id) {
-            self.screen.print_line(&format!("restart    {daemon}"));
+            self.screen.print_line(&format!("restart    {}", daemon.name()));
             self.cluster.launch(daemon)?;
         }
         Ok(())
@@ -203,7 +203,7 @@ impl<'a> Observer<'a> {
         let is_under_way = UNDER_WAY.contains(&migration.state.as_str());
         let Some(server) = receiver.filter(|_| is_under_way) else { return Ok(false) };
         let Some(daemon) = retry(|| self.cluster.daemon_of(server))? else { return Ok(false) };
-        self.kill(daemon, &format!("the destination s{server}"), during)?;
+        self.kill(daemon, "the destination", during)?;
         Ok(true)
     }
 
@@ -211,8 +211,9 @@ impl<'a> Observer<'a> {
         self.cluster.kill(daemon)?;
         self.down.push((daemon, during.id));
         let (id, state) = (during.migration.unwrap_or_default(), &during.migration_state);
+        let name = daemon.name();
         self.screen
-            .print_line(&format!("kill -9    {daemon}, {role}, while migration {id} is {state}"));
+            .print_line(&format!("kill -9    {name}, {role}, while migration {id} is {state}"));
         Ok(())
     }
 }

@@ -153,7 +153,7 @@ mod tests {
             (Tally::default(), true, second, false),
             (wrong, true, second, false),
         ] {
-            let fault = Fault { what: "chunkserver-1".to_owned(), stall, healed: second };
+            let fault = Fault { what: "s1".to_owned(), stall, healed: second };
             let summary = Summary::new(vec![fault], tally, is_complete);
             assert_eq!(summary.verdict().is_ok(), passed, "{summary:?}");
         }

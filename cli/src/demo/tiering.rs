@@ -42,7 +42,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
         added_latency: Some(HDD_LATENCY),
         ..DeviceSpec::default()
     };
-    let mut cluster = Cluster::start(ClusterSpec {
+    let mut cluster = Cluster::start_named(ClusterSpec {
         metas: 1,
         chunkservers: 3,
         segment_bytes: VOLUME_CHUNKS * MIB,

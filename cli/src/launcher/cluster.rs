@@ -53,6 +53,15 @@ pub(super) struct ProcessLayout {
     socket: Option<PathBuf>,
 }
 
+/// How the files of a process are named.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Naming {
+    /// As in `chunkserver-2`. The chunkservers start together, so their ids are in any order.
+    Role,
+    /// As in `s2`. The chunkservers register one after another, so that the names are their ids.
+    Id,
+}
+
 /// Identifies one incarnation of a chunkserver process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerRun {
@@ -89,12 +98,22 @@ impl Cluster {
     ///
     /// [`ClusterError`]. Processes that had already started are killed.
     pub fn start(spec: ClusterSpec) -> Result<Self, ClusterError> {
+        Self::start_with(spec, Naming::Role)
+    }
+
+    /// Like [`Cluster::start`], but slower, so that [`Daemon::name`] names each server and its files.
+    pub(crate) fn start_named(spec: ClusterSpec) -> Result<Self, ClusterError> {
+        Self::start_with(spec, Naming::Id)
+    }
+
+    fn start_with(spec: ClusterSpec, naming: Naming) -> Result<Self, ClusterError> {
         let directory = ScratchDir::create(spec.parent.as_deref())?;
         let mut ports = Ports::claim()?;
         let mut places = BTreeMap::new();
         let metas = (0..spec.metas).map(Daemon::Meta);
         for daemon in metas.chain((0..spec.chunkservers).map(Daemon::Chunkserver)) {
-            places.insert(daemon, place(daemon, &spec, directory.path(), &mut ports)?);
+            let name = if naming == Naming::Id { daemon.name() } else { daemon.to_string() };
+            places.insert(daemon, place(daemon, &name, &spec, directory.path(), &mut ports)?);
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(ClusterError::file(directory.path()))?;
@@ -117,7 +136,7 @@ impl Cluster {
             ports,
         };
         cluster.write_configs()?;
-        cluster.boot()?;
+        cluster.boot(naming)?;
         Ok(cluster)
     }
 
@@ -174,7 +193,7 @@ impl Cluster {
         write_toml(&place.config, &file)
     }
 
-    fn boot(&mut self) -> Result<(), ClusterError> {
+    fn boot(&mut self, naming: Naming) -> Result<(), ClusterError> {
         for i in 0..self.spec.metas {
             self.spawn(Daemon::Meta(i))?;
         }
@@ -196,6 +215,9 @@ impl Cluster {
         self.await_leader()?;
         for i in 0..self.spec.chunkservers {
             self.spawn(Daemon::Chunkserver(i))?;
+            if naming == Naming::Id {
+                self.await_registered(Daemon::Chunkserver(i))?;
+            }
         }
         for i in 0..self.spec.chunkservers {
             self.await_registered(Daemon::Chunkserver(i))?;
@@ -507,7 +529,8 @@ impl Cluster {
     pub fn add_gateway(&mut self, exports: &[ExportSpec]) -> Result<Daemon, ClusterError> {
         let count = self.places.keys().filter(|s| matches!(s, Daemon::Gateway(_))).count();
         let daemon = Daemon::Gateway(count);
-        let place = place(daemon, &self.spec, self.directory.path(), &mut self.ports)?;
+        let place =
+            place(daemon, &daemon.name(), &self.spec, self.directory.path(), &mut self.ports)?;
         let file = GatewayFile {
             meta: self.endpoints().to_vec(),
             listen: Some(place.listen),
@@ -579,21 +602,22 @@ fn greet(address: SocketAddr) -> io::Result<()> {
 
 fn place(
     daemon: Daemon,
+    name: &str,
     spec: &ClusterSpec,
     parent: &Path,
     ports: &mut Ports,
 ) -> Result<ProcessLayout, ClusterError> {
-    let own = || parent.join(daemon.to_string());
+    let own = || parent.join(name);
     let directory = spec.folders.get(&daemon).cloned().unwrap_or_else(own);
     fs::create_dir_all(&directory).map_err(ClusterError::file(&directory))?;
     let host = spec.hosts.get(&daemon);
     let reached = host.map_or(Ipv4Addr::LOCALHOST.into(), |host| host.address);
     let listens = host.and_then(|host| host.listens).unwrap_or(reached);
     let (address, listen) = open(spec, reached, listens, ports)?;
-    let socket = parent.join(format!("{daemon}.sock"));
+    let socket = parent.join(format!("{name}.sock"));
     Ok(ProcessLayout {
-        config: parent.join(format!("{daemon}.toml")),
-        log: parent.join(format!("{daemon}.log")),
+        config: parent.join(format!("{name}.toml")),
+        log: parent.join(format!("{name}.log")),
         socket: (socket.as_os_str().len() < SOCKET_PATH_MAX).then_some(socket),
         directory,
         address,

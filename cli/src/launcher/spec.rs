@@ -36,6 +36,15 @@ impl Daemon {
             Self::Gateway(_) => "gateway",
         }
     }
+
+    /// The name that the CLI prints for this process, if the chunkservers registered in the order of their indexes.
+    pub(crate) fn name(self) -> String {
+        match self {
+            Self::Meta(i) => format!("m{}", i + 1),
+            Self::Chunkserver(i) => format!("s{}", i + 1),
+            Self::Gateway(_) => self.to_string(),
+        }
+    }
 }
 
 impl fmt::Display for Daemon {

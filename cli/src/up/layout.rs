@@ -10,7 +10,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::UpArgs;
+use super::{
+    UpArgs,
+    names::{self, config_path, name},
+};
 use crate::{
     config::{self, ChunkserverFile, DeviceFile, GatewayFile, JournalFile, MetaFile, required},
     failure::{Code, FREE_ADDRESS, Failure},
@@ -34,8 +37,8 @@ pub(super) struct Layout {
     pub(super) directory: PathBuf,
     pub(super) meta: SocketAddr,
     pub(super) nbd: SocketAddr,
-    /// Index and control address of each chunkserver.
-    pub(super) chunkservers: Vec<(usize, SocketAddr)>,
+    /// Each chunkserver with its control address, oldest first.
+    pub(super) chunkservers: Vec<(Daemon, SocketAddr)>,
     _lock: File,
 }
 
@@ -59,17 +62,13 @@ impl Layout {
     }
 }
 
-pub(super) fn config_path(daemon: Daemon) -> PathBuf {
-    format!("{daemon}.toml").into()
-}
-
 pub(super) fn check_free(address: SocketAddr) -> Result<(), Failure> {
     std::net::TcpListener::bind(address).map(drop).map_err(|error| {
         Failure::new(Code::Usage, format!("cannot listen on {address}: {error}")).hint(FREE_ADDRESS)
     })
 }
 
-fn failed(path: &Path, error: &io::Error) -> Failure {
+pub(super) fn failed(path: &Path, error: &io::Error) -> Failure {
     Failure::new(Code::Usage, format!("cannot use {}: {error}", path.display()))
         .hint("choose a writable directory on a disk")
 }
@@ -104,7 +103,7 @@ fn meta(args: &UpArgs) -> Result<SocketAddr, Failure> {
         check_free(listen)?;
         let file = MetaFile {
             id: Some(1),
-            data_dir: Some(daemon.to_string().into()),
+            data_dir: Some(name(daemon).into()),
             listen: Some(listen),
             ..MetaFile::default()
         };
@@ -118,16 +117,16 @@ fn meta(args: &UpArgs) -> Result<SocketAddr, Failure> {
     Ok(saved)
 }
 
-fn server_address(meta: SocketAddr, index: usize, offset: usize) -> Result<SocketAddr, Failure> {
-    let port = usize::from(meta.port()) + PORTS_PER_SERVER * (index + 1) + offset;
+fn server_address(meta: SocketAddr, slot: usize, offset: usize) -> Result<SocketAddr, Failure> {
+    let port = usize::from(meta.port()) + PORTS_PER_SERVER * (slot + 1) + offset;
     let too_high =
         |_| Failure::new(Code::Usage, format!("{meta} leaves no ports for chunkservers"));
     Ok(SocketAddr::new(meta.ip(), u16::try_from(port).map_err(too_high)?))
 }
 
-fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(usize, SocketAddr)>, Failure> {
-    let (existing, free): (Vec<_>, Vec<_>) =
-        (0..SERVERS_MAX).partition(|&index| config_path(Daemon::Chunkserver(index)).exists());
+fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(Daemon, SocketAddr)>, Failure> {
+    let existing = names::chunkserver_indexes().map_err(|error| failed(&args.dir, &error))?;
+    let next = existing.last().map_or(0, |last| last + 1);
     let default = if existing.is_empty() { DEFAULT_SERVERS } else { existing.len() };
     let Some(added) = args.servers.map_or(default, usize::from).checked_sub(existing.len()) else {
         let message = format!("this cluster has {} chunkservers", existing.len());
@@ -139,30 +138,35 @@ fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(usize, SocketAdd
     let mut promised = 0_u64;
     for index in existing {
         let daemon = Daemon::Chunkserver(index);
+        names::finish_rename(daemon)?;
         let file = config::read::<ChunkserverFile>(&config_path(daemon))?;
         let capacity: u64 = file.device.iter().filter_map(|d| d.capacity).map(|size| size.0).sum();
-        promised += capacity.saturating_sub(allocated_bytes(Path::new(&daemon.to_string())));
-        servers.push((index, required(file.listen, "listen")?));
+        promised += capacity.saturating_sub(allocated_bytes(Path::new(&name(daemon))));
+        servers.push((daemon, required(file.listen, "listen")?));
     }
     if added == 0 {
         return Ok(servers);
     }
     let capacity = capacity(args, promised, added as u64)?;
-    for index in free.into_iter().take(added) {
-        let (daemon, listen) = (Daemon::Chunkserver(index), server_address(meta, index, 0)?);
+    let is_free = |&slot: &usize| {
+        !server_address(meta, slot, 0).is_ok_and(|address| servers.iter().any(|s| s.1 == address))
+    };
+    let slots: Vec<_> = (0..SERVERS_MAX).filter(is_free).take(added).collect();
+    for (index, slot) in (next..).zip(slots) {
+        let (daemon, listen) = (Daemon::Chunkserver(index), server_address(meta, slot, 0)?);
         let device =
             DeviceFile { path: "d0".into(), capacity: Some(capacity), ..Default::default() };
         let file = ChunkserverFile {
-            data_dir: Some(daemon.to_string().into()),
+            data_dir: Some(name(daemon).into()),
             meta: vec![meta.to_string()],
             listen: Some(listen),
-            shard_listen: vec![server_address(meta, index, 1)?],
+            shard_listen: vec![server_address(meta, slot, 1)?],
             journal: JournalFile { size: Some(ByteSize(JOURNAL_BYTES)) },
             device: vec![device],
             ..ChunkserverFile::default()
         };
         write(daemon, &file)?;
-        servers.push((index, listen));
+        servers.push((daemon, listen));
     }
     Ok(servers)
 }
@@ -206,7 +210,7 @@ fn gateway(args: &UpArgs, meta: SocketAddr) -> Result<SocketAddr, Failure> {
 }
 
 /// Replaces a configuration file atomically and durably.
-fn write<T: serde::Serialize>(daemon: Daemon, value: &T) -> Result<(), Failure> {
+pub(super) fn write<T: serde::Serialize>(daemon: Daemon, value: &T) -> Result<(), Failure> {
     let (path, partial) = (config_path(daemon), format!(".{daemon}.partial"));
     let text = toml::to_string(value).map_err(anyhow::Error::from)?;
     let written = File::create(&partial).and_then(|mut file| {

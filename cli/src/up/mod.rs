@@ -1,6 +1,7 @@
 //! `tidewater up`: a persistent single-machine cluster with a gateway and the console.
 
 mod layout;
+mod names;
 mod supervisor;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
@@ -93,28 +94,70 @@ fn start(layout: &Layout, supervisor: &mut Supervisor) -> Result<(), Failure> {
         Ok(())
     })?;
 
-    for &(index, _) in &layout.chunkservers {
-        supervisor.start(Daemon::Chunkserver(index))?;
-    }
-    supervisor.start(Daemon::Gateway(0))?;
     // Existing volumes stay available without one server, which the supervisor keeps restarting.
     let spare = usize::from(!is_new && layout.chunkservers.len() > 1);
-    supervisor.wait("the chunkservers to register", spare, |exited| {
+    let list = || {
         let listed = runtime.block_on(cluster.list_servers(rpc::Empty {}));
-        let servers = listed.map_err(|error| error.to_string())?.servers;
-        let is_up = |control: SocketAddr| {
-            let alive = servers.iter().filter(|server| server.alive);
-            alive.filter_map(|s| s.address.as_ref()).any(|a| a.control == control.to_string())
-        };
-        let is_awaited = |&&(index, control): &&(usize, SocketAddr)| {
-            !is_up(control) && !exited.contains(&Daemon::Chunkserver(index))
-        };
-        match layout.chunkservers.iter().find(is_awaited) {
-            Some(&(index, _)) => Err(format!("{} is not up", Daemon::Chunkserver(index))),
-            None => Ok(()),
-        }
-    })?;
+        listed.map(|reply| reply.servers).map_err(|error| error.to_string())
+    };
+    start_chunkservers(layout.chunkservers.clone(), supervisor, spare, list)?;
+    supervisor.start(Daemon::Gateway(0))?;
     supervisor.wait("the gateway to accept clients", spare, |_| {
         std::net::TcpStream::connect(layout.nbd).map(drop).map_err(|error| error.to_string())
     })
+}
+
+/// Starts the chunkservers and waits until they are up, each under the name that the CLI prints for it.
+fn start_chunkservers(
+    mut servers: Vec<(Daemon, SocketAddr)>,
+    supervisor: &mut Supervisor,
+    spare: usize,
+    list: impl Fn() -> Result<Vec<rpc::Server>, String>,
+) -> Result<(), Failure> {
+    let await_up = |supervisor: &mut Supervisor, awaited: &[(Daemon, SocketAddr)]| {
+        supervisor.wait("the chunkservers to register", spare, |exited| {
+            let listed = list()?;
+            let is_missing = |&&(daemon, control): &&(Daemon, SocketAddr)| {
+                !exited.contains(&daemon) && !newest_at(&listed, control).is_some_and(|s| s.alive)
+            };
+            match awaited.iter().find(is_missing) {
+                Some(&(daemon, _)) => Err(format!("{} is not up", names::name(daemon))),
+                None => Ok(listed),
+            }
+        })
+    };
+    let known = await_up(supervisor, &[])?;
+    for &(daemon, control) in &servers {
+        supervisor.start(daemon)?;
+        // Ids are assigned in the order of registration.
+        if newest_at(&known, control).is_none() {
+            await_up(supervisor, &[(daemon, control)])?;
+        }
+    }
+    let listed = await_up(supervisor, &servers)?;
+    // An id is higher than expected if servers have been removed, or have joined from other machines. The newest server
+    // goes first, because an older one may need its name.
+    for (daemon, control) in servers.iter_mut().rev() {
+        let id = newest_at(&listed, *control).and_then(|server| server.address.as_ref());
+        let Some(renamed) = id.and_then(|id| names::corrected(*daemon, id.server)) else {
+            continue;
+        };
+        supervisor.remove(*daemon)?;
+        names::rename(*daemon, renamed)?;
+        supervisor.start(renamed)?;
+        *daemon = renamed;
+        let stopped = newest_at(&listed, *control).map(|server| server.run);
+        supervisor.wait("a renamed chunkserver to restart", spare, |exited| {
+            let run = newest_at(&list()?, *control).map(|server| server.run);
+            let has_restarted = run != stopped || exited.contains(&renamed);
+            if has_restarted { Ok(()) } else { Err(format!("{} is not up", renamed.name())) }
+        })?;
+    }
+    await_up(supervisor, &servers).map(drop)
+}
+
+/// The server that registered last with this control address.
+fn newest_at(servers: &[rpc::Server], control: SocketAddr) -> Option<&rpc::Server> {
+    let control = control.to_string();
+    servers.iter().rfind(|server| server.address.as_ref().is_some_and(|a| a.control == control))
 }

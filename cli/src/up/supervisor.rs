@@ -9,10 +9,10 @@ use std::{
 
 use rustix::process::Signal;
 
-use super::layout::config_path;
+use super::names::{config_path, name};
 use crate::{
     failure::Failure,
-    launcher::{Daemon, Process, binary, is_interrupted, wait_until},
+    launcher::{ClusterError, Daemon, Process, binary, is_interrupted, wait_until},
     server::DEFAULT_LOG_FILTER,
 };
 
@@ -38,7 +38,7 @@ impl Supervisor {
     }
 
     fn log(&self, daemon: Daemon) -> PathBuf {
-        self.directory.join(format!("{daemon}.log"))
+        self.directory.join(format!("{}.log", name(daemon)))
     }
 
     pub(super) fn start(&mut self, daemon: Daemon) -> Result<(), Failure> {
@@ -58,26 +58,36 @@ impl Supervisor {
         Ok(())
     }
 
+    /// Stops one process for good.
+    pub(super) fn remove(&mut self, daemon: Daemon) -> Result<(), Failure> {
+        let Some((Some(mut process), _)) = self.processes.remove(&daemon) else { return Ok(()) };
+        if process.check().is_ok() {
+            process.signal(Signal::TERM)?;
+            process.await_exit(STOP_LIMIT)?;
+        }
+        Ok(())
+    }
+
     /// Waits for a condition, which is given the chunkservers that have exited. Fails early if more than
     /// `spare` of them have, or any other process.
-    pub(super) fn wait(
+    pub(super) fn wait<T>(
         &mut self,
         what: &str,
         spare: usize,
-        mut look: impl FnMut(&[Daemon]) -> Result<(), String>,
-    ) -> Result<(), Failure> {
+        mut look: impl FnMut(&[Daemon]) -> Result<T, String>,
+    ) -> Result<T, Failure> {
         let waited = wait_until(what, START_LIMIT, || {
             let mut exited = Vec::new();
             for (&daemon, (process, _)) in &mut self.processes {
                 let Some(Err(ended)) = process.as_mut().map(Process::check) else { continue };
                 if exited.len() == spare || !matches!(daemon, Daemon::Chunkserver(_)) {
-                    return Ok(Err(ended));
+                    return Ok(Err(with_name(daemon, ended)));
                 }
                 exited.push(daemon);
             }
             look(&exited).map(Ok)
         });
-        Ok(waited??)
+        waited?
     }
 
     /// Restarts processes that exit, until SIGINT or SIGTERM arrives.
@@ -100,7 +110,7 @@ impl Supervisor {
             Some(Ok(())) => limit_log(&log),
             Some(Err(_)) => {
                 *process = None;
-                eprintln!("{daemon} exited and will be restarted; see {}", log.display());
+                eprintln!("{} exited and will be restarted; see {}", name(daemon), log.display());
             }
             None if started.elapsed() >= RESTART_INTERVAL => self.start(daemon)?,
             None => {}
@@ -129,6 +139,13 @@ impl Supervisor {
         }
         Ok(result?)
     }
+}
+
+/// Reports an exit under the name of the process's files.
+fn with_name(daemon: Daemon, error: ClusterError) -> Failure {
+    let mut failure = Failure::from(error);
+    failure.message = failure.message.replacen(&daemon.to_string(), &name(daemon), 1);
+    failure
 }
 
 /// Rotates by copying, because the server keeps the file open. Logging is best effort, so errors are ignored.

@@ -102,7 +102,7 @@ pub fn prepare(spec: &Spec) -> Result<(Cluster, Load), Failure> {
         return Err(Failure::new(Code::Usage, message));
     }
     let device = DeviceSpec { tier: rpc::Tier::Hdd, iops: Some(IOPS), ..DeviceSpec::default() };
-    let mut cluster = Cluster::start(ClusterSpec {
+    let mut cluster = Cluster::start_named(ClusterSpec {
         chunkservers: SERVERS,
         segment_bytes: SEGMENT_BYTES,
         devices: vec![device],

@@ -92,7 +92,7 @@ pub fn start(spec: &Spec) -> Result<(Cluster, Load), Failure> {
     let slow = DeviceSpec { tier: rpc::Tier::Hdd, iops: Some(SLOW_IOPS), ..DeviceSpec::default() };
     // Migrations leave a tenth of a server free, so a second volume does not fit.
     let fast = DeviceSpec { capacity_bytes: 2 * VOLUME_BYTES, ..DeviceSpec::default() };
-    let mut cluster = Cluster::start(ClusterSpec {
+    let mut cluster = Cluster::start_named(ClusterSpec {
         chunkservers: 4,
         segment_bytes: VOLUME_BYTES,
         devices: vec![slow],
