@@ -101,7 +101,11 @@ impl Item for Status {
         vec![
             self.cluster.clone(),
             health,
-            format!("{} nodes, leader {leader}", self.meta_nodes),
+            format!(
+                "{} node{}, leader {leader}",
+                self.meta_nodes,
+                if self.meta_nodes == 1 { "" } else { "s" }
+            ),
             format!("{} of {} up", self.servers_alive, self.servers),
             self.tiers.iter().map(space).collect::<Vec<_>>().join(", "),
             self.volumes.to_string(),

@@ -325,22 +325,33 @@ async fn create(
     show_settings(context, VolumeView::from(&volume))
 }
 
-/// Warns if the replicas cannot each have a host of their own. The volume is valid, since hosts may join later.
+/// Warns if placement cannot give the volume all its replicas. The volume is valid, since servers may join later.
 async fn warn_of_few_hosts(context: &Context, replicas: u32) {
     let Ok(servers) = node::list(context).await else { return };
-    // Servers without a host label share none.
-    let host = |server: &rpc::Server| {
-        let name = server.topology.as_ref().map(|topology| topology.host.clone());
-        name.filter(|name| !name.is_empty()).ok_or_else(|| node::id_of(server))
-    };
-    let usable = servers.iter().filter(|server| !server.cordoned);
-    let hosts = usable.map(host).collect::<BTreeSet<_>>().len();
-    if hosts < replicas as usize {
+    let (count, unit) = replica_places(&servers);
+    if count < replicas as usize {
         eprintln!(
-            "warning: --replicas {replicas} exceeds the number of available hosts ({hosts}); until more \
-             join, replicas share a host or are missing, and writes fail if too few can be placed"
+            "warning: --replicas {replicas} exceeds the number of available {unit} ({count}); until more \
+             join, replicas are missing, and writes fail if too few can be placed"
         );
     }
+}
+
+/// How many replicas of one segment fit in the cluster, and what limits them. As in placement, each replica needs a
+/// host of its own, unless the cluster has only one host.
+fn replica_places(servers: &[rpc::Server]) -> (usize, &'static str) {
+    // Servers without a host label share none.
+    let label = |server: &rpc::Server| {
+        let name = server.topology.as_ref().map(|topology| topology.host.clone());
+        name.filter(|name| !name.is_empty())
+    };
+    let staying = servers.iter().filter(|server| !server.draining);
+    let usable = servers.iter().filter(|server| !server.cordoned);
+    if staying.filter_map(label).collect::<BTreeSet<_>>().len() == 1 {
+        return (usable.count(), "chunkservers");
+    }
+    let hosts = usable.map(|server| label(server).ok_or_else(|| node::id_of(server)));
+    (hosts.collect::<BTreeSet<_>>().len(), "hosts")
 }
 
 async fn resize(context: &Context, name: String, size_bytes: u64) -> Result<(), Failure> {
@@ -609,5 +620,28 @@ impl Item for VolumeView {
             dash(self.deleted.as_deref()),
             if open.is_empty() { "-".to_owned() } else { open.join(",") },
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_share_a_host_only_in_a_cluster_of_one_host() {
+        let on = |hosts: &[&str]| -> Vec<_> {
+            let server = |host: &&str| rpc::Server {
+                topology: Some(rpc::Topology { host: (*host).to_owned(), ..Default::default() }),
+                ..Default::default()
+            };
+            hosts.iter().map(server).collect()
+        };
+        assert_eq!(replica_places(&on(&["a", "a", "a"])), (3, "chunkservers"));
+        let mut servers = on(&["a", "a", "b"]);
+        assert_eq!(replica_places(&servers), (2, "hosts"));
+        servers[2].cordoned = true;
+        assert_eq!(replica_places(&servers), (1, "hosts"));
+        servers[2].draining = true;
+        assert_eq!(replica_places(&servers), (2, "chunkservers"));
     }
 }
