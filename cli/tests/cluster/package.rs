@@ -45,6 +45,7 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
         "usr/share/man/man1/tidewater-volume-create.1.gz",
         "usr/share/bash-completion/completions/tidewater",
         "usr/share/tidewater/alerts.yml",
+        "usr/share/tidewater/grafana-dashboard.json",
         "usr/sbin/mount.tidewater",
         "usr/sbin/umount.tidewater",
         "lib/systemd/system/tidewater-backup@.service",
