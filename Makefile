@@ -34,7 +34,7 @@ help:
 	echo "make upgrade-test  Rust API compatibility, and a rolling upgrade from each release under load"
 	echo "make bench   the tables of docs/results.md, about 90 minutes; all of it short: make bench ARGS=--quick"
 	echo "make bench-NAME  one feature's benchmark; docs/results.md has the names"
-	echo "make eval    forecast accuracy on the traces in TRACES, as Markdown; one trace: make eval ARGS=--quick"
+	echo "make eval    forecast accuracy on the traces in ./traces or TRACES; docs/guides/replay.md has their sources"
 
 deps-build:
 	scripts/deps.sh build
@@ -108,8 +108,12 @@ bench-%: build
 	scripts/deps.sh build test browser
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $* $(ARGS)
 
-TRACES ?= ../shared/traces
-eval: build
+TRACES ?= traces
+.PHONY: eval-traces
+eval-traces:
+	scripts/eval.sh --check "$(TRACES)"
+
+eval: eval-traces build
 	exec scripts/eval.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(TRACES)" $(ARGS)
 
 jepsen: build

@@ -2,8 +2,10 @@
 # Replays recorded traces and prints the forecast scores, the fleet results and the tiering results as Markdown.
 #
 #   scripts/eval.sh TIDEWATER_BINARY TRACE_DIRECTORY [--quick]
+#   scripts/eval.sh --check TRACE_DIRECTORY
 #
 # The directory holds series/ and block/ with *.csv or *.csv.gz. --quick replays only the smallest file of each.
+# --check only looks for the traces, so that make can fail before it builds.
 set -euo pipefail
 
 tidewater=${1:?path of the tidewater binary}
@@ -13,6 +15,23 @@ if [ -n "$quick" ] && [ "$quick" != --quick ]; then
   echo "unknown option $quick; the only option is --quick" >&2
   exit 2
 fi
+
+# list KIND: prints the traces in one subdirectory, smallest first.
+list() {
+  [ ! -d "$traces/$1" ] || find -L "$traces/$1" -maxdepth 1 \( -name '*.csv' -o -name '*.csv.gz' \) \
+    -printf '%s %p\n' | sort -n | cut -d ' ' -f 2-
+}
+
+if [ -z "$(list series)$(list block)" ]; then
+  cat >&2 <<HELP
+error: there are no traces in $traces/series or $traces/block
+The public traces are not in the repository. docs/guides/replay.md#public-traces lists their sources.
+Convert a download with scripts/convert-trace.sh, or name your own directory: make eval TRACES=DIRECTORY
+A synthetic sample needs neither: tidewater predict replay docs/samples/fleet.csv
+HELP
+  exit 1
+fi
+[ "$tidewater" != --check ] || exit 0
 
 # Converts aligned tables to Markdown. Cells are separated by two or more spaces.
 markdown() {
@@ -26,16 +45,11 @@ markdown() {
     }'
 }
 
-# replay_all KIND [FLAG...]: replays the traces in one subdirectory, smallest first.
+# replay_all KIND [FLAG...]: replays the traces in one subdirectory.
 replay_all() {
   local files file name started
-  mapfile -t files < <(find -L "$traces/$1" -maxdepth 1 \( -name '*.csv' -o -name '*.csv.gz' \) \
-    -printf '%s %p\n' | sort -n | cut -d ' ' -f 2-)
-  if [ ${#files[@]} = 0 ]; then
-    echo "no traces in $traces/$1; name their directory with: make eval TRACES=DIRECTORY" >&2
-    exit 1
-  fi
-  [ -z "$quick" ] || files=("${files[0]}")
+  mapfile -t files < <(list "$1")
+  [ -z "$quick" ] || files=("${files[@]:0:1}")
   for file in "${files[@]}"; do
     name=$(basename "$file")
     started=$SECONDS
@@ -47,7 +61,5 @@ replay_all() {
 }
 
 replay_all series
-if [ -d "$traces/block" ]; then
-  replay_all block
-  replay_all block --promotion-delay 10s
-fi
+replay_all block
+replay_all block --promotion-delay 10s
