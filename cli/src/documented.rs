@@ -43,8 +43,10 @@ fn the_readme_is_at_most_250_lines_and_keeps_its_order() {
     let order = [
         "Quick start",
         "The demo",
-        "Limits",
+        "From an empty directory to a file system",
+        "How it works",
         "Performance",
+        "What Tidewater is not yet",
         "Compatibility",
         "Documentation",
         "Licence",

@@ -271,5 +271,6 @@ fn the_backup_guide_runs() {
     for command in BACKUP_SECTIONS.into_iter().flat_map(section) {
         site.shell.run(&command.replace("/mnt/backups", "backups"));
     }
+    crate::transcript::assert_current(&BACKUP_SECTIONS, &site.shell.printed());
     site.assert_content("prod/db-01-restored", &site.data);
 }

@@ -139,11 +139,13 @@ fn the_directories_of_a_killed_cluster_are_clean_and_a_corrupt_byte_is_found() {
         assert_eq!(copies.len() as u64, VOLUME_BYTES / SEGMENT_BYTES, "{report:#}");
         assert!(copies.iter().all(|replica| replica["state"] == "whole"), "{report:#}");
     }
+    let mut printed = String::new();
     for text in shown(CHECK, &scene) {
         let text = text.replace("/m1", "/meta-1");
         let words: Vec<_> = text.split_whitespace().skip(1).collect();
-        tidewater(&words).expect_code(0);
+        printed += &tidewater(&words).expect_code(0).stdout;
     }
+    crate::transcript::assert_current(&[CHECK], &printed);
 
     // After a restart and another kill, all data must still be in slots or in the journal.
     scene.cluster.start_all().expect("started");

@@ -123,6 +123,7 @@ fn a_coded_volume_halves_its_space_works_without_meta_and_leaves_nothing_when_pu
     for command in section(GUIDE) {
         shell.run(&command.replace("prod/db-01", VOLUME));
     }
+    crate::transcript::assert_current(&[GUIDE], &shell.printed());
 
     // The policy alone codes data that has cooled.
     coded.ok("volume set v --erasure 4+2 --cold-after 1s");

@@ -277,6 +277,7 @@ fn the_postgresql_guide_runs() {
         }
     }
     assert!(shell.printed().contains("(1 row)"), "{}", shell.printed());
+    crate::transcript::assert_current(&SECTIONS, &shell.printed());
     let client = format!("-h 127.0.0.1 -p {redirector} -U postgres postgres");
     let scale = std::env::var("TIDEWATER_PGBENCH_SCALE").unwrap_or_else(|_| "1".to_owned());
     let _loading =

@@ -171,6 +171,13 @@ fn the_commands_of_the_guide_move_a_volume() {
             assert_eq!(pin(&f), Value::Null);
         }
     }
+    let endpoints = f.scene.cluster.endpoints().join(",");
+    let tables = [&["migration", "list"][..], &["migration", "show", "1"]].map(|args| {
+        tidewater(&[args, &["--timeout", "60s", "--endpoint", &endpoints]].concat())
+            .expect_code(0)
+            .stdout
+    });
+    crate::transcript::assert_current(&[SECTION], &tables.concat());
     f.await_members(&[3, 4, 5]);
     assert_reads(&mut f.scene.nbd(), 0, &f.data);
 }

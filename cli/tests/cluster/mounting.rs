@@ -576,5 +576,6 @@ fn the_mounting_guide_runs() {
             shell.run(&text.replace("/mnt", &directory));
         }
     }
+    crate::transcript::assert_current(&SECTIONS, &shell.printed());
     host.assert_released();
 }

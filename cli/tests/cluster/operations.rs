@@ -297,6 +297,12 @@ fn the_commands_for_servers_start_a_cluster_and_replace_its_parts() {
     for title in SECURITY {
         cluster.run(title);
     }
+    let joined = std::fs::read_to_string(directory.path().join("joined2")).expect("written");
+    let token = std::fs::read_to_string(directory.path().join("token")).expect("written");
+    crate::transcript::assert_current(
+        &[DEPLOY, SECURITY].concat(),
+        &(joined + &token + &cluster.shell.printed()),
+    );
     cluster.run(REPLACE);
     // The server that is going to be removed.
     let meta = "--meta 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
@@ -346,5 +352,6 @@ fn the_commands_for_a_working_cluster_run() {
                 shell.run(&text);
             }
         }
+        crate::transcript::assert_current(&[title], &shell.printed());
     }
 }

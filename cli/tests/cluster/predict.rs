@@ -192,6 +192,7 @@ fn a_volume_moves_on_a_forecast_of_its_next_peak() {
     for command in GUIDE.into_iter().flat_map(section) {
         shell.run(&command);
     }
+    crate::transcript::assert_current(&GUIDE, &shell.printed());
     fixture.check_data();
 }
 

@@ -7,7 +7,7 @@ use tidewater_cli::harness::{Cluster, ClusterSpec, wait_until};
 use tidewater_proto::rpc::Durability;
 
 use crate::{
-    markdown::{Shown, commands, page, root},
+    markdown::{Shown, commands, page, root, sections},
     on_tls::{reran_on_tls, tls_directory},
     operations::{NBD_CLIENTS, section_commands},
     scene::four_servers,
@@ -44,7 +44,9 @@ fn way(text: &str) -> Way {
 }
 
 fn shown(wanted: Way) -> Vec<Shown> {
-    let mut all = commands(&page("README.md"));
+    let readme = sections(&page("README.md")).into_iter();
+    let readme = readme.filter(|section| section.title != crate::up::README_SECTION);
+    let mut all: Vec<_> = readme.flat_map(|section| section.commands).collect();
     if wanted != Way::Make {
         all.extend(section_commands(NBD_CLIENTS));
     }

@@ -126,6 +126,7 @@ fn a_segment_whose_other_replicas_are_gone_continues_from_one_by_force() {
         })
         .unwrap_or_else(|error| panic!("{error}\n{}", shell.printed()));
     }
+    crate::transcript::assert_current(&[FORCE], &shell.printed());
     check(&mut nbd, 1);
     write(&mut nbd, 2);
     for daemon in gone {

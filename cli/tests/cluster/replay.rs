@@ -141,6 +141,7 @@ fn the_replay_guide_and_the_evaluation_script_run() {
         shell.run(&command);
     }
     let printed = shell.printed();
+    crate::transcript::assert_current(&[REPLAY], &printed);
     let overload = |policy: &str| {
         let cell = |line: &str| line.strip_prefix(policy)?.split_once('%')?.0.trim().parse().ok();
         printed.lines().find_map(cell).unwrap_or_else(|| panic!("no {policy} row:\n{printed}"))
@@ -160,5 +161,61 @@ fn the_replay_guide_and_the_evaluation_script_run() {
         ["### load\n", "| horizon | model | mase median |", "| 1h | lstm | ", "| oracle | "]
     {
         assert!(tables.contains(expected), "{expected}:\n{tables}");
+    }
+}
+
+#[test]
+fn the_evaluation_script_names_the_sources_if_it_has_no_traces() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let shell = Shell::new(directory.path());
+    let script = file(&markdown::root(), "scripts/eval.sh");
+    assert_eq!(shell.code_of(&format!("'{script}' --check traces")), Some(1));
+    assert!(shell.printed().contains("replay.md#public-traces"), "{}", shell.printed());
+    assert!(markdown::page("docs/guides/replay.md").contains("\n## Public traces\n"));
+}
+
+#[test]
+fn public_traces_convert_to_files_that_replay_reads() {
+    if !have(&["bash", "awk", "gzip"]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let script = file(&markdown::root(), "scripts/convert-trace.sh");
+    let cloudphysics = "ts,write_block_req_count,read_block_req_count,read_io_request_size_sum,\
+                        write_io_request_size_sum,page_working_set_size\n";
+    let alibaba = "cpu_util_percent,mem_util_percent,net_in,net_out,disk_io_percent\n";
+    // Each format's header, its row with `@` for the numbers from 10 to 39, and one row of the result.
+    let formats = [
+        ("cloudphysics", cloudphysics, "@0000000000,5,@,3,2,1", "109800,7,read_ops,11"),
+        (
+            "nab",
+            "timestamp,value\r\n",
+            "2014-02-14 14:@:00,0.@\r",
+            "2014-02-14 14:11:00,7,value,0.11",
+        ),
+        (
+            "bitbrains",
+            "Timestamp [ms];\tCPU usage [MHZ]\n",
+            "13763@000;\t@.5",
+            "1376311000,bb7,cpu_mhz,11.5",
+        ),
+        ("alibaba", alibaba, "1,2,@,4,5", "300,alibaba2018,net_in,11"),
+        (
+            "vscsi",
+            "version,time,op,size,lbn\n",
+            "1,5633@000000,2a,512,@00000",
+            "1000000,7,7,W,563200000,512",
+        ),
+        ("ssdsim", "", "@000000000 3 @000000 8 1", "1000000,7,7_3,R,5632000000,4096"),
+    ];
+    let (input, shell) = (file(directory.path(), "7.csv"), Shell::new(directory.path()));
+    for (format, header, row, expected) in formats {
+        let rows = (10..40).map(|number| row.replace('@', &number.to_string()) + "\n");
+        fs::write(&input, header.to_owned() + &rows.collect::<String>()).expect("writable");
+        let converted = run("bash", &[&script, format, &input]);
+        assert!(converted.lines().any(|line| line == expected), "{format}:\n{converted}");
+        replay(directory.path(), &converted, &[]).expect_code(0);
+        fs::write(&input, "neither,of\nthe,formats\n").expect("writable");
+        assert_eq!(shell.code_of(&format!("'{script}' {format} 7.csv")), Some(2), "{format}");
     }
 }

@@ -448,4 +448,5 @@ fn the_commands_of_the_snapshot_guide_run() {
     for text in SNAPSHOTS.into_iter().flat_map(section) {
         shell.run(&text);
     }
+    crate::transcript::assert_current(&SNAPSHOTS, &shell.printed());
 }

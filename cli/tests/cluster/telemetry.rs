@@ -199,4 +199,5 @@ fn the_commands_of_the_guide_run() {
     for text in GUIDE.into_iter().flat_map(section) {
         shell.run(&text);
     }
+    crate::transcript::assert_current(&GUIDE, &shell.printed());
 }

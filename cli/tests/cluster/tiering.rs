@@ -207,6 +207,7 @@ fn a_drain_empties_a_device_through_a_crash_and_the_guide_works() {
     for command in section(GUIDE) {
         shell.run(&command.replace("prod/db-01", "v"));
     }
+    crate::transcript::assert_current(&[GUIDE], &shell.printed());
 }
 
 #[test]

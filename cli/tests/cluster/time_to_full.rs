@@ -93,7 +93,9 @@ fn filling_server_is_forecast_reported_and_relieved() {
     for command in section(GUIDE) {
         let flags = ["--endpoint", &cluster.endpoints()[0]];
         let args: Vec<_> = command.split(' ').skip(1).chain(flags).collect();
-        assert!(tidewater(&args).expect_code(0).stdout.contains("FULL IN"));
+        let printed = tidewater(&args).expect_code(0).stdout;
+        assert!(printed.contains("FULL IN"));
+        crate::transcript::assert_current(&[GUIDE], &printed);
     }
 
     // The first forecast after a restart already rests on the recorded history.

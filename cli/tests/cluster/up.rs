@@ -1,6 +1,6 @@
 //! `tidewater up`, and its gateway's on-demand exports.
 
-use std::{fs, net::SocketAddr};
+use std::{fs, net::SocketAddr, path::Path};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tidewater_cli::{
@@ -10,12 +10,15 @@ use tidewater_cli::{
 
 use crate::{
     console::request,
+    markdown::{page, sections},
     operations::section,
     shell::{Background, LIMIT, Shell},
-    tool::have,
+    tool::{can_mount, have},
+    transcript::assert_current,
 };
 
 pub(crate) const SECTION: &str = "One machine";
+pub(crate) const README_SECTION: &str = "From an empty directory to a file system";
 const DATA: [u8; 4096] = [7; 4096];
 
 /// Starts the cluster and waits until it is ready.
@@ -77,6 +80,8 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
     for command in &guide[1..] {
         shell.run(&command.replace("localhost", &format!("127.0.0.1:{nbd}")));
     }
+    assert!(!shell.printed().contains("warning"), "{}", shell.printed());
+    assert_current(&[SECTION], &shell.printed());
     let (uri, nbd) = (format!("nbd://127.0.0.1:{nbd}"), SocketAddr::from(([127, 0, 0, 1], nbd)));
     let mut client = NbdClient::connect(nbd, "disk", LIMIT).expect("exported");
     client.write(8192, &DATA, true).expect("written");
@@ -112,8 +117,86 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
     assert!(running.stop().success(), "{}", shell.printed());
 
     // The stop has kept every replica set, so the volume survives a server that cannot start.
-    shell.run("echo damaged > \"$(find . -path '*/chunkserver-2/catalog/CURRENT' | grep .)\"");
+    shell.run("echo damaged > \"$(find . -path '*/s2/catalog/CURRENT' | grep .)\"");
     let running = up(&shell, &start);
     read_back(nbd);
     assert!(running.stop().success(), "{}", shell.printed());
+}
+
+/// A shell whose commands reach the cluster that the returned flags of `up` start.
+fn on_own_ports(directory: &Path) -> (Shell, String) {
+    let mut shell = Shell::new(directory);
+    let [nbd, console, meta] = [(); 3].map(|()| format!("127.0.0.1:{}", shell.port()));
+    let flags =
+        format!("--capacity 1G --listen {meta} --nbd-listen {nbd} --console-listen {console}");
+    shell.set("TIDEWATER_ENDPOINT", meta);
+    (shell, flags)
+}
+
+/// Checks that the CLI lists exactly these servers, each with the address in the configuration file of its name.
+fn assert_servers(shell: &Shell, files: &[(&str, &str)]) {
+    shell.run(&format!("test $(tidewater node list -o name | wc -l) = {}", files.len()));
+    for (id, name) in files {
+        let address = format!("$(grep '^listen' data/{name}.toml | cut -d '\"' -f 2)");
+        shell.await_code(&format!("tidewater node list | grep \"^{id} *up *{address} \""), 0);
+        shell.run(&format!("test -s data/{name}.log -a -f data/{name}/identity.json"));
+    }
+}
+
+#[test]
+fn files_are_named_after_their_servers_and_released_names_still_open() {
+    let directory = ScratchDir::create(None).expect("a directory");
+    let (shell, flags) = on_own_ports(directory.path());
+    let start =
+        |servers| up(&shell, &format!("tidewater up --dir data {flags} --servers {servers}"));
+    let running = start(3);
+    assert_servers(&shell, &[("s1", "s1"), ("s2", "s2"), ("s3", "s3")]);
+    shell.run("tidewater cluster members | grep ^m1 && test -f data/m1.toml");
+    shell.run("tidewater volume create kept --size 1G");
+    assert!(running.stop().success(), "{}", shell.printed());
+
+    // The layout of 5b81c25, in which a number need not be the id. One server is given up, and its id is not reused.
+    for (new, old) in [("m1", "meta-1"), ("s1", "chunkserver-2"), ("s2", "chunkserver-1")] {
+        shell.run(&format!(
+            "cd data; mv {new} {old}; sed 's/\"{new}\"/\"{old}\"/' {new}.toml >{old}.toml; rm {new}.*"
+        ));
+    }
+    shell.run("rm -r data/s3*");
+    let running = start(2);
+    shell.await_code("tidewater node remove s3 --yes", 0);
+    assert!(running.stop().success(), "{}", shell.printed());
+    let servers = [("s1", "chunkserver-2"), ("s2", "chunkserver-1"), ("s4", "s4"), ("s5", "s5")];
+    let running = start(4);
+    assert_servers(&shell, &servers);
+    shell.run("tidewater volume show kept && ! ls -d data/s3* && ! ls -d data/m1*");
+    assert!(running.stop().success(), "{}", shell.printed());
+
+    // A crash in a rename, after its first step.
+    shell.run("cd data; mv s5 s3; mv s5.log s3.log; sed -i 's/\"s5\"/\"s3\"/' s5.toml");
+    let running = start(4);
+    assert_servers(&shell, &servers);
+    assert!(running.stop().success(), "{}", shell.printed());
+}
+
+#[test]
+fn the_readme_session_ends_with_a_mounted_file_system() {
+    if !can_mount() || !have(&["mkfs.ext4", "df"]) {
+        return;
+    }
+    let directory = ScratchDir::create(None).expect("a directory");
+    let (shell, flags) = on_own_ports(directory.path());
+    let readme = sections(&page("README.md"));
+    let session = readme.iter().find(|section| section.title == README_SECTION).expect("there");
+    let (first, rest) = session.commands.split_first().expect("commands");
+    let running = up(&shell, &format!("{} {flags}", first.text));
+    let mount_point = directory.path().join("mnt").display().to_string();
+    let script: Vec<_> =
+        rest.iter().map(|shown| shown.text.replace("/mnt/disk", &mount_point)).collect();
+    let undo = format!("trap 'tidewater volume unmount --force {mount_point}' ERR");
+    shell.run(&format!("{undo}\n{}", script.join("\n")));
+    let printed = shell.printed();
+    let is_usage = |line: &str| line.starts_with("/dev/") && line.ends_with(&mount_point);
+    assert!(printed.lines().any(is_usage), "df does not list the mount:\n{printed}");
+    assert_current(&[README_SECTION], &printed);
+    assert!(running.stop().success(), "{printed}");
 }

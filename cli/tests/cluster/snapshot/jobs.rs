@@ -271,6 +271,7 @@ fn drain_is_refused_without_room_and_the_guide_cancels_one() {
     for text in section(GUIDE) {
         shell.run(&text);
     }
+    crate::transcript::assert_current(&[GUIDE], &shell.printed());
     assert!(shell.printed().contains("drain-s3  s3"), "{}", shell.printed());
     assert_eq!(ok(&cluster, "node show s3")["cordoned"], false);
 
