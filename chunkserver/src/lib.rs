@@ -7,6 +7,7 @@
 //! | `snapshot` | copy-on-write for snapshots and clones, as a pure state machine |
 //! | `fragment` | Reed-Solomon coding and the choice of fragments to read |
 //! | `erasure` | when chunks are erasure-coded and thawed, as a pure state machine |
+//! | `sharing` | fair sharing of a device among volumes, as pure state machines |
 //! | [`shard`] | the thread that owns a subset of the segments |
 //! | [`server`] | identity, registration, heartbeats and the control loop |
 //! | [`tiering`] | chunk heat and the choice of tier moves |
@@ -25,6 +26,7 @@ mod fragment;
 pub mod replica;
 pub mod server;
 pub mod shard;
+mod sharing;
 mod snapshot;
 pub mod store;
 pub mod tiering;

@@ -48,11 +48,13 @@ const SNAPSHOT_REPORTS_PER_CALL: usize = 512;
 /// Maximum reports per `ReportCoding` call.
 const CODING_REPORTS_PER_CALL: usize = 256;
 
-/// The server addresses last sent to the shards.
+/// The cluster state last sent to the shards.
 #[derive(Default)]
 struct Peers {
     hash: u64,
     servers: Vec<rpc::ServerAddress>,
+    /// The version of the weights and SLOs that all shards have received.
+    shares_version: u64,
     /// The feature level that all shards have received; `None` while some have not.
     feature_level: Option<u32>,
 }
@@ -154,6 +156,7 @@ impl ControlLoop {
                 run: self.environment.run.0,
                 leaving,
                 servers_hash: known.hash,
+                shares_version: Some(known.shares_version),
                 verified: self.verification.take_results(),
                 supported_level: self.registration.supported_level,
                 ..self.stats.read(self.id, self.environment.clock.now(), &mut load)
@@ -178,10 +181,13 @@ impl ControlLoop {
     /// Acts on a heartbeat reply.
     async fn handle_heartbeat_reply(
         &self,
-        reply: rpc::HeartbeatReply,
+        mut reply: rpc::HeartbeatReply,
         known: &mut Peers,
     ) -> Result<(), ServerError> {
         self.verification.order(&reply.verify, &self.shards);
+        if let Some(shares) = reply.shares.take() {
+            known.shares_version = super::shares::relay(shares, &self.shards);
+        }
         if reply.probe {
             self.probe();
         }

@@ -11,6 +11,7 @@
 //! | `load` | utilisation meter (pure) |
 //! | `telemetry` | periodic load reports |
 //! | `tiering` | tier reports to the metadata cluster, and its rules to the shards |
+//! | `shares` | passing weights and SLOs to the shards |
 //! | `watch` | converting watch updates to shard commands (pure) |
 //! | `reports` | converting shard reports to RPC requests (pure) |
 
@@ -21,6 +22,7 @@ pub(crate) mod identity;
 mod load;
 mod reports;
 mod runs;
+mod shares;
 mod telemetry;
 #[cfg(test)]
 mod tests;

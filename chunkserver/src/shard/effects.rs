@@ -9,7 +9,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Job, Journaled, Purpose, ReadJob, Shard, ShardEvent, ShardReport, Tiering,
+    Job, Journaled, Purpose, ReadJob, Shard, ShardEvent, ShardReport, Sharing, Tiering,
     background::{pace::Wanted, transfer::Incoming},
     capacity::unallocated,
     erasure::{Consumer, Task},
@@ -97,6 +97,7 @@ impl Shard {
         let Some(owned) = self.replicas.owned.get_mut(&replica) else { return };
         owned.persists += 1;
         let (segment, count, since) = (owned.replica.segment(), owned.persists, self.local.now());
+        let is_replicated = !owned.replica.leads();
         let (record, bytes) = match persist {
             Persist::Entry { entry, commit } => {
                 if entry.change.extent().is_some() {
@@ -106,6 +107,9 @@ impl Shard {
                     self.space.claim(replica, chunk);
                 }
                 let bytes = entry_bytes(&entry);
+                if let Some(extent) = entry.change.extent().filter(|_| is_replicated) {
+                    self.with_sharing(|s, cx| s.replicated(cx, replica, extent, bytes));
+                }
                 (Record::Entry { replica, segment, entry, commit, slot: None }, bytes)
             }
             Persist::Promise { epoch, token } => {
@@ -135,6 +139,8 @@ impl Shard {
         self.erasure.thaws.queue_writes(&mut self.events);
         self.drain();
         self.resume_writes();
+        self.with_sharing(Sharing::advance);
+        self.drain();
     }
 
     pub(super) fn complete(&mut self, completion: Completion) {
@@ -228,6 +234,7 @@ impl Shard {
 
     fn read_done(&mut self, tag: u64, result: Result<Payload, ReadError>) {
         self.stats.watches.time_read_end(&self.local, tag);
+        self.with_sharing(|sharing, cx| sharing.read_done(cx, tag));
         let Some(Job::Read(read)) = self.jobs.finish(tag) else {
             debug_assert!(false, "read completion without a read job");
             return;

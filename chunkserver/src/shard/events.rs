@@ -17,7 +17,7 @@ use tidewater_proto::{
 
 use super::{
     Owned, ReadJob, Shard, ShardReport, background::repair::GONE, effects::ReadFailure, erasure,
-    net::clients::fresh_chunks, snapshots,
+    net::clients::fresh_chunks, sharing, snapshots,
 };
 use crate::replica::{Event, RequestId, Time};
 
@@ -56,8 +56,11 @@ pub(super) enum ShardEvent {
     /// Gives a request to its replica. See [`Events::pass`].
     Request(ReplicaId, RequestId, Request<Payload>),
     AnnounceRoom,
-    /// A write of the shard's own, which is subject to admission control.
+    /// Submits a write to admission control.
     Write(RequestId, Request<Payload>),
+    /// Serves a read whose turn has come.
+    Serve(RequestId, Request<Payload>),
+    Sharing(sharing::Started),
     RefuseUnsequenced(ReplicaId),
     Snapshots(snapshots::Pass),
     Erasure(erasure::Task),
@@ -155,6 +158,8 @@ impl Shard {
             }
             ShardEvent::AnnounceRoom => self.announce_room(),
             ShardEvent::Write(id, request) => self.admit_write(id, request),
+            ShardEvent::Serve(id, request) => self.serve(id, request),
+            ShardEvent::Sharing(started) => self.with_sharing(|s, cx| s.started(cx, &started)),
             ShardEvent::RefuseUnsequenced(replica) => {
                 let mut effects = Vec::new();
                 if let Some(owned) = self.replicas.owned.get_mut(&replica) {

@@ -14,6 +14,7 @@
 //! | `events` | the queue through which features reach the replicas |
 //! | `effects` | executing replica effects and store completions |
 //! | `admission` | journal backpressure on client writes |
+//! | `sharing` | holding client requests until it is their volume's turn |
 //! | `capacity` | free-space accounting |
 //! | `snapshots` | copy-on-write in front of the primaries of segments with snapshots |
 //! | `fragments` | storing, reading and rebuilding the fragments of erasure-coded data |
@@ -40,6 +41,7 @@ mod local;
 mod net;
 mod replicas;
 mod runtime;
+mod sharing;
 mod snapshots;
 mod stats;
 mod stream;
@@ -80,6 +82,7 @@ use fragments::Fragments;
 use local::Local;
 use net::{clients::OpenRequests, peers::Peers};
 use replicas::Replicas;
+use sharing::Sharing;
 use snapshots::Snapshots;
 use stats::Stats;
 use stream::Streams;
@@ -94,6 +97,7 @@ pub use fragments::FragmentCounters;
 pub use net::clients::Client;
 pub use net::outlet::{Outlet, SimOutlet};
 pub use net::peers::{Hearing, Lane, PeerShard};
+pub use sharing::SharingCounters;
 pub use stats::latency::{Latencies, Latency};
 pub use stats::telemetry::ShardSample;
 pub(crate) use stats::telemetry::Timings;
@@ -122,6 +126,8 @@ pub enum ShardCommand {
     TellCopies(oneshot::Sender<Vec<CopyReport>>),
     /// Lists the shard's fragments for a metadata cluster that was restored from backup.
     TellFragments(oneshot::Sender<Vec<tidewater_proto::erasure::FragmentDescription>>),
+    /// Replaces the weights and SLOs of all volumes. The list must be sorted by volume.
+    Shares(Arc<rpc::VolumeShares>),
     /// Replaces the tiering rules and the class boundaries. No chunk moves until the first one arrives.
     TierOrders(Arc<(rpc::TierOrders, crate::tiering::Classes)>),
     /// Summarises the shard's heat and tier moves.
@@ -212,6 +218,8 @@ pub struct ShardCounters {
     pub busy_us: std::sync::atomic::AtomicU64,
     /// Counters for erasure-coded data.
     pub fragments: FragmentCounters,
+    /// Counters for fair sharing.
+    pub sharing: SharingCounters,
     /// Request counters by program and volume, shared by all shards.
     pub usage: Arc<UsageTable>,
     /// 1 if the shard is so low on space that it takes no new chunks.
@@ -278,6 +286,7 @@ pub struct Shard {
     journaling_bytes: u64,
     peers: Peers,
     open: OpenRequests,
+    sharing: Sharing,
     admission: Admission,
     snapshots: Snapshots,
     erasure: Erasure,
@@ -404,6 +413,7 @@ impl Shard {
             journaling_bytes: 0,
             peers: Peers::new(parts.hearing),
             open: OpenRequests::default(),
+            sharing: Sharing::default(),
             admission: Admission::default(),
             snapshots: Snapshots::default(),
             erasure: Erasure::default(),
@@ -477,6 +487,7 @@ impl Shard {
         self.detect_stall();
         self.tick_replicas();
         self.snapshots.tick();
+        self.with_sharing(Sharing::tick);
         self.with_erasure(Erasure::tick);
         self.drain();
         self.with_tiering(Tiering::tick);

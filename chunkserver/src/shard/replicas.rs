@@ -139,6 +139,7 @@ impl Shard {
                 self.replicas.records.remove(&segment);
             }
             ShardCommand::Retired(segment, replica) => self.delete(segment, replica),
+            ShardCommand::Shares(shares) => self.sharing.configure(&self.local, shares),
             ShardCommand::Servers(servers) => {
                 self.peers.learn_servers(servers, &self.replicas, self.local.server);
             }

@@ -101,6 +101,8 @@ pub struct StoreConfig {
     /// Names of permanently lost devices. Replicas with chunks on them are marked as lost so that the store
     /// can open. Ignored for a device that is present.
     pub given_up: Vec<String>,
+    /// Whether contending volumes are served by weight rather than in arrival order.
+    pub fair_sharing: bool,
 }
 
 impl StoreConfig {
@@ -115,6 +117,7 @@ impl StoreConfig {
             read_threads: READ_THREADS,
             cache_bytes: CACHE_BYTES,
             given_up: Vec::new(),
+            fair_sharing: true,
         }
     }
 }

@@ -65,6 +65,10 @@ pub(crate) struct ChunkserverFile {
     /// Location of the server, used to spread replicas across failure domains
     #[command(flatten)]
     pub(crate) topology: TopologyFile,
+    /// Whether contending volumes are served by weight. On by default.
+    #[arg(skip)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) fair_sharing: Option<bool>,
     /// Journal of each shard.
     #[arg(skip)]
     pub(crate) journal: JournalFile,
@@ -185,6 +189,7 @@ impl ChunkserverFile {
                 .rebuild_bytes_per_second_min
                 .or(self.rebuild_bytes_per_second_min),
             topology: self.topology.overridden(flags.topology),
+            fair_sharing: self.fair_sharing,
             journal: self.journal,
             device: self.device,
         }

@@ -169,6 +169,7 @@ impl Cluster {
                     rack: format!("r{}", i + 1),
                     host: format!("h{}", i + 1),
                 },
+                fair_sharing: None,
                 journal: JournalFile { size: Some(ByteSize(self.spec.journal_bytes)) },
                 device: devices.iter().map(super::DeviceSpec::file).collect(),
             };

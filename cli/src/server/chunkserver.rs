@@ -112,6 +112,7 @@ fn library_store(
     directory: &Path,
 ) -> Result<(StoreConfig, Vec<SocketAddr>), Failure> {
     let mut store = StoreConfig::new(directory, 1);
+    store.fair_sharing = file.fair_sharing.unwrap_or(store.fair_sharing);
     if let Some(size) = file.journal.size {
         store.journal_bytes = size.0;
     }
@@ -203,6 +204,7 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
         (sum(|s| s.replicas.load(Ordering::Relaxed)), sum(|s| s.primaries.load(Ordering::Relaxed)));
     replicas.sample(&[("role", "primary")], led).sample(&[("role", "secondary")], held - led);
     usage_text(&mut out, metrics);
+    super::sharing_metrics::add(&mut out, metrics);
     devices_text(&mut out, &metrics.devices());
     super::tier_metrics::add(&mut out, &metrics.tiering());
     out.single(

@@ -9,6 +9,7 @@ mod gateway;
 mod log;
 mod meta;
 mod resources;
+mod sharing_metrics;
 mod sizing;
 mod tier_metrics;
 

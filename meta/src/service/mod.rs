@@ -25,6 +25,7 @@ mod revocations;
 mod security;
 mod segments;
 pub(crate) mod servers;
+pub(crate) mod shares;
 mod snapshot;
 mod space;
 mod telemetry;

@@ -148,6 +148,7 @@ pub(super) async fn heartbeat(
         may_leave,
         feature_level,
         verify,
+        shares: request.shares_version.and_then(|known| node.shares.newer_than(state, known)),
         telemetry: node.telemetry.order(state, server),
     })
 }

@@ -74,6 +74,11 @@ impl OpenRequests {
     pub(in crate::shard) fn len(&self) -> usize {
         self.open.len()
     }
+
+    /// Whether a request is unanswered and its client is still connected.
+    pub(in crate::shard) fn contains(&self, id: RequestId) -> bool {
+        self.open.contains_key(&id)
+    }
 }
 
 struct Open {
@@ -169,6 +174,7 @@ impl Shard {
             self.reply(ours, Reply::Refused(refusal));
             return;
         }
+        let Some(request) = self.with_sharing(|s, cx| s.submit(cx, ours, request)) else { return };
         match kind {
             Kind::Write => self.admit_write(ours, request),
             Kind::Read | Kind::Flush => self.serve(ours, request),
@@ -205,7 +211,7 @@ impl Shard {
         }
     }
 
-    fn serve(&mut self, id: RequestId, request: Request<Payload>) {
+    pub(in crate::shard) fn serve(&mut self, id: RequestId, request: Request<Payload>) {
         let segment = request.segment;
         if let Some(&replica) = self.replicas.by_segment.get(&segment) {
             if !Snapshots::is_internal(id) {
@@ -283,6 +289,9 @@ impl Shard {
             let took = now.since(open.came);
             open.usage.count(open.kind, open.bytes, took);
             self.stats.telemetry.answered(&open.origin, open.segment, open.kind, open.bytes, took);
+            if open.kind != Kind::Flush {
+                self.sharing.answered(open.segment.volume, open.bytes, took);
+            }
         }
         open.outlet.send(&Frame::Reply { id: open.id, reply });
     }

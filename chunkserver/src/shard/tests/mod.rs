@@ -9,5 +9,6 @@ mod pool;
 mod quiescence;
 mod repair;
 mod replicas;
+mod sharing;
 mod stream;
 mod usage;

@@ -24,23 +24,38 @@ impl Limits {
     pub fn is_unlimited(&self) -> bool {
         *self == Self::default()
     }
-}
 
-/// Paces a device's operations. Times are relative to any fixed origin.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Bucket(Pacer);
-
-impl Bucket {
-    /// Takes one operation of `bytes` at time `now`; returns how long it must wait.
-    pub fn take(&mut self, limits: &Limits, now: Duration, bytes: u64) -> Duration {
+    /// The device time that one operation of `bytes` uses up.
+    pub(super) fn time_for(&self, bytes: u64) -> Duration {
         let per = |count: u64, rate: Option<u64>| {
             rate.map_or(Duration::ZERO, |rate| {
                 Duration::from_nanos((count as f64 * 1e9 / rate.max(1) as f64) as u64)
             })
         };
-        let cost = per(1, limits.iops).max(per(bytes, limits.bytes_per_second));
-        self.0.charge(now, cost, BURST);
-        self.0.delay(now) + limits.latency
+        per(1, self.iops).max(per(bytes, self.bytes_per_second))
+    }
+}
+
+/// Paces a device's operations. Times are relative to any fixed origin.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Bucket {
+    all: Pacer,
+    priority: Pacer,
+}
+
+impl Bucket {
+    /// Takes one operation of `bytes` at time `now`; returns how long it must wait.
+    pub fn take(&mut self, limits: &Limits, now: Duration, bytes: u64) -> Duration {
+        self.all.charge(now, limits.time_for(bytes), BURST);
+        self.all.delay(now) + limits.latency
+    }
+
+    /// Like [`take`](Self::take), but the operation waits only for others with priority. Later operations without
+    /// priority wait that much longer, so the limit still holds for all together.
+    pub(super) fn take_priority(&mut self, limits: &Limits, now: Duration, bytes: u64) -> Duration {
+        self.take(limits, now, bytes);
+        self.priority.charge(now, limits.time_for(bytes), BURST);
+        self.priority.delay(now) + limits.latency
     }
 }
 
@@ -57,6 +72,18 @@ mod tests {
             done += 1;
         }
         assert!((1000..=1051).contains(&done), "{done}");
+    }
+
+    #[test]
+    fn priority_operations_do_not_wait_and_count_towards_the_limit() {
+        let limits = Limits { iops: Some(100), ..Limits::default() };
+        let (mut bucket, mut now, mut done) = (Bucket::default(), Duration::from_secs(10), 0);
+        while now < Duration::from_secs(20) {
+            assert_eq!(bucket.take_priority(&limits, now, 4096), Duration::ZERO);
+            now += bucket.take(&limits, now, 4096);
+            done += 2;
+        }
+        assert!((1000..=1008).contains(&done), "{done}");
     }
 
     #[test]

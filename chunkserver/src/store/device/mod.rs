@@ -5,6 +5,7 @@ pub(super) mod host_time;
 pub mod limits;
 mod read_priority;
 mod reclaim;
+mod sharing;
 mod slot_file;
 pub mod slots;
 
@@ -23,16 +24,18 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     aligned::{ALIGN_BYTES, AlignedBuf},
-    geometry::CHUNK_BYTES,
+    geometry::{BLOCK_BYTES, CHUNK_BYTES},
 };
 
 use super::disk::{Disk, DiskError, DiskFile, DiskOp, Mode, Part};
+use crate::sharing::{BLOCK_COST, cost};
 use busy_time::BusyTime;
 pub(crate) use busy_time::Totals;
 use host_time::HostTime;
 use limits::{Bucket, Limits};
 use read_priority::ReadPriority;
 pub(crate) use reclaim::Reclaim;
+use sharing::SharedScheduler;
 use slot_file::{SLOTS_FILE, check_header};
 pub(crate) use slot_file::{SlotFile, slot_offset};
 use slots::{NoSpace, Slots};
@@ -114,6 +117,7 @@ pub struct Device {
     pub(super) mixed: AtomicU32,
     /// Held while the slot file is being extended, or a hole is being punched or filled.
     growing: Mutex<()>,
+    scheduler: SharedScheduler,
     limits: Limits,
     bucket: Mutex<Bucket>,
     time: Arc<dyn HostTime>,
@@ -169,6 +173,7 @@ impl Device {
             slots: Mutex::new(slots),
             mixed: AtomicU32::new(0),
             growing: Mutex::default(),
+            scheduler: SharedScheduler::new(spec.limits.is_unlimited() && spec.tier != Tier::Hdd),
             limits: spec.limits,
             bucket: Mutex::default(),
             time: Arc::clone(spec.time),
@@ -288,6 +293,20 @@ impl Device {
         self.limits
     }
 
+    /// Decides the order of contending volumes' requests.
+    pub(crate) fn scheduler(&self) -> &SharedScheduler {
+        &self.scheduler
+    }
+
+    /// The scheduling cost of an operation of `bytes`. Under rate limits, it is proportional to the device time.
+    pub(crate) fn cost(&self, bytes: u64) -> u64 {
+        let block = self.limits.time_for(BLOCK_BYTES);
+        if block.is_zero() {
+            return cost(bytes);
+        }
+        (self.limits.time_for(bytes).div_duration_f64(block) * BLOCK_COST as f64) as u64
+    }
+
     /// Times a read of the header block, under the same limits as a client's read.
     pub(crate) fn time_read(&self) -> Duration {
         let (_busy, start) = (self.busy.begin(), self.time.now());
@@ -341,7 +360,17 @@ impl Device {
 
     /// Reads from a slot.
     pub(crate) fn read(&self, slot: u32, offset: u64, buf: &mut [u8]) -> Result<(), DeviceError> {
-        self.read_by(usize::MAX, slot, offset, buf)
+        self.read_by(usize::MAX, false, slot, offset, buf)
+    }
+
+    /// Reads from a slot, ahead of the operations that wait for the rate limits.
+    pub(crate) fn read_with_priority(
+        &self,
+        slot: u32,
+        offset: u64,
+        buf: &mut [u8],
+    ) -> Result<(), DeviceError> {
+        self.read_by(usize::MAX, true, slot, offset, buf)
     }
 
     /// Reads the header block as a latency probe.
@@ -359,18 +388,19 @@ impl Device {
         offset: u64,
         buf: &mut [u8],
     ) -> Result<(), DeviceError> {
-        self.read_by(self.piece_bytes(), slot, offset, buf)
+        self.read_by(self.piece_bytes(), false, slot, offset, buf)
     }
 
     fn read_by(
         &self,
         piece_bytes: usize,
+        has_priority: bool,
         slot: u32,
         offset: u64,
         buf: &mut [u8],
     ) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
-        self.enter(buf.len())?;
+        self.enter_as(has_priority, buf.len())?;
         let unreadable = |source| DeviceError::Unreadable { device: self.name.clone(), source };
         let mut at = slot_offset(slot) + offset;
         for piece in buf.chunks_mut(piece_bytes) {
@@ -410,7 +440,9 @@ impl Device {
         let mut total = 0;
         for (_, _, pieces) in parts {
             let bytes = pieces.iter().map(Bytes::len).sum();
-            self.enter(bytes)?;
+            let has_priority = !self.is_unlimited()
+                && self.scheduler.with(None, |s| s.charge_destage(self.cost(bytes as u64)));
+            self.enter_as(has_priority, bytes)?;
             total += bytes;
         }
         let mut writes: Vec<Part<'_>> = Vec::with_capacity(parts.len());
@@ -435,13 +467,18 @@ impl Device {
     }
 
     fn enter(&self, bytes: usize) -> Result<(), DeviceError> {
+        self.enter_as(false, bytes)
+    }
+
+    fn enter_as(&self, has_priority: bool, bytes: usize) -> Result<(), DeviceError> {
         if self.has_failed() {
             return Err(DeviceError::Failed { device: self.name.clone(), source: None });
         }
         self.busy.count(bytes);
         if !self.limits.is_unlimited() {
             let mut bucket = self.bucket.lock().expect("lock is not poisoned");
-            let wait = bucket.take(&self.limits, self.time.now(), bytes as u64);
+            let take = if has_priority { Bucket::take_priority } else { Bucket::take };
+            let wait = take(&mut bucket, &self.limits, self.time.now(), bytes as u64);
             drop(bucket);
             if wait > Duration::ZERO {
                 self.time.sleep(wait);

@@ -48,6 +48,11 @@ impl Admission {
         overlay_bytes >= self.client_limit / URGENT_SHARE || !journal.has_room()
     }
 
+    /// Whether three quarters of the overlay, or nearly all of the journal that clients may use, are taken.
+    pub(super) fn is_nearly_full(&self, overlay_bytes: u64, journal: &Retention) -> bool {
+        overlay_bytes >= self.client_limit / 4 * 3 || journal.is_nearly_full()
+    }
+
     fn admits_peer(
         &self,
         replica: ReplicaId,

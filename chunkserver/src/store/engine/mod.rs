@@ -20,6 +20,7 @@ mod recovery;
 mod removal;
 mod reservations;
 mod retention;
+mod sharing;
 mod tails;
 mod tiers;
 mod transfer;

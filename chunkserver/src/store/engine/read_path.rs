@@ -154,6 +154,13 @@ impl ShardStore {
                 continue;
             }
             let device = self.device_id(job.replica, job.chunk);
+            if self.tiers.reads_have_priority
+                && device.and_then(|id| self.store.device(id)).is_some_and(|d| !d.is_unlimited())
+                && let Some(readers) = &mut self.tiers.priority_readers
+            {
+                readers.give(job);
+                continue;
+            }
             if let Some(readers) = device.and_then(|id| self.tiers.slow_readers.get_mut(&id)) {
                 readers.give(job);
                 continue;

@@ -149,6 +149,9 @@ impl ShardStore {
         deferred: Arc<Deferred>,
     ) -> Result<Self, OpenError> {
         let inbox = Inbox::new();
+        for device in store.devices() {
+            device.scheduler().register(shard, inbox.notifier());
+        }
         let name = |work: &str| format!("{work}-{shard}");
         let readers =
             (0..store.config.read_threads.max(1)).map(|_| Reader::new(store.clone())).collect();

@@ -85,6 +85,8 @@ pub(super) struct Retention {
     durable: Ticket,
     /// The pass being written.
     newest: u64,
+    /// Size of the records that this run has written to the newest pass.
+    newest_bytes: u64,
     /// The oldest pass needed.
     released: u64,
     /// For each tail being re-appended, the pass that holds its first re-appended entry.
@@ -111,6 +113,7 @@ impl Retention {
             durable: Ticket(0),
             carried_until: Ticket(0),
             newest: next.pass,
+            newest_bytes: 0,
             released: 0,
             carried_from: BTreeMap::new(),
             has_carried: false,
@@ -203,11 +206,14 @@ impl Retention {
     }
 
     pub(super) fn written(&mut self, written: writer::Written) -> Ticket {
-        self.newest = written.pass;
+        if self.newest != written.pass {
+            (self.newest, self.newest_bytes) = (written.pass, 0);
+        }
         self.firsts.entry(written.pass).or_insert(written.number);
         for _ in 0..written.records {
             let queued = self.in_flight.pop_front();
             let (summary, bytes) = queued.expect("only what was queued is written");
+            self.newest_bytes += bytes;
             self.bytes_in_flight -= bytes;
             self.hold(written.pass, summary);
         }
@@ -271,6 +277,12 @@ impl Retention {
 
     pub(super) fn has_room(&self) -> bool {
         self.free_files() >= self.shape.files / FREE_SHARE
+    }
+
+    /// Whether less than half of a file remains until [`has_room`](Self::has_room) turns false.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        let is_half_used = 2 * (self.newest_bytes + self.bytes_in_flight) >= self.shape.file_bytes;
+        self.free_files() < self.shape.files / FREE_SHARE + u64::from(is_half_used)
     }
 
     /// Whether all tails could be re-appended with the given reserve left. Tails count double, because a

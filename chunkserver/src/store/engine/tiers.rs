@@ -26,6 +26,9 @@ pub(super) struct Tiers {
     movers: Option<WorkerPool<Mover>>,
     /// Each slow device has its own readers, so that its queue cannot delay reads from other devices.
     pub(super) slow_readers: BTreeMap<u16, WorkerPool<Reader>>,
+    /// Serves the reads of light volumes from rate-limited devices. `None` without such a device.
+    pub(super) priority_readers: Option<WorkerPool<Reader>>,
+    pub(super) reads_have_priority: bool,
     /// Writes to slow devices applied since the last destage round began.
     pub(super) slow_writes: u32,
     moving: Vec<Move>,
@@ -50,12 +53,25 @@ impl Tiers {
             slow_readers
                 .insert(device.id, WorkerPool::start(store.execution, &name, readers, inbox)?);
         }
-        let movers = movers.transpose()?;
-        Ok(Self { movers, slow_readers, slow_writes: 0, moving: Vec::new(), finished: Vec::new() })
+        let priority_readers = (!store.devices().iter().all(Device::is_unlimited)).then(|| {
+            let threads = 0..store.config.read_threads.max(1);
+            let readers = threads.map(|_| Reader::with_priority(store.clone())).collect();
+            WorkerPool::start(store.execution, &format!("priority-{shard}"), readers, inbox)
+        });
+        let (movers, priority_readers) = (movers.transpose()?, priority_readers.transpose()?);
+        Ok(Self {
+            movers,
+            slow_readers,
+            priority_readers,
+            reads_have_priority: false,
+            slow_writes: 0,
+            moving: Vec::new(),
+            finished: Vec::new(),
+        })
     }
 
     pub(super) fn turn(&mut self, inbox: &Inbox<Report>) {
-        for pool in self.slow_readers.values_mut() {
+        for pool in self.priority_readers.iter_mut().chain(self.slow_readers.values_mut()) {
             pool.turn(inbox);
         }
         if let Some(movers) = &mut self.movers {
@@ -66,6 +82,10 @@ impl Tiers {
     /// Whether the next round already has its share of writes to slow devices.
     pub(super) fn is_backlogged(&self) -> bool {
         self.slow_writes >= SLOW_WRITES_MAX
+    }
+
+    pub(super) fn is_nearly_backlogged(&self) -> bool {
+        self.slow_writes >= SLOW_WRITES_MAX / 4 * 3
     }
 
     pub(super) fn finish(&mut self, tag: u64, moved: bool) {

@@ -79,6 +79,8 @@ pub(crate) struct Reader {
     jobs: VecDeque<Job>,
     /// Whether reads run at background priority.
     aside: bool,
+    /// Whether reads overtake the operations that wait for a rate limit.
+    has_priority: bool,
 }
 
 impl Worker for Reader {
@@ -101,12 +103,17 @@ impl Worker for Reader {
 
 impl Reader {
     pub(crate) fn new(store: Arc<Store>) -> Self {
-        Self { store, jobs: VecDeque::new(), aside: false }
+        Self { store, jobs: VecDeque::new(), aside: false, has_priority: false }
     }
 
     /// Creates a low-priority reader for scrub and rebuild.
     pub(crate) fn aside(store: Arc<Store>) -> Self {
         Self { aside: true, ..Self::new(store) }
+    }
+
+    /// Creates a reader for the volumes that use less than their share.
+    pub(crate) fn with_priority(store: Arc<Store>) -> Self {
+        Self { has_priority: true, ..Self::new(store) }
     }
 
     /// Runs a job on the calling thread.
@@ -155,6 +162,8 @@ impl Reader {
         let offset = u64::from(spot.block) * BLOCK_BYTES;
         if self.aside {
             device.read_background(spot.slot, offset, &mut data)?;
+        } else if self.has_priority {
+            device.read_with_priority(spot.slot, offset, &mut data)?;
         } else {
             device.read(spot.slot, offset, &mut data)?;
         }

@@ -1,0 +1,395 @@
+//! Holds a shard's client requests until the [scheduler](crate::sharing) of their device lets them start.
+//!
+//! Requests wait before admission, the snapshot gate and their replica, so every check of epochs, tokens, leases and
+//! operation ids runs after the wait. A request occupies the window only while local storage works on it. One that
+//! waits for a peer, a lease or a cut therefore never holds up another volume.
+
+use std::{
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tidewater_proto::{
+    entry::Payload,
+    geometry::Extent,
+    ids::{OpId, ReplicaId, VolumeId},
+    limits::{WEIGHT_DEFAULT, WEIGHT_MAX},
+    peer::{Action, Refusal, Reply, Request},
+    rpc::{VolumeShare, VolumeShares},
+};
+
+use super::{
+    Events, Job, Jobs, Local, OpenRequests, Replicas, ShardEvent, admission::payload_bytes, context,
+};
+use crate::{
+    replica::{RequestId, Time},
+    sharing::{self, Arrival, Demand, Direction, Grant, Objective, Verdict},
+    store::{ShardStore, Ticket},
+};
+
+/// Limit on the size of a shard's waiting requests (INV-BOUND). Each counts [`REQUEST_BYTES`] plus its payload.
+const WAITING_BYTES_MAX: usize = 64 << 20;
+const REQUEST_BYTES: usize = 8 << 10;
+/// The last quarter of the limit is kept for volumes that hold less than this.
+const MODEST_BYTES: usize = 2 << 20;
+/// Interval at which each volume's service is compared with its SLO.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Fair-sharing counters of one shard.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct SharingCounters {
+    /// Requests that waited for their turn.
+    pub delayed: AtomicU64,
+    /// Their total wait, in microseconds.
+    pub delay_us: AtomicU64,
+    /// Requests refused because too many were waiting.
+    pub refused: AtomicU64,
+    /// Volumes in the cluster that have a weight or an SLO.
+    pub configured: AtomicU64,
+    /// Volumes whose weight is raised because they miss their SLO.
+    pub favoured: AtomicU64,
+}
+
+/// One of a device's two queues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueId {
+    device: usize,
+    direction: Direction,
+}
+
+impl QueueId {
+    fn is_blocked(self, store: &ShardStore) -> bool {
+        self.direction == Direction::Write && store.is_nearly_full(self.device)
+    }
+}
+
+/// The continuation after a request has been served.
+pub(super) struct Started {
+    queue: QueueId,
+    grant: Grant,
+    /// The newest store job before the request.
+    last_tag: u64,
+}
+
+/// A shard's waiting requests.
+#[derive(Default)]
+struct Waiting {
+    requests: BTreeMap<RequestId, (Request<Payload>, Time)>,
+    by_queue: BTreeMap<QueueId, usize>,
+    bytes: usize,
+    bytes_by_volume: BTreeMap<VolumeId, usize>,
+    /// The device of each waiting write, and its number of tries. A retry must queue behind its original, even if the
+    /// chunk has moved meanwhile.
+    writes: BTreeMap<OpId, (usize, usize)>,
+}
+
+fn held_bytes(request: &Request<Payload>) -> usize {
+    REQUEST_BYTES + payload_bytes(request)
+}
+
+/// Lowers a count, and removes it at zero.
+fn subtract<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K, amount: usize) {
+    if let Entry::Occupied(mut count) = counts.entry(key) {
+        *count.get_mut() -= amount;
+        if *count.get() == 0 {
+            count.remove();
+        }
+    }
+}
+
+impl Waiting {
+    fn has_room_for(&self, request: &Request<Payload>) -> bool {
+        let own = self.bytes_by_volume.get(&request.segment.volume);
+        let is_modest = own.is_none_or(|&bytes| bytes < MODEST_BYTES);
+        let limit = if is_modest { WAITING_BYTES_MAX } else { WAITING_BYTES_MAX / 4 * 3 };
+        self.bytes + held_bytes(request) <= limit
+    }
+
+    fn insert(&mut self, queue: QueueId, id: RequestId, request: Request<Payload>, now: Time) {
+        *self.by_queue.entry(queue).or_default() += 1;
+        self.bytes += held_bytes(&request);
+        *self.bytes_by_volume.entry(request.segment.volume).or_default() += held_bytes(&request);
+        if queue.direction == Direction::Write {
+            self.writes.entry(request.op).or_insert((queue.device, 0)).1 += 1;
+        }
+        self.requests.insert(id, (request, now));
+    }
+
+    fn remove(&mut self, queue: QueueId, id: RequestId) -> (Request<Payload>, Time) {
+        let (request, since) =
+            self.requests.remove(&id).expect("only waiting requests are granted");
+        subtract(&mut self.by_queue, queue, 1);
+        self.bytes -= held_bytes(&request);
+        subtract(&mut self.bytes_by_volume, request.segment.volume, held_bytes(&request));
+        if queue.direction == Direction::Write
+            && let Entry::Occupied(mut write) = self.writes.entry(request.op)
+        {
+            write.get_mut().1 -= 1;
+            if write.get().1 == 0 {
+                write.remove();
+            }
+        }
+        (request, since)
+    }
+}
+
+/// A shard's fair-sharing state.
+#[derive(Default)]
+pub(super) struct Sharing {
+    shares: Arc<VolumeShares>,
+    /// The volumes with an SLO whose requests have waited recently.
+    objectives: BTreeMap<VolumeId, Objective>,
+    reviewed_at: Time,
+    waiting: Waiting,
+    /// Reads in the window, by the tag of their store job, with their device.
+    reading: BTreeMap<u64, (usize, Grant)>,
+    /// Writes in the window, in journal order, with their device.
+    writing: VecDeque<(Ticket, usize, Grant)>,
+}
+
+context!(with_sharing(sharing: Sharing) {
+    local: &'a Local,
+    replicas: &'a Replicas,
+    open: &'a OpenRequests,
+    jobs: &'a Jobs,
+    store: &'a mut ShardStore,
+    events: &'a mut Events,
+});
+
+impl Context<'_> {
+    fn schedule<T>(&self, device: usize, change: impl FnOnce(&mut sharing::Scheduler) -> T) -> T {
+        self.store.devices()[device].scheduler().with(Some(self.local.index), change)
+    }
+
+    /// Whether `volume` has a device to itself. The scheduler of a rate-limited device must see every request,
+    /// because it charges destaging to the last writer.
+    fn is_alone(&self, device: usize, volume: VolumeId) -> bool {
+        let device = &self.store.devices()[device];
+        device.is_unlimited() && device.scheduler().is_alone(volume)
+    }
+
+    /// Serves a request, and then calls [`Sharing::started`].
+    fn start(&mut self, queue: QueueId, grant: Grant, request: Request<Payload>) {
+        // Without its connection nobody awaits the request, and a retry may already have been answered.
+        if self.open.contains(grant.id) {
+            self.store.prioritise_reads(grant.is_light);
+            self.events.push(match queue.direction {
+                Direction::Read => ShardEvent::Serve(grant.id, request),
+                Direction::Write => ShardEvent::Write(grant.id, request),
+            });
+        }
+        let last_tag = self.jobs.last_tag;
+        self.events.push(ShardEvent::Sharing(Started { queue, grant, last_tag }));
+    }
+}
+
+/// The queue and the range of an action, unless it needs no device.
+fn classify(action: &Action<Payload>) -> Option<(Direction, Extent)> {
+    match *action {
+        Action::Read { extent } | Action::ReadSnapshot { extent, .. } => {
+            Some((Direction::Read, extent))
+        }
+        Action::Write { extent, .. }
+        | Action::Zero { extent, .. }
+        | Action::Compare { extent, .. }
+        | Action::CopyUp { extent, .. } => Some((Direction::Write, extent)),
+        // A flush covers only acknowledged writes, which have left the queue.
+        Action::Flush { .. } | Action::Extents { .. } | Action::MapSnapshot { .. } => None,
+    }
+}
+
+fn share_of(shares: &VolumeShares, volume: VolumeId) -> Option<&VolumeShare> {
+    let index = shares.volumes.binary_search_by_key(&volume.0, |share| share.volume).ok()?;
+    Some(&shares.volumes[index])
+}
+
+fn has_slo(share: &VolumeShare) -> bool {
+    share.p99_us.or(share.iops).or(share.bytes_per_second).is_some()
+}
+
+impl Sharing {
+    pub(super) fn configure(&mut self, local: &Local, shares: Arc<VolumeShares>) {
+        local.counters.sharing.configured.store(shares.volumes.len() as u64, Relaxed);
+        self.shares = shares;
+    }
+
+    fn demand(&self, volume: VolumeId, cost: u64) -> Demand {
+        let share = share_of(&self.shares, volume);
+        let weight = share.map_or(WEIGHT_DEFAULT, |share| share.weight.clamp(1, WEIGHT_MAX));
+        let weight = self.objectives.get(&volume).map_or(weight, |slo| slo.weight(weight));
+        Demand { volume, weight, cost }
+    }
+
+    /// Takes a valid client request, or returns it if it needs no scheduling.
+    pub(super) fn submit(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: RequestId,
+        request: Request<Payload>,
+    ) -> Option<Request<Payload>> {
+        let volume = request.segment.volume;
+        let class = classify(&request.action).filter(|_| cx.store.shares_fairly());
+        let Some((direction, extent)) = class else { return Some(request) };
+        if cx.store.devices().len() == 1 && cx.is_alone(0, volume) {
+            return Some(request);
+        }
+        let Some(&replica) = cx.replicas.by_segment.get(&request.segment) else {
+            return Some(request);
+        };
+        let device = match self.waiting.writes.get(&request.op) {
+            Some(&(device, _)) if direction == Direction::Write => device,
+            _ => cx.store.serving_device(replica, extent.chunks().start),
+        };
+        if cx.is_alone(device, volume) {
+            return Some(request);
+        }
+        let queue = QueueId { device, direction };
+        let cost = match direction {
+            Direction::Read => cx.store.devices()[device].cost(extent.len()),
+            Direction::Write => sharing::cost(payload_bytes(&request) as u64),
+        };
+        let arrival = Arrival {
+            shard: cx.local.index,
+            id,
+            demand: self.demand(volume, cost),
+            is_blocked: queue.is_blocked(cx.store),
+            may_wait: self.waiting.has_room_for(&request),
+        };
+        match cx.schedule(device, |scheduler| scheduler.submit(direction, arrival)) {
+            Verdict::Uncontended => return Some(request),
+            Verdict::Start(grant) => cx.start(queue, grant, request),
+            Verdict::Wait => {
+                if share_of(&self.shares, volume).is_some_and(has_slo) {
+                    self.objectives.entry(volume).or_default().delayed();
+                }
+                self.waiting.insert(queue, id, request, cx.local.now());
+                self.start_next(cx, queue);
+            }
+            Verdict::Refuse => {
+                cx.local.counters.sharing.refused.fetch_add(1, Relaxed);
+                cx.events.reply(id, Reply::Refused(Refusal::Busy));
+            }
+        }
+        None
+    }
+
+    /// Starts the queue's next request, and returns whether there was one.
+    fn start_next(&mut self, cx: &mut Context<'_>, queue: QueueId) -> bool {
+        if !self.waiting.by_queue.contains_key(&queue) {
+            return false;
+        }
+        let (shard, is_blocked) = (cx.local.index, queue.is_blocked(cx.store));
+        let next = cx.schedule(queue.device, |s| s.queue(queue.direction).next(shard, is_blocked));
+        let Some(grant) = next else { return false };
+        let (request, since) = self.waiting.remove(queue, grant.id);
+        let counters = &cx.local.counters.sharing;
+        counters.delayed.fetch_add(1, Relaxed);
+        counters.delay_us.fetch_add(cx.local.now().since(since).as_micros() as u64, Relaxed);
+        cx.start(queue, grant, request);
+        true
+    }
+
+    /// Keeps a request in the window until the storage work that it caused is done, and starts the next request.
+    pub(super) fn started(&mut self, cx: &mut Context<'_>, started: &Started) {
+        let &Started { queue, grant, last_tag } = started;
+        let QueueId { device, direction } = queue;
+        cx.store.prioritise_reads(false);
+        let (tag, ticket) = (cx.jobs.last_tag, cx.store.last_ticket());
+        let is_reading = || matches!(cx.jobs.pending.get(&tag), Some(Job::Read(_)));
+        match direction {
+            Direction::Read if tag > last_tag && is_reading() => {
+                self.reading.insert(tag, (device, grant));
+            }
+            // Beside a fast device, the processor is scarce too, so only slow devices refund reads from memory.
+            Direction::Read if !cx.store.devices()[device].is_quick() => {
+                cx.schedule(device, |scheduler| scheduler.queue(direction).cancel(grant));
+            }
+            Direction::Write if !cx.store.is_durable(ticket) => {
+                self.writing.push_back((ticket, device, grant));
+            }
+            Direction::Read | Direction::Write => {
+                cx.schedule(device, |scheduler| scheduler.queue(direction).finish(grant));
+            }
+        }
+        if !self.start_next(cx, queue) {
+            self.start_any(cx);
+        }
+    }
+
+    fn start_any(&mut self, cx: &mut Context<'_>) {
+        let mut queue = self.waiting.by_queue.keys().next().copied();
+        while let Some(tried) = queue.filter(|&queue| !self.start_next(cx, queue)) {
+            queue = self.waiting.by_queue.keys().copied().find(|&later| later > tried);
+        }
+    }
+
+    /// Must follow the completion of every store read, and be followed by [`advance`](Self::advance).
+    pub(super) fn read_done(&mut self, cx: &Context<'_>, tag: u64) {
+        if let Some((device, grant)) = self.reading.remove(&tag) {
+            cx.schedule(device, |scheduler| scheduler.queue(Direction::Read).finish(grant));
+        }
+    }
+
+    /// Ends the writes that are durable, and starts every request whose turn has come.
+    pub(super) fn advance(&mut self, cx: &mut Context<'_>) {
+        while let Some((_, device, grant)) =
+            self.writing.pop_front_if(|(ticket, ..)| cx.store.is_durable(*ticket))
+        {
+            cx.schedule(device, |scheduler| scheduler.queue(Direction::Write).finish(grant));
+        }
+        self.start_any(cx);
+    }
+
+    /// Charges a write from another server's primary. It cannot wait here without stalling its segment, but it
+    /// takes its share from the volumes whose primaries are here.
+    pub(super) fn replicated(
+        &self,
+        cx: &Context<'_>,
+        replica: ReplicaId,
+        extent: Extent,
+        bytes: u64,
+    ) {
+        let volume = cx.replicas[replica].segment().volume;
+        let device = cx.store.serving_device(replica, extent.chunks().start);
+        if cx.store.shares_fairly() && !cx.is_alone(device, volume) {
+            let demand = self.demand(volume, sharing::cost(bytes));
+            cx.schedule(device, |scheduler| scheduler.charge_replicated(demand));
+        }
+    }
+
+    /// Records a successful read or write.
+    pub(super) fn answered(&mut self, volume: VolumeId, bytes: u64, took: Duration) {
+        if let Some(objective) = self.objectives.get_mut(&volume)
+            && let Some(share) = share_of(&self.shares, volume)
+        {
+            objective.answered(share, bytes, took);
+        }
+    }
+
+    /// Runs the timers. Must be followed by [`advance`](Self::advance).
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
+        let now = cx.local.now();
+        for device in 0..cx.store.devices().len() {
+            cx.schedule(device, |scheduler| scheduler.tick(cx.local.index, now));
+        }
+        let elapsed = now.since(self.reviewed_at);
+        if elapsed < REVIEW_INTERVAL {
+            return;
+        }
+        self.reviewed_at = now;
+        self.objectives.retain(|volume, objective| {
+            let Some(share) = share_of(&self.shares, *volume) else { return false };
+            if self.waiting.bytes_by_volume.contains_key(volume) {
+                objective.delayed();
+            }
+            objective.review(share, elapsed)
+        });
+        let favoured = self.objectives.values().filter(|objective| objective.is_favoured());
+        cx.local.counters.sharing.favoured.store(favoured.count() as u64, Relaxed);
+    }
+}

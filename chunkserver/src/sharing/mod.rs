@@ -1,0 +1,32 @@
+//! Fair sharing of a device among volumes, as pure state machines. See docs/internals/scheduling.md.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `scheduler` | one device: detects contention, and owns a queue for reads and one for writes |
+//! | `queue` | start-time fair queuing across volumes and shards |
+//! | `window` | the number of requests that keeps a device busy |
+//! | `objective` | the extra weight of a volume that misses its SLO |
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod objective;
+mod queue;
+mod scheduler;
+#[cfg(test)]
+mod tests;
+mod window;
+
+use tidewater_proto::geometry::BLOCK_BYTES;
+
+pub(crate) use objective::Objective;
+pub(crate) use queue::{Arrival, Demand, Grant, Verdict};
+pub(crate) use scheduler::{Direction, Scheduler};
+
+/// Fixed cost of a request, in bytes. Flash takes about as long to start an operation as to move this much.
+const REQUEST_BYTES: u64 = 16 << 10;
+/// Cost of a request for one block.
+pub(crate) const BLOCK_COST: u64 = cost(BLOCK_BYTES);
+
+/// Cost of a request that moves `bytes`.
+pub(crate) const fn cost(bytes: u64) -> u64 {
+    REQUEST_BYTES + bytes
+}

@@ -1,0 +1,144 @@
+//! The scheduler of one device, which all shards share.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tidewater_proto::ids::VolumeId;
+
+use super::{
+    Arrival, BLOCK_COST, Demand, Verdict,
+    queue::FairQueue,
+    window::{self, Window},
+};
+use crate::replica::Time;
+
+/// A volume stops contending after this many sweeps without work.
+const IDLE_SWEEPS: u32 = 4;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// A light writer lives on its credit for a whole destage round, during which the others may be blocked.
+const WRITE_CREDIT: u64 = 1_024 * BLOCK_COST;
+/// Other volumes wait while one spends its credit, so a slow device allows little.
+const QUICK_READ_CREDIT: u64 = 256 * BLOCK_COST;
+const SLOW_READ_CREDIT: u64 = 48 * BLOCK_COST;
+/// Initial window sizes.
+const QUICK_WINDOW: usize = 32;
+const SLOW_WINDOW: usize = 2 * window::SIZE_MIN;
+/// The flow of destage writes. No volume has this id.
+const DESTAGING: VolumeId = VolumeId(0);
+
+/// Reads wait for the device, whereas writes wait for the journal, so each have their own queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Direction {
+    Read,
+    Write,
+}
+
+#[derive(Debug, Default)]
+struct Activity {
+    idle_sweeps: u32,
+    /// The volume's weight if it has written, else 0.
+    write_weight: u32,
+}
+
+#[derive(Debug)]
+pub(crate) struct Scheduler {
+    reads: FairQueue,
+    writes: FairQueue,
+    /// The volumes that have used the device recently.
+    active: BTreeMap<VolumeId, Activity>,
+    swept_at: Time,
+    /// The volume that wrote last, and its weight. It stays active while the device is being written, even if its
+    /// clients are stalled.
+    last_writer: Option<(VolumeId, u32)>,
+    /// Total weight of the active writers at the last sweep.
+    writers_weight: u32,
+}
+
+impl Scheduler {
+    /// `is_quick` means that the device is neither rotational nor rate-limited.
+    pub(crate) fn new(is_quick: bool) -> Self {
+        let (read_credit, window) = if is_quick {
+            (QUICK_READ_CREDIT, QUICK_WINDOW)
+        } else {
+            (SLOW_READ_CREDIT, SLOW_WINDOW)
+        };
+        Self {
+            reads: FairQueue::new(read_credit, Window::new(window)),
+            writes: FairQueue::new(WRITE_CREDIT, Window::new(window)),
+            active: BTreeMap::new(),
+            swept_at: Time::default(),
+            last_writer: None,
+            writers_weight: 0,
+        }
+    }
+
+    pub(crate) fn queue(&mut self, direction: Direction) -> &mut FairQueue {
+        match direction {
+            Direction::Read => &mut self.reads,
+            Direction::Write => &mut self.writes,
+        }
+    }
+
+    /// The only volume that uses the device, if there is one. Its requests need not be submitted.
+    pub(crate) fn sole_volume(&self) -> Option<VolumeId> {
+        self.active.keys().next().copied().filter(|_| self.active.len() == 1)
+    }
+
+    /// Marks a volume as active, and returns whether another one is.
+    fn contends(&mut self, direction: Direction, demand: Demand) -> bool {
+        let activity = self.active.entry(demand.volume).or_default();
+        activity.idle_sweeps = 0;
+        if direction == Direction::Write {
+            activity.write_weight = demand.weight;
+            self.last_writer = Some((demand.volume, demand.weight));
+        }
+        self.active.len() > 1
+    }
+
+    pub(crate) fn submit(&mut self, direction: Direction, arrival: Arrival) -> Verdict {
+        if self.contends(direction, arrival.demand) {
+            self.queue(direction).submit(arrival)
+        } else {
+            Verdict::Uncontended
+        }
+    }
+
+    /// Charges a write that another server's primary has admitted.
+    pub(crate) fn charge_replicated(&mut self, demand: Demand) {
+        if self.contends(Direction::Write, demand) {
+            self.writes.charge(demand);
+        }
+    }
+
+    /// Charges a write to the device, which competes with reads at the weight of all writers together. Returns
+    /// whether it may overtake reads.
+    pub(crate) fn charge_destage(&mut self, cost: u64) -> bool {
+        let Some((volume, weight)) = self.last_writer else { return false };
+        let destaging = Demand { volume: DESTAGING, weight: weight.max(self.writers_weight), cost };
+        self.contends(Direction::Write, Demand { volume, weight, cost })
+            && self.reads.charge(destaging)
+    }
+
+    /// Runs the timers. Every shard must call this on each of its ticks.
+    pub(crate) fn tick(&mut self, shard: usize, now: Time) {
+        self.reads.tick(shard, now);
+        self.writes.tick(shard, now);
+        if now.since(self.swept_at) < SWEEP_INTERVAL {
+            return;
+        }
+        self.swept_at = now;
+        self.reads.forget_idle();
+        self.writes.forget_idle();
+        let before = self.active.len();
+        // Contention must outlast every waiting request, or a later one could overtake it unscheduled.
+        let keeps = if self.reads.waiting() + self.writes.waiting() > 0 { 2 } else { 0 };
+        let mut removable = before.saturating_sub(keeps);
+        self.active.retain(|_, activity| {
+            activity.idle_sweeps = activity.idle_sweeps.saturating_add(1);
+            let is_removed = activity.idle_sweeps > IDLE_SWEEPS && removable > 0;
+            removable -= usize::from(is_removed);
+            !is_removed
+        });
+        let weights = self.active.values().map(|activity| activity.write_weight);
+        self.writers_weight = weights.fold(0, u32::saturating_add);
+    }
+}

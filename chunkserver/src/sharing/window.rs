@@ -1,0 +1,132 @@
+//! Finds the smallest number of requests in flight that keeps a device busy.
+//!
+//! A larger window moves the queue into the device, where weights do not apply. A smaller one wastes capacity. The
+//! right size depends on the device and the load, so the window tries its neighbours and compares their throughput.
+
+use std::{mem, time::Duration};
+
+use tidewater_proto::numeric::Backoff;
+
+use crate::replica::Time;
+
+pub(super) const SIZE_MIN: usize = 4;
+const SIZE_MAX: usize = 4_096;
+/// A sample lasts at least this long. On a slow device, it continues until it has enough requests or is too old.
+const SAMPLE_MIN: Duration = Duration::from_millis(200);
+const SAMPLE_MAX: Duration = Duration::from_secs(5);
+const SAMPLE_REQUESTS: u64 = 64;
+/// The ratios of throughput at which a larger and a smaller window are kept. The gap prevents oscillation.
+const KEEP_LARGER: f64 = 1.08;
+const KEEP_SMALLER: f64 = 0.96;
+/// Samples between trials that fail.
+const PAUSES: Backoff<u64> = Backoff::new(1, 8);
+
+#[derive(Debug, Default)]
+struct Sample {
+    arrivals: u64,
+    /// Arrivals that found at least [`SIZE_MIN`] requests in flight or waiting.
+    crowded: u64,
+    served: u64,
+    cost: u64,
+    peak: usize,
+    /// A shard was short of room, so the window did not determine the throughput.
+    was_blocked: bool,
+}
+
+/// The size and throughput before a trial.
+#[derive(Clone, Copy, Debug)]
+struct Baseline {
+    size: usize,
+    rate: f64,
+}
+
+#[derive(Debug)]
+pub(super) struct Window {
+    size: usize,
+    initial: usize,
+    sample: Sample,
+    sampled_at: Time,
+    trial: Option<Baseline>,
+    /// Direction of the next trial.
+    grows: bool,
+    /// Samples until the next trial, and the length of the last such pause.
+    pause: u64,
+    last_pause: u64,
+}
+
+impl Window {
+    pub(super) fn new(initial: usize) -> Self {
+        Self {
+            size: initial,
+            initial,
+            sample: Sample::default(),
+            sampled_at: Time::default(),
+            trial: None,
+            grows: true,
+            pause: 0,
+            last_pause: 0,
+        }
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.size
+    }
+
+    /// Records a request that arrives behind `others`.
+    pub(super) fn arrived(&mut self, others: usize, is_blocked: bool) {
+        self.sample.arrivals += 1;
+        self.sample.crowded += u64::from(others >= SIZE_MIN);
+        self.sample.was_blocked |= is_blocked;
+    }
+
+    pub(super) fn started(&mut self, in_flight: usize) {
+        self.sample.peak = self.sample.peak.max(in_flight);
+    }
+
+    pub(super) fn served(&mut self, cost: u64) {
+        self.sample.served += 1;
+        self.sample.cost += cost;
+    }
+
+    pub(super) fn tick(&mut self, now: Time) {
+        let elapsed = now.since(self.sampled_at);
+        if elapsed < if self.sample.served < SAMPLE_REQUESTS { SAMPLE_MAX } else { SAMPLE_MIN } {
+            return;
+        }
+        self.sampled_at = now;
+        let (sample, trial) = (mem::take(&mut self.sample), self.trial.take());
+        let rate = sample.cost as f64 / elapsed.as_secs_f64();
+        let settled = trial.map_or(self.size, |baseline| baseline.size);
+        if sample.was_blocked {
+            self.size = settled;
+        } else if 2 * sample.crowded <= sample.arrivals {
+            // Any size serves a light load, and a small one would be slow to open for the next heavy load.
+            (self.size, self.grows) = (settled.max(self.initial), true);
+            (self.pause, self.last_pause) = (0, 0);
+        } else if let Some(baseline) = trial {
+            self.end_trial(baseline, rate);
+        } else if self.pause > 0 {
+            self.pause -= 1;
+        } else {
+            self.begin_trial(sample.peak, rate);
+        }
+    }
+
+    fn begin_trial(&mut self, peak: usize, rate: f64) {
+        let was_full = peak >= self.size;
+        self.grows = was_full && (self.grows || self.size == SIZE_MIN) && self.size < SIZE_MAX;
+        let size = if self.grows { self.size * 3 / 2 } else { self.size.min(peak) * 2 / 3 };
+        self.trial = Some(Baseline { size: self.size, rate });
+        self.size = size.clamp(SIZE_MIN, SIZE_MAX);
+    }
+
+    fn end_trial(&mut self, baseline: Baseline, rate: f64) {
+        if rate >= baseline.rate * if self.grows { KEEP_LARGER } else { KEEP_SMALLER } {
+            self.last_pause = 0;
+            return;
+        }
+        (self.size, self.grows) = (baseline.size, !self.grows);
+        self.pause = self.last_pause;
+        self.last_pause = PAUSES.after(self.last_pause);
+    }
+}

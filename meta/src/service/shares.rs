@@ -1,0 +1,77 @@
+//! The weights and SLOs that heartbeat replies carry to the chunkservers.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use prost::Message as _;
+use tidewater_proto::{
+    ids::VolumeId,
+    rpc::{VolumeShare, VolumeShares},
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::state::State;
+
+/// The list is rebuilt, and so resent, at most this often, however fast volumes and attachments change.
+const REBUILD_INTERVAL: Duration = Duration::from_millis(500);
+/// Keeps a heartbeat reply below gRPC's 4 MiB.
+const VOLUMES_MAX: usize = 65_536;
+
+/// The latest list, shared by the heartbeats of all servers.
+#[derive(Debug, Default)]
+pub(crate) struct ShareCache(Mutex<Cached>);
+
+#[derive(Debug, Default)]
+struct Cached {
+    shares: VolumeShares,
+    state_hash: u64,
+    built_at: Option<Instant>,
+}
+
+impl ShareCache {
+    /// Returns the list, unless the server has this version of it.
+    pub(super) fn newer_than(&self, state: &State, version: u64) -> Option<VolumeShares> {
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_outdated =
+            |at: Instant| cached.state_hash != state.hash() && at.elapsed() >= REBUILD_INTERVAL;
+        if cached.built_at.is_none_or(is_outdated) {
+            let (shares, built_at) = (list(state), Some(Instant::now()));
+            *cached = Cached { shares, state_hash: state.hash(), built_at };
+        }
+        (cached.shares.version != version).then(|| cached.shares.clone())
+    }
+}
+
+/// Lists the volumes that have a weight or an SLO.
+fn list(state: &State) -> VolumeShares {
+    let mut volumes: BTreeSet<VolumeId> = state.weights().map(|(volume, _)| volume).collect();
+    volumes.extend(state.slo.volumes.iter().map(|(&volume, _)| volume));
+    let attachments = state.attachments.iter().map(|(_, attachment)| attachment);
+    let inheriting = attachments.filter(|a| state.slo.programs.contains(&a.holder.program));
+    volumes.extend(inheriting.map(|attachment| attachment.volume));
+
+    let shards: usize = state.servers.iter().map(|(_, server)| server.address.shards.len()).sum();
+    let segment_bytes = state.cluster().map_or(u64::MAX, |cluster| cluster.segment_bytes);
+    let share = |volume: VolumeId| {
+        let segments = state.volumes.get(&volume)?.size_bytes.div_ceil(segment_bytes);
+        // A shard sees only its own requests, so it gets an equal part of a throughput target.
+        let part = |floor: u64| floor.div_ceil(segments.min(shards as u64).max(1));
+        let slo = state.slo_of(volume).unwrap_or_default();
+        Some(VolumeShare {
+            volume: volume.0,
+            weight: state.weight_of(volume),
+            p99_us: slo.p99_us,
+            iops: slo.iops.map(part),
+            bytes_per_second: slo.bytes_per_second.map(part),
+        })
+    };
+    let volumes = volumes.into_iter().filter_map(share).take(VOLUMES_MAX).collect();
+    let mut shares = VolumeShares { version: 0, volumes };
+    if !shares.volumes.is_empty() {
+        shares.version = xxh3_64(&shares.encode_to_vec());
+    }
+    shares
+}
