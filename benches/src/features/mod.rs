@@ -4,6 +4,7 @@ mod balance;
 mod console;
 mod erasure;
 mod failover;
+mod fairness;
 mod limits;
 mod migration;
 mod mount;
@@ -25,6 +26,8 @@ pub(crate) enum Feature {
     Erasure(erasure::Args),
     /// Program failover: outages, and the cost of the redirector and gate
     Failover(failover::Args),
+    /// Fair sharing: shares by weight, a quiet volume's latency, and the cost in IOPS
+    Fairness(fairness::Args),
     /// Limits: how closely a saturated volume keeps to them
     Limits(limits::Args),
     /// Migrations: the pause at the switch, the rate, and client latency
@@ -54,6 +57,7 @@ impl Feature {
             Self::Console => console::run(),
             Self::Erasure(args) => erasure::run(args),
             Self::Failover(args) => failover::run(args),
+            Self::Fairness(args) => fairness::run(args),
             Self::Limits(args) => limits::run(args),
             Self::Migration(args) => migration::run(args),
             Self::Mount(args) => mount::run(args),

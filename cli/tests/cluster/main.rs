@@ -20,6 +20,7 @@ mod erasure_scene;
 mod exports;
 mod factors;
 mod failover;
+mod fairness;
 mod fencing;
 mod fio;
 mod fragments;

@@ -19,6 +19,7 @@
 //! | `snapshot` | snapshots under a chain of dependent writes, and the INV-SNAP checker |
 //! | `clone` | inherited chunks, and faults aimed at their replacement |
 //! | `erasure` | encoding and thawing, faults aimed at bases, and the INV-CODED checker |
+//! | `sharing` | volumes that compete for one device, and the INV-FAIR checker |
 //! | `check` | invariant checks |
 //! | `history`, `content` | operation history for the checkers, register encoding |
 //! | `mutant` | deliberate bugs that the checks must detect |
@@ -51,6 +52,7 @@ mod queue;
 mod random;
 mod server;
 mod settings;
+mod sharing;
 mod snapshot;
 mod tiering;
 mod trace;
@@ -69,6 +71,7 @@ pub use migration::Coverage;
 pub use mutant::Mutant;
 pub use planner::Decisions;
 pub use settings::Settings;
+pub use sharing::compete;
 pub use trace::Trace;
 pub use world::World;
 

@@ -103,6 +103,20 @@ fn clones_stay_linearizable_while_inherited_chunks_are_replaced() {
     assert!(replacements >= 24, "only {replacements} requests replaced inherited chunks");
 }
 
+#[test]
+fn no_volume_starves_or_loses_its_share() {
+    for seed in 1..=6 {
+        tidewater_sim::compete(seed, true)
+            .unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+    }
+}
+
+#[test]
+fn a_server_that_ignores_weights_is_found() {
+    let failure = (1..=6).find_map(|seed| tidewater_sim::compete(seed, false).err());
+    assert!(failure.as_ref().is_some_and(|f| f.what.starts_with("INV-FAIR: ")), "{failure:?}");
+}
+
 /// Consecutive seeds use 2+2, 3+2 and 4+2.
 fn must_pass_with_coding(
     seeds: std::ops::Range<u64>,

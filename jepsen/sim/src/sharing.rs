@@ -1,0 +1,359 @@
+//! Volumes that compete for one rate-limited device on two production shards, and the INV-FAIR checker.
+//!
+//! Virtual time is the device's: it advances while an operation waits for the rate limit, and a little in each turn.
+
+use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
+
+use tidewater_chunkserver::{
+    Clock,
+    replica::{Time, Timing},
+    shard::{
+        Client, REPORTS_MAX, RebuildRate, Shard, ShardCommand, ShardParts, ShardReport, SimOutlet,
+        TICK,
+    },
+    store::{
+        Backends, DeviceConfig, Execution, HostTime as _, Identity, LimitsConfig, ShardStore,
+        Store, StoreConfig,
+        catalog::SimCatalog,
+        device::Tier,
+        disk::{SimClock, SimDisk},
+        journal::Shape,
+    },
+};
+use tidewater_proto::{
+    entry::Payload,
+    erasure::Coding,
+    frame::Frame,
+    geometry::{BLOCK_BYTES, CHUNK_BYTES, Extent},
+    ids::{
+        Epoch, OpId, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token, VolumeId,
+    },
+    peer::{Action, Reply, Request},
+    record::{Durability, Member, SegmentRecord},
+    rpc,
+    snapshot::SnapshotSet,
+};
+use tokio::sync::mpsc;
+
+use crate::{CLUSTER, Failure, random::Random};
+
+const SHARDS: usize = 2;
+const SERVER: ServerId = ServerId(1);
+const RUN: RunId = RunId(1);
+const IOPS: u64 = 1_000;
+/// A destage round starts at half of the overlay, so filling a volume leaves nothing in memory.
+const FILL_BYTES: u64 = 128 << 10;
+const OVERLAY_BYTES: u64 = 2 * FILL_BYTES;
+/// Requests in flight of a saturating volume.
+const DEPTH: usize = 48;
+const TURN: Duration = Duration::from_micros(200);
+/// Interval between the requests of a quiet volume.
+const QUIET_PAUSE: Duration = Duration::from_millis(100);
+/// After a change of weights, each writer may first spend its credit of about 1,000 requests.
+const SETTLING_REQUESTS: u64 = 1_500;
+/// Requests of the slower kind, reads or writes, over which shares are compared.
+const MEASURED_REQUESTS: u64 = 600;
+/// The longest time for which a volume with open requests may go without a reply.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+const SHARE_ERROR_MAX: f64 = 0.15;
+
+#[derive(Clone)]
+struct DeviceClock(Arc<SimClock>);
+
+impl Clock for DeviceClock {
+    fn now(&self) -> Time {
+        Time::default().after(self.0.now())
+    }
+}
+
+/// A volume of one segment, and its client.
+struct Tenant {
+    segment: SegmentId,
+    shard: usize,
+    client: Client,
+    outlet: SimOutlet,
+    weight: u32,
+    writes: bool,
+    is_quiet: bool,
+    /// The send time of each open request.
+    open: BTreeMap<u64, Duration>,
+    last_number: u64,
+    sent_at: Duration,
+    answered_at: Duration,
+    answered: u64,
+}
+
+impl Tenant {
+    fn send(&mut self, shards: &mut [Shard], extent: Extent, writes: bool, now: Duration) {
+        self.last_number += 1;
+        let id = self.last_number;
+        self.open.insert(id, now);
+        self.sent_at = now;
+        let data = || Payload::new(extent, vec![self.pattern(); extent.len() as usize].into());
+        let request = Request {
+            segment: self.segment,
+            epoch: Epoch(1),
+            token: Token(1),
+            op: OpId { session: SessionId(self.segment.volume.0), number: id },
+            lowest_open: self.open.keys().next().copied().unwrap_or(id),
+            action: if writes {
+                Action::Write { extent, data: data() }
+            } else {
+                Action::Read { extent }
+            },
+        };
+        shards[self.shard].client_frame(&self.client, Frame::Request { id, request });
+    }
+
+    fn pattern(&self) -> u8 {
+        self.segment.volume.0 as u8
+    }
+
+    fn receive(&mut self, now: Duration) -> Result<(), String> {
+        let volume = self.segment.volume;
+        while let Some(frame) = self.outlet.take() {
+            let id = match frame {
+                Frame::Reply { id, reply: Reply::Done(_) } => id,
+                Frame::Reply { id, reply: Reply::Data(read) } if read.data[0] == self.pattern() => {
+                    id
+                }
+                other => return Err(format!("{volume} received {other:?}")),
+            };
+            self.open.remove(&id).ok_or_else(|| format!("{volume} received reply {id} twice"))?;
+            (self.answered, self.answered_at) = (self.answered + 1, now);
+        }
+        match self.open.values().next().map(|&sent| now.saturating_sub(sent.max(self.answered_at)))
+        {
+            Some(silence) if silence > SILENCE_MAX => {
+                Err(format!("INV-FAIR: {volume} has had no reply for {silence:?}"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+struct Scene {
+    random: Random,
+    clock: Arc<SimClock>,
+    shards: Vec<Shard>,
+    reports: mpsc::Receiver<ShardReport>,
+    tenants: Vec<Tenant>,
+    ticked_at: Duration,
+}
+
+fn open_store(clock: &Arc<SimClock>, fair_sharing: bool) -> Arc<Store> {
+    let mut config = StoreConfig::new("simulated", SHARDS);
+    (config.overlay_bytes, config.cache_bytes) = (OVERLAY_BYTES, BLOCK_BYTES);
+    config.fair_sharing = fair_sharing;
+    config.devices.push(DeviceConfig {
+        name: "d1".to_owned(),
+        path: "simulated".into(),
+        tier: Tier::Ssd,
+        capacity_bytes: 256 * CHUNK_BYTES,
+        limits: LimitsConfig { iops: Some(IOPS), ..LimitsConfig::default() },
+    });
+    let backends = Backends {
+        journal: Arc::new(SimDisk::new(clock, "journal")),
+        devices: vec![Arc::new(SimDisk::new(clock, "device"))],
+        catalog: Arc::new(SimCatalog::new(clock)),
+        crew: Execution::Inline,
+        time: clock.clone(),
+        new_store: [1; 16],
+        shape: Shape { files: 8, file_bytes: 2 << 20 },
+    };
+    let identity = Identity { cluster: CLUSTER.to_owned(), server: SERVER };
+    Store::open_on(config, &identity, backends).expect("a new store opens")
+}
+
+fn record(segment: SegmentId) -> SegmentRecord {
+    let replica = ReplicaId(segment.volume.0);
+    SegmentRecord {
+        segment,
+        revision: Revision(1),
+        epoch: Epoch(1),
+        token: Token(1),
+        primary: replica,
+        primary_run: RUN,
+        members: vec![Member { replica, server: SERVER, fresh: true }],
+        learners: Vec::new(),
+        aside: Vec::new(),
+        former: Vec::new(),
+        retired: Vec::new(),
+        floor: 1,
+        replicas: 1,
+        durability: Durability::Sync,
+        active: None,
+        snapshots: SnapshotSet::default(),
+        coding: Coding::default(),
+    }
+}
+
+impl Scene {
+    fn new(seed: u64, fair_sharing: bool) -> Self {
+        let clock = SimClock::new(seed);
+        let store = open_store(&clock, fair_sharing);
+        let (to_server, reports) = mpsc::channel(REPORTS_MAX);
+        let shard = |index| {
+            let (store, recovered) = ShardStore::open(&store, index).expect("a new shard opens");
+            let parts = ShardParts {
+                index,
+                server: SERVER,
+                run: RUN,
+                cluster: CLUSTER.to_owned(),
+                segment_bytes: CHUNK_BYTES,
+                timing: Timing::default(),
+                rebuild: RebuildRate::default(),
+                scrub: 0,
+                store,
+                reports: to_server.clone(),
+                hearing: Arc::default(),
+                latencies: Arc::default(),
+                counters: Arc::default(),
+            };
+            Shard::new(parts, Box::new(DeviceClock(Arc::clone(&clock))), recovered)
+        };
+        let shards = (0..SHARDS).map(shard).collect();
+        let (random, ticked_at) = (Random::new(seed), Duration::ZERO);
+        Self { random, clock, shards, reports, tenants: Vec::new(), ticked_at }
+    }
+
+    /// Creates a volume on a random shard, and fills it.
+    fn add_tenant(&mut self, writes: bool, is_quiet: bool) -> Result<(), String> {
+        let volume = self.tenants.len() as u64 + 1;
+        let segment = SegmentId { volume: VolumeId(volume), index: 0 };
+        let shard = self.random.within(0..SHARDS as u64) as usize;
+        self.shards[shard].command(ShardCommand::Record(record(segment)));
+        let hello = rpc::HelloClient { volume, session: volume, ..rpc::HelloClient::default() };
+        let outlet = SimOutlet::default();
+        self.tenants.push(Tenant {
+            segment,
+            shard,
+            client: self.shards[shard].client_connected(&hello, Rc::new(outlet.clone())),
+            outlet,
+            weight: 100,
+            writes,
+            is_quiet,
+            open: BTreeMap::new(),
+            last_number: 0,
+            sent_at: Duration::ZERO,
+            answered_at: Duration::ZERO,
+            answered: 0,
+        });
+        for offset in (0..CHUNK_BYTES).step_by(FILL_BYTES as usize) {
+            let extent = Extent::new(offset, FILL_BYTES, CHUNK_BYTES).expect("within the segment");
+            let tenant = self.tenants.last_mut().expect("pushed above");
+            tenant.send(&mut self.shards, extent, true, self.clock.now());
+            while self.tenants.iter().any(|tenant| !tenant.open.is_empty()) {
+                self.turn()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn turn(&mut self) -> Result<(), String> {
+        self.clock.sleep(TURN);
+        if self.clock.now() >= self.ticked_at + TICK {
+            self.ticked_at = self.clock.now();
+            self.shards.iter_mut().for_each(Shard::tick);
+        }
+        for shard in &mut self.shards {
+            shard.end_turn();
+            shard.poll_store();
+        }
+        while let Ok(report) = self.reports.try_recv() {
+            if matches!(report, ShardReport::Failed) {
+                return Err("the store failed".to_owned());
+            }
+        }
+        self.tenants.iter_mut().try_for_each(|tenant| tenant.receive(self.clock.now()))
+    }
+
+    fn saturating(&self, writes: bool) -> impl Iterator<Item = &Tenant> {
+        self.tenants.iter().filter(move |tenant| !tenant.is_quiet && tenant.writes == writes)
+    }
+
+    /// Runs until the saturating readers and the saturating writers have each had `replies`.
+    fn run_load(&mut self, replies: u64) -> Result<(), String> {
+        self.tenants.iter_mut().for_each(|tenant| tenant.answered = 0);
+        let is_done = |scene: &Self, writes| {
+            let answered = scene.saturating(writes).map(|tenant| tenant.answered);
+            answered.reduce(|a, b| a + b).is_none_or(|sum| sum >= replies)
+        };
+        while !is_done(self, false) || !is_done(self, true) {
+            let now = self.clock.now();
+            for tenant in &mut self.tenants {
+                let is_due = tenant.open.is_empty() && now >= tenant.sent_at + QUIET_PAUSE;
+                let count = if tenant.is_quiet { is_due.into() } else { DEPTH - tenant.open.len() };
+                for _ in 0..count {
+                    let offset = self.random.within(0..CHUNK_BYTES / BLOCK_BYTES) * BLOCK_BYTES;
+                    let extent = Extent::new(offset, BLOCK_BYTES, CHUNK_BYTES).expect("a block");
+                    tenant.send(&mut self.shards, extent, tenant.writes, now);
+                }
+            }
+            self.turn()?;
+        }
+        Ok(())
+    }
+
+    fn change_weights(&mut self) {
+        let mut volumes = Vec::new();
+        for tenant in &mut self.tenants {
+            tenant.weight = self.random.pick(&[100, 200, 400]).expect("three");
+            let (volume, weight) = (tenant.segment.volume.0, tenant.weight);
+            volumes.push(rpc::VolumeShare { volume, weight, ..rpc::VolumeShare::default() });
+        }
+        let shares = Arc::new(rpc::VolumeShares { version: 1, volumes });
+        for shard in &mut self.shards {
+            shard.command(ShardCommand::Shares(Arc::clone(&shares)));
+        }
+    }
+
+    fn check_shares(&self, writes: bool) -> Result<(), String> {
+        let weights: u32 = self.saturating(writes).map(|tenant| tenant.weight).sum();
+        let replies: u64 = self.saturating(writes).map(|tenant| tenant.answered).sum();
+        for Tenant { segment, weight, answered, .. } in self.saturating(writes) {
+            let due = replies as f64 * f64::from(*weight) / f64::from(weights);
+            if (*answered as f64) < due * (1.0 - SHARE_ERROR_MAX) {
+                let volume = segment.volume;
+                return Err(format!("INV-FAIR: {volume} had {answered} replies, not {due:.0}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn run(&mut self) -> Result<(), String> {
+        // Readers only, writers only, or both.
+        let mix = self.random.within(0..3);
+        for index in 0..self.random.within(2..4) + mix / 2 {
+            self.add_tenant(if mix == 2 { index % 2 == 0 } else { mix == 1 }, false)?;
+        }
+        self.add_tenant(false, true)?;
+        self.add_tenant(true, true)?;
+        for _ in 0..2 {
+            self.change_weights();
+            let writers = self.saturating(true).count() as u64;
+            self.run_load(SETTLING_REQUESTS * writers.max(1))?;
+            let began = self.clock.now();
+            self.run_load(MEASURED_REQUESTS)?;
+            self.check_shares(false)?;
+            self.check_shares(true)?;
+            let took = self.clock.now().saturating_sub(began).as_secs_f64();
+            let iops = self.saturating(false).map(|t| t.answered).sum::<u64>() as f64 / took;
+            if writers == 0 && iops < 0.9 * IOPS as f64 {
+                return Err(format!("INV-FAIR: readers got {iops:.0} of the device's {IOPS} IOPS"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Runs saturating and quiet volumes with changing weights on one device. Without `fair_sharing`, the server answers
+/// in arrival order, which the checks must notice.
+///
+/// # Errors
+///
+/// [`Failure`] if a volume starves, gets less than its share, or finds the device idle.
+pub fn compete(seed: u64, fair_sharing: bool) -> Result<(), Failure> {
+    let mut scene = Scene::new(seed, fair_sharing);
+    scene.run().map_err(|what| Failure { at: scene.clock.now(), what })
+}
