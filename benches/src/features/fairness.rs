@@ -131,7 +131,7 @@ impl Side {
         let cluster = Cluster::start(ClusterSpec {
             metas: 1,
             chunkservers: 1,
-            segment_bytes: VOLUME_BYTES,
+            segment_bytes: 2 * VOLUME_BYTES,
             cache_bytes: Some(4 * MIB),
             scrub_bytes_per_second: Some(0),
             devices: vec![device.clone()],
@@ -140,17 +140,26 @@ impl Side {
         let config = fs::read_to_string(cluster.directory().join(format!("{SERVER}.toml")))?;
         let mut side = Self { volumes: Vec::new(), cluster, config };
         for name in NAMES {
-            side.cluster.create_volume(name, VOLUME_BYTES, 1, rpc::Durability::Sync)?;
+            side.cluster.create_volume(name, 2 * VOLUME_BYTES, 1, rpc::Durability::Sync)?;
             let volume = side.cluster.block_on(async {
                 let open = Open::exclusive().io_timeout(LIMIT);
                 let volume = side.cluster.control().volume(name).open(open).await?;
                 for offset in (0..VOLUME_BYTES).step_by(MIB as usize) {
                     volume.write_at(offset, vec![1; MIB as usize]).await?;
                 }
+                // A discard makes the server destage its overlay.
+                volume.discard(VOLUME_BYTES, MIB).await?;
                 anyhow::Ok(volume)
             })?;
             side.volumes.push(volume);
         }
+        side.cluster.await_condition("the data to be destaged", LIMIT, |cluster| {
+            let status = cluster.block_on(cluster.control().get_tier_status(rpc::Empty {}));
+            let volumes = status.map_err(|error| error.to_string())?.volumes;
+            let stored: u64 =
+                volumes.iter().flat_map(|v| &v.heat).flat_map(|h| &h.tier_chunks).sum();
+            (stored * MIB == 2 * VOLUME_BYTES).then_some(()).ok_or(format!("{stored} chunks"))
+        })?;
         // The restart also ends the contention that filling caused.
         side.set_sharing(shares_fairly)?;
         Ok(side)

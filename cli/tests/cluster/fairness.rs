@@ -33,13 +33,15 @@ fn start() -> (Cluster, [Volume; 2]) {
     };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let volumes = ["a", "b"].map(|name| {
-        cluster.create_volume(name, CHUNKS * MIB, 1, Durability::Sync).expect("created");
+        cluster.create_volume(name, (CHUNKS + 1) * MIB, 1, Durability::Sync).expect("created");
         cluster.block_on(async {
             let open = Open::exclusive().program(name, "1").io_timeout(LIMIT);
             let volume = cluster.control().volume(name).open(open).await.expect("attached");
             for chunk in 0..CHUNKS {
                 volume.write_at(chunk * MIB, vec![7; MIB as usize]).await.expect("written");
             }
+            // A discard makes the server destage its overlay.
+            volume.discard(CHUNKS * MIB, MIB).await.expect("discarded");
             volume
         })
     });

@@ -75,3 +75,56 @@ fn list(state: &State) -> VolumeShares {
     }
     shares
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        state::{
+            command::Command,
+            limits::{self, Setting},
+            slo::{self, Slo, Subject},
+        },
+        testing::{World, volume},
+    };
+
+    fn set_weight(world: &mut World, weight: Option<u64>) {
+        let changes = vec![(Setting::Weight, weight)];
+        let set = limits::Op::Set { volume: "a".into(), changes };
+        world.run(Command::Limits(set)).expect("valid");
+    }
+
+    fn world() -> World {
+        let mut world = World::new(4);
+        for name in ["a", "b", "c"] {
+            world.run(Command::CreateVolume(volume(name, 1))).expect("created");
+        }
+        world
+    }
+
+    #[test]
+    fn only_weights_and_slos_are_listed_and_throughput_is_split_among_shards() {
+        let mut world = world();
+        assert_eq!(list(&world.state), VolumeShares::default());
+        set_weight(&mut world, Some(300));
+        let slo = Slo { p99_us: Some(5_000), iops: Some(1_000), bytes_per_second: None };
+        let set = slo::Op::Set { subject: Subject::Volume("c".into()), slo, actor: "t".into() };
+        world.run(Command::Slo(set)).expect("valid");
+        let weighted = VolumeShare { volume: 1, weight: 300, ..VolumeShare::default() };
+        let (p99_us, iops) = (Some(5_000), Some(250));
+        let with_slo = VolumeShare { volume: 3, weight: 100, p99_us, iops, bytes_per_second: None };
+        assert_eq!(list(&world.state).volumes, [weighted, with_slo]);
+    }
+
+    #[test]
+    fn a_list_is_sent_only_to_servers_with_another_version() {
+        let mut world = world();
+        let newer = |world: &World, known| ShareCache::default().newer_than(&world.state, known);
+        assert_eq!(newer(&world, 0), None);
+        set_weight(&mut world, Some(300));
+        let version = newer(&world, 0).expect("changed").version;
+        assert_eq!(newer(&world, version), None);
+        set_weight(&mut world, None);
+        assert_eq!(newer(&world, version), Some(VolumeShares::default()));
+    }
+}
