@@ -148,7 +148,7 @@ impl Side {
                     volume.write_at(offset, vec![1; MIB as usize]).await?;
                 }
                 // A discard makes the server destage its overlay.
-                volume.discard(VOLUME_BYTES, MIB).await?;
+                volume.discard(VOLUME_BYTES..VOLUME_BYTES + MIB).await?;
                 anyhow::Ok(volume)
             })?;
             side.volumes.push(volume);

@@ -41,7 +41,7 @@ fn start() -> (Cluster, [Volume; 2]) {
                 volume.write_at(chunk * MIB, vec![7; MIB as usize]).await.expect("written");
             }
             // A discard makes the server destage its overlay.
-            volume.discard(CHUNKS * MIB, MIB).await.expect("discarded");
+            volume.discard(CHUNKS * MIB..(CHUNKS + 1) * MIB).await.expect("discarded");
             volume
         })
     });
