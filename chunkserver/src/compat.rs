@@ -34,3 +34,30 @@ impl crate::store::ShardStore {
         self.repair_blocks(replica, extent, image, of, tag);
     }
 }
+
+/// The work that moves compete with.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Pressure {
+    /// Nothing.
+    Idle,
+    /// Client I/O.
+    Clients,
+    /// Client I/O with deep queues.
+    Saturated,
+    /// A rebuild or a migration.
+    Rebuild,
+}
+
+impl Pressure {
+    /// The part of `limit` that moves may use.
+    pub fn rate(self, limit: u64) -> u64 {
+        match self {
+            Self::Idle => limit,
+            Self::Clients => limit / 2,
+            Self::Saturated => limit / 8,
+            Self::Rebuild => limit / 16,
+        }
+    }
+}

@@ -11,12 +11,15 @@
 //! | [`shard`] | the thread that owns a subset of the segments |
 //! | [`server`] | identity, registration, heartbeats and the control loop |
 //! | [`tiering`] | chunk heat and the choice of tier moves |
+//! | `budget` | when background work may use a device |
 //! | [`config`] | start-up configuration |
 //!
 //! [`replica`] enforces INV-ACK, INV-LIN, INV-EPOCH, INV-FENCE and INV-LOG. [`store`] and the checks on
 //! incoming frames enforce INV-SUM. Each queue has a size limit (INV-BOUND). See
 //! docs/internals/invariants.md.
 
+#[doc(hidden)]
+pub mod budget;
 mod clock;
 mod compat;
 pub mod config;

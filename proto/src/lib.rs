@@ -18,6 +18,8 @@
 //! | [`rocks_log`] | corruption check to run before opening RocksDB |
 
 pub mod aligned;
+#[doc(hidden)]
+pub mod background;
 pub mod checksum;
 pub mod coded;
 mod compat;

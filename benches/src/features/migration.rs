@@ -137,8 +137,10 @@ fn rates(cluster: &mut Cluster, segments: u32) -> anyhow::Result<()> {
     load.take()?;
     thread::sleep(Duration::from_secs(8));
     let normal = p99()?;
-    migrate(cluster, "large", 0)?;
-    let during = p99()?;
+    let origin_us = SystemTime::UNIX_EPOCH.elapsed()?.as_micros() as u64 - load.now_us();
+    let loaded = migrate(cluster, "large", 0)?;
+    let requests = load.take()?;
+    let during = percentile_ms(requests.iter().map(latency_us).collect(), 99);
     load.finish()?;
 
     // Repair fills an added replica exactly as it replaces a lost one, without the failure timeout.
@@ -156,5 +158,12 @@ fn rates(cluster: &mut Cluster, segments: u32) -> anyhow::Result<()> {
         "client p99, normal and migrating",
         format!("{normal:.1} and {during:.1} ms ({factor:.1}x)")
     ];
+    for (state, next) in [("copying", "verifying"), ("verifying", "switching")] {
+        let (from, to) = (entered_us(&loaded, state)?, entered_us(&loaded, next)?);
+        let within = requests.iter().filter(|r| (from..to).contains(&(r.issued_us + origin_us)));
+        let (p99, seconds) =
+            (percentile_ms(within.map(latency_us).collect(), 99), (to - from) / 1_000_000);
+        print_row![format!("client p99 while {state}"), format!("{p99:.1} ms, for {seconds} s")];
+    }
     Ok(())
 }

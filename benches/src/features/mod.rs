@@ -1,5 +1,6 @@
 //! The subcommands of `tidewater-bench`, one for each feature. `make bench-NAME` runs one.
 
+mod background;
 mod balance;
 mod console;
 mod erasure;
@@ -18,6 +19,8 @@ mod tls;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Feature {
+    /// Background work: the share that a periodic load defers to its troughs
+    Background(background::Args),
     /// The segment planner: a large round, relief of a saturated server, and handover pauses
     Balance(balance::Args),
     /// Start-up of `tidewater up`, and the console's page loads
@@ -53,6 +56,7 @@ pub(crate) enum Feature {
 impl Feature {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self {
+            Self::Background(args) => background::run(args),
             Self::Balance(args) => balance::run(args),
             Self::Console => console::run(),
             Self::Erasure(args) => erasure::run(args),

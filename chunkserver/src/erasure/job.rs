@@ -45,7 +45,7 @@ pub(crate) enum Command {
         base: BaseId,
         runs: Vec<Range<u32>>,
     },
-    /// Thaw these chunks at the rebuild rate.
+    /// Thaw these chunks within the background budget.
     Drain(ChunkSet),
 }
 
@@ -122,6 +122,11 @@ impl Job {
     /// The usage that was last reported.
     pub(crate) fn usage(&self) -> Option<&Usage> {
         self.usage.as_ref()
+    }
+
+    /// Whether an operator's order to encode is unfinished.
+    pub(crate) fn is_ordered(&self) -> bool {
+        self.order != self.encoded
     }
 
     /// The base whose fragments are being written.

@@ -115,9 +115,12 @@ impl OutgoingTransfer {
         }
     }
 
+    pub(super) fn peek(&self) -> Option<u32> {
+        self.queue.range(self.next..).next().or_else(|| self.queue.first()).copied()
+    }
+
     fn pop(&mut self) -> Option<u32> {
-        let after = self.queue.range(self.next..).next();
-        let chunk = *after.or_else(|| self.queue.first())?;
+        let chunk = self.peek()?;
         self.queue.remove(&chunk);
         self.next = chunk + 1;
         Some(chunk)

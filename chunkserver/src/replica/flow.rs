@@ -195,6 +195,13 @@ impl<P: Clone> Replica<P> {
         Some(self.log.above(peer.sent).try_fold(0, add).unwrap_or(TURN_BYTES))
     }
 
+    /// The chunk that `learner`'s next turn would read, if it is receiving a transfer.
+    pub(crate) fn turn_chunk(&self, learner: ReplicaId) -> Option<u32> {
+        let Role::Serving(s) = &self.role else { return None };
+        let Part::Copies(copy) = &s.peers.get(&learner)?.part else { return None };
+        copy.peek()
+    }
+
     /// Uses a turn from the rate limiter to send a learner more entries or its next chunk.
     pub(super) fn turn(&mut self, now: Time, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
         let Role::Serving(s) = &mut self.role else { return };

@@ -57,6 +57,8 @@ struct Peers {
     shares_version: u64,
     /// The feature level that all shards have received; `None` while some have not.
     feature_level: Option<u32>,
+    /// Some shard may hold an order for its background work.
+    has_background_order: bool,
 }
 
 /// State of the server's control thread.
@@ -187,6 +189,13 @@ impl ControlLoop {
         self.verification.order(&reply.verify, &self.shards);
         if let Some(shares) = reply.shares.take() {
             known.shares_version = super::shares::relay(shares, &self.shards);
+        }
+        if reply.background.is_some() || known.has_background_order {
+            let order = reply.background.clone().unwrap_or_default();
+            let send =
+                |shard: &&Commands| shard.try_send(ShardCommand::Background(order.clone())).is_ok();
+            let is_sent = self.shards.iter().filter(send).count() == self.shards.len();
+            known.has_background_order = reply.background.is_some() || !is_sent;
         }
         if reply.probe {
             self.probe();

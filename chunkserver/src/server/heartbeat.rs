@@ -9,6 +9,7 @@ use tidewater_proto::{geometry::CHUNK_BYTES, health::of_process, ids::ServerId, 
 
 use super::load::{Busy, LoadMeter};
 use crate::{
+    budget::ScrubPass,
     replica::Time,
     shard::{Hearing, Latencies, Latency, ShardCounters, UsageTable},
     store::{Device, DeviceConfig, Store, Tier},
@@ -39,7 +40,11 @@ impl HeartbeatStats {
         let hears = self.hearing.since(now, HEARS);
         let unreadable = self.counters.iter().flat_map(|shard| shard.unreadable.get()).collect();
         rpc::HeartbeatRequest {
-            health: Some(rpc::ProcessHealth { unreadable, ..of_process() }),
+            health: Some(rpc::ProcessHealth {
+                unreadable,
+                late_scrub: self.late_scrub(),
+                ..of_process()
+            }),
             devices: devices(&self.store),
             hears: hears.iter().map(|server| server.0).collect(),
             load: load.read(now, self.busy()),
@@ -47,6 +52,18 @@ impl HeartbeatStats {
             low_on_space: self.counters.iter().any(|c| c.low_on_space.load(Ordering::Relaxed) > 0),
             ..rpc::HeartbeatRequest::default()
         }
+    }
+
+    /// The largest of the scrub passes that are late.
+    fn late_scrub(&self) -> Option<rpc::LateScrub> {
+        let passes = self.counters.iter().map(|shard| shard.background.scrub_pass());
+        let pass = passes.filter(ScrubPass::is_late).max_by_key(|pass| pass.remaining_bytes)?;
+        Some(rpc::LateScrub {
+            interval_ms: pass.interval.as_millis() as u64,
+            age_ms: pass.age.as_millis() as u64,
+            remaining_bytes: pass.remaining_bytes,
+            bytes_per_second: pass.cap,
+        })
     }
 
     /// Cumulative busy time of each shard thread and device.

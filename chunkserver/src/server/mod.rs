@@ -43,6 +43,8 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    budget::{Class, Spending},
+    clock::{BootClock, Clock as _},
     config::ChunkserverConfig,
     shard::{
         self, Access, Commands, Hearing, Latencies, REPORTS_MAX, ShardCounters, ShardParts,
@@ -108,7 +110,33 @@ pub struct ServerMetrics {
     tiering: Arc<tiering::LatestReport>,
 }
 
+/// The state of one device's background budget.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct BudgetMetrics {
+    /// The name of the device.
+    pub device: String,
+    /// Bytes per second, or `None` while the device has no clients.
+    pub rate: Option<u64>,
+    /// By class, highest priority first.
+    pub spending: [Spending; Class::ALL.len()],
+}
+
 impl ServerMetrics {
+    /// Returns the background budget of each device.
+    #[must_use]
+    pub fn budgets(&self) -> Vec<BudgetMetrics> {
+        let describe = |device: &store::Device| {
+            let budget = device.budget();
+            BudgetMetrics {
+                device: device.name().to_owned(),
+                rate: budget.rate(BootClock.now()),
+                spending: Class::ALL.map(|class| budget.spending(class)),
+            }
+        };
+        self.store.iter().flat_map(|store| store.devices()).map(describe).collect()
+    }
+
     /// Returns the latest summary of heat and tier moves. It is empty at feature level 0.
     #[must_use]
     pub fn tiering(&self) -> rpc::TierReport {

@@ -10,7 +10,7 @@ use tidewater_proto::{
 
 use super::{
     Job, Journaled, Purpose, ReadJob, Shard, ShardEvent, ShardReport, Sharing, Tiering,
-    background::{pace::Wanted, transfer::Incoming},
+    background::transfer::Incoming,
     capacity::unallocated,
     erasure::{Consumer, Task},
     fragments::TAGS,
@@ -74,7 +74,7 @@ impl Shard {
             }
             Effect::PlanCopy { learner } => self.events.push(ShardEvent::PlanCopy(id, learner)),
             Effect::AwaitTurn { learner } => {
-                self.pace.push(Wanted { replica: id, learner });
+                self.transfers.await_turn(&self.replicas, id, learner);
                 self.local.wake();
             }
             Effect::ReadChunk { learner, copy, chunk, since } => {
@@ -98,11 +98,19 @@ impl Shard {
         owned.persists += 1;
         let (segment, count, since) = (owned.replica.segment(), owned.persists, self.local.now());
         let is_replicated = !owned.replica.leads();
+        let mut is_awaited = false;
         let (record, bytes) = match persist {
             Persist::Entry { entry, commit } => {
                 if entry.change.extent().is_some() {
                     self.pace.serve(since);
                 }
+                // Thaws, coding and a learner's catch-up must not yield to their own entries.
+                is_awaited = entry.op.is_some()
+                    && self
+                        .replicas
+                        .records
+                        .get(&segment)
+                        .is_some_and(|r| r.member(replica).is_some());
                 for chunk in unallocated(&self.store, replica, &entry.change) {
                     self.space.claim(replica, chunk);
                 }
@@ -119,7 +127,15 @@ impl Shard {
         self.journaling_bytes += bytes;
         let (ticket, volume) = (self.store.append(record), segment.volume);
         self.stats.watches.time_record(&self.local, ticket, self.journaling_bytes);
-        self.journaled.push_back(Journaled { ticket, replica, count, bytes, volume, since });
+        self.journaled.push_back(Journaled {
+            ticket,
+            replica,
+            count,
+            bytes,
+            is_awaited,
+            volume,
+            since,
+        });
         self.local.wake();
     }
 
@@ -178,6 +194,9 @@ impl Shard {
             self.journaling_bytes -= journaled.bytes;
             if journaled.bytes > 0 {
                 self.stats.telemetry.journaled(journaled.volume, now.since(journaled.since));
+            }
+            if journaled.is_awaited {
+                self.pace.measure(now.since(journaled.since));
             }
             ready.insert(journaled.replica, journaled.count);
         }

@@ -1,5 +1,7 @@
 //! Access to a shard's state for the simulator.
 
+use std::time::Duration;
+
 use tidewater_proto::{
     entry::Payload,
     erasure::FragmentHash,
@@ -9,6 +11,7 @@ use tidewater_proto::{
 
 use super::Shard;
 use crate::{
+    budget::Work,
     fragment::{Piece, blocks_extent, fragment_hash},
     replica::Replica,
     store::{Completion, ReadError},
@@ -21,6 +24,12 @@ impl Shard {
     /// The shard's replicas in id order.
     pub fn copies(&self) -> impl Iterator<Item = &Replica<Payload>> {
         self.replicas.owned.values().map(|owned| &owned.replica)
+    }
+
+    /// For how long the budget had refused `work` without interruption when it last asked.
+    #[doc(hidden)]
+    pub fn background_wait(&self, work: Work) -> Duration {
+        self.pace.allowance.waited(work)
     }
 
     /// The ids of all replicas and fragments in the store, including damaged ones.

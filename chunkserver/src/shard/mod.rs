@@ -89,7 +89,8 @@ use stream::Streams;
 use tiering::Tiering;
 use verify::Verifier;
 
-pub use background::pace::RebuildRate;
+pub use crate::budget::RebuildRate;
+pub use background::counters::BackgroundCounters;
 pub use channels::REPORTS_MAX;
 pub(crate) use channels::{Commands, Full};
 pub(crate) use fragments::CodingBudget;
@@ -142,6 +143,8 @@ pub enum ShardCommand {
     FeatureLevel(u32),
     /// The migration verifications that this server should be running. Any other one is cancelled.
     Verify(Vec<rpc::VerifyOrder>),
+    /// Replaces the forecast troughs and the urgency of migrations.
+    Background(rpc::BackgroundOrder),
 }
 
 /// A report from a shard to the control loop.
@@ -216,6 +219,8 @@ pub struct ShardCounters {
     pub rebuild_rate: std::sync::atomic::AtomicU64,
     /// Cumulative busy time of the shard's thread, in microseconds.
     pub busy_us: std::sync::atomic::AtomicU64,
+    /// The state of background work.
+    pub background: BackgroundCounters,
     /// Counters for erasure-coded data.
     pub fragments: FragmentCounters,
     /// Counters for fair sharing.
@@ -270,6 +275,8 @@ struct Journaled {
     replica: ReplicaId,
     count: u64,
     bytes: u64,
+    /// A client waits for the record.
+    is_awaited: bool,
     volume: VolumeId,
     since: Time,
 }
@@ -447,9 +454,8 @@ impl Shard {
             shard.recover(found);
         }
         let start = run.0 as usize % shard.replicas.owned.len().max(1);
-        if let Some(&before) = shard.replicas.owned.keys().take(start).next_back() {
-            shard.verifier.scrub.start_after(before);
-        }
+        let before = shard.replicas.owned.keys().take(start).next_back().copied();
+        shard.verifier.scrub.resume(shard.store.load_scrub(index), before);
         shard.refresh_space();
         shard
     }

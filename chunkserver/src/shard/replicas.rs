@@ -148,6 +148,7 @@ impl Shard {
                 self.store.set_feature_level(level);
             }
             ShardCommand::Verify(orders) => self.with_verifier(|v, cx| v.order(cx, orders)),
+            ShardCommand::Background(order) => self.pace.order(self.local.now(), &order),
             ShardCommand::Sample(watched, answer) => {
                 drop(answer.send(self.with_stats(|s, cx| s.telemetry.sample(cx, &watched))));
             }
@@ -352,7 +353,8 @@ impl Shard {
         }
         self.ticks += 1;
         self.reports.retry();
-        self.pace.adjust(self.local.now(), self.open.len());
+        self.pace.tick(&self.store, self.local.now(), self.open.len());
+        self.transfer_handler().place_chunks();
         while self.repair().skip_silent() {
             self.drain();
         }
@@ -365,7 +367,7 @@ impl Shard {
         if self.ticks.is_multiple_of(TICKS_PER_TIDYING) && self.pace.is_idle(self.local.now()) {
             self.store.tidy();
         }
-        self.local.counters.rebuild_rate.store(self.pace.rate(), Relaxed);
+        self.pace.publish(&self.store, &self.local);
         self.tick_awake();
         self.patrol();
         self.peers.send_keepalives(self.local.now());

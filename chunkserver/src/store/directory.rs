@@ -103,6 +103,8 @@ pub struct StoreConfig {
     pub given_up: Vec<String>,
     /// Whether contending volumes are served by weight rather than in arrival order.
     pub fair_sharing: bool,
+    /// Time within which each shard should scrub all its chunks.
+    pub scrub_interval: std::time::Duration,
 }
 
 impl StoreConfig {
@@ -118,6 +120,7 @@ impl StoreConfig {
             cache_bytes: CACHE_BYTES,
             given_up: Vec::new(),
             fair_sharing: true,
+            scrub_interval: crate::budget::SCRUB_INTERVAL,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The byte budget for moves.
+//! The byte budget for moves in a trace replay. A server charges its [device budgets](crate::budget) instead.
 
 use std::time::Duration;
 
@@ -8,32 +8,6 @@ use super::CHUNK_BYTES;
 
 /// Longest burst that an idle budget saves up.
 const BURST_SECONDS: f64 = 0.25;
-
-/// The work that moves compete with.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Pressure {
-    /// Nothing.
-    Idle,
-    /// Client I/O.
-    Clients,
-    /// Client I/O with deep queues.
-    Saturated,
-    /// A rebuild or a migration.
-    Rebuild,
-}
-
-impl Pressure {
-    /// The part of `limit` that moves may use.
-    pub fn rate(self, limit: u64) -> u64 {
-        match self {
-            Self::Idle => limit,
-            Self::Clients => limit / 2,
-            Self::Saturated => limit / 8,
-            Self::Rebuild => limit / 16,
-        }
-    }
-}
 
 /// The bytes that moves may use. It may go into debt by one swap, so that any positive rate makes progress.
 #[derive(Clone, Copy, Debug, Default)]

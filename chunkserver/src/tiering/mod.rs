@@ -12,7 +12,7 @@
 //! | `volume` | a volume's rule and statistics |
 //! | `survey` | the periodic pass over all chunks |
 //! | `policy` | the choice of moves |
-//! | `budget` | the byte budget |
+//! | `budget` | the byte budget of a replay |
 //! | [`replay`] | evaluation on block traces |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -31,7 +31,9 @@ mod table;
 mod tests;
 mod volume;
 
-pub use budget::{Budget, Pressure};
+#[doc(hidden)]
+pub use crate::compat::Pressure;
+pub use budget::Budget;
 pub use classes::{Classes, Features};
 pub use clustering::fit;
 pub use policy::{Access, Move, Policy, Room};

@@ -85,6 +85,8 @@ pub(super) struct Findings {
 
 #[derive(Debug, Default)]
 struct Pass {
+    /// Chunks that have passed their cold-after time stay where they are.
+    is_deferring: bool,
     after: Option<SegmentKey>,
     victims: BTreeMap<Pool, Lowest<ChunkId>>,
     rising: BTreeMap<Pool, Lowest<ChunkId>>,
@@ -134,6 +136,7 @@ pub(super) struct Surveyed<'a> {
     pub(super) classes: &'a Classes,
     pub(super) tiers: Tiers,
     pub(super) ranking: Ranking,
+    pub(super) is_deferring: bool,
 }
 
 #[derive(Debug, Default)]
@@ -155,6 +158,7 @@ impl Survey {
             (self.pass, self.due) = (Some(Pass::default()), now + PERIOD);
         }
         let (pass, now) = (self.pass.as_mut()?, ticks(now));
+        pass.is_deferring = state.is_deferring;
         let after = pass.after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut spent = 0;
         for (&key, segment) in state.table.0.range_mut((after, Bound::Unbounded)) {
@@ -233,7 +237,7 @@ impl Pass {
             let room = tiers.0[target];
             volume.counting.misplaced += 1;
             volume.counting.blocked += u64::from(room.is_none_or(|room| room.is_exhausted));
-            must_move |= room.is_some();
+            must_move |= room.is_some() && (volume.rule.pin.is_some() || !self.is_deferring);
         }
         if must_move && !heat.is(MOVING) && self.findings.required.len() < LIST_MAX {
             self.findings.required.push_back(id);

@@ -253,6 +253,21 @@ fn clustering_handles_empty_tiny_and_uniform_samples() {
 }
 
 #[test]
+fn deferral_holds_back_expired_chunks_but_not_pinned_ones() {
+    let mut model = Model::new([99, 0, 999], 40);
+    model.policy.set_deferring(true);
+    model.rule(1, Rule { pin: Some(0), ..Rule::default() });
+    model.wait(5);
+    assert_eq!(model.count(1, 0..40, 0), 40);
+    model.rule(1, Rule { cold_after: Some(Duration::from_secs(20)), ..Rule::default() });
+    model.wait(60);
+    assert_eq!(model.count(1, 0..40, 0), 40);
+    model.policy.set_deferring(false);
+    model.wait(5);
+    assert_eq!(model.count(1, 0..40, 0), 0);
+}
+
+#[test]
 fn pins_quotas_expiry_and_drains_are_enforced() {
     let mut model = Model::new([30, 0, 999], 40);
     model.rule(1, Rule { pin: Some(0), ..Rule::default() });
@@ -293,11 +308,11 @@ fn a_stored_chunk_costs_under_16_bytes() {
 }
 
 #[test]
-fn the_budget_limits_moves_and_yields() {
-    let moves = |pressure: Pressure| {
+fn the_budget_limits_moves() {
+    let moves = |mib: u64| {
         let (mut budget, mut moves) = (Budget::default(), 0);
         for tick in 1..=400 {
-            while budget.allows(Duration::from_millis(25 * tick), pressure.rate(32 << 20)) {
+            while budget.allows(Duration::from_millis(25 * tick), mib << 20) {
                 budget.charge();
                 moves += 1;
             }
@@ -305,7 +320,7 @@ fn the_budget_limits_moves_and_yields() {
         moves
     };
     // The bucket may be in debt by one chunk.
-    assert_eq!([Pressure::Idle, Pressure::Clients, Pressure::Rebuild].map(moves), [321, 161, 21]);
+    assert_eq!([32, 16, 2].map(moves), [321, 161, 21]);
 }
 
 #[test]

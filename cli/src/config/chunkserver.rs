@@ -62,6 +62,10 @@ pub(crate) struct ChunkserverFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) scrub_bytes_per_second: Option<ByteSize>,
+    /// Time within which the scrub reads all stored data, also under load (default 14d)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) scrub_interval: Option<Span>,
     /// Location of the server, used to spread replicas across failure domains
     #[command(flatten)]
     pub(crate) topology: TopologyFile,
@@ -185,6 +189,7 @@ impl ChunkserverFile {
                 .rebuild_bytes_per_second
                 .or(self.rebuild_bytes_per_second),
             scrub_bytes_per_second: flags.scrub_bytes_per_second.or(self.scrub_bytes_per_second),
+            scrub_interval: flags.scrub_interval.or(self.scrub_interval),
             rebuild_bytes_per_second_min: flags
                 .rebuild_bytes_per_second_min
                 .or(self.rebuild_bytes_per_second_min),

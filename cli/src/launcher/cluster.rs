@@ -163,6 +163,7 @@ impl Cluster {
                 scrub_bytes_per_second: self.spec.scrub_bytes_per_second.map(ByteSize),
                 rebuild_bytes_per_second: self.spec.rebuild_bytes_per_second.map(ByteSize),
                 rebuild_bytes_per_second_min: None,
+                scrub_interval: self.spec.scrub_interval.map(Span),
                 topology: TopologyFile {
                     region: "local".to_owned(),
                     zone: "z1".to_owned(),

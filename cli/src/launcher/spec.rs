@@ -107,6 +107,8 @@ pub struct ClusterSpec {
     pub slow_hold: Option<Duration>,
     /// Overrides the scrub rate per shard.
     pub scrub_bytes_per_second: Option<u64>,
+    /// Overrides the time within which a scrub pass must finish.
+    pub scrub_interval: Option<Duration>,
     /// Overrides the maximum rebuild rate per shard.
     pub rebuild_bytes_per_second: Option<u64>,
     /// Parent of the cluster's directory. Defaults to `TMPDIR`.
@@ -141,6 +143,7 @@ impl Default for ClusterSpec {
             slow_after: None,
             slow_hold: None,
             scrub_bytes_per_second: None,
+            scrub_interval: None,
             rebuild_bytes_per_second: None,
             parent: None,
             hosts: BTreeMap::new(),

@@ -113,6 +113,13 @@ fn library_store(
 ) -> Result<(StoreConfig, Vec<SocketAddr>), Failure> {
     let mut store = StoreConfig::new(directory, 1);
     store.fair_sharing = file.fair_sharing.unwrap_or(store.fair_sharing);
+    if let Some(interval) = file.scrub_interval {
+        if interval.0.is_zero() {
+            return Err(Failure::new(Code::Usage, "scrub-interval must be above zero")
+                .hint("set scrub-bytes-per-second to 0 to disable the scrub"));
+        }
+        store.scrub_interval = interval.0;
+    }
     if let Some(size) = file.journal.size {
         store.journal_bytes = size.0;
     }
@@ -206,6 +213,7 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
     usage_text(&mut out, metrics);
     super::sharing_metrics::add(&mut out, metrics);
     devices_text(&mut out, &metrics.devices());
+    super::background_metrics::add(&mut out, metrics);
     super::tier_metrics::add(&mut out, &metrics.tiering());
     out.single(
         "tidewater_shard_busy_seconds_total",

@@ -1,5 +1,6 @@
 //! Whole clusters of real processes under real block clients and real kills.
 
+mod background;
 mod backup;
 #[path = "../cli/run.rs"]
 mod binary;

@@ -20,6 +20,7 @@
 //! | `clone` | inherited chunks, and faults aimed at their replacement |
 //! | `erasure` | encoding and thawing, faults aimed at bases, and the INV-CODED checker |
 //! | `sharing` | volumes that compete for one device, and the INV-FAIR checker |
+//! | `background` | saturated background budgets, and the INV-BACKGROUND checker |
 //! | `check` | invariant checks |
 //! | `history`, `content` | operation history for the checkers, register encoding |
 //! | `mutant` | deliberate bugs that the checks must detect |
@@ -34,6 +35,7 @@
 #![allow(clippy::redundant_closure_for_method_calls, clippy::naive_bytecount)]
 
 mod application;
+mod background;
 mod check;
 mod client;
 mod clock;
@@ -65,6 +67,7 @@ use std::{
     time::Duration,
 };
 
+pub use background::saturate_budgets;
 pub use content::Layout;
 pub use erasure::CodingCoverage;
 pub use migration::Coverage;

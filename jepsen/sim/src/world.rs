@@ -326,7 +326,10 @@ impl World {
             Event::InjectFault => self.inject_fault(),
             Event::Kill(id) => self.kill(id),
             Event::Ends(ending) => self.ends(ending),
-            Event::CheckLogs => self.check_logs(),
+            Event::CheckLogs => {
+                self.check_logs();
+                self.check_background();
+            }
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use tidewater_chunkserver::budget::Work;
 use tidewater_sim::{CodingCoverage, Coverage, Decisions, Mutant, Plan, World, run, run_world};
 
 fn minutes(minutes: u64) -> Duration {
@@ -163,6 +164,28 @@ fn a_seed_with_coding_gives_the_same_trace_twice() {
         world.trace().lines().to_owned()
     };
     assert!(trace() == trace(), "the traces differ");
+}
+
+#[test]
+fn no_background_work_starves_and_repair_keeps_its_minimum() {
+    let mut refused = [Duration::ZERO; 5];
+    for seed in 1..=32 {
+        let outcome = tidewater_sim::saturate_budgets(seed, minutes(3), None);
+        let waited = outcome.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+        refused.iter_mut().zip(waited).for_each(|(sum, waited)| *sum += waited);
+    }
+    assert!(refused.iter().all(|&sum| sum > minutes(10)), "too little contention: {refused:?}");
+}
+
+#[test]
+fn background_work_without_a_minimum_is_found() {
+    for work in Work::ALL {
+        let is_found = |seed| {
+            let outcome = tidewater_sim::saturate_budgets(seed, minutes(3), Some(work));
+            outcome.is_err_and(|failure| failure.what.contains(&format!("{work:?} on shard")))
+        };
+        assert!((1..=SEEDS).any(is_found), "{work:?}");
+    }
 }
 
 /// Seeds in which a planted bug has to be found.

@@ -137,6 +137,16 @@ pub(crate) fn add_unreadable(
     }
 }
 
+/// The message of `SCRUB_OVERDUE`.
+pub(crate) fn late_scrub(scrub: &rpc::LateScrub) -> String {
+    let percent = scrub.age_ms.saturating_mul(100) / scrub.interval_ms.max(1);
+    let (left, rate) = (scrub.remaining_bytes >> 20, scrub.bytes_per_second >> 10);
+    format!(
+        "a scrub pass has used {percent} % of its interval, and has {left} MiB left at up to {rate} KiB/s; \
+         raise scrub-bytes-per-second or scrub-interval"
+    )
+}
+
 /// A subject and a message for each snapshot of `volume` that some of its segments lack.
 pub(crate) fn incomplete_snapshots(state: &State, volume: VolumeId) -> Vec<(String, String)> {
     let tables = &state.snapshots;

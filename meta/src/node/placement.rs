@@ -2,14 +2,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tidewater_proto::ids::Revision;
+use tidewater_proto::{
+    background::DEFERRAL_MAX,
+    ids::{Revision, SegmentId, ServerId},
+};
 
 use super::{Node, group::Group};
 use crate::{
     health::{detector::Millis, fleet},
     schedule::{
         erasure,
-        migration::request::Request,
+        migration::request::{Destination, Request},
         rebalance::{self, Goal},
     },
     service::{self, failure::Failure},
@@ -47,6 +50,8 @@ struct Rebalancer {
     resumes: Millis,
     /// The migration that this task started last.
     started: Option<u64>,
+    /// Since when evening out has been waiting for forecast troughs.
+    deferred_since: Option<Millis>,
 }
 
 pub(super) async fn run(node: Arc<Node>) {
@@ -117,13 +122,41 @@ impl Rebalancer {
         if now < self.resumes || state.check_upgraded().is_err() {
             return None;
         }
-        let may_start = |goal: &Goal| {
-            may_start(state, *goal)
-                && (*goal != Goal::FreeSpace || space.generation >= self.space_generation)
-        };
+        let is_settled = space.generation >= self.space_generation;
+        let may_start =
+            |goal: &Goal| may_start(state, *goal) && (*goal != Goal::FreeSpace || is_settled);
         let plan = |goal| rebalance::plan(state, &detector, now, goal, &stored_bytes);
-        due.into_iter().filter(may_start).find_map(plan)
+        for goal in due.into_iter().filter(may_start) {
+            let request = plan(goal);
+            if goal == Goal::EvenOut {
+                let is_peak = |server| node.predictor.is_peak(server, now);
+                let meets_peak = request.as_ref().is_some_and(|r| involves(state, r, is_peak));
+                if self.defers(meets_peak, now) {
+                    continue;
+                }
+            }
+            if request.is_some() {
+                return request;
+            }
+        }
+        None
     }
+
+    /// Whether evening out waits. The troughs of its servers may never coincide, so the wait is bounded.
+    fn defers(&mut self, meets_peak: bool, now: Millis) -> bool {
+        self.deferred_since = meets_peak.then(|| self.deferred_since.unwrap_or(now));
+        self.deferred_since.is_some_and(|since| Duration::from_millis(now - since) < DEFERRAL_MAX)
+    }
+}
+
+/// Whether a source or a destination of the migration satisfies `matches`.
+fn involves(state: &State, request: &Request, matches: impl Fn(ServerId) -> bool) -> bool {
+    let Destination::Exact(targets) = &request.destination else { return false };
+    targets.iter().any(|(&index, targets)| {
+        let record = state.segment(SegmentId { volume: request.spec.volume, index });
+        let sources = record.into_iter().flat_map(|record| &record.members);
+        sources.map(|member| member.server).chain(targets.iter().copied()).any(&matches)
+    })
 }
 
 /// Rebalancing migrations run one at a time. Only a filling server cannot wait for other migrations to end.
@@ -151,6 +184,14 @@ mod tests {
     };
 
     #[test]
+    fn evening_out_waits_for_a_trough_until_its_deadline() {
+        let (mut rebalancer, late) = (Rebalancer::default(), DEFERRAL_MAX.as_millis() as Millis);
+        let scans = [(true, 0), (true, late - 1), (true, late), (false, late), (true, late)];
+        let deferred = scans.map(|(meets_peak, now)| rebalancer.defers(meets_peak, now));
+        assert_eq!(deferred, [true, true, false, false, true]);
+    }
+
+    #[test]
     fn only_a_filling_server_is_relieved_during_another_migration() {
         for (reason, expected) in [(Reason::Predicted, true), (Reason::Rebalance, false)] {
             let Model { mut log, detector, now, .. } = Model::new(4, 1);
@@ -171,6 +212,8 @@ mod tests {
             log.run(Command::Migration(Op::Start(start))).unwrap();
             let found = [Goal::FreeSpace, Goal::EvenOut].map(|goal| may_start(&log.state, goal));
             assert_eq!(found, [expected, false]);
+            let is_urgent = |id| crate::schedule::migration::is_urgent_on(&log.state, ServerId(id));
+            assert_eq!(((1..=4).any(is_urgent), is_urgent(5)), (expected, false));
         }
     }
 }

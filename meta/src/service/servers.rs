@@ -15,7 +15,10 @@ use crate::{
         fleet,
     },
     node::{Node, jobs::Admission},
-    schedule::{jobs::JobId, migration::verification},
+    schedule::{
+        jobs::JobId,
+        migration::{self, verification},
+    },
     state::{
         apply::restore::is_awaited,
         command::{Command, RegisterServer, ReportCopies, UpdateServer},
@@ -140,7 +143,13 @@ pub(super) async fn heartbeat(
     } else {
         Vec::new()
     };
+    let background = rpc::BackgroundOrder {
+        urgent_migration: migration::is_urgent_on(state, server),
+        ..node.predictor.troughs(server, node.now())
+    };
     Ok(rpc::HeartbeatReply {
+        background: (background.horizon_ms > 0 || background.urgent_migration)
+            .then_some(background),
         register: false,
         servers,
         servers_hash,

@@ -72,6 +72,7 @@ pub const CODES: &[Code] = &[
     of_volume("REPLICAS_SHARE_HOST", Warning),
     general("REVOCATIONS_DIFFER", Warning),
     of_volume("ROLLBACK_UNFINISHED", Error),
+    general("SCRUB_OVERDUE", Warning),
     of_volume("SEGMENT_DEGRADED", Warning),
     of_volume("SEGMENT_INACTIVE", Error),
     general("SERVER_OUTDATED", Warning),

@@ -5,18 +5,25 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tidewater_proto::{
     entry::{Entry, Payload},
+    geometry::CHUNK_BYTES,
     ids::{CopyId, Position, ReplicaId, Sequence},
     peer::{Past, Room},
 };
 use tokio::sync::Notify;
 
 use crate::{
+    budget::{Class, Work},
     replica::{Event, FreezePoint, Replica, Time},
     shard::{
-        Job, Jobs, Purpose, ReadJob, Shard, Space, background::pace::Wanted, replicas::frozen,
+        Job, Jobs, Pace, Purpose, ReadJob, Replicas, Shard, Space, background::pace::charge,
+        replicas::frozen,
     },
     store::{ChunkImage, ShardStore, chunk_extent},
 };
+
+/// Fixed cost of a turn that sends entries. A returning server may have missed only a few entries in each of
+/// thousands of segments.
+const TURN_OVERHEAD_BYTES: u64 = 16 << 10;
 
 /// The primary's plan for an incoming transfer.
 pub(in crate::shard) struct Incoming {
@@ -28,18 +35,33 @@ pub(in crate::shard) struct Incoming {
     pub(in crate::shard) follow: BTreeSet<u32>,
 }
 
-/// A shard's incoming transfers.
+/// A shard's transfers.
 #[derive(Default)]
 pub(in crate::shard) struct Transfers {
     incoming: BTreeMap<ReplicaId, Incoming>,
-    /// Received chunks waiting for space, oldest first. Bounded by each transfer's send window.
+    /// Received chunks waiting for space or for the budget, oldest first. Bounded by each transfer's send window.
     pub(in crate::shard) unplaced: VecDeque<(ReplicaId, CopyId, ChunkImage)>,
+    /// Local primaries, each with a learner that waits for a turn, oldest first. A turn sends about one chunk.
+    turns: BTreeMap<Work, VecDeque<(ReplicaId, ReplicaId)>>,
+}
+
+/// Whether filling `learner` restores redundancy that the segment of the `local` replica has lost.
+fn is_repair(replicas: &Replicas, local: ReplicaId, learner: ReplicaId) -> bool {
+    replicas.record_of(local).is_some_and(|record| {
+        record.members.len() < usize::from(record.replicas) && !record.aside.contains(&learner)
+    })
 }
 
 impl Transfers {
-    /// Whether any replica is receiving a transfer.
-    pub(in crate::shard) fn is_receiving(&self) -> bool {
-        !self.incoming.is_empty()
+    /// Queues a learner for its next turn.
+    pub(in crate::shard) fn await_turn(
+        &mut self,
+        replicas: &Replicas,
+        primary: ReplicaId,
+        learner: ReplicaId,
+    ) {
+        let work = if is_repair(replicas, primary, learner) { Work::Repair } else { Work::Copy };
+        self.turns.entry(work).or_default().push_back((primary, learner));
     }
 
     /// Marks the chunks that `entry` changes as complete unless the transfer sends an image of them, so that
@@ -75,6 +97,9 @@ pub(in crate::shard) struct TransferHandler<'a> {
     space: &'a mut Space,
     jobs: &'a mut Jobs,
     turn: &'a Notify,
+    pace: &'a mut Pace,
+    replicas: &'a Replicas,
+    now: Time,
     /// Whether chunk writes yield to client I/O.
     low_priority: bool,
 }
@@ -115,12 +140,22 @@ impl TransferHandler<'_> {
         self.place_chunks();
     }
 
-    /// Stores the queued chunks for which there is space.
+    /// Repair is never held here, because each primary is guaranteed its minimum rate.
+    fn admit(&mut self, id: ReplicaId, chunk: u32) -> bool {
+        if is_repair(self.replicas, id, id) {
+            charge(self.store, self.now, Class::Repair, (id, chunk));
+            return true;
+        }
+        self.pace.admit(self.store.device_for(id, chunk), self.now, Work::Receive)
+    }
+
+    /// Stores the queued chunks for which there is space and budget.
     pub(in crate::shard) fn place_chunks(&mut self) {
         for (id, copy, image) in std::mem::take(&mut self.state.unplaced) {
             let chunk = image.chunk;
             let new = image.image.is_some() && !self.store.holds(id, chunk);
-            if new && self.space.room() == Room::NONE {
+            let lacks_space = new && self.space.room() == Room::NONE;
+            if lacks_space || image.image.is_some() && !self.admit(id, chunk) {
                 self.state.unplaced.push_back((id, copy, image));
                 continue;
             }
@@ -152,8 +187,12 @@ impl TransferHandler<'_> {
 
 impl Shard {
     pub(in crate::shard) fn transfer_handler(&mut self) -> TransferHandler<'_> {
+        let now = self.local.now();
         TransferHandler {
-            low_priority: self.pace.has_clients(self.local.now()),
+            now,
+            low_priority: self.pace.has_clients(now),
+            pace: &mut self.pace,
+            replicas: &self.replicas,
             state: &mut self.transfers,
             store: &mut self.store,
             space: &mut self.space,
@@ -162,15 +201,24 @@ impl Shard {
         }
     }
 
-    /// Lets waiting learners be sent more data, as far as the rebuild rate allows.
+    /// Lets waiting learners be sent more data, as far as the budget allows.
     pub(in crate::shard) fn give_turns(&mut self) {
-        let now = self.local.now();
-        while let Some(Wanted { replica, learner }) = self.pace.take(now) {
-            if let Some(bytes) = self.replicas.get(replica).and_then(|r| r.turn_bytes(learner)) {
-                self.pace.charge_only(bytes);
+        for work in [Work::Repair, Work::Copy] {
+            while let Some((primary, learner)) = self.next_turn(work) {
+                self.step(primary, Event::Turn { learner });
             }
-            self.step(replica, Event::Turn { learner });
         }
+    }
+
+    fn next_turn(&mut self, work: Work) -> Option<(ReplicaId, ReplicaId)> {
+        self.transfers.turns.get_mut(&work)?.pop_front_if(|&mut (id, learner)| {
+            let primary = self.replicas.get(id);
+            let chunk = primary.and_then(|primary| primary.turn_chunk(learner));
+            let entries = primary.and_then(|primary| primary.turn_bytes(learner)).unwrap_or(0);
+            let bytes = if chunk.is_some() { CHUNK_BYTES } else { entries + TURN_OVERHEAD_BYTES };
+            let mut budget = self.store.device_for(id, chunk.unwrap_or(0)).budget();
+            self.pace.allowance.admit(&mut budget, self.local.now(), work, bytes.min(CHUNK_BYTES))
+        })
     }
 
     /// Reads a chunk for a learner. A hole is answered immediately.

@@ -234,6 +234,10 @@ impl Erasure {
 
     pub(super) fn do_command(&mut self, cx: &mut Context<'_>, id: ReplicaId, command: Command) {
         match command {
+            // The job repeats its request for a base, so dropping it only delays the build.
+            Command::Report(Report::Wanted { .. })
+                if cx.pace.is_deferring()
+                    && !self.jobs.job(id).is_some_and(|job| job.is_ordered()) => {}
             Command::Report(report) => cx.report_coding(id, report),
             Command::Begin { base, chunks } => self.begin_build(cx, id, base, chunks),
             Command::Abort(base) => self.release_writer(cx, base),

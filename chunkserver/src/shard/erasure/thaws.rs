@@ -15,6 +15,7 @@ use tidewater_proto::{
 
 use super::{Context, Erasure, Fetch, Task};
 use crate::{
+    budget::Work,
     replica::{CodingEvent, Event, RequestId},
     shard::{Events, ShardEvent},
     store::chunk_extent,
@@ -165,10 +166,10 @@ impl Erasure {
     }
 
     fn advance_drains(&mut self, cx: &mut Context<'_>) {
-        while let Some(target @ (replica, _)) = self.thaws.next_drained() {
+        while let Some(target @ (replica, chunk)) = self.thaws.next_drained() {
             let base = cx.base_at_tail(target).filter(|base| cx.is_draining(replica, *base));
             if let Some(base) = base.filter(|_| !self.thaws.known.contains(&target)) {
-                if !cx.pace.admit(cx.local.now()) {
+                if !cx.pace.admit(cx.store.device_for(replica, chunk), cx.local.now(), Work::Code) {
                     return;
                 }
                 self.thaws.begin(target);

@@ -21,6 +21,7 @@ use super::{
     work::{CodingBudget, Workers},
 };
 use crate::{
+    budget::Work,
     fragment::{Layout, Piece},
     replica::Time,
     shard::{Lane, background::pace::Pace, capacity::Space, net::peers::Peers},
@@ -158,6 +159,11 @@ impl<'a> Context<'a> {
 
     pub(super) fn here(&self, id: ReplicaId) -> Location {
         Location { id, server: self.server }
+    }
+
+    /// Charges `work` on a chunk of a replica, or on a piece of a fragment, if it may start now.
+    pub(super) fn admit(&mut self, work: Work, id: ReplicaId, chunk: u32) -> bool {
+        self.pace.admit(self.store.device_for(id, chunk), self.now, work)
     }
 
     /// Sends a message. Returns false if the link is down or congested.

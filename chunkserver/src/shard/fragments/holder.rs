@@ -23,7 +23,9 @@ use super::{
     work::{Job, Permit},
 };
 use crate::{
+    budget::Class,
     fragment::{Hash, Piece, blocks_extent, fragment_hash},
+    shard::background::pace::charge,
     store::{ReadError, Recovered, ShardStore, Tier},
 };
 
@@ -217,7 +219,13 @@ impl Holder {
         if permit.is_none() && (body.background || self.reading_blocks >= READING_BLOCKS_MAX) {
             return Some(request.reply(Kind::Busy));
         }
-        if !body.background {
+        if body.background {
+            let base = context.base(request.segment(), BaseId(body.base));
+            let is_repair =
+                base.is_some_and(|b| b.fragments.iter().any(|f| f.replacement.is_some()));
+            let class = if is_repair { Class::Repair } else { Class::Coding };
+            charge(context.store, context.now, class, (id, body.stripe));
+        } else {
             self.reading_blocks += body.blocks;
             context.pace.serve(context.now);
         }
@@ -258,6 +266,10 @@ impl Holder {
                 return Some(request.reply(Kind::Failed));
             }
             context.space.claim(id, stripe);
+        }
+        // A rebuild has charged its pieces before fetching them.
+        if placement(context, request).is_some_and(|base| base.state == BaseState::Building) {
+            charge(context.store, context.now, Class::Coding, (id, stripe));
         }
         let tag = self.begin(context, (from, request), Task::Put, permit);
         let checks = self.is_parity(id).then_some(piece.checks);

@@ -18,7 +18,7 @@ use super::{
     holder::Holder,
     work::{Permit, REBUILD_PIECES},
 };
-use crate::{fragment::Piece, replica::Time};
+use crate::{budget::Work, fragment::Piece, replica::Time};
 
 /// If pieces are unavailable for this long, the rebuild gives way to others.
 const UNAVAILABLE_MAX: Duration = Duration::from_secs(3);
@@ -84,7 +84,7 @@ impl Rebuild {
         }
     }
 
-    /// Starts as many fetches as memory and the rebuild rate allow, and seals the fragment after the last.
+    /// Starts as many fetches as memory and the budget allow, and seals the fragment after the last.
     pub(super) fn advance(
         &mut self,
         context: &mut Context<'_>,
@@ -98,7 +98,7 @@ impl Rebuild {
         while let Some(&stripe) = self.missing.front()
             && self.paused_until <= context.now
             && (self.fetching + 1) * cost + self.calls.len() <= REBUILD_PIECES
-            && context.pace.admit(context.now)
+            && context.admit(Work::Repair, self.order.id, stripe)
         {
             self.missing.pop_front();
             self.fetching += 1;

@@ -18,6 +18,7 @@ use super::{
     rebuild::{End, Order, Rebuild},
 };
 use crate::{
+    budget::Work,
     replica::Time,
     store::{Device, Tier},
 };
@@ -28,8 +29,6 @@ const PERIOD: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Delay after decoding, too, has produced a wrong hash.
 const MISMATCH_DELAY: Duration = Duration::from_mins(5);
-/// Interval between moves off a draining device while clients are active. Otherwise each tick starts one.
-const BUSY_MOVE_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum pieces found by one search.
 const MOVES_QUEUED_MAX: usize = 1_024;
 
@@ -42,7 +41,6 @@ pub(super) struct Upkeep {
     orders: BTreeMap<ReplicaId, (Order, Time)>,
     /// Pieces on draining devices.
     moves: Vec<(ReplicaId, u32)>,
-    move_at: Time,
     last_move: u64,
     pub(super) reports: Vec<CodingReport>,
 }
@@ -143,20 +141,16 @@ impl Upkeep {
 
     /// Moves one piece to the slowest tier with room. The next search finds it again if the move fails.
     fn start_move(&mut self, context: &mut Context<'_>) {
-        if self.move_at <= context.now
-            && let Some((id, stripe)) = self.moves.pop()
-        {
-            let store = &mut *context.store;
-            let is_draining =
-                store.device_of(id, stripe).is_some_and(|at| store.devices()[at].is_draining());
-            self.last_move += 1;
-            for tier in [Tier::Hdd, Tier::Ssd, Tier::Nvme] {
-                if !is_draining || store.move_chunk(id, stripe, tier, TAGS + self.last_move) {
-                    break;
-                }
-            }
-            if context.pace.has_clients(context.now) {
-                self.move_at = context.now.after(BUSY_MOVE_PAUSE);
+        let next =
+            self.moves.pop_if(|&mut (id, stripe)| context.admit(Work::MovePiece, id, stripe));
+        let Some((id, stripe)) = next else { return };
+        let store = &mut *context.store;
+        let is_draining =
+            store.device_of(id, stripe).is_some_and(|at| store.devices()[at].is_draining());
+        self.last_move += 1;
+        for tier in [Tier::Hdd, Tier::Ssd, Tier::Nvme] {
+            if !is_draining || store.move_chunk(id, stripe, tier, TAGS + self.last_move) {
+                break;
             }
         }
     }

@@ -19,6 +19,7 @@ use super::{
     work::{BUILD_PIECES, Job, Permit},
 };
 use crate::{
+    budget::Work,
     fragment::{Hash, Layout, Piece, fragment_hash},
     replica::Time,
 };
@@ -113,8 +114,9 @@ impl Build {
         if column == 0 && self.unstored.len() >= BUILD_PIECES / layout.columns() {
             return None;
         }
-        if !context.pace.admit(context.now) {
-            // Waiting for the rate limit is not a stall.
+        let primary = context.records.get(&self.segment)?.primary;
+        if !context.admit(Work::Code, primary, chunk) {
+            // Waiting for the budget is not a stall.
             self.progress_at = context.now;
             return None;
         }

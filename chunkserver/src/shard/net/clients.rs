@@ -168,7 +168,6 @@ impl Shard {
         let (outlet, usage) = (Rc::clone(outlet), Arc::clone(&client.usage));
         let (origin, segment) = (Rc::clone(&client.origin), request.segment);
         self.open.open.insert(ours, Open { outlet, usage, origin, segment, id, kind, bytes, came });
-        self.pace.client(bytes);
         self.pace.serve(came);
         if let Err(refusal) = self.check(&request) {
             self.reply(ours, Reply::Refused(refusal));
@@ -285,8 +284,8 @@ impl Shard {
             };
             counter.fetch_add(1, Relaxed);
             let now = self.local.now();
-            self.pace.answer(now);
             let took = now.since(open.came);
+            self.pace.answer(now, took);
             open.usage.count(open.kind, open.bytes, took);
             self.stats.telemetry.answered(&open.origin, open.segment, open.kind, open.bytes, took);
             if open.kind != Kind::Flush {

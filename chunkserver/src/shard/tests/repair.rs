@@ -3,14 +3,15 @@
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tidewater_proto::{
-    geometry::BLOCK_BYTES,
+    feature_level::SEGMENT_PLANNING,
+    geometry::{BLOCK_BYTES, CHUNK_BYTES},
     ids::{ReplicaId, ServerId},
     peer::{Action, Refusal, Reply},
     record::{Member, SetChange},
 };
 
 use super::net::{Net, extent, member};
-use crate::shard::verify::scrub::Scrub;
+use crate::shard::{ShardCommand, verify::scrub::Scrub};
 
 const LARGE: u64 = 256 << 20;
 
@@ -70,6 +71,30 @@ fn the_scrub_repairs_corruption_under_a_cached_block() {
     net.shard(1).verifier.scrub = Scrub::new(64 << 20);
     net.run_for(Duration::from_secs(1));
     assert_eq!(net.shard(1).local.counters.mended_blocks.load(Relaxed), 1);
+}
+
+#[test]
+fn a_scrub_pass_continues_where_a_restart_interrupted_it() {
+    let mut net = Net::new(&[LARGE], 0);
+    for chunk in 0..4 {
+        assert!(matches!(net.write(extent(chunk * CHUNK_BYTES, BLOCK_BYTES), 7), Reply::Done(_)));
+    }
+    net.destage(1);
+    net.shard(1).command(ShardCommand::FeatureLevel(SEGMENT_PLANNING));
+    // Two chunks are read before the position is saved, after 30 s.
+    net.shard(1).verifier.scrub = Scrub::new(CHUNK_BYTES / 20);
+    net.run_for(Duration::from_secs(31));
+    net.stop(ServerId(1));
+    net.start(ServerId(1));
+
+    let shard = net.shard(1);
+    shard.verifier.scrub = Scrub::new(CHUNK_BYTES);
+    shard.verifier.scrub.resume(shard.store.load_scrub(0), None);
+    net.run_for(Duration::from_millis(1_500));
+    let counters = &net.shard(1).local.counters;
+    assert_eq!(counters.scrub_rounds.load(Relaxed), 1);
+    assert_eq!(counters.scrubbed_bytes.load(Relaxed), 2 * CHUNK_BYTES);
+    assert_eq!(net.shard(1).store.load_scrub(0), None);
 }
 
 #[test]

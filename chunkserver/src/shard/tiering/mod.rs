@@ -5,7 +5,10 @@ mod backlog;
 mod space;
 mod summary;
 
-use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use tidewater_proto::{
     entry::{Change, Payload},
@@ -19,21 +22,18 @@ use tidewater_proto::{
 };
 
 use super::{
-    Events, Local, OpenRequests, Pace, Peers, Replicas, Shard, ShardEvent, Transfers, context,
+    Events, Local, Pace, Peers, Replicas, Shard, ShardEvent, background::pace::charge, context,
 };
 use crate::{
+    budget::{Class, Work},
     replica::Time,
     store::{MOVES_MAX, ShardStore, Tier},
-    tiering::{Access, Budget, ChunkId, Classes, Move, Policy, Pressure, Rule, SegmentKey, TIERS},
+    tiering::{Access, ChunkId, Classes, Move, Policy, Rule, SegmentKey, TIERS},
 };
 use backlog::Backlog;
 pub use summary::TierSummary;
 
 const STORE_TIERS: [Tier; TIERS] = [Tier::Nvme, Tier::Ssd, Tier::Hdd];
-/// Open client requests from which the shard counts as saturated.
-const SATURATED_REQUESTS: usize = 32;
-/// Moves yield for this long after the last sign of a rebuild.
-const REBUILD_HOLD: Duration = Duration::from_secs(1);
 /// Shortest intervals at which a segment's heat is sent to its other replicas, and saved.
 const SHARE_PERIOD: Duration = Duration::from_secs(2);
 const SAVE_PERIOD: Duration = Duration::from_secs(5);
@@ -49,17 +49,16 @@ const LOADS_PER_TICK: usize = 32;
 pub(super) struct Tiering {
     policy: Policy,
     off: bool,
-    /// The move budget in bytes per second. `None` until the first orders, because a move could violate a rule.
-    limit: Option<u64>,
-    budget: Budget,
+    /// False until the first orders, because a move could violate a rule.
+    may_move: bool,
+    /// The source devices of the moves that the budget has yet to admit. The device is known only once the policy has
+    /// chosen a move, so each is paid for before the next one starts.
+    unpaid: VecDeque<usize>,
     /// Each unfinished chunk move between tiers and its start time, keyed by the id of its store request.
     moving: BTreeMap<u64, (Move, Duration)>,
     last_tag: u64,
     /// Finished moves by source and target tier.
     moved: [[u64; TIERS]; TIERS],
-    /// The rebuild counter at the last tick, and the time until which moves yield to rebuilds.
-    rebuilt_bytes: u64,
-    rebuild_until: Duration,
     /// Segments whose saved heat has not been read.
     unloaded: Vec<SegmentId>,
     unshared: Backlog,
@@ -84,10 +83,8 @@ context!(with_tiering(tiering: Tiering) {
     replicas: &'a Replicas,
     store: &'a mut ShardStore,
     peers: &'a Peers,
-    pace: &'a Pace,
+    pace: &'a mut Pace,
     events: &'a mut Events,
-    transfers: &'a Transfers,
-    open: &'a OpenRequests,
     ticks: &'a u64,
 });
 
@@ -98,16 +95,6 @@ impl Context<'_> {
 
     fn has_several_devices(&self) -> bool {
         self.store.devices().len() > 1
-    }
-
-    fn client_pressure(&self) -> Pressure {
-        if self.open.len() >= SATURATED_REQUESTS {
-            Pressure::Saturated
-        } else if self.pace.has_clients(self.local.now()) {
-            Pressure::Clients
-        } else {
-            Pressure::Idle
-        }
     }
 }
 
@@ -185,7 +172,8 @@ impl Tiering {
         self.policy.set_rules(|volume| rules.get(&volume).copied().unwrap_or_default());
         self.policy.set_classes(classes.clone());
         self.policy.set_drain_only(orders.off);
-        (self.off, self.limit) = (orders.off, Some(orders.move_bytes_per_second));
+        (self.off, self.may_move) = (orders.off, orders.move_bytes_per_second > 0);
+        cx.pace.allowance.set_cap(Work::Move, orders.move_bytes_per_second);
         self.maps = orders.maps.iter().map(|map| (map.volume, map.cell_chunks)).collect();
         for device in cx.store.devices() {
             device.set_draining(orders.draining.iter().any(|name| name == device.name()));
@@ -211,12 +199,7 @@ impl Tiering {
         if !self.unloaded.is_empty() {
             return;
         }
-        let rebuilt = cx.local.counters.copied_bytes.load(Relaxed);
-        if std::mem::replace(&mut self.rebuilt_bytes, rebuilt) != rebuilt
-            || cx.transfers.is_receiving()
-        {
-            self.rebuild_until = now + REBUILD_HOLD;
-        }
+        self.policy.set_deferring(cx.pace.is_deferring());
         self.update_rooms(cx);
         let surveys = self.policy.surveys();
         self.policy.tick(now, cx);
@@ -302,16 +285,19 @@ impl Tiering {
     }
 
     fn start_moves(&mut self, cx: &mut Context<'_>) {
-        let Some(limit) = self.limit.filter(|_| cx.has_several_devices()) else { return };
-        let now = cx.uptime();
-        let pressure =
-            if now < self.rebuild_until { Pressure::Rebuild } else { cx.client_pressure() };
+        if !self.may_move || !cx.has_several_devices() {
+            return;
+        }
+        let (time, now) = (cx.local.now(), cx.uptime());
+        // Promotions that requests have triggered lower those requests' latency.
+        cx.pace.allowance.set_urgent(Class::Tiering, self.policy.has_queued());
         // Each move in flight queues 1 MiB ahead of client reads on the slow device.
-        let in_flight_max = if pressure == Pressure::Idle { MOVES_MAX } else { MOVES_MAX / 2 };
+        let in_flight_max = if cx.pace.has_clients(time) { MOVES_MAX / 2 } else { MOVES_MAX };
         for _ in 0..MOVES_MAX {
-            if self.moving.len() + 2 > in_flight_max
-                || !self.budget.allows(now, pressure.rate(limit))
-            {
+            let mut pay =
+                |at: &mut usize| cx.pace.admit(&cx.store.devices()[*at], time, Work::Move);
+            while self.unpaid.pop_front_if(&mut pay).is_some() {}
+            if !self.unpaid.is_empty() || self.moving.len() + 2 > in_flight_max {
                 return;
             }
             self.update_rooms(cx);
@@ -330,9 +316,10 @@ impl Tiering {
         };
         self.last_tag += 1;
         let (chunk, to) = (wanted.chunk.chunk.into(), STORE_TIERS[wanted.to]);
+        let source = cx.store.device_of(replica, chunk);
         let started = cx.store.move_chunk(replica, chunk, to, self.last_tag);
         if started {
-            self.budget.charge();
+            self.unpaid.extend(source);
             self.policy.started(wanted);
             self.moving.insert(self.last_tag, (wanted, now));
         }
@@ -349,6 +336,15 @@ impl Tiering {
         for (tag, moved) in finished {
             let Some((ended, began)) = self.moving.remove(&tag) else { continue };
             self.policy.finished(ended, moved, now.saturating_sub(began));
+            let replica = cx.replicas.by_segment.get(&segment_id(ended.chunk.segment));
+            if let Some(&replica) = replica.filter(|_| moved) {
+                charge(
+                    cx.store,
+                    cx.local.now(),
+                    Class::Tiering,
+                    (replica, ended.chunk.chunk.into()),
+                );
+            }
             self.moved[ended.from][ended.to] += u64::from(moved);
         }
         self.start_moves(cx);

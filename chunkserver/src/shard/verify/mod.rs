@@ -10,18 +10,14 @@ mod comparison;
 pub(super) mod scrub;
 pub(super) mod unreadable;
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use tidewater_proto::{
     entry::{Entry, Payload},
     frame::Frame,
-    geometry::{CHUNK_BYTES, is_stored_chunk},
+    geometry::is_stored_chunk,
     ids::{Epoch, ReplicaId, SegmentId, Sequence, VolumeId},
-    numeric::Pacer,
     rpc::{self, verify_body::Kind},
 };
 
@@ -35,6 +31,7 @@ use super::{
     effects::ReadFailure,
 };
 use crate::{
+    budget::Work,
     replica::Time,
     store::{ShardStore, chunk_extent},
 };
@@ -45,8 +42,6 @@ const WINDOW: usize = 4;
 const READS_MAX: usize = 16;
 /// Bytes hashed per event-loop turn. Hashing a chunk at once would stall every client request on the shard.
 const SLICE_BYTES: usize = 64 << 10;
-/// Unused rate accumulates for one tick.
-const BURST: Duration = Duration::from_millis(25);
 
 /// A shard's checks of stored data. It takes part in a migration's verification as primary or as member.
 #[derive(Default)]
@@ -55,9 +50,10 @@ pub(super) struct Verifier {
     pub(super) unreadable: Unreadable,
     /// By the local primary replica.
     comparisons: BTreeMap<ReplicaId, Comparison>,
-    pacer: Pacer,
-    /// Chunks that are being read or hashed.
+    /// Chunks that are waiting, or are being read or hashed.
     reading: BTreeSet<(ReplicaId, u32)>,
+    /// Requests that wait for the budget, oldest first.
+    waiting: VecDeque<rpc::VerifyBody>,
     hashing: VecDeque<Hashing>,
 }
 
@@ -73,7 +69,7 @@ context!(with_verifier(verifier: Verifier) {
     replicas: &'a Replicas,
     store: &'a mut ShardStore,
     peers: &'a Peers,
-    pace: &'a Pace,
+    pace: &'a mut Pace,
     events: &'a mut Events,
 });
 
@@ -116,21 +112,14 @@ impl Verifier {
         }
     }
 
-    /// Starts as many chunks as the window and `rate` allow, and returns the requests to send.
-    fn requests(&mut self, now: Time, rate: u64) -> Vec<rpc::VerifyBody> {
-        let uptime = now.since(Time(0));
+    /// Starts as many chunks as the window allows, and returns the requests to send.
+    fn requests(&mut self, now: Time) -> Vec<rpc::VerifyBody> {
         let mut running: usize =
             self.comparisons.values().map(Comparison::chunks_in_progress).sum();
         let mut requests = Vec::new();
         for comparison in self.comparisons.values_mut() {
-            while running < WINDOW && self.pacer.delay(uptime).is_zero() && comparison.start_chunk()
-            {
+            while running < WINDOW && comparison.start_chunk() {
                 running += 1;
-                self.pacer.charge(
-                    uptime,
-                    Duration::from_micros(CHUNK_BYTES * 1_000_000 / rate),
-                    BURST,
-                );
             }
             comparison.requests(now, &mut requests);
         }
@@ -162,10 +151,11 @@ impl Verifier {
             cx.local.wake();
         }
         if !self.comparisons.is_empty() {
-            for request in self.requests(cx.local.now(), cx.pace.rate()) {
+            for request in self.requests(cx.local.now()) {
                 self.send(cx, request);
             }
         }
+        self.start_reads(cx);
     }
 
     fn send(&mut self, cx: &mut Context<'_>, body: rpc::VerifyBody) {
@@ -211,14 +201,33 @@ impl Verifier {
             return self.answer(cx, Kind::Found, rpc::VerifyBody { chunks, coded, ..request });
         };
         if self.reading.insert((id, chunk)) {
-            let extent = chunk_extent(chunk, cx.local.segment_bytes).expect("checked on receipt");
-            let read = ReadJob::new(id, extent, Purpose::Verify(Box::new(request)));
-            if is_primary {
-                return cx.events.read(read);
+            self.waiting.push_back(request);
+            cx.local.wake();
+        }
+    }
+
+    /// Starts the waiting reads that the budget allows. Each replica's read is charged to its own device.
+    fn start_reads(&mut self, cx: &mut Context<'_>) {
+        for request in std::mem::take(&mut self.waiting) {
+            let (id, chunk) = (ReplicaId(request.to), request.chunk());
+            let is_primary = request.from == request.to;
+            let work = if is_primary { Work::Verify } else { Work::ReadBack };
+            if !cx.can_verify(&request) {
+                self.reading.remove(&(id, chunk));
+                self.answer(cx, Kind::Retry, request);
+            } else if cx.pace.admit(cx.store.device_for(id, chunk), cx.local.now(), work) {
+                let extent =
+                    chunk_extent(chunk, cx.local.segment_bytes).expect("checked on receipt");
+                let mut read = ReadJob::new(id, extent, Purpose::Verify(Box::new(request)));
+                if !is_primary {
+                    // Neither the cache nor block repair may hide corruption on the destination.
+                    cx.store.evict(id, extent);
+                    read = read.once();
+                }
+                cx.events.read(read);
+            } else {
+                self.waiting.push_back(request);
             }
-            // Neither the cache nor block repair may hide corruption on the destination.
-            cx.store.evict(id, extent);
-            cx.events.read(read.once());
         }
     }
 

@@ -2,24 +2,28 @@
 //! repair it.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::{collections::VecDeque, sync::atomic::Ordering::Relaxed};
+use std::{collections::VecDeque, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId};
+use tidewater_proto::{feature_level::SEGMENT_PLANNING, geometry::CHUNK_BYTES, ids::ReplicaId};
 
 use super::Context;
 use crate::{
+    budget::{ScrubPass, Work},
     replica::Time,
     shard::{Purpose, ReadJob, ShardCounters},
-    store::{ShardStore, chunk_extent},
+    store::{catalog::rows::ScrubRow, chunk_extent},
 };
 
 /// Default scrub rate per shard while clients are idle.
 pub const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
-/// Divisor applied to the scrub rate while the shard is busy.
-const BUSY_SHARE: u64 = 4;
+/// Divisor of the rate while blocks are scattered. They cost one read each, and will soon be compacted.
+const SCATTERED_SHARE: u64 = 4;
+/// A pass recounts its chunks and saves its position this many times per interval, and at least this often.
+const CHECKPOINTS: u32 = 32;
+const CHECKPOINT_PERIOD_MAX: Duration = Duration::from_secs(30);
 
-/// Delay before retrying a chunk that could not be repaired, in microseconds.
-const RETRY_DELAY_US: u64 = 5 * 60 * 1_000_000;
+/// Delay before retrying a chunk that could not be repaired.
+const RETRY_DELAY: Duration = Duration::from_mins(5);
 /// Maximum chunks queued for retry. Others wait for the next pass.
 const FAILED_MAX: usize = 64;
 
@@ -28,14 +32,18 @@ type Chunk = (ReplicaId, u32);
 /// Position and schedule of the scrub, which reads one chunk at a time.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct Scrub {
-    /// Bytes per second. 0 disables scrubbing.
-    rate: u64,
+    /// A cap of 0 disables scrubbing.
+    pass: ScrubPass,
+    /// The time up to which `pass.age` is counted.
+    aged_at: Option<Time>,
     /// The last chunk read in order.
     last: Option<Chunk>,
     /// Whether this pass began at the first chunk, and so counts as a full pass.
     is_full_pass: bool,
-    /// Earliest time of the next read.
-    due: Time,
+    /// The age of the pass at its last checkpoint, or `None` before its chunks have been counted.
+    checkpoint: Option<Duration>,
+    /// Whether the catalog has a position.
+    is_saved: bool,
     reading: Option<Chunk>,
     /// Chunks whose repair failed. They are retried because an intact replica may have been offline.
     failed: VecDeque<Chunk>,
@@ -44,30 +52,34 @@ pub(in crate::shard) struct Scrub {
 
 impl Scrub {
     pub(in crate::shard) fn new(rate: u64) -> Self {
-        Self { rate, is_full_pass: true, ..Self::default() }
+        Self {
+            pass: ScrubPass::new(rate, Duration::ZERO, 0),
+            is_full_pass: true,
+            ..Self::default()
+        }
     }
 
-    /// Starts the first pass after `replica`. A varying start lets a frequently restarted server cover all
-    /// replicas.
-    pub(in crate::shard) fn start_after(&mut self, replica: ReplicaId) {
-        (self.last, self.is_full_pass) = (Some((replica, u32::MAX)), false);
+    /// Continues the saved pass. Without one, starts after `fallback`: a varying start lets a server that is restarted
+    /// before it can save a position cover all replicas.
+    pub(in crate::shard) fn resume(
+        &mut self,
+        saved: Option<ScrubRow>,
+        fallback: Option<ReplicaId>,
+    ) {
+        if let Some(row) = saved {
+            (self.last, self.is_full_pass, self.is_saved) =
+                (Some(row.last), row.is_full_pass, true);
+            self.pass.age = Duration::from_millis(row.age_ms);
+            // The clock starts at boot, so this counts the downtime of a process, and too little after a reboot.
+            self.aged_at = Some(Time(row.saved_at_us));
+        } else if let Some(replica) = fallback {
+            (self.last, self.is_full_pass) = (Some((replica, u32::MAX)), false);
+        }
     }
 
-    fn is_due(&self, now: Time) -> bool {
-        self.rate > 0 && self.reading.is_none() && self.due <= now
-    }
-
-    /// Takes a chunk from the retry queue once the retry delay has passed.
-    fn next_failed(&mut self, now: Time) -> Option<Chunk> {
-        if now < self.again_at { None } else { self.failed.pop_front() }
-    }
-
-    /// Marks `chunk` as being read and schedules the next read. A late start does not shift the schedule.
-    fn begin(&mut self, chunk: Chunk, now: Time, busy: bool) {
-        let rate = if busy { (self.rate / BUSY_SHARE).max(1) } else { self.rate };
-        let cost = CHUNK_BYTES * 1_000_000 / rate;
-        self.reading = Some(chunk);
-        self.due = Time(self.due.0.max(now.0.saturating_sub(cost)) + cost);
+    /// The first chunk of the retry queue, once the retry delay has passed.
+    fn next_failed(&self, now: Time) -> Option<Chunk> {
+        self.failed.front().copied().filter(|_| now >= self.again_at)
     }
 
     /// Queues the current chunk for retry.
@@ -76,34 +88,81 @@ impl Scrub {
         if self.failed.len() < FAILED_MAX {
             self.failed.extend(new);
         }
-        self.again_at = Time(now.0 + RETRY_DELAY_US);
+        self.again_at = now.after(RETRY_DELAY);
     }
 
     /// Starts the next read if one is due. Its end must be passed to [`Self::finish`].
     pub(in crate::shard) fn tick(&mut self, cx: &mut Context<'_>) {
-        let now = cx.local.now();
-        if !self.is_due(now) {
+        if self.pass.cap == 0 {
             return;
         }
-        let retry = self.next_failed(now).filter(|(replica, _)| cx.replicas.has(*replica));
-        let next = retry.or_else(|| self.advance(cx.store, &cx.local.counters));
-        let Some((replica, chunk)) = next else { return };
-        // Scattered blocks cost one read each and will soon be compacted, so slow down for them too.
-        self.begin((replica, chunk), now, cx.pace.is_yielding() || cx.store.is_scattered());
+        let now = cx.local.now();
+        self.track(cx, now);
+        if self.reading.is_some() {
+            return;
+        }
+        self.failed.retain(|(replica, _)| cx.replicas.has(*replica));
+        let retry = self.next_failed(now);
+        let Some((replica, chunk)) = retry.or_else(|| cx.store.chunk_after(self.last)) else {
+            return self.end_pass(cx);
+        };
+        if !self.admit(cx, now, (replica, chunk)) {
+            return;
+        }
+        self.reading = Some((replica, chunk));
+        if retry.is_some() {
+            self.failed.pop_front();
+        } else {
+            self.last = self.reading;
+            self.pass.remaining_bytes = self.pass.remaining_bytes.saturating_sub(CHUNK_BYTES);
+        }
         let extent = chunk_extent(chunk, cx.local.segment_bytes).expect("a chunk of the segment");
         cx.events.read(ReadJob::new(replica, extent, Purpose::Scrub));
     }
 
-    /// Moves to the next stored chunk. Returns `None` at the end of a pass.
-    fn advance(&mut self, store: &ShardStore, counters: &ShardCounters) -> Option<Chunk> {
-        let next = store.chunk_after(self.last);
-        if next.is_none() {
-            let ended = self.last.is_some() && self.is_full_pass;
-            counters.scrub_rounds.fetch_add(ended.into(), Relaxed);
-            self.is_full_pass = true;
+    fn admit(&self, cx: &mut Context<'_>, now: Time, (replica, chunk): Chunk) -> bool {
+        let share = cx.pace.trough_share(now);
+        let Some(minimum) = self.pass.minimum(cx.pace.is_deferring(), share) else { return false };
+        let cap = if cx.pace.is_deferring() {
+            minimum
+        } else if cx.store.is_scattered() && !cx.pace.has_clients(now) {
+            minimum.max(self.pass.cap / SCATTERED_SHARE)
+        } else {
+            self.pass.cap
+        };
+        cx.pace.allowance.set_cap(Work::Scrub, cap);
+        cx.pace.allowance.set_minimum(Work::Scrub, minimum);
+        cx.pace.admit(cx.store.device_for(replica, chunk), now, Work::Scrub)
+    }
+
+    /// Updates the age and the remaining bytes of the pass, and saves its position.
+    fn track(&mut self, cx: &mut Context<'_>, now: Time) {
+        let pass = &mut self.pass;
+        pass.interval = cx.store.scrub_interval();
+        pass.age += self.aged_at.replace(now).map_or(Duration::ZERO, |at| now.since(at));
+        let period = (pass.interval / CHECKPOINTS).min(CHECKPOINT_PERIOD_MAX);
+        if self.checkpoint.is_none_or(|age| pass.age >= age + period) {
+            self.checkpoint = Some(pass.age);
+            pass.remaining_bytes = cx.store.chunks_after(self.last) * CHUNK_BYTES;
+            if let Some(last) = self.last.filter(|_| cx.local.feature_level >= SEGMENT_PLANNING) {
+                let (is_full_pass, age_ms) = (self.is_full_pass, pass.age.as_millis() as u64);
+                let row = ScrubRow { last, is_full_pass, age_ms, saved_at_us: now.0 };
+                cx.store.save_scrub(cx.local.index, Some(row));
+                self.is_saved = true;
+            }
         }
-        self.last = next;
-        next
+        cx.local.counters.background.set_scrub_pass(*pass);
+    }
+
+    fn end_pass(&mut self, cx: &mut Context<'_>) {
+        if self.last.take().is_some() {
+            cx.local.counters.scrub_rounds.fetch_add(self.is_full_pass.into(), Relaxed);
+            self.checkpoint = None;
+        }
+        (self.is_full_pass, self.pass.age) = (true, Duration::ZERO);
+        if std::mem::take(&mut self.is_saved) {
+            cx.store.save_scrub(cx.local.index, None);
+        }
     }
 
     /// Records that the current read, including any repair, has ended.
@@ -118,44 +177,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chunk_is_due_when_the_one_before_is_read_and_paid_for() {
-        let chunk = (ReplicaId(1), 0);
-        let second = |rate: u64, busy| {
-            let mut scrub = Scrub::new(rate);
-            assert!(scrub.is_due(Time(5)));
-            scrub.due = Time(5);
-            scrub.begin(chunk, Time(5), busy);
-            assert!(!scrub.is_due(Time(u64::MAX)), "one at a time");
-            scrub.reading = None;
-            assert!(!scrub.is_due(Time(scrub.due.0 - 1)));
-            assert!(scrub.is_due(scrub.due));
-            scrub.due.0 - 5
-        };
-        assert_eq!(second(CHUNK_BYTES, false), 1_000_000);
-        assert_eq!(second(CHUNK_BYTES, true), 4_000_000, "clients go first");
-        assert!(!Scrub::new(0).is_due(Time(9)), "none at rate 0");
-    }
-
-    #[test]
-    fn a_chunk_that_comes_late_does_not_slow_down_the_others() {
-        let mut scrub = Scrub::new(CHUNK_BYTES);
-        for late in [0, 25_000, 50_000] {
-            let now = scrub.due.0.max(10_000_000) + late;
-            scrub.begin((ReplicaId(1), 0), Time(now), false);
-            scrub.reading = None;
-        }
-        assert_eq!(scrub.due, Time(12_000_000));
-    }
-
-    #[test]
     fn an_unrepaired_chunk_is_tried_again_before_the_next_round() {
         let (mut scrub, chunk) = (Scrub::new(CHUNK_BYTES), (ReplicaId(1), 7));
+        scrub.reading = Some(chunk);
         for _ in 0..2 {
-            scrub.begin(chunk, Time(0), false);
             scrub.fail(Time(5));
             assert_eq!(scrub.next_failed(Time(6)), None);
         }
-        assert_eq!(scrub.next_failed(Time(5 + RETRY_DELAY_US)), Some(chunk));
-        assert_eq!(scrub.next_failed(Time(5 + RETRY_DELAY_US)), None);
+        assert_eq!(scrub.next_failed(Time(5).after(RETRY_DELAY)), Some(chunk));
+        assert_eq!(scrub.failed.len(), 1);
     }
 }

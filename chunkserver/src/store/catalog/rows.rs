@@ -9,6 +9,7 @@
 //! | `j`, u16 shard | u64 number of the first batch of its journal that recovery needs |
 //! | `r`, u64 replica | [`ReplicaRow`] |
 //! | `c`, u64 replica, u32 chunk, u64 owner | [`ChunkRow`] |
+//! | `s`, u16 shard | position of the scrub: u8 version, u8 is full pass, u32 chunk, u64 replica, u64 age in ms, u64 boot clock in µs |
 //! | `t`, u64 replica | heat summary, opaque to the store |
 //! | `v`, u64 fragment | the fragment's description; with u32 stripe, the checks of a parity piece |
 //! | `w`, u64 replica | write ages for erasure coding, opaque to the store |
@@ -203,6 +204,40 @@ pub fn journal_row(shard: usize, from: u64) -> (Vec<u8>, Option<Vec<u8>>) {
 /// Decodes a journal row into the first needed batch number.
 pub fn decode_journal(row: &[u8]) -> Result<u64, BadRow> {
     row.try_into().map(u64::from_le_bytes).map_err(|_| BadRow { kind: 'j' })
+}
+
+/// Key of a shard's scrub position.
+pub(crate) fn scrub_key(shard: usize) -> Vec<u8> {
+    [b"s", &(shard as u16).to_be_bytes()[..]].concat()
+}
+
+/// The position of an unfinished scrub pass.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ScrubRow {
+    /// The last chunk that the pass has read.
+    pub(crate) last: (ReplicaId, u32),
+    pub(crate) is_full_pass: bool,
+    pub(crate) age_ms: u64,
+    /// The reading of the boot clock that belongs to `age_ms`.
+    pub(crate) saved_at_us: u64,
+}
+
+impl ScrubRow {
+    pub(crate) fn encode(self) -> Vec<u8> {
+        let mut row = vec![ROW_VERSION, self.is_full_pass.into()];
+        row.put_u32(self.last.1);
+        for field in [self.last.0.0, self.age_ms, self.saved_at_us] {
+            row.put_u64(field);
+        }
+        row
+    }
+
+    pub(crate) fn decode(row: &[u8]) -> Option<Self> {
+        let mut fields = Fields(row.strip_prefix(&[ROW_VERSION])?);
+        let (is_full_pass, chunk) = (fields.u8()? != 0, fields.u32()?);
+        let last = (ReplicaId(fields.u64()?), chunk);
+        Some(Self { last, is_full_pass, age_ms: fields.u64()?, saved_at_us: fields.u64()? })
+    }
 }
 
 /// Key of a replica.

@@ -28,7 +28,10 @@ use tidewater_proto::{
 };
 
 use super::disk::{Disk, DiskError, DiskFile, DiskOp, Mode, Part};
-use crate::sharing::{BLOCK_COST, cost};
+use crate::{
+    budget::DeviceBudget,
+    sharing::{BLOCK_COST, cost},
+};
 use busy_time::BusyTime;
 pub(crate) use busy_time::Totals;
 use host_time::HostTime;
@@ -120,6 +123,7 @@ pub struct Device {
     scheduler: SharedScheduler,
     limits: Limits,
     bucket: Mutex<Bucket>,
+    budget: Mutex<DeviceBudget>,
     time: Arc<dyn HostTime>,
     failed: AtomicBool,
     draining: AtomicBool,
@@ -176,6 +180,7 @@ impl Device {
             scheduler: SharedScheduler::new(spec.limits.is_unlimited() && spec.tier != Tier::Hdd),
             limits: spec.limits,
             bucket: Mutex::default(),
+            budget: Mutex::default(),
             time: Arc::clone(spec.time),
             failed: AtomicBool::new(false),
             draining: AtomicBool::new(false),
@@ -193,6 +198,11 @@ impl Device {
     /// The device's speed class.
     pub fn tier(&self) -> Tier {
         self.tier
+    }
+
+    /// The budget that the background work of all shards shares.
+    pub(crate) fn budget(&self) -> MutexGuard<'_, DeviceBudget> {
+        self.budget.lock().expect("lock is not poisoned")
     }
 
     /// Starts or stops a drain, until the next restart. A draining device receives chunks only if all others are full.

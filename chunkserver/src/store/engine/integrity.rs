@@ -1,6 +1,6 @@
 //! Scrub iteration and requests to repair corrupt blocks.
 
-use std::ops::Bound;
+use std::{ops::Bound, time::Duration};
 
 use tidewater_proto::{
     entry::Payload,
@@ -9,7 +9,10 @@ use tidewater_proto::{
 };
 
 use super::ShardStore;
-use crate::store::destage::{BlockRepair, Job};
+use crate::store::{
+    catalog::rows::{ScrubRow, scrub_key},
+    destage::{BlockRepair, Job},
+};
 
 impl ShardStore {
     /// Returns the next chunk to scrub, ordered by replica and chunk number, or `None` at the end.
@@ -21,6 +24,33 @@ impl ShardStore {
             let mut chunks = state.chunks.starting_at(from);
             chunks.find(|(_, mapped)| mapped.data).map(|(chunk, _)| (replica, chunk))
         })
+    }
+
+    /// The number of chunks that [`chunk_after`](Self::chunk_after) has yet to return.
+    pub(crate) fn chunks_after(&self, last: Option<(ReplicaId, u32)>) -> u64 {
+        let start = last.map_or(Bound::Unbounded, |(replica, _)| Bound::Included(replica));
+        let counts = self.replicas.range((start, Bound::Unbounded)).map(|(&replica, state)| {
+            let Some((_, chunk)) = last.filter(|(of, _)| *of == replica) else {
+                return state.chunks.stored;
+            };
+            let rest = state.chunks.starting_at(chunk.saturating_add(1));
+            rest.filter(|(_, mapped)| mapped.data).count() as u64
+        });
+        counts.sum()
+    }
+
+    pub(crate) fn scrub_interval(&self) -> Duration {
+        self.store.config.scrub_interval
+    }
+
+    /// Saves or deletes the position of a shard's scrub, in the background.
+    pub(crate) fn save_scrub(&mut self, shard: usize, row: Option<ScrubRow>) {
+        self.destager.give(Job::Write(vec![(scrub_key(shard), row.map(ScrubRow::encode))]));
+    }
+
+    /// Reads the position of a shard's scrub. It is advisory, so an unreadable row counts as absent.
+    pub(crate) fn load_scrub(&self, shard: usize) -> Option<ScrubRow> {
+        ScrubRow::decode(&self.store.catalog.get(&scrub_key(shard)).ok()??)
     }
 
     /// Whether every entry of the replica up to `sequence` has left the overlay for the device.

@@ -117,6 +117,17 @@ impl ShardStore {
         self.device_index(self.device_id(replica, chunk)?)
     }
 
+    /// The device that holds a chunk, or else the one that would receive it.
+    pub(crate) fn device_for(&self, replica: ReplicaId, chunk: u32) -> &Device {
+        let devices = self.devices();
+        if let [only] = devices {
+            return only;
+        }
+        let holder = self.device_of(replica, chunk).map(|index| &devices[index]);
+        let receiver = || self.store.candidates(replica, None).first().copied();
+        holder.or_else(receiver).unwrap_or(&devices[0])
+    }
+
     /// Lists a replica's stored chunks numbered `from` or higher, each with the index of its device.
     pub fn chunk_devices(
         &self,

@@ -106,6 +106,7 @@ pub struct Policy {
     /// The trials of all volumes together.
     payback: Payback,
     drain_only: bool,
+    is_deferring: bool,
     accesses: [u64; TIERS],
     surveys: u64,
 }
@@ -138,6 +139,7 @@ impl Policy {
             rejected: 0,
             payback: Payback::default(),
             drain_only: false,
+            is_deferring: false,
             accesses: [0; TIERS],
             surveys: 0,
         }
@@ -172,6 +174,11 @@ impl Policy {
     /// Suspends or resumes all moves other than those that a rule or a drain requires.
     pub fn set_drain_only(&mut self, drain_only: bool) {
         self.drain_only = drain_only;
+    }
+
+    /// Suspends or resumes the demotion of chunks that have passed their cold-after time, from the next survey.
+    pub(crate) fn set_deferring(&mut self, is_deferring: bool) {
+        self.is_deferring = is_deferring;
     }
 
     /// Updates the space of each tier. A tier without a usable device is `None`.
@@ -313,6 +320,7 @@ impl Policy {
             volumes: &mut self.volumes,
             classes: &self.classes,
             tiers: self.tiers,
+            is_deferring: self.is_deferring,
         };
         let Some(found) = self.survey.step(time, &mut state, placement) else { return };
         self.found = found;

@@ -12,6 +12,7 @@
 //! | `draft` | the placement under construction |
 //! | `handover`, `copy`, `room` | the actions, cheapest first |
 //! | `destination` | the choice of a server for a replica |
+//! | `troughs` | the steps in which a server is quiet |
 //! | `propose` | proposals and their explanations |
 
 mod copy;
@@ -27,6 +28,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod timeline;
+mod troughs;
 
 use draft::Draft;
 pub use input::{
@@ -37,6 +39,7 @@ use overload::{Basis, Overload};
 pub use table::overload_cost;
 use table::{Table, Weights};
 pub use timeline::{HORIZON, Load, SUSTAIN, Timeline};
+pub use troughs::{Troughs, troughs};
 
 use crate::planner::Hold;
 

@@ -123,6 +123,10 @@ pub(crate) fn raised(node: &Node) -> Raised {
         (server.to_string(), message)
     });
     raised.insert("SERVER_OUTDATED", outdated.collect());
+    let late = reports(node, &view.state, &detector).filter_map(|(server, health)| {
+        Some((server.to_string(), findings::late_scrub(health.late_scrub.as_ref()?)))
+    });
+    raised.insert("SCRUB_OVERDUE", late.collect());
     raised
 }
 

@@ -19,6 +19,7 @@
 //! | `warm`, `memory` | restore what was learned before a restart |
 //! | `outlook` | demand, peaks and affinity scores |
 //! | `published` | the scores and peaks that other tasks read |
+//! | `schedule` | the forecast troughs of each server |
 //! | `round` | one step of the planning loop |
 //! | `input`, `decide` | the planner's input, policy and commands |
 
@@ -40,6 +41,7 @@ mod profile;
 mod published;
 mod round;
 mod sample;
+mod schedule;
 mod strain;
 mod tally;
 mod tasks;
@@ -54,11 +56,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_proto::ids::{SegmentId, VolumeId};
+use tidewater_proto::{
+    ids::{SegmentId, ServerId, VolumeId},
+    rpc,
+};
 
 pub(crate) use self::tasks::run;
-use self::{models::Models, monitor::Monitor, published::Published};
-use crate::state::predict::INTERVALS_MS;
+use self::{models::Models, monitor::Monitor, published::Published, schedule::Schedule};
+use crate::{health::detector::Millis, state::predict::INTERVALS_MS};
 
 pub(crate) struct Predictor {
     /// Held for up to the length of a step's forecasts, so lock it only on a blocking thread.
@@ -66,12 +71,18 @@ pub(crate) struct Predictor {
     /// Held for up to the length of a frame's work, so the same applies.
     monitor: Arc<Mutex<Monitor>>,
     published: Mutex<Published>,
+    schedule: Mutex<Schedule>,
 }
 
 impl Default for Predictor {
     fn default() -> Self {
         let models = Arc::new(Mutex::new(Models::new(*INTERVALS_MS.end())));
-        Self { models, monitor: Arc::default(), published: Mutex::default() }
+        Self {
+            models,
+            monitor: Arc::default(),
+            published: Mutex::default(),
+            schedule: Mutex::default(),
+        }
     }
 }
 
@@ -101,6 +112,16 @@ impl Predictor {
         let (published, now) = (lock(&self.published), Instant::now());
         let peaks = published.coming.iter();
         peaks.map(|&(segment, start)| (segment, start.saturating_duration_since(now))).collect()
+    }
+
+    /// The server's forecast troughs, relative to `now`.
+    pub(crate) fn troughs(&self, server: ServerId, now: Millis) -> rpc::BackgroundOrder {
+        lock(&self.schedule).order(server, now)
+    }
+
+    /// Whether the server has forecast troughs, and `now` lies outside them.
+    pub(crate) fn is_peak(&self, server: ServerId, now: Millis) -> bool {
+        lock(&self.schedule).is_peak(server, now)
     }
 
     /// Calls `read` with the models on a blocking thread. Returns `None` if the node is stopping.

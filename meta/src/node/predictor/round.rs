@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use tidewater_predict::{
-    balancer::{self, Plan, Timeline},
+    balancer::{self, Plan, Timeline, Troughs},
     planner::Hold,
 };
 use tidewater_proto::ids::{ServerId, VolumeId};
@@ -29,6 +29,7 @@ pub(crate) struct Round {
     plan: Plan,
     /// The period for which placements were chosen.
     pub(super) period_ms: Option<u64>,
+    pub(super) troughs: BTreeMap<ServerId, Troughs>,
 }
 
 impl Round {
@@ -69,7 +70,9 @@ impl Round {
             }
         };
         let period_ms = timeline.period().map(|steps| steps as u64 * models.interval_ms);
-        Self { input, plan, period_ms }
+        let troughs = input.servers.iter().zip(balancer::troughs(&input.cluster, &timeline));
+        let troughs = troughs.filter_map(|(&id, found)| Some((id, found?))).collect();
+        Self { input, plan, period_ms, troughs }
     }
 
     /// Takes the proposals and returns the commands that carry them out.

@@ -19,6 +19,7 @@ use super::{
     published::Published,
     round::Round,
     sample::{Sample, Sampler},
+    schedule::Schedule,
     training::Allowance,
     warm,
 };
@@ -196,6 +197,11 @@ fn plan(node: &Node, models: &mut Models, leads: bool) -> Vec<Op> {
     let gauges = lock(&predictor.monitor).gauges.servers.clone();
     with_sources(node, |sources| {
         let mut round = Round::run(sources, models, &gauges, leads);
+        *lock(&predictor.schedule) = Schedule {
+            planned_at: node.now(),
+            step_ms: models.interval_ms,
+            servers: std::mem::take(&mut round.troughs),
+        };
         let held = round.held();
         for (id, volume) in &mut models.volumes {
             volume.outlook.hold = held.get(id).copied();

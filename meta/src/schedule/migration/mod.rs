@@ -19,9 +19,10 @@ use super::World;
 use crate::{
     health::detector::{Liveness, Millis},
     state::{
+        State,
         apply::migration::ACTOR,
         command::Command,
-        migration::{MigrationRow, Op, Phase},
+        migration::{MigrationRow, Op, Phase, Reason},
     },
 };
 
@@ -35,6 +36,15 @@ const DESTINATION_GRACE: Millis = 5_000;
 const DELETION_GRACE: Millis = 10_000;
 /// Commands per migration and round.
 const COMMANDS_MAX: usize = 256;
+
+/// Whether `server` stores a volume that the planner is moving to relieve or prevent an overload.
+pub(crate) fn is_urgent_on(state: &State, server: ServerId) -> bool {
+    state.migrations.running.iter().any(|(&volume, row)| {
+        let key = |index| (server, SegmentId { volume, index });
+        matches!(row.spec.reason, Reason::Predicted | Reason::Reactive | Reason::MakeRoom)
+            && state.index.copies.range(key(0)..=key(u32::MAX)).next().is_some()
+    })
+}
 
 impl World<'_> {
     fn is_alive(&self, server: ServerId) -> bool {
