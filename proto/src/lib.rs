@@ -44,6 +44,8 @@ pub mod snapshot;
 #[doc(hidden)]
 pub mod testing;
 pub mod tiering;
+#[doc(hidden)]
+pub mod units;
 pub mod wire;
 
 pub use net::{link, meta_client, socket, tls, transport, unix};
