@@ -11,7 +11,10 @@ use tidewater_proto::{
 use super::{attachments, failure::Failure, snapshot, unary_service, wire};
 use crate::{
     node::{Node, group::Group as _},
-    state::{State, apply::snapshot::ancestor_attachment, outcome::Rejected, rows::AttachmentRow},
+    state::{
+        State, apply::snapshot::ancestor_attachment, command::Command, outcome::Rejected,
+        rows::AttachmentRow, snapshot::Op,
+    },
     telemetry,
 };
 
@@ -24,6 +27,7 @@ unary_service! {
     open_ancestor(AncestorRequest) -> AttachReply;
     get_ancestor(AncestorRequest) -> Attachment;
     create_temporary_snapshot(CreateSnapshotRequest) -> ListSnapshotsReply;
+    release_snapshot(SnapshotRequest) -> Empty;
     report_mount(MountReport) -> Empty;
 }
 
@@ -137,4 +141,12 @@ async fn create_temporary_snapshot(
     node.linearized().await?;
     let temporary = node.live.read().state.check_level(SEGMENT_PLANNING).is_ok();
     snapshot::take(node, request, temporary).await
+}
+
+async fn release_snapshot(
+    node: &Node,
+    rpc::SnapshotRequest { volume, name }: rpc::SnapshotRequest,
+) -> Result<rpc::Empty, Failure> {
+    node.propose(Command::Snapshot(Op::Release { volume, name })).await?;
+    Ok(rpc::Empty {})
 }

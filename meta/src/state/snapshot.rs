@@ -171,6 +171,11 @@ pub(crate) enum Op {
         name: String,
         owner: String,
     },
+    /// Deletes a snapshot, or frees its name and makes it temporary if it has clones.
+    Release {
+        volume: String,
+        name: String,
+    },
     Clone {
         volume: String,
         snapshot: String,
@@ -216,6 +221,7 @@ impl Op {
             Self::Prepare(_)
             | Self::Hold { .. }
             | Self::Restart { .. }
+            | Self::Release { .. }
             | Self::DeleteOwn { .. } => feature_level::SEGMENT_PLANNING,
         }
     }

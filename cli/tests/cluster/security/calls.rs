@@ -48,7 +48,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Limits/SetVolumeLimits Limits/CreateLimitedVolume
          Migrations/SetReplicas Pins/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
          Failovers/ApplyProgram Failovers/ControlProgram
-         Attachments/CreateTemporarySnapshot Backups/ExpectBackups
+         Attachments/CreateTemporarySnapshot Attachments/ReleaseSnapshot Backups/ExpectBackups
          Predictions/SetPredictSettings Predictions/RetrainModels Predictions/ApproveDecision Predictions/VetoDecision
          Snapshots/CreateSnapshot Snapshots/DeleteSnapshot Snapshots/CloneSnapshot Snapshots/SetSnapshotSchedule
          Tiering/SetTierPolicy Tiering/DrainDevice Erasure/SetErasurePolicy Erasure/EncodeVolume Erasure/ThawVolume",

@@ -95,6 +95,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Attachments", "OpenAncestor" | "GetAncestor") => {
             or_program!(USE, |s, r: AncestorRequest| s.ancestor(r))
         }
+        ("Attachments", "ReleaseSnapshot") => only(ADMIN),
         ("Attachments", "CreateTemporarySnapshot") => {
             or_program!(ADMIN, |s, r: CreateSnapshotRequest| s.volumes(&r.volumes))
         }

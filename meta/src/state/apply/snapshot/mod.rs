@@ -50,6 +50,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::Abort { id } => Ok(abort(step, *id)),
         Op::Delete { volume, name, actor } => delete(step, volume, name, actor),
         Op::DeleteOwn { volume, name, owner } => delete_own(step, volume, name, owner),
+        Op::Release { volume, name } => release(step, volume, name),
         Op::Clone { volume, snapshot, name } => access::clone(step, volume, snapshot, name),
         Op::Attach { attach, snapshot, roll_back_to } => {
             access::attach(step, attach, snapshot, roll_back_to)
@@ -247,6 +248,22 @@ fn delete_own(step: &mut Step<'_>, volume: &str, name: &str, owner: &str) -> Out
         )));
     }
     delete_key(step, key, owner)
+}
+
+fn release(step: &mut Step<'_>, volume: &str, name: &str) -> Outcome {
+    let (key, row) = step.state.snapshot_named(volume, name)?;
+    if !step.state.snapshots.clones.iter().any(|(_, clone)| clone.parent == key) {
+        return delete_key(step, key, "operator");
+    }
+    let (name, label) = (format!(".released-{}", key.id), step.state.snapshot_label(key));
+    if step.state.snapshots.named(key.volume, &name).is_some_and(|(other, _)| other != key) {
+        return Err(Rejected::SnapshotExists { name: format!("{volume}@{name}") });
+    }
+    let detail = format!("released as {name:?}");
+    let row = SnapshotRow { name, temporary: true, scheduled: false, ..row.clone() };
+    step.state.snapshots.rows.insert(key, row);
+    note(step, "operator", label, detail);
+    Ok(Applied::Done)
 }
 
 fn delete_key(step: &mut Step<'_>, key: SnapshotKey, actor: &str) -> Outcome {

@@ -299,3 +299,18 @@ fn programs_create_no_snapshots_below_feature_level_2() {
     world.run(Command::CreateVolume(volume("v", 1))).unwrap();
     assert!(world.refusal(owned_op("s")).contains("feature level 2"));
 }
+
+#[test]
+fn a_released_snapshot_frees_its_name_and_stays_for_its_clone() {
+    let mut world = World::with_segments(1);
+    let release = || Op::Release { volume: "v".into(), name: "s".into() };
+    let id = world.take("s");
+    world.snapshot_op(clone_op("s")).unwrap();
+    world.snapshot_op(release()).unwrap();
+    let (key, row) = world.state.snapshot_named("v", &format!(".released-{id}")).unwrap();
+    assert_eq!((key.id, row.temporary), (id, true));
+
+    world.take("s");
+    world.snapshot_op(release()).unwrap();
+    assert_eq!(world.state.snapshots.of(VOLUME).count(), 1, "a snapshot without clones is deleted");
+}
