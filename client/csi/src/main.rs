@@ -1,3 +1,5 @@
-//! The CSI driver.
+//! The `tidewater-csi` binary.
 
-fn main() {}
+fn main() -> std::process::ExitCode {
+    tidewater_csi::main()
+}

@@ -1,0 +1,14 @@
+//! Generates the gRPC types from every file in `proto/`, without protoc.
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let mut sources = Vec::new();
+    for entry in std::fs::read_dir("proto")? {
+        sources.push(entry?.path());
+    }
+    sources.retain(|path| path.extension().is_some_and(|extension| extension == "proto"));
+    sources.sort();
+    let files = protox::compile(sources, ["proto"])?;
+    tonic_prost_build::configure().btree_map(".").compile_fds(files)?;
+    println!("cargo:rerun-if-changed=proto");
+    Ok(())
+}

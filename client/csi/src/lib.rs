@@ -1,0 +1,46 @@
+//! Tidewater's driver for the Container Storage Interface. See docs/internals/kubernetes.md.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `args`, `serve` | the command line; sockets, probes and signals |
+//! | `identity`, `controller`, `node` | the three CSI services |
+//! | `kubernetes` | the loops that provision, delete and resize volumes, and that handle node loss |
+//! | `parameters`, `capability` | what a volume may be asked to be, and how it may be used |
+//! | `operations`, `status` | deadlines, exclusion and error codes of calls |
+
+mod args;
+mod capability;
+mod controller;
+mod identity;
+mod kubernetes;
+mod node;
+mod operations;
+mod parameters;
+mod serve;
+mod status;
+
+use std::process::ExitCode;
+
+/// The CSI messages, clients and servers. They are exported for tests.
+#[doc(hidden)]
+#[allow(missing_docs, clippy::pedantic, clippy::all, unreachable_pub)]
+pub mod spec {
+    tonic::include_proto!("csi.v1");
+}
+
+/// The driver's name. It is stored in storage classes and persistent volumes, so it must never change.
+const DRIVER: &str = "csi.tidewater.dev";
+
+/// Runs the command in the process's arguments.
+pub fn main() -> ExitCode {
+    if let Some(code) = node::helper() {
+        return code;
+    }
+    match args::run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! What every subcommand needs to run as a server: a runtime, a socket, probes and signals.
+
+use std::{
+    fs, future, net::SocketAddr, os::unix::fs::FileTypeExt as _, path::Path, time::Duration,
+};
+
+use anyhow::{Context as _, bail};
+use axum::{Router, http::StatusCode, routing::get};
+use tidewater_client::{Cluster, rpc};
+use tokio::{
+    net::{TcpListener, UnixListener},
+    signal::unix::{SignalKind, signal},
+};
+use tokio_stream::wrappers::UnixListenerStream;
+
+/// Longer than one attempt of a call, so that a single dead meta node does not fail the probe.
+const READY_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Runs `main`, and returns without waiting for tasks that may be blocked on a dead mount.
+pub(crate) fn block_on(main: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = runtime.context("cannot start the runtime")?;
+    let result = runtime.block_on(main);
+    runtime.shutdown_background();
+    result
+}
+
+/// Listens at `path`, replacing the socket of an earlier run.
+pub(crate) fn listen(path: &Path) -> anyhow::Result<UnixListenerStream> {
+    let bind = || {
+        if let Some(directory) = path.parent() {
+            fs::create_dir_all(directory)?;
+        }
+        if fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
+            fs::remove_file(path)?;
+        }
+        UnixListener::bind(path)
+    };
+    let listener = bind().with_context(|| format!("cannot listen at {}", path.display()))?;
+    Ok(UnixListenerStream::new(listener))
+}
+
+/// Waits for SIGTERM or SIGINT.
+pub(crate) async fn terminated() {
+    let received = async |kind| match signal(kind) {
+        Ok(mut signals) => signals.recv().await,
+        // Without a handler, the signal's default action ends the process.
+        Err(_) => future::pending().await,
+    };
+    tokio::select! {
+        _ = received(SignalKind::terminate()) => {}
+        _ = received(SignalKind::interrupt()) => {}
+    }
+}
+
+/// Serves `/healthz` and `/readyz` at `address`, if there is one. Returns only on an error.
+///
+/// Liveness does not depend on the cluster, because a restart would not end an outage.
+pub(crate) async fn health(
+    address: Option<SocketAddr>,
+    cluster: Option<Cluster>,
+) -> anyhow::Result<()> {
+    let Some(address) = address else { return future::pending().await };
+    let listener = TcpListener::bind(address).await;
+    let listener = listener.with_context(|| format!("cannot listen for probes at {address}"))?;
+    let routes = Router::new()
+        .route("/healthz", get(|| async { "ok\n" }))
+        .route("/readyz", get(move || readiness(cluster.clone())));
+    axum::serve(listener, routes).await.context("cannot serve probes")?;
+    bail!("the probe server at {address} has stopped")
+}
+
+async fn readiness(cluster: Option<Cluster>) -> (StatusCode, String) {
+    let ready = (StatusCode::OK, "ok\n".to_owned());
+    let Some(cluster) = cluster else { return ready };
+    // A probe that hangs up must not cancel the call, which moves on to another meta node only after a timeout.
+    let call = tokio::spawn(async move { cluster.status(rpc::StatusRequest {}).await });
+    match tokio::time::timeout(READY_TIMEOUT, call).await {
+        Ok(Ok(Ok(_))) => ready,
+        Ok(Ok(Err(error))) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, "no meta node answers\n".to_owned()),
+    }
+}

@@ -1,0 +1,4 @@
+//! Tests of the driver's gRPC services against real clusters, without Kubernetes.
+
+mod controller;
+mod support;
