@@ -166,7 +166,9 @@ fn parameters(name: &str, lifetime: Duration, limit: i64) -> Result<CertificateP
 
 /// Describes a certificate.
 fn describe(certificate: &pki::Certificate, revoked: &Revoked) -> Certificate {
-    let (name, role, volumes) = match Identity::of_certificate(&certificate.der) {
+    let identity = Identity::of_certificate(&certificate.der);
+    let programs = identity.as_ref().map(|identity| identity.programs.clone()).unwrap_or_default();
+    let (name, role, volumes) = match identity {
         Ok(identity) => (identity.name, identity.role.name(), identity.volumes),
         Err(_) if certificate.is_ca => (certificate.name.clone(), "ca", Vec::new()),
         Err(_) => (certificate.name.clone(), "unknown", Vec::new()),
@@ -177,7 +179,7 @@ fn describe(certificate: &pki::Certificate, revoked: &Revoked) -> Certificate {
         false => "valid",
     };
     let (serial, expires) = (hex(&certificate.serial), chain::date(certificate.until));
-    Certificate { name, role, volumes, serial, expires, state, published: None }
+    Certificate { name, role, volumes, programs, serial, expires, state, published: None }
 }
 
 /// Describes a revoked certificate of which only the serial number is known.
@@ -186,6 +188,7 @@ fn describe_unrecorded(serial: &[u8]) -> Certificate {
         name: String::new(),
         role: "unknown",
         volumes: Vec::new(),
+        programs: Vec::new(),
         serial: hex(serial),
         expires: String::new(),
         state: "revoked",

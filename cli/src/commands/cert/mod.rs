@@ -50,6 +50,9 @@ pub(crate) enum Verb {
         /// Volume granted to a program; a trailing * matches any suffix (repeatable)
         #[arg(long = "volume", value_name = "VOLUME")]
         volumes: Vec<String>,
+        /// Other program for which a program may act, as a Kubernetes node does; a trailing * matches any suffix (repeatable)
+        #[arg(long = "program", value_name = "PROGRAM")]
+        programs: Vec<String>,
         /// Host name or IP address that NBD clients or browsers connect to (repeatable)
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
@@ -119,6 +122,8 @@ struct Certificate {
     name: String,
     role: &'static str,
     volumes: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    programs: Vec<String>,
     serial: String,
     expires: String,
     state: &'static str,
@@ -136,8 +141,8 @@ pub(crate) fn run(
     let publisher = Publisher { endpoints, timeout };
     match verb {
         Verb::Init { ca, valid_for } => output.one(&Authority::create(&ca.ca, valid_for.0)?),
-        Verb::Issue { name, ca, role, volumes, hosts, valid_for, out } => {
-            let identity = identity(name, role, volumes)?;
+        Verb::Issue { name, ca, role, volumes, programs, hosts, valid_for, out } => {
+            let identity = identity(name, role, volumes, programs)?;
             let authority = Authority::open(&ca.ca)?;
             if let Some(Span(lifetime)) = valid_for {
                 authority.check_lifetime(lifetime)?;
@@ -180,16 +185,22 @@ pub(crate) fn run(
     }
 }
 
-fn identity(name: String, role: RoleName, volumes: Vec<String>) -> Result<Identity, Failure> {
+fn identity(
+    name: String,
+    role: RoleName,
+    volumes: Vec<String>,
+    programs: Vec<String>,
+) -> Result<Identity, Failure> {
     let usage = |message: String| Err(Failure::new(Code::Usage, message));
-    for text in volumes.iter().chain([&name]) {
+    let grants = || volumes.iter().chain(&programs);
+    for text in grants().chain([&name]) {
         if !(1..=NAME_BYTES_MAX).contains(&text.len()) || text.chars().any(char::is_control) {
             return usage(format!(
                 "invalid name {text:?}: use 1 to {NAME_BYTES_MAX} bytes without control characters"
             ));
         }
     }
-    if let Some(grant) = volumes.iter().find(|v| v.strip_suffix('*').unwrap_or(v).contains('*')) {
+    if let Some(grant) = grants().find(|v| v.strip_suffix('*').unwrap_or(v).contains('*')) {
         return usage(format!("invalid grant {grant:?}: * matches only at the end"));
     }
     let role = match role {
@@ -201,7 +212,10 @@ fn identity(name: String, role: RoleName, volumes: Vec<String>) -> Result<Identi
     if role != Role::Program && !volumes.is_empty() {
         return usage("--volume applies only to --role program".to_owned());
     }
-    let identity = Identity::new(name, role, volumes);
+    if role != Role::Program && !programs.is_empty() {
+        return usage("--program applies only to --role program".to_owned());
+    }
+    let identity = Identity::new(name, role, volumes).with_programs(programs);
     if identity.uris().iter().map(String::len).sum::<usize>() > NAMES_BYTES_MAX {
         return usage("too many volumes for one certificate; grant a prefix with *".to_owned());
     }

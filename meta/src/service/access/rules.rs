@@ -67,7 +67,10 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Meta", "ListServers" | "ListVolumes" | "ListPrograms" | "ListEvents") => only(READ),
         ("Meta", "CreateVolume" | "ResizeVolume" | "RenameVolume") => only(ADMIN),
         ("Meta", "DeleteVolume" | "RestoreVolume" | "PurgeVolume") => only(ADMIN),
-        ("Meta", "MovePrimary" | "ForceSegment" | "RemoveProgram") => only(ADMIN),
+        ("Meta", "MovePrimary" | "ForceSegment") => only(ADMIN),
+        ("Meta", "RemoveProgram") => {
+            or_program!(ADMIN, |s, r: RemoveProgramRequest| s.remove_program(&r))
+        }
         ("Meta", "GetVolume") => or_program!(READ, |s, r: GetVolumeRequest| s.lookup(&r.name)),
         ("Meta", "RegisterProgram") => {
             or_program!(USE, |s, r: RegisterProgramRequest| s.program(&r.name))

@@ -1,4 +1,4 @@
-//! Checks that a program's request concerns only its own name and its granted volumes.
+//! Checks that a program's request concerns only its own name and its granted volumes and programs.
 
 use tidewater_proto::{
     grants,
@@ -62,7 +62,18 @@ impl Scope<'_> {
             "" => forbidden("see all programs", "the role viewer or admin"),
             _ => forbidden(&format!("act as program {name:?}"), "a certificate with that name"),
         };
-        (name == self.identity.name).then_some(()).ok_or_else(denial)
+        (!name.is_empty() && self.identity.may_act_as(name)).then_some(()).ok_or_else(denial)
+    }
+
+    /// A host removes the instances that have exited, and then a program that has none left.
+    pub(super) fn remove_program(&self, request: &rpc::RemoveProgramRequest) -> Result<(), Denial> {
+        let rpc::RemoveProgramRequest { name, instance } = request;
+        let is_unused = self.state.programs.get(name).is_none_or(|row| row.instances.is_empty());
+        let is_allowed = self.identity.manages(name)
+            && !self.state.failover.programs.contains(name)
+            && (is_unused || !instance.is_empty());
+        let denial = || forbidden(&format!("remove program {name:?}"), "the role admin");
+        is_allowed.then_some(()).ok_or_else(denial)
     }
 
     pub(super) fn volume(&self, name: &str) -> Result<(), Denial> {

@@ -8,6 +8,7 @@ use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 /// with other services does not grant one by accident.
 const ROLE_URI: &str = "urn:tidewater:role:";
 const VOLUME_URI: &str = "urn:tidewater:volume:";
+const PROGRAM_URI: &str = "urn:tidewater:program:";
 
 /// What the holder of a certificate may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,7 +20,7 @@ pub enum Role {
     Viewer,
     /// A meta node, a chunkserver or a gateway for any volume.
     Server,
-    /// Uses the granted volumes, in its own name.
+    /// Uses the granted volumes, in its own name or that of a granted program.
     Program,
 }
 
@@ -48,12 +49,27 @@ pub struct Identity {
     pub role: Role,
     /// Volumes granted to a program: names, or prefixes followed by `*`.
     pub volumes: Vec<String>,
+    /// Other programs for which a program may act, in the same form. A host that runs them needs this.
+    pub programs: Vec<String>,
+}
+
+fn is_granted(grants: &[String], name: &str) -> bool {
+    grants.iter().any(|grant| match grant.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == grant,
+    })
 }
 
 impl Identity {
     /// Creates an identity, for issuing a certificate.
     pub fn new(name: impl Into<String>, role: Role, volumes: Vec<String>) -> Self {
-        Self { name: name.into(), role, volumes }
+        Self { name: name.into(), role, volumes, programs: Vec::new() }
+    }
+
+    /// Sets the other programs for which a program may act.
+    #[must_use]
+    pub fn with_programs(self, programs: Vec<String>) -> Self {
+        Self { programs, ..self }
     }
 
     /// Reads the identity from a DER certificate, without verifying the certificate.
@@ -82,25 +98,29 @@ impl Identity {
         if name.is_empty() || name.chars().any(char::is_control) {
             return Err("the certificate's common name is empty or has control characters");
         }
-        let (mut roles, mut volumes) = (Vec::new(), Vec::new());
+        let (mut roles, mut volumes, mut programs) = (Vec::new(), Vec::new(), Vec::new());
         for uri in uris {
             if let Some(text) = uri.strip_prefix(ROLE_URI) {
                 let role = Role::ALL.into_iter().find(|role| role.name() == text);
                 roles.push(role.ok_or("the certificate names an unknown role")?);
             } else if let Some(text) = uri.strip_prefix(VOLUME_URI) {
                 volumes.push(decode(text).ok_or("the certificate has a malformed volume grant")?);
+            } else if let Some(text) = uri.strip_prefix(PROGRAM_URI) {
+                programs.push(decode(text).ok_or("the certificate has a malformed program grant")?);
             }
         }
         let [role] = roles[..] else {
             return Err("the certificate must have one URI name urn:tidewater:role:ROLE");
         };
-        Ok(Self::new(name, role, volumes))
+        Ok(Self::new(name, role, volumes).with_programs(programs))
     }
 
     /// The URI subject alternative names that encode the role and the grants.
     pub fn uris(&self) -> Vec<String> {
         let grants = self.volumes.iter().map(|volume| format!("{VOLUME_URI}{}", encode(volume)));
-        [format!("{ROLE_URI}{}", self.role.name())].into_iter().chain(grants).collect()
+        let programs = self.programs.iter().map(|name| format!("{PROGRAM_URI}{}", encode(name)));
+        let role = format!("{ROLE_URI}{}", self.role.name());
+        [role].into_iter().chain(grants).chain(programs).collect()
     }
 
     /// Whether the subject may read and write the volume called `name`.
@@ -108,10 +128,7 @@ impl Identity {
         match self.role {
             Role::Admin | Role::Server => true,
             Role::Viewer => false,
-            Role::Program => self.volumes.iter().any(|grant| match grant.strip_suffix('*') {
-                Some(prefix) => name.starts_with(prefix),
-                None => name == grant,
-            }),
+            Role::Program => is_granted(&self.volumes, name),
         }
     }
 
@@ -120,8 +137,13 @@ impl Identity {
         match self.role {
             Role::Admin | Role::Server => true,
             Role::Viewer => false,
-            Role::Program => program.is_empty() || program == self.name,
+            Role::Program => program.is_empty() || program == self.name || self.manages(program),
         }
+    }
+
+    /// Whether the subject has a program grant on `program`, which also lets it remove instances.
+    pub fn manages(&self, program: &str) -> bool {
+        !program.is_empty() && is_granted(&self.programs, program)
     }
 }
 
@@ -182,6 +204,15 @@ mod tests {
     }
 
     #[test]
+    fn program_grant_covers_other_names_and_no_volume() {
+        let node = Identity::new("node", Role::Program, Vec::new());
+        assert!(!node.may_act_as("k8s/web") && !node.manages("node"));
+        let node = node.with_programs(vec!["k8s/*".into()]);
+        assert!(node.may_act_as("k8s/web") && node.may_act_as("node"));
+        assert!(!node.may_act_as("db") && !node.may_use("k8s/web"));
+    }
+
+    #[test]
     fn a_certificate_needs_exactly_one_known_role() {
         let (admin, viewer) = ("urn:tidewater:role:admin", "urn:tidewater:role:viewer");
         let bad_grant = "urn:tidewater:volume:a%2";
@@ -195,7 +226,8 @@ mod tests {
     proptest! {
         #[test]
         fn grants_survive_encoding(volumes in prop::collection::vec(".{1,12}", 0..4)) {
-            let identity = Identity::new("db", Role::Program, volumes);
+            let programs = volumes.iter().skip(1).cloned().collect();
+            let identity = Identity::new("db", Role::Program, volumes).with_programs(programs);
             let uris = identity.uris();
             prop_assert!(uris.iter().all(|uri| uri.bytes().all(|byte| byte.is_ascii_graphic())));
             prop_assert_eq!(Identity::from_uris("db", uris.iter().map(String::as_str)), Ok(identity));
