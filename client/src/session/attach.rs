@@ -21,7 +21,7 @@ use tidewater_proto::{
 use tokio::{
     sync::{Notify, Semaphore},
     task::{AbortHandle, spawn_local},
-    time::{MissedTickBehavior, interval, timeout},
+    time::{Instant, MissedTickBehavior, interval, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -50,6 +50,8 @@ const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Ticks between checks for idle connections (one minute).
 const IDLE_TICKS: u64 = 1_200;
+/// Ticks without an attempt after which the ticker pauses, so that a process with many idle volumes uses no CPU.
+const PAUSE_TICKS: u64 = 40;
 
 /// Why a volume could not be opened.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -345,6 +347,9 @@ async fn tick<D: Dial>(attempts: Rc<Attempts>, links: Rc<Links<D>>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for tick in 0_u64.. {
+        if attempts.idle_ticks() >= PAUSE_TICKS {
+            ticks.reset_at(pause(&attempts, &links).await);
+        }
         ticks.tick().await;
         for late in attempts.tick(TRY_TICKS) {
             links.suspect(late);
@@ -353,4 +358,15 @@ async fn tick<D: Dial>(attempts: Rc<Attempts>, links: Rc<Links<D>>) {
             links.close_idle();
         }
     }
+}
+
+/// Waits for the next attempt, and returns the time of the first tick after it.
+async fn pause<D: Dial>(attempts: &Attempts, links: &Links<D>) -> Instant {
+    let began = Instant::now();
+    while timeout(TICK * IDLE_TICKS as u32, attempts.started()).await.is_err() {
+        links.close_idle();
+    }
+    // The ticks keep their phase, so an attempt times out when it would have without the pause.
+    let phase = began.elapsed().as_nanos() % TICK.as_nanos();
+    Instant::now() + TICK.saturating_sub(Duration::from_nanos(phase as u64))
 }

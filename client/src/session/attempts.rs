@@ -10,6 +10,7 @@ use std::{
 };
 
 use tidewater_proto::peer::Reply;
+use tokio::sync::Notify;
 
 /// Attempt timeout in ticks.
 pub(super) const TRY_TICKS: u64 = 10;
@@ -50,6 +51,10 @@ pub(crate) struct Attempts {
     slots: RefCell<Vec<Slot>>,
     free: RefCell<Vec<u32>>,
     tick: Cell<u64>,
+    /// The last tick at which an attempt was outstanding or was started.
+    busy_tick: Cell<u64>,
+    is_paused: Cell<bool>,
+    resumed: Notify,
 }
 
 /// A future for an attempt's result. It may be polled again after `TimedOut`. Dropping it frees its slot.
@@ -64,6 +69,10 @@ impl Attempts {
     pub(crate) fn start(self: &Rc<Self>, link: LinkId, segment: u32) -> Attempt {
         let mut slots = self.slots.borrow_mut();
         let (state, started_tick) = (State::Waiting(None), self.tick.get());
+        self.busy_tick.set(started_tick);
+        if self.is_paused.replace(false) {
+            self.resumed.notify_one();
+        }
         let index = self.free.borrow_mut().pop().unwrap_or_else(|| {
             slots.push(Slot {
                 generation: 0,
@@ -122,6 +131,9 @@ impl Attempts {
     pub(crate) fn tick(&self, limit_ticks: u64) -> BTreeSet<LinkId> {
         let now = self.tick.get() + 1;
         self.tick.set(now);
+        if self.slots.borrow().len() > self.free.borrow().len() {
+            self.busy_tick.set(now);
+        }
         let mut late = BTreeSet::new();
         for slot in self.slots.borrow_mut().iter_mut() {
             let waits = matches!(slot.state, State::Waiting(_));
@@ -131,6 +143,17 @@ impl Attempts {
             }
         }
         late
+    }
+
+    /// The number of ticks since an attempt was last outstanding.
+    pub(crate) fn idle_ticks(&self) -> u64 {
+        self.tick.get() - self.busy_tick.get()
+    }
+
+    /// Waits until an attempt is started. It may return early.
+    pub(crate) async fn started(&self) {
+        self.is_paused.set(true);
+        self.resumed.notified().await;
     }
 }
 
