@@ -15,6 +15,7 @@
 
 mod memory;
 mod network;
+mod pod;
 mod processes;
 mod sampler;
 mod sockets;
@@ -48,6 +49,14 @@ pub enum Target {
     Pid(u32),
     /// The processes in a cgroup directory and its subdirectories.
     Cgroup(PathBuf),
+    /// A pod or container, whose processes share one network namespace. It is measured by the counters of its cgroups,
+    /// which costs much less than [`Cgroup`](Self::Cgroup). With cgroup version 2, both directories are the same.
+    Pod {
+        /// The directory that has `cpu.stat` or `cpuacct.usage`.
+        cpu: PathBuf,
+        /// The directory that has `memory.stat`.
+        memory: PathBuf,
+    },
 }
 
 /// A background task that samples a [`Target`] and reports its use of resources. Dropping it stops the task.

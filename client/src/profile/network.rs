@@ -35,7 +35,7 @@ pub(super) struct Counters {
     has_sockets: bool,
 }
 
-fn namespace_of(process: impl std::fmt::Display) -> Option<u64> {
+pub(super) fn namespace_of(process: impl std::fmt::Display) -> Option<u64> {
     fs::metadata(format!("/proc/{process}/ns/net")).ok().map(|file| file.ino())
 }
 

@@ -63,13 +63,16 @@ pub(super) fn tree(members: &Table, all: &Table) -> Table {
 
 /// The processes in a cgroup and its descendants.
 pub(super) fn cgroup(dir: &Path, all: &Table) -> io::Result<Table> {
+    Ok(cgroup_pids(dir)?.into_iter().filter_map(|pid| Some((pid, *all.get(&pid)?))).collect())
+}
+
+pub(super) fn cgroup_pids(dir: &Path) -> io::Result<Vec<i32>> {
     let listed = fs::read_to_string(dir.join("cgroup.procs"))?;
-    let pids = listed.lines().filter_map(|line| line.parse().ok());
-    let mut found: Table = pids.filter_map(|pid| Some((pid, *all.get(&pid)?))).collect();
+    let mut found: Vec<_> = listed.lines().filter_map(|line| line.parse().ok()).collect();
     for child in fs::read_dir(dir)?.flatten() {
         if child.file_type().is_ok_and(|kind| kind.is_dir()) {
             // A child group may be removed at any time.
-            found.extend(cgroup(&child.path(), all).unwrap_or_default());
+            found.extend(cgroup_pids(&child.path()).unwrap_or_default());
         }
     }
     Ok(found)

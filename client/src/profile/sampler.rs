@@ -12,6 +12,7 @@ use super::{
     Target,
     memory::Meter,
     network::Counters,
+    pod::Pod,
     processes::{self, Table},
 };
 
@@ -33,7 +34,17 @@ pub struct Usage {
 
 /// Samples a [`Target`] from `/proc`. Its calls block.
 #[derive(Debug)]
-pub struct Sampler {
+pub struct Sampler(Source);
+
+#[derive(Debug)]
+enum Source {
+    Processes(Processes),
+    Pod(Pod),
+}
+
+/// Samples each process of a target.
+#[derive(Debug)]
+struct Processes {
     cgroup: Option<PathBuf>,
     members: Table,
     cgroup_cpu: Option<Duration>,
@@ -58,6 +69,7 @@ impl Sampler {
         let (cgroup, members) = match target {
             Target::Current => root(std::process::id())?,
             Target::Pid(pid) => root(pid)?,
+            Target::Pod { cpu, memory } => return Ok(Self(Source::Pod(Pod::new(cpu, memory)?))),
             Target::Cgroup(dir) if dir.join("cgroup.procs").is_file() => (Some(dir), Table::new()),
             Target::Cgroup(dir) => {
                 return Err(missing(format!("{} is not a cgroup directory", dir.display())));
@@ -65,9 +77,9 @@ impl Sampler {
         };
         let (network, sampled) = (Counters::default(), Instant::now());
         let mut sampler =
-            Self { cgroup, members, cgroup_cpu: None, memory: Meter::new(), network, sampled };
+            Processes { cgroup, members, cgroup_cpu: None, memory: Meter::new(), network, sampled };
         sampler.sample()?;
-        Ok(sampler)
+        Ok(Self(Source::Processes(sampler)))
     }
 
     /// Returns the use since the previous sample, or `None` once the processes have all exited or the cgroup has
@@ -77,6 +89,15 @@ impl Sampler {
     ///
     /// Fails if `/proc` or the cgroup is unreadable.
     pub fn sample(&mut self) -> io::Result<Option<Usage>> {
+        match &mut self.0 {
+            Source::Processes(processes) => processes.sample(),
+            Source::Pod(pod) => Ok(pod.sample()),
+        }
+    }
+}
+
+impl Processes {
+    fn sample(&mut self) -> io::Result<Option<Usage>> {
         let (all, now) = (processes::all()?, Instant::now());
         let members = match &self.cgroup {
             Some(dir) => match processes::cgroup(dir, &all) {
