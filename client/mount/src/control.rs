@@ -30,6 +30,7 @@ use crate::{
     keeper, loop_device, nbd,
     options::Driver,
     registry::{CLOSED, Entry, Record, Role, file},
+    server::Holder,
     target::{Target, mounted_device, run, tool},
 };
 
@@ -97,7 +98,7 @@ pub(crate) fn record_own_binary(entry: &Entry) -> io::Result<()> {
     entry.write(file::BINARY, path.strip_suffix(b" (deleted)").unwrap_or(path))
 }
 
-fn wait_until(timeout: Duration, mut is_done: impl FnMut() -> bool) -> bool {
+pub(crate) fn wait_until(timeout: Duration, mut is_done: impl FnMut() -> bool) -> bool {
     let began = Instant::now();
     while !is_done() {
         if began.elapsed() >= timeout {
@@ -191,6 +192,11 @@ impl Mount {
         self.record.tls_directory.as_deref()
     }
 
+    /// The owner of the attachment, if the request named one.
+    pub fn holder(&self) -> Option<&Holder> {
+        self.record.holder.as_ref()
+    }
+
     fn signal(&self, role: Role, signal: Signal) -> Result<Pid> {
         let pid = self.entry.process(role).and_then(|process| process.pid);
         let pid = pid.ok_or(Error::CannotRestart("its processes are in another PID namespace"))?;
@@ -223,6 +229,15 @@ impl Mount {
         release: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         self.revive(helper)?;
+        self.close_after(timeout, release)
+    }
+
+    /// Calls `release`, and returns the server's result.
+    pub(crate) fn close_after(
+        &self,
+        timeout: Duration,
+        release: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         let result = self.entry.open(file::RESULT)?;
         release()?;
         let has_ended = wait_until(timeout, || !self.entry.is_running());
@@ -269,7 +284,7 @@ impl Mount {
     }
 
     /// Whether the device has this `major:minor` number.
-    fn is_on(&self, number: Option<&str>) -> bool {
+    pub(crate) fn is_on(&self, number: Option<&str>) -> bool {
         let device = self.device.as_ref().and_then(|device| device.metadata().ok());
         let own = device.map(|device| device.rdev());
         let own = own.map(|own| format!("{}:{}", rustix::fs::major(own), rustix::fs::minor(own)));
@@ -304,6 +319,9 @@ pub(crate) fn release(Target { source, usage }: &Target) -> Result<()> {
     if !wait_until(OPENERS_TIMEOUT, || opener(number).is_none()) {
         let user = opener(number).map_or("a process".to_owned(), |pid| format!("process {pid}"));
         return Err(Error::DeviceInUse { device, user });
+    }
+    if let Some(view) = loop_device::find_view(&device) {
+        loop_device::detach(&File::open(&view)?).context(format!("detach {}", view.display()))?;
     }
     // File systems, device-mapper and swap hold a device exclusively, without a descriptor.
     let opened = match File::options().read(true).custom_flags(libc::O_EXCL).open(&device) {
@@ -365,6 +383,13 @@ pub fn unmount(directory: &Path, helper: fn() -> Command, timeout: Duration) -> 
     }
 }
 
+/// Whether the device with this `major:minor` number is a disconnected NBD device or a volume's loop device.
+pub(crate) fn may_be_orphan(device: &str) -> bool {
+    let sys = Path::new("/sys/dev/block").join(device);
+    device.starts_with("43:") && !sys.join("pid").exists()
+        || loop_device::backing_file(&sys).is_some_and(|name| name.starts_with(PREFIX))
+}
+
 /// Unmounts a volume that an earlier release has mounted, or whose device has lost its record. Such a release reports
 /// the result on a socket that is named after the mount.
 fn unmount_unrecorded(directory: PathBuf, timeout: Duration) -> Result<()> {
@@ -375,12 +400,9 @@ fn unmount_unrecorded(directory: PathBuf, timeout: Duration) -> Result<()> {
     let server =
         SocketAddr::from_abstract_name(format!("tidewater-mount-{device}-{}", &hash[..32]))
             .and_then(|name| UnixStream::connect_addr(&name));
-    let sys = Path::new("/sys/dev/block").join(&device);
-    let is_orphan = device.starts_with("43:") && !sys.join("pid").exists()
-        || loop_device::backing_file(&sys).is_some_and(|name| name.starts_with(PREFIX));
     // Somebody else has mounted a raw device there.
     let is_raw = || list().is_ok_and(|all| all.iter().any(|mount| mount.is_on(Some(&device))));
-    if server.is_err() && (!is_orphan || is_raw()) {
+    if server.is_err() && (!may_be_orphan(&device) || is_raw()) {
         return Err(Error::NotMounted(directory));
     }
     unmount_directory(&directory, UnmountFlags::empty())?;

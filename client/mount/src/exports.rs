@@ -1,9 +1,10 @@
 //! Serves volumes as block devices, and prepares their file systems.
 
-use std::{fs::File, io, os::fd::OwnedFd, path::Path, process::Stdio};
+use std::{fs::File, io, os::fd::OwnedFd, path::Path, process::Stdio, sync::Arc, time::Duration};
 
 use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Volume};
 use tidewater_proto::geometry::BLOCK_BYTES;
+use tokio::sync::Notify;
 
 use crate::{
     disk::Disk,
@@ -25,6 +26,23 @@ pub(crate) fn unique_name() -> String {
     format!("{PREFIX}{:016x}", rand::random::<u64>())
 }
 
+/// How often a server looks for changes.
+#[derive(Clone, Copy)]
+pub(crate) struct Pace {
+    /// Time between checks of a volume's size.
+    pub(crate) growth: Duration,
+    /// Time between checks whether an NBD device is still mounted.
+    unmount: Duration,
+}
+
+impl Pace {
+    const PROMPT: Self =
+        Self { growth: Duration::from_millis(250), unmount: Duration::from_millis(200) };
+    /// For a process that serves many volumes, and would otherwise spend its time polling.
+    pub(crate) const SHARED: Self =
+        Self { growth: Duration::from_secs(5), unmount: Duration::from_secs(2) };
+}
+
 /// Volumes that are being served as block devices.
 pub(crate) struct Exports {
     pub(crate) disks: Vec<Disk>,
@@ -36,12 +54,16 @@ pub(crate) struct Exports {
     /// The detached FUSE mount, until it is handed to the process that mounts.
     root: Option<OwnedFd>,
     pub(crate) helper: Helper,
+    pub(crate) pace: Pace,
+    /// Starts an attempt to grow without waiting for the next check.
+    pub(crate) grow_now: Arc<Notify>,
 }
 
 impl Exports {
     fn new(disks: Vec<Disk>, targets: Vec<Target>, helper: Helper) -> Self {
-        let devices = Vec::new();
-        Self { disks, targets, can_hand_over: true, fuse: None, devices, root: None, helper }
+        let (devices, pace, grow_now) = (Vec::new(), Pace::PROMPT, Arc::default());
+        let (can_hand_over, fuse, root) = (true, None, None);
+        Self { disks, targets, can_hand_over, fuse, devices, root, helper, pace, grow_now }
     }
 
     pub(crate) async fn serve(volumes: Vec<(Disk, Usage)>, options: &Options) -> Result<Self> {
@@ -104,7 +126,7 @@ impl Exports {
         }
         for (device, target) in self.devices.iter().zip(&self.targets) {
             if target.usage.directory.is_some() {
-                device.unmounted().await;
+                device.unmounted(self.pace.unmount).await;
             } else {
                 device.disconnected().await;
             }

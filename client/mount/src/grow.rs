@@ -15,7 +15,7 @@ use rustix::{
     thread::{CapabilitySet, ThreadNameSpaceType, move_into_thread_name_spaces},
 };
 use tidewater_client::{Cluster, rpc::MountProblem};
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use crate::{
     error::{Context as _, Error, Result},
@@ -27,20 +27,20 @@ use crate::{
     target::{Target, run as run_tool, tool},
 };
 
-const TICK: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(30);
 /// The first attempt waits this long, because the helper that mounts has just made its own.
 const FIRST_ATTEMPT: Duration = Duration::from_secs(5);
 
 /// Follows the size of the volume at `index`, and reports a failure to grow until an attempt succeeds. `applied` is
-/// the size to which the device and the file system are known to have grown.
+/// the size to which the device and the file system are known to have grown. `on_attempt` gets the size of each attempt,
+/// and why it failed.
 pub(crate) async fn follow(
     cluster: &Cluster,
     exports: &Exports,
     index: usize,
     mut applied: Option<u64>,
     namespaces_of: Option<u32>,
-    on_growth: impl Fn(u64),
+    on_attempt: impl Fn(u64, Option<&str>),
 ) -> Infallible {
     let (disk, target) = (&exports.disks[index], &exports.targets[index]);
     let Some(volume) = &disk.volume else { return std::future::pending().await };
@@ -56,14 +56,17 @@ pub(crate) async fn follow(
                 task.run(exports.helper, Stdio::null()).await
             };
             failure = grown.await.err().map(|error| error.with_causes());
-            applied = failure.is_none().then_some(size).inspect(|&size| on_growth(size));
+            applied = failure.is_none().then_some(size);
+            on_attempt(size, failure.as_deref());
             (attempted, retry_at, report_at) = (size, Instant::now() + RETRY, Instant::now());
         }
         if Instant::now() >= report_at {
             reporter.report(failure.as_deref()).await;
             report_at = Instant::now() + report::PERIOD;
         }
-        sleep(TICK).await;
+        if timeout(exports.pace.growth, exports.grow_now.notified()).await.is_ok() {
+            retry_at = Instant::now();
+        }
     }
 }
 
@@ -74,6 +77,9 @@ pub(crate) fn run(target: &Target, namespaces_of: Option<u32>) -> Result<()> {
     let Some(device) = source.device() else { return Ok(()) };
     if source.nbd.is_none() {
         loop_device::resize(&File::open(&device)?).context("resize the loop device")?;
+    }
+    if let Some(view) = loop_device::find_view(&device).filter(|_| usage.directory.is_none()) {
+        loop_device::resize(&File::open(view)?).context("resize the read-only device")?;
     }
     let (Some(directory), Some(kind), false) = (&usage.directory, usage.kind, usage.read_only)
     else {

@@ -4,18 +4,18 @@
 use std::{
     io::{self, Read as _},
     os::unix::process::CommandExt as _,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    control,
+    bind, control,
     error::{Context as _, Error, Result},
     freeze, grow, keeper, nbd,
     registry::{Entry, Role},
-    server,
+    server, shared,
     supervisor::init,
     sys::{blocking, outlive_caller},
     target::Target,
@@ -37,7 +37,20 @@ pub(crate) fn own_binary() -> Command {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Task {
     Mount(Target),
+    Remount(Target),
     Replay(Target),
+    /// Makes the file system or the raw device appear at another path.
+    Bind {
+        target: Target,
+        path: PathBuf,
+        read_only: bool,
+    },
+    Unbind(PathBuf),
+    /// Prints the capacity of the file system at a path, as JSON.
+    Measure {
+        target: Target,
+        path: PathBuf,
+    },
     /// Unmounts the file system, or detaches the raw device.
     Release(Target),
     /// Grows the device and its file system, which may be in the namespaces of another process.
@@ -72,9 +85,19 @@ impl Task {
         check(&output)
     }
 
+    /// Runs the task in a helper of this binary, blocks until it exits, and returns its output.
+    pub(crate) fn output(&self) -> Result<Vec<u8>> {
+        let output = self.command(own_binary).output().context("start the mount helper")?;
+        check(&output).map(|()| output.stdout)
+    }
+
     fn perform(&self) -> Result<()> {
         match self {
             Self::Mount(target) => target.mount(false),
+            Self::Remount(target) => target.remount(),
+            Self::Bind { target, path, read_only } => bind::create(target, path, *read_only),
+            Self::Unbind(path) => bind::remove(path),
+            Self::Measure { target, path } => bind::measure(target, path),
             Self::Replay(target) => target.replay(),
             Self::Release(target) => control::release(target),
             Self::Grow { target, namespaces_of } => grow::run(target, *namespaces_of),
@@ -106,6 +129,7 @@ pub fn run_helper(role: &str, plan: &str) -> Option<Result<()>> {
     let entry = || Entry::at(Path::new(plan));
     match role {
         TASK => Some(parse(plan).and_then(|task: Task| task.perform())),
+        shared::STAND_IN => Some(shared::stand_in(&entry())),
         _ if role == Role::Server.argument() => Some(server::resume(&entry())),
         _ if role == Role::Keeper.argument() => Some(keeper::run(&entry())),
         _ => None,

@@ -5,9 +5,11 @@
 //! deadlock on its own I/O if it were killed as the last user.
 //!
 //! [`Server`] serves one volume for the whole host, in a way that outlives the serving process, and [`list`] finds such
-//! mounts from other processes. [`supervise`] runs a program in namespaces with its own mounts. All of them need root,
-//! and a binary that passes its arguments to [`run_helper`].
+//! mounts from other processes. [`SharedServer`] serves many volumes from one process, for a container orchestrator.
+//! [`supervise`] runs a program in namespaces with its own mounts. All of them need root, and a binary that passes its
+//! arguments to [`run_helper`].
 
+mod bind;
 mod control;
 mod disk;
 mod error;
@@ -27,17 +29,20 @@ mod overlay;
 mod registry;
 mod report;
 mod server;
+mod shared;
 mod supervisor;
 mod sys;
 mod target;
 
+pub use bind::{Capacity, Count, is_mount_point, unbind};
 pub use control::{Mount, State, list, mounted_at, unmount};
 pub use error::Error;
 pub use file_system::FileSystem;
 pub use freeze::Frozen;
 pub use helper::run_helper;
 pub use options::{Driver, Options};
-pub use server::{Request, Server};
+pub use server::{Holder, Request, Server};
+pub use shared::{SharedServer, keep_shared};
 pub use supervisor::{
     config::{Config, ConfigError, lease_volume},
     supervise,

@@ -73,6 +73,24 @@ pub(crate) fn find(name: &str) -> Option<PathBuf> {
     Some(Path::new("/dev").join(found?.file_name()))
 }
 
+/// Creates a read-only loop device on top of `device`.
+pub(crate) fn attach_view(device: &Path) -> io::Result<PathBuf> {
+    // An absolute name does not depend on the standard input.
+    Ok(attach(&device.to_string_lossy(), true, false)?.1)
+}
+
+/// The device that [`attach_view`] has created for `device`.
+pub(crate) fn find_view(device: &Path) -> Option<PathBuf> {
+    let name = device.file_name()?.to_str()?;
+    let is_view = |sys: &Path| {
+        // The path loses its directory when the mount namespace in which it was opened ends.
+        backing_file(sys).is_some_and(|file| file.strip_prefix("dev/").unwrap_or(&file) == name)
+            && fs::read_to_string(sys.join("ro")).is_ok_and(|flag| flag.trim() == "1")
+    };
+    let found = fs::read_dir("/sys/block").ok()?.flatten().find(|found| is_view(&found.path()));
+    Some(Path::new("/dev").join(found?.file_name()))
+}
+
 /// Makes the device as large as its file.
 pub(crate) fn resize(device: &File) -> io::Result<()> {
     ioctl(device, LOOP_SET_CAPACITY, 0).map(drop)

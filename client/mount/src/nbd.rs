@@ -117,7 +117,7 @@ impl Device {
     }
 
     /// Waits until the device's file system is unmounted everywhere, and disconnects it.
-    pub(crate) async fn unmounted(&self) {
+    pub(crate) async fn unmounted(&self, poll: Duration) {
         loop {
             let (index, name) = (self.index, self.name.clone());
             let release = move || {
@@ -129,7 +129,7 @@ impl Device {
             if blocking(release).await.unwrap_or(false) {
                 return;
             }
-            sleep(10 * POLL).await;
+            sleep(poll).await;
         }
     }
 }

@@ -13,7 +13,7 @@ use std::{
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
-use crate::target::Target;
+use crate::{server::Holder, target::Target};
 
 const ROOT: &str = "/run/tidewater-mounts";
 const TEXT_BYTES_MAX: usize = 1024;
@@ -28,6 +28,8 @@ pub(crate) mod file {
     pub(crate) const OVERLAY: &str = "overlay";
     /// The size to which the device and its file system have grown.
     pub(crate) const GROWN: &str = "grown";
+    /// Why the last attempt to grow has failed, or blank.
+    pub(crate) const NOT_GROWN: &str = "not-grown";
     /// Why the mount's I/O fails, or blank.
     pub(crate) const LOST: &str = "lost";
     /// Why a write has failed, or blank. The kernel may have reported that to nobody.
@@ -54,6 +56,8 @@ pub(crate) struct Record {
     pub(crate) endpoints: Vec<String>,
     pub(crate) tls_directory: Option<PathBuf>,
     pub(crate) instance: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) holder: Option<Holder>,
     pub(crate) target: Target,
     /// Whether the kernel lets a new server continue.
     pub(crate) can_hand_over: bool,
@@ -113,12 +117,23 @@ impl Entry {
 
     /// Creates an entry for `identity` and returns it with the server's lock, unless a running entry has it.
     pub(crate) fn claim(identity: &str) -> io::Result<Option<(Self, File)>> {
-        let _root = lock_root()?;
-        let prefix = Path::new(ROOT).join(&blake3::hash(identity.as_bytes()).to_hex()[..24]);
+        let root = Path::new(ROOT);
+        let _root = lock_root(root)?;
+        let prefix = root.join(&blake3::hash(identity.as_bytes()).to_hex()[..24]);
         let has_identity = |entry: &Self| entry.0.with_extension("") == prefix;
-        if current()?.iter().any(|entry| has_identity(entry) && entry.is_running()) {
+        if current(root)?.iter().any(|entry| has_identity(entry) && entry.is_running()) {
             return Ok(None);
         }
+        Self::create(&prefix).map(Some)
+    }
+
+    /// Creates an entry in the directory of a shared server, and returns it with the server's lock.
+    pub(crate) fn create_in(root: &Path) -> io::Result<(Self, File)> {
+        let _root = lock_root(root)?;
+        Self::create(&root.join("mount"))
+    }
+
+    fn create(prefix: &Path) -> io::Result<(Self, File)> {
         let entry = Self(prefix.with_extension(format!("{:016x}", rand::random::<u64>())));
         fs::create_dir(&entry.0)?;
         let lock = entry.open(Role::Server.name())?;
@@ -129,14 +144,23 @@ impl Entry {
         {
             entry.overwrite(name, "")?;
         }
-        Ok(Some((entry, lock)))
+        Ok((entry, lock))
     }
 
     /// The entries that have finished starting.
     pub(crate) fn all() -> io::Result<Vec<(Self, Record)>> {
-        let _root = lock_root()?;
+        Self::all_in(Path::new(ROOT))
+    }
+
+    pub(crate) fn all_in(root: &Path) -> io::Result<Vec<(Self, Record)>> {
+        let _root = lock_root(root)?;
         let with_record = |entry: Self| entry.record().ok().map(|record| (entry, record));
-        Ok(current()?.into_iter().filter_map(with_record).collect())
+        Ok(current(root)?.into_iter().filter_map(with_record).collect())
+    }
+
+    /// The last component of the directory.
+    pub(crate) fn name(&self) -> String {
+        self.0.file_name().unwrap_or_default().display().to_string()
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -219,16 +243,16 @@ impl Entry {
     }
 }
 
-fn lock_root() -> io::Result<File> {
-    DirBuilder::new().recursive(true).mode(0o700).create(ROOT)?;
-    let root = File::open(ROOT)?;
+fn lock_root(root: &Path) -> io::Result<File> {
+    DirBuilder::new().recursive(true).mode(0o700).create(root)?;
+    let root = File::open(root)?;
     root.lock().map(|()| root)
 }
 
 /// Lists the entries, and removes those that have neither a process nor a device. The root must be locked.
-fn current() -> io::Result<Vec<Entry>> {
+fn current(root: &Path) -> io::Result<Vec<Entry>> {
     let mut entries: Vec<_> =
-        fs::read_dir(ROOT)?.flatten().map(|found| Entry(found.path())).collect();
+        fs::read_dir(root)?.flatten().map(|found| Entry(found.path())).collect();
     entries.retain(|entry| {
         let has_device =
             || entry.record().is_ok_and(|record| record.target.source.device().is_some());

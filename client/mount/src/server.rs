@@ -7,6 +7,7 @@
 use std::{
     convert::Infallible,
     fs::{self, File},
+    future::pending,
     io,
     path::{Path, PathBuf},
     process::Stdio,
@@ -15,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use serde::{Deserialize, Serialize};
 use tidewater_client::{
     BlockDevice as _, BlockDeviceExt as _, Cluster, MetaCode, Open, OpenError, Volume, rpc,
 };
@@ -31,7 +33,7 @@ use crate::{
     exports::{self, Exports},
     grow,
     helper::{Helper, Task, own_binary},
-    keeper,
+    keeper, nbd,
     options::Options,
     overlay::Overlay,
     registry::{CLOSED, Entry, Record, Role, file},
@@ -46,7 +48,32 @@ const KEEPER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(10);
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 const TICK: Duration = Duration::from_secs(1);
-const TAKEN_OVER: &str = "the volume was taken over or detached";
+pub(crate) const TAKEN_OVER: &str = "the volume was taken over or detached";
+
+/// The program instance that owns an attachment, and its location.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Holder {
+    /// The program's name.
+    pub program: String,
+    /// The instance's name.
+    pub instance: String,
+    /// The host's region, or empty.
+    pub region: String,
+    /// The host's zone, or empty.
+    pub zone: String,
+    /// The host's name in the topology.
+    pub host: String,
+}
+
+impl Holder {
+    /// The location.
+    pub fn topology(&self) -> rpc::Topology {
+        let Self { region, zone, host, .. } = self.clone();
+        rpc::Topology { region, zone, host, rack: String::new() }
+    }
+}
 
 /// What to serve, and where.
 #[derive(Clone, Debug)]
@@ -60,34 +87,47 @@ pub struct Request {
     pub read_only: bool,
     /// Whether to fence another holder instead of failing.
     pub take_over: bool,
+    /// The owner of the attachment. The default is the program `mount`, with the mount point as its instance.
+    pub holder: Option<Holder>,
 }
 
 impl Request {
     /// A request for read-write access that fails if the volume has another writer.
     pub fn new(volume: impl Into<String>, directory: Option<PathBuf>) -> Self {
-        Self { volume: volume.into(), directory, read_only: false, take_over: false }
+        Self { volume: volume.into(), directory, read_only: false, take_over: false, holder: None }
     }
 }
 
 /// The server of a mount or a raw device. I/O waits unless it [runs](Self::run).
 pub struct Server {
     cluster: Cluster,
-    entry: Entry,
+    pub(crate) entry: Entry,
     record: Record,
-    exports: Exports,
+    pub(crate) exports: Exports,
     /// Whether the cluster let a new server resume the attachment when this one started.
     can_resume: bool,
-    /// SIGTERM and SIGINT.
-    signals: [Signal; 2],
+    /// SIGTERM and SIGINT, unless the process serves for a [`SharedServer`](crate::SharedServer).
+    signals: Option<[Signal; 2]>,
     /// A restarted server holds its lock as its standard input instead.
     _lock: Option<File>,
 }
 
-fn open_options(entry: &Entry, instance: &str, read_only: bool) -> io::Result<Open> {
+fn open_options(
+    entry: &Entry,
+    instance: &str,
+    holder: Option<&Holder>,
+    read_only: bool,
+) -> io::Result<Open> {
     let options = if read_only { Open::read_only() } else { Open::exclusive() };
+    let options = match holder {
+        Some(holder) => {
+            options.program(&holder.program, &holder.instance).topology(holder.topology())
+        }
+        None => options.tool("mount", instance),
+    };
     let state = Arc::new(entry.open(file::ATTACHMENT)?);
     // An outage must stall I/O instead of failing it, or the file system would shut down.
-    Ok(options.tool("mount", instance).take_over_own().io_timeout(Duration::MAX).resumable(state))
+    Ok(options.take_over_own().io_timeout(Duration::MAX).resumable(state))
 }
 
 fn stop_signals() -> io::Result<[Signal; 2]> {
@@ -140,13 +180,39 @@ impl Server {
     /// here on.
     pub async fn start(cluster: &Cluster, request: &Request, options: &Options) -> Result<Self> {
         set_io_flusher(true);
+        let mut server = Self::create(cluster, request, options, None).await?;
+        // The file system is mounted now, so no failure may stop the server.
+        server.watch_keeper();
+        let began = Instant::now();
+        while server.record.can_hand_over
+            && !server.entry.process(Role::Keeper).is_some_and(|keeper| keeper.is_ready)
+            && began.elapsed() < KEEPER_TIMEOUT
+        {
+            sleep(POLL).await;
+        }
+        server.exports.devices.iter_mut().for_each(nbd::Device::dismiss_guard);
+        Ok(server)
+    }
+
+    /// Attaches the volume, and mounts it or creates its device. A shared server gives the directory of its entries.
+    pub(crate) async fn create(
+        cluster: &Cluster,
+        request: &Request,
+        options: &Options,
+        shared: Option<&Path>,
+    ) -> Result<Self> {
         let directory = request.directory.as_deref().map(mount_point).transpose()?;
         let failed = |source| OpenError::Meta { volume: request.volume.clone(), source };
         let status = cluster.status(rpc::StatusRequest {}).await.map_err(failed)?;
-        let (entry, lock) = claim(&status.cluster, request, directory.as_deref()).await?;
+        let (entry, lock) = match shared {
+            Some(root) => {
+                Entry::create_in(root).context(format!("record the mount in {}", root.display()))?
+            }
+            None => claim(&status.cluster, request, directory.as_deref()).await?,
+        };
         let instance =
             directory.as_ref().map_or("device".into(), |path| path.display().to_string());
-        let open = open_options(&entry, &instance, request.read_only)?;
+        let open = open_options(&entry, &instance, request.holder.as_ref(), request.read_only)?;
         let open = if request.take_over { open.take_over() } else { open };
         let volume = cluster.volume(&request.volume).open(open).await;
         let volume = volume.inspect_err(|_| entry.remove())?;
@@ -161,6 +227,7 @@ impl Server {
                 endpoints: cluster.endpoints().to_vec(),
                 tls_directory: tls.map(|credentials| credentials.directory().to_path_buf()),
                 instance,
+                holder: request.holder.clone(),
                 target: exports.targets[0].clone(),
                 can_hand_over: exports.can_hand_over,
             };
@@ -171,7 +238,7 @@ impl Server {
             }
             entry.set_record(&record)?;
             entry.announce(Role::Server, true)?;
-            let signals = stop_signals()?;
+            let signals = shared.is_none().then(stop_signals).transpose()?;
             Task::Mount(record.target.clone()).run(options.helper, exports.take_root()).await?;
             // An attempt to grow the file system may have failed, and has then been undone.
             drop(entry.overwrite(file::WRITE_FAILED, ""));
@@ -187,21 +254,20 @@ impl Server {
         };
         let (cluster, can_resume) =
             (cluster.clone(), status.feature_level >= feature_level::SEGMENT_PLANNING);
-        let mut server =
-            Self { cluster, entry, record, exports, can_resume, signals, _lock: Some(lock) };
-        // The file system is mounted now, so no failure may stop the server.
-        server.watch_keeper();
-        let began = Instant::now();
-        while server.record.can_hand_over
-            && !server.entry.process(Role::Keeper).is_some_and(|keeper| keeper.is_ready)
-            && began.elapsed() < KEEPER_TIMEOUT
-        {
-            sleep(POLL).await;
-        }
-        for device in &mut server.exports.devices {
-            device.dismiss_guard();
-        }
-        Ok(server)
+        Ok(Self { cluster, entry, record, exports, can_resume, signals, _lock: Some(lock) })
+    }
+
+    /// Resumes the attachment of a dead server, whose lock the caller holds, and continues on its `connection`.
+    pub(crate) async fn adopt(cluster: Cluster, entry: &Entry, connection: File) -> Result<Self> {
+        let record = entry.record()?;
+        let volume = reattach(&cluster, entry, &record).await?;
+        let overlay = Some(entry.path(file::OVERLAY)).filter(|path| path.exists());
+        let disk = Disk::new(volume, overlay.as_deref().map(Overlay::open).transpose()?);
+        let disk = disk.recording_failures_in(entry);
+        let exports = Exports::adopt(disk, record.target.clone(), connection, own_binary)?;
+        entry.announce(Role::Server, true)?;
+        let entry = entry.clone();
+        Ok(Self { cluster, entry, record, exports, can_resume: true, signals: None, _lock: None })
     }
 
     /// Describes the mount or device.
@@ -238,13 +304,20 @@ impl Server {
     pub async fn run(self) -> Result<()> {
         let Self { cluster, entry, record, exports, mut signals, _lock, .. } = self;
         let grown_to = entry.read(file::GROWN).and_then(|size| size.parse().ok());
-        let on_growth = |size: u64| drop(entry.write(file::GROWN, size.to_string()));
+        let on_attempt = |size: u64, failure: Option<&str>| {
+            drop(entry.overwrite(file::NOT_GROWN, failure.unwrap_or_default()));
+            if failure.is_none() {
+                drop(entry.write(file::GROWN, size.to_string()));
+            }
+        };
+        // No command can freeze the mounts of a shared server.
+        let can_be_frozen = signals.is_some();
         let reporter =
             || Reporter::new(&cluster, record.volume_id, &record.target, rpc::MountProblem::Lost);
         let (volume, withdrawal) = (exports.disks[0].volume.as_ref(), reporter());
         let release = async {
+            let Some([terminate, interrupt]) = &mut signals else { return pending().await };
             loop {
-                let [terminate, interrupt] = &mut signals;
                 tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
                 let task = Task::Release(record.target.clone());
                 if let Err(error) = task.run(exports.helper, Stdio::null()).await {
@@ -255,10 +328,10 @@ impl Server {
         tokio::select! {
             () = exports.unused() => {}
             () = release => {}
-            never = grow::follow(&cluster, &exports, 0, grown_to, None, on_growth) => match never {},
+            never = grow::follow(&cluster, &exports, 0, grown_to, None, on_attempt) => match never {},
             never = watch_attachment(&entry, volume, reporter()) => match never {},
             never = follow_endpoints(&cluster, &entry, record.clone()) => match never {},
-            never = thaw_abandoned(&entry, &exports) => match never {},
+            never = thaw_abandoned(&entry, &exports), if can_be_frozen => match never {},
         }
         let closed = close(&entry, volume).await;
         if matches!(closed, Err(Error::Lost(_))) {
@@ -298,6 +371,16 @@ pub(crate) fn resume(entry: &Entry) -> Result<()> {
     let (connection, record) = (keeper::begin(entry, Role::Server)?, entry.record()?);
     // The cluster may be unreachable for long, and the keeper may die meanwhile.
     keep_keeper(entry.clone(), Some(connection.try_clone()?.into()), own_binary);
+    continue_alone(entry, &record, connection, true)
+}
+
+/// Serves a dead server's mount with the credentials in its record, in a process that does nothing else.
+pub(crate) fn continue_alone(
+    entry: &Entry,
+    record: &Record,
+    connection: File,
+    handles_signals: bool,
+) -> Result<()> {
     let load = |directory| tls::Credentials::load(directory, tls::Mode::Require);
     loop {
         // An operator can still renew the certificate.
@@ -308,26 +391,24 @@ pub(crate) fn resume(entry: &Entry) -> Result<()> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let signals = stop_signals()?;
+        let signals = handles_signals.then(stop_signals).transpose()?;
         let cluster = Cluster::builder().endpoints(&record.endpoints).build();
-        let cluster = cluster.map_err(io::Error::other)?;
-        let volume = reattach(&cluster, entry, &record).await?;
-        let overlay = Some(entry.path(file::OVERLAY)).filter(|path| path.exists());
-        let disk = Disk::new(volume, overlay.as_deref().map(Overlay::open).transpose()?);
-        let disk = disk.recording_failures_in(entry);
-        let exports = Exports::adopt(disk, record.target.clone(), connection, own_binary)?;
-        entry.announce(Role::Server, true)?;
-        let entry = entry.clone();
-        Server { cluster, entry, record, exports, can_resume: true, signals, _lock: None }
-            .run()
-            .await
+        let mut server =
+            Server::adopt(cluster.map_err(io::Error::other)?, entry, connection).await?;
+        server.signals = signals;
+        server.run().await
     })
 }
 
 /// Resumes the attachment, however long that takes. Returns `None` if it has ended.
 async fn reattach(cluster: &Cluster, entry: &Entry, record: &Record) -> Result<Option<Volume>> {
     while entry.lost().is_none() {
-        let options = open_options(entry, &record.instance, record.target.usage.read_only)?;
+        let options = open_options(
+            entry,
+            &record.instance,
+            record.holder.as_ref(),
+            record.target.usage.read_only,
+        )?;
         match cluster.volume(&record.volume).open(options).await {
             Ok(volume) => return Ok(Some(volume)),
             // A meta node of an earlier release refuses the request for its empty volume name.

@@ -110,6 +110,17 @@ impl Target {
         Ok(())
     }
 
+    /// Mounts the file system again while it is still mounted somewhere else.
+    pub(crate) fn remount(&self) -> Result<()> {
+        let Some(directory) = &self.usage.directory else { return Ok(()) };
+        let gone = || Error::NotMounted(directory.clone());
+        let device = self.source.device().ok_or_else(gone)?;
+        // An open device cannot be freed and given to another volume.
+        let _held = File::open(&device)?;
+        self.source.device().filter(|found| *found == device).ok_or_else(gone)?;
+        self.run_mount(&device, directory, false)
+    }
+
     /// Mounts and unmounts the file system out of sight, which replays its journal onto a writable device.
     pub(crate) fn replay(&self) -> Result<()> {
         let Some(directory) = &self.usage.directory else { return Ok(()) };
@@ -139,13 +150,32 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     if output.status.success() { Ok(()) } else { Err(Error::Tool { name, stderr }) }
 }
 
-/// The `major:minor` number of the device that is mounted at `directory`. Reads only the mount table, because
-/// the file system may be dead.
+/// A row of the mount table.
+pub(crate) struct Mounted {
+    /// The `major:minor` number of the device.
+    pub(crate) device: String,
+    /// The comma-separated options of this mount.
+    pub(crate) options: String,
+    /// The options of the file system, which all its mounts share.
+    pub(crate) shared_options: String,
+}
+
+/// The `major:minor` number of the device that is mounted at `directory`.
 pub(crate) fn mounted_device(directory: &Path) -> io::Result<Option<String>> {
+    Ok(mounted(directory)?.map(|row| row.device))
+}
+
+/// The topmost mount at `directory`. Reads only the mount table, because the file system may be dead.
+pub(crate) fn mounted(directory: &Path) -> io::Result<Option<Mounted>> {
     let table = fs::read("/proc/thread-self/mountinfo")?;
     let found = table.split(|&byte| byte == b'\n').rev().find_map(|line| {
         let fields: Vec<_> = line.split(|&byte| byte == b' ').collect();
-        (unescape(fields.get(4)?) == directory).then(|| String::from_utf8_lossy(fields[2]).into())
+        let text = |index: usize| String::from_utf8_lossy(fields[index]).into_owned();
+        (fields.len() > 5 && unescape(fields[4]) == directory).then(|| Mounted {
+            device: text(2),
+            options: text(5),
+            shared_options: text(fields.len() - 1),
+        })
     });
     Ok(found)
 }

@@ -97,7 +97,7 @@ impl Supervisor<'_> {
         let (exports, init) = (&exports, Some(sandbox.pid));
         let growth = async {
             let follow =
-                |(index, size)| grow::follow(self.cluster, exports, index, size, init, drop);
+                |(index, size)| grow::follow(self.cluster, exports, index, size, init, |_, _| ());
             join_all(sizes.into_iter().enumerate().map(follow)).await;
             pending().await
         };
