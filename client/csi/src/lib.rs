@@ -28,6 +28,13 @@ pub mod spec {
     tonic::include_proto!("csi.v1");
 }
 
+/// The kubelet's plugin registration protocol. It is exported for tests.
+#[doc(hidden)]
+#[allow(missing_docs, clippy::pedantic, clippy::all, unreachable_pub)]
+pub mod kubelet {
+    tonic::include_proto!("pluginregistration");
+}
+
 /// The driver's name. It is stored in storage classes and persistent volumes, so it must never change.
 const DRIVER: &str = "csi.tidewater.dev";
 

@@ -1,0 +1,140 @@
+//! Ends the attachments of holders that are gone, and of no others.
+//!
+//! A forced detach names a session, and a holder that restarts gets a new one. So a holder that has come back since it
+//! was judged is never fenced.
+
+use std::time::{Duration, Instant};
+
+use tidewater_client::{Cluster, MetaCode, MetaError, rpc};
+use tidewater_mount::Holder;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use crate::status::of_meta;
+
+/// Silence after which a heartbeat has expired. Holders send one every 2 s.
+const EXPIRY: Duration = Duration::from_secs(12);
+/// The age of a heartbeat includes an outage of the meta nodes, so a holder gets this long after they answer again.
+const WATCH_MIN: Duration = Duration::from_secs(4);
+const WATCH_MAX: Duration = Duration::from_secs(20);
+const POLL: Duration = Duration::from_millis(250);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Alive,
+    Undecided,
+    Expired,
+}
+
+fn age(attachment: &rpc::Attachment) -> Option<Duration> {
+    attachment.heartbeat_age_ms.map(Duration::from_millis)
+}
+
+/// Judges a holder by the ages of its heartbeat at the previous look and now, `watched` after the first look. A holder
+/// that sends no heartbeats cannot be judged, and counts as alive.
+fn judge(before: Option<Duration>, now: Option<Duration>, watched: Duration) -> Verdict {
+    match now {
+        Some(age) if now >= before && age >= EXPIRY && watched >= WATCH_MIN => Verdict::Expired,
+        Some(_) if now >= before && watched < WATCH_MAX => Verdict::Undecided,
+        _ => Verdict::Alive,
+    }
+}
+
+async fn attachments(cluster: &Cluster, volume: &str) -> Result<Vec<rpc::Attachment>, MetaError> {
+    Ok(cluster.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await?.attachments)
+}
+
+async fn fence(cluster: &Cluster, attachment: &rpc::Attachment) -> Result<(), MetaError> {
+    let force = attachment.mode() != rpc::AttachMode::ReadOnly;
+    let request = rpc::DetachRequest { session: attachment.session, force, request: String::new() };
+    match cluster.detach(request).await {
+        Err(error) if ![MetaCode::NotFound, MetaCode::Unknown].contains(&error.code) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Watches the volume's writer until it detaches, sends a heartbeat or expires. An expired writer is fenced.
+pub(super) async fn fence_expired(cluster: &Cluster, volume: &str) -> Result<(), Status> {
+    let failed = |error| of_meta(&format!("stage volume {volume:?}"), &error);
+    let is_writer = |attachment: &rpc::Attachment| attachment.mode() != rpc::AttachMode::ReadOnly;
+    let all = attachments(cluster, volume).await.map_err(failed)?;
+    let Some(mut writer) = all.into_iter().find(is_writer) else { return Ok(()) };
+    let (began, mut watched) = (Instant::now(), Duration::ZERO);
+    loop {
+        sleep(POLL).await;
+        let all = attachments(cluster, volume).await.map_err(failed)?;
+        let Some(now) = all.into_iter().find(|found| found.session == writer.session) else {
+            return Ok(());
+        };
+        // Counting polls leaves out the time in which the meta nodes did not answer.
+        watched += POLL;
+        let rpc::Attachment { program, instance, host, session, .. } = &now;
+        match judge(age(&writer), age(&now), watched) {
+            Verdict::Expired => {
+                tracing::warn!(
+                    volume,
+                    program,
+                    instance,
+                    host,
+                    "fencing a holder whose heartbeat has expired"
+                );
+                return fence(cluster, &now).await.map_err(failed);
+            }
+            Verdict::Undecided if began.elapsed() < 2 * WATCH_MAX => writer = now,
+            Verdict::Undecided | Verdict::Alive => {
+                return Err(Status::failed_precondition(format!(
+                    "cannot stage volume {volume:?}: instance {instance:?} of program {program:?} on host {host:?} is \
+                     using it; stop that instance, or fence it with `tidewater attach detach {session}`"
+                )));
+            }
+        }
+    }
+}
+
+/// Ends this node's attachments of a volume that it does not serve: those of the `ended` holders, and expired ones.
+/// After a failure they are left for the next holder to fence.
+pub(super) async fn release_own(cluster: &Cluster, volume: &str, node: &str, ended: &[&Holder]) {
+    let is_left = |found: &rpc::Attachment| {
+        let is_holder =
+            |holder: &&Holder| holder.program == found.program && holder.instance == found.instance;
+        found.topology.as_ref().is_some_and(|topology| topology.host == node)
+            && (ended.iter().any(is_holder) || age(found) >= Some(EXPIRY))
+    };
+    let release = async {
+        for attachment in attachments(cluster, volume).await?.into_iter().filter(is_left) {
+            fence(cluster, &attachment).await?;
+        }
+        Ok::<_, MetaError>(())
+    };
+    match timeout(RELEASE_TIMEOUT, release).await {
+        Ok(Err(error)) if error.code != MetaCode::NotFound => {
+            tracing::warn!(volume, %error, "cannot release a dead mount's attachment");
+        }
+        Err(_) => tracing::warn!(volume, "cannot check for a dead mount's attachment in time"),
+        Ok(_) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_holder_that_stays_silent_while_it_is_watched_expires() {
+        let seconds = |seconds| Some(Duration::from_secs(seconds));
+        for (before, now, watched, expected) in [
+            (seconds(11), seconds(12), 4, Verdict::Expired),
+            (seconds(10), seconds(11), 10, Verdict::Undecided),
+            // The meta nodes have just come back.
+            (seconds(600), seconds(601), 1, Verdict::Undecided),
+            (seconds(601), seconds(0), 2, Verdict::Alive),
+            // A new leader counts from its election.
+            (seconds(0), seconds(0), 20, Verdict::Alive),
+            (None, None, 0, Verdict::Alive),
+        ] {
+            let verdict = judge(before, now, Duration::from_secs(watched));
+            assert_eq!(verdict, expected, "{before:?} {now:?} {watched}");
+        }
+    }
+}

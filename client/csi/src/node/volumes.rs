@@ -1,0 +1,315 @@
+//! The work of each Node call. It blocks, and it starts from what the kernel and the mounts' records show, so a call can
+//! be repeated after any interruption.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use tidewater_client::{Cluster, MetaCode, OpenError, rpc};
+use tidewater_mount::{
+    Count, Driver, Error, FileSystem, Mount, Request, SharedServer, State, is_mount_point, unbind,
+};
+use tokio::runtime::Handle;
+use tonic::{Code, Status};
+
+use super::{
+    publications::{Publication, Publications},
+    takeover,
+    workload::Workloads,
+};
+use crate::{
+    spec::{self, volume_usage::Unit},
+    status::of_meta,
+};
+
+/// Time for the volume to be closed once its file system is unmounted.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+const GROW_TIMEOUT: Duration = Duration::from_secs(80);
+
+/// How a volume is to be staged.
+#[derive(Debug)]
+pub(super) struct Staging {
+    pub(super) volume: String,
+    /// The mount point, or `None` for a raw block volume.
+    pub(super) directory: Option<PathBuf>,
+    pub(super) read_only: bool,
+    /// The file system to create if the volume is blank.
+    pub(super) file_system: FileSystem,
+    /// Comma-separated mount options.
+    pub(super) flags: Option<String>,
+}
+
+pub(super) struct Volumes {
+    pub(super) cluster: Cluster,
+    pub(super) server: SharedServer,
+    pub(super) driver: Option<Driver>,
+    pub(super) node: String,
+    pub(super) workloads: Arc<Workloads>,
+    pub(super) publications: Publications,
+    pub(super) runtime: Handle,
+}
+
+fn is_live(mount: &Mount) -> bool {
+    mount.state != State::Lost
+}
+
+/// Names the step and the volume in an error.
+#[derive(Clone, Copy)]
+struct Step<'a>(&'a str, &'a str);
+
+impl Step<'_> {
+    fn status(self, code: Code, why: impl std::fmt::Display) -> Status {
+        Status::new(code, format!("cannot {} volume {:?}: {why}", self.0, self.1))
+    }
+
+    fn failed(self, error: Error) -> Status {
+        let code = match &error {
+            Error::Open(OpenError::Meta { source, .. }) if source.code != MetaCode::Conflict => {
+                return of_meta(&format!("{} volume {:?}", self.0, self.1), source);
+            }
+            Error::Unformatted { .. } => {
+                let why = "it has no file system, and read-only use cannot create one; use it for writing first";
+                return self.status(Code::FailedPrecondition, why);
+            }
+            Error::StillAttached => {
+                let why = "it is unmounted here, but still in use in another mount namespace, or waiting for the cluster";
+                return self.status(Code::Unavailable, why);
+            }
+            Error::Open(_) | Error::NoDriver => Code::FailedPrecondition,
+            Error::AlreadyMounted(_) => Code::AlreadyExists,
+            _ => Code::Internal,
+        };
+        self.status(code, format!("{:#}", anyhow::Error::from(error)))
+    }
+}
+
+impl Volumes {
+    pub(super) fn stage(&self, wanted: &Staging) -> Result<(), Status> {
+        let step = Step("stage", &wanted.volume);
+        let failed = |error| step.failed(error);
+        let mounts = self.server.confirmed_mounts(&wanted.volume).map_err(failed)?;
+        if let Some(live) = mounts.iter().find(|mount| is_live(mount)) {
+            if (&live.directory, live.read_only) != (&wanted.directory, wanted.read_only) {
+                let access = if live.read_only { "read-only" } else { "writable" };
+                let place = live.directory.as_ref().map(|path| format!("at {}", path.display()));
+                let place = place.unwrap_or_else(|| "as a block device".to_owned());
+                return Err(
+                    step.status(Code::AlreadyExists, format!("it is staged {place}, {access}"))
+                );
+            }
+            return live
+                .directory
+                .as_ref()
+                .map_or(Ok(()), |path| remount(live, path).map_err(failed));
+        }
+        // A lost raw device stays until it is unstaged. Its number is bound into pods, and must not be reused.
+        if let Some(directory) = &wanted.directory {
+            for lost in mounts.iter().filter(|lost| lost.directory.as_ref() == Some(directory)) {
+                SharedServer::end(lost, CLOSE_TIMEOUT).map_err(failed)?;
+            }
+            self.server.unmount_orphan(directory).map_err(failed)?;
+        }
+        if !mounts.is_empty() {
+            self.release_attachments(&wanted.volume, &mounts);
+        }
+        self.start(wanted, step)
+    }
+
+    fn start(&self, wanted: &Staging, step: Step<'_>) -> Result<(), Status> {
+        let failed = |error| step.failed(error);
+        let mut options = SharedServer::options(Driver::select(self.driver).map_err(failed)?);
+        (options.format, options.file_system) = (!wanted.read_only, wanted.file_system);
+        options.mount_options.clone_from(&wanted.flags);
+        let mut request = Request::new(&wanted.volume, wanted.directory.clone());
+        request.read_only = wanted.read_only;
+        request.holder = Some(self.runtime.block_on(self.workloads.holder_of(&wanted.volume)));
+        let started = match self.server.start(&request, &options) {
+            Err(Error::Open(OpenError::Meta { source, .. }))
+                if source.code == MetaCode::Conflict =>
+            {
+                self.runtime.block_on(takeover::fence_expired(&self.cluster, &wanted.volume))?;
+                self.server.start(&request, &options)
+            }
+            started => started,
+        };
+        let mount = started.map_err(failed)?;
+        tracing::info!(volume = mount.volume, device = ?mount.device, driver = ?mount.driver, "staged");
+        Ok(())
+    }
+
+    pub(super) fn unstage(&self, volume: &str, directory: &Path) -> Result<(), Status> {
+        let step = Step("unstage", volume);
+        let failed = |error| step.failed(error);
+        let mounts = self.server.mounts(volume).map_err(failed)?;
+        let is_here = |mount: &Mount| mount.directory.as_deref().is_none_or(|own| own == directory);
+        if mounts.iter().any(|mount| is_live(mount) && !is_here(mount)) {
+            return Ok(());
+        }
+        if let Some(target) = self.publications.targets_of(volume).first() {
+            let why = format!("it is still published at {}", target.display());
+            return Err(step.status(Code::FailedPrecondition, why));
+        }
+        for mount in &mounts {
+            match SharedServer::end(mount, CLOSE_TIMEOUT) {
+                Ok(()) => tracing::info!(volume, lost = mount.reason, "unstaged"),
+                // The mount is gone, and a retry could not save its writes.
+                Err(error @ (Error::NotClosed(_) | Error::ServerDied)) => {
+                    tracing::warn!(volume, %error, "unstaged");
+                }
+                Err(error) => return Err(failed(error)),
+            }
+        }
+        self.server.unmount_orphan(directory).map_err(failed)?;
+        self.release_attachments(volume, &mounts);
+        Ok(())
+    }
+
+    /// Ends the attachments that `ended` mounts or an earlier boot of this node have left.
+    fn release_attachments(&self, volume: &str, ended: &[Mount]) {
+        let holders: Vec<_> = ended.iter().filter_map(Mount::holder).collect();
+        self.runtime.block_on(takeover::release_own(&self.cluster, volume, &self.node, &holders));
+    }
+
+    /// `is_exclusive` refuses a volume that is published at another path.
+    pub(super) fn publish(
+        &self,
+        wanted: &Publication,
+        read_only: bool,
+        is_exclusive: bool,
+    ) -> Result<(), Status> {
+        let (step, target) = (Step("publish", &wanted.volume), wanted.target.as_path());
+        let failed = |error| step.failed(error);
+        let mount = self.server.mounts(&wanted.volume).map_err(failed)?.into_iter().find(is_live);
+        let mount =
+            mount.ok_or_else(|| step.status(Code::FailedPrecondition, "it is not staged"))?;
+        let occupied =
+            |what: &str| step.status(Code::AlreadyExists, format!("{} {what}", target.display()));
+        let is_bound = match mount.is_read_only_at(target).map_err(failed)? {
+            Some(found) if found == read_only => true,
+            Some(true) => return Err(occupied("is read-only")),
+            Some(false) => return Err(occupied("is writable")),
+            // A lost mount of this volume may be left there.
+            None if self.publications.volume_at(target).as_ref() == Some(&wanted.volume) => {
+                unbind(target).map(|()| false).map_err(failed)?
+            }
+            None if is_mount_point(target).map_err(failed)? => {
+                return Err(occupied("holds another mount"));
+            }
+            None => false,
+        };
+        let others =
+            if is_exclusive { self.publications.targets_of(&wanted.volume) } else { Vec::new() };
+        if let Some(other) = others.iter().find(|other| *other != target) {
+            let why = format!("it allows one writer, and is published at {}", other.display());
+            return Err(step.status(Code::FailedPrecondition, why));
+        }
+        // The record comes first, so that no bind mount is ever without one.
+        self.publications.add(wanted).map_err(|error| failed(error.into()))?;
+        if !is_bound && let Err(error) = mount.bind(target, read_only) {
+            self.publications.remove(target);
+            return Err(failed(error));
+        }
+        Ok(())
+    }
+
+    pub(super) fn unpublish(&self, volume: &str, target: &Path) -> Result<(), Status> {
+        let step = Step("unpublish", volume);
+        if self.publications.volume_at(target).is_some_and(|other| other != volume) {
+            return Ok(());
+        }
+        unbind(target).map_err(|error| step.failed(error))?;
+        self.publications.remove(target);
+        let removed =
+            if target.is_dir() { fs::remove_dir(target) } else { fs::remove_file(target) };
+        match removed {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(step.status(Code::Internal, format!("remove {}: {error}", target.display())))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The mount that is staged or published at `path`.
+    fn mount_at(&self, step: Step<'_>, path: &Path) -> Result<Mount, Status> {
+        let mounts = self.server.mounts(step.1).map_err(|error| step.failed(error))?;
+        let is_there =
+            |mount: &&Mount| mount.is_read_only_at(path).is_ok_and(|found| found.is_some());
+        // A raw device leaves nothing in its staging directory.
+        let is_raw = |mount: &&Mount| mount.directory.is_none() && is_live(mount) && path.is_dir();
+        let found = mounts.iter().find(is_there).or_else(|| mounts.iter().find(is_raw));
+        found
+            .cloned()
+            .ok_or_else(|| step.status(Code::NotFound, format!("it is not at {}", path.display())))
+    }
+
+    pub(super) fn statistics(
+        &self,
+        volume: &str,
+        path: &Path,
+    ) -> Result<spec::NodeGetVolumeStatsResponse, Status> {
+        let mount = self.mount_at(Step("measure", volume), path)?;
+        let mut problem = self.server.problem(&mount);
+        // The kubelet ignores the condition of a reply that has no usage.
+        let total = mount.device_bytes().unwrap_or(0).cast_signed();
+        let mut usage =
+            vec![spec::VolumeUsage { total, unit: Unit::Bytes.into(), used: 0, available: 0 }];
+        if mount.directory.is_some() && is_live(&mount) {
+            match mount.capacity(path) {
+                Ok(found) => {
+                    usage = vec![
+                        usage_of(found.bytes, Unit::Bytes),
+                        usage_of(found.inodes, Unit::Inodes),
+                    ]
+                }
+                Err(error) => problem = problem.or(Some(format!("the file system fails: {error}"))),
+            }
+        }
+        let condition = spec::VolumeCondition {
+            abnormal: problem.is_some(),
+            message: problem.unwrap_or_else(|| "the volume is being served".to_owned()),
+        };
+        Ok(spec::NodeGetVolumeStatsResponse { usage, volume_condition: Some(condition) })
+    }
+
+    /// Grows the device and its file system to the volume's size, which it returns.
+    pub(super) fn expand(&self, volume: &str, path: &Path, least: u64) -> Result<u64, Status> {
+        let step = Step("expand", volume);
+        let mount = self.mount_at(step, path)?;
+        if let Some(reason) = &mount.reason {
+            return Err(step.status(Code::FailedPrecondition, Error::Lost(reason.clone())));
+        }
+        let found = self
+            .runtime
+            .block_on(self.cluster.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }));
+        let bytes = found
+            .map_err(|error| of_meta(&format!("expand volume {volume:?}"), &error))?
+            .size_bytes;
+        if bytes < least {
+            let why =
+                format!("it has {bytes} bytes, not {least}; the controller must expand it first");
+            return Err(step.status(Code::OutOfRange, why));
+        }
+        // With this code the kubelet lets the pod run, and the file system grows when it is staged again.
+        self.server
+            .grow(&mount, bytes, GROW_TIMEOUT)
+            .map_err(|error| step.status(Code::FailedPrecondition, error))?;
+        Ok(bytes)
+    }
+}
+
+/// Makes sure that a live file system is at its staging directory.
+fn remount(mount: &Mount, directory: &Path) -> Result<(), Error> {
+    match mount.is_read_only_at(directory)? {
+        Some(_) => Ok(()),
+        None if is_mount_point(directory)? => Err(Error::AlreadyMounted(directory.to_path_buf())),
+        None => SharedServer::remount(mount),
+    }
+}
+
+fn usage_of(count: Count, unit: Unit) -> spec::VolumeUsage {
+    let [total, used, available] = [count.total, count.used, count.available].map(u64::cast_signed);
+    spec::VolumeUsage { available, total, used, unit: unit.into() }
+}

@@ -1,0 +1,7 @@
+//! The Node service, with real mounts and without Kubernetes.
+
+mod calls;
+mod failures;
+mod host;
+mod programs;
+mod registration;
