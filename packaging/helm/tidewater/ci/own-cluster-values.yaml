@@ -1,0 +1,18 @@
+# `make lint` renders the chart with each file in this directory.
+cluster:
+  meta:
+    nodes:
+      - {name: a, address: 10.0.0.1}
+      - {name: b, address: 10.0.0.2}
+      - {name: c, address: 10.0.0.3, id: 4}
+    config: |
+      repair-delay = "5m"
+  chunkserver:
+    devices:
+      - {name: fast, capacity: 100GiB}
+      - {name: slow, path: /mnt/disk0, tier: hdd}
+storageClass:
+  parameters: {replicas: 2, sloIops: 1000000, onNodeLoss: evict}
+  mountOptions: [noatime]
+snapshotter:
+  enabled: true

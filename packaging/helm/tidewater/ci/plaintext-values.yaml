@@ -1,0 +1,3 @@
+existingCluster:
+  endpoints: ["10.0.0.1:7400"]
+  tls: false

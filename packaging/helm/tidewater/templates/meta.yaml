@@ -1,0 +1,66 @@
+{{- if not .Values.existingCluster.endpoints }}
+{{- $this := list . "meta" }}
+{{- $meta := .Values.cluster.meta }}
+{{- $nodes := include "tidewater.metaNodes" . | fromJsonArray }}
+# A later installation finds the meta nodes' directories through this record.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "tidewater.metadata" (list . "meta-nodes") | nindent 2 }}
+  annotations:
+    helm.sh/resource-policy: keep
+data:
+  nodes: {{ include "tidewater.metaNodes" . | quote }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "tidewater.metadata" $this | nindent 2 }}
+data:
+  {{- range $nodes }}
+  {{ .name }}.toml: |
+    id = {{ int .id }}
+    listen = "{{ .address }}:{{ int $meta.port }}"
+    {{- $meta.config | nindent 4 }}
+  {{- end }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  {{- include "tidewater.metadata" $this | nindent 2 }}
+spec:
+  {{- include "tidewater.serverRollout" $this | nindent 2 }}
+  template:
+    metadata:
+      labels:
+        {{- include "tidewater.labels" $this | nindent 8 }}
+      annotations:
+        checksum/config: {{ list $nodes $meta.config | toJson | sha256sum }}
+    spec:
+      {{- include "tidewater.serverPod" . | nindent 6 }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              {{- range $nodes }}
+              - matchFields:
+                  - {key: metadata.name, operator: In, values: [{{ quote .name }}]}
+              {{- end }}
+      containers:
+        - name: meta
+          command:
+            - tidewater
+            - meta
+            - run
+            - --config=/etc/tidewater/config/$(NODE_NAME).toml
+            - --data-dir=/var/lib/tidewater
+            - --metrics-listen={{ .Values.cluster.metricsAddress }}:{{ int $meta.metricsPort }}
+          ports:
+            - {name: grpc, containerPort: {{ int $meta.port }}}
+            - {name: metrics, containerPort: {{ int $meta.metricsPort }}}
+          {{- include "tidewater.serverContainer" $this | nindent 10 }}
+          volumeMounts:
+            {{- include "tidewater.serverMounts" . | nindent 12 }}
+      volumes:
+        {{- include "tidewater.serverVolumes" $this | nindent 8 }}
+{{- end }}

@@ -1,0 +1,161 @@
+{{- define "tidewater.nodePod" -}}
+{{ include "tidewater.pod" . }}
+{{ include "tidewater.placement" .Values.node }}
+# The kernel's NBD driver can be configured only from the host's network namespace.
+hostNetwork: true
+dnsPolicy: Default
+priorityClassName: system-node-critical
+terminationGracePeriodSeconds: 60
+{{- end }}
+
+{{- define "tidewater.nodeMounts" -}}
+- {name: run, mountPath: /run}
+- {name: state, mountPath: /run/tidewater-csi}
+- {name: dev, mountPath: /dev}
+{{ include "tidewater.tlsMount" . }}
+{{- end }}
+
+{{- define "tidewater.nodeVolumes" -}}
+- name: run
+  emptyDir: {medium: Memory}
+- name: state
+  hostPath: {path: /run/tidewater-csi, type: DirectoryOrCreate}
+- name: dev
+  hostPath: {path: /dev, type: Directory}
+{{ include "tidewater.tlsVolume" (list . "node") }}
+{{- end }}
+
+{{- $this := list . "node" }}
+{{- $kubelet := clean .Values.node.kubeletDir }}
+{{- $port := int .Values.node.healthPort }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "tidewater.metadata" $this | nindent 2 }}
+---
+# The plugin only reads, to find the workload that uses each volume.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: tidewater-node
+  labels:
+    {{- include "tidewater.labels" $this | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [pods, persistentvolumes]
+    verbs: [get, list]
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [get]
+  - apiGroups: [batch]
+    resources: [jobs]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: tidewater-node
+  labels:
+    {{- include "tidewater.labels" $this | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: tidewater-node}
+subjects:
+  - {kind: ServiceAccount, name: tidewater-node, namespace: {{ quote .Release.Namespace }}}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  {{- include "tidewater.metadata" $this | nindent 2 }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "tidewater.selector" "node" | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "tidewater.labels" $this | nindent 8 }}
+    spec:
+      {{- include "tidewater.nodePod" . | nindent 6 }}
+      serviceAccountName: tidewater-node
+      # To measure the memory and network use of the pods' processes.
+      hostPID: true
+      containers:
+        - name: plugin
+          command:
+            - tidewater-csi
+            - node
+            - --kubernetes
+            - --node-name=$(NODE_NAME)
+            - --cgroup-root=/host/cgroup
+            - --health-address=127.0.0.1:{{ $port }}
+            # Without the @, the kubelet sends an HTTP/2 authority that the plugin's gRPC library rejects.
+            - --socket={{ $kubelet }}/plugins/{{ include "tidewater.driver" . }}/tidewater@csi.sock
+            - --registration-dir={{ $kubelet }}/plugins_registry
+          {{- include "tidewater.image" . | nindent 10 }}
+          env:
+            {{- include "tidewater.environment" . | nindent 12 }}
+            {{- include "tidewater.fieldVariable" (list "NODE_NAME" "spec.nodeName") | nindent 12 }}
+          securityContext:
+            privileged: true
+          resources:
+            {{- toYaml .Values.node.resources | nindent 12 }}
+          ports:
+            - {name: health, containerPort: {{ $port }}}
+          startupProbe:
+            httpGet: {host: 127.0.0.1, port: health, path: /healthz}
+            periodSeconds: 1
+            timeoutSeconds: 10
+            failureThreshold: 300
+          readinessProbe:
+            httpGet: {host: 127.0.0.1, port: health, path: /readyz}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          livenessProbe:
+            httpGet: {host: 127.0.0.1, port: health, path: /healthz}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          volumeMounts:
+            {{- include "tidewater.nodeMounts" . | nindent 12 }}
+            - {name: kubelet, mountPath: {{ quote $kubelet }}, mountPropagation: Bidirectional}
+            - {name: cgroup, mountPath: /host/cgroup, readOnly: true}
+      volumes:
+        {{- include "tidewater.nodeVolumes" . | nindent 8 }}
+        - name: kubelet
+          hostPath: {path: {{ quote $kubelet }}, type: Directory}
+        - name: cgroup
+          hostPath: {path: /sys/fs/cgroup, type: Directory}
+---
+{{- $this = list . "keeper" }}
+# The keeper holds a node's mounts while its plugin restarts.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  {{- include "tidewater.metadata" $this | nindent 2 }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "tidewater.selector" "keeper" | nindent 6 }}
+  # A rolling update could stop a node's keeper together with its plugin.
+  updateStrategy:
+    type: OnDelete
+  template:
+    metadata:
+      labels:
+        {{- include "tidewater.labels" $this | nindent 8 }}
+    spec:
+      {{- include "tidewater.nodePod" . | nindent 6 }}
+      automountServiceAccountToken: false
+      containers:
+        - name: keeper
+          command: [tidewater-csi, keeper]
+          {{- include "tidewater.image" . | nindent 10 }}
+          env:
+            {{- include "tidewater.environment" . | nindent 12 }}
+          securityContext:
+            privileged: true
+          resources:
+            {{- toYaml .Values.node.keeperResources | nindent 12 }}
+          volumeMounts:
+            {{- include "tidewater.nodeMounts" . | nindent 12 }}
+      volumes:
+        {{- include "tidewater.nodeVolumes" . | nindent 8 }}

@@ -1,0 +1,104 @@
+image:
+  # The name that `make image` gives the image. Set your registry if you push the image to one.
+  repository: localhost/tidewater
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+storageClass:
+  create: true
+  name: tidewater
+  default: false
+  reclaimPolicy: Delete
+  # Kubernetes does not allow changing the parameters of an existing class.
+  parameters: {}
+  mountOptions: []
+
+# With endpoints, the chart installs only the driver, and ignores `cluster`.
+existingCluster:
+  # The meta nodes, as HOST:PORT.
+  endpoints: []
+  # Secrets with the files of a TLS directory: an admin's for the controller, and for the nodes that of a program
+  # that is granted the volumes. Both are required unless `tls` is false.
+  controllerSecret: ""
+  nodeSecret: ""
+  tls: true
+
+# The servers use their nodes' network and disks.
+cluster:
+  # Holds the directories `meta` and `chunkserver` on each node. The chart never deletes them.
+  dataDir: /var/lib/tidewater
+  # The nodes that run servers. The default is all of them.
+  nodeSelector: {}
+  tolerations: []
+  # The metrics have no authentication. Use 0.0.0.0 to let Prometheus reach them.
+  metricsAddress: 127.0.0.1
+  # The time for which a restarted server must be ready before an upgrade restarts the next one.
+  minReadySeconds: 5
+  certificates:
+    # A daily job renews each certificate after half of this time.
+    validDays: 365
+  meta:
+    # Entries such as {name: node1, id: 1, address: 10.0.0.1}. The default is the first three eligible nodes by name,
+    # and later installations keep that choice. The default id is the position in the list, and the default address
+    # is the node's InternalIP. `helm template` cannot query the cluster, so it needs names and addresses.
+    nodes: []
+    port: 7400
+    metricsPort: 7490
+    # Further settings, in TOML.
+    config: ""
+    resources:
+      requests: {cpu: 250m, memory: 512Mi}
+  chunkserver:
+    # Shard N listens on the port N above this one, for up to 16 shards.
+    port: 7410
+    metricsPort: 7491
+    # Memory for caches and write buffers. Keep the request above it.
+    memory: 2GiB
+    # The first start fixes the number.
+    shards: auto
+    # Entries such as {name: fast, path: /mnt/nvme0, tier: nvme, capacity: 900GiB}. A path must exist on each node.
+    # A device without a path lies in dataDir. Without devices, the server may fill the file system of dataDir.
+    devices: []
+    # Further settings, in TOML.
+    config: ""
+    resources:
+      requests: {cpu: 500m, memory: 2560Mi}
+
+# The names of the driver's volumes start with this prefix, and the nodes are granted only those.
+volumePrefix: csi/
+# The filter for all logs, such as `debug`.
+logLevel: info
+
+controller:
+  # A second replica takes over if the first one's node is lost.
+  replicas: 2
+  # The time for which a deleted volume stays in Tidewater's trash.
+  keepDeleted: 24h
+  nodeSelector: {}
+  tolerations: []
+  resources:
+    requests: {cpu: 20m, memory: 64Mi}
+
+node:
+  kubeletDir: /var/lib/kubelet
+  # A port on each node's loopback address, for the probes.
+  healthPort: 9809
+  nodeSelector: {}
+  tolerations:
+    - operator: Exists
+  # Set no memory limit: the plugin serves the I/O of all volumes on its node.
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  keeperResources:
+    requests: {cpu: 5m, memory: 32Mi}
+
+# The standard sidecar for VolumeSnapshot objects. It needs the snapshot controller and its CRDs in the cluster.
+# This combination has not been tested.
+snapshotter:
+  enabled: false
+  image: registry.k8s.io/sig-storage/csi-snapshotter:v8.2.0
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
