@@ -6,6 +6,7 @@ SHELL := /bin/bash
 .ONESHELL:
 .SILENT:
 .PHONY: help demo test lint build binary install deb bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
+.PHONY: image csi-binaries test-kubernetes bench-kubernetes
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
 
@@ -20,7 +21,7 @@ endif
 rocksdb = rocksdb="$$(scripts/rocksdb.sh)"; eval "$$rocksdb"
 
 # The two excluded scripts predate the shellcheck run.
-linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/debian/*))
+linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/debian/* packaging/helm/*/files/*.sh jepsen/kubernetes/*.sh))
 
 help:
 	echo "make demo    build, and watch the planner balance ten volumes, through two faults; about 5 minutes"
@@ -29,6 +30,8 @@ help:
 	echo "make build   release build"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local)"
 	echo "make deb     build a Debian package with systemd units"
+	echo "make image   build a container image archive for Kubernetes, without Docker; to name it: make image IMAGE=NAME:TAG"
+	echo "make test-kubernetes  the Helm chart and the CSI driver on three nodes, as root; one part: ARGS=test_volumes"
 	echo "make jepsen  the standard fault tests, some 40 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
 	echo "make upgrade-test  Rust API compatibility, and a rolling upgrade from each release under load"
@@ -43,7 +46,7 @@ deps-test:
 	scripts/deps.sh build test package browser nextest
 
 deps-lint:
-	scripts/deps.sh build lint deny
+	scripts/deps.sh build lint deny helm ruff
 
 build: deps-build
 	$(rocksdb)
@@ -66,6 +69,18 @@ deb: binary
 	scripts/deps.sh package
 	scripts/deb.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/debian"
 
+csi-binaries: deps-build
+	$(rocksdb)
+	cargo build --release --workspace --locked --bin tidewater --bin tidewater-csi
+
+image: csi-binaries
+	scripts/deps.sh package image
+	scripts/image.sh "$(CARGO_TARGET_DIR)/release" "$(CARGO_TARGET_DIR)/image/tidewater.tar" $(IMAGE)
+
+test-kubernetes bench-kubernetes: %-kubernetes: csi-binaries
+	scripts/deps.sh package image kubernetes
+	exec jepsen/kubernetes/run.sh "$(CARGO_TARGET_DIR)/release" $* $(ARGS)
+
 # Doctests first: the run ends with the test runner's summary. One test more at a time than there are cores: clusters
 # wait more than they compute.
 test: deps-test
@@ -82,6 +97,7 @@ lint: deps-lint
 	$(rocksdb)
 	shellcheck $(linted_scripts)
 	scripts/lint-console.sh
+	scripts/lint-kubernetes.sh
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	if cargo deny --version >/dev/null 2>&1; then

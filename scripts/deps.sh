@@ -76,6 +76,22 @@ package_needs='
 binutils strip
 patchelf patchelf
 '
+image_needs='
+curl curl
+jq jq
+e2fsprogs mkfs.ext4
+xfsprogs mkfs.xfs
+'
+kubernetes_needs='
+iproute2 ip
+libnbd-bin nbdinfo
+openssl openssl
+postgresql /usr/lib/postgresql/*/bin/pgbench
+procps pgrep
+python3 python3
+qemu-utils qemu-io
+tzdata /usr/share/zoneinfo/UTC
+'
 browser_needs='
 chromium chromium
 chromium-driver chromedriver
@@ -89,12 +105,17 @@ is_there() {
   esac
 }
 
+declare -A conda_specs=([helm]='kubernetes-helm=4' [ruff]='ruff=0.16')
 missing=()
 required=no
 for set in "$@"; do
   case $set in
     nextest | deny)
       cargo_tool "$set" || true
+      continue
+      ;;
+    helm | ruff)
+      is_there "$set" || "$(dirname "$0")/conda-package.sh" "$set" "${conda_specs[$set]}" >/dev/null || true
       continue
       ;;
   esac

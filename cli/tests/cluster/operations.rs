@@ -76,9 +76,13 @@ const INSPECT: &str = "Inspecting a cluster";
 /// Sections that each run on a fresh, healthy cluster.
 const ON_ANY: [&str; 6] = ["Managing volumes", INSPECT, ATTACH, "Programs", "Events", "Upgrading"];
 
-/// All guide sections that contain commands.
+/// This guide needs a Kubernetes cluster, so `make test-kubernetes` runs its commands.
+const KUBERNETES_GUIDE: &str = "docs/guides/kubernetes.md";
+
+/// All sections of the other guides that contain commands.
 fn shown() -> Vec<Section> {
-    let guides = pages().into_iter().filter(|name| name.starts_with(GUIDES));
+    let guides =
+        pages().into_iter().filter(|name| name.starts_with(GUIDES) && name != KUBERNETES_GUIDE);
     let all = guides.flat_map(|name| sections(&page(&name)));
     all.filter(|section| !section.commands.is_empty()).collect()
 }
@@ -115,6 +119,11 @@ pub(crate) fn section(title: &str) -> Vec<String> {
 
 #[test]
 fn every_guide_section_with_commands_is_run() {
+    let kubernetes_tests = page("jepsen/kubernetes/test_guide.py");
+    for Section { title, commands } in sections(&page(KUBERNETES_GUIDE)) {
+        let is_run = kubernetes_tests.contains(&format!("self.run_section({title:?}"));
+        assert!(is_run || commands.is_empty(), "no test runs the commands of {title:?}");
+    }
     for Section { title, commands } in shown() {
         // This process has no TLS, so a test like this one must be refused the commands.
         assert_eq!(commands_on_tls(&title).is_some(), needs_no_certificates(&title), "{title:?}");

@@ -1,0 +1,110 @@
+"""The chart's credentials, and its life cycle."""
+
+import base64
+import json
+
+import release
+from cluster import CommandError, eventually, helm, kubectl
+from release import SYSTEM, tidewater
+from workspace import TestCase, Writer
+
+CERTIFICATES = ("tidewater-server-tls", "tidewater-controller-tls", "tidewater-node-tls")
+
+
+def secrets(*names):
+    return [SYSTEM.get("secrets", name)["data"] for name in names]
+
+
+def is_allowed(account, *request):
+    try:
+        kubectl("auth", "can-i", *request, f"--as=system:serviceaccount:tidewater:{account}")
+    except CommandError as error:
+        if not error.result.stdout.startswith("no"):
+            raise
+        return False
+    return True
+
+
+class Credentials(TestCase):
+    def test_node_cannot_administer_the_cluster(self):
+        self.space.claim("data")
+        volume = self.space.volume_of("data")
+        self.assertEqual(tidewater("volume", "show", volume, component="node")["name"], volume)
+        tidewater("volume", "create", self.space.namespace, "--size=1MiB")
+        self.addCleanup(tidewater, "volume", "delete", self.space.namespace, "--yes")
+        for command in (
+            "volume create csi/other --size=1MiB",
+            f"volume delete {volume} --yes",
+            f"volume show {self.space.namespace}",
+            "node cordon s1",
+            "cluster transfer-leader 1",
+        ):
+            with self.subTest(command), self.assertRaisesRegex(CommandError, "program"):
+                tidewater(*command.split(), component="node")
+
+    def test_service_accounts_have_only_their_rights(self):
+        self.assertTrue(is_allowed("tidewater-node", "get", "pods"))
+        self.assertTrue(is_allowed("tidewater-certificates", "get", "secrets/tidewater-ca", "-n", "tidewater"))
+        for account, request in (
+            ("tidewater-node", "get secrets/tidewater-controller-tls -n tidewater"),
+            ("tidewater-node", "delete pods"),
+            ("tidewater-node", "patch nodes"),
+            ("tidewater-node", "delete persistentvolumes"),
+            ("tidewater-controller", "get secrets/tidewater-ca -n tidewater"),
+            ("tidewater-controller", "create pods -n tidewater"),
+            ("tidewater-certificates", "list secrets -n tidewater"),
+            ("tidewater-certificates", "create secrets/other -n tidewater"),
+        ):
+            with self.subTest(account=account, request=request):
+                self.assertFalse(is_allowed(account, *request.split()))
+
+    def test_due_certificates_are_renewed_without_a_restart(self):
+        writer = Writer(self.space)
+        authority, old = secrets("tidewater-ca"), secrets(*CERTIFICATES)
+        for name in CERTIFICATES:
+            due = {"csi.tidewater.dev/renew-after": "2020-01-01T00:00:00Z"}
+            SYSTEM.patch("secrets", name, metadata={"annotations": due})
+        job = self.space.namespace
+        kubectl("-n", "tidewater", "create", "job", job, "--from=cronjob/tidewater-certificates")
+        self.addCleanup(SYSTEM.delete, "jobs", job)
+        eventually("the job to succeed", lambda: SYSTEM.get("jobs", job)["status"].get("succeeded"))
+        new = secrets(*CERTIFICATES)
+        self.assertEqual(secrets("tidewater-ca"), authority)
+        self.assertFalse([files for files in new if files in old])
+
+        for component, files in zip(("chunkserver", "controller", "node"), new, strict=True):
+            (file,) = (name for name in files if name.endswith("-key.pem"))
+            key = base64.b64decode(files[file]).decode().strip()
+            for pod in release.pods(component):
+                name, read = pod["metadata"]["name"], f"cat $TIDEWATER_TLS_DIR/{file}"
+                # A change to a pod makes the kubelet refresh its Secrets now, and not within a minute or two.
+                SYSTEM.patch("pods", name, metadata={"annotations": {"refreshed-by": job}})
+                eventually(f"{name} to get its key", lambda n=name, r=read, k=key: SYSTEM.shell(n, r) == k, interval=1)
+        writer.verify()
+        self.assertNotIn("CERT_", json.dumps(tidewater("status")))
+
+
+class LifeCycle(TestCase):
+    def test_bad_values_are_refused(self):
+        for value, message in (
+            ("cluster.datadir=/data", "datadir"),
+            ("cluster.chunkserver.shards=none", "shards"),
+            ("cluster.meta.nodes[0].name=node9", "node9"),
+            ("existingCluster.endpoints={10.0.0.1:7400}", "existingCluster.(node|controller)Secret"),
+        ):
+            with self.subTest(value), self.assertRaisesRegex(CommandError, f"(?s)exited.*{message}"):
+                helm("upgrade", "tidewater", release.CHART, "-n", "tidewater", "--dry-run=server", "--set", value)
+
+    def test_reinstall_finds_data_and_certificates(self):
+        self.space.claim("data")
+        self.space.start("pod", "data")
+        self.space.shell("pod", "echo kept >/data/file")
+        self.space.remove("pods", "pod")
+        cluster, certificates = tidewater("cluster", "info")["cluster"], secrets("tidewater-ca", *CERTIFICATES)
+
+        release.uninstall()
+        release.install()
+        self.assertEqual(tidewater("cluster", "info")["cluster"], cluster)
+        self.assertEqual(secrets("tidewater-ca", *CERTIFICATES), certificates)
+        self.space.start("pod", "data")
+        self.assertEqual(self.space.shell("pod", "cat /data/file"), "kept")

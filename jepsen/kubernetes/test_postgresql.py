@@ -1,0 +1,127 @@
+"""A PostgreSQL StatefulSet under pgbench loses no committed row."""
+
+from pathlib import Path
+
+import release
+from cluster import NODES, Daemon, ctr, eventually, on, scratch_directory
+from workspace import TestCase, fault, pod_spec
+
+SERVER = """
+if [ ! -e /data/db ]; then
+  rm -rf /data/new
+  initdb --pgdata /data/new --auth trust --no-locale --data-checksums
+  echo 'host all all all trust' >>/data/new/pg_hba.conf
+  mv /data/new /data/db
+  sync
+fi
+exec postgres -D /data/db -h '*' -k /tmp
+"""
+# TPC-B, and a row that identifies the transaction as pgbench's log does.
+TRANSACTION = r"""
+\set n :n + 1
+\set account random(1, 100000)
+\set delta random(-5000, 5000)
+BEGIN;
+UPDATE pgbench_accounts SET abalance = abalance + :delta WHERE aid = :account;
+UPDATE pgbench_branches SET bbalance = bbalance + :delta;
+INSERT INTO ledger VALUES (:run, :client_id, :n, :delta);
+END;
+"""
+SUMS = """
+SELECT sum(abalance) FROM pgbench_accounts UNION ALL SELECT sum(bbalance) FROM pgbench_branches
+UNION ALL SELECT sum(delta) FROM ledger
+"""
+
+
+def program(name):
+    return max(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
+
+
+class Database:
+    def __init__(self, pod):
+        # The timeouts end the connections to a node that is lost.
+        timeouts = "tcp_user_timeout=20000 keepalives_idle=5 keepalives_interval=2"
+        self.address = f"host={pod['status']['podIP']} user=postgres sslmode=disable {timeouts}"
+
+    def query(self, sql):
+        return on("control", program("psql"), "-XAt", "--command", sql, self.address).split()
+
+
+class Load:
+    def __init__(self, database, run):
+        self.database, self.run, self.directory = database, run, scratch_directory()
+        (self.directory / "sql").write_text(TRANSACTION)
+        options = ("--no-vacuum", "--client=4", "--rate=50", "--time=3600", "--define=n=0", f"--define=run={run}")
+        files = (f"--file={self.directory}/sql", "--log", f"--log-prefix={self.directory}/commits")
+        self.pgbench = Daemon(program("pgbench"), *options, *files, database.address)
+
+    def await_progress(self):
+        def rows():
+            assert self.pgbench.is_running(), self.pgbench.log.read_text()
+            return int(self.database.query(f"SELECT count(*) FROM ledger WHERE run = {self.run}")[0])
+
+        before = rows()
+        eventually("more commits", lambda: rows() > before + 100, interval=1)
+
+    def commits(self):
+        """Waits until pgbench has lost its connections, and returns the transactions that it saw commit."""
+        self.pgbench.wait()
+        (log,) = self.directory.glob("commits.*")
+        lines = (line.split() for line in log.read_text().splitlines())
+        return {f"{self.run}|{client}|{number}" for client, number, latency, *_ in lines if latency.isdigit()}
+
+
+class PostgreSql(TestCase):
+    def start_load(self, database, run):
+        load = Load(database, run)
+        self.addCleanup(load.pgbench.stop)
+        load.await_progress()
+        return load
+
+    def check(self, database, commits):
+        self.assertGreater(len(commits), 90)
+        self.assertEqual(commits - set(database.query("SELECT run, client, n FROM ledger")), set())
+        self.assertEqual(len(set(database.query(SUMS))), 1)
+
+    def upgrade(self):
+        """Upgrades to another tag of the image, which replaces every pod but the keepers."""
+        rolled = ("meta", "chunkserver", "controller", "node")
+        image = release.ready_pod("node")["spec"]["containers"][0]["image"]
+        tag = self.space.namespace
+        for node in NODES:
+            ctr(node, "images", "tag", image, f"localhost/tidewater:{tag}")
+        release.install(f"--set=image.tag={tag}")
+
+        def tags():
+            pods = (pod for component in rolled for pod in release.pods(component))
+            return {pod["spec"]["containers"][0]["image"].rpartition(":")[2] for pod in pods}
+
+        eventually("the old pods to exit", lambda: tags() == {tag})
+
+    def test_commits_survive_an_upgrade_and_a_node_loss(self):
+        self.space.claim("data", "1Gi", self.space.storage_class(onNodeLoss="evict"))
+        probe = {"exec": {"command": ["pg_isready", "--host=localhost"]}, "periodSeconds": 1, "timeoutSeconds": 30}
+        probe["failureThreshold"] = 1000
+        spec = pod_spec("data", SERVER, image="localhost/postgresql:test", startupProbe=probe)
+        spec["securityContext"] = {"runAsUser": 999, "fsGroup": 999, "fsGroupChangePolicy": "OnRootMismatch"}
+        pod = self.space.stateful_set("db", spec)
+        database = Database(pod)
+        on("control", program("pgbench"), "--initialize", "--quiet", database.address)
+        database.query("CREATE TABLE ledger (run int, client int, n int, delta int)")
+
+        # One pgbench runs through the upgrade, and would exit after any error.
+        load = self.start_load(database, run=1)
+        self.upgrade()
+        load.await_progress()
+        self.assertNotIn("error", load.pgbench.log.read_text())
+        release.await_recovery()
+
+        node = pod["spec"]["nodeName"]
+        with fault("kill", "boot", node):
+            database = Database(self.space.ready("db-0", other_than=node))
+            commits = load.commits()
+            self.check(database, commits)
+            load = self.start_load(database, run=2)
+        load.await_progress()
+        database.query("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgbench'")
+        self.check(database, commits | load.commits())

@@ -1,0 +1,30 @@
+#!/usr/bin/env bash
+# Lints the Helm chart with each of its sample values, and the Python files. scripts/deps.sh installs the tools.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+cache=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}
+PATH=$cache/helm/bin:$cache/ruff/bin:$PATH
+chart=packaging/helm/tidewater
+
+version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)
+if ! grep -qxF "appVersion: $version" $chart/Chart.yaml; then
+  echo "error: the appVersion in $chart/Chart.yaml names the image, so it must be $version, as in Cargo.toml" >&2
+  exit 1
+fi
+
+if command -v helm >/dev/null; then
+  for values in "$chart"/ci/*.yaml; do
+    # `helm lint` only logs a template's own errors.
+    helm template $chart --values "$values" >/dev/null
+    helm lint --quiet --strict $chart --values "$values"
+  done
+else
+  echo "helm is not installed: the chart is not checked"
+fi
+
+if command -v ruff >/dev/null; then
+  ruff check --quiet --no-cache
+  ruff format --quiet --no-cache --diff
+else
+  echo "ruff is not installed: the Python files are not checked"
+fi
