@@ -35,7 +35,9 @@ pub(super) async fn register(
     request: rpc::RegisterServerRequest,
 ) -> Result<rpc::RegisterServerReply, Failure> {
     let term = node.linearized().await?;
-    let cluster = node.live.read().state.cluster().cloned().ok_or(Rejected::NoCluster)?;
+    // `cluster init` elects a leader before it creates the cluster. A server that was waiting for it must keep waiting.
+    let cluster = node.live.read().state.cluster().cloned();
+    let cluster = cluster.ok_or(Failure::NotLeader { leader: None })?;
     if !request.cluster.is_empty() && request.cluster != cluster.uuid {
         let (claimed, actual) = (request.cluster, cluster.uuid);
         return Err(Failure::OtherCluster { claimed, actual });
