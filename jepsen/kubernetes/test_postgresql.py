@@ -84,8 +84,8 @@ class PostgreSql(TestCase):
         self.assertEqual(len(set(database.query(SUMS))), 1)
 
     def upgrade(self):
-        """Upgrades to another tag of the image, which replaces every pod but the keepers."""
-        rolled = ("meta", "chunkserver", "controller", "node")
+        """Upgrades to another tag of the image, which replaces every pod."""
+        rolled = ("meta", "chunkserver", "controller", "node", "keeper")
         image = release.ready_pod("node")["spec"]["containers"][0]["image"]
         tag = self.space.namespace
         for node in NODES:

@@ -6,30 +6,10 @@
 set -eu
 : "${POD_NAMESPACE:?}" "${VALID_DAYS:?}" "${VOLUME_PREFIX:?}"
 
-account=/var/run/secrets/kubernetes.io/serviceaccount
-case $KUBERNETES_SERVICE_HOST in
-  *:*) api="[$KUBERNETES_SERVICE_HOST]" ;;
-  *) api=$KUBERNETES_SERVICE_HOST ;;
-esac
-secrets=https://$api:$KUBERNETES_SERVICE_PORT/api/v1/namespaces/$POD_NAMESPACE/secrets
-cd /tmp
+# shellcheck source=packaging/helm/tidewater/files/api.sh
+. "${0%/*}/api.sh"
+secrets=api/v1/namespaces/$POD_NAMESPACE/secrets
 rm -rf ca issued
-echo "Authorization: Bearer $(cat $account/token)" >header
-
-# request SECRET[?QUERY] [CURL_OPTION...]: writes the reply to reply.json. Returns 1 if the Secret does not exist, and
-# exits after any other failure, so that an outage of the API server is never taken for a missing CA.
-request() {
-  secret=$1
-  shift
-  status=$(curl --silent --show-error --max-time 30 --cacert $account/ca.crt --header @header \
-    --output reply.json --write-out '%{http_code}' "$@" "$secrets/$secret") || exit 1
-  case $status in
-    2??) return 0 ;;
-    404) return 1 ;;
-  esac
-  echo "error: cannot access the Secret ${secret%%\?*}: $(jq -r .message reply.json)" >&2
-  exit 1
-}
 
 # store SECRET FIELDS_AS_JSON FILE...
 store() {
@@ -38,7 +18,7 @@ store() {
   for file; do jq -Rs --arg key "${file##*/}" '{($key): @base64}' "$file"; done |
     jq -s --arg name "$name" --argjson fields "$fields" '{apiVersion: "v1", kind: "Secret", data: add,
       metadata: {name: $name, labels: {"app.kubernetes.io/name": "tidewater"}}} * $fields' >secret.json
-  request "$name?fieldManager=tidewater&force=true" --request PATCH \
+  request "$secrets/$name?fieldManager=tidewater&force=true" --request PATCH \
     --header 'Content-Type: application/apply-patch+yaml' --data-binary @secret.json
 }
 
@@ -49,7 +29,7 @@ issue() {
   now=$(date +%s)
   inputs=$(echo "$VALID_DAYS $*" | cat - ca/ca-cert.pem | sha256sum)
   inputs=${inputs%% *}
-  if request "$name" && jq -e --arg inputs "$inputs" --argjson now "$now" '.metadata.annotations
+  if request "$secrets/$name" && jq -e --arg inputs "$inputs" --argjson now "$now" '.metadata.annotations
     | .["csi.tidewater.dev/inputs"] == $inputs
       and ((.["csi.tidewater.dev/renew-after"] | fromdate?) // 0) > $now' reply.json >/dev/null; then
     echo "$name is current"
@@ -62,7 +42,7 @@ issue() {
   echo "$name was issued"
 }
 
-if request tidewater-ca; then
+if request "$secrets/tidewater-ca"; then
   mkdir ca
   for file in ca-cert.pem ca-key.pem; do
     jq -j --arg key $file '.data[$key] // error("the Secret tidewater-ca lacks \($key)") | @base64d' \

@@ -1,30 +1,3 @@
-{{- define "tidewater.nodePod" -}}
-{{ include "tidewater.pod" . }}
-{{ include "tidewater.placement" .Values.node }}
-# The kernel's NBD driver can be configured only from the host's network namespace.
-hostNetwork: true
-dnsPolicy: Default
-priorityClassName: system-node-critical
-terminationGracePeriodSeconds: 60
-{{- end }}
-
-{{- define "tidewater.nodeMounts" -}}
-- {name: run, mountPath: /run}
-- {name: state, mountPath: /run/tidewater-csi}
-- {name: dev, mountPath: /dev}
-{{ include "tidewater.tlsMount" . }}
-{{- end }}
-
-{{- define "tidewater.nodeVolumes" -}}
-- name: run
-  emptyDir: {medium: Memory}
-- name: state
-  hostPath: {path: /run/tidewater-csi, type: DirectoryOrCreate}
-- name: dev
-  hostPath: {path: /dev, type: Directory}
-{{ include "tidewater.tlsVolume" (list . "node") }}
-{{- end }}
-
 {{- $this := list . "node" }}
 {{- $kubelet := clean .Values.node.kubeletDir }}
 {{- $port := int .Values.node.healthPort }}
@@ -124,38 +97,3 @@ spec:
           hostPath: {path: {{ quote $kubelet }}, type: Directory}
         - name: cgroup
           hostPath: {path: /sys/fs/cgroup, type: Directory}
----
-{{- $this = list . "keeper" }}
-# The keeper holds a node's mounts while its plugin restarts.
-apiVersion: apps/v1
-kind: DaemonSet
-metadata:
-  {{- include "tidewater.metadata" $this | nindent 2 }}
-spec:
-  selector:
-    matchLabels:
-      {{- include "tidewater.selector" "keeper" | nindent 6 }}
-  # A rolling update could stop a node's keeper together with its plugin.
-  updateStrategy:
-    type: OnDelete
-  template:
-    metadata:
-      labels:
-        {{- include "tidewater.labels" $this | nindent 8 }}
-    spec:
-      {{- include "tidewater.nodePod" . | nindent 6 }}
-      automountServiceAccountToken: false
-      containers:
-        - name: keeper
-          command: [tidewater-csi, keeper]
-          {{- include "tidewater.image" . | nindent 10 }}
-          env:
-            {{- include "tidewater.environment" . | nindent 12 }}
-          securityContext:
-            privileged: true
-          resources:
-            {{- toYaml .Values.node.keeperResources | nindent 12 }}
-          volumeMounts:
-            {{- include "tidewater.nodeMounts" . | nindent 12 }}
-      volumes:
-        {{- include "tidewater.nodeVolumes" . | nindent 8 }}

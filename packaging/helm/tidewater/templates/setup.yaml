@@ -1,19 +1,3 @@
-{{- define "tidewater.jobPod" -}}
-{{ include "tidewater.pod" . }}
-{{ include "tidewater.placement" .Values.controller }}
-restartPolicy: OnFailure
-securityContext:
-  {{- include "tidewater.nonRootPod" . | nindent 2 }}
-{{- end }}
-
-{{- define "tidewater.jobContainer" -}}
-{{ include "tidewater.image" . }}
-securityContext:
-  {{- include "tidewater.unprivileged" . | nindent 2 }}
-resources:
-  requests: {cpu: 10m, memory: 32Mi}
-{{- end }}
-
 {{- define "tidewater.certificatesJob" -}}
 template:
   metadata:
@@ -43,15 +27,6 @@ template:
 
 {{- if not .Values.existingCluster.endpoints }}
 {{- $this := list . "certificates" }}
-{{- /* A Job cannot be changed, so each revision has its own. Tools that only render the chart count no revisions. */}}
-{{- $suffix := list .Release.Revision .Chart.Version .Chart.AppVersion .Values | toJson | sha256sum | trunc 8 }}
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  {{- include "tidewater.metadata" (list . "scripts") | nindent 2 }}
-data:
-  {{- (.Files.Glob "files/*.sh").AsConfig | nindent 2 }}
----
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -79,10 +54,7 @@ subjects:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: tidewater-certificates-{{ $suffix }}
-  namespace: {{ quote .Release.Namespace }}
-  labels:
-    {{- include "tidewater.labels" $this | nindent 4 }}
+  {{- include "tidewater.jobMetadata" $this | nindent 2 }}
 spec:
   {{- include "tidewater.certificatesJob" . | nindent 2 }}
 ---
@@ -101,10 +73,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: tidewater-init-{{ $suffix }}
-  namespace: {{ quote .Release.Namespace }}
-  labels:
-    {{- include "tidewater.labels" (list . "init") | nindent 4 }}
+  {{- include "tidewater.jobMetadata" (list . "init") | nindent 2 }}
 spec:
   template:
     metadata:

@@ -1,0 +1,28 @@
+{{/* The parts that the pods of the node plugin and the keeper share. */}}
+
+{{- define "tidewater.nodePod" -}}
+{{ include "tidewater.pod" . }}
+{{ include "tidewater.placement" .Values.node }}
+# The kernel's NBD driver can be configured only from the host's network namespace.
+hostNetwork: true
+dnsPolicy: Default
+priorityClassName: system-node-critical
+terminationGracePeriodSeconds: 60
+{{- end }}
+
+{{- define "tidewater.nodeMounts" -}}
+- {name: run, mountPath: /run}
+- {name: state, mountPath: /run/tidewater-csi}
+- {name: dev, mountPath: /dev}
+{{ include "tidewater.tlsMount" . }}
+{{- end }}
+
+{{- define "tidewater.nodeVolumes" -}}
+- name: run
+  emptyDir: {medium: Memory}
+- name: state
+  hostPath: {path: /run/tidewater-csi, type: DirectoryOrCreate}
+- name: dev
+  hostPath: {path: /dev, type: Directory}
+{{ include "tidewater.tlsVolume" (list . "node") }}
+{{- end }}
