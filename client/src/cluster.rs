@@ -2,6 +2,7 @@
 
 mod attachments;
 mod backups;
+mod console;
 mod erasure;
 mod failover;
 mod flatten;

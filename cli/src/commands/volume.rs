@@ -240,6 +240,11 @@ async fn with_coding(context: &Context, name: &str) -> Result<VolumeView, Failur
     Ok(VolumeView { erasure, ..VolumeView::from(&volume) })
 }
 
+/// The volume as JSON, without the health fields of `volume show`, which ask its servers for a fresh report.
+pub(crate) async fn document(context: &Context, name: &str) -> Result<serde_json::Value, Failure> {
+    Ok(serde_json::to_value(with_coding(context, name).await?).map_err(anyhow::Error::from)?)
+}
+
 /// In table output, prints the volume's limits, placement pin and erasure-coding status after its row.
 fn show_settings(context: &Context, view: VolumeView) -> Result<(), Failure> {
     let name = &view.name;

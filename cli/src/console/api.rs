@@ -1,90 +1,147 @@
-//! `GET /api/VIEW[?name=NAME]` returns the output of one read-only CLI command with `-o json`.
+//! `GET /api/VIEW` returns either the output of a read-only CLI command with `-o json`, or one of the [`views`].
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
-    extract::{Path, Query, State},
+    extract::{Path, Query, State, rejection::QueryRejection},
     http::{StatusCode, header},
     response::{IntoResponse as _, Response},
 };
+use tidewater_client::Cluster;
 use tokio::sync::Semaphore;
 
+use super::{
+    cache::{Answer, Cache},
+    views::{self, Parameters, View},
+};
 use crate::{
     args::{check_endpoint, query},
+    commands::Context,
     failure::{Code, Failure},
+    output::{Format, Output},
 };
 
 /// Maximum concurrent connections. Further clients wait in the listen backlog.
 pub(super) const CONNECTIONS_MAX: usize = 64;
 /// Maximum lifetime of a connection, which serves one request.
 pub(super) const CONNECTION_LIMIT: Duration = Duration::from_secs(30);
-/// Maximum concurrent commands, which bounds the load on the meta leader.
+/// Maximum concurrent commands and views, which bounds the load on the meta leader.
 const COMMANDS_MAX: usize = 16;
 /// Short, so that the page soon reports an unreachable cluster.
-const CLUSTER_TIMEOUT: &str = "3s";
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Each view and its command. The request's `name` takes the place of `NAME`, as one argument.
-const VIEWS: &[(&str, &str)] = &[
-    ("status", "status"),
-    ("health", "health"),
-    ("members", "cluster members"),
-    ("nodes", "node list"),
-    ("volumes", "volume list"),
-    ("volume", "volume show -- NAME"),
-    ("forecast", "predict show -- NAME"),
-    ("heat", "tier heat -- NAME"),
-    ("programs", "program list"),
-    ("usage", "top"),
-    ("slos", "slo list"),
-    ("migrations", "migration list"),
-    ("decisions", "decision list"),
-    ("explanation", "explain decision -- NAME"),
+/// Just below the pages' refresh period, so that one tab sees a new answer each time.
+pub(super) const FAST: Duration = Duration::from_millis(1_900);
+const SLOW: Duration = Duration::from_secs(10);
+
+/// Each view, its command and the time for which its answer is shared. The request's `name` takes the place of
+/// `NAME`, as one argument.
+const COMMANDS: &[(&str, &str, Duration)] = &[
+    ("status", "status", FAST),
+    ("health", "health", FAST),
+    ("members", "cluster members", FAST),
+    ("nodes", "node list", FAST),
+    ("volumes", "volume list", FAST),
+    ("volume", "volume show -- NAME", FAST),
+    ("snapshots", "snapshot list -- NAME", FAST),
+    ("forecast", "predict show -- NAME", FAST),
+    ("heat", "tier heat -- NAME", SLOW),
+    ("programs", "program list", FAST),
+    ("usage", "top", FAST),
+    ("slos", "slo list", FAST),
+    ("space", "predict space", SLOW),
+    ("report", "predict report", SLOW),
+    ("jobs", "job list", FAST),
+    ("migrations", "migration list", FAST),
+    ("decisions", "decision list", FAST),
+    ("explanation", "explain decision -- NAME", FAST),
 ];
 
 pub(super) struct Api {
     endpoints: String,
+    /// The views share this connection. Each command opens its own.
+    context: Context,
+    cache: Cache,
     permits: Arc<Semaphore>,
 }
 
 impl Api {
     pub(super) fn new(endpoints: &[String]) -> Result<Self, Failure> {
         endpoints.iter().try_for_each(|endpoint| check_endpoint(endpoint))?;
-        Ok(Self { endpoints: endpoints.join(","), permits: Arc::new(Semaphore::new(COMMANDS_MAX)) })
+        let cluster = Cluster::builder().endpoints(endpoints).timeout(CLUSTER_TIMEOUT).build()?;
+        let output = Output { format: Format::Json, headers: false, exact: true };
+        Ok(Self {
+            endpoints: endpoints.join(","),
+            context: Context { cluster, output, timeout: CLUSTER_TIMEOUT, yes: false },
+            cache: Cache::default(),
+            permits: Arc::new(Semaphore::new(COMMANDS_MAX)),
+        })
     }
 
-    async fn run(&self, view: &str, name: Option<&str>) -> Result<String, Failure> {
-        let Some((_, command)) = VIEWS.iter().find(|&&(known, _)| known == view) else {
-            return Err(Failure::new(Code::NotFound, format!("there is no view {view:?}")));
+    async fn answer(&self, name: &str, parameters: &Parameters) -> Answer {
+        if let Some(view) = View::named(name) {
+            let key = format!("{view:?} {parameters:?}");
+            let fetch = Box::pin(self.view(view, parameters));
+            return self.cache.get(key, view.lifetime(parameters), fetch).await;
+        }
+        let Some(&(_, command, lifetime)) = COMMANDS.iter().find(|(known, ..)| *known == name)
+        else {
+            return refusal(&Failure::new(Code::NotFound, format!("there is no view {name:?}")));
         };
-        let flags = ["-o", "json", "--timeout", CLUSTER_TIMEOUT, "--endpoint", &self.endpoints];
+        let words = self.words(command, parameters.name.as_deref());
+        self.cache.get(format!("{words:?}"), lifetime, self.command(words)).await
+    }
+
+    fn words(&self, command: &str, name: Option<&str>) -> Vec<String> {
+        let timeout = format!("{}s", CLUSTER_TIMEOUT.as_secs());
+        let flags = ["-o", "json", "--timeout", &timeout, "--endpoint", &self.endpoints];
         let words = command.split(' ').filter_map(|w| if w == "NAME" { name } else { Some(w) });
-        let words: Vec<_> = flags.into_iter().chain(words).map(str::to_owned).collect();
+        flags.into_iter().chain(words).map(str::to_owned).collect()
+    }
+
+    async fn command(&self, words: Vec<String>) -> Answer {
         let permit = Arc::clone(&self.permits).acquire_owned().await.expect("never closed");
         let ran = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             query(&words)
         });
-        ran.await.map_err(anyhow::Error::from)?
+        match ran.await.unwrap_or_else(|error| Err(anyhow::Error::from(error).into())) {
+            Ok(document) => (StatusCode::OK, document.into()),
+            Err(failure) => refusal(&failure),
+        }
     }
+
+    async fn view(&self, view: View, parameters: &Parameters) -> Answer {
+        let _permit = self.permits.acquire().await.expect("never closed");
+        match view.fetch(&self.context, parameters).await {
+            Ok(document) => (StatusCode::OK, document.to_string().into()),
+            Err(views::Error::Unsupported(failure)) => {
+                (StatusCode::NOT_IMPLEMENTED, refusal(&failure).1)
+            }
+            Err(views::Error::Failed(failure)) => refusal(&failure),
+        }
+    }
+}
+
+fn refusal(failure: &Failure) -> Answer {
+    let status = match failure.code {
+        Code::Usage => StatusCode::BAD_REQUEST,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::Conflict => StatusCode::CONFLICT,
+        Code::Unreachable | Code::TimedOut => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::BAD_GATEWAY,
+    };
+    (status, failure.json().to_string().into())
 }
 
 pub(super) async fn serve(
     State(api): State<Arc<Api>>,
     Path(view): Path<String>,
-    Query(parameters): Query<BTreeMap<String, String>>,
+    parameters: Result<Query<Parameters>, QueryRejection>,
 ) -> Response {
-    let (status, body) = match api.run(&view, parameters.get("name").map(String::as_str)).await {
-        Ok(document) => (StatusCode::OK, document),
-        Err(failure) => {
-            let status = match failure.code {
-                Code::Usage => StatusCode::BAD_REQUEST,
-                Code::NotFound => StatusCode::NOT_FOUND,
-                Code::Conflict => StatusCode::CONFLICT,
-                Code::Unreachable | Code::TimedOut => StatusCode::SERVICE_UNAVAILABLE,
-                _ => StatusCode::BAD_GATEWAY,
-            };
-            (status, failure.json().to_string())
-        }
+    let (status, body) = match parameters {
+        Ok(Query(parameters)) => api.answer(&view, &parameters).await,
+        Err(rejection) => refusal(&Failure::new(Code::Usage, rejection.body_text())),
     };
     (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }

@@ -1,8 +1,10 @@
-//! The read-only web console: embedded static pages, and a JSON API that mirrors the CLI.
+//! The read-only web console: embedded static pages, and the JSON API that they poll.
 
 mod access;
 mod api;
 mod assets;
+mod cache;
+mod views;
 
 use std::{
     net::{SocketAddr, TcpListener},

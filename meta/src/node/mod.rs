@@ -22,6 +22,7 @@ mod revocations;
 mod schedules;
 pub(crate) mod snapshot;
 mod space;
+pub(crate) mod survey;
 pub(crate) mod tiering;
 
 use std::{
@@ -125,6 +126,7 @@ pub(crate) struct Node<G = Raft> {
     pub(crate) peers: Arc<Peers>,
     pub(crate) snapshotter: snapshot::Snapshotter,
     pub(crate) jobs: jobs::Jobs,
+    surveys: survey::Surveys,
     pub(crate) telemetry: telemetry::Telemetry,
     pub(crate) shares: crate::service::shares::ShareCache,
     pub(crate) predictor: predictor::Predictor,
@@ -164,6 +166,7 @@ impl<G> Node<G> {
             probed: health::peers::Probed::default(),
             snapshotter: snapshot::Snapshotter::default(),
             jobs: jobs::Jobs::default(),
+            surveys: survey::Surveys::default(),
             peers: Arc::default(),
             predictor: predictor::Predictor::default(),
             tiering: tiering::Tiering::default(),

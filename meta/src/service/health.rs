@@ -25,7 +25,7 @@ unary_service! {
 }
 
 /// Runs `work` on a blocking thread, because the review of a large outage would delay heartbeats.
-async fn blocking<T: Send + 'static>(
+pub(super) async fn blocking<T: Send + 'static>(
     node: &Arc<Node>,
     work: impl FnOnce(&Node) -> T + Send + 'static,
 ) -> Result<T, Failure> {

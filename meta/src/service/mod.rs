@@ -6,6 +6,7 @@ mod attachments;
 mod backups;
 mod cluster;
 mod consensus;
+mod console;
 mod erasure;
 mod failover;
 pub(crate) mod failure;
@@ -297,6 +298,7 @@ impl Meta for MetaService {
 pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     let mut routes = Routes::builder();
     backups::register(node, &mut routes);
+    console::register(node, &mut routes);
     erasure::register(node, &mut routes);
     failover::register(node, &mut routes);
     jobs::register(node, &mut routes);

@@ -143,7 +143,7 @@ async fn query_metrics(
     Ok(rpc::MetricsReply { step_ms, series: series.collect() })
 }
 
-fn row(name: &str, rates: Rates, latency: Option<Latency>) -> rpc::LoadRow {
+pub(super) fn row(name: &str, rates: Rates, latency: Option<Latency>) -> rpc::LoadRow {
     let latency = latency.filter(|_| rates.iops() > 0.0);
     rpc::LoadRow {
         name: name.to_owned(),
@@ -162,13 +162,13 @@ fn resource_use(resources: Resources) -> rpc::ResourceUse {
     rpc::ResourceUse { cpu_cores: cpu, memory_bytes, received_bytes, sent_bytes }
 }
 
-fn volume_row(frame: &Frame, volume: VolumeId, name: &str) -> rpc::LoadRow {
+pub(super) fn volume_row(frame: &Frame, volume: VolumeId, name: &str) -> rpc::LoadRow {
     let load = frame.volumes.get(&volume).map(|volume| volume.load).unwrap_or_default();
     let throttled = frame.throttled_volumes.get(&volume).copied();
     rpc::LoadRow { throttled, ..row(name, load.rates, Some(load.latency)) }
 }
 
-fn program_row(frame: &Frame, name: &str) -> rpc::LoadRow {
+pub(super) fn program_row(frame: &Frame, name: &str) -> rpc::LoadRow {
     let program = frame.programs.get(name);
     let load = program.map(|program| program.load).unwrap_or_default();
     let resources = program.and_then(|program| program.resources).map(resource_use);

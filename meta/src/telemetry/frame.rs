@@ -14,6 +14,8 @@ pub(crate) struct Frame {
     /// Unix time at the end of the interval, a multiple of `interval_ms`.
     pub(crate) time_ms: u64,
     pub(crate) interval_ms: u64,
+    /// All requests of the cluster.
+    pub(crate) total: Load,
     pub(crate) volumes: BTreeMap<VolumeId, VolumeLoad>,
     pub(crate) segments: BTreeMap<SegmentId, Rates>,
     pub(crate) segment_latencies: BTreeMap<SegmentId, Latency>,

@@ -181,6 +181,12 @@ impl Total {
         self.writes.add(&flow.writes);
     }
 
+    fn merge(&mut self, other: &Self) {
+        self.rates += other.rates;
+        self.reads.add(&other.reads);
+        self.writes.add(&other.writes);
+    }
+
     fn load(mut self) -> Load {
         let (read_latency, write_latency) = (self.reads.latency(), self.writes.latency());
         self.reads.add(&self.writes);
@@ -202,6 +208,7 @@ impl Window {
         let mut volumes = BTreeMap::<VolumeId, Total>::new();
         let mut segments = BTreeMap::<SegmentId, Total>::new();
         let mut programs = BTreeMap::<&str, Total>::new();
+        let mut cluster = Total::default();
         for (&server, window) in &self.servers {
             let mut total = Total::default();
             for ((program, instance), flows) in &window.flows {
@@ -225,6 +232,7 @@ impl Window {
                     }
                 }
             }
+            cluster.merge(&total);
             let load = ServerLoad {
                 load: total.load(),
                 thread_utilization: window.share(window.thread_busy_us),
@@ -233,6 +241,7 @@ impl Window {
             };
             frame.servers.insert(server, load);
         }
+        frame.total = cluster.load();
         for (volume, total) in volumes {
             frame.volumes.entry(volume).or_default().load = total.load();
         }
@@ -289,6 +298,7 @@ pub(super) mod tests {
         let rates = Rates { reads: 57.0, read_bytes: 57.0 * 4096.0, ..Rates::default() };
         assert_eq!(volume.load.rates, rates);
         assert_eq!(volume.load.latency, Latency { p50_us: 100, p99_us: 900 });
+        assert_eq!(frame.total, volume.load);
         assert_eq!(frame.programs["p"].load, volume.load);
         assert_eq!(frame.programs["p"].instances["i"].rates, rates);
         assert_eq!(frame.servers[&ServerId(1)].load.latency.p99_us, 100);

@@ -16,7 +16,8 @@ pub const LISTED_MAX: usize = 100;
 pub struct Findings {
     only: Option<VolumeId>,
     groups: BTreeMap<String, rpc::FindingGroup>,
-    volumes: BTreeMap<VolumeId, Severity>,
+    /// The first of each volume's most severe findings. The code is absent if this release does not know it.
+    volumes: BTreeMap<VolumeId, (Severity, Option<&'static str>)>,
 }
 
 impl Findings {
@@ -51,13 +52,30 @@ impl Findings {
         }
         for &volume in volumes {
             let worst = self.volumes.entry(volume).or_default();
-            *worst = group.severity().max(*worst);
+            if group.severity() > worst.0 {
+                *worst = (group.severity(), Code::named(code).map(|code| code.name));
+            }
         }
     }
 
     /// The highest severity among the findings that affect `volume`, listed or not.
     pub fn severity_of(&self, volume: VolumeId) -> Severity {
-        self.volumes.get(&volume).copied().unwrap_or_default()
+        self.volumes.get(&volume).map(|worst| worst.0).unwrap_or_default()
+    }
+
+    /// The code of a finding with that severity.
+    pub fn code_of(&self, volume: VolumeId) -> Option<&'static str> {
+        self.volumes.get(&volume)?.1
+    }
+
+    /// The volumes whose highest severity is `severity`.
+    pub fn volumes_with(&self, severity: Severity) -> impl Iterator<Item = VolumeId> {
+        self.volumes.iter().filter(move |(_, worst)| worst.0 == severity).map(|(&id, _)| id)
+    }
+
+    /// Like [`into_groups`](Self::into_groups), for findings that are shared.
+    pub fn groups(&self) -> Vec<rpc::FindingGroup> {
+        Self { groups: self.groups.clone(), ..Self::default() }.into_groups()
     }
 
     /// The findings by code, errors first.
@@ -92,6 +110,7 @@ mod tests {
         let findings = collect(None);
         let severities = [7, 999, 1_000].map(|id| findings.severity_of(VolumeId(id)));
         assert_eq!(severities, [Severity::Error, Severity::Warning, Severity::Ok]);
+        assert_eq!(findings.code_of(VolumeId(7)), Some("SEGMENT_INACTIVE"));
         let expected = ["SEGMENT_INACTIVE 1/1", "FROM_A_LATER_RELEASE 1/1", "JOB_STUCK 100/1000"];
         assert_eq!(totals(findings), expected);
     }

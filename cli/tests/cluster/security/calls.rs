@@ -68,6 +68,8 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Failovers/ListSupervisedPrograms Predictions/GetPredictStatus Predictions/ListScores Predictions/GetForecast
          Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision PredictReports/GetPredictReport
          Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules Jobs/ListJobs
+         Console/GetSummary Console/SearchVolumes Console/GetVolumeDetail Console/SearchPrograms
+         Console/SearchEvents Console/GetOutlook
          Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap Space/ListSpaceForecasts
          Health/GetHealth Health/ListVolumeHealth",
     ),

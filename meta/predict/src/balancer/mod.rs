@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | `input`, `timeline`, `output` | the interface |
 //! | `table`, `overload` | each server's load, its cost, and its next overload |
+//! | `curves` | each server's utilisation over time, for display |
 //! | `draft` | the placement under construction |
 //! | `handover`, `copy`, `room` | the actions, cheapest first |
 //! | `destination` | the choice of a server for a replica |
@@ -16,6 +17,7 @@
 //! | `propose` | proposals and their explanations |
 
 mod copy;
+mod curves;
 mod destination;
 mod draft;
 mod handover;
@@ -30,6 +32,7 @@ mod tests;
 mod timeline;
 mod troughs;
 
+pub use curves::curves;
 use draft::Draft;
 pub use input::{
     Cluster, Cost, Freedom, Members, Policy, REPLICAS_MAX, Segment, Server, Volume, defaults,

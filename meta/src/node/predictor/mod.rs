@@ -20,10 +20,12 @@
 //! | `outlook` | demand, peaks and affinity scores |
 //! | `published` | the scores and peaks that other tasks read |
 //! | `schedule` | the forecast troughs of each server |
+//! | `curves` | each server's forecast over time, for the console |
 //! | `round` | one step of the planning loop |
 //! | `input`, `decide` | the planner's input, policy and commands |
 
 pub(crate) mod capacity;
+mod curves;
 pub(crate) mod decide;
 mod device;
 mod fit;
@@ -52,6 +54,7 @@ mod usage;
 mod warm;
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -62,7 +65,9 @@ use tidewater_proto::{
 };
 
 pub(crate) use self::tasks::run;
-use self::{models::Models, monitor::Monitor, published::Published, schedule::Schedule};
+use self::{
+    curves::Curves, models::Models, monitor::Monitor, published::Published, schedule::Schedule,
+};
 use crate::{health::detector::Millis, state::predict::INTERVALS_MS};
 
 pub(crate) struct Predictor {
@@ -72,6 +77,8 @@ pub(crate) struct Predictor {
     monitor: Arc<Mutex<Monitor>>,
     published: Mutex<Published>,
     schedule: Mutex<Schedule>,
+    curves: Mutex<Arc<Curves>>,
+    utilisations: Mutex<BTreeMap<ServerId, f32>>,
 }
 
 impl Default for Predictor {
@@ -82,6 +89,8 @@ impl Default for Predictor {
             monitor: Arc::default(),
             published: Mutex::default(),
             schedule: Mutex::default(),
+            curves: Mutex::default(),
+            utilisations: Mutex::default(),
         }
     }
 }
@@ -122,6 +131,16 @@ impl Predictor {
     /// Whether the server has forecast troughs, and `now` lies outside them.
     pub(crate) fn is_peak(&self, server: ServerId, now: Millis) -> bool {
         lock(&self.schedule).is_peak(server, now)
+    }
+
+    /// The newest planning round's forecast for each server.
+    pub(crate) fn curves(&self) -> Arc<Curves> {
+        Arc::clone(&lock(&self.curves))
+    }
+
+    /// The utilisation of each server in the last frame that the fast loop has handled.
+    pub(crate) fn utilisations(&self) -> BTreeMap<ServerId, f32> {
+        lock(&self.utilisations).clone()
     }
 
     /// Calls `read` with the models on a blocking thread. Returns `None` if the node is stopping.

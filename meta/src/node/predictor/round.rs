@@ -10,6 +10,7 @@ use tidewater_predict::{
 use tidewater_proto::ids::{ServerId, VolumeId};
 
 use super::{
+    curves::Curves,
     decide::{self, Occasion},
     gauges::{Gauge, Gauges},
     input::{Activity, Input, Sources},
@@ -27,6 +28,7 @@ use crate::{
 pub(crate) struct Round {
     input: Input,
     plan: Plan,
+    timeline: Option<Timeline>,
     /// The period for which placements were chosen.
     pub(super) period_ms: Option<u64>,
     pub(super) troughs: BTreeMap<ServerId, Troughs>,
@@ -72,7 +74,7 @@ impl Round {
         let period_ms = timeline.period().map(|steps| steps as u64 * models.interval_ms);
         let troughs = input.servers.iter().zip(balancer::troughs(&input.cluster, &timeline));
         let troughs = troughs.filter_map(|(&id, found)| Some((id, found?))).collect();
-        Self { input, plan, period_ms, troughs }
+        Self { input, plan, timeline: Some(timeline), period_ms, troughs }
     }
 
     /// Takes the proposals and returns the commands that carry them out.
@@ -88,6 +90,19 @@ impl Round {
             occasion.command(proposal, volume.and_then(|volume| volume.outlook.model))
         };
         std::mem::take(&mut self.plan.proposals).into_iter().filter_map(command).collect()
+    }
+
+    /// The forecast utilisation of each server before this round's moves.
+    pub(super) fn curves(&self, models: &Models) -> Curves {
+        let config = models.series.engine.config();
+        let steps = config.day.unwrap_or(balancer::HORIZON);
+        let history = config.history.min(models.steps as usize);
+        let curves = self
+            .timeline
+            .iter()
+            .flat_map(|timeline| balancer::curves(&self.input.cluster, timeline, steps, history));
+        let servers = self.input.servers.iter().copied().zip(curves).collect();
+        Curves { start_ms: models.time_ms, step_ms: models.interval_ms, servers }
     }
 
     /// Why each volume at risk of overload stays as it is.

@@ -136,6 +136,9 @@ fn observe(node: &Node, frame: &Frame, leads: bool) -> Vec<Op> {
     let affinity = |id| affinities.get(&id).copied().unwrap_or_default();
     let mut monitor = lock(&predictor.monitor);
     let reaction = with_sources(node, |sources| monitor.observe(sources, frame, &affinity, leads));
+    let gauges = monitor.gauges.servers.iter();
+    *lock(&predictor.utilisations) =
+        gauges.filter_map(|(&id, gauge)| Some((id, gauge.estimate.utilisation?))).collect();
     node.warnings.set("NODE_SATURATED", monitor.strain.saturated());
     node.warnings.set("SLO_VIOLATED", monitor.strain.violated(&node.live.read().state));
     if let Some(map) = reaction.load_map {
@@ -202,6 +205,7 @@ fn plan(node: &Node, models: &mut Models, leads: bool) -> Vec<Op> {
             step_ms: models.interval_ms,
             servers: std::mem::take(&mut round.troughs),
         };
+        *lock(&predictor.curves) = Arc::new(round.curves(models));
         let held = round.held();
         for (id, volume) in &mut models.volumes {
             volume.outlook.hold = held.get(id).copied();

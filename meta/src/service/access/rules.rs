@@ -110,6 +110,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
             or_program!(ADMIN, |s, r: ExpectBackupsRequest| s.volume(&r.volume))
         }
 
+        ("Console", "GetSummary" | "SearchVolumes" | "GetVolumeDetail") => only(READ),
+        ("Console", "SearchPrograms" | "SearchEvents" | "GetOutlook") => only(READ),
+
         ("Erasure", "SetErasurePolicy" | "EncodeVolume" | "ThawVolume") => only(ADMIN),
         ("Erasure", "ListCodingStatus") => {
             or_program!(READ, |s, r: ListCodingStatusRequest| s.volume(&r.volume))

@@ -197,7 +197,8 @@ async fn sample(node: &Node, backlog: &Arc<Mutex<Backlog>>, queued: &Notify) {
         if frame.servers.is_empty() || !writes {
             continue;
         }
-        let names = lock(&sampler).names(&node.live.read().state, &frame);
+        let mut names = lock(&sampler).names(&node.live.read().state, &frame);
+        names.utilisations = node.predictor.utilisations();
         let (sampler, backlog) = (Arc::clone(&sampler), Arc::clone(backlog));
         let written = blocking(move || {
             let samples = lock(&sampler).samples(&frame, &names);

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use tidewater_proto::ids::{SegmentId, VolumeId};
+use tidewater_proto::ids::{SegmentId, ServerId, VolumeId};
 
 use super::Labels;
 use crate::{
@@ -21,6 +21,7 @@ const RESOURCES: [&str; 4] =
     ["cpu_cores", "memory_bytes", "received_bytes_per_second", "sent_bytes_per_second"];
 const THROTTLED: [&str; 1] = ["throttled_ratio"];
 const JOURNAL: [&str; 1] = ["journal_p99_seconds"];
+const UTILIZATION: [&str; 1] = ["utilization"];
 const SEGMENT: [&str; 3] = ["iops", "read_ratio", "p99_seconds"];
 const DEVICE: [&str; 6] =
     ["iops", "bytes_per_second", "utilization", "latency_seconds", "used_bytes", "capacity_bytes"];
@@ -32,13 +33,14 @@ const SEGMENTS_MAX: usize = 10_000;
 
 /// All metric names.
 pub(super) fn metrics() -> Vec<String> {
-    let families: [(&str, &[&[&str]]); 6] = [
+    let families: [(&str, &[&[&str]]); 7] = [
         ("volume", &[&RATES, &LATENCIES, &THROTTLED]),
         ("segment", &[&SEGMENT]),
         ("program", &[&RATES, &LATENCIES, &RESOURCES]),
         ("instance", &[&RATES, &RESOURCES]),
-        ("server", &[&RATES, &LATENCIES, &JOURNAL]),
+        ("server", &[&RATES, &LATENCIES, &JOURNAL, &UTILIZATION]),
         ("device", &[&DEVICE]),
+        ("cluster", &[&RATES, &LATENCIES]),
     ];
     let names = |(object, fields): (&'static str, &[&[&'static str]])| {
         fields.concat().into_iter().map(move |field| format!("{object}_{field}"))
@@ -57,6 +59,8 @@ pub(super) struct Sample {
 #[derive(Debug, Default)]
 pub(super) struct Names {
     pub(super) cluster: String,
+    /// The planner's estimates, which may be one frame behind.
+    pub(super) utilisations: BTreeMap<ServerId, f32>,
     /// Volumes that are attached or were recently active.
     volumes: BTreeMap<VolumeId, String>,
     /// Attached programs and their instances.
@@ -139,12 +143,15 @@ impl Sampler {
     pub(super) fn samples(&mut self, frame: &Frame, names: &Names) -> Vec<Sample> {
         let mut samples = Vec::new();
         let out = &mut samples;
+        Object::new(out, "cluster", &[]).load(frame.total);
         for (id, server) in &frame.servers {
+            let utilisation = names.utilisations.get(id).copied().map(f64::from);
             let id = id.to_string();
             let journal = Some(server.journal_latency.p99_us as f64 / 1e6).filter(|&p99| p99 > 0.0);
             Object::new(out, "server", &[("server", &id)])
                 .load(server.load)
-                .put(JOURNAL, [journal]);
+                .put(JOURNAL, [journal])
+                .put(UTILIZATION, [utilisation]);
             for device in &server.devices {
                 let [used, capacity] = [device.used_bytes, device.capacity_bytes].map(|b| b as f64);
                 let latency = (device.iops > 0.0).then_some(device.latency_us / 1e6);

@@ -1,0 +1,120 @@
+//! Pages of volumes, programs and events, which the leader searches and sorts.
+
+use serde_json::{Value, json};
+use tidewater_client::Cluster;
+use tidewater_proto::rpc;
+
+use super::{Error, Parameters, findings, load};
+use crate::commands::{Context, volume::document};
+
+fn request(parameters: &Parameters) -> rpc::PageRequest {
+    let Parameters { descending, offset, limit, .. } = *parameters;
+    let (query, sort) = (parameters.query.clone(), parameters.sort.clone());
+    rpc::PageRequest { query, sort, descending, offset, limit }
+}
+
+fn page(position: Option<rpc::PagePosition>, items: impl Iterator<Item = Value>) -> Value {
+    let rpc::PagePosition { offset, matched } = position.unwrap_or_default();
+    json!({ "offset": offset, "matched": matched, "items": items.collect::<Value>() })
+}
+
+fn slo(slo: &rpc::Slo) -> Value {
+    let p99 = slo.p99_us.map(load::seconds);
+    json!({ "p99Seconds": p99, "iops": slo.iops, "bytesPerSecond": slo.bytes_per_second })
+}
+
+fn backup(status: &rpc::BackupStatus) -> Value {
+    json!({
+        "id": status.last.as_ref().map(|last| &last.id),
+        "snapshotMs": status.last.as_ref().map(|last| last.snapshot_ms),
+        "everyMs": (status.every_ms != 0).then_some(status.every_ms),
+        "overdue": status.overdue,
+    })
+}
+
+fn volume_row(row: &rpc::VolumeSummary) -> Value {
+    let volume = row.volume.clone().unwrap_or_default();
+    let mut programs: Vec<_> = volume.attachments.iter().map(|one| &one.program).collect();
+    programs.sort();
+    programs.dedup();
+    json!({
+        "name": volume.name,
+        "sizeBytes": volume.size_bytes,
+        "replicas": volume.replicas,
+        "programs": programs,
+        "health": row.severity().label(),
+        "code": row.code,
+        "usedBytes": row.used_bytes,
+        "replicasUp": row.replicas_up,
+        "snapshots": row.snapshots,
+        "backup": row.backup.as_ref().map(backup),
+        "load": row.load.as_ref().map(load::present),
+    })
+}
+
+pub(super) async fn volumes(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Error> {
+    let Parameters { unhealthy, server, .. } = *parameters;
+    let request = rpc::SearchVolumesRequest { page: Some(request(parameters)), unhealthy, server };
+    let reply = cluster.search_volumes(request).await?;
+    Ok(page(reply.position, reply.volumes.iter().map(volume_row)))
+}
+
+pub(super) async fn volume(context: &Context, name: String) -> Result<Value, Error> {
+    let request = rpc::GetVolumeRequest { name: name.clone() };
+    let detail = context.cluster.get_volume_detail(request).await?;
+    let volume = document(context, &name).await?;
+    let share = |share: &rpc::ServerShare| {
+        let rpc::Topology { region, zone, rack, host } = share.topology.clone().unwrap_or_default();
+        json!({
+            "server": share.server,
+            "topology": { "region": region, "zone": zone, "rack": rack, "host": host },
+            "alive": share.alive,
+            "members": share.members,
+            "primaries": share.primaries,
+            "learners": share.learners,
+            "former": share.former,
+            "fragments": share.fragments,
+        })
+    };
+    let schedule = detail.schedule.map(|one| json!({ "everyMs": one.every_ms, "keep": one.keep }));
+    Ok(json!({
+        "volume": volume,
+        "row": detail.summary.as_ref().map(volume_row),
+        "groups": findings(&detail.groups),
+        "servers": detail.servers.iter().map(share).collect::<Value>(),
+        "schedule": schedule,
+        "slo": detail.slo.as_ref().map(slo),
+    }))
+}
+
+pub(super) async fn programs(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Error> {
+    let reply = cluster.search_programs(request(parameters)).await?;
+    let rows = reply.programs.iter().map(|row| {
+        json!({
+            "name": row.name,
+            "volumes": row.volumes,
+            "instances": row.instances,
+            "volumeCount": row.volume_count,
+            "load": row.load.as_ref().map(load::present),
+            "slo": row.slo.as_ref().map(slo),
+        })
+    });
+    Ok(page(reply.position, rows))
+}
+
+pub(super) async fn events(cluster: &Cluster, parameters: &Parameters) -> Result<Value, Error> {
+    let subject = parameters.name.clone().unwrap_or_default();
+    let request = rpc::SearchEventsRequest { page: Some(request(parameters)), subject };
+    let reply = cluster.search_events(request).await?;
+    let rows = reply.events.iter().map(|event| {
+        json!({
+            "timeMs": event.time_ms,
+            "kind": event.kind,
+            "subject": event.subject,
+            "actor": event.actor,
+            "reason": event.reason,
+            "detail": event.detail,
+        })
+    });
+    Ok(page(reply.position, rows))
+}

@@ -1,0 +1,175 @@
+//! Views that no CLI command prints: pages of long lists, and the data of charts.
+
+mod lists;
+mod load;
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tidewater_client::{MetaCode, MetaError};
+use tidewater_proto::rpc;
+
+use super::api::FAST;
+use crate::{
+    commands::{Context, failover::program as supervised},
+    failure::{Code, Failure},
+};
+
+/// The query string of a request.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Parameters {
+    pub(super) name: Option<String>,
+    query: String,
+    sort: String,
+    descending: bool,
+    offset: u32,
+    limit: u32,
+    unhealthy: bool,
+    server: u64,
+    scope: load::Scope,
+    range_ms: u64,
+    step_ms: u64,
+    until_ms: u64,
+}
+
+impl Parameters {
+    fn name(&self) -> Result<String, Failure> {
+        let missing = || Failure::new(Code::Usage, "this view needs the parameter `name`");
+        self.name.clone().ok_or_else(missing)
+    }
+}
+
+pub(super) enum Error {
+    /// The leader is of an earlier release. The pages then use the views of CLI commands.
+    Unsupported(Failure),
+    Failed(Failure),
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl From<MetaError> for Error {
+    fn from(error: MetaError) -> Self {
+        if error.code == MetaCode::Unsupported {
+            Self::Unsupported(error.into())
+        } else {
+            Self::Failed(error.into())
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum View {
+    Summary,
+    VolumePage,
+    VolumeDetail,
+    ProgramPage,
+    EventPage,
+    Standbys,
+    Planner,
+    Load,
+    Outlook,
+}
+
+impl View {
+    pub(super) fn named(name: &str) -> Option<Self> {
+        Some(match name {
+            "summary" => Self::Summary,
+            "volume-page" => Self::VolumePage,
+            "volume-detail" => Self::VolumeDetail,
+            "program-page" => Self::ProgramPage,
+            "event-page" => Self::EventPage,
+            "standbys" => Self::Standbys,
+            "planner" => Self::Planner,
+            "load" => Self::Load,
+            "outlook" => Self::Outlook,
+            _ => return None,
+        })
+    }
+
+    /// The time for which an answer is shared.
+    pub(super) fn lifetime(self, parameters: &Parameters) -> Duration {
+        match self {
+            // A long range reads many points, and changes little between refreshes.
+            Self::Load => FAST.max(Duration::from_millis(parameters.range_ms.min(1 << 32) / 500)),
+            Self::Outlook => 2 * FAST,
+            _ => FAST,
+        }
+    }
+
+    pub(super) async fn fetch(
+        self,
+        context: &Context,
+        parameters: &Parameters,
+    ) -> Result<Value, Error> {
+        let cluster = &context.cluster;
+        Ok(match self {
+            Self::Summary => summary(&cluster.get_summary(rpc::Empty {}).await?),
+            Self::VolumePage => lists::volumes(cluster, parameters).await?,
+            Self::VolumeDetail => lists::volume(context, parameters.name()?).await?,
+            Self::ProgramPage => lists::programs(cluster, parameters).await?,
+            Self::EventPage => lists::events(cluster, parameters).await?,
+            Self::Standbys => {
+                let items = supervised::list(context).await?;
+                json!({ "items": items })
+            }
+            Self::Planner => planner(&cluster.get_predict_status(rpc::Empty {}).await?),
+            Self::Load => load::history(cluster, parameters).await?,
+            Self::Outlook => load::outlook(&cluster.get_outlook(rpc::Empty {}).await?),
+        })
+    }
+}
+
+fn findings(groups: &[rpc::FindingGroup]) -> Value {
+    let finding = |one: &rpc::Finding| json!({ "subject": one.subject, "message": one.message });
+    let group = |group: &rpc::FindingGroup| {
+        json!({
+            "code": group.code,
+            "severity": group.severity().label(),
+            "total": group.total,
+            "findings": group.findings.iter().map(finding).collect::<Value>(),
+        })
+    };
+    groups.iter().map(group).collect()
+}
+
+fn summary(summary: &rpc::ClusterSummary) -> Value {
+    let health = summary.health.clone().unwrap_or_default();
+    let server = |row: &rpc::ServerLoadRow| {
+        let load = row.load.as_ref().map(load::present);
+        json!({ "server": row.server, "load": load, "utilization": row.utilisation })
+    };
+    json!({
+        "timeMs": summary.time_ms,
+        "groups": findings(&health.groups),
+        "healthAgeMs": summary.health_age_ms,
+        "volumes": health.volumes,
+        "volumesWarning": summary.volumes_warning,
+        "volumesError": summary.volumes_error,
+        "servers": summary.servers_total,
+        "serversAlive": summary.servers_alive,
+        "intervalMs": summary.telemetry_interval_ms,
+        "load": summary.load.as_ref().map(load::present),
+        "serverLoads": summary.servers.iter().map(server).collect::<Value>(),
+    })
+}
+
+/// `predict status` without the scores, of which there is one per volume.
+fn planner(status: &rpc::PredictStatus) -> Value {
+    let server = |row: &rpc::ServerOutlook| json!({ "server": row.server, "limit": row.limit });
+    json!({
+        "mode": status.mode,
+        "reactOnly": status.react_only,
+        "intervalMs": status.interval_ms,
+        "pendingDecisions": status.pending_decisions,
+        "volumesTracked": status.volumes,
+        "volumesWithRhythm": status.volumes_with_rhythm,
+        "waitingFor": status.waiting_for,
+        "servers": status.servers.iter().map(server).collect::<Value>(),
+    })
+}

@@ -1,0 +1,86 @@
+//! The `Console` gRPC service.
+
+mod events;
+mod outlook;
+mod page;
+mod programs;
+mod volumes;
+
+use std::sync::Arc;
+
+use tidewater_proto::rpc::{self, console_server};
+
+use self::{
+    events::search_events,
+    outlook::get_outlook,
+    programs::search_programs,
+    volumes::{get_volume_detail, search_volumes},
+};
+use super::{failure::Failure, health::blocking, telemetry::row, unary_service};
+use crate::{
+    node::{Node, survey},
+    state::slo::Slo,
+    telemetry::Load,
+};
+
+unary_service! {
+    console_server::Console, console_server::ConsoleServer<Service>;
+    get_summary(Empty) -> ClusterSummary;
+    search_volumes(SearchVolumesRequest) -> VolumePage;
+    get_volume_detail(GetVolumeRequest) -> VolumeDetail;
+    search_programs(PageRequest) -> ProgramPage;
+    search_events(SearchEventsRequest) -> EventPage;
+    get_outlook(Empty) -> ClusterOutlook;
+}
+
+async fn get_summary(node: &Arc<Node>, _: rpc::Empty) -> Result<rpc::ClusterSummary, Failure> {
+    node.linearized().await?;
+    blocking(node, summarize).await
+}
+
+fn summarize(node: &Node) -> rpc::ClusterSummary {
+    let ((findings, health_age_ms), frame) = (survey::health(node), survey::load(node));
+    let (down, utilisations) = (survey::servers_down(node), node.predictor.utilisations());
+    let load_row = |load: Load| row("", load.rates, Some(load.latency));
+    let servers = frame.iter().flat_map(|frame| &frame.servers);
+    let servers =
+        servers.filter(|(id, _)| !down.contains(*id)).map(|(id, server)| rpc::ServerLoadRow {
+            server: id.0,
+            load: Some(load_row(server.load)),
+            utilisation: utilisations.get(id).copied(),
+        });
+    let state = &node.live.read().state;
+    let count = |severity| {
+        findings.volumes_with(severity).filter(|id| !state.index.trashed.contains(id)).count()
+            as u64
+    };
+    rpc::ClusterSummary {
+        time_ms: node.wall_ms(),
+        health: Some(rpc::HealthReport {
+            groups: findings.groups(),
+            volumes: state.index.names.len() as u64,
+            segments: state.segment_count() as u64,
+        }),
+        health_age_ms,
+        volumes_warning: count(rpc::Severity::Warning),
+        volumes_error: count(rpc::Severity::Error),
+        telemetry_interval_ms: node.telemetry.is_on(state).then(|| state.telemetry_interval_ms()),
+        load: frame.as_ref().map(|frame| load_row(frame.total)),
+        servers: servers.collect(),
+        servers_total: state.servers.len() as u32,
+        servers_alive: state.servers.len().saturating_sub(down.len()) as u32,
+    }
+}
+
+fn targets(Slo { p99_us, iops, bytes_per_second }: Slo) -> rpc::Slo {
+    rpc::Slo { p99_us, iops, bytes_per_second, ..rpc::Slo::default() }
+}
+
+/// The sort key of a column that shows load. An idle object has no latency.
+fn load_key(column: &str, load: Load) -> Option<f64> {
+    match column {
+        "iops" => Some(load.rates.iops()),
+        "throughput" => Some(load.rates.bytes()),
+        _ => (load.rates.iops() > 0.0).then_some(load.latency.p99_us as f64),
+    }
+}
