@@ -10,20 +10,35 @@ macro_rules! embed {
 }
 
 const FILES: &[(&str, &str)] = embed![
-    "index.html",
-    "console.css",
-    "app.js",
     "api.js",
+    "app.js",
+    "chart.js",
+    "command.js",
+    "console.css",
     "dom.js",
+    "fallback.js",
     "format.js",
-    "load-chart.js",
-    "pages/migrations.js",
+    "icon.svg",
+    "index.html",
+    "list.js",
+    "load.js",
+    "pages/decisions.js",
+    "pages/events.js",
+    "pages/forecast.js",
+    "pages/health.js",
+    "pages/jobs.js",
     "pages/overview.js",
     "pages/programs.js",
+    "pages/servers.js",
+    "pages/volume.js",
     "pages/volumes.js",
+    "paging.js",
+    "route.js",
+    "store.js",
     "vendor/uPlot.LICENSE",
     "vendor/uPlot.iife.min.js",
     "vendor/uPlot.min.css",
+    "widgets.js",
 ];
 
 pub(super) async fn serve(uri: Uri) -> Response {
@@ -38,6 +53,7 @@ pub(super) async fn serve(uri: Uri) -> Response {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("js") => "text/javascript; charset=utf-8",
+        Some("svg") => "image/svg+xml",
         _ => "text/plain; charset=utf-8",
     };
     ([(header::CONTENT_TYPE, kind)], text).into_response()

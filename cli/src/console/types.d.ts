@@ -1,4 +1,4 @@
-// The JSON fields that the console reads. cli/tests/golden pins the commands that print them.
+// The JSON fields that the console reads. They come from `views`, and from the commands that cli/tests/golden pins.
 
 interface List<T> {
   items: T[];
@@ -34,54 +34,6 @@ interface Server {
   devices: Device[];
 }
 
-interface Status {
-  findings: number;
-  servers: number;
-  serversAlive: number;
-  tiers: (Space & { tier: string })[];
-  volumes: number;
-  segments: number;
-  segmentsDegraded: number;
-  segmentsInactive: number;
-}
-
-interface Attachment {
-  volume: string;
-  program: string;
-  instance: string;
-}
-
-interface Volume {
-  name: string;
-  health: string | null;
-  sizeBytes: number;
-  usedBytes: number | null;
-  replicas: number;
-  attachments: Attachment[];
-}
-
-interface Load {
-  type: string;
-  name: string;
-  iops: number;
-  readRatio: number | null;
-  p99Seconds: number | null;
-  cpuCores: number | null;
-  memoryBytes: number | null;
-  receivedBytesPerSecond: number | null;
-  sentBytesPerSecond: number | null;
-  affinity: number | null;
-}
-
-interface Slo {
-  program: string | null;
-  volume: string | null;
-  p99Seconds: number | null;
-  iops: number | null;
-  bytesPerSecond: number | null;
-  status: string;
-}
-
 interface Migration {
   id: number;
   volume: string;
@@ -103,16 +55,6 @@ interface Band {
   p20: number;
   p50: number;
   p90: number;
-}
-
-interface Forecast {
-  score: number;
-  load: number;
-  nextPeakMs: number | null;
-  periodMs: number | null;
-  model: string;
-  history: { timeMs: number; value: number }[];
-  forecast: Band[];
 }
 
 interface Heat {
@@ -137,6 +79,7 @@ interface Decision {
   realisedGainSeconds: number | null;
   action: string;
   segments: number;
+  paid: boolean | null;
   before: Measured;
   after: Measured;
 }
@@ -159,29 +102,286 @@ interface Explanation extends Decision {
   moves: { index: number; source: number[]; target: number[] }[];
 }
 
+interface Page<T> extends List<T> {
+  offset: number;
+  matched: number;
+}
+
+interface Finding {
+  subject: string;
+  message: string;
+}
+interface Group {
+  code: string;
+  severity: string;
+  total: number;
+  findings: Finding[];
+}
+interface CommandFinding extends Finding {
+  code: string;
+  severity: string;
+  omitted?: number;
+}
+
+interface Load {
+  iops: number;
+  bytesPerSecond: number;
+  p99Seconds: number | null;
+  throttledRatio?: number | null;
+  affinity: number | null;
+  cpuCores: number | null;
+  memoryBytes: number | null;
+}
+
+interface ServerLoad {
+  server: number;
+  load: Load;
+  utilization: number | null;
+}
+
+/** Here and below, an optional field is absent if the meta leader is of an earlier release. */
+interface Summary {
+  isPartial?: boolean;
+  timeMs: number;
+  groups: Group[];
+  healthAgeMs?: number;
+  volumes: number;
+  volumesWarning?: number;
+  volumesError?: number;
+  servers: number;
+  serversAlive: number;
+  intervalMs?: number | null;
+  load?: Load | null;
+  serverLoads: ServerLoad[];
+}
+
+interface Slo {
+  p99Seconds: number | null;
+  iops: number | null;
+  bytesPerSecond: number | null;
+}
+interface Attachment {
+  volume: string;
+  program: string;
+  instance: string;
+  host: string;
+  mode: string;
+}
+
+interface Limits {
+  iops: number | null;
+  bytesPerSecond: number | null;
+  burstSeconds: number;
+  weight: number;
+  throttledRatio: number | null;
+  throttledSeconds: number | null;
+}
+
+interface Volume {
+  name: string;
+  sizeBytes: number;
+  segmentBytes: number;
+  placedSegments: number;
+  replicas: number;
+  durability: string;
+  created: string;
+  attachments: Attachment[];
+  parent?: string;
+  pin?: object;
+  limits?: Limits;
+  erasure?: { scheme: string | null; state: string; codedBytes: number; savedBytes: number };
+  findings?: CommandFinding[];
+}
+
+interface VolumeRow {
+  name: string;
+  sizeBytes: number;
+  replicas: number;
+  programs: string[];
+  health?: string | null;
+  code?: string;
+  usedBytes?: number | null;
+  replicasUp?: number | null;
+  snapshots?: number | null;
+  backup?: { id: string | null; snapshotMs: number | null; everyMs: number | null; overdue: boolean } | null;
+  load?: Load | null;
+}
+
+interface Share {
+  server: number;
+  topology: Topology;
+  alive: boolean;
+  members: number;
+  primaries: number;
+  learners: number;
+  fragments: number;
+}
+
+interface VolumeDetail {
+  volume: Volume;
+  row: VolumeRow;
+  groups: Group[];
+  servers?: Share[];
+  schedule?: { everyMs: number; keep: number } | null;
+  slo?: Slo | null;
+}
+
+interface Snapshot {
+  name: string;
+  created: string;
+  state: string;
+  scheduled: boolean;
+  clones: string[];
+}
+interface ProgramRow {
+  name: string;
+  volumes: string[];
+  instances: string[];
+  volumeCount: number;
+  load?: Load | null;
+  slo?: Slo | null;
+}
+
+interface Supervised {
+  name: string;
+  phase: string;
+  activeInstance: string;
+  enabled: boolean;
+  paused: boolean;
+  failovers: number;
+  reason: string;
+  waiting: string;
+  lastChange: string;
+  agents: { instance: string; address: string; topology: Topology; active: boolean; unavailable: string }[];
+}
+
+interface AuditEvent {
+  kind: string;
+  subject: string;
+  actor: string;
+  reason: string;
+  detail: string;
+}
+interface Job {
+  id: string;
+  subject: string;
+  state: string;
+  done: number;
+  total: number;
+  unit: string;
+  started: string | null;
+  detail: string;
+}
+interface Member {
+  id: number;
+  address: string;
+  voter: boolean;
+  leader: boolean;
+}
+
+interface Forecast {
+  intervalMs: number;
+  score: number;
+  nextPeakMs: number | null;
+  periodMs: number | null;
+  model: string;
+  hold: string | null;
+  history: { timeMs: number; value: number }[];
+  forecast: Band[];
+}
+
+interface SpaceForecast extends Space {
+  scope: string;
+  name: string;
+  growthBytesPerDay: number | null;
+  timeToFullMs: number | null;
+}
+interface Planner {
+  mode: string;
+  reactOnly: boolean;
+  intervalMs: number;
+  volumesTracked: number;
+  volumesWithRhythm: number;
+  waitingFor: string[];
+}
+
+interface PlannerReport {
+  total: {
+    overloadsPrevented: number;
+    preventedSeconds: number;
+    overloadedSeconds: number;
+    handovers: number;
+    migrations: number;
+    bytesMoved: number;
+  };
+}
+
+type Points = [timeMs: number, value: number][];
+
+interface LoadHistory {
+  stepMs: number;
+  readIops: Points;
+  writeIops: Points;
+  readBytesPerSecond: Points;
+  writeBytesPerSecond: Points;
+  p99Seconds: Points;
+  throttledRatio?: Points;
+}
+
+interface ServerHeat {
+  server: number;
+  measured: (number | null)[];
+  forecast: (number | null)[];
+}
+interface Outlook {
+  timeMs: number;
+  columnMs: number;
+  stepMs: number;
+  historyError: string;
+  servers: ServerHeat[];
+}
+
 interface Views {
-  status: Status;
-  health: List<{ code: string; severity: string; subject: string; message: string }>;
-  members: List<{ id: number; address: string; voter: boolean; leader: boolean }>;
+  summary: Summary;
+  "volume-page": Page<VolumeRow>;
+  "volume-detail": VolumeDetail;
+  "program-page": Page<ProgramRow>;
+  "event-page": Page<AuditEvent & { timeMs: number }>;
+  standbys: List<Supervised>;
+  planner: Planner;
+  load: LoadHistory;
+  outlook: Outlook;
+  status: { volumes: number; servers: number; serversAlive: number };
+  health: List<CommandFinding>;
+  members: List<Member>;
   nodes: List<Server>;
   volumes: List<Volume>;
   volume: Volume;
+  snapshots: List<Snapshot>;
   forecast: Forecast;
   heat: Heat;
-  programs: List<{ name: string; failover?: { phase: string; activeInstance: string } }>;
-  usage: List<Load>;
-  slos: List<Slo>;
+  programs: List<{ name: string; attachments: Attachment[] }>;
+  usage: List<Load & { type: string; name: string; readBytesPerSecond: number; writeBytesPerSecond: number }>;
+  events: List<AuditEvent & { time: string }>;
+  space: List<SpaceForecast>;
+  report: PlannerReport;
+  jobs: List<Job>;
   migrations: List<Migration>;
   decisions: List<Decision>;
   explanation: Explanation;
 }
 
-/** The part of uPlot's interface that the console uses. */
-declare class uPlot {
-  constructor(options: object, data: (number | null)[][], target: HTMLElement);
-  ctx: CanvasRenderingContext2D;
-  bbox: { left: number; top: number; width: number; height: number };
-  valToPos(value: number, scale: string, canvasPixels: boolean): number;
-  setData(data: (number | null)[][]): void;
-  setSize(size: { width: number; height: number }): void;
+interface Query {
+  name?: string;
+  query?: string;
+  sort?: string;
+  descending?: boolean;
+  offset?: number;
+  limit?: number;
+  unhealthy?: boolean;
+  server?: number;
+  scope?: string;
+  rangeMs?: number;
+  stepMs?: number;
+  untilMs?: number;
 }

@@ -1,20 +1,28 @@
-// Fetches views from the console's server. Each view is the JSON output of one CLI command.
+// Fetches one view from the console's server.
 
 /** The console's server or the cluster did not answer. */
 export class Disconnected extends Error {}
 
+/** The cluster runs an earlier release, which lacks the view. */
+export class Unsupported extends Error {}
+
 const TIMEOUT_MS = 20_000;
+
+/** @type {(parameters: Query) => string} */
+export function queryString(parameters) {
+  const given = Object.entries(parameters).filter(([, value]) => value !== undefined);
+  return `${new URLSearchParams(given.map(([name, value]) => [name, `${value}`]))}`;
+}
 
 /**
  * @template {keyof Views} V
  * @param {V} view
- * @param {string} [name]
+ * @param {Query} [parameters]
  * @returns {Promise<Views[V]>}
  */
-export async function get(view, name) {
-  const query = name === undefined ? "" : `?${new URLSearchParams({ name })}`;
+export async function get(view, parameters = {}) {
   // The origin omits credentials typed into the address bar, which `fetch` would reject.
-  const url = `${location.origin}${location.pathname.replace(/[^/]*$/, "")}api/${view}${query}`;
+  const url = `${location.origin}${location.pathname.replace(/[^/]*$/, "")}api/${view}?${queryString(parameters)}`;
   let response;
   let body;
   try {
@@ -24,21 +32,6 @@ export async function get(view, name) {
     throw new Disconnected("the console's server does not answer");
   }
   if (response.ok) return body;
+  if (response.status === 501) throw new Unsupported("the meta nodes run an earlier release; upgrade them to see this");
   throw response.status === 503 ? new Disconnected(body.error.message) : new Error(body.error.message);
-}
-
-/**
- * Like `get`, but returns `undefined` if the cluster refuses the view, as it does before an upgrade is finalized.
- * @template {keyof Views} V
- * @param {V} view
- * @param {string} [name]
- * @returns {Promise<Views[V] | undefined>}
- */
-export async function optional(view, name) {
-  try {
-    return await get(view, name);
-  } catch (error) {
-    if (error instanceof Disconnected) throw error;
-    return undefined;
-  }
 }

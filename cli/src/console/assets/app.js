@@ -1,75 +1,128 @@
-// Routes the URL fragment to a page and refreshes that page.
+// Routes the URL fragment to a page, and draws that page whenever an answer arrives.
 
 import { Disconnected } from "./api.js";
-import { heading, note } from "./dom.js";
+import { copyCommand } from "./command.js";
+import { element, patchChildren } from "./dom.js";
 import { time } from "./format.js";
-import { attachChart } from "./load-chart.js";
-import { decisions, migrations } from "./pages/migrations.js";
+import { decision, decisions } from "./pages/decisions.js";
+import { events } from "./pages/events.js";
+import { forecast } from "./pages/forecast.js";
+import { banner, health } from "./pages/health.js";
+import { jobs } from "./pages/jobs.js";
 import { overview } from "./pages/overview.js";
-import { programs } from "./pages/programs.js";
+import { program, programs } from "./pages/programs.js";
+import { server, servers } from "./pages/servers.js";
+import { volume } from "./pages/volume.js";
 import { volumes } from "./pages/volumes.js";
+import { route, withSettings } from "./route.js";
+import { answers, isLoading, read, refresh, track } from "./store.js";
+import { empty, heading } from "./widgets.js";
 
 const REFRESH_MS = 2000;
+/** An older summary counts as stale, even if its request has not failed yet. */
+const STALE_MS = 10_000;
+const SEARCH_DELAY_MS = 200;
 
-/** @type {Map<string, (name?: string) => Promise<HTMLElement[]>>} */
-const PAGES = new Map(Object.entries({ overview, programs, volumes, migrations, decisions }));
+/** @type {Map<string, (summary: Summary) => Content>} */
+const PAGES = new Map(
+  Object.entries({ overview, health, volumes, servers, programs, forecast, decisions, jobs, migrations: jobs, events }),
+);
+/** @type {Map<string, (summary: Summary, name: string) => Content>} */
+const DETAILS = new Map(Object.entries({ volumes: volume, servers: server, programs: program, decisions: decision }));
 
-const [main, banner, updated] = ["main", "#disconnected", "#updated"].map(
+const [main, status, updated, skip] = ["main", "#banner", "#updated", "#skip"].map(
   (selector) => /** @type {HTMLElement} */ (document.querySelector(selector)),
 );
-let generation = 0;
-let timer = 0;
 
-/**
- * Replaces only the panels that changed, so that focus and text selection in the others survive.
- * @param {HTMLElement[]} panels
- */
-function show(panels) {
-  for (const [index, panel] of panels.entries()) {
-    const old = main.children[index];
-    if (!old) main.append(panel);
-    else if (!old.isEqualNode(panel)) old.replaceWith(panel);
-  }
-  while (main.children.length > panels.length) main.lastElementChild?.remove();
-  attachChart();
+/** @type {(summary: Reading<Summary>) => Content} */
+function content({ value, error }) {
+  if (!value) return empty(error ? "Nothing can be shown until the cluster answers." : "Loading…");
+  const { page, name } = route();
+  const shown = name ? DETAILS.get(page)?.(value, name) : PAGES.get(page)?.(value);
+  return shown ?? [heading("No such page"), empty("Choose a page above.")];
 }
 
-/** @returns {Promise<HTMLElement[]>} */
-async function render() {
-  const [page, name] = (location.hash.slice(1) || "overview").split(/\/(.*)/s);
+function draw() {
+  const summary = read("summary");
+  const { error, value, receivedMs } = summary;
+  const isStale = Boolean(error) || Date.now() - (receivedMs ?? Date.now()) > STALE_MS;
+  if (isStale) {
+    const title =
+      error instanceof Disconnected ? "Disconnected" : error ? "Cannot read the cluster" : "Waiting for the cluster";
+    const age = value ? ` The data below is from ${time(receivedMs)}.` : "";
+    const text = `${error ? `${error.message}. ` : ""}Health is unknown. Retrying.${age}`;
+    patchChildren(
+      status,
+      element(
+        "div",
+        {},
+        element(
+          "div",
+          { class: "banner lost", role: "alert" },
+          element("strong", {}, title),
+          element("span", {}, text),
+        ),
+      ),
+    );
+  } else {
+    patchChildren(status, element("div", {}, value && banner(value)));
+  }
+  updated.textContent = receivedMs ? `Updated ${time(receivedMs)}` : "";
+  const { path, page, name } = route();
+  patchChildren(main, element("div", {}, element("div", { class: "page", "data-key": path }, content(summary))));
+  main.classList.toggle("stale", isStale);
+  main.ariaBusy = `${isLoading()}`;
   for (const anchor of document.querySelectorAll("nav a")) {
     anchor.ariaCurrent = anchor.getAttribute("href") === `#${page}` ? "page" : null;
   }
-  try {
-    const build = PAGES.get(page);
-    return build ? await build(name && decodeURIComponent(name)) : [heading("No such page")];
-  } catch (error) {
-    if (error instanceof Disconnected) throw error;
-    return [heading("Cannot show this page"), note(error instanceof Error ? error.message : `${error}`)];
-  }
+  document.title = `${name ?? main.querySelector("h1")?.textContent ?? "Console"} · Tidewater`;
 }
 
-async function refresh() {
-  clearTimeout(timer);
-  const mine = ++generation;
-  const result = await render().catch((/** @type {Disconnected} */ error) => error);
-  // The user has navigated in the meantime.
-  if (mine !== generation) return;
-  const lost = result instanceof Disconnected;
-  banner.hidden = !lost;
-  main.classList.toggle("stale", lost);
-  if (lost) {
-    banner.textContent = `Disconnected: ${result.message}. Retrying; anything shown below is out of date.`;
-  } else {
-    show(result);
-    updated.textContent = `Updated ${time(Date.now())}`;
-  }
-  if (!document.hidden) timer = setTimeout(refresh, REFRESH_MS);
-}
+const render = () => track(draw);
 
-addEventListener("hashchange", () => {
-  main.replaceChildren();
+function poll() {
+  if (document.hidden) return;
   refresh();
+  render();
+}
+
+let frame = 0;
+answers.addEventListener("change", () => {
+  cancelAnimationFrame(frame);
+  frame = requestAnimationFrame(render);
 });
-document.addEventListener("visibilitychange", refresh);
-refresh();
+
+let shownPath = route().path;
+addEventListener("hashchange", () => {
+  render();
+  if (shownPath === route().path) return;
+  shownPath = route().path;
+  main.focus({ preventScroll: true });
+  scrollTo(0, 0);
+});
+
+let typing = 0;
+main.addEventListener("input", ({ target }) => {
+  if (!(target instanceof HTMLInputElement)) return;
+  clearTimeout(typing);
+  const { list } = target.dataset;
+  const search = () =>
+    target.isConnected && location.replace(withSettings({ [`${list}.search`]: target.value, [`${list}.page`]: "" }));
+  typing = setTimeout(search, SEARCH_DELAY_MS);
+});
+
+main.addEventListener("click", ({ target }) => {
+  if (target instanceof HTMLElement && target.matches(".command button")) copyCommand(target);
+});
+
+addEventListener("keydown", (event) => {
+  if (event.key !== "/" || event.ctrlKey || event.metaKey || event.target instanceof HTMLInputElement) return;
+  const input = main.querySelector("input");
+  if (input) event.preventDefault();
+  input?.focus();
+});
+
+skip.addEventListener("click", () => main.focus());
+document.addEventListener("visibilitychange", poll);
+setInterval(poll, REFRESH_MS);
+render();

@@ -1,65 +1,58 @@
-// Builds elements. Strings always become text nodes, so a name supplied by a user is never parsed as markup.
-
-/** @typedef {Node | string} Content */
-
-/** Rows shown per table. */
-const ROWS_MAX = 1000;
+// Builds and updates elements. Strings always become text nodes, so a name supplied by a user is never parsed as markup.
 
 /**
  * @param {string} tag
- * @param {Record<string, string>} attributes
+ * @param {Record<string, string | false | undefined>} attributes
  * @param {Content[]} children
  * @returns {HTMLElement}
  */
 export function element(tag, attributes, ...children) {
   const node = document.createElement(tag);
-  for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
-  node.append(...children);
+  for (const [name, value] of Object.entries(attributes)) {
+    if (typeof value === "string") node.setAttribute(name, value);
+  }
+  node.append(...flatten(children));
   return node;
 }
 
-/** @type {(text: string, page: string, name: string | number) => HTMLElement} */
-export const link = (text, page, name) => element("a", { href: `#${page}/${encodeURIComponent(name)}` }, text);
+/** @type {(content: Content) => (Node | string)[]} */
+const flatten = (content) => (Array.isArray(content) ? content.flatMap(flatten) : content ? [content] : []);
 
-/** @type {(tone: "good" | "warning" | "bad" | "muted", text: string) => HTMLElement} */
-export const toned = (tone, text) => element("span", { class: tone }, text);
-
-/** @type {(text: string) => HTMLElement} */
-export const note = (text) => element("p", { class: "muted" }, text);
-
-/** @type {(text: string) => HTMLElement} */
-export const heading = (text) => element("h1", {}, text);
-
-/** @type {(title: string, ...content: Content[]) => HTMLElement} */
-export const panel = (title, ...content) =>
-  element("section", { "aria-label": title }, element("h2", {}, title), ...content);
-
-/** @type {(value: number, max: number, text: string) => HTMLElement} */
-export const meter = (value, max, text) =>
-  element("span", {}, element("progress", { value: `${value}`, max: `${max || 1}`, "aria-label": text }), text);
-
-/** @type {(pairs: Record<string, Content>) => HTMLElement} */
-export function facts(pairs) {
-  const items = Object.entries(pairs).map(([name, value]) =>
-    element("div", {}, element("dt", {}, name), element("dd", {}, value)),
-  );
-  return element("dl", {}, ...items);
-}
+/** Elements are reused only for the same role. @type {(node: Node) => string} */
+const identity = (node) => `${node.nodeName} ${node instanceof HTMLElement ? (node.dataset.key ?? "") : ""}`;
 
 /**
- * @template T
- * @param {T[]} rows
- * @param {Record<string, (row: T) => Content>} columns
- * @param {string} empty Shown in place of a table without rows.
- * @returns {HTMLElement}
+ * Gives `target` the children of `source`. It changes nodes in place, so that a refresh keeps the focus, the text
+ * selection and the scroll positions.
+ * @param {Element} target
+ * @param {Element} source
  */
-export function table(rows, columns, empty) {
-  if (rows.length === 0) return note(empty);
-  const head = element("tr", {}, ...Object.keys(columns).map((title) => element("th", { scope: "col" }, title)));
-  const body = rows
-    .slice(0, ROWS_MAX)
-    .map((row) => element("tr", {}, ...Object.values(columns).map((cell) => element("td", {}, cell(row)))));
-  const shown = element("table", {}, element("thead", {}, head), element("tbody", {}, ...body));
-  if (rows.length <= ROWS_MAX) return shown;
-  return element("div", {}, note(`Showing ${ROWS_MAX} of ${rows.length} rows. The CLI lists all of them.`), shown);
+export function patchChildren(target, source) {
+  const wanted = [...source.childNodes];
+  const identities = new Set(wanted.map(identity));
+  for (const old of [...target.childNodes]) if (!identities.has(identity(old))) old.remove();
+  const existing = new Set([...target.childNodes].map(identity));
+  for (const [index, node] of wanted.entries()) {
+    const old = target.childNodes[index];
+    if (!old || !existing.has(identity(node))) target.insertBefore(node, old ?? null);
+    else if (identity(old) !== identity(node)) old.replaceWith(node);
+    else if (old instanceof HTMLElement && node instanceof HTMLElement) patch(old, node);
+    else if (old.nodeValue !== node.nodeValue) old.nodeValue = node.nodeValue;
+  }
+  while (target.childNodes.length > wanted.length) target.lastChild?.remove();
+}
+
+/** @type {(old: HTMLElement, node: HTMLElement) => void} */
+function patch(old, node) {
+  for (const name of new Set([...old.getAttributeNames(), ...node.getAttributeNames()])) {
+    const value = node.getAttribute(name);
+    if (name === "open" || value === old.getAttribute(name)) continue;
+    // The content security policy forbids setting styles as an attribute.
+    if (name === "style") old.style.cssText = node.style.cssText;
+    else if (value === null) old.removeAttribute(name);
+    else old.setAttribute(name, value);
+  }
+  if (old instanceof HTMLInputElement && old !== document.activeElement) old.value = old.defaultValue;
+  if ("chart" in old && "chart" in node) old.chart = node.chart;
+  else patchChildren(old, node);
 }

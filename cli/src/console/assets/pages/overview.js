@@ -1,87 +1,83 @@
-// Health, capacity by tier and topology.
+// The first page: problems, load, capacity, jobs, standbys and recent events.
 
-import { get } from "../api.js";
-import { element, facts, heading, meter, panel, table, toned } from "../dom.js";
-import { bytes, number, place } from "../format.js";
+import { bytes, MISSING, number, percent, plural } from "../format.js";
+import { remoteList } from "../list.js";
+import { loadPanel } from "../load.js";
+import { read } from "../store.js";
+import { columns, empty, figure, heading, loaded, more, panel, tiles, toned } from "../widgets.js";
+import { eventList } from "./events.js";
+import { spaceList } from "./forecast.js";
+import { findingList } from "./health.js";
+import { jobList } from "./jobs.js";
+import { standbyList } from "./programs.js";
+import { addServer, spaceOf } from "./servers.js";
+import { BRIEF_COLUMNS, createVolume } from "./volumes.js";
 
-/** @type {(space: Space, label?: string) => HTMLElement} */
-const usage = ({ usedBytes, capacityBytes }, label = "") =>
-  meter(usedBytes, capacityBytes, `${label}${bytes(usedBytes)} of ${bytes(capacityBytes)}`);
+const ROWS = 5;
 
-/** @type {(server: Server) => HTMLElement} */
-function state(server) {
-  if (!server.alive) return toned("bad", "down");
-  const marks = /** @type {const} */ (["slow", "draining", "cordoned"]).filter((mark) => server[mark]);
-  return marks.length > 0 ? toned("warning", marks.join(", ")) : toned("good", "up");
+/** @type {(summary: Summary) => HTMLElement} */
+function totals({ servers, serversAlive, serverLoads, volumes, volumesError, volumesWarning, isPartial }) {
+  const affected = (volumesError ?? 0) + (volumesWarning ?? 0);
+  const state =
+    affected > 0 ? toned(volumesError ? "bad" : "warning", `${number(affected)} with problems`) : "all healthy";
+  const nodes = read("nodes").value?.items;
+  const space = nodes?.length ? spaceOf(nodes.flatMap(({ devices }) => devices)) : undefined;
+  const [busiest] = serverLoads
+    .filter(({ utilization }) => utilization != null)
+    .toSorted((a, b) => (b.utilization ?? 0) - (a.utilization ?? 0));
+  return tiles({
+    Chunkservers: figure(
+      `${serversAlive} of ${servers} up`,
+      serversAlive < servers && toned("bad", `${plural(servers - serversAlive, "server")} down`),
+    ),
+    Volumes: figure(number(volumes), volumes > 0 && !isPartial && state),
+    "Space used": figure(bytes(space?.usedBytes), space && `of ${bytes(space.capacityBytes)}, counting all replicas`),
+    "Highest utilisation": figure(busiest ? percent(busiest.utilization) : MISSING, busiest && `on s${busiest.server}`),
+  });
 }
 
-/** @type {(device: Device) => HTMLElement} */
-function device(device) {
-  const label = `${device.name} (${device.tier}): `;
-  return element("div", {}, device.failed ? toned("bad", `${label}failed`) : usage(device, label));
-}
-
-/** @returns {Promise<HTMLElement[]>} */
-export async function overview() {
-  const [status, members, nodes] = await Promise.all([get("status"), get("members"), get("nodes")]);
-  const findings = status.findings > 0 ? (await get("health")).items : [];
-  const worst = findings.some((finding) => finding.severity === "error") ? "bad" : "warning";
-  const servers = nodes.items.toSorted((a, b) => place(a.topology).localeCompare(place(b.topology)) || a.id - b.id);
+/** @type {(summary: Summary) => Content} */
+export function overview(summary) {
+  const busiest = remoteList(
+    "volume-page",
+    {},
+    {
+      id: "volumes",
+      order: "-iops",
+      limit: ROWS,
+      brief: true,
+      columns: BRIEF_COLUMNS,
+      empty: ["There are no volumes yet.", createVolume()],
+    },
+  );
+  const tiers = loaded(read("space"), ({ items }) =>
+    spaceList(
+      "tiers",
+      "Tier",
+      items.filter(({ scope }) => scope === "tier"),
+    ),
+  );
   return [
     heading("Overview"),
-    panel(
-      "Cluster",
-      facts({
-        Health: findings.length === 0 ? toned("good", "OK") : toned(worst, `Findings: ${status.findings}`),
-        Chunkservers: `${status.serversAlive} of ${status.servers} up`,
-        Volumes: number(status.volumes),
-        Segments: number(status.segments),
-        Degraded: number(status.segmentsDegraded),
-        Inactive: number(status.segmentsInactive),
-      }),
+    totals(summary),
+    summary.servers === 0 &&
+      panel("Get started", undefined, empty("Start a chunkserver to give the cluster space.", addServer())),
+    summary.groups.length > 0 && panel("Problems", more("#health", "All problems"), findingList(summary.groups, 1)),
+    loadPanel(summary, "cluster", undefined, { now: summary.load }),
+    columns(
+      "use",
+      panel("Busiest volumes", more("#volumes?volumes.sort=-iops", "All volumes"), busiest),
+      panel("Capacity", more("#forecast", "Forecast"), tiers),
     ),
-    panel(
-      "Health",
-      table(
-        findings,
-        {
-          Code: (finding) => toned(finding.severity === "error" ? "bad" : "warning", finding.code),
-          Subject: (finding) => finding.subject,
-          Message: (finding) => finding.message,
-        },
-        "No problems were found.",
+    columns(
+      "work",
+      panel("Running jobs", more("#jobs", "All jobs"), jobList(true)),
+      panel(
+        "Standbys",
+        more("#programs", "All programs"),
+        loaded(read("standbys"), ({ items }) => standbyList(items, true)),
       ),
     ),
-    panel(
-      "Capacity by tier",
-      table(status.tiers, { Tier: (tier) => tier.tier, Used: (tier) => usage(tier) }, "No device is in service."),
-    ),
-    panel(
-      "Topology",
-      table(
-        servers,
-        {
-          "Region / zone / rack / host": (server) => place(server.topology),
-          Server: (server) => `s${server.id}`,
-          State: state,
-          Replicas: (server) => number(server.segments),
-          Primaries: (server) => number(server.primaries),
-          Devices: (server) => element("div", {}, ...server.devices.map(device)),
-        },
-        "No chunkserver has registered. Start one with `tidewater chunkserver run`.",
-      ),
-    ),
-    panel(
-      "Meta nodes",
-      table(
-        members.items,
-        {
-          Node: (member) => `m${member.id}`,
-          Address: (member) => member.address,
-          Role: (member) => (member.leader ? "leader" : member.voter ? "follower" : "learner"),
-        },
-        "The cluster is not initialised.",
-      ),
-    ),
+    panel("Recent events", more("#events", "All events"), eventList(undefined, { limit: 8, brief: true })),
   ];
 }

@@ -1,72 +1,157 @@
-// Programs with their resources, affinity score, SLO and active instance.
+// Programs with their load and SLO, and the standbys of supervised programs.
 
-import { get, optional } from "../api.js";
-import { element, heading, link, meter, panel, table, toned } from "../dom.js";
-import { bytes, latency, MISSING, number, percent, rate } from "../format.js";
+import { actions, command } from "../command.js";
+import { bytes, latency, MISSING, measure, number, place, rate } from "../format.js";
+import { figureColumn, localList, remoteList, textColumn } from "../list.js";
+import { loadColumns, loadPanel } from "../load.js";
+import { read } from "../store.js";
+import { badge, facts, heading, joined, link, loaded, panel, toned, volumeLink } from "../widgets.js";
+import { eventList } from "./events.js";
 
-/** @type {(score: number | null | undefined) => Node | string} */
-export const affinity = (score) => (score == null ? MISSING : meter(score, 100, number(score)));
+/** @type {(slo: Slo) => string} */
+export const objective = ({ p99Seconds, iops, bytesPerSecond }) =>
+  [p99Seconds && `p99 ${latency(p99Seconds)}`, iops && `${number(iops)} IOPS`, bytesPerSecond && rate(bytesPerSecond)]
+    .filter(Boolean)
+    .join(", ");
 
-/** @type {(slo: Slo | undefined) => Node | string} */
-export function objective(slo) {
-  if (!slo) return MISSING;
-  const terms = [
-    slo.p99Seconds != null && `p99 ${latency(slo.p99Seconds)}`,
-    slo.iops != null && `${number(slo.iops)} IOPS`,
-    slo.bytesPerSecond != null && rate(slo.bytesPerSecond),
-  ];
-  const tone = slo.status === "met" ? "good" : slo.status === "violated" ? "bad" : "muted";
-  return element("span", {}, `${terms.filter(Boolean).join(", ")}: `, toned(tone, slo.status));
+/** @type {(program: ProgramRow) => Content} */
+function objectiveCell({ slo, load }) {
+  if (!slo) return slo === null ? toned("muted", "none") : MISSING;
+  const isMissed = slo.p99Seconds && load?.p99Seconds && load.p99Seconds > slo.p99Seconds;
+  return isMissed ? toned("warning", `${objective(slo)} (above)`) : objective(slo);
 }
 
-/** @type {(usage: List<Load> | undefined, type: string) => Map<string, Load>} */
-export const loads = (usage, type) =>
-  new Map(usage?.items.filter((load) => load.type === type).map((load) => [load.name, load]));
+/** @type {(program: ProgramRow) => Content} */
+function volumesCell({ volumes, volumeCount }) {
+  if (volumeCount === 0) return toned("muted", "none");
+  return [
+    joined(volumes.map(volumeLink)),
+    volumeCount > volumes.length && ` and ${number(volumeCount - volumes.length)} more`,
+  ];
+}
 
-/** @type {(names: string[]) => string[]} */
-const distinct = (names) => [...new Set(names)];
+/** @type {(program: Supervised) => number} */
+const readyStandbys = ({ agents }) => agents.filter(({ active, unavailable }) => !active && !unavailable).length;
 
-/** @returns {Promise<HTMLElement[]>} */
-export async function programs() {
-  const [registered, volumes, usage, slos] = await Promise.all([
-    get("programs"),
-    get("volumes"),
-    optional("usage"),
-    optional("slos"),
-  ]);
-  const load = loads(usage, "program");
-  const attachments = volumes.items.flatMap((volume) => volume.attachments);
-  // A program can attach volumes and report resources without being registered.
-  const names = [...registered.items.map(({ name }) => name), ...attachments.map((one) => one.program), ...load.keys()];
-  const rows = distinct(names.filter(Boolean).sort()).map((name) => ({
-    name,
-    load: load.get(name),
-    attachments: attachments.filter((one) => one.program === name),
-    failover: registered.items.find((program) => program.name === name)?.failover,
-  }));
-  const shown = table(
-    rows,
+/** @type {(program: Supervised) => HTMLElement} */
+function phase({ phase, paused, enabled }) {
+  if (phase === "serving") return paused ? badge("warning", "failover paused") : badge("good", phase);
+  return badge(phase === "failed" ? "bad" : enabled ? "warning" : "muted", phase);
+}
+
+/** @type {(programs: Supervised[], brief: boolean) => Content} */
+export function standbyList(programs, brief) {
+  /** @type {Column<Supervised>[]} */
+  const columns = [
+    textColumn(
+      "Program",
+      (row) => row.name,
+      (row) => link(row.name, "programs", row.name),
+    ),
+    textColumn("Phase", (row) => row.phase, phase),
+    textColumn("Active", (row) => row.activeInstance || MISSING),
+    figureColumn("Standbys", readyStandbys, (count, row) =>
+      count || !row.enabled ? `${count} ready` : toned("warning", "none ready"),
+    ),
+    figureColumn("Failovers", (row) => row.failovers),
+    { ...textColumn("Detail", (row) => row.waiting || row.reason || row.lastChange), style: "prose" },
+    { title: "To switch over", cell: (row) => command("program switchover", [row.name]) },
+  ];
+  const options = brief ? { brief, limit: 6, columns: columns.slice(0, 4) } : { limit: 10, columns };
+  return localList(programs, {
+    id: "standbys",
+    order: "standbys",
+    empty: "No program is supervised for failover.",
+    ...options,
+  });
+}
+
+/** @type {() => Content} */
+export function programs() {
+  const list = remoteList(
+    "program-page",
+    {},
     {
-      Program: (row) => row.name,
-      "Active instance": ({ failover, attachments }) =>
-        failover
-          ? `${failover.activeInstance || MISSING} (${failover.phase})`
-          : distinct(attachments.map((attachment) => attachment.instance)).join(", ") || MISSING,
-      Volumes: ({ attachments }) => {
-        const names = distinct(attachments.map((attachment) => attachment.volume));
-        return element("div", {}, ...names.map((name) => element("div", {}, link(name, "volumes", name))));
-      },
-      Affinity: (row) => affinity(row.load?.affinity),
-      SLO: (row) => objective(slos?.items.find((slo) => slo.program === row.name)),
-      IOPS: (row) => number(row.load?.iops),
-      Reads: (row) => percent(row.load?.readRatio),
-      P99: (row) => latency(row.load?.p99Seconds),
-      CPU: (row) => percent(row.load?.cpuCores),
-      Memory: (row) => bytes(row.load?.memoryBytes),
-      "Network in": (row) => rate(row.load?.receivedBytesPerSecond),
-      "Network out": (row) => rate(row.load?.sentBytesPerSecond),
+      id: "programs",
+      order: "name",
+      empty: "There are no programs. A program appears when it attaches a volume.",
+      columns: [
+        textColumn(
+          "Name",
+          (row) => row.name,
+          (row) => link(row.name, "programs", row.name),
+        ),
+        { title: "Volumes", sort: "volumes", style: "prose", cell: volumesCell },
+        { title: "Instances", style: "name", cell: (row) => row.instances.join(", ") || MISSING },
+        ...loadColumns(),
+        { title: "SLO", cell: objectiveCell },
+        figureColumn("Affinity", (row) => row.load?.affinity),
+        figureColumn(
+          "CPU",
+          (row) => row.load?.cpuCores,
+          (cores) => (cores == null ? MISSING : `${measure(cores)} cores`),
+        ),
+        figureColumn("Memory", (row) => row.load?.memoryBytes, bytes),
+      ],
     },
-    "There are no programs. A program appears when it attaches a volume.",
   );
-  return [heading("Programs"), panel("All programs", shown)];
+  return [
+    heading("Programs"),
+    panel("All programs", undefined, list),
+    panel(
+      "Failover",
+      undefined,
+      loaded(read("standbys"), ({ items }) => standbyList(items, false)),
+    ),
+  ];
+}
+
+/** @type {(program: Supervised) => Content} */
+const agentList = ({ agents }) =>
+  localList(agents, {
+    id: "agents",
+    order: "instance",
+    brief: true,
+    empty: "No agent is running.",
+    columns: [
+      textColumn("Instance", (agent) => agent.instance),
+      {
+        title: "Role",
+        cell: ({ active, unavailable }) =>
+          active ? badge("good", "active") : unavailable ? badge("warning", "unavailable") : badge("active", "standby"),
+      },
+      textColumn("Location", (agent) => place(agent.topology)),
+      textColumn("Address", (agent) => agent.address),
+      { title: "Detail", style: "prose", cell: (agent) => !agent.active && agent.unavailable },
+    ],
+  });
+
+/** @type {(summary: Summary, name: string) => Content} */
+export function program(summary, name) {
+  // Sixteen words are the most that a search may have.
+  const found = read("program-page", { query: name.split(/\s+/, 16).join(" "), limit: 200 });
+  const row = found.value?.items.find((one) => one.name === name);
+  const supervised = read("standbys").value?.items.find((one) => one.name === name);
+  const about = loaded(found, () =>
+    row
+      ? facts(
+          { Volumes: volumesCell(row), Instances: row.instances.join(", ") || MISSING, SLO: objectiveCell(row) },
+          "inline",
+        )
+      : "The program is not registered, and has no volume attached.",
+  );
+  return [
+    heading(name, supervised && phase(supervised)),
+    panel("Summary", undefined, about),
+    supervised && panel("Agents", undefined, agentList(supervised)),
+    loadPanel(summary, "program", name, { now: row?.load, slo: row?.slo }),
+    panel("Events", undefined, eventList(name, { limit: 10 })),
+    actions({
+      "Show its state": command("program show", [name]),
+      "Set an SLO": command("slo set", [], { program: name, p99: "10ms" }),
+      "Switch to a standby": supervised && command("program switchover", [name]),
+      [supervised?.paused ? "Resume failover" : "Pause failover"]:
+        supervised && command(`program ${supervised.paused ? "resume" : "pause"}`, [name]),
+    }),
+  ];
 }

@@ -1,0 +1,236 @@
+// The planner's decisions, and what each of them gained.
+
+import { actions, command } from "../command.js";
+import { element } from "../dom.js";
+import { bytes, duration, latency, MISSING, measure, number, percent, plural, servers, time } from "../format.js";
+import { figureColumn, localList, textColumn } from "../list.js";
+import { loadCharts, stepFor } from "../load.js";
+import { read } from "../store.js";
+import {
+  badge,
+  bar,
+  columns,
+  facts,
+  figure,
+  heading,
+  link,
+  loaded,
+  note,
+  panel,
+  tiles,
+  toned,
+  volumeLink,
+} from "../widgets.js";
+import { forecastChart } from "./volume.js";
+
+/** The charts of a decision cover at least this many telemetry intervals on each side. */
+const INTERVALS_MIN = 30;
+
+/** @type {(seconds: number | null) => string} */
+const overload = (seconds) => duration(seconds == null ? null : Math.max(seconds, 0) * 1000);
+
+/** A handover has no migration, and takes effect when it starts. @type {(decision: Decision) => string} */
+const progress = ({ action, state, migrationState }) =>
+  action === "handover" && state === "started" ? "handed over" : (migrationState ?? state);
+
+/** @type {(decision: Decision) => HTMLElement} */
+export function stateBadge(decision) {
+  const text = progress(decision);
+  if (text === "pending") return badge("warning", "awaits approval");
+  if (/^(shadow|vetoed|expired|cancelled)$/.test(text)) return badge("muted", text);
+  return badge(text.startsWith("roll") ? "warning" : /^(done|handed over)$/.test(text) ? "good" : "active", text);
+}
+
+/** @type {(decision: Decision) => string} */
+export const move = ({ sources, targets }) => `${servers(sources)} → ${servers(targets)}`;
+
+/**
+ * A value before and after a decision, as two bars on one scale.
+ * @type {(decision: Decision, field: keyof Measured, format: (value: number | null) => string) => HTMLElement}
+ */
+function change(decision, field, format) {
+  const [before, after] = [decision.before[field], decision.after[field]];
+  if (after == null) {
+    const isDue = decision.state === "started" && decision.paid == null;
+    return element("span", {}, `${format(before)} → `, toned("muted", isDue ? "measuring" : MISSING));
+  }
+  const tone = before == null || Math.abs(after - before) <= 0.1 * before ? "muted" : after < before ? "good" : "bad";
+  const scale = Math.max(before ?? 0, after, field === "utilization" ? 1 : Number.MIN_VALUE);
+  const bars = element("span", { class: "pair" }, bar((before ?? 0) / scale, "muted"), bar(after / scale, tone));
+  return element(
+    "span",
+    { class: "meter" },
+    bars,
+    element("span", {}, `${format(before)} → `, toned(tone, format(after))),
+  );
+}
+
+/** @type {(title: string, field: keyof Measured, format: (value: number | null) => string) => Column<Decision>} */
+const changeColumn = (title, field, format) => ({
+  title,
+  sort: field,
+  key: ({ before, after }) => (before[field] && after[field] != null ? after[field] / before[field] : null),
+  cell: (decision) => change(decision, field, format),
+});
+
+/** @type {(report: PlannerReport) => HTMLElement} */
+const totals = ({ total }) =>
+  tiles({
+    "Overloads prevented": figure(number(total.overloadsPrevented), "estimated, in the last 7 days"),
+    "Overload time avoided": figure(overload(total.preventedSeconds), "estimated, summed over servers"),
+    "Overload time remaining": figure(overload(total.overloadedSeconds), "measured, summed over servers"),
+    "Data moved": figure(
+      bytes(total.bytesMoved),
+      `${plural(total.migrations, "migration")}, ${plural(total.handovers, "handover")}`,
+    ),
+  });
+
+/** @type {(decisions: Decision[]) => Content} */
+const decisionList = (decisions) => [
+  localList(decisions, {
+    id: "decisions",
+    order: "-decision",
+    empty: "The planner has not proposed any move. It acts when a server is overloaded, or is forecast to be.",
+    columns: [
+      {
+        title: "Decision",
+        sort: "decision",
+        key: (one) => one.id,
+        cell: (one) => link(`#${one.id}`, "decisions", one.id),
+      },
+      { title: "Time", cell: (one) => time(one.createdMs) },
+      textColumn(
+        "Volume",
+        (one) => one.volume,
+        (one) => volumeLink(one.volume),
+      ),
+      textColumn("Reason", (one) => `${one.reason} ${one.action}`),
+      textColumn("Move", move),
+      textColumn("State", progress, stateBadge),
+      changeColumn("p99 before → after", "p99Seconds", latency),
+      changeColumn("Load before → after", "utilization", percent),
+      figureColumn(
+        "Avoided",
+        (one) => one.realisedGainSeconds,
+        (seconds) => overload(seconds ?? null),
+      ),
+    ],
+  }),
+  decisions.length > 0 &&
+    note(
+      "Before is the worst value in the period before the decision, and after the worst during the peak that it was made for. Load is the utilisation of the busiest server involved.",
+    ),
+];
+
+/** @type {() => Content} */
+export const decisions = () => [
+  heading("Decisions"),
+  loaded(read("report"), totals),
+  panel(
+    "All decisions",
+    undefined,
+    loaded(read("decisions"), ({ items }) => decisionList(items)),
+  ),
+  actions({
+    "Report by day": command("predict report"),
+    "Let the planner act": command("predict set", [], { mode: "auto" }),
+  }),
+];
+
+/** @type {(summary: Summary, decision: Explanation) => Content} */
+function around({ intervalMs }, { volume, createdMs, forecast }) {
+  const reach = Math.max((forecast.at(-1)?.timeMs ?? 0) - createdMs, INTERVALS_MIN * (intervalMs ?? 10_000));
+  const [rangeMs, untilMs] = [2 * reach, createdMs + reach];
+  const history = read("load", {
+    scope: "volume",
+    name: volume,
+    rangeMs,
+    untilMs,
+    stepMs: stepFor(rangeMs, intervalMs),
+  });
+  return loadCharts(history, untilMs - rangeMs, untilMs, { marks: [{ timeMs: createdMs, text: "decision" }] });
+}
+
+/** @type {(decision: Explanation) => HTMLElement} */
+const reasons = (decision) =>
+  facts({
+    Volume: volumeLink(decision.volume),
+    Reason: decision.roomFor ? `${decision.reason} for ${decision.roomFor}` : decision.reason,
+    Action: decision.action === "copy" ? `copy ${bytes(decision.bytes)}` : "hand over primaries, without a copy",
+    Decided: time(decision.createdMs),
+    "Peak expected": time(decision.peakMs),
+    "Load without the move": percent(decision.sourceUtilization),
+    "IOPS at the time": measure(decision.currentLoad),
+    Model: decision.model,
+    "SLO (p99)": decision.sloP99Seconds == null ? "none" : latency(decision.sloP99Seconds),
+    Affinity: Object.entries(decision.affinity)
+      .map(([term, value]) => `${term} ${number(value, term === "score" ? 0 : 2)}`)
+      .join(", "),
+  });
+
+/** @type {(decision: Explanation) => Content} */
+const destinations = ({ destinations, destinationsOmitted }) => [
+  localList(destinations, {
+    id: "destinations",
+    order: "",
+    brief: true,
+    empty: "No destination was recorded.",
+    columns: [
+      textColumn("Server", (one) => one.server),
+      figureColumn("Load", (one) => one.utilization, percent),
+      { ...textColumn("Verdict", (one) => one.description), style: "prose" },
+    ],
+  }),
+  destinationsOmitted > 0 && note(`${destinationsOmitted} more ranked lower.`),
+];
+
+/** @type {(decision: Explanation) => Content} */
+const segments = ({ moves }) =>
+  localList(moves, {
+    id: "segments",
+    order: "segment",
+    limit: 10,
+    empty: "No segment was recorded.",
+    columns: [
+      textColumn("Segment", (one) => `${one.index}`),
+      textColumn("From (primary first)", (one) => servers(one.source)),
+      textColumn("To", (one) => servers(one.target)),
+    ],
+  });
+
+/** @type {(summary: Summary, id: string) => Content} */
+export function decision(summary, id) {
+  const reading = read("explanation", { name: id });
+  const details = loaded(reading, (one) => [
+    tiles({
+      "p99 before → after": figure(change(one, "p99Seconds", latency), "the volume's worst interval"),
+      "Load before → after": figure(change(one, "utilization", percent), "the busiest server involved"),
+      "Overload avoided": figure(overload(one.realisedGainSeconds), `${overload(one.promisedGainSeconds)} expected`),
+      Move: figure(move(one), plural(one.segments, "segment")),
+    }),
+    panel("The volume's load before and after", undefined, around(summary, one)),
+    columns(
+      "why",
+      panel("Why", undefined, reasons(one)),
+      panel("Destinations considered", undefined, destinations(one)),
+    ),
+    one.forecast.length > 1 &&
+      panel(
+        "Forecast against outcome",
+        undefined,
+        forecastChart(
+          one.forecast.map(({ timeMs, actual }) => ({ timeMs, value: actual })),
+          one.forecast,
+          [],
+        ),
+      ),
+    panel("Segments", undefined, segments(one)),
+    actions({
+      Explain: command("explain decision", [one.id]),
+      Approve: one.state === "pending" && command("decision approve", [one.id]),
+      [one.state === "pending" ? "Reject" : "Undo"]:
+        /^(pending|started)$/.test(one.state) && command("decision veto", [one.id]),
+    }),
+  ]);
+  return [heading(`Decision ${id}`, reading.value && stateBadge(reading.value)), details];
+}

@@ -1,0 +1,133 @@
+// The health banner, and the findings with the command that helps next.
+
+import { command } from "../command.js";
+import { element } from "../dom.js";
+import { duration, number, plural } from "../format.js";
+import { localList, textColumn } from "../list.js";
+import { badge, heading, link, more, note, panel, volumeLink } from "../widgets.js";
+
+/** A survey of this age or more is pointed out. */
+const AGE_SHOWN_MS = 5000;
+const BANNER_CODES_MAX = 3;
+
+/** Codes whose subject is a volume, one of its segments, or one of its snapshots. */
+const OF_SEGMENT = /^(SEGMENT_|BASE_|DATA_UNREADABLE)/;
+const OF_SNAPSHOT = /^SNAPSHOT_INCOMPLETE/;
+const OF_VOLUME = /^(BACKUP_|ERASURE_|HOLDER_|MOUNT_|ROLLBACK_|SLO_|SNAPSHOT_|TIER_POLICY)/;
+
+/** @type {Record<string, string>} */
+const LABELS = {
+  SEGMENT_DEGRADED: "degraded",
+  BASE_DEGRADED: "degraded",
+  SEGMENT_INACTIVE: "I/O blocked",
+  BASE_UNREADABLE: "data unreadable",
+  NODE_FULL: "server full",
+  SLO_VIOLATED: "SLO violated",
+};
+
+/** @type {(severity: string) => Tone} */
+const toneOf = (severity) => (severity === "error" ? "bad" : "warning");
+
+/** @type {(row: VolumeRow) => HTMLElement} */
+export function healthBadge({ health, code }) {
+  if (!health) return badge("muted", "unknown");
+  if (health === "ok") return badge("good", "healthy");
+  return badge(toneOf(health), code ? (LABELS[code] ?? code.toLowerCase().replaceAll("_", " ")) : health);
+}
+
+/** @type {(summary: Summary) => HTMLElement} */
+export function banner({ groups, servers, serversAlive, volumesError, volumesWarning, healthAgeMs = 0, isPartial }) {
+  const remarks = [
+    healthAgeMs >= AGE_SHOWN_MS && `Checked ${duration(healthAgeMs)} ago.`,
+    isPartial && "The meta nodes run an earlier release, so some data is missing.",
+  ];
+  /** @type {(tone: Tone, title: string, parts: (string | false)[], ...after: Content[]) => HTMLElement} */
+  const shown = (tone, title, parts, ...after) => {
+    const text = [`${parts.filter(Boolean).join(", ")}.`, ...remarks].filter(Boolean).join(" ");
+    return element("div", { class: `banner ${tone}` }, element("strong", {}, title), element("span", {}, text), after);
+  };
+  if (groups.length === 0) {
+    if (servers === 0) return shown("muted", "No storage yet", ["No chunkserver has joined the cluster"]);
+    return shown("good", "Healthy", [`No problems found, ${serversAlive} of ${plural(servers, "server")} up`]);
+  }
+  const isError = groups.some(({ severity }) => severity === "error");
+  const parts = [
+    serversAlive < servers && `${servers - serversAlive} of ${plural(servers, "server")} down`,
+    Boolean(volumesError) && `${plural(volumesError ?? 0, "volume")} with errors`,
+    Boolean(volumesWarning) && `${plural(volumesWarning ?? 0, "volume")} with warnings`,
+    ...groups.slice(0, BANNER_CODES_MAX).map(({ code, total }) => (total > 1 ? `${code} ×${number(total)}` : code)),
+    groups.length > BANNER_CODES_MAX && `and ${groups.length - BANNER_CODES_MAX} more`,
+  ];
+  return shown(isError ? "bad" : "warning", isError ? "Error" : "Warning", parts, more("#health", "Show problems"));
+}
+
+/**
+ * A link to the object of a finding, and the command that shows or resolves its problem.
+ * @type {(code: string, subject: string, message: string) => [Content, HTMLElement]}
+ */
+function pointers(code, subject, message) {
+  const server = /^(NODE_|DEVICE_|DRAIN_|SERVER_|DIRECTORY_)/.test(code) && subject.match(/^s\d+/)?.[0];
+  if (server) return [link(subject, "servers", server), command("node show", [server])];
+  if (code === "PROGRAM_PAUSED") return [link(subject, "programs", subject), command("program resume", [subject])];
+  if (code.startsWith("PROGRAM_")) return [link(subject, "programs", subject), command("program show", [subject])];
+  if (message.endsWith("is in the trash")) return [subject, command("volume trash list")];
+  if (OF_SEGMENT.test(code)) {
+    const volume = subject.replace(/#\d+$/, "");
+    return [link(subject, "volumes", volume), command("volume map", [volume])];
+  }
+  if (OF_SNAPSHOT.test(code)) {
+    return [link(subject, "volumes", subject.replace(/@[^@]*$/, "")), command("snapshot delete", [subject])];
+  }
+  if (code === "BACKUP_OVERDUE")
+    return [volumeLink(subject), command("backup create", [subject], { repo: "LOCATION" })];
+  if (OF_VOLUME.test(code)) return [volumeLink(subject), command("volume show", [subject])];
+  if (code.endsWith("_FILLING")) return [subject, command("predict space")];
+  if (code.startsWith("META_")) return [subject, command("cluster members")];
+  if (code === "JOB_STUCK") return [subject, command("job list")];
+  return [subject, command(code === "REPAIR_BLOCKED" ? "node list" : "health")];
+}
+
+/**
+ * @param {Group[]} groups
+ * @param {number} [each] The number of findings to show of each code. By default, all that the leader lists.
+ * @returns {Content}
+ */
+export function findingList(groups, each) {
+  const rows = groups.flatMap(({ code, severity, total, findings }) =>
+    findings.slice(0, each).map((finding) => ({ code, severity, others: each ? total - each : 0, ...finding })),
+  );
+  const unlisted = groups.reduce((sum, { total, findings }) => sum + total - findings.length, 0);
+  const list = localList(rows, {
+    id: "problems",
+    order: "severity",
+    brief: Boolean(each),
+    empty: "No problems were found.",
+    columns: [
+      textColumn(
+        "Severity",
+        (row) => row.severity,
+        (row) => badge(toneOf(row.severity), row.severity),
+      ),
+      textColumn("Code", (row) => row.code),
+      textColumn(
+        "Subject",
+        (row) => row.subject,
+        (row) => [pointers(row.code, row.subject, row.message)[0], row.others > 0 && ` and ${number(row.others)} more`],
+      ),
+      { ...textColumn("Problem", (row) => row.message), style: "prose" },
+      { title: "Next step", cell: (row) => pointers(row.code, row.subject, row.message)[1] },
+    ],
+  });
+  return [
+    list,
+    !each &&
+      unlisted > 0 &&
+      note(`${number(unlisted)} more are not listed. The volume list marks every affected volume.`),
+  ];
+}
+
+/** @type {(summary: Summary) => Content} */
+export const health = ({ groups }) => [
+  heading("Health"),
+  panel("Problems", more("#volumes?show=unhealthy", "Affected volumes"), findingList(groups)),
+];

@@ -1,0 +1,172 @@
+// Chunkservers and meta nodes.
+
+import { actions, command } from "../command.js";
+import { bytes, MISSING, number, percent, place } from "../format.js";
+import { figureColumn, localList, remoteList, textColumn } from "../list.js";
+import { loadColumns, loadPanel } from "../load.js";
+import { read } from "../store.js";
+import { badge, empty, figure, heading, loaded, meter, panel, pressure, serverLink, tiles } from "../widgets.js";
+import { eventList } from "./events.js";
+import { findingList } from "./health.js";
+import { COLUMNS } from "./volumes.js";
+
+/** @type {(server: Server) => string} */
+function state(server) {
+  const marks = /** @type {const} */ (["slow", "draining", "cordoned"]).filter((mark) => server[mark]);
+  return server.alive ? marks.join(", ") || "up" : "down";
+}
+
+/** @type {(server: Server) => HTMLElement} */
+const stateBadge = (server) => badge(state(server) === "up" ? "good" : server.alive ? "warning" : "bad", state(server));
+
+/** @type {(devices: Device[]) => Space} */
+export function spaceOf(devices) {
+  const working = devices.filter((device) => !device.failed);
+  return {
+    usedBytes: working.reduce((sum, device) => sum + device.usedBytes, 0),
+    capacityBytes: working.reduce((sum, device) => sum + device.capacityBytes, 0),
+  };
+}
+
+/** @type {(space: Space) => number} */
+const share = ({ usedBytes, capacityBytes }) => usedBytes / (capacityBytes || 1);
+
+/** @type {<T>(of: (row: T) => Space) => Column<T>} */
+export const spaceColumn = (of) => ({
+  title: "Space used",
+  sort: "space",
+  key: (row) => share(of(row)),
+  cell: (row) =>
+    meter(share(of(row)), `${bytes(of(row).usedBytes)} of ${bytes(of(row).capacityBytes)}`, pressure(share(of(row)))),
+});
+
+/** @type {(summary: Summary, servers: Server[]) => (Server & Partial<ServerLoad>)[]} */
+function withLoad({ serverLoads }, servers) {
+  const loads = new Map(serverLoads.map((load) => [load.server, load]));
+  return servers.map((server) => ({ ...server, ...loads.get(server.id) }));
+}
+
+export const addServer = () => command("chunkserver run", [], { "data-dir": "DIRECTORY", meta: "ENDPOINT" });
+
+/** @type {(summary: Summary, nodes: Server[]) => Content} */
+const serverList = (summary, nodes) =>
+  localList(withLoad(summary, nodes), {
+    id: "servers",
+    order: "server",
+    empty: ["No chunkserver has joined the cluster.", addServer()],
+    columns: [
+      textColumn(
+        "Server",
+        (row) => `s${row.id}`,
+        (row) => serverLink(row.id),
+      ),
+      textColumn("State", state, stateBadge),
+      textColumn("Location", (row) => place(row.topology)),
+      {
+        title: "Utilisation",
+        sort: "utilisation",
+        key: (row) => row.utilization,
+        cell: ({ utilization }) =>
+          utilization == null ? MISSING : meter(utilization, percent(utilization), pressure(utilization)),
+      },
+      ...loadColumns(),
+      figureColumn("Replicas", (row) => row.segments),
+      figureColumn("Primaries", (row) => row.primaries),
+      spaceColumn((row) => spaceOf(row.devices)),
+    ],
+  });
+
+/** @type {(summary: Summary, members: Member[]) => Content} */
+function memberList({ groups }, members) {
+  const down = groups.find(({ code }) => code === "META_NODE_DOWN")?.findings.map(({ subject }) => subject);
+  return localList(members, {
+    id: "members",
+    order: "node",
+    brief: true,
+    empty: "The cluster is not initialised.",
+    columns: [
+      textColumn("Node", (member) => `m${member.id}`),
+      {
+        title: "State",
+        cell: (member) => (down?.includes(`m${member.id}`) ? badge("bad", "down") : badge("good", "up")),
+      },
+      textColumn("Role", (member) => (member.leader ? "leader" : member.voter ? "follower" : "learner")),
+      textColumn("Address", (member) => member.address),
+    ],
+  });
+}
+
+/** @type {(summary: Summary) => Content} */
+export const servers = (summary) => [
+  heading("Servers"),
+  panel(
+    "Chunkservers",
+    undefined,
+    loaded(read("nodes"), ({ items }) => serverList(summary, items)),
+  ),
+  panel(
+    "Meta nodes",
+    undefined,
+    loaded(read("members"), ({ items }) => memberList(summary, items)),
+  ),
+  actions({ "Add a server": addServer(), "Follow the load": command("top", ["servers"], { watch: true }) }),
+];
+
+/** @type {(server: Server) => Content} */
+const deviceList = ({ id, devices, alive }) =>
+  localList(devices, {
+    id: "devices",
+    order: "device",
+    brief: true,
+    empty: "The server has no devices.",
+    columns: [
+      textColumn("Device", (device) => device.name),
+      textColumn("Tier", (device) => device.tier),
+      {
+        title: "State",
+        cell: ({ failed }) =>
+          failed ? badge("bad", "failed") : alive ? badge("good", "in service") : badge("muted", "unknown"),
+      },
+      spaceColumn((device) => device),
+      { title: "To empty", cell: (device) => command("device drain", [`s${id}`, device.name]) },
+    ],
+  });
+
+/** @type {(summary: Summary, name: string) => Content} */
+export function server(summary, name) {
+  const nodes = read("nodes");
+  if (!nodes.value) return [heading(name), loaded(nodes, () => undefined)];
+  const found = withLoad(summary, nodes.value.items).find(({ id }) => `s${id}` === name);
+  if (!found) return [heading(name), empty("There is no such server.")];
+  const groups = summary.groups.map((group) => {
+    const findings = group.findings.filter(({ subject }) => subject.split("/")[0] === name);
+    return { ...group, findings, total: findings.length };
+  });
+  const space = spaceOf(found.devices);
+  const volumes = remoteList(
+    "volume-page",
+    { server: found.id },
+    { id: "volumes", order: "-iops", limit: 10, columns: COLUMNS, empty: "The server stores no replicas." },
+  );
+  return [
+    heading(name, stateBadge(found)),
+    tiles({
+      Utilisation: figure(percent(found.utilization), "of its busiest device or its threads"),
+      "Space used": figure(bytes(space.usedBytes), `of ${bytes(space.capacityBytes)}`),
+      Replicas: figure(number(found.segments), `${number(found.primaries)} as primary`),
+      Host: figure(found.topology.host || MISSING, place({ ...found.topology, host: "" })),
+    }),
+    groups.some(({ total }) => total > 0) && panel("Problems", undefined, findingList(groups, 1)),
+    loadPanel(summary, "server", name, { now: found.load }),
+    panel("Devices", undefined, deviceList(found)),
+    panel("Volumes with a replica here", undefined, volumes),
+    panel("Events", undefined, eventList(name, { limit: 10 })),
+    actions({
+      "Show its state": command("node show", [name]),
+      "Stop placing replicas here": !found.cordoned && command("node cordon", [name]),
+      "Return it to service": found.cordoned && command("node uncordon", [name]),
+      "Move its replicas away": command("node drain", [name]),
+      "Remove it": command("node remove", [name]),
+    }),
+  ];
+}
