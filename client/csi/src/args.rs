@@ -67,7 +67,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
     global.endpoint.retain(|address| !address.is_empty());
     start_log();
     // The Kubernetes client uses the process's default provider. An error means that one is installed already.
-    drop(rustls::crypto::ring::default_provider().install_default());
+    #[expect(deprecated, reason = "ring is the only provider in the build")]
+    let provider = rustls::crypto::ring::default_provider();
+    drop(provider.install_default());
     match &global.tls_dir {
         Some(dir) => tls::install(Some(tls::Credentials::load(dir, tls::Mode::Require)?)),
         None => drop(tls::current()?),

@@ -38,7 +38,7 @@ pub(crate) struct Issued {
 
 impl Subject {
     pub(crate) fn identity(&self) -> Result<Identity, Failure> {
-        identity(self.name.clone(), self.role, self.volumes.clone())
+        identity(self.name.clone(), self.role, self.volumes.clone(), Vec::new())
     }
 
     pub(crate) fn issue(&self) -> Result<Issued, Failure> {
