@@ -3,6 +3,7 @@
 import functools
 import http.client
 import json
+import os
 import socket
 import subprocess
 import time
@@ -14,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "scripts/kubernetes.sh"
 NODES = ("node1", "node2", "node3")
 CONTROL_ADDRESS = "10.213.0.1"
-DEADLINE_SECONDS = 300
+DEADLINE_SECONDS = int(os.environ.get("KUBERNETES_DEADLINE_SECONDS", "300"))
 
 GROUPS = {
     "cronjobs": "batch",

@@ -41,7 +41,7 @@ resources:
 startupProbe:
   exec:
     command: [sh, /etc/tidewater/scripts/rejoined.sh, {{ index . 1 }}]
-  periodSeconds: 2
+  periodSeconds: 5
   timeoutSeconds: 15
   # A restart does not help a server that is catching up, or waiting for the others.
   failureThreshold: 1000000
