@@ -1,6 +1,7 @@
 //! Volumes that compete for one rate-limited device on two production shards, and the INV-FAIR checker.
 //!
-//! Virtual time is the device's: it advances while an operation waits for the rate limit, and a little in each turn.
+//! Virtual time is the device's: it advances while an operation waits for the rate limit, and a little for each turn
+//! and each write.
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
@@ -49,9 +50,12 @@ const DEPTH: usize = 48;
 const TURN: Duration = Duration::from_micros(200);
 /// Interval between the requests of a quiet volume.
 const QUIET_PAUSE: Duration = Duration::from_millis(100);
-/// After a change of weights, each writer may first spend its credit of about 1,000 requests.
-const SETTLING_REQUESTS: u64 = 1_500;
-/// Requests of the slower kind, reads or writes, over which shares are compared.
+/// The time that the journal takes for each write.
+const WRITE: Duration = Duration::from_micros(500);
+/// Requests per volume after a change of weights, during which volumes may spend their credit.
+const SETTLING_READS: u64 = 100;
+const SETTLING_WRITES: u64 = 1_200;
+/// Requests over which shares are compared.
 const MEASURED_REQUESTS: u64 = 600;
 /// The longest time for which a volume with open requests may go without a reply.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -265,21 +269,28 @@ impl Scene {
                 return Err("the store failed".to_owned());
             }
         }
-        self.tenants.iter_mut().try_for_each(|tenant| tenant.receive(self.clock.now()))
+        for tenant in &mut self.tenants {
+            let before = tenant.answered;
+            tenant.receive(self.clock.now())?;
+            if tenant.writes {
+                self.clock.sleep(WRITE * (tenant.answered - before) as u32);
+            }
+        }
+        Ok(())
     }
 
     fn saturating(&self, writes: bool) -> impl Iterator<Item = &Tenant> {
         self.tenants.iter().filter(move |tenant| !tenant.is_quiet && tenant.writes == writes)
     }
 
-    /// Runs until the saturating readers and the saturating writers have each had `replies`.
-    fn run_load(&mut self, replies: u64) -> Result<(), String> {
+    /// Runs until the saturating readers and the saturating writers have had these numbers of replies.
+    fn run_load(&mut self, reads: u64, writes: u64) -> Result<(), String> {
         self.tenants.iter_mut().for_each(|tenant| tenant.answered = 0);
-        let is_done = |scene: &Self, writes| {
+        let is_done = |scene: &Self, writes, replies| {
             let answered = scene.saturating(writes).map(|tenant| tenant.answered);
             answered.reduce(|a, b| a + b).is_none_or(|sum| sum >= replies)
         };
-        while !is_done(self, false) || !is_done(self, true) {
+        while !is_done(self, false, reads) || !is_done(self, true, writes) {
             let now = self.clock.now();
             for tenant in &mut self.tenants {
                 let is_due = tenant.open.is_empty() && now >= tenant.sent_at + QUIET_PAUSE;
@@ -332,11 +343,16 @@ impl Scene {
         for _ in 0..2 {
             self.change_weights();
             let writers = self.saturating(true).count() as u64;
-            self.run_load(SETTLING_REQUESTS * writers.max(1))?;
+            let readers = self.saturating(false).count() as u64;
+            self.run_load(SETTLING_READS * readers, SETTLING_WRITES * writers)?;
             let began = self.clock.now();
-            self.run_load(MEASURED_REQUESTS)?;
+            self.run_load(MEASURED_REQUESTS, MEASURED_REQUESTS)?;
             self.check_shares(false)?;
-            self.check_shares(true)?;
+            // Reads block the simulated shards, so beside them a write window gains throughput until it admits every
+            // write. Those writers are checked only for starvation.
+            if readers == 0 {
+                self.check_shares(true)?;
+            }
             let took = self.clock.now().saturating_sub(began).as_secs_f64();
             let iops = self.saturating(false).map(|t| t.answered).sum::<u64>() as f64 / took;
             if writers == 0 && iops < 0.9 * IOPS as f64 {

@@ -45,7 +45,7 @@ impl Session {
 
     /// Sends operations 1 to [`BURST`], after which further writes wait.
     fn send_burst(&self, net: &mut Net) {
-        (1..=BURST).for_each(|number| self.send(net, number, write(4096, 512, 9)));
+        (1..=BURST).for_each(|number| self.send(net, number, filler()));
     }
 
     fn replies(&self, net: &mut Net) -> Vec<Reply> {
@@ -56,6 +56,11 @@ impl Session {
         };
         std::iter::from_fn(|| self.outlet.take()).map(reply).collect()
     }
+}
+
+/// A write without a payload, so that a burst does not exceed its replica's share of the journal.
+fn filler() -> Action<Payload> {
+    Action::Zero { extent: extent(4096, 512), discard: false }
 }
 
 fn write(offset: u64, len: u64, byte: u8) -> Action<Payload> {
@@ -134,8 +139,9 @@ fn writes_that_cannot_commit_do_not_hold_up_a_neighbour() {
     net.cut_off(ServerId(2));
     own.send_burst(&mut net);
     neighbour.send_burst(&mut net);
-    let done = neighbour.replies(&mut net).into_iter().filter(|r| matches!(r, Reply::Done(_)));
-    assert_eq!(done.count() as u64, BURST);
+    let replies = neighbour.replies(&mut net);
+    assert_eq!(replies.iter().find(|reply| !matches!(reply, Reply::Done(_))), None);
+    assert_eq!(replies.len() as u64, BURST);
     assert!(!own.replies(&mut net).iter().any(|reply| matches!(reply, Reply::Done(_))));
 }
 
@@ -143,13 +149,13 @@ fn writes_that_cannot_commit_do_not_hold_up_a_neighbour() {
 fn a_full_queue_refuses_the_volume_that_filled_it() {
     let (mut net, own, neighbour) = contended(&[LARGE]);
     own.send_burst(&mut net);
-    neighbour.send_burst(&mut net);
+    (1..=BURST - 100).for_each(|number| neighbour.send(&mut net, number, filler()));
     let large = write(0, CHUNK_BYTES, 1);
     (1..=64).for_each(|number| own.send(&mut net, BURST + number, large.clone()));
     assert!(matches!(
         own.outlet.take(),
         Some(Frame::Reply { reply: Reply::Refused(Refusal::Busy), .. })
     ));
-    neighbour.send(&mut net, BURST + 2, Action::Read { extent: extent(CHUNK_BYTES, 512) });
-    assert!(matches!(neighbour.outlet.take(), Some(Frame::Reply { reply: Reply::Data(_), .. })));
+    neighbour.send(&mut net, BURST + 1, write(0, CHUNK_BYTES, 1));
+    assert_eq!(neighbour.outlet.take(), None, "the write waits");
 }
