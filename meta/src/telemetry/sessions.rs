@@ -175,9 +175,9 @@ mod tests {
     proptest! {
         /// Each session in turn learns its share, and uses as much of it as it wants.
         #[test]
-        fn sessions_converge_on_the_limit(sessions in vec((0.0..1.5_f64, 0.0..1.0_f64), 1..12)) {
+        fn sessions_reach_the_limit_within_three_heartbeats(sessions in vec((0.0..1.5_f64, 0.0..1.0_f64), 1..12)) {
             let (wanted, mut used): (Vec<_>, Vec<_>) = sessions.into_iter().unzip();
-            for _ in 0..2 {
+            for _ in 0..3 {
                 for (session, wanted) in wanted.iter().enumerate() {
                     let mut others = used.clone();
                     others.remove(session);
@@ -185,7 +185,7 @@ mod tests {
                 }
             }
             let (total, expected) = (used.iter().sum::<f64>(), wanted.iter().sum::<f64>().min(1.0));
-            prop_assert!((total - expected).abs() < 0.05, "{used:?} of {wanted:?}");
+            prop_assert!((total - expected).abs() < 1e-9, "{used:?} of {wanted:?}");
         }
     }
 }
