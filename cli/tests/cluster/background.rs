@@ -169,7 +169,7 @@ fn late_scrub_is_reported_across_a_restart_until_its_rate_is_raised() {
     });
     resumed.expect("resumed");
 
-    let path = cluster.directory().join("s1.toml");
+    let path = cluster.directory().join(format!("{SERVER}.toml"));
     let config = fs::read_to_string(&path).expect("readable");
     let others = config.lines().filter(|line| !line.starts_with("scrub-bytes-per-second"));
     fs::write(&path, others.collect::<Vec<_>>().join("\n")).expect("written");

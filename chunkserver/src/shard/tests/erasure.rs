@@ -9,6 +9,7 @@ use tidewater_proto::{
     ids::{ReplicaId, ServerId},
     peer::{Action, Refusal, Reply},
     record::{Durability, Member, SALVAGED, SetChange},
+    rpc,
     snapshot::Cut,
 };
 
@@ -339,5 +340,28 @@ fn a_returning_member_learns_of_codes_and_thaws_by_log_or_by_transfer() {
         let stored = cluster.net.shard(2).store.chunk_table(ReplicaId(2));
         assert_eq!((cluster.references(2), stored.len()), (2, 1), "destaged: {is_destaged}");
         cluster.check();
+    }
+}
+
+#[test]
+fn coding_under_a_policy_waits_for_a_trough_but_an_order_does_not() {
+    for is_ordered in [false, true] {
+        let mut cluster = Cluster::new(Durability::Sync);
+        let troughs = vec![rpc::Trough { start_ms: 6_000, end_ms: 60_000 }];
+        let order = rpc::BackgroundOrder { troughs, horizon_ms: 60_000, urgent_migration: false };
+        cluster.net.shard(1).command(ShardCommand::Background(order));
+        cluster.net.run_for(Duration::from_millis(100));
+        cluster.net.commit(|r| {
+            r.coding.policy = Some(Policy { scheme: SCHEME, cold_after_ms: Some(1_000) });
+            r.coding.order = is_ordered.then_some(Order::Encode { id: 1 });
+        });
+        for _ in 0..5 {
+            // A client keeps the shard from being idle, in a chunk that is not to be coded.
+            cluster.net.read(extent(CHUNKS * MIB, 4096));
+            cluster.net.run_for(Duration::from_secs(1));
+        }
+        let is_wanted = cluster.net.coding.iter().any(|r| matches!(r, Report::Wanted { .. }));
+        assert_eq!(is_wanted, is_ordered);
+        cluster.run_until(|cluster| cluster.states() == [BaseState::Ready]);
     }
 }
