@@ -74,7 +74,10 @@ fn work_on_an_idle_device_runs_at_its_cap() {
 #[test]
 fn repair_holds_back_lower_classes_on_an_idle_device() {
     let works = [Work::Scrub, Work::Move, Work::Copy, Work::Repair];
-    let rates = Model::new(RebuildRate::default()).run(30, works, |_| None);
+    let mut model = Model::new(RebuildRate::default());
+    // The first tick spends the saved bursts before repair has begun.
+    model.run(1, works, |_| None);
+    let rates = model.run(10, works, |_| None);
     let expected = [8.0, 8.0, 25.0, 400.0];
     assert!(rates.iter().zip(expected).all(|(rate, cap)| is_near(*rate, cap)), "{rates:?}");
 }
