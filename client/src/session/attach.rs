@@ -21,7 +21,7 @@ use tidewater_proto::{
 use tokio::{
     sync::{Notify, Semaphore},
     task::{AbortHandle, spawn_local},
-    time::{Instant, MissedTickBehavior, interval, timeout},
+    time::{Instant, MissedTickBehavior, interval, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -48,8 +48,8 @@ const TICK: Duration = Duration::from_millis(50);
 /// Interval between detach requests while cancelling an attach.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Ticks between checks for idle connections (one minute).
-const IDLE_TICKS: u64 = 1_200;
+/// Time between checks for idle connections.
+const IDLE_CHECK: Duration = Duration::from_mins(1);
 /// Ticks without an attempt after which the ticker pauses, so that a process with many idle volumes uses no CPU.
 const PAUSE_TICKS: u64 = 40;
 
@@ -344,27 +344,28 @@ fn hello(attachment: &rpc::Attachment, record: &rpc::Volume, options: &Open) -> 
 }
 
 async fn tick<D: Dial>(attempts: Rc<Attempts>, links: Rc<Links<D>>) {
-    let mut ticks = interval(TICK);
+    let (mut ticks, mut idle_check) = (interval(TICK), Instant::now());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    for tick in 0_u64.. {
+    loop {
         if attempts.idle_ticks() >= PAUSE_TICKS {
-            ticks.reset_at(pause(&attempts, &links).await);
+            ticks.reset_at(pause(&attempts, idle_check).await);
         }
         ticks.tick().await;
         for late in attempts.tick(TRY_TICKS) {
             links.suspect(late);
         }
-        if tick % IDLE_TICKS == 0 {
+        if Instant::now() >= idle_check {
             links.close_idle();
+            idle_check = Instant::now() + IDLE_CHECK;
         }
     }
 }
 
-/// Waits for the next attempt, and returns the time of the first tick after it.
-async fn pause<D: Dial>(attempts: &Attempts, links: &Links<D>) -> Instant {
+/// Waits for the next attempt or for `limit`, and returns the time of the next tick.
+async fn pause(attempts: &Attempts, limit: Instant) -> Instant {
     let began = Instant::now();
-    while timeout(TICK * IDLE_TICKS as u32, attempts.started()).await.is_err() {
-        links.close_idle();
+    if timeout_at(limit, attempts.started()).await.is_err() {
+        return limit;
     }
     // The ticks keep their phase, so an attempt times out when it would have without the pause.
     let phase = began.elapsed().as_nanos() % TICK.as_nanos();
