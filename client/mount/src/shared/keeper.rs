@@ -16,7 +16,7 @@ use std::{
 
 use rustix::{
     event::{PollFd, PollFlags, Timespec},
-    process::{Signal, set_parent_process_death_signal},
+    process::{Signal, getppid, set_parent_process_death_signal},
 };
 
 use super::{
@@ -56,6 +56,9 @@ impl Drop for StandIn {
 pub(crate) fn stand_in(entry: &Entry) -> Result<()> {
     // Without the keeper, nothing would make this process give the mount back.
     set_parent_process_death_signal(Some(Signal::KILL))?;
+    if entry.process(Role::Keeper).and_then(|keeper| keeper.pid) != getppid() {
+        return Ok(());
+    }
     let connection = keeper::begin(entry, Role::Server)?;
     server::continue_alone(entry, &entry.record()?, connection, false)
 }
