@@ -22,7 +22,7 @@ use tidewater_csi::spec::{
 };
 use tidewater_proto::testing::skip;
 use tonic::{
-    Status,
+    Code, Response, Status,
     transport::{Channel, Endpoint},
 };
 
@@ -272,15 +272,34 @@ impl<'a> Host<'a> {
         }
     }
 
+    /// Repeats a call that fails only because the machine is slow, as the kubelet does.
+    fn call<T, F>(&self, call: impl Fn(NodeClient<Channel>) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let transient = [Code::Aborted, Code::DeadlineExceeded, Code::Unavailable];
+        eventually("a call to end", || match self.cluster.block_on(call(self.client())) {
+            Err(status) if transient.contains(&status.code()) => {
+                eprintln!("repeating after {status}");
+                None
+            }
+            ended => Some(ended.map(Response::into_inner)),
+        })
+    }
+
     pub(super) fn stage(&self, volume: &Volume) -> Result<(), Status> {
-        self.cluster.block_on(self.client().node_stage_volume(self.stage_request(volume))).map(drop)
+        self.call(
+            |mut node| async move { node.node_stage_volume(self.stage_request(volume)).await },
+        )
+        .map(drop)
     }
 
     pub(super) fn unstage(&self, volume: &Volume) -> Result<(), Status> {
         let spec::NodeStageVolumeRequest { volume_id, staging_target_path, .. } =
             self.stage_request(volume);
-        let request = spec::NodeUnstageVolumeRequest { volume_id, staging_target_path };
-        self.cluster.block_on(self.client().node_unstage_volume(request)).map(drop)
+        let request = &spec::NodeUnstageVolumeRequest { volume_id, staging_target_path };
+        self.call(|mut node| async move { node.node_unstage_volume(request.clone()).await })
+            .map(drop)
     }
 
     /// Publishes the volume at the target called `name`, and returns its path.
@@ -290,7 +309,7 @@ impl<'a> Host<'a> {
         name: &str,
         readonly: bool,
     ) -> Result<PathBuf, Status> {
-        let request = spec::NodePublishVolumeRequest {
+        let request = &spec::NodePublishVolumeRequest {
             volume_id: volume.id.clone(),
             staging_target_path: self.staging(volume).display().to_string(),
             target_path: self.target(name).display().to_string(),
@@ -298,7 +317,8 @@ impl<'a> Host<'a> {
             readonly,
             volume_context: volume.context.clone(),
         };
-        self.cluster.block_on(self.client().node_publish_volume(request)).map(|_| self.target(name))
+        self.call(|mut node| async move { node.node_publish_volume(request.clone()).await })
+            .map(|_| self.target(name))
     }
 
     pub(super) fn unpublish(&self, volume: &Volume, name: &str) -> Result<(), Status> {
@@ -329,7 +349,7 @@ impl<'a> Host<'a> {
             spec::NodeGetVolumeStatsRequest { volume_id, volume_path, ..Default::default() };
         self.cluster
             .block_on(self.client().node_get_volume_stats(request))
-            .map(tonic::Response::into_inner)
+            .map(Response::into_inner)
     }
 
     pub(super) fn total_bytes(&self, volume: &Volume, path: &Path) -> u64 {
@@ -343,7 +363,7 @@ impl<'a> Host<'a> {
     }
 
     pub(super) fn expand(&self, volume: &Volume, path: &Path, bytes: u64) -> Result<u64, Status> {
-        let request = spec::NodeExpandVolumeRequest {
+        let request = &spec::NodeExpandVolumeRequest {
             volume_id: volume.id.clone(),
             volume_path: path.display().to_string(),
             capacity_range: Some(spec::CapacityRange {
@@ -352,8 +372,9 @@ impl<'a> Host<'a> {
             }),
             ..Default::default()
         };
-        let reply = self.cluster.block_on(self.client().node_expand_volume(request))?;
-        Ok(reply.into_inner().capacity_bytes.cast_unsigned())
+        let reply =
+            self.call(|mut node| async move { node.node_expand_volume(request.clone()).await })?;
+        Ok(reply.capacity_bytes.cast_unsigned())
     }
 
     /// Kills the keeper first, which takes its stand-ins with it.

@@ -196,13 +196,13 @@ fn node_certificate_runs_pods_as_programs_and_cannot_administer_the_cluster() {
     cluster.block_on(control.register_program(request)).unwrap();
     for command in [
         "volume create csi/new --size 32M",
-        "volume delete csi/pvc-1",
+        "volume delete csi/pvc-1 --yes",
         "volume list",
         "volume show private",
         "node list",
         "program register other",
-        "program remove db",
-        &format!("program remove {PROGRAM}"),
+        "program remove db --yes",
+        &format!("program remove {PROGRAM} --yes"),
     ] {
         let message = String::from_utf8(as_node(command).stderr).unwrap();
         assert!(message.contains("program:node may not"), "{command}: {message}");
