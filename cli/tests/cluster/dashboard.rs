@@ -117,6 +117,7 @@ fn every_query_of_the_dashboard_returns_data() {
     let _prometheus = start_prometheus(cluster, &address);
     // The short interval lets the forecast of space start after seconds instead of hours.
     run(cluster, "predict set --mode off --interval 100ms").expect_code(0);
+    run(cluster, "volume set v --iops-limit 1000 --bandwidth-limit 100MiB").expect_code(0);
     let repository = file(cluster.directory(), "backups");
     run(cluster, &format!("backup create v --repo {repository}")).expect_code(0);
 
