@@ -36,7 +36,7 @@ rules:
   # To taint a lost node, and to delete its pods.
   - apiGroups: [""]
     resources: [nodes]
-    verbs: [get, list, watch, patch]
+    verbs: [get, list, patch]
   - apiGroups: [""]
     resources: [pods]
     verbs: [list, delete]
@@ -99,7 +99,7 @@ metadata:
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    verbs: [get, list, watch]
+    verbs: [list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
