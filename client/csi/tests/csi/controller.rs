@@ -372,6 +372,7 @@ async fn pages_continue_after_their_entries_are_deleted() {
     let (first, token) = driver.listed(2, "").await.unwrap();
     assert_eq!(first, ["csi/a", "csi/b"]);
     driver.delete("csi/a").await.unwrap();
+    assert_eq!(list(0, "", "csi/a", "").await.0, taken[1..2], "a snapshot alone keeps its volume");
     assert_eq!(driver.listed(2, &token).await.unwrap(), (vec!["csi/c".to_owned()], String::new()));
     assert_eq!(code(driver.listed(0, "invalid").await), Code::Aborted);
     assert_eq!(code(driver.listed(-1, "").await), Code::InvalidArgument);
