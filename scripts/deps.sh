@@ -84,7 +84,6 @@ xfsprogs mkfs.xfs
 '
 kubernetes_needs='
 iproute2 ip
-libnbd-bin nbdinfo
 openssl openssl
 postgresql /usr/lib/postgresql/*/bin/pgbench
 procps pgrep

@@ -168,6 +168,10 @@ class Api:
         self.delete(resource, name)
         eventually(f"{resource}/{name} to be deleted", lambda: not self.exists(resource, name))
 
+    def refresh(self, pod):
+        """Makes the kubelet update a pod's volumes now, and not within a minute or two."""
+        self.patch("pods", pod, metadata={"annotations": {"refreshed": uuid.uuid4().hex}})
+
     def log(self, pod, **query):
         return request("GET", f"{self.path('pods', pod)}/log?{urlencode(query)}")
 

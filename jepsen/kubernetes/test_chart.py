@@ -15,6 +15,14 @@ def secrets(*names):
     return [SYSTEM.get("secrets", name)["data"] for name in names]
 
 
+def findings():
+    try:
+        report = tidewater("health")
+    except CommandError as error:
+        report = json.loads(error.result.stdout)
+    return {finding["code"] for finding in report["items"]}
+
+
 def is_allowed(account, *request):
     try:
         kubectl("auth", "can-i", *request, f"--as=system:serviceaccount:tidewater:{account}")
@@ -77,11 +85,10 @@ class Credentials(TestCase):
             key = base64.b64decode(files[file]).decode().strip()
             for pod in release.pods(component):
                 name, read = pod["metadata"]["name"], f"cat $TIDEWATER_TLS_DIR/{file}"
-                # A change to a pod makes the kubelet refresh its Secrets now, and not within a minute or two.
-                SYSTEM.patch("pods", name, metadata={"annotations": {"refreshed-by": job}})
+                SYSTEM.refresh(name)
                 eventually(f"{name} to get its key", lambda n=name, r=read, k=key: SYSTEM.shell(n, r) == k, interval=1)
         writer.verify()
-        self.assertNotIn("CERT_", json.dumps(tidewater("status")))
+        self.assertNotIn("CERT_RELOAD_FAILED", findings())
 
 
 class LifeCycle(TestCase):

@@ -51,7 +51,7 @@ job "tidewater" {
       driver = "raw_exec"
       config {
         command = "%s"
-        args    = ["controller", "%s", "%s", "--volume-prefix=nomad/"]
+        args    = ["controller", "%s", "%s", "--volume-prefix=nomad/", "--keep-deleted=0s"]
       }
       csi_plugin {
         id             = "tidewater"
@@ -157,8 +157,9 @@ class Nomad(unittest.TestCase):
         socket = scratch_directory() / "nbd"
         options = (f"--export={volume}", f"--unix={socket}")
         gateway = Daemon(state() / "bin/tidewater", "gateway", "run", *self.connection, *options)
+        qemu_io = ("qemu-io", "--format=raw", f"nbd+unix:///{volume}?socket={socket}", "--cmd")
         try:
-            eventually("the gateway", lambda: on("control", "nbdinfo", f"nbd+unix:///{volume}?socket={socket}"))
-            on("control", "qemu-io", "--format=raw", "-c", command, f"nbd+unix:///{volume}?socket={socket}")
+            eventually("the gateway", lambda: on("control", *qemu_io, "length"))
+            on("control", *qemu_io, command)
         finally:
             gateway.stop()

@@ -24,9 +24,11 @@ class Volumes(TestCase):
 
     def await_capacity(self, claim, size):
         def capacity():
+            for pod in self.space.list("pods"):
+                self.space.refresh(pod["metadata"]["name"])
             return self.space.get("persistentvolumeclaims", claim)["status"]["capacity"]["storage"]
 
-        eventually(f"claim {claim} to have {size}", lambda: capacity() == size)
+        eventually(f"claim {claim} to have {size}", lambda: capacity() == size, interval=2)
 
     def test_claim_to_running_pod(self):
         self.space.claim("data")
