@@ -38,7 +38,7 @@ pub fn measure(volumes: u32, parent: Option<PathBuf>) -> anyhow::Result<()> {
         ..ClusterSpec::default()
     })?;
     let begun = Instant::now();
-    cluster.block_on(populate(cluster.endpoints(), volumes))?;
+    cluster.block_on(populate(cluster.endpoints(), volumes, SEGMENTS_PER_VOLUME, 1))?;
     eprintln!("placed {segments} segments in {:.1?}", begun.elapsed());
 
     let (size, slowest) =
@@ -57,18 +57,24 @@ pub fn measure(volumes: u32, parent: Option<PathBuf>) -> anyhow::Result<()> {
     time(&cluster, "every chunkserver down", "volume list", 0)
 }
 
-async fn populate(endpoints: &[String], volumes: u32) -> anyhow::Result<()> {
+/// Creates volumes named `volume-N`, and places their `segments` of one chunk each.
+pub(crate) async fn populate(
+    endpoints: &[String],
+    volumes: u32,
+    segments: u32,
+    replicas: u32,
+) -> anyhow::Result<()> {
     let client = tidewater_client::Cluster::builder().endpoints(endpoints).timeout(SETTLE_LIMIT);
     let client = &client.build()?;
     let create = |number| async move {
         let request = rpc::CreateVolumeRequest {
             name: format!("volume-{number}"),
-            size_bytes: u64::from(SEGMENTS_PER_VOLUME) * CHUNK_BYTES,
-            replicas: 1,
+            size_bytes: u64::from(segments) * CHUNK_BYTES,
+            replicas,
             ..rpc::CreateVolumeRequest::default()
         };
         let volume = client.create_volume(request).await?.id;
-        for index in 0..SEGMENTS_PER_VOLUME {
+        for index in 0..segments {
             client.ensure_segment(rpc::SegmentRequest { volume, index, session: 0 }).await?;
         }
         anyhow::Ok(())

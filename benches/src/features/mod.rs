@@ -23,8 +23,8 @@ pub(crate) enum Feature {
     Background(background::Args),
     /// The segment planner: a large round, relief of a saturated server, and handover pauses
     Balance(balance::Args),
-    /// Start-up of `tidewater up`, and the console's page loads
-    Console,
+    /// Start-up of `tidewater up`, the console's page loads, and its cost to the meta leader
+    Console(console::Args),
     /// Erasure coding: space, encoding and rebuild rates, memory and read latency
     Erasure(erasure::Args),
     /// Program failover: outages, and the cost of the redirector and gate
@@ -58,7 +58,7 @@ impl Feature {
         match self {
             Self::Background(args) => background::run(args),
             Self::Balance(args) => balance::run(args),
-            Self::Console => console::run(),
+            Self::Console(args) => console::run(args),
             Self::Erasure(args) => erasure::run(args),
             Self::Failover(args) => failover::run(args),
             Self::Fairness(args) => fairness::run(args),

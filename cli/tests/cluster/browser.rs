@@ -87,6 +87,36 @@ impl Browser {
         .unwrap_or_else(|error| panic!("{error}"));
     }
 
+    /// Waits until a JavaScript expression is true in the page.
+    pub(crate) fn await_true(&self, expression: &str) {
+        wait_until(expression, LIMIT, || {
+            if self.evaluate(expression) == true {
+                return Ok(());
+            }
+            Err(self.evaluate("document.body.innerText").to_string())
+        })
+        .unwrap_or_else(|error| panic!("{error}"));
+    }
+
+    /// Clicks the first link with this text.
+    pub(crate) fn follow(&self, text: &str) {
+        let link = format!("[...document.links].find(a => a.textContent === {})", json!(text));
+        self.await_true(&format!("(link => (link?.click(), Boolean(link)))({link})"));
+    }
+
+    /// Presses and releases a key for each character.
+    pub(crate) fn press(&self, keys: &str) {
+        let strokes = keys.chars().flat_map(|key| {
+            ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": key.to_string() }))
+        });
+        let keyboard = json!({ "type": "key", "id": "keys", "actions": Value::from_iter(strokes) });
+        self.call("actions", &json!({ "actions": [keyboard] }));
+    }
+
+    pub(crate) fn resize(&self, width: u32, height: u32) {
+        self.call("window/rect", &json!({ "width": width, "height": height }));
+    }
+
     /// Saves a screenshot if `TIDEWATER_SCREENSHOTS` names a directory.
     pub(crate) fn screenshot(&self, name: &str) {
         let Some(directory) = std::env::var_os("TIDEWATER_SCREENSHOTS") else { return };

@@ -7,6 +7,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::Value;
 use tidewater_cli::{
     harness::{Cluster, ClusterSpec, Daemon, ExportSpec, wait_until},
     nbd_client::NbdClient,
@@ -22,8 +23,8 @@ use crate::{
     tool::have,
 };
 
-/// Names that would change the page if they were parsed as markup or as part of a URL.
-const VOLUME: &str = "a/<img/src=x>&b#c";
+/// Names that would change the page or a command if they were parsed as markup, a URL, an option or shell code.
+const VOLUME: &str = "-a/<img/src=x>&b#c?  it's $HOME";
 const PROGRAM: &str = "<b>db</b>";
 pub(crate) const SECTION: &str = "Starting the console";
 
@@ -89,70 +90,221 @@ fn the_console_checks_the_host_and_the_password_and_only_reads() {
     assert_eq!(status("GET /api/volume%20delete?name=v", "localhost", secret), "404");
     assert_eq!(status("GET /api/volume?name=--help", "localhost", secret), "404");
     assert_eq!(status("GET /api/volume", "localhost", secret), "400");
+    for bad in ["volume-page?sort=colour", "volume-page?offset=-1", "load?scope=volume"] {
+        assert_eq!(status(&format!("GET /api/{bad}"), "localhost", secret), "400", "{bad}");
+    }
     assert_eq!(status("GET /../Cargo.toml", "localhost", secret), "404");
 }
 
+/// A console with its pages open in Chromium.
+struct Session {
+    browser: Browser,
+    port: u16,
+    server: Option<Background>,
+}
+
+impl Session {
+    fn start(shell: &mut Shell) -> Self {
+        let port = shell.port();
+        Self { server: Some(console(shell, port, "")), browser: Browser::start(), port }
+    }
+
+    fn visit(&self, page: &str, wanted: &[&str]) {
+        self.browser.open(&format!("http://127.0.0.1:{}/#{page}", self.port));
+        self.browser.await_text("main[aria-busy=false]", wanted);
+    }
+
+    fn await_panel(&self, title: &str, wanted: &[&str]) {
+        self.browser.await_text(&format!("section[aria-label='{title}']"), wanted);
+    }
+
+    /// The command that the page offers under `label`.
+    fn command(&self, label: &str) -> String {
+        let term = format!(
+            "[...document.querySelectorAll('.actions dt')].find(dt => dt.innerText === '{label}')"
+        );
+        let text =
+            self.browser.evaluate(&format!("{term}.parentNode.querySelector('code').innerText"));
+        text.as_str().expect("text").to_owned()
+    }
+
+    /// Waits until the page shows a present load above zero, and all three charts, while `work` keeps up the load.
+    fn await_load(&self, mut work: impl FnMut()) {
+        let is_shown = "document.querySelectorAll('[aria-label=Load] canvas').length >= 3 \
+             && /^[1-9]|^0\\.\\d/.test(document.querySelector('[aria-label=IOPS] strong').innerText)";
+        wait_until("the load and its charts", IO_LIMIT * 2, || {
+            work();
+            if self.browser.evaluate(is_shown) == true {
+                return Ok(());
+            }
+            Err(self.browser.evaluate("document.body.innerText").to_string())
+        })
+        .unwrap_or_else(|error| panic!("{error}"));
+    }
+}
+
+fn view(port: u16, path: &str) -> Value {
+    let response = request(port, &format!("GET /api/{path}"), "Host: localhost");
+    let (_, body) = response.split_once("\r\n\r\n").expect("a body");
+    serde_json::from_str(body).expect("JSON")
+}
+
 #[test]
-fn the_console_follows_a_cluster_from_empty_to_disconnected() {
+fn the_console_follows_a_cluster_that_is_empty_busy_degraded_and_disconnected() {
     if reran_on_tls() || !have(&["chromium", "chromedriver"]) {
         return;
     }
-    let (mut cluster, mut shell) = cluster(2);
-    let port = shell.port();
-    let server = console(&shell, port, "");
-    let browser = Browser::start();
-    let visit = |page: &str, wanted: &[&str]| {
-        browser.open(&format!("http://127.0.0.1:{port}/#{page}"));
-        browser.await_text("main", wanted);
-    };
-    visit("overview", &["2 of 2 up", "No problems", "nvme", "local / z1 / r2 / h2", "leader"]);
-    browser.screenshot("overview");
-    visit("programs", &["There are no programs"]);
-    visit("migrations", &["There are no migrations"]);
-    visit("decisions", &["has not proposed"]);
-    visit("volumes/missing", &["Cannot show this page", "missing"]);
-    visit("volumes", &["There are no volumes"]);
+    let (mut cluster, mut shell) = cluster(3);
+    let mut session = Session::start(&mut shell);
+    let browser = &session.browser;
+    session.visit(
+        "overview",
+        &["3 of 3 up", "no volumes yet", "No job is running", "server-registered"],
+    );
+    browser.await_text("#banner", &["Healthy"]);
     browser.screenshot("empty");
+    session.visit("servers", &["local / z1 / r2 / h2", "leader"]);
+    session.visit("programs", &["There are no programs", "No program is supervised"]);
+    session.visit("decisions", &["has not proposed"]);
+    session.visit("forecast", &["No move is planned", "next 24 h", "still learning"]);
+    assert_eq!(browser.evaluate("document.querySelectorAll('.coming [class*=heat-]').length"), 0);
+    session.visit("volumes/missing", &["Unavailable", "missing"]);
+    session.visit("volumes", &["There are no volumes"]);
 
     // The open page picks up the new volume by itself.
-    let volume = cluster.create_volume(VOLUME, 64 << 20, 1, Durability::Sync).expect("created").id;
-    browser.await_text("main", &[VOLUME, "64 MiB"]);
-    shell.run("tidewater predict set --mode shadow --interval 500ms");
+    let volume = cluster.create_volume(VOLUME, 64 << 20, 3, Durability::Sync).expect("created").id;
+    browser.await_text("main", &[VOLUME, "64 MiB", "healthy"]);
     let export = ExportSpec { program: PROGRAM.to_owned(), ..ExportSpec::exclusive(VOLUME) };
     let gateway = cluster.add_gateway(&[export]).expect("a gateway");
     shell.run(&format!("tidewater slo set --program '{PROGRAM}' --p99 20s"));
     let mut nbd = NbdClient::connect(cluster.address(gateway), VOLUME, IO_LIMIT).expect("accepts");
-    browser.evaluate("document.querySelector('main a').click()");
-    wait_until("the chart and the heat map", IO_LIMIT * 2, || {
-        nbd.write(0, &[1; 4096], false).expect("written");
-        let found = browser.evaluate("document.querySelectorAll('canvas, .heat').length");
-        if found == 2 {
-            Ok(())
-        } else {
-            Err(browser.evaluate("document.body.innerText").to_string())
-        }
-    })
-    .expect("shown");
-    let map = cluster.segments(volume).expect("listed");
-    let other = 3 - map[0].members[0].server;
-    shell.run(&format!("tidewater volume migrate '{VOLUME}' --to s{other} --probation 10m"));
-    browser.await_text("main", &[&format!("Volume {VOLUME}"), "probation", "manual"]);
-    browser.screenshot("volume");
-    visit("migrations", &[VOLUME, "manual"]);
-    browser.screenshot("migrations");
-    visit("programs", &[PROGRAM, VOLUME, "p99 20,000 ms"]);
-    browser.screenshot("programs");
-    assert_eq!(browser.evaluate("document.querySelectorAll('main img, main b').length"), 0);
+    let mut write = || nbd.write(0, &[1; 4096], false).expect("written");
 
-    visit("overview", &["2 of 2 up"]);
-    cluster.kill(Daemon::Chunkserver(1)).expect("killed");
-    browser.await_text("main", &["1 of 2 up", "NODE_DOWN"]);
+    // The planner's first step is minutes away, so the load can only come from telemetry.
+    browser.follow(VOLUME);
+    session.await_load(&mut write);
+    session.await_panel("Forecast", &["no forecast yet"]);
+    session.await_panel("Replicas", &["s1", "s2", "s3", "in sync"]);
+    for label in ["Take a snapshot", "Schedule snapshots", "Set an SLO"] {
+        shell.run(&session.command(label));
+    }
+    shell.run(&session.command("Limit its IOPS").replace("IOPS", "500"));
+    session.await_panel("Snapshots and clones", &["NAME", "ready"]);
+    let clone =
+        browser.evaluate("document.querySelector('[aria-label^=Snapshots] code').innerText");
+    shell.run(&format!("{}-clone", clone.as_str().expect("text")));
+    session.await_panel("Snapshots and clones", &["NAME-clone"]);
+    session.await_panel("Settings", &[PROGRAM, "500 IOPS", "Throttled", "p99 10 ms"]);
+    browser.await_text("main", &["every 1 h, keeping 24", "Time throttled"]);
+    browser.screenshot("volume");
+    assert_eq!(browser.evaluate("document.querySelectorAll('main img, main b').length"), 0);
+    shell.run(&session.command("Set an SLO").replace("10ms", "20s"));
+    let primary = cluster.segments(volume).expect("listed")[0].members[0].server;
+    for page in ["overview", &format!("servers/s{primary}"), "programs/%3Cb%3Edb%3C%2Fb%3E"] {
+        session.visit(page, &[VOLUME]);
+        session.await_load(&mut write);
+    }
+    session.visit("programs", &[PROGRAM, VOLUME, "p99 20 s"]);
+    session.visit("forecast", &["Server load"]);
+    browser.await_true("document.querySelectorAll('.half [class*=heat-]').length >= 3");
+
+    // No other server can take the replicas, so the drain stays in the list.
+    shell.run("tidewater node drain s3 --yes");
+    session.visit("jobs", &["s3", "tidewater job cancel"]);
+    shell.run("tidewater node uncordon s3");
+
+    cluster.kill(Daemon::Chunkserver(2)).expect("killed");
+    session.visit("volumes?show=unhealthy", &[VOLUME, "degraded", "2 of 3"]);
+    browser.await_text("#banner", &["Warning", "1 of 3 servers down", "1 volume with warnings"]);
+    browser.screenshot("degraded");
+    browser.follow("Show problems →");
+    session.await_panel("Problems", &["NODE_DOWN", "SEGMENT_DEGRADED", "tidewater node show s3"]);
+    session.visit("servers/s3", &["down", "NODE_DOWN"]);
+    browser.await_text("[aria-label=IOPS] strong", &["–"]);
+    session.visit("overview", &["2 of 3 up", "1 with problems"]);
+    browser.resize(500, 900);
+    browser.await_true("innerWidth <= 500 && document.documentElement.scrollWidth <= innerWidth");
+    browser.screenshot("narrow");
+
     cluster.kill(Daemon::Meta(0)).expect("killed");
-    browser.await_text("[role=alert]", &["Disconnected"]);
-    browser.await_text("main.stale", &["1 of 2 up"]);
+    browser.await_text("#banner", &["Disconnected", "Health is unknown"]);
+    browser.await_text("main.stale", &["2 of 3 up"]);
     browser.screenshot("disconnected");
     cluster.restart(Daemon::Meta(0)).expect("restarted");
-    browser.await_text("main:not(.stale)", &["of 2 up"]);
-    drop(server);
+    browser.await_text("main:not(.stale)", &["of 3 up"]);
+    drop(session.server.take());
     browser.await_text("[role=alert]", &["server does not answer"]);
+}
+
+#[test]
+fn long_lists_are_searched_sorted_and_paged_and_a_hidden_tab_does_not_poll() {
+    if !have(&["chromium", "chromedriver"]) {
+        return;
+    }
+    let (cluster, mut shell) = cluster(1);
+    for number in 0..60 {
+        let name = format!("disk-{number:02}");
+        cluster.create_volume(&name, (number + 1) << 20, 1, Durability::Sync).expect("created");
+    }
+    let session = Session::start(&mut shell);
+    let (browser, first_row) = (&session.browser, "tbody tr");
+    let page = view(session.port, "volume-page?query=DISK-1&sort=size&descending=true&limit=3");
+    assert_eq!((&page["matched"], &page["items"][0]["name"]), (&10.into(), &"disk-19".into()));
+    assert_eq!(page["items"].as_array().map(Vec::len), Some(3));
+
+    // In the second round, the pages find the views of the `Console` service missing, as with an older leader.
+    let without_service = "(real => window.fetch = (url, options) => /api\\/(summary|.*-page|.*-detail)/.test(url) \
+         ? Promise.resolve(new Response('{}', { status: 501 })) : real(url, options))(fetch), true";
+    for is_older in [false, true] {
+        session.visit("events", &["volume-created"]);
+        if is_older {
+            browser.evaluate(without_service);
+            browser.await_text("#banner", &["earlier release"]);
+        }
+        browser.follow("Volumes");
+        browser.await_text("main", &["disk-00", "1–50 of 60"]);
+        browser.follow("Next");
+        browser.await_text(first_row, &["disk-50"]);
+        browser.follow("Size");
+        browser.await_text(first_row, &["disk-59"]);
+        browser.press("/K-2");
+        browser.await_text(first_row, &["disk-29"]);
+        // The field has kept the focus through the refresh.
+        browser.press("x");
+        browser.await_text("main", &["Nothing matches “K-2x”"]);
+        session.visit("volumes/disk-07", &["of 8 MiB", "volume-created"]);
+    }
+
+    // A new load of this page has no request under way that could start another.
+    browser.open("about:blank");
+    session.visit("events", &["volume-created"]);
+    browser.evaluate(
+        "Object.defineProperty(document, 'hidden', { value: true, configurable: true }), \
+         (real => window.fetch = (...given) => (window.polls++, real(...given)))(fetch), \
+         window.polls = 0, window.ticks = 0, setInterval(() => window.ticks++, 2000)",
+    );
+    browser.await_true("ticks >= 2");
+    assert_eq!(browser.evaluate("polls"), 0);
+    browser.evaluate("delete document.hidden");
+    browser.await_true("polls > 0");
+}
+
+/// Checks the planner's pages in a cluster in which `decision` has moved the volume `shop` and has been settled.
+pub(crate) fn check_planner_pages(shell: &mut Shell, decision: u64) {
+    if !have(&["chromium", "chromedriver"]) {
+        return;
+    }
+    let session = Session::start(shell);
+    let browser = &session.browser;
+    session.visit("forecast", &["Server load"]);
+    for half in [".half:not(.coming)", ".coming"] {
+        browser.await_true(&format!("Boolean(document.querySelector('{half} [class*=heat-]'))"));
+    }
+    browser.screenshot("forecast");
+    browser.follow("Decisions");
+    browser.follow(&format!("#{decision}"));
+    session.await_panel("Why", &["shop", "predicted"]);
+    browser.await_true("/\\d % → <?\\d+ %/.test(document.querySelector('.tiles').innerText)");
+    browser.await_true("document.querySelectorAll('canvas').length >= 3");
+    browser.screenshot("decision");
 }

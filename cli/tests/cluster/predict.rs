@@ -193,6 +193,7 @@ fn a_volume_moves_on_a_forecast_of_its_next_peak() {
         shell.run(&command);
     }
     crate::transcript::assert_current(&GUIDE, &shell.printed());
+    crate::console::check_planner_pages(&mut shell, id);
     fixture.check_data();
 }
 
