@@ -213,7 +213,8 @@ fn the_console_follows_a_cluster_that_is_empty_busy_degraded_and_disconnected() 
     session.visit("jobs", &["s3", "tidewater job cancel"]);
     shell.run("tidewater node uncordon s3");
 
-    cluster.kill(Daemon::Chunkserver(2)).expect("killed");
+    let victim = cluster.daemon_of(3).expect("listed").expect("running");
+    cluster.kill(victim).expect("killed");
     session.visit("volumes?show=unhealthy", &[VOLUME, "degraded", "2 of 3"]);
     browser.await_text("#banner", &["Warning", "1 of 3 servers down", "1 volume with warnings"]);
     browser.screenshot("degraded");
@@ -222,6 +223,11 @@ fn the_console_follows_a_cluster_that_is_empty_busy_degraded_and_disconnected() 
     session.visit("servers/s3", &["down", "NODE_DOWN"]);
     browser.await_text("[aria-label=IOPS] strong", &["–"]);
     session.visit("overview", &["2 of 3 up", "1 with problems"]);
+    let program = "name = 'pg'\nvolumes = ['NAME-clone']\ntcp = ['sql']\n";
+    fs::write(cluster.directory().join("pg.toml"), program).expect("written");
+    shell.run("tidewater program apply pg.toml");
+    session.await_panel("Standbys", &["pg", "none ready"]);
+    browser.await_text("#banner", &["Error", "PROGRAM_UNAVAILABLE"]);
     browser.resize(500, 900);
     browser.await_true("innerWidth <= 500 && document.documentElement.scrollWidth <= innerWidth");
     browser.screenshot("narrow");
@@ -238,7 +244,7 @@ fn the_console_follows_a_cluster_that_is_empty_busy_degraded_and_disconnected() 
 
 #[test]
 fn long_lists_are_searched_sorted_and_paged_and_a_hidden_tab_does_not_poll() {
-    if !have(&["chromium", "chromedriver"]) {
+    if reran_on_tls() || !have(&["chromium", "chromedriver"]) {
         return;
     }
     let (cluster, mut shell) = cluster(1);

@@ -33,5 +33,7 @@ export async function get(view, parameters = {}) {
   }
   if (response.ok) return body;
   if (response.status === 501) throw new Unsupported("the meta nodes run an earlier release; upgrade them to see this");
-  throw response.status === 503 ? new Disconnected(body.error.message) : new Error(body.error.message);
+  // The console only reads, so the warning about a timed-out change does not apply.
+  const message = body.error.message.replace("; the request may still take effect", "");
+  throw response.status === 503 ? new Disconnected(message) : new Error(message);
 }

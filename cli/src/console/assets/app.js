@@ -50,7 +50,7 @@ function draw() {
     const title =
       error instanceof Disconnected ? "Disconnected" : error ? "Cannot read the cluster" : "Waiting for the cluster";
     const age = value ? ` The data below is from ${time(receivedMs)}.` : "";
-    const text = `${error ? `${error.message}. ` : ""}Health is unknown. Retrying.${age}`;
+    const text = `Health is unknown${error ? `: ${error.message}` : ""}. Retrying.${age}`;
     patchChildren(
       status,
       element(

@@ -5,6 +5,8 @@ import { clock, day, time } from "./format.js";
 
 const FONT = "11px system-ui, sans-serif";
 const DAY_SECONDS = 86_400;
+/** A limit is drawn if it is at most this multiple of the highest value. */
+const LIMIT_REACH = 4;
 const SCHEME = matchMedia("(prefers-color-scheme: dark)");
 
 /** @type {(name: string) => string} */
@@ -70,10 +72,12 @@ class TimeChart extends HTMLElement {
     /** @type {(plot: uPlot, ticks: number[]) => string[]} */
     const valueLabels = (_, ticks) => ticks.map((value) => (value === 0 ? "0" : this.#chart.format(value)));
     /** @type {(plot: uPlot, min: number, max: number | null) => number[]} */
-    const valueRange = (_plot, _min, max) => [
-      0,
-      Math.max(max ?? 0, this.#chart.limit ?? 0) * 1.15 || this.#chart.floor || 1,
-    ];
+    const valueRange = (_plot, _min, max) => {
+      const [highest, limit] = [max ?? 0, this.#chart.limit ?? 0];
+      // A distant limit would flatten the curve.
+      const top = limit <= LIMIT_REACH * highest ? Math.max(highest, limit) : highest;
+      return [0, top * 1.15 || this.#chart.floor || 1];
+    };
     const edges = series.flatMap(({ style }, index) => (style === "edge" ? [index + 1] : []));
     return {
       legend: { show: false },
@@ -81,7 +85,13 @@ class TimeChart extends HTMLElement {
       cursor: { drag: { x: false }, y: false, points: { show: false } },
       scales: { x: { range: () => [this.#chart.fromMs / 1000, this.#chart.toMs / 1000] }, y: { range: valueRange } },
       axes: [
-        { ...axis, size: 24, space: 76, grid: { show: false }, values: timeLabels },
+        {
+          ...axis,
+          size: 24,
+          space: () => (this.#chart.toMs - this.#chart.fromMs >= 300_000 ? 44 : 76),
+          grid: { show: false },
+          values: timeLabels,
+        },
         {
           ...axis,
           size: isBinary ? 72 : 56,
@@ -118,7 +128,7 @@ class TimeChart extends HTMLElement {
     ctx.textAlign = "left";
     ctx.textBaseline = "bottom";
     const gap = 3 * devicePixelRatio;
-    if (limit) {
+    if (limit && plot.valToPos(limit, "y", true) >= bbox.top) {
       const y = plot.valToPos(limit, "y", true);
       ctx.fillStyle = colour("bad");
       for (let x = 0; x < bbox.width; x += 3 * gap) ctx.fillRect(bbox.left + x, y, 2 * gap, devicePixelRatio);
@@ -130,9 +140,11 @@ class TimeChart extends HTMLElement {
     for (const { timeMs, text } of marks.toSorted((a, b) => a.timeMs - b.timeMs)) {
       const x = plot.valToPos(timeMs / 1000, "x", true);
       ctx.fillRect(x, bbox.top, devicePixelRatio, bbox.height);
-      if (x < labelEnd) continue;
-      ctx.fillText(text, x + gap, bbox.top);
-      labelEnd = x + 2 * gap + ctx.measureText(text).width;
+      const { width } = ctx.measureText(text);
+      const left = x + gap + width <= bbox.left + bbox.width ? x + gap : x - gap - width;
+      if (left < labelEnd || x < bbox.left) continue;
+      ctx.fillText(text, left, bbox.top);
+      labelEnd = left + width + gap;
     }
     ctx.restore();
   }

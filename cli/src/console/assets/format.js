@@ -45,7 +45,7 @@ export function latency(seconds) {
 export function duration(ms) {
   if (ms == null) return MISSING;
   if (ms > 0 && ms < 1000) return `${number(ms)} ms`;
-  if (ms < 60_000) return `${number(ms / 1000, ms < 10_000 ? 1 : 0)} s`;
+  if (ms < 120_000 && ms !== 60_000) return `${number(ms / 1000, ms < 10_000 ? 1 : 0)} s`;
   if (ms < 3_600_000) return `${number(ms / 60_000, ms < 600_000 ? 1 : 0)} min`;
   if (ms < 172_800_000) return `${number(ms / 3_600_000, 1)} h`;
   return `${number(ms / 86_400_000)} days`;

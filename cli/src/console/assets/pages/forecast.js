@@ -23,6 +23,7 @@ const WEEK_MS = 7 * 86_400_000;
  * @property {number[]} sources
  * @property {number[]} targets
  * @property {number} timeMs When a planned move is needed, or when any other began.
+ * @property {number} [peakMs] The start of the overload that the move is for.
  * @property {boolean} isPlanned The move has not taken effect yet.
  * @property {Content} state
  * @property {Content} command
@@ -142,7 +143,7 @@ function heatMap({ timeMs, columnMs, stepMs, servers: rows, historyError }, all)
       half(false),
       half(true),
       figureColumn(
-        "Next peak",
+        "Peak",
         (row) => peak(row.forecast),
         (value) => ((value ?? 0) >= 0.8 ? toned("bad", percent(value)) : percent(value)),
       ),
@@ -163,7 +164,7 @@ function heatMap({ timeMs, columnMs, stepMs, servers: rows, historyError }, all)
     element("div", { class: "heat-map" }, list),
     element("div", { class: "scale" }, keys),
     note(
-      `A cell covers ${duration(columnMs)}, and shows the utilisation in its busiest ${duration(stepMs)}; 100 % is saturation. The forecast assumes that nothing else moves.`,
+      `A cell covers ${duration(columnMs)}, and shows the utilisation in its busiest ${duration(stepMs)}; 100 % is saturation. The forecast counts client requests only, and assumes that running moves finish and nothing else moves.`,
     ),
     historyError && note(`Measurements are unavailable: ${historyError}`),
   ];
@@ -173,7 +174,7 @@ function heatMap({ timeMs, columnMs, stepMs, servers: rows, historyError }, all)
 const moveList = (planned) =>
   localList(planned, {
     id: "moves",
-    order: "needed",
+    order: "peak",
     limit: 10,
     empty: "No move is planned or running.",
     columns: [
@@ -188,7 +189,7 @@ const moveList = (planned) =>
         (move) => volumeLink(move.volume),
       ),
       textColumn("Servers", (move) => `${servers(move.sources)} → ${servers(move.targets)}`),
-      { title: "Needed by", sort: "needed", key: (move) => move.timeMs, cell: (move) => time(move.timeMs) },
+      { title: "Peak expected", sort: "peak", key: (move) => move.peakMs, cell: (move) => time(move.peakMs) },
       { title: "State", cell: (move) => move.state },
       { title: "Command", cell: (move) => move.command },
     ],
@@ -203,7 +204,7 @@ export function fullIn({ timeToFullMs, growthBytesPerDay }) {
 }
 
 /** @type {(id: string, title: string, rows: SpaceForecast[]) => Content} */
-export const spaceList = (id, title, rows) =>
+const spaceList = (id, title, rows) =>
   localList(rows, {
     id,
     order: "full",
@@ -239,7 +240,13 @@ const plannerState = ({ mode, reactOnly, intervalMs, volumesTracked, volumesWith
     },
     "inline",
   ),
-  waitingFor.map((text) => note(`Waiting for ${text.replaceAll("`", "")}.`)),
+  waitingFor.map((text) =>
+    note(
+      "Waiting for ",
+      text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part)),
+      ".",
+    ),
+  ),
 ];
 
 /** @type {(summary: Summary) => Content} */
@@ -269,7 +276,12 @@ export function forecast({ timeMs }) {
     element(
       "div",
       { class: "columns" },
-      panel("Time until each tier is full", undefined, spaceOf("tier", "Tier")),
+      panel(
+        "Time until each tier is full",
+        undefined,
+        spaceOf("tier", "Tier"),
+        note("A server counts toward the tier of its fastest device. The trend needs 30 hours of history."),
+      ),
       panel("Time until each server is full", undefined, spaceOf("server", "Server")),
     ),
     panel("Planner", undefined, loaded(read("planner"), plannerState)),

@@ -29,8 +29,10 @@ const LABELS = {
 const toneOf = (severity) => (severity === "error" ? "bad" : "warning");
 
 /** @type {(row: VolumeRow) => HTMLElement} */
-export function healthBadge({ health, code }) {
+export function healthBadge({ health, code, replicas, replicasUp }) {
   if (!health) return badge("muted", "unknown");
+  // A silent server stays a member until the primary removes it, and only then is there a finding.
+  if (health === "ok" && (replicasUp ?? replicas) < replicas) return badge("warning", "replica down");
   if (health === "ok") return badge("good", "healthy");
   return badge(toneOf(health), code ? (LABELS[code] ?? code.toLowerCase().replaceAll("_", " ")) : health);
 }
@@ -41,24 +43,32 @@ export function banner({ groups, servers, serversAlive, volumesError, volumesWar
     healthAgeMs >= AGE_SHOWN_MS && `Checked ${duration(healthAgeMs)} ago.`,
     isPartial && "The meta nodes run an earlier release, so some data is missing.",
   ];
-  /** @type {(tone: Tone, title: string, parts: (string | false)[], ...after: Content[]) => HTMLElement} */
-  const shown = (tone, title, parts, ...after) => {
-    const text = [`${parts.filter(Boolean).join(", ")}.`, ...remarks].filter(Boolean).join(" ");
+  /** @type {(tone: Tone, title: string, sentences: (string | false)[][], ...after: Content[]) => HTMLElement} */
+  const shown = (tone, title, sentences, ...after) => {
+    const joined = sentences.map((parts) => parts.filter(Boolean).join(", ")).filter(Boolean);
+    const text = [`${joined.join(". ")}.`, ...remarks].filter(Boolean).join(" ");
     return element("div", { class: `banner ${tone}` }, element("strong", {}, title), element("span", {}, text), after);
   };
   if (groups.length === 0) {
-    if (servers === 0) return shown("muted", "No storage yet", ["No chunkserver has joined the cluster"]);
-    return shown("good", "Healthy", [`No problems found, ${serversAlive} of ${plural(servers, "server")} up`]);
+    if (servers === 0) return shown("muted", "No storage yet", [["No chunkserver has joined the cluster"]]);
+    return shown("good", "Healthy", [["No problems found"]]);
   }
   const isError = groups.some(({ severity }) => severity === "error");
-  const parts = [
+  const impact = [
     serversAlive < servers && `${servers - serversAlive} of ${plural(servers, "server")} down`,
     Boolean(volumesError) && `${plural(volumesError ?? 0, "volume")} with errors`,
     Boolean(volumesWarning) && `${plural(volumesWarning ?? 0, "volume")} with warnings`,
+  ];
+  const codes = [
     ...groups.slice(0, BANNER_CODES_MAX).map(({ code, total }) => (total > 1 ? `${code} ×${number(total)}` : code)),
     groups.length > BANNER_CODES_MAX && `and ${groups.length - BANNER_CODES_MAX} more`,
   ];
-  return shown(isError ? "bad" : "warning", isError ? "Error" : "Warning", parts, more("#health", "Show problems"));
+  return shown(
+    isError ? "bad" : "warning",
+    isError ? "Error" : "Warning",
+    [impact, codes],
+    more("#health", "Show problems"),
+  );
 }
 
 /**

@@ -1,16 +1,16 @@
 // The first page: problems, load, capacity, jobs, standbys and recent events.
 
 import { bytes, MISSING, number, percent, plural } from "../format.js";
-import { remoteList } from "../list.js";
+import { localList, remoteList, textColumn } from "../list.js";
 import { loadPanel } from "../load.js";
 import { read } from "../store.js";
 import { columns, empty, figure, heading, loaded, more, panel, tiles, toned } from "../widgets.js";
 import { eventList } from "./events.js";
-import { spaceList } from "./forecast.js";
+import { fullIn } from "./forecast.js";
 import { findingList } from "./health.js";
 import { jobList } from "./jobs.js";
 import { standbyList } from "./programs.js";
-import { addServer, spaceOf } from "./servers.js";
+import { addServer, spaceColumn, spaceOf } from "./servers.js";
 import { BRIEF_COLUMNS, createVolume } from "./volumes.js";
 
 const ROWS = 5;
@@ -36,6 +36,28 @@ function totals({ servers, serversAlive, serverLoads, volumes, volumesError, vol
   });
 }
 
+/** @type {(servers: Server[]) => Content} */
+function tierList(servers) {
+  const devices = servers.flatMap((server) => server.devices).filter(({ failed }) => !failed);
+  const forecasts = read("space").value?.items.filter(({ scope }) => scope === "tier");
+  const tiers = [...new Set(devices.map(({ tier }) => tier))].map((name) => ({
+    name,
+    forecast: forecasts?.find((forecast) => forecast.name === name),
+    ...spaceOf(devices.filter(({ tier }) => tier === name)),
+  }));
+  return localList(tiers, {
+    id: "tiers",
+    order: "tier",
+    brief: true,
+    empty: "No device is in service.",
+    columns: [
+      textColumn("Tier", (row) => row.name),
+      spaceColumn((row) => row),
+      { title: "Full in", cell: ({ forecast }) => (forecast ? fullIn(forecast) : MISSING) },
+    ],
+  });
+}
+
 /** @type {(summary: Summary) => Content} */
 export function overview(summary) {
   const busiest = remoteList(
@@ -50,13 +72,6 @@ export function overview(summary) {
       empty: ["There are no volumes yet.", createVolume()],
     },
   );
-  const tiers = loaded(read("space"), ({ items }) =>
-    spaceList(
-      "tiers",
-      "Tier",
-      items.filter(({ scope }) => scope === "tier"),
-    ),
-  );
   return [
     heading("Overview"),
     totals(summary),
@@ -67,7 +82,11 @@ export function overview(summary) {
     columns(
       "use",
       panel("Busiest volumes", more("#volumes?volumes.sort=-iops", "All volumes"), busiest),
-      panel("Capacity", more("#forecast", "Forecast"), tiers),
+      panel(
+        "Capacity",
+        more("#forecast", "Forecast"),
+        loaded(read("nodes"), ({ items }) => tierList(items)),
+      ),
     ),
     columns(
       "work",

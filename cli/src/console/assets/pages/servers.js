@@ -5,7 +5,7 @@ import { bytes, MISSING, number, percent, place } from "../format.js";
 import { figureColumn, localList, remoteList, textColumn } from "../list.js";
 import { loadColumns, loadPanel } from "../load.js";
 import { read } from "../store.js";
-import { badge, empty, figure, heading, loaded, meter, panel, pressure, serverLink, tiles } from "../widgets.js";
+import { badge, empty, figure, heading, loaded, meter, note, panel, pressure, serverLink, tiles } from "../widgets.js";
 import { eventList } from "./events.js";
 import { findingList } from "./health.js";
 import { COLUMNS } from "./volumes.js";
@@ -103,6 +103,9 @@ export const servers = (summary) => [
     "Chunkservers",
     undefined,
     loaded(read("nodes"), ({ items }) => serverList(summary, items)),
+    note(
+      "IOPS, throughput and p99 cover the requests that a server answers as a primary. Utilisation covers all its work.",
+    ),
   ),
   panel(
     "Meta nodes",
@@ -154,7 +157,7 @@ export function server(summary, name) {
       Utilisation: figure(percent(found.utilization), "of its busiest device or its threads"),
       "Space used": figure(bytes(space.usedBytes), `of ${bytes(space.capacityBytes)}`),
       Replicas: figure(number(found.segments), `${number(found.primaries)} as primary`),
-      Host: figure(found.topology.host || MISSING, place({ ...found.topology, host: "" })),
+      Host: figure(found.topology.host || MISSING, place({ ...found.topology, host: "" }).replace(MISSING, "")),
     }),
     groups.some(({ total }) => total > 0) && panel("Problems", undefined, findingList(groups, 1)),
     loadPanel(summary, "server", name, { now: found.load }),

@@ -48,7 +48,7 @@ function placement({ servers, volume }) {
     order: "server",
     limit: 10,
     brief: servers.length <= 10,
-    empty: "Nothing has been written, so the volume has no replicas yet.",
+    empty: "Nothing has been written, so the volume has no replicas of its own yet.",
     columns: [
       textColumn(
         "Server",
@@ -69,6 +69,7 @@ function placement({ servers, volume }) {
     list,
     servers.length > 0 &&
       note(`${segments} segments of ${bytes(volume.segmentBytes)} are placed. The counts are segments.`),
+    volume.parent && note(`Data that the clone has not overwritten is stored with ${volume.parent}.`),
   ];
 }
 
@@ -173,7 +174,7 @@ function outlook({ history, forecast, intervalMs, model, periodMs, nextPeakMs, s
   }
   const pairs = {
     Rhythm: periodMs ? `every ${duration(periodMs)}` : "none found",
-    "Next peak": nextPeakMs ? time(nextPeakMs) : "none expected",
+    "Next peak": nextPeakMs ? (nextPeakMs < forecast[0].timeMs ? "under way" : time(nextPeakMs)) : "none expected",
     Model: model,
     "Affinity score": `${number(score)} of 100`,
     "Not moved because": hold,
@@ -245,7 +246,14 @@ export function volume(summary, name) {
       heading(name, healthBadge(row)),
       tiles({
         Used: figure(bytes(row.usedBytes), `of ${bytes(row.sizeBytes)}, per replica with snapshots`),
-        Replicas: figure(replicas(row), row.replicasUp == null ? "configured" : "up, in the worst segment"),
+        Replicas: figure(
+          replicas(row),
+          row.replicasUp == null
+            ? "configured"
+            : row.replicasUp > row.replicas
+              ? "while a move is under way"
+              : "up, in the worst segment",
+        ),
         Snapshots: figure(number(row.snapshots), scheduled),
         "Last backup": figure(
           lastBackup(row),
