@@ -80,11 +80,15 @@ export const FALLBACKS = {
   },
 
   async "program-page"(request) {
-    const [{ items }, load] = await Promise.all([get("programs"), loads("program")]);
-    const registered = new Map(items.map(({ name, attachments }) => [name, attachments]));
-    const rows = [...new Set([...registered.keys(), ...load.keys()])].map((name) => {
-      const volumes = [...new Set(registered.get(name)?.map(({ volume }) => volume))];
-      const instances = [...new Set(registered.get(name)?.map(({ instance }) => instance))];
+    const [registered, { items }, load] = await Promise.all([get("programs"), get("volumes"), loads("program")]);
+    /** @type {Map<string, Attachment[]>} */
+    const attached = new Map(registered.items.map(({ name }) => [name, []]));
+    for (const one of items.flatMap(({ attachments }) => attachments).filter(({ program }) => program)) {
+      attached.set(one.program, [...(attached.get(one.program) ?? []), one]);
+    }
+    const rows = [...new Set([...attached.keys(), ...load.keys()])].map((name) => {
+      const volumes = [...new Set(attached.get(name)?.map(({ volume }) => volume))];
+      const instances = [...new Set(attached.get(name)?.map(({ instance }) => instance))];
       return { name, volumes, instances, volumeCount: volumes.length, load: load.get(name) };
     });
     return cutPage(
