@@ -323,7 +323,7 @@ pub(crate) fn check_planner_pages(shell: &mut Shell, decision: u64) {
     browser.follow("Decisions");
     browser.follow(&format!("#{decision}"));
     session.await_panel("Why", &["shop", "predicted"]);
-    browser.await_true("/\\d % → <?\\d+ %/.test(document.querySelector('.tiles').innerText)");
+    browser.await_true("/→ <?[\\d.]+ m?s/.test(document.querySelector('.tiles').innerText)");
     browser.await_true("document.querySelectorAll('canvas').length >= 3");
     browser.screenshot("decision");
 }

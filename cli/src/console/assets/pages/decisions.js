@@ -51,8 +51,8 @@ export const move = ({ sources, targets }) => `${servers(sources)} → ${servers
 function change(decision, field, format) {
   const [before, after] = [decision.before[field], decision.after[field]];
   if (after == null) {
-    const isDue = decision.state === "started" && decision.paid == null;
-    return element("span", {}, `${format(before)} → `, toned("muted", isDue ? "measuring" : MISSING));
+    const reason = decision.state !== "started" ? "not moved" : decision.paid == null ? "measuring" : MISSING;
+    return element("span", {}, `${format(before)} → `, toned("muted", reason));
   }
   const tone = before == null || Math.abs(after - before) <= 0.1 * before ? "muted" : after < before ? "good" : "bad";
   const scale = Math.max(before ?? 0, after, field === "utilization" ? 1 : Number.MIN_VALUE);

@@ -13,7 +13,6 @@ import { spaceColumn } from "./servers.js";
 /** The utilisations at which the next colour starts. */
 const LEVELS = [0.05, 0.2, 0.4, 0.6, 0.8];
 const COLUMNS_PER_LABEL = 4;
-const WEEK_MS = 7 * 86_400_000;
 
 /**
  * @typedef {object} Move
@@ -196,11 +195,15 @@ const moveList = (planned) =>
   });
 
 /** @type {(space: SpaceForecast) => Content} */
-export function fullIn({ timeToFullMs, growthBytesPerDay }) {
+export function fullIn({ name, timeToFullMs, growthBytesPerDay }) {
   if (timeToFullMs == null)
     return toned("muted", growthBytesPerDay == null ? "unknown, still learning" : "not growing");
   const text = timeToFullMs === 0 ? "full now" : duration(timeToFullMs);
-  return timeToFullMs < 2 * WEEK_MS ? toned(timeToFullMs < WEEK_MS ? "bad" : "warning", text) : text;
+  const groups = read("summary").value?.groups.filter(({ code }) => /_(FILLING|FULL)$/.test(code));
+  const isReported = groups?.some(({ findings }) =>
+    findings.some(({ subject }) => subject === "cluster" || subject.split(" ").includes(name)),
+  );
+  return isReported ? toned("warning", text) : text;
 }
 
 /** @type {(id: string, title: string, rows: SpaceForecast[]) => Content} */
