@@ -23,7 +23,8 @@ use tidewater_proto::{
 };
 
 use super::{
-    Events, Job, Jobs, Local, OpenRequests, Replicas, ShardEvent, admission::payload_bytes, context,
+    Events, Job, Jobs, Local, OpenRequests, Replicas, ShardEvent, Stats, admission::payload_bytes,
+    context,
 };
 use crate::{
     replica::{RequestId, Time},
@@ -158,6 +159,7 @@ context!(with_sharing(sharing: Sharing) {
     open: &'a OpenRequests,
     jobs: &'a Jobs,
     store: &'a mut ShardStore,
+    stats: &'a mut Stats,
     events: &'a mut Events,
 });
 
@@ -289,7 +291,11 @@ impl Sharing {
         let (request, since) = self.waiting.remove(queue, grant.id);
         let counters = &cx.local.counters.sharing;
         counters.delayed.fetch_add(1, Relaxed);
-        counters.delay_us.fetch_add(cx.local.now().since(since).as_micros() as u64, Relaxed);
+        let waited = cx.local.now().since(since);
+        counters.delay_us.fetch_add(waited.as_micros() as u64, Relaxed);
+        if queue.direction == Direction::Write {
+            cx.stats.telemetry.delayed(request.segment.volume, waited);
+        }
         cx.start(queue, grant, request);
         true
     }

@@ -145,7 +145,8 @@ impl FairQueue {
     pub(super) fn submit(&mut self, arrival: Arrival) -> Verdict {
         let Arrival { shard, id, demand, is_blocked, may_wait } = arrival;
         self.backlog(shard).is_blocked = is_blocked;
-        self.window.arrived(self.in_flight + self.waiting, is_blocked);
+        self.window.note_blocked(is_blocked);
+        self.window.arrived(self.in_flight + self.waiting);
         self.follow_weight(demand);
         let has_room = !is_blocked && self.waiting == 0 && self.in_flight < self.window.size();
         let flow = self.flows.entry(demand.volume).or_default();
@@ -201,6 +202,7 @@ impl FairQueue {
     /// Starts the shard's first request, if the window has room for it and for all that precede it on other shards.
     pub(crate) fn next(&mut self, shard: usize, is_blocked: bool) -> Option<Grant> {
         self.backlog(shard).is_blocked = is_blocked;
+        self.window.note_blocked(is_blocked);
         let rank = self.shards[shard].first()?;
         let room = self.window.size().saturating_sub(self.in_flight);
         let running = self.shards.iter().filter(|backlog| backlog.first().is_some());

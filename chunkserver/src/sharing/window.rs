@@ -14,19 +14,22 @@ const SIZE_MAX: usize = 4_096;
 /// A sample lasts at least this long. On a slow device, it continues until it has enough requests or is too old.
 const SAMPLE_MIN: Duration = Duration::from_millis(200);
 const SAMPLE_MAX: Duration = Duration::from_secs(5);
-const SAMPLE_REQUESTS: u64 = 64;
+/// Requests tend to complete a window at a time, so a sample of fewer windows would be too coarse.
+const SAMPLE_WINDOWS: usize = 12;
 /// The ratios of throughput at which a larger and a smaller window are kept. The gap prevents oscillation.
 const KEEP_LARGER: f64 = 1.08;
 const KEEP_SMALLER: f64 = 0.96;
 /// Samples between trials that fail.
 const PAUSES: Backoff<u64> = Backoff::new(1, 8);
+/// Samples without a trial after a shard was blocked.
+const BLOCKED_PAUSE: u64 = 25;
 
 #[derive(Debug, Default)]
 struct Sample {
     arrivals: u64,
     /// Arrivals that found at least [`SIZE_MIN`] requests in flight or waiting.
     crowded: u64,
-    served: u64,
+    served: usize,
     cost: u64,
     peak: usize,
     /// A shard was short of room, so the window did not determine the throughput.
@@ -73,9 +76,13 @@ impl Window {
     }
 
     /// Records a request that arrives behind `others`.
-    pub(super) fn arrived(&mut self, others: usize, is_blocked: bool) {
+    pub(super) fn arrived(&mut self, others: usize) {
         self.sample.arrivals += 1;
         self.sample.crowded += u64::from(others >= SIZE_MIN);
+    }
+
+    /// Records whether a shard has run short of room for writes.
+    pub(super) fn note_blocked(&mut self, is_blocked: bool) {
         self.sample.was_blocked |= is_blocked;
     }
 
@@ -90,7 +97,8 @@ impl Window {
 
     pub(super) fn tick(&mut self, now: Time) {
         let elapsed = now.since(self.sampled_at);
-        if elapsed < if self.sample.served < SAMPLE_REQUESTS { SAMPLE_MAX } else { SAMPLE_MIN } {
+        let has_enough = self.sample.served >= SAMPLE_WINDOWS * self.size;
+        if elapsed < if has_enough { SAMPLE_MIN } else { SAMPLE_MAX } {
             return;
         }
         self.sampled_at = now;
@@ -98,13 +106,15 @@ impl Window {
         let rate = sample.cost as f64 / elapsed.as_secs_f64();
         let settled = trial.map_or(self.size, |baseline| baseline.size);
         if sample.was_blocked {
-            self.size = settled;
+            // Destaging sets the pace. Between its rounds a larger window is faster, but only until the next block.
+            self.size = (settled * 2 / 3).max(settled.min(self.initial));
+            self.pause = BLOCKED_PAUSE;
         } else if 2 * sample.crowded <= sample.arrivals {
             // Any size serves a light load, and a small one would be slow to open for the next heavy load.
             (self.size, self.grows) = (settled.max(self.initial), true);
             (self.pause, self.last_pause) = (0, 0);
         } else if let Some(baseline) = trial {
-            self.end_trial(baseline, rate);
+            self.end_trial(baseline, sample.peak, rate);
         } else if self.pause > 0 {
             self.pause -= 1;
         } else {
@@ -120,13 +130,40 @@ impl Window {
         self.size = size.clamp(SIZE_MIN, SIZE_MAX);
     }
 
-    fn end_trial(&mut self, baseline: Baseline, rate: f64) {
+    fn end_trial(&mut self, baseline: Baseline, peak: usize, rate: f64) {
         if rate >= baseline.rate * if self.grows { KEEP_LARGER } else { KEEP_SMALLER } {
             self.last_pause = 0;
-            return;
+            return self.begin_trial(peak, rate);
         }
         (self.size, self.grows) = (baseline.size, !self.grows);
         self.pause = self.last_pause;
         self.last_pause = PAUSES.after(self.last_pause);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs 100 samples in which throughput is proportional to the window, and returns the largest size.
+    fn largest_size(is_blocked: impl Fn(u64) -> bool) -> usize {
+        let mut window = Window::new(8);
+        let size_after = |sample: u64| {
+            for _ in 0..SAMPLE_WINDOWS * window.size() {
+                window.arrived(SIZE_MAX);
+                window.started(window.size());
+                window.served(1);
+            }
+            window.note_blocked(is_blocked(sample));
+            window.tick(Time((sample + 1) * SAMPLE_MIN.as_micros() as u64));
+            window.size()
+        };
+        (0..100).map(size_after).max().expect("100 samples")
+    }
+
+    #[test]
+    fn the_window_does_not_grow_in_the_bursts_between_destage_rounds() {
+        assert_eq!(largest_size(|_| false), SIZE_MAX);
+        assert_eq!(largest_size(|sample| sample % 10 == 0), 8);
     }
 }
