@@ -61,7 +61,7 @@ pub(super) fn cluster() -> Option<Cluster> {
     }
     let binary = Some(tidewater_binary());
     let cluster =
-        Cluster::start(ClusterSpec { binary, metas: 1, chunkservers: 3, ..ClusterSpec::default() })
+        Cluster::start(ClusterSpec { binary, metas: 1, chunkservers: 1, ..ClusterSpec::default() })
             .unwrap();
     isolate_mounts(cluster.directory()).unwrap();
     Some(cluster)
@@ -111,7 +111,7 @@ impl Volume {
         file_system: Option<&'static str>,
     ) -> Self {
         let id = format!("csi/{name}");
-        cluster.create_volume(&id, bytes, 3, rpc::Durability::default()).unwrap();
+        cluster.create_volume(&id, bytes, 1, rpc::Durability::default()).unwrap();
         Self {
             id,
             file_system,

@@ -191,7 +191,7 @@ fn node_certificate_runs_pods_as_programs_and_cannot_administer_the_cluster() {
     let as_node = |command: &str| {
         tidewater(&certificates, &format!("--tls-dir node --endpoint {endpoint} {command}"))
     };
-    cluster.create_volume("private", 32 * MIB, 3, rpc::Durability::default()).unwrap();
+    cluster.create_volume("private", 32 * MIB, 1, rpc::Durability::default()).unwrap();
     let request = rpc::RegisterProgramRequest { name: "db".to_owned(), instances: Vec::new() };
     cluster.block_on(control.register_program(request)).unwrap();
     for command in [
