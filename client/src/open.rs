@@ -43,6 +43,7 @@ pub struct Open {
     pub(crate) take_over: bool,
     pub(crate) take_over_own: bool,
     pub(crate) expiring: bool,
+    pub(crate) lazy_watch: bool,
     pub(crate) ignores_limits: bool,
     pub(crate) snapshot: String,
     pub(crate) roll_back_to: String,
@@ -71,6 +72,7 @@ impl Open {
             take_over: false,
             take_over_own: false,
             expiring: false,
+            lazy_watch: false,
             ignores_limits: false,
             snapshot: String::new(),
             roll_back_to: String::new(),
@@ -164,6 +166,14 @@ impl Open {
     #[must_use]
     pub fn expiring(self) -> Self {
         Self { expiring: true, ..self }
+    }
+
+    /// Stops watching the volume's metadata while there is no I/O, which saves CPU time in a process with many idle
+    /// volumes. An idle handle then learns of a resize after up to two minutes, or after
+    /// [`Volume::resume_watch`](crate::Volume::resume_watch).
+    #[must_use]
+    pub fn lazy_watch(self) -> Self {
+        Self { lazy_watch: true, ..self }
     }
 
     /// Lets another process continue the attachment if this one dies. `state` starts as an empty file that is open for

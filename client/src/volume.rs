@@ -201,6 +201,15 @@ impl Volume {
         self.in_session(check).await.unwrap_or(false)
     }
 
+    /// Makes an idle handle with a [lazy watch](Open::lazy_watch) learn the volume's size soon.
+    pub async fn resume_watch(&self) {
+        let resume = |volume: LocalVolume| async move {
+            volume.resume_watch();
+            Ok(())
+        };
+        self.in_session(resume).await.unwrap_or_default();
+    }
+
     /// Returns the I/O statistics for this attachment.
     pub fn stats(&self) -> &VolumeStats {
         &self.stats

@@ -16,6 +16,7 @@ use crate::{
     nbd,
     options::{Driver, Options},
     overlay::Overlay,
+    report,
     target::{Source, Target, Usage},
 };
 
@@ -33,14 +34,27 @@ pub(crate) struct Pace {
     pub(crate) growth: Duration,
     /// Time between checks whether an NBD device is still mounted.
     unmount: Duration,
+    /// Time between checks whether the volume has been taken over.
+    pub(crate) attachment: Duration,
+    /// See [`Open::lazy_watch`](tidewater_client::Open::lazy_watch).
+    pub(crate) is_lazy: bool,
 }
 
 impl Pace {
-    const PROMPT: Self =
-        Self { growth: Duration::from_millis(250), unmount: Duration::from_millis(200) };
-    /// For a process that serves many volumes, and would otherwise spend its time polling.
-    pub(crate) const SHARED: Self =
-        Self { growth: Duration::from_secs(5), unmount: Duration::from_secs(2) };
+    pub(crate) const PROMPT: Self = Self {
+        growth: Duration::from_millis(250),
+        unmount: Duration::from_millis(200),
+        attachment: report::PERIOD,
+        is_lazy: false,
+    };
+    /// For a process that serves many volumes, and would otherwise spend its time polling. A problem is still reported
+    /// again before the leader forgets it, after 30 s.
+    pub(crate) const SHARED: Self = Self {
+        growth: Duration::from_secs(20),
+        unmount: Duration::from_secs(2),
+        attachment: Duration::from_secs(20),
+        is_lazy: true,
+    };
 }
 
 /// Volumes that are being served as block devices.

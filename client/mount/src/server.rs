@@ -30,14 +30,14 @@ use crate::{
     control::{self, Mount},
     disk::Disk,
     error::{Context as _, Error, Result},
-    exports::{self, Exports},
+    exports::{self, Exports, Pace},
     grow,
     helper::{Helper, Task, own_binary},
     keeper, nbd,
     options::Options,
     overlay::Overlay,
     registry::{CLOSED, Entry, Record, Role, file},
-    report::{self, Reporter},
+    report::Reporter,
     sys::set_io_flusher,
     target::{Usage, mounted_device},
 };
@@ -117,6 +117,7 @@ fn open_options(
     instance: &str,
     holder: Option<&Holder>,
     read_only: bool,
+    pace: Pace,
 ) -> io::Result<Open> {
     let options = if read_only { Open::read_only() } else { Open::exclusive() };
     let options = match holder {
@@ -125,6 +126,7 @@ fn open_options(
         }
         None => options.tool("mount", instance),
     };
+    let options = if pace.is_lazy { options.lazy_watch() } else { options };
     let state = Arc::new(entry.open(file::ATTACHMENT)?);
     // An outage must stall I/O instead of failing it, or the file system would shut down.
     Ok(options.take_over_own().io_timeout(Duration::MAX).resumable(state))
@@ -212,13 +214,16 @@ impl Server {
         };
         let instance =
             directory.as_ref().map_or("device".into(), |path| path.display().to_string());
-        let open = open_options(&entry, &instance, request.holder.as_ref(), request.read_only)?;
+        let pace = if shared.is_some() { Pace::SHARED } else { Pace::PROMPT };
+        let open =
+            open_options(&entry, &instance, request.holder.as_ref(), request.read_only, pace)?;
         let open = if request.take_over { open.take_over() } else { open };
         let volume = cluster.volume(&request.volume).open(open).await;
         let volume = volume.inspect_err(|_| entry.remove())?;
         let started = async {
             let size = volume.info().size_bytes;
             let mut exports = export(&entry, &volume, directory.as_deref(), options).await?;
+            exports.pace = pace;
             let tls = tls::current().ok().flatten();
             let mut record = Record {
                 volume: request.volume.clone(),
@@ -258,13 +263,19 @@ impl Server {
     }
 
     /// Resumes the attachment of a dead server, whose lock the caller holds, and continues on its `connection`.
-    pub(crate) async fn adopt(cluster: Cluster, entry: &Entry, connection: File) -> Result<Self> {
+    pub(crate) async fn adopt(
+        cluster: Cluster,
+        entry: &Entry,
+        connection: File,
+        pace: Pace,
+    ) -> Result<Self> {
         let record = entry.record()?;
-        let volume = reattach(&cluster, entry, &record).await?;
+        let volume = reattach(&cluster, entry, &record, pace).await?;
         let overlay = Some(entry.path(file::OVERLAY)).filter(|path| path.exists());
         let disk = Disk::new(volume, overlay.as_deref().map(Overlay::open).transpose()?);
         let disk = disk.recording_failures_in(entry);
-        let exports = Exports::adopt(disk, record.target.clone(), connection, own_binary)?;
+        let mut exports = Exports::adopt(disk, record.target.clone(), connection, own_binary)?;
+        exports.pace = pace;
         entry.announce(Role::Server, true)?;
         let entry = entry.clone();
         Ok(Self { cluster, entry, record, exports, can_resume: true, signals: None, _lock: None })
@@ -329,7 +340,7 @@ impl Server {
             () = exports.unused() => {}
             () = release => {}
             never = grow::follow(&cluster, &exports, 0, grown_to, None, on_attempt) => match never {},
-            never = watch_attachment(&entry, volume, reporter()) => match never {},
+            never = watch_attachment(&entry, volume, reporter(), exports.pace) => match never {},
             never = follow_endpoints(&cluster, &entry, record.clone()) => match never {},
             never = thaw_abandoned(&entry, &exports), if can_be_frozen => match never {},
         }
@@ -394,20 +405,27 @@ pub(crate) fn continue_alone(
         let signals = handles_signals.then(stop_signals).transpose()?;
         let cluster = Cluster::builder().endpoints(&record.endpoints).build();
         let mut server =
-            Server::adopt(cluster.map_err(io::Error::other)?, entry, connection).await?;
+            Server::adopt(cluster.map_err(io::Error::other)?, entry, connection, Pace::PROMPT)
+                .await?;
         server.signals = signals;
         server.run().await
     })
 }
 
 /// Resumes the attachment, however long that takes. Returns `None` if it has ended.
-async fn reattach(cluster: &Cluster, entry: &Entry, record: &Record) -> Result<Option<Volume>> {
+async fn reattach(
+    cluster: &Cluster,
+    entry: &Entry,
+    record: &Record,
+    pace: Pace,
+) -> Result<Option<Volume>> {
     while entry.lost().is_none() {
         let options = open_options(
             entry,
             &record.instance,
             record.holder.as_ref(),
             record.target.usage.read_only,
+            pace,
         )?;
         match cluster.volume(&record.volume).open(options).await {
             Ok(volume) => return Ok(Some(volume)),
@@ -435,6 +453,7 @@ async fn watch_attachment(
     entry: &Entry,
     volume: Option<&Volume>,
     mut reporter: Reporter<'_>,
+    pace: Pace,
 ) -> Infallible {
     loop {
         let mut lost = entry.lost();
@@ -445,7 +464,7 @@ async fn watch_attachment(
             lost = Some(TAKEN_OVER.to_owned());
         }
         reporter.report(lost.as_deref()).await;
-        sleep(report::PERIOD).await;
+        sleep(pace.attachment).await;
     }
 }
 

@@ -23,6 +23,7 @@ mod sockets;
 use std::{
     io,
     path::PathBuf,
+    sync::LazyLock,
     time::{Duration, Instant},
 };
 
@@ -105,6 +106,13 @@ impl Cluster {
     }
 }
 
+/// Lets the profilers of a host's pods wake together, so that their reports share system calls.
+fn until_multiple_of(period: Duration) -> Duration {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let phase = START.elapsed().as_nanos() % period.as_nanos();
+    period.saturating_sub(Duration::from_nanos(phase as u64))
+}
+
 async fn report(
     cluster: Cluster,
     mut sampler: Sampler,
@@ -112,10 +120,15 @@ async fn report(
 ) -> io::Result<()> {
     let (mut period, mut is_failing) = (PERIOD_MIN, false);
     loop {
-        tokio::time::sleep(period).await;
+        tokio::time::sleep(if sampler.is_quick() { until_multiple_of(period) } else { period })
+            .await;
         let began = Instant::now();
         let usage;
-        (usage, sampler) = tokio::task::spawn_blocking(move || (sampler.sample(), sampler)).await?;
+        (usage, sampler) = if sampler.is_quick() {
+            (sampler.sample(), sampler)
+        } else {
+            tokio::task::spawn_blocking(move || (sampler.sample(), sampler)).await?
+        };
         let least = PAUSE_FACTOR * began.elapsed();
         let Some(usage) = usage? else { return Ok(()) };
         let report = rpc::ResourceReport {

@@ -65,6 +65,10 @@ impl Pod {
         Some(usage)
     }
 
+    pub(super) fn is_isolated(&self) -> bool {
+        self.isolated.is_some()
+    }
+
     /// One process is enough to read the interfaces of the pod's own namespace.
     fn network_users(&mut self) -> Table {
         if let Some((pid, namespace)) = self.isolated

@@ -94,6 +94,11 @@ impl Sampler {
             Source::Pod(pod) => Ok(pod.sample()),
         }
     }
+
+    /// Whether a sample only reads a few counters, which costs less than handing it to another thread.
+    pub(super) fn is_quick(&self) -> bool {
+        matches!(&self.0, Source::Pod(pod) if pod.is_isolated())
+    }
 }
 
 impl Processes {

@@ -192,7 +192,9 @@ impl<D: Dial> Session<D> {
         let links = Links::new(dial, status.cluster, hello, Rc::clone(&attempts));
         let (links, map) = (Rc::new(links), Rc::new(map));
         let ticker = spawn_local(tick(Rc::clone(&attempts), Rc::clone(&links))).abort_handle();
-        let follower = spawn_local(Rc::clone(&map).follow(Rc::clone(&throttle))).abort_handle();
+        let follower =
+            spawn_local(Rc::clone(&map).follow(Rc::clone(&throttle), options.lazy_watch))
+                .abort_handle();
         Ok(Rc::new(Self {
             id: session,
             volume,

@@ -55,6 +55,8 @@ pub(crate) struct Attempts {
     busy_tick: Cell<u64>,
     is_paused: Cell<bool>,
     resumed: Notify,
+    /// Ends [`Self::doze`].
+    woken: Notify,
 }
 
 /// A future for an attempt's result. It may be polled again after `TimedOut`. Dropping it frees its slot.
@@ -72,6 +74,7 @@ impl Attempts {
         self.busy_tick.set(started_tick);
         if self.is_paused.replace(false) {
             self.resumed.notify_one();
+            self.wake();
         }
         let index = self.free.borrow_mut().pop().unwrap_or_else(|| {
             slots.push(Slot {
@@ -154,6 +157,17 @@ impl Attempts {
     pub(crate) async fn started(&self) {
         self.is_paused.set(true);
         self.resumed.notified().await;
+    }
+
+    /// If the session is idle, waits for an attempt or for [`Self::wake`].
+    pub(crate) async fn doze(&self) {
+        if self.is_paused.get() {
+            self.woken.notified().await;
+        }
+    }
+
+    pub(crate) fn wake(&self) {
+        self.woken.notify_waiters();
     }
 }
 

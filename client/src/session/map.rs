@@ -35,6 +35,8 @@ use crate::{retry::Event, throttle::Throttle};
 
 /// Delay before restarting a watch.
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
+/// The longest time for which an idle session with [`Open::lazy_watch`](crate::Open::lazy_watch) has no watch.
+const DOZE_MAX: Duration = Duration::from_mins(2);
 /// Lookups in flight at once.
 const LOOKUPS_MAX: usize = 8;
 
@@ -146,13 +148,16 @@ impl Map {
     }
 
     /// Watches the volume's segment records, size and limits until the future is dropped.
-    pub(crate) async fn follow(self: Rc<Self>, throttle: Rc<Throttle>) {
+    pub(crate) async fn follow(self: Rc<Self>, throttle: Rc<Throttle>, is_lazy: bool) {
         let mut revision = 0;
         loop {
             if let Err(error) = self.follow_once(&mut revision, &throttle).await {
                 tracing::debug!(volume = %self.volume, %error, "watch ended");
             }
             sleep(WATCH_PAUSE).await;
+            if is_lazy {
+                timeout(DOZE_MAX, self.attempts.doze()).await.unwrap_or_default();
+            }
             self.find_leader().await;
         }
     }

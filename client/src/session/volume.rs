@@ -141,6 +141,11 @@ impl<D: Dial> LocalVolume<D> {
         self.session.check_token(Token(u64::MAX)).await;
     }
 
+    /// Restarts a watch that has been stopped because the session is idle.
+    pub(crate) fn resume_watch(&self) {
+        self.session.attempts.wake();
+    }
+
     pub(crate) fn session_id(&self) -> SessionId {
         self.session.id
     }

@@ -39,7 +39,8 @@ use crate::{
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 const RESUME_PAUSE: Duration = Duration::from_secs(1);
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(10);
-const FENCE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// A session whose queue is full does not answer.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// An older request counts as a problem.
 const STALL_MAX: Duration = Duration::from_secs(10);
 /// The options with which the kernel marks a file system that has stopped accepting writes.
@@ -177,7 +178,9 @@ impl SharedServer {
                 tracing::error!(expected, found = status.cluster, "a mount is of another cluster");
                 sleep(10 * RESUME_PAUSE).await;
             }
-            let server = Server::adopt(cluster.clone(), entry, connection.try_clone()?).await?;
+            let server =
+                Server::adopt(cluster.clone(), entry, connection.try_clone()?, Pace::SHARED)
+                    .await?;
             if let Some(served) = self.table().served.get_mut(&entry.name()) {
                 served.running = Some(running(&server));
             }
@@ -246,7 +249,7 @@ impl SharedServer {
             let Some(volume) = self.running(mount).and_then(|(disk, _)| disk.volume) else {
                 continue;
             };
-            let check = async { timeout(FENCE_CHECK_TIMEOUT, volume.is_fenced()).await };
+            let check = async { timeout(SESSION_TIMEOUT, volume.is_fenced()).await };
             if self.0.runtime.block_on(check) == Ok(true) {
                 drop(mount.entry.overwrite(file::LOST, TAKEN_OVER));
                 (mount.state, mount.reason) = (State::Lost, Some(TAKEN_OVER.to_owned()));
@@ -273,7 +276,9 @@ impl SharedServer {
                 return true;
             }
             // The server may not have learned the new size yet.
-            if let Some((_, grow_now)) = self.running(mount) {
+            if let Some((Disk { volume: Some(volume), .. }, grow_now)) = self.running(mount) {
+                let resumed = async { timeout(SESSION_TIMEOUT, volume.resume_watch()).await };
+                self.0.runtime.block_on(resumed).unwrap_or_default();
                 grow_now.notify_waiters();
             }
             false
@@ -359,8 +364,7 @@ fn running(server: &Server) -> (Disk, Arc<Notify>) {
     (server.exports.disks[0].clone(), Arc::clone(&server.exports.grow_now))
 }
 
-async fn run(mut server: Server) {
-    server.exports.pace = Pace::SHARED;
+async fn run(server: Server) {
     let volume = server.describe().volume;
     if let Err(error) = server.run().await {
         tracing::warn!(volume, error = error.with_causes(), "a mount has ended with an error");

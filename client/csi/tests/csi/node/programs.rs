@@ -253,8 +253,8 @@ fn idle_footprint_with_50_volumes() {
         (volume, name)
     };
     let volumes: Vec<_> = (0..50).map(mount).collect();
-    // The file systems write back their journals first.
-    thread::sleep(IDLE / 2);
+    // The file systems write back their journals first, and the sessions become idle.
+    thread::sleep(IDLE);
     let sample = || [&host.plugin, &host.keeper].map(|process| footprint(process.as_ref()));
     let (before, began) = (sample(), Instant::now());
     thread::sleep(IDLE);
@@ -266,8 +266,13 @@ fn idle_footprint_with_50_volumes() {
         eprintln!("{name}: {mib:.0} MiB, {share:.2} % of a core");
     }
     assert!(after[0].0 + after[1].0 <= 200.0);
-    for (volume, name) in &volumes {
-        host.unmount(volume, name);
-    }
+    // A volume that has been idle for so long no longer watches its size.
+    let (volume, name) = &volumes[0];
+    volume.resize(&cluster, 64 * MIB);
+    let grown = host.expand(volume, &host.target(name), 64 * MIB);
+    assert!(
+        grown.as_ref().err().is_none_or(|why| why.message().contains("CAP_SYS_RESOURCE")),
+        "{grown:?}"
+    );
     process.wait().unwrap();
 }
