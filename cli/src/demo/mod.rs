@@ -139,7 +139,7 @@ fn start(
     let (metas, chunkservers) = (spec.metas, spec.chunkservers);
     let begun = Instant::now();
     let mut cluster = Cluster::start_named(spec)?;
-    let leader = cluster.await_leader()?;
+    let leader = cluster.await_leader()?.name();
     screen.print_line(&format!(
         "started    {metas} meta nodes (leader {leader}), {chunkservers} chunkservers in {:.1} s",
         begun.elapsed().as_secs_f64()

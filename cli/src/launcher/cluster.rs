@@ -101,7 +101,7 @@ impl Cluster {
         Self::start_with(spec, Naming::Role)
     }
 
-    /// Like [`Cluster::start`], but slower, so that [`Daemon::name`] names each server and its files.
+    /// Like [`Cluster::start`], but one server at a time, so that [`Daemon::name`] names each server and its files.
     pub(crate) fn start_named(spec: ClusterSpec) -> Result<Self, ClusterError> {
         Self::start_with(spec, Naming::Id)
     }
@@ -216,9 +216,13 @@ impl Cluster {
         self.runtime.block_on(self.control.init_cluster(request))?;
         self.await_leader()?;
         for i in 0..self.spec.chunkservers {
-            self.spawn(Daemon::Chunkserver(i))?;
+            let daemon = Daemon::Chunkserver(i);
+            self.spawn(daemon)?;
+            // A server gets its id before it fills its journal, so the slow part of the starts still overlaps.
             if naming == Naming::Id {
-                self.await_registered(Daemon::Chunkserver(i))?;
+                self.await_condition(&format!("{daemon} to get an id"), START_LIMIT, |cluster| {
+                    cluster.server_run(daemon).map_err(|e| e.to_string())
+                })?;
             }
         }
         for i in 0..self.spec.chunkservers {

@@ -126,13 +126,13 @@ fn start_chunkservers(
             }
         })
     };
-    let known = await_up(supervisor, &[])?;
     for &(daemon, control) in &servers {
         supervisor.start(daemon)?;
-        // Ids are assigned in the order of registration.
-        if newest_at(&known, control).is_none() {
-            await_up(supervisor, &[(daemon, control)])?;
-        }
+        // Ids are assigned in the order of registration, before a new server fills its journal.
+        supervisor.wait("a chunkserver to get its id", spare, |exited| {
+            let is_settled = exited.contains(&daemon) || newest_at(&list()?, control).is_some();
+            if is_settled { Ok(()) } else { Err(format!("{} has no id", names::name(daemon))) }
+        })?;
     }
     let listed = await_up(supervisor, &servers)?;
     // An id is higher than expected if servers have been removed, or have joined from other machines. The newest server
