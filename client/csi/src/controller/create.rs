@@ -41,7 +41,11 @@ impl Order {
         let parameters =
             Parameters::parse(&request.parameters).map_err(Status::invalid_argument)?;
         let file_system = capabilities.iter().find_map(capability::file_system);
-        let file_system = file_system.or(parameters.file_system).map(str::to_owned);
+        let is_mounted = capabilities.iter().any(|capability| {
+            matches!(capability.access_type, Some(spec::volume_capability::AccessType::Mount(_)))
+        });
+        let default = is_mounted.then_some("ext4");
+        let file_system = file_system.or(parameters.file_system).or(default).map(str::to_owned);
         let unknown = || Status::invalid_argument("the source must be a snapshot or a volume");
         let source = request.volume_content_source.map(|source| source.r#type.ok_or_else(unknown));
         Ok(Self {

@@ -12,6 +12,8 @@ use crate::spec::CapacityRange;
 const DEFAULT_BYTES: u64 = 1 << 30;
 /// mkfs.xfs refuses a smaller device.
 const XFS_BYTES_MIN: u64 = 300 << 20;
+/// Leaves room for the metadata of ext4 and for some files.
+const EXT4_BYTES_MIN: u64 = 1 << 20;
 
 /// The acceptable sizes, in whole blocks.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +30,12 @@ impl SizeRange {
         else {
             return Err(Status::invalid_argument("a capacity cannot be negative"));
         };
+        if required > VOLUME_BYTES_MAX {
+            let (required, most) = (ByteSize(required), ByteSize(VOLUME_BYTES_MAX));
+            return Err(Status::out_of_range(format!(
+                "{required} exceeds the largest volume size, {most}"
+            )));
+        }
         let limit = if limit == 0 { VOLUME_BYTES_MAX } else { limit.min(VOLUME_BYTES_MAX) };
         let (least, most) = (required.next_multiple_of(BLOCK_BYTES), limit - limit % BLOCK_BYTES);
         if least.max(BLOCK_BYTES) > most {
@@ -46,12 +54,16 @@ impl SizeRange {
 
     pub(super) fn for_empty(self, file_system: Option<&str>) -> Result<u64, Status> {
         let bytes = if self.least == 0 { DEFAULT_BYTES.min(self.most) } else { self.least };
-        let bytes = if file_system == Some("xfs") { bytes.max(XFS_BYTES_MIN) } else { bytes };
-        if !self.contains(bytes) {
-            let message = format!("an XFS volume needs at least {}", ByteSize(XFS_BYTES_MIN));
+        let (name, least) = match file_system {
+            Some("xfs") => ("XFS", XFS_BYTES_MIN),
+            Some(_) => ("ext4", EXT4_BYTES_MIN),
+            None => return Ok(bytes),
+        };
+        if least > self.most {
+            let message = format!("an {name} volume needs at least {}", ByteSize(least));
             return Err(Status::out_of_range(message));
         }
-        Ok(bytes)
+        Ok(bytes.max(least))
     }
 
     pub(super) fn for_clone(self, source_bytes: u64) -> Result<u64, Status> {
@@ -87,6 +99,7 @@ mod tests {
         assert_eq!(empty(4097, 0, None), Ok(8192));
         assert_eq!(empty(1 << 20, 0, Some("xfs")), Ok(XFS_BYTES_MIN));
         assert_eq!(empty(1 << 20, 1 << 20, Some("xfs")), Err(Code::OutOfRange));
+        assert_eq!(empty(1, 0, Some("ext4")), Ok(EXT4_BYTES_MIN));
         assert_eq!(empty(4097, 8191, None), Err(Code::OutOfRange));
         assert_eq!(empty(0, 1, None), Err(Code::OutOfRange));
         assert_eq!(empty(i64::MAX, 0, None), Err(Code::OutOfRange));
