@@ -9,7 +9,7 @@ use crate::replica::Time;
 /// The last forecast from the meta leader. It expires at its horizon, so work never depends on a leader.
 #[derive(Debug, Default)]
 pub struct Troughs {
-    troughs: Vec<Range<Time>>,
+    ranges: Vec<Range<Time>>,
     horizon: Time,
     /// The start of the peak that is under way.
     peak_since: Option<Time>,
@@ -19,13 +19,13 @@ impl Troughs {
     /// Replaces the forecast with one that was received at `now`.
     pub fn set(&mut self, now: Time, order: &rpc::BackgroundOrder) {
         let at = |ms: u64| Time(now.0.saturating_add(ms.saturating_mul(1_000)));
-        self.troughs = order.troughs.iter().map(|t| at(t.start_ms)..at(t.end_ms)).collect();
+        self.ranges = order.troughs.iter().map(|t| at(t.start_ms)..at(t.end_ms)).collect();
         self.horizon = at(order.horizon_ms);
     }
 
     /// Whether deferrable work should wait. Call it regularly: a peak counts from the first call within it.
     pub fn defers(&mut self, now: Time) -> bool {
-        if now >= self.horizon || self.troughs.iter().any(|trough| trough.contains(&now)) {
+        if now >= self.horizon || self.ranges.iter().any(|trough| trough.contains(&now)) {
             self.peak_since = None;
             return false;
         }
@@ -38,7 +38,7 @@ impl Troughs {
             return 1.0;
         }
         let length = |trough: &Range<Time>| trough.end.since(trough.start.max(now));
-        let quiet = self.troughs.iter().map(length).fold(Duration::ZERO, Duration::saturating_add);
+        let quiet = self.ranges.iter().map(length).fold(Duration::ZERO, Duration::saturating_add);
         quiet.div_duration_f64(self.horizon.since(now)).min(1.0)
     }
 }

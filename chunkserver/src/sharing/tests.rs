@@ -67,7 +67,9 @@ fn shares(clients: &[Client], block_us: u64, latency_us: u64, seconds: u64) -> V
             device.push_back((free_at + latency_us, index, grant));
         }
         let (done_at, index, grant) = device.pop_front().expect("the device is never left idle");
-        grant.into_iter().for_each(|grant| queue.finish(grant));
+        if let Some(grant) = grant {
+            queue.finish(grant);
+        }
         (now, idle[index]) = (done_at, 1);
         used_us[index] += if 2 * now > end { service_us(index) } else { 0 };
     }
@@ -188,7 +190,7 @@ proptest! {
         }
         (0..SHARDS).for_each(|shard| scheduler.tick(shard, Time(now)));
         let queue = scheduler.queue(Direction::Write);
-        running.into_iter().for_each(|grant| queue.finish(grant));
+        for grant in running { queue.finish(grant); }
         for shard in (0..SHARDS).cycle().take(400 * SHARDS) {
             if let Some(grant) = queue.next(shard, false) {
                 unstarted.start(shard, grant.demand.volume, grant.id);
@@ -253,7 +255,9 @@ fn a_much_higher_weight_also_applies_to_waiting_requests() {
     submit(1, 100, 1_000);
     submit(2, 100, 1);
     let queue = scheduler.queue(Direction::Read);
-    running.into_iter().for_each(|grant| queue.finish(grant));
+    for grant in running {
+        queue.finish(grant);
+    }
     let served = std::iter::from_fn(|| queue.next(0, false).inspect(|&grant| queue.finish(grant)));
     assert_eq!(served.take(100).filter(|grant| grant.id.0 == 2).count(), 48);
 }

@@ -109,7 +109,8 @@ impl Browser {
         let strokes = keys.chars().flat_map(|key| {
             ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": key.to_string() }))
         });
-        let keyboard = json!({ "type": "key", "id": "keys", "actions": Value::from_iter(strokes) });
+        let keyboard =
+            json!({ "type": "key", "id": "keys", "actions": strokes.collect::<Value>() });
         self.call("actions", &json!({ "actions": [keyboard] }));
     }
 

@@ -33,10 +33,10 @@ impl Reported {
 
 /// The sum of each session's reports in one interval.
 #[derive(Debug, Default)]
-pub(super) struct ThrottleWindow(BTreeMap<SessionId, Throttled>);
+pub(super) struct ThrottleWindow(BTreeMap<SessionId, Waits>);
 
 #[derive(Debug)]
-struct Throttled {
+struct Waits {
     volume: VolumeId,
     program: String,
     elapsed_us: f64,
@@ -45,7 +45,7 @@ struct Throttled {
 
 impl ThrottleWindow {
     fn add(&mut self, Reported { volume, program, usage, .. }: &Reported) {
-        let sum = self.0.entry(SessionId(usage.session)).or_insert_with(|| Throttled {
+        let sum = self.0.entry(SessionId(usage.session)).or_insert_with(|| Waits {
             volume: *volume,
             program: program.clone(),
             elapsed_us: 0.0,
@@ -57,7 +57,7 @@ impl ThrottleWindow {
 
     /// Gives each volume and program the ratio of its most throttled session.
     pub(super) fn close(self, frame: &mut Frame) {
-        for Throttled { volume, program, elapsed_us, throttled_us } in self.0.into_values() {
+        for Waits { volume, program, elapsed_us, throttled_us } in self.0.into_values() {
             let raise = |known: &mut f64| *known = known.max((throttled_us / elapsed_us).min(1.0));
             raise(frame.throttled_volumes.entry(volume).or_default());
             raise(frame.throttled_programs.entry(program).or_default());

@@ -48,9 +48,11 @@ pub(super) async fn reconcile(
 ) -> Result<(), Error> {
     let object = claim.object_ref(&());
     if is_waiting(&claim) || finalizer::is_set(&*claim, FINALIZER) {
-        context.reporting(object, "ProvisioningFailed", settle(&context, &claim)).await
+        context.reporting(object, "ProvisioningFailed", Box::pin(settle(&context, &claim))).await
     } else {
-        context.reporting(object, "VolumeResizeFailed", resize::resize(&context, &claim)).await
+        context
+            .reporting(object, "VolumeResizeFailed", Box::pin(resize::resize(&context, &claim)))
+            .await
     }
 }
 

@@ -49,7 +49,7 @@ pub(super) async fn reconcile(
         return Ok(());
     }
     let (object, name) = (volume.object_ref(&()), volume.name_any());
-    context.reporting(object, "VolumeFailedDelete", reclaim(&context, &name)).await
+    context.reporting(object, "VolumeFailedDelete", Box::pin(reclaim(&context, &name))).await
 }
 
 async fn reclaim(context: &Context, name: &str) -> Result<(), Error> {

@@ -262,7 +262,7 @@ impl Volumes {
                     usage = vec![
                         usage_of(found.bytes, Unit::Bytes),
                         usage_of(found.inodes, Unit::Inodes),
-                    ]
+                    ];
                 }
                 Err(error) => problem = problem.or(Some(format!("the file system fails: {error}"))),
             }

@@ -298,7 +298,10 @@ async fn snapshots_and_clones_outlive_their_sources() {
     assert_eq!(reader.read_at(4096, 4096).await.unwrap(), vec![2; BLOCK]);
     reader.close().await.unwrap();
     assert_eq!(driver.listed(0, "").await.unwrap().0, [clone.as_str()]);
-    assert_eq!(driver.snapshots(spec::ListSnapshotsRequest::default()).await.0, [snapshot.clone()]);
+    assert_eq!(
+        driver.snapshots(spec::ListSnapshotsRequest::default()).await.0,
+        std::slice::from_ref(&snapshot)
+    );
     assert_eq!(driver.empty("source").await, source);
     assert_eq!(driver.read(&source, 2).await, [0, 0], "a namesake starts empty");
 

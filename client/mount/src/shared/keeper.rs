@@ -127,11 +127,12 @@ pub fn keep_shared(directory: &Path, stop: &AtomicBool) -> Result<()> {
 
 impl Keeper<'_> {
     fn hold(&mut self, entry: Entry, connection: File) {
-        let name = entry.name();
-        if !self.held.contains_key(&name) {
+        if let std::collections::btree_map::Entry::Vacant(slot) = self.held.entry(entry.name()) {
             match Held::new(entry, connection) {
-                Ok(held) => drop(self.held.insert(name, held)),
-                Err(error) => tracing::warn!(%error, name, "cannot keep a mount"),
+                Ok(held) => {
+                    slot.insert(held);
+                }
+                Err(error) => tracing::warn!(%error, name = slot.key(), "cannot keep a mount"),
             }
         }
     }

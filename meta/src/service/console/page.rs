@@ -114,7 +114,7 @@ mod tests {
                 let request = rpc::PageRequest { descending, offset, limit, ..Default::default() };
                 listed.extend(page(&request).cut(0..keys.len(), |&row| keys[row]).1);
             }
-            let mut expected = Vec::from_iter(0..keys.len());
+            let mut expected: Vec<_> = (0..keys.len()).collect();
             let sign = if descending { -1 } else { 1 };
             expected.sort_by_key(|&row| keys[row].map_or(i32::MAX, |key| sign * key));
             prop_assert_eq!(listed, expected);

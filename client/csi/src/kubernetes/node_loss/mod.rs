@@ -137,7 +137,7 @@ impl Evictor<'_> {
     async fn readmit(&mut self) {
         let mut returned = self.tainted.clone();
         with(self.observations, |detector, now| {
-            returned.retain(|node| detector.is_alive(node, now))
+            returned.retain(|node| detector.is_alive(node, now));
         });
         for node in returned {
             match within(CALL_TIMEOUT, taint::set(&self.nodes, &node, false)).await {

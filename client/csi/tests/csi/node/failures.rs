@@ -217,11 +217,15 @@ fn io_waits_through_an_outage_which_does_not_block_unpublish() {
     let writer = Writer::start(&target.join("file"));
     writer.await_progress();
     let daemons: Vec<Daemon> = cluster.daemons().collect();
-    daemons.iter().for_each(|&daemon| cluster.pause(daemon).unwrap());
+    for &daemon in &daemons {
+        cluster.pause(daemon).unwrap();
+    }
     let problem = eventually("the stall to be reported", || host.problem(&volume, &target));
     assert!(problem.contains("I/O has been waiting"), "{problem}");
     host.unpublish(&volume, "q").unwrap();
-    daemons.iter().for_each(|&daemon| cluster.resume(daemon).unwrap());
+    for &daemon in &daemons {
+        cluster.resume(daemon).unwrap();
+    }
     writer.await_progress();
     let written = writer.finish();
     assert_eq!(host.problem(&volume, &target), None);
