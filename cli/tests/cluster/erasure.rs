@@ -52,8 +52,11 @@ fn scheme_that_outlasts_its_replicas_is_refused_or_reported() {
     assert_refused(&coded, "volume encode v --erasure 4+3", 4, "--replicas 4 --erasure 4+3");
     coded.ok("volume encode v --wait");
     assert_refused(&coded, "volume set v --replicas 1", 4, "--replicas 1 --erasure off");
-    // Both fail at their second step.
+    // Both fail at their second step. Recoding as 4+3 needs every server, so the pause keeps it from finishing between
+    // the steps, which would make the change valid.
+    coded.scene.cluster.pause(Daemon::Chunkserver(6)).unwrap();
     assert_refused(&coded, "volume set v --replicas 4 --erasure 4+3", 4, "erasure-coded as 4+2");
+    coded.scene.cluster.resume(Daemon::Chunkserver(6)).unwrap();
     assert_refused(&coded, "volume set v --replicas 2 --erasure 8+1", 4, "needs 9 hosts");
     assert_eq!(settings(&coded), "3 4+2");
     coded.ok("volume thaw v");
