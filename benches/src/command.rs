@@ -273,7 +273,9 @@ mod tests {
     #[test]
     fn every_feature_benchmark_of_the_results_page_is_a_subcommand() {
         let spans = include_str!("../../docs/results.md").split('`');
-        let commands: Vec<_> = spans.filter_map(|span| span.strip_prefix("make bench-")).collect();
+        let commands = spans.filter_map(|span| span.strip_prefix("make bench-"));
+        // The Makefile has a rule of its own for this one, which runs a script.
+        let commands: Vec<_> = commands.filter(|&command| command != "kubernetes").collect();
         assert!(commands.len() > 8, "{commands:?}");
         for command in commands {
             let line = format!("tidewater-bench {}", command.replace("ARGS=", "").replace('"', ""));
