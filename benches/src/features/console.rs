@@ -40,7 +40,7 @@ const SERVERS: usize = 3;
 const PAGES: [(&str, &str, bool); 12] = [
     ("overview", "Busiest volumes", true),
     ("volumes", "volume-0", true),
-    ("volumes?volumes.search=99&volumes.sort=-used", "volume-99", true),
+    ("volumes?volumes.search=99&volumes.sort=-used", "volume-199", true),
     ("volumes/volume-0", "Snapshots and clones", true),
     ("servers", "s3", false),
     ("servers/s1", "volume-0", false),
