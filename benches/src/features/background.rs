@@ -22,8 +22,9 @@ const LIMIT: Duration = Duration::from_mins(2);
 /// These reads are too long for the block cache, so each is one operation of the device.
 const READS: Mix = Mix::random("uncached reads", 64 << 10, 1, 1.0);
 const DEVICE_IOPS: u32 = 500;
-/// The time between reads in a peak, and outside one.
+/// Interval between client reads during a load peak.
 const PEAK_PACE: Duration = Duration::from_millis(5);
+/// Interval between client reads outside the peaks.
 const QUIET_PACE: Duration = Duration::from_millis(50);
 /// A period is a peak and a trough of this many forecast steps each.
 const HALF_STEPS: u32 = 12;

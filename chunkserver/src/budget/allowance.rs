@@ -81,7 +81,7 @@ impl Allowance {
         self.lanes[work as usize].cap = bytes_per_second;
     }
 
-    /// Sets the rate that `work` keeps under any load, as far as its cap allows.
+    /// Sets the guaranteed minimum rate of `work`, which holds under any client load but never exceeds its cap.
     pub fn set_minimum(&mut self, work: Work, bytes_per_second: u64) {
         self.lanes[work as usize].minimum = bytes_per_second;
     }

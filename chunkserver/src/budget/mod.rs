@@ -105,7 +105,7 @@ impl Work {
         Self::Scrub,
     ];
 
-    /// The priority of the work.
+    /// Returns the priority class in which this kind of work competes for the device budget.
     pub fn class(self) -> Class {
         match self {
             Self::Repair => Class::Repair,

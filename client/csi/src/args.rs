@@ -51,7 +51,7 @@ impl Global {
     }
 }
 
-/// Parses a socket's path, or its `unix:` URL.
+/// Parses a Unix socket address, given as a file path or as a `unix:` URL.
 pub(crate) fn socket_path(text: &str) -> Result<PathBuf, String> {
     let text = text.trim();
     let path = text.strip_prefix("unix://").or(text.strip_prefix("unix:")).unwrap_or(text);

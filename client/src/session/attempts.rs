@@ -51,7 +51,7 @@ pub(crate) struct Attempts {
     slots: RefCell<Vec<Slot>>,
     free: RefCell<Vec<u32>>,
     tick: Cell<u64>,
-    /// The last tick at which an attempt was outstanding or was started.
+    /// The last timer tick with a request in flight. The timer pauses once the session has been idle for a while.
     busy_tick: Cell<u64>,
     is_paused: Cell<bool>,
     resumed: Notify,

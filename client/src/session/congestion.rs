@@ -10,7 +10,7 @@ use super::attempts::TRY_TICKS;
 /// answer any request in time. A shard that outlasts them all is not busy, and gets no allowance.
 const AFTER_SILENCES: [u64; 4] = [0, 4 * TRY_TICKS, 12 * TRY_TICKS, 28 * TRY_TICKS];
 
-/// What the connections to one shard have shown.
+/// Reply history of one shard, used to distinguish an overloaded server from a failed connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Congestion {
     /// The longest recent wait for a reply, which counts before the tick `until`.

@@ -214,7 +214,7 @@ pub(crate) fn scrub_key(shard: usize) -> Vec<u8> {
 /// The position of an unfinished scrub pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ScrubRow {
-    /// The last chunk that the pass has read.
+    /// Replica and index of the last scrubbed chunk. The scrub resumes after it.
     pub(crate) last: (ReplicaId, u32),
     pub(crate) is_full_pass: bool,
     pub(crate) age_ms: u64,

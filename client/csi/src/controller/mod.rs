@@ -111,7 +111,7 @@ pub(crate) fn run(global: &Global, args: ControllerArgs) -> anyhow::Result<()> {
             never = delete::sweep_forever(&backend) => match never {},
             stopped = Box::pin(loops) => stopped,
         };
-        // An interrupted flatten would otherwise delay its retry until its attachment expires.
+        // Release the attachments of interrupted flattens, so that a retry need not wait for them to expire.
         cluster.release_expiring().await;
         result
     })

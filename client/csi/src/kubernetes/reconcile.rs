@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{DRIVER, controller::Controller};
 
-/// Objects of one kind that are reconciled at once.
+/// Maximum concurrent reconciliations per kind of Kubernetes object.
 const CONCURRENCY: u16 = 16;
 /// Longer than the deadline of the Controller service. The Kubernetes client has no timeout of its own.
 const DEADLINE: Duration = Duration::from_secs(90);

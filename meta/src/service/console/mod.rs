@@ -1,4 +1,4 @@
-//! The `Console` gRPC service.
+//! The `Console` gRPC service: read-only queries for the web console, searched, sorted and paged on the leader.
 
 mod events;
 mod outlook;

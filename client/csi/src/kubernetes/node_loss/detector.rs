@@ -41,7 +41,7 @@ struct Kubelet {
     version: String,
     /// When `version` was first seen.
     changed: Duration,
-    /// Whether that was a renewal, and not merely this process's first look at the lease.
+    /// Whether the kubelet was seen to renew the lease. False for the first version that this process reads.
     was_renewed: bool,
 }
 

@@ -229,7 +229,7 @@ impl<'a> Host<'a> {
         self.await_holder("keeper", self.keeper.as_ref());
     }
 
-    /// Waits until `process` is ready in `role` for every mount.
+    /// Waits until `process` holds every mount as its server or keeper, as `role` specifies.
     pub(super) fn await_holder(&self, role: &str, process: Option<&Child>) {
         let pid = process.unwrap().id().to_string();
         let is_held = |entry: PathBuf| {
