@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use clap::Parser;
+use tidewater_chunkserver::store::JOURNAL_BYTES;
 use tidewater_cli::{
     harness::{ClusterError, is_interrupted, stop_at_signal},
     units::{ByteSize, Span},
@@ -29,6 +30,10 @@ const QUICK_SECONDS: u64 = 5;
 /// Duration of each raw disk job with `--quick`.
 const QUICK_LIMIT_SECONDS: u64 = 2;
 const QUICK_PREFILL_BYTES: u64 = 1 << 30;
+const QUICK_JOURNAL_BYTES: u64 = 32 << 20;
+/// Longest run that writes a set amount.
+const TIME_LIMIT: Duration = Duration::from_mins(10);
+const QUICK_TIME_LIMIT: Duration = Duration::from_secs(20);
 const REPEAT: u32 = 3;
 const KILLS: usize = 100;
 const QUICK_KILLS: usize = 5;
@@ -67,13 +72,23 @@ struct Args {
     /// Data in each store of a comparison (default 4 GiB, quick 1 GiB); the limit cases use at most 1 GiB
     #[arg(long)]
     prefill: Option<ByteSize>,
+    /// Each write run of a comparison writes this many times the store's write buffer
+    #[arg(long, default_value_t = 3)]
+    multiple: u32,
+    /// Journal during the 4 KiB write jobs of a comparison (default: the chunkserver's, quick 32 MiB); Ceph's
+    /// write buffers are half this size
+    #[arg(long)]
+    journal: Option<ByteSize>,
+    /// Longest write run of a comparison (default 10m, quick 20s); the tables mark a run that reaches it
+    #[arg(long)]
+    time_limit: Option<Span>,
     /// Longest wait for an idle machine before each run of a comparison
     #[arg(long, default_value = "10s")]
     settle: Span,
     /// Restrict the comparisons and limit cases to these jobs, separated by commas
     #[arg(long, value_delimiter = ',')]
     jobs: Vec<String>,
-    /// Seconds of each run of a job (default 20, quick 5)
+    /// Seconds of each run of a job (default 20, quick 5), except for the write jobs of a comparison
     #[arg(long)]
     seconds: Option<u64>,
     /// Runs of each job (default 3, quick 1); the median counts
@@ -85,9 +100,10 @@ struct Args {
     /// Pairs of windows without and with a rebuild (default 10, quick 2)
     #[arg(long)]
     pairs: Option<usize>,
-    /// Only these, separated by commas: `ceph`, `release`, `cases`, `row-cache`, `full-device`,
-    /// `mixed-limit`, `busy-reader`, jobs, `nbd`, `library`, `limits`, `idle`, `memory`,
-    /// `kills-primary`, `kills-secondary`, `meta-leader`, `meta-outage`, `slow-server`, `rebuild`
+    /// Only these, separated by commas: `ceph`, `release`, `alone` (their jobs without another store),
+    /// `cases`, `row-cache`, `full-device`, `mixed-limit`, `busy-reader`, jobs, `nbd`, `library`,
+    /// `limits`, `idle`, `memory`, `kills-primary`, `kills-secondary`, `meta-leader`, `meta-outage`,
+    /// `slow-server`, `rebuild`
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Leave out the disk's limits
@@ -116,6 +132,13 @@ impl Args {
         compare::Options {
             parent: parent.to_path_buf(),
             seconds: self.seconds(),
+            multiple: self.multiple,
+            time_limit: self
+                .time_limit
+                .map_or(self.either(TIME_LIMIT, QUICK_TIME_LIMIT), |span| span.0),
+            journal_bytes: self
+                .journal
+                .map_or(self.either(JOURNAL_BYTES, QUICK_JOURNAL_BYTES), |size| size.0),
             rounds: self.repeat(),
             prefill_bytes: self.prefill.map_or(prefill_bytes, |size| size.0),
             settle: self.settle.0,
@@ -146,7 +169,7 @@ pub fn main() -> anyhow::Result<()> {
 }
 
 fn measure(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyhow::Result<()> {
-    if !plan.references.is_empty() || !plan.cases.is_empty() {
+    if plan.alone || !plan.references.is_empty() || !plan.cases.is_empty() {
         ratios(args, plan, parent, report)?;
     }
     let limits = plan.limits && !args.no_limits;
@@ -203,7 +226,7 @@ fn ratios(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyho
         None if wants(Reference::Release) => available(compare::released_binary(parent), args)?,
         Some(_) | None => None,
     };
-    if with_ceph || baseline.is_some() {
+    if plan.alone || with_ceph || baseline.is_some() {
         compare::stores(&options, with_ceph, baseline.as_deref(), &mut report.comparisons)?;
     }
     if !plan.cases.is_empty() {

@@ -2,10 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    env, fs,
     os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::LazyLock,
     thread,
     time::{Duration, Instant},
 };
@@ -20,9 +21,14 @@ use crate::number::median;
 /// Time for fio to end its jobs.
 const STOP_MAX: Duration = Duration::from_secs(5);
 
-/// Where the job files and the scripts are.
+/// Where the job files and the scripts are: `TIDEWATER_BENCH_FILES`, or the directory that this crate was built from.
 pub fn files() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    static FILES: LazyLock<PathBuf> = LazyLock::new(|| {
+        env::var_os("TIDEWATER_BENCH_FILES")
+            .unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into())
+            .into()
+    });
+    &FILES
 }
 
 /// One run of one job, as `fio_table.py` writes it. Latencies in microseconds.
@@ -52,6 +58,8 @@ struct Side {
     p50: f64,
     p99: f64,
     p999: f64,
+    #[serde(default)]
+    max: f64,
 }
 
 #[derive(Debug, Deserialize)]
@@ -70,6 +78,12 @@ pub struct Job {
     pub iops_range: (f64, f64),
     /// 10^6 bytes per second.
     pub mbps: f64,
+    /// Completed reads and writes.
+    pub requests: f64,
+    /// Completed writes.
+    pub writes: f64,
+    /// Highest latency of any request in any run, in microseconds.
+    pub latency_max_us: f64,
     /// p50, p99 and p99.9 in microseconds, for reads and then writes. An absent kind is omitted.
     pub latency_us: Vec<[f64; 3]>,
     /// CPU seconds of the servers for 1,000 operations.
@@ -139,6 +153,11 @@ fn together(name: &str, runs: &[&Run]) -> Job {
             most(|run| run.iops),
         ),
         mbps: middle(|run| run.mbps),
+        requests: middle(|run| run.ios),
+        writes: middle(|run| run.write.map_or(0.0, |write| write.ios)),
+        latency_max_us: most(|run| {
+            run.read.iter().chain(&run.write).map(|side| side.max).fold(0.0, f64::max)
+        }),
         latency_us: latency_us.collect(),
         cpu_servers: middle(|run| 1e3 * run.cpu_srv / run.ios.max(1.0)),
         cpu_fio: middle(|run| 1e3 * run.cpu_fio / run.ios.max(1.0)),
@@ -210,7 +229,7 @@ impl Call<'_> {
 /// A write pattern for filling, warming up or loading a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Writes {
-    /// The job of `jobs.fio` with the same pattern.
+    /// The job of `jobs.fio` with the same pattern, if there is one.
     pub(crate) name: &'static str,
     options: [&'static str; 3],
 }
@@ -220,6 +239,9 @@ impl Writes {
         Self { name: "randwrite-4k-qd32", options: ["--rw=randwrite", "--bs=4k", "--iodepth=32"] };
     pub(crate) const LARGE: Self =
         Self { name: "seqwrite-1m-qd8", options: ["--rw=write", "--bs=1m", "--iodepth=8"] };
+    /// Just enough to keep a store from being idle.
+    pub(crate) const LIGHT: Self =
+        Self { name: "light writes", options: ["--rw=randwrite", "--bs=4k", "--rate_iops=20"] };
 }
 
 /// A block device of any store, as fio reaches it.
@@ -239,11 +261,22 @@ pub(crate) struct Device {
 impl Device {
     /// Runs one job of `jobs.fio` once.
     pub(crate) fn measure(&self, label: &str, job: &str, seconds: u64) -> anyhow::Result<Job> {
+        self.measure_with(label, job, seconds, "")
+    }
+
+    /// Like [`Device::measure`], with fio options that override those of the job.
+    pub(crate) fn measure_with(
+        &self,
+        label: &str,
+        job: &str,
+        seconds: u64,
+        options: &str,
+    ) -> anyhow::Result<Job> {
         let call = Call {
             label,
             jobs: "jobs.fio",
             only: vec![job],
-            engine: format!("{} --size={}", self.engine.join(" "), self.bytes),
+            engine: format!("{} --size={} {options}", self.engine.join(" "), self.bytes),
             repeat: 1,
             seconds: Some(seconds),
             quiet_wait_seconds: 0,
@@ -328,7 +361,7 @@ mod tests {
 
     fn run(job: &str, iops: u32, peak: u32) -> String {
         let side =
-            r#"{"iops":1,"mbps":1,"ios":1000,"p50":200.5,"p99":900.0,"p999":2000.0,"mean":1}"#;
+            r#"{"iops":1,"mbps":1,"ios":1000,"p50":200.5,"p99":900.0,"p999":2000.0,"max":3000.0}"#;
         format!(
             r#"{{"job":"{job}","wall":5.0,"read":null,"write":{side},"iops":{iops},"mbps":4.0,
             "ios":1000,"cpu_srv":0.08,"cpu_fio":0.02,"busy_cores":1.5,"steal_pct":0.5,
@@ -349,6 +382,9 @@ mod tests {
             iops: 200.0,
             iops_range: (100.0, 300.0),
             mbps: 4.0,
+            requests: 1000.0,
+            writes: 1000.0,
+            latency_max_us: 3000.0,
             latency_us: vec![[200.5, 900.0, 2000.0]],
             cpu_servers: 0.08,
             cpu_fio: 0.02,

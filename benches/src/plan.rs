@@ -17,6 +17,8 @@ const CASES: &str = "cases";
 /// The names of the comparisons with other stores.
 const CEPH: &str = "ceph";
 const RELEASE: &str = "release";
+/// The jobs of those comparisons, without another store.
+const ALONE: &str = "alone";
 
 /// A benchmark other than a throughput job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,9 +97,12 @@ pub enum Reference {
 
 /// The selected benchmarks, in execution order.
 #[derive(Clone, Debug, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "benchmarks are selected independently")]
 pub struct Plan {
     /// Stores to compare with.
     pub references: Vec<Reference>,
+    /// Whether to run the jobs of the comparison even without another store.
+    pub alone: bool,
     /// Limit cases.
     pub cases: Vec<Case>,
     /// The disk's limits, before and after.
@@ -141,6 +146,7 @@ impl Plan {
         ];
         Ok(Self {
             references: references.into_iter().flatten().collect(),
+            alone: named(ALONE),
             cases: Case::ALL.into_iter().filter(|c| wanted(c.name()) || named(CASES)).collect(),
             limits: named(LIMITS) || !nbd.is_empty() || sustained,
             nbd,
@@ -177,7 +183,7 @@ impl Plan {
 fn known() -> Vec<&'static str> {
     let jobs = TARGETS.iter().map(|target| target.job);
     let scenarios = Scenario::ALL.into_iter().map(Scenario::name);
-    let groups = [CEPH, RELEASE, CASES, LIMITS, NBD, LIBRARY];
+    let groups = [CEPH, RELEASE, ALONE, CASES, LIMITS, NBD, LIBRARY];
     groups.into_iter().chain(Case::ALL.map(Case::name)).chain(jobs).chain(scenarios).collect()
 }
 
@@ -210,6 +216,8 @@ mod tests {
         assert_eq!(plan(&["full-device"], false).cases, [Case::FullDevice]);
         assert_eq!(plan(&[], true).references, [Reference::Ceph]);
         assert!(plan(&["nbd"], false).references.is_empty());
+        let alone = plan(&["alone"], false);
+        assert!(alone.alone && alone.references.is_empty() && !ratios.alone);
     }
 
     #[test]

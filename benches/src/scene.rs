@@ -4,6 +4,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::Context;
+use tidewater_chunkserver::store::JOURNAL_BYTES;
 use tidewater_cli::{
     cluster::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec},
     nbd_client::NbdClient,
@@ -26,7 +27,6 @@ const REPLICAS: u32 = 3;
 const DEVICE_TIMES: u64 = 4;
 /// Even for a small volume, the mixed slots then reach their usual limit.
 const DEVICE_BYTES_MIN: u64 = 16 << 30;
-const JOURNAL_BYTES: u64 = 512 << 20;
 /// A run begins once the machine is quiet, or after this time.
 const QUIET_WAIT_SECONDS: u32 = 10;
 const IO_LIMIT: Duration = Duration::from_mins(1);
@@ -42,13 +42,26 @@ pub(crate) struct Setup {
     pub(crate) device_bytes: u64,
     /// Overrides each chunkserver's `cache-size`.
     pub(crate) cache_bytes: Option<u64>,
+    /// Per shard.
+    pub(crate) journal_bytes: u64,
+    /// Whether the chunkservers scrub their data.
+    pub(crate) scrub: bool,
 }
 
 impl Setup {
     /// The normal cluster for a volume with `filled_bytes` of data.
     pub(crate) fn of(filled_bytes: u64) -> Self {
         let device_bytes = (DEVICE_TIMES * filled_bytes).max(DEVICE_BYTES_MIN);
-        Self { binary: None, metas: 3, shards: 1, filled_bytes, device_bytes, cache_bytes: None }
+        Self {
+            binary: None,
+            metas: 3,
+            shards: 1,
+            filled_bytes,
+            device_bytes,
+            cache_bytes: None,
+            journal_bytes: JOURNAL_BYTES,
+            scrub: true,
+        }
     }
 }
 
@@ -78,7 +91,8 @@ impl Scene {
             chunkservers: 3,
             shards: setup.shards,
             segment_bytes: SEGMENT_BYTES.min(filled_bytes / SEGMENTS_MIN),
-            journal_bytes: JOURNAL_BYTES,
+            journal_bytes: setup.journal_bytes,
+            scrub_bytes_per_second: (!setup.scrub).then_some(0),
             cache_bytes: setup.cache_bytes,
             devices: vec![DeviceSpec {
                 capacity_bytes: setup.device_bytes,

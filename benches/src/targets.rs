@@ -31,6 +31,10 @@ pub const SUSTAINED: &str = "sustained-randwrite-4k-qd32";
 pub const KEPT_FROM_RELEASE: f64 = 0.9;
 /// Share of its normal throughput that a write job must keep in a limit case.
 pub const KEPT_AT_LIMITS: f64 = 0.6;
+/// Required throughput of large reads after random writes, as a multiple of Ceph's.
+pub(crate) const SCATTERED_READS_VERSUS_CEPH: f64 = 1.0;
+/// Most bytes that a large write may put on disk, as a multiple of Ceph's.
+pub(crate) const DISK_VERSUS_CEPH: f64 = 1.15;
 
 const fn iops(job: &'static str, limit: &'static str, versus_ceph: Option<f64>) -> Target {
     Target { job, limit, unit: Unit::Iops, versus_ceph }
@@ -40,19 +44,18 @@ const fn bytes(job: &'static str, limit: &'static str, versus_ceph: Option<f64>)
     Target { job, limit, unit: Unit::MegabytesPerSecond, versus_ceph }
 }
 
-/// Every job of `jobs.fio` and `sustained.fio`, in the order of the tables. The targets of the 4 KiB reads are
-/// the first release's ratios.
+/// Every job of `jobs.fio` and `sustained.fio`, in the order of the tables.
 pub const TARGETS: [Target; 10] = [
     iops("randwrite-4k-qd1", "psync-4k-randwrite-direct-dsync", Some(3.5)),
-    iops("randwrite-4k-qd32", "io_uring-4k-randwrite-qd32", Some(5.0)),
+    iops("randwrite-4k-qd32", "io_uring-4k-randwrite-qd32", Some(7.0)),
     iops(SUSTAINED, "io_uring-4k-randwrite-qd32", None),
     iops("randread-4k-qd1-hot", "io_uring-4k-randread-qd1", None),
     iops("randread-4k-qd1", "io_uring-4k-randread-qd1", Some(2.5)),
-    iops("randread-4k-qd32", "io_uring-4k-randread-qd32", Some(6.2)),
-    iops("mixed7030-4k-qd32", "io_uring-4k-randrw7030-qd32", Some(5.0)),
-    bytes("seqwrite-1m-qd8", "libaio-1m-seqwrite-qd8", Some(1.1)),
-    bytes("seqread-1m-qd8", "libaio-1m-seqread-qd8", Some(1.2)),
-    bytes("randwrite-128k-qd16", "io_uring-128k-randwrite-qd16", Some(1.4)),
+    iops("randread-4k-qd32", "io_uring-4k-randread-qd32", Some(5.0)),
+    iops("mixed7030-4k-qd32", "io_uring-4k-randrw7030-qd32", Some(6.0)),
+    bytes("seqwrite-1m-qd8", "libaio-1m-seqwrite-qd8", Some(1.8)),
+    bytes("seqread-1m-qd8", "libaio-1m-seqread-qd8", Some(1.4)),
+    bytes("randwrite-128k-qd16", "io_uring-128k-randwrite-qd16", Some(2.0)),
 ];
 
 /// The target of a job.

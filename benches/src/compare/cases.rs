@@ -3,6 +3,7 @@
 
 use anyhow::Context;
 use tidewater_chunkserver::store::{CACHE_BYTES_PER_ROW, spared_from_mixing};
+use tidewater_cli::units::ByteSize;
 use tidewater_proto::geometry::CHUNK_BYTES;
 
 use super::{
@@ -100,7 +101,8 @@ pub fn measure(
     let normal = Setup { metas: 1, ..Setup::of(filled) };
     let start = |name: &'static str, setup: &Setup| {
         let scene = Scene::start_with(Some(options.parent.clone()), setup);
-        Contender::tidewater(name, scene.with_context(|| format!("starting the {name} cluster"))?)
+        let scene = scene.with_context(|| format!("starting the {name} cluster"))?;
+        Contender::tidewater(name, scene, setup.journal_bytes)
     };
     let (mut contenders, mut placed) = (vec![start("normal", &normal)?], Vec::new());
     for &case in cases.iter().filter(|case| case.jobs().iter().any(|(job, _)| options.wants(job))) {
@@ -113,7 +115,9 @@ pub fn measure(
         }
     }
     let index = tables.len();
-    tables.push(Comparison::new("Limit cases / normal run", options.extent(filled)));
+    let note =
+        format!("Medians of {} x {} s on {}.", options.rounds, options.seconds, ByteSize(filled));
+    tables.push(Comparison::new("Limit cases / normal run", note));
     for job in [SMALL_WRITES, LARGE_WRITES, SMALL_READS, SINGLE_READS] {
         // Twice the mixed-slot limit. The warm-up also fills the overlay, which could absorb a short run.
         let warm_up_bytes = if job == SMALL_WRITES { 2 * filled / MIXED_SHARE } else { 0 };

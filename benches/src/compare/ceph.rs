@@ -29,8 +29,10 @@ const IMAGE: &str = "bench";
 const PLACEMENT_GROUPS: &str = "32";
 /// Size of the port range from which the OSDs choose. Each binds four.
 const OSD_PORTS: usize = 32;
-/// Room on each OSD for its database and log.
-const OSD_OVERHEAD_BYTES: u64 = 1 << 30;
+/// Room on each OSD for its database.
+const OSD_OVERHEAD_BYTES: u64 = 512 << 20;
+/// RocksDB's log holds this many write buffers, as in Ceph's default settings.
+const LOG_BUFFERS: u64 = 4;
 /// Each OSD caches 1/N of the image, so that a small prefill is not served from memory.
 const CACHE_SHARE: u64 = 4;
 const CACHE_BYTES_MIN: u64 = 128 << 20;
@@ -55,6 +57,12 @@ pub fn check_installed() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The size of RocksDB's write buffers beside a Tidewater journal of `journal_bytes`. The defaults are 256 MiB and
+/// 512 MiB, and both shrink by the same factor.
+pub(super) fn write_buffer_bytes(journal_bytes: u64) -> u64 {
+    journal_bytes / 2
+}
+
 /// A running cluster. Fields are dropped in order: the daemons, then their directory and ports.
 pub(super) struct Ceph {
     daemons: Vec<Child>,
@@ -62,6 +70,7 @@ pub(super) struct Ceph {
     _ports: Ports,
     version: String,
     image_bytes: u64,
+    buffer_bytes: u64,
 }
 
 /// The values that differ between clusters.
@@ -71,21 +80,30 @@ struct Layout<'a> {
     monitor_port: u16,
     osd_ports: (u16, u16),
     image_bytes: u64,
+    buffer_bytes: u64,
     shards: usize,
 }
 
 impl Ceph {
-    /// Creates a cluster under `parent`, with `shards` queues per OSD, and fills an image of `image_bytes`.
-    pub(super) fn start(parent: &Path, image_bytes: u64, shards: usize) -> anyhow::Result<Self> {
+    /// Creates a cluster under `parent`, with `shards` queues per OSD and write buffers of `buffer_bytes`, and fills
+    /// an image of `image_bytes`.
+    pub(super) fn start(
+        parent: &Path,
+        image_bytes: u64,
+        shards: usize,
+        buffer_bytes: u64,
+    ) -> anyhow::Result<Self> {
         check_installed()?;
         let (directory, mut ports) = (ScratchDir::create(Some(parent))?, Ports::claim()?);
         let taken = (0..=OSD_PORTS).map(|_| ports.take()).collect::<Result<Vec<_>, _>>()?;
         let (monitor_port, osd_ports, fsid) = (taken[0], (taken[1], taken[OSD_PORTS]), uuid()?);
         let dir = directory.path();
-        let layout = Layout { dir, fsid: &fsid, monitor_port, osd_ports, image_bytes, shards };
+        let layout =
+            Layout { dir, fsid: &fsid, monitor_port, osd_ports, image_bytes, buffer_bytes, shards };
         fs::write(dir.join("ceph.conf"), layout.configuration())?;
         let (daemons, version) = Default::default();
-        let mut ceph = Self { daemons, directory, _ports: ports, version, image_bytes };
+        let mut ceph =
+            Self { daemons, directory, _ports: ports, version, image_bytes, buffer_bytes };
         let version = ceph.run("ceph-osd", &["--version"])?;
         version.split(" (").next().unwrap_or_default().trim().clone_into(&mut ceph.version);
         ceph.start_monitor(&fsid, monitor_port)?;
@@ -98,6 +116,10 @@ impl Ceph {
 
     pub(super) fn version(&self) -> &str {
         &self.version
+    }
+
+    pub(super) fn buffer_bytes(&self) -> u64 {
+        self.buffer_bytes
     }
 
     /// The image, as fio reaches it through librbd.
@@ -155,7 +177,7 @@ impl Ceph {
         let (id, uuid) = (id.to_string(), uuid()?);
         let dir = self.directory.path().join(format!("osd.{id}"));
         fs::create_dir(&dir)?;
-        write_zeroes(&dir.join("block"), osd_bytes(self.image_bytes))?;
+        write_zeroes(&dir.join("block"), osd_bytes(self.image_bytes, self.buffer_bytes))?;
         self.check_daemons()?;
         self.run("ceph", &["osd", "new", &uuid, &id])?;
         self.run("ceph-osd", &["--mkfs", "--id", &id, "--osd-uuid", &uuid])?;
@@ -193,8 +215,17 @@ impl Ceph {
 
 impl Layout<'_> {
     fn configuration(&self) -> String {
-        let Self { dir, fsid, monitor_port, osd_ports: (low, high), image_bytes, shards } = *self;
-        let (dir, block_bytes) = (dir.display(), osd_bytes(image_bytes));
+        let Self {
+            dir,
+            fsid,
+            monitor_port,
+            osd_ports: (low, high),
+            image_bytes,
+            buffer_bytes,
+            shards,
+        } = *self;
+        let (dir, block_bytes) = (dir.display(), osd_bytes(image_bytes, buffer_bytes));
+        let log_bytes = LOG_BUFFERS * buffer_bytes;
         let (cache_bytes, messengers) =
             ((image_bytes / CACHE_SHARE).max(CACHE_BYTES_MIN), shards.min(3));
         let mut text = format!(
@@ -230,6 +261,7 @@ bluestore_debug_enforce_settings = ssd
 bluestore_block_size = {block_bytes}
 bluestore_cache_autotune = false
 bluestore_cache_size = {cache_bytes}
+bluestore_rocksdb_options_annex = \"write_buffer_size={buffer_bytes},max_total_wal_size={log_bytes}\"
 # A small overwrite then needs one flush, of the write-ahead log.
 bluestore_prefer_deferred_size_ssd = 32768
 osd_op_num_shards = {shards}
@@ -249,8 +281,9 @@ rbd_cache = false
 }
 
 /// Size of an OSD's file. Ceph allocates new space for a large overwrite before it frees the old.
-fn osd_bytes(image_bytes: u64) -> u64 {
-    (image_bytes + image_bytes / 2 + OSD_OVERHEAD_BYTES).next_multiple_of(ZEROES_BYTES as u64)
+fn osd_bytes(image_bytes: u64, buffer_bytes: u64) -> u64 {
+    let bytes = image_bytes + image_bytes / 2 + OSD_OVERHEAD_BYTES + LOG_BUFFERS * buffer_bytes;
+    bytes.next_multiple_of(ZEROES_BYTES as u64)
 }
 
 /// Writes a file in full. Like the raw device that Ceph normally uses, it then needs no extent updates.

@@ -1,16 +1,25 @@
 //! A store under test, and the order in which stores take turns.
 
 use std::{
-    thread,
+    fs, slice, thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, ensure};
 use tidewater_cli::cluster::{ClusterError, is_interrupted, wait_until};
 
-use super::{Options, ceph::Ceph, child::Child, trickle::Trickle};
+use super::{
+    Options,
+    ceph::Ceph,
+    child::Child,
+    drain::{self, Drain, Until},
+    smoothness::worst_windows,
+    trickle::Trickle,
+    turn::{Sustained, Turn},
+    usage::Meter,
+};
 use crate::{
-    fio::{Device, Job, Writes},
+    fio::{Device, Writes},
     machine::Probe,
     scene::Scene,
 };
@@ -22,11 +31,41 @@ const IDLE_WINDOW: Duration = Duration::from_millis(300);
 const WRITES_UNDER_WAY: f64 = 64.0;
 const WRITER_START_LIMIT: Duration = Duration::from_mins(1);
 
+/// An amount of writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Amount {
+    pub(super) bytes: u64,
+    /// Size of one write.
+    pub(super) block_bytes: u64,
+    /// The share of the job's requests that are writes.
+    pub(super) percent: u64,
+}
+
+impl Amount {
+    /// The bytes of reads and writes that contain this amount. A mix is random, so it gets a margin.
+    fn total_bytes(self) -> u64 {
+        let margin = if self.percent < 100 { self.bytes / 32 } else { 0 };
+        ((self.bytes + margin) * 100 / self.percent).next_multiple_of(self.block_bytes)
+    }
+}
+
+/// When a job ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Length {
+    /// After [`Options::seconds`].
+    Seconds,
+    /// After one pass over the data, or at [`Options::time_limit`].
+    OnePass,
+    /// After this amount of writes, or at [`Options::time_limit`]. The turn then waits for the store to drain.
+    Amount(Amount),
+}
+
 /// The work of one turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Load {
     /// The measured job of `jobs.fio`.
     pub(super) job: &'static str,
+    pub(super) length: Length,
     /// Amount of 4 KiB random writes immediately before the job.
     pub(super) warm_up_bytes: u64,
     /// A writer that runs beside the job, on its own connection.
@@ -35,7 +74,7 @@ pub(super) struct Load {
 
 impl Load {
     pub(super) fn of(job: &'static str) -> Self {
-        Self { job, warm_up_bytes: 0, beside: None }
+        Self { job, length: Length::Seconds, warm_up_bytes: 0, beside: None }
     }
 }
 
@@ -47,59 +86,135 @@ enum Store {
 /// A running store with a filled device.
 pub(super) struct Contender {
     name: &'static str,
+    /// The bytes of writes that each server can acknowledge before it must move them to their final place.
+    buffer_bytes: u64,
     store: Store,
 }
 
 impl Contender {
-    pub(super) fn tidewater(name: &'static str, scene: Scene) -> anyhow::Result<Self> {
+    pub(super) fn tidewater(
+        name: &'static str,
+        scene: Scene,
+        buffer_bytes: u64,
+    ) -> anyhow::Result<Self> {
         let trickle = Some(Trickle::start(&scene)?);
-        Ok(Self { name, store: Store::Tidewater { trickle, scene: Box::new(scene) } })
+        Ok(Self { name, buffer_bytes, store: Store::Tidewater { trickle, scene: Box::new(scene) } })
     }
 
     pub(super) fn ceph(ceph: Ceph) -> Self {
-        Self { name: "ceph", store: Store::Ceph(ceph) }
+        Self { name: "Ceph", buffer_bytes: ceph.buffer_bytes(), store: Store::Ceph(ceph) }
     }
 
-    /// Overwrites the whole device sequentially.
-    pub(super) fn refill(&self) -> anyhow::Result<()> {
-        let device = match &self.store {
-            Store::Ceph(ceph) => ceph.device(),
-            Store::Tidewater { scene, .. } => scene.device()?,
-        };
-        device.fill().with_context(|| format!("refilling {}", self.name))
+    pub(super) fn name(&self) -> &'static str {
+        self.name
     }
 
-    fn run(&mut self, load: Load, seconds: u64) -> anyhow::Result<Job> {
-        let (trickle, scene) = match &mut self.store {
-            Store::Ceph(ceph) => return ceph.device().measure(self.name, load.job, seconds),
-            Store::Tidewater { trickle, scene } => (trickle, scene),
-        };
-        trickle.take().map_or(Ok(()), Trickle::stop)?;
-        let device = scene.device()?;
+    pub(super) fn buffer_bytes(&self) -> u64 {
+        self.buffer_bytes
+    }
+
+    fn device(&self) -> anyhow::Result<Device> {
+        match &self.store {
+            Store::Ceph(ceph) => Ok(ceph.device()),
+            Store::Tidewater { scene, .. } => scene.device(),
+        }
+    }
+
+    fn stop_trickle(&mut self) -> anyhow::Result<()> {
+        let Store::Tidewater { trickle, .. } = &mut self.store else { return Ok(()) };
+        trickle.take().map_or(Ok(()), Trickle::stop)
+    }
+
+    fn start_trickle(&mut self) -> anyhow::Result<()> {
+        if let Store::Tidewater { trickle, scene } = &mut self.store {
+            *trickle = Some(Trickle::start(scene)?);
+        }
+        Ok(())
+    }
+
+    fn run(&mut self, load: Load, options: &Options) -> anyhow::Result<Turn> {
+        self.stop_trickle()?;
+        let device = self.device()?;
         if load.warm_up_bytes > 0 {
             device.write(Writes::SMALL, load.warm_up_bytes)?;
         }
-        let writer = load.beside.map(|writes| start_writer(scene, &device, writes)).transpose()?;
-        let job = device.measure(self.name, load.job, seconds)?;
+        let writer = load.beside.map(|writes| self.start_writer(&device, writes)).transpose()?;
+        let turn = self.measure(&device, load, options)?;
         writer.map_or(Ok(()), |mut writer| writer.check_running())?;
-        *trickle = Some(Trickle::start(scene)?);
-        Ok(job)
+        self.start_trickle()?;
+        Ok(turn)
+    }
+
+    fn measure(&self, device: &Device, load: Load, options: &Options) -> anyhow::Result<Turn> {
+        let (limit, log) = (options.time_limit.as_secs(), device.scratch.join("completions"));
+        let sized = |bytes: u64| format!("--time_based=0 --io_size={bytes}");
+        let (seconds, more) = match load.length {
+            Length::Seconds => (options.seconds, String::new()),
+            Length::OnePass => (limit, sized(device.bytes)),
+            Length::Amount(amount) => {
+                let (size, log) = (sized(amount.total_bytes()), log.display());
+                (limit, format!("{size} --per_job_logs=0 --write_iops_log={log}"))
+            }
+        };
+        let mut meter = Meter::start(&device.servers)?;
+        let job = device.measure_with(self.name, load.job, seconds, &more)?;
+        let switches = meter.lap()?.switches;
+        let Length::Amount(amount) = load.length else {
+            return Ok(Turn { job, switches, sustained: None });
+        };
+        let drain = drain::wait(slice::from_mut(&mut meter), Until::DRAINED)?[0];
+        let log = device.scratch.join("completions_iops.log");
+        let completions = fs::read_to_string(&log).with_context(|| log.display().to_string())?;
+        // fio would append the next run.
+        fs::remove_file(&log)?;
+        let written = job.writes as u64 * amount.block_bytes;
+        let sustained = Sustained {
+            multiple: written as f64 / self.buffer_bytes as f64,
+            is_cut_short: written < amount.bytes,
+            worst_windows: worst_windows(&completions)?,
+            drain: drain.work,
+            is_undrained: drain.is_unfinished,
+            ..Sustained::default()
+        };
+        Ok(Turn { job, switches, sustained: Some(sustained) })
+    }
+
+    /// Starts a writer that runs until it is dropped.
+    fn start_writer(&self, device: &Device, writes: Writes) -> anyhow::Result<Child> {
+        let mut command = device.writer(writes);
+        command.args(["--time_based", "--runtime=24h"]);
+        let mut writer = Child::start(&mut command, &device.scratch.join("writer.log"))?;
+        match &self.store {
+            // A light writer only keeps the store from being idle, so the job need not wait for it.
+            Store::Tidewater { scene, .. } if writes != Writes::LIGHT => {
+                await_writer(scene, &mut writer)?;
+            }
+            Store::Tidewater { .. } | Store::Ceph(_) => {}
+        }
+        Ok(writer)
     }
 }
 
-/// Starts a writer that runs until it is dropped, and waits until the servers see its writes.
-fn start_writer(scene: &Scene, device: &Device, writes: Writes) -> anyhow::Result<Child> {
+/// Waits until the servers see the writes of `writer`.
+fn await_writer(scene: &Scene, writer: &mut Child) -> anyhow::Result<()> {
     let before = scene.writes()?;
-    let mut command = device.writer(writes);
-    command.args(["--time_based", "--runtime=24h"]);
-    let mut writer = Child::start(&mut command, &device.scratch.join("writer.log"))?;
     wait_until("the background writer", WRITER_START_LIMIT, || {
         match writer.check_running().and_then(|()| scene.writes()) {
             Ok(now) if now < before + WRITES_UNDER_WAY => Err(format!("{} writes", now - before)),
             result => Ok(result),
         }
     })??;
-    Ok(writer)
+    Ok(())
+}
+
+/// Leaves all stores idle until they have gone quiet, and returns the work of each.
+pub(super) fn finish_idle_work(contenders: &mut [Contender]) -> anyhow::Result<Vec<Drain>> {
+    contenders.iter_mut().try_for_each(Contender::stop_trickle)?;
+    let meters = contenders.iter().map(|contender| Meter::start(&contender.device()?.servers));
+    let mut meters = meters.collect::<anyhow::Result<Vec<_>>>()?;
+    let drains = drain::wait(&mut meters, Until::IDLE)?;
+    contenders.iter_mut().try_for_each(Contender::start_trickle)?;
+    Ok(drains)
 }
 
 /// Runs each of `turns`, a contender's index and its load, once per round. Returns the runs of each turn.
@@ -107,12 +222,12 @@ pub(super) fn take_turns(
     contenders: &mut [Contender],
     turns: &[(usize, Load)],
     options: &Options,
-) -> anyhow::Result<Vec<Vec<Job>>> {
+) -> anyhow::Result<Vec<Vec<Turn>>> {
     let mut runs = vec![Vec::new(); turns.len()];
     for turn in order(turns.len(), options.rounds as usize) {
         let (contender, load) = (&mut contenders[turns[turn].0], turns[turn].1);
         settle(options.settle)?;
-        let run = contender.run(load, options.seconds);
+        let run = contender.run(load, options);
         runs[turn].push(run.with_context(|| format!("{} on {}", load.job, contender.name))?);
     }
     Ok(runs)
@@ -140,6 +255,13 @@ fn settle(limit: Duration) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mix_runs_long_enough_to_write_its_amount() {
+        let all = Amount { bytes: 96 << 20, block_bytes: 4096, percent: 100 };
+        assert_eq!(all.total_bytes(), 96 << 20);
+        assert_eq!(Amount { percent: 30, ..all }.total_bytes(), 330 << 20);
+    }
 
     #[test]
     fn every_store_runs_once_per_round_and_each_gets_to_start() {

@@ -3,19 +3,29 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
+//! | `stores`, `rows` | the comparison with Ceph and with another build, and its jobs |
 //! | `contender` | a store under test, and the order of turns |
+//! | `drain`, `usage` | waiting for deferred work, and the resources that it uses |
+//! | `turn`, `smoothness` | the result of one run, with deferred work charged to it |
 //! | `ceph` | a private Ceph cluster |
 //! | `cases` | Tidewater at its limits, relative to a normal run |
 //! | `trickle` | light writes that postpone a waiting cluster's idle-time work |
 //! | `child` | child processes that never outlive the benchmark |
-//! | `table` | ratios, verdicts and their Markdown |
+//! | `table`, `details` | the table of ratios, and that of each store's own figures |
 
 mod cases;
 mod ceph;
 mod child;
 mod contender;
+mod details;
+mod drain;
+mod rows;
+mod smoothness;
+mod stores;
 mod table;
 mod trickle;
+mod turn;
+mod usage;
 
 use std::{
     path::{Path, PathBuf},
@@ -28,17 +38,8 @@ use tidewater_cli::{cluster::ScratchDir, units::ByteSize};
 
 pub use cases::{Case, measure as cases};
 pub use ceph::check_installed as check_ceph;
+pub use stores::stores;
 pub use table::Comparison;
-
-use self::{
-    ceph::Ceph,
-    contender::{Contender, Load, take_turns},
-    table::{Goals, Pair},
-};
-use crate::{
-    scene::{Scene, Setup},
-    targets::{KEPT_FROM_RELEASE, TARGETS},
-};
 
 const PREFILL_MIN: u64 = 64 << 20;
 const PREFILL_MAX: u64 = 1 << 40;
@@ -46,21 +47,27 @@ const PREFILL_MAX: u64 = 1 << 40;
 const PREFILL_STEP: u64 = 4 << 20;
 /// Both stores run three servers, which share the machine's cores.
 const SERVERS: usize = 3;
-/// Ceph's default number of shards for an OSD on flash.
-const SHARDS_MAX: usize = 8;
+const JOURNAL_MIN: u64 = 32 << 20;
+const JOURNAL_MAX: u64 = 64 << 30;
+const MULTIPLE_MAX: u32 = 1_000;
 
 const SMALL_WRITES: &str = "randwrite-4k-qd32";
 const LARGE_WRITES: &str = "seqwrite-1m-qd8";
 const LARGE_READS: &str = "seqread-1m-qd8";
-const SCATTERED_READS: &str = "seqread-1m-qd8 after random writes";
 
 /// The extent of a comparison.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Parent directory for data.
     pub parent: PathBuf,
-    /// Duration of each run.
+    /// Duration of each run that does not write a set amount.
     pub seconds: u64,
+    /// A write run between stores writes this many times the store's write buffer.
+    pub multiple: u32,
+    /// Longest duration of a run that writes a set amount.
+    pub time_limit: Duration,
+    /// Journal of each shard during the 4 KiB write jobs between stores. Ceph's write buffers scale with it.
+    pub journal_bytes: u64,
     /// Turns that each store takes on each job.
     pub rounds: u32,
     /// Size of the range that is written first, and that the jobs stay in.
@@ -88,7 +95,18 @@ impl Options {
             ByteSize(PREFILL_MIN),
             ByteSize(PREFILL_MAX)
         );
-        let known: Vec<_> = compared_jobs().map(|(job, _)| job).collect();
+        ensure!(
+            (1..=MULTIPLE_MAX).contains(&self.multiple),
+            "--multiple must be from 1 to {MULTIPLE_MAX}"
+        );
+        ensure!(self.time_limit.as_secs() > 0, "--time-limit must be at least 1s");
+        ensure!(
+            (JOURNAL_MIN..=JOURNAL_MAX).contains(&self.journal_bytes),
+            "--journal must be from {} to {}",
+            ByteSize(JOURNAL_MIN),
+            ByteSize(JOURNAL_MAX)
+        );
+        let known = rows::ROWS.map(|row| row.name);
         for job in &self.jobs {
             ensure!(
                 known.contains(&&**job),
@@ -103,93 +121,20 @@ impl Options {
         self.jobs.is_empty() || self.jobs.iter().any(|wanted| wanted == job)
     }
 
-    fn extent(&self, prefill_bytes: u64) -> String {
-        let (rounds, seconds, prefill) = (self.rounds, self.seconds, ByteSize(prefill_bytes));
-        format!("Medians of {rounds} x {seconds} s on {prefill}.")
-    }
-}
-
-/// The jobs that are compared, each with its target relative to Ceph.
-fn compared_jobs() -> impl Iterator<Item = (&'static str, f64)> {
-    TARGETS.iter().filter_map(|target| Some((target.job, target.versus_ceph?)))
-}
-
-/// One row of a comparison.
-struct Row {
-    name: &'static str,
-    job: &'static str,
-    /// Target throughput relative to Ceph.
-    versus_ceph: Option<f64>,
-}
-
-/// The selected rows, in the order of measurement. Large reads are also measured on the layout that small writes
-/// leave behind, before large writes replace it.
-fn rows(options: &Options) -> Vec<Row> {
-    let mut rows = Vec::new();
-    for (job, target) in compared_jobs() {
-        if job == LARGE_WRITES && options.wants(SMALL_WRITES) && options.wants(LARGE_READS) {
-            rows.push(Row { name: SCATTERED_READS, job: LARGE_READS, versus_ceph: None });
-        }
-        if options.wants(job) {
-            rows.push(Row { name: job, job, versus_ceph: Some(target) });
+    #[cfg(test)]
+    fn example(jobs: &[&str]) -> Self {
+        Self {
+            parent: PathBuf::new(),
+            seconds: 1,
+            multiple: 3,
+            time_limit: Duration::from_secs(1),
+            journal_bytes: JOURNAL_MIN,
+            rounds: 1,
+            prefill_bytes: PREFILL_MIN,
+            settle: Duration::ZERO,
+            jobs: jobs.iter().map(|&job| job.to_owned()).collect(),
         }
     }
-    rows
-}
-
-/// Compares Tidewater with Ceph, with another `tidewater` binary, or with both. Both tables share the runs of
-/// the binary under test. Finished jobs are in `tables` even after a failure.
-///
-/// # Errors
-///
-/// Fails if a store does not start, or a job fails.
-pub fn stores(
-    options: &Options,
-    with_ceph: bool,
-    baseline: Option<&Path>,
-    tables: &mut Vec<Comparison>,
-) -> anyhow::Result<()> {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let (shards, bytes) = ((cores / SERVERS).clamp(1, SHARDS_MAX), options.prefill_bytes);
-    let tidewater = |name: &'static str, binary: Option<&Path>| {
-        let setup = Setup { shards, binary: binary.map(Path::to_path_buf), ..Setup::of(bytes) };
-        let scene = Scene::start_with(Some(options.parent.clone()), &setup);
-        Contender::tidewater(name, scene.with_context(|| format!("starting {name}"))?)
-    };
-    let (mut contenders, first) = (vec![tidewater("tidewater", None)?], tables.len());
-    let extent = options.extent(bytes);
-    if with_ceph {
-        let ceph = Ceph::start(&options.parent, bytes, shards).context("starting Ceph")?;
-        let note = format!("{extent} Reference: {}.", ceph.version());
-        tables.push(Comparison::new("Tidewater / Ceph", note));
-        contenders.push(Contender::ceph(ceph));
-    }
-    if let Some(binary) = baseline {
-        contenders.push(tidewater("baseline", Some(binary))?);
-        let note = format!("{extent} Reference: `{}`.", binary.display());
-        tables.push(Comparison::new("Tidewater / baseline", note));
-    }
-    for Row { name, job, versus_ceph } in rows(options) {
-        // Rewrite the whole range first. The timed write job defragments a different amount on each store.
-        if name == LARGE_READS {
-            contenders.iter().try_for_each(Contender::refill)?;
-        }
-        let turns: Vec<_> = (0..contenders.len()).map(|index| (index, Load::of(job))).collect();
-        let runs = take_turns(&mut contenders, &turns, options)?;
-        let goals = [
-            with_ceph.then(|| Goals {
-                throughput: versus_ceph,
-                p99: versus_ceph.map(|_| 1.0),
-                costs: None,
-            }),
-            baseline.map(|_| Goals::keeping(KEPT_FROM_RELEASE)),
-        ];
-        let references = goals.into_iter().flatten().zip(&runs[1..]);
-        for (table, (goals, reference)) in tables[first..].iter_mut().zip(references) {
-            table.push(Pair::new(name, &runs[0], reference, goals));
-        }
-    }
-    Ok(())
 }
 
 /// Returns an optimised `tidewater` binary of the last release, which is built on first use.
@@ -209,32 +154,23 @@ pub fn released_binary(parent: &Path) -> anyhow::Result<PathBuf> {
 mod tests {
     use super::*;
 
-    fn options(jobs: &[&str]) -> Options {
-        Options {
-            parent: PathBuf::new(),
-            seconds: 1,
-            rounds: 1,
-            prefill_bytes: PREFILL_MIN,
-            settle: Duration::ZERO,
-            jobs: jobs.iter().map(|&job| job.to_owned()).collect(),
-        }
-    }
-
     #[test]
-    fn scattered_reads_are_measured_between_small_and_large_writes() {
-        let names = |jobs| rows(&options(jobs)).iter().map(|row| row.name).collect::<Vec<_>>();
-        let all = [SMALL_WRITES, SCATTERED_READS, LARGE_WRITES, LARGE_READS];
-        assert_eq!(names(&[LARGE_READS, LARGE_WRITES, SMALL_WRITES]), all);
-        assert_eq!(names(&[LARGE_READS]), [LARGE_READS]);
+    fn never_idle_reads_bring_the_writes_that_precede_them() {
+        let options = Options::example(&[SMALL_WRITES, "seqread-never-idle"]);
+        let names: Vec<_> = rows::selected(&options).map(|row| row.name).collect();
+        assert_eq!(names, ["seqread-after-writes", "seqread-never-idle", SMALL_WRITES]);
     }
 
     #[test]
     fn unusable_options_are_refused_by_flag() {
-        let good = options(&[LARGE_READS]);
+        let good = Options::example(&[LARGE_READS]);
         good.check().expect("valid");
         for (bad, named) in [
             (Options { seconds: 0, ..good.clone() }, "--seconds"),
             (Options { rounds: 0, ..good.clone() }, "--repeat"),
+            (Options { multiple: 0, ..good.clone() }, "--multiple"),
+            (Options { time_limit: Duration::from_millis(500), ..good.clone() }, "--time-limit"),
+            (Options { journal_bytes: 1 << 20, ..good.clone() }, "--journal"),
             (Options { prefill_bytes: PREFILL_STEP, ..good.clone() }, "--prefill"),
             (Options { prefill_bytes: PREFILL_MIN + 4096, ..good.clone() }, "--prefill"),
             (Options { jobs: vec!["seqread".to_owned()], ..good.clone() }, "randwrite-4k-qd1"),
@@ -242,10 +178,5 @@ mod tests {
             let error = bad.check().expect_err(named).to_string();
             assert!(error.contains(named), "{error}");
         }
-    }
-
-    #[test]
-    fn eight_jobs_are_compared() {
-        assert_eq!(compared_jobs().count(), 8);
     }
 }

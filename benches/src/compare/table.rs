@@ -1,8 +1,9 @@
-//! Ratios between the runs of two stores, their verdicts, and the Markdown table that shows them.
+//! Ratios between the runs of two stores, the targets that they miss, and the Markdown table that shows them.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::fmt;
+use std::{cmp::Ordering, fmt};
 
+use super::turn::Turn;
 use crate::{
     fio::Job,
     number::{median, shown},
@@ -19,8 +20,8 @@ use crate::{
 pub(super) struct Goals {
     pub(super) throughput: Option<f64>,
     pub(super) p99: Option<f64>,
-    /// Applies to server CPU and to bytes on disk.
-    pub(super) costs: Option<f64>,
+    pub(super) cpu: Option<f64>,
+    pub(super) disk: Option<f64>,
 }
 
 impl Goals {
@@ -31,7 +32,7 @@ impl Goals {
     /// Throughput may fall to `share`, and every other figure may rise by the same percentage.
     pub(super) fn keeping(share: f64) -> Self {
         let most = Some(2.0 - share);
-        Self { throughput: Some(share), p99: most, costs: most }
+        Self { throughput: Some(share), p99: most, cpu: most, disk: most }
     }
 }
 
@@ -52,10 +53,12 @@ impl Ratio {
     }
 }
 
-fn cell(ratio: Option<Ratio>) -> String {
-    let text =
-        |ratio: Ratio| format!("{:.2} ({} / {})", ratio.value(), shown(ratio.0), shown(ratio.1));
-    ratio.map_or_else(|| "-".to_owned(), text)
+/// The ratio and both figures. A ratio on the `losing` side of 1.00 is bold.
+fn cell(ratio: Option<Ratio>, losing: Ordering) -> String {
+    let Some(ratio) = ratio else { return String::new() };
+    let is_loss = ((ratio.value() * 100.0).round() as u64).cmp(&100) == losing;
+    let bold = if is_loss { "**" } else { "" };
+    format!("{bold}{:.2}{bold} ({} / {})", ratio.value(), shown(ratio.0), shown(ratio.1))
 }
 
 /// One job on two stores.
@@ -70,11 +73,15 @@ pub(super) struct Pair {
     p99_us: Option<Ratio>,
     cpu_us: Option<Ratio>,
     disk_kib: Option<Ratio>,
+    memory_mib: Option<Ratio>,
 }
 
 impl Pair {
-    /// Compares runs that are listed by round.
-    pub(super) fn new(name: &str, ours: &[Job], theirs: &[Job], goals: Goals) -> Self {
+    /// Compares runs that are listed by round. Deferred work is included.
+    pub(super) fn new(name: &str, ours: &[Turn], theirs: &[Turn], goals: Goals) -> Self {
+        let charged =
+            [ours, theirs].map(|turns| turns.iter().map(Turn::charged).collect::<Vec<_>>());
+        let [ours, theirs] = &charged;
         let p99 = |side: usize| Ratio::of(ours, theirs, |job| Some(job.latency_us.get(side)?[1]));
         let rounds = || ours.iter().zip(theirs).map(|(a, b)| a.iops / b.iops);
         Self {
@@ -85,6 +92,7 @@ impl Pair {
             p99_us: (0..2).filter_map(p99).max_by(|a, b| a.value().total_cmp(&b.value())),
             cpu_us: Ratio::of(ours, theirs, |job| Some(job.cpu_servers * 1e3)),
             disk_kib: Ratio::of(ours, theirs, |job| job.disk_kib_per_write),
+            memory_mib: Ratio::of(ours, theirs, |job| Some(job.memory_mib)),
         }
     }
 
@@ -99,8 +107,8 @@ impl Pair {
         let figures: [(_, _, _, Judge); 4] = [
             ("throughput", self.iops, self.goals.throughput, at_least),
             ("p99", self.p99_us, self.goals.p99, at_most),
-            ("CPU", self.cpu_us, self.goals.costs, at_most),
-            ("disk", self.disk_kib, self.goals.costs, at_most),
+            ("CPU", self.cpu_us, self.goals.cpu, at_most),
+            ("disk", self.disk_kib, self.goals.disk, at_most),
         ];
         figures.into_iter().filter_map(|(figure, ratio, bound, judge)| {
             let (ratio, bound) = (ratio?.value(), bound?);
@@ -108,32 +116,58 @@ impl Pair {
         })
     }
 
-    fn verdict(&self) -> String {
-        let missed = self.verdicts().filter(|(.., verdict)| *verdict != Verdict::Met);
-        let missed: Vec<_> = missed.map(|(figure, ..)| figure).collect();
-        match (self.verdicts().next(), missed.is_empty()) {
-            (None, _) => "-".to_owned(),
-            (Some(_), true) => "met".to_owned(),
-            (Some(_), false) => format!("missed: {}", missed.join(", ")),
-        }
+    fn line(&self) -> String {
+        let [p99, cpu, disk, memory] = [self.p99_us, self.cpu_us, self.disk_kib, self.memory_mib]
+            .map(|cost| cell(cost, Ordering::Greater));
+        let (iops, (low, high)) = (cell(self.iops, Ordering::Less), self.range);
+        row![self.name, iops, format!("{low:.2} to {high:.2}"), p99, cpu, disk, memory]
     }
 }
 
-/// A table of ratios.
+/// A table of a comparison.
 #[derive(Clone, Debug)]
 pub struct Comparison {
     title: &'static str,
     note: String,
+    header: String,
+    lines: Vec<String>,
+    /// The figures behind the lines of a table of ratios.
     pairs: Vec<Pair>,
 }
 
 impl Comparison {
+    /// An empty table of ratios.
     pub(super) fn new(title: &'static str, note: String) -> Self {
-        Self { title, note, pairs: Vec::new() }
+        let header = table::header(&[
+            Left("job"),
+            Right("throughput (IOPS)"),
+            Right("range"),
+            Right("p99 (us)"),
+            Right("server CPU (us per request)"),
+            Right("disk (KiB per write)"),
+            Right("server memory (MiB)"),
+        ]);
+        Self::listing(title, note, header)
+    }
+
+    /// An empty table with other columns.
+    pub(super) fn listing(title: &'static str, note: String, header: String) -> Self {
+        Self { title, note, header, lines: Vec::new(), pairs: Vec::new() }
     }
 
     pub(super) fn push(&mut self, pair: Pair) {
+        self.lines.push(pair.line());
         self.pairs.push(pair);
+    }
+
+    pub(super) fn push_line(&mut self, line: String) {
+        self.lines.push(line);
+    }
+
+    /// The title, the header and the last `count` lines, to show progress.
+    pub(super) fn latest(&self, count: usize) -> String {
+        let lines = self.lines[self.lines.len().saturating_sub(count)..].join("\n");
+        format!("{}\n{}\n{lines}\n", self.title, self.header)
     }
 
     /// Each missed target as name, ratio, target and share of the target.
@@ -154,32 +188,8 @@ impl Comparison {
 
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\n## {}\n\n{}\n", self.title, self.note)?;
-        writeln!(
-            f,
-            "{}",
-            table::header(&[
-                Left("job"),
-                Right("throughput (IOPS)"),
-                Right("range"),
-                Right("target"),
-                Right("p99 (us)"),
-                Right("server CPU (us per operation)"),
-                Right("disk (KiB per write)"),
-                Left("verdict")
-            ])
-        )?;
-        self.pairs.iter().try_for_each(|pair| {
-            let [iops, p99, cpu, disk] =
-                [pair.iops, pair.p99_us, pair.cpu_us, pair.disk_kib].map(cell);
-            let (name, (low, high), verdict) = (&pair.name, pair.range, pair.verdict());
-            let target = pair.goals.throughput.map_or_else(|| "-".to_owned(), |t| t.to_string());
-            writeln!(
-                f,
-                "{}",
-                row![name, iops, format!("{low:.2} to {high:.2}"), target, p99, cpu, disk, verdict]
-            )
-        })
+        writeln!(f, "\n## {}\n\n{}\n\n{}", self.title, self.note, self.header)?;
+        self.lines.iter().try_for_each(|line| writeln!(f, "{line}"))
     }
 }
 
@@ -187,12 +197,20 @@ impl fmt::Display for Comparison {
 mod tests {
     use super::*;
 
-    fn run(iops: f64, p99_us: &[f64], cpu_servers: f64, disk_kib_per_write: Option<f64>) -> Job {
+    fn run(iops: f64, p99_us: &[f64], cpu_servers: f64, disk_kib_per_write: Option<f64>) -> Turn {
         let latency_us = p99_us.iter().map(|&p99| [1.0, p99, 1e6]).collect();
-        Job { iops, latency_us, cpu_servers, disk_kib_per_write, ..Job::default() }
+        let job = Job {
+            iops,
+            latency_us,
+            cpu_servers,
+            disk_kib_per_write,
+            memory_mib: 100.0,
+            ..Job::default()
+        };
+        Turn { job, ..Turn::default() }
     }
 
-    fn table(ours: &[Job], theirs: &[Job], goals: Goals) -> Comparison {
+    fn table(ours: &[Turn], theirs: &[Turn], goals: Goals) -> Comparison {
         let mut table = Comparison::new("A / B", String::new());
         table.push(Pair::new("job", ours, theirs, goals));
         table
@@ -203,8 +221,8 @@ mod tests {
         let ours = [900.0, 300.0, 600.0].map(|iops| run(iops, &[100.0, 900.0], 0.1, Some(30.0)));
         let theirs = [100.0, 300.0, 200.0].map(|iops| run(iops, &[400.0, 600.0], 0.4, Some(20.0)));
         let table = table(&ours, &theirs, Goals { p99: Some(1.0), ..Goals::throughput(2.5) });
-        let row = "| job | 3.00 (600 / 200) | 1.00 to 9.00 | 2.5 | 1.50 (900 / 600) | 0.25 (100 / 400) | \
-                   1.50 (30.0 / 20.0) | missed: p99 |";
+        let row = "| job | 3.00 (600 / 200) | 1.00 to 9.00 | **1.50** (900 / 600) | 0.25 (100 / 400) | \
+                   **1.50** (30.0 / 20.0) | 1.00 (100 / 100) |";
         assert_eq!(table.to_string().lines().last(), Some(row));
         assert_eq!(table.missed(), [["A / B, job: p99", "1.50", "1.00", "1.50"]]);
     }
@@ -212,15 +230,20 @@ mod tests {
     #[test]
     fn only_a_loss_of_more_than_a_tenth_is_flagged() {
         let released = [run(1_000.0, &[100.0], 1.0, Some(10.0))];
-        let verdict = |ours| table(&[ours], &released, Goals::keeping(0.9)).pairs[0].verdict();
-        assert_eq!(verdict(run(910.0, &[109.0], 1.09, Some(10.9))), "met");
-        assert_eq!(verdict(run(890.0, &[50.0], 0.5, Some(5.0))), "missed: throughput");
-        assert_eq!(verdict(run(2e3, &[111.0], 1.11, Some(11.1))), "missed: p99, CPU, disk");
+        let missed = |ours| {
+            let missed = table(&[ours], &released, Goals::keeping(0.9)).missed();
+            missed.iter().map(|[name, ..]| name.replace("A / B, job: ", "")).collect::<Vec<_>>()
+        };
+        assert!(missed(run(910.0, &[109.0], 1.09, Some(10.9))).is_empty());
+        assert_eq!(missed(run(890.0, &[50.0], 0.5, Some(5.0))), ["throughput"]);
+        assert_eq!(missed(run(2e3, &[111.0], 1.11, Some(11.1))), ["p99", "CPU", "disk"]);
     }
 
     #[test]
-    fn a_read_job_without_a_target_has_neither_disk_bytes_nor_a_verdict() {
-        let reads = [run(10.0, &[5.0], 1.0, None)];
-        assert!(table(&reads, &reads, Goals::default()).to_string().ends_with("| - | - |\n"));
+    fn slower_read_job_is_bold_and_has_no_disk_bytes() {
+        let [ours, theirs] = [10.0, 20.0].map(|iops| [run(iops, &[5.0], 1.0, None)]);
+        let text = table(&ours, &theirs, Goals::default()).to_string();
+        assert!(text.contains("| job | **0.50** (10.0 / 20.0) |"), "{text}");
+        assert!(text.ends_with("| | 1.00 (100 / 100) |\n"), "{text}");
     }
 }

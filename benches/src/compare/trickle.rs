@@ -1,6 +1,6 @@
 //! Light writes to a Tidewater cluster that is waiting for its turn.
 //!
-//! A shard without client I/O for a second compacts its mixed slots. That work would slow down the store being
+//! A shard without client I/O for 5 s compacts its mixed slots. That work would slow down the store being
 //! measured, count as its disk traffic, and give Tidewater a fresh start for every run.
 
 use std::{

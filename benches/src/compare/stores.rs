@@ -1,0 +1,214 @@
+//! The comparison of Tidewater with Ceph and with another build, in steady state.
+
+use std::path::Path;
+
+use anyhow::Context;
+use tidewater_chunkserver::store::{JOURNAL_BYTES, OVERLAY_BYTES};
+use tidewater_cli::units::{ByteSize, Span};
+
+use super::{
+    Options, SERVERS,
+    ceph::{self, Ceph},
+    contender::{Amount, Contender, Length, Load, finish_idle_work, take_turns},
+    details,
+    rows::{self, Kind, Row},
+    table::{Comparison, Goals, Pair},
+    turn::{Turn, share_out},
+};
+use crate::{
+    fio::Writes,
+    scene::{Scene, Setup},
+    targets::{DISK_VERSUS_CEPH, KEPT_FROM_RELEASE, SCATTERED_READS_VERSUS_CEPH, target},
+};
+
+/// Ceph's default number of shards for an OSD on flash.
+const SHARDS_MAX: usize = 8;
+/// Each run of the reads after random writes first overwrites 1/N of the data, the same on every store.
+const SCATTERED_SHARE: u64 = 10;
+
+/// Compares Tidewater with Ceph, with another `tidewater` binary, with both or with neither. All tables share the
+/// runs of the binary under test. Finished jobs are printed to standard error, and are in `tables` even after a
+/// failure.
+///
+/// # Errors
+///
+/// Fails if a store does not start, or a job fails.
+pub fn stores(
+    options: &Options,
+    with_ceph: bool,
+    baseline: Option<&Path>,
+    tables: &mut Vec<Comparison>,
+) -> anyhow::Result<()> {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let shards = (cores / SERVERS).clamp(1, SHARDS_MAX);
+    let (first, method) = (tables.len(), method(options));
+    // Ceph comes first, because it outlives the Tidewater clusters.
+    let mut contenders = Vec::new();
+    if with_ceph {
+        let buffer_bytes = ceph::write_buffer_bytes(options.journal_bytes);
+        let ceph = Ceph::start(&options.parent, options.prefill_bytes, shards, buffer_bytes);
+        let ceph = ceph.context("starting Ceph")?;
+        let (version, buffer) = (ceph.version(), ByteSize(buffer_bytes));
+        let note =
+            format!("{method} Reference: {version}, with RocksDB write buffers of {buffer}.");
+        tables.push(Comparison::new("Tidewater / Ceph", note));
+        contenders.push(Contender::ceph(ceph));
+    }
+    if let Some(binary) = baseline {
+        let note = format!("{method} Reference: `{}`.", binary.display());
+        tables.push(Comparison::new("Tidewater / baseline", note));
+    }
+    let note = if tables.len() == first { format!("{method} ") } else { String::new() };
+    tables.push(Comparison::listing("Each store", note + details::NOTE, details::header()));
+
+    let (ours, mut running) = (contenders.len(), None);
+    for row in rows::selected(options) {
+        // Small writes get new clusters even if the journal is the same, so that no earlier work is charged to them.
+        let is_small = matches!(row.kind, Kind::SmallWrites { .. });
+        if running.replace(is_small) != Some(is_small) {
+            contenders.truncate(ours);
+            contenders.push(tidewater("Tidewater", None, options, shards, is_small)?);
+            if baseline.is_some() {
+                contenders.push(tidewater("baseline", baseline, options, shards, is_small)?);
+            }
+        }
+        let runs = measure(row, &mut contenders, options)?;
+        let references = [
+            with_ceph.then(|| (&runs[0], goals_versus_ceph(row))),
+            baseline.map(|_| (&runs[ours + 1], Goals::keeping(KEPT_FROM_RELEASE))),
+        ];
+        let (listing, ratios) = tables[first..].split_last_mut().expect("the listing was added");
+        for (table, (theirs, goals)) in ratios.iter_mut().zip(references.into_iter().flatten()) {
+            let name = details::marked(row.title, runs[ours].iter().chain(theirs));
+            table.push(Pair::new(&name, &runs[ours], theirs, goals));
+        }
+        for (contender, turns) in contenders.iter().zip(&runs) {
+            listing.push_line(details::line(row.title, contender.name(), turns));
+        }
+        for table in ratios {
+            eprintln!("{}", table.latest(1));
+        }
+        eprintln!("{}", listing.latest(runs.len()));
+    }
+    Ok(())
+}
+
+fn method(options: &Options) -> String {
+    let Options { rounds, seconds, multiple, .. } = options;
+    let [prefill, journal, overlay, small] =
+        [options.prefill_bytes, JOURNAL_BYTES, OVERLAY_BYTES, options.journal_bytes].map(ByteSize);
+    format!(
+        "Medians of {rounds} runs on {prefill}. Reads last {seconds} s, or one pass after 1/{SCATTERED_SHARE} of \
+         the data was overwritten. A write run lasts until it has written {multiple} times the store's write \
+         buffer, or for at most {}, and includes deferred work. A Tidewater shard has two overlays of {overlay} \
+         and a journal of {journal}, or {small} for the 4 KiB writes and the mix.",
+        Span(options.time_limit)
+    )
+}
+
+fn tidewater(
+    name: &'static str,
+    binary: Option<&Path>,
+    options: &Options,
+    shards: usize,
+    is_small: bool,
+) -> anyhow::Result<Contender> {
+    let journal_bytes = if is_small { options.journal_bytes } else { JOURNAL_BYTES };
+    // A small write stays in the journal for as long as it is in an overlay. A large one may bypass the journal.
+    let buffer_bytes = if is_small { journal_bytes } else { journal_bytes.max(2 * OVERLAY_BYTES) };
+    let setup = Setup {
+        binary: binary.map(Path::to_path_buf),
+        shards,
+        journal_bytes,
+        scrub: false,
+        ..Setup::of(options.prefill_bytes)
+    };
+    eprintln!("starting {name} with a journal of {}", ByteSize(journal_bytes));
+    let scene = Scene::start_with(Some(options.parent.clone()), &setup);
+    let scene = scene.with_context(|| format!("starting {name}"))?;
+    Contender::tidewater(name, scene, buffer_bytes * shards as u64)
+}
+
+/// Runs the rounds of one row, and returns the turns of each contender.
+fn measure(
+    row: Row,
+    contenders: &mut [Contender],
+    options: &Options,
+) -> anyhow::Result<Vec<Vec<Turn>>> {
+    let buffers: Vec<_> = contenders.iter().map(Contender::buffer_bytes).collect();
+    let turns: Vec<_> = loads(row, &buffers, options).into_iter().enumerate().collect();
+    let mut runs = take_turns(contenders, &turns, options)?;
+    if matches!(row.kind, Kind::LargeWrites { .. } | Kind::SmallWrites { .. }) {
+        for (idle, turns) in finish_idle_work(contenders)?.into_iter().zip(&mut runs) {
+            share_out(idle, turns);
+        }
+    }
+    Ok(runs)
+}
+
+/// The load of each store, given the sizes of their write buffers.
+fn loads(row: Row, buffers: &[u64], options: &Options) -> Vec<Load> {
+    let (timed, multiple) = (Load::of(row.job), u64::from(options.multiple));
+    let largest = buffers.iter().copied().max().unwrap_or(0);
+    let writing = |bytes, block_bytes, percent| Load {
+        length: Length::Amount(Amount { bytes, block_bytes, percent }),
+        ..timed
+    };
+    let load = |&buffer: &u64| match row.kind {
+        Kind::Reads => timed,
+        Kind::ReadsAfterWrites => {
+            let warm_up_bytes = (options.prefill_bytes / SCATTERED_SHARE).next_multiple_of(4096);
+            Load { length: Length::OnePass, warm_up_bytes, ..timed }
+        }
+        Kind::ReadsNeverIdle => Load { beside: Some(Writes::LIGHT), ..timed },
+        // Large writes are fast enough for every store to write as much as the one with the largest buffer.
+        Kind::LargeWrites { kib, is_sequential } => {
+            let least = if is_sequential { options.prefill_bytes } else { 0 };
+            writing((multiple * largest).max(least), kib << 10, 100)
+        }
+        Kind::SmallWrites { percent } => writing(multiple * buffer, 4096, percent),
+    };
+    buffers.iter().map(load).collect()
+}
+
+fn goals_versus_ceph(row: Row) -> Goals {
+    let throughput = match row.kind {
+        Kind::ReadsAfterWrites | Kind::ReadsNeverIdle => Some(SCATTERED_READS_VERSUS_CEPH),
+        _ => target(row.job).and_then(|target| target.versus_ceph),
+    };
+    let disk = matches!(row.kind, Kind::LargeWrites { .. }).then_some(DISK_VERSUS_CEPH);
+    Goals { throughput, p99: Some(1.0), cpu: None, disk }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_write_job_writes_the_multiple_of_each_buffer() {
+        let options = Options { prefill_bytes: 2 << 30, ..Options::example(&[]) };
+        let written = |name: &str| {
+            let row = rows::ROWS.into_iter().find(|row| row.name == name).expect("a row");
+            let mebibytes = |load: Load| match load.length {
+                Length::Amount(amount) => amount.bytes >> 20,
+                Length::Seconds | Length::OnePass => 0,
+            };
+            loads(row, &[32 << 20, 64 << 20], &options)
+                .into_iter()
+                .map(mebibytes)
+                .collect::<Vec<_>>()
+        };
+        for small in ["randwrite-4k-qd1", "randwrite-4k-qd32", "mixed7030-4k-qd32"] {
+            assert_eq!(written(small), [96, 192], "{small}");
+        }
+        assert_eq!(written("randwrite-128k-qd16"), [192, 192]);
+        assert_eq!(written("seqwrite-1m-qd8"), [2048, 2048], "covers all data");
+    }
+
+    #[test]
+    fn every_row_has_a_target() {
+        for row in rows::ROWS {
+            assert!(goals_versus_ceph(row).throughput.is_some(), "{}", row.name);
+        }
+    }
+}
