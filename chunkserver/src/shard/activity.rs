@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::{entry::Payload, ids::ReplicaId};
+use tidewater_proto::{
+    entry::Payload,
+    ids::{ReplicaId, SegmentId},
+};
 
 use super::Shard;
 use crate::replica::{Event, Replica, Time};
@@ -18,7 +21,7 @@ use crate::replica::{Event, Replica, Time};
 const TICK_BUDGET: usize = 2_048;
 /// Relative cost of ticking a primary, which sends messages.
 const PRIMARY_COST: usize = 8;
-/// Replicas that the patrol visits per tick.
+/// Replicas that the patrol visits per tick, on average.
 const PATROL_STEP: usize = 2;
 /// Pause between two patrols.
 const PATROL_PAUSE: Duration = Duration::from_secs(2);
@@ -32,8 +35,8 @@ pub(super) struct Activity {
     /// The last replica that the current patrol visited.
     patrolled: Option<ReplicaId>,
     patrol_due: Time,
-    /// Number of primaries, awake or not.
-    pub(super) primaries: u64,
+    /// The primaries, awake or not.
+    pub(super) primaries: BTreeSet<(SegmentId, ReplicaId)>,
     ticked_at: Time,
     /// Time of the last detected event-loop stall.
     stalled_at: Time,
@@ -46,7 +49,11 @@ impl Activity {
 
     /// Must follow every change to a replica. `led` is whether it was a primary before the change.
     pub(super) fn observe(&mut self, replica: &Replica<Payload>, led: bool, now: Time) {
-        self.primaries = self.primaries + u64::from(replica.leads()) - u64::from(led);
+        if replica.leads() && !led {
+            self.primaries.insert((replica.segment(), replica.id()));
+        } else if led && !replica.leads() {
+            self.primaries.remove(&(replica.segment(), replica.id()));
+        }
         if !replica.is_quiescent(now) && self.awake.insert(replica.id()) {
             self.queue.push_back(replica.id());
         }
@@ -100,7 +107,7 @@ impl Shard {
         if now < self.replicas.activity.patrol_due {
             return;
         }
-        for _ in 0..PATROL_STEP {
+        for _ in 0..PATROL_STEP * self.replicas.burst(self.ticks) {
             let after = self.replicas.activity.patrolled.map_or(Bound::Unbounded, Bound::Excluded);
             let next = self.replicas.owned.range((after, Bound::Unbounded)).next();
             self.replicas.activity.patrolled = next.map(|(&id, _)| id);

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::Index,
+    ops::{Bound, Index},
     sync::atomic::Ordering::Relaxed,
 };
 
@@ -35,6 +35,9 @@ const TICKS_PER_TIDYING: u64 = 2;
 /// Trimmed ranges are destaged, which frees their slots, every 2 s while idle and every 30 s under load.
 const TICKS_PER_IDLE_TRIM: u64 = 80;
 const TICKS_PER_BUSY_TRIM: u64 = 1_200;
+/// A [burst](Replicas::burst) covers one tick per this many replicas, and at most 200 ms.
+const REPLICAS_PER_BURST_TICK: usize = 512;
+const BURST_TICKS_MAX: usize = 8;
 
 /// The shard's replicas and their segments' placement records. Features such as tiering get read-only access, so
 /// only the event loop can advance a replica's state machine.
@@ -87,6 +90,29 @@ impl Replicas {
     pub(super) fn of_volume(&self, volume: VolumeId) -> impl Iterator<Item = &Replica<Payload>> {
         let segments = SegmentId { volume, index: 0 }..=SegmentId { volume, index: u32::MAX };
         self.by_segment.range(segments).filter_map(|(_, &id)| self.get(id))
+    }
+
+    /// The segments after `last` whose primary is on this shard, in order.
+    pub(super) fn led_after(&self, last: Option<SegmentId>) -> impl Iterator<Item = SegmentId> {
+        let start =
+            last.map_or(Bound::Unbounded, |last| Bound::Excluded((last, ReplicaId(u64::MAX))));
+        let later = self.activity.primaries.range((start, Bound::Unbounded));
+        // A replaced replica may consider itself the primary until it is deleted.
+        let current = later.filter(|(segment, id)| self.by_segment.get(segment) == Some(id));
+        current.map(|&(segment, _)| segment)
+    }
+
+    /// Whether the segment's primary is on this shard.
+    pub(super) fn leads(&self, segment: SegmentId) -> bool {
+        let id = self.by_segment.get(&segment);
+        id.is_some_and(|&id| self.activity.primaries.contains(&(segment, id)))
+    }
+
+    /// How many ticks' worth of messages about idle segments to send at `tick`. A large shard always has some, and
+    /// sends them in bursts, because waking a peer costs more than the message does.
+    pub(super) fn burst(&self, tick: u64) -> usize {
+        let ticks = (self.owned.len() / REPLICAS_PER_BURST_TICK).clamp(1, BURST_TICKS_MAX);
+        if tick.is_multiple_of(ticks as u64) { ticks } else { 0 }
     }
 
     pub(super) fn record_of(&self, id: ReplicaId) -> Option<&SegmentRecord> {
@@ -289,7 +315,7 @@ impl Shard {
     /// Stops a replica and fails its pending requests.
     fn disown(&mut self, id: ReplicaId) -> Option<SegmentId> {
         let Owned { replica, .. } = self.replicas.owned.remove(&id)?;
-        self.replicas.activity.primaries -= u64::from(replica.leads());
+        self.replicas.activity.primaries.remove(&(replica.segment(), id));
         self.transfers.forget(id);
         self.admission.forget(id);
         self.with_erasure(|erasure, cx| erasure.wake(cx, id));
@@ -372,7 +398,7 @@ impl Shard {
         self.patrol();
         self.peers.send_keepalives(self.local.now());
         self.local.counters.replicas.store(self.replicas.owned.len() as u64, Relaxed);
-        self.local.counters.primaries.store(self.replicas.activity.primaries, Relaxed);
+        self.local.counters.primaries.store(self.replicas.activity.primaries.len() as u64, Relaxed);
     }
 
     /// Frees the slots of trimmed chunks, and returns free slots to the host.
@@ -425,11 +451,9 @@ impl Shard {
     /// Starts a destage round of everything committed.
     pub(super) fn freeze(&mut self) {
         self.zeroed = false;
-        let store = &self.store;
-        let has_moved =
-            |(id, owned): &(&ReplicaId, &Owned)| store.has_moved(**id, owned.replica.committed());
-        let moved = self.replicas.owned.iter().filter(has_moved);
-        let points = moved.map(|(&id, owned)| frozen(id, owned.replica.freeze_point())).collect();
+        let changed = self.store.destageable().filter_map(|id| self.replicas.get(id));
+        let moved = changed.filter(|r| self.store.has_moved(r.id(), r.committed()));
+        let points = moved.map(|r| frozen(r.id(), r.freeze_point())).collect();
         self.store.freeze(points);
     }
 }

@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    ops::Bound,
     rc::Rc,
     time::Duration,
 };
@@ -156,10 +155,7 @@ impl Recorder {
         };
         let Recorder { flows, journal, watched, cursor, .. } = std::mem::replace(self, fresh);
 
-        let start = cursor.map_or(Bound::Unbounded, Bound::Excluded);
-        let idle = cx.replicas.by_segment.range((start, Bound::Unbounded));
-        let idle = idle.filter(|&(_, &id)| cx.replicas[id].leads()).take(IDLE_SIZES);
-        let mut sized: Vec<SegmentId> = idle.map(|(&segment, _)| segment).collect();
+        let mut sized: Vec<SegmentId> = cx.replicas.led_after(cursor).take(IDLE_SIZES).collect();
         self.cursor = sized.get(IDLE_SIZES - 1).copied();
 
         let mut clients: Vec<rpc::ClientActivity> = Vec::new();

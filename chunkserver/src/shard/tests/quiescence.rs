@@ -9,7 +9,10 @@ use tidewater_proto::{
 };
 
 use super::net::{Net, SEGMENT, extent};
-use crate::{server::HEARS, shard::ShardCommand};
+use crate::{
+    server::HEARS,
+    shard::{ShardCommand, TICK},
+};
 
 const LARGE: u64 = 4 << 30;
 const SECOND: Duration = Duration::from_secs(1);
@@ -31,33 +34,62 @@ fn has_lease(net: &mut Net) -> bool {
     shard.replicas.owned[&ReplicaId(1)].replica.answers_reads(shard.local.now())
 }
 
+/// Idle segments, whose primaries are all on the first server.
+fn many_idle(segments: u32) -> Net {
+    let mut net = idle();
+    for index in 1..segments {
+        let segment = SegmentId { index, ..SEGMENT };
+        let mut record = SegmentRecord { segment, ..net.record.clone() };
+        for member in &mut record.members {
+            member.replica.0 += 3 * u64::from(index);
+            member.fresh = true;
+        }
+        record.primary = record.members[0].replica;
+        for server in 1..=3 {
+            net.shard(server).command(ShardCommand::Record(record.clone()));
+        }
+    }
+    net.run_for(SECOND * 3 / 2);
+    let serving = net.shard(1).copies().filter(|replica| replica.serves().is_some()).count();
+    let led = [1, 2].map(|id| net.shard(id).replicas.led_after(None).count() as u32);
+    assert_eq!((serving as u32, led), (segments, [segments, 0]));
+    net
+}
+
 #[test]
 fn idle_traffic_does_not_grow_with_the_number_of_segments() {
     let bytes = |segments: u32| {
-        let mut net = idle();
-        for index in 1..segments {
-            let segment = SegmentId { index, ..SEGMENT };
-            let mut record = SegmentRecord { segment, ..net.record.clone() };
-            for member in &mut record.members {
-                member.replica.0 += 3 * u64::from(index);
-                member.fresh = true;
-            }
-            record.primary = record.members[0].replica;
-            for server in 1..=3 {
-                net.shard(server).command(ShardCommand::Record(record.clone()));
-            }
-        }
-        net.run_for(SECOND * 3 / 2);
-        let serving = net.shard(1).copies().filter(|replica| replica.serves().is_some()).count();
-        assert_eq!(
-            (serving as u32, net.shard(1).replicas.activity.primaries),
-            (segments, segments.into())
-        );
+        let mut net = many_idle(segments);
         net.history.clear();
         net.run_for(SECOND / 2);
         net.history.len()
     };
     assert_eq!(bytes(100), bytes(600));
+}
+
+#[test]
+fn large_shard_patrols_at_the_same_rate_in_fewer_ticks() {
+    let mut net = many_idle(1_024);
+    net.run_for(SECOND);
+    let (mut visited, mut busy_ticks) = (0, 0);
+    for _ in 0..20 {
+        net.run_for(TICK);
+        // Only the patrol wakes an idle primary, which then counts as awake until the next tick.
+        let woken = net.shard(1).replicas.activity.awake().count();
+        (visited, busy_ticks) = (visited + woken, busy_ticks + usize::from(woken > 0));
+    }
+    assert_eq!((visited, busy_ticks), (40, 10));
+}
+
+#[test]
+fn destage_round_examines_only_changed_replicas() {
+    let mut net = many_idle(100);
+    net.shard(1).freeze();
+    net.run_for(SECOND / 2);
+    assert_eq!(net.shard(1).store.destageable().count(), 0);
+    assert!(matches!(net.write(extent(0, 4096), 6), Reply::Done(_)));
+    net.run_for(SECOND / 2);
+    assert!(net.shard(1).store.destageable().eq([ReplicaId(1)]));
 }
 
 #[test]

@@ -185,7 +185,9 @@ impl Tiering {
         let Self { policy, homes, .. } = self;
         let home = |(volume, _)| Some((volume, policy.home_tier(volume)?));
         let old = std::mem::replace(homes, policy.census().filter_map(home).collect());
-        for &volume in old.keys().filter(|old| !homes.contains_key(old)).chain(homes.keys()) {
+        // A new replica gets its home in `load_heat`, so only a change concerns the others.
+        let volumes = old.keys().filter(|old| !homes.contains_key(old)).chain(homes.keys());
+        for &volume in volumes.filter(|volume| old.get(volume) != homes.get(volume)) {
             let tier = homes.get(&volume).map(|&tier| STORE_TIERS[tier]);
             for replica in cx.replicas.of_volume(VolumeId(volume)) {
                 cx.store.set_home_tier(replica.id(), tier);
@@ -206,7 +208,9 @@ impl Tiering {
         if cx.local.feature_level == BASE {
             return;
         }
-        self.share_heat(cx, now);
+        for _ in 0..cx.replicas.burst(*cx.ticks) {
+            self.share_heat(cx, now);
+        }
         self.save_heat(cx, now);
         self.start_moves(cx);
         // A chunk can move only after it has been destaged, and a drain must also flush reserved slots.

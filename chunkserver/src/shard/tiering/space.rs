@@ -4,7 +4,6 @@ use tidewater_proto::ids::ReplicaId;
 
 use super::{Context, segment_id};
 use crate::{
-    replica::Replica,
     store::ShardStore,
     tiering::{ChunkId, Location, Move, Placement, Room, SegmentKey, TIERS},
 };
@@ -39,7 +38,7 @@ impl Placement for Context<'_> {
     }
 
     fn leads(&self, segment: SegmentKey) -> bool {
-        self.replicas.of_segment(segment_id(segment)).is_some_and(Replica::leads)
+        self.replicas.leads(segment_id(segment))
     }
 }
 

@@ -100,6 +100,7 @@ impl ShardStore {
     /// Publishes the shard's claim and returns its budget. `claimed` is the number of chunks that uncommitted entries
     /// will allocate.
     pub(crate) fn measure(&mut self, claimed: u64, replicas: u64) -> Budget {
+        self.replicas.settle();
         let (used, unstored) = self.used_slots();
         let free = self.free_beside(used);
         let surplus = self.mixed_surplus(free);
@@ -140,7 +141,7 @@ impl ShardStore {
     /// The slots that this shard holds or has promised to applied entries, and how many of them are only promised.
     fn used_slots(&self) -> (u64, u64) {
         let leaving: u64 = self.leaving.values().sum();
-        let stored: u64 = self.replicas.values().map(|r| r.chunks.stored).sum();
+        let stored = self.replicas.stored_chunks();
         let changed = self.layers().flat_map(Generation::iter);
         let is_stored = |replica: ReplicaId, chunk: u32| {
             let mapped = self.replicas.get(&replica).and_then(|r| r.chunks.get(chunk));
@@ -154,8 +155,10 @@ impl ShardStore {
             .map(|(replica, chunk, _)| (replica, chunk))
             .collect();
         // Include the chunks that starting transfers have handed to the destager.
-        let waiting =
-            self.replicas.iter().flat_map(|(&id, r)| r.transfer.flushing().map(move |c| (id, c)));
+        let waiting = self
+            .replicas
+            .receiving()
+            .flat_map(|(id, r)| r.transfer.flushing().map(move |c| (id, c)));
         new.extend(waiting.filter(|&(replica, chunk)| !is_stored(replica, chunk)));
         let new = new.len() as u64;
         (stored + leaving + new + self.reserved.slots() as u64, new)

@@ -49,8 +49,8 @@ impl ShardStore {
     /// running.
     pub fn tidy(&mut self) {
         let is_free = !self.tidying && self.round.is_none() && !self.failed;
-        if self.is_scattered() && is_free && self.replicas.values().all(|r| !r.transfer.is_active())
-        {
+        let is_receiving = || self.replicas.receiving().any(|(_, r)| r.transfer.is_active());
+        if self.is_scattered() && is_free && !is_receiving() {
             self.tidying = true;
             self.destager.give(Job::Tidy);
         }

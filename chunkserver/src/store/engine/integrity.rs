@@ -18,7 +18,7 @@ impl ShardStore {
     /// Returns the next chunk to scrub, ordered by replica and chunk number, or `None` at the end.
     pub fn chunk_after(&self, last: Option<(ReplicaId, u32)>) -> Option<(ReplicaId, u32)> {
         let start = last.map_or(Bound::Unbounded, |(replica, _)| Bound::Included(replica));
-        self.replicas.range((start, Bound::Unbounded)).find_map(|(&replica, state)| {
+        self.replicas.storing(start).find_map(|(replica, state)| {
             let after = last.filter(|(of, _)| *of == replica);
             let from = after.map_or(0, |(_, chunk)| chunk.saturating_add(1));
             let mut chunks = state.chunks.starting_at(from);

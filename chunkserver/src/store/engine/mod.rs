@@ -18,6 +18,7 @@ mod integrity;
 mod read_path;
 mod recovery;
 mod removal;
+mod replicas;
 mod reservations;
 mod retention;
 mod sharing;
@@ -69,6 +70,7 @@ pub use completion::{Completion, Failure, ReadError, Ready};
 use read_path::PendingRead;
 pub(super) use recovery::{ReplayedLog, journal_from};
 pub use removal::Salvage;
+use replicas::Replicas;
 use reservations::Reservations;
 use retention::Retention;
 use tails::Tails;
@@ -166,7 +168,7 @@ struct Round {
 #[derive(Debug)]
 pub struct ShardStore {
     store: Arc<Store>,
-    replicas: BTreeMap<ReplicaId, Replica>,
+    replicas: Replicas,
     /// Damaged replicas that remain on disk until they are deleted or reinstated.
     given_up: BTreeSet<ReplicaId>,
     /// Damaged replicas that can catch up, with their recovered entries. Bounded by the journal size.
@@ -387,8 +389,13 @@ impl ShardStore {
 
     /// Whether a destage round would free journal space. Prevents a loop of useless rounds.
     fn can_free(&self) -> bool {
-        self.replicas.values().any(|r| r.applied > r.released || r.promised > r.saved)
+        self.replicas.unsaved().next().is_some()
             || !self.retention.stragglers(&self.replicas).is_empty()
+    }
+
+    /// Includes every replica that may [have moved](Self::has_moved), in order.
+    pub(crate) fn destageable(&self) -> impl Iterator<Item = ReplicaId> {
+        self.replicas.destageable()
     }
 
     /// Whether `at` is past the replica's last destaged point.
@@ -411,10 +418,9 @@ impl ShardStore {
         let mut frozen = std::mem::take(&mut self.active);
         self.tiers.slow_writes = 0;
         let mut ends = Vec::new();
-        for (&id, replica) in &mut self.replicas {
-            if !replica.transfer.is_active() {
-                continue;
-            }
+        let receiving = self.replicas.receiving().filter(|(_, r)| r.transfer.is_active());
+        for id in receiving.map(|(id, _)| id).collect::<Vec<_>>() {
+            let Some(replica) = self.replicas.get_mut(&id) else { continue };
             if let Some(end) = replica.transfer.take_end(replica.applied) {
                 ends.push(end);
             } else {

@@ -159,7 +159,7 @@ impl ShardStore {
         let execution = store.execution;
         Ok(Self {
             store: store.clone(),
-            replicas,
+            replicas: replicas.into(),
             given_up: BTreeSet::new(),
             left: BTreeMap::new(),
             opened_at: 0,

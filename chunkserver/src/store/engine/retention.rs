@@ -381,9 +381,9 @@ impl ShardStore {
     /// Promises not yet saved in the catalog.
     pub(super) fn promises_to_save(&self) -> BTreeMap<ReplicaId, (Epoch, Token)> {
         self.replicas
-            .iter()
+            .unsaved()
             .filter(|(_, replica)| replica.promised > replica.saved)
-            .map(|(&id, replica)| (id, replica.promised))
+            .map(|(id, replica)| (id, replica.promised))
             .collect()
     }
 }
