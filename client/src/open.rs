@@ -1,6 +1,6 @@
 //! Options for opening a volume.
 
-use std::{fs::File, sync::Arc, time::Duration};
+use std::{fs::File, num::NonZeroUsize, sync::Arc, time::Duration};
 
 use tidewater_proto::{rpc, tls};
 use tokio_util::sync::CancellationToken;
@@ -53,6 +53,8 @@ pub struct Open {
     pub(crate) topology: rpc::Topology,
     pub(crate) queue_depth: usize,
     pub(crate) io_timeout: Duration,
+    /// `None` follows the load.
+    pub(crate) threads: Option<NonZeroUsize>,
     pub(crate) given_up: CancellationToken,
     /// Request id of an existing attachment to adopt.
     pub(crate) adopt: Option<String>,
@@ -82,6 +84,7 @@ impl Open {
             topology: rpc::Topology::default(),
             queue_depth: QUEUE_DEPTH,
             io_timeout: IO_TIMEOUT,
+            threads: None,
             given_up: CancellationToken::new(),
             adopt: None,
             resume_file: None,
@@ -237,6 +240,17 @@ impl Open {
     #[must_use]
     pub fn io_timeout(self, io_timeout: Duration) -> Self {
         Self { io_timeout: io_timeout.min(IO_TIMEOUT_MAX), ..self }
+    }
+
+    /// Fixes the number of threads that do the volume's work, up to 256: its own, and `threads - 1` I/O threads for socket
+    /// calls, TLS and the checksums of large requests. Volumes with the same setting share their I/O threads.
+    ///
+    /// By default, a volume uses up to one thread per core, but only while its own thread is saturated and the process has
+    /// cores to spare. A fixed number above 1 applies at any load, and adds latency to a light one. Ordering and
+    /// durability are the same with any number.
+    #[must_use]
+    pub fn threads(self, threads: NonZeroUsize) -> Self {
+        Self { threads: Some(threads), ..self }
     }
 
     /// Sets a token that cancels the attach and releases any attachment already created. Later, it lifts the limits.

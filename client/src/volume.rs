@@ -11,6 +11,7 @@ use std::{
 
 use futures::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
 use tokio::{
+    runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
     task::LocalSet,
     time::Instant,
@@ -20,6 +21,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::{
     device::{BlockDevice, DeviceInfo, Io, IoDone, LocalBlockDevice as _},
     error::{BlockError, Kind, Outcome},
+    offload::Offload,
     open::Open,
     session::{CloseError, LocalVolume, OpenError},
     stats::VolumeStats,
@@ -31,6 +33,7 @@ struct Opened {
     info: DeviceInfo,
     size_bytes: Arc<AtomicU64>,
     unreported_loss: Arc<AtomicBool>,
+    offload: Arc<Offload>,
 }
 type IoResult = Result<IoDone, BlockError>;
 type ConfirmReply = oneshot::Sender<Result<bool, BlockError>>;
@@ -108,6 +111,7 @@ pub struct Volume {
     slots: Arc<Semaphore>,
     /// Set when a `Lost` error did not reach its caller.
     unreported_loss: Arc<AtomicBool>,
+    offload: Arc<Offload>,
     commands: mpsc::Sender<Command>,
     confirmations: mpsc::Sender<ConfirmReply>,
     /// Releases an expiring attachment when the last handle is dropped.
@@ -162,7 +166,7 @@ impl Volume {
                 });
             })
             .map_err(|_| OpenError::Thread)?;
-        let Opened { id, info, size_bytes, unreported_loss } =
+        let Opened { id, info, size_bytes, unreported_loss, offload } =
             result.await.map_err(|_| OpenError::Thread)??;
         let slots = Arc::new(Semaphore::new(depth));
         Ok(Self {
@@ -172,6 +176,7 @@ impl Volume {
             stats,
             slots,
             unreported_loss,
+            offload,
             commands,
             confirmations,
             _release: guard,
@@ -213,6 +218,13 @@ impl Volume {
     /// Returns the I/O statistics for this attachment.
     pub fn stats(&self) -> &VolumeStats {
         &self.stats
+    }
+
+    /// Returns the runtime of the [I/O threads](Open::threads) while the volume uses them, so that a driver can copy its
+    /// own data there too. The runtime lasts as long as any clone of this handle.
+    #[doc(hidden)]
+    pub fn io_threads(&self) -> Option<&Handle> {
+        self.offload.threads().map(|threads| threads.runtime)
     }
 
     /// Queues an operation immediately and returns a future for its result.
@@ -343,7 +355,8 @@ fn session_thread(
             }
             Ok(volume) => {
                 let (info, unreported_loss) = (volume.info(), volume.unreported_loss());
-                let reply = Opened { id: volume.id().0, info, size_bytes: volume.size_bytes(), unreported_loss };
+                let (size_bytes, offload) = (volume.size_bytes(), Arc::clone(volume.offload()));
+                let reply = Opened { id: volume.id().0, info, size_bytes, unreported_loss, offload };
                 if opened.send(Ok(reply)).is_err() {
                     tracing::debug!("open was abandoned by its caller");
                 }

@@ -3,6 +3,7 @@
 mod background;
 mod balance;
 mod console;
+mod cores;
 mod erasure;
 mod failover;
 mod fairness;
@@ -25,6 +26,8 @@ pub(crate) enum Feature {
     Balance(balance::Args),
     /// Start-up of `tidewater up`, the console's page loads, and its cost to the meta leader
     Console(console::Args),
+    /// One volume on several threads: throughput, and each thread's CPU time
+    Cores(cores::Args),
     /// Erasure coding: space, encoding and rebuild rates, memory and read latency
     Erasure(erasure::Args),
     /// Program failover: outages, and the cost of the redirector and gate
@@ -59,6 +62,7 @@ impl Feature {
             Self::Background(args) => background::run(args),
             Self::Balance(args) => balance::run(args),
             Self::Console(args) => console::run(args),
+            Self::Cores(args) => cores::run(args),
             Self::Erasure(args) => erasure::run(args),
             Self::Failover(args) => failover::run(args),
             Self::Fairness(args) => fairness::run(args),

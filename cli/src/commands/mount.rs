@@ -21,6 +21,7 @@ use tidewater_mount::{
 
 use crate::{
     commands::Context,
+    config::Count,
     failure::{Code, Failure},
     helper,
     launcher::PARENT_VARIABLE,
@@ -102,12 +103,16 @@ pub(crate) struct ServeFlags {
     /// Serve in the foreground until the volume is unmounted or detached, which SIGTERM requests
     #[arg(long)]
     foreground: bool,
+    /// Threads that work for the volume, or `auto` to add threads while it is busy (default auto)
+    #[arg(long, value_name = "THREADS")]
+    volume_threads: Option<Count>,
 }
 
 impl ServeFlags {
     pub(super) fn request(&self, volume: String, directory: Option<PathBuf>) -> Request {
         let mut request = Request::new(volume, directory);
         (request.read_only, request.take_over) = (self.read_only, self.take_over);
+        request.threads = self.volume_threads.and_then(Count::exactly);
         request
     }
 }

@@ -15,6 +15,15 @@ pub(crate) enum Count {
     Exactly(NonZeroUsize),
 }
 
+impl Count {
+    pub(crate) fn exactly(self) -> Option<NonZeroUsize> {
+        match self {
+            Self::Auto => None,
+            Self::Exactly(count) => Some(count),
+        }
+    }
+}
+
 impl FromStr for Count {
     type Err = String;
 

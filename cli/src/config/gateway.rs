@@ -34,6 +34,10 @@ pub(crate) struct GatewayFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) threads: Option<Count>,
+    /// Threads that work for each volume, or `auto` to add threads while a volume is busy (default auto)
+    #[arg(long, value_name = "THREADS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) volume_threads: Option<Count>,
     /// Also export every other volume, attached only while it has clients
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -114,6 +118,7 @@ impl GatewayFile {
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
             io_timeout: flags.io_timeout.or(self.io_timeout),
             threads: flags.threads.or(self.threads),
+            volume_threads: flags.volume_threads.or(self.volume_threads),
             export_all: flags.export_all || self.export_all,
             topology: self.topology.overridden(flags.topology),
             export: self.export,

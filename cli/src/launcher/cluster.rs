@@ -546,6 +546,7 @@ impl Cluster {
             metrics_listen: Some(place.metrics),
             io_timeout: None,
             threads: None,
+            volume_threads: None,
             export_all: false,
             topology: TopologyFile::default(),
             export: exports.iter().map(export_file).collect(),

@@ -89,16 +89,18 @@ async fn serve(
 ) -> Result<(), Failure> {
     let (stop, metrics_listen) = (stop_signal()?, file.metrics_listen);
     let inherited = inherited().map_err(anyhow::Error::from)?;
-    let threads = match file.threads {
-        Some(Count::Exactly(threads)) => threads,
-        Some(Count::Auto) | None => Resources::detect().cores,
-    };
+    let threads =
+        file.threads.and_then(Count::exactly).unwrap_or_else(|| Resources::detect().cores);
+    let volume_threads = file.volume_threads.and_then(Count::exactly);
     let config = library_config(file, !inherited.is_empty());
     let (lists, reloads) = mpsc::channel(1);
-    let gateway = match template {
+    let mut gateway = match template {
         Some(template) => Gateway::exporting_all(config, template)?,
         None => Gateway::new(config)?,
     };
+    if let Some(threads) = volume_threads {
+        gateway = gateway.volume_threads(threads);
+    }
     let gateway = gateway.threads(threads).listen_on(inherited).reload_from(reloads);
     let figures = gateway.metrics();
     let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, move || {
@@ -110,10 +112,16 @@ async fn serve(
         tracing::info!(tcp = ?listeners.addresses(), "accepting NBD clients");
         warn_of_plaintext(&listeners.addresses());
     };
+    // Every request wakes the gateway's future, and would poll these too if they were not a task.
+    let failed = tokio::spawn(async {
+        tokio::select! {
+            error = exported => error,
+            error = reload_on_sighup(reload, lists) => error,
+        }
+    });
     tokio::select! {
         ended = gateway.run(ready, stop) => Ok(ended?),
-        error = exported => Err(error),
-        error = reload_on_sighup(reload, lists) => Err(error),
+        error = failed => Err(error.map_err(anyhow::Error::from)?),
     }
 }
 

@@ -9,6 +9,7 @@ mod browser;
 mod catchup;
 mod console;
 mod conventions;
+mod cores;
 mod corruption;
 mod crash;
 mod dashboard;

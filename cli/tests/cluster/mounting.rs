@@ -19,6 +19,7 @@ use tidewater_proto::rpc::Durability;
 
 use crate::{
     binary::{Ran, tidewater},
+    cores::await_spread_work,
     golden::pin,
     on_tls::{reran_on_tls, tls_directory},
     operations::section,
@@ -194,7 +195,7 @@ fn exercise(path: &str, seed: u64, stop: &AtomicBool, progress: &AtomicU64) -> V
 }
 
 /// Sets the flag when dropped, so that a failing test does not wait for its threads for ever.
-struct Stop<'a>(&'a AtomicBool);
+pub(crate) struct Stop<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for Stop<'_> {
     fn drop(&mut self) {
@@ -284,6 +285,39 @@ fn io_continues_without_loss_through_kills_a_pause_and_an_upgrade() {
     let attached = host.ok(&format!("volume device attach {VOLUME} --read-only")).json();
     tool::run("e2fsck", &["-fn", text(&attached["device"])]);
     host.ok(&format!("volume mount {VOLUME} ./m"));
+    for (path, model) in paths.iter().zip(models) {
+        assert!(fs::read(path).expect("readable") == model, "{path}");
+    }
+}
+
+#[test]
+fn a_mount_spreads_over_threads_and_its_next_server_keeps_their_number() {
+    if !is_possible(&[]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    if !can_hand_over(&host.ok("volume mount v ./m --format --volume-threads 3")) {
+        return;
+    }
+    let paths: Vec<_> = (0..4).map(|index| host.path(&format!("m/{index}"))).collect();
+    let (stop, progress) = (&AtomicBool::new(false), &AtomicU64::new(0));
+    let models: Vec<_> = thread::scope(|scope| {
+        let stopping = Stop(stop);
+        let writers: Vec<_> = (0..)
+            .zip(&paths)
+            .map(|(seed, path)| scope.spawn(move || exercise(path, seed, stop, progress)))
+            .collect();
+        let pid = |device: &Value| device["serverPid"].as_u64().expect("a pid") as u32;
+        let first = host.serving();
+        await_spread_work(pid(&first), 2);
+        host.kill(&first, "serverPid");
+        await_spread_work(pid(&host.serving()), 2);
+        drop(stopping);
+        writers.into_iter().map(|writer| writer.join().expect("no I/O fails")).collect()
+    });
+    host.ok("volume unmount ./m");
+    host.ok("volume mount v ./m");
     for (path, model) in paths.iter().zip(models) {
         assert!(fs::read(path).expect("readable") == model, "{path}");
     }

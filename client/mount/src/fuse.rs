@@ -17,7 +17,7 @@ use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount,
     fsopen,
 };
-use tidewater_client::{Io, IoDone};
+use tidewater_client::{Io, IoDone, Volume};
 use tokio::{runtime::Handle, sync::watch};
 
 use crate::disk::Disk;
@@ -191,7 +191,7 @@ impl Session {
             FORGET | BATCH_FORGET | INTERRUPT => return,
             READ | WRITE | FSYNC | FALLOCATE => {
                 match (self.disk(inode), parse(opcode, arguments)) {
-                    (Some(disk), Ok(io)) => return self.submit(disk.clone(), unique, io),
+                    (Some(disk), Ok(io)) => return self.submit(disk, unique, io),
                     (None, _) => Err(libc::EISDIR),
                     (_, Err(errno)) => Err(errno),
                 }
@@ -237,13 +237,16 @@ impl Session {
     }
 
     /// Runs `io` without blocking the session's thread, so that requests overlap.
-    fn submit(&self, disk: Disk, unique: u64, io: Io) {
+    fn submit(&self, disk: &Disk, unique: u64, io: Io) {
         let device = Arc::clone(&self.device);
         let mut written = Vec::new();
         if let Io::Write { data, .. } = &io {
             put_words(&mut written, &[data.len() as u32, 0]);
         }
-        self.runtime.spawn(async move {
+        // Answering a read copies its data, which the I/O threads of a busy volume do in parallel.
+        let volume = disk.volume.as_ref().filter(|_| matches!(io, Io::Read { .. }));
+        let (runtime, disk) = (volume.and_then(Volume::io_threads), disk.clone());
+        runtime.unwrap_or(&self.runtime).spawn(async move {
             match disk.submit(io).await {
                 Ok(IoDone::Data(data)) => reply(&device, unique, Ok(&data)),
                 Ok(_) => reply(&device, unique, Ok(&written)),

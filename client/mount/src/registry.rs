@@ -6,6 +6,7 @@
 use std::{
     fs::{self, DirBuilder, File},
     io,
+    num::NonZeroUsize,
     os::unix::fs::{DirBuilderExt as _, FileExt as _},
     path::{Path, PathBuf},
 };
@@ -58,6 +59,8 @@ pub(crate) struct Record {
     pub(crate) instance: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) holder: Option<Holder>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) threads: Option<NonZeroUsize>,
     pub(crate) target: Target,
     /// Whether the kernel lets a new server continue.
     pub(crate) can_hand_over: bool,

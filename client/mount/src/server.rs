@@ -9,6 +9,7 @@ use std::{
     fs::{self, File},
     future::pending,
     io,
+    num::NonZeroUsize,
     path::{Path, PathBuf},
     process::Stdio,
     sync::Arc,
@@ -89,12 +90,21 @@ pub struct Request {
     pub take_over: bool,
     /// The owner of the attachment. The default is the program `mount`, with the mount point as its instance.
     pub holder: Option<Holder>,
+    /// See [`Open::threads`]. The default follows the load.
+    pub threads: Option<NonZeroUsize>,
 }
 
 impl Request {
     /// A request for read-write access that fails if the volume has another writer.
     pub fn new(volume: impl Into<String>, directory: Option<PathBuf>) -> Self {
-        Self { volume: volume.into(), directory, read_only: false, take_over: false, holder: None }
+        Self {
+            volume: volume.into(),
+            directory,
+            read_only: false,
+            take_over: false,
+            holder: None,
+            threads: None,
+        }
     }
 }
 
@@ -117,6 +127,7 @@ fn open_options(
     instance: &str,
     holder: Option<&Holder>,
     read_only: bool,
+    threads: Option<NonZeroUsize>,
     pace: Pace,
 ) -> io::Result<Open> {
     let options = if read_only { Open::read_only() } else { Open::exclusive() };
@@ -127,6 +138,7 @@ fn open_options(
         None => options.tool("mount", instance),
     };
     let options = if pace.is_lazy { options.lazy_watch() } else { options };
+    let options = if let Some(threads) = threads { options.threads(threads) } else { options };
     let state = Arc::new(entry.open(file::ATTACHMENT)?);
     // An outage must stall I/O instead of failing it, or the file system would shut down.
     Ok(options.take_over_own().io_timeout(Duration::MAX).resumable(state))
@@ -215,8 +227,14 @@ impl Server {
         let instance =
             directory.as_ref().map_or("device".into(), |path| path.display().to_string());
         let pace = if shared.is_some() { Pace::SHARED } else { Pace::PROMPT };
-        let open =
-            open_options(&entry, &instance, request.holder.as_ref(), request.read_only, pace)?;
+        let open = open_options(
+            &entry,
+            &instance,
+            request.holder.as_ref(),
+            request.read_only,
+            request.threads,
+            pace,
+        )?;
         let open = if request.take_over { open.take_over() } else { open };
         let volume = cluster.volume(&request.volume).open(open).await;
         let volume = volume.inspect_err(|_| entry.remove())?;
@@ -233,6 +251,7 @@ impl Server {
                 tls_directory: tls.map(|credentials| credentials.directory().to_path_buf()),
                 instance,
                 holder: request.holder.clone(),
+                threads: request.threads,
                 target: exports.targets[0].clone(),
                 can_hand_over: exports.can_hand_over,
             };
@@ -425,6 +444,7 @@ async fn reattach(
             &record.instance,
             record.holder.as_ref(),
             record.target.usage.read_only,
+            record.threads,
             pace,
         )?;
         match cluster.volume(&record.volume).open(options).await {

@@ -4,7 +4,7 @@
 //! Executing the abandoned requests afterwards would overwrite that data, so this module checks for a
 //! disconnect before it starts requests that were delayed.
 
-use std::{future::Future, io, pin::pin, rc::Rc, time::Duration};
+use std::{future::Future, io, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt as _, StreamExt as _,
@@ -23,23 +23,20 @@ use super::{
     export::{Answer, Export, errno},
     metrics::{GatewayMetrics, OpenSession},
     on_demand::Catalog,
-    outbox::Outbox,
     server::Server,
     starttls::Greeted,
-    transport::Incoming,
+    transport::ClientSocket,
 };
 use crate::{
-    buffer_sizer::BufferSizer,
     device::LocalBlockDevice,
     error::Kind,
     nbd::{Close, Command, Request, Session, Step, handshake},
+    offload::Offload,
+    socket::Outbox,
 };
 
 /// Queued reply bytes at which the connection stops accepting requests.
 const OUT_BYTES_MAX: usize = 4 << 20;
-
-/// Read size for draining a socket that the client has closed.
-const DRAIN_BYTES: usize = 64 << 10;
 
 /// Time for a client to choose an export.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
@@ -84,11 +81,9 @@ pub(crate) enum Ended {
 }
 
 /// The state of a client connection that does not depend on an event loop.
-struct Client<R: Incoming> {
-    reader: R,
-    writer: R::Writer,
+struct Client {
+    socket: ClientSocket,
     session: Session,
-    sizer: BufferSizer,
     out: Outbox,
     heard: Heard,
     access: Access,
@@ -111,13 +106,13 @@ struct Finished {
 }
 
 /// State of a client connection. `F` is the future of one request; it is generic to avoid boxing.
-struct Connection<R: Incoming, D, F> {
-    reader: R,
-    writer: R::Writer,
+struct Connection<D, F> {
+    socket: ClientSocket,
+    /// That of the export's volume, once the connection has moved to its loop.
+    offload: Arc<Offload>,
     metrics: GatewayMetrics,
     heard: Heard,
     session: Session,
-    sizer: BufferSizer,
     access: Access,
     /// The exports offered in the handshake. Emptied once the client has chosen.
     offered: Vec<Rc<Export<D>>>,
@@ -139,18 +134,15 @@ async fn execute<D: LocalBlockDevice>(on: Rc<Export<D>>, request: Request) -> Fi
 }
 
 /// Rejects a client over the connection limit by answering its first option with an error.
-pub(crate) async fn turn_away(
-    mut reader: impl AsyncRead + Unpin,
-    mut writer: impl AsyncWrite + Unpin,
-) {
+pub(crate) async fn turn_away(mut socket: impl AsyncRead + AsyncWrite + Unpin) {
     let replied = async {
-        writer.write_all(&handshake::greeting()).await?;
+        socket.write_all(&handshake::greeting()).await?;
         let mut option = [0; handshake::FIRST_OPTION_BYTES];
-        reader.read_exact(&mut option).await?;
-        writer.write_all(&handshake::refusal(&option, "too many connections")).await?;
-        writer.shutdown().await?;
+        socket.read_exact(&mut option).await?;
+        socket.write_all(&handshake::refusal(&option, "too many connections")).await?;
+        socket.shutdown().await?;
         // Closing with unread input would reset the connection and discard the reply.
-        tokio::io::copy(&mut reader, &mut tokio::io::sink()).await
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
     };
     let replied: Result<io::Result<u64>, _> = timeout(REFUSAL_MAX, replied).await;
     if !matches!(replied, Ok(Ok(_))) {
@@ -159,9 +151,8 @@ pub(crate) async fn turn_away(
 }
 
 /// Serves a client until it disconnects or `stop` is cancelled, then waits for its in-flight requests.
-pub(super) async fn serve<R: Incoming, D: LocalBlockDevice>(
-    reader: R,
-    writer: R::Writer,
+pub(super) async fn serve<D: LocalBlockDevice>(
+    socket: ClientSocket,
     server: Rc<Server<D>>,
     stop: CancellationToken,
     greeted: Option<Greeted>,
@@ -178,8 +169,7 @@ pub(super) async fn serve<R: Incoming, D: LocalBlockDevice>(
     }
     let metrics = server.metrics().clone();
     let heard = Heard { at: Instant::now(), accepted: metrics.accepted(), is_late: false };
-    let (sizer, out) = Default::default();
-    let client = Client { reader, writer, session, sizer, out, heard, access };
+    let client = Client { socket, session, out: Outbox::default(), heard, access };
     let mut connection = Connection::new(client, metrics, execute::<D>);
     (connection.offered, connection.catalog) = (offered, catalog);
     match connection.run(&stop).await {
@@ -188,25 +178,23 @@ pub(super) async fn serve<R: Incoming, D: LocalBlockDevice>(
     }
 }
 
-impl<R, D, F> Connection<R, D, F>
+impl<D, F> Connection<D, F>
 where
-    R: Incoming,
     D: LocalBlockDevice,
     F: Future<Output = Finished> + 'static,
 {
     fn new(
-        client: Client<R>,
+        client: Client,
         metrics: GatewayMetrics,
         execute: fn(Rc<Export<D>>, Request) -> F,
     ) -> Self {
-        let Client { reader, writer, session, sizer, out, heard, access } = client;
+        let Client { socket, session, out, heard, access } = client;
         Self {
-            reader,
-            writer,
+            socket,
+            offload: Arc::default(),
             metrics,
             heard,
             session,
-            sizer,
             access,
             offered: Vec::new(),
             catalog: None,
@@ -222,16 +210,13 @@ where
     /// Serves the rest of the connection on the event loop of the chosen export. No request has started yet, and
     /// the open session keeps the export from closing in between.
     async fn move_home(self, stop: CancellationToken) -> Ended {
-        let Self { reader, writer, metrics, heard, session, sizer, access, export, out, .. } = self;
+        let Self { socket, metrics, heard, session, access, export, out, .. } = self;
         let (export, open) = export.expect("a connection moves after it has chosen an export");
         let home = export.home().expect("only an export with a home makes a connection move");
         let served = home.call(move |export| async move {
-            let (reader, writer) = match reader.rebind(writer) {
-                Ok(halves) => halves,
-                Err(error) => return Ended::Io(error),
-            };
-            let client = Client { reader, writer, session, sizer, out, heard, access };
+            let client = Client { socket, session, out, heard, access };
             let mut connection = Connection::new(client, metrics, execute);
+            connection.offload = Arc::clone(export.device().offload());
             connection.export = Some((export, open));
             let outcome = connection.run(&stop).await;
             connection.end(outcome).await
@@ -273,15 +258,16 @@ where
                 // If the client has closed its socket, the close arrives shortly after the delayed data.
                 sleep(CLOSE_DETECTION_DELAY).await;
             }
-            if (waited || has_read && (others || was_late))
-                && self.reader.has_left()
+            // While an I/O thread held the input, a whole other connection may have come and gone.
+            if (waited || has_read && (others || was_late || self.socket.reader.was_lent()))
+                && self.socket.has_left()
                 && !self.ends_with_disconnect().await?
             {
                 return Ok(Ended::Left);
             }
             // A closed socket would have answered the reply with a reset by now, even after a retransmission.
             if replied.is_some_and(|at| at.elapsed() >= RECONNECT_THRESHOLD)
-                && !self.reader.has_left()
+                && !self.socket.has_left()
             {
                 is_late = false;
             }
@@ -319,9 +305,7 @@ where
             is_late &= !self.session.input().is_empty();
             replied = replied.filter(|_| is_late);
             (waited, has_read) = (missing.is_none(), false);
-            if let Some(bytes) = missing {
-                self.sizer.make_room(self.session.input(), bytes);
-            }
+            let ClientSocket { reader, writer, .. } = &mut self.socket;
             tokio::select! {
                 biased;
                 Some(finished) = self.running.next(), if !self.running.is_empty() => {
@@ -330,11 +314,11 @@ where
                     self.queue(finished);
                     self.queue_ready();
                 }
-                result = self.out.write_some(&mut self.writer), if self.out.bytes() > 0 => {
+                result = self.out.write_some(writer, &self.offload), if self.out.bytes() > 0 => {
                     result?;
                     replied = replied.or_else(|| is_late.then(Instant::now));
                 }
-                read = self.reader.read_buf(self.session.input()), if missing.is_some() => {
+                read = reader.read(self.session.input(), missing.unwrap_or(0), &self.offload), if missing.is_some() => {
                     if read? == 0 {
                         return Ok(Ended::Left);
                     }
@@ -342,10 +326,11 @@ where
                     // This data may have been delayed in the network and already resent on another
                     // connection.
                     let accepted = self.metrics.accepted();
-                    let silent = heard.elapsed();
+                    let now = Instant::now();
+                    let silent = now - heard;
                     is_late |= silent > RECONNECT_THRESHOLD && accepted > known
                         || silent > FAILOVER_THRESHOLD && self.metrics.connections() > 1;
-                    (heard, known) = (Instant::now(), accepted);
+                    (heard, known) = (now, accepted);
                 }
                 () = &mut stopped => return Ok(Ended::Stopping),
                 () = &mut withdrawn => return Ok(Ended::Withdrawn),
@@ -360,7 +345,7 @@ where
     async fn probe_client(&mut self) -> io::Result<()> {
         let answered = async {
             while self.out.bytes() > 0 {
-                self.out.write_some(&mut self.writer).await?;
+                self.out.write_some(&mut self.socket.writer, &self.offload).await?;
             }
             Ok::<_, io::Error>(())
         };
@@ -373,8 +358,7 @@ where
     /// disconnecting cleanly and its requests must still be executed.
     async fn ends_with_disconnect(&mut self) -> io::Result<bool> {
         loop {
-            self.session.input().reserve(DRAIN_BYTES);
-            if self.reader.read_buf(self.session.input()).await? == 0 {
+            if self.socket.reader.read(self.session.input(), 1, &self.offload).await? == 0 {
                 return Ok(self.session.ends_in_goodbye());
             }
         }
@@ -466,14 +450,14 @@ where
                 Some(finished) = self.running.next(), if !self.running.is_empty() => {
                     self.queue(finished);
                 }
-                result = self.out.write_some(&mut self.writer), if self.out.bytes() > 0 => {
+                result = self.out.write_some(&mut self.socket.writer, &self.offload), if self.out.bytes() > 0 => {
                     if let Err(error) = result {
                         return Ended::Io(error);
                     }
                 }
             }
         }
-        match self.writer.shutdown().await {
+        match self.socket.writer.shutdown().await {
             Ok(()) => ended,
             Err(error) => Ended::Io(error),
         }
@@ -488,8 +472,8 @@ where
     /// Closes the socket and completes the in-flight requests. The connection counts against the limit until
     /// then, so that reconnecting clients cannot accumulate unbounded work (INV-BOUND).
     async fn detach(self) {
-        let Self { reader, writer, export, session, mut running, metrics, .. } = self;
-        drop((reader, writer, session));
+        let Self { socket, export, session, mut running, metrics, .. } = self;
+        drop((socket, session));
         let Some((export, open)) = export else { return };
         drop(open);
         while let Some(finished) = running.next().await {

@@ -2,7 +2,8 @@
 //!
 //! One event loop accepts clients, runs their handshakes and manages the exports. Each export is assigned to a
 //! loop, which runs its volume's session and, after the handshake, all of its connections. A request is therefore
-//! handled where it is read, without a task of its own and without a hop to another thread.
+//! handled where it is read, without a task of its own and without a hop to another thread. Only a volume that
+//! saturates its loop lends its sockets to [I/O threads](Gateway::volume_threads).
 
 mod access;
 mod config;
@@ -13,7 +14,6 @@ mod loops;
 mod metrics;
 mod on_demand;
 mod opening;
-mod outbox;
 mod range_lock;
 mod server;
 mod starttls;
@@ -21,7 +21,7 @@ mod transport;
 
 use std::{error::Error, future::Future, num::NonZeroUsize, rc::Rc, sync::Arc, time::Duration};
 
-use futures::future::join_all;
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tidewater_proto::{grants::VolumeNames, meta_client::MetaClient, tls};
 use tokio::{
     sync::mpsc,
@@ -94,6 +94,7 @@ pub struct Gateway {
     /// The settings of on-demand exports.
     template: Option<ExportConfig>,
     threads: NonZeroUsize,
+    volume_threads: Option<NonZeroUsize>,
 }
 
 /// Runs a gateway until `shutdown` resolves.
@@ -152,7 +153,8 @@ impl Gateway {
             }
         }
         let (metrics, listeners, more, reloads) = Default::default();
-        Ok(Self { config, metrics, listeners, more, reloads, template, threads: NonZeroUsize::MIN })
+        let (threads, volume_threads) = (NonZeroUsize::MIN, None);
+        Ok(Self { config, metrics, listeners, more, reloads, template, threads, volume_threads })
     }
 
     /// Adds the exports received from `more` while the gateway runs. Duplicate names are ignored.
@@ -178,6 +180,12 @@ impl Gateway {
     #[must_use]
     pub fn threads(self, threads: NonZeroUsize) -> Self {
         Self { threads, ..self }
+    }
+
+    /// Sets [`Open::threads`] for every export. The I/O threads also read and write the export's NBD connections.
+    #[must_use]
+    pub fn volume_threads(self, threads: NonZeroUsize) -> Self {
+        Self { volume_threads: Some(threads), ..self }
     }
 
     /// Adds already bound sockets to those in the configuration.
@@ -206,7 +214,10 @@ impl Gateway {
         ready: impl FnOnce(&Listeners),
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), GatewayError> {
-        LocalSet::new().run_until(self.run_local(ready, shutdown)).await
+        // A `LocalSet` polls its main future whenever any task wakes, so twice for each request. The set gives this large
+        // future a waker of its own.
+        let mut main = FuturesUnordered::from_iter([self.run_local(ready, shutdown)]);
+        LocalSet::new().run_until(main.select_next_some()).await
     }
 
     async fn run_local(
@@ -291,6 +302,7 @@ impl Gateway {
         if let Some(io_timeout) = self.config.io_timeout {
             open = open.io_timeout(io_timeout);
         }
+        open.threads = self.volume_threads;
         open = match export.take_over {
             TakeOver::Never => open,
             TakeOver::Own => open.take_over_own(),

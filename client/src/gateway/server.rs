@@ -13,7 +13,7 @@ use std::{
 use tidewater_proto::{
     grants::VolumeNames,
     socket,
-    tls::{self, Mode},
+    tls::{self, Mode, Stream},
     unix,
 };
 use tokio::{
@@ -31,11 +31,12 @@ use super::{
     metrics::GatewayMetrics,
     on_demand::{Catalog, Demand},
     starttls::{self, Offer},
-    transport::Socket,
+    transport::ClientSocket,
 };
 use crate::{
     device::LocalBlockDevice,
     nbd::{Limits, Session},
+    socket::{Movable, Socket},
 };
 
 /// Delay after `accept` fails, for example because file descriptors ran out.
@@ -315,8 +316,7 @@ impl<D: LocalBlockDevice> Server<D> {
             if Rc::strong_count(&self.surplus) <= SURPLUS_MAX {
                 let counted = Rc::clone(&self.surplus);
                 spawn_local(async move {
-                    let (read, write) = socket.halves();
-                    connection::turn_away(read, write).await;
+                    connection::turn_away(socket).await;
                     drop(counted);
                 });
             }
@@ -325,10 +325,14 @@ impl<D: LocalBlockDevice> Server<D> {
         let (server, stop) = (Rc::clone(self), stop.clone());
         spawn_local(async move {
             let ended = match tls::current() {
-                Ok(None) => {
-                    let (read, write) = socket.halves();
-                    connection::serve(read, write, server, stop, None).await
-                }
+                Ok(None) => match socket.as_fd().try_clone_to_owned() {
+                    Ok(duplicate) => {
+                        let stream = Stream::trusted(Movable::new(socket));
+                        connection::serve(ClientSocket::new(stream, duplicate), server, stop, None)
+                            .await
+                    }
+                    Err(error) => Ended::Io(error),
+                },
                 Ok(Some(credentials)) => {
                     let is_required = is_tcp && credentials.mode() == Mode::Require;
                     let serving =

@@ -1,21 +1,10 @@
 //! Upgrades NBD connections to TLS.
 
-use std::{
-    io,
-    os::fd::OwnedFd,
-    pin::Pin,
-    rc::Rc,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::{io, rc::Rc, time::Duration};
 
 use tidewater_proto::tls::{Caller, Credentials, Stream, Transport};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf},
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
@@ -23,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     connection::{self, Ended},
     server::Server,
-    transport::{Incoming, Movable, Socket, is_closed},
+    transport::ClientSocket,
 };
 use crate::{
     device::LocalBlockDevice,
@@ -31,6 +20,7 @@ use crate::{
         handshake,
         starttls::{BeforeTls, OptionHeader, decide},
     },
+    socket::{Movable, Socket},
 };
 
 /// Time for a client to complete STARTTLS. It is short because unauthenticated clients occupy connection slots.
@@ -50,37 +40,6 @@ pub(super) struct Greeted {
     pub(super) input: Vec<u8>,
 }
 
-struct Reader {
-    half: ReadHalf<Stream>,
-    /// A duplicate of the socket, for detecting a disconnect below the TLS layer.
-    socket: OwnedFd,
-    /// The flag of the [`Movable`] below the TLS layer.
-    has_moved: Arc<AtomicBool>,
-}
-
-impl AsyncRead for Reader {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.half).poll_read(context, buffer)
-    }
-}
-
-impl Incoming for Reader {
-    type Writer = WriteHalf<Stream>;
-
-    fn has_left(&self) -> bool {
-        is_closed(&self.socket)
-    }
-
-    fn rebind(self, writer: Self::Writer) -> io::Result<(Self, Self::Writer)> {
-        self.has_moved.store(true, Ordering::Relaxed);
-        Ok((self, writer))
-    }
-}
-
 /// Negotiates TLS, then serves the client.
 pub(super) async fn serve<D: LocalBlockDevice>(
     socket: impl Socket,
@@ -89,14 +48,12 @@ pub(super) async fn serve<D: LocalBlockDevice>(
     stop: CancellationToken,
 ) -> io::Result<Ended> {
     let duplicate = socket.as_fd().try_clone_to_owned()?;
-    let (socket, has_moved) = Movable::new(socket);
+    let socket = Movable::new(socket);
     let upgraded = stop.run_until_cancelled(timeout(UPGRADE_MAX, upgrade(socket, &offer))).await;
     let Some(upgraded) = upgraded else { return Ok(Ended::Stopping) };
     let (stream, input) = upgraded??;
     let greeted = Greeted { caller: stream.caller(), input };
-    let (half, writer) = tokio::io::split(stream);
-    let reader = Reader { half, socket: duplicate, has_moved };
-    Ok(connection::serve(reader, writer, server, stop, Some(greeted)).await)
+    Ok(connection::serve(ClientSocket::new(stream, duplicate), server, stop, Some(greeted)).await)
 }
 
 /// Reads exactly one option at a time, so that no plaintext can be taken for part of the TLS session.

@@ -37,6 +37,7 @@ use super::{
 use crate::{
     device::DeviceInfo,
     error::BlockError,
+    offload::Offload,
     open::{Mode, Open},
     retry::Event,
     stats::VolumeStats,
@@ -123,6 +124,8 @@ pub(crate) struct Session<D: Dial> {
     pub(crate) slots: Arc<Semaphore>,
     pub(super) throttle: Rc<Throttle>,
     pub(crate) stats: Arc<VolumeStats>,
+    /// Shared with the sessions of a clone's ancestors.
+    pub(super) offload: Arc<Offload>,
     /// The timeout ticker and the map watch, both aborted on detach.
     background: [AbortHandle; 2],
 }
@@ -168,7 +171,7 @@ impl<D: Dial> Session<D> {
             return Err(lacks("the snapshot"));
         }
         let session = SessionId(attachment.session);
-        let Environment { dial, control, random, boot_time, .. } = environment;
+        let Environment { dial, control, random, boot_time, offload, .. } = environment;
         let fenced = Arc::<AtomicBool>::default();
         let heartbeat = target.clone().map(|target| {
             // Only the primaries fence a user's attachment.
@@ -191,7 +194,8 @@ impl<D: Dial> Session<D> {
         let hello = hello(&attachment, &record, options);
         let links = Links::new(dial, status.cluster, hello, Rc::clone(&attempts));
         let (links, map) = (Rc::new(links), Rc::new(map));
-        let ticker = spawn_local(tick(Rc::clone(&attempts), Rc::clone(&links))).abort_handle();
+        let ticks = tick(Rc::clone(&attempts), Rc::clone(&links), Arc::clone(&offload));
+        let ticker = spawn_local(ticks).abort_handle();
         let follower =
             spawn_local(Rc::clone(&map).follow(Rc::clone(&throttle), options.lazy_watch))
                 .abort_handle();
@@ -220,6 +224,7 @@ impl<D: Dial> Session<D> {
             slots: Arc::new(Semaphore::new(options.queue_depth)),
             throttle,
             stats,
+            offload,
             background: [ticker, follower],
         }))
     }
@@ -345,7 +350,7 @@ fn hello(attachment: &rpc::Attachment, record: &rpc::Volume, options: &Open) -> 
     }
 }
 
-async fn tick<D: Dial>(attempts: Rc<Attempts>, links: Rc<Links<D>>) {
+async fn tick<D: Dial>(attempts: Rc<Attempts>, links: Rc<Links<D>>, offload: Arc<Offload>) {
     let (mut ticks, mut idle_check) = (interval(TICK), Instant::now());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -356,6 +361,7 @@ async fn tick<D: Dial>(attempts: Rc<Attempts>, links: Rc<Links<D>>) {
         for late in attempts.tick(TRY_TICKS) {
             links.suspect(late);
         }
+        offload.observe(attempts.take_peak());
         if Instant::now() >= idle_check {
             links.close_idle();
             idle_check = Instant::now() + IDLE_CHECK;

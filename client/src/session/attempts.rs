@@ -50,6 +50,8 @@ struct Slot {
 pub(crate) struct Attempts {
     slots: RefCell<Vec<Slot>>,
     free: RefCell<Vec<u32>>,
+    /// The most attempts at once since [`Self::take_peak`].
+    peak: Cell<usize>,
     tick: Cell<u64>,
     /// The last timer tick with a request in flight. The timer pauses once the session has been idle for a while.
     busy_tick: Cell<u64>,
@@ -87,10 +89,16 @@ impl Attempts {
             });
             slots.len() as u32 - 1
         });
+        self.peak.update(|peak| peak.max(slots.len() - self.free.borrow().len()));
         let slot = &mut slots[index as usize];
         let generation = slot.generation.wrapping_add(1);
         *slot = Slot { generation, link, segment, sent_tick: started_tick, started_tick, state };
         Attempt { attempts: Rc::clone(self), index, generation }
+    }
+
+    /// Returns the most attempts that were outstanding when one started, since the last call.
+    pub(super) fn take_peak(&self) -> usize {
+        self.peak.take()
     }
 
     pub(super) fn now(&self) -> u64 {

@@ -1,17 +1,8 @@
 //! The data-plane transport traits, which let tests replace sockets with in-memory connections.
 
-use std::{future::Future, io, net::SocketAddr, rc::Rc};
+use std::{future::Future, net::SocketAddr};
 
-use tidewater_proto::{
-    frame::Frame,
-    link::{self, FrameSender, LinkError},
-    tls,
-    transport::{self, Input, Output},
-};
-use tokio::task::spawn_local;
-use tokio_util::task::AbortOnDropHandle;
-
-use super::reader::FrameReader;
+use tidewater_proto::{frame::Frame, link::LinkError};
 
 /// Connects to shards. A connection carries frames in order, each way, until one side ends it.
 pub(crate) trait Dial: 'static {
@@ -50,62 +41,12 @@ pub(crate) trait FrameSink: Clone + 'static {
     fn end(&self);
 }
 
-/// The production transport, over TCP or Unix sockets.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Sockets;
-
-/// The sending half of a socket, which owns its writer task.
-#[derive(Clone)]
-pub(crate) struct SocketSender(Rc<Sending>);
-
-struct Sending {
-    frames: FrameSender,
-    writer: AbortOnDropHandle<()>,
-}
-
-impl Dial for Sockets {
-    type Reader = FrameReader<Input>;
-    type Sender = SocketSender;
-
-    async fn dial(&self, address: SocketAddr) -> Result<(Self::Reader, SocketSender), LinkError> {
-        let credentials = tls::current().map_err(io::Error::other)?;
-        let (read, write) = transport::connect(address, credentials.as_ref()).await?;
-        Ok(framed(read, write))
-    }
-}
-
-fn framed(read: Input, write: Output) -> (FrameReader<Input>, SocketSender) {
-    let (frames, writer) = link::writer_over(write);
-    let writer = spawn_local(async move {
-        if let Err(error) = writer.run().await {
-            tracing::debug!(%error, "connection lost while writing");
-        }
-    });
-    let sending = Sending { frames, writer: AbortOnDropHandle::new(writer) };
-    (FrameReader::new(read), SocketSender(Rc::new(sending)))
-}
-
-impl FrameSource for FrameReader<Input> {
-    fn next(&mut self) -> impl Future<Output = Result<Option<Frame>, LinkError>> {
-        FrameReader::next(self)
-    }
-}
-
-impl FrameSink for SocketSender {
-    fn send(&self, frame: &Frame) {
-        self.0.frames.send(frame);
-    }
-
-    fn end(&self) {
-        self.0.frames.close();
-        self.0.writer.abort();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::{
         net::{IpAddr, Ipv4Addr},
+        num::NonZeroUsize,
+        sync::Arc,
         time::Duration,
     };
 
@@ -119,7 +60,10 @@ mod tests {
     use tokio::{task::LocalSet, time::timeout};
 
     use super::*;
-    use crate::session::sim::SimNet;
+    use crate::{
+        offload::Offload,
+        session::{sim::SimNet, sockets::Sockets},
+    };
 
     /// Returns a mix of small and maximum-size frames.
     fn frames() -> Vec<Frame> {
@@ -183,9 +127,9 @@ mod tests {
         assert!(is_over(&mut far_reader).await, "a connection that is dropped is over");
     }
 
-    fn split(socket: Socket) -> io::Result<(FrameReader<Input>, SocketSender)> {
-        let (read, write) = socket.split()?;
-        Ok(framed(read.into(), write.into()))
+    /// The transport without and with I/O threads.
+    fn transports() -> [Sockets; 2] {
+        [1, 3].map(|threads| Sockets(Arc::new(Offload::new(NonZeroUsize::new(threads)))))
     }
 
     const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
@@ -195,11 +139,13 @@ mod tests {
     async fn tcp_keeps_the_contract() {
         let listener = tokio::net::TcpListener::bind(ANY_PORT).await.expect("a port");
         let address = listener.local_addr().expect("bound");
-        let accept = async || {
-            let (stream, _) = listener.accept().await.expect("accepts");
-            split(Socket::Tcp(stream)).expect("a socket")
-        };
-        LocalSet::new().run_until(check(Sockets, (address, NOBODY), accept)).await;
+        for sockets in transports() {
+            let accept = async || {
+                let (stream, _) = listener.accept().await.expect("accepts");
+                sockets.frame(Socket::Tcp(stream)).await.expect("a socket")
+            };
+            LocalSet::new().run_until(check(sockets.clone(), (address, NOBODY), accept)).await;
+        }
     }
 
     #[tokio::test]
@@ -207,8 +153,12 @@ mod tests {
         let bound = Bound::new(ANY_PORT).expect("a port");
         let address = bound.address();
         let listener = Listener::new(bound).expect("listens");
-        let accept = async || split(listener.accept().await.expect("accepts")).expect("a socket");
-        LocalSet::new().run_until(check(Sockets, (address, NOBODY), accept)).await;
+        for sockets in transports() {
+            let accept = async || {
+                sockets.frame(listener.accept().await.expect("accepts")).await.expect("a socket")
+            };
+            LocalSet::new().run_until(check(sockets.clone(), (address, NOBODY), accept)).await;
+        }
     }
 
     #[tokio::test(start_paused = true)]

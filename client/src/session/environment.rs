@@ -1,7 +1,7 @@
 //! A session's injected dependencies: the network, metadata cluster, randomness and lease clock. All other
 //! timing uses tokio's clock.
 
-use std::{rc::Rc, time::Duration};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use futures::future::LocalBoxFuture;
 use rand::RngCore;
@@ -11,10 +11,8 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{
-    absent::BootTime,
-    dial::{Dial, Sockets},
-};
+use super::{absent::BootTime, dial::Dial, sockets::Sockets};
+use crate::offload::Offload;
 
 /// Timeouts for status and detach calls.
 pub(super) const CALL: CallTimeouts =
@@ -117,13 +115,20 @@ pub(crate) struct Environment<D> {
     pub(crate) boot_time: Box<dyn Fn() -> BootTime>,
     /// The meta nodes to which the session sends heartbeats, if it has an attachment of its own.
     pub(crate) heartbeats_to: Option<Vec<String>>,
+    /// The threads besides the session's own.
+    pub(crate) offload: Arc<Offload>,
 }
 
 impl Environment<Sockets> {
     /// Creates the production environment, with real sockets, randomness and clock.
-    pub(super) fn real(control: Rc<dyn Control>, heartbeats_to: Option<Vec<String>>) -> Self {
+    pub(super) fn real(
+        control: Rc<dyn Control>,
+        heartbeats_to: Option<Vec<String>>,
+        offload: Arc<Offload>,
+    ) -> Self {
         let (random, boot_time) = (Box::new(rand::rng()), Box::new(boot_time));
-        Self { dial: Sockets, control, random, boot_time, heartbeats_to }
+        let dial = Sockets(Arc::clone(&offload));
+        Self { dial, control, random, boot_time, heartbeats_to, offload }
     }
 }
 

@@ -137,12 +137,13 @@ impl LocalVolume {
         link: &rpc::Snapshot,
     ) -> Result<Self, OpenError> {
         let (name, options) = (&link.volume, options.for_parent(clone, &link.name));
+        let offload = Arc::clone(self.offload());
         let environment = if self.session.covers_ancestors {
             let request =
                 rpc::AncestorRequest { session: self.session.id.0, volume: link.volume_id };
-            Environment::real(Rc::new(Ancestor { meta: Rc::clone(meta), request }), None)
+            Environment::real(Rc::new(Ancestor { meta: Rc::clone(meta), request }), None, offload)
         } else {
-            Environment::real(Rc::<MetaClient>::clone(meta), Some(endpoints.to_vec()))
+            Environment::real(Rc::<MetaClient>::clone(meta), Some(endpoints.to_vec()), offload)
         };
         let volume = Self::open_in(environment, name, &options, Arc::default()).await?;
         let opened = volume.session.snapshot.as_ref().map(|opened| (opened.volume_id, opened.id));

@@ -20,6 +20,7 @@ mod reader;
 mod resume;
 #[cfg(test)]
 mod sim;
+mod sockets;
 #[cfg(test)]
 mod tests;
 mod unflushed;

@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     error::{BlockError, Kind},
+    offload::IoThreads,
     retry::{Action, Class, End, Event, Retry},
 };
 
@@ -194,19 +195,25 @@ impl<D: Dial> Session<D> {
         answer: &mut Option<Reply>,
     ) -> Event {
         let Some(waiting) = sent else { return Event::ConnectionLost { sent: false } };
-        let end = waiting.await;
-        if !matches!(end, AttemptResult::TimedOut) {
-            *sent = None;
-        }
-        let reply = match end {
-            AttemptResult::Reply(Reply::Refused(refusal)) => return self.refused(refusal),
-            AttemptResult::Reply(reply) => reply,
-            AttemptResult::Lost => return Event::ConnectionLost { sent: true },
-            AttemptResult::TimedOut => return Event::TryTimedOut,
+        // The block keeps the reply out of the future's state.
+        let judged = {
+            let end = waiting.await;
+            if !matches!(end, AttemptResult::TimedOut) {
+                *sent = None;
+            }
+            match end {
+                AttemptResult::Reply(Reply::Refused(refusal)) => return self.refused(refusal),
+                AttemptResult::Reply(Reply::Data(payload))
+                    if let Some(threads) = self.offload.checksum_threads(payload.data.len()) =>
+                {
+                    Box::pin(judge_on(threads, payload, read, answer))
+                }
+                AttemptResult::Reply(reply) => return judge(answer.insert(reply), read),
+                AttemptResult::Lost => return Event::ConnectionLost { sent: true },
+                AttemptResult::TimedOut => return Event::TryTimedOut,
+            }
         };
-        let event = judge(&reply, read);
-        *answer = Some(reply);
-        event
+        judged.await
     }
 
     fn refused(&self, refusal: Refusal) -> Event {
@@ -249,6 +256,20 @@ fn class(ask: &Ask<Payload>) -> Class {
         Ask::Zero { .. } => Class::Zero,
         Ask::Flush { .. } => Class::Flush,
     }
+}
+
+/// Runs [`judge`] on an I/O thread. Cancelling this drops the data, and the read is sent again.
+async fn judge_on(
+    threads: IoThreads<'_>,
+    payload: Payload,
+    read: Option<Extent>,
+    answer: &mut Option<Reply>,
+) -> Event {
+    let copy = payload.clone();
+    let is_sound =
+        threads.compute(move || judge(&Reply::Data(copy), read) == Event::Answered).await;
+    *answer = Some(Reply::Data(payload));
+    if is_sound { Event::Answered } else { Event::Damaged }
 }
 
 /// Accepts read data only if its length and checksums match (INV-SUM).

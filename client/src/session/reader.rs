@@ -1,6 +1,6 @@
 //! A zero-copy frame reader: bodies and payloads are slices of the receive buffer.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use tidewater_proto::{
@@ -8,22 +8,23 @@ use tidewater_proto::{
     header::{HEADER_BYTES, Header},
     link::LinkError,
 };
-use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::io::AsyncRead;
 
-use crate::buffer_sizer::BufferSizer;
+use crate::{offload::Offload, socket::Reader};
 
 /// Reads frames from one socket.
 pub(crate) struct FrameReader<R> {
-    socket: R,
+    socket: Reader<R>,
+    offload: Arc<Offload>,
     buffer: BytesMut,
-    sizer: BufferSizer,
-    /// The parsed header of a frame whose body or payload is incomplete.
+    /// The parsed header of a frame whose body or payload is incomplete. Its bytes stay in the buffer, so that the
+    /// next buffer is sized for an entire frame.
     header: Option<Header>,
 }
 
-impl<R: AsyncRead + Unpin> FrameReader<R> {
-    pub(crate) fn new(socket: R) -> Self {
-        Self { socket, buffer: BytesMut::new(), sizer: BufferSizer::default(), header: None }
+impl<R: AsyncRead + Unpin + Send + 'static> FrameReader<R> {
+    pub(crate) fn new(socket: Reader<R>, offload: Arc<Offload>) -> Self {
+        Self { socket, offload, buffer: BytesMut::new(), header: None }
     }
 
     /// Reads the next frame. Returns `None` if the peer closed the connection between frames.
@@ -37,10 +38,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 return Ok(Some(frame));
             }
             let missing = self.missing();
-            self.sizer.make_room(&mut self.buffer, missing);
-            if self.socket.read_buf(&mut self.buffer).await? == 0 {
-                let between = self.buffer.is_empty() && self.header.is_none();
-                return if between { Ok(None) } else { Err(closed().into()) };
+            if self.socket.read(&mut self.buffer, missing, &self.offload).await? == 0 {
+                return if self.buffer.is_empty() { Ok(None) } else { Err(closed().into()) };
             }
         }
     }
@@ -53,14 +52,13 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             let Some(bytes) = self.buffer.first_chunk::<HEADER_BYTES>() else {
                 return Ok(None);
             };
-            let header = Header::parse(bytes)?;
-            self.buffer.advance(HEADER_BYTES);
-            *self.header.insert(header)
+            *self.header.insert(Header::parse(bytes)?)
         };
         if self.missing() > 0 {
             return Ok(None);
         }
         self.header = None;
+        self.buffer.advance(HEADER_BYTES);
         let body = take(&mut self.buffer, header.body_len.get());
         let payload = take(&mut self.buffer, header.payload_len.get());
         frame::decode(&header, body, payload).map(Some)
@@ -69,7 +67,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Returns the bytes needed to complete the header or, once that is parsed, the frame.
     fn missing(&self) -> usize {
         let wanted = self.header.as_ref().map_or(HEADER_BYTES, |header| {
-            header.body_len.get() as usize + header.payload_len.get() as usize
+            HEADER_BYTES + header.body_len.get() as usize + header.payload_len.get() as usize
         });
         wanted.saturating_sub(self.buffer.len())
     }
@@ -119,8 +117,10 @@ mod tests {
         (frames, bytes.to_vec())
     }
 
-    async fn receive(socket: impl AsyncRead + Unpin) -> Result<Vec<Frame>, LinkError> {
-        let mut reader = FrameReader::new(socket);
+    async fn receive(
+        socket: impl AsyncRead + Unpin + Send + 'static,
+    ) -> Result<Vec<Frame>, LinkError> {
+        let mut reader = FrameReader::new(Reader::new(socket), Arc::default());
         let mut frames = Vec::new();
         while let Some(frame) = reader.next().await? {
             frames.push(frame);
@@ -145,7 +145,8 @@ mod tests {
     #[test]
     fn what_came_together_is_handed_out_in_place() {
         let (_, bytes) = replies();
-        let frames = receive(&bytes[..]).now_or_never().expect("all is there").expect("frames");
+        let frames =
+            receive(io::Cursor::new(bytes)).now_or_never().expect("all is there").expect("frames");
         let at = |frame: &Frame| match frame {
             Frame::Reply { reply: Reply::Data(payload), .. } => payload.data.as_ptr() as usize,
             other => panic!("{other:?}"),
@@ -158,12 +159,14 @@ mod tests {
     fn a_stream_that_ends_within_a_frame_or_is_damaged_is_an_error() {
         let (_, bytes) = replies();
         for cut in [1, HEADER_BYTES, HEADER_BYTES + 4, bytes.len() - 1] {
-            let ended = receive(&bytes[..cut]).now_or_never().expect("all is there");
+            let ended = receive(io::Cursor::new(bytes[..cut].to_vec()))
+                .now_or_never()
+                .expect("all is there");
             assert!(matches!(ended, Err(LinkError::Io(_))), "after {cut} bytes: {ended:?}");
         }
         let mut damaged = bytes;
         damaged[20] ^= 1;
-        let ended = receive(&damaged[..]).now_or_never().expect("all is there");
+        let ended = receive(io::Cursor::new(damaged)).now_or_never().expect("all is there");
         assert!(matches!(ended, Err(LinkError::Frame(FrameError::HeaderSum))), "{ended:?}");
     }
 }

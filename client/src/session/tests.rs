@@ -147,6 +147,7 @@ async fn the_operating_systems_time_and_randomness_keep_the_contract() {
     time_and_randomness_keep_the_contract(Environment::real(
         Rc::new(meta.expect("an address")),
         None,
+        Arc::default(),
     ))
     .await;
 }
@@ -222,6 +223,7 @@ impl Sim {
             random: Box::new(StdRng::seed_from_u64(seed)),
             boot_time: Box::new(move || start.elapsed().as_micros() as u64),
             heartbeats_to: None,
+            offload: Arc::default(),
         }
     }
 }

@@ -25,16 +25,18 @@ use tokio::time::timeout;
 
 use super::{
     attach::{CloseError, OpenError, Session},
-    dial::{Dial, Sockets},
+    dial::Dial,
     environment::Environment,
     inherit::Parent,
     part::PartDone,
     resume::ResumeFile,
+    sockets::Sockets,
     unflushed::Unflushed,
 };
 use crate::{
     device::{DeviceInfo, Io, IoDone, LocalBlockDevice, Run},
     error::{BlockError, Kind, Outcome},
+    offload::Offload,
     open::Open,
     split::{Cut, Part, parts},
     stats::{Op, VolumeStats},
@@ -80,8 +82,9 @@ impl LocalVolume {
         let meta = MetaClient::subscribed(endpoints, tidewater_proto::tls::Subscriber::Client)
             .map_err(|source| OpenError::Meta { volume: volume.to_owned(), source })?;
         let meta = Rc::new(meta);
+        let offload = Arc::new(Offload::new(options.threads));
         let environment =
-            Environment::real(Rc::<MetaClient>::clone(&meta), Some(endpoints.to_vec()));
+            Environment::real(Rc::<MetaClient>::clone(&meta), Some(endpoints.to_vec()), offload);
         let unusable = |error: std::io::Error| OpenError::Meta {
             volume: volume.to_owned(),
             source: MetaError {
@@ -176,6 +179,10 @@ impl<D: Dial> LocalVolume<D> {
         &self.session.stats
     }
 
+    pub(crate) fn offload(&self) -> &Arc<Offload> {
+        &self.session.offload
+    }
+
     /// Stops enforcing the volume's limits, so that a session that is closing does not wait for its backlog.
     pub(crate) fn lift_limits(&self) {
         self.session.throttle.lift();
@@ -256,7 +263,7 @@ impl<D: Dial> LocalVolume<D> {
                 Some(part) => self.read_part(part).await.map(IoDone::Data),
                 None => Box::pin(self.read_parts(offset, len)).await,
             },
-            Io::Write { offset, data, fua } => match self.only_part(offset, data.len() as u64) {
+            Io::Write { offset, data, fua } => match self.only_small_part(offset, data.len()) {
                 Some(part) => self.write_part(part, data, fua).await.map(|()| IoDone::Done),
                 None => Box::pin(self.write_parts(offset, data, fua)).await,
             },
@@ -287,6 +294,12 @@ impl<D: Dial> LocalVolume<D> {
         (first.extent.len() == len).then_some(first)
     }
 
+    /// Like [`Self::only_part`], but also `None` if the checksums are for an I/O thread to compute.
+    fn only_small_part(&self, offset: u64, len: usize) -> Option<Part> {
+        let is_small = self.session.offload.checksum_threads(len).is_none();
+        self.only_part(offset, len as u64).filter(|_| is_small)
+    }
+
     async fn read_parts(&self, offset: u64, len: u32) -> Result<IoDone, BlockError> {
         let parts = self.parts(offset, u64::from(len), Cut::Chunks);
         let mut out = BytesMut::with_capacity(len as usize);
@@ -313,7 +326,7 @@ impl<D: Dial> LocalVolume<D> {
         let parts = self.parts(offset, data.len() as u64, Cut::Chunks);
         let slice =
             |part: Part| data.slice(part.at as usize..(part.at + part.extent.len()) as usize);
-        self.all(parts.map(|part| self.write_part(part, slice(part), fua))).await
+        self.all(parts.map(|part| self.write_large_part(part, slice(part), fua))).await
     }
 
     /// Runs every part to completion, even if some fail. Partial success has the outcome `Unknown`.
@@ -344,6 +357,16 @@ impl<D: Dial> LocalVolume<D> {
     ) -> impl Future<Output = Result<(), BlockError>> {
         let ask = Ask::Write { extent: part.extent, data: Payload::new(part.extent, data) };
         self.change(part, ask, fua)
+    }
+
+    /// Like [`Self::write_part`], but an I/O thread may compute the checksums.
+    async fn write_large_part(&self, part: Part, data: Bytes, fua: bool) -> Result<(), BlockError> {
+        let Some(threads) = self.session.offload.checksum_threads(data.len()) else {
+            return self.write_part(part, data, fua).await;
+        };
+        let extent = part.extent;
+        let data = threads.compute(move || Payload::new(extent, data)).await;
+        self.change(part, Ask::Write { extent, data }, fua).await
     }
 
     async fn zero(

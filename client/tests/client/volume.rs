@@ -138,6 +138,31 @@ async fn damaged_bytes_are_never_handed_out() {
 }
 
 #[tokio::test]
+async fn io_threads_keep_the_contract_checksums_deduplication_and_loss_reports() {
+    with_fake(|fake| async move {
+        fake.world().durability = rpc::Durability::Flush;
+        let volume = fake.open(open().threads(3.try_into().expect("positive"))).await;
+        contract::check(&volume).await.expect("no errors");
+        volume.write_at(0, vec![1; 512]).await.expect("placed");
+
+        let (data, entries) = (vec![7; 512 << 10], fake.world().segments[&0].log.len());
+        fake.world().faults = vec![Fault::LoseReply];
+        volume.write_at(0, data.clone()).await.expect("retried");
+        assert_eq!(fake.world().segments[&0].log.len(), entries + 1, "applied once");
+
+        fake.world().faults = vec![Fault::Damage];
+        assert!(volume.read_at(0, 512 << 10).await.expect("read again") == data);
+        fake.world().faults = vec![Fault::Damage; 10];
+        assert_eq!(volume.read_at(0, 512 << 10).await.err().map(|e| e.kind), Some(Kind::Corrupt));
+
+        fake.world().faults = vec![Fault::LoseWrite];
+        assert_eq!(volume.clone().flush().await.expect_err("reported").kind, Kind::Lost);
+        volume.close().await.expect("the loss is reported once");
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_fenced_handle_fails_and_stays_failed() {
     with_fake(|fake| async move {
         let volume = fake.open(open()).await;

@@ -94,7 +94,7 @@ fn nbd_clients_use_starttls_and_reach_only_their_volumes() {
         fails(&site, &format!("tidewater gateway run --tls-dir db --unix x.sock {flags}"), message);
     }
     site.run_as("alice", "snapshot create db@s --timeout 1m").expect_code(0);
-    let port = site.gateway("--tls-dir db --export db@s,mode=read-only --export db --program db --take-over --io-timeout 20s");
+    let port = site.gateway("--tls-dir db --export db@s,mode=read-only --export db --program db --take-over --io-timeout 20s --volume-threads 3");
     site.shell.await_code(&format!("nbdcopy {} - | cmp - image", uri(port, "db@s", "alice")), 0);
     site.shell.await_code(&format!("nbdcopy {} - | cmp - image", uri(port, "db", "db")), 0);
     site.run_as("alice", "volume rename db moved").expect_code(0);

@@ -27,7 +27,12 @@ impl BufferSizer {
         let spare = buffer.capacity() - buffer.len();
         let enough = spare >= SPARE_BYTES || buffer.len() > SPARE_BYTES;
         if spare < missing || !enough {
-            let ahead = if self.large_left > 0 { self.large_bytes } else { READ_BYTES };
+            // A large message ends its buffer. The start of the next would only have to be copied out of it.
+            let ahead = match self.large_left {
+                _ if whole > READ_BYTES => 0,
+                0 => READ_BYTES,
+                _ => self.large_bytes,
+            };
             self.large_left = self.large_left.saturating_sub(1);
             buffer.reserve(missing.max(ahead));
         }
@@ -92,6 +97,16 @@ mod tests {
         for step in [64 << 10, 300_000, 4 << 20] {
             let (moved, _) = receive(len, step, count, 8);
             assert!(moved <= count * len / 20, "{moved} bytes moved in steps of {step}");
+        }
+    }
+
+    #[test]
+    fn the_rest_of_a_large_message_gets_no_room_for_the_next_one() {
+        let (mut sizer, len) = (BufferSizer::default(), 1 << 20);
+        for _ in 0..2 {
+            let mut buffer = BytesMut::zeroed(100_000);
+            sizer.make_room(&mut buffer, len - 100_000);
+            assert_eq!(buffer.capacity(), len);
         }
     }
 
