@@ -118,7 +118,7 @@ impl Shard {
                 if let Some(extent) = entry.change.extent().filter(|_| is_replicated) {
                     self.with_sharing(|s, cx| s.replicated(cx, replica, extent, bytes));
                 }
-                (Record::Entry { replica, segment, entry, commit, slot: None }, bytes)
+                (Record::Entry { replica, segment, entry, commit, slot: None, block: 0 }, bytes)
             }
             Persist::Promise { epoch, token } => {
                 (Record::Promise { replica, segment, epoch, token }, 0)

@@ -452,9 +452,11 @@ impl Shard {
     pub(super) fn freeze(&mut self) {
         self.zeroed = false;
         let changed = self.store.destageable().filter_map(|id| self.replicas.get(id));
-        let moved = changed.filter(|r| self.store.has_moved(r.id(), r.committed()));
-        let points = moved.map(|r| frozen(r.id(), r.freeze_point())).collect();
-        self.store.freeze(points);
+        let moved: Vec<_> =
+            changed.filter(|r| self.store.has_moved(r.id(), r.committed())).collect();
+        let primaries = moved.iter().filter(|r| r.leads()).map(|r| r.id()).collect();
+        let points = moved.iter().map(|r| frozen(r.id(), r.freeze_point())).collect();
+        self.store.freeze_with_primaries(points, primaries);
     }
 }
 

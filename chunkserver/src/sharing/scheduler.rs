@@ -83,6 +83,11 @@ impl Scheduler {
         self.active.keys().next().copied().filter(|_| self.active.len() == 1)
     }
 
+    /// Whether several volumes use the device.
+    pub(crate) fn is_contended(&self) -> bool {
+        self.active.len() > 1
+    }
+
     /// Marks a volume as active, and returns whether another one is.
     fn contends(&mut self, direction: Direction, demand: Demand) -> bool {
         let activity = self.active.entry(demand.volume).or_default();

@@ -5,7 +5,10 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
@@ -234,13 +237,17 @@ pub struct Backends {
 #[derive(Debug)]
 pub struct Store {
     pub(crate) config: StoreConfig,
+    /// The marker as it was found. [`version`](Self::version) may have risen since.
     pub(crate) marker: Marker,
+    version: AtomicU32,
+    upgrading: Mutex<()>,
     pub(crate) catalog: Arc<dyn Catalog>,
     /// Fastest tier first.
     pub(crate) devices: Vec<Device>,
     pub(crate) journal: Arc<dyn Disk>,
     pub(crate) shape: Shape,
     pub(crate) execution: Execution,
+    pub(crate) time: Arc<dyn HostTime>,
     pub(crate) homes: HomeTiers,
     pub(crate) staging: Staging,
     pub(crate) pool: Pool,
@@ -303,16 +310,35 @@ impl Store {
         Ok(Arc::new(Self {
             pool: Pool::new(config.shards),
             config,
+            version: marker.version.into(),
+            upgrading: Mutex::default(),
             marker,
             catalog,
             devices,
             journal: backends.journal,
             shape: backends.shape,
             execution: backends.crew,
+            time: backends.time,
             homes: HomeTiers::default(),
             staging: Staging::default(),
             _lock: lock,
         }))
+    }
+
+    /// The directory's durable format version.
+    pub(crate) fn version(&self) -> u32 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Raises the format version, unless another shard has already raised it as far.
+    pub(crate) fn upgrade(&self, version: u32) -> Result<(), CatalogError> {
+        let _upgrading = self.upgrading.lock().expect("lock is not poisoned");
+        if self.version() < version {
+            let marker = Marker { version, ..self.marker.clone() };
+            self.catalog.write(vec![(rows::MARKER_KEY.to_vec(), Some(marker.encode()))])?;
+            self.version.store(version, Ordering::Release);
+        }
+        Ok(())
     }
 
     /// Devices, fastest tier first.
@@ -362,6 +388,13 @@ impl Store {
     /// Numbers of the devices that are out of service.
     pub(crate) fn failed_devices(&self) -> BTreeSet<u16> {
         self.devices.iter().filter(|d| d.has_failed()).map(|d| d.id).collect()
+    }
+
+    pub(crate) fn release_mixed(&self, place: rows::Place) {
+        if let Some(device) = self.device(place.device) {
+            device.release(place.slot);
+            device.uncount_mixed();
+        }
     }
 
     pub(crate) fn release(&self, place: rows::Place) {

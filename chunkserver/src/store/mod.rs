@@ -7,6 +7,7 @@
 //! | [`journal`] | write-ahead log in a ring of files |
 //! | `overlay` | applied changes held in memory |
 //! | `destage` | writes the overlay to slots and the catalog; repairs blocks; moves chunks between devices |
+//! | `extent_slots` | space for large writes that bypass the journal |
 //! | `placement` | chooses devices for new slots and sizes their reserves |
 //! | `pool` | each shard's claim on the devices |
 //! | `read` | verified slot reads and the read cache |
@@ -26,6 +27,7 @@ mod directory;
 pub mod disk;
 mod engine;
 pub(crate) mod executor;
+mod extent_slots;
 mod fields;
 pub mod journal;
 mod overlay;

@@ -4,7 +4,7 @@
 //! Reads look at the active one, then at the frozen one, then at the disk.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
 use tidewater_proto::{
@@ -14,7 +14,10 @@ use tidewater_proto::{
     ids::{ReplicaId, Sequence},
 };
 
-use super::catalog::rows::Place;
+use super::{
+    catalog::rows::Place,
+    extent_slots::{EXTENT_BLOCKS_MIN, Hold},
+};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 const SECTOR: usize = SECTOR_BYTES as usize;
@@ -50,6 +53,18 @@ pub(crate) struct ChunkOverlay {
     pub(crate) blocks: BTreeMap<u16, BlockOverlay>,
     /// A reserved slot that already holds exactly this content.
     pub(crate) stored: Option<Place>,
+    /// The changed blocks that extent slots already hold.
+    pub(crate) extents: Vec<StoredExtent>,
+}
+
+/// Consecutive changed blocks that are durable in an extent slot.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredExtent {
+    /// Numbered within the chunk.
+    pub(crate) blocks: Range<u16>,
+    pub(crate) hold: Hold,
+    /// Number of the hold's blocks that precede `blocks`.
+    pub(crate) skipped: u16,
 }
 
 /// The changes applied between two destage rounds.
@@ -57,9 +72,9 @@ pub(crate) struct ChunkOverlay {
 pub(crate) struct Generation {
     replicas: BTreeMap<ReplicaId, BTreeMap<u32, ChunkOverlay>>,
     bytes: u64,
-    /// Number of applied full-chunk writes that are already in reserved slots.
+    /// Blocks of the applied writes that are already in slots.
     stored: u64,
-    /// Number of applied writes of a chunk's length, in reserved slots or not.
+    /// Blocks of the applied large writes, in slots or not.
     large: u64,
     /// Whether any range was zeroed, in which case a stored chunk may now be empty.
     zeroes: bool,
@@ -84,17 +99,17 @@ impl Generation {
 
     /// The part of [`bytes`](Self::bytes) that is already in reserved slots.
     pub(crate) fn stored_bytes(&self) -> u64 {
-        self.stored * CHUNK_BLOCKS as u64 * (BLOCK_BYTES + BLOCK_OVERHEAD_BYTES)
+        self.stored * (BLOCK_BYTES + BLOCK_OVERHEAD_BYTES)
     }
 
-    /// The part of [`bytes`](Self::bytes) that writes of a chunk's length account for.
+    /// The part of [`bytes`](Self::bytes) that large writes account for.
     pub(crate) fn large_bytes(&self) -> u64 {
-        self.large * CHUNK_BLOCKS as u64 * (BLOCK_BYTES + BLOCK_OVERHEAD_BYTES)
+        self.large * (BLOCK_BYTES + BLOCK_OVERHEAD_BYTES)
     }
 
-    /// Approximate number of changed blocks.
-    pub(crate) fn blocks(&self) -> usize {
-        (self.bytes / (BLOCK_BYTES + BLOCK_OVERHEAD_BYTES)) as usize
+    /// Approximate number of changed blocks that are only in the journal.
+    pub(crate) fn journalled_blocks(&self) -> usize {
+        (self.bytes / (BLOCK_BYTES + BLOCK_OVERHEAD_BYTES)).saturating_sub(self.stored) as usize
     }
 
     /// Whether anything was zeroed.
@@ -131,7 +146,23 @@ impl Generation {
         if let Some(over) = over.filter(|over| over.changed == changed) {
             debug_assert_eq!(over.blocks.len(), CHUNK_BLOCKS, "a whole chunk");
             over.stored = Some(place);
-            self.stored += 1;
+            self.stored += CHUNK_BLOCKS as u64;
+        }
+    }
+
+    /// Records that the write `changed` to these blocks is stored in an extent slot, if it is still the chunk's last
+    /// change.
+    pub(crate) fn store_extent(
+        &mut self,
+        (replica, chunk): (ReplicaId, u32),
+        changed: Sequence,
+        blocks: Range<u16>,
+        hold: Hold,
+    ) {
+        let over = self.replicas.get_mut(&replica).and_then(|chunks| chunks.get_mut(&chunk));
+        if let Some(over) = over.filter(|over| over.changed == changed) {
+            self.stored += blocks.len() as u64;
+            over.extents.push(StoredExtent { blocks, hold, skipped: 0 });
         }
     }
 
@@ -186,8 +217,9 @@ impl Generation {
         self.bytes += match &entry.change {
             Change::Activate => 0,
             Change::Write { data, .. } => {
-                self.large += u64::from(extent.len() == CHUNK_BYTES);
-                data.data.len() as u64 + extent.blocks().len() as u64 * BLOCK_OVERHEAD_BYTES
+                let blocks = extent.blocks().len();
+                self.large += if blocks >= EXTENT_BLOCKS_MIN { blocks as u64 } else { 0 };
+                data.data.len() as u64 + blocks as u64 * BLOCK_OVERHEAD_BYTES
             }
             Change::Zero { .. } | Change::Code { .. } => {
                 let blocks = extent.blocks().len().min(2 * CHUNK_BLOCKS) as u64;
@@ -211,8 +243,25 @@ impl ChunkOverlay {
         self.blocks.len() as u64 * (BLOCK_BYTES + BLOCK_OVERHEAD_BYTES)
     }
 
-    fn write(&mut self, chunk: u32, extent: Extent, data: &Payload) {
+    /// Records that no slot holds the current content of the blocks in `extent`.
+    fn invalidate(&mut self, chunk: u32, extent: Extent) {
         self.stored = None;
+        let within = |block: u32| {
+            block.saturating_sub(chunk * CHUNK_BLOCKS as u32).min(CHUNK_BLOCKS as u32) as u16
+        };
+        let (start, end) = (within(extent.blocks().start), within(extent.blocks().end));
+        let overlaps = |old: &mut StoredExtent| old.blocks.start < end && start < old.blocks.end;
+        for old in self.extents.extract_if(.., overlaps).collect::<Vec<_>>() {
+            let parts = [old.blocks.start..start, end..old.blocks.end];
+            self.extents.extend(parts.into_iter().filter(|part| !part.is_empty()).map(|blocks| {
+                let skipped = old.skipped + blocks.start - old.blocks.start;
+                StoredExtent { blocks, skipped, ..old }
+            }));
+        }
+    }
+
+    fn write(&mut self, chunk: u32, extent: Extent, data: &Payload) {
+        self.invalidate(chunk, extent);
         for (i, block, piece) in pieces_in(chunk, extent) {
             let bytes = data.data.slice(piece.data.clone());
             if piece.is_whole() {
@@ -227,7 +276,7 @@ impl ChunkOverlay {
     }
 
     fn zero(&mut self, chunk: u32, extent: Extent) {
-        self.stored = None;
+        self.invalidate(chunk, extent);
         let start = u64::from(chunk) * CHUNK_BYTES;
         if extent.offset() <= start && extent.end() >= start + CHUNK_BYTES {
             self.zeroed = true;

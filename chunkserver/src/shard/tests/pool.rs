@@ -193,8 +193,14 @@ impl Member {
         }
         let (replica, segment, commit) = (self.id, self.segment, self.last.sequence);
         let entry = self.entry(change.clone());
-        let ticket =
-            self.store.append(Record::Entry { replica, segment, entry, commit, slot: None });
+        let ticket = self.store.append(Record::Entry {
+            replica,
+            segment,
+            entry,
+            commit,
+            slot: None,
+            block: 0,
+        });
         let is_durable = |done: &Completion| matches!(done, Completion::Durable(t) if *t >= ticket);
         let is_durable = self.poll().iter().any(is_durable);
         if is_durable {

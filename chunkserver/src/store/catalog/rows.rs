@@ -1,4 +1,4 @@
-//! Keys and rows of the catalog, format version 6.
+//! Keys and rows of the catalog, format version 7.
 //!
 //! Numbers in keys are big-endian, so that rows sort by them; numbers in rows are little-endian.
 //!
@@ -39,7 +39,9 @@ use tidewater_proto::{
 use crate::store::fields::{Fields, PutFields};
 
 /// Version of the whole data directory's format.
-pub const FORMAT_VERSION: u32 = 6;
+pub const FORMAT_VERSION: u32 = 7;
+/// Version of a directory while the cluster is at feature level 1.
+pub(crate) const FORMAT_VERSION_INDEXED: u32 = 6;
 /// Version of a directory while the cluster is at feature level 0.
 pub const FORMAT_VERSION_BASE: u32 = 5;
 /// Oldest readable version. A directory is upgraded to [`FORMAT_VERSION_BASE`] when opened.
@@ -476,6 +478,13 @@ impl ChunkRow {
             Ok(index) => Some(self.away[index].1),
             Err(_) => self.place.map(|place| Spot { slot: place.slot, block }),
         }
+    }
+
+    /// Splits [`away`](Self::away) into runs of blocks that are adjacent both in the chunk and on the disk.
+    pub(crate) fn away_runs(&self) -> impl Iterator<Item = &[(u8, Spot)]> {
+        self.away.chunk_by(|(a, at), (b, next)| {
+            a + 1 == *b && at.slot == next.slot && at.block.checked_add(1) == Some(next.block)
+        })
     }
 
     /// Encodes the row.

@@ -1,5 +1,7 @@
 //! Writes the chunks of one round: gathers data, then commits rows, then frees slots.
 
+mod extents;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -31,6 +33,7 @@ use crate::store::{
     },
     device::{Device, DeviceError, Tier},
     directory::Store,
+    extent_slots::EXTENT_BLOCKS_MIN,
     journal::format::aligned,
     overlay::{BlockOverlay, ChunkOverlay, Sectors, patch},
 };
@@ -108,8 +111,10 @@ pub(super) struct Pending<'a> {
     pub(super) batch: Batch,
     freed: Vec<Place>,
     /// Mixed-slot references that uncommitted rows add (`entered`) and remove (`left`).
-    entered: Vec<(Place, ReplicaId, u32)>,
-    left: Vec<(Place, ReplicaId, u32)>,
+    entered: Vec<(Place, u8, ReplicaId, u32)>,
+    left: Vec<(Place, u8, ReplicaId, u32)>,
+    /// Extent slots that uncommitted rows use as their own.
+    promoted: Vec<Place>,
     /// Slots taken for rows not yet committed.
     taken: Vec<Place>,
     /// Chunks since the last commit.
@@ -120,6 +125,10 @@ pub(super) struct Pending<'a> {
     pub(super) aside: bool,
     /// Write in larger pieces, even if that delays the journal.
     pub(super) urgent: Arc<AtomicBool>,
+    /// Replicas whose scattered blocks are written in place.
+    pub(super) primaries: BTreeSet<ReplicaId>,
+    /// A device is full, so no more blocks may stay in extent slots.
+    pub(super) is_cramped: bool,
     pub(super) changed: Vec<Changed>,
 }
 
@@ -136,11 +145,14 @@ impl<'a> Pending<'a> {
             freed: Vec::new(),
             entered: Vec::new(),
             left: Vec::new(),
+            promoted: Vec::new(),
             taken: Vec::new(),
             chunks: 0,
             slots_max: spare_chunks(store.share_chunks()) as usize,
             aside: false,
             urgent: Arc::default(),
+            primaries: BTreeSet::new(),
+            is_cramped: false,
             changed: Vec::new(),
         }
     }
@@ -158,7 +170,7 @@ impl<'a> Pending<'a> {
                 // After a catalog error the rows may have been committed, so the slots must stay allocated.
                 if matches!(fault, Fault::Device(_)) {
                     pending.taken.drain(..).for_each(|place| store.release(place));
-                    for (place, replica, chunk) in std::mem::take(&mut pending.entered) {
+                    for (place, _, replica, chunk) in std::mem::take(&mut pending.entered) {
                         pending.mixed.leave(place, replica, chunk);
                     }
                     pending.mixed.release(store);
@@ -176,32 +188,8 @@ impl<'a> Pending<'a> {
         row: Option<ChunkRow>,
         over: &ChunkOverlay,
     ) -> Result<(), Fault> {
-        let device = row.as_ref().and_then(|row| self.store.device(row.place?.device));
-        let cost = if device.is_some_and(|device| device.tier == Tier::Hdd) { HDD } else { NVME };
-        match (plan(row.as_ref(), over, cost), row) {
-            (Plan::Remove, row) => self.empty(replica, chunk, row.as_ref(), over.changed),
-            (Plan::InPlace, Some(row)) if is_scattered(over, NVME) => {
-                match self.spots(&row, over) {
-                    Some(spots) => self.mix(replica, chunk, row, over, spots),
-                    None => self.in_place(replica, chunk, row, over),
-                }
-            }
-            (Plan::InPlace, Some(row)) => self.in_place(replica, chunk, row, over),
-            (Plan::Merge, Some(row)) => match self.spots(&row, over) {
-                Some(spots) => {
-                    let whole = self.merge(&row, over)?;
-                    if plan(Some(&row), &whole, NVME) == Plan::Remove {
-                        self.remove(replica, chunk, &row, over.changed);
-                    } else {
-                        self.mix(replica, chunk, row, &whole, spots);
-                    }
-                }
-                None => self.fresh(replica, chunk, Some(&row), over)?,
-            },
-            (Plan::InPlace | Plan::Merge, None) => {
-                unreachable!("these plans require an existing row")
-            }
-            (Plan::Fresh, row) => self.fresh(replica, chunk, row.as_ref(), over)?,
+        if !self.adopt_extents(replica, chunk, row.as_ref(), over) {
+            self.write_changes(replica, chunk, row, over)?;
         }
         self.chunks += 1;
         if self.bytes >= GATHER_BYTES {
@@ -213,6 +201,52 @@ impl<'a> Pending<'a> {
         } else {
             Ok(())
         }
+    }
+
+    fn write_changes(
+        &mut self,
+        replica: ReplicaId,
+        chunk: u32,
+        row: Option<ChunkRow>,
+        over: &ChunkOverlay,
+    ) -> Result<(), Fault> {
+        let device = row.as_ref().and_then(|row| self.store.device(row.place?.device));
+        let cost = if device.is_some_and(|device| device.tier == Tier::Hdd) { HDD } else { NVME };
+        // On a rate-limited device, each operation that a mixed slot saves is one more for clients.
+        let mixes = self.mixes(replica) || !device.is_some_and(Device::is_unlimited);
+        match (plan(row.as_ref(), over, cost), row) {
+            (Plan::Remove, row) => self.empty(replica, chunk, row.as_ref(), over.changed),
+            (Plan::InPlace, Some(row)) => {
+                let spots = (mixes && is_scattered(over, NVME)).then(|| self.spots(&row, over));
+                let row = match spots.flatten() {
+                    Some(spots) => self.mix(replica, chunk, row, over, spots),
+                    None => self.in_place(replica, chunk, row, over),
+                };
+                self.put_row(replica, chunk, row);
+            }
+            (Plan::Merge, Some(row)) => match self.spots(&row, over) {
+                Some(spots) => {
+                    let whole = self.merge(&row, over)?;
+                    if plan(Some(&row), &whole, NVME) == Plan::Remove {
+                        self.remove(replica, chunk, &row, over.changed);
+                    } else {
+                        let row = self.mix(replica, chunk, row, &whole, spots);
+                        self.put_row(replica, chunk, row);
+                    }
+                }
+                None => self.fresh(replica, chunk, Some(&row), over)?,
+            },
+            (Plan::InPlace | Plan::Merge, None) => {
+                unreachable!("these plans require an existing row")
+            }
+            (Plan::Fresh, row) => self.fresh(replica, chunk, row.as_ref(), over)?,
+        }
+        Ok(())
+    }
+
+    /// Whether the replica's scattered full blocks go to mixed slots.
+    fn mixes(&self, replica: ReplicaId) -> bool {
+        !self.primaries.contains(&replica)
     }
 
     /// Records that a chunk has no data, removing its row if it has one.
@@ -296,17 +330,48 @@ impl<'a> Pending<'a> {
         self.settle(replica, chunk, row, Some(old));
     }
 
-    fn in_place(&mut self, replica: ReplicaId, chunk: u32, old: ChunkRow, over: &ChunkOverlay) {
-        let mut row = self.without_changed(replica, chunk, old, over);
-        let place = row.place.expect("planned in place");
+    /// Overwrites the changed blocks in the chunk's own slot, and returns the new row. A small write to an extent slot
+    /// stays there, so that the extent remains contiguous.
+    fn in_place(
+        &mut self,
+        replica: ReplicaId,
+        chunk: u32,
+        old: ChunkRow,
+        over: &ChunkOverlay,
+    ) -> ChunkRow {
+        let mut row = ChunkRow { changed: over.changed, hash: [0; 32], ..old };
+        let home = row.place.expect("planned in place");
+        let mut staying = BTreeSet::new();
         for (first, run) in note_whole(over, &mut row.sums) {
-            self.write(
-                place,
-                u64::from(first) * BLOCK_BYTES,
-                run.into_iter().map(aligned).collect(),
-            );
+            let is_small = run.len() < EXTENT_BLOCKS_MIN && !self.is_cramped;
+            let target = |block: u16| {
+                let spot = row.spot(block).filter(|spot| is_small && spot.slot != home.slot)?;
+                let place = Place { slot: spot.slot, ..home };
+                self.mixed
+                    .extents()
+                    .is_overwritable(place, spot.block)
+                    .then_some((place, spot.block))
+            };
+            let mut blocks = Vec::with_capacity(run.len());
+            for (block, data) in (first..).zip(run) {
+                let (place, there) = target(block).unwrap_or((home, block as u8));
+                staying.extend((place != home).then_some(block));
+                blocks.push((place, there, aligned(data)));
+            }
+            self.write_blocks(&blocks);
         }
-        self.put_row(replica, chunk, row);
+        self.detach_mixed(replica, chunk, &mut row, |block, _| {
+            over.blocks.contains_key(&block.into()) && !staying.contains(&block.into())
+        });
+        row
+    }
+
+    /// Gathers one write for each run of adjacent blocks.
+    fn write_blocks(&mut self, blocks: &[(Place, u8, Bytes)]) {
+        for run in blocks.chunk_by(|a, b| a.0 == b.0 && a.1.checked_add(1) == Some(b.1)) {
+            let pieces = run.iter().map(|(.., data)| data.clone()).collect();
+            self.write(run[0].0, u64::from(run[0].1) * BLOCK_BYTES, pieces);
+        }
     }
 
     /// Returns the updated row, without mixed-slot references for the changed blocks.
@@ -336,7 +401,7 @@ impl<'a> Pending<'a> {
         let place = |spot: Spot| Place { device, slot: spot.slot };
         let called: Vec<_> =
             row.away.extract_if(.., |(block, spot)| wanted(*block, place(*spot))).collect();
-        self.left.extend(called.iter().map(|(_, spot)| (place(*spot), replica, chunk)));
+        self.left.extend(called.iter().map(|(_, spot)| (place(*spot), spot.block, replica, chunk)));
         called
     }
 
@@ -371,7 +436,7 @@ impl<'a> Pending<'a> {
         old: ChunkRow,
         over: &ChunkOverlay,
         spots: Vec<Spot>,
-    ) {
+    ) -> ChunkRow {
         let mut row = self.without_changed(replica, chunk, old, over);
         let device = row.place.expect("planned in place").device;
         let runs = note_whole(over, &mut row.sums);
@@ -380,29 +445,32 @@ impl<'a> Pending<'a> {
             let place = Place { device, slot: spot.slot };
             self.bytes += BLOCK;
             self.mixing.push((place, u64::from(spot.block) * BLOCK_BYTES, aligned(data)));
-            self.mixed.enter(place, replica, chunk);
-            self.entered.push((place, replica, chunk));
+            self.enter(place, spot.block, replica, chunk);
             row.away.push((block as u8, spot));
         }
         row.away.sort_unstable_by_key(|(block, _)| *block);
-        self.put_row(replica, chunk, row);
+        row
     }
 
-    /// Copies a chunk's intact blocks from these mixed slots to its own slot. The destinations are unused, so
-    /// a crash before the commit loses nothing.
+    /// Records that an uncommitted row refers to a block of a mixed slot.
+    fn enter(&mut self, place: Place, block: u8, replica: ReplicaId, chunk: u32) {
+        self.mixed.enter(place, replica, chunk);
+        self.entered.push((place, block, replica, chunk));
+    }
+
+    /// Copies a chunk's intact blocks from mixed slots to its own slot. `source` returns the data, if it is at hand, given
+    /// a block's number and location. The destinations are unused, so a crash before the commit loses nothing.
     pub(super) fn bring_home(
         &mut self,
         replica: ReplicaId,
         chunk: u32,
         mut row: ChunkRow,
-        slots: &BTreeMap<Place, Bytes>,
+        source: impl Fn(u8, Place, u8) -> Option<Bytes>,
     ) {
         let Some(home) = row.place else { return };
         let mut sound = BTreeMap::new();
         for (block, spot) in &row.away {
-            let from = usize::from(spot.block) * BLOCK;
-            let slot = slots.get(&Place { device: home.device, slot: spot.slot });
-            let data = slot.map(|slot| slot.slice(from..from + BLOCK));
+            let data = source(*block, Place { slot: spot.slot, ..home }, spot.block);
             let sum = row.sums[usize::from(*block)];
             if let Some(data) = data.filter(|data| Some(checksum::sum(data)) == sum) {
                 sound.insert(*block, data);
@@ -412,9 +480,8 @@ impl<'a> Pending<'a> {
             return;
         }
         self.detach_mixed(replica, chunk, &mut row, |block, _| sound.contains_key(&block));
-        for (block, data) in sound {
-            self.write(home, u64::from(block) * BLOCK_BYTES, vec![data]);
-        }
+        let blocks = sound.into_iter().map(|(block, data)| (home, block, aligned(&data)));
+        self.write_blocks(&blocks.collect::<Vec<_>>());
         self.put_row(replica, chunk, row);
     }
 
@@ -492,10 +559,10 @@ impl<'a> Pending<'a> {
             let range = first * BLOCK..(last + 1) * BLOCK;
             read_best_effort(device, place.slot, range.start as u64, &mut data[range])?;
         }
-        for &(block, spot) in old.away.iter().filter(|(block, _)| wanted(usize::from(*block))) {
-            let at = usize::from(block) * BLOCK;
-            let from = u64::from(spot.block) * BLOCK_BYTES;
-            read_best_effort(device, spot.slot, from, &mut data[at..at + BLOCK])?;
+        for run in old.away_runs().filter(|run| run.iter().any(|(b, _)| wanted(usize::from(*b)))) {
+            let (block, spot) = run[0];
+            let bytes = &mut data[usize::from(block) * BLOCK..][..run.len() * BLOCK];
+            read_best_effort(device, spot.slot, u64::from(spot.block) * BLOCK_BYTES, bytes)?;
         }
         Ok(())
     }
@@ -570,7 +637,7 @@ impl<'a> Pending<'a> {
     /// Schedules the release of a row's mixed-slot blocks and, unless shared, its slot.
     fn free(&mut self, replica: ReplicaId, chunk: u32, old: &ChunkRow) {
         self.freed.extend(old.place.filter(|_| old.references == 1));
-        self.left.extend(mixed::places(old).map(|place| (place, replica, chunk)));
+        self.left.extend(mixed::places(old).map(|(place, block)| (place, block, replica, chunk)));
     }
 
     fn write(&mut self, place: Place, offset: u64, pieces: Vec<Bytes>) {
@@ -639,10 +706,19 @@ impl<'a> Pending<'a> {
         for place in std::mem::take(&mut self.freed) {
             self.store.release(place);
         }
-        self.entered.clear();
-        for (place, replica, chunk) in std::mem::take(&mut self.left) {
-            self.mixed.leave(place, replica, chunk);
+        for place in std::mem::take(&mut self.promoted) {
+            self.mixed.promoted(self.store, place);
         }
+        // A retried round adopts its extents again, so a block may both leave and enter.
+        let mut entered: Vec<_> = self.entered.drain(..).map(|e| (e.0, e.1)).collect();
+        entered.sort_unstable();
+        let mut vacated = Vec::new();
+        for (place, block, replica, chunk) in std::mem::take(&mut self.left) {
+            self.mixed.leave(place, replica, chunk);
+            vacated
+                .extend(entered.binary_search(&(place, block)).is_err().then_some((place, block)));
+        }
+        self.mixed.extents().vacate(&vacated);
         self.mixed.release(self.store);
         Ok(())
     }

@@ -5,13 +5,14 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
+use bytes::Bytes;
 use tidewater_proto::{
     entry::Payload,
     ids::{Epoch, Position, ReplicaId, Sequence, Token},
     peer::Past,
 };
 
-use super::{BlockRepair, RepairOutcome, Staged, device_failure};
+use super::{BlockRepair, Census, RepairOutcome, Staged, device_failure};
 use crate::store::{
     catalog::{Batch, CatalogError, rows::ChunkRow},
     device::{DeviceError, Reclaim},
@@ -51,6 +52,8 @@ pub(crate) enum Job {
         points: Vec<Freeze>,
         promises: BTreeMap<ReplicaId, (Epoch, Token)>,
         ends: Vec<End>,
+        /// Replicas whose scattered blocks are written in place.
+        primaries: BTreeSet<ReplicaId>,
         /// Maximum number of mixed slots that the free space allows.
         mixed_max: usize,
         /// Set by the shard once client writes are about to wait for this round.
@@ -79,6 +82,10 @@ pub(crate) enum Job {
     },
     /// Empty one mixed slot while the shard is idle.
     Tidy,
+    /// Write these blocks to their chunks' own slots.
+    Defragment(Vec<Fragmented>),
+    /// Raise the directory's format version.
+    Upgrade(u32),
     /// Complete tier moves.
     Switch(Vec<Staged>),
     /// Return free space to the host.
@@ -102,6 +109,14 @@ pub(crate) enum Job {
     },
 }
 
+/// Blocks of a chunk that a read found in mixed slots.
+#[derive(Debug)]
+pub(crate) struct Fragmented {
+    pub(crate) replica: ReplicaId,
+    pub(crate) chunk: u32,
+    pub(crate) blocks: BTreeMap<u8, Bytes>,
+}
+
 /// A chunk from a peer.
 #[derive(Debug)]
 pub(crate) struct Put {
@@ -110,7 +125,7 @@ pub(crate) struct Put {
     pub(crate) changed: Sequence,
     pub(crate) image: Option<Payload>,
     /// The checks of a parity piece.
-    pub(crate) checks: Option<bytes::Bytes>,
+    pub(crate) checks: Option<Bytes>,
     /// Write at background priority.
     pub(crate) aside: bool,
     pub(crate) tag: u64,
@@ -136,14 +151,19 @@ pub(crate) enum Report {
         points: Vec<(ReplicaId, Position)>,
         promises: BTreeMap<ReplicaId, (Epoch, Token)>,
         ended: Vec<(ReplicaId, u64)>,
-        /// Current number of mixed slots.
-        mixed: usize,
+        mixed: Census,
     },
     /// Mixed slots were emptied. `tidied` is set if a `Tidy` job requested it.
     Emptied {
         changed: Vec<Changed>,
-        mixed: usize,
+        mixed: Census,
         tidied: bool,
+    },
+    /// The blocks of this many `reads` have been handled.
+    Defragmented {
+        reads: usize,
+        changed: Vec<Changed>,
+        mixed: Census,
     },
     CopyBegun {
         replica: ReplicaId,
@@ -163,7 +183,7 @@ pub(crate) enum Report {
     Switched {
         outcomes: Vec<(u64, bool)>,
         changed: Vec<Changed>,
-        mixed: usize,
+        mixed: Census,
     },
     Reclaimed,
     Repaired {

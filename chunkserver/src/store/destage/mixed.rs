@@ -5,25 +5,30 @@
 //! Implementation of a Log-Structured File System" (TOCS 1992). Each chunk keeps its own *home* slot, so
 //! emptying a mixed slot needs no free space. Above the limit, those with the fewest live blocks are emptied.
 //!
+//! [Extent slots](crate::store::extent_slots) are mixed slots that the journal writer fills. They read nearly as fast
+//! as a chunk's own slot, so they are emptied only for space or once they are mostly unused.
+//!
 //! This state is derived from the catalog rows, which are authoritative.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::Ordering::Relaxed,
+    ops::Range,
+    sync::Arc,
 };
 
 use tidewater_proto::{geometry::CHUNK_BLOCKS, ids::ReplicaId};
 
 use crate::store::{
     catalog::index::Mapping,
-    catalog::rows::{ChunkRow, Place, Spot},
+    catalog::rows::{ChunkRow, FORMAT_VERSION, Place, Spot},
     device::{Device, Tier},
     directory::Store,
+    extent_slots::{ChunkId, EXTENT_BLOCKS_MIN, ExtentSlots, Hold},
     placement::MIXED_UNITS,
 };
 
-/// Maximum mixed slots per shard. Tracking each takes up to 4 KiB of memory.
+/// Maximum mixed slots per shard, apart from extent slots. Tracking each takes up to 4 KiB of memory.
 pub(super) const MIXED_MAX: usize = 8_192;
 
 /// A chunk with blocks in a mixed slot.
@@ -34,13 +39,41 @@ struct Tenant {
     blocks: u16,
 }
 
+#[derive(Debug, Default)]
+struct Slot {
+    tenants: Vec<Tenant>,
+    blocks: usize,
+    is_extent_slot: bool,
+}
+
+impl Slot {
+    /// Whether an idle shard should empty the slot.
+    fn is_loose(&self) -> bool {
+        !self.is_extent_slot || self.blocks <= CHUNK_BLOCKS / 4
+    }
+}
+
+/// Counts of a shard's mixed slots.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Census {
+    pub(crate) slots: usize,
+    /// Slots that an idle shard should empty.
+    pub(crate) loose: usize,
+}
+
 /// Slots that are to be emptied, and the chunks that have blocks there.
 pub(super) type Emptying = (BTreeSet<Place>, BTreeSet<(ReplicaId, u32)>);
 
 /// A shard's mixed slots: slots that collect single overwritten blocks from many chunks.
 #[derive(Debug, Default)]
 pub(crate) struct Mixed {
-    slots: BTreeMap<Place, Vec<Tenant>>,
+    slots: BTreeMap<Place, Slot>,
+    extents: Arc<ExtentSlots>,
+    /// How many of `slots` are extent slots, and how many of those are not loose.
+    extent_slots: usize,
+    dense: usize,
+    /// During recovery: the slots that journal records refer to, and whether each was free.
+    recovered: BTreeMap<Place, bool>,
     /// By device: the slot that is being filled, and its next block.
     filling: BTreeMap<u16, (u32, usize)>,
     /// Slots that may be empty; `release` checks them.
@@ -52,6 +85,29 @@ pub(crate) struct Mixed {
 }
 
 impl Mixed {
+    pub(crate) fn new(extents: Arc<ExtentSlots>) -> Self {
+        Self { extents, ..Self::default() }
+    }
+
+    pub(super) fn extents(&self) -> &ExtentSlots {
+        &self.extents
+    }
+
+    /// Changes a slot, which is added if it is new, and keeps the counts current.
+    fn change(&mut self, place: Place, change: impl FnOnce(&mut Slot)) {
+        let slot = self.slots.entry(place).or_default();
+        self.extent_slots -= usize::from(slot.is_extent_slot);
+        self.dense -= usize::from(!slot.is_loose());
+        change(slot);
+        self.extent_slots += usize::from(slot.is_extent_slot);
+        self.dense += usize::from(!slot.is_loose());
+    }
+
+    fn remove(&mut self, place: Place) {
+        self.change(place, |slot| slot.is_extent_slot = false);
+        self.slots.remove(&place);
+    }
+
     /// Registers the mixed-slot blocks of a recovered row.
     pub(crate) fn found(&mut self, replica: ReplicaId, chunk: u32, row: &Mapping) {
         for place in row.mixed() {
@@ -59,21 +115,69 @@ impl Mixed {
         }
     }
 
-    /// Adds the recovered slots to their devices' counts. Call this once, after [`found`](Self::found).
-    pub(crate) fn count_found(&self, store: &Store) {
-        for device in self.slots.keys().filter_map(|place| store.device(place.device)) {
-            device.mixed.fetch_add(1, Relaxed);
-        }
+    /// Holds the blocks that a recovered journal record refers to.
+    pub(crate) fn found_hold(&mut self, store: &Store, place: Place, blocks: Range<usize>) -> Hold {
+        let take = || store.device(place.device).is_some_and(|device| device.take(place.slot));
+        self.recovered.entry(place).or_insert_with(take);
+        self.extents.recover_hold(place, blocks)
     }
 
-    /// Number of mixed slots in use.
-    pub(crate) fn len(&self) -> usize {
-        self.slots.len()
+    /// Classifies the recovered slots and adds them to their devices' counts. Call this once, after all replicas.
+    pub(crate) fn finish_recovery(&mut self, store: &Store) {
+        let mut places: Vec<Place> = self.slots.keys().copied().collect();
+        for &place in &places {
+            // The index does not record how a slot was filled, so the size of its pieces decides.
+            let Slot { tenants, blocks, .. } = &self.slots[&place];
+            let has_extents =
+                store.version() >= FORMAT_VERSION && *blocks >= tenants.len() * EXTENT_BLOCKS_MIN;
+            if has_extents || self.extents.contains(place) {
+                self.change(place, |slot| slot.is_extent_slot = true);
+                self.extents.recover_live(place);
+            }
+        }
+        for (place, was_free) in std::mem::take(&mut self.recovered) {
+            if was_free {
+                places.push(place);
+            } else if !self.slots.contains_key(&place) {
+                // The slot has another owner, or its device is gone, so this shard must never free it.
+                self.extents.forget(place);
+            }
+        }
+        places.iter().filter_map(|place| store.device(place.device)).for_each(Device::count_mixed);
+    }
+
+    pub(crate) fn census(&self) -> Census {
+        Census { slots: self.slots.len(), loose: self.slots.len() - self.dense }
+    }
+
+    /// Marks held blocks of an extent slot as live. The caller must then [`enter`](Self::enter) each.
+    pub(super) fn adopt(&mut self, place: Place, blocks: Range<usize>) {
+        self.change(place, |slot| slot.is_extent_slot = true);
+        self.extents.adopt(place, blocks);
+    }
+
+    /// Allocates `blocks` in the chunk's dedicated slot. The caller must then [`enter`](Self::enter) each.
+    pub(super) fn fill_dedicated(
+        &mut self,
+        chunk: ChunkId,
+        device: u16,
+        blocks: &[u16],
+    ) -> Option<Place> {
+        let place = self.extents.fill_dedicated(chunk, device, blocks)?;
+        self.change(place, |slot| slot.is_extent_slot = true);
+        Some(place)
+    }
+
+    /// Forgets an extent slot that has become a chunk's own slot.
+    pub(super) fn promoted(&mut self, store: &Store, place: Place) {
+        self.remove(place);
+        self.extents.forget(place);
+        store.device(place.device).into_iter().for_each(Device::uncount_mixed);
     }
 
     /// Sets the mixed-slot limit and allows skipped slots to be retried.
     pub(crate) fn limit(&mut self, max: usize) {
-        self.max = max.min(MIXED_MAX);
+        self.max = max;
         self.spared.clear();
     }
 
@@ -124,39 +228,46 @@ impl Mixed {
 
     fn begin(&mut self, store: &Store, device: &Device) -> Option<u32> {
         let spared = MIXED_UNITS * store.reserve_unit(device);
-        let fits = self.slots.len() < self.max && device.room().0 > spared;
+        let fits = self.slots.len() < self.max
+            && self.slots.len() - self.extent_slots < MIXED_MAX
+            && device.room().0 > spared;
         if !fits || device.tier() == Tier::Hdd || device.has_failed() {
             return None;
         }
         let slot = device.allocate().ok()?;
         let place = Place { device: device.id, slot };
-        device.mixed.fetch_add(1, Relaxed);
-        self.slots.insert(place, Vec::new());
+        device.count_mixed();
+        self.slots.insert(place, Slot::default());
         self.emptied.insert(place);
         Some(slot)
     }
 
     /// Counts one block of a chunk in a mixed slot. The row may be uncommitted.
     pub(super) fn enter(&mut self, place: Place, replica: ReplicaId, chunk: u32) {
-        let tenants = self.slots.entry(place).or_default();
-        match tenants.last_mut() {
-            Some(last) if (last.replica, last.chunk) == (replica, chunk) => last.blocks += 1,
-            _ => tenants.push(Tenant { replica, chunk, blocks: 1 }),
-        }
+        self.change(place, |slot| {
+            slot.blocks += 1;
+            match slot.tenants.last_mut() {
+                Some(last) if (last.replica, last.chunk) == (replica, chunk) => last.blocks += 1,
+                _ => slot.tenants.push(Tenant { replica, chunk, blocks: 1 }),
+            }
+        });
     }
 
     /// Removes one block of a chunk from a mixed slot's count.
     pub(super) fn leave(&mut self, place: Place, replica: ReplicaId, chunk: u32) {
-        let Some(tenants) = self.slots.get_mut(&place) else { return };
+        let Some(slot) = self.slots.get(&place) else { return };
         let of_chunk = |t: &Tenant| (t.replica, t.chunk) == (replica, chunk);
-        let Some(index) = tenants.iter().position(of_chunk) else { return };
-        tenants[index].blocks -= 1;
-        if tenants[index].blocks == 0 {
-            tenants.swap_remove(index);
-        }
-        if tenants.is_empty() {
+        let Some(index) = slot.tenants.iter().position(of_chunk) else { return };
+        if slot.blocks == 1 {
             self.emptied.insert(place);
         }
+        self.change(place, |slot| {
+            slot.blocks -= 1;
+            slot.tenants[index].blocks -= 1;
+            if slot.tenants[index].blocks == 0 {
+                slot.tenants.swap_remove(index);
+            }
+        });
     }
 
     /// Frees the empty slots that are no longer being filled.
@@ -166,14 +277,15 @@ impl Mixed {
             let slot = filling.get(&place.device);
             slot.is_none_or(|(slot, next)| *slot != place.slot || *next == CHUNK_BLOCKS)
         };
-        for place in self.emptied.extract_if(.., |place| filled(place)) {
-            if self.slots.get(&place).is_some_and(Vec::is_empty) {
-                self.slots.remove(&place);
-                if let Some(device) = store.device(place.device) {
-                    device.release(place.slot);
-                    device.mixed.fetch_sub(1, Relaxed);
-                }
+        for place in self.emptied.extract_if(.., |place| filled(place)).collect::<Vec<_>>() {
+            let Some(slot) = self.slots.get(&place).filter(|slot| slot.blocks == 0) else {
+                continue;
+            };
+            // An extent slot with holds is freed by the shard, when it releases the last one.
+            if !slot.is_extent_slot || self.extents.vacate_all(place).is_some() {
+                store.release_mixed(place);
             }
+            self.remove(place);
         }
         let slots = &self.slots;
         self.filling.retain(|&device, &mut (slot, _)| slots.contains_key(&Place { device, slot }));
@@ -183,12 +295,15 @@ impl Mixed {
     /// `coming` more.
     pub(super) fn surplus(&mut self, coming: usize, most: usize) -> Emptying {
         let too_many = self.slots.len().saturating_sub(self.max);
-        let wanted = (self.slots.len() + coming).saturating_sub(self.max);
+        let for_space = (self.slots.len() + coming).saturating_sub(self.max);
+        let for_memory = (self.slots.len() - self.extent_slots + coming).saturating_sub(MIXED_MAX);
+        let wanted = for_space.max(for_memory);
         if wanted == 0 {
             return Emptying::default();
         }
         let pays = |blocks: usize| blocks <= CHUNK_BLOCKS / 2;
-        let chosen = self.by_blocks().into_iter().take(wanted.min(most)).enumerate();
+        let chosen = self.by_blocks(wanted.min(most), |slot| for_space > 0 || !slot.is_extent_slot);
+        let chosen = chosen.into_iter().enumerate();
         let chosen = chosen.filter(|(i, (blocks, _))| *i < too_many || pays(*blocks));
         let places = chosen.map(|(_, (_, place))| place).collect();
         self.close(places)
@@ -196,16 +311,26 @@ impl Mixed {
 
     /// Selects up to `most` slots with the fewest live blocks.
     pub(super) fn emptiest(&mut self, most: usize) -> Emptying {
-        let places = self.by_blocks().into_iter().take(most).map(|(_, place)| place).collect();
+        let places = self.by_blocks(most, |_| true).into_iter().map(|(_, place)| place).collect();
         self.close(places)
     }
 
-    /// Lists compaction candidates by ascending count of live blocks.
-    fn by_blocks(&self) -> Vec<(usize, Place)> {
-        let blocks = |tenants: &[Tenant]| tenants.iter().map(|t| usize::from(t.blocks)).sum();
-        let slots = self.slots.iter().filter(|(place, _)| !self.spared.contains(place));
+    /// Selects the slot that an idle shard should empty next, if any.
+    pub(super) fn loosest(&mut self) -> Emptying {
+        let places =
+            self.by_blocks(1, Slot::is_loose).into_iter().map(|(_, place)| place).collect();
+        self.close(places)
+    }
+
+    /// Lists the `most` compaction candidates with the fewest live blocks, in ascending order.
+    fn by_blocks(&self, most: usize, wanted: impl Fn(&Slot) -> bool) -> Vec<(usize, Place)> {
+        let slots = self.slots.iter().filter(|(p, slot)| wanted(slot) && !self.spared.contains(p));
         let mut all: Vec<(usize, Place)> =
-            slots.map(|(&place, tenants)| (blocks(tenants), place)).collect();
+            slots.map(|(&place, slot)| (slot.blocks, place)).collect();
+        if most < all.len() {
+            all.select_nth_unstable(most);
+            all.truncate(most);
+        }
         all.sort_unstable();
         all
     }
@@ -214,30 +339,35 @@ impl Mixed {
     fn close(&mut self, places: BTreeSet<Place>) -> Emptying {
         self.filling.retain(|&device, &mut (slot, _)| !places.contains(&Place { device, slot }));
         self.emptied.extend(&places);
-        let tenants = places.iter().flat_map(|place| &self.slots[place]);
+        for &place in &places {
+            self.extents.close(place);
+        }
+        let tenants = places.iter().flat_map(|place| &self.slots[place].tenants);
         let chunks = tenants.map(|tenant| (tenant.replica, tenant.chunk)).collect();
         (places, chunks)
     }
 
     /// Forgets the slots of devices that are out of service.
     pub(super) fn forget(&mut self, failed: &BTreeSet<u16>) {
-        self.slots.retain(|place, _| !failed.contains(&place.device));
+        let lost = self.slots.keys().filter(|place| failed.contains(&place.device));
+        for place in lost.copied().collect::<Vec<_>>() {
+            self.remove(place);
+        }
+        self.extents.forget_devices(failed);
         self.filling.retain(|device, _| !failed.contains(device));
     }
 }
 
-/// Mixed slots in which a chunk has blocks: one for each block.
-pub(super) fn places(row: &ChunkRow) -> impl Iterator<Item = Place> + '_ {
+/// The slot and position of each of a chunk's blocks in mixed slots.
+pub(super) fn places(row: &ChunkRow) -> impl Iterator<Item = (Place, u8)> + '_ {
     let device = row.place.map(|place| place.device);
-    device
-        .into_iter()
-        .flat_map(|device| row.away.iter().map(move |(_, spot)| Place { device, slot: spot.slot }))
+    device.into_iter().flat_map(|device| {
+        row.away.iter().map(move |(_, spot)| (Place { device, slot: spot.slot }, spot.block))
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
     use crate::store::{disk::SimDisk, tests::World};
 
@@ -272,7 +402,7 @@ mod tests {
         mixed.limit(4);
         let first = fill(&mut mixed, &store, 1, 200);
         let second = fill(&mut mixed, &store, 2, 100);
-        assert_eq!((second[55], mixed.len()), (first[0], 2), "the rest of the first slot");
+        assert_eq!((second[55], mixed.census().slots), (first[0], 2), "the rest of the first slot");
         assert_ne!(second[56], first[0]);
         let leave = |mixed: &mut Mixed, places: &[Place], chunk| {
             for &place in places {
@@ -281,13 +411,17 @@ mod tests {
             mixed.release(&store);
         };
         leave(&mut mixed, &first, 1);
-        assert_eq!((mixed.len(), free(&store)), (2, 14), "blocks of another chunk are there");
+        assert_eq!(
+            (mixed.census().slots, free(&store)),
+            (2, 14),
+            "blocks of another chunk are there"
+        );
         leave(&mut mixed, &second, 2);
-        assert_eq!((mixed.len(), free(&store)), (1, 15), "the other one is being filled");
+        assert_eq!((mixed.census().slots, free(&store)), (1, 15), "the other one is being filled");
         let (places, chunks) = mixed.emptiest(1);
         assert!(places.contains(&second[56]) && chunks.is_empty());
         mixed.release(&store);
-        assert_eq!((mixed.len(), free(&store)), (0, 16));
+        assert_eq!((mixed.census().slots, free(&store)), (0, 16));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Destaging: writes applied changes to slots, then updates the catalog, then frees obsolete slots.
 //!
-//! Scattered blocks go to [`mixed`] slots; longer runs are written in place.
+//! Large writes are already in slots, and only their rows change. Of the others, longer runs and the blocks of
+//! primaries are written in place, and scattered blocks go to [`mixed`] slots.
 //!
 //! Overwriting a full block in place is safe: its entry stays in the journal, under a durable commit point,
 //! until the catalog has the new checksum, so recovery rewrites it. A partial block depends on the old
@@ -8,6 +9,7 @@
 
 mod block_repair;
 mod chunk;
+mod compaction;
 mod device_failure;
 mod job;
 mod mixed;
@@ -20,11 +22,7 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
-use tidewater_proto::{
-    aligned::AlignedBuf,
-    geometry::{CHUNK_BLOCKS, CHUNK_BYTES},
-    ids::{Epoch, Position, ReplicaId, Sequence, Token},
-};
+use tidewater_proto::ids::{Epoch, Position, ReplicaId, Sequence, Token};
 
 use super::{
     catalog::{
@@ -38,16 +36,14 @@ use super::{
     directory::Store,
     executor::Worker,
     overlay::Generation,
-    slots::NoSpace,
 };
 pub(crate) use block_repair::BlockRepair;
 pub use block_repair::RepairOutcome;
 use chunk::Pending;
 pub(super) use chunk::read_best_effort;
-pub(crate) use job::{Changed, End, Job, Put, Report};
+pub(crate) use job::{Changed, End, Fragmented, Job, Put, Report};
 pub use job::{Fault, Freeze};
-use mixed::Emptying;
-pub(crate) use mixed::Mixed;
+pub(crate) use mixed::{Census, Mixed};
 pub(crate) use moves::{Move, Mover, Staged, Staging};
 use plan::{NVME, Plan, plan};
 use shortage::Shortage;
@@ -63,10 +59,6 @@ const GATHER_BYTES: usize = 16 << 20;
 const PUTS_MAX: usize = 8;
 /// Maximum rows that consecutive `Write` jobs combine into one batch.
 const WRITES_MAX: usize = 256;
-/// Mixed slots read into memory and emptied in one compaction step.
-const EMPTIED_TOGETHER: usize = 16;
-/// Maximum compaction steps before a job, unless the job is short of slots.
-const EMPTIED_BEFORE: usize = 16;
 
 /// Number of slots that a destage round may allocate before freeing any, given the capacity per shard.
 /// This many are kept free for each shard.
@@ -106,7 +98,8 @@ impl Worker for Destager {
     fn joins(&self, next: &Job) -> bool {
         let (puts, more) = match (self.jobs.back(), next) {
             (Some(Job::PutChunks(puts)), Job::PutChunks(more)) => (puts, more),
-            (Some(Job::Switch(_)), Job::Switch(_)) => return true,
+            (Some(Job::Switch(_)), Job::Switch(_))
+            | (Some(Job::Defragment(_)), Job::Defragment(_)) => return true,
             (Some(Job::Write(rows)), Job::Write(_)) => return rows.len() < WRITES_MAX,
             _ => return false,
         };
@@ -125,6 +118,7 @@ impl Worker for Destager {
         match (self.jobs.back_mut(), job) {
             (Some(Job::PutChunks(puts)), Job::PutChunks(more)) if joins => puts.extend(more),
             (Some(Job::Switch(copies)), Job::Switch(more)) => copies.extend(more),
+            (Some(Job::Defragment(reads)), Job::Defragment(more)) => reads.extend(more),
             (Some(Job::Write(rows)), Job::Write(more)) if joins => rows.extend(more),
             (_, Job::Resume) => self.shortage.resume(),
             (_, job) => self.jobs.push_back(job),
@@ -203,10 +197,10 @@ impl Destager {
     fn run(&mut self, job: &Job) -> Result<Report, Fault> {
         self.deferred.flush(&*self.store.catalog)?;
         match job {
-            Job::Round { frozen, points, promises, ends, urgent, .. } => {
+            Job::Round { frozen, points, promises, ends, primaries, urgent, .. } => {
                 let (changed, points, ended) =
-                    self.round(frozen, points, promises, ends, urgent)?;
-                let (promises, mixed) = (promises.clone(), self.mixed.len());
+                    self.round(frozen, points, promises, ends, (primaries, urgent))?;
+                let (promises, mixed) = (promises.clone(), self.mixed.census());
                 Ok(Report::Round { changed, points, promises, ended, mixed })
             }
             Job::BeginCopy { replica, have, own, point } => {
@@ -240,9 +234,11 @@ impl Destager {
                 }
                 Ok(Report::Written)
             }
-            Job::Tidy => {
-                let emptiest = self.mixed.emptiest(1);
-                self.empty(&emptiest, true)
+            Job::Tidy => self.tidy(),
+            Job::Defragment(reads) => self.defragment(reads),
+            Job::Upgrade(version) => {
+                self.store.upgrade(*version)?;
+                Ok(Report::Written)
             }
             Job::Release { pass, from } => {
                 self.store.catalog.write(vec![journal_row(self.shard, *from)])?;
@@ -263,84 +259,12 @@ impl Destager {
         work: impl FnOnce(&Self, &mut Pending<'_>) -> Result<(), Fault>,
     ) -> Result<Vec<Changed>, Fault> {
         let mut mixed = std::mem::take(&mut self.mixed);
-        let done = Pending::fill(&self.store, &mut mixed, |pending| work(self, pending));
+        let done = Pending::fill(&self.store, &mut mixed, |pending| {
+            pending.is_cramped = self.is_cramped;
+            work(self, pending)
+        });
         self.mixed = mixed;
         done
-    }
-
-    /// Empties a few mixed slots if `job` would exceed their limit. Called repeatedly until it returns
-    /// `None`, which bounds the slots and rows held in memory.
-    fn make_room(&mut self, job: &Job) -> Result<Option<Report>, Fault> {
-        let is_first = self.emptied == 0 && !self.is_cramped;
-        let (coming, chunks) = match job {
-            Job::Round { frozen, mixed_max, .. } => {
-                if is_first {
-                    self.mixed.limit(*mixed_max);
-                }
-                (frozen.blocks() / CHUNK_BLOCKS, frozen.iter().count())
-            }
-            Job::PutChunks(puts) => {
-                if is_first {
-                    self.mixed.lower_limit(puts.len());
-                }
-                (0, puts.len())
-            }
-            _ => return Ok(None),
-        };
-        let surplus = self.mixed.surplus(coming, EMPTIED_TOGETHER);
-        let is_enough = self.emptied >= EMPTIED_BEFORE && !self.is_short(chunks);
-        if surplus.0.is_empty() || is_enough {
-            self.emptied = 0;
-            return Ok(None);
-        }
-        self.emptied += 1;
-        self.empty(&surplus, false).map(Some)
-    }
-
-    /// Whether free slots cannot cover `chunks` plus every shard's spare. Other shards cannot reclaim our
-    /// mixed slots.
-    fn is_short(&self, chunks: usize) -> bool {
-        let free: u64 = self.store.in_service().map(|device| u64::from(device.room().0)).sum();
-        let slack = spare_chunks(self.store.share_chunks()) * self.store.config.shards as u64;
-        free < chunks as u64 + slack
-    }
-
-    /// Empties mixed slots after a device filled up. If there are none, the job is retried once, removals
-    /// first, and then waits for the other shards.
-    fn make_any_room(&mut self, full: NoSpace) -> Result<Report, Fault> {
-        self.emptied = 0;
-        let is_first = !std::mem::replace(&mut self.is_cramped, true);
-        if is_first {
-            self.mixed.limit(0);
-        }
-        let emptiest = self.mixed.emptiest(EMPTIED_TOGETHER);
-        if emptiest.0.is_empty() && !is_first {
-            let surplus = self.store.pool.account(self.shard).others().surplus;
-            let waits = self.store.config.shards > 1 && self.shortage.wait(surplus);
-            return if waits { Ok(Report::Starved) } else { Err(DeviceError::from(full).into()) };
-        }
-        self.empty(&emptiest, false)
-    }
-
-    /// Moves the blocks in these mixed slots to their chunks' own slots. Unreadable or corrupt blocks stay,
-    /// because they may become readable or be repaired later.
-    fn empty(&mut self, (slots, chunks): &Emptying, tidied: bool) -> Result<Report, Fault> {
-        let mut contents = BTreeMap::new();
-        for &place in slots {
-            let mut data = AlignedBuf::stale(CHUNK_BYTES as usize);
-            read_best_effort(self.store.named_device(place.device)?, place.slot, 0, &mut data)?;
-            contents.insert(place, data.freeze());
-        }
-        let changed = self.fill(|this, pending| {
-            for &(replica, chunk) in chunks {
-                if let Some(row) = this.chunk(replica, chunk)? {
-                    pending.bring_home(replica, chunk, row, &contents);
-                }
-            }
-            Ok(())
-        })?;
-        self.mixed.spare(slots);
-        Ok(Report::Emptied { changed, mixed: self.mixed.len(), tidied })
     }
 
     fn begin_copy(
@@ -401,12 +325,13 @@ impl Destager {
         points: &[Freeze],
         promises: &BTreeMap<ReplicaId, (Epoch, Token)>,
         ends: &[End],
-        urgent: &Arc<AtomicBool>,
+        (primaries, urgent): (&BTreeSet<ReplicaId>, &Arc<AtomicBool>),
     ) -> Result<(Vec<Changed>, Vec<(ReplicaId, Position)>, Vec<(ReplicaId, u64)>), Fault> {
         self.note_commits(points.iter().map(|point| (point.replica, point.committed)))?;
         let mut moved = Vec::new();
         let changed = self.fill(|this, pending| {
             pending.urgent = Arc::clone(urgent);
+            pending.primaries.clone_from(primaries);
             let stored = this.destage(frozen, pending, points)?;
             for end in ends {
                 this.drop_chunks(end, pending)?;
@@ -572,13 +497,13 @@ impl Destager {
     fn delete(&mut self, replica: ReplicaId) -> Result<(), Fault> {
         let mut batch = vec![(replica_key(replica), None), (heat_key(replica), None)];
         batch.push((write_ages_key(replica), None));
-        let (mut slots, mut left): (Vec<Place>, Vec<(Place, u32)>) = (Vec::new(), Vec::new());
+        let (mut slots, mut left): (Vec<Place>, Vec<(Place, u8, u32)>) = (Vec::new(), Vec::new());
         self.store.catalog.scan(&chunks_prefix(replica), &mut |key, row| {
             batch.push((key.to_vec(), None));
             // A malformed row has no slot.
             if let (Ok((_, chunk, _)), Ok(row)) = (parse_chunk_key(key), ChunkRow::decode(row)) {
                 slots.extend(row.place);
-                left.extend(mixed::places(&row).map(|place| (place, chunk)));
+                left.extend(mixed::places(&row).map(|(place, block)| (place, block, chunk)));
             }
             Ok(())
         })?;
@@ -590,9 +515,11 @@ impl Destager {
         for place in slots {
             self.store.release(place);
         }
-        for (place, chunk) in left {
+        for &(place, _, chunk) in &left {
             self.mixed.leave(place, replica, chunk);
         }
+        let vacated: Vec<_> = left.iter().map(|&(place, block, _)| (place, block)).collect();
+        self.mixed.extents().vacate(&vacated);
         self.mixed.release(&self.store);
         Ok(())
     }

@@ -140,8 +140,9 @@ impl Mover {
         let device = self.store.named_device(from.device)?;
         let mut data = AlignedBuf::stale((last + 1 - first) * BLOCK);
         device.read_background(from.slot, offset, &mut data)?;
-        for &(block, spot) in &row.away {
-            let bytes = &mut data[(usize::from(block) - first) * BLOCK..][..BLOCK];
+        for run in row.away_runs() {
+            let (block, spot) = run[0];
+            let bytes = &mut data[(usize::from(block) - first) * BLOCK..][..run.len() * BLOCK];
             device.read(spot.slot, u64::from(spot.block) * BLOCK_BYTES, bytes)?;
         }
         for (bytes, sum) in data.chunks_exact_mut(BLOCK).zip(&row.sums[first..]) {
@@ -185,6 +186,6 @@ impl Destager {
             }
             Ok(())
         })?;
-        Ok(Report::Switched { outcomes, changed, mixed: self.mixed.len() })
+        Ok(Report::Switched { outcomes, changed, mixed: self.mixed.census() })
     }
 }

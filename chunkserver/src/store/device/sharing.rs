@@ -50,6 +50,10 @@ impl SharedScheduler {
         self.sole_volume.load(Relaxed) == volume.0
     }
 
+    pub(crate) fn is_contended(&self) -> bool {
+        self.lock().scheduler.is_contended()
+    }
+
     /// Runs `change`, then wakes a shard that can start a request. The `caller` is not woken, and must ask.
     pub(crate) fn with<T>(
         &self,

@@ -1,6 +1,6 @@
 //! Admission control: bounds overlay memory and keeps the journal from filling up.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use tidewater_proto::ids::ReplicaId;
 
@@ -8,7 +8,7 @@ use super::{
     Replica, ShardStore,
     retention::{Reserve, Retention},
 };
-use crate::store::journal::Shape;
+use crate::store::{Execution, Record, journal::Shape};
 
 /// Entries from other primaries may exceed the overlay limit by 1/N.
 const SLACK_SHARE: u64 = 4;
@@ -86,6 +86,21 @@ impl Admission {
 }
 
 impl ShardStore {
+    /// The time until which the journal should delay `records`, if the running round is falling behind. Volumes that
+    /// contend for a device are paced by fair sharing instead, which spares the light ones.
+    pub(super) fn pace(&mut self, records: &[Record]) -> Option<Duration> {
+        // An inline round ends before the next append.
+        let round = self.round.as_mut().filter(|_| self.store.execution == Execution::Threads)?;
+        let is_pressed = self.admission.is_pressed(self.active.bytes(), &self.retention)
+            || self.retention.is_nearly_full();
+        if !is_pressed || self.store.devices().iter().any(|d| d.scheduler().is_contended()) {
+            return None;
+        }
+        let overlay = self.admission.client_limit.saturating_sub(self.active.bytes());
+        let bytes = records.iter().map(Record::payload_bytes).sum();
+        round.pacer.schedule(self.store.time.now(), bytes, overlay.min(self.retention.room_bytes()))
+    }
+
     /// Whether client writes can be admitted. If not, retry after the next `Destaged`.
     pub fn room(&self) -> bool {
         self.admission.admits_client(self.active.bytes(), &self.retention) && !self.failed

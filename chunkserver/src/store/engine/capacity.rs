@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tidewater_proto::{entry::Change, feature_level::SEGMENT_PLANNING, ids::ReplicaId};
 
-use super::{Recovered, ShardStore};
+use super::{Recovered, ShardStore, reservations::Target};
 use crate::store::{
     destage::Job,
     overlay::Generation,
@@ -104,6 +104,7 @@ impl ShardStore {
         let (used, unstored) = self.used_slots();
         let free = self.free_beside(used);
         let surplus = self.mixed_surplus(free);
+        self.limit_extent_slots(free);
         self.drawing.overwrites = 0;
         self.drawing.account.publish(Claim { slots: used + claimed, replicas, surplus });
         let (capacity, shards) = self.limit();
@@ -121,7 +122,10 @@ impl ShardStore {
         for &Recovered { replica, ref entries, .. } in recovered {
             for entry in entries {
                 if let Change::Write { extent, .. } = &entry.change
-                    && self.reserved.place(replica, entry.position).is_none()
+                    && !matches!(
+                        self.reserved.target(replica, entry.position),
+                        Some(Target::Chunk(_))
+                    )
                 {
                     let chunks = extent.chunks().filter(|&chunk| !self.holds(replica, chunk));
                     new.extend(chunks.map(|chunk| (replica, chunk)));

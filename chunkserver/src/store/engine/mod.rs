@@ -12,9 +12,12 @@ mod capacity;
 mod chunk_index;
 mod compaction;
 mod completion;
+mod destaged;
+mod direct;
 mod fragments;
 mod inspect;
 mod integrity;
+mod pacing;
 mod read_path;
 mod recovery;
 mod removal;
@@ -38,6 +41,7 @@ use std::{
 use bytes::Bytes;
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
+    feature_level::SEGMENT_PLANNING,
     geometry::{BadExtent, CHUNK_BYTES, Extent, SNAPSHOT_AREA},
     ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, Token},
     peer::Past,
@@ -47,9 +51,12 @@ use tokio::io::{Interest, unix::AsyncFd};
 use super::{
     catalog::{
         CatalogError, Deferred,
-        rows::{ChunkRow, FORMAT_VERSION, MARKER_KEY, Marker, ReplicaRow, replica_key},
+        rows::{
+            ChunkRow, FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_INDEXED, ReplicaRow,
+            replica_key,
+        },
     },
-    destage::{self, Destager, Fault, Freeze},
+    destage::{self, Census, Destager, Fault, Freeze},
     directory::Store,
     disk::DiskError,
     executor::{Inbox, WorkerPool},
@@ -67,6 +74,7 @@ pub(crate) use capacity::Budget;
 use capacity::Drawing;
 use chunk_index::{ChunkIndex, Mapped};
 pub use completion::{Completion, Failure, ReadError, Ready};
+use pacing::Pacer;
 use read_path::PendingRead;
 pub(super) use recovery::{ReplayedLog, journal_from};
 pub use removal::Salvage;
@@ -152,6 +160,8 @@ struct Replica {
     saved: (Epoch, Token),
     promised: (Epoch, Token),
     transfer: Transfer,
+    /// Offset at which the last appended write ended.
+    write_end: u64,
 }
 
 /// A destage round in progress.
@@ -162,6 +172,7 @@ struct Round {
     points: Vec<(ReplicaId, Sequence)>,
     /// Asks the destager to finish the round sooner, at the expense of journal latency.
     urgent: Arc<AtomicBool>,
+    pacer: Pacer,
 }
 
 /// Storage of one shard.
@@ -202,8 +213,11 @@ pub struct ShardStore {
     /// Cache of recently read blocks and checksums, by block number in the segment. Writes invalidate
     /// entries.
     blocks: Cache<(ReplicaId, u32), (Bytes, u64)>,
-    /// Number of mixed slots at the destager's last report.
-    mixed: usize,
+    /// The mixed slots at the destager's last report.
+    mixed: Census,
+    extent_slots_max: usize,
+    /// Number of reads whose scattered blocks wait for the destager.
+    defragmenting: usize,
     tidying: bool,
     reclaiming: bool,
     tiers: Tiers,
@@ -256,7 +270,11 @@ impl ShardStore {
     pub fn submit(&mut self) {
         self.fetcher.submit(false);
         if self.retention.has_queued() {
-            self.journal.give(writer::Job::Append(self.retention.take_queued()));
+            let records = self.retention.take_queued();
+            if let Some(until) = self.pace(&records) {
+                self.journal.give(writer::Job::Delay(until));
+            }
+            self.journal.give(writer::Job::Append(records));
             self.turn_journal();
         }
     }
@@ -344,15 +362,18 @@ impl ShardStore {
     }
 
     /// Raises the directory's format version if the cluster's feature level allows it. Start-up then trusts the
-    /// catalog's index, and binaries that do not maintain the index refuse the directory. The level also decides
+    /// catalog's index, large writes use extent slots, and older binaries refuse the directory. The level also decides
     /// whether the shard may exceed an equal share of the devices.
     pub fn set_feature_level(&mut self, level: u32) {
         self.drawing.set_feature_level(level);
-        if level > 0 && self.version < FORMAT_VERSION {
-            self.version = FORMAT_VERSION;
-            let marker = Marker { version: self.version, ..self.store.marker.clone() };
-            self.destager
-                .give(destage::Job::Write(vec![(MARKER_KEY.to_vec(), Some(marker.encode()))]));
+        let version = match level {
+            0 => FORMAT_VERSION_BASE,
+            SEGMENT_PLANNING.. => FORMAT_VERSION,
+            _ => FORMAT_VERSION_INDEXED,
+        };
+        if self.version < version {
+            self.version = version;
+            self.destager.give(destage::Job::Upgrade(version));
         }
     }
 
@@ -408,12 +429,24 @@ impl ShardStore {
     ///
     /// A point beyond the applied sequence is ignored, because destaging it would lose the entries in
     /// between.
-    pub fn freeze(&mut self, mut points: Vec<Freeze>) {
+    pub fn freeze(&mut self, points: Vec<Freeze>) {
+        self.freeze_with_primaries(points, BTreeSet::new());
+    }
+
+    /// Like [`freeze`](Self::freeze), but writes the small changes of `primaries` in place. Only primaries serve reads,
+    /// so only their chunks need to stay contiguous.
+    pub(crate) fn freeze_with_primaries(
+        &mut self,
+        mut points: Vec<Freeze>,
+        primaries: BTreeSet<ReplicaId>,
+    ) {
         if self.round.is_some() || self.failed {
             return;
         }
         points.retain(|point| self.replicas.get(&point.replica).is_some_and(|r| r.moves(point)));
-        let mixed_max = self.mixed_max();
+        let free = self.free_chunks();
+        let mixed_max = self.mixed_max(free);
+        self.limit_extent_slots(free);
         self.retention.carry_over(&self.replicas, &mut self.reserved);
         let mut frozen = std::mem::take(&mut self.active);
         self.tiers.slow_writes = 0;
@@ -433,12 +466,15 @@ impl ShardStore {
         done.extend(ends.iter().map(|end| (end.replica, end.at.sequence)));
         let frozen = Arc::new(frozen);
         let urgent = Arc::<AtomicBool>::default();
-        self.round = Some(Round { frozen: frozen.clone(), points: done, urgent: urgent.clone() });
+        let pacer = Pacer::new(self.store.time.now());
+        self.round =
+            Some(Round { frozen: frozen.clone(), points: done, urgent: urgent.clone(), pacer });
         self.destager.give(destage::Job::Round {
             frozen,
             points,
             promises,
             ends,
+            primaries,
             mixed_max,
             urgent,
         });
@@ -545,132 +581,6 @@ impl ShardStore {
         self.failed = true;
         self.retry_parked(out);
     }
-
-    fn destaged(&mut self, report: destage::Report, out: &mut Vec<Completion>) {
-        match report {
-            destage::Report::Emptied { changed, mixed, tidied } => {
-                if tidied {
-                    self.tidying = false;
-                    #[cfg(test)]
-                    {
-                        self.tidied += changed.len();
-                    }
-                }
-                self.remap(&changed);
-                self.mixed = mixed;
-            }
-            destage::Report::Round { changed, points, promises, ended, mixed } => {
-                self.mixed = mixed;
-                self.remap(&changed);
-                for (replica, promise) in promises {
-                    if let Some(state) = self.replicas.get_mut(&replica) {
-                        state.saved = promise;
-                    }
-                }
-                self.finish_round(&points);
-                for (replica, tag) in ended {
-                    if let Some(state) = self.replicas.get_mut(&replica) {
-                        state.transfer.finish();
-                    }
-                    out.push(Completion::CopyEnded { tag });
-                }
-                out.push(Completion::Destaged(points));
-            }
-            destage::Report::CopyBegun { replica, changed, base } => {
-                self.remap(&changed);
-                if let Some(state) = self.replicas.get_mut(&replica) {
-                    state.transfer.start_persisted();
-                    if let Some(base) = base {
-                        state.base = base;
-                        self.release_journal();
-                        self.release_slots();
-                    }
-                }
-            }
-            destage::Report::ChunksPut(done, changed) => {
-                for (replica, chunk, tag) in done {
-                    self.arriving.remove(replica, chunk, tag);
-                    out.push(Completion::ChunkPut { tag });
-                }
-                self.note_devices(&changed);
-            }
-            destage::Report::Staged(copy) => self.destager.give(destage::Job::Switch(vec![copy])),
-            destage::Report::NotMoved { tag } => self.tiers.finish(tag, false),
-            destage::Report::Switched { outcomes, changed, mixed } => {
-                self.mixed = mixed;
-                self.remap(&changed);
-                for (tag, moved) in outcomes {
-                    self.tiers.finish(tag, moved);
-                }
-            }
-            destage::Report::Reclaimed => self.reclaiming = false,
-            destage::Report::Repaired { tag, outcome, changed } => {
-                self.remap(&changed);
-                out.push(Completion::Mended { tag, outcome });
-            }
-            destage::Report::Lost(lost) => {
-                for (replica, left) in lost {
-                    self.give_up(replica, left, out);
-                }
-                self.release_journal();
-            }
-            destage::Report::Deleted { replica } => {
-                self.leaving.remove(&replica);
-                self.release_slots_of(replica);
-                out.push(Completion::Deleted { replica });
-            }
-            destage::Report::Written => {}
-            destage::Report::Starved => self.drawing.is_starved = true,
-            destage::Report::Released(pass) => self.journal.give(writer::Job::Release(pass)),
-            destage::Report::Failed(fault) => self.fail(Failure::Destage(fault), out),
-        }
-        self.retry_parked(out);
-    }
-
-    fn remap(&mut self, changed: &[destage::Changed]) {
-        for change in changed {
-            let place = change.row.as_ref().and_then(|row| row.place);
-            if let Some(place) = place {
-                self.reserved.adopted(change.replica, change.at, place);
-            }
-            let Some(state) = self.replicas.get_mut(&change.replica) else { continue };
-            // A queued peer image supersedes this change, even if the image is older because the transfer
-            // restarted.
-            if self.arriving.contains(change.replica, change.chunk) {
-                continue;
-            }
-            match change.data {
-                Some(data) => {
-                    let device = place.map(|place| place.device);
-                    state.chunks.insert(change.chunk, Mapped { changed: change.at, data, device });
-                }
-                None => {
-                    state.chunks.remove(change.chunk);
-                }
-            }
-            let key = (change.replica, change.chunk);
-            match &change.row {
-                Some(row) => self.rows.insert(key, Arc::clone(row)),
-                None => self.rows.remove(key),
-            }
-        }
-    }
-
-    fn finish_round(&mut self, points: &[(ReplicaId, Position)]) {
-        for (replica, base) in points {
-            if let Some(state) = self.replicas.get_mut(replica) {
-                state.base = *base;
-            }
-        }
-        let Some(round) = self.round.take() else { return };
-        for (replica, released) in round.points {
-            if let Some(state) = self.replicas.get_mut(&replica) {
-                state.released = state.released.max(released);
-            }
-        }
-        self.release_journal();
-        self.release_slots();
-    }
 }
 
 /// Invalidates the cached blocks that an entry changes.
@@ -701,6 +611,7 @@ impl Replica {
             saved: row.promised,
             promised: row.promised,
             transfer: Transfer::recovered(row.copying),
+            write_end: 0,
         }
     }
 

@@ -249,6 +249,10 @@ impl ShardStore {
         match (&found, row) {
             (Found::Blocks(runs), Some(row)) if is_current => {
                 self.keep(&job, runs);
+                let reading = self.reads.get(&job.id);
+                if reading.is_some_and(|read| read.mode == ReadMode::Plain && read.uses_cache) {
+                    self.defragment(&job, &row, runs);
+                }
                 self.rows.insert((job.replica, job.chunk), row);
             }
             (Found::Mismatch, _) => self.rows.remove((job.replica, job.chunk)),

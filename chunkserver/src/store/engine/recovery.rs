@@ -9,13 +9,16 @@ use bytes::Bytes;
 use tidewater_proto::{
     aligned::AlignedBuf,
     entry::{Change, Entry, Payload},
-    geometry::{BLOCK_BYTES, CHUNK_BYTES},
+    geometry::{BLOCK_BYTES, CHUNK_BLOCKS},
     ids::{Epoch, ReplicaId, Sequence, Token},
 };
 
 use super::{
     Admission, Drawing, Mapped, PendingImages, Recovered, Replica, Retention, ShardStore, Ticket,
-    chunk_index::CHUNKS, reservations::Reservations, retention, tiers::Tiers,
+    chunk_index::CHUNKS,
+    reservations::{Reservations, Target},
+    retention,
+    tiers::Tiers,
 };
 use crate::store::{
     catalog::{
@@ -23,7 +26,7 @@ use crate::store::{
         index::{self, Mapping},
         rows::{self, Place, ReplicaRow},
     },
-    destage::{Destager, Mixed},
+    destage::{Census, Destager, Mixed},
     directory::{OpenError, Store},
     disk::{DiskFile, Mode},
     executor::{Inbox, WorkerPool},
@@ -40,11 +43,14 @@ use crate::store::{
     read::reader::Reader,
 };
 
+/// The slot of a payload that is outside the journal, and its first block there.
+type InSlot = Option<(Place, u8)>;
+
 /// One replica's log as replayed from the journal.
 #[derive(Debug, Default)]
 pub(in crate::store) struct ReplayedLog {
     /// Entries above the base, each with its slot if the payload is outside the journal.
-    pub(in crate::store) entries: Vec<(Entry<Payload>, Option<Place>)>,
+    pub(in crate::store) entries: Vec<(Entry<Payload>, InSlot)>,
     commit: Sequence,
     pub(in crate::store) promise: (Epoch, Token),
     /// Index of the first entry found without its predecessors.
@@ -78,7 +84,7 @@ impl ShardStore {
         let mut replicas = BTreeMap::new();
         let mut reserved = Reservations::default();
         let mut left = BTreeMap::new();
-        let mut mixed = Mixed::default();
+        let mut mixed = Mixed::new(Arc::clone(&reserved.extents));
         let mut recovered = Vec::with_capacity(rows.len());
         for (id, row) in rows {
             let mut found = found.remove(&id).unwrap_or_default();
@@ -103,7 +109,7 @@ impl ShardStore {
             } else {
                 replicas.insert(id, replica);
                 for entry in &copy.entries {
-                    let in_slot = reserved.place(id, entry.position).is_some();
+                    let in_slot = reserved.target(id, entry.position).is_some();
                     retention.tails.push(id, entry.clone(), retention::entry_bytes(entry, in_slot));
                 }
             }
@@ -126,15 +132,15 @@ impl ShardStore {
             released,
             deferred.clone(),
         );
-        let scattered = mixed.len();
-        mixed.count_found(store);
+        mixed.finish_recovery(store);
+        let census = mixed.census();
         // The first destage round sets the real limit.
         mixed.limit(usize::MAX);
         let destager = Destager::new(Arc::clone(store), shard, mixed, deferred.clone());
         let mut shard =
             Self::start(store, shard, replicas, retention, (writer, destager), deferred)?;
         (shard.reserved, shard.given_up) = (reserved, given_up);
-        (shard.mixed, shard.leaving, shard.left) = (scattered, leaving, left);
+        (shard.mixed, shard.leaving, shard.left) = (census, leaving, left);
         shard.opened_at = opened_at;
         shard.publish_recovered(&recovered);
         Ok((shard, recovered))
@@ -191,7 +197,9 @@ impl ShardStore {
             deferred,
             version: store.marker.version,
             reclaiming: false,
-            mixed: 0,
+            mixed: Census::default(),
+            extent_slots_max: 0,
+            defragmenting: 0,
             tidying: false,
             #[cfg(test)]
             tidied: 0,
@@ -245,9 +253,9 @@ impl ReplayedLog {
             Record::Promise { epoch, token, .. } => {
                 self.promise = self.promise.max((*epoch, *token));
             }
-            Record::Entry { entry, commit, slot, .. } => {
+            Record::Entry { entry, commit, slot, block, .. } => {
                 self.commit = self.commit.max(*commit);
-                self.add_entry(entry, *slot, row);
+                self.add_entry(entry, slot.map(|slot| (slot, *block)), row);
             }
         }
     }
@@ -265,7 +273,7 @@ impl ReplayedLog {
     /// Adds an entry, truncating any conflicting suffix. Duplicates are ignored; they arise when entries are
     /// re-appended to free the oldest file. Once that file is reused, the remaining originals appear as
     /// orphans until a later record restarts the log at or below them.
-    fn add_entry(&mut self, entry: &Entry<Payload>, slot: Option<Place>, row: &ReplicaRow) {
+    fn add_entry(&mut self, entry: &Entry<Payload>, slot: InSlot, row: &ReplicaRow) {
         let sequence = entry.position.sequence;
         let Some(index) = sequence.0.checked_sub(row.base.sequence.0 + 1) else { return };
         let index = index as usize;
@@ -317,14 +325,22 @@ fn revive(
     let commit = found.commit_point(&row);
     for (mut entry, slot) in found.entries {
         // An abandoned replica's reserved slots may have been reallocated.
-        if let Some(place) = slot.filter(|_| !gone) {
-            let free = !places.contains(&place);
-            if free && store.device(place.device).is_some_and(|device| device.take(place.slot)) {
-                reserved.add(id, entry.position, place, Ticket(0));
-            } else {
-                corrupted |= free;
+        if let Some((place, block)) = slot.filter(|_| !gone) {
+            let first = usize::from(block);
+            let blocks = first..first + entry.change.extent().map_or(0, |e| e.blocks().len());
+            if blocks.end > CHUNK_BLOCKS {
+                corrupted = true;
+            } else if blocks.len() < CHUNK_BLOCKS {
+                let hold = mixed.found_hold(store, place, blocks);
+                reserved.add(id, entry.position, Target::Extent(hold), Ticket(0));
+            } else if !places.contains(&place) {
+                if store.device(place.device).is_some_and(|device| device.take(place.slot)) {
+                    reserved.add(id, entry.position, Target::Chunk(place), Ticket(0));
+                } else {
+                    corrupted = true;
+                }
             }
-            corrupted |= !fetch(store, place, &mut entry);
+            corrupted |= !fetch(store, (place, block), &mut entry);
         }
         entries.push(entry);
     }
@@ -346,11 +362,11 @@ fn revive(
 }
 
 /// Loads an entry's payload from its slot. Returns false if the payload is unreadable or corrupt.
-fn fetch(store: &Store, place: Place, entry: &mut Entry<Payload>) -> bool {
+fn fetch(store: &Store, (place, block): (Place, u8), entry: &mut Entry<Payload>) -> bool {
     let Change::Write { extent, data } = &mut entry.change else { return false };
     let Some(device) = store.device(place.device) else { return false };
-    let mut bytes = AlignedBuf::zeroed(CHUNK_BYTES as usize);
-    if let Err(error) = device.read(place.slot, 0, &mut bytes) {
+    let mut bytes = AlignedBuf::zeroed(extent.blocks().len() * BLOCK_BYTES as usize);
+    if let Err(error) = device.read(place.slot, u64::from(block) * BLOCK_BYTES, &mut bytes) {
         tracing::error!(?place, %error, "failed to read a journal payload from its slot");
         return false;
     }

@@ -1,47 +1,79 @@
-//! Full-chunk writes go directly to fresh slots, and the journal records only their location.
+//! The slots that journal records refer to, and when they are released.
 //!
-//! The slot is reserved when the entry is appended. A destage round adopts it if the entry is locally durable
+//! The slot of a full-chunk write is reserved when the entry is appended. A destage round adopts it if the entry is locally durable
 //! and is the chunk's last change. The chunk row is committed together with the base that covers the entry,
 //! because until then recovery reads the payload from the slot. A slot that is not adopted is freed once the
 //! base covers its entry and no in-flight journal record refers to it.
+//!
+//! A smaller write holds part of an [extent slot](crate::store::extent_slots) until the same point, adopted or not.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tidewater_proto::{
-    entry::{Change, Entry, Payload},
-    geometry::CHUNK_BYTES,
+    entry::{Entry, Payload},
     ids::{Epoch, Position, ReplicaId, Sequence},
 };
 
-use super::{Record, ShardStore, Ticket};
+use super::{ShardStore, Ticket, direct::large_write};
 use crate::store::{
     catalog::rows::Place,
-    destage::spare_chunks,
-    device::Device,
-    directory::Store,
-    placement::{DIRECT_UNITS, sole_unit},
+    extent_slots::{ExtentSlots, Hold},
+    placement::spared_from_mixing,
 };
 
 /// Maximum number of reserved slots per shard.
-const RESERVED_MAX: usize = 256;
-/// A shard may reserve 1/N of a device's slots.
-const DEVICE_SHARE: u32 = 8;
+pub(super) const RESERVED_MAX: usize = 256;
 /// Reserved slots are adopted once their payloads take this much memory.
 const ADOPTED_BYTES: u64 = 16 << 20;
+/// Held extent slots at which a round starts. Later writes need room while it runs.
+const ADOPTED_EXTENT_SLOTS: usize = RESERVED_MAX / 4;
 
-/// A reserved slot that no catalog row refers to yet.
+/// Where the payload of an entry is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Target {
+    /// A slot that no catalog row refers to yet.
+    Chunk(Place),
+    Extent(Hold),
+}
+
+impl Target {
+    pub(super) fn place(self) -> Place {
+        match self {
+            Self::Chunk(place) | Self::Extent(Hold { place, .. }) => place,
+        }
+    }
+
+    /// The payload's first block within the slot.
+    pub(super) fn block(self) -> u8 {
+        match self {
+            Self::Chunk(_) => 0,
+            Self::Extent(hold) => hold.block,
+        }
+    }
+
+    fn is_chunk(self) -> bool {
+        matches!(self, Self::Chunk(_))
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Reserved {
-    place: Place,
+    target: Target,
     ticket: Ticket,
 }
 
 /// Slots reserved by a shard.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
+    pub(super) extents: Arc<ExtentSlots>,
     by_entry: BTreeMap<(ReplicaId, Sequence, Epoch), Reserved>,
-    /// Obsolete slots. Each is held until its record is durable, because the writer may still write to it.
-    leaving: BTreeSet<(Ticket, Place)>,
+    /// Obsolete targets. Each is kept until its record is durable, because the writer may still write to it.
+    leaving: BTreeSet<(Ticket, Target)>,
+    /// Number of full-chunk targets in `by_entry` and `leaving`.
+    chunks: usize,
     /// Number of slots that stay allocated until a restart.
     forgotten: usize,
     #[cfg(test)]
@@ -49,17 +81,19 @@ pub(super) struct Reservations {
 }
 
 impl Reservations {
+    /// Number of slots that journal records refer to.
     pub(super) fn len(&self) -> usize {
-        self.by_entry.len() + self.leaving.len()
+        self.chunks + self.extents.held()
     }
 
-    /// Number of allocated slots that no catalog row accounts for.
+    /// Number of allocated slots that no chunk accounts for, and that compaction cannot free.
     pub(super) fn slots(&self) -> usize {
         self.len() + self.forgotten
     }
 
-    pub(super) fn add(&mut self, replica: ReplicaId, at: Position, place: Place, ticket: Ticket) {
-        self.by_entry.insert((replica, at.sequence, at.epoch), Reserved { place, ticket });
+    pub(super) fn add(&mut self, replica: ReplicaId, at: Position, target: Target, ticket: Ticket) {
+        self.chunks += usize::from(target.is_chunk());
+        self.by_entry.insert((replica, at.sequence, at.epoch), Reserved { target, ticket });
     }
 
     /// Updates the ticket of a re-appended entry, whose payload is rewritten to the same slot.
@@ -73,15 +107,20 @@ impl Reservations {
         self.by_entry.get(&(replica, at.sequence, at.epoch))
     }
 
-    /// Returns an entry's slot. Rewriting the payload there is safe because the bytes are identical.
-    pub(super) fn place(&self, replica: ReplicaId, at: Position) -> Option<Place> {
-        self.find(replica, at).map(|reserved| reserved.place)
+    /// Returns an entry's target. Rewriting the payload there is safe because the bytes are identical.
+    pub(super) fn target(&self, replica: ReplicaId, at: Position) -> Option<Target> {
+        self.find(replica, at).map(|reserved| reserved.target)
     }
 
     /// Ends a reservation now that the row for change `changed` refers to `place`. Rows older than the
     /// reservation refer to a previous use of the slot and are ignored.
     pub(super) fn adopted(&mut self, replica: ReplicaId, changed: Sequence, place: Place) {
-        let adopted = self.take(replica, changed, |reserved| reserved.place == place).count();
+        if self.chunks == 0 {
+            return;
+        }
+        let is_adopted = |reserved: &Reserved| reserved.target == Target::Chunk(place);
+        let adopted = self.take(replica, changed, is_adopted).count();
+        self.chunks -= adopted;
         #[cfg(test)]
         {
             self.adopted += adopted as u64;
@@ -103,42 +142,17 @@ impl Reservations {
     /// Marks the replica's reservations up to `last` as obsolete.
     fn leave(&mut self, replica: ReplicaId, last: Sequence) {
         let left: Vec<Reserved> = self.take(replica, last, |_| true).collect();
-        self.leaving.extend(left.into_iter().map(|reserved| (reserved.ticket, reserved.place)));
+        self.leaving.extend(left.into_iter().map(|reserved| (reserved.ticket, reserved.target)));
     }
 
-    /// Drops a replica's reservations without freeing their slots. Slots on working devices still count as
-    /// used.
+    /// Drops a replica's full-chunk reservations without freeing their slots. Slots on working devices still count as
+    /// used. Holds remain until the replica is deleted.
     pub(super) fn forget(&mut self, replica: ReplicaId, is_in_service: impl Fn(u16) -> bool) {
-        let taken = self.take(replica, Sequence(u64::MAX), |_| true);
-        self.forgotten += taken.filter(|reserved| is_in_service(reserved.place.device)).count();
+        let taken = self.take(replica, Sequence(u64::MAX), |reserved| reserved.target.is_chunk());
+        let devices: Vec<u16> = taken.map(|reserved| reserved.target.place().device).collect();
+        self.chunks -= devices.len();
+        self.forgotten += devices.into_iter().filter(|&device| is_in_service(device)).count();
     }
-}
-
-/// Returns the chunk number if the entry writes exactly one full chunk.
-pub(super) fn whole_chunk(entry: &Entry<Payload>) -> Option<u32> {
-    let Change::Write { extent, .. } = &entry.change else { return None };
-    let whole = extent.len() == CHUNK_BYTES && extent.offset().is_multiple_of(CHUNK_BYTES);
-    whole.then(|| extent.chunks().start)
-}
-
-/// Allocates a slot on the chunk's preferred device if it has ample free space. Slow devices are excluded because
-/// they would stall the journal.
-fn allocate_if_ample(
-    store: &Store,
-    replica: ReplicaId,
-    current: Option<u16>,
-    reserved: usize,
-) -> Option<Place> {
-    let device = store.candidates(replica, current).first().copied();
-    let fits = |device: &&Device| {
-        let (free, slots) = device.room();
-        reserved < (slots / DEVICE_SHARE) as usize
-            && free > DIRECT_UNITS * store.reserve_unit(device)
-    };
-    let usable = |device: &&Device| device.is_unlimited() && !store.is_slow(device);
-    let device = device.filter(usable).filter(fits)?;
-    let slot = device.try_allocate()?;
-    Some(Place { device: device.id, slot })
 }
 
 impl ShardStore {
@@ -153,69 +167,42 @@ impl ShardStore {
         self.reserved.adopted
     }
 
-    /// Directs the record's payload to a reserved slot if it writes a full chunk.
-    pub(super) fn reserve(&mut self, record: &mut Record) {
-        let Record::Entry { replica, entry, slot, .. } = record else { return };
-        let (Some(chunk), Some(state)) = (whole_chunk(entry), self.replicas.get(replica)) else {
-            return;
-        };
-        let known = self.reserved.find(*replica, entry.position).is_some();
-        // A transfer may modify slots while recovery still needs the entries, so keep payloads in the
-        // journal.
-        if known || state.transfer.is_active() || state.transfer.origin().is_some() {
-            return;
-        }
-        let reserved = self.reserved.len();
-        if reserved >= RESERVED_MAX || self.failed || self.lacks_unpromised_slots() {
-            return;
-        }
-        let mapped = state.chunks.get(chunk);
-        let preferred = mapped.and_then(|mapped| mapped.device);
-        if mapped.is_some_and(|mapped| mapped.data) && preferred.is_none() {
-            return;
-        }
-        *slot = allocate_if_ample(&self.store, *replica, preferred, reserved);
-        if let Some(place) = *slot {
-            let ticket = self.retention.next();
-            self.reserved.add(*replica, entry.position, place, ticket);
-            // The shard has already claimed the slot of a new chunk.
-            if self.holds(*replica, chunk) {
-                self.drawing.charge_overwrite();
-            }
-        }
-    }
-
-    /// Whether another reservation might take a slot that a new chunk in the overlay needs. The device counts such
-    /// slots as free. The exact count is slow, and unnecessary while the destage spare covers the reservations.
-    fn lacks_unpromised_slots(&self) -> bool {
-        self.reserved.len() as u64 + 1 >= spare_chunks(self.share_chunks())
-            && self.free_chunks() <= u64::from(DIRECT_UNITS) * sole_unit(self.limit().0)
-    }
-
-    /// Notes in the overlay that an applied entry is durable in its slot, so destaging can adopt the slot.
+    /// Notes in the overlay that an applied entry is durable in its slot, so that destaging can adopt the payload.
     pub(super) fn note_stored(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
         let Some(reserved) = self.reserved.find(replica, entry.position) else { return };
         if self.retention.is_durable(reserved.ticket)
-            && let Some(chunk) = whole_chunk(entry)
+            && let Some((chunk, blocks)) = large_write(entry)
         {
-            self.active.store(replica, chunk, entry.position.sequence, reserved.place);
+            let (changed, blocks) =
+                (entry.position.sequence, blocks.start as u16..blocks.end as u16);
+            match reserved.target {
+                Target::Chunk(place) => self.active.store(replica, chunk, changed, place),
+                Target::Extent(hold) => {
+                    self.active.store_extent((replica, chunk), changed, blocks, hold);
+                }
+            }
         }
     }
 
     /// Whether the overlay holds enough payloads of reserved slots, and few small writes. Delaying the round then
     /// saves nothing, and ties up memory and free slots. On a nearly full device, later chunks would go to the journal.
     pub(super) fn has_slots_to_adopt(&self) -> bool {
-        let large = self.active.large_bytes();
-        self.active.stored_bytes() >= ADOPTED_BYTES && self.active.bytes() <= large + large / 8
+        let (large, stored) = (self.active.large_bytes(), self.active.stored_bytes());
+        stored >= ADOPTED_BYTES && self.active.bytes() <= large + large / 8
+            || stored >= ADOPTED_BYTES / 8 && self.reserved.extents.held() >= ADOPTED_EXTENT_SLOTS
     }
 
-    /// Whether a destage round would free or adopt any reserved slot.
+    /// Whether a destage round would free or adopt any reserved slot. Extent slots count only when space is short:
+    /// they are nearly always held, and frequent rounds would make small writes dearer.
     pub fn has_slots_to_settle(&self) -> bool {
         let settles = |(replica, sequence, _): &(ReplicaId, Sequence, Epoch)| {
             let state = self.replicas.get(replica);
             state.is_some_and(|state| !state.transfer.is_active() && *sequence <= state.applied)
         };
-        self.reserved.by_entry.keys().any(settles)
+        let mut settled = self.reserved.by_entry.iter().filter(|(key, _)| settles(key)).peekable();
+        settled.peek().is_some()
+            && (settled.any(|(_, reserved)| reserved.target.is_chunk())
+                || self.free_chunks() <= spared_from_mixing(self.limit().0))
     }
 
     /// Whether an applied entry's payload is on a failed device. A destage round rewrites it elsewhere.
@@ -223,7 +210,7 @@ impl ShardStore {
         let failed = self.store.failed_devices();
         let is_stranded = |(&(replica, sequence, _), reserved): (&(_, _, _), &Reserved)| {
             let state = self.replicas.get(&replica);
-            failed.contains(&reserved.place.device)
+            failed.contains(&reserved.target.place().device)
                 && state
                     .is_some_and(|state| !state.transfer.is_active() && sequence <= state.applied)
         };
@@ -249,11 +236,21 @@ impl ShardStore {
 
     /// Frees the obsolete slots that no in-flight journal record refers to.
     pub(super) fn free_slots(&mut self) {
-        while let Some(&(ticket, place)) = self.reserved.leaving.first()
+        while let Some(&(ticket, target)) = self.reserved.leaving.first()
             && self.retention.is_durable(ticket)
         {
             self.reserved.leaving.pop_first();
-            self.store.release(place);
+            match target {
+                Target::Chunk(place) => {
+                    self.reserved.chunks -= 1;
+                    self.store.release(place);
+                }
+                Target::Extent(hold) => {
+                    if let Some(unused) = self.reserved.extents.release(hold) {
+                        self.store.release_mixed(unused);
+                    }
+                }
+            }
         }
         self.drawing.limit_overwrites(self.reserved.slots() as u64);
     }
@@ -263,12 +260,13 @@ impl ShardStore {
 mod tests {
     use bytes::Bytes;
     use tidewater_proto::{
-        geometry::Extent,
+        entry::Change,
+        geometry::{CHUNK_BYTES, Extent},
         ids::{SegmentId, Token},
     };
 
     use super::*;
-    use crate::store::tests::World;
+    use crate::store::{Record, engine::direct::is_ample, tests::World};
 
     const ONE: ReplicaId = ReplicaId(1);
 
@@ -282,7 +280,7 @@ mod tests {
 
     fn append(shard: &mut ShardStore, entry: Entry<Payload>) {
         let (segment, commit) = (SegmentId::default(), Sequence(0));
-        shard.append(Record::Entry { replica: ONE, segment, entry, commit, slot: None });
+        shard.append(Record::Entry { replica: ONE, segment, entry, commit, slot: None, block: 0 });
     }
 
     #[test]
@@ -321,7 +319,8 @@ mod tests {
         for sequence in 1..4 {
             let slot = store.devices()[0].allocate().expect("room");
             let at = Position { epoch: Epoch(1), sequence: Sequence(sequence) };
-            shard.reserved.add(ONE, at, Place { device: store.devices()[0].id, slot }, Ticket(0));
+            let place = Place { device: store.devices()[0].id, slot };
+            shard.reserved.add(ONE, at, Target::Chunk(place), Ticket(0));
         }
         shard.release_slots_of(ONE);
         assert_eq!((shard.reserved_slots(), store.devices()[0].room().0), (0, free));
@@ -332,11 +331,11 @@ mod tests {
         let place = Place { device: 1, slot: 5 };
         let at = Position { epoch: Epoch(1), sequence: Sequence(10) };
         let mut reserved = Reservations::default();
-        reserved.add(ONE, at, place, Ticket(1));
+        reserved.add(ONE, at, Target::Chunk(place), Ticket(1));
         reserved.adopted(ONE, Sequence(9), place);
-        assert_eq!(reserved.place(ONE, at), Some(place));
+        assert_eq!(reserved.target(ONE, at), Some(Target::Chunk(place)));
         reserved.adopted(ONE, Sequence(10), place);
-        assert_eq!(reserved.place(ONE, at), None);
+        assert_eq!(reserved.target(ONE, at), None);
     }
 
     #[test]
@@ -357,10 +356,10 @@ mod tests {
         assert!(shard.has_slots_to_adopt() && shard.freeze_wanted());
         (17..20).for_each(|unreserved| shard.apply(ONE, &entry(unreserved)));
         assert!(shard.has_slots_to_adopt(), "journalled chunks do not delay the round");
-        let extent = Extent::new(0, CHUNK_BYTES / 2, CHUNK_BYTES).expect("valid");
+        let extent = Extent::new(0, CHUNK_BYTES / 32, CHUNK_BYTES).expect("valid");
         let data = Payload::new(extent, Bytes::from(vec![1; extent.len() as usize]));
         let change = Change::Write { extent, data };
-        (20..26).for_each(|n| shard.apply(ONE, &Entry { change: change.clone(), ..entry(n) }));
+        (20..116).for_each(|n| shard.apply(ONE, &Entry { change: change.clone(), ..entry(n) }));
         assert!(!shard.has_slots_to_adopt());
     }
 
@@ -369,8 +368,8 @@ mod tests {
         let world = World { capacity_bytes: 1_280 << 20, ..World::new() };
         let store = world.store().expect("opens");
         let take = |slots| (0..slots).all(|_| store.devices()[0].allocate().is_ok());
-        assert!(take(1_024) && allocate_if_ample(&store, ONE, None, 0).is_some());
-        assert!(take(127) && allocate_if_ample(&store, ONE, None, 0).is_none());
+        assert!(take(1_024) && is_ample(&store, &store.devices()[0], 0));
+        assert!(take(128) && !is_ample(&store, &store.devices()[0], 0));
     }
 
     #[test]

@@ -7,7 +7,9 @@ use tidewater_proto::{
     ids::{Epoch, ReplicaId, Sequence, Token},
 };
 
-use super::{Record, Replica, Reservations, ShardStore, Tails, Ticket, writer};
+use super::{
+    Record, Replica, Reservations, ShardStore, Tails, Ticket, reservations::Target, writer,
+};
 use crate::store::{
     destage,
     journal::{
@@ -181,8 +183,9 @@ impl Retention {
             let span = (first.position.sequence, last.position.sequence);
             for entry in tail {
                 let position = entry.position;
-                let slot = reserved.place(replica, position);
-                let again = Record::Entry { replica, segment, entry, commit, slot };
+                let target = reserved.target(replica, position);
+                let (slot, block) = (target.map(Target::place), target.map_or(0, Target::block));
+                let again = Record::Entry { replica, segment, entry, commit, slot, block };
                 self.carried(&again, span);
                 reserved.again(replica, position, self.last());
                 self.queued.push(again);
@@ -277,6 +280,12 @@ impl Retention {
 
     pub(super) fn has_room(&self) -> bool {
         self.free_files() >= self.shape.files / FREE_SHARE
+    }
+
+    /// Bytes that can be appended until [`has_room`](Self::has_room) turns false.
+    pub(super) fn room_bytes(&self) -> u64 {
+        let files = (self.free_files() + 1).saturating_sub(self.shape.files / FREE_SHARE);
+        (files * self.shape.file_bytes).saturating_sub(self.newest_bytes + self.bytes_in_flight)
     }
 
     /// Whether less than half of a file remains until [`has_room`](Self::has_room) turns false.

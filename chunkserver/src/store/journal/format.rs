@@ -22,7 +22,7 @@
 //! A record: u8 kind (1 entry, 2 promise), u8 change (0 activate, 1 write, 2 zero, 3 zero
 //! and discard, 4 code), u8 has operation, u8 payload is in a slot, u32 payload bytes here, u64 replica, u64 volume, u32
 //! segment index, u32 checksums. Entry: u64 epoch, sequence, token, session, number, lowest open, commit, u32
-//! offset, u32 length, where the payload is in a slot u32 device and u32 slot, then the checksums, u64 each.
+//! offset, u32 length, where the payload is in a slot u16 device, u16 first block and u32 slot, then the checksums, u64 each.
 //! A code entry ends with u64 base. Promise: u64 epoch, token.
 //!
 //! The previous batch's summary: u32 file offset in 4096-byte blocks, u32 replica count, then per replica u64
@@ -274,8 +274,8 @@ fn put_before(out: &mut Vec<u8>, before: &Before) {
 
 fn put_record(out: &mut Vec<u8>, record: &Record) {
     match record {
-        Record::Entry { replica, segment, entry, commit, slot } => {
-            put_entry(out, *replica, *segment, entry, *commit, *slot);
+        Record::Entry { replica, segment, entry, commit, slot, block } => {
+            put_entry(out, *replica, *segment, entry, *commit, slot.map(|slot| (slot, *block)));
         }
         Record::Promise { replica, segment, epoch, token } => {
             put_common(out, [2, 0, 0, 0], 0, *replica, *segment, 0);
@@ -307,7 +307,7 @@ fn put_entry(
     segment: SegmentId,
     entry: &Entry<Payload>,
     commit: Sequence,
-    slot: Option<Place>,
+    slot: Option<(Place, u8)>,
 ) {
     let change = match &entry.change {
         Change::Activate => 0,
@@ -330,8 +330,9 @@ fn put_entry(
     let (offset, len) = entry.change.extent().map_or((0, 0), |e| (e.packed_offset(), e.len()));
     out.put_u32(offset);
     out.put_u32(len as u32);
-    if let Some(Place { device, slot }) = slot {
-        out.put_u32(device.into());
+    if let Some((Place { device, slot }, block)) = slot {
+        out.put_u16(device);
+        out.put_u16(block.into());
         out.put_u32(slot);
     }
     out.extend(sums);
@@ -417,8 +418,8 @@ fn decode_record(fields: &mut Fields<'_>, file: &Bytes, at: &mut usize) -> Optio
             let data = file.get(*at..*at + payload_bytes).map(|data| file.slice_ref(data))?;
             *at += payload_bytes.next_multiple_of(BLOCK);
             let marks = [has_op == 1, in_slot == 1];
-            let (entry, commit, slot) = decode_entry(fields, change, marks, data, sums)?;
-            Some(Record::Entry { replica, segment, entry, commit, slot })
+            let (entry, commit, slot, block) = decode_entry(fields, change, marks, data, sums)?;
+            Some(Record::Entry { replica, segment, entry, commit, slot, block })
         }
         2 => {
             let (epoch, token) = (Epoch(fields.u64()?), Token(fields.u64()?));
@@ -434,17 +435,18 @@ fn decode_entry(
     [has_op, in_slot]: [bool; 2],
     data: Bytes,
     sums: usize,
-) -> Option<(Entry<Payload>, Sequence, Option<Place>)> {
+) -> Option<(Entry<Payload>, Sequence, Option<Place>, u8)> {
     let position = Position { epoch: Epoch(fields.u64()?), sequence: Sequence(fields.u64()?) };
     let token = Token(fields.u64()?);
     let op = OpId { session: SessionId(fields.u64()?), number: fields.u64()? };
     let lowest_open = fields.u64()?;
     let commit = Sequence(fields.u64()?);
     let (offset, len) = (fields.u32()?, fields.u32()?);
-    let slot = if in_slot {
-        Some(Place { device: fields.u32()?.try_into().ok()?, slot: fields.u32()? })
+    let (slot, block) = if in_slot {
+        let (device, block) = (fields.u16()?, fields.u16()?.try_into().ok()?);
+        (Some(Place { device, slot: fields.u32()? }), block)
     } else {
-        None
+        (None, 0)
     };
     let sums = Bytes::copy_from_slice(fields.bytes(sums.checked_mul(8)?)?);
     let extent = || Extent::unpack(offset, len).ok();
@@ -460,7 +462,7 @@ fn decode_entry(
         _ => return None,
     };
     let op = has_op.then_some(op);
-    Some((Entry { position, token, op, lowest_open, change }, commit, slot))
+    Some((Entry { position, token, op, lowest_open, change }, commit, slot, block))
 }
 
 #[cfg(test)]
@@ -481,9 +483,16 @@ mod tests {
         let zero =
             Entry { change: Change::Zero { extent, discard: true }, op: None, ..entry.clone() };
         vec![
-            Record::Entry { replica, segment, entry, commit: Sequence(2), slot: None },
+            Record::Entry { replica, segment, entry, commit: Sequence(2), slot: None, block: 0 },
             Record::Promise { replica, segment, epoch: Epoch(3), token: Token(4) },
-            Record::Entry { replica, segment, entry: zero, commit: Sequence(2), slot: None },
+            Record::Entry {
+                replica,
+                segment,
+                entry: zero,
+                commit: Sequence(2),
+                slot: None,
+                block: 0,
+            },
         ]
     }
 
@@ -552,6 +561,19 @@ mod tests {
         }
         let found = decode_records(&Bytes::from(file), &header).expect("readable");
         assert_eq!((found.records, found.lost.len()), (vec![want], 0));
+    }
+
+    #[test]
+    fn the_first_block_of_a_payload_follows_its_device() {
+        let mut record = elsewhere();
+        if let Record::Entry { block, .. } = &mut record {
+            *block = 200;
+        }
+        let file = [&[0; 4096][..], &encode(&stamp(), &before(), &[record]).0.concat()].concat();
+        assert_eq!(file[4096 + FIXED_BYTES + RECORD_BYTES + ENTRY_BYTES..][..4], [3, 0, 200, 0]);
+        let header = decode_header(&file, 4096, 13).expect("a header");
+        let found = decode_records(&Bytes::from(file), &header).expect("readable");
+        assert!(matches!(found.records[..], [Record::Entry { block: 200, .. }]));
     }
 
     const GOLDEN_SLOT_SUM: u64 = 3_049_084_060_586_510_803;

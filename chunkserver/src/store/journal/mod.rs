@@ -37,6 +37,8 @@ pub enum Record {
         commit: Sequence,
         /// Slot that holds the payload, if it is not in the journal.
         slot: Option<Place>,
+        /// Block of `slot` at which the payload starts.
+        block: u8,
     },
     /// A promise to refuse older epochs.
     Promise {
@@ -59,14 +61,25 @@ impl Record {
         }
     }
 
-    /// The slot that its payload goes to, and the payload.
-    pub(crate) fn in_slot(&self) -> Option<(Place, &Payload)> {
+    /// Size of the payload, wherever it is stored.
+    pub(crate) fn payload_bytes(&self) -> u64 {
+        match self {
+            Self::Entry { entry: Entry { change: Change::Write { data, .. }, .. }, .. } => {
+                data.data.len() as u64
+            }
+            Self::Entry { .. } | Self::Promise { .. } => 0,
+        }
+    }
+
+    /// The slot and block that its payload goes to, and the payload.
+    pub(crate) fn in_slot(&self) -> Option<(Place, u8, &Payload)> {
         match self {
             Self::Entry {
                 entry: Entry { change: Change::Write { data, .. }, .. },
                 slot: Some(place),
+                block,
                 ..
-            } => Some((*place, data)),
+            } => Some((*place, *block, data)),
             Self::Entry { .. } | Self::Promise { .. } => None,
         }
     }

@@ -399,7 +399,7 @@ mod tests {
         let entry = Entry { position, token: Token(1), op: None, lowest_open: 0, change };
         let segment = SegmentId::default();
         let replica = ReplicaId(sequence % 3);
-        Record::Entry { replica, segment, entry, commit: Sequence(0), slot: None }
+        Record::Entry { replica, segment, entry, commit: Sequence(0), slot: None, block: 0 }
     }
 
     impl Ring {

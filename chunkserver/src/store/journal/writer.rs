@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeSet, VecDeque},
     io::{self, IoSlice},
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -25,14 +26,16 @@ use crate::store::{
 /// than blocking; above it, blocking would delay reads.
 const LIGHT_BYTES: usize = 128 << 10;
 
-/// Maximum slot payloads per batch, which bounds the delay for later records.
-const SLOTS_MAX: usize = 8;
+/// Maximum size of a batch's slot payloads, which bounds the delay for later records.
+const SLOT_BYTES_MAX: usize = 8 << 20;
 
 /// Work for the journal writer.
 #[derive(Debug)]
 pub(crate) enum Job {
     /// Make these records durable.
     Append(Vec<Record>),
+    /// Start the next batch no earlier than this time.
+    Delay(Duration),
     /// Passes below this one are no longer needed.
     Release(u64),
     /// Write an empty batch to measure latency.
@@ -62,6 +65,7 @@ pub(crate) struct Writer {
     /// First pass still needed.
     released: u64,
     queue: VecDeque<Record>,
+    not_before: Option<Duration>,
     probe: bool,
     broken: bool,
 }
@@ -86,6 +90,7 @@ impl Writer {
             next,
             released,
             queue,
+            not_before: None,
             probe: false,
             broken: false,
         }
@@ -99,8 +104,8 @@ impl Writer {
         for (count, record) in self.queue.iter().enumerate() {
             let (h, p) = record_bytes(record);
             let with = batch_bytes(head + h, payload + p);
-            slots += usize::from(record.in_slot().is_some());
-            if count > 0 && (with > most || count == BATCH_RECORDS_MAX || slots > SLOTS_MAX) {
+            slots += record.in_slot().map_or(0, |(.., payload)| payload.data.len());
+            if count > 0 && (with > most || count == BATCH_RECORDS_MAX || slots > SLOT_BYTES_MAX) {
                 return (count, bytes);
             }
             (head, payload, bytes) = (head + h, payload + p, with);
@@ -120,7 +125,7 @@ impl Writer {
     /// Writes and syncs the payloads bound for slots. If a device fails, redirects its payloads to the
     /// journal and returns false. The device is then out of service, so its slots are never read.
     fn fill_slots(&mut self, count: usize) -> bool {
-        let of = |record: &Record| record.in_slot().map(|(place, _)| place.device);
+        let of = |record: &Record| record.in_slot().map(|(place, ..)| place.device);
         let devices: BTreeSet<u16> = self.queue.iter().take(count).filter_map(of).collect();
         let refused: Vec<u16> = devices
             .into_iter()
@@ -139,12 +144,19 @@ impl Writer {
     fn fill_slots_of(&self, id: u16, count: usize) -> Result<(), DeviceError> {
         let device = self.store.named_device(id)?;
         let payloads = self.queue.iter().take(count).filter_map(Record::in_slot);
-        let payloads: Vec<(u32, [Bytes; 1])> = payloads
-            .filter(|(place, _)| place.device == id)
-            .map(|(place, payload)| (place.slot, [format::aligned(&payload.data)]))
-            .collect();
+        // Payloads that are adjacent in a slot become one write.
+        let (mut writes, mut end): (Vec<(u32, u64, Vec<Bytes>)>, _) = (Vec::new(), None);
+        for (place, block, payload) in payloads.filter(|(place, ..)| place.device == id) {
+            let (at, data) =
+                (u64::from(block) * format::BLOCK as u64, format::aligned(&payload.data));
+            let before = end.replace((place.slot, at + data.len() as u64));
+            match writes.last_mut().filter(|_| before == Some((place.slot, at))) {
+                Some((.., pieces)) => pieces.push(data),
+                None => writes.push((place.slot, at, vec![data])),
+            }
+        }
         let parts: Vec<(u32, u64, &[Bytes])> =
-            payloads.iter().map(|(slot, data)| (*slot, 0, &data[..])).collect();
+            writes.iter().map(|(slot, at, pieces)| (*slot, *at, &pieces[..])).collect();
         device.write(&parts)?;
         device.sync()
     }
@@ -173,7 +185,7 @@ impl Worker for Writer {
     type Report = Result<Written, DiskError>;
 
     fn is_light(&self) -> bool {
-        if !self.deferred.is_empty() {
+        if !self.deferred.is_empty() || self.not_before.is_some() {
             return false;
         }
         let bytes: usize = self.queue.iter().map(|record| record_bytes(record).1).sum();
@@ -184,6 +196,7 @@ impl Worker for Writer {
     fn take(&mut self, job: Job) {
         match job {
             Job::Append(records) => self.queue.extend(records),
+            Job::Delay(until) => self.not_before = self.not_before.max(Some(until)),
             Job::Release(pass) => self.released = self.released.max(pass),
             Job::Probe => self.probe = true,
         }
@@ -193,6 +206,9 @@ impl Worker for Writer {
         let probe = std::mem::take(&mut self.probe);
         if self.queue.is_empty() && !probe || self.broken {
             return None;
+        }
+        if let Some(until) = self.not_before.take() {
+            self.store.time.sleep(until.saturating_sub(self.store.time.now()));
         }
         let (mut count, mut bytes) = self.group();
         if !self.find_place(bytes) {

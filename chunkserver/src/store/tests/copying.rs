@@ -39,7 +39,14 @@ fn position(sequence: u64) -> Position {
 fn log(store: &mut ShardStore, entry: &Entry<Payload>) {
     let commit = Sequence(entry.position.sequence.0 - 1);
     let (replica, segment) = (COPY, segment(COPY));
-    store.append(Record::Entry { replica, segment, entry: entry.clone(), commit, slot: None });
+    store.append(Record::Entry {
+        replica,
+        segment,
+        entry: entry.clone(),
+        commit,
+        slot: None,
+        block: 0,
+    });
 }
 
 fn image(chunk: u32, changed: u64, byte: u8) -> ChunkImage {

@@ -1,6 +1,9 @@
 //! Drives a store as replicas would, and tracks the expected content.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use tidewater_proto::{
@@ -214,12 +217,13 @@ pub(super) struct Driver {
     pub(super) durable: Ticket,
     pub(super) failed: bool,
     pub(super) destaged: usize,
+    pub(super) primaries: BTreeSet<ReplicaId>,
 }
 
 impl Driver {
     pub(super) fn new(store: ShardStore) -> Self {
-        let durable = Ticket(0);
-        Self { store, known: BTreeMap::new(), durable, failed: false, destaged: 0 }
+        let (durable, primaries) = (Ticket(0), BTreeSet::new());
+        Self { store, known: BTreeMap::new(), durable, failed: false, destaged: 0, primaries }
     }
 
     /// Creates replicas 1 to `count`. Returns false on power loss.
@@ -283,7 +287,7 @@ impl Driver {
         }
     }
 
-    fn append(&mut self, replica: ReplicaId, change: Change<Payload>) {
+    pub(super) fn append(&mut self, replica: ReplicaId, change: Change<Payload>) {
         if self.store.room() {
             self.append_anyway(replica, change);
         }
@@ -318,8 +322,14 @@ impl Driver {
         known.log.push(entry.clone());
         let commit = Sequence(known.commit);
         let segment = segment(replica);
-        let ticket =
-            self.store.append(Record::Entry { replica, segment, entry, commit, slot: None });
+        let ticket = self.store.append(Record::Entry {
+            replica,
+            segment,
+            entry,
+            commit,
+            slot: None,
+            block: 0,
+        });
         self.remember(replica, ticket);
         if ticket.0.is_multiple_of(3) {
             self.store.submit();
@@ -374,7 +384,7 @@ impl Driver {
                 Freeze { replica, at, applied, committed: at.sequence }
             })
             .collect();
-        self.store.freeze(points);
+        self.store.freeze_with_primaries(points, self.primaries.clone());
     }
 
     pub(super) fn poll(&mut self) {

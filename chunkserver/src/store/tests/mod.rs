@@ -3,6 +3,7 @@
 mod copying;
 mod crash;
 mod driver;
+mod extents;
 mod faults;
 mod mixed;
 mod model;

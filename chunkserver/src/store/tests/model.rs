@@ -46,7 +46,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// Restarts the store and adopts the recovered log as the expected one.
-fn restart(world: &World, mut driver: Driver, keep: Keep, at: u64) -> (World, Driver) {
+pub(super) fn restart(world: &World, mut driver: Driver, keep: Keep, at: u64) -> (World, Driver) {
     world.clock.crash_at(world.clock.ops() + at);
     driver.freeze();
     driver.poll();

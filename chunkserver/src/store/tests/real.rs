@@ -102,6 +102,7 @@ async fn what_is_written_is_read_before_and_after_destaging_and_a_restart() {
                 entry: entry.clone(),
                 commit,
                 slot: None,
+                block: 0,
             });
         }
         durable(&mut store, last).await;
@@ -193,8 +194,14 @@ async fn a_large_read_joins_displaced_blocks_and_ignores_the_stale_ones_between_
             sequence += 1;
             let entry = entry(sequence, block * 4096, blocks * 4096);
             let (replica, segment, commit) = (REPLICA, segment(), Sequence(0));
-            let record =
-                Record::Entry { replica, segment, entry: entry.clone(), commit, slot: None };
+            let record = Record::Entry {
+                replica,
+                segment,
+                entry: entry.clone(),
+                commit,
+                slot: None,
+                block: 0,
+            };
             // After the first read, the journal's own thread writes these records.
             let ticket = store.append(record);
             durable(&mut store, ticket).await;

@@ -213,6 +213,7 @@ async fn reads_and_moves_on_a_hung_hdd_do_not_stall_the_fast_tier() {
         entry: entry.clone(),
         commit: Sequence(0),
         slot: None,
+        block: 0,
     };
     let ticket = store.append(record);
     durable(&mut store, ticket).await;

@@ -154,7 +154,7 @@ fn a_block_that_the_journal_writes_again_is_no_finding_and_one_it_writes_a_part_
         for entry in [after(4, 0, sectors), after(5, 8 * BLOCK, 1)] {
             let (replica, commit) = (CHUNK.replica, Sequence(entry.position.sequence.0 - 1));
             let segment = driver::segment(replica);
-            store.append(Record::Entry { replica, segment, entry, commit, slot: None });
+            store.append(Record::Entry { replica, segment, entry, commit, slot: None, block: 0 });
             store.submit();
             store.poll(&mut Vec::new());
         }
@@ -309,7 +309,8 @@ async fn fill(dir: &Path) {
     for entry in entries.clone() {
         let commit = Sequence(entry.position.sequence.0 - 1);
         let (replica, segment) = (REPLICA, segment());
-        last = store.append(Record::Entry { replica, segment, entry, commit, slot: None });
+        last =
+            store.append(Record::Entry { replica, segment, entry, commit, slot: None, block: 0 });
     }
     durable(&mut store, last).await;
     store.apply(REPLICA, &entries[0]);

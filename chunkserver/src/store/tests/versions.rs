@@ -47,6 +47,7 @@ fn commit(store: &mut ShardStore, sequence: u64, change: Change<Payload>) -> boo
         entry: entry.clone(),
         commit,
         slot: None,
+        block: 0,
     });
     let mut done = Vec::new();
     store.poll(&mut done);

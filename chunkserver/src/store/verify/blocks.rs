@@ -66,13 +66,18 @@ impl Work<'_> {
     /// Verifies one chunk's blocks, in its own slot and in mixed slots.
     fn slot(&mut self, slots: &SlotsOf, own: u32, holder: &Holder, row: &ChunkRow) {
         let chunk = holder.chunk;
-        let at_once = slots.file.read(own, 0, &mut self.chunk).is_ok();
+        let at_once = slots.file.read(own, 0, &mut self.chunk).is_ok()
+            && row.away_runs().all(|run| {
+                let (block, spot) = run[0];
+                let bytes = &mut self.chunk[usize::from(block) * BLOCK..][..run.len() * BLOCK];
+                slots.file.read(spot.slot, u64::from(spot.block) * BLOCK_BYTES, bytes).is_ok()
+            });
         let mut alone = AlignedBuf::zeroed(BLOCK);
         for block in 0..CHUNK_BLOCKS as u16 {
             let Some(Spot { slot, block: there }) = row.spot(block) else { continue };
             let from = usize::from(there) * BLOCK;
-            let stored = if at_once && slot == own {
-                &self.chunk[from..from + BLOCK]
+            let stored = if at_once {
+                &self.chunk[usize::from(block) * BLOCK..][..BLOCK]
             } else if let Err(error) = slots.file.read(slot, from as u64, &mut alone) {
                 let device = slots.name.clone();
                 self.bad(Finding::Unreadable { chunk, device, slot, block, error }, holder);
@@ -106,12 +111,16 @@ impl Work<'_> {
                 continue;
             }
             for (entry, place) in &found.entries {
-                let Some(place) = *place else { continue };
-                let foreign = table
-                    .holder(place)
-                    .is_none_or(|h| h.mixed || h.rows > 0 && h.chunk.replica != replica);
-                let is_there = !foreign && named.insert(place);
-                if !is_there || !matches!(is_in(table, place, entry), Ok(true)) {
+                let Some((place, first)) = *place else { continue };
+                let len = entry.change.extent().map_or(0, |extent| extent.blocks().len());
+                // A full chunk has a slot to itself, whereas extents share mixed slots.
+                let foreign = table.holder(place).is_none_or(|h| match len {
+                    CHUNK_BLOCKS => h.mixed || h.rows > 0 && h.chunk.replica != replica,
+                    _ => h.rows > 0,
+                });
+                let mut blocks = usize::from(first)..usize::from(first) + len;
+                let is_there = !foreign && blocks.all(|block| named.insert((place, block)));
+                if !is_there || !matches!(is_in(table, (place, first), entry), Ok(true)) {
                     let sequence = entry.position.sequence;
                     self.report.findings.add(Finding::Payload { replica, sequence, place });
                     let copy = &mut self.report.copies[self.copies[&replica]];
@@ -123,11 +132,15 @@ impl Work<'_> {
 }
 
 /// Whether the payload of an entry is in a slot.
-fn is_in(table: &SlotTable, place: Place, entry: &Entry<Payload>) -> Result<bool, DiskError> {
+fn is_in(
+    table: &SlotTable,
+    (place, first): (Place, u8),
+    entry: &Entry<Payload>,
+) -> Result<bool, DiskError> {
     let Change::Write { extent, data } = &entry.change else { return Ok(false) };
     let Some(slots) = table.devices.get(&place.device) else { return Ok(false) };
-    let mut bytes = AlignedBuf::zeroed(CHUNK_BYTES as usize);
-    slots.file.read(place.slot, 0, &mut bytes)?;
+    let mut bytes = AlignedBuf::zeroed(extent.blocks().len() * BLOCK);
+    slots.file.read(place.slot, u64::from(first) * BLOCK_BYTES, &mut bytes)?;
     let data = Payload { data: bytes.freeze(), sums: data.sums.clone() };
     Ok(data.verify(*extent).is_ok())
 }

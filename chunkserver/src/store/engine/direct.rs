@@ -1,0 +1,154 @@
+//! Chooses the slot for the payload of a large write, so that the journal records only its location.
+
+use std::ops::Range;
+
+use tidewater_proto::{
+    entry::{Change, Entry, Payload},
+    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, Extent},
+    ids::ReplicaId,
+};
+
+use super::{
+    Record, ShardStore,
+    reservations::{RESERVED_MAX, Target},
+};
+use crate::store::{
+    catalog::rows::{FORMAT_VERSION, Place},
+    destage::spare_chunks,
+    device::Device,
+    directory::Store,
+    extent_slots::{ChunkId, EXTENT_BLOCKS_MIN, Hold},
+    placement::{DIRECT_UNITS, sole_unit},
+};
+
+/// A shard may reserve 1/N of a device's slots.
+const DEVICE_SHARE: u32 = 8;
+
+/// Returns the chunk, and the blocks within it, if the entry is a large write of full blocks in one chunk.
+pub(super) fn large_write(entry: &Entry<Payload>) -> Option<(u32, Range<usize>)> {
+    let Change::Write { extent, .. } = &entry.change else { return None };
+    let first = (extent.offset() % CHUNK_BYTES / BLOCK_BYTES) as usize;
+    let blocks = first..first + extent.blocks().len();
+    let is_large = blocks.len() >= EXTENT_BLOCKS_MIN
+        && blocks.end <= CHUNK_BLOCKS
+        && extent.len() == blocks.len() as u64 * BLOCK_BYTES;
+    is_large.then(|| (extent.chunks().start, blocks))
+}
+
+/// The chunk's preferred device. Slow devices are excluded because they would stall the journal.
+fn fast_device(store: &Store, replica: ReplicaId, current: Option<u16>) -> Option<&Device> {
+    let device = store.candidates(replica, current).first().copied();
+    device.filter(|device| device.is_unlimited() && !store.is_slow(device))
+}
+
+/// Whether the device has ample free space for another of the shard's `reserved` slots.
+pub(super) fn is_ample(store: &Store, device: &Device, reserved: usize) -> bool {
+    let (free, slots) = device.room();
+    reserved < (slots / DEVICE_SHARE) as usize && free > DIRECT_UNITS * store.reserve_unit(device)
+}
+
+impl ShardStore {
+    /// Directs the payload of a large write to a slot, if there is room.
+    pub(super) fn reserve(&mut self, record: &mut Record) {
+        let Record::Entry { replica, entry, slot, block, .. } = record else { return };
+        let (Change::Write { extent, .. }, Some(state)) =
+            (&entry.change, self.replicas.get_mut(replica))
+        else {
+            return;
+        };
+        let follows = std::mem::replace(&mut state.write_end, extent.end()) == extent.offset();
+        let Some((chunk, blocks)) = large_write(entry) else { return };
+        // A transfer may modify slots while recovery still needs the entries, so keep payloads in the
+        // journal.
+        if state.transfer.is_active() || state.transfer.origin().is_some() {
+            return;
+        }
+        let mapped = state.chunks.get(chunk).filter(|mapped| mapped.data);
+        let current = mapped.and_then(|mapped| mapped.device);
+        let is_known = self.reserved.target(*replica, entry.position).is_some();
+        if is_known || self.failed || mapped.is_some() && current.is_none() {
+            return;
+        }
+        let Some(device) = fast_device(&self.store, *replica, current) else { return };
+        let before = self.reserved.len();
+        let target = if blocks.len() == CHUNK_BLOCKS {
+            self.may_reserve(device).then(|| allocate(device)).flatten().map(Target::Chunk)
+        } else {
+            let is_stream = mapped.is_none() || self.starts_chunk(*replica, *extent, follows);
+            self.hold_extent(device, (*replica, chunk), blocks, is_stream).map(Target::Extent)
+        };
+        let Some(target) = target else { return };
+        (*slot, *block) = (Some(target.place()), target.block());
+        self.reserved.add(*replica, entry.position, target, self.retention.next());
+        // The shard has already claimed the slot of a new chunk, but not an extent slot beside it.
+        let is_claimed = matches!(target, Target::Chunk(_)) && !self.holds(*replica, chunk);
+        if self.reserved.len() > before && !is_claimed {
+            self.drawing.charge_overwrite();
+        }
+    }
+
+    /// Whether a sequential stream enters a chunk with this write. Its first blocks may have come in a small write.
+    /// A write to the start of a segment counts as one, because the stream would come from another replica.
+    fn starts_chunk(&self, replica: ReplicaId, extent: Extent, follows: bool) -> bool {
+        let previous = extent.chunks().start.checked_sub(1);
+        extent.offset() % CHUNK_BYTES < EXTENT_BLOCKS_MIN as u64 * BLOCK_BYTES
+            && (follows
+                || previous.is_none_or(|c| self.reserved.extents.has_dedicated((replica, c))))
+    }
+
+    /// Holds blocks of an extent slot. `is_stream` asks for a dedicated one.
+    fn hold_extent(
+        &self,
+        device: &Device,
+        chunk: ChunkId,
+        blocks: Range<usize>,
+        is_stream: bool,
+    ) -> Option<Hold> {
+        if self.store.version() < FORMAT_VERSION || !device.is_quick() || device.is_draining() {
+            return None;
+        }
+        let (slots, len) = (&self.reserved.extents, blocks.len());
+        let has_dedicated = slots.has_dedicated(chunk);
+        if !has_dedicated
+            && !is_stream
+            && let Some(hold) = slots.hold_next(device.id, len)
+        {
+            return Some(hold);
+        }
+        if !self.may_reserve(device) {
+            return None;
+        }
+        let open = || allocate(device).inspect(|_| device.count_mixed());
+        if has_dedicated {
+            let hold = slots.hold_dedicated(chunk, device.id, blocks);
+            if let Some(hold) = hold.or_else(|| slots.hold_next(device.id, len)) {
+                return Some(hold);
+            }
+        } else if is_stream {
+            return Some(slots.open_dedicated(open()?, chunk, blocks));
+        }
+        slots.hold_reused(device.id, len).or_else(|| {
+            let place = (slots.len() < self.extent_slots_max).then(open)??;
+            Some(slots.open_shared(place, len))
+        })
+    }
+
+    /// Whether the shard may tie up another slot of `device` until the next destage round.
+    fn may_reserve(&self, device: &Device) -> bool {
+        let reserved = self.reserved.len();
+        reserved < RESERVED_MAX
+            && is_ample(&self.store, device, reserved)
+            && !self.lacks_unpromised_slots()
+    }
+
+    /// Whether another reservation might take a slot that a new chunk in the overlay needs. The device counts such
+    /// slots as free. The exact count is slow, and unnecessary while the destage spare covers the reservations.
+    fn lacks_unpromised_slots(&self) -> bool {
+        self.reserved.len() as u64 + 1 >= spare_chunks(self.share_chunks())
+            && self.free_chunks() <= u64::from(DIRECT_UNITS) * sole_unit(self.limit().0)
+    }
+}
+
+fn allocate(device: &Device) -> Option<Place> {
+    Some(Place { device: device.id, slot: device.try_allocate()? })
+}
