@@ -128,7 +128,9 @@ fn random_large_writes_reach_the_disk_once_and_reuse_their_space() {
     let mut driver = filled(&world, SEGMENT_PLANNING);
     let bytes = device_bytes(&mut driver, |driver| {
         for n in 0..256 {
-            write(driver, n * 11 % 32 * 16, 16);
+            // No write starts a chunk, where it could pass for a stream.
+            let piece = n * 11 % 30;
+            write(driver, piece / 15 * 256 + (1 + piece % 15) * 16, 16);
             if n % 8 == 7 {
                 destage(driver);
             }
@@ -137,7 +139,7 @@ fn random_large_writes_reach_the_disk_once_and_reuse_their_space() {
     assert_eq!((driver.known[&ONE].commit, bytes), (2 + 256, 256 * (64 << 10)));
     assert!(allocated(&driver) <= 2 + 4, "{} slots for 16 MiB of overwrites", allocated(&driver));
     assert!(device_bytes(&mut driver, settle) <= CHUNK_BYTES * 5 / 4, "one sparse slot at most");
-    assert!(away(&world) >= 448, "idle compaction leaves the extents alone");
+    assert!(away(&world) >= 30 * 16 - 64, "idle compaction leaves the extents alone");
     check(&mut driver);
 }
 
