@@ -33,6 +33,7 @@ mod history;
 mod holders;
 mod image;
 mod inherited;
+mod large_writes;
 mod limited;
 mod limits;
 mod lost_device;
