@@ -43,13 +43,13 @@ struct Tenant {
 struct Slot {
     tenants: Vec<Tenant>,
     blocks: usize,
-    is_extent_slot: bool,
+    takes_extents: bool,
 }
 
 impl Slot {
     /// Whether an idle shard should empty the slot.
     fn is_loose(&self) -> bool {
-        !self.is_extent_slot || self.blocks <= CHUNK_BLOCKS / 4
+        !self.takes_extents || self.blocks <= CHUNK_BLOCKS / 4
     }
 }
 
@@ -96,15 +96,15 @@ impl Mixed {
     /// Changes a slot, which is added if it is new, and keeps the counts current.
     fn change(&mut self, place: Place, change: impl FnOnce(&mut Slot)) {
         let slot = self.slots.entry(place).or_default();
-        self.extent_slots -= usize::from(slot.is_extent_slot);
+        self.extent_slots -= usize::from(slot.takes_extents);
         self.dense -= usize::from(!slot.is_loose());
         change(slot);
-        self.extent_slots += usize::from(slot.is_extent_slot);
+        self.extent_slots += usize::from(slot.takes_extents);
         self.dense += usize::from(!slot.is_loose());
     }
 
     fn remove(&mut self, place: Place) {
-        self.change(place, |slot| slot.is_extent_slot = false);
+        self.change(place, |slot| slot.takes_extents = false);
         self.slots.remove(&place);
     }
 
@@ -131,7 +131,7 @@ impl Mixed {
             let has_extents =
                 store.version() >= FORMAT_VERSION && *blocks >= tenants.len() * EXTENT_BLOCKS_MIN;
             if has_extents || self.extents.contains(place) {
-                self.change(place, |slot| slot.is_extent_slot = true);
+                self.change(place, |slot| slot.takes_extents = true);
                 self.extents.recover_live(place);
             }
         }
@@ -152,7 +152,7 @@ impl Mixed {
 
     /// Marks held blocks of an extent slot as live. The caller must then [`enter`](Self::enter) each.
     pub(super) fn adopt(&mut self, place: Place, blocks: Range<usize>) {
-        self.change(place, |slot| slot.is_extent_slot = true);
+        self.change(place, |slot| slot.takes_extents = true);
         self.extents.adopt(place, blocks);
     }
 
@@ -164,7 +164,7 @@ impl Mixed {
         blocks: &[u16],
     ) -> Option<Place> {
         let place = self.extents.fill_dedicated(chunk, device, blocks)?;
-        self.change(place, |slot| slot.is_extent_slot = true);
+        self.change(place, |slot| slot.takes_extents = true);
         Some(place)
     }
 
@@ -282,7 +282,7 @@ impl Mixed {
                 continue;
             };
             // An extent slot with holds is freed by the shard, when it releases the last one.
-            if !slot.is_extent_slot || self.extents.vacate_all(place).is_some() {
+            if !slot.takes_extents || self.extents.vacate_all(place).is_some() {
                 store.release_mixed(place);
             }
             self.remove(place);
@@ -302,7 +302,7 @@ impl Mixed {
             return Emptying::default();
         }
         let pays = |blocks: usize| blocks <= CHUNK_BLOCKS / 2;
-        let chosen = self.by_blocks(wanted.min(most), |slot| for_space > 0 || !slot.is_extent_slot);
+        let chosen = self.by_blocks(wanted.min(most), |slot| for_space > 0 || !slot.takes_extents);
         let chosen = chosen.into_iter().enumerate();
         let chosen = chosen.filter(|(i, (blocks, _))| *i < too_many || pays(*blocks));
         let places = chosen.map(|(_, (_, place))| place).collect();

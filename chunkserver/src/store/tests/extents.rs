@@ -326,7 +326,9 @@ proptest! {
         settle(&mut driver);
         check(&mut driver);
         prop_assert_eq!(texts(&look(&world)), [""; 0]);
-        [1, 2].into_iter().for_each(|replica| driver.store.delete(ReplicaId(replica)));
+        for replica in [1, 2] {
+            driver.store.delete(ReplicaId(replica));
+        }
         driver.poll();
         settle(&mut driver);
         prop_assert_eq!((allocated(&driver), driver.store.reserved_slots()), (0, 0));
