@@ -15,10 +15,10 @@ const ROUNDS: u8 = 24;
 const LIMIT: Duration = Duration::from_mins(1);
 
 fn write_all(disk: &blocking::Disk<tidewater_client::Volume>, value: u8) {
-    // Use small writes, because full-chunk writes bypass the journal.
-    const PIECE: u64 = 32;
+    // Use small writes, because writes of 64 KiB and more bypass the journal.
+    const PIECE: u64 = 15;
     for first in (0..BLOCKS).step_by(PIECE as usize) {
-        let data = vec![value; PIECE as usize * BLOCK];
+        let data = vec![value; PIECE.min(BLOCKS - first) as usize * BLOCK];
         disk.write_at(first * BLOCK as u64, data).expect("written");
     }
 }
