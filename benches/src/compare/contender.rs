@@ -179,7 +179,7 @@ impl Contender {
         Ok(Turn { job, switches, sustained: Some(sustained) })
     }
 
-    /// Starts a writer that runs until it is dropped.
+    /// Starts a background write load, which stops when the returned process handle is dropped.
     fn start_writer(&self, device: &Device, writes: Writes) -> anyhow::Result<Child> {
         let mut command = device.writer(writes);
         command.args(["--time_based", "--runtime=24h"]);

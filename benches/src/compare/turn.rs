@@ -7,7 +7,7 @@ use crate::fio::Job;
 /// One run of a job on one store.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Turn {
-    /// What fio measured, without deferred work.
+    /// Throughput and latency as fio reports them, excluding work that the store defers.
     pub(super) job: Job,
     /// Context switches of the servers while the job ran.
     pub(super) switches: f64,
@@ -20,7 +20,7 @@ pub(super) struct Turn {
 pub(super) struct Sustained {
     /// Bytes written, as a multiple of the store's write buffer.
     pub(super) multiple: f64,
-    /// Whether the time limit ended the job before it had written the amount.
+    /// Whether the job hit its time limit before it had written enough to reach steady state.
     pub(super) is_cut_short: bool,
     /// See [`worst_windows`](super::smoothness::worst_windows).
     pub(super) worst_windows: [Option<f64>; 2],

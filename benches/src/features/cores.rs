@@ -100,7 +100,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Exports a new, filled volume from a gateway of its own. Also returns the gateway's process id.
+/// Creates and prefills a volume, and exports it from a dedicated gateway. The result includes the gateway's pid.
 fn export(
     cluster: &mut Cluster,
     volume: &str,

@@ -50,7 +50,7 @@ struct Slot {
 pub(crate) struct Attempts {
     slots: RefCell<Vec<Slot>>,
     free: RefCell<Vec<u32>>,
-    /// The most attempts at once since [`Self::take_peak`].
+    /// Peak number of concurrent attempts since the last [`Self::take_peak`].
     peak: Cell<usize>,
     tick: Cell<u64>,
     /// The last timer tick with a request in flight. The timer pauses once the session has been idle for a while.

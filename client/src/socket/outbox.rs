@@ -135,7 +135,7 @@ impl Outbox {
         Ok(bytes)
     }
 
-    /// Writes as much as the socket accepts, and records the progress in the same poll.
+    /// Writes as much as the socket accepts. Progress is recorded in the same poll, so cancellation cannot lose it.
     fn poll_write_to(
         &mut self,
         context: &mut Context<'_>,

@@ -109,7 +109,7 @@ pub(crate) enum Job {
     },
 }
 
-/// Blocks of a chunk that a read found in mixed slots.
+/// Data that a client read fetched from mixed slots, to be rewritten to the chunk's own slot.
 #[derive(Debug)]
 pub(crate) struct Fragmented {
     pub(crate) replica: ReplicaId,

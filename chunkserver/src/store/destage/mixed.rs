@@ -115,7 +115,7 @@ impl Mixed {
         }
     }
 
-    /// Holds the blocks that a recovered journal record refers to.
+    /// Reserves the blocks that contain a recovered journal record's payload, so that they are not reused.
     pub(crate) fn found_hold(&mut self, store: &Store, place: Place, blocks: Range<usize>) -> Hold {
         let take = || store.device(place.device).is_some_and(|device| device.take(place.slot));
         self.recovered.entry(place).or_insert_with(take);

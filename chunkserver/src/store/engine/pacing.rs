@@ -43,7 +43,7 @@ mod tests {
     const WRITE: u64 = 128 << 10;
     const SERVICE: Duration = Duration::from_micros(250);
 
-    /// The latency of each write of one writer, and the room left, after a round of this length.
+    /// Simulates one writer during a destage round. Returns each write's latency and the free bytes at the end.
     fn run(round: Duration) -> (Vec<Duration>, u64) {
         let (mut now, mut room, mut latencies) = (Duration::ZERO, ROOM, Vec::new());
         let mut pacer = Pacer::new(now);

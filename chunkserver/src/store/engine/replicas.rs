@@ -75,7 +75,7 @@ impl Replicas {
         [&mut self.touched, &mut self.unsaved, &mut self.receiving, &mut self.storing]
     }
 
-    /// Brings the indexes up to date. This affects only the cost of the queries, and not their results.
+    /// Prunes stale index entries. Queries filter them out anyway, so this only makes queries faster.
     pub(super) fn settle(&mut self) {
         for id in std::mem::take(&mut self.touched) {
             let replica = &self.all[&id];
