@@ -1,14 +1,10 @@
-//! Writes the chunks of one round: gathers data, then commits rows, then frees slots.
+//! Places the chunks of one round: gathers their writes, then commits rows, then frees slots.
 
 mod extents;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -21,10 +17,11 @@ use tidewater_proto::{
 };
 
 use super::{
-    Changed, Fault, GATHER_BYTES, Put,
+    Changed, Fault, Put,
     mixed::{self, Mixed},
     plan::{HDD, NVME, Plan, is_scattered, plan, written},
-    spare_chunks,
+    read_best_effort, spare_chunks,
+    writes::Writes,
 };
 use crate::store::{
     catalog::{
@@ -40,11 +37,6 @@ use crate::store::{
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// Most blocks in flight to mixed slots, because more would delay the journal.
-const MIXED_PIECE_BLOCKS: usize = (256 << 10) / BLOCK;
-/// The same limit for an urgent round. Beside large client writes, each piece queues behind megabytes of their data,
-/// so that small pieces would make the round last for seconds.
-const URGENT_PIECE_BLOCKS: usize = (4 << 20) / BLOCK;
 /// Maximum rows per catalog commit. Each commit costs two syncs. Tests commit after each chunk to exercise every
 /// crash point.
 const ROWS_PER_COMMIT_MAX: u64 = if cfg!(test) { 1 } else { 1_024 };
@@ -102,12 +94,7 @@ fn is_all_new(old: Option<&ChunkRow>, over: &ChunkOverlay) -> bool {
 pub(super) struct Pending<'a> {
     store: &'a Store,
     mixed: &'a mut Mixed,
-    /// (device, slot, offset in the slot), data.
-    writes: Vec<(Place, u64, Vec<Bytes>)>,
-    /// Pending writes to mixed slots, in allocation order.
-    mixing: Vec<(Place, u64, Bytes)>,
-    bytes: usize,
-    dirty: BTreeSet<u16>,
+    pub(super) writes: Writes<'a>,
     pub(super) batch: Batch,
     freed: Vec<Place>,
     /// Mixed-slot references that uncommitted rows add (`entered`) and remove (`left`).
@@ -121,10 +108,6 @@ pub(super) struct Pending<'a> {
     chunks: u64,
     /// The batch is committed once it has allocated or freed this many slots.
     slots_max: usize,
-    /// Write at background priority.
-    pub(super) aside: bool,
-    /// Write in larger pieces, even if that delays the journal.
-    pub(super) urgent: Arc<AtomicBool>,
     /// Replicas whose scattered blocks are written in place.
     pub(super) primaries: BTreeSet<ReplicaId>,
     /// A device is full, so no more blocks may stay in extent slots.
@@ -137,10 +120,7 @@ impl<'a> Pending<'a> {
         Self {
             store,
             mixed,
-            writes: Vec::new(),
-            mixing: Vec::new(),
-            bytes: 0,
-            dirty: BTreeSet::new(),
+            writes: Writes::new(store),
             batch: Vec::new(),
             freed: Vec::new(),
             entered: Vec::new(),
@@ -149,8 +129,6 @@ impl<'a> Pending<'a> {
             taken: Vec::new(),
             chunks: 0,
             slots_max: spare_chunks(store.share_chunks()) as usize,
-            aside: false,
-            urgent: Arc::default(),
             primaries: BTreeSet::new(),
             is_cramped: false,
             changed: Vec::new(),
@@ -192,9 +170,7 @@ impl<'a> Pending<'a> {
             self.write_changes(replica, chunk, row, over)?;
         }
         self.chunks += 1;
-        if self.bytes >= GATHER_BYTES {
-            self.flush()?;
-        }
+        self.writes.flush_if_full()?;
         let slots = self.taken.len().max(self.freed.len());
         if self.chunks >= ROWS_PER_COMMIT_MAX || slots >= self.slots_max {
             self.commit()
@@ -358,20 +334,12 @@ impl<'a> Pending<'a> {
                 staying.extend((place != home).then_some(block));
                 blocks.push((place, there, aligned(data)));
             }
-            self.write_blocks(&blocks);
+            self.writes.add_blocks(&blocks);
         }
         self.detach_mixed(replica, chunk, &mut row, |block, _| {
             over.blocks.contains_key(&block.into()) && !staying.contains(&block.into())
         });
         row
-    }
-
-    /// Gathers one write for each run of adjacent blocks.
-    fn write_blocks(&mut self, blocks: &[(Place, u8, Bytes)]) {
-        for run in blocks.chunk_by(|a, b| a.0 == b.0 && a.1.checked_add(1) == Some(b.1)) {
-            let pieces = run.iter().map(|(.., data)| data.clone()).collect();
-            self.write(run[0].0, u64::from(run[0].1) * BLOCK_BYTES, pieces);
-        }
     }
 
     /// Returns the updated row, without mixed-slot references for the changed blocks.
@@ -443,8 +411,7 @@ impl<'a> Pending<'a> {
         let blocks = runs.into_iter().flat_map(|(first, run)| (first..).zip(run));
         for ((block, data), spot) in blocks.zip(spots) {
             let place = Place { device, slot: spot.slot };
-            self.bytes += BLOCK;
-            self.mixing.push((place, u64::from(spot.block) * BLOCK_BYTES, aligned(data)));
+            self.writes.add_mixed(place, spot.block, aligned(data));
             self.enter(place, spot.block, replica, chunk);
             row.away.push((block as u8, spot));
         }
@@ -481,7 +448,7 @@ impl<'a> Pending<'a> {
         }
         self.detach_mixed(replica, chunk, &mut row, |block, _| sound.contains_key(&block));
         let blocks = sound.into_iter().map(|(block, data)| (home, block, aligned(&data)));
-        self.write_blocks(&blocks.collect::<Vec<_>>());
+        self.writes.add_blocks(&blocks.collect::<Vec<_>>());
         self.put_row(replica, chunk, row);
     }
 
@@ -499,7 +466,7 @@ impl<'a> Pending<'a> {
             let runs = runs.into_iter().map(|(first, run)| {
                 (usize::from(first) * BLOCK, run.into_iter().map(aligned).collect())
             });
-            self.write_fresh(place, runs);
+            self.writes.add_fresh(place, runs);
             self.settle(replica, chunk, row, old);
             return Ok(());
         }
@@ -581,23 +548,8 @@ impl<'a> Pending<'a> {
             let range = run[0] * BLOCK..(run[0] + run.len()) * BLOCK;
             (range.start, vec![data.slice(range)])
         });
-        self.write_fresh(place, runs);
+        self.writes.add_fresh(place, runs);
         Ok(())
-    }
-
-    /// Gathers runs for a fresh slot, by ascending offset. On a rotating disk, zeroes join them into one write.
-    fn write_fresh(&mut self, place: Place, mut runs: impl Iterator<Item = (usize, Vec<Bytes>)>) {
-        let joins = self.store.device(place.device).is_some_and(|device| device.tier == Tier::Hdd);
-        let len = |pieces: &[Bytes]| pieces.iter().map(Bytes::len).sum::<usize>();
-        while let Some((start, mut pieces)) = runs.next() {
-            let mut end = start + len(&pieces);
-            while joins && let Some((at, run)) = runs.next() {
-                pieces.push(AlignedBuf::zeroed(at - end).freeze());
-                end = at + len(&run);
-                pieces.extend(run);
-            }
-            self.write(place, start as u64, pieces);
-        }
     }
 
     /// Takes a slot for the chunk.
@@ -640,63 +592,9 @@ impl<'a> Pending<'a> {
         self.left.extend(mixed::places(old).map(|(place, block)| (place, block, replica, chunk)));
     }
 
-    fn write(&mut self, place: Place, offset: u64, pieces: Vec<Bytes>) {
-        self.bytes += pieces.iter().map(Bytes::len).sum::<usize>();
-        self.writes.push((place, offset, pieces));
-    }
-
-    /// Issues the gathered writes in disk order.
-    fn flush(&mut self) -> Result<(), Fault> {
-        let mut writes = std::mem::take(&mut self.writes);
-        self.bytes = 0;
-        writes.sort_by_key(|(place, offset, _)| (*place, *offset));
-        self.issue(&writes)?;
-        self.flush_mixed()
-    }
-
-    fn issue(&mut self, writes: &[(Place, u64, Vec<Bytes>)]) -> Result<(), Fault> {
-        for of_device in writes.chunk_by(|a, b| a.0.device == b.0.device) {
-            let device = self.store.named_device(of_device[0].0.device)?;
-            self.dirty.insert(device.id);
-            if self.aside {
-                for (place, at, data) in of_device {
-                    device.write_background(place.slot, *at, data)?;
-                }
-                continue;
-            }
-            let parts: Vec<(u32, u64, &[Bytes])> =
-                of_device.iter().map(|(place, at, data)| (place.slot, *at, &data[..])).collect();
-            device.write(&parts)?;
-        }
-        Ok(())
-    }
-
-    /// Writes to mixed slots one piece at a time.
-    fn flush_mixed(&mut self) -> Result<(), Fault> {
-        let mixing = std::mem::take(&mut self.mixing);
-        let follows = |a: &(Place, u64, Bytes), b: &(Place, u64, Bytes)| {
-            a.0 == b.0 && a.1 + BLOCK_BYTES == b.1
-        };
-        let mut rest = &mixing[..];
-        while !rest.is_empty() {
-            let urgent = self.urgent.load(Relaxed);
-            let most = if urgent { URGENT_PIECE_BLOCKS } else { MIXED_PIECE_BLOCKS };
-            let (piece, later) = rest.split_at(most.min(rest.len()));
-            let writes = piece.chunk_by(follows).map(|run| {
-                (run[0].0, run[0].1, run.iter().map(|(.., data)| data.clone()).collect())
-            });
-            self.issue(&writes.collect::<Vec<_>>())?;
-            rest = later;
-        }
-        Ok(())
-    }
-
     /// Makes data durable, then the rows that point to it, then frees what they no longer need.
     pub(super) fn commit(&mut self) -> Result<(), Fault> {
-        self.flush()?;
-        for device in std::mem::take(&mut self.dirty) {
-            self.store.named_device(device)?.sync()?;
-        }
+        self.writes.sync()?;
         self.chunks = 0;
         let batch = std::mem::take(&mut self.batch);
         if !batch.is_empty() {
@@ -722,48 +620,4 @@ impl<'a> Pending<'a> {
         self.mixed.release(self.store);
         Ok(())
     }
-}
-
-/// Read attempts before a block counts as corrupt. The old slot is freed afterwards, so giving up on a
-/// transient error would lose the data.
-const READ_TRIES: u32 = 10;
-const READ_PAUSE: Duration = Duration::from_millis(20);
-
-/// Reads from a slot, falling back to single blocks on error. Unreadable blocks are zeroed and so fail their
-/// checksums.
-pub(in crate::store) fn read_best_effort(
-    device: &Device,
-    slot: u32,
-    from: u64,
-    data: &mut [u8],
-) -> Result<(), DeviceError> {
-    match device.read(slot, from, data) {
-        Err(DeviceError::Unreadable { .. }) => {}
-        other => return other,
-    }
-    // After a block exhausts its retries, the following ones get one attempt each: a long range may be bad.
-    let mut tries = 1;
-    for (block, at) in data.chunks_exact_mut(BLOCK).zip((from..).step_by(BLOCK)) {
-        loop {
-            match device.read(slot, at, block) {
-                Ok(()) => {
-                    tries = 1;
-                    break;
-                }
-                Err(DeviceError::Unreadable { .. }) if tries < READ_TRIES => {
-                    tries += 1;
-                    device.pause(READ_PAUSE);
-                }
-                Err(DeviceError::Unreadable { .. }) => {
-                    // If the entire device is gone the sync fails, so its blocks are not all treated as
-                    // corrupt.
-                    device.sync()?;
-                    block.fill(0);
-                    break;
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-    Ok(())
 }

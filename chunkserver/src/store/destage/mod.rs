@@ -7,6 +7,7 @@
 //! until the catalog has the new checksum, so recovery rewrites it. A partial block depends on the old
 //! content, so it goes to a mixed slot or moves with its chunk to a fresh slot.
 
+mod best_effort;
 mod block_repair;
 mod chunk;
 mod compaction;
@@ -16,6 +17,7 @@ mod mixed;
 mod moves;
 mod plan;
 mod shortage;
+mod writes;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -37,10 +39,10 @@ use super::{
     executor::Worker,
     overlay::Generation,
 };
+pub(super) use best_effort::read_best_effort;
 pub(crate) use block_repair::BlockRepair;
 pub use block_repair::RepairOutcome;
 use chunk::Pending;
-pub(super) use chunk::read_best_effort;
 pub(crate) use job::{Changed, End, Fragmented, Job, Put, Report};
 pub use job::{Fault, Freeze};
 pub(crate) use mixed::{Census, Mixed};
@@ -53,8 +55,6 @@ const CHUNKS_PER_COMMIT_MAX: u64 = 256;
 /// A commit covers at most 1/N of the capacity per shard, because new slots are allocated before old ones are
 /// freed.
 const SPARE_SHARE: u64 = 32;
-/// Bytes of chunk data gathered before they are written, sorted.
-const GATHER_BYTES: usize = 16 << 20;
 /// Maximum peer chunks that share one device sync.
 const PUTS_MAX: usize = 8;
 /// Maximum rows that consecutive `Write` jobs combine into one batch.
@@ -330,7 +330,7 @@ impl Destager {
         self.note_commits(points.iter().map(|point| (point.replica, point.committed)))?;
         let mut moved = Vec::new();
         let changed = self.fill(|this, pending| {
-            pending.urgent = Arc::clone(urgent);
+            pending.writes.urgent = Arc::clone(urgent);
             pending.primaries.clone_from(primaries);
             let stored = this.destage(frozen, pending, points)?;
             for end in ends {
@@ -479,7 +479,7 @@ impl Destager {
 
     fn put_chunks(&mut self, puts: &[Put]) -> Result<Vec<Changed>, Fault> {
         self.fill(|this, pending| {
-            pending.aside = puts.iter().any(|put| put.aside);
+            pending.writes.aside = puts.iter().any(|put| put.aside);
             for put in puts {
                 if this.replica(put.replica)?.is_some() {
                     let old = this.chunk(put.replica, put.chunk)?;

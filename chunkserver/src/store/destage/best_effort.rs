@@ -1,0 +1,53 @@
+//! Reads that recover as much of a slot as the device can still return.
+
+use std::time::Duration;
+
+use tidewater_proto::geometry::BLOCK_BYTES;
+
+use crate::store::device::{Device, DeviceError};
+
+const BLOCK: usize = BLOCK_BYTES as usize;
+
+/// Read attempts before a block counts as corrupt. The old slot is freed afterwards, so giving up on a
+/// transient error would lose the data.
+const READ_TRIES: u32 = 10;
+const READ_PAUSE: Duration = Duration::from_millis(20);
+
+/// Reads from a slot, falling back to single blocks on error. Unreadable blocks are zeroed and so fail their
+/// checksums.
+pub(in crate::store) fn read_best_effort(
+    device: &Device,
+    slot: u32,
+    from: u64,
+    data: &mut [u8],
+) -> Result<(), DeviceError> {
+    match device.read(slot, from, data) {
+        Err(DeviceError::Unreadable { .. }) => {}
+        other => return other,
+    }
+    // After a block exhausts its retries, the following ones get one attempt each: a long range may be bad.
+    let mut tries = 1;
+    for (block, at) in data.chunks_exact_mut(BLOCK).zip((from..).step_by(BLOCK)) {
+        loop {
+            match device.read(slot, at, block) {
+                Ok(()) => {
+                    tries = 1;
+                    break;
+                }
+                Err(DeviceError::Unreadable { .. }) if tries < READ_TRIES => {
+                    tries += 1;
+                    device.pause(READ_PAUSE);
+                }
+                Err(DeviceError::Unreadable { .. }) => {
+                    // If the entire device is gone the sync fails, so its blocks are not all treated as
+                    // corrupt.
+                    device.sync()?;
+                    block.fill(0);
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(())
+}
