@@ -5,7 +5,7 @@
 
 use std::{cell::RefCell, collections::VecDeque, io, rc::Rc};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt as _},
     sync::Notify,
@@ -21,6 +21,10 @@ use crate::{
 
 /// Read buffer size, large enough to receive many small frames per system call.
 const READ_BYTES: usize = 128 << 10;
+/// A payload of this size is cheaper to read with a system call of its own than to copy from the read buffer.
+const LARGE_PAYLOAD_BYTES: usize = 32 << 10;
+/// Read-ahead while payloads are large. It covers a header and the checksums of a full chunk.
+const SHORT_READ_BYTES: usize = 4 << 10;
 /// Maximum number of slices per vectored write.
 const SLICES: usize = 64;
 /// Allocation size for encoded headers and bodies. Many frames share one allocation.
@@ -50,7 +54,8 @@ pub fn split(socket: Socket) -> Result<(FrameReader, FrameSender, Writer), LinkE
 /// Like [`split`], for a connection that may use TLS.
 pub fn over(input: Input, output: Output) -> (FrameReader, FrameSender, Writer) {
     let (sender, writer) = writer_over(output);
-    (FrameReader { socket: input, buffer: BytesMut::with_capacity(READ_BYTES) }, sender, writer)
+    let buffer = BytesMut::with_capacity(READ_BYTES);
+    (FrameReader { socket: input, buffer, read_ahead: READ_BYTES }, sender, writer)
 }
 
 /// Creates only the sending side of a link, for callers that have their own reader.
@@ -68,6 +73,8 @@ pub fn writer_over(socket: Output) -> (FrameSender, Writer) {
 pub struct FrameReader {
     socket: Input,
     buffer: BytesMut,
+    /// Bytes to request per read, which depends on the size of the last payload.
+    read_ahead: usize,
 }
 
 impl FrameReader {
@@ -97,8 +104,9 @@ impl FrameReader {
     /// Reads until `want` bytes are buffered; false if the stream ended with nothing buffered.
     async fn fill(&mut self, want: usize) -> Result<bool, LinkError> {
         while self.buffer.len() < want {
-            self.buffer.reserve(READ_BYTES.max(want));
-            match self.socket.read_buf(&mut self.buffer).await? {
+            let most = self.read_ahead.max(want);
+            self.buffer.reserve(most);
+            match self.socket.read_buf(&mut (&mut self.buffer).limit(most)).await? {
                 0 if self.buffer.is_empty() => return Ok(false),
                 0 => return Err(closed().into()),
                 _ => {}
@@ -112,6 +120,7 @@ impl FrameReader {
         if len == 0 {
             return Ok(Bytes::new());
         }
+        self.read_ahead = if len < LARGE_PAYLOAD_BYTES { READ_BYTES } else { SHORT_READ_BYTES };
         let mut payload = AlignedBuf::stale(len);
         let mut filled = self.buffer.len().min(len);
         payload[..filled].copy_from_slice(&self.buffer[..filled]);
