@@ -219,6 +219,12 @@ pub struct ShardCounters {
     pub rebuild_rate: std::sync::atomic::AtomicU64,
     /// Cumulative busy time of the shard's thread, in microseconds.
     pub busy_us: std::sync::atomic::AtomicU64,
+    /// Bytes of writes of 64 KiB and more that went directly to a slot.
+    pub large_direct_bytes: std::sync::atomic::AtomicU64,
+    /// Bytes of such writes that went through the journal.
+    pub large_journalled_bytes: std::sync::atomic::AtomicU64,
+    /// Time during which the journal was delayed because destaging fell behind, in microseconds.
+    pub paced_us: std::sync::atomic::AtomicU64,
     /// The state of background work.
     pub background: BackgroundCounters,
     /// Counters for erasure-coded data.

@@ -397,8 +397,16 @@ impl Shard {
         self.tick_awake();
         self.patrol();
         self.peers.send_keepalives(self.local.now());
-        self.local.counters.replicas.store(self.replicas.owned.len() as u64, Relaxed);
-        self.local.counters.primaries.store(self.replicas.activity.primaries.len() as u64, Relaxed);
+        self.publish_counters();
+    }
+
+    fn publish_counters(&self) {
+        let (counters, writes) = (&self.local.counters, self.store.write_totals());
+        counters.replicas.store(self.replicas.owned.len() as u64, Relaxed);
+        counters.primaries.store(self.replicas.activity.primaries.len() as u64, Relaxed);
+        counters.large_direct_bytes.store(writes.direct_bytes, Relaxed);
+        counters.large_journalled_bytes.store(writes.journalled_bytes, Relaxed);
+        counters.paced_us.store(writes.paced.as_micros() as u64, Relaxed);
     }
 
     /// Frees the slots of trimmed chunks, and returns free slots to the host.

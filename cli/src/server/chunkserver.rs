@@ -212,6 +212,7 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
     replicas.sample(&[("role", "primary")], led).sample(&[("role", "secondary")], held - led);
     usage_text(&mut out, metrics);
     super::sharing_metrics::add(&mut out, metrics);
+    writes_text(&mut out, metrics);
     devices_text(&mut out, &metrics.devices());
     super::background_metrics::add(&mut out, metrics);
     super::tier_metrics::add(&mut out, &metrics.tiering());
@@ -271,6 +272,25 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
     );
     fragments_text(&mut out, metrics);
     out.finish()
+}
+
+/// Adds the metrics of the write path.
+fn writes_text(out: &mut Exposition, metrics: &ServerMetrics) {
+    let sum = |counter: fn(&Counters) -> &AtomicU64| {
+        metrics.shards.iter().map(|shard| counter(shard).load(Ordering::Relaxed)).sum::<u64>()
+            as f64
+    };
+    let help = "Bytes of writes of 64 KiB and more. Those in the journal reach the disk twice.";
+    let family = out.family("tidewater_large_write_bytes_total", Kind::Counter, help);
+    family.sample(&[("path", "direct")], sum(|s| &s.large_direct_bytes));
+    family.sample(&[("path", "journal")], sum(|s| &s.large_journalled_bytes));
+    let help = "Time during which writes were delayed because destaging fell behind.";
+    out.single(
+        "tidewater_write_pacing_seconds_total",
+        Kind::Counter,
+        help,
+        sum(|s| &s.paced_us) / 1e6,
+    );
 }
 
 /// Adds the metrics of erasure-coded data.

@@ -13,7 +13,10 @@ use tidewater_cli::{
     nbd_client::NbdClient,
 };
 
-use crate::scene::{IO_LIMIT, Scene, three_servers};
+use crate::{
+    observe::metric,
+    scene::{IO_LIMIT, Scene, three_servers},
+};
 
 const BLOCK: usize = 4096;
 const CHUNK: usize = 1 << 20;
@@ -75,11 +78,14 @@ impl Image {
     }
 }
 
+fn first_chunkserver(scene: &Scene) -> Daemon {
+    let is_chunkserver = |daemon: &Daemon| matches!(daemon, Daemon::Chunkserver(_));
+    scene.cluster.daemons().find(is_chunkserver).expect("a chunkserver")
+}
+
 /// Bytes that the first chunkserver has sent to its disk.
 fn written_bytes(scene: &Scene) -> usize {
-    let is_chunkserver = |daemon: &Daemon| matches!(daemon, Daemon::Chunkserver(_));
-    let server = scene.cluster.daemons().find(is_chunkserver).expect("a chunkserver");
-    let pid = scene.cluster.pid(server).expect("running");
+    let pid = scene.cluster.pid(first_chunkserver(scene)).expect("running");
     let io = fs::read_to_string(format!("/proc/{pid}/io")).expect("readable");
     let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     bytes.expect("accounted").parse().expect("a number")
@@ -99,6 +105,12 @@ fn large_writes_reach_the_disk_once_and_survive_kills_of_the_whole_cluster() {
     }
     let ratio = (written_bytes(&scene) - before) as f64 / (3 * VOLUME_BYTES) as f64;
     assert!((1.0..1.4).contains(&ratio), "each byte was written {ratio:.2} times");
+    let direct = r#"tidewater_large_write_bytes_total{path="direct"}"#;
+    let counted = wait_until(direct, IO_LIMIT, || {
+        let bytes = metric(&scene.cluster, first_chunkserver(&scene), direct) as usize;
+        if bytes > 2 * VOLUME_BYTES { Ok(()) } else { Err(format!("{bytes} bytes")) }
+    });
+    counted.expect("the metric counts the writes");
     for _ in 0..3 {
         let count = AtomicU64::new(0);
         let unacknowledged = thread::scope(|scope| {

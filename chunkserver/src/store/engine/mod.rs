@@ -28,6 +28,7 @@ mod sharing;
 mod tails;
 mod tiers;
 mod transfer;
+mod write_totals;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -86,6 +87,7 @@ pub use tiers::MOVES_MAX;
 use tiers::Tiers;
 pub use transfer::ChunkImage;
 use transfer::{PendingImages, Transfer};
+use write_totals::WriteTotals;
 
 /// Position of a journal record in append order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -195,6 +197,7 @@ pub struct ShardStore {
     admission: Admission,
     reserved: Reservations,
     drawing: Drawing,
+    totals: WriteTotals,
 
     reads: BTreeMap<u64, PendingRead>,
     next_read: u64,
@@ -247,6 +250,7 @@ impl ShardStore {
     /// An entry that reuses a sequence replaces the earlier entry and all entries after it.
     pub fn append(&mut self, mut record: Record) -> Ticket {
         self.reserve(&mut record);
+        self.totals.count(&record);
         let id = record.replica();
         if let Some(replica) = self.replicas.get_mut(&id) {
             match &record {
@@ -261,6 +265,11 @@ impl ShardStore {
         self.retention.append(record)
     }
 
+    /// Totals of the appends since the shard was opened.
+    pub(crate) fn write_totals(&self) -> WriteTotals {
+        self.totals
+    }
+
     /// Whether records wait for the next [`submit`](Self::submit).
     pub fn has_queued(&self) -> bool {
         self.retention.has_queued()
@@ -272,6 +281,7 @@ impl ShardStore {
         if self.retention.has_queued() {
             let records = self.retention.take_queued();
             if let Some(until) = self.pace(&records) {
+                self.totals.count_delay(self.store.time.now(), until);
                 self.journal.give(writer::Job::Delay(until));
             }
             self.journal.give(writer::Job::Append(records));

@@ -177,6 +177,7 @@ impl ShardStore {
             admission: Admission::new(store.config.overlay_bytes, store.shape),
             reserved: Reservations::default(),
             drawing: Drawing::new(store.pool.account(shard)),
+            totals: super::WriteTotals::default(),
 
             reads: BTreeMap::new(),
             next_read: 0,

@@ -127,6 +127,43 @@ async fn what_is_written_is_read_before_and_after_destaging_and_a_restart() {
 }
 
 #[tokio::test]
+async fn a_slow_destage_round_delays_writes_before_the_overlay_is_full() {
+    const WRITE: u64 = 64 << 10;
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut config = config(dir.path(), 1);
+    config.overlay_bytes = 2 << 20;
+    config.devices[0].limits.bytes_per_second = Some(256 << 10);
+    let store = Store::open(config, &World::identity()).expect("opens");
+    let (mut store, _) = ShardStore::open(&store, 0).expect("opens");
+    store.create(REPLICA, segment()).expect("created");
+    let mut written = 0;
+    while store.write_totals().paced.is_zero() {
+        assert!(store.room(), "the writer stalled without having been slowed down");
+        let entry = entry(written + 1, written * WRITE % SEGMENT, WRITE);
+        let (replica, segment, commit) = (REPLICA, segment(), Sequence(written));
+        let record =
+            Record::Entry { replica, segment, entry: entry.clone(), commit, slot: None, block: 0 };
+        let ticket = store.append(record);
+        durable(&mut store, ticket).await;
+        store.apply(REPLICA, &entry);
+        written += 1;
+        if store.freeze_wanted() {
+            let (at, committed) = (entry.position, entry.position.sequence);
+            store.freeze(vec![Freeze {
+                replica,
+                at,
+                applied: tidewater_proto::peer::Past::default(),
+                committed,
+            }]);
+            // The pacer measures the round's age, which must exceed the shortest delay on any machine.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+    let totals = store.write_totals();
+    assert_eq!((totals.direct_bytes, totals.journalled_bytes), (0, written * WRITE));
+}
+
+#[tokio::test]
 async fn a_probe_of_the_journal_is_written_before_anything_else_is_asked_of_the_store() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = Store::open(config(dir.path(), 1), &World::identity()).expect("opens");
