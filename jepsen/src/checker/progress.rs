@@ -1,10 +1,13 @@
 //! Checks liveness: operations complete in time, the cluster recovers in time, and the final reads succeed.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use super::{Claim, Undecided, Verdict, Violation};
 use crate::history::{Event, Kind, Op, Process, Stage, Value, registers};
+
+/// The start of the description of a fault that pauses a gateway.
+const GATEWAY_PAUSE: &str = "pause gateway";
 
 /// Checks the times of operations and the stages of the run.
 pub fn progress(events: &[Event], longest: Duration) -> Verdict {
@@ -27,7 +30,29 @@ pub fn progress(events: &[Event], longest: Duration) -> Verdict {
     Verdict::of(found)
 }
 
+/// The periods in which a gateway was paused. A paused gateway can neither complete a request nor time it out.
+fn gateway_pauses(events: &[Event]) -> Vec<Range<u64>> {
+    let (mut pauses, mut since) = (Vec::new(), None);
+    for event in events {
+        match (event.op, &event.value) {
+            (Op::Fault, Value::Text(text)) if text.starts_with(GATEWAY_PAUSE) => {
+                since.get_or_insert(event.time);
+            }
+            (Op::Heal, Value::Text(text)) if text.contains(GATEWAY_PAUSE) => {
+                pauses.extend(since.take().map(|since| since..event.time));
+            }
+            _ => {}
+        }
+    }
+    pauses
+}
+
 fn stuck(events: &[Event], longest: Duration) -> Vec<Violation> {
+    let pauses = gateway_pauses(events);
+    let unpaused = |from: u64, to: u64| {
+        let overlap = |pause: &Range<u64>| pause.end.min(to).saturating_sub(pause.start.max(from));
+        to - from - pauses.iter().map(overlap).sum::<u64>()
+    };
     let mut open: BTreeMap<u64, &Event> = BTreeMap::new();
     let mut found = Vec::new();
     for event in events {
@@ -37,7 +62,7 @@ fn stuck(events: &[Event], longest: Duration) -> Vec<Violation> {
         } else if let Some(begin) = open.remove(&process)
             // Exempt: an attach may wait for failover under its own timeout, and an audit reads everything.
             && !matches!(begin.op, Op::Attach | Op::Audit)
-            && event.time - begin.time > longest.as_nanos() as u64
+            && unpaused(begin.time, event.time) > longest.as_nanos() as u64
         {
             found.push((begin, Some(event.time)));
         }

@@ -247,6 +247,22 @@ fn what_hangs_is_stuck() {
 }
 
 #[test]
+fn only_the_pause_of_a_gateway_extends_the_time_limit() {
+    let rank = |paused: &str, write_ends| {
+        let pause = vec![
+            Event::nemesis(10, Op::Fault, format!("pause {paused}; 1 in flight")),
+            Event::nemesis(60, Op::Heal, format!("end of: pause {paused}; 1 hits")),
+        ];
+        let parts = [Stage::Healed, Stage::Healthy, Stage::Final].map(|at| stage(300, at));
+        let parts = parts.into_iter().chain([pause, write(0, (1, write_ends), 7).to_vec()]);
+        progress(&history(parts), LONGEST).rank()
+    };
+    assert_eq!(rank("gateway-1", 150), Rank::Valid);
+    assert_eq!(rank("gateway-1", 152), Rank::Invalid);
+    assert_eq!(rank("chunkserver-1", 150), Rank::Invalid);
+}
+
+#[test]
 fn an_operation_that_fails_on_a_healthy_cluster_is_stuck() {
     let run = |kind| {
         let read = does(0, (20, 21), kind, Op::Read, Value::One(0));
