@@ -97,6 +97,10 @@ impl RepairHandler<'_> {
             }
             return repair.waiting.push(read);
         }
+        // After a restart, the scrub may start before the meta leader has named the other replicas.
+        if self.replicas.record_of(read.replica).is_none() {
+            return self.fail(read, ReadFailure::Undecided);
+        }
         let ask = self.others(read.replica);
         if ask.is_empty() {
             self.unreadable.suspect(read.replica, read.extent);

@@ -74,6 +74,18 @@ fn the_scrub_repairs_corruption_under_a_cached_block() {
 }
 
 #[test]
+fn corruption_is_not_reported_as_lost_before_the_other_replicas_are_known() {
+    let mut net = stored();
+    net.corrupt(ServerId(1), extent(0, BLOCK_BYTES));
+    net.shard(1).replicas.records.clear();
+    net.shard(1).verifier.scrub = Scrub::new(64 << 20);
+    net.run_for(Duration::from_secs(5));
+    let counters = &net.shard(1).local.counters;
+    assert!(counters.rotten_reads.load(Relaxed) > 0, "the scrub found the block");
+    assert_eq!(counters.unreadable.get(), []);
+}
+
+#[test]
 fn a_scrub_pass_continues_where_a_restart_interrupted_it() {
     let mut net = Net::new(&[LARGE], 0);
     for chunk in 0..4 {
