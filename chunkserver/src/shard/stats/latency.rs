@@ -20,7 +20,7 @@ use super::Context;
 use crate::{
     replica::{Replica, Time},
     shard::{Job, Local, Purpose, ReadJob},
-    store::Ticket,
+    store::{ShardStore, Ticket},
 };
 
 /// Maximum samples kept per server between heartbeats.
@@ -85,8 +85,8 @@ impl Latencies {
         self.lock().add(server, took);
     }
 
-    fn journal_begins(&self, shard: usize, server: ServerId, now: Time, bytes: u64) {
-        self.lock().at_work.insert(shard, (server, now, time_for(bytes)));
+    fn journal_begins(&self, shard: usize, server: ServerId, now: Time, allowance: Duration) {
+        self.lock().at_work.insert(shard, (server, now, allowance));
     }
 
     fn journal_ends(&self, shard: usize, now: Time) {
@@ -154,8 +154,8 @@ struct Sent {
     primary: ReplicaId,
     sequence: Sequence,
     at: Time,
-    /// Size of this entry and all earlier uncommitted entries.
-    bytes: u64,
+    /// Time allowed for transferring this entry and all earlier uncommitted entries, and for pacing.
+    allowance: Duration,
 }
 
 /// The operations that a shard is currently timing.
@@ -202,7 +202,8 @@ impl Stopwatches {
             let sequence = entry.position.sequence;
             let led = cx.replicas.get(wire.from).into_iter();
             let bytes = led.flat_map(Replica::uncommitted).map(entry_bytes).sum();
-            let sent = Sent { primary: wire.from, sequence, at: cx.local.now(), bytes };
+            let allowance = time_for(bytes) + cx.store.pacing_allowance();
+            let sent = Sent { primary: wire.from, sequence, at: cx.local.now(), allowance };
             self.sent.insert(server, sent);
         }
     }
@@ -215,17 +216,24 @@ impl Stopwatches {
         };
         let Some(open) = self.sent.get(&server) else { return };
         if open.primary == wire.to && durable >= open.sequence {
-            let took = local.now().since(open.at).saturating_sub(time_for(open.bytes));
+            let took = local.now().since(open.at).saturating_sub(open.allowance);
             self.latencies.noted(server, took);
             self.sent.remove(&server);
         }
     }
 
     /// Starts timing a journal record, unless another write is being timed. `bytes` are not yet durable.
-    pub(in crate::shard) fn time_record(&mut self, local: &Local, ticket: Ticket, bytes: u64) {
+    pub(in crate::shard) fn time_record(
+        &mut self,
+        local: &Local,
+        store: &ShardStore,
+        ticket: Ticket,
+        bytes: u64,
+    ) {
         if self.own.is_none() && !self.probes {
             self.own = Some(ticket);
-            self.latencies.journal_begins(local.index, local.server, local.now(), bytes);
+            let allowance = time_for(bytes) + store.pacing_allowance();
+            self.latencies.journal_begins(local.index, local.server, local.now(), allowance);
         }
     }
 
@@ -285,7 +293,8 @@ impl Stopwatches {
     pub(in crate::shard) fn probe_journal(&mut self, cx: &mut Context<'_>) {
         if !self.probes && self.own.is_none() && cx.store.probe_journal() {
             self.probes = true;
-            self.latencies.journal_begins(cx.local.index, cx.local.server, cx.local.now(), 0);
+            let (local, allowance) = (&cx.local, cx.store.pacing_allowance());
+            self.latencies.journal_begins(local.index, local.server, local.now(), allowance);
         }
     }
 }
@@ -322,17 +331,17 @@ mod tests {
         let reported =
             |now| latencies.take(ServerId(1), now).iter().map(|l| l.median.as_millis()).collect();
         let reported: &dyn Fn(Time) -> Vec<u128> = &reported;
-        latencies.journal_begins(0, ServerId(1), at(10), 0);
+        latencies.journal_begins(0, ServerId(1), at(10), Duration::ZERO);
         assert!(reported(at(50)).is_empty(), "it may be busy");
         assert_eq!(reported(at(210)), [200]);
         assert_eq!(reported(at(410)), [400]);
         latencies.journal_ends(0, at(420));
         assert_eq!(reported(at(900)), [410]);
         assert!(reported(at(1_100)).is_empty());
-        latencies.journal_begins(0, ServerId(1), at(2_000), 8 << 20);
+        latencies.journal_begins(0, ServerId(1), at(2_000), time_for(8 << 20));
         latencies.journal_ends(0, at(2_045));
         assert_eq!(reported(at(2_100)), [0], "it had much to write");
-        latencies.journal_begins(0, ServerId(1), at(3_000), 8 << 20);
+        latencies.journal_begins(0, ServerId(1), at(3_000), time_for(8 << 20));
         latencies.journal_ends(0, at(3_200));
         assert_eq!(reported(at(3_300)), [75], "only the transfer allowance is subtracted");
     }

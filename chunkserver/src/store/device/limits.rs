@@ -26,7 +26,7 @@ impl Limits {
     }
 
     /// The device time that one operation of `bytes` uses up.
-    pub(super) fn time_for(&self, bytes: u64) -> Duration {
+    pub(crate) fn time_for(&self, bytes: u64) -> Duration {
         let per = |count: u64, rate: Option<u64>| {
             rate.map_or(Duration::ZERO, |rate| {
                 Duration::from_nanos((count as f64 * 1e9 / rate.max(1) as f64) as u64)

@@ -1,11 +1,12 @@
 //! Admission control: bounds overlay memory and keeps the journal from filling up.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tidewater_proto::ids::ReplicaId;
 
 use super::{
     Replica, ShardStore,
+    pacing::{Backlog, Pacer, WAIT_MAX},
     retention::{Reserve, Retention},
 };
 use crate::store::{Execution, Record, journal::Shape};
@@ -26,6 +27,8 @@ pub(super) struct Admission {
     peer_limit: u64,
     /// One replica's fair share of the journal, in bytes.
     tail_share: u64,
+    /// The previous destage round, if it fell behind.
+    pub(super) backlog: Option<Backlog>,
 }
 
 impl Admission {
@@ -34,6 +37,7 @@ impl Admission {
             client_limit: overlay_bytes,
             peer_limit: overlay_bytes.saturating_add(overlay_bytes / SLACK_SHARE),
             tail_share: journal.files * journal.file_bytes / TAIL_SHARE,
+            backlog: None,
         }
     }
 
@@ -86,6 +90,28 @@ impl Admission {
 }
 
 impl ShardStore {
+    /// Starts the schedule of a round of `bytes`. Without a recent backlog, only rate limits predict its duration.
+    pub(super) fn pacer_for(&self, bytes: u64) -> Pacer {
+        let now = self.store.time.now();
+        let backlog = self.admission.backlog.filter(|backlog| backlog.is_recent(now));
+        let by_limits =
+            || self.store.in_service().map(|device| device.limits().time_for(bytes)).min();
+        let expected = backlog.map(|backlog| backlog.time_for(bytes)).or_else(by_limits);
+        Pacer::new(now, expected.unwrap_or_default())
+    }
+
+    /// The latency that pacing may add to a write, here or on an equally loaded replica. Replicas reach their limits at
+    /// different moments, so this latency does not show that a server is slower than its peers.
+    pub(crate) fn pacing_allowance(&self) -> Duration {
+        let is_behind = self.round.as_ref().is_some_and(|round| round.urgent.load(Relaxed))
+            || self.admission.backlog.is_some_and(|last| last.is_recent(self.store.time.now()));
+        if is_behind && self.store.execution == Execution::Threads {
+            WAIT_MAX
+        } else {
+            Duration::ZERO
+        }
+    }
+
     /// The time until which the journal should delay `records`, if the running round is falling behind. Volumes that
     /// contend for a device are paced by fair sharing instead, which spares the light ones.
     pub(super) fn pace(&mut self, records: &[Record]) -> Option<Duration> {

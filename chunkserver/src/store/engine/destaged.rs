@@ -1,6 +1,6 @@
 //! Applies the destager's reports to the shard's in-memory state.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use tidewater_proto::ids::{Position, ReplicaId};
 
@@ -129,6 +129,9 @@ impl ShardStore {
             }
         }
         let Some(round) = self.round.take() else { return };
+        let is_behind = round.urgent.load(Relaxed);
+        let now = self.store.time.now();
+        self.admission.backlog = is_behind.then(|| round.pacer.finish(now, round.frozen.bytes()));
         for (replica, released) in round.points {
             if let Some(state) = self.replicas.get_mut(&replica) {
                 state.released = state.released.max(released);

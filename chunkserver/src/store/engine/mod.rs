@@ -476,7 +476,7 @@ impl ShardStore {
         done.extend(ends.iter().map(|end| (end.replica, end.at.sequence)));
         let frozen = Arc::new(frozen);
         let urgent = Arc::<AtomicBool>::default();
-        let pacer = Pacer::new(self.store.time.now());
+        let pacer = self.pacer_for(frozen.bytes());
         self.round =
             Some(Round { frozen: frozen.clone(), points: done, urgent: urgent.clone(), pacer });
         self.destager.give(destage::Job::Round {
