@@ -43,6 +43,7 @@ impl HeartbeatStats {
             health: Some(rpc::ProcessHealth {
                 unreadable,
                 late_scrub: self.late_scrub(),
+                low_file_systems: self.store.in_service().filter_map(low_file_system).collect(),
                 ..of_process()
             }),
             devices: devices(&self.store),
@@ -101,6 +102,11 @@ pub(super) fn configured(device: &DeviceConfig) -> rpc::Device {
         used_bytes: 0,
         failed: false,
     }
+}
+
+fn low_file_system(device: &Device) -> Option<rpc::LowFileSystem> {
+    let free_bytes = device.host_shortage()?;
+    Some(rpc::LowFileSystem { device: device.name().to_owned(), free_bytes })
 }
 
 /// Returns the current capacity, usage and health of each device.

@@ -11,6 +11,12 @@ use crate::file_system::existing;
 /// Unit of `st_blocks` in stat(2), regardless of the file system's block size.
 const STAT_BLOCK_BYTES: u64 = 512;
 
+/// The default capacity leaves 1/N of the space to the catalog, which needs up to 0.5 % of the data and as much again
+/// to compact, and to the file system's metadata.
+const HEADROOM_SHARE: u64 = 64;
+/// Further headroom for the catalog's preallocated logs. It is at most an eighth of the space.
+const HEADROOM_BYTES: u64 = 256 << 20;
+
 /// Space set aside for preallocated files, such as the journals.
 pub(super) struct Reserved {
     /// Directory that holds the files.
@@ -19,8 +25,8 @@ pub(super) struct Reserved {
     pub(super) bytes: u64,
 }
 
-/// Free space plus the device's current usage, minus outstanding reservations on the same disk. The result
-/// stays constant as the device fills.
+/// Free space plus the device's current usage, minus outstanding reservations on the same disk and
+/// some headroom. The result stays constant as the device fills.
 ///
 /// # Errors
 ///
@@ -39,7 +45,8 @@ pub(super) fn default_bytes(directory: &Path, reserved: &Reserved) -> io::Result
 }
 
 fn sum(free: u64, taken: u64, missing: u64) -> u64 {
-    free.saturating_add(taken).saturating_sub(missing)
+    let space = free.saturating_add(taken).saturating_sub(missing);
+    space - space / HEADROOM_SHARE - HEADROOM_BYTES.min(space / 8)
 }
 
 /// Bytes on the disk that the files in `directory` take; 0 if there is no such directory.
@@ -68,6 +75,12 @@ mod tests {
         let filled = sum(free - journal - slots, slots, 0);
         assert_eq!((fresh, restarted), (filled, filled));
         assert_eq!(sum(1, 0, 2), 0, "no room for the journal");
+    }
+
+    #[test]
+    fn the_default_capacity_leaves_room_for_the_catalog() {
+        let left_mib = |mib: u64| mib - (sum(mib << 20, 0, 0) >> 20);
+        assert_eq!([320, 64 << 10, 1 << 20].map(left_mib), [45, 1_280, 16_640]);
     }
 
     #[test]

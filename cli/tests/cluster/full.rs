@@ -1,7 +1,7 @@
 //! Full devices and file systems. Acknowledged writes survive, rejected writes have no effect, and freeing
 //! space restores service.
 
-use std::{collections::BTreeSet, thread};
+use std::{collections::BTreeSet, fs, thread};
 
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use tidewater_cli::{
@@ -11,6 +11,7 @@ use tidewater_cli::{
 use tidewater_proto::rpc;
 
 use crate::{
+    health::await_finding,
     scene::{HEAL_LIMIT, IO_LIMIT, Scene, VOLUME, three_servers},
     small_disk::SmallDisk,
 };
@@ -199,12 +200,17 @@ fn a_chunkserver_on_a_full_disk_stops_and_io_continues() {
     scene.cluster.restart(hurt).expect("it runs on the small disk");
     scene.await_full_redundancy();
     disk.fill();
+    let warning = await_finding(&scene.cluster, "FILE_SYSTEM_LOW");
+    assert!(warning.contains("has 0 MiB left"), "{warning}");
     let seed = 11;
     for index in 0..CHUNKS {
         nbd.write(index * CHUNK_BYTES, &chunk(seed, index), false).expect("taken by the others");
     }
     let output = await_end(&mut scene.cluster, hurt, |_| ());
-    assert!(output.to_lowercase().contains("space"), "the log must name the cause: {output}");
+    assert!(
+        output.contains("no space left on the file system"),
+        "the log must name the cause: {output}"
+    );
     let mut data = vec![0; CHUNK_BYTES as usize];
     for index in 0..CHUNKS {
         nbd.read(index * CHUNK_BYTES, &mut data).expect("readable");
@@ -213,6 +219,41 @@ fn a_chunkserver_on_a_full_disk_stops_and_io_continues() {
     disk.make_room();
     scene.cluster.restart(hurt).expect("it runs again");
     scene.await_full_redundancy();
+    // Unmount the disk before the cluster removes its directory.
+    scene.cluster.kill_all().expect("killed");
+    drop(disk);
+}
+
+#[test]
+fn a_chunkserver_with_the_default_capacity_refuses_writes_before_its_file_system_is_full() {
+    if !SmallDisk::can_be_had() {
+        return;
+    }
+    let spec =
+        ClusterSpec { metas: 1, journal_bytes: JOURNAL_BYTES, ..three_servers(VOLUME_BYTES) };
+    let mut scene = Scene::start(spec, VOLUME_BYTES);
+    let small = Daemon::Chunkserver(1);
+    scene.cluster.stop(small).expect("stopped");
+    let directory = scene.cluster.directory().join(small.to_string());
+    let path = directory.with_extension("toml");
+    let config = fs::read_to_string(&path).expect("readable");
+    let others: Vec<_> = config.lines().filter(|line| !line.starts_with("capacity")).collect();
+    assert_eq!(others.len() + 1, config.lines().count(), "{config}");
+    fs::write(&path, others.join("\n")).expect("written");
+    let disk = SmallDisk::under(directory, "400M");
+    scene.cluster.restart(small).expect("it runs on the small disk");
+    let mut nbd = scene.nbd();
+    nbd.write(0, &[1; 4096], false).expect("placed");
+    scene.await_full_redundancy();
+
+    let seed = 12;
+    let reported = write_until_full(&mut nbd, seed, (1..VOLUME_BYTES / CHUNK_BYTES).collect());
+    assert!(reported.acknowledged.len() >= 200, "{} chunks fit", reported.acknowledged.len());
+    await_finding(&scene.cluster, "NODE_FULL");
+    scene.cluster.check_alive().expect("the server runs");
+    scene.cluster.restart(small).expect("it starts while full");
+    scene.await_full_redundancy();
+    check(&mut nbd, seed, &reported);
     // Unmount the disk before the cluster removes its directory.
     scene.cluster.kill_all().expect("killed");
     drop(disk);

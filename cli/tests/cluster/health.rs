@@ -42,7 +42,7 @@ fn find<'a>(findings: &'a Value, code: &str) -> Option<&'a Value> {
 }
 
 /// Waits for a finding, and returns its severity, subject and message.
-fn await_finding(cluster: &Cluster, code: &str) -> String {
+pub(crate) fn await_finding(cluster: &Cluster, code: &str) -> String {
     let health = await_output(cluster, "health", |health| find(&health["items"], code).is_some());
     let finding = find(&health["items"], code).expect("awaited");
     ["severity", "subject", "message"].map(|field| finding[field].as_str().expect("text")).join(" ")

@@ -147,6 +147,16 @@ pub(crate) fn late_scrub(scrub: &rpc::LateScrub) -> String {
     )
 }
 
+/// The subject and message of `FILE_SYSTEM_LOW`.
+pub(crate) fn low_file_system(server: ServerId, low: &rpc::LowFileSystem) -> (String, String) {
+    let message = format!(
+        "the file system has {} MiB left, less than the device's unused capacity; free space, or the server exits \
+         when it needs more",
+        low.free_bytes >> 20
+    );
+    (format!("{server}/{}", low.device), message)
+}
+
 /// A subject and a message for each snapshot of `volume` that some of its segments lack.
 pub(crate) fn incomplete_snapshots(state: &State, volume: VolumeId) -> Vec<(String, String)> {
     let tables = &state.snapshots;

@@ -48,6 +48,7 @@ pub const CODES: &[Code] = &[
     general("DRAIN_BLOCKED", Warning),
     of_volume("ERASURE_POLICY_UNMET", Warning),
     of_volume("ERASURE_UNDERPROTECTED", Warning),
+    general("FILE_SYSTEM_LOW", Warning),
     general("HISTORY_INCOMPLETE", Warning),
     general("HISTORY_NOT_LOADED", Warning),
     general("HISTORY_UNREACHABLE", Warning),

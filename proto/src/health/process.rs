@@ -5,5 +5,5 @@ use crate::{rpc, tls};
 /// Describes this process's TLS credentials for the meta leader.
 pub fn of_process() -> rpc::ProcessHealth {
     let tls = tls::current().ok().flatten().map(|credentials| credentials.health());
-    rpc::ProcessHealth { tls, unreadable: Vec::new(), late_scrub: None }
+    rpc::ProcessHealth { tls, ..rpc::ProcessHealth::default() }
 }

@@ -1,6 +1,7 @@
 //! A storage device: its slot file, allocator, rate limits and failure state.
 
 mod busy_time;
+mod growth;
 pub(super) mod host_time;
 pub mod limits;
 mod read_priority;
@@ -131,6 +132,8 @@ pub struct Device {
     draining: AtomicBool,
     /// Cleared once the file system has refused to punch a hole.
     punches: AtomicBool,
+    /// Whether the file system refused the last attempt to grow.
+    is_host_full: AtomicBool,
     busy: BusyTime,
     read_priority: ReadPriority,
 }
@@ -187,6 +190,7 @@ impl Device {
             failed: AtomicBool::new(false),
             draining: AtomicBool::new(false),
             punches: AtomicBool::new(true),
+            is_host_full: AtomicBool::new(false),
             busy: BusyTime::new(Arc::clone(spec.time)),
             read_priority: ReadPriority::default(),
         })
@@ -222,50 +226,9 @@ impl Device {
         self.is_unlimited() && self.tier != Tier::Hdd
     }
 
-    /// Allocates a slot, blocking to extend the file if necessary.
-    pub(crate) fn allocate(&self) -> Result<u32, DeviceError> {
-        loop {
-            if let Some(slot) = self.slots().allocate() {
-                return Ok(slot);
-            }
-            self.grow(&self.growing.lock().expect("lock is not poisoned"))?;
-        }
-    }
-
     /// Allocates a slot beyond the configured capacity, if the file has one.
     pub(crate) fn allocate_beyond(&self) -> Option<u32> {
         self.slots().allocate_beyond()
-    }
-
-    /// Allocates a slot, unless that means waiting for another thread to extend the file.
-    pub(crate) fn try_allocate(&self) -> Option<u32> {
-        if let Some(slot) = self.slots().allocate() {
-            return Some(slot);
-        }
-        self.grow(&self.growing.try_lock().ok()?).ok()?;
-        self.slots().allocate()
-    }
-
-    /// Fills a hole or extends the file if no slot is free. The allocator stays unlocked during this slow operation.
-    fn grow(&self, _growing: &MutexGuard<'_, ()>) -> Result<(), DeviceError> {
-        let (free, grown, next) = {
-            let slots = self.slots();
-            (slots.has_free(), slots.grown(), slots.next_growth())
-        };
-        if free {
-            return Ok(());
-        }
-        let retired = self.slots().next_retired();
-        if let Some(slots) = retired {
-            return self.restore(slots);
-        }
-        let to = next?;
-        match self.file.grow(slot_offset(to)) {
-            Ok(()) => self.slots().grow(to),
-            Err(DiskError::Full { .. }) => return Err(NoSpace { capacity: grown }.into()),
-            Err(error) => return Err(self.fail(error)),
-        }
-        Ok(())
     }
 
     /// Takes this slot; false if it is not free.

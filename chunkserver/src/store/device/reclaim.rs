@@ -1,8 +1,8 @@
-//! Returns the space of free slots to the host file system, and allocates it again before the slots are reused.
+//! Returns the space of free slots to the host file system.
 
 use std::{ops::Range, sync::atomic::Ordering};
 
-use super::{Device, DeviceError, DiskError, NoSpace, slot_offset};
+use super::{Device, slot_offset};
 
 /// How much space one step returns.
 #[derive(Clone, Copy, Debug)]
@@ -18,7 +18,7 @@ impl Reclaim {
     pub(crate) const BUSY: Self = Self { keep: 1_024, holes: 1 };
 }
 
-fn bytes(slots: &Range<u32>) -> Range<u64> {
+pub(super) fn bytes(slots: &Range<u32>) -> Range<u64> {
     slot_offset(slots.start)..slot_offset(slots.end)
 }
 
@@ -40,17 +40,5 @@ impl Device {
                 self.punches.store(false, Ordering::Relaxed);
             }
         }
-    }
-
-    /// Allocates file system space for retired slots, so that writing them cannot fail for lack of it.
-    pub(super) fn restore(&self, slots: Range<u32>) -> Result<(), DeviceError> {
-        match self.file.reserve(bytes(&slots)) {
-            Ok(()) => self.slots().restore(slots),
-            Err(DiskError::Full { .. }) => {
-                return Err(NoSpace { capacity: self.slots().grown() }.into());
-            }
-            Err(error) => return Err(self.fail(error)),
-        }
-        Ok(())
     }
 }

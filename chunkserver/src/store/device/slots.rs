@@ -119,6 +119,11 @@ impl Slots {
         self.grown
     }
 
+    /// Slots that occupy space on the file system, apart from retired ones that have not been checked yet.
+    pub(super) fn backed(&self) -> u32 {
+        self.grown - self.retired.len() as u32
+    }
+
     /// Whether a slot can be allocated without growing the file.
     pub fn has_free(&self) -> bool {
         !self.free.is_empty()

@@ -156,6 +156,11 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
         Ok(())
     }
 
+    /// The bytes that the file system has left, if known.
+    fn free_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Whether the file may have holes.
     fn is_sparse(&self) -> bool {
         false

@@ -164,6 +164,11 @@ impl DiskFile for RealFile {
         .map_err(|e| failed(DiskOp::Grow, &self.path, e.into()))
     }
 
+    fn free_bytes(&self) -> Option<u64> {
+        let found = rustix::fs::fstatvfs(&self.file).ok()?;
+        Some(found.f_bavail.saturating_mul(found.f_frsize))
+    }
+
     fn is_sparse(&self) -> bool {
         !self.file.metadata().is_ok_and(|meta| meta.blocks() * 512 >= meta.len())
     }

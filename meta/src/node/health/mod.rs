@@ -127,6 +127,10 @@ pub(crate) fn raised(node: &Node) -> Raised {
         Some((server.to_string(), findings::late_scrub(health.late_scrub.as_ref()?)))
     });
     raised.insert("SCRUB_OVERDUE", late.collect());
+    let low = reports(node, &view.state, &detector).flat_map(|(server, health)| {
+        health.low_file_systems.iter().map(move |low| findings::low_file_system(server, low))
+    });
+    raised.insert("FILE_SYSTEM_LOW", low.collect());
     raised
 }
 
