@@ -325,6 +325,8 @@ mod tests {
         while queue.lock().loaded {
             thread::yield_now();
         }
+        // Nothing signals that the thread is blocked, so give it time to take the job by mistake.
+        thread::sleep(std::time::Duration::from_millis(200));
         let queued = queue.lock().jobs.len();
         drop(held);
         assert_eq!(queued, 1, "the thread took a job without holding the worker");
