@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration
 use tidewater_proto::ids::ReplicaId;
 
 use super::{
-    Replica, ShardStore,
+    Replica, Round, ShardStore,
     pacing::{Backlog, Pacer, WAIT_MAX},
     retention::{Reserve, Retention},
 };
@@ -127,9 +127,12 @@ impl ShardStore {
         round.pacer.schedule(self.store.time.now(), bytes, overlay.min(self.retention.room_bytes()))
     }
 
-    /// Whether client writes can be admitted. If not, retry after the next `Destaged`.
+    /// Whether client writes can be admitted. If not, retry after the next `Destaged` or tick.
     pub fn room(&self) -> bool {
-        self.admission.admits_client(self.active.bytes(), &self.retention) && !self.failed
+        let is_overdrawn = |round: &Round| round.pacer.is_overdrawn(self.store.time.now());
+        self.admission.admits_client(self.active.bytes(), &self.retention)
+            && !self.round.as_ref().is_some_and(is_overdrawn)
+            && !self.failed
     }
 
     /// Whether an entry from another primary may be appended. A refused entry is dropped and later resent.

@@ -4,7 +4,8 @@
 //! The remaining room is spread over the time that the round is expected to need. The previous round provides that
 //! estimate if it fell behind too. Otherwise a round is assumed to last as long again as it has lasted so far, and a
 //! steady writer notices nothing until it has used half of the room. Delaying the journal, rather than admission, also
-//! slows the primaries on other servers, which wait for this one's acknowledgements.
+//! slows the primaries on other servers, which wait for this one's acknowledgements. The journal's delay is limited, so
+//! the writes of the shard's own clients also wait for admission if the schedule needs more.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::time::Duration;
@@ -58,8 +59,13 @@ impl Pacer {
     pub(super) fn schedule(&mut self, now: Duration, bytes: u64, room: u64) -> Option<Duration> {
         let start = self.due.clamp(now, now + DELAY_MAX);
         let share = bytes as f64 / room.max(bytes).max(1) as f64;
-        self.due = start + self.remaining(now).mul_f64(share);
+        self.due = self.due.max(now) + self.remaining(now).mul_f64(share);
         (start >= now + DELAY_MIN).then_some(start)
+    }
+
+    /// Whether the writers are further ahead of the schedule than the journal may delay them.
+    pub(super) fn is_overdrawn(&self, now: Duration) -> bool {
+        self.due > now + DELAY_MAX
     }
 
     /// The time to spread the room over. It never reaches zero, so some room is left if the round overruns.
@@ -123,6 +129,24 @@ mod tests {
                 "{percent} %: {room}, {slowest:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_deep_queue_waits_for_admission_instead_of_using_up_the_room() {
+        const BATCH: u64 = 8 << 20;
+        let round = Duration::from_secs(16);
+        let (mut now, mut room) = (Duration::ZERO, ROOM);
+        let mut pacer = Pacer::new(now, round);
+        while now < round {
+            if pacer.is_overdrawn(now) {
+                now += Duration::from_millis(25);
+                continue;
+            }
+            assert!(room >= 2 * BATCH, "the writer stalled at {now:?}");
+            now = pacer.schedule(now, BATCH, room).unwrap_or(now) + SERVICE;
+            room -= BATCH;
+        }
+        assert!(room <= ROOM / 2, "the writer was held back too much");
     }
 
     #[test]

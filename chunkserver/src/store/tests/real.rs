@@ -138,7 +138,11 @@ async fn a_slow_destage_round_delays_writes_before_the_overlay_is_full() {
     store.create(REPLICA, segment()).expect("created");
     let mut written = 0;
     while store.write_totals().paced.is_zero() {
-        assert!(store.room(), "the writer stalled without having been slowed down");
+        // The round holds half of an overlay, and the next generation may take a whole one.
+        assert!(
+            written * WRITE < 2 << 20,
+            "the overlay is half full, and the writer has not been slowed down"
+        );
         let entry = entry(written + 1, written * WRITE % SEGMENT, WRITE);
         let (replica, segment, commit) = (REPLICA, segment(), Sequence(written));
         let record =
