@@ -227,16 +227,16 @@ macro_rules! planted {
 planted!(
     disks_that_acknowledge_syncs_without_doing_them_are_found: LyingDisks, 7, "sound disks";
     leases_that_nobody_gave_are_found: ForgedLease, 4, "INV-EPOCH: ";
-    an_entry_changed_on_its_way_to_one_member_is_found: AlteredEntry, 16, "INV-LOG: ";
-    a_lease_clock_at_half_the_rate_is_found: SlowClock, 44, "INV-EPOCH: ";
+    an_entry_changed_on_its_way_to_one_member_is_found: AlteredEntry, 18, "INV-LOG: ";
+    a_lease_clock_at_half_the_rate_is_found: SlowClock, 4, "INV-EPOCH: ";
     a_primary_that_serves_on_after_a_restart_is_found: ReusedRun, 1, "INV-EPOCH: ";
     requests_whose_token_nobody_checks_are_found: UncheckedToken, 6, "fenced: ";
-    an_activation_that_skips_the_longest_tail_is_found: SkippedTail, 19, "committed entry is never dropped";
+    an_activation_that_skips_the_longest_tail_is_found: SkippedTail, 12, "committed entry is never dropped";
     a_recovery_that_ends_at_a_corrupt_entry_is_found: EndAtRot, 2, "INV-ACK: ";
     bytes_whose_checksums_nobody_checks_are_found: UncheckedSums, 1, "linearizable: ";
     an_operation_with_a_number_per_try_is_found: NumberPerTry, 8, "linearizable: ";
     a_source_retired_without_verification_is_found: ForgedCertificate, 1, "is unverified";
-    a_migration_that_no_leader_resumes_is_found: ForgottenMigration, 3, "migration does not end";
+    a_migration_that_no_leader_resumes_is_found: ForgottenMigration, 4, "migration does not end";
     verification_finds_a_chunk_altered_during_the_copy: AlteredCopy, 1, "block 128 of chunk";
     a_cut_that_holds_no_writes_is_found: UnheldWrites, 1, "INV-SNAP: ";
     a_base_retired_while_chunks_refer_to_it_is_found: EarlyRetirement, 1, "is retired while";
