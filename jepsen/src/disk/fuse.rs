@@ -87,7 +87,15 @@ fn empty(done: io::Result<()>, reply: ReplyEmpty) {
 }
 
 impl Fuse {
-    fn reply_when(&self, (done, when): (io::Result<()>, When), reply: ReplyEmpty) {
+    /// The state stays locked until the reply is queued, here and in `read` and `write`. Otherwise the injector could
+    /// release all held replies in between, and this one would be held for ever.
+    fn reply_when(
+        &self,
+        change: impl FnOnce(&mut State) -> (io::Result<()>, When),
+        reply: ReplyEmpty,
+    ) {
+        let mut state = self.state();
+        let (done, when) = change(&mut state);
         let answer = move |outcome| match outcome {
             Outcome::Done => empty(done, reply),
             Outcome::Gone => reply.error(Errno::EIO),
@@ -238,7 +246,8 @@ impl Filesystem for Fuse {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let (done, when) = self.state().read(handle.0, offset, size);
+        let mut state = self.state();
+        let (done, when) = state.read(handle.0, offset, size);
         let answer = move |outcome| match (outcome, done) {
             (Outcome::Done, Ok(bytes)) => reply.data(&bytes),
             (Outcome::Done, Err(error)) => reply.error(error.into()),
@@ -260,7 +269,8 @@ impl Filesystem for Fuse {
         reply: ReplyWrite,
     ) {
         let durable = flags.0 & O_DSYNC != 0;
-        let (done, when) = self.state().write(handle.0, offset, data, durable);
+        let mut state = self.state();
+        let (done, when) = state.write(handle.0, offset, data, durable);
         let answer = move |outcome| match (outcome, done) {
             (Outcome::Done, Ok(len)) => reply.written(len),
             (Outcome::Done, Err(error)) => reply.error(error.into()),
@@ -284,13 +294,11 @@ impl Filesystem for Fuse {
     }
 
     fn fsync(&self, _: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        let done = self.state().sync(handle.0);
-        self.reply_when(done, reply);
+        self.reply_when(|state| state.sync(handle.0), reply);
     }
 
     fn fsyncdir(&self, _: &Request, inode: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        let done = self.state().sync_directory(inode.0);
-        self.reply_when(done, reply);
+        self.reply_when(|state| state.sync_directory(inode.0), reply);
     }
 
     fn fallocate(
