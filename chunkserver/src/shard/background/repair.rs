@@ -97,7 +97,7 @@ impl RepairHandler<'_> {
             }
             return repair.waiting.push(read);
         }
-        // After a restart, the scrub may start before the meta leader has named the other replicas.
+        // After a restart, the scrub may start before the segment's record arrives and lists the other replicas.
         if self.replicas.record_of(read.replica).is_none() {
             return self.fail(read, ReadFailure::Undecided);
         }

@@ -90,7 +90,8 @@ impl Admission {
 }
 
 impl ShardStore {
-    /// Starts the schedule of a round of `bytes`. Without a recent backlog, only rate limits predict its duration.
+    /// Creates the pacer for a round that destages `bytes`. The duration is estimated from the previous round if that
+    /// fell behind recently, and otherwise from the devices' rate limits.
     pub(super) fn pacer_for(&self, bytes: u64) -> Pacer {
         let now = self.store.time.now();
         let backlog = self.admission.backlog.filter(|backlog| backlog.is_recent(now));
@@ -127,7 +128,7 @@ impl ShardStore {
         round.pacer.schedule(self.store.time.now(), bytes, overlay.min(self.retention.room_bytes()))
     }
 
-    /// Whether client writes can be admitted. If not, retry after the next `Destaged` or tick.
+    /// Whether client writes can be admitted. If not, retry after the next `Destaged` or shard timer tick.
     pub fn room(&self) -> bool {
         let is_overdrawn = |round: &Round| round.pacer.is_overdrawn(self.store.time.now());
         self.admission.admits_client(self.active.bytes(), &self.retention)

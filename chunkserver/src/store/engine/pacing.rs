@@ -20,7 +20,7 @@ const DELAY_MIN: Duration = Duration::from_millis(1);
 /// little about the device's rate.
 const GROWTH_MAX: f64 = 2.0;
 
-/// A finished round that fell behind the writers.
+/// A finished destage round that fell behind the writers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Backlog {
     bytes: u64,
@@ -29,12 +29,12 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Whether the overload probably persists.
+    /// Whether the round ended no longer ago than it lasted, so that the write overload probably persists.
     pub(super) fn is_recent(&self, now: Duration) -> bool {
         now <= self.ended + self.took
     }
 
-    /// The expected duration of a round of `bytes`.
+    /// Estimates the time to destage `bytes`, from the rate that this round achieved.
     pub(super) fn time_for(&self, bytes: u64) -> Duration {
         self.took.mul_f64((bytes as f64 / self.bytes.max(1) as f64).min(GROWTH_MAX))
     }
@@ -44,7 +44,7 @@ impl Backlog {
 #[derive(Debug)]
 pub(super) struct Pacer {
     started: Duration,
-    /// The round's expected duration, or zero if it is unknown.
+    /// The destage round's expected duration, or zero if it is unknown.
     expected: Duration,
     /// Earliest time for the next append.
     due: Duration,
@@ -75,7 +75,7 @@ impl Pacer {
         planned.max(age.saturating_sub(self.expected / 2))
     }
 
-    /// Ends a round of `bytes` that fell behind.
+    /// Records the size and duration of a destage round that fell behind the writers.
     pub(super) fn finish(self, now: Duration, bytes: u64) -> Backlog {
         Backlog { bytes, took: now.saturating_sub(self.started), ended: now }
     }

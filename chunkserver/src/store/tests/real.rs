@@ -138,7 +138,7 @@ async fn a_slow_destage_round_delays_writes_before_the_overlay_is_full() {
     store.create(REPLICA, segment()).expect("created");
     let mut written = 0;
     while store.write_totals().paced.is_zero() {
-        // The round holds half of an overlay, and the next generation may take a whole one.
+        // The first 1 MiB is being destaged. Pacing must start before another 1 MiB fills half of the 2 MiB overlay.
         assert!(
             written * WRITE < 2 << 20,
             "the overlay is half full, and the writer has not been slowed down"
