@@ -1,6 +1,12 @@
 //! Fake chunkservers that implement only the control plane.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
 
 use tidewater_proto::rpc;
 use tokio::task::JoinHandle;
@@ -29,6 +35,7 @@ pub(crate) struct FakeServer {
     pub(crate) id: u64,
     beats: JoinHandle<()>,
     serves: JoinHandle<()>,
+    promotes: Arc<AtomicBool>,
 }
 
 impl FakeServer {
@@ -48,13 +55,19 @@ impl FakeServer {
         let beat_once = rpc::HeartbeatRequest { server: id, run, load, ..Default::default() };
         client.heartbeat(beat_once.clone()).await.expect("leader");
         let beats = tokio::spawn(beat(client.clone(), beat_once));
-        let serves = tokio::spawn(serve(client, id, run));
-        Self { id, beats, serves }
+        let promotes = Arc::new(AtomicBool::new(true));
+        let serves = tokio::spawn(serve(client, id, run, Arc::clone(&promotes)));
+        Self { id, beats, serves, promotes }
     }
 
     pub(crate) fn kill(&self) {
         self.beats.abort();
         self.serves.abort();
+    }
+
+    /// Simulates learners that are down and never catch up.
+    pub(crate) fn stop_promoting(&self) {
+        self.promotes.store(false, SeqCst);
     }
 
     /// Simulates data loss: heartbeats continue, but segments are no longer activated.
@@ -72,7 +85,7 @@ async fn beat(mut client: Client, beat: rpc::HeartbeatRequest) {
     }
 }
 
-async fn serve(mut client: Client, server: u64, run: u64) {
+async fn serve(mut client: Client, server: u64, run: u64, promotes: Arc<AtomicBool>) {
     let filter = Some(rpc::watch_request::Filter::Server(server));
     let request = rpc::WatchRequest { from_revision: 0, filter };
     let mut stream = client.watch(request).await.expect("watch").into_inner();
@@ -91,7 +104,7 @@ async fn serve(mut client: Client, server: u64, run: u64) {
             let reports = vec![rpc::ActiveReport { volume, index, epoch, token }];
             let report = rpc::ReportActiveRequest { server, reports };
             client.report_active(report).await.expect("report");
-            for learner in &segment.learners {
+            for learner in segment.learners.iter().filter(|_| promotes.load(SeqCst)) {
                 let change = rpc::ChangeSetRequest {
                     volume,
                     index,

@@ -200,13 +200,8 @@ async fn a_segment_whose_last_member_lives_and_has_lost_its_replica_continues_fr
     let (last, away) = (of(first.server), of(other.server));
 
     away.kill();
-    // Wait for failure detection, or the planner would re-add the removed member.
-    until("a dead server", async || {
-        let servers = client.list_servers(rpc::Empty {}).await.expect("list").into_inner().servers;
-        let is_its = |s: &&rpc::Server| s.address.as_ref().is_some_and(|at| at.server == away.id);
-        servers.iter().find(is_its).is_some_and(|server| !server.alive).then_some(())
-    })
-    .await;
+    // The planner re-adds the removed member as a learner until its server is declared dead.
+    last.stop_promoting();
     let change = |expected_epoch, change| rpc::ChangeSetRequest {
         volume: volume.id,
         index: 0,
