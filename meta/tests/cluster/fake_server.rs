@@ -65,7 +65,7 @@ impl FakeServer {
         self.serves.abort();
     }
 
-    /// Simulates learners that are down and never catch up.
+    /// Stops promoting learners to members, as a real primary would if their servers were down.
     pub(crate) fn stop_promoting(&self) {
         self.promotes.store(false, SeqCst);
     }

@@ -200,7 +200,7 @@ async fn a_segment_whose_last_member_lives_and_has_lost_its_replica_continues_fr
     let (last, away) = (of(first.server), of(other.server));
 
     away.kill();
-    // The planner re-adds the removed member as a learner until its server is declared dead.
+    // Until `away` is declared dead, the planner may re-add its replica as a learner. It must not become a member.
     last.stop_promoting();
     let change = |expected_epoch, change| rpc::ChangeSetRequest {
         volume: volume.id,

@@ -98,7 +98,7 @@ impl RepairHandler<'_> {
             return repair.waiting.push(read);
         }
         // After a restart, the scrub may start before the segment's record arrives and lists the other replicas.
-        // A fragment has no other replicas, so its corruption is final and leads to a rebuild.
+        // Erasure-coded fragments skip this check: their read error must reach the scrub, which requests a rebuild.
         if self.replicas.has(read.replica) && self.replicas.record_of(read.replica).is_none() {
             return self.fail(read, ReadFailure::Undecided);
         }

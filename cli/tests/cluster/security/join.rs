@@ -117,7 +117,7 @@ fn a_token_admits_one_machine_until_it_expires_or_is_deleted() {
          wait; test $(ls -d race?/tls | wc -l) = 1; test $(ls race?/join-*.json | wc -l) = 3
          tidewater --tls-dir race?/tls/bob --timeout 1m join-token list",
     );
-    // A token is refused from the moment it expires, but the event waits for the leader's next sweep.
+    // The leader checks for expired tokens once per second, so the expiry event may not be logged yet.
     let list = "event list --kind join-token-changed --timeout 1m";
     let events = site.until("alice", list, |ran| ran.stdout.contains("expired;"));
     let events = events.expect_code(0).stdout;
