@@ -230,18 +230,27 @@ impl Embedded {
                 self.delete_before(tier, end)?;
             }
         }
-        // Detail goes before reach, and the partitions being written go last.
-        for keeps_current in [true, false] {
-            for tier in &TIERS {
-                while self.bytes()? > self.bytes_max
-                    && let Some(oldest) = self.partition_from(tier, 0)?
-                    && !(keeps_current && oldest >= floor(now, tier.partition))
-                {
-                    self.delete_before(tier, oldest + tier.partition)?;
-                }
-            }
+        // A background flush can exceed the limit at any moment, so the order must not depend on the size.
+        while self.bytes()? > self.bytes_max
+            && let Some((tier, start)) = self.next_to_evict(now)?
+        {
+            self.delete_before(tier, start + tier.partition)?;
         }
         Ok(())
+    }
+
+    /// The tier and start of the partition that the size limit deletes next: the oldest of the finest tier.
+    /// The partitions being written are deleted last.
+    fn next_to_evict(&self, now: u64) -> Result<Option<(&'static Tier, u64)>, rocksdb::Error> {
+        let mut current = None;
+        for tier in &TIERS {
+            let Some(oldest) = self.partition_from(tier, 0)? else { continue };
+            if oldest < floor(now, tier.partition) {
+                return Ok(Some((tier, oldest)));
+            }
+            current.get_or_insert((tier, oldest));
+        }
+        Ok(current)
     }
 
     /// Reads from the coarsest tier that fits the step, and from coarser ones where that tier has expired.
@@ -371,6 +380,24 @@ mod tests {
         assert_eq!(store.append(START + 3 * HOUR, samples(&[1, 3])).unwrap(), 0);
         assert_eq!((read(&store, 2, HOUR), read(&store, 3, HOUR)), (vec![], vec![(3 * HOUR, 3.0)]));
         assert_eq!(read(&store, 1, HOUR).len(), 3);
+    }
+
+    #[test]
+    fn eviction_takes_closed_partitions_before_open_ones_and_fine_tiers_before_coarse_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = Embedded::open(dir.path(), &HistoryConfig::default()).unwrap();
+        let now = 7 * DAY + HOUR;
+        for time in [6 * DAY, 7 * DAY, now] {
+            store.append(START + time, vec![sample(1, 1.0)]).unwrap();
+        }
+        let mut evicted = Vec::new();
+        while let Some((tier, start)) = store.next_to_evict(START + now).unwrap() {
+            store.delete_before(tier, start + tier.partition).unwrap();
+            evicted.push((tier.resolution, start - START));
+        }
+        let closed = [(1, 6 * DAY), (1, 7 * DAY), (MINUTE, 6 * DAY), (HOUR, 0)];
+        let open = [(1, now), (MINUTE, 7 * DAY), (HOUR, 7 * DAY)];
+        assert_eq!(evicted, [&closed[..], &open].concat());
     }
 
     #[test]
