@@ -27,7 +27,7 @@ pub type EachRow<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), rows::BadRo
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogError {
     /// RocksDB returned an error.
-    #[error("catalog in {path}")]
+    #[error("catalog in {path}{}", no_space_suffix(.source))]
     Rocks {
         /// Directory of the database.
         path: PathBuf,
@@ -50,6 +50,13 @@ pub enum CatalogError {
     /// The simulated server has no power.
     #[error("the simulated catalog failed")]
     Simulated,
+}
+
+/// Reports a full file system in the same words as the journal and the devices, since any of the three can
+/// fail first. The RocksDB binding exposes the cause only as text.
+fn no_space_suffix(error: &rocksdb::Error) -> &'static str {
+    let is_full = error.as_ref().starts_with("IO error: No space left on device");
+    if is_full { ": no space left on the file system" } else { "" }
 }
 
 /// An ordered map with atomic, durable batches.
@@ -133,6 +140,17 @@ mod tests {
         let catalog = RocksCatalog::open(dir.path())?;
         assert_eq!((catalog.get(b"a")?, catalog.get(b"b")?), (Some(b"1".to_vec()), None));
         Ok(())
+    }
+
+    #[test]
+    fn an_error_names_a_full_file_system_only_if_it_is_the_cause() {
+        for (target, suffix) in [("/dev/full", ": no space left on the file system"), ("/", "")] {
+            let dir = tempfile::tempdir().expect("a temporary directory");
+            // RocksDB writes a new database's identity through this file.
+            std::os::unix::fs::symlink(target, dir.path().join("000000.dbtmp")).expect("linked");
+            let error = RocksCatalog::open(dir.path()).expect_err("the write fails");
+            assert_eq!(error.to_string(), format!("catalog in {}{suffix}", dir.path().display()));
+        }
     }
 
     #[test]
