@@ -583,12 +583,16 @@ fn a_freeze_ends_when_its_command_or_its_helper_is_killed() {
     let shell = host.shell();
     let is_frozen = "[ -s /run/tidewater-mounts/*/frozen ]";
     for (name, victims) in [("a", "$!"), ("b", "$(pgrep -P $!) $!")] {
-        // Stopping the command as soon as it has a helper keeps it from thawing.
+        // Stopping the command as soon as it has a helper keeps it from thawing. If the signal arrives too
+        // late, the helper exits and stays a zombie, and the command is repeated.
         let script = format!(
-            "until tidewater snapshot create v@{name}$RANDOM --freeze & \
-                 until pgrep -P $! || ! kill -0 $!; do :; done; kill -STOP $! && pgrep -P $!; \
+            "stop_while_frozen() {{
+                 until pgrep -P $! || ! kill -0 $!; do :; done
+                 kill -STOP $! || return 1
+                 until {is_frozen}; do pgrep -P $! --runstates D,R,S || return 1; sleep 0.01; done
+             }}
+             until tidewater snapshot create v@{name}$RANDOM --freeze & stop_while_frozen
              do kill -CONT $! || :; wait; done
-             until {is_frozen}; do sleep 0.01; done
              kill -9 {victims}"
         );
         shell.run(&script);
