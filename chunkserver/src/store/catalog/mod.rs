@@ -52,8 +52,8 @@ pub enum CatalogError {
     Simulated,
 }
 
-/// Reports a full file system in the same words as the journal and the devices, since any of the three can
-/// fail first. The RocksDB binding exposes the cause only as text.
+/// Returns the message suffix for an ENOSPC error, worded like `DiskError::Full` so that one log search finds
+/// both. The RocksDB binding has no error kind for ENOSPC, so this matches the error text.
 fn no_space_suffix(error: &rocksdb::Error) -> &'static str {
     let is_full = error.as_ref().starts_with("IO error: No space left on device");
     if is_full { ": no space left on the file system" } else { "" }
@@ -146,7 +146,8 @@ mod tests {
     fn an_error_names_a_full_file_system_only_if_it_is_the_cause() {
         for (target, suffix) in [("/dev/full", ": no space left on the file system"), ("/", "")] {
             let dir = tempfile::tempdir().expect("a temporary directory");
-            // RocksDB writes a new database's identity through this file.
+            // When RocksDB creates a database, it writes `000000.dbtmp` and renames it to `IDENTITY`.
+            // The symlink makes that write fail: with ENOSPC for `/dev/full`, and with EISDIR for `/`.
             std::os::unix::fs::symlink(target, dir.path().join("000000.dbtmp")).expect("linked");
             let error = RocksCatalog::open(dir.path()).expect_err("the write fails");
             assert_eq!(error.to_string(), format!("catalog in {}{suffix}", dir.path().display()));

@@ -230,7 +230,8 @@ impl Embedded {
                 self.delete_before(tier, end)?;
             }
         }
-        // A background flush can exceed the limit at any moment, so the order must not depend on the size.
+        // A background memtable flush can push the size over the limit between two checks. Each iteration
+        // therefore considers all tiers, so that roll-ups are not evicted ahead of old raw samples.
         while self.bytes()? > self.bytes_max
             && let Some((tier, start)) = self.next_to_evict(now)?
         {
@@ -239,8 +240,10 @@ impl Embedded {
         Ok(())
     }
 
-    /// The tier and start of the partition that the size limit deletes next: the oldest of the finest tier.
-    /// The partitions being written are deleted last.
+    /// Returns the tier and start time of the next partition to evict when the store is too large.
+    ///
+    /// Partitions that ended before `now` are evicted first: highest-resolution tier first, and oldest first
+    /// within a tier. Partitions that still receive samples are evicted only when no other remains.
     fn next_to_evict(&self, now: u64) -> Result<Option<(&'static Tier, u64)>, rocksdb::Error> {
         let mut current = None;
         for tier in &TIERS {
