@@ -6,11 +6,7 @@ cache=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}
 PATH=$cache/helm/bin:$cache/ruff/bin:$PATH
 chart=packaging/helm/tidewater
 
-version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)
-if ! grep -qxF "appVersion: $version" $chart/Chart.yaml; then
-  echo "error: the appVersion in $chart/Chart.yaml names the image, so it must be $version, as in Cargo.toml" >&2
-  exit 1
-fi
+scripts/chart-version.sh --check
 
 if command -v helm >/dev/null; then
   for values in "$chart"/ci/*.yaml; do

@@ -10,5 +10,7 @@ pub const DATA_SERVICES: u32 = 1;
 /// The planner moves single segments, and only an operator's move pins a volume. Snapshots are prepared before
 /// writes are held, and a clone replaces whole chunks without copying them up.
 pub const SEGMENT_PLANNING: u32 = 2;
+/// The commands, frames and formats that release 0.2.0 adds.
+pub const RELEASE_0_2: u32 = 3;
 /// The highest level that this build supports.
-pub const SUPPORTED: u32 = SEGMENT_PLANNING;
+pub const SUPPORTED: u32 = RELEASE_0_2;
