@@ -137,6 +137,17 @@ impl ServerMetrics {
         self.store.iter().flat_map(|store| store.devices()).map(describe).collect()
     }
 
+    /// Asks every shard to destage its committed writes, as soon as it has no write in flight.
+    pub fn request_destage(&self) {
+        self.shards.iter().for_each(|shard| shard.destage_requests.request());
+    }
+
+    /// Returns the number of [requests](Self::request_destage) that all shards have served.
+    #[must_use]
+    pub fn requested_destages(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.destage_requests.finished()).min().unwrap_or(0)
+    }
+
     /// Returns the latest summary of heat and tier moves. It is empty at feature level 0.
     #[must_use]
     pub fn tiering(&self) -> rpc::TierReport {

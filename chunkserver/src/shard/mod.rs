@@ -14,6 +14,7 @@
 //! | `events` | the queue through which features reach the replicas |
 //! | `effects` | executing replica effects and store completions |
 //! | `admission` | journal backpressure on client writes |
+//! | `destage_requests` | destage rounds that an operator or a test requests |
 //! | `sharing` | holding client requests until it is their volume's turn |
 //! | `capacity` | free-space accounting |
 //! | `snapshots` | copy-on-write in front of the primaries of segments with snapshots |
@@ -32,6 +33,7 @@ mod admission;
 mod background;
 mod capacity;
 mod channels;
+mod destage_requests;
 mod effects;
 mod erasure;
 mod events;
@@ -236,6 +238,7 @@ pub struct ShardCounters {
     /// 1 if the shard is so low on space that it takes no new chunks.
     pub low_on_space: std::sync::atomic::AtomicU64,
     pub(crate) unreadable: verify::unreadable::UnreadableReport,
+    pub(crate) destage_requests: destage_requests::DestageRequests,
 }
 
 /// Configuration and dependencies for [`Shard::new`].

@@ -409,11 +409,18 @@ impl Shard {
         counters.paced_us.store(writes.paced.as_micros() as u64, Relaxed);
     }
 
-    /// Frees the slots of trimmed chunks, and returns free slots to the host.
+    /// Destages on request or to free the slots of trimmed chunks, and returns free slots to the host.
     fn return_space(&mut self) {
         let idle = !self.pace.has_clients(self.local.now());
         let period = if idle { TICKS_PER_IDLE_TRIM } else { TICKS_PER_BUSY_TRIM };
-        if self.zeroed && self.ticks.is_multiple_of(period) && !self.store.is_destaging() {
+        let is_committed = || {
+            let mut awake = self.replicas.activity.awake().filter_map(|id| self.replicas.get(id));
+            awake.all(|replica| replica.uncommitted().next().is_none())
+        };
+        if !self.store.is_destaging()
+            && (self.local.counters.destage_requests.starts_round(is_committed)
+                || self.zeroed && self.ticks.is_multiple_of(period))
+        {
             self.freeze();
         }
         self.store.reclaim(self.pace.is_idle(self.local.now()));

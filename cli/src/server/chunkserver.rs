@@ -16,6 +16,7 @@ use tidewater_chunkserver::{
     store::{DeviceConfig, LimitsConfig, StoreConfig, device::Tier, existing_shards},
 };
 use tidewater_proto::{rpc, tls::Role};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
     ChunkserverVerb, abort_on_panic,
@@ -73,6 +74,16 @@ async fn serve(
         tracing::info!("registered and serving");
         figures.get_or_init(|| metrics);
     };
+    let mut destage = signal(SignalKind::user_defined1()).map_err(anyhow::Error::from)?;
+    let requested = Arc::clone(&figures);
+    tokio::spawn(async move {
+        while destage.recv().await.is_some() {
+            tracing::info!("destage requested");
+            if let Some(server) = requested.get() {
+                server.request_destage();
+            }
+        }
+    });
     tokio::select! {
         ended = tidewater_chunkserver::run(config, ready, stop) => Ok(ended?),
         error = exported => Err(error),
@@ -291,6 +302,9 @@ fn writes_text(out: &mut Exposition, metrics: &ServerMetrics) {
         help,
         sum(|s| &s.paced_us) / 1e6,
     );
+    let help = "Destage rounds that SIGUSR1 requested and that all shards have finished.";
+    let finished = metrics.requested_destages() as f64;
+    out.single("tidewater_requested_destages_total", Kind::Counter, help, finished);
 }
 
 /// Adds the metrics of erasure-coded data.
