@@ -1,6 +1,7 @@
 //! One run: a cluster, a workload, a nemesis, final reads, verdicts.
 
 use std::{
+    cell::Cell,
     collections::BTreeSet,
     fs::{self, File},
     path::{Path, PathBuf},
@@ -44,6 +45,8 @@ const SLACK: Duration = Duration::from_secs(15);
 const WARM_UP_EVENTS: usize = 100;
 /// Time allowed for the warm-up.
 const WARM_UP_TIMEOUT: Duration = Duration::from_mins(1);
+/// A check of the coverage reads the whole history, and blocks the clients meanwhile.
+const COVERAGE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Journal of each shard: the smallest, so that chunks are written to their slots and read from there all the time.
 const JOURNAL_BYTES: u64 = 24 << 20;
 /// Scrub rate per shard: eight times the default, so that corruption in unread data is found during the
@@ -119,7 +122,8 @@ pub fn run(spec: &RunSpec) -> anyhow::Result<Outcome> {
 }
 
 /// Like [`run`], but continues the load and the faults past `spec.length` until `is_enough` accepts the
-/// history, for at most `overtime`. Tests use this to reach an operation count on a machine of any speed.
+/// history and each kind of fault so far has had an effect, for at most `overtime`. Tests use this to reach their
+/// coverage on a machine of any speed.
 ///
 /// # Errors
 ///
@@ -201,6 +205,8 @@ fn reach(spec: &RunSpec) -> (Reach, Option<LeftOut>) {
 const METAS: usize = 3;
 const CHUNKSERVERS: usize = 4;
 const COPIES: u32 = 3;
+/// The chunkserver whose devices are too slow for the volume's SLO in runs with migrations.
+const SLOW_SERVER: usize = 0;
 /// Maximum shards per server. Odd seeds use two, even seeds one.
 const SHARDS_MAX: u64 = 2;
 
@@ -248,11 +254,18 @@ fn start(
         shards: 1 + (spec.seed % SHARDS_MAX) as usize,
         segment_bytes: spec.workload.segment_bytes(),
         repair_delay: REPAIR_DELAY,
+        // The detector would relieve the slow server before the planner could.
+        slow_after: (spec.nemesis == Nemesis::Migrations).then_some(Duration::ZERO),
         slow_hold: Some(SLOW_HOLD),
         journal_bytes: JOURNAL_BYTES,
         scrub_bytes_per_second: Some(SCRUB_BYTES_PER_SECOND),
         devices: devices.into(),
-        devices_of: spec.nemesis.migrates().then(|| (0, slow.to_vec())).into_iter().collect(),
+        devices_of: spec
+            .nemesis
+            .migrates()
+            .then(|| (SLOW_SERVER, slow.to_vec()))
+            .into_iter()
+            .collect(),
         parent: Some(spec.folder.clone()),
         hosts: hosts.unwrap_or_default(),
         relay: proxies.map(Proxies::relay),
@@ -296,6 +309,7 @@ fn work(
     let variables = layers.clocks.map(|clocks| clocks.variables(Place::Clients));
     let clients = Clients::new(layers.net.and_then(Net::clients), variables.unwrap_or_default());
     let (endpoints, directory) = (cluster.endpoints().to_vec(), cluster.directory().to_path_buf());
+    let slow_server = cluster.server_run(Daemon::Chunkserver(SLOW_SERVER))?.server;
     let gateways = add_gateways(spec.workload, cluster, recorder)?;
     let context = RunContext {
         recorder,
@@ -333,7 +347,8 @@ fn work(
         }
         let operator = || migrate(recorder, &endpoints, spec.seed, &planners_turn, &stop);
         let operator = spec.nemesis.migrates().then(|| scope.spawn(operator));
-        let planner = scope.spawn(|| drive_planner(recorder, &endpoints, &planners_turn, &stop));
+        let planner =
+            scope.spawn(|| drive_planner(recorder, &endpoints, slow_server, &planners_turn, &stop));
         let coder = || encode_and_thaw(recorder, &endpoints, &stop);
         let coder = spec.nemesis.codes().then(|| scope.spawn(coder));
         let managers = || manage(&context, spec.nemesis, &settled);
@@ -341,7 +356,14 @@ fn work(
         let now = || Duration::from_nanos(recorder.now());
         let until = now() + spec.length;
         let rest = || (until + overtime).saturating_sub(now());
-        let is_done = || now() >= until && recorder.satisfies(&is_enough);
+        let (is_covered, next_check) = (Cell::new(false), Cell::new(until));
+        let is_done = || {
+            if !is_covered.get() && now() >= next_check.get() {
+                is_covered.set(recorder.satisfies(|events| is_enough(events) && are_felt(events)));
+                next_check.set(now() + COVERAGE_CHECK_INTERVAL);
+            }
+            is_covered.get()
+        };
         let is_over = || load.is_finished() || rest().is_zero() || is_done();
         let harmed = injector.run(faults, is_over).err();
         trouble.extend(harmed.map(|error| format!("under faults: {error}")));
@@ -388,6 +410,11 @@ fn work(
     }
     trouble.extend(inspect_servers(cluster, recorder, &damaged));
     Ok(trouble)
+}
+
+/// Whether each kind of fault in the history has had an effect.
+fn are_felt(events: &[Event]) -> bool {
+    unfelt(&bites(events)).is_empty()
 }
 
 /// Inspects meta states, data directories and logs, even on an unhealthy cluster. Returns the failures.

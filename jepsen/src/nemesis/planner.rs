@@ -3,13 +3,14 @@
 //! Request rates differ too much between machines to overload a server reliably. Instead, one chunkserver is too
 //! slow for the volume's SLO at any rate. The planner and the operator take turns, because a volume has one migration
 //! at a time. The SLO applies only in the planner's turn, and the operator's moves return replicas to that server.
+//! Each turn starts by making that server a primary, because faults and moves otherwise leave it little to hand over.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
-use tidewater_client::{Cluster, MetaCode, rpc};
+use tidewater_client::{Cluster, MetaCode, MetaError, rpc};
 
 use crate::{
     history::{DecisionsOf, Op},
@@ -31,6 +32,7 @@ const STOP_ATTEMPTS: usize = 5;
 pub(crate) fn drive_planner(
     recorder: &Recorder,
     endpoints: &[String],
+    slow_server: u64,
     planners_turn: &AtomicBool,
     stop: &AtomicBool,
 ) -> anyhow::Result<()> {
@@ -39,12 +41,15 @@ pub(crate) fn drive_planner(
     runtime.block_on(async {
         let (mut turn_began, mut counted) = (Instant::now(), DecisionsOf::default());
         let (mut is_on, mut has_slo, mut last_id) = (false, false, 0);
+        let mut is_leading = false;
         // Failures are routine under faults. The next poll repeats the call.
         while !stop.load(Ordering::Relaxed) {
             is_on = is_on || set_mode(&cluster, "auto").await;
             let wants_slo = planners_turn.load(Ordering::Relaxed);
             if !wants_slo {
-                turn_began = Instant::now();
+                (turn_began, is_leading) = (Instant::now(), false);
+            } else if !is_leading {
+                is_leading = lead(&cluster, slow_server).await.is_ok();
             }
             if wants_slo != has_slo && set_slo(&cluster, wants_slo).await {
                 has_slo = wants_slo;
@@ -77,6 +82,21 @@ pub(crate) fn drive_planner(
             }
         }
     });
+    Ok(())
+}
+
+/// Makes `server` the primary of each segment that has a replica on it.
+async fn lead(cluster: &Cluster, server: u64) -> Result<(), MetaError> {
+    let request = rpc::GetVolumeRequest { name: VOLUME.to_owned() };
+    let volume = cluster.get_volume(request).await?.id;
+    let request = rpc::ListSegmentsRequest { volume, ..Default::default() };
+    for segment in cluster.list_segments(request).await?.segments {
+        if segment.members.iter().any(|m| m.server == server && m.replica != segment.primary) {
+            let (index, actor) = (segment.index, ACTOR.to_owned());
+            let request = rpc::MovePrimaryRequest { volume, index, to_server: server, actor };
+            cluster.move_primary(request).await?;
+        }
+    }
     Ok(())
 }
 

@@ -456,6 +456,16 @@ impl Nemesis {
         texts.map(|text| kind(&text)).chain(self.migrates().then_some(migrations::KIND)).collect()
     }
 
+    /// The share of this profile's faults that are of one kind.
+    pub(crate) fn share_of(self, wanted: &str) -> f64 {
+        if wanted == migrations::KIND {
+            return f64::from(self == Self::Migrations);
+        }
+        let faults = self.menus().concat();
+        let matching = faults.iter().filter(|(harm, _)| kind(&harm.to_string()) == wanted);
+        matching.count() as f64 / faults.len().max(1) as f64
+    }
+
     /// Whether this profile is usable with `reach`.
     pub(crate) fn can_harm(self, reach: Reach) -> bool {
         self == Self::None || !self.within(reach).is_empty()
