@@ -5,7 +5,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .ONESHELL:
 .SILENT:
-.PHONY: help demo test lint build binary install deb bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
+.PHONY: help demo test test-system lint build binary install deb bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
 .PHONY: image csi-binaries test-kubernetes bench-kubernetes
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
@@ -25,7 +25,8 @@ linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scri
 
 help:
 	echo "make demo    build, and watch the planner balance ten volumes, through two faults; about 5 minutes"
-	echo "make test    all tests (unit, integration, documentation)"
+	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; about 5 minutes"
+	echo "make test-system  the other cluster tests and the long searches; about 20 minutes, best as root"
 	echo "make lint    formatting, clippy, licences and advisories"
 	echo "make build   release build"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local)"
@@ -56,10 +57,11 @@ binary: deps-build
 	$(rocksdb)
 	cargo build --release --workspace --locked --bin tidewater
 
+# The tests turn on this feature. With the same features and profile, they reuse all that the demo has compiled.
 demo: deps-build
 	$(rocksdb)
-	cargo build --profile demo --workspace --locked --bin tidewater
-	exec "$(CARGO_TARGET_DIR)/demo/tidewater" demo $(ARGS)
+	cargo build --workspace --locked --features tokio/test-util --bin tidewater
+	exec "$(CARGO_TARGET_DIR)/debug/tidewater" demo $(ARGS)
 
 install: binary
 	scripts/deps.sh package
@@ -81,17 +83,15 @@ test-kubernetes bench-kubernetes: %-kubernetes: csi-binaries
 	scripts/deps.sh package image kubernetes
 	exec jepsen/kubernetes/run.sh "$(CARGO_TARGET_DIR)/release" $* $(ARGS)
 
-# Doctests first: the run ends with the test runner's summary. One test more at a time than there are cores: clusters
-# wait more than they compute.
+# .config/nextest.toml divides the tests between these two.
 test: deps-test
 	$(rocksdb)
 	cargo test --workspace --locked --doc
-	if cargo nextest --version >/dev/null 2>&1; then
-	  cargo nextest run --workspace --locked --test-threads $$(($$(nproc) + 1)) $(ARGS)
-	else
-	  echo "cargo-nextest is not installed: using cargo test"
-	  cargo test --workspace --locked --all-targets $(ARGS)
-	fi
+	exec scripts/test.sh --profile quick $(ARGS)
+
+test-system: deps-test
+	$(rocksdb)
+	exec scripts/test.sh --profile system $(ARGS)
 
 lint: deps-lint
 	$(rocksdb)

@@ -3,12 +3,16 @@
 #
 #   scripts/check-api.sh [COMMIT]
 #
-# Each crate of the release becomes a user of the current crates: its library, binaries, tests and examples are
+# Without COMMIT, the last two releases are checked in turn. Each crate of the release becomes a user of the current crates: its library, binaries, tests and examples are
 # type-checked, with one more example that imports every item that the crate exported. The only errors allowed
 # come from new fields and variants, where the README permits them.
 set -euo pipefail
 
-commit=${1:-5b81c25}
+if [ $# = 0 ]; then
+  for release in 5b81c25 ace16241; do "$0" $release; done
+  exit
+fi
+commit=$1
 root=$(cd "$(dirname "$0")/.." && pwd)
 cache=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}

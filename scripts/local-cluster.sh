@@ -73,3 +73,11 @@ create_cluster() {
   start "$1" gateway-1
   retry nbdinfo "$export_uri"
 }
+
+# The fixture scripts set `old` to the binary of their release, and use these three.
+# shellcheck disable=SC2154
+tw() { "$old" --yes --timeout 60s "$@" >/dev/null; }
+# prints TEXT ARGUMENT...: whether the JSON output of a command contains the text.
+prints() { [[ $("$old" -o json "${@:2}") == *"$1"* ]]; }
+# io VOLUME COMMAND...
+io() { printf '%s\n' "${@:2}" | qemu-io -f raw -d unmap "${export_uri%/*}/$1" >/dev/null; }

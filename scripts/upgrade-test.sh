@@ -8,7 +8,7 @@ set -euo pipefail
 
 new=${1:?path of the new tidewater binary}
 if [ $# = 1 ]; then
-  for release in a992f4f 5b81c25; do
+  for release in a992f4f 5b81c25 ace16241; do
     echo "from $release"
     "$0" "$new" $release
   done
@@ -65,6 +65,8 @@ pid_of[workload]=$!
 # The first release has no upgrade commands and none of the features of level 1.
 has_level_1=false
 if "$old" cluster upgrade status >/dev/null 2>&1; then has_level_1=true; fi
+has_level_2=false
+if "$old" volume unpin --help >/dev/null 2>&1; then has_level_2=true; fi
 migrate() {
   "$1" volume migrate v --to "$2" --probation 2s --wait -o name >/dev/null
   retry "$old" health
@@ -89,7 +91,7 @@ for name in chunkserver-{1,2,3} meta-{1,2,3} chunkserver-{4,5}; do
   fi
 done
 $has_level_1 || refused "$new" volume migrate v --to s3,s4,s5
-refused "$new" volume unpin v
+if $has_level_2; then "$new" volume unpin v >/dev/null; else refused "$new" volume unpin v; fi
 "$new" cluster upgrade finalize
 
 # The released gateway and CLI must cope with the larger replica sets of a migration.

@@ -10,11 +10,6 @@ old=${2:-$("$(dirname "$0")/build-release.sh" 5b81c25)}
 # shellcheck source=scripts/local-cluster.sh
 . "$(dirname "$0")/local-cluster.sh"
 
-tw() { "$old" --yes --timeout 60s "$@" >/dev/null; }
-# prints TEXT ARGUMENT...: whether the JSON output of a command contains the text.
-prints() { [[ $("$old" -o json "${@:2}") == *"$1"* ]]; }
-# io VOLUME COMMAND...
-io() { printf '%s\n' "${@:2}" | qemu-io -f raw -d unmap "${export_uri%/*}/$1" >/dev/null; }
 # create_on VOLUME SERVER: creates a volume with one segment and one replica. Its zeroing makes the server
 # destage the data, so that reads reach the device.
 create_on() {

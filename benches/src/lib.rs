@@ -42,7 +42,6 @@ pub mod plan;
 pub mod rebuild;
 pub mod report;
 pub mod scene;
-pub mod scrape;
 pub mod slow;
 pub mod startup;
 mod table;
@@ -50,3 +49,4 @@ pub mod targets;
 pub mod windows;
 
 pub use command::main;
+pub use tidewater_cli::harness::scrape;

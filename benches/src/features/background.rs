@@ -81,13 +81,12 @@ fn fill(cluster: &mut Cluster) -> anyhow::Result<Volume> {
     cluster.create_volume("v", VOLUME_BYTES + MIB, 1, rpc::Durability::Sync)?;
     let volume = cluster.block_on(async {
         let volume = cluster.control().volume("v").open(Open::exclusive()).await?;
-        for offset in (0..=VOLUME_BYTES).step_by(MIB as usize) {
+        for offset in (0..VOLUME_BYTES).step_by(MIB as usize) {
             volume.write_at(offset, vec![1; MIB as usize]).await?;
         }
-        // A discard makes an idle server destage.
-        volume.discard(VOLUME_BYTES..VOLUME_BYTES + MIB).await?;
         anyhow::Ok(volume)
     })?;
+    cluster.destage()?;
     cluster.await_condition("the scrub to begin", LIMIT, |cluster| {
         let bytes = background_bytes(cluster).map_err(|error| error.to_string())?;
         if bytes > 0.0 { Ok(()) } else { Err("no bytes".to_owned()) }

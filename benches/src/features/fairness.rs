@@ -147,19 +147,11 @@ impl Side {
                 for offset in (0..VOLUME_BYTES).step_by(MIB as usize) {
                     volume.write_at(offset, vec![1; MIB as usize]).await?;
                 }
-                // A discard makes the server destage its overlay.
-                volume.discard(VOLUME_BYTES..VOLUME_BYTES + MIB).await?;
                 anyhow::Ok(volume)
             })?;
             side.volumes.push(volume);
         }
-        side.cluster.await_condition("the data to be destaged", LIMIT, |cluster| {
-            let status = cluster.block_on(cluster.control().get_tier_status(rpc::Empty {}));
-            let volumes = status.map_err(|error| error.to_string())?.volumes;
-            let stored: u64 =
-                volumes.iter().flat_map(|v| &v.heat).flat_map(|h| &h.tier_chunks).sum();
-            (stored * MIB == 2 * VOLUME_BYTES).then_some(()).ok_or(format!("{stored} chunks"))
-        })?;
+        side.cluster.destage()?;
         // The restart also ends the contention that filling caused.
         side.set_sharing(shares_fairly)?;
         Ok(side)

@@ -3,7 +3,7 @@ use std::{
     time::Duration,
 };
 
-use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+use proptest::{collection::vec, prelude::*};
 use tidewater_proto::{ids::VolumeId, rpc::VolumeShare};
 
 use super::{
@@ -122,7 +122,7 @@ impl Unstarted {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(24) })]
+    #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
     fn saturating_volumes_share_a_device_by_weight(clients in vec(saturating(), 2..5)) {

@@ -46,7 +46,9 @@ mod tests {
     fn a_thread_has_longer_turns_and_no_other_has() {
         let before = slice();
         if before.is_zero() {
-            println!("skipped: this kernel gives all threads the same turns");
+            tidewater_proto::testing::skip_on_this_kernel(
+                "this kernel has no time slices per thread",
+            );
             return;
         }
         let nice = rustix::process::getpriority_process(None).expect("a number");

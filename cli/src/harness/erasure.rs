@@ -19,7 +19,7 @@ impl ClusterSpec {
             chunkservers: 7,
             segment_bytes: 8 << 20,
             journal_bytes: 32 << 20,
-            ..Self::default()
+            ..Self::for_tests()
         }
     }
 }

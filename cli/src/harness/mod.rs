@@ -6,7 +6,9 @@
 //!
 //! Calls block on a private runtime, so async code must use the harness from a separate thread.
 
+mod background;
 mod erasure;
+pub mod scrape;
 
 pub use crate::{
     demo::{contention, counter},

@@ -187,6 +187,7 @@ impl Cluster {
             listen: Some(place.listen),
             metrics_listen: Some(place.metrics),
             repair_delay: Some(Span(self.spec.repair_delay)),
+            server_dead_after: self.spec.server_dead_after.map(Span),
             slow_after: self.spec.slow_after.map(Span),
             slow_hold: self.spec.slow_hold.map(Span),
             tls: server_tls(None),
@@ -215,6 +216,13 @@ impl Cluster {
         };
         self.runtime.block_on(self.control.init_cluster(request))?;
         self.await_leader()?;
+        if let Some(mode) = self.spec.planner_mode {
+            let request = rpc::SetPredictSettingsRequest {
+                mode: Some(mode.to_owned()),
+                ..Default::default()
+            };
+            self.runtime.block_on(self.control.set_predict_settings(request))?;
+        }
         for i in 0..self.spec.chunkservers {
             let daemon = Daemon::Chunkserver(i);
             self.spawn(daemon)?;
@@ -375,7 +383,7 @@ impl Cluster {
     ///
     /// [`ClusterError::NotRunning`].
     pub fn pause(&self, daemon: Daemon) -> Result<(), ClusterError> {
-        self.running(daemon)?.signal(Signal::STOP)
+        self.signal(daemon, Signal::STOP)
     }
 
     /// Resumes a paused process with SIGCONT.
@@ -384,7 +392,11 @@ impl Cluster {
     ///
     /// [`ClusterError::NotRunning`].
     pub fn resume(&self, daemon: Daemon) -> Result<(), ClusterError> {
-        self.running(daemon)?.signal(Signal::CONT)
+        self.signal(daemon, Signal::CONT)
+    }
+
+    pub(crate) fn signal(&self, daemon: Daemon, signal: Signal) -> Result<(), ClusterError> {
+        self.running(daemon)?.signal(signal)
     }
 
     /// Whether the process has exited without being stopped by the launcher.

@@ -101,6 +101,10 @@ pub struct ClusterSpec {
     pub devices_of: BTreeMap<usize, Vec<DeviceSpec>>,
     /// Delay before a missing replica is rebuilt on another server.
     pub repair_delay: Duration,
+    /// Overrides how long a chunkserver may be silent before it is declared dead.
+    pub server_dead_after: Option<Duration>,
+    /// Overrides the planner's mode.
+    pub planner_mode: Option<&'static str>,
     /// Overrides how long a server must lag behind its peers before it is marked slow. Zero disables marking.
     pub slow_after: Option<Duration>,
     /// Overrides how long a slow server must perform normally before it receives replicas again.
@@ -127,7 +131,7 @@ pub struct ClusterSpec {
 }
 
 impl Default for ClusterSpec {
-    /// Three meta nodes and four chunkservers, small enough for a test.
+    /// Three meta nodes and four small chunkservers, with the production settings for background work.
     fn default() -> Self {
         Self {
             binary: None,
@@ -140,6 +144,8 @@ impl Default for ClusterSpec {
             devices: vec![DeviceSpec::default()],
             devices_of: BTreeMap::new(),
             repair_delay: Duration::from_secs(30),
+            server_dead_after: None,
+            planner_mode: None,
             slow_after: None,
             slow_hold: None,
             scrub_bytes_per_second: None,

@@ -26,7 +26,7 @@ impl Admin {
     fn start() -> Self {
         let segment_bytes = 1 << 30;
         let spec =
-            ClusterSpec { metas: 1, chunkservers: 0, segment_bytes, ..ClusterSpec::default() };
+            ClusterSpec { metas: 1, chunkservers: 0, segment_bytes, ..ClusterSpec::for_tests() };
         Self { cluster: Cluster::start(spec).expect("one meta node starts") }
     }
 

@@ -26,14 +26,14 @@ fn fill(cluster: &Cluster) -> Volume {
     let filled = cluster.block_on(async {
         let volume =
             cluster.control().volume("v").open(Open::exclusive().io_timeout(LIMIT)).await?;
-        for chunk in 0..=CHUNKS {
+        for chunk in 0..CHUNKS {
             volume.write_at(chunk * MIB, vec![chunk as u8 + 1; MIB as usize]).await?;
         }
-        // A discard makes an idle server destage.
-        volume.discard(CHUNKS * MIB..(CHUNKS + 1) * MIB).await?;
         anyhow::Ok(volume)
     });
-    filled.expect("filled")
+    let volume = filled.expect("filled");
+    cluster.destage().expect("destaged");
+    volume
 }
 
 /// Runs `test` while a client reads. `pause` gives the time between two reads from the time since the first.
@@ -72,7 +72,8 @@ fn await_metric(cluster: &Cluster, name: &str, wanted: impl Fn(f64) -> bool) {
 
 #[test]
 fn migration_verification_and_repair_charge_both_ends_beside_a_client() {
-    let mut cluster = Cluster::start(ClusterSpec { chunkservers: 2, ..small() }).expect("starts");
+    let mut cluster =
+        Cluster::start(ClusterSpec { chunkservers: 2, ..small().with_scrub() }).expect("starts");
     let id = cluster.create_volume("v", 16 * MIB, 1, Durability::Sync).expect("created").id;
     let servers = [0, 1].map(Daemon::Chunkserver);
     let migrate = |to: Daemon| {
@@ -105,8 +106,11 @@ fn migration_verification_and_repair_charge_both_ends_beside_a_client() {
 #[test]
 fn scrub_waits_for_forecast_troughs_and_continues_without_a_leader() {
     let devices = vec![DeviceSpec { iops: Some(400), ..DeviceSpec::default() }];
-    let mut cluster =
-        start(ClusterSpec { devices, scrub_bytes_per_second: Some(32 * MIB), ..small() });
+    let mut cluster = start(ClusterSpec {
+        devices,
+        scrub_bytes_per_second: Some(32 * MIB),
+        ..small().with_planner()
+    });
     let volume = fill(&cluster);
     let (deferring, scrubbed) = ("tidewater_background_deferring", "tidewater_scrub_bytes_total");
     await_metric(&cluster, scrubbed, |bytes| bytes > 0.0);

@@ -19,12 +19,11 @@ use crate::{
 };
 
 const MIB: u64 = 1 << 20;
-const VOLUME_BYTES: u64 = 160 * MIB;
+const VOLUME_BYTES: u64 = 48 * MIB;
 const SERVERS: usize = 3;
 const BLOCK: usize = 4096;
 /// The block of each chunk that is damaged.
 const DAMAGED_AT: u64 = 7 * BLOCK as u64;
-/// Number of chunks to corrupt. Later writes exceed half an overlay, so these chunks get destaged.
 const DAMAGED_CHUNKS: u64 = 12;
 
 /// A volume full of random bytes.
@@ -41,7 +40,7 @@ fn full(scrub_bytes_per_second: u64) -> (Scene, NbdClient, Vec<u8>) {
     for (at, chunk) in (0..).step_by(MIB as usize).zip(data.chunks(MIB as usize)) {
         nbd.write(at, chunk, false).expect("written");
     }
-    nbd.flush().expect("flushed");
+    scene.cluster.destage().expect("destaged");
     (scene, nbd, data)
 }
 
@@ -114,15 +113,12 @@ fn a_read_repairs_a_corrupt_block() {
             damage(&scene.cluster, server, damaged_block(&data, chunk));
         }
     }
-    // Until destaged, chunks are read from memory.
-    wait_until("a read to repair a corrupt block", HEAL_LIMIT, || {
-        for chunk in 0..DAMAGED_CHUNKS {
-            check(&mut nbd, &data, chunk);
-        }
-        match repaired(&scene.cluster) {
-            0 => Err("none yet".to_owned()),
-            _ => Ok(()),
-        }
+    for chunk in 0..DAMAGED_CHUNKS {
+        check(&mut nbd, &data, chunk);
+    }
+    wait_until("the repair to be counted", HEAL_LIMIT, || match repaired(&scene.cluster) {
+        0 => Err("none yet".to_owned()),
+        _ => Ok(()),
     })
     .expect("repaired");
     let given_up = |server| metric(&scene.cluster, server, "tidewater_rotten_given_up_total");

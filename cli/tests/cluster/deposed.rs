@@ -92,7 +92,7 @@ fn await_successor(cluster: &mut Cluster, old: Daemon) -> Control {
 
 #[test]
 fn a_leader_deposed_during_a_stall_refuses_or_returns_the_newer_state() {
-    let spec = ClusterSpec { chunkservers: 0, ..ClusterSpec::default() };
+    let spec = ClusterSpec { chunkservers: 0, ..ClusterSpec::for_tests() };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let runtime = Runtime::new().expect("a runtime");
     cluster.create_volume("v0", 4096, 1, Durability::Sync).expect("created");

@@ -52,11 +52,7 @@ pub(crate) fn assert_holds(nbd: &mut NbdClient, data: &[u8]) {
 }
 
 pub(crate) fn spec() -> ClusterSpec {
-    ClusterSpec {
-        repair_delay: Duration::from_secs(2),
-        slow_hold: Some(Duration::from_secs(3)),
-        ..ClusterSpec::for_erasure()
-    }
+    ClusterSpec { repair_delay: Duration::from_secs(2), ..ClusterSpec::for_erasure() }
 }
 
 impl Coded {

@@ -39,7 +39,7 @@ fn start() -> Cluster {
         metas: 1,
         chunkservers: 3,
         journal_bytes: 64 << 20,
-        ..ClusterSpec::default()
+        ..ClusterSpec::for_tests()
     };
     Cluster::start(spec).expect("the cluster starts")
 }

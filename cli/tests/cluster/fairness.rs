@@ -27,9 +27,8 @@ fn start() -> (Cluster, [Volume; 2]) {
         chunkservers: 1,
         shards: 2,
         cache_bytes: Some(MIB),
-        scrub_bytes_per_second: Some(0),
         devices: vec![DeviceSpec { iops: Some(IOPS), ..DeviceSpec::default() }],
-        ..ClusterSpec::default()
+        ..ClusterSpec::for_tests()
     };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let volumes = ["a", "b"].map(|name| {
@@ -40,18 +39,10 @@ fn start() -> (Cluster, [Volume; 2]) {
             for chunk in 0..CHUNKS {
                 volume.write_at(chunk * MIB, vec![7; MIB as usize]).await.expect("written");
             }
-            // A discard makes the server destage its overlay.
-            volume.discard(CHUNKS * MIB..(CHUNKS + 1) * MIB).await.expect("discarded");
             volume
         })
     });
-    let destaged = cluster.await_condition("the data to be destaged", LIMIT, |cluster| {
-        let status = cluster.block_on(cluster.control().get_tier_status(rpc::Empty {}));
-        let volumes = status.map_err(|error| error.to_string())?.volumes;
-        let stored: u64 = volumes.iter().flat_map(|v| &v.heat).flat_map(|h| &h.tier_chunks).sum();
-        (stored == 2 * CHUNKS).then_some(()).ok_or(format!("{stored} chunks"))
-    });
-    destaged.expect("destaged");
+    cluster.destage().expect("destaged");
     (cluster, volumes)
 }
 

@@ -139,7 +139,7 @@ fn any_two_destroyed_fragments_read_correctly_and_three_never_give_corrupt_data(
     let pairs = (0..6).flat_map(|a| (0..a).map(move |b| vec![a, b]));
     let losses: Vec<Vec<usize>> = pairs.chain([vec![0, 1, 2], vec![3, 4, 5]]).collect();
     assert_eq!(losses.len(), 15 + 2);
-    let spec = ClusterSpec { scrub_bytes_per_second: Some(0), ..ClusterSpec::for_erasure() };
+    let spec = ClusterSpec::for_erasure();
     let mut fixture = Fixture::start(spec, losses.len());
     fixture.stop_meta();
     for (segment, lost) in losses.iter().enumerate() {
@@ -163,7 +163,7 @@ fn the_scrub_gets_corrupt_pieces_rebuilt_and_a_device_drain_moves_fragments() {
     let device = |name: &str, tier| DeviceSpec { name: name.into(), tier, ..DeviceSpec::default() };
     let spec = ClusterSpec {
         devices: vec![device("nvme", Tier::Nvme), device("hdd", Tier::Hdd)],
-        ..ClusterSpec::for_erasure()
+        ..ClusterSpec::for_erasure().with_scrub()
     };
     let mut fixture = Fixture::start(spec, 2);
     let corrupt = [(0, 1), (1, 5)];

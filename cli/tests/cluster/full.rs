@@ -69,8 +69,7 @@ fn check(nbd: &mut NbdClient, seed: u64, reported: &Acknowledged) {
 
 #[test]
 fn full_devices_refuse_writes_keep_what_they_acknowledged_and_take_more_when_there_is_room() {
-    let seed: u64 = rand::rng().random_range(0..1 << 32);
-    eprintln!("seed {seed}");
+    let seed = tidewater_proto::testing::seed() % (1 << 32);
     let spec = ClusterSpec {
         metas: 1,
         journal_bytes: JOURNAL_BYTES,

@@ -30,13 +30,6 @@ fn open(cluster: &Cluster, name: &str, options: Open) -> Volume {
     cluster.block_on(opening).expect("attached")
 }
 
-/// Makes the server destage soon, by discarding a chunk. Reads are served from memory until then.
-fn destage(cluster: &Cluster, volume: &Volume, unused_mib: u64) {
-    let unused = unused_mib * MIB..(unused_mib + 1) * MIB;
-    cluster.block_on(volume.write_at(unused.start, vec![1; 4096])).expect("written");
-    cluster.block_on(volume.discard(unused)).expect("discarded");
-}
-
 fn find<'a>(findings: &'a Value, code: &str) -> Option<&'a Value> {
     findings.as_array()?.iter().find(|finding| finding["code"] == code)
 }
@@ -175,23 +168,16 @@ fn missing_standby_warns_and_a_program_outage_is_an_error() {
 #[test]
 fn unrepairable_block_is_an_error_until_it_is_overwritten() {
     for replicas in [1, 2] {
-        let spec = ClusterSpec { chunkservers: replicas, ..small() };
+        let spec = ClusterSpec { chunkservers: replicas, ..small().with_scrub() };
         let mut cluster = Cluster::start(spec).expect("starts");
         let created = cluster.create_volume("v", 8 * MIB, replicas as u32, Durability::Sync);
         let (id, volume) = (created.expect("created").id, open(&cluster, "v", Open::exclusive()));
         let data: Vec<_> = (0..MIB as u32 / 4).flat_map(u32::to_le_bytes).collect();
         cluster.block_on(volume.write_at(5 * MIB, data.clone())).expect("written");
-        destage(&cluster, &volume, 7);
         cluster.await_full_redundancy(id, LIMIT).expect("replicated");
-        let daemons = || (0..replicas).map(Daemon::Chunkserver);
         // A replica that has not destaged the chunk would repair the other from memory.
-        for daemon in daemons() {
-            let scrubbed = || match metric(&cluster, daemon, "tidewater_scrub_bytes_total") as u64 {
-                bytes if bytes >= 3 * MIB => Ok(()),
-                bytes => Err(format!("{bytes} bytes")),
-            };
-            wait_until("the scrub to read the stored chunk", LIMIT, scrubbed).expect("destaged");
-        }
+        cluster.destage().expect("destaged");
+        let daemons = || (0..replicas).map(Daemon::Chunkserver);
         // A running scrub could repair the first replica before the second is corrupted.
         daemons().for_each(|daemon| cluster.pause(daemon).expect("paused"));
         for daemon in daemons() {
@@ -212,11 +198,10 @@ fn unrepairable_block_is_an_error_until_it_is_overwritten() {
 fn lasting_saturation_slo_violation_and_blocked_retention_are_reported() {
     let devices = vec![DeviceSpec { iops: Some(100), ..DeviceSpec::default() }];
     let cluster = start(ClusterSpec { devices, ..small() });
-    ok(&cluster, "predict set --mode off");
     ok(&cluster, "slo set --volume v --p99 1ms");
     let volume = open(&cluster, "v", Open::exclusive());
     cluster.block_on(volume.write_at(0, vec![1; 8 * MIB as usize])).expect("written");
-    destage(&cluster, &volume, 15);
+    cluster.destage().expect("destaged");
     cluster.create_volume("idle", MIB, 1, Durability::Sync).expect("created");
     ok(&cluster, "snapshot schedule set idle --every 3s --keep 1");
     let reader = wait_until("a reader of a scheduled snapshot", LIMIT, || {

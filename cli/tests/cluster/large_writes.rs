@@ -30,8 +30,7 @@ struct Image {
 
 impl Image {
     fn new() -> Self {
-        let seed: u64 = rand::random();
-        eprintln!("seed {seed}");
+        let seed = tidewater_proto::testing::seed();
         Self { random: StdRng::seed_from_u64(seed), bytes: vec![0; VOLUME_BYTES] }
     }
 

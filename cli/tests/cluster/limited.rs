@@ -52,7 +52,7 @@ fn reads_from_a_limited_device_come_no_faster_than_it_may() {
         journal_bytes: JOURNAL_BYTES,
         segment_bytes: CHUNKS * CHUNK_BYTES,
         devices_of: [(0, vec![slow])].into(),
-        ..ClusterSpec::default()
+        ..ClusterSpec::for_tests()
     };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let size_bytes = CHUNKS * CHUNK_BYTES;
@@ -86,7 +86,7 @@ fn a_transfer_keeps_to_the_rebuild_rate() {
         journal_bytes: JOURNAL_BYTES,
         segment_bytes: COPIED * CHUNK_BYTES,
         rebuild_bytes_per_second: Some(COPIED_PER_SECOND * CHUNK_BYTES),
-        ..ClusterSpec::default()
+        ..ClusterSpec::for_tests()
     };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let created = cluster.create_volume(VOLUME, COPIED * CHUNK_BYTES, 1, Durability::Sync);

@@ -43,7 +43,7 @@ pub(crate) fn pages() -> Vec<String> {
     let docs = docs.map(|path| {
         path.strip_prefix(root()).expect("inside the repository").display().to_string()
     });
-    docs.chain(["README.md", "CONTRIBUTING.md"].map(str::to_owned)).collect()
+    docs.chain(["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(str::to_owned)).collect()
 }
 
 /// Reads a file by its path relative to the repository root.

@@ -223,11 +223,7 @@ fn a_volume_rolls_back_after_the_switch_and_moves_across_a_leader_change() {
 fn a_byte_flipped_on_the_destination_after_the_copy_is_found() {
     // The low rate leaves time to pause before the copy ends.
     let rebuild_bytes_per_second = Some(1 << 20);
-    let mut f = Fixture::start(ClusterSpec {
-        rebuild_bytes_per_second,
-        scrub_bytes_per_second: Some(0),
-        ..spec(1, &[ssd()])
-    });
+    let mut f = Fixture::start(ClusterSpec { rebuild_bytes_per_second, ..spec(1, &[ssd()]) });
     f.ok(&f.migrate_to(&[0, 1, 3], "--segments 0 --probation 0s"));
     f.await_output("segment list v", |list| list["items"][0]["learners"][0].is_object());
     assert_eq!(f.ok("migration pause 1")["state"], "copying");

@@ -50,7 +50,12 @@ pub(crate) fn is_possible(tools: &[&str]) -> bool {
 
 impl Host {
     fn spec() -> ClusterSpec {
-        ClusterSpec { metas: 1, chunkservers: 3, journal_bytes: 64 << 20, ..ClusterSpec::default() }
+        ClusterSpec {
+            metas: 1,
+            chunkservers: 3,
+            journal_bytes: 64 << 20,
+            ..ClusterSpec::for_tests()
+        }
     }
 
     pub(crate) fn start() -> Self {
@@ -207,7 +212,7 @@ impl Drop for Stop<'_> {
 fn can_hand_over(mounted: &Ran) -> bool {
     let has_warned = mounted.stderr.contains("Linux 6.9");
     if has_warned {
-        eprintln!("skipped: {}", mounted.stderr);
+        tidewater_proto::testing::skip_on_this_kernel(&mounted.stderr);
     }
     !has_warned
 }
@@ -474,12 +479,14 @@ fn an_unmount_fails_after_a_write_has_failed_unnoticed() {
 
 #[test]
 fn a_file_system_that_a_growth_has_left_with_errors_is_not_mounted_for_writing() {
-    let has_capability = rustix::thread::capabilities(None).expect("known").effective;
-    if !is_possible(&["debugfs", "e2fsck"])
-        || has_capability.contains(rustix::thread::CapabilitySet::SYS_RESOURCE)
-    {
+    if !is_possible(&["debugfs", "e2fsck"]) {
         return;
     }
+    // With this capability, the commands would grow the file system online.
+    rustix::thread::remove_capability_from_bounding_set(
+        rustix::thread::CapabilitySet::SYS_RESOURCE,
+    )
+    .expect("root may drop it");
     let host = Host::start();
     host.create("v", 64);
     let on_device = |script: &str| {

@@ -337,7 +337,7 @@ fn the_commands_for_a_working_cluster_run() {
         return;
     }
     for title in ON_ANY {
-        let spec = ClusterSpec { metas: 1, chunkservers: 3, ..ClusterSpec::default() };
+        let spec = ClusterSpec { metas: 1, chunkservers: 3, ..ClusterSpec::for_tests() };
         let cluster = Cluster::start(spec).expect("the cluster starts");
         let mut shell = Shell::new(cluster.directory());
         shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));

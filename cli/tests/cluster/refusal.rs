@@ -13,7 +13,7 @@ const REFUSE_LIMIT: Duration = Duration::from_secs(30);
 const SERVER: Daemon = Daemon::Chunkserver(0);
 
 fn start() -> Cluster {
-    let spec = ClusterSpec { metas: 1, chunkservers: 1, ..ClusterSpec::default() };
+    let spec = ClusterSpec { metas: 1, chunkservers: 1, ..ClusterSpec::for_tests() };
     Cluster::start(spec).expect("the cluster starts")
 }
 

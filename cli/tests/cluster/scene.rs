@@ -18,9 +18,6 @@ pub(crate) const IO_LIMIT: Duration = Duration::from_mins(1);
 /// Timeout for regaining full redundancy, which normally takes seconds.
 pub(crate) const HEAL_LIMIT: Duration = Duration::from_mins(1);
 const ROUNDS_MIN: u64 = 60;
-/// A disk stall can mark a server slow. The default hold would use half of `HEAL_LIMIT`, and all of it after
-/// a second stall.
-const SLOW_HOLD: Duration = Duration::from_secs(3);
 const REPLICAS: u32 = 3;
 /// Kept small because each server writes its entire journal at first start.
 const JOURNAL_BYTES: u64 = 64 << 20;
@@ -39,13 +36,7 @@ pub(crate) fn three_servers(segment_bytes: u64) -> ClusterSpec {
 
 /// Four chunkservers, which leaves a spare for each segment.
 pub(crate) fn four_servers(segment_bytes: u64) -> ClusterSpec {
-    let journal_bytes = JOURNAL_BYTES;
-    ClusterSpec {
-        segment_bytes,
-        journal_bytes,
-        slow_hold: Some(SLOW_HOLD),
-        ..ClusterSpec::default()
-    }
+    ClusterSpec { segment_bytes, journal_bytes: JOURNAL_BYTES, ..ClusterSpec::for_tests() }
 }
 
 /// Makes server `to` the segment's primary.

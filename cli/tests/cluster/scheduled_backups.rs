@@ -34,7 +34,7 @@ fn packaged_services_back_up_and_prune_and_health_reports_a_missing_backup() {
     if reran_on_tls() || !have(&["bash", "flock", "grep"]) {
         return;
     }
-    let spec = ClusterSpec { metas: 1, chunkservers: 1, ..ClusterSpec::default() };
+    let spec = ClusterSpec { metas: 1, chunkservers: 1, ..ClusterSpec::for_tests() };
     let cluster = Cluster::start(spec).expect("the cluster starts");
     cluster.create_volume(VOLUME, 8 << 20, 1, Durability::Sync).expect("created");
     let (directory, endpoint) =

@@ -70,7 +70,7 @@ fn snapshots_of_one_segment_fill_the_device_and_another_shard_reuses_the_space()
         segment_bytes: SEGMENT_BYTES,
         journal_bytes: 32 << 20,
         devices: vec![device],
-        ..ClusterSpec::default()
+        ..ClusterSpec::for_tests()
     };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let volume = cluster.create_volume("v", 16 * SEGMENT_BYTES, 1, rpc::Durability::Sync);

@@ -24,7 +24,7 @@ const BLOCK: u32 = 4096;
 const ROUNDS: u64 = 50;
 
 fn start() -> Servers {
-    Servers::start(ClusterSpec { metas: 1, chunkservers: 3, ..ClusterSpec::default() })
+    Servers::start(ClusterSpec { metas: 1, chunkservers: 3, ..ClusterSpec::for_tests() })
         .expect("the cluster starts")
 }
 

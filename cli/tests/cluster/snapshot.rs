@@ -5,7 +5,12 @@ mod database;
 mod faults;
 pub(crate) mod jobs;
 
-use std::{fs, os::unix::fs::FileExt as _, time::Duration};
+use std::{
+    fs,
+    os::unix::fs::FileExt as _,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
@@ -108,8 +113,9 @@ impl Writer {
     }
 
     fn open(cluster: &Cluster, name: &str, data: Vec<u8>) -> Self {
-        let seed = rand::random();
-        println!("{name}: seed {seed}");
+        // Each open gets its own sequence, so that a clone's writes differ from its parent's.
+        static OPENS: AtomicU64 = AtomicU64::new(0);
+        let seed = tidewater_proto::testing::seed() ^ (OPENS.fetch_add(1, Ordering::Relaxed) << 32);
         let volume = open(cluster, name, Open::exclusive());
         Self { volume, data, random: StdRng::seed_from_u64(seed) }
     }

@@ -74,7 +74,7 @@ fn a_volume_keeps_its_data_through_resize_rename_and_trash_and_purge_frees_the_s
         chunkservers: 2,
         segment_bytes: 16 << 20,
         journal_bytes: JOURNAL_BYTES,
-        ..ClusterSpec::default()
+        ..ClusterSpec::for_tests()
     };
     let mut admin = Admin { cluster: Cluster::start(spec).expect("the cluster starts") };
     let empty = admin.used_bytes();

@@ -9,7 +9,7 @@ use std::{
 use crate::{
     markdown::{GUIDES, commands, files, page, pages, root},
     shell::Shell,
-    tool::have,
+    tool::{have, skip},
 };
 
 /// Pages outside the guides whose commands are run, here or in `readme.rs`.
@@ -192,8 +192,7 @@ fn the_contributing_page_command_locates_rocksdb() {
     let Some(built) =
         std::env::var("ROCKSDB_LIB_DIR").ok().filter(|path| path.contains("/rocksdb-"))
     else {
-        eprintln!("skipped: this build did not use the cached RocksDB");
-        return;
+        return skip("this build did not use the cached RocksDB");
     };
     let shown = commands(&page("CONTRIBUTING.md"));
     assert_eq!(shown.len(), 1, "{shown:?}");

@@ -1,19 +1,22 @@
 //! Data directories written by released commits open intact. `scripts/write-fixture.sh` created a992f4f's archive.
 
 mod level_1;
+mod level_2;
 
-use std::{fs, process::Command};
+use std::{fs, ops::Range, process::Command};
 
+use serde_json::Value;
 use tidewater_cli::{
     harness::{Cluster, ClusterSpec},
     nbd_client::NbdClient,
 };
+use tidewater_client::{BlockDeviceExt as _, Open};
 
 use crate::{
     golden,
     migration::run,
     scene::{HEAL_LIMIT, IO_LIMIT, VOLUME, export, four_servers},
-    telemetry::await_output,
+    telemetry::{await_output, ok},
 };
 
 const KIB: usize = 1 << 10;
@@ -48,6 +51,38 @@ fn unpack(commit: &str, spec: ClusterSpec) -> Cluster {
     cluster
 }
 
+/// The values of `field` in the list that `command` prints.
+fn column(cluster: &Cluster, command: &str, field: &str) -> Value {
+    ok(cluster, command)["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|item| item[field].clone())
+        .collect()
+}
+
+fn written(mut data: Vec<u8>, writes: &[(u8, Range<usize>)]) -> Vec<u8> {
+    for (byte, range) in writes {
+        data[range.clone()].fill(*byte);
+    }
+    data
+}
+
+fn assert_holds(cluster: &Cluster, name: &str, expected: &[u8]) {
+    let (volume, open) = match name.split_once('@') {
+        Some((volume, snapshot)) => (volume, Open::read_only().snapshot(snapshot)),
+        None => (name, Open::read_only()),
+    };
+    cluster.block_on(async {
+        let volume = cluster.control().volume(volume).open(open).await.unwrap();
+        for (index, expected) in expected.chunks(MIB).enumerate() {
+            let found = volume.read_at((index * MIB) as u64, MIB as u32).await.unwrap();
+            assert!(found == expected, "chunk {index} of {name} differs");
+        }
+        volume.close().await.unwrap();
+    });
+}
+
 #[test]
 fn released_data_opens_and_new_features_wait_for_finalize() {
     // The archive has two chunkservers. The third joins as a new server.
@@ -76,7 +111,7 @@ fn released_data_opens_and_new_features_wait_for_finalize() {
     assert_eq!(status["level"], 0, "{status}");
     golden::pin("maintenance", "cluster upgrade status", &status);
     let finalized = run(&cluster, "cluster upgrade finalize").expect_code(0).json();
-    assert_eq!(finalized["level"], 2);
+    assert_eq!(finalized["level"], 3);
     golden::pin("maintenance", "cluster upgrade finalize", &finalized);
     golden::pin("migration", "volume migrate", &run(&cluster, migrate).expect_code(0).json());
     golden::pin("migration", "migration list", &run(&cluster, "migration list").json());

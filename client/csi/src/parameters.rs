@@ -178,7 +178,7 @@ fn scheme(text: &str) -> Result<Option<Scheme>, String> {
 
 #[cfg(test)]
 mod tests {
-    use proptest::{prelude::*, test_runner::RngSeed};
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -227,8 +227,6 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
         #[test]
         fn any_value_is_accepted_or_refused_by_name(
             index in 0..SETTERS.len(),

@@ -1,6 +1,6 @@
 //! Seeds of the simulation, and bugs that it must find.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use tidewater_chunkserver::budget::Work;
 use tidewater_sim::{CodingCoverage, Coverage, Decisions, Mutant, Plan, World, run, run_world};
@@ -62,12 +62,11 @@ fn fixed_seeds_keep_every_promise() {
     assert!(coverage.missing().is_empty(), "not exercised: {:?}", coverage.missing());
 }
 
+/// `make jepsen` chooses a fresh seed. The offset keeps the default apart from the fixed seeds above.
 #[test]
-fn a_fresh_seed_keeps_every_promise() {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    let seed = u64::from(now.subsec_nanos()) << 32 | now.as_secs() & 0xffff_ffff;
-    println!("fresh seed {seed}");
-    for seed in seed..seed + 4 {
+fn chosen_seeds_keep_every_promise() {
+    let first = tidewater_proto::testing::seed() % (1 << 48) + 100;
+    for seed in first..first + 4 {
         must_pass(seed, minutes(15));
     }
 }

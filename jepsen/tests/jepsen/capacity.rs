@@ -63,13 +63,9 @@ fn a_slow_device_is_measured_before_its_overload_and_then_sheds_primaries() {
         chunkservers: SERVERS,
         segment_bytes: SEGMENT_BYTES,
         journal_bytes: 24 << 20,
-        scrub_bytes_per_second: Some(0),
-        // Only one of the slow disks is read, so it looks like failing flash beside its idle peers. A slow mark
-        // would move its primaries before the planner does.
-        slow_after: Some(Duration::ZERO),
         parent: Some(directory.path().to_path_buf()),
         folders: disks.iter().map(|(daemon, disk)| (*daemon, disk.path().to_path_buf())).collect(),
-        ..ClusterSpec::default()
+        ..ClusterSpec::for_tests().with_planner()
     })
     .expect("a cluster");
     let volume = cluster.create_volume("v", SEGMENTS * SEGMENT_BYTES, 3, rpc::Durability::Sync);

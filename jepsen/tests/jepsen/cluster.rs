@@ -13,9 +13,8 @@ use tidewater_jepsen::{
     workload::Workload,
 };
 
-/// Extra time that a run may take to produce the events a test needs. A planner handover under random faults
-/// can take minutes. The run and its checks must fit in the ten minutes that nextest allows.
-const OVERTIME: Duration = Duration::from_mins(7);
+/// Extra time that a run may take on a busy machine to produce the events that a test needs.
+const OVERTIME: Duration = Duration::from_mins(4);
 
 /// A condition on the history that a run waits for, up to [`OVERTIME`].
 type Goal = fn(&[Event]) -> bool;
@@ -37,14 +36,13 @@ fn run_over(
         workload,
         nemesis,
         length: Duration::from_secs(seconds),
-        seed: u64::from(rand::random::<u32>()),
+        seed: tidewater_proto::testing::seed(),
         folder: directory.path().to_path_buf(),
         keep: false,
         proxied,
     };
-    // Print the seed first, in case the run hangs.
-    eprintln!("seed {}", spec.seed);
-    let overtime = if goal.is_some() { OVERTIME } else { Duration::ZERO };
+    // A cluster that has lost its data serves no operations for later faults to hit.
+    let overtime = if nemesis == Nemesis::LyingDisks { Duration::ZERO } else { OVERTIME };
     let outcome = run_until(&spec, overtime, |events| goal.is_none_or(|goal| goal(events)))
         .unwrap_or_else(|error| panic!("seed {}: {error:#}", spec.seed));
     (spec, outcome, directory)

@@ -37,12 +37,11 @@ fn keeps_what_it_committed(workload: Workload, nemesis: Nemesis, length: Duratio
         workload,
         nemesis,
         length,
-        seed: u64::from(rand::random::<u32>()),
+        seed: tidewater_proto::testing::seed(),
         folder: directory.path().to_path_buf(),
         keep: false,
         proxied: false,
     };
-    eprintln!("seed {}", spec.seed);
     let is_enough = |events: &[Event]| commits(events) >= COMMITTED_MIN && has_crashed(events);
     let outcome = run_until(&spec, OVERTIME, is_enough).expect("the harness does not fail");
     let summary = report::summary(&spec, &outcome);

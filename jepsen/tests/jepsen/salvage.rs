@@ -52,7 +52,7 @@ fn data_left_by_lying_disks_is_served_once_an_operator_accepts_it() {
         journal_bytes: 24 << 20,
         parent: Some(directory.path().to_path_buf()),
         folders: (0..).map(Daemon::Chunkserver).zip(directories).collect(),
-        ..ClusterSpec::default()
+        ..ClusterSpec::for_tests()
     })
     .expect("a cluster");
     let bytes = BLOCKS * BLOCK as u64;

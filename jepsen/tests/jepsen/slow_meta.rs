@@ -19,7 +19,7 @@ fn volumes_are_created_while_every_sync_takes_150_ms() {
     let disks = daemons.map(|daemon| FaultyDisk::mount_below(directory.path(), daemon, 1).unwrap());
     let directories =
         daemons.into_iter().zip(disks.iter().map(|disk| disk.path().to_owned())).collect();
-    let spec = ClusterSpec { chunkservers: 0, folders: directories, ..ClusterSpec::default() };
+    let spec = ClusterSpec { chunkservers: 0, folders: directories, ..ClusterSpec::for_tests() };
     let mut cluster = Cluster::start(spec).unwrap();
     for disk in &disks {
         disk.add(Rule {

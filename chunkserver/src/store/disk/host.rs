@@ -60,7 +60,10 @@ mod tests {
             std::fs::create_dir(dir.path().join("m")).unwrap();
             let ran = Command::new("sh").args(["-c", script]).current_dir(&dir).output().unwrap();
             if !ran.status.success() {
-                eprintln!("skipped: {script}: {}", String::from_utf8_lossy(&ran.stderr));
+                tidewater_proto::testing::skip_on_this_kernel(&format!(
+                    "{script}: {}",
+                    String::from_utf8_lossy(&ran.stderr)
+                ));
             }
             ran.status.success().then(|| Self(dir))
         }

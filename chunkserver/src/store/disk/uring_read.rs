@@ -150,7 +150,7 @@ mod tests {
     fn ring() -> Option<ReadRing> {
         let ring = ReadRing::new(ReadRing::event().expect("an event")).ok();
         if ring.is_none() {
-            println!("skipped: this kernel has no such io_uring");
+            tidewater_proto::testing::skip_on_this_kernel("this kernel has no such io_uring");
         }
         ring
     }

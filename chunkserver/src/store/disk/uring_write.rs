@@ -88,7 +88,7 @@ mod tests {
             parts.push(((i as u64 * 7 % 300) * 512, pieces));
         }
         let Some(written) = write_all(&file, &parts) else {
-            println!("skipped: this kernel has no io_uring");
+            tidewater_proto::testing::skip_on_this_kernel("this kernel has no io_uring");
             return;
         };
         written.expect("written");

@@ -92,7 +92,9 @@ fn a_group_snapshot_never_has_a_write_without_its_predecessors() {
             tidewater(&create.split(' ').chain(flags).collect::<Vec<_>>())
         });
         // The fault lands before, during or after the cut.
-        thread::sleep(Duration::from_millis(rand::random_range(0..80)));
+        thread::sleep(Duration::from_millis(
+            (round as u64 * 37 + tidewater_proto::testing::seed() % 80) % 80,
+        ));
         if round % 3 == 2 {
             cluster.restart(victim).unwrap();
         }

@@ -1,38 +1,17 @@
 //! A level-1 cluster written by commit 5b81c25. `scripts/write-fixture-level-1.sh` created the archive.
 
-use std::{fs, ops::Range};
+use std::fs;
 
 use serde_json::{Value, json};
 use tidewater_cli::harness::{Cluster, ClusterSpec, Companion, Daemon};
 use tidewater_client::{BlockDeviceExt as _, Open};
 
-use super::{KIB, MIB, unpack};
+use super::{KIB, MIB, assert_holds, column, unpack, written};
 use crate::{
     migration::run,
     scene::{HEAL_LIMIT, four_servers},
-    telemetry::await_output,
+    telemetry::{await_output, ok},
 };
-
-fn ok(cluster: &Cluster, command: &str) -> Value {
-    run(cluster, command).expect_code(0).json()
-}
-
-/// The values of `field` in the list that `command` prints.
-fn column(cluster: &Cluster, command: &str, field: &str) -> Value {
-    ok(cluster, command)["items"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|item| item[field].clone())
-        .collect()
-}
-
-fn written(mut data: Vec<u8>, writes: &[(u8, Range<usize>)]) -> Vec<u8> {
-    for (byte, range) in writes {
-        data[range.clone()].fill(*byte);
-    }
-    data
-}
 
 /// The script's writes, by volume or snapshot.
 fn stored(name: &str) -> Vec<u8> {
@@ -52,21 +31,6 @@ fn stored(name: &str) -> Vec<u8> {
         "counter" => written(vec![0; MIB], &[(3, 0..1)]),
         _ => unreachable!("the fixture has no {name}"),
     }
-}
-
-fn assert_holds(cluster: &Cluster, name: &str, expected: &[u8]) {
-    let (volume, open) = match name.split_once('@') {
-        Some((volume, snapshot)) => (volume, Open::read_only().snapshot(snapshot)),
-        None => (name, Open::read_only()),
-    };
-    cluster.block_on(async {
-        let volume = cluster.control().volume(volume).open(open).await.unwrap();
-        for (index, expected) in expected.chunks(MIB).enumerate() {
-            let found = volume.read_at((index * MIB) as u64, MIB as u32).await.unwrap();
-            assert!(found == expected, "chunk {index} of {name} differs");
-        }
-        volume.close().await.unwrap();
-    });
 }
 
 fn check_data(cluster: &Cluster) {
@@ -181,7 +145,7 @@ fn level_1_cluster_keeps_its_data_and_features_across_finalize() {
     assert!(pin(&cluster, "pinned") == json!([2]) && pin(&cluster, "planned").is_array());
     assert!(run(&cluster, "volume unpin pinned").expect_code(4).stderr.contains("level 2"));
 
-    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], 2);
+    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], 3);
     assert_eq!((pin(&cluster, "pinned"), pin(&cluster, "planned")), (json!([2]), Value::Null));
     assert_eq!(
         column(&cluster, "event list --kind volume-unpinned", "subject"),

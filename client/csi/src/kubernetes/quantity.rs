@@ -46,7 +46,7 @@ fn parse(text: &str) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use proptest::{prelude::*, test_runner::RngSeed};
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -71,8 +71,6 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
         #[test]
         fn a_written_size_is_read_back(value in 0..i64::MAX, zeros in 0..63_u32) {
             let bytes = value >> zeros << zeros;

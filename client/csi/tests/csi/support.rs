@@ -44,7 +44,7 @@ pub(crate) struct Tidewater(Option<harness::Cluster>);
 impl Tidewater {
     pub(crate) async fn start() -> Self {
         let binary = Some(tidewater_binary());
-        let spec = ClusterSpec { binary, metas: 1, chunkservers: 3, ..ClusterSpec::default() };
+        let spec = ClusterSpec { binary, metas: 1, chunkservers: 3, ..ClusterSpec::for_tests() };
         let started = tokio::task::spawn_blocking(|| harness::Cluster::start(spec)).await;
         Self(Some(started.unwrap().expect("a cluster")))
     }

@@ -71,7 +71,7 @@ impl Stage {
             chunkservers: 3,
             journal_bytes: 64 << 20,
             hosts: net.hosts(),
-            ..ClusterSpec::default()
+            ..ClusterSpec::for_tests()
         };
         let cluster = Cluster::start(spec).expect("the cluster starts");
         // Programs that drop their privileges must reach their mount points.

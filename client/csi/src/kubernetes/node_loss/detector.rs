@@ -100,7 +100,7 @@ pub(super) fn has_expired(heartbeat_age_ms: Option<u64>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use proptest::{prelude::*, test_runner::RngSeed};
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -139,8 +139,6 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
         /// The kubelet and the holder stay alive, but are heard only between the outages.
         #[test]
         fn no_pattern_of_outages_silences_a_live_node(

@@ -60,9 +60,13 @@ pub(super) fn cluster() -> Option<Cluster> {
         return None;
     }
     let binary = Some(tidewater_binary());
-    let cluster =
-        Cluster::start(ClusterSpec { binary, metas: 1, chunkservers: 1, ..ClusterSpec::default() })
-            .unwrap();
+    let cluster = Cluster::start(ClusterSpec {
+        binary,
+        metas: 1,
+        chunkservers: 1,
+        ..ClusterSpec::for_tests()
+    })
+    .unwrap();
     isolate_mounts(cluster.directory()).unwrap();
     Some(cluster)
 }

@@ -2,7 +2,7 @@ mod fleet;
 
 use std::{collections::BTreeSet, ops::Range};
 
-use proptest::{prelude::*, test_runner::RngSeed};
+use proptest::prelude::*;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::index::sample};
 
 use super::*;
@@ -348,8 +348,6 @@ fn random_cluster(seed: u64) -> Cluster {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
     #[test]
     fn plans_keep_every_limit_and_settle(seed: u64, budget in 0..8_u64, handovers in 1..30_usize) {
         let mut cluster = random_cluster(seed);

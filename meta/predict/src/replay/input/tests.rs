@@ -1,7 +1,7 @@
 use std::{fmt::Write as _, io::Write as _, time::Duration};
 
 use flate2::{Compression, write::GzEncoder};
-use proptest::{prelude::*, test_runner::RngSeed};
+use proptest::prelude::*;
 
 use super::*;
 
@@ -245,8 +245,6 @@ fn endless_rows_and_files_are_refused() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
     #[test]
     fn any_cell_is_read_or_refused(cell in "[-+0-9eE,.:/ 'kKMiBµé年a-z]{1,16}", is_time: bool) {
         let row = if is_time { format!("\"{cell}\",db,ops,1") } else { format!("1700009000,db,ops,\"{cell}\"") };
