@@ -4,7 +4,7 @@
 #   scripts/eval.sh TIDEWATER_BINARY TRACE_DIRECTORY [--quick]
 #   scripts/eval.sh --check TRACE_DIRECTORY
 #
-# The directory holds series/ and block/ with *.csv or *.csv.gz. --quick replays only the smallest file of each.
+# The directory holds series/, block/ and reads/ with *.csv or *.csv.gz. --quick replays only the smallest file of each.
 # --check only looks for the traces, so that make can fail before it builds.
 set -euo pipefail
 
@@ -61,5 +61,5 @@ replay_all() {
 }
 
 replay_all series
-replay_all block
-replay_all block --promotion-delay 10s
+replay_all block --reads-only --promotion-delay 20ms
+replay_all reads --promotion-delay 20ms

@@ -35,6 +35,10 @@ impl VolumeHeat {
         self.demand += other.demand;
         self.misplaced_chunks = self.misplaced_chunks.saturating_add(other.misplaced_chunks);
         self.blocked_chunks = self.blocked_chunks.saturating_add(other.blocked_chunks);
+        self.guessed_chunks = self.guessed_chunks.saturating_add(other.guessed_chunks);
+        self.early_reads = self.early_reads.saturating_add(other.early_reads);
+        self.wasted_chunks = self.wasted_chunks.saturating_add(other.wasted_chunks);
+        self.saved_seconds += other.saved_seconds;
     }
 }
 

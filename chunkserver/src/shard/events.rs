@@ -10,7 +10,8 @@ use std::{collections::VecDeque, rc::Rc};
 
 use tidewater_proto::{
     entry::Payload,
-    ids::{CopyId, ReplicaId},
+    geometry::Extent,
+    ids::{CopyId, ReplicaId, SegmentId},
     peer::{Reply, Request},
     rpc,
 };
@@ -51,6 +52,8 @@ pub(super) enum ShardEvent {
     Report(ShardReport),
     /// Starts a destage round, unless one is running.
     Destage,
+    /// A read of a snapshot is being served from this stored data.
+    SnapshotRead(SegmentId, Extent),
     /// Reports a verification, with the traffic that filled the verified replicas.
     Verified(rpc::VerifyResult),
     /// Gives a request to its replica. See [`Events::pass`].
@@ -155,6 +158,9 @@ impl Shard {
             ShardEvent::Request(replica, id, request) => {
                 let fresh = fresh_chunks(&self.store, replica, &request.action);
                 self.step_replica(replica, Event::Request { id, request, fresh });
+            }
+            ShardEvent::SnapshotRead(segment, extent) => {
+                self.with_tiering(|tiering, cx| tiering.snapshot_read(cx, segment, extent));
             }
             ShardEvent::AnnounceRoom => self.announce_room(),
             ShardEvent::Write(id, request) => self.admit_write(id, request),

@@ -209,6 +209,9 @@ impl Shard {
         let changes_snapshots = known.is_some_and(|known| {
             known.snapshots != record.snapshots && known.coding == record.coding
         });
+        if known.is_some_and(|k| (&k.members, &k.learners) != (&record.members, &record.learners)) {
+            self.tiering.share(segment);
+        }
         self.replicas.records.insert(segment, record.clone());
         let server = self.local.server;
         for retired in record.retired.iter().filter(|m| m.server == server) {

@@ -358,6 +358,11 @@ impl Snapshots {
             }
             Verdict::Answer(reply) => cx.events.reply(id, reply),
             Verdict::Probe(probe, action) => {
+                if let (Action::ReadSnapshot { .. }, Action::Read { extent }) =
+                    (&request.action, &action)
+                {
+                    cx.events.push(ShardEvent::SnapshotRead(request.segment, *extent));
+                }
                 self.submit(cx, replica, kept.term, Purpose::Client(probe, (id, request)), action);
             }
             Verdict::Substitute(step, action) => {

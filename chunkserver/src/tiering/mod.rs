@@ -6,6 +6,8 @@
 //! | `heat` | the 12-byte record of a chunk's accesses |
 //! | `table` | the records of each segment, and their stored form |
 //! | `streams` | detection of sequential readers |
+//! | `history` | the order of a segment's cold reads, and what followed each |
+//! | `prediction` | the scoring of guesses, and their benefit |
 //! | `payback` | whether promoting on a miss pays off for a volume |
 //! | `shadow` | whether recency or frequency should rank the chunks |
 //! | `classes`, `clustering` | hot, warm and cold, and the k-means fit that separates them |
@@ -20,8 +22,10 @@ mod budget;
 mod classes;
 mod clustering;
 mod heat;
+mod history;
 mod payback;
 mod policy;
+mod prediction;
 pub mod replay;
 mod shadow;
 mod streams;
@@ -37,6 +41,7 @@ pub use budget::Budget;
 pub use classes::{Classes, Features};
 pub use clustering::fit;
 pub use policy::{Access, Move, Policy, Room};
+pub(crate) use prediction::Benefit;
 pub use table::{ChunkId, Location, Placement, SegmentKey};
 pub use volume::{Census, Rule};
 

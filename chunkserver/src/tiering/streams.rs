@@ -16,6 +16,9 @@ const RUN_BYTES_MIN: u64 = 256 << 10;
 const REQUEST_BYTES_MAX: u64 = CHUNK_BYTES / 4;
 /// Read-ahead is at most this many times the length of the run so far.
 const RAMP: u64 = 4;
+/// A stream reads ahead by at most this share of the fastest tier, and this many chunks.
+const AHEAD_SHARE: u64 = 8;
+const AHEAD_MAX: u64 = 128;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Stream {
@@ -46,14 +49,15 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    /// Reads ahead far enough to cover a move that takes `delay`, but at most `depth_max` chunks.
+    /// Reads ahead far enough to cover a move that takes `delay`, for a fastest tier of `capacity` chunks.
     pub(super) fn observe(
         &mut self,
         now: Duration,
         access: &Access,
         delay: Duration,
-        depth_max: u64,
+        capacity: u64,
     ) -> Seen {
+        let depth_max = (capacity / AHEAD_SHARE).clamp(1, AHEAD_MAX);
         let (segment, start, end) = (access.segment, access.offset, access.offset + access.bytes);
         let is_read = access.is_read;
         let fresh = Stream { segment, is_read, start, end, began: now, used: now, ahead: 0 };

@@ -6,6 +6,8 @@ use super::heat::{EVACUATE, Heat, Ticks};
 
 /// First byte of a segment's encoded records.
 const FORMAT: u8 = 1;
+/// First byte of the form of feature level 3, in which the state of prediction precedes the records of [`FORMAT`].
+pub(super) const FORMAT_WITH_HISTORY: u8 = 2;
 /// Chunk, age, accesses, visits and shares, little-endian.
 const RECORD_BYTES: usize = 11;
 
@@ -42,6 +44,10 @@ pub trait Placement {
     fn tier(&self, chunk: ChunkId) -> Option<usize>;
     /// Whether this shard has the segment's primary.
     fn leads(&self, segment: SegmentKey) -> bool;
+    /// Whether a promotion has read the chunk into memory, from where reads are served until it ends.
+    fn is_buffered(&self, _chunk: ChunkId) -> bool {
+        false
+    }
 }
 
 /// One record for each chunk that holds data, sorted by chunk.

@@ -1,5 +1,7 @@
 //! The policy against a model of a store.
 
+mod prediction;
+
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use proptest::prelude::*;
@@ -339,8 +341,8 @@ fn the_replay_charges_every_policy_the_same_delay() {
         let scores = replay(&requests, setup).scores;
         scores.iter().map(|score| (score.hit_ratio * 16.0).round() as u8).collect::<Vec<_>>()
     };
-    assert_eq!(hits(Duration::ZERO), [16, 0, 15, 0, 16]);
-    assert_eq!(hits(Duration::from_secs(2)), [16, 0, 0, 0, 16]);
+    assert_eq!(hits(Duration::ZERO), [16, 0, 15, 0, 16, 16, 16]);
+    assert_eq!(hits(Duration::from_secs(2)), [16, 0, 0, 0, 16, 16, 16]);
 }
 
 proptest! {

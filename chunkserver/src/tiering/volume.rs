@@ -42,6 +42,8 @@ pub struct Rule {
     pub affinity: Option<f32>,
     /// A peak is forecast soon.
     pub prewarm: bool,
+    /// Chunks are not promoted on a guess.
+    pub no_prediction: bool,
 }
 
 /// A summary of a volume's chunks on one shard.

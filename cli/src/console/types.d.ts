@@ -61,6 +61,7 @@ interface Heat {
   sizeBytes: number;
   cellBytes: number;
   complete: boolean;
+  prediction: { promotions: number; earlyReads: number; wastedPromotions: number; savedMs: number };
   cells: { offset: number; accesses: number; tierBytes: Record<string, number> }[];
 }
 

@@ -48,6 +48,20 @@ pub(super) fn add(out: &mut Exposition, report: &rpc::TierReport) {
             family.sample(&[("volume", volume), ("class", class)], bytes(chunks));
         }
     }
+    let mut benefit = |name, help, value: fn(&rpc::VolumeHeat) -> f64| {
+        let family = out.family(name, Kind::Counter, help);
+        for (volume, heat) in volumes.iter().filter(|(_, heat)| heat.guessed_chunks > 0) {
+            family.sample(&[("volume", volume)], value(heat));
+        }
+    };
+    let help = "Chunks promoted on a guess.";
+    benefit("tidewater_tier_guessed_chunks_total", help, |heat| heat.guessed_chunks as f64);
+    let help = "First reads of guessed chunks that did not wait for a slower tier.";
+    benefit("tidewater_tier_early_reads_total", help, |heat| heat.early_reads as f64);
+    let help = "Guessed chunks that were evicted unread.";
+    benefit("tidewater_tier_wasted_chunks_total", help, |heat| heat.wasted_chunks as f64);
+    let help = "Estimated time that early reads would have waited.";
+    benefit("tidewater_tier_saved_seconds_total", help, |heat| heat.saved_seconds);
     let misplaced = volumes.iter().map(|(_, heat)| heat.misplaced_chunks).sum();
     let help = "Bytes that are not on the tier that their policy requires.";
     out.single("tidewater_tier_misplaced_bytes", Kind::Gauge, help, bytes(misplaced));

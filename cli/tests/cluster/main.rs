@@ -50,6 +50,7 @@ mod overload;
 mod package;
 mod predict;
 mod profile;
+mod read_prediction;
 mod readme;
 mod refusal;
 mod repair;

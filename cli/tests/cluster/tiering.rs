@@ -225,9 +225,18 @@ fn predict_replay_scores_a_block_trace() {
     let report = replay().expect_code(0).json();
     let policies = report["policies"].as_array().unwrap();
     let names: Vec<_> = policies.iter().map(|policy| policy["name"].as_str().unwrap()).collect();
-    assert_eq!(names, ["tidewater", "static", "lru", "lfu", "oracle"]);
+    assert_eq!(
+        names,
+        ["tidewater", "static", "lru", "lfu", "oracle", "no-prediction", "no-kept-copy"]
+    );
     assert!(policies[0]["hit_ratio"].as_f64().unwrap() >= 0.9, "{report}");
     assert!(2 * mib(&policies[0]["bytes_moved"]) < mib(&policies[2]["bytes_moved"]), "{report}");
+    assert!(policies[0]["slow_read_ratio"].as_f64().unwrap() <= 0.1, "{report}");
+    assert!(
+        policies[0]["slow_disk_time"].as_f64() < policies[2]["slow_disk_time"].as_f64(),
+        "{report}"
+    );
+    assert!(policies[2]["wasted_promotions"].as_u64() > Some(100), "{report}");
     fs::write(&path, trace + "1,p,v,R,x,1\n").unwrap();
     assert!(replay().expect_code(2).stderr.contains("line 2002"));
 }

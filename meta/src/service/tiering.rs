@@ -6,7 +6,7 @@ use tidewater_proto::{
     geometry::CHUNK_BYTES,
     ids::{ServerId, VolumeId},
     rpc::{self, tiering_server},
-    tiering::{TIERS, sum_cells, tier_index},
+    tiering::{TIERS, sum_cells, sum_volumes, tier_index},
 };
 use tokio::time::{Instant, sleep};
 
@@ -48,17 +48,31 @@ fn volume<'a>(state: &'a State, name: &str) -> Result<&'a VolumeRow, Rejected> {
 }
 
 fn policy_message(policy: Policy) -> rpc::TierPolicy {
-    let Policy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second } = policy;
+    let Policy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second, no_prediction } =
+        policy;
     let pin = pin.map_or(rpc::Tier::Unspecified, |tier| TIERS[tier as usize]).into();
-    rpc::TierPolicy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second }
+    rpc::TierPolicy {
+        pin,
+        fast_quota_bytes,
+        cold_after_ms,
+        off,
+        move_bytes_per_second,
+        no_prediction,
+    }
 }
 
 fn policy_row(message: rpc::TierPolicy) -> Result<Policy, Rejected> {
-    let rpc::TierPolicy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second } =
-        message;
+    let rpc::TierPolicy {
+        pin,
+        fast_quota_bytes,
+        cold_after_ms,
+        off,
+        move_bytes_per_second,
+        no_prediction,
+    } = message;
     let pin = rpc::Tier::try_from(pin).map_err(|_| Rejected::invalid("unknown tier"))?;
     let pin = tier_index(pin).map(|index| [Tier::Nvme, Tier::Ssd, Tier::Hdd][index]);
-    Ok(Policy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second })
+    Ok(Policy { pin, fast_quota_bytes, cold_after_ms, off, move_bytes_per_second, no_prediction })
 }
 
 async fn set_tier_policy(
@@ -181,12 +195,14 @@ async fn get_heat_map(node: &Node, request: rpc::HeatMapRequest) -> Result<rpc::
         next.is_some_and(|&(on, segment)| on == server && segment.volume == id)
             && !reports.of(server).is_some_and(has_map)
     });
+    let heats = reports.all().flat_map(|report| &report.volumes);
     Ok(rpc::HeatMap {
         volume: id.0,
         size_bytes,
         cell_chunks,
         cells: sum_cells(maps.flat_map(|map| &map.cells)),
         missing_servers: missing.map(|server| server.0).collect(),
+        summary: sum_volumes(heats.filter(|heat| heat.volume == id.0)).remove(&id.0),
     })
 }
 

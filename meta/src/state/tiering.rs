@@ -11,7 +11,7 @@ use tidewater_proto::{
 
 use super::{
     State,
-    rows::Tier,
+    rows::{Tier, is_default},
     table::{Single, tables},
 };
 
@@ -34,6 +34,9 @@ pub(crate) struct Policy {
     pub(crate) cold_after_ms: Option<u64>,
     pub(crate) off: bool,
     pub(crate) move_bytes_per_second: Option<u64>,
+    /// Omitted if unset, so that rows below level 3 are those that earlier releases write.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) no_prediction: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -58,6 +61,9 @@ pub(crate) enum Op {
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         match self {
+            Self::SetPolicy { policy: Some(Policy { no_prediction: true, .. }), .. } => {
+                feature_level::RELEASE_0_2
+            }
             Self::SetPolicy { .. } | Self::Drain { .. } | Self::SetOwners(_) => {
                 feature_level::DATA_SERVICES
             }

@@ -13,8 +13,9 @@ use std::{
 use tidewater_proto::{
     entry::{Change, Payload},
     erasure::ChunkSet,
-    feature_level::BASE,
+    feature_level::{BASE, RELEASE_0_2},
     frame::Frame,
+    geometry::{CHUNK_BYTES, Extent},
     ids::{ReplicaId, SegmentId, VolumeId},
     peer::Action,
     rpc,
@@ -27,8 +28,8 @@ use super::{
 use crate::{
     budget::{Class, Work},
     replica::Time,
-    store::{MOVES_MAX, ShardStore, Tier},
-    tiering::{Access, ChunkId, Classes, Move, Policy, Rule, SegmentKey, TIERS},
+    store::{Device, MOVES_MAX, ShardStore, Tier},
+    tiering::{Access, ChunkId, Classes, Move, Placement as _, Policy, Rule, SegmentKey, TIERS},
 };
 use backlog::Backlog;
 pub use summary::TierSummary;
@@ -44,6 +45,13 @@ const TICKS_PER_SAVE: u64 = 4;
 /// Saved records read per tick after a restart.
 const LOADS_PER_TICK: usize = 32;
 
+struct Moving {
+    wanted: Move,
+    began: Duration,
+    /// False if the target tier still has the chunk's contents, so that the move costs no I/O.
+    copies: bool,
+}
+
 /// A shard's tiering state.
 #[derive(Default)]
 pub(super) struct Tiering {
@@ -54,8 +62,10 @@ pub(super) struct Tiering {
     /// The source devices of the moves that the budget has yet to admit. The device is known only once the policy has
     /// chosen a move, so each is paid for before the next one starts.
     unpaid: VecDeque<usize>,
-    /// Each unfinished chunk move between tiers and its start time, keyed by the id of its store request.
-    moving: BTreeMap<u64, (Move, Duration)>,
+    /// The unfinished moves, keyed by the id of their store request.
+    moving: BTreeMap<u64, Moving>,
+    /// The chunk of the latest promotion on a guess, until that move ends.
+    guess: Option<ChunkId>,
     last_tag: u64,
     /// Finished moves by source and target tier.
     moved: [[u64; TIERS]; TIERS],
@@ -136,6 +146,31 @@ impl Tiering {
         }
     }
 
+    /// Records the read of stored data that serves a read of a snapshot.
+    ///
+    /// Clones read their parent's data this way, so they all share its heat and its history. Backups and copy-ups read
+    /// whole chunks once, and must not displace anything.
+    pub(super) fn snapshot_read(&mut self, cx: &Context<'_>, segment: SegmentId, extent: Extent) {
+        if extent.len() < CHUNK_BYTES {
+            self.requested(cx, segment, &Action::Read { extent });
+        }
+    }
+
+    /// Sends a segment's heat to its replicas soon, because one of them is new and the segment may stay idle.
+    pub(super) fn share(&mut self, segment: SegmentId) {
+        if self.policy.has_history(key(segment)) {
+            self.unshared.insert(segment);
+        }
+    }
+
+    fn export(&self, cx: &Context<'_>, segment: SegmentId, now: Duration) -> Option<Vec<u8>> {
+        if cx.local.feature_level >= RELEASE_0_2 {
+            self.policy.export_with_history(key(segment), now)
+        } else {
+            self.policy.export(key(segment), now)
+        }
+    }
+
     /// Tracks the chunks of an applied write. A secondary sees no requests, and would otherwise never learn that
     /// a chunk is waiting in memory to be destaged and moved.
     pub(super) fn applied(&mut self, cx: &Context<'_>, id: ReplicaId, change: &Change<Payload>) {
@@ -167,6 +202,7 @@ impl Tiering {
             cold_after: rule.cold_after_ms.map(Duration::from_millis),
             affinity: rule.affinity,
             prewarm: rule.prewarm,
+            no_prediction: rule.no_prediction,
         };
         let rules: BTreeMap<_, _> = orders.rules.iter().map(|r| (r.volume, rule(r))).collect();
         self.policy.set_rules(|volume| rules.get(&volume).copied().unwrap_or_default());
@@ -212,12 +248,14 @@ impl Tiering {
             self.share_heat(cx, now);
         }
         self.save_heat(cx, now);
+        if self.policy.surveys() > surveys {
+            self.policy.set_miss_cost(summary::miss_cost(cx.store.devices()));
+        }
         self.start_moves(cx);
         // A chunk can move only after it has been destaged, and a drain must also flush reserved slots.
         if self.policy.surveys() > surveys && cx.has_several_devices() {
-            let is_drained = |device: &crate::store::Device| {
-                device.is_draining() && device.room().0 < device.room().1
-            };
+            let is_drained =
+                |device: &Device| device.is_draining() && device.room().0 < device.room().1;
             let wanted = self.policy.wants_destage() || cx.store.devices().iter().any(is_drained);
             if wanted {
                 cx.events.push(ShardEvent::Destage);
@@ -245,7 +283,7 @@ impl Tiering {
         let Some(segment) = self.unshared.next(now, SHARE_PERIOD) else { return };
         self.unsaved.insert(segment);
         let Some(record) = cx.replicas.records.get(&segment) else { return };
-        let Some(records) = self.policy.export(key(segment), now) else { return };
+        let Some(records) = self.export(cx, segment, now) else { return };
         let (volume, index) = key(segment);
         let frame = Frame::Heat(Box::new(rpc::HeatBody { volume, index, records: records.into() }));
         for other in record.members.iter().chain(&record.learners) {
@@ -260,7 +298,7 @@ impl Tiering {
             return;
         }
         let is_tiered = cx.has_several_devices();
-        let Self { policy, unsaved, save_all_at, .. } = self;
+        let Self { unsaved, save_all_at, .. } = self;
         if is_tiered && now >= *save_all_at && *save_all_at > Duration::ZERO {
             cx.replicas.by_segment.keys().for_each(|&segment| unsaved.insert(segment));
         }
@@ -269,7 +307,7 @@ impl Tiering {
         }
         if let Some(segment) = unsaved.next(now, SAVE_PERIOD).filter(|_| is_tiered)
             && let Some(&replica) = cx.replicas.by_segment.get(&segment)
-            && let Some(records) = policy.export(key(segment), now)
+            && let Some(records) = self.export(cx, segment, now)
         {
             cx.store.save_heat(replica, records);
         }
@@ -277,7 +315,7 @@ impl Tiering {
 
     fn update_rooms(&mut self, cx: &Context<'_>) {
         let Self { policy, moving, .. } = self;
-        let moving = moving.values().map(|(moving, _)| *moving);
+        let moving = moving.values().map(|moving| moving.wanted);
         policy.set_rooms(space::rooms(cx.store, &moving, policy.residents()));
     }
 
@@ -305,7 +343,9 @@ impl Tiering {
                 return;
             }
             self.update_rooms(cx);
-            let Some((first, eviction)) = self.policy.next_move(now) else { return };
+            // One guess at a time reads from a slow device, so that guesses delay a miss by one move at most.
+            let may_guess = self.guess.is_none_or(|chunk| cx.is_buffered(chunk));
+            let Some((first, eviction)) = self.policy.choose_move(now, may_guess) else { return };
             if self.start_move(cx, first, now)
                 && let Some(eviction) = eviction
             {
@@ -320,12 +360,17 @@ impl Tiering {
         };
         self.last_tag += 1;
         let (chunk, to) = (wanted.chunk.chunk.into(), STORE_TIERS[wanted.to]);
-        let source = cx.store.device_of(replica, chunk);
+        let keeps = |device: &Device| device.tier() == to && device.keeps((replica, chunk));
+        let copies = !cx.store.devices().iter().any(keeps);
+        let source = cx.store.device_of(replica, chunk).filter(|_| copies);
         let started = cx.store.move_chunk(replica, chunk, to, self.last_tag);
         if started {
             self.unpaid.extend(source);
             self.policy.started(wanted);
-            self.moving.insert(self.last_tag, (wanted, now));
+            self.moving.insert(self.last_tag, Moving { wanted, began: now, copies });
+            if wanted.to < wanted.from && self.policy.is_guessed(wanted.chunk) {
+                self.guess = Some(wanted.chunk);
+            }
         }
         started
     }
@@ -338,10 +383,13 @@ impl Tiering {
         }
         let now = cx.uptime();
         for (tag, moved) in finished {
-            let Some((ended, began)) = self.moving.remove(&tag) else { continue };
+            let Some(Moving { wanted: ended, began, copies }) = self.moving.remove(&tag) else {
+                continue;
+            };
+            self.guess.take_if(|chunk| *chunk == ended.chunk);
             self.policy.finished(ended, moved, now.saturating_sub(began));
             let replica = cx.replicas.by_segment.get(&segment_id(ended.chunk.segment));
-            if let Some(&replica) = replica.filter(|_| moved) {
+            if let Some(&replica) = replica.filter(|_| moved && copies) {
                 charge(
                     cx.store,
                     cx.local.now(),

@@ -37,6 +37,11 @@ impl Placement for Context<'_> {
         Some(self.store.devices()[device].tier() as usize)
     }
 
+    fn is_buffered(&self, id: ChunkId) -> bool {
+        let replica = self.replica(id.segment);
+        replica.is_some_and(|replica| self.store.is_buffered(replica, id.chunk.into()))
+    }
+
     fn leads(&self, segment: SegmentKey) -> bool {
         self.replicas.leads(segment_id(segment))
     }

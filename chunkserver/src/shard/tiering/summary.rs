@@ -1,13 +1,14 @@
 //! A shard's part of the server's tier report.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use tidewater_proto::{geometry::CHUNK_BYTES, ids::VolumeId, rpc};
 
 use super::{Context, Tiering, key};
 use crate::{
     replica::Replica,
-    tiering::{Census, Features, TIERS},
+    store::Device,
+    tiering::{Benefit, Census, Features, TIERS},
 };
 
 /// Chunks that one heat map examines per shard. Beyond that it samples, to bound the pause of the event loop.
@@ -34,7 +35,10 @@ impl Tiering {
         let maps = self.maps.iter();
         let report = rpc::TierReport {
             counters: (0..TIERS).map(counters).collect(),
-            volumes: policy.census().map(volume_heat).collect(),
+            volumes: policy
+                .census()
+                .map(|(id, census)| volume_heat(id, census, policy.benefit(id)))
+                .collect(),
             maps: maps.map(|&(volume, cell)| self.heat_map(cx, volume, cell)).collect(),
             partial: policy.surveys() == 0,
             ..rpc::TierReport::default()
@@ -75,7 +79,17 @@ impl Tiering {
     }
 }
 
-fn volume_heat((volume, census): (u64, &Census)) -> rpc::VolumeHeat {
+/// Estimates what a read from the slowest tier takes longer than one from the fastest, from the mean time of their
+/// devices' operations.
+pub(super) fn miss_cost(devices: &[Device]) -> Duration {
+    let mean = |device: Option<&Device>| {
+        let totals = device.map(Device::totals).unwrap_or_default();
+        totals.latency.div_f64(totals.operations.max(1) as f64)
+    };
+    mean(devices.last()).saturating_sub(mean(devices.first()))
+}
+
+fn volume_heat(volume: u64, census: &Census, benefit: Benefit) -> rpc::VolumeHeat {
     rpc::VolumeHeat {
         volume,
         tier_chunks: census.tiers.into(),
@@ -86,5 +100,9 @@ fn volume_heat((volume, census): (u64, &Census)) -> rpc::VolumeHeat {
         demand: census.demand,
         misplaced_chunks: census.misplaced,
         blocked_chunks: census.blocked,
+        guessed_chunks: benefit.promotions,
+        early_reads: benefit.early_reads,
+        wasted_chunks: benefit.wasted,
+        saved_seconds: benefit.saved.as_secs_f64(),
     }
 }

@@ -300,10 +300,17 @@ impl<'a> Pending<'a> {
         self.settle(replica, chunk, row, old);
     }
 
-    /// Points a chunk's row at a slot that durably holds all of its blocks.
-    pub(super) fn relocate(&mut self, replica: ReplicaId, chunk: u32, old: &ChunkRow, to: Place) {
+    /// Points a chunk's row at a slot that durably holds all of its blocks. Unless `frees_old`, the caller disposes
+    /// of the old slot after the commit, and the chunk must have no blocks elsewhere.
+    pub(super) fn relocate(
+        &mut self,
+        (replica, chunk): (ReplicaId, u32),
+        old: &ChunkRow,
+        to: Place,
+        frees_old: bool,
+    ) {
         let row = ChunkRow { place: Some(to), away: Vec::new(), references: 1, ..old.clone() };
-        self.settle(replica, chunk, row, Some(old));
+        self.settle(replica, chunk, row, frees_old.then_some(old));
     }
 
     /// Overwrites the changed blocks in the chunk's own slot, and returns the new row. A small write to an extent slot
@@ -581,6 +588,7 @@ impl<'a> Pending<'a> {
     }
 
     fn put_row(&mut self, replica: ReplicaId, chunk: u32, row: ChunkRow) {
+        self.store.drop_kept(&((replica, chunk)..=(replica, chunk)));
         self.batch.push((chunk_key(replica, chunk, Owner::Volume), Some(row.encode())));
         let (at, data) = (row.changed, Some(row.place.is_some()));
         self.changed.push(Changed { replica, chunk, at, data, row: Some(Arc::new(row)) });
@@ -588,6 +596,7 @@ impl<'a> Pending<'a> {
 
     /// Schedules the release of a row's mixed-slot blocks and, unless shared, its slot.
     fn free(&mut self, replica: ReplicaId, chunk: u32, old: &ChunkRow) {
+        self.store.drop_kept(&((replica, chunk)..=(replica, chunk)));
         self.freed.extend(old.place.filter(|_| old.references == 1));
         self.left.extend(mixed::places(old).map(|(place, block)| (place, block, replica, chunk)));
     }

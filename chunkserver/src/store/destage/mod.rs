@@ -46,7 +46,7 @@ use chunk::Pending;
 pub(crate) use job::{Changed, End, Fragmented, Job, Put, Report};
 pub use job::{Fault, Freeze};
 pub(crate) use mixed::{Census, Mixed};
-pub(crate) use moves::{Move, Mover, Staged, Staging};
+pub(crate) use moves::{Buffer, Move, Mover, Staged, Staging};
 use plan::{NVME, Plan, plan};
 use shortage::Shortage;
 

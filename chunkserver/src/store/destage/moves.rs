@@ -3,6 +3,8 @@
 //! A [`Mover`] thread reads and verifies the chunk, writes it to a new slot and syncs. The destager then switches
 //! the catalog row if the block checksums are still the same, and frees the old slot. No row refers to the new slot
 //! before the switch, so a crash leaves the chunk complete in exactly one place.
+//!
+//! A promotion serves reads from its buffer until the switch, and [keeps](Device::keep) the old slot.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,14 +15,19 @@ use std::{
 };
 
 use bytes::Bytes;
-use tidewater_proto::{aligned::AlignedBuf, checksum, geometry::BLOCK_BYTES, ids::ReplicaId};
+use tidewater_proto::{
+    aligned::AlignedBuf,
+    checksum,
+    geometry::BLOCK_BYTES,
+    ids::{ReplicaId, Sequence},
+};
 
 use super::{Destager, Fault, Report};
 use crate::store::{
     Device, Store, Tier,
     catalog::rows::{ChunkRow, Place},
     executor::Worker,
-    read::reader::resolve,
+    read::reader::{Run, hole, resolve, runs, verified},
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -43,11 +50,35 @@ pub(crate) struct Staged {
     sums: Vec<Option<u64>>,
 }
 
+/// The verified contents of a chunk that is being promoted.
+#[derive(Debug)]
+pub(crate) struct Buffer {
+    row: ChunkRow,
+    /// The position of `data` in the chunk.
+    offset: u64,
+    data: Bytes,
+}
+
+impl Buffer {
+    /// Returns the blocks, if the buffer holds the version of the chunk that `changed` identifies.
+    pub(crate) fn read(&self, changed: Sequence, blocks: &[u16]) -> Option<Vec<Run>> {
+        let read = |blocks: &[u16]| {
+            if self.row.spot(blocks[0]).is_none() {
+                return Some(hole(blocks));
+            }
+            let start = usize::from(blocks[0]) * BLOCK - self.offset as usize;
+            verified(&self.row, blocks, self.data.slice(start..start + blocks.len() * BLOCK))
+        };
+        (self.row.changed == changed).then(|| runs(&self.row, blocks).map(read).collect())?
+    }
+}
+
 /// The slots of all shards' staged copies. A destager that runs out of space takes them back.
 #[derive(Debug, Default)]
 pub(crate) struct Staging {
     slots: Mutex<BTreeMap<u64, Place>>,
     next: AtomicU64,
+    buffers: Mutex<BTreeMap<(ReplicaId, u32), Arc<Buffer>>>,
     /// Read-locked while a move holds an extra slot that is not in `slots`.
     unlisted: RwLock<()>,
 }
@@ -62,6 +93,26 @@ impl Staging {
         paused
     }
 
+    pub(crate) fn buffer(&self, replica: ReplicaId, chunk: u32) -> Option<Arc<Buffer>> {
+        self.buffers().get(&(replica, chunk)).cloned()
+    }
+
+    /// Must follow the end of every move.
+    pub(crate) fn drop_buffer(&self, ended: Move) {
+        self.buffers().remove(&(ended.replica, ended.chunk));
+    }
+
+    fn buffers(&self) -> MutexGuard<'_, BTreeMap<(ReplicaId, u32), Arc<Buffer>>> {
+        self.buffers.lock().expect("lock is not poisoned")
+    }
+
+    /// Lists the slot of a durable copy. The caller [holds](Self::hold) the staging area.
+    fn list(&self, request: Move, place: Place, row: ChunkRow) -> Staged {
+        let id = self.next.fetch_add(1, Ordering::Relaxed);
+        self.slots().insert(id, place);
+        Staged { request, id, sums: row.sums }
+    }
+
     fn hold(&self) -> RwLockReadGuard<'_, ()> {
         self.unlisted.read().expect("lock is not poisoned")
     }
@@ -72,11 +123,12 @@ impl Staging {
 }
 
 impl Move {
-    /// The emptiest device of the target tier, other than `from`, that accepts chunks.
+    /// A device of the target tier, other than `from`, that accepts chunks: one that keeps the chunk, or the emptiest.
     pub(crate) fn target<'a>(&self, store: &'a Store, from: u16) -> Option<&'a Device> {
         let fits =
             |d: &&Device| d.tier == self.to && d.id != from && !d.is_draining() && d.room().0 > 0;
-        store.in_service().filter(fits).max_by_key(|device| device.room().0)
+        let key = (self.replica, self.chunk);
+        store.in_service().filter(fits).max_by_key(|device| (device.keeps(key), device.room().0))
     }
 }
 
@@ -120,15 +172,24 @@ impl Mover {
         let store = &*self.store;
         let Some(row) = resolve(store, request.replica, request.chunk)? else { return Ok(None) };
         let Some(from) = row.place else { return Ok(None) };
-        let Some((offset, data)) = self.read(&row, from)? else { return Ok(None) };
         let Some(device) = request.target(store, from.device) else { return Ok(None) };
+        let key = (request.replica, request.chunk);
+        let place = |slot| Place { device: device.id, slot };
+        let holding = store.staging.hold();
+        if let Some(slot) = device.take_kept(key, &row) {
+            return Ok(Some(store.staging.list(request, place(slot), row)));
+        }
+        drop(holding);
+        let Some((offset, data)) = self.read(&row, from)? else { return Ok(None) };
+        if device.tier < store.named_device(from.device)?.tier {
+            let buffer = Buffer { row: row.clone(), offset, data: data.clone() };
+            store.staging.buffers().insert(key, Arc::new(buffer));
+        }
         let _holding = store.staging.hold();
         let slot = device.allocate()?;
         let written = device.write_background(slot, offset, &[data]).and_then(|()| device.sync());
         written.inspect_err(|_| device.release(slot))?;
-        let id = store.staging.next.fetch_add(1, Ordering::Relaxed);
-        store.staging.slots().insert(id, Place { device: device.id, slot });
-        Ok(Some(Staged { request, id, sums: row.sums }))
+        Ok(Some(store.staging.list(request, place(slot), row)))
     }
 
     /// Returns the offset and data of the span from the first to the last written block, or `None` if a block is
@@ -163,10 +224,10 @@ impl Destager {
         let store = Arc::clone(&self.store);
         let _holding = store.staging.hold();
         self.mixed.stop_filling_drained(&store);
-        let mut outcomes = Vec::new();
+        let (mut outcomes, mut kept) = (Vec::new(), Vec::new());
         let changed = self.fill(|this, pending| {
             for stored in copies {
-                let Move { replica, chunk, tag, .. } = stored.request;
+                let Move { replica, chunk, to, tag } = stored.request;
                 let place = store.staging.slots().remove(&stored.id);
                 let is_settled = this.replica(replica)?.is_some_and(|row| row.copying.is_none());
                 let row = this.chunk(replica, chunk)?.filter(|row| {
@@ -179,13 +240,25 @@ impl Destager {
                 });
                 outcomes.push((tag, row.is_some()));
                 match (place, row) {
-                    (Some(place), Some(row)) => pending.relocate(replica, chunk, &row, place),
+                    (Some(place), Some(row)) => {
+                        let is_alone = row.away.is_empty() && row.references == 1;
+                        let old =
+                            row.place.and_then(|old| Some((store.device(old.device)?, old.slot)));
+                        let old = old.filter(|(device, _)| is_alone && to < device.tier);
+                        pending.relocate((replica, chunk), &row, place, old.is_none());
+                        kept.extend(
+                            old.map(|(device, slot)| (device, (replica, chunk), slot, row)),
+                        );
+                    }
                     (Some(place), None) => store.release(place),
                     (None, _) => {}
                 }
             }
             Ok(())
         })?;
+        for (device, key, slot, row) in kept {
+            device.keep(key, slot, &row);
+        }
         Ok(Report::Switched { outcomes, changed, mixed: self.mixed.census() })
     }
 }

@@ -20,7 +20,14 @@ impl Device {
             if let Some(slot) = self.slots().allocate() {
                 return Ok(slot);
             }
-            self.grow(&self.growing.lock().expect("lock is not poisoned"))?;
+            match self.grow(&self.growing.lock().expect("lock is not poisoned")) {
+                Err(DeviceError::NoSpace(full)) => {
+                    let mut slots = self.slots();
+                    // Another thread may have turned the last kept slot into a free one.
+                    return Ok(slots.allocate().or_else(|| slots.overwrite_kept()).ok_or(full)?);
+                }
+                grown => grown?,
+            }
         }
     }
 
@@ -30,10 +37,9 @@ impl Device {
         if let Some(slot) = self.slots().allocate() {
             return Some(slot);
         }
-        if self.low_host_bytes().is_some() {
-            return None;
+        if self.low_host_bytes().is_some() || self.grow(&self.growing.try_lock().ok()?).is_err() {
+            return self.slots().overwrite_kept();
         }
-        self.grow(&self.growing.try_lock().ok()?).ok()?;
         self.slots().allocate()
     }
 

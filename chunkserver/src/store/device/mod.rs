@@ -3,6 +3,7 @@
 mod busy_time;
 mod growth;
 pub(super) mod host_time;
+mod kept;
 pub mod limits;
 mod read_priority;
 mod reclaim;

@@ -1,9 +1,12 @@
 //! Which slots of a device are free. A slot holds one chunk.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::{Range, RangeInclusive},
+};
 
-use tidewater_proto::geometry::CHUNK_BYTES;
+use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId};
 
 /// Slots a device's file grows by.
 pub const GROW_SLOTS: u32 = 64;
@@ -16,6 +19,9 @@ pub struct NoSpace {
     pub capacity: u32,
 }
 
+/// A replica and the number of one of its chunks.
+pub(crate) type ChunkKey = (ReplicaId, u32);
+
 /// Free and used slots of one device.
 #[derive(Clone, Debug)]
 pub struct Slots {
@@ -26,6 +32,9 @@ pub struct Slots {
     unchecked: u32,
     /// Slots beyond a reduced capacity that no catalog row uses. Journal records may still refer to them.
     beyond: BTreeSet<u32>,
+    /// The former slots of promoted chunks, each with a digest of its contents. No row refers to them, so they count
+    /// as free, and a restart forgets them.
+    kept: BTreeMap<ChunkKey, (u32, u64)>,
     /// Slots that the file has room for.
     grown: u32,
     capacity: u32,
@@ -38,7 +47,15 @@ impl Slots {
         let unused = |slots: Range<u32>| slots.filter(|slot| !used.contains(slot));
         let within = grown.min(capacity);
         let (free, beyond) = (unused(0..within).collect(), unused(within..grown).collect());
-        Self { free, retired: BTreeSet::new(), unchecked: 0, beyond, grown, capacity }
+        Self {
+            free,
+            retired: BTreeSet::new(),
+            unchecked: 0,
+            beyond,
+            kept: BTreeMap::new(),
+            grown,
+            capacity,
+        }
     }
 
     /// Takes the lowest free slot that the file has room for.
@@ -114,6 +131,38 @@ impl Slots {
         debug_assert!(new && slot < self.grown, "slot {slot} was not in use");
     }
 
+    /// Frees a slot, but allocates it last, because it still holds the chunk's contents.
+    pub(super) fn keep(&mut self, key: ChunkKey, slot: u32, digest: u64) {
+        self.drop_kept(key..=key);
+        if slot < self.capacity {
+            self.kept.insert(key, (slot, digest));
+        } else {
+            self.release(slot);
+        }
+    }
+
+    pub(super) fn is_kept(&self, key: ChunkKey) -> bool {
+        self.kept.contains_key(&key)
+    }
+
+    /// Allocates the slot that holds the chunk, if its contents have this digest (INV-KEPT).
+    pub(super) fn take_kept(&mut self, key: ChunkKey, digest: u64) -> Option<u32> {
+        let (slot, kept) = self.kept.remove(&key)?;
+        if kept != digest {
+            self.release(slot);
+        }
+        (kept == digest).then_some(slot)
+    }
+
+    /// Allocates any kept slot, whose contents are then lost.
+    pub(super) fn overwrite_kept(&mut self) -> Option<u32> {
+        self.kept.pop_first().map(|(_, (slot, _))| slot)
+    }
+
+    pub(super) fn drop_kept(&mut self, keys: RangeInclusive<ChunkKey>) {
+        self.free.extend(self.kept.extract_if(keys, |_, _| true).map(|(_, (slot, _))| slot));
+    }
+
     /// Slots that the file has room for.
     pub fn grown(&self) -> u32 {
         self.grown
@@ -131,7 +180,8 @@ impl Slots {
 
     /// Slots that can still be allocated.
     pub fn available(&self) -> u32 {
-        (self.free.len() + self.retired.len()) as u32 + self.capacity.saturating_sub(self.grown)
+        (self.free.len() + self.retired.len() + self.kept.len()) as u32
+            + self.capacity.saturating_sub(self.grown)
     }
 
     /// Slots of the device.

@@ -61,12 +61,12 @@ impl ShardStore {
                 self.note_devices(&changed);
             }
             destage::Report::Staged(copy) => self.destager.give(destage::Job::Switch(vec![copy])),
-            destage::Report::NotMoved { tag } => self.tiers.finish(tag, false),
+            destage::Report::NotMoved { tag } => self.tiers.finish(&self.store, tag, false),
             destage::Report::Switched { outcomes, changed, mixed } => {
                 self.mixed = mixed;
                 self.remap(&changed);
                 for (tag, moved) in outcomes {
-                    self.tiers.finish(tag, moved);
+                    self.tiers.finish(&self.store, tag, moved);
                 }
             }
             destage::Report::Reclaimed => self.reclaiming = false,

@@ -146,11 +146,21 @@ impl ShardStore {
         self.next_read += 1;
         reading.waiting = jobs.len();
         let (alone, aside) = (self.reads.is_empty(), reading.mode != ReadMode::Plain);
+        let uses_cache = reading.uses_cache;
         self.reads.insert(self.next_read, reading);
         for job in jobs {
             let job = Job { id: self.next_read, ..job };
             if aside {
                 self.aside.give(job);
+                continue;
+            }
+            let buffer =
+                self.tiers.buffer(&self.store, job.replica, job.chunk).filter(|_| uses_cache);
+            if let Some(buffer) = buffer
+                && let Some(changed) = self.changed(job.replica, job.chunk)
+                && let Some(runs) = buffer.read(changed, &job.blocks)
+            {
+                self.inbox.push(Report { job, found: Found::Blocks(runs), row: None }.into());
                 continue;
             }
             let device = self.device_id(job.replica, job.chunk);

@@ -63,6 +63,7 @@ impl ShardStore {
         self.given_up.remove(&replica);
         self.left.remove(&replica);
         self.active.remove(replica);
+        self.store.drop_kept(&((replica, 0)..=(replica, u32::MAX)));
         self.destager.give(destage::Job::Delete { replica });
         self.release_journal();
     }

@@ -8,7 +8,7 @@ use super::{Report, ShardStore};
 use crate::store::{
     Device, Store, Tier,
     catalog::rows::{heat_key, write_ages_key},
-    destage::{Job, Move, Mover},
+    destage::{Buffer, Job, Move, Mover},
     executor::{Inbox, WorkerPool},
     placement::{MIXED_UNITS, bounded_unit},
     read::reader::Reader,
@@ -88,11 +88,22 @@ impl Tiers {
         self.slow_writes >= SLOW_WRITES_MAX / 4 * 3
     }
 
-    pub(super) fn finish(&mut self, tag: u64, moved: bool) {
+    pub(super) fn finish(&mut self, store: &Store, tag: u64, moved: bool) {
         if let Some(index) = self.moving.iter().position(|request| request.tag == tag) {
-            self.moving.swap_remove(index);
+            store.staging.drop_buffer(self.moving.swap_remove(index));
             self.finished.push((tag, moved));
         }
+    }
+
+    /// The buffer of the chunk's promotion, once it has read the chunk.
+    pub(super) fn buffer(
+        &self,
+        store: &Store,
+        replica: ReplicaId,
+        chunk: u32,
+    ) -> Option<Arc<Buffer>> {
+        let is_moving = self.moving.iter().any(|m| (m.replica, m.chunk) == (replica, chunk));
+        is_moving.then(|| store.staging.buffer(replica, chunk))?
     }
 
     /// Reports every move in flight as abandoned.
@@ -177,6 +188,11 @@ impl ShardStore {
         movers.give(request);
         self.tiers.moving.push(request);
         true
+    }
+
+    /// Whether a promotion has read the chunk, and serves its reads from memory.
+    pub(crate) fn is_buffered(&self, replica: ReplicaId, chunk: u32) -> bool {
+        self.tiers.buffer(&self.store, replica, chunk).is_some()
     }
 
     /// Returns the tag of each move that [`poll`](Self::poll) has finished, and whether the chunk moved. A move

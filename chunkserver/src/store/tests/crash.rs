@@ -214,9 +214,12 @@ fn tier_moves_lose_nothing_at_any_crash() {
         }
         ops.push(Op::Poll);
     }
+    // Chunk 1 returns to the copy that its promotion kept, and chunk 0 has been written since.
+    ops.extend([0, 1].map(|chunk| Op::Move { replica: 1, chunk, to: Tier::Hdd }));
+    ops.push(Op::Poll);
     let whole = world();
     let moves = run(&whole, &ops).expect("opens").store.take_moved();
-    assert_eq!(moves.iter().filter(|(_, moved)| *moved).count(), 8);
+    assert_eq!(moves.iter().filter(|(_, moved)| *moved).count(), 10);
     println!("{} crash points", whole.clock.ops());
     for point in 1..=whole.clock.ops() {
         crash_at(&world(), point, &ops);

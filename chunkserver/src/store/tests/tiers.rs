@@ -82,6 +82,74 @@ fn a_move_keeps_content_and_sequence_and_a_rewrite_keeps_the_tier() {
     assert_intact(&mut driver);
 }
 
+/// A chunk that has been promoted from the slow device.
+fn promoted() -> (World, Driver) {
+    let (world, mut driver) = two_tiers(16);
+    assert!(move_to(&mut driver, Tier::Hdd) && move_to(&mut driver, Tier::Nvme));
+    (world, driver)
+}
+
+fn operations(driver: &Driver) -> Vec<u64> {
+    driver.store.devices().iter().map(|device| device.totals().operations).collect()
+}
+
+#[test]
+fn evicting_an_unchanged_chunk_does_no_device_io() {
+    let (world, mut driver) = promoted();
+    let before = operations(&driver);
+    assert!(move_to(&mut driver, Tier::Hdd));
+    assert_eq!((operations(&driver), used(&driver)), (before, vec![0, 1]));
+    assert_intact(&mut driver);
+    let (reopened, _) = world.after_crash(Keep::None, 1).open().expect("opens");
+    assert!(reopened.chunk_devices(ONE, 0).eq([(0, 1)]));
+}
+
+#[test]
+fn eviction_after_a_write_does_not_use_the_stale_copy() {
+    let (_world, mut driver) = promoted();
+    write(&mut driver, 1, 3);
+    let before = operations(&driver)[1];
+    assert!(move_to(&mut driver, Tier::Hdd));
+    assert!(operations(&driver)[1] > before, "INV-KEPT: the chunk went back to its old contents");
+    assert_eq!(used(&driver)[1], 1);
+    assert_intact(&mut driver);
+}
+
+#[test]
+fn kept_copy_counts_as_free_and_is_overwritten_last() {
+    let (_world, driver) = promoted();
+    let slow = &driver.store.devices()[1];
+    assert_eq!(slow.room(), (16, 16));
+    for _ in 0..16 {
+        assert!(slow.keeps((ONE, 0)));
+        slow.allocate().expect("room");
+    }
+    assert!(!slow.keeps((ONE, 0)) && slow.allocate().is_err());
+}
+
+#[test]
+fn deleting_a_replica_drops_its_kept_copies() {
+    let (_world, mut driver) = promoted();
+    driver.store.delete(ONE);
+    driver.poll();
+    assert!(!driver.store.devices()[1].keeps((ONE, 0)));
+    assert_eq!(used(&driver), [0, 0]);
+}
+
+#[test]
+fn promotion_serves_reads_before_its_switch() {
+    let (_world, mut driver) = two_tiers(16);
+    assert!(move_to(&mut driver, Tier::Hdd));
+    assert!(driver.store.move_chunk(ONE, 0, Tier::Nvme, 7));
+    assert!(!driver.store.is_buffered(ONE, 0));
+    driver.store.stage_moves();
+    assert!(driver.store.is_buffered(ONE, 0));
+    let before = operations(&driver)[1];
+    assert_intact(&mut driver);
+    assert_eq!(operations(&driver)[1], before, "the read went to the slow device");
+    assert!(finish(&mut driver) && !driver.store.is_buffered(ONE, 0));
+}
+
 #[test]
 fn a_write_or_a_deletion_during_the_copy_cancels_the_move() {
     let (_world, mut driver) = two_tiers(16);

@@ -1,5 +1,6 @@
 //! The tiering state of a shard, and its reaction to requests.
 
+mod guesses;
 mod moves;
 
 use std::{
@@ -12,10 +13,11 @@ use super::{
     classes::{Classes, Features, features},
     heat::{AHEAD, EVACUATE, Heat, MOVING, ON_TRIAL, PASSED, QUEUED, ticks},
     payback::{Payback, Trials},
+    prediction::Predictor,
     shadow::Shadows,
     streams::Streams,
     survey::{Findings, LIST_MAX, Pool, Survey, Surveyed, Tiers},
-    table::{ChunkId, Placement, SegmentKey, Table},
+    table::{ChunkId, FORMAT_WITH_HISTORY, Placement, SegmentKey, Table},
     volume::{Census, Rule, Volume},
 };
 
@@ -27,9 +29,6 @@ const RIVALS: usize = 16;
 const FREQUENT_ACCESSES: f32 = 2.5;
 /// Accesses from which a chunk is too hot for erasure coding.
 const UNCODED_ACCESSES: f32 = 16.0;
-/// A stream reads ahead by at most this share of the fastest tier, and this many chunks.
-const AHEAD_SHARE: u64 = 8;
-const AHEAD_MAX: u64 = 128;
 
 /// A client request, within one segment.
 #[derive(Clone, Copy, Debug)]
@@ -77,6 +76,8 @@ enum Claim {
     /// A miss in a volume with reuse, or read-ahead.
     Recency,
     Frequency,
+    /// The order of earlier reads suggests that the chunk is read next.
+    Guess,
 }
 
 /// The tiering state of one shard.
@@ -92,6 +93,11 @@ pub struct Policy {
     found: Findings,
     /// Promotions that requests have triggered. The newest, at the back, goes first.
     queue: VecDeque<(ChunkId, Claim)>,
+    predictor: Predictor,
+    /// Guesses that wait for a move. The oldest, at the front, is due first.
+    guesses: VecDeque<ChunkId>,
+    /// The chunk of the move that was chosen last, if a guess caused it.
+    offered_guess: Option<ChunkId>,
     tiers: Tiers,
     /// The time that a promotion takes.
     delay: Duration,
@@ -131,6 +137,9 @@ impl Policy {
             survey: Survey::default(),
             found: Findings::default(),
             queue: VecDeque::new(),
+            predictor: Predictor::default(),
+            guesses: VecDeque::new(),
+            offered_guess: None,
             tiers: Tiers::default(),
             delay,
             over_quota: Vec::new(),
@@ -154,8 +163,10 @@ impl Policy {
     /// Forgets a segment, and its volume if it was the last one.
     pub fn remove_segment(&mut self, segment: SegmentKey) {
         self.table.0.remove(&segment);
+        self.predictor.remove_segment(segment);
         if self.table.0.range((segment.0, 0)..=(segment.0, u32::MAX)).next().is_none() {
             self.volumes.remove(&segment.0);
+            self.predictor.remove_volume(segment.0);
         }
     }
 
@@ -208,8 +219,7 @@ impl Policy {
         let fastest = self.tiers.fastest();
         let capacity = self.tiers.0[fastest].map_or(0, |room| room.capacity);
         let is_tiered = fastest < self.tiers.slowest();
-        let depth_max = (capacity / AHEAD_SHARE).clamp(1, AHEAD_MAX);
-        let seen = self.streams.observe(time, access, self.delay, depth_max);
+        let seen = self.streams.observe(time, access, self.delay, capacity);
         let id = |chunk: u64| Some(ChunkId { segment, chunk: chunk.try_into().ok()? });
         let chunks =
             access.offset / CHUNK_BYTES..(access.offset + access.bytes).div_ceil(CHUNK_BYTES);
@@ -239,6 +249,9 @@ impl Policy {
             }
             if tier > fastest && !heat.is(MOVING) {
                 self.missed(time, id, heat);
+            }
+            if is_tiered && access.is_read {
+                self.guess_after(id, now, placement);
             }
         }
         if !is_tiered {
@@ -344,19 +357,25 @@ impl Policy {
 
     /// Whether requests have triggered promotions.
     pub fn has_queued(&self) -> bool {
-        !self.queue.is_empty()
+        !self.queue.is_empty() || !self.guesses.is_empty()
     }
 
     /// Records that a move has started.
     pub fn started(&mut self, started: Move) {
         self.table.set(started.chunk, MOVING, true);
         self.count_move(started, 1);
+        if self.offered_guess.take_if(|id| *id == started.chunk).is_some() {
+            self.predictor.promoted(started.chunk);
+        }
     }
 
     /// Records the end of a move that ran for `took`.
     pub fn finished(&mut self, ended: Move, moved: bool, took: Duration) {
         let Some(heat) = self.table.get_mut(ended.chunk) else { return };
         heat.set(MOVING, false);
+        if moved == (ended.to > ended.from) {
+            self.predictor.evicted(ended.chunk);
+        }
         if !moved {
             return self.count_move(ended, -1);
         }
@@ -390,7 +409,18 @@ impl Policy {
         Some(self.table.0.get(&segment)?.encode(ticks(time)))
     }
 
-    /// Merges the result of [`export`](Self::export).
+    /// Like [`export`](Self::export), with the order of the segment's reads. This form needs feature level 3.
+    pub(crate) fn export_with_history(
+        &self,
+        segment: SegmentKey,
+        time: Duration,
+    ) -> Option<Vec<u8>> {
+        let records = self.export(segment, time)?;
+        let Some(history) = self.predictor.encode(segment) else { return Some(records) };
+        Some([&[FORMAT_WITH_HISTORY][..], &history, &records].concat())
+    }
+
+    /// Merges the result of [`export`](Self::export), in either form.
     pub fn import(
         &mut self,
         segment: SegmentKey,
@@ -398,9 +428,12 @@ impl Policy {
         time: Duration,
         placement: &dyn Placement,
     ) {
-        if let Some(records) = self.table.0.get_mut(&segment) {
-            records.merge(bytes, |chunk| placement.holds(ChunkId { segment, chunk }), ticks(time));
-        }
+        let Some(records) = self.table.0.get_mut(&segment) else { return };
+        let bytes = match bytes {
+            [FORMAT_WITH_HISTORY, rest @ ..] => self.predictor.merge(segment, rest).unwrap_or(&[]),
+            _ => bytes,
+        };
+        records.merge(bytes, |chunk| placement.holds(ChunkId { segment, chunk }), ticks(time));
     }
 
     /// The number, decayed accesses, tier and class (hot is 0) of every `stride`th chunk of a segment.
@@ -465,6 +498,6 @@ impl Policy {
 
     /// Memory that grows with the stored data.
     pub fn memory_bytes(&self) -> usize {
-        self.table.memory_bytes()
+        self.table.memory_bytes() + self.predictor.memory_bytes()
     }
 }

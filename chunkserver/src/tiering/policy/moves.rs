@@ -1,7 +1,7 @@
 //! Chooses the next move.
 //!
 //! In order of precedence: demotions that restore free space or a quota, moves that a rule or a drain requires,
-//! promotions that requests have triggered, and promotions of chunks that are below the tier of their class.
+//! promotions of misses and read-ahead, guesses, and promotions of chunks that are below the tier of their class.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::tiering::{
 };
 
 /// A waiting promotion is dropped after this time.
-const QUEUE_SECONDS: f32 = 5.0;
+pub(super) const QUEUE_SECONDS: f32 = 5.0;
 /// Listed victims that are scored again for each eviction.
 const VICTIMS_COMPARED: usize = 16;
 /// Candidates that one call of [`Policy::next_move`] may reject.
@@ -33,7 +33,17 @@ const OUTRANKING_WEIGHT: f32 = 1.5;
 impl Policy {
     /// Returns the next move, and the eviction that must start with it. The rooms must be up to date.
     pub fn next_move(&mut self, time: Duration) -> Option<(Move, Option<Move>)> {
+        self.choose_move(time, true)
+    }
+
+    /// Like [`next_move`](Self::next_move), but leaves the guesses waiting unless `may_guess`.
+    pub(crate) fn choose_move(
+        &mut self,
+        time: Duration,
+        may_guess: bool,
+    ) -> Option<(Move, Option<Move>)> {
         let now = ticks(time);
+        self.offered_guess = None;
         if !self.drain_only
             && let Some(demotion) = self.next_demotion(now)
         {
@@ -47,6 +57,9 @@ impl Policy {
                 let is_fresh = |heat: Heat| heat.age_seconds(now) < QUEUE_SECONDS;
                 let is_fresh = self.table.get(id).is_some_and(is_fresh);
                 is_fresh.then(|| self.promote(id, self.tiers.fastest(), claim, now)).flatten()
+            } else if !self.guesses.is_empty() {
+                // A promotion by class would take the device from the waiting guesses.
+                may_guess.then(|| self.next_guess(now))?
             } else {
                 let mut list = self.found.rising.first_entry()?;
                 let (pool, next) = (*list.key(), list.get_mut().pop_front());
@@ -108,7 +121,7 @@ impl Policy {
         Some((Move { chunk: id, from, to: to.filter(|_| heat.is(EVACUATE))? }, None))
     }
 
-    fn promote(
+    pub(super) fn promote(
         &mut self,
         id: ChunkId,
         to: usize,
@@ -136,7 +149,8 @@ impl Policy {
         let both = |id: ChunkId| Some((self.volumes.get(&id.segment.0)?, self.table.get(id)?));
         let ((ours, new), (theirs, old)) = (both(id)?, both(victim)?);
         let ranking = self.ranking();
-        let bonus = if claim == Claim::Recency && ranking.by_recency { RECENCY_BONUS } else { 1.0 };
+        let bonus =
+            if claim != Claim::Frequency && ranking.by_recency { RECENCY_BONUS } else { 1.0 };
         let is_better =
             bonus * ours.priority(new, now, ranking) > theirs.priority(old, now, ranking);
         let bar = theirs.frequency(old, now);
@@ -150,7 +164,7 @@ impl Policy {
         Some(match claim {
             Claim::Pin => true,
             _ if is_protected && (is_one_off || is_outranked && !is_more_frequent) => false,
-            Claim::Recency => is_better,
+            Claim::Recency | Claim::Guess => is_better,
             Claim::Frequency => is_better && (is_more_frequent || is_due),
         })
     }

@@ -3,10 +3,8 @@
 use std::{collections::VecDeque, time::Duration};
 
 use super::{
-    super::{
-        Access, CHUNK_BYTES, ChunkId, Location, Move, Placement, Policy, Room, SegmentKey, fit,
-    },
-    Contender, FastTier, Request, SEGMENT_CHUNKS, TICK,
+    super::{ChunkId, Location, Move, Placement, Policy, Room, Rule, SegmentKey, fit},
+    Contender, FastTier, Request, TICK,
 };
 
 const FAST: usize = 0;
@@ -62,11 +60,12 @@ pub(super) struct Production<'a> {
 }
 
 impl<'a> Production<'a> {
-    pub(super) fn new(ids: &'a [ChunkId], capacity: usize, delay: Duration) -> Self {
+    pub(super) fn new(ids: &'a [ChunkId], capacity: usize, delay: Duration, rule: Rule) -> Self {
         let (mut policy, mut initial) = (Policy::new(delay), Initial { ids, is_listed: false });
         for id in ids {
             policy.add_segment(id.segment);
         }
+        policy.set_rules(|_| rule);
         while policy.surveys() == 0 {
             policy.tick(Duration::ZERO, &initial);
         }
@@ -101,18 +100,9 @@ impl<'a> Production<'a> {
 
 impl Contender for Production<'_> {
     fn observe(&mut self, request: &Request, _: &[usize], tier: &mut FastTier) {
-        const SEGMENT_BYTES: u64 = SEGMENT_CHUNKS * CHUNK_BYTES;
         let now = request.time();
         self.update(now, tier);
-        let (mut start, end) = (request.offset, request.offset + u64::from(request.bytes));
-        while start < end {
-            let segment = (request.volume.into(), (start / SEGMENT_BYTES) as u32);
-            let offset = start % SEGMENT_BYTES;
-            let bytes = (end - start).min(SEGMENT_BYTES - offset);
-            let access = Access { segment, offset, bytes, is_read: request.is_read };
-            self.policy.access(now, &access, &self.initial);
-            start += bytes;
-        }
+        request.accesses().for_each(|access| self.policy.access(now, &access, &self.initial));
         (self.unsurveyed, self.is_idle) = (self.unsurveyed + 1, false);
         if now >= self.tick_due && self.unsurveyed >= REQUESTS_PER_TICK {
             (self.tick_due, self.unsurveyed) = (now + TICK, 0);

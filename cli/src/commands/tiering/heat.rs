@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
-use super::{ClassBytes, TierBytes};
+use super::{ClassBytes, TierBytes, prediction::PredictionView};
 use crate::{
     commands::Context,
     failure::Failure,
@@ -47,6 +47,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         cell_bytes,
         complete: map.missing_servers.is_empty(),
         cells: map.cells.iter().map(cell).collect(),
+        prediction: PredictionView::of(&map.summary.unwrap_or_default()),
     })
 }
 
@@ -86,6 +87,7 @@ struct MapView {
     cell_bytes: u64,
     complete: bool,
     cells: Vec<CellView>,
+    prediction: PredictionView,
 }
 
 #[derive(Serialize)]

@@ -3,6 +3,7 @@
 mod device;
 mod heat;
 mod policy;
+mod prediction;
 pub(crate) mod replay;
 mod status;
 

@@ -53,6 +53,9 @@ pub(crate) struct SetArgs {
     /// Move chunks to the slowest tier after this long without an access; see also `volume set --erasure`
     #[arg(long, value_name = "DURATION", group = "policy")]
     cold_after: Option<Span>,
+    /// Promote chunks only after they are read, not when the order of earlier reads suggests them
+    #[arg(long, group = "policy")]
+    no_prediction: bool,
     /// With --cluster: track no heat, and move chunks only for drains
     #[arg(long, group = "policy")]
     off: bool,
@@ -82,6 +85,7 @@ pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
                 fast_quota_bytes: args.fast_quota.map(|size| size.0),
                 cold_after_ms: args.cold_after.map(millis),
                 off: args.off,
+                no_prediction: args.no_prediction,
                 move_bytes_per_second: args.move_rate.map(|size| size.0),
             };
             (args.scope, Some(policy))
@@ -104,6 +108,7 @@ pub(super) struct PolicyView {
     fast_quota_bytes: Option<u64>,
     cold_after_ms: Option<u64>,
     move_bytes_per_second: Option<u64>,
+    no_prediction: bool,
 }
 
 impl PolicyView {
@@ -116,7 +121,14 @@ impl PolicyView {
             None => "automatic",
         };
         let rpc::TierPolicy { fast_quota_bytes, cold_after_ms, move_bytes_per_second, .. } = policy;
-        Self { mode, pin, fast_quota_bytes, cold_after_ms, move_bytes_per_second }
+        Self {
+            mode,
+            pin,
+            fast_quota_bytes,
+            cold_after_ms,
+            move_bytes_per_second,
+            no_prediction: policy.no_prediction,
+        }
     }
 
     pub(super) fn text(&self, sizes: Sizes) -> String {
@@ -127,6 +139,7 @@ impl PolicyView {
             ),
             self.fast_quota_bytes.map(|bytes| format!("fast quota {}", sizes.show(bytes))),
             self.cold_after_ms.map(|ms| format!("cold after {}", span(ms))),
+            self.no_prediction.then(|| "no prediction".to_owned()),
             self.move_bytes_per_second.map(|rate| format!("move rate {}/s", sizes.show(rate))),
         ];
         parts.into_iter().flatten().collect::<Vec<_>>().join(", ")

@@ -26,6 +26,9 @@ pub(crate) struct Args {
     /// Block traces: bytes per second that each policy may move
     #[arg(long, default_value = "64MiB", value_name = "SIZE")]
     move_rate: ByteSize,
+    /// Block traces: leave out the writes
+    #[arg(long)]
+    reads_only: bool,
 }
 
 pub(crate) fn run(
@@ -34,11 +37,15 @@ pub(crate) fn run(
     input: impl Read,
     args: &Args,
 ) -> Result<(), Failure> {
-    let requests = block_trace::read(input).map_err(|error| match error {
+    let mut requests = block_trace::read(input).map_err(|error| match error {
         TraceError::Io(error) => Failure::new(Code::Other, format!("read {name}: {error}")),
         error => Failure::new(Code::Usage, format!("{name}: {error}"))
             .hint("docs/guides/tiering.md describes the block trace formats"),
     })?;
+    requests.retain(|request| request.is_read || !args.reads_only);
+    if requests.is_empty() {
+        return Err(Failure::new(Code::Usage, format!("{name}: the trace has no reads")));
+    }
     let setup = Setup {
         fast_share: f64::from(args.fast_percent) / 100.0,
         delay: args.promotion_delay.0,
@@ -47,10 +54,14 @@ pub(crate) fn run(
     let progress = Progress::start("replaying");
     let outcome = replay_with_progress(&requests, setup, &|done| progress.set(done));
     drop(progress);
-    let row = |&Score { name, hit_ratio, bytes_moved }| PolicyRow {
-        name,
-        hit_ratio: (hit_ratio * 1e4).round() / 1e4,
-        bytes_moved,
+    let rounded = |ratio: f64| (ratio * 1e4).round() / 1e4;
+    let row = |score: &Score| PolicyRow {
+        name: score.name,
+        hit_ratio: rounded(score.hit_ratio),
+        bytes_moved: score.bytes_moved,
+        slow_read_ratio: rounded(score.slow_read_ratio),
+        slow_disk_time: rounded(score.slow_disk_time),
+        wasted_promotions: score.wasted_promotions,
     };
     let report = Report {
         requests: requests.len(),
@@ -66,7 +77,7 @@ pub(crate) fn run(
     if output.format == Format::Table && output.headers {
         line(&format!(
             "{} requests on {} of data. Fast tier {}, promotion delay {}, budget {}/s. \
-             Hit ratios cover the second half of the requests.\n",
+             Ratios and disk time cover the second half of the requests.\n",
             report.requests,
             ByteSize(report.data_bytes),
             ByteSize(report.fast_tier_bytes),
@@ -105,17 +116,29 @@ struct PolicyRow {
     name: &'static str,
     hit_ratio: f64,
     bytes_moved: u64,
+    slow_read_ratio: f64,
+    slow_disk_time: f64,
+    wasted_promotions: u64,
 }
 
 impl Item for PolicyRow {
     const KIND: &'static str = "TierPolicyScore";
-    const COLUMNS: &'static [&'static str] = &["POLICY", "HIT RATIO", "MOVED"];
+    const COLUMNS: &'static [&'static str] =
+        &["POLICY", "HIT RATIO", "MOVED", "SLOW READS", "SLOW-DISK TIME", "WASTED PROMOTIONS"];
 
     fn name(&self) -> String {
         self.name.to_owned()
     }
 
     fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![self.name(), format!("{:.1}%", 100.0 * self.hit_ratio), sizes.show(self.bytes_moved)]
+        let percent = |ratio: f64| format!("{:.1}%", 100.0 * ratio);
+        vec![
+            self.name(),
+            percent(self.hit_ratio),
+            sizes.show(self.bytes_moved),
+            percent(self.slow_read_ratio),
+            percent(self.slow_disk_time),
+            self.wasted_promotions.to_string(),
+        ]
     }
 }

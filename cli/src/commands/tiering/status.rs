@@ -3,7 +3,12 @@
 use serde::Serialize;
 use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
-use super::{ClassBytes, TierBytes, policy::PolicyView, tier_name};
+use super::{
+    ClassBytes, TierBytes,
+    policy::PolicyView,
+    prediction::{PredictionRow, PredictionView},
+    tier_name,
+};
 use crate::{
     commands::{
         Context,
@@ -51,6 +56,12 @@ pub(super) async fn run(context: &Context) -> Result<(), Failure> {
     if output.format == Format::Table && !view.volumes.is_empty() {
         line("")?;
         output.list(&view.volumes)?;
+    }
+    let predicted = view.volumes.iter().filter(|volume| volume.heat.prediction.promotions > 0);
+    let predicted: Vec<_> = predicted.map(|v| PredictionRow(&v.name, v.heat.prediction)).collect();
+    if output.format == Format::Table && !predicted.is_empty() {
+        line("")?;
+        output.list(&predicted)?;
     }
     if output.format == Format::Table && !view.erasure.is_empty() {
         line("")?;
@@ -127,6 +138,7 @@ struct HeatView {
     read_ratio: f64,
     sequential_ratio: f64,
     misplaced_bytes: u64,
+    prediction: PredictionView,
 }
 
 impl HeatView {
@@ -139,6 +151,7 @@ impl HeatView {
             read_ratio: share(heat.reads, heat.accesses),
             sequential_ratio: share(heat.sequential, heat.accesses),
             misplaced_bytes: heat.misplaced_chunks.saturating_mul(CHUNK_BYTES),
+            prediction: PredictionView::of(&heat),
         }
     }
 }

@@ -34,6 +34,7 @@ pub(crate) fn orders(
             pin: policy.pin.map_or(rpc::Tier::Unspecified, |tier| TIERS[tier as usize]).into(),
             quota_ratio: policy.fast_quota_bytes.and(reports.quota_ratios.get(&volume).copied()),
             cold_after_ms: policy.cold_after_ms,
+            no_prediction: policy.no_prediction,
             affinity,
             prewarm: peak.is_some_and(|peak| peak <= PREWARM_LEAD),
         };

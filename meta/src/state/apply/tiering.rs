@@ -95,6 +95,7 @@ fn describe(policy: Policy) -> String {
         policy.pin.map(|tier| format!("pinned to {tier:?}").to_lowercase()),
         policy.fast_quota_bytes.map(|bytes| format!("fast-tier quota {bytes} bytes")),
         policy.cold_after_ms.map(|ms| format!("cold after {ms} ms")),
+        policy.no_prediction.then(|| "no prediction".to_owned()),
         policy.move_bytes_per_second.map(|rate| format!("move rate {rate} bytes/s")),
     ];
     let parts: Vec<_> = parts.into_iter().flatten().collect();

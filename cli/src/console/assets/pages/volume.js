@@ -183,7 +183,7 @@ function outlook({ history, forecast, intervalMs, model, periodMs, nextPeakMs, s
 }
 
 /** @type {(heat: Heat) => Content} */
-function accessMap({ cells, cellBytes, sizeBytes, complete }) {
+function accessMap({ cells, cellBytes, sizeBytes, complete, prediction }) {
   if (cells.length === 0) return empty("No server has reported data for this volume.");
   const byOffset = new Map(cells.map((cell) => [cell.offset, cell]));
   const hottest = Math.max(1, ...cells.map((cell) => cell.accesses));
@@ -209,6 +209,10 @@ function accessMap({ cells, cellBytes, sizeBytes, complete }) {
     note(
       `Each cell is ${bytes(cellBytes)}; stronger colours have more recent accesses, and outlined cells hold no data. The data is ${shares.join(", ")}.`,
     ),
+    prediction.promotions > 0 &&
+      note(
+        `Prediction has served ${number(prediction.earlyReads)} reads early and saved ${duration(prediction.savedMs)}; ${number(prediction.wastedPromotions)} of its ${number(prediction.promotions)} promotions were wasted.`,
+      ),
     !complete && note("Some servers have not answered, so the map is incomplete."),
   ];
 }

@@ -1,0 +1,222 @@
+//! Guesses which chunks will be read next, and scores the guesses to decide which kinds are worth a promotion.
+//!
+//! A *cold read* is the first read of a chunk that is slow, or that is fast only because of a guess. Every guess is
+//! scored, whether or not it is followed, so a volume starts and stops predicting without moving any data.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use super::{
+    history::{CONTEXT, DEPTH, Guess, History},
+    table::{ChunkId, SegmentKey},
+};
+
+/// A guess wins if its chunk is read within this many cold reads of the volume.
+const DEADLINE_READS: u64 = 32;
+/// Guesses that a shard scores at a time. The oldest is dropped unscored.
+const OPEN_MAX: usize = 1_024;
+/// The share of its guesses that a kind must win to be followed, and the losses that each kind starts with.
+const WIN_RATE_MIN: f32 = 0.6;
+const PRIOR_LOSSES: f32 = 2.0;
+/// Weight that a kind's score keeps at each scored guess.
+const MEMORY: f32 = 0.99;
+/// Log entries per stored chunk, which bounds the memory for sparse segments.
+const ENTRIES_PER_CHUNK: usize = 4;
+/// Distances are grouped as 0, 1, 2 to 3, and 4 to 7.
+const DISTANCES: usize = DEPTH.ilog2() as usize + 1;
+const KINDS: usize = (CONTEXT + 1) * DISTANCES;
+
+fn kind(guess: Guess) -> usize {
+    guess.matches * DISTANCES + (usize::BITS - guess.distance.leading_zeros()) as usize
+}
+
+/// What guesses have done for a volume since the shard started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Benefit {
+    /// Chunks promoted on a guess.
+    pub(crate) promotions: u64,
+    /// First reads of such chunks that the fast tier served.
+    pub(crate) early_reads: u64,
+    /// Such chunks that were evicted unread.
+    pub(crate) wasted: u64,
+    /// The time that the early reads would have waited.
+    pub(crate) saved: Duration,
+}
+
+/// The decayed outcomes of one kind of guess. Neither exceeds 100.
+#[derive(Clone, Copy, Debug, Default)]
+struct Score {
+    wins: f32,
+    guesses: f32,
+}
+
+#[derive(Debug)]
+struct Record {
+    scores: [Score; KINDS],
+    cold_reads: u64,
+    benefit: Benefit,
+}
+
+impl Default for Record {
+    fn default() -> Self {
+        Self { scores: [Score::default(); KINDS], cold_reads: 0, benefit: Benefit::default() }
+    }
+}
+
+impl Record {
+    fn score(&mut self, kind: usize, won: bool) {
+        let score = &mut self.scores[kind];
+        score.wins = score.wins * MEMORY + f32::from(u8::from(won));
+        score.guesses = score.guesses * MEMORY + 1.0;
+    }
+
+    fn trusts(&self, kind: usize) -> bool {
+        self.scores[kind].wins >= WIN_RATE_MIN * (self.scores[kind].guesses + PRIOR_LOSSES)
+    }
+}
+
+/// A guess that has not been scored yet.
+#[derive(Debug)]
+struct Open {
+    chunk: ChunkId,
+    kind: usize,
+    /// The volume's count of cold reads at which the guess has lost.
+    deadline: u64,
+}
+
+/// The prediction state of one shard. A volume or segment takes memory only after its first cold read.
+#[derive(Debug, Default)]
+pub(super) struct Predictor {
+    histories: BTreeMap<SegmentKey, History>,
+    volumes: BTreeMap<u64, Box<Record>>,
+    open: VecDeque<Open>,
+    /// Chunks that were promoted on a guess and have not been read since.
+    unread: BTreeSet<ChunkId>,
+    pub(super) miss_cost: Duration,
+}
+
+impl Predictor {
+    /// Records a read of a chunk in a segment that stores `stored` chunks. Returns the chunks to promote or keep, the
+    /// most urgent first. `is_slow` tells whether a chunk is below the fastest tier.
+    pub(super) fn read(
+        &mut self,
+        id: ChunkId,
+        is_miss: bool,
+        stored: usize,
+        is_slow: impl Fn(ChunkId) -> bool,
+    ) -> Vec<ChunkId> {
+        let was_guessed = self.unread.remove(&id);
+        if !was_guessed && !is_miss {
+            return Vec::new();
+        }
+        let record = self.volumes.entry(id.segment.0).or_default();
+        if !is_miss {
+            record.benefit.early_reads += 1;
+            record.benefit.saved += self.miss_cost;
+        }
+        let history = self.histories.entry(id.segment).or_default();
+        let is_burst = history.is_recent(id.chunk);
+        record.cold_reads += u64::from(!is_burst);
+        self.open.retain(|open| {
+            let is_due = open.chunk.segment.0 == id.segment.0 && open.deadline < record.cold_reads;
+            if is_due || open.chunk == id {
+                record.score(open.kind, !is_due);
+            }
+            !is_due && open.chunk != id
+        });
+        if is_burst {
+            return Vec::new();
+        }
+        let mut wanted = Vec::new();
+        for guess in history.guesses(id.chunk) {
+            let (chunk, kind) = (ChunkId { chunk: guess.chunk, ..id }, kind(guess));
+            let is_cold = is_slow(chunk);
+            if is_cold && !self.open.iter().any(|open| (open.chunk, open.kind) == (chunk, kind)) {
+                if self.open.len() == OPEN_MAX {
+                    self.open.pop_front();
+                }
+                let deadline = record.cold_reads + DEADLINE_READS;
+                self.open.push_back(Open { chunk, kind, deadline });
+            }
+            if !is_cold || record.trusts(kind) {
+                wanted.push(chunk);
+            }
+        }
+        history.push(id.chunk, stored * ENTRIES_PER_CHUNK);
+        wanted
+    }
+
+    /// Records that a promotion on a guess has started.
+    pub(super) fn promoted(&mut self, id: ChunkId) {
+        self.unread.insert(id);
+        self.volumes.entry(id.segment.0).or_default().benefit.promotions += 1;
+    }
+
+    /// Records that a chunk has left the fastest tier, or has failed to reach it.
+    pub(super) fn evicted(&mut self, id: ChunkId) {
+        if self.unread.remove(&id) {
+            self.volumes.entry(id.segment.0).or_default().benefit.wasted += 1;
+        }
+    }
+
+    pub(super) fn is_unread(&self, id: ChunkId) -> bool {
+        self.unread.contains(&id)
+    }
+
+    pub(super) fn has_history(&self, segment: SegmentKey) -> bool {
+        self.histories.contains_key(&segment)
+    }
+
+    pub(super) fn benefit(&self, volume: u64) -> Benefit {
+        self.volumes.get(&volume).map(|record| record.benefit).unwrap_or_default()
+    }
+
+    pub(super) fn remove_segment(&mut self, segment: SegmentKey) {
+        self.histories.remove(&segment);
+        self.open.retain(|open| open.chunk.segment != segment);
+        let chunks = ChunkId { segment, chunk: 0 }..=ChunkId { segment, chunk: u16::MAX };
+        self.unread.extract_if(chunks, |_| true).for_each(drop);
+    }
+
+    pub(super) fn remove_volume(&mut self, volume: u64) {
+        self.volumes.remove(&volume);
+    }
+
+    /// Encodes a segment's history and its volume's scores, if it has had a cold read.
+    pub(super) fn encode(&self, segment: SegmentKey) -> Option<Vec<u8>> {
+        let (history, record) = (self.histories.get(&segment)?, self.volumes.get(&segment.0)?);
+        let mut out = Vec::new();
+        history.encode(&mut out);
+        let halves = |count: f32| (count * 2.0).round() as u8;
+        out.extend(record.scores.iter().flat_map(|s| [halves(s.wins), halves(s.guesses)]));
+        Some(out)
+    }
+
+    /// Adopts whatever is newer or better founded in the encoding at the front of `bytes`. Returns the rest.
+    pub(super) fn merge<'a>(&mut self, segment: SegmentKey, bytes: &'a [u8]) -> Option<&'a [u8]> {
+        let (history, bytes) = History::decode(bytes)?;
+        let (scores, rest) = bytes.split_at_checked(2 * KINDS)?;
+        let own = self.histories.entry(segment).or_default();
+        if history.is_newer_than(own) {
+            *own = history;
+        }
+        let record = self.volumes.entry(segment.0).or_default();
+        for (own, &[wins, guesses]) in record.scores.iter_mut().zip(scores.as_chunks().0) {
+            let [wins, guesses] = [wins, guesses].map(|halves| f32::from(halves) / 2.0);
+            // A shard that has seen no reads must follow the primary even once the counts have saturated.
+            if record.cold_reads == 0 || guesses > own.guesses + 1.0 {
+                *own = Score { wins, guesses };
+            }
+        }
+        Some(rest)
+    }
+
+    /// Memory that grows with the stored data. B-tree nodes may be half empty.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let logs: usize = self.histories.values().map(History::memory_bytes).sum();
+        logs + 2 * self.histories.len() * size_of::<(SegmentKey, History)>()
+            + 2 * self.unread.len() * size_of::<ChunkId>()
+    }
+}
