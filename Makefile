@@ -33,7 +33,7 @@ help:
 	echo "make deb     build a Debian package with systemd units"
 	echo "make image   build a container image archive for Kubernetes, without Docker; to name it: make image IMAGE=NAME:TAG"
 	echo "make test-kubernetes  the Helm chart and the CSI driver on three nodes, as root; one part: ARGS=test_volumes"
-	echo "make jepsen  the standard fault tests, some 40 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
+	echo "make jepsen  fresh seeds and the standard fault tests, about an hour, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
 	echo "make upgrade-test  Rust API compatibility, and a rolling upgrade from each release under load"
 	echo "make bench   the tables of docs/results.md, about 90 minutes; all of it short: make bench ARGS=--quick"
@@ -91,7 +91,7 @@ test: deps-test
 
 test-system: deps-test
 	$(rocksdb)
-	exec scripts/test.sh --profile system $(ARGS)
+	exec scripts/test.sh --profile quick --ignore-default-filter -E 'not default()' $(ARGS)
 
 lint: deps-lint
 	$(rocksdb)
@@ -132,9 +132,15 @@ eval-traces:
 eval: eval-traces build
 	exec scripts/eval.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(TRACES)" $(ARGS)
 
+# The tests that a fresh seed changes: unit tests, for their properties, and those that call `testing::seed`.
+seeded_tests = kind(lib) - test(every_history_) | binary(frames) | test(chosen_seeds_) | test(/^(cluster|crash|database|full|large_writes|snapshot)::/)
+
 jepsen: build
-	scripts/deps.sh build test
+	scripts/deps.sh build test nextest
 	$(rocksdb)
+	export TIDEWATER_SEED=$${TIDEWATER_SEED:-$$SRANDOM}
+	export PROPTEST_RNG_SEED=$$TIDEWATER_SEED
+	$(if $(ARGS),,echo "TIDEWATER_SEED=$$TIDEWATER_SEED"; scripts/test.sh -E '$(seeded_tests)')
 	$(if $(ARGS),,cargo test --release --workspace --locked --test jepsen -- --ignored --test-threads 1 failover::)
 	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo:: holders::thousands virtual_machine::)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)

@@ -10,7 +10,7 @@
 # Debian packages are installed as root or with a sudo that asks nothing; otherwise the line to run is
 # printed. A missing test tool is an error only with TIDEWATER_REQUIRE_TOOLS=1: elsewhere its tests are
 # skipped. cargo-nextest and cargo-deny come from conda-forge or are compiled; where they cannot be had, as without a
-# network, `make test` uses cargo test, and `make lint` leaves those checks out.
+# network, `make test` stops, and `make lint` leaves those checks out.
 set -euo pipefail
 
 # cargo_tool NAME: whether `cargo NAME` is there, or could be installed.

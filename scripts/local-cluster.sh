@@ -79,5 +79,5 @@ create_cluster() {
 tw() { "$old" --yes --timeout 60s "$@" >/dev/null; }
 # prints TEXT ARGUMENT...: whether the JSON output of a command contains the text.
 prints() { [[ $("$old" -o json "${@:2}") == *"$1"* ]]; }
-# io VOLUME COMMAND...
-io() { printf '%s\n' "${@:2}" | qemu-io -f raw -d unmap "${export_uri%/*}/$1" >/dev/null; }
+# volume_io VOLUME COMMAND...
+volume_io() { printf '%s\n' "${@:2}" | qemu-io -f raw -d unmap "${export_uri%/*}/$1" >/dev/null; }

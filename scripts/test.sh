@@ -10,9 +10,9 @@ TIDEWATER_SKIP_LOG=$(mktemp)
 export TIDEWATER_SKIP_LOG
 trap 'rm -f "$TIDEWATER_SKIP_LOG"' EXIT
 
-# .config/nextest.toml charges a test that computes for two of these threads, and a cluster for one.
+# Clusters wait more than they compute, so more tests run than there are cores.
 status=0
-cargo nextest run --workspace --locked --test-threads $((2 * $(nproc))) "$@" || status=$?
+cargo nextest run --workspace --locked --test-threads $(($(nproc) + 3)) "$@" || status=$?
 
 if [ -s "$TIDEWATER_SKIP_LOG" ]; then
   echo "These tests count as passed, but skipped all or part of their checks:"

@@ -16,7 +16,7 @@ create_on() {
   local server
   for server in s{1..4}; do [ "$server" = "$2" ] || tw node cordon "$server"; done
   tw volume create "$1" --size 4MiB --replicas 1
-  io "$1" "write -P 7 0 3M" "write -z -u 3M 1M"
+  volume_io "$1" "write -P 7 0 3M" "write -z -u 3M 1M"
   for server in s{1..4}; do tw node uncordon "$server"; done
 }
 
@@ -26,19 +26,19 @@ device_keys['chunkserver-4']=', limits = { iops = 80 }'
 create_cluster "$old" 1 4 --size 16MiB --replicas 2
 tw predict set --mode off --interval 1s
 
-io v "write -P 1 0 2M" "write -P 2 9M 1M"
+volume_io v "write -P 1 0 2M" "write -P 2 9M 1M"
 tw snapshot create v@first
 tw backup create v@first --repo "$work/backups"
-io v "write -P 3 4k 8k" "discard 9M 1M" "write -P 4 12M 1M"
+volume_io v "write -P 3 4k 8k" "discard 9M 1M" "write -P 4 12M 1M"
 tw snapshot create v@second
 tw backup create v@second --repo "$work/backups"
 tw snapshot clone v@first clone
-io clone "write -P 5 1M 64k"
+volume_io clone "write -P 5 1M 64k"
 
 tw volume create coded --size 8MiB --replicas 2
-io coded "write -P 11 0 1M" "write -P 12 1M 1M" "write -P 13 2M 1M" "write -P 14 3M 1M"
+volume_io coded "write -P 11 0 1M" "write -P 12 1M 1M" "write -P 13 2M 1M" "write -P 14 3M 1M"
 tw volume encode coded --erasure 2+2 --wait
-io coded "write -P 15 3M 4k"
+volume_io coded "write -P 15 3M 4k"
 
 # One pin by an operator and one by the planner.
 create_on pinned s1
@@ -80,7 +80,7 @@ tw migration pause 3
 query=(metrics query volume_read_iops --volume planned --since 2h --step 1h)
 retry prints '"value"' "${query[@]}"
 # This write is only in the journals when the servers are killed.
-io v "write -P 6 512 512"
+volume_io v "write -P 6 512 512"
 halt KILL gateway-1
 for name in chunkserver-{1..4}; do kill -STOP "${pid_of[$name]}"; done
 date -u +%FT%TZ >"$work/written"

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use futures::future::join_all;
 use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec};
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
-use tidewater_proto::rpc::{self, Durability};
+use tidewater_proto::rpc::Durability;
 
 use crate::{
     observe::metric,
@@ -30,7 +30,7 @@ fn start() -> (Cluster, [Volume; 2]) {
         devices: vec![DeviceSpec { iops: Some(IOPS), ..DeviceSpec::default() }],
         ..ClusterSpec::for_tests()
     };
-    let mut cluster = Cluster::start(spec).expect("the cluster starts");
+    let cluster = Cluster::start(spec).expect("the cluster starts");
     let volumes = ["a", "b"].map(|name| {
         cluster.create_volume(name, (CHUNKS + 1) * MIB, 1, Durability::Sync).expect("created");
         cluster.block_on(async {

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fs, thread};
 
-use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{RngCore as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use tidewater_cli::{
     harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, wait_until},
     nbd_client::{NbdClient, NbdError},

@@ -40,6 +40,9 @@ fn stored() -> Vec<u8> {
 
 /// A stopped cluster whose data directories come from the archive of `commit`.
 fn unpack(commit: &str, spec: ClusterSpec) -> Cluster {
+    // The servers have new addresses, so they register only once their archived runs count as dead. That must happen
+    // before a migration gives up on them.
+    let spec = ClusterSpec { server_dead_after: None, ..spec };
     let mut cluster = Cluster::start(spec).unwrap();
     cluster.kill_all().unwrap();
     for daemon in cluster.daemons() {

@@ -51,7 +51,7 @@ fn check(cluster: &mut Cluster, restored: &str) {
 
     let repo = format!("--repo {}", cluster.directory().join("backups").display());
     assert_eq!(
-        json!([volume["backup"]["lastId"]]),
+        json!([volume["backup"]["last"]["id"]]),
         column(cluster, &format!("backup list {repo}"), "id")
     );
     ok(cluster, &format!("backup restore v {restored} {repo}"));
