@@ -162,17 +162,18 @@ impl Commands {
         let [server, _] = daemons;
         let [gone, kept] =
             daemons.map(|daemon| self.cluster.server_run(daemon).expect("up").server);
+        let log = self.cluster.directory().join(format!("{}.log", Daemon::Meta(0)));
+        let logged = fs::read_to_string(&log).expect("readable").lines().count();
         // Kill both together, or the survivor would continue alone.
         self.cluster.kill_together(&daemons).expect("killed");
         self.await_silent(gone);
         let kept = format!("s{kept}");
         // The leader expects a server that is silent, but not yet dead, to activate the segment.
-        let log = self.cluster.directory().join(format!("{}.log", Daemon::Meta(0)));
         let is_dead = wait_until("the kept server to be declared dead", IO_LIMIT, || {
             let log = fs::read_to_string(&log).map_err(|error| error.to_string())?;
             let names_it =
                 |line: &str| line.contains("chunkservers are down") && line.contains(&kept);
-            log.lines().any(names_it).then_some(()).ok_or_else(String::new)
+            log.lines().skip(logged).any(names_it).then_some(()).ok_or_else(String::new)
         });
         is_dead.expect("logged");
         let sure = ["--confirm", "v", "--accept-data-loss", "--reason", "the others burnt"];

@@ -623,6 +623,14 @@ async fn a_cluster_restored_from_a_backup_goes_beyond_all_that_its_servers_know(
     for (after, before) in attach.segments.iter().zip(&records) {
         assert!(after.epoch > before.epoch && after.token > before.token, "{after:?}");
         assert!(after.revision > before.revision, "servers would ignore it: {after:?}");
-        assert_eq!(after.active_epoch, Some(after.epoch));
+        assert!(after.active_epoch > Some(before.epoch), "the attach did not wait: {after:?}");
     }
+    // The leader may start a further epoch at any time, so the latest one need not be active yet.
+    let request = rpc::ListSegmentsRequest { volume: records[0].volume, ..Default::default() };
+    until("every segment to be active", async || {
+        let segments = client.clone().list_segments(request).await.ok()?.into_inner().segments;
+        let active = segments.iter().filter(|segment| segment.active_epoch == Some(segment.epoch));
+        (active.count() == 2).then_some(())
+    })
+    .await;
 }

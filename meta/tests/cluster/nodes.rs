@@ -54,6 +54,8 @@ fn directory() -> tempfile::TempDir {
 
 pub(crate) fn config(node: u64, listen: SocketAddr, root: &Path) -> MetaConfig {
     MetaConfig {
+        // A stall of the test machine must not count as the failure of a fake server.
+        server_dead_after_ms: 3_000,
         repair_delay_ms: 300,
         snapshot_entries: 40,
         keep_entries: 5,
