@@ -44,12 +44,12 @@ convert() {
   local package
   package=$(sed -nE '0,/^name = /s/^name = "(.*)"/\1/p' "$1/Cargo.toml")
   sed -i -e "0,/^name = .*/s//name = \"released-$package\"\nautolib = false\nbuild = false/" \
-    -e '/^\[lints\]/,/^$/d' \
+    -e '/^\[lints\]/,/^$/d' -e '/^\[lib\]/,/^$/d' \
     -e "/^\[dependencies\]/a $package = { path = \"$root/$1\" }" "$1/Cargo.toml"
   imports "$1/src/lib.rs" "${package//-/_}" >"$1/imports.rs"
   for source in imports src/lib; do
-    # The protocol crate is the lowest layer, and its library uses no other.
-    [ "$1/$source" != proto/src/lib ] || continue
+    # A library with generated code cannot be checked without its build script.
+    [ "$source" != src/lib ] || [ ! -e "$1/build.rs" ] || continue
     printf '\n[[example]]\nname = "%s"\npath = "%s.rs"\ncrate-type = ["lib"]\n' "${source#*/}" $source
   done >>"$1/Cargo.toml"
 }
@@ -72,7 +72,9 @@ if grown=$(shapes client/src | grep -vxFf <(shapes "$root/client/src")); then
 fi
 
 members=$(sed -n 's/^members = //p' Cargo.toml | tr -d '[]",')
-for member in $members; do convert "$member"; done
+# A procedural macro exports nothing to users of the libraries.
+sed -i '/^members = /s|"cli/commit", ||' Cargo.toml
+for member in ${members/cli\/commit/}; do convert "$member"; done
 # The current profiles and lock file let the check share a build directory with other builds.
 sed -i -e "s|path = \"|&$root/|" -e '/^\[profile/,$d' Cargo.toml
 sed -n '/^\[profile/,$p' "$root/Cargo.toml" >>Cargo.toml

@@ -2,12 +2,12 @@
 
 use clap::{ArgGroup, Subcommand, ValueEnum};
 use serde::Serialize;
-use tidewater_proto::{rpc, tiering::TIERS};
+use tidewater_proto::{feature_level::RELEASE_0_2, rpc, tiering::TIERS};
 
 use super::tier_name;
 use crate::{
     commands::{Context, segment::actor},
-    failure::Failure,
+    failure::{Code, Failure},
     output::{Item, Sizes},
     units::{ByteSize, Span},
 };
@@ -79,6 +79,13 @@ pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         }
         Verb::Clear(scope) => (scope, None),
         Verb::Set(args) => {
+            // An older leader would drop the flag, and store the rest of the policy.
+            if args.no_prediction
+                && context.cluster.get_upgrade_status(rpc::Empty {}).await?.level < RELEASE_0_2
+            {
+                return Err(Failure::new(Code::Conflict, "--no-prediction needs feature level 3")
+                    .hint("upgrade every server, then run `tidewater cluster upgrade finalize`"));
+            }
             let millis = |span: Span| span.0.as_millis().try_into().unwrap_or(u64::MAX);
             let policy = rpc::TierPolicy {
                 pin: args.pin.map_or(rpc::Tier::Unspecified, |tier| TIERS[tier as usize]).into(),

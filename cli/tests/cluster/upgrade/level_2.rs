@@ -5,6 +5,7 @@ use tidewater_cli::harness::{Cluster, ClusterSpec};
 
 use super::{KIB, MIB, assert_holds, column, unpack, written};
 use crate::{
+    migration::run,
     scene::{HEAL_LIMIT, four_servers},
     telemetry::{await_output, ok},
 };
@@ -65,8 +66,11 @@ fn level_2_cluster_keeps_its_data_and_settings_across_finalize() {
     let status = await_output(&cluster, "cluster upgrade status", |s| s["state"] == "ready");
     assert_eq!(status["level"], 2, "{status}");
     check(&mut cluster, "before");
+    let no_prediction = "tier policy set --volume v --no-prediction";
+    assert!(run(&cluster, no_prediction).expect_code(4).stderr.contains("level 3"));
 
     assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], 3);
+    ok(&cluster, no_prediction);
     cluster.destage().unwrap();
     cluster.kill_all().unwrap();
     cluster.start_all().unwrap();
