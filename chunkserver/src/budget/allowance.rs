@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use tidewater_proto::numeric::TokenBucket;
+use tidewater_proto::{geometry::CHUNK_BYTES, numeric::TokenBucket};
 
 use super::{BURST, Class, DeviceBudget, Work, is_due};
 use crate::replica::Time;
@@ -143,6 +143,18 @@ impl Allowance {
         }
         budget.charge(now, work.class(), bytes);
         true
+    }
+
+    /// Like [`admit`](Self::admit), for a move into a device's idle time, which only the cap limits.
+    pub(crate) fn admit_idle_move(&mut self, budget: &mut DeviceBudget, now: Time) -> bool {
+        let lane = &mut self.lanes[Work::Move as usize];
+        let is_admitted = !budget.is_outranked(now, Class::Tiering)
+            && is_due(&mut lane.below_cap, now, lane.cap, MOVE_BURST);
+        if is_admitted {
+            lane.below_cap.take(CHUNK_BYTES as f64);
+            budget.charge(now, Class::Tiering, CHUNK_BYTES);
+        }
+        is_admitted
     }
 
     fn yields(&self, budget: &DeviceBudget, now: Time, work: Work) -> bool {

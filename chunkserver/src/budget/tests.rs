@@ -207,3 +207,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn moves_into_idle_time_ignore_client_latency_but_keep_their_cap() {
+    let mut model = Model::new(RebuildRate::default());
+    let [paced] = model.run(10, [Work::Move], |chunks| Some(100 + 10_000 * chunks));
+    let mut admitted = 0_u32;
+    for _ in 0..10 * TICKS_PER_SECOND {
+        model.now = model.now.after(TICK);
+        model.budget.observe(model.now, ClientLatency::default());
+        while model.allowance.admit_idle_move(&mut model.budget, model.now) {
+            admitted += 1;
+        }
+    }
+    assert!(paced <= 70.0 && (1_250..=1_320).contains(&admitted), "{paced} {admitted}");
+}

@@ -11,8 +11,11 @@ mod load;
 mod observer;
 pub(crate) mod pattern;
 mod predict;
+mod reads;
 mod report;
 mod script;
+#[doc(hidden)]
+pub mod slow_tier;
 mod tiering;
 mod trace;
 
@@ -62,10 +65,11 @@ pub(crate) struct DemoArgs {
     /// Print an NBD URI and serve until interrupted, without load or faults
     #[arg(long)]
     serve: bool,
-    /// What to demonstrate [default: fleet, or faults with --size or --seconds]
+    /// What to demonstrate [default: read prediction and then fleet; fleet with --trace; faults with --size or --seconds]
     #[arg(long, value_enum, conflicts_with = "serve")]
     scenario: Option<Scenario>,
-    /// Take the load of the fleet or predict scenario from a series CSV, as read by `predict replay`
+    /// Take the load of the fleet or predict scenario from a series CSV, or the reads of the tiering scenario from a
+    /// block trace, as read by `predict replay`
     #[arg(long, value_name = "FILE", conflicts_with_all = ["serve", "size", "seconds"])]
     trace: Option<PathBuf>,
     /// Size of the volume (default 1GiB, with --serve 8GiB)
@@ -92,7 +96,7 @@ enum Scenario {
     Faults,
     /// Hang a thread of a service and kill its instance, and check that its clients continue
     Failover,
-    /// Move a hot range from a throttled HDD to NVMe, and show its latency
+    /// Move a hot range from a throttled HDD to NVMe, and then compare read latency without and with prediction
     Tiering,
 }
 
@@ -111,15 +115,21 @@ pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
             "only the faults scenario takes --size or --seconds",
         ));
     }
-    if !matches!(scenario, Scenario::Fleet | Scenario::Predict) && args.trace.is_some() {
-        return Err(Failure::new(Code::Usage, "only the fleet and predict scenarios take --trace"));
+    if matches!(scenario, Scenario::Faults | Scenario::Failover) && args.trace.is_some() {
+        let cause = "only the fleet, predict and tiering scenarios take --trace";
+        return Err(Failure::new(Code::Usage, cause));
     }
+    let screen = Screen::lines();
     match scenario {
-        Scenario::Fleet => fleet::run(args),
+        Scenario::Fleet if args.scenario.is_none() && args.trace.is_none() => {
+            reads::run(args, &screen).and_then(|()| fleet::run(args, &screen))
+        }
+        Scenario::Fleet => fleet::run(args, &screen),
         Scenario::Predict => predict::run(args),
         Scenario::Failover => failover::run(args),
         Scenario::Faults => run_with_faults(args, size),
-        Scenario::Tiering => tiering::run(args),
+        Scenario::Tiering if args.trace.is_some() => reads::run(args, &screen),
+        Scenario::Tiering => tiering::run(args, &screen).and_then(|()| reads::run(args, &screen)),
     }
 }
 

@@ -30,10 +30,9 @@ const MOVE_BYTES_PER_SECOND: u64 = 8 * MIB;
 const READ_BYTES: usize = 64 << 10;
 const STEP_LIMIT: Duration = Duration::from_secs(45);
 
-pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
+pub(super) fn run(args: &DemoArgs, screen: &Screen) -> Result<(), Failure> {
     let seed = args.seed.unwrap_or_else(rand::random);
     launcher::stop_at_signal()?;
-    let screen = Screen::lines();
     screen.print_line("tidewater demo: hot data moves from HDD to NVMe; every read is checked");
     let nvme = DeviceSpec { name: "nvme".into(), capacity_bytes: NVME_BYTES, ..Default::default() };
     let hdd = DeviceSpec {
@@ -56,7 +55,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
         NVME_BYTES / MIB,
         Span(HDD_LATENCY)
     ));
-    let _console = super::announce(&cluster, &screen)?;
+    let _console = super::announce(&cluster, screen)?;
     cluster.create_volume(VOLUME, VOLUME_CHUNKS * MIB, 3, rpc::Durability::Sync)?;
     let gateway = cluster.add_gateway(&[ExportSpec::exclusive(VOLUME)])?;
     let nbd =
@@ -66,15 +65,15 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     demo.promote()
 }
 
-struct Demo {
+struct Demo<'a> {
     cluster: Cluster,
     nbd: NbdClient,
-    screen: Screen,
+    screen: &'a Screen,
     seed: u64,
     random: StdRng,
 }
 
-impl Demo {
+impl Demo<'_> {
     fn store_on_hdd(&mut self) -> Result<(), Failure> {
         self.set_policy(rpc::TierPolicy { pin: rpc::Tier::Hdd.into(), ..Default::default() })?;
         self.screen.print_line(&format!(

@@ -22,3 +22,5 @@ pub use crate::{
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::compat::{Folder, Seat};
+#[doc(hidden)]
+pub use crate::demo::slow_tier;

@@ -275,7 +275,9 @@ fn colliding_fleet_volumes_miss_their_slo_until_a_handover_separates_them() {
 
 #[test]
 fn a_trace_is_refused_if_it_is_missing_or_the_scenario_takes_none() {
-    for (scenario, cause) in [("fleet", "missing.csv"), ("tiering", "take --trace")] {
+    for (scenario, cause) in
+        [("fleet", "missing.csv"), ("tiering", "missing.csv"), ("failover", "take --trace")]
+    {
         let ran = tidewater(&["demo", "--scenario", scenario, "--trace", "missing.csv"]);
         let errors = ran.expect_code(2).stderr;
         assert!(errors.contains(cause), "{errors}");
@@ -297,7 +299,10 @@ fn expect_lines(args: &[&str], parts: &[&str]) {
 #[test]
 #[ignore = "long; `make jepsen` runs it"]
 fn the_default_demo_balances_a_fleet_through_two_faults() {
-    expect_lines(&[], &["period 48s", "handover   decision", "moved      migration"]);
+    expect_lines(
+        &[],
+        &["ms without prediction", "period 48s", "handover   decision", "moved      migration"],
+    );
 }
 
 #[test]

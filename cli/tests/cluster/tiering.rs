@@ -246,4 +246,21 @@ fn the_tiering_demo_promotes_its_hot_range() {
     let printed = tidewater(&["demo", "--scenario", "tiering"]).expect_code(0).stdout;
     assert!(printed.contains(" 0 of 16 MiB") && printed.contains("16 of 16 MiB"), "{printed}");
     assert!(printed.contains("|........NNNNNNNNNNNNNNNN"), "{printed}");
+    assert!(printed.contains("boot 4     192 reads, mean"), "{printed}");
+}
+
+#[test]
+fn the_tiering_demo_plays_the_reads_of_a_trace() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("trace.csv");
+    let demo = |rows: u64| {
+        let row =
+            |n: u64| format!("{n},p,v,{},{},4096\n", ["R", "W"][n as usize % 2], (n % 7) << 30);
+        let header = "timestamp_us,program,volume,op,offset_bytes,length_bytes\n".to_owned();
+        fs::write(&path, header + &(0..rows).map(row).collect::<String>()).unwrap();
+        tidewater(&["demo", "--scenario", "tiering", "--trace", path.to_str().unwrap()])
+    };
+    assert!(demo(18).expect_code(2).stderr.contains("fewer than 10 reads"));
+    let printed = demo(200).expect_code(0).stdout;
+    assert!(printed.contains("with 7MiB") && printed.contains("part 10    10 reads"), "{printed}");
 }

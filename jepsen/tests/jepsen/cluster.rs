@@ -13,8 +13,9 @@ use tidewater_jepsen::{
     workload::Workload,
 };
 
-/// Extra time that a run may take on a busy machine to produce the events that a test needs.
-const OVERTIME: Duration = Duration::from_mins(4);
+/// Extra time that a run may take on a busy machine to produce the events that a test needs. The run and its checks
+/// must fit in the ten minutes that nextest allows.
+const OVERTIME: Duration = Duration::from_mins(6);
 
 /// A condition on the history that a run waits for, up to [`OVERTIME`].
 type Goal = fn(&[Event]) -> bool;

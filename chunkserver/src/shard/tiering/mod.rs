@@ -336,8 +336,13 @@ impl Tiering {
         // Each move in flight queues 1 MiB ahead of client reads on the slow device.
         let in_flight_max = if cx.pace.has_clients(time) { MOVES_MAX / 2 } else { MOVES_MAX };
         for _ in 0..MOVES_MAX {
-            let mut pay =
-                |at: &mut usize| cx.pace.admit(&cx.store.devices()[*at], time, Work::Move);
+            let mut pay = |at: &mut usize| {
+                let device = &cx.store.devices()[*at];
+                // A waiting guess gets the idle time of the device, which the budget would leave to clients.
+                let takes_idle_time = self.policy.has_guesses() && device.is_idle();
+                takes_idle_time && cx.pace.allowance.admit_idle_move(&mut device.budget(), time)
+                    || cx.pace.admit(device, time, Work::Move)
+            };
             while self.unpaid.pop_front_if(&mut pay).is_some() {}
             if !self.unpaid.is_empty() || self.moving.len() + 2 > in_flight_max {
                 return;

@@ -56,6 +56,10 @@ impl BusyTime {
         self.advance().in_flight -= 1;
     }
 
+    pub(crate) fn is_idle(&self) -> bool {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).in_flight == 0
+    }
+
     /// Counts one operation of `bytes`.
     pub(crate) fn count(&self, bytes: usize) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);

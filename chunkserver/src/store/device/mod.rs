@@ -268,6 +268,11 @@ impl Device {
         self.busy.total()
     }
 
+    /// Whether no operation is in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.busy.is_idle()
+    }
+
     /// Cumulative activity since the device was opened.
     pub(crate) fn totals(&self) -> Totals {
         self.busy.totals()

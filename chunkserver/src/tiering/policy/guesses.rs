@@ -54,6 +54,11 @@ impl Policy {
         None
     }
 
+    /// Whether a trusted guess waits for its promotion.
+    pub(crate) fn has_guesses(&self) -> bool {
+        !self.guesses.is_empty()
+    }
+
     /// Whether the chunk has been promoted on a guess, or is being promoted, and has not been read since.
     pub(crate) fn is_guessed(&self, id: ChunkId) -> bool {
         self.predictor.is_unread(id)

@@ -133,14 +133,20 @@ pub(super) fn fleet_note(evaluation: &Evaluation) -> String {
     };
     let round = serde_json::Number::from_f64(setup.round_seconds);
     let round = round.filter(|_| setup.round_seconds.fract() > 0.0);
+    let placement = evaluation.placement.iter().map(|row| {
+        let overload = 100.0 * row.overload_share;
+        format!("{} {overload:.3}% and {:.2}", row.policy, row.capacity_needed)
+    });
     format!(
         "{} striped volumes on {} equal servers, planned every {}; the mean of {} layouts.\n\
-         The reactive policy did best with {}.",
+         The reactive policy did best with {}.\n\
+         Overload and capacity needed after placement alone: {}.",
         setup.volumes,
         setup.servers,
         duration(&round.unwrap_or((setup.round_seconds as u64).into())),
         setup.layouts,
         setup.reactive_basis,
+        placement.collect::<Vec<_>>().join("; "),
     )
 }
 

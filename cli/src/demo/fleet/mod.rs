@@ -63,13 +63,13 @@ fn script(args: &DemoArgs, screen: &Screen) -> Result<Script, Failure> {
     Ok(Script::daily(PROGRAMS.map(daily).into(), PEAKS))
 }
 
-pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
-    let (seed, screen) = (args.seed.unwrap_or_else(rand::random), Screen::lines());
+pub(super) fn run(args: &DemoArgs, screen: &Screen) -> Result<(), Failure> {
+    let seed = args.seed.unwrap_or_else(rand::random);
     launcher::stop_at_signal()?;
     screen.print_line(
         "tidewater demo: segments move before their load arrives; every read is checked",
     );
-    let script = script(args, &screen)?;
+    let script = script(args, screen)?;
     let programs = script.programs.clone();
     let spec = Spec { metas: 3, parent: args.dir.clone(), step: STEP, programs, seed };
     // The days of a trace differ, so only a second cluster can show the same load without the planner.
@@ -86,7 +86,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     screen.print_line(&format!(
         "started    3 meta nodes, {SERVERS} equal servers of {IOPS} IOPS each"
     ));
-    let _console = super::announce(&cluster, &screen)?;
+    let _console = super::announce(&cluster, screen)?;
     let (count, size, slo) = (spec.programs.len(), ByteSize(VOLUME_BYTES), Span(SLO));
     screen.print_line(&format!(
         "volumes    {count} of {size}, each in {SEGMENTS} segments of which one is hot; SLO p99 {slo}   seed {seed}"
@@ -97,7 +97,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     ));
     screen.print_line(&format!("learning   {} s with the planner off", script.learning_steps));
 
-    let observer = Observer::new(&mut cluster, &load, &screen, &script);
+    let observer = Observer::new(&mut cluster, &load, screen, &script);
     let mut stage = Stage { observer, seen: Seen::default(), reported: 0 };
     let result = stage.run();
     let (moves, seen) = (stage.observer.moves, stage.seen);
@@ -107,7 +107,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     }
     let (report, control) = (load.finish(), control.as_mut().map(|(_, load)| load.finish()));
     let reports = (&report, control.as_ref());
-    let verdict = summary::print(&screen, &script, (&moves, &seen), &load, reports);
+    let verdict = summary::print(screen, &script, (&moves, &seen), &load, reports);
     result.and(verdict).map_err(|failure| observer::keep_logs(&mut cluster, failure))
 }
 

@@ -16,6 +16,8 @@ pub struct Troughs {
     pub steps: Vec<Range<usize>>,
     /// The number of steps that the forecast covers.
     pub horizon: usize,
+    /// The highest utilisation of a trough, in thousandths.
+    pub limit_permille: u32,
 }
 
 /// Returns the troughs of each server, or `None` for a server whose load is level.
@@ -52,7 +54,8 @@ fn find(levels: &[f32]) -> Option<Troughs> {
             }
         }
     }
-    (!steps.is_empty()).then_some(Troughs { steps, horizon: levels.len() - 1 })
+    let (horizon, limit_permille) = (levels.len() - 1, (1e3 * limit).round() as u32);
+    (!steps.is_empty()).then_some(Troughs { steps, horizon, limit_permille })
 }
 
 #[cfg(test)]
@@ -62,7 +65,9 @@ mod tests {
     #[test]
     fn troughs_end_one_step_before_each_peak() {
         let found = find(&[0.1, 0.1, 0.1, 0.6, 0.5, 0.1, 0.1, 0.1]);
-        assert_eq!(found, Some(Troughs { steps: vec![0..2, 5..7], horizon: 7 }));
+        let found = found.expect("peaks");
+        assert_eq!((found.steps, found.horizon), (vec![0..2, 5..7], 7));
+        assert!((212..=213).contains(&found.limit_permille));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use super::{
     Accuracy, Context, Forecaster, INDICATORS, Model, Quantiles, Regimes,
     baseline::{LastValue, Smoothing},
     drift::Drift,
-    gate::{Entries, FIXED_MAX, Gate},
+    gate::{self, Entries, FIXED_MAX, Gate},
     hmm::Hmm,
     lstm::{self, Memory, Network},
     ridge::Ridge,
@@ -111,6 +111,12 @@ struct Models {
 }
 
 impl Models {
+    /// Creates untrained models without a record.
+    fn new(config: &Config, indicators: [Option<SeriesKey>; INDICATORS], due: usize) -> Self {
+        let gates = config.horizons.iter().map(|&horizon| Gate::new(horizon)).collect();
+        Self { indicators, gates, due, ..Self::default() }
+    }
+
     fn context<'a>(
         &self,
         key: SeriesKey,
@@ -195,8 +201,7 @@ impl Engine {
         if self.memory_bytes() + self.config.series_bytes() > self.config.memory_bytes {
             return false;
         }
-        let gates = self.config.horizons.iter().map(|&horizon| Gate::new(horizon)).collect();
-        self.models.insert(key, Models { indicators, gates, due: self.step, ..Models::default() });
+        self.models.insert(key, Models::new(&self.config, indicators, self.step));
         self.signals.insert(key, Signal::new(self.config.history));
         true
     }
@@ -213,6 +218,11 @@ impl Engine {
         // A change shows more clearly several steps ahead, but a long horizon reports it late.
         let watched = self.config.nearest(FIXED_MAX);
         for ((&key, signal), models) in self.signals.iter_mut().zip(self.models.values_mut()) {
+            // Nothing is scored in a gap, so a record from before it would never fade.
+            if signal.gap >= gate::memory(signal) {
+                signal.regime_age = 0;
+                *models = Models::new(&self.config, models.indicators, self.step + SAMPLES_MIN);
+            }
             signal.push(sample(key));
             let mut error = None;
             for (index, gate) in models.gates.iter_mut().enumerate() {

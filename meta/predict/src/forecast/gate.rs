@@ -89,10 +89,14 @@ fn stride(horizon: usize) -> usize {
     if horizon <= VARIED_MAX { horizon.div_ceil(PENDING_MAX) } else { 1 }
 }
 
+/// Returns the number of steps that the long backtest remembers.
+pub(super) fn memory(signal: &Signal) -> usize {
+    signal.season.map_or(0, |season| 2 * season.period).max(MEMORY)
+}
+
 /// Returns the share of its errors that the long backtest retains over `steps`.
 fn retention(signal: &Signal, steps: usize) -> f32 {
-    let memory = signal.season.map_or(0, |season| 2 * season.period).max(MEMORY);
-    1.0 - steps as f32 / memory as f32
+    1.0 - steps as f32 / memory(signal) as f32
 }
 
 impl Gate {

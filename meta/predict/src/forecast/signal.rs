@@ -45,13 +45,15 @@ pub(super) struct Signal {
     pub(super) season: Option<Season>,
     /// Steps since the last detected drift, or since the first sample.
     pub(super) regime_age: usize,
+    /// Steps since the last measured value.
+    pub(super) gap: usize,
 }
 
 impl Signal {
     pub(super) fn new(limit: usize) -> Self {
         let scale = Scale { centre: 0.0, spread: 1.0 };
         let samples = Samples::new(limit);
-        Self { samples, peak: 0.0, fitted: (0.0, 0.0), scale, season: None, regime_age: 0 }
+        Self { samples, peak: 0.0, fitted: (0.0, 0.0), scale, season: None, regime_age: 0, gap: 0 }
     }
 
     /// Appends a sample. An invalid value is a gap, and gaps before the first value are dropped.
@@ -64,6 +66,7 @@ impl Signal {
         self.samples.push(sample);
         self.peak = self.peak.max(sample);
         self.regime_age += 1;
+        self.gap = if sample.is_sign_positive() { 0 } else { self.gap + 1 };
     }
 
     pub(super) fn len(&self) -> usize {

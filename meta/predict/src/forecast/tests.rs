@@ -367,3 +367,34 @@ fn a_refit_does_not_make_a_new_level_familiar() {
         assert_eq!(engine.view(0).unwrap().leader(6), Model::Last);
     }
 }
+
+/// Noise around a constant, which any average forecasts better than the last value.
+fn noise(steps: usize, seed: u64) -> impl Iterator<Item = f32> {
+    let mut random = random(seed);
+    (0..steps).map(move |_| random.random_range(80.0..120.0))
+}
+
+/// The number of samples after which a model first leads.
+fn samples_until_a_model_leads(engine: &mut Engine) -> Option<usize> {
+    noise(200, 2).position(|value| {
+        feed(engine, [value]);
+        engine.view(0).unwrap().leader(1) != Model::Last
+    })
+}
+
+#[test]
+fn no_model_leads_without_enough_scored_samples() {
+    let samples = samples_until_a_model_leads(&mut Engine::new(config()));
+    assert!(samples >= Some(24), "{samples:?}");
+}
+
+#[test]
+fn models_are_forgotten_after_a_long_gap_and_kept_after_a_short_one() {
+    for (gap, expected) in [(10, 0..5), (500, 24..100)] {
+        let mut engine = Engine::new(config());
+        feed(&mut engine, noise(300, 1));
+        feed(&mut engine, std::iter::repeat_n(f32::NAN, gap));
+        let samples = samples_until_a_model_leads(&mut engine);
+        assert!(samples.is_some_and(|samples| expected.contains(&samples)), "{gap}: {samples:?}");
+    }
+}

@@ -13,8 +13,8 @@ use crate::{
 };
 
 /// The shares of a volume's load that its hottest segments take. The rest is even over all servers.
-const HOT_SHARES: [f32; 6] = [0.30, 0.10, 0.06, 0.05, 0.05, 0.04];
-const REPLICAS: usize = 3;
+pub(super) const HOT_SHARES: [f32; 6] = [0.30, 0.10, 0.06, 0.05, 0.05, 0.04];
+pub(super) const REPLICAS: usize = 3;
 const SEGMENT_BYTES: u64 = 1 << 30;
 /// The time that the fast loop needs to measure an overload and hand over primaries.
 const REACTION_SECONDS: f64 = 20.0;
@@ -31,6 +31,10 @@ pub(super) struct Record {
 }
 
 impl Record {
+    pub(super) fn add(&mut self, loads: impl IntoIterator<Item = f32>, seconds: f32) {
+        self.loads.extend(loads.into_iter().map(|load| (load, seconds)));
+    }
+
     fn seconds(&self, counts: impl Fn(f32) -> bool) -> f64 {
         let counted = self.loads.iter().filter(|(load, _)| counts(*load));
         counted.fold(0.0, |sum, &(_, seconds)| sum + f64::from(seconds))
@@ -151,8 +155,7 @@ impl Fleet {
             let events = self.running.iter().flat_map(|running| [running.switch, running.end]);
             let next = events.filter(|&time| time > self.now).fold(until, f64::min);
             let seconds = (next - self.now) as f32;
-            let loads = self.loads(rates);
-            self.record.loads.extend(loads.into_iter().map(|load| (load, seconds)));
+            self.record.add(self.loads(rates), seconds);
             self.now = next;
             self.running.retain(|running| running.end > next);
         }

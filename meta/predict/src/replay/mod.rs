@@ -5,6 +5,7 @@ mod fleet;
 mod grid;
 mod input;
 mod order;
+mod placement;
 mod simulation;
 mod strategy;
 #[cfg(test)]
@@ -48,6 +49,8 @@ pub struct Evaluation {
     pub report: Report,
     /// The results by policy. Empty if nothing was simulated.
     pub fleet: Vec<FleetRow>,
+    /// The results of placing new volumes by space and by load, without later moves.
+    pub placement: Vec<FleetRow>,
     /// What was simulated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fleet_setup: Option<FleetSetup>,
@@ -77,13 +80,14 @@ pub fn evaluate(trace: &Trace, seed: u64, progress: &mut dyn FnMut(f64)) -> Eval
     };
     match Workload::new(trace) {
         Ok(workload) => {
-            let Results { setup, fleet, migration } =
+            let Results { setup, fleet, migration, placement } =
                 simulate(&workload, seed, &mut |done| progress(0.5 + 0.5 * done));
             let report = Report { migration, ..report };
-            Evaluation { report, fleet, fleet_setup: Some(setup), fleet_skipped: None }
+            Evaluation { report, fleet, placement, fleet_setup: Some(setup), fleet_skipped: None }
         }
         Err(cause) => {
-            Evaluation { report, fleet: Vec::new(), fleet_setup: None, fleet_skipped: Some(cause) }
+            let (fleet, placement) = (Vec::new(), Vec::new());
+            Evaluation { report, fleet, placement, fleet_setup: None, fleet_skipped: Some(cause) }
         }
     }
 }

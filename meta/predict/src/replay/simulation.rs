@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::{
     fleet::{DAY_SECONDS, Fleet, Record},
+    placement::{self, Rule},
     strategy::{Basis, Observer, Strategy},
     workload::Workload,
 };
@@ -14,6 +15,8 @@ const VOLUMES_PER_SERVER: usize = 6;
 const SERVERS_MIN: usize = 6;
 const LAYOUTS_MIN: usize = 4;
 const LAYOUTS_MAX: usize = 24;
+/// Placement alone is quick to simulate, and its results vary more.
+const PLACEMENT_LAYOUTS: usize = 48;
 /// Bounds the running time: the product of layouts, volumes and rounds.
 const WORK: usize = 400_000;
 /// Servers are sized for overload in this share of their time.
@@ -25,11 +28,11 @@ const UNDERSIZE: f32 = 0.99;
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct FleetRow {
-    /// `striped`, `reactive`, `predictive` or `oracle`.
+    /// `striped`, `reactive`, `predictive` or `oracle`; for placement, `by-space` or `by-load`.
     pub policy: &'static str,
     /// The share of server time above the overload limit, from 0 to 1.
     pub overload_share: f64,
-    /// The server capacity that is exceeded 1 % of the time, relative to that of `striped`.
+    /// The server capacity that is exceeded 1 % of the time, relative to that of the first row.
     pub capacity_needed: f64,
     /// Primaries handed over per day.
     pub handovers_per_day: f64,
@@ -72,6 +75,7 @@ pub(super) struct Results {
     pub(super) setup: FleetSetup,
     pub(super) fleet: Vec<FleetRow>,
     pub(super) migration: Vec<PolicyRow>,
+    pub(super) placement: Vec<FleetRow>,
 }
 
 /// One strategy on every layout.
@@ -126,7 +130,26 @@ pub(super) fn simulate(workload: &Workload, seed: u64, progress: &mut dyn FnMut(
         reactive_basis: basis.describe(),
     };
     let [striped, predictive, oracle] = fixed;
-    results(setup, [striped, reactive, predictive, oracle])
+    let limit = crate::mean(fleets.iter().map(|fleet| fleet.limit));
+    let placement = compare_placement(workload, (servers, limit), seed);
+    results(setup, [striped, reactive, predictive, oracle], placement)
+}
+
+fn compare_placement(workload: &Workload, size: (usize, f32), seed: u64) -> Vec<FleetRow> {
+    let mut rows = [("by-space", Rule::Space), ("by-load", Rule::Load)].map(|(policy, rule)| {
+        let mut row = FleetRow { policy, ..FleetRow::default() };
+        for layout in 0..PLACEMENT_LAYOUTS as u64 {
+            let mut record = placement::simulate(workload, size, rule, (seed << 8) + layout);
+            row.overload_share += record.share_above(size.1) / PLACEMENT_LAYOUTS as f64;
+            row.capacity_needed += f64::from(record.load_reached(OVERLOAD_SHARE));
+        }
+        row
+    });
+    let first = rows[0].capacity_needed;
+    for row in &mut rows {
+        row.capacity_needed = if first > 0.0 { row.capacity_needed / first } else { 1.0 };
+    }
+    rows.into()
 }
 
 /// Returns a layout whose servers are sized by the training part alone.
@@ -168,7 +191,7 @@ fn run(workload: &Workload, seed: u64, arms: &mut [&mut Arm], progress: &mut dyn
     }
 }
 
-fn results(setup: FleetSetup, mut arms: [Arm; 4]) -> Results {
+fn results(setup: FleetSetup, mut arms: [Arm; 4], placement: Vec<FleetRow>) -> Results {
     let days = setup.measured_seconds / DAY_SECONDS;
     let capacities = arms.each_mut().map(Arm::capacity);
     let (mut fleet, mut migration) = (Vec::new(), Vec::new());
@@ -189,5 +212,5 @@ fn results(setup: FleetSetup, mut arms: [Arm; 4]) -> Results {
             wins_over_reactive: wins.count() as f64 / setup.layouts as f64,
         });
     }
-    Results { setup, fleet, migration }
+    Results { setup, fleet, migration, placement }
 }

@@ -19,7 +19,6 @@ use super::{
     published::Published,
     round::Round,
     sample::{Sample, Sampler},
-    schedule::Schedule,
     training::Allowance,
     warm,
 };
@@ -137,8 +136,10 @@ fn observe(node: &Node, frame: &Frame, leads: bool) -> Vec<Op> {
     let mut monitor = lock(&predictor.monitor);
     let reaction = with_sources(node, |sources| monitor.observe(sources, frame, &affinity, leads));
     let gauges = monitor.gauges.servers.iter();
-    *lock(&predictor.utilisations) =
+    let utilisations =
         gauges.filter_map(|(&id, gauge)| Some((id, gauge.estimate.utilisation?))).collect();
+    lock(&predictor.schedule).measure(&utilisations, node.now());
+    *lock(&predictor.utilisations) = utilisations;
     node.warnings.set("NODE_SATURATED", monitor.strain.saturated());
     node.warnings.set("SLO_VIOLATED", monitor.strain.violated(&node.live.read().state));
     if let Some(map) = reaction.load_map {
@@ -200,11 +201,10 @@ fn plan(node: &Node, models: &mut Models, leads: bool) -> Vec<Op> {
     let gauges = lock(&predictor.monitor).gauges.servers.clone();
     with_sources(node, |sources| {
         let mut round = Round::run(sources, models, &gauges, leads);
-        *lock(&predictor.schedule) = Schedule {
-            planned_at: node.now(),
-            step_ms: models.interval_ms,
-            servers: std::mem::take(&mut round.troughs),
-        };
+        let mut schedule = lock(&predictor.schedule);
+        (schedule.planned_at, schedule.step_ms) = (node.now(), models.interval_ms);
+        schedule.servers = std::mem::take(&mut round.troughs);
+        drop(schedule);
         *lock(&predictor.curves) = Arc::new(round.curves(models));
         let held = round.held();
         for (id, volume) in &mut models.volumes {
