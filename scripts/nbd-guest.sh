@@ -3,6 +3,8 @@
 #
 #   scripts/nbd-guest.sh TIDEWATER SCRIPT [QEMU_OPTION...]
 #
+# GUEST_KERNEL=6.12 selects that series instead of the distribution's default kernel.
+#
 # The guest has busybox, e2fsprogs and the given tidewater binary, and reaches the host's networks through QEMU's
 # user-mode network. Its console is the standard output. QEMU and the kernel are unpacked from Debian's packages
 # into the cache, because installing qemu-system-x86 can remove a newer qemu-utils.
@@ -10,11 +12,16 @@ set -euo pipefail
 tidewater=$1 script=$2
 shift 2
 tools="${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}/nbd-guest"
+package=linux-image-cloud-amd64
+# A distribution whose default is that series has no package of its name.
+if apt-cache show "linux-image-${GUEST_KERNEL:-default}-cloud-amd64" >/dev/null 2>&1; then
+  package=linux-image-$GUEST_KERNEL-cloud-amd64 tools=$tools-$GUEST_KERNEL
+fi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
 if [ ! -e "$tools/complete" ]; then
-  kernel=$(apt-cache depends linux-image-cloud-amd64 | awk '/Depends: linux-image/ { print $2 }')
+  kernel=$(apt-cache depends "$package" | awk '/Depends: linux-image/ { print $2 }')
   mapfile -t missing < <(apt-get install -s --no-install-recommends qemu-system-x86 | awk '/^Inst / { print $2 }')
   (cd "$work" && apt-get download -qq "$kernel" busybox-static qemu-system-x86 qemu-system-data seabios "${missing[@]}")
   mkdir -p "$tools"

@@ -109,7 +109,7 @@ impl Output {
     pub(crate) fn one<T: Item>(self, item: &T) -> Result<(), Failure> {
         match self.format {
             Format::Table => {
-                let cells = item.cells(Sizes { exact: self.exact });
+                let cells = self.cells(item);
                 let width = T::COLUMNS.iter().map(|c| c.len()).max().unwrap_or(0);
                 T::COLUMNS.iter().zip(cells).try_for_each(|(column, cell)| {
                     line(&format!("{:width$}  {cell}", column.to_lowercase()))
@@ -141,19 +141,30 @@ impl Output {
         }
     }
 
+    fn cells(self, item: &impl Item) -> Vec<String> {
+        item.cells(self.sizes()).iter().map(|cell| escaped(cell)).collect()
+    }
+
     fn table<T: Item>(self, items: &[T]) -> Result<(), Failure> {
         let mut table = Table::new();
         table.load_style(comfy_table::presets::NOTHING);
         if self.headers {
             table.set_header(T::COLUMNS);
         }
-        let sizes = Sizes { exact: self.exact };
-        table.add_rows(items.iter().map(|item| item.cells(sizes)));
+        table.add_rows(items.iter().map(|item| self.cells(item)));
         for row in table.lines() {
             line(row.trim())?;
         }
         Ok(())
     }
+}
+
+/// Escapes the characters with which text could move the cursor, or reorder or break its line.
+pub(crate) fn escaped(text: &str) -> String {
+    let is_unsafe =
+        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let escape = |c: char| if is_unsafe(c) { c.escape_default().collect() } else { c.to_string() };
+    if text.contains(is_unsafe) { text.chars().map(escape).collect() } else { text.to_owned() }
 }
 
 fn pretty<T: Serialize>(value: &T) -> Result<String, Failure> {

@@ -23,7 +23,7 @@ pub enum Mode {
     Exclusive,
     /// Read-write access alongside other shared attachments.
     Shared,
-    /// Read-only access, compatible with any other attachment.
+    /// Read-only access, compatible with any other attachment unless [`Open::excluding_writers`] is set.
     ReadOnly,
 }
 
@@ -45,6 +45,12 @@ pub struct Open {
     pub(crate) expiring: bool,
     pub(crate) lazy_watch: bool,
     pub(crate) ignores_limits: bool,
+    pub(crate) excludes_writers: bool,
+    pub(crate) keeps_loss: bool,
+    /// The tenure that an exclusive attachment continues if it can.
+    pub(crate) tenure: Option<u64>,
+    /// Set when the volume is opened, except in a simulation.
+    pub(crate) process: Option<rpc::ProcessId>,
     pub(crate) snapshot: String,
     pub(crate) roll_back_to: String,
     pub(crate) program: String,
@@ -76,6 +82,10 @@ impl Open {
             expiring: false,
             lazy_watch: false,
             ignores_limits: false,
+            excludes_writers: false,
+            keeps_loss: false,
+            tenure: None,
+            process: None,
             snapshot: String::new(),
             roll_back_to: String::new(),
             program: String::new(),
@@ -153,9 +163,27 @@ impl Open {
 
     /// Takes over only from an earlier run of the same program instance on this host. Use this to reopen a
     /// volume after a crash.
+    ///
+    /// From feature level 3, a holder with the same names is replaced only if it is this process, or has exited. If
+    /// it ran before a reboot or in another network namespace, it must have sent no heartbeat for 12 seconds, which
+    /// the open waits for.
     #[must_use]
     pub fn take_over_own(self) -> Self {
         Self { take_over_own: true, ..self }
+    }
+
+    /// Makes a reader of the live volume conflict with writers, so that it can cache what it has read. Below feature
+    /// level 3, only a writer that is already attached is noticed.
+    #[must_use]
+    pub fn excluding_writers(self) -> Self {
+        Self { excludes_writers: true, ..self }
+    }
+
+    /// Once a flush has failed with [`Lost`](crate::Kind::Lost), makes every later flush fail too, and reports that to
+    /// the cluster's health. Use this if several users flush, as the files of a file system do.
+    #[must_use]
+    pub fn failing_after_loss(self) -> Self {
+        Self { keeps_loss: true, ..self }
     }
 
     /// Ties the attachment to a short task, so that it cannot outlive the task.
@@ -264,8 +292,14 @@ impl Open {
     }
 
     pub(crate) fn attach_request(&self, volume: &str, request: String) -> rpc::AttachRequest {
+        let process = self.process.clone();
         if self.resumes {
-            return rpc::AttachRequest { request, resume: true, ..rpc::AttachRequest::default() };
+            return rpc::AttachRequest {
+                request,
+                resume: true,
+                process,
+                ..rpc::AttachRequest::default()
+            };
         }
         let mode = match self.mode {
             Mode::Exclusive => rpc::AttachMode::Exclusive,
@@ -287,6 +321,11 @@ impl Open {
             snapshot: self.snapshot.clone(),
             roll_back_to: self.roll_back_to.clone(),
             resume: false,
+            process,
+            ended_processes: Vec::new(),
+            running_processes: Vec::new(),
+            excludes_writers: self.excludes_writers,
+            tenure: self.tenure,
             request,
         }
     }

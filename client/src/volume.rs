@@ -34,6 +34,7 @@ struct Opened {
     size_bytes: Arc<AtomicU64>,
     unreported_loss: Arc<AtomicBool>,
     offload: Arc<Offload>,
+    sizes: Arc<[u64]>,
 }
 type IoResult = Result<IoDone, BlockError>;
 type ConfirmReply = oneshot::Sender<Result<bool, BlockError>>;
@@ -112,6 +113,7 @@ pub struct Volume {
     /// Set when a `Lost` error did not reach its caller.
     unreported_loss: Arc<AtomicBool>,
     offload: Arc<Offload>,
+    sizes: Arc<[u64]>,
     commands: mpsc::Sender<Command>,
     confirmations: mpsc::Sender<ConfirmReply>,
     /// Releases an expiring attachment when the last handle is dropped.
@@ -166,7 +168,7 @@ impl Volume {
                 });
             })
             .map_err(|_| OpenError::Thread)?;
-        let Opened { id, info, size_bytes, unreported_loss, offload } =
+        let Opened { id, info, size_bytes, unreported_loss, offload, sizes } =
             result.await.map_err(|_| OpenError::Thread)??;
         let slots = Arc::new(Semaphore::new(depth));
         Ok(Self {
@@ -177,6 +179,7 @@ impl Volume {
             slots,
             unreported_loss,
             offload,
+            sizes,
             commands,
             confirmations,
             _release: guard,
@@ -194,6 +197,12 @@ impl Volume {
     /// Returns the volume's id, which a rename does not change.
     pub fn id(&self) -> u64 {
         self.id
+    }
+
+    /// The sizes that the volume has had until it was opened, oldest first. Empty if they are not known.
+    #[doc(hidden)]
+    pub fn sizes(&self) -> &[u64] {
+        &self.sizes
     }
 
     /// Asks the meta nodes whether the attachment has ended, which an idle handle would not notice. Returns false if
@@ -356,7 +365,8 @@ fn session_thread(
             Ok(volume) => {
                 let (info, unreported_loss) = (volume.info(), volume.unreported_loss());
                 let (size_bytes, offload) = (volume.size_bytes(), Arc::clone(volume.offload()));
-                let reply = Opened { id: volume.id().0, info, size_bytes, unreported_loss, offload };
+                let (id, sizes) = (volume.id().0, Arc::clone(&volume.attached().1.sizes));
+                let reply = Opened { id, info, size_bytes, unreported_loss, offload, sizes };
                 if opened.send(Ok(reply)).is_err() {
                     tracing::debug!("open was abandoned by its caller");
                 }

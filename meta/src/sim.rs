@@ -154,6 +154,7 @@ impl Command {
             holder: Holder::default(),
             take_over: exclusive,
             take_over_own: false,
+            terms: crate::state::command::Terms::default(),
             request,
             liveness: Liveness::Unmonitored,
         }))

@@ -10,7 +10,7 @@ use tidewater_proto::feature_level;
 
 use super::{
     Context,
-    mount::{DriverFlag, ServeFlags, serve},
+    mount::{DriverFlag, SERVER_VARIABLE, ServeFlags, serve},
 };
 use crate::{
     failure::{Code, Failure},
@@ -166,6 +166,10 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 
 /// Restarts a mount's processes, unless that would lose the mount or stall a running server.
 async fn restart(context: &Context, mount: &Mount) -> Result<Mount, Failure> {
+    if mount.server_pid.is_some_and(is_main_process) {
+        let why = "an earlier release serves it with --foreground, and its service would end";
+        return Err(Failure::new(Code::Conflict, why).hint("restart that service instead"));
+    }
     if mount.state == State::Serving {
         // Each mount may belong to another cluster.
         let load = |directory| tls::Credentials::load(directory, tls::Mode::Require);
@@ -178,6 +182,15 @@ async fn restart(context: &Context, mount: &Mount) -> Result<Mount, Failure> {
         }
     }
     Ok(mount.restart(helper::command, context.timeout)?)
+}
+
+/// Whether a server is itself the command that was started with `--foreground`.
+fn is_main_process(pid: u32) -> bool {
+    let has = |file: &str, prefix: &str| {
+        let words = std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
+        words.split(|&byte| byte == 0).any(|word| word.starts_with(prefix.as_bytes()))
+    };
+    has("cmdline", "--foreground") && !has("environ", SERVER_VARIABLE)
 }
 
 /// The one device that has this path, mount point or volume.

@@ -10,7 +10,7 @@ use std::{
         unix::net::UnixStream,
     },
     path::{Path, PathBuf},
-    process::Command,
+    process::{Child, Command},
 };
 
 use serde::Serialize;
@@ -18,6 +18,7 @@ use tidewater_client::{gateway::GatewayError, rpc};
 use tidewater_mount::{
     ConfigError, Driver, Error, FileSystem, Frozen, Mount, Options, Request, Server, State,
 };
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
     commands::Context,
@@ -28,8 +29,8 @@ use crate::{
     output::{Item, Sizes},
 };
 
-/// Marks the background server, which reports success on the socket that is its standard input.
-const SERVER_VARIABLE: &str = "TIDEWATER_MOUNT_SERVER";
+/// Marks the server, which reports success on the socket that is its standard input.
+pub(super) const SERVER_VARIABLE: &str = "TIDEWATER_MOUNT_SERVER";
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum DriverName {
@@ -100,7 +101,7 @@ pub(crate) struct ServeFlags {
     /// Fence the volume's current writer instead of failing
     #[arg(long, conflicts_with = "read_only")]
     take_over: bool,
-    /// Serve in the foreground until the volume is unmounted or detached, which SIGTERM requests
+    /// Stay in the foreground until the volume is unmounted or detached, which SIGTERM requests
     #[arg(long)]
     foreground: bool,
     /// Threads that work for the volume, or `auto` to add threads while it is busy (default auto)
@@ -172,6 +173,9 @@ pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Fail
 }
 
 /// Starts a server, prints the result with `show`, and leaves the server running in the background.
+///
+/// In the foreground, this process only waits. A service manager would end the mount if its main process were the server,
+/// which is replaced after a crash or an upgrade.
 pub(super) async fn serve(
     context: &Context,
     flags: &ServeFlags,
@@ -179,25 +183,55 @@ pub(super) async fn serve(
     options: &Options,
     show: impl FnOnce(&Server) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let is_server = std::env::var_os(SERVER_VARIABLE).is_some();
-    if !flags.foreground && !is_server {
-        return Ok(start_server()?);
+    if std::env::var_os(SERVER_VARIABLE).is_none() {
+        return if flags.foreground { supervise().await } else { Ok(start_server().map(drop)?) };
     }
-    let server = Server::start(&context.cluster, &request, options).await?;
+    let server = Server::start(&context.cluster, &request, options).await.map_err(|error| {
+        let is_refused = request.read_only && matches!(error, Error::Open(_));
+        match Failure::from(error) {
+            failure if is_refused && failure.code == Code::Conflict => failure.hint(
+                "beside a writer, a read-only mount would return wrong data; mount a snapshot instead",
+            ),
+            failure => failure,
+        }
+    })?;
     // The device is in use now, so no failure may stop the server.
     drop(show(&server));
     if let Some(caveat) = server.caveat() {
         drop(writeln!(io::stderr(), "warning: I/O will fail if the server dies: {caveat}"));
     }
-    if is_server {
-        drop(daemonize());
+    drop(daemonize(flags.foreground));
+    match server.run().await {
+        // The waiting process reports the result.
+        Err(_) if flags.foreground => Ok(()),
+        result => Ok(result?),
     }
-    Ok(server.run().await?)
+}
+
+/// Starts the server, and waits until its mount has ended. SIGTERM and SIGINT are passed on.
+async fn supervise() -> Result<(), Failure> {
+    let listen = |kind| signal(kind).map_err(anyhow::Error::from);
+    let (mut terminate, mut interrupt) =
+        (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut server = start_server()?;
+    let is_own = |mount: &Mount| mount.server_pid == Some(server.id());
+    let mount = tidewater_mount::list()?.into_iter().find(is_own).ok_or(Error::ServerDied)?;
+    std::thread::spawn(move || server.wait());
+    let (asked, requests) = std::sync::mpsc::channel();
+    let mut ended = tokio::task::spawn_blocking(move || mount.wait(|| requests.try_recv().is_ok()));
+    loop {
+        tokio::select! {
+            result = &mut ended => return Ok(result.map_err(anyhow::Error::from)??),
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        asked.send(()).unwrap_or_default();
+    }
 }
 
 /// Runs this command again in the background, and waits until it has mounted or failed. The server prints the
 /// result itself.
-fn start_server() -> anyhow::Result<()> {
+fn start_server() -> anyhow::Result<Child> {
     let (mut ours, theirs) = UnixStream::pair()?;
     let mut server = Command::new(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
@@ -208,15 +242,17 @@ fn start_server() -> anyhow::Result<()> {
     if ours.read(&mut [0])? == 0 {
         std::process::exit(server.wait()?.code().unwrap_or(1));
     }
-    Ok(())
+    Ok(server)
 }
 
 /// Leaves the caller's session, directory and outputs, and lets the caller exit.
-fn daemonize() -> io::Result<()> {
+fn daemonize(keeps_log: bool) -> io::Result<()> {
     rustix::process::setsid()?;
     std::env::set_current_dir("/")?;
     let null = File::options().write(true).open("/dev/null")?;
-    for output in [libc::STDOUT_FILENO, libc::STDERR_FILENO] {
+    for output in
+        [libc::STDOUT_FILENO].into_iter().chain((!keeps_log).then_some(libc::STDERR_FILENO))
+    {
         // SAFETY: both descriptors are open, and the standard outputs stay valid.
         unsafe { libc::dup2(null.as_raw_fd(), output) };
     }

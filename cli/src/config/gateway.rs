@@ -42,6 +42,14 @@ pub(crate) struct GatewayFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) export_all: bool,
+    /// Limit each exclusive volume to one client, which may use several connections
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) one_client: bool,
+    /// Directory for the record of clients that may reconnect [default: `$STATE_DIRECTORY`, or `~/.local/state/tidewater`]
+    #[arg(long, value_name = "DIR")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) state_dir: Option<PathBuf>,
     /// Location of the gateway, shown with its attachments
     #[command(flatten)]
     pub(crate) topology: TopologyFile,
@@ -82,7 +90,7 @@ pub(crate) enum TakeOverName {
     /// Never fence another client
     #[default]
     Never,
-    /// Fence an earlier run of the same program instance on this host
+    /// Fence an earlier run of the same program instance on this machine, if it has ended
     Own,
     /// Fence any conflicting client
     Any,
@@ -120,6 +128,8 @@ impl GatewayFile {
             threads: flags.threads.or(self.threads),
             volume_threads: flags.volume_threads.or(self.volume_threads),
             export_all: flags.export_all || self.export_all,
+            one_client: flags.one_client || self.one_client,
+            state_dir: flags.state_dir.or(self.state_dir),
             topology: self.topology.overridden(flags.topology),
             export: self.export,
         }

@@ -119,6 +119,12 @@ pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
         let cause = "only the fleet, predict and tiering scenarios take --trace";
         return Err(Failure::new(Code::Usage, cause));
     }
+    if args.seconds.is_some_and(|span| span.0 > SECONDS_MAX) {
+        return Err(Failure::new(
+            Code::Usage,
+            format!("--seconds is at most {}", Span(SECONDS_MAX)),
+        ));
+    }
     let screen = Screen::lines();
     match scenario {
         Scenario::Fleet if args.scenario.is_none() && args.trace.is_none() => {
@@ -224,7 +230,7 @@ fn run_with_faults(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     let result = reporting(&load, &screen, || {
         let (cluster, load, screen) = (&mut cluster, &load, &screen);
         let mut stage = faults::FaultInjector { cluster, volume, load, screen, deadline };
-        stage.run(args.seconds.map_or(SECONDS_DEFAULT, |span| span.0.min(SECONDS_MAX)), &mut faults)
+        stage.run(args.seconds.map_or(SECONDS_DEFAULT, |span| span.0), &mut faults)
     });
     let tally = load.finish();
     // The verdict is known. Deleting the data can be slow, and must not fail the demo.

@@ -560,6 +560,8 @@ impl Cluster {
             threads: None,
             volume_threads: None,
             export_all: false,
+            one_client: false,
+            state_dir: None,
             topology: TopologyFile::default(),
             export: exports.iter().map(export_file).collect(),
         };

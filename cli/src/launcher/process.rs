@@ -124,6 +124,8 @@ impl Process {
             .env(PARENT_VARIABLE, std::process::id().to_string())
             .env("RUST_LOG", filter)
             .env("NO_COLOR", "1")
+            // A gateway's state belongs to the cluster, not to the user's home directory.
+            .env("STATE_DIRECTORY", log.with_extension("state"))
             .env_remove(tidewater_proto::tls::DIR_VARIABLE)
             .envs(variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())

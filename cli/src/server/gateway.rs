@@ -13,6 +13,7 @@ use tidewater_client::{
     gateway::{ExportConfig, Gateway, GatewayConfig, GatewayError, Listeners, TakeOver},
     tls::Role,
 };
+use tidewater_proto::checksum;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::mpsc,
@@ -39,9 +40,16 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     let mut file = file_or_default::<GatewayFile>(config.as_deref())?.overridden(flags);
     file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
     let program = program.unwrap_or_else(default_program);
-    for export in &mut file.export {
-        export.take_over = export.take_over.max(take_over);
+    if file.export_all && take_over == Some(TakeOverName::Any) {
+        let why =
+            "--take-over=any cannot apply to --export-all, where a mere query would fence a writer";
+        return Err(Failure::new(Code::Usage, why)
+            .hint("give --take-over=own, or name the volume with --export VOLUME,take-over"));
     }
+    for export in &mut file.export {
+        export.take_over = policy(export.take_over, take_over);
+    }
+    let (flag, take_over) = (take_over, take_over.unwrap_or_default());
     let flagged = exports.into_iter().map(|export| ExportFile {
         volume: export.volume,
         mode: export.mode.unwrap_or(mode),
@@ -49,7 +57,7 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
         program: export.program.unwrap_or_else(|| program.clone()),
         instance: export.instance.unwrap_or_else(|| instance.clone()),
     });
-    let reload = Reload { path: config, take_over, flagged: flagged.collect() };
+    let reload = Reload { path: config, take_over: flag, flagged: flagged.collect() };
     file.export.extend(reload.flagged.iter().cloned());
     let template = ExportFile { volume: String::new(), mode, take_over, program, instance };
     let template = file.export_all.then(|| library_export(template));
@@ -67,6 +75,29 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     runtime.map_err(anyhow::Error::from)?.block_on(serve(file, template, reload))
 }
 
+/// The take-over policy of an export in the file. The flag adds to it, or forbids every take-over.
+fn policy(listed: TakeOverName, flag: Option<TakeOverName>) -> TakeOverName {
+    flag.map_or(listed, |flag| if flag == TakeOverName::Never { flag } else { listed.max(flag) })
+}
+
+/// The directory for this gateway's state. Clients reconnect to an address, so that tells gateways apart.
+fn state_directory(file: &GatewayFile) -> Option<PathBuf> {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    let of_service = || std::env::split_paths(&variable("STATE_DIRECTORY")?).next();
+    let of_user = || {
+        let default = || Some(std::env::home_dir()?.join(".local/state"));
+        Some(variable("XDG_STATE_HOME").map(PathBuf::from).or_else(default)?.join("tidewater"))
+    };
+    let root = file.state_dir.clone().or_else(of_service).or_else(of_user)?;
+    // A home directory may be shared between machines.
+    let host = file.state_dir.is_none().then(|| rustix::system::uname().nodename().to_owned());
+    let unix = file.unix.as_ref().and_then(|path| std::path::absolute(path).ok());
+    let listen = file.listen.map(|address| address.to_string()).unwrap_or_default();
+    let (host, unix) = (host.unwrap_or_default(), unix.unwrap_or_default());
+    let address = format!("{} {listen} {}", host.to_string_lossy(), unix.display());
+    Some(root.join(format!("gateway-{:016x}", checksum::sum(address.as_bytes()))))
+}
+
 /// A program's certificate acts only in its own name.
 fn default_program() -> String {
     let own = tidewater_proto::tls::current().ok().flatten().map(|tls| tls.identity());
@@ -77,7 +108,7 @@ fn default_program() -> String {
 /// What a reload needs from the command line.
 struct Reload {
     path: Option<PathBuf>,
-    take_over: TakeOverName,
+    take_over: Option<TakeOverName>,
     /// Exports given with `--export`, which every reload keeps.
     flagged: Vec<ExportFile>,
 }
@@ -92,6 +123,7 @@ async fn serve(
     let threads =
         file.threads.and_then(Count::exactly).unwrap_or_else(|| Resources::detect().cores);
     let volume_threads = file.volume_threads.and_then(Count::exactly);
+    let (state, one_client) = (state_directory(&file), file.one_client);
     let config = library_config(file, !inherited.is_empty());
     let (lists, reloads) = mpsc::channel(1);
     let mut gateway = match template {
@@ -100,6 +132,12 @@ async fn serve(
     };
     if let Some(threads) = volume_threads {
         gateway = gateway.volume_threads(threads);
+    }
+    if let Some(directory) = state {
+        gateway = gateway.state_directory(directory);
+    }
+    if one_client {
+        gateway = gateway.one_client();
     }
     let gateway = gateway.threads(threads).listen_on(inherited).reload_from(reloads);
     let figures = gateway.metrics();
@@ -151,8 +189,8 @@ impl Reload {
         // Flags that say `any` apply only at start-up; they must not fence clients that attached later.
         let own = |take_over: TakeOverName| take_over.min(TakeOverName::Own);
         let listed = crate::config::read::<GatewayFile>(path)?.export.into_iter();
-        let listed =
-            listed.map(|e| ExportFile { take_over: e.take_over.max(own(self.take_over)), ..e });
+        let listed = listed
+            .map(|e| ExportFile { take_over: policy(e.take_over, self.take_over.map(own)), ..e });
         let flagged =
             self.flagged.iter().map(|e| ExportFile { take_over: own(e.take_over), ..e.clone() });
         let exports: Vec<_> = listed.chain(flagged).map(library_export).collect();

@@ -97,10 +97,10 @@ pub(crate) enum GatewayVerb {
         /// Default attachment mode for --export
         #[arg(long, value_enum, default_value_t)]
         mode: ModeName,
-        /// Fence an existing exclusive holder of an exported volume; without a value, means `any`
+        /// Fence an existing exclusive holder of an exported volume; without a value, means `any` [default: never]
         #[arg(long, value_enum, value_name = "WHOM", num_args = 0..=1, require_equals = true)]
-        #[arg(default_value_t, default_missing_value = "any")]
-        take_over: TakeOverName,
+        #[arg(default_missing_value = "any")]
+        take_over: Option<TakeOverName>,
     },
 }
 

@@ -267,7 +267,7 @@ fn restore_metadata(coded: &mut Coded, id: u64, backup: &str) -> Background {
         coded.ok(&format!("volume rename {name} {VOLUME}"));
     }
     coded.scene.cluster.restart(coded.scene.gateway).expect("attached again");
-    coded.nbd = coded.scene.nbd();
+    coded.nbd = coded.scene.restarted_nbd();
     coded.check();
     let is_coded = |status: &rpc::CodingStatus| {
         let pending = status.unreported_segments + status.changing_bases + status.degraded_bases;

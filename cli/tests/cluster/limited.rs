@@ -107,12 +107,14 @@ fn a_transfer_keeps_to_the_rebuild_rate() {
     let server = cluster.segments(volume).expect("listed")[0].members[0].server;
     let from = cluster.daemon_of(server).expect("listed").expect("of this cluster");
     let drain = SetServerRequest { server, cordoned: None, draining: Some(true) };
-    cluster.block_on(cluster.control().set_server(drain)).expect("set");
     let mut begun = Instant::now();
+    cluster.block_on(cluster.control().set_server(drain)).expect("set");
     let took = cluster.await_condition("the other server to be sent all", HEAL_LIMIT, |cluster| {
         let asked = Instant::now();
+        let segment = cluster.segments(volume).map_err(|error| error.to_string())?.remove(0);
         let sent = metric(cluster, from, "tidewater_rebuild_bytes_total") as u64;
-        if sent == 0 {
+        // The counter lags the first chunk, but no chunk is sent before the learner exists.
+        if sent == 0 && segment.learners.is_empty() {
             begun = asked;
         }
         if sent >= COPIED * CHUNK_BYTES {

@@ -49,7 +49,7 @@ pub(crate) fn is_possible(tools: &[&str]) -> bool {
 }
 
 impl Host {
-    fn spec() -> ClusterSpec {
+    pub(crate) fn spec() -> ClusterSpec {
         ClusterSpec {
             metas: 1,
             chunkservers: 3,
@@ -62,7 +62,7 @@ impl Host {
         Self::with(Self::spec())
     }
 
-    fn with(spec: ClusterSpec) -> Self {
+    pub(crate) fn with(spec: ClusterSpec) -> Self {
         let cluster = Cluster::start(spec).expect("the cluster starts");
         isolate_mounts(cluster.directory()).expect("a mount namespace");
         // The record of mounts is the whole machine's otherwise.
@@ -91,7 +91,7 @@ impl Host {
         self.run(line).expect_code(0)
     }
 
-    fn create(&self, name: &str, mib: u64) {
+    pub(crate) fn create(&self, name: &str, mib: u64) {
         self.cluster.create_volume(name, mib << 20, 3, Durability::Flush).expect("created");
     }
 
@@ -109,17 +109,17 @@ impl Host {
     }
 
     /// Waits until both processes run and the server is serving.
-    fn serving(&self) -> Value {
+    pub(crate) fn serving(&self) -> Value {
         self.await_device("both processes", |d| d["state"] == "serving" && d["keeperPid"].is_u64())
     }
 
     /// Kills the process in the field `role`, and waits for its replacement to start.
-    fn kill(&self, device: &Value, role: &str) {
+    pub(crate) fn kill(&self, device: &Value, role: &str) {
         signal(&device[role], Signal::KILL);
         self.await_device("a new process", |new| new[role].is_u64() && new[role] != device[role]);
     }
 
-    fn await_finding(&self, code: &str, is_wanted: bool) {
+    pub(crate) fn await_finding(&self, code: &str, is_wanted: bool) {
         let found = wait_until(code, LIMIT, || {
             let printed = self.run("health").stdout;
             if printed.contains(code) == is_wanted { Ok(()) } else { Err(printed) }
@@ -127,7 +127,7 @@ impl Host {
         found.unwrap();
     }
 
-    fn shell(&self) -> Shell {
+    pub(crate) fn shell(&self) -> Shell {
         let mut shell = Shell::new(self.cluster.directory());
         shell.set("TIDEWATER_ENDPOINT", self.cluster.endpoints().join(","));
         shell
@@ -152,7 +152,7 @@ impl Drop for Host {
     }
 }
 
-fn text(value: &Value) -> &str {
+pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
@@ -161,7 +161,7 @@ fn signal(pid: &Value, signal: Signal) {
     kill_process(pid, signal).expect("signalled");
 }
 
-fn size_of_file_system(directory: &str) -> u64 {
+pub(crate) fn size_of_file_system(directory: &str) -> u64 {
     let found = rustix::fs::statvfs(directory).expect("mounted");
     found.f_blocks * found.f_frsize
 }
@@ -209,7 +209,7 @@ impl Drop for Stop<'_> {
 }
 
 /// Whether this kernel's FUSE can change servers. If not, the mount has warned.
-fn can_hand_over(mounted: &Ran) -> bool {
+pub(crate) fn can_hand_over(mounted: &Ran) -> bool {
     let has_warned = mounted.stderr.contains("Linux 6.9");
     if has_warned {
         tidewater_proto::testing::skip_on_this_kernel(&mounted.stderr);

@@ -125,7 +125,8 @@ fn a_cluster_restored_from_a_backup_continues_with_all_that_was_acknowledged_sin
         restore.run(&text);
     }
     scene.cluster.restart(scene.gateway).expect("attached again");
-    let mut nbd = scene.nbd();
+    scene.nbd().flush().expect_err("the backup cannot show that nobody else has written since");
+    let mut nbd = scene.restarted_nbd();
     check(&mut nbd, &acked);
     write(&mut nbd, &mut acked, 0..SEGMENTS, 6);
     check(&mut nbd, &acked);

@@ -95,6 +95,15 @@ impl Scene {
         NbdClient::connect(self.server(), VOLUME, IO_LIMIT).expect("accepts")
     }
 
+    /// Connects as a client that has restarted after the error which a gateway gives to one that it has cut off.
+    pub(crate) fn restarted_nbd(&self) -> NbdClient {
+        let connect = || {
+            let mut nbd = self.nbd();
+            nbd.flush().map(|()| nbd).map_err(|error| error.to_string())
+        };
+        wait_until("the gateway to forget the client", IO_LIMIT, connect).expect("served")
+    }
+
     pub(crate) fn await_full_redundancy(&mut self) {
         self.cluster
             .await_full_redundancy(self.volume, HEAL_LIMIT)

@@ -71,6 +71,7 @@ impl Shell {
             File::options().create(true).append(true).open(self.log()).expect("log file opens");
         let mut shell = command("bash", &["-euo", "pipefail", "-c", text]);
         shell.env("PATH", format!("{own}:{path}:/usr/sbin:/sbin")).current_dir(&self.directory);
+        shell.env("STATE_DIRECTORY", self.directory.join("state"));
         shell.envs(self.variables.iter().map(|(name, value)| (name, value)));
         shell.stdout(log.try_clone().expect("copied")).stderr(log);
         shell

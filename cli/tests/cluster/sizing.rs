@@ -197,6 +197,12 @@ fn exports_on_separate_threads_share_connections_and_are_fenced_and_closed_alone
     assert!(EXPORTS.iter().all(|name| attachments(&cluster, name).is_empty()));
     cluster.restart(Daemon::Chunkserver(0)).expect("restarts");
     cluster.restart(gateway).expect("starts");
+    // This process was cut off from the fenced export, so it must see an error before it starts anew.
+    let mut stale = connect(&cluster, gateway, "b");
+    stale.flush().expect_err("stale");
+    stale.disconnect().expect("closed");
+    let is_served = || connect(&cluster, gateway, "b").flush().map_err(|error| error.to_string());
+    wait_until("the gateway to forget the client", IO_LIMIT, is_served).expect("served");
     for (name, offset, byte) in [("a", 8192, 7), ("b", 4096, 69), ("c", 8192, 8)] {
         assert_block(&mut connect(&cluster, gateway, name), offset, byte);
     }

@@ -7,7 +7,7 @@ use std::{
         linux::net::SocketAddrExt as _,
         unix::{
             ffi::OsStrExt as _,
-            fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _},
+            fs::{MetadataExt as _, OpenOptionsExt as _},
             net::{SocketAddr, UnixStream},
         },
     },
@@ -18,6 +18,7 @@ use std::{
 };
 
 use rustix::{
+    fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx},
     mount::UnmountFlags,
     process::{Pid, Signal},
 };
@@ -158,6 +159,7 @@ impl Mount {
         } else {
             // A paused server would not replace its keeper.
             drop(self.signal(Role::Server, Signal::CONT));
+            let _lock = self.await_resize(timeout)?;
             for role in [Role::Keeper, Role::Server] {
                 // The other process must hold the connection when this one is killed.
                 if !wait_until(timeout, || {
@@ -195,6 +197,39 @@ impl Mount {
     /// The owner of the attachment, if the request named one.
     pub fn holder(&self) -> Option<&Holder> {
         self.record.holder.as_ref()
+    }
+
+    /// Waits until the NBD driver is not resizing the device, and keeps it so until the result is dropped.
+    fn await_resize(&self, timeout: Duration) -> Result<Option<File>> {
+        let Some(index) = self.record.target.source.nbd.filter(|_| self.device.is_some()) else {
+            return Ok(None);
+        };
+        let mut lock = None;
+        wait_until(timeout, || {
+            lock = nbd::lock_size(index);
+            lock.is_some()
+        });
+        let why = "the kernel is resizing the device, and would hang; try again when its I/O has finished";
+        lock.map(Some).ok_or(Error::CannotRestart(why))
+    }
+
+    /// Waits until the mount or the device has ended, through any number of restarts, and returns its server's
+    /// result. Whenever `should_end` returns true, the server is asked to unmount or detach it.
+    pub fn wait(&self, mut should_end: impl FnMut() -> bool) -> Result<()> {
+        let (result, mut is_asked) = (self.entry.open(file::RESULT)?, false);
+        while self.entry.is_running() {
+            is_asked |= should_end();
+            // A server that is still starting would die of the signal.
+            if is_asked && self.entry.process(Role::Server).is_some_and(|server| server.is_ready) {
+                is_asked = self.signal(Role::Server, Signal::TERM).is_err();
+            }
+            thread::sleep(10 * POLL);
+        }
+        match io::read_to_string(result)?.trim() {
+            CLOSED => Ok(()),
+            "" => Err(Error::ServerDied),
+            text => Err(Error::NotClosed(text.to_owned())),
+        }
     }
 
     fn signal(&self, role: Role, signal: Signal) -> Result<Pid> {
@@ -256,6 +291,7 @@ impl Mount {
     /// Ends the processes without waiting for the cluster, which fails all waiting I/O, and releases the mount or the
     /// device as soon as it is unused. Unsynced writes are lost, and the volume stays attached.
     pub fn abort(&self, timeout: Duration) -> Result<()> {
+        let _lock = self.await_resize(timeout)?;
         self.entry.write(file::STOPPED, "")?;
         let has_ended = wait_until(timeout, || {
             for role in Role::BOTH {
@@ -345,10 +381,12 @@ pub(crate) fn release(Target { source, usage }: &Target) -> Result<()> {
 /// A process that has the block device with this number open.
 fn opener(number: u64) -> Option<u32> {
     let is_device = |descriptor: fs::DirEntry| {
-        // Other files may be on file systems that hang.
-        let path = fs::read_link(descriptor.path()).ok().filter(|path| path.starts_with("/dev"));
-        let found = path.and_then(|path| path.metadata().ok());
-        found.is_some_and(|found| found.file_type().is_block_device() && found.rdev() == number)
+        // This follows the link to the open file, whatever its path. Cached attributes cannot hang on a dead server.
+        let found = statx(CWD, descriptor.path(), AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
+        found.is_ok_and(|found| {
+            FileType::from_raw_mode(found.stx_mode.into()) == FileType::BlockDevice
+                && makedev(found.stx_rdev_major, found.stx_rdev_minor) == number
+        })
     };
     fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
         let pid = process.file_name().to_str()?.parse().ok()?;

@@ -2,8 +2,8 @@
 
 use std::{fs::File, io, os::fd::OwnedFd, path::Path, process::Stdio, sync::Arc, time::Duration};
 
-use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Volume};
-use tidewater_proto::geometry::BLOCK_BYTES;
+use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Io, IoDone, Volume};
+use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
 use tokio::sync::Notify;
 
 use crate::{
@@ -129,7 +129,7 @@ impl Exports {
     pub(crate) async fn resize(&self, index: usize, size: u64) -> io::Result<()> {
         match &self.fuse {
             Some(fuse) => fuse.resized(index, size),
-            None => self.devices[index].resize(size).await,
+            None => self.devices[index].resize(size, &self.disks[index]).await,
         }
     }
 
@@ -159,11 +159,17 @@ pub(crate) async fn prepare(
     let formatted = format_if_blank(volume, directory, options).await?;
     let (info, head) = (volume.info(), volume.read_at(0, BLOCK_BYTES as u32).await?);
     let found = Superblock::parse(&head);
+    let is_smaller = !info.read_only && found.is_some_and(|found| !found.fills(info.size_bytes));
+    let can_grow = match found.filter(|_| is_smaller) {
+        Some(found) => has_missed_a_resize(volume, found).await?,
+        None => false,
+    };
     let usage = Usage {
         directory: Some(directory.to_path_buf()),
         kind: found.map(|found| found.kind),
         formatted,
-        can_grow: !info.read_only && found.is_some_and(|found| found.can_grow_to(info.size_bytes)),
+        can_grow,
+        keeps_size: is_smaller && !can_grow,
         read_only: info.read_only,
         options: options.mount_options.clone(),
     };
@@ -183,6 +189,31 @@ pub(crate) async fn prepare(
     // The next device may get the same index.
     writable.devices.iter_mut().for_each(nbd::Device::dismiss_guard);
     Ok((disk, usage))
+}
+
+/// Whether a file system that is smaller than its volume has filled it at an earlier size. If those sizes are not
+/// known, it counts as having done so unless data is stored behind it.
+async fn has_missed_a_resize(volume: &Volume, found: Superblock) -> Result<bool> {
+    if !volume.sizes().is_empty() {
+        return Ok(volume
+            .sizes()
+            .iter()
+            .any(|&size| size >= found.size_bytes && found.fills(size)));
+    }
+    let (mut offset, end) =
+        (found.size_bytes.next_multiple_of(CHUNK_BYTES), volume.info().size_bytes);
+    while offset < end {
+        let IoDone::Extents(runs) =
+            volume.submit(Io::Extents { offset, len: end - offset }).await?
+        else {
+            return Ok(false);
+        };
+        if runs.iter().any(|run| run.data) {
+            return Ok(false);
+        }
+        offset += runs.iter().map(|run| run.len).sum::<u64>();
+    }
+    Ok(true)
 }
 
 /// Creates a file system if the volume needs one and the options allow it. Returns whether it did.

@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// ext4 leaves out a last block group that is too small for its own metadata, so a smaller gap may be permanent.
-const GAP_BYTES_MIN: u64 = 8 << 20;
+/// Both file systems leave out a last group that is too small, so a smaller gap may be permanent.
+const EXT4_GAP_BYTES: u64 = 8 << 20;
+const XFS_GAP_BYTES: u64 = 16 << 20;
 const EXT4_NEEDS_RECOVERY: u32 = 0x4;
 const EXT4_HAS_ERRORS: u32 = 0x2;
 const EXT4_64_BIT: u32 = 0x80;
@@ -59,8 +60,10 @@ impl Superblock {
         })
     }
 
-    pub(crate) fn can_grow_to(self, device_bytes: u64) -> bool {
-        device_bytes.saturating_sub(self.size_bytes) >= GAP_BYTES_MIN
+    /// Whether the file system is as large as a device of this size allows.
+    pub(crate) fn fills(self, device_bytes: u64) -> bool {
+        let gap = if self.kind == FileSystem::Xfs { XFS_GAP_BYTES } else { EXT4_GAP_BYTES };
+        device_bytes.saturating_sub(self.size_bytes) < gap
     }
 }
 

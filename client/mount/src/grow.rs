@@ -81,8 +81,8 @@ pub(crate) fn run(target: &Target, namespaces_of: Option<u32>) -> Result<()> {
     if let Some(view) = loop_device::find_view(&device).filter(|_| usage.directory.is_none()) {
         loop_device::resize(&File::open(view)?).context("resize the read-only device")?;
     }
-    let (Some(directory), Some(kind), false) = (&usage.directory, usage.kind, usage.read_only)
-    else {
+    let is_fixed = usage.read_only || usage.keeps_size;
+    let (Some(directory), Some(kind), false) = (&usage.directory, usage.kind, is_fixed) else {
         return Ok(());
     };
     if let Some(pid) = namespaces_of.and_then(|pid| Pid::from_raw(pid.cast_signed())) {

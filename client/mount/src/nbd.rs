@@ -9,7 +9,7 @@ use std::{
     os::unix::{fs::OpenOptionsExt as _, net::UnixStream as StdStream},
     path::{Path, PathBuf},
     process::{Child, Stdio},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::{Buf as _, BufMut as _};
@@ -39,6 +39,16 @@ const POLL: Duration = Duration::from_millis(20);
 /// The driver repeats a request that was sent on a dead connection only when this timer fires. It also logs each
 /// request that is still waiting then, so the period cannot be much shorter.
 const RETRY_MS: &str = "1500";
+
+/// A resize waits this long for a moment without requests, then for one without old requests, and then fails.
+const IDLE_WAIT: Duration = Duration::from_secs(1);
+const STALL_MAX: Duration = Duration::from_millis(250);
+const RESIZE_WAIT: Duration = Duration::from_secs(10);
+
+/// Takes the lock that a resize holds, unless one is under way. A server must be killed only under this lock.
+pub(crate) fn lock_size(index: u32) -> Option<File> {
+    File::open(format!("/sys/block/nbd{index}")).ok().filter(|lock| lock.try_lock().is_ok())
+}
 
 pub(crate) fn path(index: u32) -> PathBuf {
     format!("/dev/nbd{index}").into()
@@ -107,9 +117,22 @@ impl Device {
         }
     }
 
-    pub(crate) async fn resize(&self, size: u64) -> io::Result<()> {
-        let (index, name) = (self.index, self.name.clone());
-        blocking(move || netlink::resize(index, &name, size)).await
+    /// Newer kernels, such as Linux 6.12, wait for the requests in flight while they hold the driver's locks. If this
+    /// process died then, no other could connect to answer them. So a resize starts only while no request is waiting.
+    pub(crate) async fn resize(&self, size: u64, disk: &Disk) -> io::Result<()> {
+        let (index, name, began) = (self.index, self.name.clone(), Instant::now());
+        let lock = loop {
+            let stall_max = if began.elapsed() < IDLE_WAIT { Duration::ZERO } else { STALL_MAX };
+            if disk.stall() <= stall_max
+                && let Some(lock) = lock_size(index)
+            {
+                break lock;
+            } else if began.elapsed() >= RESIZE_WAIT {
+                return Err(io::Error::other("requests are waiting for the cluster or a limit"));
+            }
+            sleep(POLL).await;
+        };
+        blocking(move || netlink::resize(index, &name, size).map(|()| drop(lock))).await
     }
 
     pub(crate) async fn disconnected(&self) {

@@ -141,7 +141,7 @@ fn open_options(
     let options = if let Some(threads) = threads { options.threads(threads) } else { options };
     let state = Arc::new(entry.open(file::ATTACHMENT)?);
     // An outage must stall I/O instead of failing it, or the file system would shut down.
-    Ok(options.take_over_own().io_timeout(Duration::MAX).resumable(state))
+    Ok(options.take_over_own().failing_after_loss().io_timeout(Duration::MAX).resumable(state))
 }
 
 fn stop_signals() -> io::Result<[Signal; 2]> {
@@ -226,6 +226,7 @@ impl Server {
         };
         let instance =
             directory.as_ref().map_or("device".into(), |path| path.display().to_string());
+        let instance = instance.replace(char::is_control, "?");
         let pace = if shared.is_some() { Pace::SHARED } else { Pace::PROMPT };
         let open = open_options(
             &entry,
@@ -235,6 +236,8 @@ impl Server {
             request.threads,
             pace,
         )?;
+        // A file system caches its metadata, which a writer would make stale.
+        let open = if directory.is_some() { open.excluding_writers() } else { open };
         let open = if request.take_over { open.take_over() } else { open };
         let volume = cluster.volume(&request.volume).open(open).await;
         let volume = volume.inspect_err(|_| entry.remove())?;

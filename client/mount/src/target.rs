@@ -50,6 +50,7 @@ impl Source {
 
 /// What to do with a served volume.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "stored, so it only gains fields")]
 pub(crate) struct Usage {
     /// The mount point, or `None` for a raw device.
     pub(crate) directory: Option<PathBuf>,
@@ -57,8 +58,11 @@ pub(crate) struct Usage {
     pub(crate) kind: Option<FileSystem>,
     /// Whether the file system has just been created.
     pub(crate) formatted: bool,
-    /// Whether the file system is smaller than the volume.
+    /// Whether the file system has missed a resize of the volume.
     pub(crate) can_grow: bool,
+    /// Whether the file system was made smaller than its volume, which may hold other data behind it.
+    #[serde(default)]
+    pub(crate) keeps_size: bool,
     pub(crate) read_only: bool,
     pub(crate) options: Option<String>,
 }

@@ -170,6 +170,7 @@ impl Active {
                 .topology(report.topology.clone().unwrap_or_default())
                 .io_timeout(Duration::MAX)
                 .take_over_own()
+                .failing_after_loss()
                 .adopting(request.clone(), self.tenure.generation.closed.clone());
             let name = name.clone();
             async move {

@@ -45,10 +45,10 @@ pub struct ExportConfig {
 /// Selects which conflicting attachments to fence when opening a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TakeOver {
-    /// Fail if there is a conflicting attachment.
+    /// Fail if there is a conflicting attachment, except one that the gateway has [recorded](super::Gateway::state_directory) as its own.
     #[default]
     Never,
-    /// Fence only an earlier run of the same program instance on this host.
+    /// Fence only an earlier run of the same program instance on this host; see [`Open::take_over_own`](crate::Open::take_over_own).
     Own,
     /// Fence any conflicting attachment.
     Any,

@@ -21,8 +21,10 @@ use tokio_util::sync::CancellationToken;
 use super::{
     access::Access,
     export::{Answer, Export, errno},
+    ledger::{Ticket, Visitor},
     metrics::{GatewayMetrics, OpenSession},
     on_demand::Catalog,
+    roster::Arrival,
     server::Server,
     starttls::Greeted,
     transport::ClientSocket,
@@ -30,7 +32,7 @@ use super::{
 use crate::{
     device::LocalBlockDevice,
     error::Kind,
-    nbd::{Close, Command, Request, Session, Step, handshake},
+    nbd::{Close, Command, Errno, Request, Session, Step, handshake},
     offload::Offload,
     socket::Outbox,
 };
@@ -59,6 +61,9 @@ const CLOSE_DETECTION_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for completing requests and sending their replies when a connection closes.
 const GRACE: Duration = Duration::from_secs(5);
 
+const STALE: &str =
+    "the volume may have changed while this client was disconnected; restart the client";
+
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Ended {
@@ -72,12 +77,38 @@ pub(crate) enum Ended {
     Withdrawn,
     #[error("the client's certificate no longer grants the volume")]
     GrantLost,
+    #[error("the export has another client")]
+    Refused,
     #[error("connection continues on its export's event loop")]
     Moving,
     #[error("gateway is stopping")]
     Stopping,
     #[error("connection failed: {0}")]
     Io(#[from] io::Error),
+}
+
+impl Ended {
+    /// Whether the client closed the connection itself.
+    fn is_by_client(&self) -> bool {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        matches!(self, Self::Closed(_) | Self::Left)
+            || matches!(self, Self::Io(e) if matches!(e.kind(), BrokenPipe | ConnectionReset | UnexpectedEof))
+    }
+}
+
+/// A connection's entry in the gateway's ledger. It stays on the first event loop.
+struct Visit {
+    visitor: Visitor,
+    /// Set once the client has chosen an export.
+    ticket: Option<Ticket>,
+    /// Whether a request of a stale client has failed.
+    has_failed: bool,
+}
+
+impl Visit {
+    fn is_stale(&self) -> bool {
+        self.ticket.as_ref().is_some_and(|ticket| ticket.arrival == Arrival::Stale)
+    }
 }
 
 /// The state of a client connection that does not depend on an event loop.
@@ -117,6 +148,7 @@ struct Connection<D, F> {
     /// The exports offered in the handshake. Emptied once the client has chosen.
     offered: Vec<Rc<Export<D>>>,
     catalog: Option<Catalog<D>>,
+    visit: Option<Visit>,
     export: Option<(Rc<Export<D>>, OpenSession)>,
     execute: fn(Rc<Export<D>>, Request) -> F,
     running: FuturesUnordered<F>,
@@ -159,8 +191,15 @@ pub(super) async fn serve<D: LocalBlockDevice>(
 ) -> Ended {
     let caller = greeted.as_ref().map_or(Caller::Trusted, |greeted| greeted.caller.clone());
     let access = Access::of(caller, server.names.clone()).await;
+    let visitor = match server.ledger.clone() {
+        Some(ledger) => match socket.peer().await {
+            Some(peer) => Some(Visitor { ledger, peer }),
+            None => return Ended::Left,
+        },
+        None => None,
+    };
     let (mut session, offered) = server.session(&access);
-    let catalog = server.catalog(&access, &offered);
+    let catalog = server.catalog(&access, &offered, visitor.as_ref());
     if catalog.is_some() {
         session.resolve_on_demand();
     }
@@ -172,10 +211,23 @@ pub(super) async fn serve<D: LocalBlockDevice>(
     let client = Client { socket, session, out: Outbox::default(), heard, access };
     let mut connection = Connection::new(client, metrics, execute::<D>);
     (connection.offered, connection.catalog) = (offered, catalog);
-    match connection.run(&stop).await {
-        Ok(Ended::Moving) => connection.move_home(stop).await,
+    connection.visit = visitor.map(|visitor| Visit { visitor, ticket: None, has_failed: false });
+    let outcome = connection.run(&stop).await;
+    let visit = connection.visit.take();
+    let export = connection.export.as_ref().map(|(export, _)| Rc::clone(export));
+    let requests = || export.as_ref().map(|export| export.counters().requests());
+    let before = requests();
+    let ended = match outcome {
+        Ok(Ended::Moving) => connection.move_home(stop.clone()).await,
         outcome => connection.end(outcome).await,
+    };
+    if let Some(Visit { visitor, ticket: Some(ticket), has_failed }) = visit {
+        // During a shutdown, the end of the input may be the client's answer to it.
+        let has_closed =
+            matches!(ended, Ended::Closed(_)) || ended.is_by_client() && !stop.is_cancelled();
+        visitor.depart(&ticket, has_closed, has_failed || requests() != before);
     }
+    ended
 }
 
 impl<D, F> Connection<D, F>
@@ -198,6 +250,7 @@ where
             access,
             offered: Vec::new(),
             catalog: None,
+            visit: None,
             export: None,
             execute,
             running: FuturesUnordered::new(),
@@ -296,6 +349,7 @@ where
                 Next::Close(why) => return Ok(Ended::Closed(why)),
                 Next::Withdrawn => return Ok(Ended::Withdrawn),
                 Next::GrantLost => return Ok(Ended::GrantLost),
+                Next::Refused => return Ok(Ended::Refused),
             };
             if let Some((export, _)) = self.export.as_ref().filter(|_| withdrawn.is_terminated()) {
                 withdrawn.set(export.disconnected().clone().cancelled_owned().fuse());
@@ -335,7 +389,7 @@ where
                 () = &mut stopped => return Ok(Ended::Stopping),
                 () = &mut withdrawn => return Ok(Ended::Withdrawn),
                 () = &mut lost => return Ok(Ended::GrantLost),
-                () = &mut undecided, if self.export.is_none() => return Ok(Ended::HandshakeTimeout),
+                () = &mut undecided, if self.export.is_none() && !self.visit.as_ref().is_some_and(Visit::is_stale) => return Ok(Ended::HandshakeTimeout),
             }
         }
     }
@@ -379,6 +433,17 @@ where
                     if !self.access.allows(&export) {
                         return Next::GrantLost;
                     }
+                    if let Some(visit) = &mut self.visit {
+                        if visit.visitor.refusal(&export).is_some() {
+                            return Next::Refused;
+                        }
+                        visit.ticket = Some(visit.visitor.arrive(&export));
+                        if visit.is_stale() {
+                            let (export, client) = (export.name(), visit.visitor.peer);
+                            tracing::warn!(export, %client, "{STALE}");
+                            continue;
+                        }
+                    }
                     let (session, moves) =
                         (OpenSession::new(export.counters()), export.home().is_some());
                     self.export = Some((export, session));
@@ -395,6 +460,12 @@ where
     }
 
     fn start(&mut self, request: Request) {
+        if let Some(visit) = self.visit.as_mut().filter(|visit| visit.is_stale()) {
+            visit.has_failed = true;
+            self.session.finish(request.cost_bytes);
+            let replies = self.session.replies();
+            return self.out.put(|head| replies.put_error(head, request.cookie, Errno::Io, STALE));
+        }
         let opened = self.export.as_ref();
         let on = Rc::clone(&opened.expect("a request comes after an export was opened").0);
         // Clients issue one flush at a time, so a new flush shows that the previous result was read.
@@ -492,6 +563,7 @@ enum Next {
     Close(Close),
     Withdrawn,
     GrantLost,
+    Refused,
 }
 
 fn is_loss(finished: &Finished) -> bool {

@@ -19,6 +19,7 @@ use super::{
     ExportConfig,
     export::Export,
     loops::{Assignment, Loops, Remote},
+    roster::Contents,
 };
 use crate::{
     device::{DeviceInfo, Io, IoDone, LocalBlockDevice},
@@ -45,6 +46,8 @@ struct SessionView {
     info: DeviceInfo,
     size_bytes: Arc<AtomicU64>,
     fenced: Arc<AtomicBool>,
+    loss: Arc<AtomicBool>,
+    contents: Contents,
 }
 
 /// Attaches the volume of `config` on one of `loops`, and returns the export to offer.
@@ -60,9 +63,16 @@ pub(super) async fn open(
         let volume = LocalVolume::open(&endpoints, &own_config.volume, &options, own_stats).await?;
         let (id, info) = (volume.id(), volume.info());
         let (size_bytes, fenced) = (volume.size_bytes(), volume.fenced());
+        let ((cluster, attached), loss) = (volume.attached(), volume.loss());
+        let is_exclusive = own_config.mode == Mode::Exclusive && !info.read_only;
+        let tenure = if is_exclusive { attached.tenure } else { 0 };
+        let contents = Contents { cluster: cluster.to_owned(), volume: id.0, tenure };
         let export = export_of(&own_config, volume).of_volume(id);
         let (link, home) = (export.link(), Remote::here(Rc::new(export)));
-        Ok::<_, OpenError>((SessionView { home, id, info, size_bytes, fenced }, link))
+        Ok::<_, OpenError>((
+            SessionView { home, id, info, size_bytes, fenced, loss, contents },
+            link,
+        ))
     });
     let (session, link) = attached.await.ok_or(OpenError::Thread)??;
     let (home, id) = (session.home.clone(), session.id);
@@ -91,15 +101,26 @@ impl Hosted {
         self.session.fenced.load(Ordering::Relaxed)
     }
 
+    /// Whether a flush has found that acknowledged writes were lost.
+    pub(super) fn has_lost_writes(&self) -> bool {
+        self.session.loss.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn contents(&self) -> &Contents {
+        &self.session.contents
+    }
+
     /// See [`LocalVolume::check_attachment`].
     pub(super) async fn check_attachment(&self) {
         let home = &self.session.home;
         home.call(|export| async move { export.device().check_attachment().await }).await;
     }
 
-    /// See [`LocalVolume::close`].
-    pub(super) async fn close(&self) -> Result<(), CloseError> {
-        let closed = self.session.home.call(|export| async move { export.device().close().await });
+    /// See [`LocalVolume::close`], or [`LocalVolume::leave`] if it `keeps` the attachment.
+    pub(super) async fn close(&self, keeps: bool) -> Result<(), CloseError> {
+        let closed = self.session.home.call(move |export| async move {
+            if keeps { export.device().leave().await } else { export.device().close().await }
+        });
         closed.await.unwrap_or_else(|| Err(CloseError::Flush(gone(0, 0))))
     }
 

@@ -52,6 +52,11 @@ pub(crate) struct ExportCounters {
 }
 
 impl ExportCounters {
+    /// The number of requests that have finished.
+    pub(crate) fn requests(&self) -> u64 {
+        self.requests.load(Ordering::Relaxed)
+    }
+
     /// Whether the export has neither clients nor requests in flight.
     pub(crate) fn is_idle(&self) -> bool {
         // A session counts its requests before it closes, so `sessions` must be read first.

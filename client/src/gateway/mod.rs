@@ -10,16 +10,19 @@ mod config;
 mod connection;
 mod export;
 mod hosted;
+mod ledger;
 mod loops;
 mod metrics;
 mod on_demand;
 mod opening;
+mod peer;
 mod range_lock;
+mod roster;
 mod server;
 mod starttls;
 mod transport;
 
-use std::{error::Error, future::Future, num::NonZeroUsize, rc::Rc, sync::Arc, time::Duration};
+use std::{future::Future, num::NonZeroUsize, path::PathBuf, rc::Rc, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tidewater_proto::{grants::VolumeNames, meta_client::MetaClient, tls};
@@ -35,7 +38,7 @@ pub use export::Export;
 pub use metrics::GatewayMetrics;
 pub use server::{ListenError, Listeners, Server};
 
-use self::{hosted::Hosted, loops::Loops, opening::Exports};
+use self::{hosted::Hosted, ledger::Ledger, loops::Loops, opening::Exports};
 use crate::{
     open::Open,
     session::{CloseError, OpenError},
@@ -95,6 +98,8 @@ pub struct Gateway {
     template: Option<ExportConfig>,
     threads: NonZeroUsize,
     volume_threads: Option<NonZeroUsize>,
+    state_directory: Option<PathBuf>,
+    has_client_limit: bool,
 }
 
 /// Runs a gateway until `shutdown` resolves.
@@ -154,7 +159,35 @@ impl Gateway {
         }
         let (metrics, listeners, more, reloads) = Default::default();
         let (threads, volume_threads) = (NonZeroUsize::MIN, None);
-        Ok(Self { config, metrics, listeners, more, reloads, template, threads, volume_threads })
+        let (state_directory, has_client_limit) = (None, false);
+        Ok(Self {
+            config,
+            metrics,
+            listeners,
+            more,
+            reloads,
+            template,
+            threads,
+            volume_threads,
+            state_directory,
+            has_client_limit,
+        })
+    }
+
+    /// Records the attachments and their clients in `directory`, which belongs to this gateway alone.
+    ///
+    /// After a restart, the gateway then takes its attachments back whatever the take-over policy, and fails the
+    /// requests of a client that reconnects to changed contents. An on-demand volume with clients stays attached while
+    /// the gateway is stopped.
+    #[must_use]
+    pub fn state_directory(self, directory: impl Into<PathBuf>) -> Self {
+        Self { state_directory: Some(directory.into()), ..self }
+    }
+
+    /// Limits each exclusive export to one client, which may use several connections.
+    #[must_use]
+    pub fn one_client(self) -> Self {
+        Self { has_client_limit: true, ..self }
     }
 
     /// Adds the exports received from `more` while the gateway runs. Duplicate names are ignored.
@@ -239,10 +272,12 @@ impl Gateway {
         let (demand, demands) = mpsc::channel(1);
         server.demands = self.template.is_some().then_some(demand);
         server.names = self.follow_names();
+        let ledger = Rc::new(Ledger::new(self.state_directory.clone(), self.has_client_limit));
+        server.ledger = Some(Rc::clone(&ledger));
         let server = Rc::new(server);
         tokio::pin!(shutdown);
         let loops = Loops::new(self.threads);
-        let mut exports = Exports::of(&self, &loops, &server, &stop);
+        let mut exports = Exports::of(&self, &loops, &server, &ledger, &stop);
         tokio::select! {
             first = exports.first() => first?,
             () = &mut shutdown => {
@@ -274,7 +309,8 @@ impl Gateway {
             () = late => {}
         }
         // The next attachment fences any requests that are still in flight.
-        let attached = exports.attached();
+        let mut attached = exports.attached();
+        attached.retain(|export| !exports.keeps(export));
         let detached = join_all(attached.iter().map(|export| export.device().detach()));
         drop(timeout(DETACH_MAX, detached).await);
         Err(GatewayError::Unanswered)
@@ -293,6 +329,7 @@ impl Gateway {
     async fn open(
         &self,
         loops: &Loops,
+        ledger: &Ledger,
         export: &ExportConfig,
         stop: &CancellationToken,
     ) -> Result<Export<Hosted>, GatewayError> {
@@ -303,36 +340,18 @@ impl Gateway {
             open = open.io_timeout(io_timeout);
         }
         open.threads = self.volume_threads;
+        let (contents, was_held) = ledger.past(export.name());
+        (open.tenure, open.keeps_loss) = (Some(contents.tenure), true);
         open = match export.take_over {
-            TakeOver::Never => open,
-            TakeOver::Own => open.take_over_own(),
+            TakeOver::Never if !was_held => open,
+            TakeOver::Never | TakeOver::Own => open.take_over_own(),
             TakeOver::Any => open.take_over(),
         };
         let opened = hosted::open(loops, self.config.endpoints.clone(), export, open).await?;
+        ledger.change(export.name(), |roster| roster.attached(opened.device().contents().clone()));
         let stats = Arc::clone(opened.device().stats());
         self.metrics.add_volume(&export.volume, &export.program, stats);
         tracing::info!(export = export.name(), volume = %export.volume, "exported");
         Ok(opened)
     }
-}
-
-async fn close_all(exports: &[Rc<Export<Hosted>>]) -> Result<(), GatewayError> {
-    let mut failed = None;
-    for export in exports {
-        let name = export.name().to_owned();
-        match export.device().close().await {
-            Ok(()) => {}
-            Err(error @ CloseError::Detach(_)) => {
-                tracing::warn!(
-                    export = name,
-                    error = &error as &dyn Error,
-                    "detach failed; the volume remains attached"
-                );
-            }
-            Err(source @ CloseError::Flush(_)) => {
-                failed = Some(GatewayError::Close { name, source });
-            }
-        }
-    }
-    failed.map_or(Ok(()), Err)
 }

@@ -1,11 +1,21 @@
-//! Lets a connection ask for volumes that are not configured as exports.
+//! Looks up the exports that a handshake asks for, which may attach a volume or refuse a second client.
 
-use std::rc::Rc;
+use std::{
+    rc::{Rc, Weak},
+    time::Duration,
+};
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{Instant, sleep},
+};
 
-use super::{Export, access::Access};
+use super::{Export, access::Access, ledger::Visitor, metrics::OpenSession};
 use crate::nbd::{ExportInfo, Lookup};
+
+/// Time for the connection of a client that has just exited to end, before its successor is refused.
+const HANDOVER_TIME: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(20);
 
 /// Receives a result, or the reason for a refusal, which is sent to the NBD client.
 pub(super) type Reply<T> = oneshot::Sender<Result<T, String>>;
@@ -18,12 +28,15 @@ pub(super) enum Demand<D> {
     Names(Reply<Vec<String>>),
 }
 
-/// One connection's access to on-demand exports.
+/// One connection's access to the exports.
 pub(super) struct Catalog<D> {
-    pub(super) demands: mpsc::Sender<Demand<D>>,
+    /// Set if clients may ask for any volume.
+    pub(super) demands: Option<mpsc::Sender<Demand<D>>>,
     pub(super) access: Access,
-    /// The names of the attached exports that the client may use. They can differ from the names of their volumes.
-    pub(super) offered: Vec<String>,
+    /// The attached exports that the client may use. Their names can differ from those of their volumes.
+    pub(super) offered: Vec<Weak<Export<D>>>,
+    pub(super) has_default: bool,
+    pub(super) visitor: Option<Visitor>,
 }
 
 /// The exports that answer one handshake option.
@@ -35,13 +48,37 @@ pub(super) struct Found<D> {
 
 impl<D: crate::device::LocalBlockDevice> Catalog<D> {
     pub(super) async fn find(&self, lookup: Lookup) -> Result<Found<D>, String> {
+        let is_named = lookup != Lookup::All;
+        let found = self.look_up(lookup).await?;
+        if let (Some(visitor), [export], true) = (&self.visitor, &found.exports[..], is_named) {
+            let deadline = Instant::now() + HANDOVER_TIME;
+            // The export must not close meanwhile.
+            let _waiting = OpenSession::new(export.counters());
+            while let Some(why) = visitor.refusal(export) {
+                if Instant::now() >= deadline {
+                    tracing::warn!(client = %visitor.peer, why, "refused a client");
+                    return Err(why);
+                }
+                sleep(POLL).await;
+            }
+        }
+        Ok(found)
+    }
+
+    async fn look_up(&self, lookup: Lookup) -> Result<Found<D>, String> {
+        let mut exports: Vec<_> = self.offered.iter().filter_map(Weak::upgrade).collect();
+        if let Lookup::Named(name) = &lookup {
+            exports.retain(|export| export.name() == name || name.is_empty() && self.has_default);
+        }
         match lookup {
+            _ if self.demands.is_none() => {
+                let infos = exports.iter().map(|export| export.info(self.has_default)).collect();
+                Ok(Found { infos, exports })
+            }
             Lookup::Named(name) if name.is_empty() => {
                 Err("there is no default export; name a volume".to_owned())
             }
-            Lookup::Named(name)
-                if !self.offered.contains(&name) && !self.access.may_demand(&name) =>
-            {
+            Lookup::Named(name) if exports.is_empty() && !self.access.may_demand(&name) => {
                 Err("no such export".to_owned())
             }
             Lookup::Named(name) => {
@@ -66,7 +103,12 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
     async fn ask<T>(&self, demand: impl FnOnce(Reply<T>) -> Demand<D>) -> Result<T, String> {
         let stopping = || "the gateway is stopping".to_owned();
         let (reply, answer) = oneshot::channel();
-        self.demands.send(demand(reply)).await.map_err(|_| stopping())?;
+        self.demands
+            .as_ref()
+            .ok_or_else(stopping)?
+            .send(demand(reply))
+            .await
+            .map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())?
     }
 }

@@ -32,12 +32,19 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Export, ExportConfig, Gateway, GatewayError, Server, TakeOver, close_all,
+    Export, ExportConfig, Gateway, GatewayError, Server, TakeOver,
     hosted::Hosted,
+    ledger::Ledger,
     loops::Loops,
     on_demand::{Demand, Reply},
+    roster::Roster,
 };
-use crate::{cluster::Cluster, device::LocalBlockDevice as _, open::Mode, session::OpenError};
+use crate::{
+    cluster::Cluster,
+    device::LocalBlockDevice as _,
+    open::Mode,
+    session::{CloseError, OpenError},
+};
 
 /// Pause before a volume that could not be attached is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -59,7 +66,7 @@ type Shared = Rc<Export<Hosted>>;
 /// An export that should be offered.
 struct Wanted {
     config: ExportConfig,
-    /// The time of the next attempt to attach it. `None` after it was fenced.
+    /// The time of the next attempt to attach it. `None` after a configured export was fenced.
     due: Option<Instant>,
     /// It was fenced, so it gets one attempt per reload. Retries would seize the volume as soon as its new
     /// holder let go.
@@ -78,6 +85,8 @@ struct Attached {
     /// The volume's name now refers to another volume.
     is_superseded: bool,
     fenced_at: Option<Instant>,
+    /// Whether the ledger knows that the attachment has lost writes.
+    has_lost_writes: bool,
 }
 
 /// The result of background work.
@@ -97,6 +106,7 @@ pub(super) struct Exports<'a> {
     gateway: &'a Gateway,
     loops: &'a Loops,
     server: &'a Server<Hosted>,
+    ledger: &'a Ledger,
     stop: &'a CancellationToken,
     wanted: BTreeMap<String, Wanted>,
     /// Names in the configuration or its latest reload.
@@ -120,11 +130,23 @@ impl<'a> Exports<'a> {
         gateway: &'a Gateway,
         loops: &'a Loops,
         server: &'a Server<Hosted>,
+        ledger: &'a Ledger,
         stop: &'a CancellationToken,
     ) -> Self {
         let (wanted, listed, attached, busy, under_way, lost) = Default::default();
-        let mut exports =
-            Self { gateway, loops, server, stop, wanted, listed, attached, busy, under_way, lost };
+        let mut exports = Self {
+            gateway,
+            loops,
+            server,
+            ledger,
+            stop,
+            wanted,
+            listed,
+            attached,
+            busy,
+            under_way,
+            lost,
+        };
         exports.list(gateway.config.exports.clone());
         exports.reconcile();
         exports
@@ -206,12 +228,27 @@ impl<'a> Exports<'a> {
         self.attached.values().map(|attached| Rc::clone(&attached.export)).collect()
     }
 
-    /// Flushes and detaches all volumes. Call it once the server has stopped.
+    /// Whether the export's attachment stays when it closes, to protect the disk of a client that may reconnect.
+    pub(super) fn keeps(&self, export: &Shared) -> bool {
+        let is_on_demand = self.gateway.template.is_some() && !self.listed.contains(export.name());
+        is_on_demand
+            && (self.ledger.is_durable() || !self.stop.is_cancelled())
+            && !export.device().is_fenced()
+            && self.attached.get(export.name()).is_some_and(|attached| !attached.is_superseded)
+            && self.ledger.is_awaited(export.name())
+    }
+
+    /// Flushes and closes all volumes. Call it once the server has stopped.
     pub(super) async fn close(&mut self) -> Result<(), GatewayError> {
         while let Some(done) = self.under_way.next().await {
             self.finish(done);
         }
-        close_all(&self.attached()).await?;
+        self.note_fences();
+        for export in self.attached() {
+            let keeps = self.keeps(&export);
+            let closed = close(self.gateway, self.ledger, export, keeps).await;
+            self.finish(closed);
+        }
         self.lost.take().map_or(Ok(()), Err)
     }
 
@@ -304,8 +341,6 @@ impl<'a> Exports<'a> {
             self.wanted.remove(removed);
         }
         self.listed = names;
-        // A reload lets clients ask for fenced on-demand exports again.
-        self.wanted.retain(|_, wanted| wanted.last_used.is_none() || !wanted.was_fenced);
         for mut config in configs {
             // A pending export keeps the policy that `retry_config` has left it.
             if let Some(known) = self.wanted.get(config.name())
@@ -351,10 +386,17 @@ impl<'a> Exports<'a> {
                     }
                 }
                 export.show_in(&self.gateway.metrics);
-                let (is_offered, is_superseded, fenced_at) = Default::default();
+                let (is_offered, is_superseded, fenced_at, has_lost_writes) = Default::default();
                 self.attached.insert(
                     name,
-                    Attached { config, export, is_offered, is_superseded, fenced_at },
+                    Attached {
+                        config,
+                        export,
+                        is_offered,
+                        is_superseded,
+                        fenced_at,
+                        has_lost_writes,
+                    },
                 );
             }
             Done::Opened(config, Err(error)) => {
@@ -395,7 +437,11 @@ impl<'a> Exports<'a> {
         let mut causes: Vec<_> = causes.map(ToString::to_string).collect();
         // Some errors already include the text of their source.
         causes.dedup_by(|cause, outer| outer.ends_with(cause.as_str()));
-        refuse(wanted, &causes.join(": "));
+        let why = causes.join(": ");
+        if !wanted.waiting.is_empty() {
+            tracing::warn!(export = config.name(), why, "refused a client");
+        }
+        refuse(wanted, &why);
         if wanted.last_used.is_some() {
             self.wanted.remove(config.name());
         } else if wanted.was_fenced {
@@ -410,6 +456,10 @@ impl<'a> Exports<'a> {
 
     fn note_fences(&mut self) {
         for (name, attached) in &mut self.attached {
+            if attached.export.device().has_lost_writes() && !attached.has_lost_writes {
+                attached.has_lost_writes = true;
+                self.ledger.change(name, Roster::invalidate);
+            }
             // Closing a volume also marks it as fenced.
             let is_new = attached.fenced_at.is_none() && !self.busy.contains(name);
             if is_new && attached.export.device().is_fenced() {
@@ -418,10 +468,14 @@ impl<'a> Exports<'a> {
                     "fenced; withdrawing the export and disconnecting its clients"
                 );
                 attached.fenced_at = Some(Instant::now());
+                self.ledger.change(name, |roster| {
+                    roster.invalidate();
+                    roster.is_held = false;
+                });
                 if let Some(wanted) = self.wanted.get_mut(name) {
                     // If the export was already being replaced, the replacement proceeds.
                     wanted.config.take_over = TakeOver::Never;
-                    if attached.is_offered {
+                    if attached.is_offered && wanted.last_used.is_none() {
                         (wanted.was_fenced, wanted.due) = (true, None);
                     }
                 }
@@ -433,6 +487,7 @@ impl<'a> Exports<'a> {
     fn reconcile(&mut self) {
         self.note_fences();
         let now = Instant::now();
+        let mut unused = Vec::new();
         for (name, attached) in &mut self.attached {
             if self.busy.contains(name) {
                 continue;
@@ -459,16 +514,22 @@ impl<'a> Exports<'a> {
                 // A client that is still in its handshake must not start using the export.
                 export.disconnect();
                 self.busy.insert(name.clone());
-                self.under_way.push(close(self.gateway, export).boxed_local());
+                unused.push(export);
             }
+        }
+        for export in unused {
+            let keeps = self.keeps(&export);
+            self.under_way.push(close(self.gateway, self.ledger, export, keeps).boxed_local());
         }
         self.serve_demands(now);
         for (name, wanted) in &self.wanted {
-            let is_due = wanted.due.is_some_and(|due| due <= now);
+            let is_needed = wanted.last_used.is_none() || !wanted.waiting.is_empty();
+            let is_due = is_needed && wanted.due.is_some_and(|due| due <= now);
             if is_due && !self.attached.contains_key(name) && self.busy.insert(name.clone()) {
                 let open = open(
                     self.gateway,
                     self.loops,
+                    self.ledger,
                     wanted.config.clone(),
                     self.attached(),
                     self.stop,
@@ -482,23 +543,39 @@ impl<'a> Exports<'a> {
 async fn open(
     gateway: &Gateway,
     loops: &Loops,
+    ledger: &Ledger,
     config: ExportConfig,
     others: Vec<Shared>,
     stop: &CancellationToken,
 ) -> Done {
     let opened = async {
         check_other(&others, gateway, &config).await?;
-        gateway.open(loops, &config, stop).await.map(Rc::new)
+        gateway.open(loops, ledger, &config, stop).await.map(Rc::new)
     };
     let opened = opened.await;
     Done::Opened(config, opened)
 }
 
-async fn close(gateway: &Gateway, export: Shared) -> Done {
-    let closed = close_all(std::slice::from_ref(&export)).await;
+/// Flushes the export's volume, and detaches it unless it `keeps` the attachment.
+async fn close(gateway: &Gateway, ledger: &Ledger, export: Shared, keeps: bool) -> Done {
+    let (name, closed) = (export.name().to_owned(), export.device().close(keeps).await);
+    ledger.change(&name, |roster| {
+        roster.is_held &= keeps || matches!(closed, Err(CloseError::Detach(_)));
+        if matches!(closed, Err(CloseError::Flush(_))) {
+            roster.invalidate();
+        }
+    });
+    let closed = match closed {
+        Err(error @ CloseError::Detach(_)) => {
+            let error = &error as &dyn Error;
+            tracing::warn!(export = name, error, "detach failed; the volume remains attached");
+            Ok(())
+        }
+        closed => closed.map_err(|source| GatewayError::Close { name: name.clone(), source }),
+    };
     gateway.metrics.remove(export.counters(), export.device().stats());
-    tracing::info!(export = export.name(), "export closed");
-    Done::Closed(export.name().to_owned(), closed)
+    tracing::info!(export = name, stays_attached = keeps, "export closed");
+    Done::Closed(name, closed)
 }
 
 fn log_failure(export: &ExportConfig, error: &GatewayError) {

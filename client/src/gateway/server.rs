@@ -28,6 +28,7 @@ use super::{
     access::Access,
     connection::{self, Ended},
     export::Export,
+    ledger::{Ledger, Visitor},
     metrics::GatewayMetrics,
     on_demand::{Catalog, Demand},
     starttls::{self, Offer},
@@ -186,6 +187,8 @@ pub struct Server<D> {
     pub(super) demands: Option<mpsc::Sender<Demand<D>>>,
     /// Set if the exports are volumes of a cluster that uses TLS.
     pub(super) names: Option<VolumeNames>,
+    /// Set if the exports are volumes.
+    pub(super) ledger: Option<Rc<Ledger>>,
 }
 
 impl<D: LocalBlockDevice> Server<D> {
@@ -201,6 +204,7 @@ impl<D: LocalBlockDevice> Server<D> {
             surplus,
             demands: None,
             names: None,
+            ledger: None,
         };
         for export in exports {
             export.show_in(&server.metrics);
@@ -227,17 +231,31 @@ impl<D: LocalBlockDevice> Server<D> {
     /// Creates an NBD session for the exports that `access` allows, and returns the exports to which its indices refer.
     pub(super) fn session(&self, access: &Access) -> (Session, Vec<Rc<Export<D>>>) {
         let mut exports = self.exports();
-        let sole = exports.len() == 1 && self.planned.get() <= 1;
+        let sole = self.has_default();
         exports.retain(|export| access.allows(export));
         let offered = exports.iter().map(|export| export.info(sole)).collect();
         (Session::new(offered, Limits::default()), exports)
     }
 
-    /// Returns a client's view of the on-demand exports, if the gateway has them.
-    pub(super) fn catalog(&self, access: &Access, offered: &[Rc<Export<D>>]) -> Option<Catalog<D>> {
-        let demands = self.demands.clone()?;
-        let offered = offered.iter().map(|export| export.name().to_owned()).collect();
-        Some(Catalog { demands, access: access.clone(), offered })
+    /// Returns a client's view of the exports, if its handshake may have to attach a volume or refuse the client.
+    pub(super) fn catalog(
+        &self,
+        access: &Access,
+        offered: &[Rc<Export<D>>],
+        visitor: Option<&Visitor>,
+    ) -> Option<Catalog<D>> {
+        let is_limited = visitor.is_some_and(|visitor| visitor.ledger.has_limit);
+        (self.demands.is_some() || is_limited).then(|| Catalog {
+            demands: self.demands.clone(),
+            access: access.clone(),
+            offered: offered.iter().map(Rc::downgrade).collect(),
+            has_default: self.has_default(),
+            visitor: visitor.cloned(),
+        })
+    }
+
+    fn has_default(&self) -> bool {
+        self.exports.borrow().len() == 1 && self.planned.get() <= 1
     }
 
     pub(crate) fn metrics(&self) -> &GatewayMetrics {

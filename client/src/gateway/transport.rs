@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tidewater_proto::tls::Stream;
 
+use super::peer::Peer;
 use crate::socket::{StreamReader, StreamWriter, split};
 
 /// A client's connection, in plaintext or over TLS.
@@ -19,6 +20,12 @@ impl ClientSocket {
     pub(super) fn new(stream: Stream, duplicate: OwnedFd) -> Self {
         let (reader, writer) = split(stream);
         Self { reader, writer, duplicate }
+    }
+
+    /// Identifies the client, unless it has already gone.
+    pub(super) async fn peer(&self) -> Option<Peer> {
+        let socket = self.duplicate.try_clone().ok()?;
+        tokio::task::spawn_blocking(move || Peer::of(&socket)).await.ok()?
     }
 
     /// Returns whether the client has closed its side, even if unread data remains.

@@ -90,6 +90,12 @@ pub enum CloseError {
     Detach(#[source] MetaError),
 }
 
+/// What the volume's record said when it was attached.
+pub(crate) struct Attached {
+    pub(crate) sizes: Arc<[u64]>,
+    pub(crate) tenure: u64,
+}
+
 /// State of one attachment.
 pub(crate) struct Session<D: Dial> {
     pub(crate) id: SessionId,
@@ -105,7 +111,10 @@ pub(crate) struct Session<D: Dial> {
     /// Taken on detach.
     heartbeat: Cell<Option<Heartbeat>>,
     /// The cluster to which heartbeats go.
-    target: Option<Target>,
+    pub(super) target: Option<Target>,
+    pub(super) attached: Attached,
+    /// With [`Open::failing_after_loss`], whether writes have been lost.
+    pub(super) loss: Option<Arc<AtomicBool>>,
     pub(crate) segment_bytes: u64,
     pub(crate) durability: Durability,
     pub(crate) io_timeout: Duration,
@@ -165,18 +174,24 @@ impl<D: Dial> Session<D> {
         // An older meta node ignores the request for a snapshot and attaches the live volume.
         let wants_snapshot = !options.snapshot.is_empty() || attachment.snapshot != 0;
         let lacks_snapshot = wants_snapshot && reply.snapshot.is_none();
-        if lacks_snapshot || !record.parent.is_empty() && reply.parent.is_none() {
+        let refusal = if lacks_snapshot || !record.parent.is_empty() && reply.parent.is_none() {
+            Some(lacks("the snapshot"))
+        } else {
+            unwanted_writer(&attachment, &record, options).map(failed)
+        };
+        if let Some(refusal) = refusal {
             let request = rpc::DetachRequest { request, ..rpc::DetachRequest::default() };
             drop(environment.control.detach(request).await);
-            return Err(lacks("the snapshot"));
+            return Err(refusal);
         }
         let session = SessionId(attachment.session);
         let Environment { dial, control, random, boot_time, offload, .. } = environment;
         let fenced = Arc::<AtomicBool>::default();
+        let loss = options.keeps_loss.then(Arc::default);
         let heartbeat = target.clone().map(|target| {
             // Only the primaries fence a user's attachment.
             let ended = options.expiring.then(|| Arc::clone(&fenced));
-            Heartbeat::start(target, session, ended, Arc::clone(&stats.meter))
+            Heartbeat::start(target, session, ended, loss.clone(), Arc::clone(&stats.meter))
         });
         let throttle =
             Rc::new(Throttle::new(&record, options, Arc::clone(&fenced), Arc::clone(&stats.meter)));
@@ -209,6 +224,8 @@ impl<D: Dial> Session<D> {
             is_expiring: options.expiring,
             heartbeat: Cell::new(heartbeat),
             target,
+            attached: Attached { sizes: record.sizes.as_slice().into(), tenure: record.tenure },
+            loss,
             segment_bytes: record.segment_bytes,
             durability: record.durability().into(),
             io_timeout: options.io_timeout,
@@ -299,6 +316,21 @@ impl<D: Dial> Session<D> {
     }
 }
 
+/// The error for a reader that excludes writers and has found one. From feature level 3, the leader refuses instead.
+fn unwanted_writer(
+    own: &rpc::Attachment,
+    record: &rpc::Volume,
+    options: &Open,
+) -> Option<MetaError> {
+    let writes = |attachment: &&rpc::Attachment| attachment.mode() != rpc::AttachMode::ReadOnly;
+    let excludes =
+        options.excludes_writers && !options.resumes && !writes(&own) && own.snapshot == 0;
+    let rpc::Attachment { program, host, .. } =
+        record.attachments.iter().find(writes).filter(|_| excludes)?;
+    let message = format!("program {program:?} on host {host:?} is writing to the volume");
+    Some(MetaError { code: MetaCode::Conflict, message })
+}
+
 /// Requests a detach. Without an answer, it is repeated in the background if there is a `target`.
 async fn detach(
     control: &dyn Control,
@@ -316,11 +348,20 @@ async fn detach(
 /// that call could still create the attachment after a detach.
 async fn attach(
     control: &dyn Control,
-    asked: rpc::AttachRequest,
+    mut asked: rpc::AttachRequest,
     given_up: &CancellationToken,
 ) -> Result<rpc::AttachReply, MetaError> {
     let end = rpc::DetachRequest { request: asked.request.clone(), ..Default::default() };
-    let mut attached = control.attach(asked);
+    let mut attached = Box::pin(async {
+        loop {
+            match control.attach(asked.clone()).await {
+                Ok(reply) if !reply.predecessors.is_empty() => {
+                    super::process::probe(&mut asked, reply.predecessors).await;
+                }
+                answer => return answer,
+            }
+        }
+    });
     tokio::select! {
         attached = &mut attached => return attached,
         () = given_up.cancelled() => {}

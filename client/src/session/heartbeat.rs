@@ -42,6 +42,8 @@ struct Registered {
     session: SessionId,
     /// An expiring session's flag, to set when its attachment has ended.
     ended: Option<Arc<AtomicBool>>,
+    /// Set once the session has lost writes.
+    loss: Option<Arc<AtomicBool>>,
     meter: Arc<Meter>,
 }
 
@@ -97,13 +99,14 @@ impl Heartbeat {
         target: Target,
         session: SessionId,
         ended: Option<Arc<AtomicBool>>,
+        loss: Option<Arc<AtomicBool>>,
         meter: Arc<Meter>,
     ) -> Self {
         let mut clusters = clusters();
         clusters.next += 1;
         let key = clusters.next;
         if let Some(sessions) = clusters.running(&target) {
-            sessions.insert(key, Registered { session, ended, meter });
+            sessions.insert(key, Registered { session, ended, loss, meter });
         }
         Self { target, key }
     }
@@ -187,12 +190,15 @@ fn request_or_exit(target: &Target) -> Option<rpc::SessionHeartbeats> {
     let registered = clusters.sessions.get(target)?;
     let sessions: Vec<_> = registered.values().map(|each| each.session.0).collect();
     let usage = registered.values().filter_map(|each| each.meter.report(each.session)).collect();
+    let has_lost =
+        |each: &&Registered| each.loss.as_ref().is_some_and(|l| l.load(Ordering::Relaxed));
+    let lost_writes = registered.values().filter(has_lost).map(|each| each.session.0).collect();
     if sessions.is_empty() && clusters.detaches.get(target).is_none_or(Vec::is_empty) {
         clusters.detaches.remove(target);
         clusters.sessions.remove(target);
         return None;
     }
-    Some(rpc::SessionHeartbeats { cluster: target.0.clone(), sessions, usage })
+    Some(rpc::SessionHeartbeats { cluster: target.0.clone(), sessions, usage, lost_writes })
 }
 
 /// Passes on the sessions' shares, and forgets the sessions that have ended.
@@ -202,7 +208,7 @@ fn take_reply(target: &Target, reply: rpc::SessionHeartbeatsReply) {
         shares.iter().map(|s| (s.session, [s.iops, s.bandwidth])).collect();
     ended.sort_unstable();
     if let Some(sessions) = clusters().sessions.get_mut(target) {
-        sessions.retain(|_, Registered { session, ended: flag, meter }| {
+        sessions.retain(|_, Registered { session, ended: flag, meter, .. }| {
             if let Some(&shares) = shares.get(&session.0) {
                 meter.set_shares(shares);
             }

@@ -16,6 +16,7 @@ mod inherit;
 mod links;
 mod map;
 mod part;
+mod process;
 mod reader;
 mod resume;
 #[cfg(test)]
@@ -28,5 +29,6 @@ mod volume;
 mod window;
 
 pub use attach::{CloseError, OpenError};
+pub(crate) use process::boot_id;
 pub(crate) use volume::LocalVolume;
 pub use window::Window;

@@ -24,7 +24,7 @@ use tidewater_proto::{
 use tokio::time::timeout;
 
 use super::{
-    attach::{CloseError, OpenError, Session},
+    attach::{Attached, CloseError, OpenError, Session},
     dial::Dial,
     environment::Environment,
     inherit::Parent,
@@ -94,11 +94,10 @@ impl LocalVolume {
         };
         let file =
             options.resume_file.clone().map(ResumeFile::open).transpose().map_err(unusable)?;
+        let options = Open { process: Some(super::process::own()), ..options.clone() };
         let options = &match &file {
-            Some(file) => {
-                Open { adopt: Some(file.request()), resumes: file.resumes(), ..options.clone() }
-            }
-            None => options.clone(),
+            Some(file) => Open { adopt: Some(file.request()), resumes: file.resumes(), ..options },
+            None => options,
         };
         let opened = Self::open_in(environment, volume, options, stats).await?;
         let mut opened = opened.with_parent((&meta, endpoints), volume, options).await?;
@@ -200,6 +199,24 @@ impl<D: Dial> LocalVolume<D> {
         let detached = self.detach().await;
         flushed.map_err(CloseError::Flush)?;
         detached.map_err(CloseError::Detach)
+    }
+
+    /// Flushes the volume and ends the session, but leaves its attachment for a successor.
+    pub(crate) async fn leave(&self) -> Result<(), CloseError> {
+        let flushed = self.flush().await;
+        self.session.stop();
+        self.detach_ancestors().await;
+        flushed.map_err(CloseError::Flush)
+    }
+
+    /// The volume as it was when it was attached, and the id of its cluster.
+    pub(crate) fn attached(&self) -> (&str, &Attached) {
+        (self.session.target.as_ref().map_or("", |target| &target.0), &self.session.attached)
+    }
+
+    /// Returns the flag that is set once flushes fail for good.
+    pub(crate) fn loss(&self) -> Arc<AtomicBool> {
+        self.session.loss.clone().unwrap_or_default()
     }
 
     /// Detaches without flushing or waiting for in-flight operations.
@@ -447,7 +464,7 @@ impl<D: Dial> LocalVolume<D> {
                 Err(error) => failed = Some(error),
             }
         }
-        // A loss is permanent, so it is reported once. Settle lost writes only now, so that concurrent
+        // A loss is permanent, so by default it is reported once. Settle lost writes only now, so that concurrent
         // flushes also see them: this flush's caller may have gone away.
         let mut unflushed = self.unflushed.borrow_mut();
         let unreported_loss =
@@ -456,6 +473,10 @@ impl<D: Dial> LocalVolume<D> {
             unflushed.settled(*segment, *acked);
         }
         if unreported_loss || !lost.is_empty() {
+            if let Some(loss) = &self.session.loss {
+                loss.store(true, Ordering::Relaxed);
+                unflushed.unreported_loss.store(true, Ordering::Release);
+            }
             // Data loss takes precedence over other errors.
             let refused = BlockError::refused(Kind::Lost, 0, 0);
             failed = Some(BlockError { outcome: Outcome::Unknown, ..refused });

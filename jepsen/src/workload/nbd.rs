@@ -10,8 +10,6 @@ use crate::{content::Layout, history::RegisterValue};
 /// A gateway answers within this time, or its connection is given up. Longer than the gateway's own
 /// time for an operation.
 const TIMEOUT: Duration = Duration::from_secs(40);
-/// As in errno.h: the gateway's attachment is gone.
-const ESHUTDOWN: u32 = 108;
 
 /// A connection to an export, made when it is needed.
 pub(super) struct Connection<'a> {
@@ -33,8 +31,8 @@ impl<'a> Connection<'a> {
     ) -> Result<T, Failure> {
         let mut client = self.client.take().ok_or_else(|| not_connected(&"no connection"))?;
         let result = job(&mut client);
-        let fenced = matches!(result, Err(NbdError::Failed { errno: ESHUTDOWN }));
-        if matches!(result, Ok(_) | Err(NbdError::Failed { .. })) && !fenced {
+        // A connection that is fenced, or that the gateway takes for a stale one, fails every further request.
+        if result.is_ok() {
             self.client = Some(client);
         }
         // An NBD error does not say whether the operation happened.

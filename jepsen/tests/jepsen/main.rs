@@ -5,6 +5,7 @@ mod cluster;
 mod database;
 mod disk;
 mod failover;
+mod holders;
 mod mutants;
 mod net;
 mod salvage;

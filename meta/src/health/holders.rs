@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::ids::SessionId;
 
@@ -16,14 +16,14 @@ use crate::state::{
     State,
     apply::batch::BATCH_MAX,
     command::Command,
-    rows::{AttachmentRow, Liveness},
+    rows::{AttachmentRow, Holder, Liveness},
     snapshot::{Op, SnapshotKey},
 };
 
 /// Silence after which a refusal mentions it. Clients send a heartbeat every 2 s.
 const LATE_AFTER: Millis = 6_000;
 /// Silence after which an expiring attachment ends, and an unread temporary snapshot is deleted.
-const EXPIRE_AFTER: Millis = 12_000;
+pub(super) const EXPIRE_AFTER: Millis = 12_000;
 /// Silence after which any other holder is reported.
 const DEAD_AFTER: Millis = 30_000;
 /// A longer gap between two reviews means that the leader was stalled or cut off.
@@ -49,6 +49,8 @@ pub(crate) struct Holders {
     heard: BTreeMap<SessionId, Millis>,
     /// The last sign of life from any reader of each temporary snapshot, or the first review that found it.
     temporary: BTreeMap<SnapshotKey, Millis>,
+    /// The sessions that have reported lost writes.
+    pub(crate) lost_writes: BTreeSet<SessionId>,
 }
 
 impl Holders {
@@ -72,6 +74,32 @@ impl Holders {
         age.or((row.liveness != Liveness::Unmonitored).then_some(0))
     }
 
+    /// The time of the holder's last heartbeat in this term, or of the first review that found it.
+    pub(crate) fn heard_at(&self, term: u64, session: SessionId) -> Option<Millis> {
+        self.heard.get(&session).copied().filter(|_| term == self.term)
+    }
+
+    /// Like [`age`](Self::age), but counts only the time in which this leader could have heard a heartbeat.
+    pub(crate) fn silence(&self, term: u64, row: &AttachmentRow, now: Millis) -> Option<Millis> {
+        let is_listening = now.saturating_sub(self.reviewed) <= STALL;
+        let listened = if is_listening { now.saturating_sub(self.listening_since) } else { 0 };
+        self.age(term, row, now).map(|age| age.min(listened))
+    }
+
+    /// The volume's name and a message for each session that has lost writes.
+    pub(crate) fn losses(&self, state: &State) -> Vec<(String, String)> {
+        let rows = self.lost_writes.iter().filter_map(|session| state.attachments.get(session));
+        let report = |row: &AttachmentRow| {
+            let Holder { program, instance, host, .. } = &row.holder;
+            let message = format!(
+                "unflushed writes of program {program:?}, instance {instance:?} on host {host:?} were lost, so all \
+                 its flushes fail; stop its users, attach the volume again, and check its contents"
+            );
+            Some((state.volumes.get(&row.volume)?.name.clone(), message))
+        };
+        rows.filter_map(report).collect()
+    }
+
     /// The message for a caller that `row` obstructs, if its holder is a command or is silent.
     pub(crate) fn advice(&self, term: u64, row: &AttachmentRow, now: Millis) -> Option<String> {
         let age = self.age(term, row, now)?;
@@ -93,6 +121,7 @@ impl Holders {
         }
         self.reviewed = now;
         self.heard.retain(|session, _| state.attachments.contains(session));
+        self.lost_writes.retain(|session| state.attachments.contains(session));
         let (mut expired, mut dead) = (Vec::new(), Vec::new());
         for (&session, row) in state.attachments.iter() {
             if row.liveness != Liveness::Unmonitored {

@@ -17,4 +17,5 @@ pub(crate) mod processes;
 pub(crate) mod restarts;
 pub(crate) mod slowness;
 pub(crate) mod space;
+pub(crate) mod succession;
 pub(crate) mod warnings;

@@ -17,6 +17,7 @@ pub(super) async fn run(node: Arc<Node>) {
             tokio::time::sleep(TICK).await;
             let Verdict { commands, dead } = review(&node).await.unwrap_or_default();
             node.warnings.set("HOLDER_DEAD", dead);
+            node.warnings.set("WRITES_LOST", lost_writes(&node));
             node.warnings.set("MOUNT_LOST", failed_mounts(&node, MountProblem::Lost));
             node.warnings.set("MOUNT_NOT_GROWN", failed_mounts(&node, MountProblem::NotGrown));
             let proposals = commands.into_iter().map(|command| node.propose(command));
@@ -28,6 +29,11 @@ pub(super) async fn run(node: Arc<Node>) {
         }
     };
     node.closing.run_until_cancelled(Box::pin(watch)).await;
+}
+
+fn lost_writes(node: &Node) -> Vec<(String, String)> {
+    let view = node.live.read();
+    node.holders().losses(&view.state)
 }
 
 /// The volume's name and a message for each mount with this problem.

@@ -2,23 +2,36 @@
 
 use std::time::Duration;
 
-use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::SessionId, rpc};
+use tidewater_proto::{
+    feature_level::{RELEASE_0_2, SEGMENT_PLANNING},
+    ids::SessionId,
+    rpc,
+};
 
-use super::{failure::Failure, holders, snapshot::describe_contents, wire};
+use super::{
+    failure::Failure,
+    holders::{self, Predecessors},
+    snapshot::describe_contents,
+    wire,
+};
 use crate::{
+    health::succession::Claim,
     node::{Node, live::View},
     state::{
         State,
         apply::attachments::is_fenced,
-        command::{Attach, Command},
+        command::{Attach, Command, Terms},
         outcome::{Applied, Rejected},
-        rows::{AttachState, AttachmentRow, Holder, Liveness},
+        rows::{AttachState, AttachmentRow, Holder, Liveness, Process},
         snapshot::{Op, SnapshotKey},
     },
 };
 
 /// How long a forced detach waits for fencing. Shorter than the client's RPC timeout.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a resumption waits for fencing.
+const RESUME_WAIT: Duration = Duration::from_secs(1);
+const PROCESS_BYTES_MAX: usize = 255;
 
 /// Attaches a volume and waits until writes with older tokens are fenced. After a timeout the attachment
 /// remains, and a retry resumes the wait.
@@ -26,15 +39,27 @@ pub(super) async fn attach(
     node: &Node,
     request: rpc::AttachRequest,
 ) -> Result<rpc::AttachReply, Failure> {
+    // A new leader must know the feature level before it decides which rules apply.
+    node.linearized().await?;
+    let has_terms = node.live.read().state.check_level(RELEASE_0_2).is_ok();
     let is_monitored = node.live.read().state.check_level(SEGMENT_PLANNING).is_ok();
     let liveness = match (request.expiring, request.sends_heartbeats) {
         (true, _) if is_monitored => Liveness::Expiring,
         (_, true) if is_monitored => Liveness::Monitored,
         _ => Liveness::Unmonitored,
     };
-    let args = Attach {
+    let mode = wire::mode(request.mode());
+    let process = request.process.map(process).transpose()?;
+    let terms = Terms {
+        process: process.clone().map(Box::new),
+        replaces: None,
+        excludes_writers: request.excludes_writers,
+        tenure: request.tenure,
+    };
+    let mut args = Attach {
+        terms: if has_terms { terms } else { Terms::default() },
         liveness,
-        mode: wire::mode(request.mode()),
+        mode,
         volume: request.volume,
         holder: Holder {
             program: request.program,
@@ -47,12 +72,23 @@ pub(super) async fn attach(
         request: request.request,
     };
     let (snapshot, roll_back_to) = (request.snapshot, request.roll_back_to);
+    if has_terms && args.take_over_own {
+        let (ended, running) = (request.ended_processes, request.running_processes);
+        let claim = Claim { process, ended, running };
+        // A forced take-over ends whatever is in its way, so it need not wait.
+        let never_waits = args.take_over || !snapshot.is_empty();
+        match holders::predecessors(node, &args, never_waits, &claim).await? {
+            Predecessors::Gone(sessions) => args.terms.replaces = Some(sessions),
+            Predecessors::Unknown(predecessors) => {
+                return Ok(rpc::AttachReply { predecessors, ..rpc::AttachReply::default() });
+            }
+        }
+    }
     let is_plain = snapshot.is_empty() && roll_back_to.is_empty();
     let may_inherit = request.reads_snapshots && node.live.read().state.check_upgraded().is_ok();
     let command = if request.resume {
-        node.linearized().await?;
         node.live.read().state.check_level(SEGMENT_PLANNING)?;
-        Command::ResumeAttachment { request: args.request }
+        Command::ResumeAttachment { request: args.request, process: args.terms.process }
     } else if is_plain && !may_inherit {
         Command::Attach(args)
     } else {
@@ -60,17 +96,29 @@ pub(super) async fn attach(
     };
     let applied = node.propose(command).await?;
     let Applied::Session(session) = applied else { return Err(Failure::Unexpected { applied }) };
-    let limit = node.config.attach_timeout();
+    let limit = if request.resume { RESUME_WAIT } else { node.config.attach_timeout() };
     let ready = |view: &View| match view.state.attachments.get(&session) {
         None => Some(Err(Failure::AttachmentEnded)),
         Some(row) => (row.state == AttachState::Ready).then_some(Ok(())),
     };
     tokio::select! {
-        waited = node.wait_until(limit, "primaries to acknowledge the fencing token", ready) => waited??,
+        waited = node.wait_until(limit, "primaries to acknowledge the fencing token", ready) => match waited {
+            // The previous process is dead, and a primary refuses the new token until it has fenced the old one.
+            // So a segment that is down need not stall the others.
+            Err(Failure::Waiting { .. }) if request.resume => {}
+            waited => waited??,
+        },
         never = holders::keep_alive(node, session), if liveness != Liveness::Unmonitored => match never {},
     }
     let state = &node.live.read().state;
     reply(state, state.attachments.get(&session).ok_or(Failure::AttachmentEnded)?)
+}
+
+fn process(rpc::ProcessId { machine, scope, key }: rpc::ProcessId) -> Result<Process, Failure> {
+    if key.is_empty() || machine.len() + scope.len() + key.len() > PROCESS_BYTES_MAX {
+        return Err(Failure::Invalid { field: "process", reason: "no key, or over 255 bytes" });
+    }
+    Ok(Process { machine, scope, key })
 }
 
 pub(super) fn reply(state: &State, row: &AttachmentRow) -> Result<rpc::AttachReply, Failure> {
@@ -86,6 +134,7 @@ pub(super) fn reply(state: &State, row: &AttachmentRow) -> Result<rpc::AttachRep
         snapshot: describe_contents(state, SnapshotKey { volume: id, id: row.snapshot }),
         parent: state.snapshots.ancestors(id).next().and_then(|key| describe_contents(state, key)),
         covers_ancestors: state.check_level(SEGMENT_PLANNING).is_ok(),
+        predecessors: Vec::new(),
     })
 }
 

@@ -56,20 +56,25 @@ fn read_failure(error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>)
 
 impl Node {
     /// Runs `work` until it completes, `limit` elapses or the node shuts down.
-    async fn bounded<T>(
+    fn bounded<T>(
         &self,
         limit: Duration,
         late: Failure,
         work: impl Future<Output = T>,
-    ) -> Result<T, Failure> {
-        tokio::select! {
-            done = tokio::time::timeout(limit, work) => done.map_err(|_| late),
-            () = self.closing.cancelled() => Err(Failure::Stopping),
+    ) -> impl Future<Output = Result<T, Failure>> {
+        // Raft's futures take kilobytes, which every handler would otherwise contain.
+        let work = Box::pin(work);
+        async move {
+            tokio::select! {
+                done = tokio::time::timeout(limit, work) => done.map_err(|_| late),
+                () = self.closing.cancelled() => Err(Failure::Stopping),
+            }
         }
     }
 
     /// Commits the command and applies it.
     pub(crate) async fn propose(&self, command: Command) -> Result<Applied, Failure> {
+        super::text::check(&command)?;
         let level = command.required_level();
         if self.live.read().state.check_level(level).is_err() {
             // The local state may be stale, so only a confirmed leader refuses.

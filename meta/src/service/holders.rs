@@ -1,6 +1,6 @@
 //! The `Attachments` gRPC service, and what other handlers report about heartbeats.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
 use tidewater_proto::{
     feature_level::SEGMENT_PLANNING,
@@ -10,16 +10,22 @@ use tidewater_proto::{
 
 use super::{attachments, failure::Failure, snapshot, unary_service, wire};
 use crate::{
+    health::succession::{Claim, Fate},
     node::{Node, group::Group as _},
     state::{
-        State, apply::snapshot::ancestor_attachment, command::Command, outcome::Rejected,
-        rows::AttachmentRow, snapshot::Op,
+        State,
+        apply::{attachments::conflict, snapshot::ancestor_attachment},
+        command::{Attach, Command},
+        outcome::Rejected,
+        rows::AttachmentRow,
+        snapshot::Op,
     },
     telemetry,
 };
 
 /// Interval at which a waiting attach call counts as a heartbeat.
 const WAITING_INTERVAL: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 unary_service! {
     attachments_server::Attachments, attachments_server::AttachmentsServer<Service>;
@@ -38,11 +44,13 @@ async fn send_heartbeats(
     // A deposed leader must not keep heartbeats from its successor, or report a new session as ended.
     let term = node.linearized().await?;
     node.check_decides()?;
-    let rpc::SessionHeartbeats { cluster, mut sessions, mut usage } = request;
+    let rpc::SessionHeartbeats { cluster, mut sessions, mut usage, mut lost_writes } = request;
     let ended = hear(node, term, cluster, &sessions)?;
     // The access rule covers only `sessions`.
     sessions.sort_unstable();
     usage.retain(|usage| sessions.binary_search(&usage.session).is_ok());
+    lost_writes.retain(|session| sessions.binary_search(session).is_ok());
+    node.holders().lost_writes.extend(lost_writes.into_iter().map(SessionId));
     let shares = telemetry::accept_usage(node, usage);
     Ok(rpc::SessionHeartbeatsReply { ended, shares })
 }
@@ -78,6 +86,60 @@ pub(super) async fn keep_alive(node: &Node, session: SessionId) -> Infallible {
             node.holders().heard(term, session, node.now());
         }
         tokio::time::sleep(WAITING_INTERVAL).await;
+    }
+}
+
+/// The outcome of judging the attachments that have a client's own names.
+pub(super) enum Predecessors {
+    /// The client may replace these.
+    Gone(Vec<SessionId>),
+    /// The client must first probe the processes with these keys.
+    Unknown(Vec<String>),
+}
+
+/// Judges the attachments that `take_over_own` could replace. If the fate of one that conflicts with `args` depends
+/// on its heartbeats, this waits for the next one, or until the holder counts as silent.
+pub(super) async fn predecessors(
+    node: &Node,
+    args: &Attach,
+    never_waits: bool,
+    claim: &Claim,
+) -> Result<Predecessors, Failure> {
+    let mut first_heard = BTreeMap::new();
+    loop {
+        let term = node.linearized().await?;
+        let (mut gone, mut unknown, mut is_watching) = (Vec::new(), Vec::new(), false);
+        {
+            let state = &node.live.read().state;
+            let (holders, now) = (node.holders(), node.now());
+            let live = state.volume_named(&args.volume);
+            let volume = live.or_else(|| state.volume_named(args.volume.rsplit_once('@')?.0));
+            let is_retry = state.index.requests.contains_key(&args.request);
+            let held =
+                volume.filter(|_| !is_retry).into_iter().flat_map(|v| state.attachments_of(v.id));
+            for row in held.filter(|row| row.holder.is_same(&args.holder)) {
+                let is_in_the_way = live.is_some()
+                    && !never_waits
+                    && conflict(row, args.mode, args.terms.excludes_writers);
+                match claim.judge(row.process.as_deref(), holders.silence(term, row, now)) {
+                    Fate::Gone => gone.push(row.session),
+                    Fate::Ask(key) => unknown.push(key),
+                    Fate::Watch if is_in_the_way => {
+                        let heard = holders.heard_at(term, row.session);
+                        is_watching |= heard.is_none_or(|at| {
+                            *first_heard.entry((term, row.session)).or_insert(at) == at
+                        });
+                    }
+                    Fate::Watch | Fate::Kept => {}
+                }
+            }
+        }
+        if !unknown.is_empty() {
+            return Ok(Predecessors::Unknown(unknown));
+        } else if !is_watching {
+            return Ok(Predecessors::Gone(gone));
+        }
+        tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
 

@@ -30,6 +30,7 @@ pub(crate) mod shares;
 mod snapshot;
 mod space;
 mod telemetry;
+mod text;
 mod tiering;
 mod upgrade;
 mod volumes;

@@ -55,6 +55,9 @@ pub(super) fn devices(messages: Vec<rpc::Device>) -> Result<Vec<Device>, Failure
                 return Err(Failure::Invalid { field: "tier", reason: "a value is required" });
             }
         };
+        if d.name.contains(char::is_control) {
+            return Err(Failure::Invalid { field: "device", reason: "has control characters" });
+        }
         Ok(Device {
             name: d.name,
             tier,
@@ -94,6 +97,7 @@ pub(super) fn attachment(a: &AttachmentRow) -> rpc::Attachment {
         standalone: false,
         heartbeat_age_ms: None,
         expiring: a.liveness == Liveness::Expiring,
+        excludes_writers: a.excludes_writers,
         created_ms: a.created_ms,
     }
 }
@@ -119,6 +123,8 @@ pub(super) fn volume(state: &State, v: &VolumeRow) -> rpc::Volume {
             .map(|row| state.snapshot_label(row.parent))
             .unwrap_or_default(),
         pin: state.migrations.homes.get(&v.id).map(super::migration::pin),
+        sizes: v.sizes.clone(),
+        tenure: v.tenure,
         limits: state.limits_of(v.id),
         throttling: None,
     }

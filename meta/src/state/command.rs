@@ -7,7 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     erasure::FragmentDescription,
-    feature_level::{BASE, DATA_SERVICES, SEGMENT_PLANNING, SUPPORTED},
+    feature_level::{BASE, DATA_SERVICES, RELEASE_0_2, SEGMENT_PLANNING, SUPPORTED},
     ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{CopyReport, Durability, SetChange},
 };
@@ -15,7 +15,7 @@ use tidewater_proto::{
 use super::{
     backup, erasure, failover, job, join, limits, migration, predict,
     revocations::Publish,
-    rows::{AttachMode, Device, Holder, Instance, Liveness, Topology, is_default},
+    rows::{AttachMode, Device, Holder, Instance, Liveness, Process, Topology, is_default},
     slo, snapshot, tiering,
 };
 
@@ -37,34 +37,94 @@ pub(crate) enum Command {
     InitCluster(InitCluster),
     RegisterServer(RegisterServer),
     UpdateServer(UpdateServer),
-    RemoveServer { server: ServerId },
+    RemoveServer {
+        server: ServerId,
+    },
     CreateVolume(CreateVolume),
-    ResizeVolume { name: String, size_bytes: u64 },
-    RenameVolume { name: String, to: String },
-    DeleteVolume { name: String, keep_ms: u64 },
-    RestoreVolume { id: VolumeId, name: String },
-    AgeTrash { id: VolumeId, deletion: Revision, waited_ms: u64 },
-    PurgeVolume { id: VolumeId, deletion: Option<Revision> },
-    RegisterProgram { name: String, instances: Vec<(String, Instance)> },
-    RemoveProgram { name: String, instance: Option<String> },
+    ResizeVolume {
+        name: String,
+        size_bytes: u64,
+    },
+    RenameVolume {
+        name: String,
+        to: String,
+    },
+    DeleteVolume {
+        name: String,
+        keep_ms: u64,
+    },
+    RestoreVolume {
+        id: VolumeId,
+        name: String,
+    },
+    AgeTrash {
+        id: VolumeId,
+        deletion: Revision,
+        waited_ms: u64,
+    },
+    PurgeVolume {
+        id: VolumeId,
+        deletion: Option<Revision>,
+    },
+    RegisterProgram {
+        name: String,
+        instances: Vec<(String, Instance)>,
+    },
+    RemoveProgram {
+        name: String,
+        instance: Option<String>,
+    },
     Attach(Attach),
-    AttachReady { session: SessionId, token: Token },
-    Detach { session: SessionId, force: bool },
-    ExpireAttachments { sessions: Vec<SessionId> },
-    ResumeAttachment { request: String },
+    AttachReady {
+        session: SessionId,
+        token: Token,
+    },
+    Detach {
+        session: SessionId,
+        force: bool,
+    },
+    ExpireAttachments {
+        sessions: Vec<SessionId>,
+    },
+    ResumeAttachment {
+        request: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        process: Option<Box<Process>>,
+    },
     CreateSegment(CreateSegment),
     ChangeSet(ChangeSet),
     AddLearner(AddLearner),
-    Retire { segment: SegmentId, replica: ReplicaId, expected_epoch: Epoch, reason: String },
-    ReportActive { server: ServerId, reports: Vec<Active> },
-    ReportDeleted { server: ServerId, copies: Vec<(SegmentId, ReplicaId)> },
+    Retire {
+        segment: SegmentId,
+        replica: ReplicaId,
+        expected_epoch: Epoch,
+        reason: String,
+    },
+    ReportActive {
+        server: ServerId,
+        reports: Vec<Active>,
+    },
+    ReportDeleted {
+        server: ServerId,
+        copies: Vec<(SegmentId, ReplicaId)>,
+    },
     ReportCopies(ReportCopies),
-    FinishRestore { without: Vec<ServerId> },
-    RaiseFeatureLevel { level: u32 },
-    SetReplicas { name: String, replicas: u8 },
+    FinishRestore {
+        without: Vec<ServerId>,
+    },
+    RaiseFeatureLevel {
+        level: u32,
+    },
+    SetReplicas {
+        name: String,
+        replicas: u8,
+    },
     PublishRevocations(Publish),
     Batch(Vec<Command>),
-    By { actor: String, command: Box<Command> },
+    By {
+        actor: String,
+        command: Box<Command>,
+    },
     Job(job::Op),
     Backup(backup::Op),
     Join(join::Op),
@@ -147,6 +207,25 @@ pub(crate) struct Attach {
     pub(crate) request: String,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) liveness: Liveness,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) terms: Terms,
+}
+
+/// The parts of an attach that need feature level 3.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Terms {
+    pub(crate) process: Option<Box<Process>>,
+    /// If set, `take_over_own` applies only to these sessions, whose processes the leader has found to be gone.
+    pub(crate) replaces: Option<Vec<SessionId>>,
+    pub(crate) excludes_writers: bool,
+    /// The tenure that an exclusive writer continues, if the volume still has it.
+    pub(crate) tenure: Option<u64>,
+}
+
+impl Attach {
+    pub(crate) fn required_level(&self) -> u32 {
+        if is_default(&self.terms) { self.liveness.required_level() } else { RELEASE_0_2 }
+    }
 }
 
 /// Places a segment for the first time.
@@ -236,7 +315,8 @@ impl Command {
             | Self::ReportActive { .. } | Self::ReportDeleted { .. } | Self::ReportCopies(_) | Self::FinishRestore { .. }
             // Proposed only once every node supports the new level.
             | Self::RaiseFeatureLevel { .. } => BASE,
-            Self::Attach(args) => args.liveness.required_level(),
+            Self::Attach(args) => args.required_level(),
+            Self::ResumeAttachment { process: Some(_), .. } => RELEASE_0_2,
             Self::ExpireAttachments { .. } | Self::ResumeAttachment { .. } | Self::PublishRevocations(_) => SEGMENT_PLANNING,
             Self::SetReplicas { .. } => DATA_SERVICES,
             Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),

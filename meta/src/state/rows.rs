@@ -126,6 +126,12 @@ pub(crate) struct VolumeRow {
     pub(crate) exclusive_last: bool,
     /// Idempotency keys of ended attachments, newest last, so that a delayed retry cannot attach again.
     pub(crate) ended: Vec<String>,
+    /// The last sizes, ending with the present one. Empty until it is created or resized at feature level 3.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) sizes: Vec<u64>,
+    /// The token with which the only writer since then first attached, or 0 if it keeps no record of that.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) tenure: u64,
 }
 
 /// How a volume is attached.
@@ -152,6 +158,14 @@ impl Holder {
         (&self.program, &self.instance, &self.host)
             == (&other.program, &other.instance, &other.host)
     }
+}
+
+/// The process that holds an attachment; see `ProcessId` in the protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Process {
+    pub(crate) machine: String,
+    pub(crate) scope: String,
+    pub(crate) key: String,
 }
 
 /// `Fencing -> Ready`, once every segment's primary has acknowledged the token.
@@ -201,6 +215,11 @@ pub(crate) struct AttachmentRow {
     pub(crate) snapshot: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) liveness: Liveness,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) process: Option<Box<Process>>,
+    /// Set for a reader that caches the live volume, and so conflicts with writers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) excludes_writers: bool,
 }
 
 /// A running instance of a program.

@@ -207,7 +207,7 @@ impl Op {
                 feature_level::SEGMENT_PLANNING
             }
             Self::Attach { attach, .. } => {
-                attach.liveness.required_level().max(feature_level::DATA_SERVICES)
+                attach.required_level().max(feature_level::DATA_SERVICES)
             }
             Self::Begin(_)
             | Self::Finish { .. }

@@ -84,6 +84,7 @@ pub const CODES: &[Code] = &[
     general("TIER_FILLING", Warning),
     of_volume("TIER_POLICY_UNMET", Warning),
     general("TLS_NOT_REQUIRED", Warning),
+    of_volume("WRITES_LOST", Error),
 ];
 
 impl Code {

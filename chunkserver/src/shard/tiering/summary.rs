@@ -86,7 +86,10 @@ pub(super) fn miss_cost(devices: &[Device]) -> Duration {
         let totals = device.map(Device::totals).unwrap_or_default();
         totals.latency.div_f64(totals.operations.max(1) as f64)
     };
-    mean(devices.last()).saturating_sub(mean(devices.first()))
+    // Slow syncs can outweigh the reads of the fast device, but not a latency that is configured.
+    let added = |device: Option<&Device>| device.map(|d| d.limits().latency).unwrap_or_default();
+    let (fast, slow) = (devices.first(), devices.last());
+    mean(slow).saturating_sub(mean(fast)).max(added(slow).saturating_sub(added(fast)))
 }
 
 fn volume_heat(volume: u64, census: &Census, benefit: Benefit) -> rpc::VolumeHeat {

@@ -106,9 +106,7 @@ fn top_rows(context: &Context, rows: &[impl Item], rest: &str) -> Result<(), Fai
 /// A table cell. Control characters in a name are escaped, and an absent value is a dash.
 fn cell(value: Option<impl ToString>) -> String {
     let text = value.map(|value| value.to_string()).filter(|text| !text.is_empty());
-    let escaped =
-        |c: char| if c.is_control() { c.escape_default().collect() } else { c.to_string() };
-    text.map_or_else(|| "-".to_owned(), |text| text.chars().map(escaped).collect())
+    text.map_or_else(|| "-".to_owned(), |text| crate::output::escaped(&text))
 }
 
 /// The Data Affinity Score and its terms.

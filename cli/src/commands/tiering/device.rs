@@ -114,7 +114,7 @@ impl Item for DeviceView {
     fn cells(&self, sizes: Sizes) -> Vec<String> {
         vec![
             format!("s{}", self.server),
-            self.name.replace(char::is_control, "?"),
+            self.name.clone(),
             self.tier.clone(),
             self.state.to_owned(),
             sizes.show(self.used_bytes),

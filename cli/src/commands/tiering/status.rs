@@ -177,7 +177,7 @@ impl Item for VolumeView {
     fn cells(&self, sizes: Sizes) -> Vec<String> {
         let TierBytes { nvme, ssd, hdd } = self.heat.tier_bytes;
         let ClassBytes { hot, warm, cold } = self.heat.class_bytes;
-        let program = self.program.as_deref().unwrap_or("-").replace(char::is_control, "?");
+        let program = self.program.as_deref().unwrap_or("-").to_owned();
         let mut cells = vec![self.name(), program];
         cells.extend([nvme, ssd, hdd, hot, warm, cold].map(|bytes| sizes.show(bytes)));
         cells.push(self.policy.text(sizes));

@@ -22,7 +22,7 @@ use object_store::{
 use super::{
     Entry, file_name,
     signature::Signer,
-    transport::{Fault, Retries, Transport},
+    transport::{Fault, NO_TOKEN, Retries, Transport},
 };
 use crate::{CONCURRENCY, Error, ErrorKind};
 
@@ -238,15 +238,35 @@ impl Bucket {
         directory: &str,
         mut visit: impl FnMut(Vec<Entry>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut page_token = None;
+        let (mut options, mut last) = (PaginatedListOptions::default(), None::<String>);
         loop {
-            let options = PaginatedListOptions { page_token, ..PaginatedListOptions::default() };
-            let (entries, next) = self.page(directory, options).await?;
-            visit(entries)?;
-            if next.is_none() {
-                return Ok(());
+            let (entries, next) = self.page(directory, options.clone()).await?;
+            let highest = entries.iter().map(|entry| &entry.path).max().cloned();
+            // A server that ignores the request for the next page sends the first one again.
+            let is_repeated = entries.iter().any(|entry| Some(&entry.path) == last.as_ref());
+            let has_no_token = next.as_deref() == Some(NO_TOKEN);
+            let is_stuck = if has_no_token {
+                highest.is_none()
+            } else {
+                next.is_some() && next == options.page_token && highest.is_none()
+            };
+            if is_repeated || is_stuck {
+                let message = format!(
+                    "cannot list {directory} in repository {}: the server does not continue its truncated listing",
+                    self.name
+                );
+                return Err(Error::new(ErrorKind::Storage, message)
+                    .hint("use an S3 server that supports ListObjectsV2"));
             }
-            page_token = next;
+            visit(entries)?;
+            last = highest.or(last);
+            (options.page_token, options.offset) = match next {
+                None => return Ok(()),
+                Some(_) if has_no_token => {
+                    (None, last.as_ref().map(|path| format!("{}{path}", self.prefix)))
+                }
+                token => (token, None),
+            };
         }
     }
 

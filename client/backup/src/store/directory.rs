@@ -74,11 +74,16 @@ fn write(path: &Path, content: &[u8]) -> io::Result<()> {
 /// The entries of a directory that have UTF-8 names.
 fn read_directory(path: &Path) -> io::Result<Vec<(String, fs::DirEntry)>> {
     let mut entries = Vec::new();
-    for entry in found(fs::read_dir(path))?.into_iter().flatten() {
+    for entry in found_or_broken(path, fs::read_dir(path))?.into_iter().flatten() {
         let entry = entry?;
         entries.extend(entry.file_name().into_string().ok().map(|name| (name, entry)));
     }
     Ok(entries)
+}
+
+/// Like [`found`], but a link whose target is missing is an error: its files may only be unmounted.
+fn found_or_broken<T>(path: &Path, result: io::Result<T>) -> io::Result<Option<T>> {
+    if path.is_symlink() { result.map(Some) } else { found(result) }
 }
 
 impl Directory {
@@ -163,7 +168,8 @@ impl Directory {
             let read = move |path: &Path| {
                 let (mut files, mut directories) = (Vec::new(), Vec::new());
                 for (name, entry) in read_directory(path)? {
-                    let Some(metadata) = found(fs::metadata(entry.path()))? else { continue };
+                    let metadata = found_or_broken(&entry.path(), fs::metadata(entry.path()))?;
+                    let Some(metadata) = metadata else { continue };
                     let path = format!("{prefix}/{name}");
                     if metadata.is_dir() {
                         directories.push(path);

@@ -33,6 +33,8 @@ const DELAYS: Backoff<Duration> =
 /// A signature is valid for 15 minutes.
 const RETRY_TIME_MAX: Duration = Duration::from_mins(10);
 const BODY_BYTES_MAX: usize = 64 << 20;
+/// Stands for the continuation token of a truncated listing that lacks one.
+pub(super) const NO_TOKEN: &str = "tidewater-no-token";
 
 /// The codes that AWS's SDKs retry whatever the status is.
 const TRANSIENT_CODES: [&str; 23] = [
@@ -177,6 +179,18 @@ fn check(status: u16, body: Bytes, document: Option<&str>) -> Result<Bytes, Faul
             message: format!("the reply is not a complete {document}"),
             ..Fault::default()
         });
+    }
+    let is_truncated =
+        elements(xml, "IsTruncated").any(|flag| flag.trim().eq_ignore_ascii_case("true"));
+    if is_truncated && elements(xml, "NextContinuationToken").all(str::is_empty) {
+        // `object_store` would take the listing for complete.
+        let xml = xml.replace("<NextContinuationToken></NextContinuationToken>", "");
+        let token =
+            format!("<NextContinuationToken>{NO_TOKEN}</NextContinuationToken></{document}>");
+        return Ok(xml
+            .replace("<NextContinuationToken/>", "")
+            .replace(&format!("</{document}>"), &token)
+            .into());
     }
     if document != "DeleteResult" {
         return Ok(body);

@@ -41,6 +41,9 @@ type KeyFault = Box<dyn FnMut(&str) -> Option<&'static str> + Send>;
 pub(super) struct Bucket {
     pub(super) files: BTreeMap<String, Bytes>,
     pub(super) requests: usize,
+    /// Whether truncated listings lack their continuation token.
+    pub(super) omits_tokens: bool,
+    pub(super) ignores_offsets: bool,
     pub(super) request_fault: Option<RequestFault>,
     /// Returns the error code for the deletion of a file.
     pub(super) deletion_fault: Option<KeyFault>,
@@ -75,8 +78,10 @@ impl Bucket {
 
     fn list(&self, query: &HashMap<String, String>) -> Response<Body> {
         let value = |name: &str| query.get(name).map(|value| value.trim_start_matches("p/"));
-        let after =
-            value("continuation-token").or_else(|| value("start-after")).unwrap_or_default();
+        let after = value("continuation-token")
+            .or_else(|| value("start-after"))
+            .filter(|_| !self.ignores_offsets)
+            .unwrap_or_default();
         let prefix = value("prefix").unwrap();
         let files = self.files.iter().filter(|(p, _)| p.starts_with(prefix) && p.as_str() > after);
         let mut xml = "<ListBucketResult>".to_owned();
@@ -86,7 +91,10 @@ impl Bucket {
             write!(xml, "<Contents><Key>p/{path}</Key><Size>{size}</Size>{time}</Contents>")
                 .unwrap();
         }
-        if let Some((last, _)) = page.get(999) {
+        if page.len() == 1000 {
+            xml += "<IsTruncated>true</IsTruncated>";
+        }
+        if let Some((last, _)) = page.get(999).filter(|_| !self.omits_tokens) {
             write!(xml, "<NextContinuationToken>{last}</NextContinuationToken>").unwrap();
         }
         reply(200, xml + "</ListBucketResult>")

@@ -146,3 +146,24 @@ async fn an_unusable_ca_bundle_is_named() {
         assert!(error.kind == ErrorKind::Invalid && error.message.contains(name), "{error}");
     }
 }
+
+#[tokio::test]
+async fn a_truncated_listing_is_continued_or_refused_and_never_taken_for_complete() {
+    for (omits_tokens, ignores_offsets) in [(true, false), (true, true), (false, true)] {
+        let ((mock, f), disk) = (start().await, device(&[(0, 1)]).await);
+        let backup = f.create(&disk, Base::Objects).await;
+        // These fill the first page, and hide the manifest.
+        let others =
+            (0..1_000).map(|n| (format!("{}/-{n}", crate::repository::MANIFESTS), "".into()));
+        mock.bucket().files.extend(others);
+        mock.bucket().omits_tokens = omits_tokens;
+        mock.bucket().ignores_offsets = ignores_offsets;
+        match f.prune(&[], false).await {
+            Ok(pruned) => assert_eq!((pruned.kept_backups, ignores_offsets), (1, false)),
+            Err(error) => {
+                assert!(ignores_offsets && error.to_string().contains("truncated"), "{error}");
+            }
+        }
+        f.assert_restores(&backup, &disk).await;
+    }
+}

@@ -57,7 +57,10 @@ async fn fence(cluster: &Cluster, attachment: &rpc::Attachment) -> Result<(), Me
 /// Watches the volume's writer until it detaches, sends a heartbeat or expires. An expired writer is fenced.
 pub(super) async fn fence_expired(cluster: &Cluster, volume: &str) -> Result<(), Status> {
     let failed = |error| of_meta(&format!("stage volume {volume:?}"), &error);
-    let is_writer = |attachment: &rpc::Attachment| attachment.mode() != rpc::AttachMode::ReadOnly;
+    // A read-only mount excludes writers, as a writer does.
+    let is_writer = |found: &rpc::Attachment| {
+        found.mode() != rpc::AttachMode::ReadOnly || found.excludes_writers
+    };
     let all = attachments(cluster, volume).await.map_err(failed)?;
     let Some(mut writer) = all.into_iter().find(is_writer) else { return Ok(()) };
     let (began, mut watched) = (Instant::now(), Duration::ZERO);

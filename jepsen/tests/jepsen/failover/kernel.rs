@@ -52,6 +52,20 @@ if dmesg | grep 'I/O error'; then false; fi
 
 device=$(tidewater volume device attach disk -o name)
 e2fsck -fn "$device"
+mknod /tmp/alias b $(tr : ' ' <"/sys/block/${device#/dev/}/dev")
+exec 7</tmp/alias
+if tidewater volume device detach "$device" 7<&-; then false; fi
+exec 7<&-
+# The limit keeps a read waiting through a resize and a restart.
+tidewater volume set disk --bandwidth-limit 64KiB/s
+sleep 4
+(dd if="$device" of=/dev/null bs=8M count=1 iflag=direct && touch /tmp/read) &
+sleep 2
+tidewater volume resize disk 320MiB
+sleep 4
+tidewater volume device restart disk --timeout 2m
+tidewater volume set disk --bandwidth-limit none
+await '[ -e /tmp/read ] && [ "$(blockdev --getsize64 "$device")" = 335544320 ]'
 tidewater volume device detach "$device" --timeout 1m
 tidewater volume mount disk /mnt
 tidewater volume mount disk /second --take-over
@@ -78,13 +92,23 @@ echo "guest $(echo passed)"
 #[test]
 #[ignore = "downloads QEMU and a kernel; `make jepsen` runs it"]
 fn an_nbd_mount_outlives_its_server_and_an_agents_mount_does_not() {
+    run_guest("default");
+}
+
+#[test]
+#[ignore = "downloads QEMU and a kernel; `make jepsen` runs it"]
+fn nbd_mounts_behave_alike_on_linux_6_12() {
+    run_guest("6.12");
+}
+
+fn run_guest(kernel: &str) {
     let Some(stage) = Stage::start(&["/usr/bin/apt-get"]) else { return };
     stage.cluster.create_volume("disk", 128 << 20, 3, Durability::Flush).expect("created");
     let (script, endpoints) = (stage.path("guest.sh"), stage.cluster.endpoints().join(","));
     fs::write(&script, format!("export TIDEWATER_ENDPOINT={endpoints}\n{SCRIPT}"))
         .expect("written");
     let mut guest = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/nbd-guest.sh"));
-    let console = run(guest.arg(binary().expect("built")).arg(script));
+    let console = run(guest.env("GUEST_KERNEL", kernel).arg(binary().expect("built")).arg(script));
     assert!(console.contains("guest passed"), "{console}");
     let image = stage.check_file_system("disk");
     assert!(

@@ -16,6 +16,8 @@ use super::{
 
 /// A model leads only while its error is below this share of the last value's.
 const MARGIN: f32 = 0.97;
+/// A model leads only once its forecasts have been scored over this many steps.
+const PROOF_STEPS: usize = 24;
 /// The blend varies less than a single model, which must beat it by this factor to lead.
 const BLEND_ADVANTAGE: f32 = 0.9;
 /// A model with 10 % more error than the best has about a seventh of its weight in the blend.
@@ -215,7 +217,8 @@ impl Gate {
             let (forecast, record) = (entries[model as usize]?, &self.records[model as usize]);
             let rank = record.rank().filter(|&rank| rank < MARGIN)?;
             let rank = if model == Model::Blend { rank * BLEND_ADVANTAGE } else { rank };
-            let is_barred = self.barred[model as usize];
+            let is_proven = record.evaluations as usize * stride(self.horizon) >= PROOF_STEPS;
+            let is_barred = self.barred[model as usize] || !is_proven;
             (!is_barred && record.admits(signal, origin, forecast.p50)).then_some((model, rank))
         });
         contenders.min_by(|a, b| a.1.total_cmp(&b.1)).map_or(Model::Last, |best| best.0)

@@ -8,9 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Quantiles, signal::Signal};
 
-/// A model needs this many scored forecasts for a rank, and this many before it may lead.
+/// A model needs this many scored forecasts for a rank.
 pub(super) const EVALUATIONS_MIN: u32 = 8;
-const EVALUATIONS_TO_LEAD: u32 = 24;
 /// The number of forecasts in the short backtest, which removes a model that has stopped working.
 const SHORT_MEMORY: f32 = 24.0;
 const CALIBRATION_RATE: f32 = 0.3;
@@ -160,8 +159,7 @@ impl Record {
 
     /// Whether the model's recent forecasts of the same kind justify the median `forecast`.
     pub(super) fn admits(&self, signal: &Signal, origin: Origin, forecast: f32) -> bool {
-        self.evaluations >= EVALUATIONS_TO_LEAD
-            && self.failures < FAILURES_MAX
+        self.failures < FAILURES_MAX
             && match origin.jump(signal, forecast) {
                 Some(class) => self.jump_gains[class] > 0.0,
                 None => self.gain > -LOSS_MAX || (forecast - origin.last).abs() <= 0.0,

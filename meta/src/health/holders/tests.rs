@@ -29,8 +29,16 @@ struct Leader {
 fn attach(volume: &str, mode: AttachMode, liveness: Liveness) -> Command {
     let holder = Holder { program: "p".to_owned(), ..Holder::default() };
     let (volume, request) = (volume.to_owned(), String::new());
-    let attach =
-        Attach { volume, mode, holder, take_over: true, take_over_own: false, request, liveness };
+    let attach = Attach {
+        volume,
+        mode,
+        holder,
+        take_over: true,
+        take_over_own: false,
+        request,
+        liveness,
+        terms: crate::state::command::Terms::default(),
+    };
     let (snapshot, roll_back_to) = Default::default();
     Command::Snapshot(Op::Attach { attach: Box::new(attach), snapshot, roll_back_to })
 }

@@ -129,6 +129,7 @@ fn attach(request: &str) -> Command {
         holder: Holder::default(),
         take_over: true,
         take_over_own: false,
+        terms: crate::state::command::Terms::default(),
         request: request.to_owned(),
         liveness: Liveness::Unmonitored,
     })

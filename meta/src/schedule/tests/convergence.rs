@@ -109,6 +109,7 @@ fn a_new_leader_resumes_a_fencing_attachment_from_the_state_alone() {
         holder,
         take_over: false,
         take_over_own: false,
+        terms: crate::state::command::Terms::default(),
         request,
         liveness: crate::state::rows::Liveness::Unmonitored,
     };

@@ -9,7 +9,7 @@
 //! | expiry or resumption of a writer | raised |
 //! | any other attach or detach | kept |
 //!
-//! Read-only attachments are compatible with every mode; an exclusive attachment excludes other writers.
+//! An exclusive attachment excludes other writers. A reader is compatible with every mode, unless it excludes writers.
 //! Remaining attachments receive the new token when it is raised.
 
 use std::cmp::Ordering;
@@ -19,9 +19,9 @@ use tidewater_proto::ids::{SessionId, Token, VolumeId};
 use super::{Step, events::Note, volumes};
 use crate::state::{
     State,
-    command::Attach,
+    command::{Attach, Terms},
     outcome::{Applied, Limit, Outcome, Rejected},
-    rows::{AttachMode, AttachState, AttachmentRow, EventKind, Liveness},
+    rows::{AttachMode, AttachState, AttachmentRow, EventKind, Liveness, Process},
 };
 
 const ATTACHMENTS_MAX: usize = 1024;
@@ -43,8 +43,14 @@ fn reads(mode: AttachMode) -> bool {
     mode == AttachMode::ReadOnly
 }
 
-fn conflict(a: AttachMode, b: AttachMode) -> bool {
-    !reads(a) && !reads(b) && (a == AttachMode::Exclusive || b == AttachMode::Exclusive)
+/// Whether `held` cannot coexist with a new attachment in `mode`.
+pub(crate) fn conflict(held: &AttachmentRow, mode: AttachMode, excludes_writers: bool) -> bool {
+    match (reads(held.mode), reads(mode)) {
+        (true, true) => false,
+        (true, false) => held.excludes_writers,
+        (false, true) => excludes_writers,
+        (false, false) => held.mode == AttachMode::Exclusive || mode == AttachMode::Exclusive,
+    }
 }
 
 /// Attaches a volume's live contents, or its snapshot with the id `snapshot` unless that is 0.
@@ -63,15 +69,17 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
     }
     super::failover::check_attach(step.state, volume.id, args)?;
     let held: Vec<_> = step.state.attachments_of(volume.id).cloned().collect();
-    // A reader and a writer with the same identity may be separate processes, so neither replaces the other.
+    let Terms { replaces, excludes_writers, .. } = &args.terms;
+    let conflicts = |a: &AttachmentRow| conflict(a, args.mode, *excludes_writers && snapshot == 0);
+    // One holder may have a reader and a writer, so neither replaces the other unless they conflict.
     let is_own = |a: &AttachmentRow| {
         args.take_over_own
             && a.holder.is_same(&args.holder)
-            && reads(a.mode) == reads(args.mode)
-            && a.snapshot == snapshot
+            && replaces.as_ref().is_none_or(|gone| gone.contains(&a.session))
+            && (reads(a.mode) == reads(args.mode) && a.snapshot == snapshot || conflicts(a))
     };
     let (conflicting, staying): (Vec<_>, Vec<_>) =
-        held.into_iter().partition(|a| conflict(a.mode, args.mode) || is_own(a));
+        held.into_iter().partition(|a| conflicts(a) || is_own(a));
     let may_end = |a: &AttachmentRow| args.take_over || is_own(a);
     if let Some(first) = conflicting.iter().find(|a| !may_end(a)) {
         return Err(held_by(first));
@@ -86,7 +94,7 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
     let raise = match args.mode {
         AttachMode::Exclusive => true,
         AttachMode::Shared => volume.exclusive_last || !conflicting.is_empty(),
-        AttachMode::ReadOnly => false,
+        AttachMode::ReadOnly => conflicting.iter().any(|old| !reads(old.mode)),
     };
     if raise {
         raise_token(step, volume.id);
@@ -103,7 +111,7 @@ pub(crate) fn with_key<'a>(state: &'a State, request: &str) -> Option<&'a Attach
 
 /// Hands an attachment to the next process of its holder. An attachment that has ended cannot be resumed, because
 /// another writer may have made the holder's cache stale.
-pub(super) fn resume(step: &mut Step<'_>, request: &str) -> Outcome {
+pub(super) fn resume(step: &mut Step<'_>, request: &str, process: Option<&Process>) -> Outcome {
     if request.len() > REQUEST_BYTES_MAX {
         return Err(Rejected::BadName);
     }
@@ -128,6 +136,11 @@ pub(super) fn resume(step: &mut Step<'_>, request: &str) -> Outcome {
         take_over_own: false,
         request: request.to_owned(),
         liveness: old.liveness,
+        terms: Terms {
+            process: process.cloned().map(Box::new),
+            excludes_writers: old.excludes_writers,
+            ..Terms::default()
+        },
     };
     Ok(Applied::Session(begin(step, old.volume, &args, old.snapshot)))
 }
@@ -143,11 +156,11 @@ fn adopt(step: &mut Step<'_>, session: SessionId, liveness: Liveness) {
     }
 }
 
-/// Replaces all writers of a volume with one exclusive attachment.
+/// Gives a volume an exclusive attachment, and ends those that conflict with it.
 pub(super) fn seize(step: &mut Step<'_>, id: VolumeId, args: &Attach) -> SessionId {
-    let writers: Vec<_> =
-        step.state.attachments_of(id).filter(|a| !reads(a.mode)).cloned().collect();
-    for old in &writers {
+    let held = step.state.attachments_of(id);
+    let conflicting: Vec<_> = held.filter(|a| conflict(a, args.mode, false)).cloned().collect();
+    for old in &conflicting {
         end(step, old, "taken over");
     }
     raise_token(step, id);
@@ -160,6 +173,11 @@ fn begin(step: &mut Step<'_>, id: VolumeId, args: &Attach, snapshot: u64) -> Ses
     let token = step.state.volumes.get_mut(&id).map_or(Token(0), |volume| {
         if args.mode != AttachMode::ReadOnly {
             volume.exclusive_last = args.mode == AttachMode::Exclusive;
+            volume.tenure = match args.terms.tenure.filter(|_| volume.exclusive_last) {
+                Some(tenure) if tenure != 0 && tenure == volume.tenure => tenure,
+                Some(_) => volume.token.0,
+                None => 0,
+            };
         }
         volume.token
     });
@@ -175,6 +193,8 @@ fn begin(step: &mut Step<'_>, id: VolumeId, args: &Attach, snapshot: u64) -> Ses
         created_ms: step.now_ms,
         snapshot,
         liveness: args.liveness,
+        process: args.terms.process.clone(),
+        excludes_writers: args.terms.excludes_writers && reads(args.mode) && snapshot == 0,
     };
     let detail = format!("{session} {:?} {token}", args.mode).to_lowercase();
     step.event(EventKind::Attached, note(&row, &args.volume, "", detail));
@@ -232,6 +252,12 @@ pub(super) fn detach(step: &mut Step<'_>, session: SessionId, force: bool) -> Ou
     end(step, &row, if force { "forced" } else { "detached" });
     if force {
         raise_token(step, row.volume);
+        // The writer's clients must not return as if nothing had happened.
+        if !reads(row.mode)
+            && let Some(volume) = step.state.volumes.get_mut(&row.volume)
+        {
+            volume.tenure = 0;
+        }
     }
     Ok(Applied::Done)
 }

@@ -272,6 +272,7 @@ fn promote(
             holder: holder.clone(),
             take_over: true,
             take_over_own: false,
+            terms: crate::state::command::Terms::default(),
             request,
             liveness: Liveness::Unmonitored,
         };

@@ -97,7 +97,9 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Attach(args) => snapshot::attach_plain(step, args),
         Command::AttachReady { session, token } => attachments::ready(step, *session, *token),
         Command::Detach { session, force } => attachments::detach(step, *session, *force),
-        Command::ResumeAttachment { request } => attachments::resume(step, request),
+        Command::ResumeAttachment { request, process } => {
+            attachments::resume(step, request, process.as_deref())
+        }
         Command::ExpireAttachments { sessions } => Ok(attachments::expire(step, sessions)),
         Command::CreateSegment(args) => segments::create(step, args),
         Command::ChangeSet(args) => segments::change_set(step, args),

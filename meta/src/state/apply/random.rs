@@ -30,6 +30,7 @@ const NAMES: [&str; 2] = ["a", "b"];
 
 /// A command, some of whose arguments are chosen from the state when it is proposed.
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "a history is short")]
 enum Step {
     Fixed(Command),
     Place { server: Index, index: u32 },
@@ -79,6 +80,7 @@ fn step() -> impl Strategy<Value = Step> {
             holder,
             take_over,
             take_over_own: false,
+            terms: crate::state::command::Terms::default(),
             request,
             liveness: Liveness::Unmonitored,
         })

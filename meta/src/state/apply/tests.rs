@@ -9,7 +9,7 @@ use crate::{
     state::{
         command::{
             Active, AddLearner, Attach, ChangeSet, Command, CreateSegment, CreateVolume,
-            LearnerSource, UpdateServer,
+            LearnerSource, Terms, UpdateServer,
         },
         outcome::{Applied, Limit, Outcome, Rejected},
         rows::{AttachMode, AttachState, AttachmentRow, EventKind, Holder, Liveness},
@@ -80,6 +80,7 @@ fn attach(world: &mut World, mode: AttachMode, request: &str, take_over: bool) -
         holder,
         take_over,
         take_over_own: false,
+        terms: Terms::default(),
         request,
         liveness: Liveness::Unmonitored,
     }))
@@ -100,10 +101,40 @@ fn a_repeated_attach_is_the_same_attachment_though_the_volume_was_renamed() {
 }
 
 #[test]
+fn a_tenure_lasts_until_another_writer_attaches_or_its_holder_is_forced_out() {
+    let mut world = placed();
+    // Attaches and detaches, and returns the tenure in between.
+    let mut visit = |mode, tenure, force| {
+        let (volume, terms) = ("v".to_owned(), Terms { tenure, ..Terms::default() });
+        let (holder, take_over, take_over_own, request, liveness) = Default::default();
+        let args =
+            Attach { volume, mode, holder, take_over, take_over_own, request, liveness, terms };
+        let Ok(Applied::Session(session)) = world.run(Command::Attach(args)) else { panic!() };
+        let tenure = world.state.volume_named("v").expect("exists").tenure;
+        world.run(Command::Detach { session, force }).expect("attached");
+        tenure
+    };
+    let mut tenure = visit(AttachMode::Exclusive, Some(0), false);
+    visit(AttachMode::ReadOnly, None, true);
+    assert_eq!((tenure > 0, visit(AttachMode::Exclusive, Some(tenure), false)), (true, tenure));
+    for (mode, continued) in [
+        (AttachMode::Exclusive, None),
+        (AttachMode::Exclusive, Some(0)),
+        (AttachMode::Shared, None),
+    ] {
+        visit(mode, continued, false);
+        let next = visit(AttachMode::Exclusive, Some(tenure), false);
+        assert!(next > std::mem::replace(&mut tenure, next), "{mode:?} {continued:?}");
+    }
+    assert_eq!(visit(AttachMode::Exclusive, Some(tenure), true), tenure);
+    assert!(visit(AttachMode::Exclusive, Some(tenure), false) > tenure);
+}
+
+#[test]
 fn an_attachment_is_resumed_only_by_later_requests_and_only_while_it_lasts() {
     let mut world = placed();
     let resume = |world: &mut World, request: &str| {
-        world.run(Command::ResumeAttachment { request: request.to_owned() })
+        world.run(Command::ResumeAttachment { request: request.to_owned(), process: None })
     };
     let row = |world: &World, outcome: Outcome| match outcome {
         Ok(Applied::Session(session)) => attached(world, session.0),
@@ -507,6 +538,7 @@ fn an_instance_takes_over_from_an_earlier_run_of_itself_and_from_nobody_else() {
             holder,
             take_over,
             take_over_own,
+            terms: Terms::default(),
             request,
             liveness: Liveness::Unmonitored,
         }))

@@ -23,6 +23,13 @@ const VOLUMES_MAX: usize = 100_000;
 /// Maximum segments per volume. The attach reply must fit all their records in one message.
 const SEGMENTS_MAX: usize = 65_536;
 
+/// Sizes that a volume remembers, so that a mount can tell whether its file system has missed a resize.
+const SIZES_MAX: usize = 32;
+
+fn records_sizes(state: &State) -> bool {
+    state.feature_level() >= tidewater_proto::feature_level::RELEASE_0_2
+}
+
 pub(super) fn is_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control)
 }
@@ -83,6 +90,8 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateVolume) -> Outcome {
         trashed: None,
         exclusive_last: false,
         ended: Vec::new(),
+        sizes: records_sizes(step.state).then_some(args.size_bytes).into_iter().collect(),
+        tenure: 0,
     };
     let detail = format!("{id}, {} bytes, {} replicas", args.size_bytes, args.replicas);
     step.event(EventKind::VolumeCreated, note(&volume, detail));
@@ -98,6 +107,11 @@ pub(super) fn resize(step: &mut Step<'_>, name: &str, size_bytes: u64) -> Outcom
         return Err(Rejected::Shrink { size_bytes: volume.size_bytes });
     }
     let id = volume.id;
+    if records_sizes(step.state) {
+        volume.sizes.extend([volume.size_bytes, size_bytes]);
+        volume.sizes.dedup();
+        volume.sizes.drain(..volume.sizes.len().saturating_sub(SIZES_MAX));
+    }
     volume.size_bytes = size_bytes;
     step.event(EventKind::VolumeResized, note(&volume, format!("{size_bytes} bytes")));
     step.state.volumes.insert(id, volume);

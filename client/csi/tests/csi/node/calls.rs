@@ -65,18 +65,19 @@ fn file_system_calls_are_idempotent_and_honour_flags_and_read_only_use() {
     assert_eq!(code(host.stage(&read_only)), Code::AlreadyExists);
     assert_eq!(code(host.unstage(&volume)), Code::FailedPrecondition);
 
-    // Another node reads a file system that is mounted for writing.
+    // Another node reads the file system only once it has no writer.
     let other = Host::start(&cluster, "b");
-    let elsewhere = other.mount(&read_only, "p");
-    assert_eq!(fs::read(elsewhere.join("new")).unwrap(), b"kept");
-    assert!(fs::write(elsewhere.join("new"), "").is_err());
-    other.unmount(&read_only, "p");
-    drop(other);
+    assert_eq!(code(other.stage(&read_only)), Code::FailedPrecondition);
 
     for _ in 0..2 {
         host.unpublish(&volume, "reader").unwrap();
         host.unmount(&volume, "p");
     }
+    let elsewhere = other.mount(&read_only, "p");
+    assert_eq!(fs::read(elsewhere.join("new")).unwrap(), b"kept");
+    assert!(fs::write(elsewhere.join("new"), "").is_err());
+    other.unmount(&read_only, "p");
+    drop(other);
     assert!(!target.exists() && mount_row(&host.staging(&volume)).is_none());
     assert_eq!(attachments(&cluster, &volume), []);
     assert_eq!(code(host.statistics(&volume, &target)), Code::NotFound);

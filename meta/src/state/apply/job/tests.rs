@@ -22,6 +22,7 @@ fn writer(volume: &str) -> Attach {
         holder: Holder::default(),
         take_over: false,
         take_over_own: false,
+        terms: crate::state::command::Terms::default(),
         request: String::new(),
         liveness: Liveness::Expiring,
     }

@@ -32,6 +32,7 @@ fn restored() -> World {
             holder,
             take_over,
             take_over_own: false,
+            terms: crate::state::command::Terms::default(),
             request,
             liveness: Liveness::Unmonitored,
         }))
@@ -118,6 +119,7 @@ fn epochs_tokens_and_ids_are_above_all_that_was_reported_and_attachments_have_en
         holder: Holder::default(),
         take_over: false,
         take_over_own: false,
+        terms: crate::state::command::Terms::default(),
         request: "r".to_owned(),
         liveness: Liveness::Unmonitored,
     };

@@ -122,12 +122,17 @@ pub(super) fn clone(step: &mut Step<'_>, volume: &str, snapshot: &str, name: &st
         let message = format!("a clone may have {DEPTH_MAX} ancestors; flatten one of them first");
         return Err(Rejected::conflict(message));
     }
-    let VolumeRow { replicas, durability, .. } = volumes::named(step.state, volume)?;
+    let VolumeRow { replicas, durability, mut sizes, .. } = volumes::named(step.state, volume)?;
     let size_bytes = readable(step.state, parent)?.size_bytes;
     let args = CreateVolume { name: name.to_owned(), size_bytes, replicas, durability };
     let applied = volumes::create(step, &args)?;
     if let Applied::Volume(id) = applied {
         step.state.snapshots.clones.insert(id, CloneRow { parent, restored: false });
+        // The snapshot's file system may not have grown yet. Without a record of its size, the past is unknown.
+        sizes.truncate(sizes.iter().position(|&size| size == size_bytes).map_or(0, |at| at + 1));
+        if let Some(row) = step.state.volumes.get_mut(&id) {
+            row.sizes = sizes;
+        }
         note(step, "operator", step.state.snapshot_label(parent), format!("cloned as {name:?}"));
     }
     Ok(applied)

@@ -86,6 +86,7 @@ fn plain(volume: &str) -> Attach {
         holder,
         take_over: false,
         take_over_own: false,
+        terms: crate::state::command::Terms::default(),
         request,
         liveness: Liveness::Unmonitored,
     }

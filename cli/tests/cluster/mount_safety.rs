@@ -1,0 +1,155 @@
+//! Mounts and raw devices that must not share, overwrite or drop a disk.
+
+use std::{
+    fs::File,
+    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
+};
+
+use tidewater_cli::harness::{ClusterSpec, Daemon};
+use tidewater_proto::rpc::Durability;
+
+use crate::mounting::{Host, can_hand_over, is_possible, size_of_file_system, text};
+
+#[test]
+fn a_name_alone_does_not_take_a_volume_from_a_live_mount() {
+    if !is_possible(&["unshare"]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    let shell = host.shell();
+    shell.run("tidewater volume mount v m --format");
+    // The clone has the same host name and mount point, but its own mounts.
+    let clone =
+        "mount -t tmpfs none /run/tidewater-mounts; umount -l m; tidewater volume mount v m";
+    assert_eq!(shell.code_of(&format!("unshare --mount sh -ec '{clone}'")), Some(4));
+    shell.run("echo kept >m/file; tidewater volume unmount m");
+
+    host.ok("volume device attach v");
+    host.ok("volume rename v w");
+    host.run("volume device attach w").expect_code(4);
+    host.ok("volume device detach v");
+}
+
+#[test]
+fn a_read_only_mount_and_a_writer_exclude_each_other() {
+    if !is_possible(&[]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    host.ok("volume mount v ./rw --format");
+    let refused = host.run("volume mount v ./ro --read-only").expect_code(4);
+    assert!(refused.stderr.contains("mount a snapshot"), "{}", refused.stderr);
+    host.ok("volume unmount ./rw");
+    host.ok("volume mount v ./ro --read-only");
+    host.ok("volume mount v ./other --read-only");
+    host.run("volume mount v ./rw").expect_code(4);
+    host.ok("volume mount v ./rw --take-over");
+    host.await_finding("MOUNT_LOST", true);
+}
+
+#[test]
+fn a_file_system_that_was_made_smaller_than_its_volume_keeps_its_size() {
+    if !is_possible(&[]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 128);
+    let on_device = |script: &str| {
+        let attached = host.ok("volume device attach v").json();
+        host.shell().run(&format!("device={}; {script}", text(&attached["device"])));
+        host.ok("volume device detach v");
+    };
+    on_device(
+        "mkfs.ext4 -q -b 4096 $device 32M; head -c 8M /dev/urandom >tail
+         dd if=tail of=$device bs=1M seek=32 oflag=direct",
+    );
+    for size in ["128MiB", "256MiB"] {
+        host.ok(&format!("volume resize v {size}"));
+        host.ok("volume mount v ./m");
+        assert!(size_of_file_system(&host.path("m")) < 32 << 20);
+        host.ok("volume unmount ./m");
+    }
+    on_device("dd if=$device bs=1M skip=32 count=8 iflag=direct | cmp - tail");
+}
+
+#[test]
+fn a_device_that_is_open_under_another_path_is_not_detached() {
+    if !is_possible(&["unshare"]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 16);
+    let (attached, shell) = (host.ok("volume device attach v").json(), host.shell());
+    let user = shell.start(&format!(
+        "unshare --mount sh -ec 'mkdir nodes; mount -t tmpfs none nodes; cp -a {} nodes/disk
+         exec 7<>nodes/disk; touch opened; exec sleep 600'",
+        text(&attached["device"])
+    ));
+    shell.await_code("[ -e opened ]", 0);
+    let refused = host.run("volume device detach v").expect_code(4);
+    assert!(refused.stderr.contains(&format!("process {}", user.pid())), "{}", refused.stderr);
+    drop(user);
+    host.ok("volume device detach v");
+}
+
+#[test]
+fn a_foreground_mount_keeps_its_main_process_through_a_restart() {
+    if !is_possible(&[]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    if !can_hand_over(&host.ok("volume mount v ./m --format")) {
+        return;
+    }
+    host.ok("volume unmount ./m");
+    let shell = host.shell();
+    let main = shell.start("tidewater volume mount v m --foreground");
+    shell.await_code("grep -q ^formatted log", 0);
+    host.serving();
+    host.ok("volume device restart v");
+    host.kill(&host.serving(), "serverPid");
+    shell.run("echo served >m/file; sync m/file");
+    assert!(main.stop().success(), "{}", shell.printed());
+    host.assert_released();
+}
+
+#[test]
+fn a_restart_with_a_segment_down_serves_the_other_segments() {
+    #[repr(align(4096))]
+    struct Block([u8; 4096]);
+    const SEGMENT_BYTES: u64 = 16 << 20;
+    if !is_possible(&[]) {
+        return;
+    }
+    let spec = ClusterSpec { chunkservers: 2, segment_bytes: SEGMENT_BYTES, ..Host::spec() };
+    let mut host = Host::with(spec);
+    let volume = host.cluster.create_volume("v", 4 * SEGMENT_BYTES, 1, Durability::Sync).unwrap();
+    let attached = host.ok("volume device attach v");
+    if !can_hand_over(&attached) {
+        return;
+    }
+    let mut options = File::options();
+    options.read(true).write(true).custom_flags(libc::O_DIRECT);
+    let device = options.open(text(&attached.json()["device"])).expect("opens");
+    let mut block = Box::new(Block([7; 4096]));
+    for segment in 0..4 {
+        device.write_all_at(&block.0, segment * SEGMENT_BYTES).expect("written");
+    }
+    let down = host.cluster.server_run(Daemon::Chunkserver(1)).expect("registered").server;
+    let segments = host.cluster.segments(volume.id).expect("listed");
+    let (lost, healthy): (Vec<_>, Vec<_>) =
+        segments.iter().partition(|s| s.members[0].server == down);
+    host.cluster.kill(Daemon::Chunkserver(1)).expect("killed");
+    host.ok("volume device restart v");
+    let mut read = |index: u32| {
+        block.0.fill(0);
+        device.read_exact_at(&mut block.0, u64::from(index) * SEGMENT_BYTES).expect("read");
+        assert_eq!(block.0, [7; 4096]);
+    };
+    read(healthy[0].index);
+    host.cluster.restart(Daemon::Chunkserver(1)).expect("restarted");
+    read(lost[0].index);
+}

@@ -1,0 +1,155 @@
+//! Keeps the [roster](super::roster) of each export, in a file that outlives the gateway.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+    rc::Rc,
+};
+
+use tidewater_proto::checksum;
+
+use super::{
+    Export,
+    peer::Peer,
+    roster::{Arrival, Contents, Roster},
+};
+use crate::{device::LocalBlockDevice, session::boot_id};
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    /// Without one, a restart forgets the clients.
+    directory: Option<PathBuf>,
+    /// Whether an exclusive export is limited to one client.
+    pub(super) has_limit: bool,
+    rosters: RefCell<BTreeMap<String, Roster>>,
+    connections: Cell<u64>,
+    /// Whether the last save has failed, which is logged once.
+    is_failing: Cell<bool>,
+}
+
+/// A client, and the ledger that its connection is entered in.
+#[derive(Clone)]
+pub(super) struct Visitor {
+    pub(super) ledger: Rc<Ledger>,
+    pub(super) peer: Peer,
+}
+
+/// A connection's place in a roster.
+pub(super) struct Ticket {
+    export: String,
+    id: u64,
+    pub(super) arrival: Arrival,
+}
+
+impl Ledger {
+    pub(super) fn new(directory: Option<PathBuf>, has_limit: bool) -> Self {
+        Self { directory, has_limit, ..Self::default() }
+    }
+
+    /// Whether a restarted gateway would know the clients.
+    pub(super) fn is_durable(&self) -> bool {
+        self.directory.is_some() && !self.is_failing.get()
+    }
+
+    fn path(&self, export: &str) -> Option<PathBuf> {
+        Some(
+            self.directory
+                .as_ref()?
+                .join(format!("{:016x}.json", checksum::sum(export.as_bytes()))),
+        )
+    }
+
+    fn load(&self, export: &str) -> Option<Roster> {
+        let (boot, mut roster): (Option<String>, Roster) =
+            serde_json::from_slice(&fs::read(self.path(export)?).ok()?).ok()?;
+        if boot != boot_id() {
+            roster.prune(|peer| !matches!(peer, Peer::Host(_)));
+        }
+        Some(roster)
+    }
+
+    fn read<T>(&self, export: &str, read: impl FnOnce(&mut Roster) -> T) -> T {
+        let mut rosters = self.rosters.borrow_mut();
+        let mut roster = rosters.remove(export).or_else(|| self.load(export)).unwrap_or_default();
+        roster.prune(Peer::has_exited);
+        let result = read(&mut roster);
+        if roster.is_needed() {
+            rosters.insert(export.to_owned(), roster);
+        }
+        result
+    }
+
+    pub(super) fn change<T>(&self, export: &str, change: impl FnOnce(&mut Roster) -> T) -> T {
+        self.read(export, |roster| {
+            let result = change(roster);
+            let saved = self.path(export).map_or(Ok(()), |path| save(&path, roster));
+            let was_failing = self.is_failing.replace(saved.is_err());
+            if let Err(error) = saved
+                && !was_failing
+            {
+                let directory = &self.directory;
+                tracing::error!(?directory, %error, "cannot record the clients; a restart would forget them");
+            }
+            result
+        })
+    }
+
+    /// The contents that the export last had, and whether their attachment may still exist.
+    pub(super) fn past(&self, export: &str) -> (Contents, bool) {
+        self.read(export, |roster| (roster.contents.clone(), roster.is_held))
+    }
+
+    pub(super) fn is_awaited(&self, export: &str) -> bool {
+        self.read(export, |roster| roster.is_awaited())
+    }
+}
+
+fn save(path: &Path, roster: &Roster) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(path).to_path_buf();
+    if !roster.is_needed() {
+        drop((fs::remove_file(path), fs::remove_dir(directory)));
+        return Ok(());
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+    let (temporary, path) = (path.with_extension("new"), path.to_path_buf());
+    fs::write(&temporary, serde_json::to_vec(&(boot_id(), roster))?)?;
+    fs::rename(temporary, &path)?;
+    // A remote client outlives a power failure of this machine. The event loop must not wait for the disk.
+    let sync = move || [path, directory].map(|path| File::open(path).and_then(|f| f.sync_all()));
+    drop(tokio::task::spawn_blocking(sync));
+    Ok(())
+}
+
+impl Visitor {
+    fn is_sole<D: LocalBlockDevice>(&self, export: &Export<D>) -> bool {
+        let info = export.info(false);
+        self.ledger.has_limit && info.multi_conn && !info.read_only
+    }
+
+    /// Why the client may not use `export` now, if it may not.
+    pub(super) fn refusal<D: LocalBlockDevice>(&self, export: &Export<D>) -> Option<String> {
+        let (name, requests) = (export.name(), export.counters().requests());
+        let rival = || self.ledger.read(name, |roster| roster.rival(self.peer, requests));
+        let rival = self.is_sole(export).then(rival)??;
+        Some(format!("export {name:?} is limited to one client, and {rival} is using it"))
+    }
+
+    pub(super) fn arrive<D: LocalBlockDevice>(&self, export: &Export<D>) -> Ticket {
+        let (name, requests) = (export.name(), export.counters().requests());
+        let (id, is_sole) = (self.ledger.connections.get(), self.is_sole(export));
+        self.ledger.connections.set(id + 1);
+        let arrival = self.ledger.change(name, |r| r.arrive(id, self.peer, requests, is_sole));
+        Ticket { export: name.to_owned(), id, arrival }
+    }
+
+    /// Ends a connection that the client `has_closed`, or that was cut. A connection without a request may be a
+    /// query by a similar peer, so it does not settle an earlier one.
+    pub(super) fn depart(&self, ticket: &Ticket, has_closed: bool, has_requested: bool) {
+        let has_left = has_closed && (has_requested || ticket.arrival == Arrival::New);
+        self.ledger.change(&ticket.export, |roster| roster.depart(ticket.id, has_left));
+    }
+}

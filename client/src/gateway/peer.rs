@@ -1,0 +1,146 @@
+//! Identifies the client behind a connection. NBD itself cannot tell a client that reconnects from a new one.
+
+use std::{
+    fmt, fs,
+    net::{IpAddr, SocketAddr},
+    os::{fd::OwnedFd, unix::fs::MetadataExt as _},
+    path::Path,
+};
+
+use bytes::{Buf as _, BufMut as _};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+use serde::{Deserialize, Serialize};
+use socket2::SockRef;
+
+// From linux/sock_diag.h and linux/inet_diag.h.
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const REQUEST_BYTES: u32 = 72;
+const STATE_AT: usize = 17;
+const USER_AT: usize = 80;
+const ESTABLISHED: u8 = 1;
+
+/// A client, as precisely as the kernel lets the gateway know it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Peer {
+    /// `start` is in clock ticks since the boot.
+    Process { pid: i32, start: u64 },
+    /// Some process of this user on the gateway's machine.
+    User(u32),
+    /// Some process on another machine, or in another network namespace.
+    Host(IpAddr),
+}
+
+impl fmt::Display for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Process { pid, .. } => write!(f, "process {pid}"),
+            Self::User(user) => write!(f, "a process of user {user}"),
+            Self::Host(address) => write!(f, "a process at {address}"),
+        }
+    }
+}
+
+impl Peer {
+    /// Blocks while it searches `/proc`, and needs a tokio runtime. Returns `None` if the connection has already ended.
+    pub(super) fn of(socket: &OwnedFd) -> Option<Self> {
+        let own = SockRef::from(socket).local_addr().ok()?.as_socket();
+        let Some(own) = own else {
+            let unix = tokio::net::UnixStream::from_std(socket.try_clone().ok()?.into()).ok()?;
+            let credentials = unix.peer_cred().ok()?;
+            let process = credentials.pid().and_then(Self::process);
+            return Some(process.unwrap_or(Self::User(credentials.uid())));
+        };
+        let other = SockRef::from(socket).peer_addr().ok()?.as_socket()?;
+        Some(match local_socket(other, own) {
+            Some((user, inode)) => owner(user, inode).unwrap_or(Self::User(user)),
+            None => Self::Host(other.ip().to_canonical()),
+        })
+    }
+
+    fn process(pid: i32) -> Option<Self> {
+        let stat = procfs::process::Process::new(pid).ok()?.stat().ok()?;
+        (stat.state != 'Z').then_some(Self::Process { pid, start: stat.starttime })
+    }
+
+    pub(super) fn is_process(self) -> bool {
+        matches!(self, Self::Process { .. })
+    }
+
+    /// Whether the client is known to have exited.
+    pub(super) fn has_exited(self) -> bool {
+        matches!(self, Self::Process { pid, .. } if Self::process(pid) != Some(self))
+    }
+}
+
+/// The user and the inode of the TCP socket of this network namespace that is connected `from` one address `to` another.
+fn local_socket(from: SocketAddr, to: SocketAddr) -> Option<(u32, u32)> {
+    let is_v4 = from.ip().to_canonical().is_ipv4();
+    let mut request = Vec::new();
+    request.put_u32_ne(REQUEST_BYTES);
+    request.put_u16_ne(SOCK_DIAG_BY_FAMILY);
+    request.put_u16_ne(libc::NLM_F_REQUEST as u16);
+    request.put_u64_ne(0);
+    let family = if is_v4 { libc::AF_INET } else { libc::AF_INET6 };
+    request.put_slice(&[family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
+    request.put_u32_ne(u32::MAX);
+    request.put_u16(from.port());
+    request.put_u16(to.port());
+    for address in [from, to] {
+        match address.ip().to_canonical() {
+            IpAddr::V4(address) => request.extend([&address.octets()[..], &[0; 12]].concat()),
+            IpAddr::V6(address) => request.extend(address.octets()),
+        }
+    }
+    // Any interface, and no cookie.
+    request.put_u32_ne(0);
+    request.put_u64_ne(u64::MAX);
+    let (family, kind) = (AddressFamily::NETLINK, SocketType::DGRAM);
+    let socket =
+        rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG));
+    let (socket, mut reply) = (socket.ok()?, [0; 512]);
+    rustix::net::send(&socket, &request, SendFlags::empty()).ok()?;
+    rustix::net::recv(&socket, &mut reply[..], RecvFlags::DONTWAIT).ok()?;
+    // Without such a connection, the kernel describes a listener on that port.
+    let is_found =
+        (&reply[4..]).get_u16_ne() == SOCK_DIAG_BY_FAMILY && reply[STATE_AT] == ESTABLISHED;
+    let mut fields = &reply[USER_AT..];
+    is_found.then(|| (fields.get_u32_ne(), fields.get_u32_ne()))
+}
+
+/// The process of `user` that has the socket open. Only root can inspect another user's processes.
+fn owner(user: u32, inode: u32) -> Option<Peer> {
+    let link = format!("socket:[{inode}]");
+    let is_socket =
+        |file: fs::DirEntry| fs::read_link(file.path()).is_ok_and(|to| to == Path::new(&link));
+    fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
+        let pid = process.file_name().to_str()?.parse().ok()?;
+        process.metadata().ok().filter(|found| found.uid() == user)?;
+        let has_socket = fs::read_dir(process.path().join("fd")).ok()?.flatten().any(is_socket);
+        has_socket.then(|| Peer::process(pid))?
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        net::{TcpListener, TcpStream},
+        os::unix::net::UnixStream,
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_local_client_is_known_by_its_process_over_both_transports() {
+        let own = Peer::process(std::process::id().cast_signed());
+        assert!(own.is_some_and(|own| !own.has_exited()));
+        let (_client, server) = UnixStream::pair().unwrap();
+        server.set_nonblocking(true).unwrap();
+        assert_eq!(Peer::of(&server.into()), own);
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let _client = TcpStream::connect(address).unwrap();
+        assert_eq!(Peer::of(&listener.accept().unwrap().0.into()), own);
+        assert_eq!(local_socket(address, ([127, 0, 0, 1], 1).into()), None, "only a listener");
+    }
+}

@@ -1,0 +1,86 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Decides whether an attachment with a client's own names belongs to a process that is gone (INV-SUCCESSOR).
+//!
+//! Names can be duplicated, so they only select the candidates. docs/internals/protocol.md has the rules.
+
+use super::{detector::Millis, holders::EXPIRE_AFTER};
+use crate::state::rows::Process;
+
+/// What a client says about itself, and about the processes that it was asked to probe.
+#[derive(Debug, Default)]
+pub(crate) struct Claim {
+    /// `None` for a client of an earlier release.
+    pub(crate) process: Option<Process>,
+    pub(crate) ended: Vec<String>,
+    pub(crate) running: Vec<String>,
+}
+
+/// What is known about a holder.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Fate {
+    /// The client may replace it.
+    Gone,
+    Kept,
+    /// The client can probe the process with this key.
+    Ask(String),
+    /// Only its heartbeats, or their absence, can tell.
+    Watch,
+}
+
+impl Claim {
+    /// `silence` is `None` if the holder sends no heartbeats.
+    pub(crate) fn judge(&self, holder: Option<&Process>, silence: Option<Millis>) -> Fate {
+        match self.process.as_ref().zip(holder) {
+            Some((own, other)) if own.key == other.key => Fate::Gone,
+            Some((own, other)) if own.scope == other.scope && !own.scope.is_empty() => {
+                if self.running.contains(&other.key) {
+                    Fate::Kept
+                } else if self.ended.contains(&other.key) {
+                    Fate::Gone
+                } else {
+                    Fate::Ask(other.key.clone())
+                }
+            }
+            Some((own, other)) if own.machine != other.machine => Fate::Kept,
+            _ if silence.is_some_and(|silence| silence < EXPIRE_AFTER) => Fate::Watch,
+            _ => Fate::Gone,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_namesake_replaces_only_a_holder_that_has_ended_or_is_silent_on_its_machine() {
+        let process = |[machine, scope, key]: [&str; 3]| Process {
+            machine: machine.into(),
+            scope: scope.into(),
+            key: key.into(),
+        };
+        let claim = Claim {
+            process: Some(process(["m", "boot", "own"])),
+            ended: vec!["dead".into()],
+            running: vec!["paused".into()],
+        };
+        let (heard, silent) = (Some(EXPIRE_AFTER - 1), Some(EXPIRE_AFTER));
+        for (holder, silence, expected) in [
+            (Some(["m", "boot", "own"]), heard, Fate::Gone),
+            (Some(["m", "boot", "dead"]), heard, Fate::Gone),
+            (Some(["m", "boot", "paused"]), silent, Fate::Kept),
+            (Some(["m", "boot", "new"]), silent, Fate::Ask("new".into())),
+            // A probe says nothing about another kernel.
+            (Some(["m", "earlier boot", "dead"]), heard, Fate::Watch),
+            (Some(["m", "earlier boot", "dead"]), silent, Fate::Gone),
+            (Some(["clone", "its boot", "dead"]), silent, Fate::Kept),
+            (None, heard, Fate::Watch),
+            (None, silent, Fate::Gone),
+            (None, None, Fate::Gone),
+        ] {
+            assert_eq!(claim.judge(holder.map(process).as_ref(), silence), expected, "{holder:?}");
+        }
+        let old_client = Claim::default().judge(Some(&process(["m", "boot", "own"])), heard);
+        assert_eq!(old_client, Fate::Watch);
+    }
+}
