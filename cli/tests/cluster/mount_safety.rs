@@ -117,6 +117,28 @@ fn a_foreground_mount_keeps_its_main_process_through_a_restart() {
 }
 
 #[test]
+fn simultaneous_restarts_take_turns() {
+    if !is_possible(&[]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    if !can_hand_over(&host.ok("volume mount v ./m --format")) {
+        return;
+    }
+    host.shell().run(
+        "for round in 1 2 3 4; do
+           echo $round >>m/file
+           tidewater volume device restart v & other=$!
+           tidewater volume device restart v
+           wait $other
+         done
+         sync m/file; seq 4 | cmp - m/file",
+    );
+    host.ok("volume unmount ./m");
+}
+
+#[test]
 fn a_restart_with_a_segment_down_serves_the_other_segments() {
     #[repr(align(4096))]
     struct Block([u8; 4096]);

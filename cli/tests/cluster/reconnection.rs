@@ -122,6 +122,17 @@ fn an_idle_clients_disk_stays_protected_through_restarts_and_a_forced_change_fai
 }
 
 #[test]
+fn a_gateway_that_cannot_record_its_clients_keeps_their_volume_when_it_stops() {
+    let site = Site::start();
+    site.shell.run("touch state");
+    let gateway = site.gateway("--export-all --state-dir state/gateway");
+    let _idle = site.use_volume();
+    assert!(gateway.stop().success());
+    assert!(site.shell.printed().contains("cannot record the clients"), "{}", site.shell.printed());
+    run(&site.cluster, "snapshot rollback v@old --confirm v").expect_code(4);
+}
+
+#[test]
 fn a_fenced_volume_is_served_to_a_new_client_without_a_reload() {
     if !have(&["qemu-io"]) {
         return;

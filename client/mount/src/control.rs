@@ -152,6 +152,11 @@ impl Mount {
         if !self.record.can_hand_over {
             return Err(Error::CannotRestart("FUSE needs Linux 6.9 for that"));
         }
+        // Two restarts at once could kill one process each, and so close the connection.
+        let turn = File::open(self.entry.directory())?;
+        if !wait_until(timeout, || turn.try_lock().is_ok()) {
+            return Err(Error::CannotRestart("another restart is in progress"));
+        }
         record_own_binary(&self.entry)?;
         let is_ready = |role| self.entry.process(role).filter(|process| process.is_ready);
         if self.revive(helper)? {

@@ -50,9 +50,10 @@ impl Ledger {
         Self { directory, has_limit, ..Self::default() }
     }
 
-    /// Whether a restarted gateway would know the clients.
-    pub(super) fn is_durable(&self) -> bool {
-        self.directory.is_some() && !self.is_failing.get()
+    /// Whether the clients are meant to outlive a restart. It holds even if they cannot be recorded: a volume
+    /// that stays attached needs an administrator, but one that is released may change behind its client.
+    pub(super) fn has_directory(&self) -> bool {
+        self.directory.is_some()
     }
 
     fn path(&self, export: &str) -> Option<PathBuf> {

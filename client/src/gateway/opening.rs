@@ -232,7 +232,7 @@ impl<'a> Exports<'a> {
     pub(super) fn keeps(&self, export: &Shared) -> bool {
         let is_on_demand = self.gateway.template.is_some() && !self.listed.contains(export.name());
         is_on_demand
-            && (self.ledger.is_durable() || !self.stop.is_cancelled())
+            && (self.ledger.has_directory() || !self.stop.is_cancelled())
             && !export.device().is_fenced()
             && self.attached.get(export.name()).is_some_and(|attached| !attached.is_superseded)
             && self.ledger.is_awaited(export.name())
