@@ -198,7 +198,13 @@ fn request_or_exit(target: &Target) -> Option<rpc::SessionHeartbeats> {
         clusters.sessions.remove(target);
         return None;
     }
-    Some(rpc::SessionHeartbeats { cluster: target.0.clone(), sessions, usage, lost_writes })
+    Some(rpc::SessionHeartbeats {
+        cluster: target.0.clone(),
+        sessions,
+        usage,
+        lost_writes,
+        ..Default::default()
+    })
 }
 
 /// Passes on the sessions' shares, and forgets the sessions that have ended.

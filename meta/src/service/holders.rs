@@ -44,7 +44,7 @@ async fn send_heartbeats(
     // A deposed leader must not keep heartbeats from its successor, or report a new session as ended.
     let term = node.linearized().await?;
     node.check_decides()?;
-    let rpc::SessionHeartbeats { cluster, mut sessions, mut usage, mut lost_writes } = request;
+    let rpc::SessionHeartbeats { cluster, mut sessions, mut usage, mut lost_writes, .. } = request;
     let ended = hear(node, term, cluster, &sessions)?;
     // The access rule covers only `sessions`.
     sessions.sort_unstable();
